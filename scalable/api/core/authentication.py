@@ -124,6 +124,11 @@ def get_actor(request: Request) -> str:
     return subject.role if subject else ""
 
 
+def has_bearer_token(scope: Mapping[str, Any]) -> bool:
+    """Return whether the request presents a token. Its session cookie is then ignored."""
+    return _get_header(scope, b"authorization").lower().split()[:1] == [SCHEME]
+
+
 def is_unauthenticated(scope: Mapping[str, Any]) -> bool:
     """Return whether the headers alone show that authentication will fail.
 

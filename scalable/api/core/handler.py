@@ -14,13 +14,39 @@ from django.conf import settings
 from django.core import signals
 from django.core.exceptions import RequestAborted
 from django.core.handlers.asgi import ASGIHandler
+from django.core.handlers.base import BaseHandler
+from django.core.handlers.exception import convert_exception_to_response
 from django.http import HttpResponseBase
 from django.urls import set_script_prefix
+from django.utils.module_loading import import_string
 
-from scalable.api.core.authentication import API_PREFIX
+from scalable.api.core.authentication import API_PREFIX, has_bearer_token
 from scalable.api.core.request import NodeRequest
 
 THREADS = 32
+BROWSER_MIDDLEWARE = frozenset(
+    {
+        "whitenoise.middleware.WhiteNoiseMiddleware",
+        "django.contrib.sessions.middleware.SessionMiddleware",
+        "django.middleware.csrf.CsrfViewMiddleware",
+        "scalable.api.middleware.login_throttle.LoginThrottleMiddleware",
+        "django.contrib.auth.middleware.AuthenticationMiddleware",
+        "scalable.api.middleware.page_permissions.PagePermissionMiddleware",
+        "django.contrib.messages.middleware.MessageMiddleware",
+    }
+)
+
+
+class TokenHandler(BaseHandler):
+    """Skips the middleware for pages and sessions, which a request with a bearer token does not use."""
+
+    def __init__(self) -> None:
+        self.load_middleware()
+        chain = convert_exception_to_response(self._get_response)  # type: ignore[attr-defined]
+        for path in reversed(settings.MIDDLEWARE):
+            if path not in BROWSER_MIDDLEWARE:
+                chain = convert_exception_to_response(import_string(path)(chain))
+        self._middleware_chain = chain
 
 
 class RestHandler(ASGIHandler):
@@ -36,6 +62,7 @@ class RestHandler(ASGIHandler):
         self, fallback: Callable[[Any, Any, Any], Awaitable[None]], *, threads: int = THREADS
     ) -> None:
         self.load_middleware(is_async=False)
+        self._token_handler = TokenHandler()
         self._fallback = fallback
         self._pool = ThreadPoolExecutor(threads, thread_name_prefix="rest")
         self._free_threads = threads
@@ -62,7 +89,8 @@ class RestHandler(ASGIHandler):
         set_script_prefix(settings.FORCE_SCRIPT_NAME or scope.get("root_path", ""))
         signals.request_started.send(sender=type(self), scope=scope)
         request, rejection = self.create_request(scope, body)
-        response = rejection if request is None else self.get_response(request)
+        handler = self._token_handler if has_bearer_token(scope) else self
+        response = rejection if request is None else handler.get_response(request)
         assert response is not None
         response.close()  # This releases the database connection before a slow client can hold it.
         return response

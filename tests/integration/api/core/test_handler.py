@@ -34,8 +34,9 @@ def connect(application: Any, role: str = "admin") -> httpx.AsyncClient:
         ("admin", NAMESPACE, {}, 200),
         ("admin", NAMESPACE, {"Host": "evil.example"}, 400),
         ("", NAMESPACE, {}, 401),
-        ("stranger", NAMESPACE, {}, 403),
+        ("guest", NAMESPACE, {}, 403),
         ("admin", "/admin/v2/unknown", {}, 404),
+        ("", NAMESPACE, {"Authorization": "bearer"}, 401),
     ],
 )
 async def test_response_matches_django(role: str, path: str, headers: dict[str, str], status: int) -> None:
@@ -48,6 +49,12 @@ async def test_response_matches_django(role: str, path: str, headers: dict[str, 
         expected.headers,
         expected.content,
     )
+
+
+async def test_error_page_renders_without_a_session() -> None:
+    async with connect(RestHandler(teapot)) as client:
+        response = await client.get("/admin/v2/unknown", headers={"Accept": "text/html"})
+    assert (response.status_code, response.headers["Vary"]) == (404, "origin")
 
 
 async def test_fallback_serves_other_paths_and_overflow() -> None:
