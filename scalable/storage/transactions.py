@@ -134,6 +134,9 @@ class TransactionCatalog(Protocol):
     def failed_transactions(self, *, limit: int) -> list[UUID]:
         """Return open transactions that have timed out or lost a log or cursor, earliest deadline first."""
 
+    def advance_pin_floors(self, *, limit: int) -> None:
+        """Record the stable offset of up to `limit` pinned logs, so that readers search from there."""
+
     def delete_ended_transactions(self, *, age_seconds: float, limit: int) -> int:
         """Delete up to `limit` headers that ended at least `age_seconds` ago. Return the count."""
 

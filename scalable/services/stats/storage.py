@@ -23,6 +23,7 @@ class StorageMetrics:
     topics: Sequence[tuple[QuotaRecord, TopicUsage]]
     namespaces: Mapping[str, QuotaUsage]
     disk: DiskSpace | None
+    dead_rows: Mapping[str, int]
 
 
 def read_storage_metrics() -> StorageMetrics:
@@ -40,4 +41,5 @@ def read_storage_metrics() -> StorageMetrics:
             for pk, name, limit in metadata.limited_namespaces()
         },
         disk=disk.measure() if disk.is_monitored() else None,
+        dead_rows=disk.count_dead_rows(),
     )

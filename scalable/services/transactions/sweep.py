@@ -15,6 +15,7 @@ ABORTS_PER_SWEEP = 1_000
 ABORT_WORK_SECONDS = 10.0
 ROWS_PER_DELETE = 2_000
 MAX_DELETES_PER_SWEEP = 100
+LOGS_PER_SWEEP = 1_000
 LABEL_RETENTION_SECONDS = 90 * 86_400
 
 
@@ -34,8 +35,9 @@ def abort_failed() -> None:
 
 
 def delete_expired() -> None:
-    """Delete old outcomes and unused labels."""
+    """Delete old outcomes and unused labels, and let readers skip deleted participants."""
     storage, age_seconds = get_storage(), settings.SCALABLE_TRANSACTION_RETENTION_SECONDS
+    storage.advance_pin_floors(limit=LOGS_PER_SWEEP)
     storage.delete_unused_labels(age_seconds=LABEL_RETENTION_SECONDS, limit=ROWS_PER_DELETE)
     for _ in range(MAX_DELETES_PER_SWEEP):
         if (

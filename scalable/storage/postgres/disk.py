@@ -29,6 +29,10 @@ SELECT EXISTS (
     WHERE oid = 'segment_batch'::regclass AND phase = 'vacuuming heap'
 )
 """
+_DEAD_ROWS = """
+SELECT relname, n_dead_tup FROM pg_stat_user_tables
+WHERE schemaname = current_schema AND relname ~ '^(segment|transaction)_'
+"""
 
 
 def is_monitored() -> bool:
@@ -74,6 +78,13 @@ def limit_wal() -> None:
         cursor.execute(_WAL_SINCE_CHECKPOINT)
         if cursor.fetchone()[0] > _measure_files().max_wal_bytes // 2:
             cursor.execute("CHECKPOINT")
+
+
+def count_dead_rows() -> dict[str, int]:
+    """Return PostgreSQL's estimate of the rows that await vacuum, for each table on the message path."""
+    with connection.cursor() as cursor:
+        cursor.execute(_DEAD_ROWS)
+        return dict(cursor.fetchall())
 
 
 def vacuum() -> None:

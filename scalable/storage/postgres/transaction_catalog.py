@@ -44,6 +44,14 @@ WHERE ended_at IS NULL AND (expires_at <= statement_timestamp()
                             OR array_position(transaction_topics(transaction_id), NULL) IS NOT NULL)
 ORDER BY expires_at LIMIT %(limit)s FOR NO KEY UPDATE SKIP LOCKED
 """
+_ADVANCE_PIN_FLOORS = """
+UPDATE segment_log SET pin_floor = pinned.pin FROM (
+    SELECT log_id, pin
+    FROM (SELECT log_id, min(first_offset) AS pin FROM transaction_participant GROUP BY log_id) pins
+    JOIN segment_log l USING (log_id) WHERE pin > l.pin_floor
+    ORDER BY pin - l.pin_floor DESC LIMIT %(limit)s FOR NO KEY UPDATE OF l SKIP LOCKED
+) pinned WHERE segment_log.log_id = pinned.log_id
+"""
 _DELETE_ENDED = """
 DELETE FROM transaction_header WHERE transaction_id = ANY (ARRAY(
     SELECT transaction_id FROM transaction_header
@@ -92,6 +100,9 @@ class PostgresTransactionCatalog(PostgresBase, TransactionCatalog):
 
     def failed_transactions(self, *, limit: int) -> list[UUID]:
         return [key for (key,) in self._execute(_FAILED, {"limit": limit})]
+
+    def advance_pin_floors(self, *, limit: int) -> None:
+        self._execute(_ADVANCE_PIN_FLOORS, {"limit": limit})
 
     def delete_ended_transactions(self, *, age_seconds: float, limit: int) -> int:
         return self._execute(_DELETE_ENDED, {"age": age_seconds, "limit": limit}).rowcount

@@ -10,7 +10,7 @@ SET enable_seqscan = off SET enable_bitmapscan = off AS $$
 BEGIN
     RETURN coalesce((
         SELECT p.first_offset FROM transaction_participant p
-        WHERE p.log_id = log.log_id AND p.first_offset >= log.start_offset ORDER BY p.first_offset LIMIT 1
+        WHERE p.log_id = log.log_id AND p.first_offset >= log.pin_floor ORDER BY p.first_offset LIMIT 1
     ), segment_end_offset(log));
 END
 $$;

@@ -20,16 +20,18 @@ from scalable.domain.errors import (
 )
 from scalable.domain.transactions import MAX_PARTICIPANTS
 from scalable.metadata.subscriptions import subscriptions
+from scalable.services import retention
+from scalable.services.operations.requests import request_merge
 from scalable.services.topics.lifecycle import TopicRecord, delete_topic
 from scalable.services.transactions import catalog, lifecycle, sweep, writes
 from scalable.storage.base import CursorState, SegmentKey
 from scalable.storage.registry import get_storage
 from scalable.utils import prepared
 from tests.support.locks import wait_for_lock_waiters
-from tests.support.services.aged_topics import split, subscribe
+from tests.support.services.aged_topics import set_retention, split, subscribe
 from tests.support.services.transactions import OWNER, begin, expire, hold_first_message, write
 from tests.support.storage import in_threads
-from tests.support.topology import ACTOR, append, make_topic
+from tests.support.topology import ACTOR, append, drive, make_topic, read_layout
 from tests.support.values import non_null
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -227,3 +229,21 @@ def test_trimming_and_deletion_leave_no_rows(sink: TopicRecord, settings: Any) -
     sweep.abort_failed()
     sweep.delete_expired()
     assert row_counts() == {}
+
+
+def test_rolling_transactions_across_layout_changes_leave_no_state(settings: Any) -> None:
+    settings.SCALABLE_TRANSACTION_RETENTION_SECONDS = 0
+    topic = make_topic("restless", segments=1)
+    set_retention(topic, 0)
+    previous = begin()
+    for number in range(10):
+        parent, current = 3 * number, begin()
+        write(current, topic, parent)
+        split(topic, parent)
+        drive(request_merge(name=topic.name, segment_ids=[parent + 1, parent + 2], actor=ACTOR))
+        (lifecycle.abort if number % 2 else lifecycle.commit)(subject=OWNER, transaction_id=previous)
+        retention.sweep_topic(incarnation=topic.incarnation)
+        sweep.delete_expired()
+        assert min(read_layout(topic).segments) == parent
+        assert row_counts() == {"transaction_header": 1, "transaction_participant": 1}
+        previous = current
