@@ -6,13 +6,14 @@ from collections.abc import Iterable, Mapping, Sequence
 from itertools import groupby
 from pathlib import Path
 
-from bench import catalog, charts
+from bench import capacity, catalog, charts
 from bench.results import Comparison, Result, format_value, load, to_json
 
 ROOT = Path(__file__).resolve().parent.parent
 RESULTS = Path("docs/benchmarks")
 PAGE = Path("docs/reference/benchmarks.md")
 README = Path("README.md")
+CAPACITY_GUIDE = Path("docs/how-to/capacity.md")
 GENERATED = re.compile(
     r"(?<=<!-- begin benchmark results -->\n).*(?=<!-- end benchmark results -->)", re.DOTALL
 )
@@ -29,13 +30,15 @@ def publish(results: Sequence[Result], root: Path = ROOT) -> None:
 
 
 def documents(root: Path = ROOT) -> dict[Path, str]:
-    """Return the text that the benchmarks page and the README should have."""
+    """Return the text that the benchmarks page, the README and the capacity guide should have."""
     results = _stored_results(root)
     causes = tomllib.loads((root / RESULTS / "causes.toml").read_text())
     generated = {
         PAGE: [block for name, result in results.items() for block in _section(result, causes.get(name, {}))],
         README: _pulsar_summary(results["pulsar"]) if "pulsar" in results else [],
     }
+    if "pulsar-storage" in results:
+        generated[CAPACITY_GUIDE] = _capacity_limits(results["pulsar-storage"])
     return {root / path: _insert(blocks, (root / path).read_text()) for path, blocks in generated.items()}
 
 
@@ -110,6 +113,14 @@ def _pulsar_summary(result: Result) -> list[str]:
     return [
         _table(("Measure", *result.comparisons[0].sides, "Difference"), rows),
         f"Measured on {result.date} ({result.machine}). The table includes every measure that Pulsar wins.",
+    ]
+
+
+def _capacity_limits(result: Result) -> list[str]:
+    return [
+        _table(capacity.HEADER, capacity.limits(result)),
+        capacity.polling_limit(result),
+        f"Measured on {result.date} ({result.machine}).",
     ]
 
 

@@ -10,9 +10,11 @@ from pathlib import Path
 from types import FrameType
 from typing import NoReturn, TextIO
 
-from launch import check, demo, soak, testing
+from launch import check, demo, pulsar_storage, soak, testing
 from launch.addresses import LOCAL_ONLY, Addresses, resolve_addresses
 from launch.data_directory import DataDirectory
+from launch.geo import demo as geo_demo
+from launch.geo import soak as geo_soak
 from launch.instance import Instance
 from launch.ports import HOST
 from launch.prepare import LOGIN_LINK_SECONDS, PASSWORD_FILE, SUPERUSER
@@ -93,10 +95,12 @@ def up(argv: Sequence[str]) -> int:
     parser.add_argument(
         "--workers", type=_process_count, metavar="N", default=1, help="number of Celery workers (default: 1)"
     )
+    parser.add_argument("--no-replicator", action="store_true", help="do not send replicated topics to peers")
     parser.add_argument("--no-demo", action="store_true", help="do not run the demo or the sample traffic")
     parser.add_argument(
         "--no-spark", action="store_true", help="do not start the Spark load reporter; implies --no-demo"
     )
+    pulsar_storage.add_option(parser)
     _add_address_options(parser)
     _add_tls_options(parser)
     options = parser.parse_args(argv)
@@ -115,14 +119,16 @@ def up(argv: Sequence[str]) -> int:
         report=report,
         nodes=options.nodes,
         workers=options.workers,
+        replicators=0 if options.no_replicator else 1,
         with_spark=not options.no_spark,
+        with_pulsar=options.pulsar,
         echo=options.verbose,
         tls=tls,
         addresses=addresses,
     ) as instance:
         try:
             without_demo = options.no_demo or options.no_spark or not instance.can_change_topics
-            _serve(instance, with_demo=not without_demo)
+            _serve(instance, with_demo=not without_demo, with_pulsar=options.pulsar)
         except KeyboardInterrupt:
             report("stopping")
     return 0
@@ -164,10 +170,10 @@ def _load_tls(options: argparse.Namespace, addresses: Addresses = LOCAL_ONLY) ->
     return tls
 
 
-def _serve(instance: Instance, *, with_demo: bool) -> NoReturn:
+def _serve(instance: Instance, *, with_demo: bool, with_pulsar: bool) -> NoReturn:
     _print_banner(instance, new_password=instance.new_password)
     if with_demo:
-        if demo.main([], instance.running) == 0:
+        if demo.main(["--pulsar"] if with_pulsar else [], instance.running) == 0:
             instance.start_traffic()
         _print_banner(instance, new_password=None)
     while True:
@@ -207,15 +213,25 @@ def run_demo(argv: Sequence[str]) -> int:
     )
     _add_tls_options(parser)
     options, rest = parser.parse_known_args(argv)
-    demo.parse(rest)  # Reject invalid options before starting an instance.
+    demo_options = demo.parse(rest)  # Reject invalid options before starting an instance.
     tls = _load_tls(options)
+    if demo_options.geo:
+        if tls or options.port:
+            parser.error("--geo starts temporary instances, so --port and the TLS options do not apply")
+        interrupt_by_signal()
+        return geo_demo.run(demo_options, reporter(sys.stderr), echo=options.verbose)
     running = DataDirectory(options.data_dir).running()
     if running is not None:
         return demo.main(rest, running)
     interrupt_by_signal()
     report = reporter(sys.stderr)
     with Instance(
-        options.data_dir, port=options.port, report=report, echo=options.verbose, tls=tls
+        options.data_dir,
+        port=options.port,
+        report=report,
+        with_pulsar=demo_options.pulsar,
+        echo=options.verbose,
+        tls=tls,
     ) as instance:
         return demo.main(rest, instance.running)
 
@@ -223,7 +239,7 @@ def run_demo(argv: Sequence[str]) -> int:
 def run_soak(argv: Sequence[str]) -> int:
     options = soak.parse(argv)
     interrupt_by_signal()
-    return soak.run(options, reporter(sys.stderr))
+    return (geo_soak.run if options.geo else soak.run)(options, reporter(sys.stderr))
 
 
 def bench(argv: Sequence[str]) -> NoReturn:

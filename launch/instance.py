@@ -7,15 +7,24 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Self
 
-from launch import prepare
+from launch import prepare, pulsar_storage
 from launch.addresses import LOCAL_ONLY, Addresses
 from launch.config import check_database, check_redis, load_settings
 from launch.data_directory import DataDirectory, RunningServices
 from launch.embedded import embedded_postgres, embedded_valkey
+from launch.embedded.pulsar import embedded_pulsar
 from launch.java import java_environment
 from launch.ports import PortReservations, free_port
 from launch.processes.process import LaunchError, ManagedProcess, ProcessSpec
-from launch.services import SETTINGS, beat_spec, reporter_spec, traffic_spec, web_spec, worker_spec
+from launch.services import (
+    SETTINGS,
+    beat_spec,
+    replicator_spec,
+    reporter_spec,
+    traffic_spec,
+    web_spec,
+    worker_spec,
+)
 from launch.supervisor import Report, Supervisor
 from launch.tls import Tls
 from spark.master import DEFAULT_MASTER, UnusableMaster, check_master, is_local
@@ -24,7 +33,8 @@ DEFAULT_PORT = 8080
 SECRETS = {"SCALABLE_SECRET_KEY": "secret-key", "SCALABLE_TOKEN_SECRET": "token-secret"}
 """Maps each signing key setting to the file that stores its generated default."""
 FILE_SETTINGS = (
-    *(f"{name}_FILE" for name in (*SECRETS, "SCALABLE_TOKEN_PUBLIC_KEY")),
+    *(f"{name}_FILE" for name in (*SECRETS, "SCALABLE_TOKEN_PUBLIC_KEY", "PULSAR_TOKEN")),
+    *("PULSAR_TLS_CA", "PULSAR_TLS_CERT", "PULSAR_TLS_KEY"),
     *("SCALABLE_TLS_CA", "SCALABLE_TLS_CERT", "SCALABLE_TLS_KEY"),
 )
 """These paths are made absolute because child processes use a different working directory."""
@@ -35,7 +45,8 @@ class Instance:
 
     `port` is the first web node's port and must be free. By default, nodes prefer their previous ports,
     and the first node initially prefers 8080. With public URLs, nodes use consecutive ports. `settings` is
-    added to the environment of the nodes, workers and beat.
+    added to the environment of the nodes, workers and beat. `with_pulsar` makes Apache Pulsar the default
+    storage backend.
     """
 
     def __init__(
@@ -46,7 +57,9 @@ class Instance:
         report: Report,
         nodes: int = 1,
         workers: int = 1,
+        replicators: int = 0,
         with_spark: bool = True,
+        with_pulsar: bool = False,
         echo: bool = False,
         settings: Mapping[str, str] | None = None,
         tls: Tls | None = None,
@@ -61,16 +74,18 @@ class Instance:
             report(f"warning: {warning}")
         self._settings = {
             **_resolve_file_settings(),
+            **(pulsar_storage.server_settings() if with_pulsar else {}),
             **(settings or {}),
             **(tls.environment() if tls else {}),
         }
-        self._nodes, self._workers = nodes, workers
+        self._nodes, self._workers, self._replicators = nodes, workers, replicators
         self._with_spark = with_spark and configured["SCALABLE_TOPICS_ENABLED"]
         self._database, self._redis_url = configured["DATABASES"]["default"], configured["SCALABLE_REDIS_URL"]
         self._directory = DataDirectory(data_directory)
         self._requested_port = port
         self._report = report
         self._echo = echo
+        self._with_pulsar = with_pulsar
         self._services: RunningServices | None = None
         self.new_password: str | None = None
         self.login_token: str | None = None
@@ -94,10 +109,20 @@ class Instance:
         """The process names of the Celery workers."""
         return _numbered("worker", self._workers)
 
+    @property
+    def replicators(self) -> list[str]:
+        """The process names of the replicators."""
+        return _numbered("replicator", self._replicators)
+
     def start_traffic(self) -> None:
         """Run the sample traffic until the instance stops."""
         self._supervisor.launch(traffic_spec(url=self.running.url, directory=self._directory.path))
         self._report("sample traffic started in the namespace public/demo")
+
+    def is_ready(self, name: str) -> bool:
+        """Return whether a process is running and passes its readiness probe."""
+        process = self._supervisor.running(name)
+        return process is not None and (process.spec.ready is None or process.spec.ready())
 
     def kill(self, name: str) -> bool:
         """Kill a process, which the supervisor then restarts. Return False if it is not running."""
@@ -146,6 +171,7 @@ class Instance:
         ports = self._web_ports(saved_ports)
         environment = {
             **self._settings,
+            **self._start_pulsar(),
             **self._start_servers(saved_ports),
             **self._secrets(),
             **self._proxy_settings(),
@@ -180,6 +206,8 @@ class Instance:
             self._supervisor.await_ready(process, label=name)
         schedule = self._directory.path / "beat-schedule"
         self._supervisor.start(beat_spec(environment=environment, schedule=schedule), label="beat")
+        for name in self.replicators:
+            self._supervisor.launch(replicator_spec(environment=environment, name=name))
 
     def _launch_node(self, name: str, port: int, url: str, environment: dict[str, str]) -> ManagedProcess:
         node_environment = {**environment, "SCALABLE_NODE_URL": url}
@@ -223,6 +251,21 @@ class Instance:
             addresses[variable] = service.url
             addresses.update(service.settings)
         return addresses
+
+    def _start_pulsar(self) -> dict[str, str]:
+        """Start a standalone if it was requested or may hold payloads of an earlier run. Return its URLs."""
+        directory = self._directory.path / pulsar_storage.DIRECTORY
+        if pulsar_storage.is_external():
+            if self._with_pulsar:
+                pulsar_storage.check_cluster(self._directory.path)
+            return {}
+        if not self._with_pulsar:
+            if not (directory / "data").exists():
+                return {}
+            self._report(f"starting Apache Pulsar, because an earlier run stored messages in {directory}")
+        pulsar = embedded_pulsar(directory=directory, report=self._report)
+        self._supervisor.start(pulsar.spec, label="pulsar")
+        return {"PULSAR_URL": pulsar.service_url, "PULSAR_ADMIN_URL": pulsar.admin_url}
 
     def _secrets(self) -> dict[str, str]:
         """Return the data directory setting and generated keys for the secrets that are not configured."""
@@ -274,7 +317,7 @@ class Instance:
 
 def _numbered(name: str, count: int) -> list[str]:
     """Return names such as `web`, `web-2`, `web-3`."""
-    return [name, *(f"{name}-{number}" for number in range(2, count + 1))]
+    return [name if number == 1 else f"{name}-{number}" for number in range(1, count + 1)]
 
 
 def _check_spark(master: str) -> None:

@@ -8,6 +8,7 @@ from typing import Any
 
 from rich.console import Console
 
+from launch import pulsar_storage
 from launch.data_directory import RunningServices
 from launch.demo.display import show
 from launch.demo.plan import plan_for
@@ -20,7 +21,7 @@ from scalable.domain.errors import ScalableError
 
 DEFAULT_EVENTS = 60_000
 USAGE = (
-    "./run demo [--stream S] [--events N] [--json] [--data-dir D] [--port N] [--verbose]"
+    "./run demo [--stream S] [--events N] [--json] [--geo] [--pulsar] [--data-dir D] [--port N] [--verbose]"
     " [--tls-cert F --tls-key F [--tls-client-ca F]]"
 )
 TLS_HELP = "The TLS options apply only if the demo starts an instance. See docs/how-to/access-control.md."
@@ -31,7 +32,7 @@ def main(argv: Sequence[str], services: RunningServices) -> int:
     options = parse(argv)
     # Reserve stdout for the result in JSON mode.
     console = Console(stderr=options.json)
-    demo = Demo(plan_for(options.events, STREAMS[options.stream]), services)
+    demo = Demo(plan_for(options.events, STREAMS[options.stream]), services, with_pulsar=options.pulsar)
     stopped_by = None
     try:
         asyncio.run(_run(demo, console))
@@ -70,6 +71,10 @@ def parse(argv: Sequence[str]) -> Any:
     parser.add_argument(
         "--verbose", action="store_true", help="also print the process logs, if an instance is started"
     )
+    parser.add_argument(
+        "--geo", action="store_true", help="replicate between two temporary instances and move the consumers"
+    )
+    pulsar_storage.add_option(parser)
     options = parser.parse_args(argv)
     total = STREAMS[options.stream].total
     if options.events is None:

@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Iterator
+from dataclasses import asdict
 from typing import Any
 
 from rich.console import Console
@@ -27,6 +28,7 @@ def summarize(demo: Demo) -> dict[str, Any]:
         "active_segments": len(topology.active) if topology else 0,
         "load_reports": len(stats.load_reports),
         "seconds": round(demo.seconds, 1),
+        **(asdict(demo.payloads) if demo.payloads else {}),
     }
 
 
@@ -45,6 +47,8 @@ def find_problems(demo: Demo, result: dict[str, Any]) -> Iterator[str]:
     for name, minimum in minima.items():
         if result[name] < minimum:
             yield f"{name} is {result[name]}, expected at least {minimum}"
+    if demo.payloads:
+        yield from demo.payloads.problems()
     yield from demo.audit.failures[:5]
 
 

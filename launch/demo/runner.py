@@ -7,6 +7,7 @@ from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import suppress
 from typing import Any
 
+from launch import pulsar_storage
 from launch.data_directory import RunningServices, exclusive_lock
 from launch.demo.audit import Audit
 from launch.demo.events import Event
@@ -30,11 +31,13 @@ RETENTION_SECONDS = 3600
 class Demo:
     """One run of the demo. The progress display reads its public attributes."""
 
-    def __init__(self, plan: Plan, services: RunningServices) -> None:
+    def __init__(self, plan: Plan, services: RunningServices, *, with_pulsar: bool = False) -> None:
         self.plan = plan
         self.audit = Audit(plan.events)
         self.phase = PREPARING
         self.sent = 0
+        self.payloads: pulsar_storage.Payloads | None = None
+        self._with_pulsar = with_pulsar
         self._services = services
         self._topic = plan.stream.topic
         self._admin = Admin(services.url, services.admin_token)
@@ -70,6 +73,8 @@ class Demo:
             self._admin.close()
 
     def _recreate_topic(self) -> None:
+        if self._with_pulsar:
+            pulsar_storage.check_cluster(self._services.data_directory)
         with suppress(TopicNotFound):
             if "demo" not in self._admin.get_topic(self._topic)["properties"]:
                 raise LaunchError(
@@ -80,6 +85,8 @@ class Demo:
         self._admin.create_topic(self._topic, properties={"demo": self._topic.name})
         self._admin.set_policy(self._topic, self.plan.policy)
         self._admin.set_retention(self._topic, RETENTION_SECONDS)
+        if self._with_pulsar:
+            self._admin.set_storage_policy(self._topic, "pulsar")
         self._admin.create_subscription(self._topic, SUBSCRIPTION)
 
     async def _run_phases(self, events: Iterator[Event]) -> None:
@@ -94,6 +101,10 @@ class Demo:
         await self._until_all_consumed()
         await self._wait_for_scaling()
         await self._wait_for_load_report()
+        if self._with_pulsar:
+            self.payloads = await asyncio.to_thread(
+                pulsar_storage.locate_payloads, self._admin, self._topic, self._services.data_directory
+            )
         self.phase = "done"
 
     async def _warm_up(self, producer: AsyncProducer, events: Iterator[Event]) -> None:

@@ -109,6 +109,12 @@ def embedded_pulsar(
     return EmbeddedPulsar(f"pulsar://{HOST}:{broker_port}", admin_url, spec)
 
 
+def saved_admin_url(directory: Path) -> str | None:
+    """Return the admin URL of the standalone that last used `directory`, if any."""
+    path = directory / "ports"
+    return f"http://{HOST}:{path.read_text().split()[1]}" if path.exists() else None
+
+
 def _choose_ports(path: Path) -> list[int]:
     """Prefer the ports of the previous run, so that configured clients find the restarted broker."""
     previous = map(int, path.read_text().split()) if path.exists() else (0, 0, 0)

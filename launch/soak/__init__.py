@@ -12,11 +12,13 @@ import shutil
 import sys
 import tempfile
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 
 from rich.console import Console
 from rich.table import Table
 
+from launch import pulsar_storage
 from launch.embedded import remove_postgres
 from launch.instance import Instance
 from launch.ports import free_port
@@ -44,7 +46,9 @@ MUST_BE_ZERO = (
 def parse(argv: Sequence[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="./run soak", description=__doc__, allow_abbrev=False)
     parser.add_argument("--minutes", type=_minutes, metavar="N", help=f"default: {DEFAULT_MINUTES:g}")
-    parser.add_argument(
+    workloads = parser.add_mutually_exclusive_group()
+    workloads.add_argument("--geo", action="store_true", help="replicate both ways between two instances")
+    workloads.add_argument(
         "--transactions",
         action="store_true",
         help=f"process transfers in transactions; without --minutes, at least {DEFAULT_TRANSACTIONS:,}",
@@ -52,6 +56,7 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
     parser.add_argument("--seed", type=int, metavar="N", help="seed of the fault schedule (default: random)")
     parser.add_argument("--json", action="store_true", help="print one line of JSON instead of a table")
     parser.add_argument("--keep", action="store_true", help="keep logs and journals after a successful run")
+    pulsar_storage.add_option(parser)
     return parser.parse_args(argv)
 
 
@@ -72,6 +77,7 @@ def run(options: argparse.Namespace, report: Report) -> int:
     if options.transactions:
         count = MIN_TRANSACTIONS if options.minutes else DEFAULT_TRANSACTIONS
         plan = transaction_plan(seconds=plan.seconds, seed=seed, min_transactions=count)
+    plan = replace(plan, pulsar=options.pulsar)
     console = Console(stderr=options.json)
     folder = Path(tempfile.mkdtemp(prefix="scalable-soak-"))
     folder.chmod(0o755)  # PostgreSQL may run as another user.
@@ -85,6 +91,7 @@ def run(options: argparse.Namespace, report: Report) -> int:
             nodes=NODES,
             workers=WORKERS,
             with_spark=False,
+            with_pulsar=plan.pulsar,
             settings=SETTINGS,
         ) as instance:
             soak = Soak(plan, instance, folder)

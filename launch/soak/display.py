@@ -38,6 +38,7 @@ def collect_stats(soak: Soak) -> dict[str, str]:
         **{f"received by {role}": f"{len(soak.received(role)):,}" for role in CONSUMERS},
         **({"transactions": f"{soak.count_commits():,}"} if soak.plan.transactions else {}),
         "killed": kills,
+        **{name.replace("_", " "): f"{count:,}" for name, count in soak.broker_killer.counts.items()},
         "application faults": ", ".join(
             f"{count} {kind}s" for kind, count in soak.application_faults.counts.items()
         ),

@@ -23,6 +23,7 @@ FENCING_SECONDS = 45.0
 """The time by which a replaced or hung consumer must have lost its work. It allows for concurrent outages."""
 SETTINGS = {
     "SCALABLE_SESSION_GRACE_SECONDS": "6",
+    "SCALABLE_PULSAR_BACKUP_WINDOW_SECONDS": "0",
     "SCALABLE_OPERATION_LEASE_SECONDS": "6",
     "SCALABLE_OPERATION_SWEEP_SECONDS": "2",
     "SCALABLE_HANDOVER_SECONDS": "5",
@@ -50,6 +51,7 @@ PROCESSORS = (Role.STREAM_PROCESSOR, Role.QUEUE_PROCESSOR)
 class SoakPlan:
     seconds: float
     seed: int
+    pulsar: bool = False
     transactions: bool = False
     min_transactions: int = 0
     """The faults continue beyond `seconds` until this many transactions have committed."""

@@ -11,6 +11,7 @@ from typing import Any
 from launch.instance import Instance
 from launch.processes.process import LaunchError
 from launch.soak import ledger, verification
+from launch.soak.broker_faults import BrokerKiller
 from launch.soak.client_pool import ClientPool
 from launch.soak.faults import ApplicationFaults, Killer, LayoutChanger
 from launch.soak.infrastructure_faults import Interrupter
@@ -60,6 +61,7 @@ class Soak:
         self.killer = Killer(plan, self.clients, instance, faults)
         self.application_faults = ApplicationFaults(plan, self.clients, faults)
         self.interrupter = Interrupter(plan, instance, faults)
+        self.broker_killer = BrokerKiller(plan, instance, self._admin, faults)
         self.layout_changer = LayoutChanger(plan, self._admin)
         self.inspector = Inspector(plan, self._admin)
         self.phase = "starting"
@@ -104,6 +106,8 @@ class Soak:
         restarting = asyncio.create_task(self._restart_clients())
         changing_layout = asyncio.create_task(self.layout_changer.run())
         injecting = [asyncio.create_task(each.run()) for each in (self.killer, self.interrupter)]
+        if self.plan.pulsar:
+            injecting.append(asyncio.create_task(self.broker_killer.run()))
         disturbing = asyncio.create_task(self.application_faults.run())
         tasks = [inspecting, restarting, changing_layout, disturbing, *injecting]
         try:
@@ -116,7 +120,9 @@ class Soak:
                 _Drain(lambda: max(0, self.plan.min_transactions - self.count_commits())), EXTRA_SECONDS
             )
             await _until(lambda: any(self.killer.kills.values()), WAIT_SECONDS)
+            await _until(lambda: all(self.broker_killer.counts.values()), WAIT_SECONDS)
             await _cancel(injecting)
+            await self.broker_killer.wait_for_restart()
             await _until(lambda: all(self.application_faults.counts.values()), WAIT_SECONDS)
             await _cancel([disturbing])
             await _until(lambda: not any(each.replaced for each in self.clients.members), WAIT_SECONDS)
@@ -188,6 +194,7 @@ class Soak:
             "kills": sum(self.killer.kills.values()),
             "splits": self.layout_changer.splits,
             "merges": self.layout_changer.merges,
+            **self.broker_killer.counts,
             **(self._ledger.counts() if self.plan.transactions else {}),
         }
 
@@ -205,7 +212,9 @@ class Soak:
             found.append("no transaction aborted, so the run is inconclusive")
         result = self.result() | self.application_faults.counts
         return found + [
-            f"{name} is 0, so the run is inconclusive" for name in MUST_BE_POSITIVE if not result[name]
+            f"{name} is 0, so the run is inconclusive"
+            for name in (*MUST_BE_POSITIVE, *self.broker_killer.counts)
+            if not result[name]
         ]
 
 

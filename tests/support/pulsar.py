@@ -19,8 +19,8 @@ from scalable.pulsar.config import PulsarConfig
 
 BROKER_SETTINGS = {
     "statsUpdateFrequencyInSecs": "2",
-    "statsUpdateInitialDelayInSecs": "2",
-    "scalableTopicLoadReportIntervalSeconds": "2",
+    "statsUpdateInitialDelayInSecs": "1",
+    "scalableTopicLoadReportIntervalSeconds": "1",
     "defaultNumberOfNamespaceBundles": "1",
     "journalSyncData": "false",
 }

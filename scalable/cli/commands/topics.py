@@ -133,23 +133,19 @@ def stats(session: Session, admin: Admin, topic: TopicName) -> None:
 
 
 def _show_stats(session: Session, body: results.TopicStats) -> None:
-    nested = {
-        "layout",
-        "subscriptions",
-        "producers",
-        "connectedProducers",
-        "segments",
-        "load",
-        "autoScalePolicy",
-    }
+    nested = {"layout", "subscriptions", "producers", "connectedProducers", "autoScale"}
     session.output.document(
         {key: value for key, value in body.items() if key not in nested}
         | {"connectedProducers": len(body["connectedProducers"])}
     )
     segments = [{"segment": segment_id, **each} for segment_id, each in body["layout"]["segments"].items()]
     session.output.rows(segments, ("segment", "state", "storageSize", "nodeUrl"), empty="No segments.")
-    loads = [{"segment": segment_id, **rates} for segment_id, rates in body["load"]["segments"].items()]
-    rate_columns = ("segment", "msgRateIn", "bytesRateIn", "msgRateOut", "bytesRateOut")
+    loads = [
+        {"segment": segment_id, **load}
+        for segment_id, each in body["layout"]["segments"].items()
+        if (load := each["load"])
+    ]
+    rate_columns = ("segment", "msgRateIn", "byteRateIn", "msgRateOut", "byteRateOut")
     session.output.rows(loads, rate_columns, empty="No load data.")
     rows = [
         {"subscription": name, **each, "consumers": len(each.get("consumers", []))}

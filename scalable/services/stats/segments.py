@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from scalable.domain.load.rates import LoadRecord, SegmentRates
 from scalable.domain.names import TopicName
 from scalable.domain.topics.layout import Segment
+from scalable.metadata import presence
 from scalable.metadata.subscriptions import assignments, subscriptions
 from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
 from scalable.metadata.topics import topics
@@ -20,7 +21,7 @@ _NO_LOAD = LoadRecord(SegmentRates(), 0)
 
 @dataclass(frozen=True, slots=True)
 class SegmentSubscription:
-    """A subscription's backlog and assigned consumers in one segment.
+    """A subscription's backlog and consumers in one segment.
 
     `backlog_bytes` is estimated from the mean stored message size.
     """
@@ -51,12 +52,14 @@ def get_segment_details(*, name: TopicName, segment_id: int) -> SegmentDetails:
     store = get_storage().stats(SegmentKey(topic.incarnation, segment_id))
     records = subscriptions.list_for_topic(topic.incarnation)
     consumers = assignments.list_consumers(topic.incarnation)
+    queue_consumers = presence.list_queue_consumers(topic.incarnation)
     subscription_stats = tuple(
         SegmentSubscription(
             subscription,
             backlog.segments[segment_id],
             _estimate_bytes(store, backlog.segments[segment_id].messages),
-            _readers(consumers, subscription, segment_id),
+            _readers(consumers, subscription, segment_id)
+            + tuple(each.name for each in queue_consumers.get(subscription.subscription_id, ())),
         )
         for subscription, backlog in zip(records, read_backlogs(topic, records), strict=True)
         if segment_id in backlog.segments

@@ -6,6 +6,7 @@ from typing import Any, get_type_hints, is_typeddict
 import msgspec
 import pytest
 
+from scalable.api.rest.views import pulsar_tools
 from scalable.api.rest.views.docs import openapi_schema
 from scalable.client import Admin
 from scalable.client.admin import results
@@ -38,7 +39,7 @@ def response_shapes() -> dict[str, Any]:
         name = re.sub("(?=[A-Z])", "_", operation["operationId"]).lower()
         for status, response in operation["responses"].items():
             content = response.get("content", {}).get("application/json")
-            if content and status.startswith("2"):
+            if content and status.startswith("2") and pulsar_tools.TAG not in operation["tags"]:
                 is_preview = status == "200" and hasattr(Admin, f"preview_{name}")
                 method = f"preview_{name}" if is_preview else name
                 shapes[method] = shape(content["schema"], document["components"]["schemas"])

@@ -6,9 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from bench import report
+from bench import capacity, report
 from bench.results import Comparison, Result
 from bench.scenarios.daily_report import format_stage_times
+from bench.scenarios.pulsar_storage import compare_backends
 from bench.scenarios.replay_scaling import best_ratio, format_speedup_limits
 from tests.system.docs.pages import ROOT, rows
 
@@ -44,6 +45,17 @@ def test_publishing_shows_losses_and_their_causes(tmp_path: Path) -> None:
     assert "**Missed: Latency (asyncio).** A timer." in page
     assert "Obsolete." not in page
     assert "Ours: 6 ms" in (tmp_path / report.RESULTS / "pulsar.svg").read_text()
+
+
+def test_capacity_limits_divide_budgets_by_measured_costs() -> None:
+    postgres, pulsar = (
+        [dict.fromkeys(("append", "MB written", "MB read"), {"seconds": 1.0, "postgres_ms": 1.0} | costs)]
+        for costs in ({"wal_bytes": 1e6, "node_ms": 0.3}, {"wal_bytes": 2e3, "node_ms": 0.0})
+    )
+    result = Result(scenario="", date="", machine="", comparisons=list(compare_backends(postgres, pulsar)))
+    limits = {row[0]: (row[3], row[5]) for row in capacity.limits(result)}
+    assert limits["WAL per MB written"] == ("100 MB/s", "50,000 MB/s")
+    assert limits["Node CPU per append"] == ("3,300 appends/s", "not measurable")
 
 
 def test_spark_notes_report_stage_times_and_speedup_limits() -> None:

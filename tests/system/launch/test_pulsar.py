@@ -7,6 +7,7 @@ import pytest
 
 from launch.embedded.pulsar import find_libraries
 from launch.processes.process import LaunchError
+from launch.pulsar_storage import Payloads, check_cluster
 
 
 @pytest.fixture(autouse=True)
@@ -42,3 +43,14 @@ def test_only_a_complete_download_is_cached(tmp_path: Path) -> None:
     find_libraries(print)
     maven.unlink()
     assert [path.name for path in find_libraries(print).iterdir()] == ["complete.jar"]
+
+
+def test_demo_rejects_an_instance_without_a_broker(tmp_path: Path) -> None:
+    with pytest.raises(LaunchError, match="has no Apache Pulsar"):
+        check_cluster(tmp_path)
+
+
+def test_demo_fails_unless_the_broker_holds_most_payloads() -> None:
+    assert not list(Payloads(postgres_bytes=1, pulsar_bytes=9, broker_bytes=10).problems())
+    assert list(Payloads(postgres_bytes=9, pulsar_bytes=1, broker_bytes=10).problems())
+    assert list(Payloads(postgres_bytes=1, pulsar_bytes=9, broker_bytes=8).problems())

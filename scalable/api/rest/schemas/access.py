@@ -1,5 +1,6 @@
 """Request and response types for tenants, namespaces, grants and tokens."""
 
+from collections.abc import Iterable
 from dataclasses import astuple
 from typing import Annotated, Any, Literal
 
@@ -16,8 +17,8 @@ from scalable.services.access.tokens import IssuedToken
 
 MIN_TTL_SECONDS = 0.001
 MAX_TTL_SECONDS = 100 * 366 * 24 * 3600
-Action = Literal["produce", "consume", "lookup", "admin"]
-Actions = Annotated[list[Action], Meta(min_length=1, max_length=4)]
+Action = Literal["produce", "consume", "lookup", "admin", "replicate"]
+Actions = Annotated[list[Action], Meta(min_length=1, max_length=5)]
 Permissions = dict[str, list[Action]]
 """The granted actions, by role."""
 CLUSTER = "standalone"
@@ -115,6 +116,12 @@ class NamesQuery(PageQuery):
     limit: Annotated[int, Meta(ge=1, le=MAX_NAMES_PAGE)] = 1_000
 
 
+class DeleteTenantQuery(Query):
+    """Pulsar's clients always send `force`. As in Pulsar by default, it does not delete any namespaces."""
+
+    force: bool = False
+
+
 class TenantInfoBody(Body):
     """A tenant's admin roles and allowed clusters (Pulsar's TenantInfo)."""
 
@@ -134,10 +141,14 @@ class NamespaceBody(Body):
 
 def parse_admin_roles(body: TenantInfoBody) -> list[str]:
     """Return the admin roles. Raises ClusterNotFound if the body names an unknown cluster."""
-    for cluster in body.allowed_clusters:
+    check_clusters(body.allowed_clusters)
+    return body.admin_roles
+
+
+def check_clusters(clusters: Iterable[str]) -> None:
+    for cluster in clusters:
         if cluster != CLUSTER:
             raise ClusterNotFound(cluster=cluster[:255], known=CLUSTER)
-    return body.admin_roles
 
 
 def serialize_tenant(record: TenantRecord) -> dict[str, Any]:

@@ -1,21 +1,23 @@
-"""Response types for segment and topic statistics (Pulsar's SegmentTopicStats and PIP-483)."""
+"""Response types for segment statistics (Pulsar's SegmentTopicStats)."""
 
 from typing import Any, Literal
 
 from scalable.api.core.parsing import Body
-from scalable.api.rest.schemas.autoscale import EffectivePolicyBody
 from scalable.api.rest.schemas.common import HashRangeBody, Identifier
-from scalable.api.rest.schemas.load import LoadsBody
-from scalable.api.rest.schemas.subscriptions import SubscriptionKind, TopicStatsBody
-from scalable.domain.autoscale.policy import EffectivePolicy
+from scalable.api.rest.schemas.subscriptions import SubscriptionKind
 from scalable.domain.load.rates import LoadRecord
 from scalable.domain.names import SegmentName
-from scalable.services.load.reports import TopicLoads
 from scalable.services.stats.segments import SegmentDetails, SegmentSubscription
 
 
+class SegmentConsumerBody(Body):
+    """The owner of a segment or of one of its entry buckets, or a connected queue consumer."""
+
+    consumer_name: str
+
+
 class SegmentSubscriptionStatsBody(Body):
-    """A subscription's state in one segment. `consumers` own the segment or one of its entry buckets."""
+    """A subscription's state in one segment. `consumers` are those that read the segment."""
 
     type: SubscriptionKind
     msg_backlog: int
@@ -23,7 +25,7 @@ class SegmentSubscriptionStatsBody(Body):
     backlog_size: int
     position: int
     end_offset: int
-    consumers: list[str]
+    consumers: list[SegmentConsumerBody]
 
 
 class SegmentStatsBody(Body):
@@ -99,17 +101,5 @@ def _serialize_subscription(entry: SegmentSubscription) -> dict[str, Any]:
         "backlogSize": entry.backlog_bytes,
         "position": entry.backlog.position,
         "endOffset": entry.backlog.end_offset,
-        "consumers": list(entry.consumers),
+        "consumers": [{"consumerName": name} for name in entry.consumers],
     }
-
-
-class ExtendedStatsBody(TopicStatsBody):
-    """Topic statistics, with the load of each active segment and the effective autoscale policy."""
-
-    load: LoadsBody
-    auto_scale_policy: EffectivePolicyBody
-
-
-def serialize_autoscale_stats(loads: TopicLoads, policy: EffectivePolicy) -> dict[str, Any]:
-    """Serialize the fields that PIP-483 adds to topic statistics."""
-    return {"load": loads.to_json(), "autoScalePolicy": policy.to_json()}

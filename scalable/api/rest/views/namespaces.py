@@ -7,9 +7,11 @@ from scalable.api.core.authentication import get_actor
 from scalable.api.core.endpoint import Endpoint
 from scalable.api.core.parsing import Query
 from scalable.api.rest.schemas.access import NamespaceBody
-from scalable.api.rest.views.base import EndpointView, parse_namespace
+from scalable.api.rest.schemas.pulsar_tools import NamespacePolicies, check_namespace_policies
+from scalable.api.rest.views.base import EndpointView, parse_body, parse_namespace
 from scalable.domain.access import Level, Permission
 from scalable.domain.errors import (
+    ClusterNotFound,
     NamespaceDeleting,
     NamespaceNotEmpty,
     NamespaceNotFound,
@@ -42,8 +44,10 @@ class NamespaceView(EndpointView):
             summary="Create a namespace if it does not exist",
             permission=Permission.ADMIN,
             level=Level.TENANT,
+            body=NamespacePolicies,
+            body_required=False,
             responses={204: None},
-            errors=(TenantNotFound, NamespaceProtected, NamespaceDeleting),
+            errors=(TenantNotFound, NamespaceProtected, NamespaceDeleting, ClusterNotFound),
         ),
         "DELETE": Endpoint(
             operation_id="deleteNamespace",
@@ -68,6 +72,7 @@ class NamespaceView(EndpointView):
         return Response(body)
 
     def put(self, request: Request, **path: str) -> Response:
+        check_namespace_policies(parse_body(request, NamespacePolicies, default={}))
         namespaces.create_namespace(**parse_namespace(path), actor=get_actor(request))
         return Response(status=204)
 

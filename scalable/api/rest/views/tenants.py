@@ -5,7 +5,13 @@ from rest_framework.response import Response
 
 from scalable.api.core.authentication import get_actor, get_subject
 from scalable.api.core.endpoint import Endpoint
-from scalable.api.rest.schemas.access import NamesQuery, TenantInfoBody, parse_admin_roles, serialize_tenant
+from scalable.api.rest.schemas.access import (
+    DeleteTenantQuery,
+    NamesQuery,
+    TenantInfoBody,
+    parse_admin_roles,
+    serialize_tenant,
+)
 from scalable.api.rest.views.base import EndpointView, parse_body
 from scalable.api.rest.views.topics import TOTAL_HEADER
 from scalable.domain.access import Level, Permission
@@ -75,6 +81,7 @@ class TenantView(EndpointView):
             operation_id="deleteTenant",
             summary="Delete an empty tenant",
             permission=Permission.SUPERUSER,
+            query=DeleteTenantQuery,
             responses={204: None},
             errors=(TenantNotFound, TenantProtected, TenantNotEmpty),
         ),

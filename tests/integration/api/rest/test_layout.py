@@ -188,7 +188,7 @@ def test_stats_include_load_and_effective_policy(rest: Rest, orders: Orders) -> 
     report(orders.free, [1.0] * 32)
     rest.call("POST", f"{PATH}/autoScalePolicy", {"maxSegments": 9})
     stats = rest.json(f"{PATH}/stats")
-    assert stats["load"] == rest.json(f"{PATH}/loads")
-    assert stats["load"]["segments"][str(orders.free)]["msgRateIn"] == 100.0
-    assert stats["autoScalePolicy"] == rest.json(f"{PATH}/autoScalePolicy/effective")
-    assert stats["autoScalePolicy"]["sources"]["maxSegments"] == "topic"
+    assert stats["loadKnown"] == rest.json(f"{PATH}/loads")["known"]
+    assert stats["layout"]["segments"][str(orders.free)]["load"]["msgRateIn"] == 100.0
+    assert stats["autoScale"] == rest.json(f"{PATH}/autoScalePolicy/effective")
+    assert stats["autoScale"]["sources"]["maxSegments"] == "topic"
