@@ -51,6 +51,7 @@ nav:
       - how-to/transactions.md
       - how-to/replicated-subscriptions.md
       - how-to/manage-topics.md
+      - how-to/migrate-from-pulsar.md
       - how-to/quotas.md
       - how-to/geo-replication.md
       - how-to/pulsar-storage.md
@@ -95,6 +96,7 @@ nav:
   - Design:
       - design/segment-dag.md
       - design/operations.md
+      - design/migration.md
       - design/storage.md
       - design/pulsar-storage.md
       - design/group-commit.md

@@ -418,6 +418,7 @@ REST_TAGS = (
     "Subscriptions",
     "Messages",
     "Transactions",
+    "Migrations",
     "Replication",
     "Load",
     "Nodes",

@@ -27,6 +27,7 @@ TRANSACTION_ABORT_SECONDS = 2.0
 TRANSACTION_DELETE_SECONDS = 15.0
 PROGRESS_SWEEP_SECONDS = 5.0
 ATTACHED_TICK_SECONDS = min(2.0, settings.SCALABLE_ATTACHED_POLL_SECONDS)
+MIGRATION_SECONDS = 2.0
 STATS_SECONDS = 10.0
 ROLL_UP_SECONDS = 20.0
 SPARK_SWEEP_SECONDS = 15.0
@@ -74,6 +75,7 @@ app.conf.beat_schedule = {
     "delete-expired-transactions": _every(TRANSACTION_DELETE_SECONDS, "delete_expired_transactions"),
     "sweep-replicated-subscriptions": _every(PROGRESS_SWEEP_SECONDS, "sweep_replicated_subscriptions"),
     "poll-attached-clusters": _every(ATTACHED_TICK_SECONDS, "poll_attached_clusters"),
+    "advance-migrations": _every(MIGRATION_SECONDS, "advance_migrations"),
     "collect-stats": _every(STATS_SECONDS, "collect_stats"),
     "roll-up-load-history": _every(ROLL_UP_SECONDS, "roll_up_load_history"),
     "sweep-spark-jobs": _every(SPARK_SWEEP_SECONDS, "sweep_spark_jobs"),

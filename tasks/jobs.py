@@ -16,6 +16,7 @@ from scalable.services.autoscale import evaluate as autoscaler
 from scalable.services.cluster import schedules
 from scalable.services.load import rollups
 from scalable.services.messaging import producers
+from scalable.services.migration import runner as migrations
 from scalable.services.operations import executor, recovery
 from scalable.services.peers import backlogs
 from scalable.services.quotas import sweep as quotas
@@ -202,6 +203,16 @@ def abort_failed_transactions() -> None:
 def delete_expired_transactions() -> None:
     """Delete the outcomes of old transactions, and unused labels."""
     transactions.delete_expired()
+
+
+@shared_task
+@skip_if_topics_disabled
+@skip_if_read_only
+@skip_if_running
+@periodic
+def advance_migrations() -> None:
+    """Copy, verify and cut over the Pulsar topics that are being migrated."""
+    migrations.advance_migrations()
 
 
 @shared_task

@@ -33,6 +33,7 @@ SIDEBAR = {
         Page("cluster", "Cluster", "server", needs_topics=False),
         Page("replication", "Replication", "globe"),
         Page("pulsar", "Pulsar clusters", "plug"),
+        Page("migrations", "Migrations", "import"),
         Page("tenants", "Tenants", "folder-tree", needs_topics=False),
         Page("access", "Access", "key-round", needs_topics=False),
         Page("audit", "Audit log", "scroll-text", needs_topics=False),

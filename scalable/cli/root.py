@@ -16,6 +16,7 @@ from scalable.cli.commands import (
     consume,
     jobs,
     messages,
+    migrations,
     namespaces,
     nodes,
     operations,
@@ -148,6 +149,7 @@ command.add_command(consume.consume)
 command.add_command(cluster.cluster)
 command.add_command(schedules.schedules)
 command.add_command(jobs.jobs)
+command.add_command(migrations.migrations)
 command.add_command(transactions.transactions)
 command.add_command(messages.messages)
 command.add_command(namespaces.namespaces)

@@ -36,6 +36,8 @@ class Permission(StrEnum):
     CONSUME = "consume"
     LOOKUP = "lookup"
     ADMIN = "admin"
+    REPLICATE = "replicate"
+    """Configure replication, and write messages on behalf of a peer. Admin does not imply it."""
     SUPERUSER = "superuser"
     SYSTEM = "system"
     OBSERVE = "observe"
@@ -44,13 +46,16 @@ class Permission(StrEnum):
     """Held by any authenticated caller. For responses that are not sensitive or are filtered per caller."""
 
 
-GRANTABLE = frozenset({Permission.PRODUCE, Permission.CONSUME, Permission.LOOKUP, Permission.ADMIN})
+GRANTABLE = frozenset(
+    {Permission.PRODUCE, Permission.CONSUME, Permission.LOOKUP, Permission.ADMIN, Permission.REPLICATE}
+)
 
 _IMPLIED = {
     Permission.PRODUCE: frozenset({Permission.PRODUCE, Permission.LOOKUP}),
     Permission.CONSUME: frozenset({Permission.CONSUME, Permission.LOOKUP}),
     Permission.LOOKUP: frozenset({Permission.LOOKUP}),
-    Permission.ADMIN: GRANTABLE,
+    Permission.ADMIN: GRANTABLE - {Permission.REPLICATE},
+    Permission.REPLICATE: frozenset({Permission.REPLICATE, Permission.LOOKUP}),
 }
 
 
@@ -123,5 +128,5 @@ def allowed(subject: Subject, permission: Permission, scope: Scope, grants: Gran
 
 
 def implied(actions: frozenset[Permission]) -> frozenset[Permission]:
-    """Expand granted permissions: admin implies all grantable ones; produce and consume imply lookup."""
+    """Expand granted permissions: admin implies produce and consume, and all of them imply lookup."""
     return frozenset().union(*(_IMPLIED[action] for action in actions))

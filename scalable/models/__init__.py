@@ -13,6 +13,7 @@ from scalable.models.controller import ControllerLease, Node
 from scalable.models.jobs import SparkJob
 from scalable.models.load import LoadProgress, LoadRollup, LoadWatermark, PendingRollup, SegmentLoad
 from scalable.models.login_links import LoginLink
+from scalable.models.migration import MigrationPage, TopicMigration
 from scalable.models.operations import Operation, OperationClaim
 from scalable.models.origins import ReplicationSource
 from scalable.models.peers import Installation, Peer, ReplicationGap, ReplicationLink, ReplicationRule
@@ -41,6 +42,7 @@ __all__ = [
     "LoadRollup",
     "LoadWatermark",
     "LoginLink",
+    "MigrationPage",
     "Namespace",
     "Node",
     "Operation",
@@ -66,6 +68,7 @@ __all__ = [
     "Tenant",
     "Topic",
     "TopicDelta",
+    "TopicMigration",
     "TopicStats",
     "TopicTombstone",
 ]

@@ -5,7 +5,7 @@ from django.db import models
 from django.db.models import F, Q, Value
 from django.db.models.functions import MD5, Concat
 
-ACTIONS = ["produce", "consume", "lookup", "admin"]
+ACTIONS = ["produce", "consume", "lookup", "admin", "replicate"]
 
 
 class Tenant(models.Model):
@@ -34,7 +34,7 @@ class Grant(models.Model):
     namespace = models.CharField(max_length=255, default="", blank=True)
     topic = models.CharField(max_length=255, default="", blank=True)
     role = models.CharField(max_length=255)
-    actions = ArrayField(models.CharField(max_length=8))
+    actions = ArrayField(models.CharField(max_length=16))
     created_at = models.DateTimeField()
 
     class Meta:

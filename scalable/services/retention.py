@@ -21,11 +21,13 @@ from scalable.domain.errors import (
     TopicNotFound,
 )
 from scalable.domain.names import SegmentName
+from scalable.domain.peers import GapCause, is_reserved
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.topics.layout import Layout, Segment
 from scalable.domain.topics.pruning import MAX_PAUSE_INTERVALS, Pruning, pause_seconds, prune_oldest
 from scalable.domain.topics.retention import is_past_retention
 from scalable.metadata.clock import database_now, milliseconds
+from scalable.metadata.peers import gaps, links
 from scalable.metadata.subscriptions import subscriptions
 from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
 from scalable.metadata.topics import operations, topics
@@ -82,8 +84,10 @@ class Constraints:
         """Return the offset below which messages can be deleted.
 
         Without a retention period or any subscription, messages are kept for the first subscriber.
+        Replication does not count as a subscriber.
         """
-        if self.retention_seconds < 0:
+        is_unsubscribed = all(is_reserved(holder.name) for holder in self.holders)
+        if self.retention_seconds < 0 or (self.retention_seconds == 0 and is_unsubscribed):
             return 0
         points = [self._needed_from(cursor) if cursor else 0 for cursor in self._cursors(segment)]
         if self.retention_seconds > 0:
@@ -221,9 +225,18 @@ def prune_segment(*, incarnation: int, segment_id: int, force: bool = False) -> 
                 problem="it has unacknowledged or uncommitted messages or is within its retention period",
             )
         _remove_segments(topic, Pruning(layout, (segment,)))
+        _record_replication_gaps(incarnation, segment_id)
         name = SegmentName(topic.name, segment.hash_range, segment_id)
         audit_log.record("segment.delete", f"{topic.name}/segments/{name.descriptor}")
     _finish(incarnation, (segment_id,))
+
+
+def _record_replication_gaps(incarnation: int, segment_id: int) -> None:
+    for link in links.lock_for_topic(incarnation):
+        for cursor in get_storage().backlogs(incarnation=incarnation, subscription=link.subscription):
+            if cursor.segment_id == segment_id and (count := cursor.end_offset - cursor.next_offset):
+                detail = f"Segment {segment_id} was deleted before it was replicated."
+                gaps.record_gap(link.link_id, GapCause.DROPPED, messages=count, detail=detail)
 
 
 def _prunable(layout: Layout, constraints: Constraints) -> Pruning:

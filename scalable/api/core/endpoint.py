@@ -20,6 +20,7 @@ from scalable.domain.errors import (
     MessageTooLarge,
     ReadOnly,
     ScalableError,
+    SubscriptionReserved,
     TooManyRequests,
     Unauthenticated,
     Unavailable,
@@ -38,6 +39,7 @@ COMMON_ERRORS: tuple[type[ScalableError], ...] = (
     Internal,
     Unavailable,
     ReadOnly,
+    SubscriptionReserved,
 )
 """Errors that any endpoint can return."""
 

@@ -37,6 +37,7 @@ PAGE_PERMISSIONS: Mapping[str, Permission] = {
     "tenants": Permission.AUTHENTICATED,
     "docs": Permission.AUTHENTICATED,
     "watch": Permission.AUTHENTICATED,
+    "migrations": Permission.SUPERUSER,
     "schedules": Permission.SUPERUSER,
     "cluster": Permission.SUPERUSER,
     "pulsar": Permission.SUPERUSER,

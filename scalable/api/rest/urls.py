@@ -13,6 +13,7 @@ from scalable.api.rest.views import (
     jobs,
     load,
     messages,
+    migration,
     namespaces,
     nodes,
     operations,
@@ -79,7 +80,13 @@ urlpatterns: list[URLPattern] = [
     path(f"{TOPIC}/locate", topics.LocateView.as_view(), name="locate"),
     path(f"{TOPIC}/lineage", topics.LineageView.as_view(), name="lineage"),
     path(f"{TOPIC}/prunedSegments", topics.PrunedSegmentsView.as_view(), name="pruned-segments"),
-    path(f"{TOPIC}/migrate", topics.MigrateView.as_view(), name="migrate"),
+    # Migrations from Pulsar
+    path(f"{TOPIC}/migrate", migration.MigrateView.as_view(), name="migrate"),
+    path(f"{TOPIC}/migration", migration.MigrationView.as_view(), name="migration"),
+    path(f"{TOPIC}/migration/cutOver", migration.CutOverView.as_view(), name="cut-over-migration"),
+    path(f"{TOPIC}/migration/resume", migration.ResumeMigrationView.as_view(), name="resume-migration"),
+    path(f"{TOPIC}/migration/cancel", migration.CancelMigrationView.as_view(), name="cancel-migration"),
+    path("admin/v2/scalable-migrations", migration.MigrationsView.as_view(), name="migrations"),
     # Splits, merges and rebuckets
     path(f"{TOPIC}/split/<str:segment_id>", operations.SplitView.as_view(), name="split"),
     path(f"{TOPIC}/merge", operations.MergeView.as_view(), name="merge"),

@@ -9,7 +9,7 @@ from scalable.client.admin import results
 from scalable.client.admin.http import Json, RestClient, join_path, page_items, topic_path
 from scalable.domain.names import TopicName
 
-Action = Literal["produce", "consume", "lookup", "admin"]
+Action = Literal["produce", "consume", "lookup", "admin", "replicate"]
 Permissions = dict[str, list[Action]]
 
 TENANT_ROOT = "/admin/v2/tenants"

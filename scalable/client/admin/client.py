@@ -17,6 +17,7 @@ from scalable.client.admin.http import LOAD_ROOT, ROOT, Json, decode_body, join_
 from scalable.client.admin.jobs import JobAdmin
 from scalable.client.admin.layout import LayoutAdmin
 from scalable.client.admin.messages import MessageAdmin
+from scalable.client.admin.migration import MigrationAdmin
 from scalable.client.admin.peers import PeerAdmin
 from scalable.client.admin.quotas import QuotaAdmin
 from scalable.client.admin.scaling import ScalingAdmin
@@ -79,6 +80,7 @@ class Admin(
     TopologyAdmin,
     SegmentAdmin,
     MessageAdmin,
+    MigrationAdmin,
     JobAdmin,
     TransactionAdmin,
     ClusterAdmin,

@@ -1210,3 +1210,54 @@ class Attachment(TypedDict):
     stale: bool
     polledAtMs: int | None
     error: str | None
+
+
+class MigrationSummary(TypedDict):
+    """What a migration creates. `producers` and `consumers` are connected to the source."""
+
+    topic: str
+    source: str
+    segments: int
+    subscriptions: dict[str, Literal["STREAM", "KEY_SHARED", "QUEUE"]]
+    producers: int
+    consumers: int
+    warnings: list[str]
+
+
+class MigrationPreview(MigrationSummary):
+    """The result of a dry run. A Pulsar entry can hold many messages."""
+
+    partitions: int
+    entries: int
+    sizeBytes: int
+
+
+class MigrationPartition(TypedDict):
+    """The progress of one partition. Its number is also the id of its parent segment."""
+
+    partition: int
+    copiedEntries: int
+    remainingEntries: int
+    copiedMessages: int
+    copiedBytes: int
+    verifiedMessages: int
+
+
+class MigrationError(TypedDict):
+    """The reason why a migration's last step failed, and the remedy."""
+
+    reason: str
+    code: str
+    fields: dict[str, Any]
+    hint: str
+
+
+class Migration(MigrationSummary):
+    """A migration of a Pulsar topic. If it is `blocked`, it waits to be resumed or cancelled."""
+
+    state: Literal["COPYING", "READY", "VERIFYING", "TERMINATING", "COMPLETED", "CANCELLED"]
+    blocked: bool
+    error: MigrationError | None
+    partitions: list[MigrationPartition]
+    createdAtMs: int
+    endedAtMs: int | None

@@ -50,6 +50,15 @@ from scalable.domain.errors.messaging import (
     TooManyRequests,
     Unauthenticated,
 )
+from scalable.domain.errors.migration import (
+    CopyMismatch,
+    MigrationNotFound,
+    MigrationStateConflict,
+    SourceInUse,
+    SourceNotFound,
+    SourceNotMigratable,
+    TopicMigrating,
+)
 from scalable.domain.errors.origins import ReplicationConflict, ReplicationRejected
 from scalable.domain.errors.peers import (
     CredentialUnreadable,
@@ -154,6 +163,7 @@ __all__ = [
     "CheckpointSuperseded",
     "ClusterNotFound",
     "ConsumerStalled",
+    "CopyMismatch",
     "CredentialUnreadable",
     "CrossSiteRequest",
     "CursorInUse",
@@ -190,6 +200,8 @@ __all__ = [
     "MalformedLoadReport",
     "MalformedPolicy",
     "MessageTooLarge",
+    "MigrationNotFound",
+    "MigrationStateConflict",
     "NamespaceDeleting",
     "NamespaceNotEmpty",
     "NamespaceNotFound",
@@ -236,6 +248,9 @@ __all__ = [
     "SegmentsNotAdjacent",
     "SegmentsProtected",
     "SessionSuperseded",
+    "SourceInUse",
+    "SourceNotFound",
+    "SourceNotMigratable",
     "StoredBatchLost",
     "StreamBroken",
     "SubscriptionInUse",
@@ -254,6 +269,7 @@ __all__ = [
     "TopicDeleted",
     "TopicExists",
     "TopicInUse",
+    "TopicMigrating",
     "TopicNotAttached",
     "TopicNotFound",
     "TopicNotManaged",

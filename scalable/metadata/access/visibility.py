@@ -31,9 +31,14 @@ class TopicSelector:
 
 def list_namespaces(scopes: Collection[Scope] | None, *, search: str, limit: int, offset: int) -> list[str]:
     """Return a page of the namespaces that overlap a scope, as `tenant/namespace`."""
-    rows = Namespace.objects.all() if scopes is None else _overlapping(scopes)
+    rows = namespaces(scopes)
     matches = rows.annotate(path=_path()).filter(path__icontains=search).order_by("tenant", "name")
     return [str(row) for row in matches[offset : offset + limit]]
+
+
+def namespaces(scopes: Collection[Scope] | None) -> QuerySet[Namespace]:
+    """Return the namespaces that overlap a scope."""
+    return Namespace.objects.all() if scopes is None else _overlapping(scopes)
 
 
 def topics(scopes: Collection[Scope] | None, namespace: NamespaceName | None = None) -> QuerySet[Topic]:

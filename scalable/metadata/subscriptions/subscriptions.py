@@ -13,6 +13,7 @@ from django.db.models import Exists, OuterRef
 
 from scalable.domain.errors import SubscriptionNotFound, SubscriptionTypeMismatch, TopicNotFound
 from scalable.domain.names import TopicName
+from scalable.domain.peers import is_reserved
 from scalable.domain.subscriptions.assignment import BucketKey, SubscriptionType
 from scalable.domain.subscriptions.ownership import Ownership
 from scalable.domain.topics.layout import Layout
@@ -217,7 +218,7 @@ def delete(subscription_id: int) -> None:
     row = rows.select_for_update().first()
     rows.delete()
     if row is not None:
-        if row.holds_pruning:
+        if row.holds_pruning and not is_reserved(row.name):
             Topic.objects.filter(pk=row.topic_id).update(unsubscribed_at=ClockTimestamp())
         mark_active_on_commit(row.topic_id)
         evaluations.schedule(row.topic_id)  # The topic's consumer count changed.

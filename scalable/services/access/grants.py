@@ -5,13 +5,13 @@ from collections.abc import Collection
 from django.conf import settings
 from django.db import transaction
 
-from scalable.domain.access import GRANTABLE, Permission, Scope, validate_role
+from scalable.domain.access import GRANTABLE, Permission, Scope, Subject, validate_role
 from scalable.domain.errors import AccessQuotaExceeded, InvalidParameter, NamespaceDeleting, TenantProtected
 from scalable.domain.names import validate_part
 from scalable.metadata.access import grants as metadata
 from scalable.metadata.access import tenants
 from scalable.metadata.topics import namespaces
-from scalable.services.access import acl_cache
+from scalable.services.access import acl_cache, authorization
 from scalable.services.audit import log as audit_log
 
 ROLES_PER_SCOPE = 1_000
@@ -42,6 +42,13 @@ def effective_grants(*, scope: Scope) -> dict[str, frozenset[Permission]]:
 def search_grants(*, search: str, limit: int, offset: int = 0) -> tuple[list[metadata.GrantRecord], int]:
     """Return a page of the grants whose role or scope contains `search`, and their total."""
     return metadata.page(search=search, limit=limit, offset=offset)
+
+
+def check_grantor(*, subject: Subject, scope: Scope, role: str, actions: Collection[str]) -> None:
+    """Raise Forbidden if the subject lacks `replicate` and would add it to a role's grant."""
+    permission = Permission.REPLICATE
+    if permission in actions and permission not in metadata.grants_at(scope).get(role, ()):
+        authorization.require(subject=subject, permission=permission, scope=scope)
 
 
 def grant(*, scope: Scope, role: str, actions: Collection[str], actor: str) -> None:

@@ -1,6 +1,7 @@
 """Create, read and delete topics, and change their properties and autoscale policies."""
 
 from collections.abc import Mapping
+from datetime import datetime
 from typing import Any
 
 from django.conf import settings
@@ -22,6 +23,7 @@ from scalable.metadata.topics.topics import TopicRecord
 from scalable.services.access import grants
 from scalable.services.audit import log as audit_log
 from scalable.services.clients import describe_clients
+from scalable.services.peers import links
 from scalable.services.policies.autoscale import resolve
 from scalable.services.policies.retention import extend_default_retention
 from scalable.services.topics.provisioning import create_stores, delete_stores
@@ -38,6 +40,7 @@ __all__ = [
     "ensure_topic",
     "get_auto_scale_policy",
     "get_topic",
+    "insert_topic",
     "list_summaries",
     "list_topics",
     "remove_auto_scale_policy",
@@ -56,36 +59,63 @@ def create_topic(
 ) -> TopicRecord:
     """Create a topic whose initial segments divide the hash space evenly.
 
-    Raises NamespaceNotFound, NamespaceDeleting, TopicExists or InvalidInitialSegments. If `recreate` is
-    false and a topic with this name was deleted, raises TopicDeleted.
+    Raises NamespaceNotFound, NamespaceDeleting, TopicExists, TopicMigrating or InvalidInitialSegments. If
+    `recreate` is false and a topic with this name was deleted, raises TopicDeleted.
     """
     with transaction.atomic():
         now = database_now()
         layout = Layout.initial(
             initial_segments, milliseconds(now), bucket_budget=settings.SCALABLE_ENTRY_BUCKET_BUDGET
         )
-        topic = metadata.insert(name=name, layout=layout, properties=properties or {}, created_at=now)
-        # Check after the insert, which succeeds only once a concurrent deletion has committed.
-        if tombstones.delete(name) and not recreate:
-            raise TopicDeleted(topic=str(name))
-        create_stores(topic, layout.active)
-        has_marker = (properties or {}).get(dead_letters.TOPIC_PROPERTY) == "true"
-        if has_marker or dead_letters.is_dead_letter_topic(name):
-            extend_default_retention(incarnation=topic.incarnation, seconds=dead_letters.RETENTION_SECONDS)
-        audit_log.record(
-            "topic.create",
-            name,
+        return insert_topic(
+            name=name,
+            layout=layout,
+            properties=properties or {},
+            created_at=now,
+            recreate=recreate,
             actor=actor,
-            after={"segments": initial_segments, "properties": dict(properties or {})},
         )
-        events.publish(events.NamespaceChanged(name.tenant, name.namespace))
+
+
+def insert_topic(
+    *,
+    name: TopicName,
+    layout: Layout,
+    properties: Mapping[str, str],
+    created_at: datetime,
+    recreate: bool = True,
+    incarnation: int | None = None,
+    actor: str,
+) -> TopicRecord:
+    """Like `create_topic`, for any layout and in the caller's transaction.
+
+    The stores of sealed segments must already exist under a reserved `incarnation`.
+    """
+    topic = metadata.insert(
+        name=name, layout=layout, properties=properties, created_at=created_at, incarnation=incarnation
+    )
+    # Check after the insert, which succeeds only once a concurrent deletion has committed.
+    if tombstones.delete(name) and not recreate:
+        raise TopicDeleted(topic=str(name))
+    create_stores(topic, layout.active)
+    links.create_links(topic)
+    has_marker = properties.get(dead_letters.TOPIC_PROPERTY) == "true"
+    if has_marker or dead_letters.is_dead_letter_topic(name):
+        extend_default_retention(incarnation=topic.incarnation, seconds=dead_letters.RETENTION_SECONDS)
+    audit_log.record(
+        "topic.create",
+        name,
+        actor=actor,
+        after={"segments": len(layout.active), "properties": dict(properties)},
+    )
+    events.publish(events.NamespaceChanged(name.tenant, name.namespace))
     return topic
 
 
 def ensure_topic(*, name: TopicName, actor: str) -> int:
     """Return a topic's incarnation, creating the topic with one segment if it has never existed.
 
-    Raises TopicNotFound, NamespaceNotFound or NamespaceDeleting.
+    Raises TopicNotFound, TopicMigrating, NamespaceNotFound or NamespaceDeleting.
     """
     try:
         return create_topic(name=name, recreate=False, actor=actor).incarnation
@@ -135,11 +165,12 @@ def delete_topic(
 ) -> None:
     """Delete a topic and its messages.
 
-    Clients and unfinished operations block the deletion unless `force` is set. If `incarnation` is set, the
-    topic must match it. The stores are deleted in batches after the commit, and `sweep_stores` finishes
-    that after a crash.
+    Clients, unfinished operations and unreplicated messages block the deletion unless `force` is set. If
+    `incarnation` is set, the topic must match it. The stores are deleted in batches after the commit, and
+    `sweep_stores` finishes that after a crash.
 
-    Raises TopicNotFound, SegmentsProtected, EpochMismatch, TopicInUse, SegmentClaimed or TopicDeleted.
+    Raises TopicNotFound, SegmentsProtected, EpochMismatch, TopicInUse, SegmentClaimed, ReplicationPending or
+    TopicDeleted.
     """
     with transaction.atomic():
         topic = metadata.lock_to_delete(name)
@@ -155,6 +186,7 @@ def delete_topic(
             raise SegmentClaimed(
                 segment_id=running[0].plan.parent_ids[0], operation_id=running[0].operation_id
             )
+        links.prepare_deletion(topic, force=force)
         metadata.delete(topic.incarnation)
         tombstones.insert(name)
         grants.delete_within(scope=Scope(name.tenant, name.namespace, name.name))

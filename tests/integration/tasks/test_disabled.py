@@ -25,6 +25,7 @@ NON_TOPIC_TASKS = {
     "daily_load_report",
 }
 SKIPPED_IF_READ_ONLY = [
+    "advance_migrations",
     "autoscale_tick",
     "daily_load_report",
     "evaluate",

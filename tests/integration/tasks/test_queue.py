@@ -75,6 +75,7 @@ def test_beat_schedules_only_registered_tasks() -> None:
                 "sweep_replicated_subscriptions",
                 "abort_failed_transactions",
                 "delete_expired_transactions",
+                "advance_migrations",
             ),
         )
     }

@@ -7,7 +7,13 @@ from scalable.domain.access import Level, Permission, Scope
 from scalable.services.access import authorization, grants, tenants, tokens
 
 NAMESPACE = Scope("public", "default")
-GRANTED = {"producer": "produce", "consumer": "consume", "reader": "lookup", "namespace admin": "admin"}
+GRANTED = {
+    "producer": "produce",
+    "consumer": "consume",
+    "reader": "lookup",
+    "namespace admin": "admin",
+    "peer": "replicate",
+}
 VALID = frozenset({*GRANTED, "tenant admin", "other tenant", "outsider", "superuser", "system"})
 INVALID = ("nobody", "forger", "expired", "revoked")
 
@@ -15,8 +21,9 @@ _ADMINS = {"namespace admin", "tenant admin", "superuser"}
 AUTHORIZED: Mapping[Permission, frozenset[str]] = {
     Permission.PRODUCE: frozenset({"producer", *_ADMINS}),
     Permission.CONSUME: frozenset({"consumer", *_ADMINS}),
-    Permission.LOOKUP: frozenset({"producer", "consumer", "reader", *_ADMINS, "system"}),
+    Permission.LOOKUP: frozenset({"producer", "consumer", "reader", "peer", *_ADMINS, "system"}),
     Permission.ADMIN: frozenset(_ADMINS),
+    Permission.REPLICATE: frozenset({"peer", "superuser"}),
     Permission.SUPERUSER: frozenset({"superuser"}),
     Permission.SYSTEM: frozenset({"system"}),
     Permission.OBSERVE: frozenset({"superuser", "system"}),

@@ -25,6 +25,10 @@ from launch.services import web_spec
 from launch.tls import Tls
 from scalable.client import Admin, AsyncProducer
 from scalable.client.connection import ConnectionLost
+from scalable.domain.errors import PeerInvalid
+from scalable.domain.names import NamespaceName
+from scalable.services.peers.connection import PeerConnection
+from scalable.services.peers.remote import RemotePeer
 from scalable.wire.tls import client_context
 from spark.connector.options import source_options
 from spark.connector.source import TopicReader
@@ -153,6 +157,15 @@ async def test_mutual_tls_requires_trusted_client_certificate(
     for certificate in (None, foreign):
         with pytest.raises((httpx.TransportError, ssl.SSLError)):
             await get_status(certificate)
+
+    def check_as_peer(*files: Path) -> None:
+        connection = PeerConnection(url, token("admin"), *(file.read_text() for file in files))
+        RemotePeer("west", connection).check_scope(NamespaceName("public", "default"))
+
+    check_as_peer(authority.file, client.cert, client.key)
+    for incomplete in ([], [authority.file]):
+        with pytest.raises(PeerInvalid, match="request failed"):
+            check_as_peer(*incomplete)
 
 
 @pytest.mark.parametrize("encrypted", [True, False])

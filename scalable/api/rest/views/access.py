@@ -6,7 +6,7 @@ from typing import Any
 from rest_framework.request import Request
 from rest_framework.response import Response
 
-from scalable.api.core.authentication import get_actor
+from scalable.api.core.authentication import get_actor, get_subject
 from scalable.api.core.endpoint import Endpoint, NoQuery
 from scalable.api.core.parsing import Query
 from scalable.api.rest.schemas.access import (
@@ -101,7 +101,9 @@ class RolePermissionsView(EndpointView):
 
     def post(self, request: Request, **path: str) -> Response:
         actions: list[Any] = parse_body(request, Actions)
-        grants.grant(scope=_parse_scope(path), role=path["role"], actions=actions, actor=get_actor(request))
+        scope = _parse_scope(path)
+        grants.check_grantor(subject=get_subject(request), scope=scope, role=path["role"], actions=actions)
+        grants.grant(scope=scope, role=path["role"], actions=actions, actor=get_actor(request))
         return Response(status=204)
 
     def delete(self, request: Request, **path: str) -> Response:

@@ -10,7 +10,6 @@ from rest_framework.response import Response
 
 from scalable.api.core.authentication import get_actor
 from scalable.api.core.endpoint import Endpoint
-from scalable.api.core.parsing import Query
 from scalable.api.rest.schemas.common import EpochQuery, PageQuery
 from scalable.api.rest.schemas.topics import (
     CreateTopicQuery,
@@ -39,12 +38,13 @@ from scalable.domain.errors import (
     InvalidParameter,
     NamespaceDeleting,
     NamespaceNotFound,
-    NotSupported,
+    ReplicationPending,
     SegmentClaimed,
     SegmentsProtected,
     TopicDeleted,
     TopicExists,
     TopicInUse,
+    TopicMigrating,
     TopicNotFound,
 )
 from scalable.domain.keyspace import key_hash
@@ -118,7 +118,14 @@ class TopicView(EndpointView):
             body=Properties,
             body_required=False,
             responses={204: None},
-            errors=(NamespaceNotFound, NamespaceDeleting, TopicExists, TopicDeleted, InvalidInitialSegments),
+            errors=(
+                NamespaceNotFound,
+                NamespaceDeleting,
+                TopicExists,
+                TopicMigrating,
+                TopicDeleted,
+                InvalidInitialSegments,
+            ),
         ),
         "GET": Endpoint(
             operation_id="getTopic",
@@ -137,6 +144,7 @@ class TopicView(EndpointView):
                 TopicNotFound,
                 TopicDeleted,
                 TopicInUse,
+                ReplicationPending,
                 SegmentsProtected,
                 SegmentClaimed,
                 EpochMismatch,
@@ -349,28 +357,3 @@ def _parse_hash(query: LocateQuery) -> int:
     if query.hash is not UNSET:
         return query.hash
     return key_hash(str(query.key))
-
-
-class MigrateQuery(Query):
-    """`force` is accepted for Pulsar compatibility."""
-
-    force: bool = False
-
-
-class MigrateView(EndpointView):
-    """Pulsar's endpoint for converting a regular topic. It always returns 501."""
-
-    tag = "Topics"
-    endpoints = {
-        "POST": Endpoint(
-            operation_id="migrate",
-            summary="Migrate a regular Pulsar topic (not supported)",
-            permission=Permission.ADMIN,
-            query=MigrateQuery,
-            responses={},
-            errors=(NotSupported,),
-        ),
-    }
-
-    def post(self, request: Request, **path: str) -> Response:
-        raise NotSupported(action=f"migrate {parse_topic(path)}", needs="a Pulsar backend")

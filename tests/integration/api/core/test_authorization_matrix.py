@@ -25,7 +25,7 @@ from tests.support.ws.communicator import Session, socket_scope
 
 PUBLIC = {"livez", "readyz"}
 PAGES = {"webui", "admin"}
-AUTHORIZED_STATUSES = {200, 202, 204, 400, 404, 409, 412, 501}
+AUTHORIZED_STATUSES = {200, 202, 204, 400, 404, 409, 412}
 PARTS = {
     "tenant": "public",
     "namespace": "default",

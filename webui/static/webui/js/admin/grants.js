@@ -29,8 +29,8 @@ export function openGrant({ role, scope, actions = [] } = {}) {
       },
       {
         name: "actions", label: "Permissions", type: "checkboxes", value: actions, parse: parseActions,
-        options: { lookup: "lookup", produce: "produce", consume: "consume", admin: "admin" },
-        help: "Lookup shows topics and their stats, but no messages. Produce and consume include lookup. Admin allows everything.",
+        options: { lookup: "lookup", produce: "produce", consume: "consume", admin: "admin", replicate: "replicate" },
+        help: "Lookup shows topics and their stats, but no messages. Produce and consume include lookup. Admin allows everything except replication.",
       },
     ],
     request: (grant) => ({ method: "POST", path: scopePath(grant.scope, "permissions", grant.role), body: grant.actions }),

@@ -1,6 +1,6 @@
 /** Dialogs that create, move and delete a subscription. */
 
-import { actionDialog, api, button, facts, format, h, params, parseName } from "../kit/index.js";
+import { actionDialog, api, button, facts, format, h, pageUrl, params, parseName, pill } from "../kit/index.js";
 import { topic } from "./store.js";
 
 const MAX_PREVIEWED_SEGMENTS = 8;
@@ -27,27 +27,55 @@ export function openCreateSubscription(exists) {
         options: { STREAM: "Stream: in key order", QUEUE: "Queue: unordered, with redelivery", CHECKPOINT: "Checkpoint: the application stores its position" },
       },
       { name: "keyShared", label: "Key-shared", type: "checkbox", help: "Let several consumers share a segment by key.", when: ({ type }) => type === "STREAM" },
+      { name: "replicated", label: "Replicated", type: "checkbox", help: "Share its progress with the topic's peers.", when: ({ type }) => type !== "CHECKPOINT" },
       { name: "start", label: "Start from", type: "select", options: { earliest: "The oldest retained message", latest: "The next new message", time: "A date and time" } },
       timeField,
     ],
-    request: ({ name, type, keyShared, start, timestamp }) => ({
-      method: "PUT", path: topic.path("subscriptions", name), query: { type, keyShared, timestamp, initialPosition: timestamp ? null : start },
+    request: ({ name, type, keyShared, replicated, start, timestamp }) => ({
+      method: "PUT", path: topic.path("subscriptions", name), query: { type, keyShared, replicated, timestamp, initialPosition: timestamp ? null : start },
     }),
-    cli: ({ name, type, keyShared, start, timestamp }) =>
-      command("create", name, "--type", type, "--from", timestamp ? isoTime(timestamp) : start, ...(keyShared ? ["--key-shared"] : [])),
+    cli: ({ name, type, keyShared, replicated, start, timestamp }) =>
+      command("create", name, "--type", type, "--from", timestamp ? isoTime(timestamp) : start, ...(keyShared ? ["--key-shared"] : []), ...(replicated ? ["--replicated"] : [])),
     successMessage: "Created the subscription.",
     onSuccess: (_, { name }) => params.set({ subscription: name }),
   });
 }
 
-export function subscriptionButtons({ name, type }) {
+/** Whether the subscription holds the backlog for a peer. */
+export const isReserved = (name) => name.startsWith("__replication.");
+
+export function subscriptionButtons({ name, type }, replication) {
+  if (isReserved(name)) return button("Manage replication", { icon: "globe", href: pageUrl("replication") });
   const move = { permission: "consume", disabledReason: type === "CHECKPOINT" && "The application sets the position of a checkpoint group." };
   return [
+    replication?.replicated && pill("Replicated", "accent"),
+    replication?.conflict && pill("Replication conflict", "danger"),
+    replication && type !== "CHECKPOINT" && button("Replication…", { icon: "globe", onclick: () => openReplication(name, replication) }),
     button("Reset…", { ...move, icon: "rotate-ccw", onclick: () => openReset(name) }),
     button("Skip…", { ...move, icon: "skip-forward", onclick: () => openSkip(name) }),
     button("Clear backlog…", { ...move, icon: "eraser", onclick: () => openClear(name) }),
     button("Delete…", { permission: "consume", icon: "trash-2", variant: "danger", onclick: () => openDelete(name) }),
   ];
+}
+
+function openReplication(name, { replicated, createdByPeer, exchangedAtMs, conflict }) {
+  actionDialog({
+    title: `Replication of ${name}`,
+    submitLabel: "Save",
+    permission: "consume",
+    description: facts({
+      "Created by": createdByPeer ? "A peer" : "This installation",
+      "Last exchange": exchangedAtMs ? format.relative(exchangedAtMs) : "Never",
+      ...(conflict && { Conflict: conflict }),
+    }),
+    fields: [{
+      name: "enabled", label: "Replicated", type: "checkbox", value: replicated,
+      help: "Share its progress with the topic's peers, so that consumers can move between the installations.",
+    }],
+    request: ({ enabled }) => ({ method: enabled ? "PUT" : "DELETE", path: topic.path("subscriptions", name, "replication") }),
+    cli: ({ enabled }) => ["subscriptions", "replication", enabled ? "enable" : "disable", topic.name, "--subscription", name],
+    successMessage: `Saved ${name}.`,
+  });
 }
 
 function openReset(name) {

@@ -1,0 +1,1 @@
+"""The demo and the soak test of geo-replication. Both run two temporary installations."""

@@ -1,0 +1,1 @@
+"""Queries for peers and for the configuration and status of replication."""

@@ -1,0 +1,1 @@
+"""Register peers, choose the topics to replicate, and watch their backlogs."""

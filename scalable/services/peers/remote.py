@@ -1,0 +1,177 @@
+"""Check and configure a peer through its REST API. Call it outside database transactions."""
+
+import ssl
+import time
+from dataclasses import dataclass
+from typing import TypeVar
+from urllib.parse import urlsplit
+
+import httpx
+import msgspec
+
+from scalable.client.admin.peers import INSTALLATION_PATH, PEERS_PATH, rule_path
+from scalable.client.admin.tenants import namespace_path
+from scalable.client.credentials import validate_token
+from scalable.domain.access import Permission
+from scalable.domain.errors import PeerInvalid, ReplicationNotFound, TopicNotFound
+from scalable.domain.peers import ReplicationScope
+from scalable.metadata.peers.installation import get_installation
+from scalable.services.peers.connection import PeerConnection
+
+T = TypeVar("T")
+
+TIMEOUT_SECONDS = 12
+MAX_RESPONSE_BYTES = 4 * 2**20
+_CHECK_URL = "Use the URL of the peer's nodes, such as https://topics.example.com."
+_GRANT = "On the peer, grant the replicate permission to the token's role."
+
+
+class _Installation(msgspec.Struct, rename="camel"):
+    lineage_id: str
+    name: str = ""
+
+
+class _Peers(msgspec.Struct):
+    peers: list[_Installation]
+
+
+class _Grant(msgspec.Struct):
+    scope: str
+    permissions: list[str]
+
+
+class _Identity(msgspec.Struct):
+    superuser: bool
+    grants: list[_Grant]
+
+    @property
+    def replicated_scopes(self) -> list[str]:
+        return [grant.scope for grant in self.grants if Permission.REPLICATE in grant.permissions]
+
+
+class _Error(msgspec.Struct):
+    code: str
+    reason: str
+    hint: str
+
+
+@dataclass(frozen=True, slots=True)
+class RemotePeer:
+    """All methods raise PeerInvalid, which names the setting at fault and never contains a credential."""
+
+    name: str
+    connection: PeerConnection
+
+    def identify(self) -> str:
+        """Verify the URL, the TLS settings and the token. Return the peer's lineage id."""
+        self._validate()
+        lineage_id = self._get(INSTALLATION_PATH, _Installation).lineage_id
+        if lineage_id == get_installation().lineage_id:
+            remedy = "Use the URL of another installation. If it is a copy, run detach_installation there."
+            raise self._invalid("url", "it is this installation", remedy)
+        identity = self._get("/admin/v2/identity", _Identity)
+        if not (identity.superuser or identity.replicated_scopes):
+            raise self._invalid("token", "the token lacks the replicate permission", _GRANT)
+        return lineage_id
+
+    def check_scope(self, scope: ReplicationScope) -> None:
+        """Verify that the peer has the namespace and lets the token replicate into the scope."""
+        identity = self._get("/admin/v2/identity", _Identity)
+        granted = [each for each in identity.replicated_scopes if f"{scope.path}/".startswith(f"{each}/")]
+        if not (identity.superuser or granted):
+            raise self._invalid("peer", f"its token lacks the replicate permission on {scope.path}", _GRANT)
+        if not any("/" in each for each in granted):  # A grant inside a namespace proves that it exists.
+            self._request("GET", namespace_path(f"{scope.tenant}/{scope.namespace}"))
+
+    def enable_reverse(self, scope: ReplicationScope, *, backlog_quota_bytes: int | None) -> None:
+        """Make the peer replicate the scope to this installation."""
+        body = {"backlogQuotaBytes": backlog_quota_bytes, "createTopic": True}
+        self._request("PUT", rule_path(scope, self._find_own_name()), body=body)
+
+    def remove_reverse(self, scope: ReplicationScope) -> None:
+        """Remove the peer's rule for this installation, if it has one."""
+        path = rule_path(scope, self._find_own_name())
+        self._request("DELETE", path, ignore=(ReplicationNotFound.code, TopicNotFound.code))
+
+    def _find_own_name(self) -> str:
+        lineage_id = get_installation().lineage_id
+        for peer in self._get(PEERS_PATH, _Peers).peers:
+            if peer.lineage_id == lineage_id:
+                return peer.name
+        problem = "it has not registered this installation as a peer"
+        raise self._invalid("bothWays", problem, "Register this installation there, or use one direction.")
+
+    def _validate(self) -> None:
+        connection = self.connection
+        if not _is_plain_url(connection.url):
+            problem = "the URL must use http or https, and have no credentials, query or fragment"
+            raise self._invalid("url", problem, _CHECK_URL)
+        if (connection.ca_certificate or connection.client_certificate) and connection.url[:5] != "https":
+            raise self._invalid("url", "certificates require an https URL", _CHECK_URL)
+        try:
+            validate_token(connection.token)
+        except ValueError as error:
+            raise self._invalid("token", "the token is malformed", str(error)) from None
+        if "PRIVATE KEY" in connection.ca_certificate + connection.client_certificate:
+            problem = "a certificate contains a private key"
+            raise self._invalid("clientKey", problem, "Pass the key separately, so that it is encrypted.")
+        trust_only = PeerConnection(connection.url, "", connection.ca_certificate)
+        for field, checked in (("caCertificate", trust_only), ("clientCertificate", connection)):
+            try:
+                checked.ssl_context()
+            except (ssl.SSLError, TypeError, ValueError):
+                remedy = "Use the PEM format. A client certificate needs its key, without a passphrase."
+                raise self._invalid(field, f"{field} cannot be loaded", remedy) from None
+
+    def _get(self, path: str, shape: type[T]) -> T:
+        return self._decode(self._request("GET", path), shape, status=200)
+
+    def _request(self, method: str, path: str, *, body: object = None, ignore: tuple[str, ...] = ()) -> bytes:
+        try:
+            status, content = self._exchange(method, path, body)
+        except (httpx.HTTPError, httpx.InvalidURL, OSError, UnicodeError) as failure:
+            remedy = "Check the URL, the network and the certificates."
+            raise self._invalid("url", f"the request failed ({failure})", remedy) from None
+        if status == httpx.codes.UNAUTHORIZED:
+            raise self._invalid("token", "it rejected the token", "Use a valid token that the peer issued.")
+        if status >= 300 and (error := self._decode(content, _Error, status=status)).code not in ignore:
+            raise self._invalid("url", f'it responded "{error.reason}"', f"On the peer: {error.hint}")
+        return content
+
+    def _exchange(self, method: str, path: str, body: object) -> tuple[int, bytes]:
+        deadline, content = time.monotonic() + TIMEOUT_SECONDS, bytearray()
+        with httpx.stream(
+            method,
+            self.connection.url + path,
+            json=body,
+            headers={"Authorization": f"Bearer {self.connection.token}", "Accept-Encoding": "identity"},
+            verify=self.connection.ssl_context(),
+            timeout=TIMEOUT_SECONDS,
+            trust_env=False,
+        ) as response:
+            for chunk in response.iter_bytes():
+                content += chunk
+                if len(content) > MAX_RESPONSE_BYTES or time.monotonic() > deadline:
+                    raise httpx.ReadError("the response is too large or too slow")
+        return response.status_code, bytes(content)
+
+    def _decode(self, content: bytes, shape: type[T], *, status: int) -> T:
+        try:
+            return msgspec.json.decode(content, type=shape)
+        except (msgspec.DecodeError, UnicodeError, RecursionError):
+            problem = f"its response (HTTP {status}) is not from a Scalable Topics server"
+            raise self._invalid("url", problem, _CHECK_URL) from None
+
+    def _invalid(self, field: str, problem: str, remedy: str) -> PeerInvalid:
+        if field == "url":  # The text can quote the other server, which may echo the request.
+            problem, remedy = (text.replace(self.connection.token, "***") for text in (problem, remedy))
+        return PeerInvalid(peer=self.name, field=field, problem=problem, remedy=remedy)
+
+
+def _is_plain_url(url: str) -> bool:
+    try:
+        parts = urlsplit(url)
+        has_address = bool(parts.hostname) and parts.port != 0
+    except ValueError:
+        return False
+    return has_address and url.startswith(("http://", "https://")) and not set(url) & set("@?#, ")

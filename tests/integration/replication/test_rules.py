@@ -1,0 +1,182 @@
+"""Replication rules, the reserved subscription, backlog quotas and status."""
+
+from collections.abc import Callable
+from datetime import UTC, datetime
+
+import httpx
+import pytest
+
+from scalable.domain.errors import (
+    LeaseLost,
+    PeerInvalid,
+    ReplicationNotFound,
+    ReplicationPending,
+    SubscriptionReserved,
+)
+from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.models import ConsumerRegistration, Subscription
+from scalable.node.replication_metrics import cluster_metrics
+from scalable.services import retention
+from scalable.services.access.authorization import mint_token
+from scalable.services.peers import rules
+from scalable.services.peers.backlogs import sweep_links
+from scalable.services.quotas.sweep import sweep_quotas
+from scalable.services.subscriptions.lifecycle import create_subscription, find_subscription
+from tests.support.replication import NAMESPACE, TOPIC, Link, Site, by_key
+from tests.support.services.peers import connect
+
+RESERVED = "__replication.west"
+
+
+def sweep(site: Site) -> dict[str, float]:
+    """Run the periodic tasks and return the metrics."""
+    with site:
+        sweep_quotas(seconds=60)
+        sweep_links(seconds=60)
+        retention.sweep_topic(incarnation=site.topic.incarnation)
+        return {
+            sample.labels.get("state") or sample.name.removeprefix("scalable_replication_"): sample.value
+            for metric in cluster_metrics()
+            for sample in metric.samples
+        }
+
+
+def test_namespace_rule_covers_a_later_topic_from_its_first_message(east: Site, west: Site) -> None:
+    link, admin = east.replicate_to(west), connect(east)
+    admin.pause_replication(NAMESPACE, "west")
+    east.create_topic()
+    admin.create_subscription(TOPIC, "local")
+    sent = east.produce(5)
+    admin.clear_backlog(TOPIC, "local")
+    assert sweep(east)["paused"] == 1
+    admin.resume_replication(TOPIC, "west")
+    link.drain()
+    assert west.messages() == sent
+
+    admin.pause_replication(TOPIC, "west")
+    east.produce(1)
+    with pytest.raises(LeaseLost):
+        link.drain()
+
+
+def test_topic_rule_overrides_and_outlives_the_namespace_rule(
+    east: Site, west: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    admin = connect(east)
+
+    def quotas() -> list[int]:
+        return [each["backlogQuotaBytes"] for each in admin.get_replication()["links"]]
+
+    east.create_topic()
+    admin.create_topic("payments")
+    with monkeypatch.context() as patched:
+        patched.setattr(rules, "APPLY_SECONDS", 0)
+        east.replicate_to(west)
+    assert len(quotas()) == 1
+    assert sweep(east)["waiting"] == 2
+    with pytest.raises(ReplicationNotFound):
+        admin.remove_replication(TOPIC, "west")
+    admin.enable_replication(TOPIC, "west", backlog_quota_bytes=1)
+    admin.enable_replication(NAMESPACE, "west", backlog_quota_bytes=2)
+    assert quotas() == [1, 2]
+    admin.remove_replication(NAMESPACE, "west")
+    assert (quotas(), admin.list_subscriptions("payments")) == ([1], [])
+
+    admin.create_namespace("public/private")
+    with pytest.raises(PeerInvalid, match="permission on public/private"):
+        admin.enable_replication("public/private", "west")
+
+
+def test_both_ways(east: Site, west: Site) -> None:
+    here, there, token = connect(east), connect(west), mint_token(role="admin")
+    east.create_topic()
+    here.set_peer("west", url=west.url, token=token)
+    here.create_namespace("public/private")
+    with pytest.raises(PeerInvalid, match="public/private"):
+        here.enable_replication("public/private", "west")
+    with pytest.raises(PeerInvalid, match="has not registered"):
+        here.enable_replication(TOPIC, "west", both_ways=True)
+    assert here.get_replication()["rules"] == []
+
+    there.set_peer("origin", url=east.url, token=token)
+    here.enable_replication(TOPIC, "west", both_ways=True)
+    sent = west.produce(3)
+    Link(west, "origin").drain()
+    assert east.messages() == sent
+    here.remove_replication(TOPIC, "west", both_ways=True)
+    assert here.get_replication()["links"] == there.get_replication()["links"] == []
+
+
+def test_reserved_subscription_is_protected(east: Site, west: Site, link: Link) -> None:
+    admin, sent, stream = connect(east), east.produce(5), SubscriptionType.STREAM
+    attempts: list[Callable[[], object]] = [
+        lambda: admin.create_subscription(TOPIC, "__replication.future"),
+        lambda: admin.delete_subscription(TOPIC, RESERVED, force=True),
+        lambda: admin.clear_backlog(TOPIC, RESERVED),
+        lambda: admin.skip(TOPIC, RESERVED, 1),
+        lambda: admin.seek(TOPIC, RESERVED, 0),
+        # Consumers join through these two.
+        lambda: create_subscription(name=TOPIC, subscription=RESERVED, kind=stream),
+        lambda: find_subscription(name=TOPIC, subscription=RESERVED, kind=stream),
+    ]
+    for attempt in attempts:
+        with east, pytest.raises(SubscriptionReserved):
+            attempt()
+    assert admin.get_subscription(TOPIC, RESERVED)["msgBacklog"] == 5
+    admin.set_quota(TOPIC, subscription_expiry_seconds=1)
+    with east:
+        Subscription.objects.update(idle_since=datetime(2000, 1, 1, tzinfo=UTC))
+    sweep(east)
+    with pytest.raises(ReplicationPending):
+        admin.delete_topic(TOPIC)
+
+    link.drain()
+    with east:
+        assert not ConsumerRegistration.objects.exists(), "The autoscaler would count the replicator."
+    sweep(east)
+    assert east.messages() == sent, "Messages must wait for the first local subscriber."
+    admin.delete_topic(TOPIC)
+    assert (admin.get_replication()["links"], west.messages()) == ([], sent)
+
+
+def test_unreachable_peer_builds_a_bounded_backlog_and_reports_the_gap(
+    east: Site, west: Site, link: Link
+) -> None:
+    admin = connect(east)
+    admin.create_subscription(TOPIC, "local")
+    west.handle = lambda request: httpx.Response(502)
+    dropped = east.produce(10)
+    dropped_bytes = sweep(east)["backlog_bytes"]
+    east.split(0)
+    kept = east.produce(20)
+    link.drain()
+    metrics = sweep(east)
+    assert (metrics["unreachable"], metrics["backlog_messages"], metrics["links_with_gaps"]) == (1, 30, 0)
+    assert metrics["lag_seconds"] > 0
+
+    admin.enable_replication(
+        NAMESPACE, "west", backlog_quota_bytes=int(metrics["backlog_bytes"] - dropped_bytes)
+    )
+    metrics = sweep(east)
+    assert (metrics["quota_ratio"], metrics["backlog_messages"], metrics["links_with_gaps"]) == (1, 20, 1)
+    assert east.messages() == by_key(dropped + kept)
+
+    west.handle = west.serve
+    link.drain()
+    assert (west.messages(), sweep(east)["lag_seconds"]) == (by_key(kept), 0)
+    (status,) = admin.get_replication(TOPIC)["links"]
+    assert (status["state"], [gap["messages"] for gap in status["gaps"]]) == ("gap", [10])
+    admin.acknowledge_replication_gaps(NAMESPACE, "west")
+    assert admin.get_peer("west")["state"] == "replicating"
+
+
+def test_forced_pruning_and_the_topic_quota_report_gaps(east: Site, link: Link) -> None:
+    east.produce(3)
+    east.split(0)
+    with east:
+        retention.prune_segment(incarnation=east.topic.incarnation, segment_id=0, force=True)
+    assert link.gaps == {"dropped": 3}
+    east.produce(4)
+    connect(east).set_quota(TOPIC, backlog_bytes=1, action="drop_oldest")
+    sweep(east)
+    assert link.gaps == {"dropped": 7}

@@ -1,0 +1,84 @@
+/** Dialogs that enable, pause, resume and remove the replication of a namespace or topic. */
+
+import { actionDialog, config } from "../kit/index.js";
+import { parseScope, scopeLevel, scopePath } from "../admin/scopes.js";
+import { SIZE } from "../admin/units.js";
+
+const rulePath = ({ scope, peer }, ...parts) => scopePath(scope, "replication", "peers", peer, ...parts);
+const command = (verb, { scope, peer }, ...options) => ["replication", verb, scope, peer, ...options.filter(Boolean)];
+
+function parseTarget(text) {
+  const scope = parseScope(text);
+  if (scopeLevel(scope) === "tenant") throw new Error("Expected tenant/namespace or tenant/namespace/topic.");
+  return scope;
+}
+
+export function openEnable(peerNames, rule) {
+  actionDialog({
+    title: rule ? "Edit rule" : "Enable replication",
+    submitLabel: "Save",
+    description: "The peer receives all retained and future messages. It needs a namespace of the same name, and creates missing topics.",
+    fields: [
+      {
+        name: "scope", label: "Namespace or topic", required: true, value: rule?.scope ?? config.namespace, readonly: Boolean(rule),
+        placeholder: "public/default", parse: parseTarget, errorCodes: ["namespace_not_found", "topic_not_found", "forbidden"],
+        help: "A namespace includes the topics that are created later.",
+      },
+      { name: "peer", label: "Peer", type: "select", options: Object.fromEntries(peerNames.map((name) => [name, name])) },
+      { name: "bothWays", label: "Both ways", type: "checkbox", help: "Also save the opposite rule. The peer must have registered this installation." },
+      {
+        name: "backlogQuotaBytes", label: "Backlog quota per topic", required: true, value: SIZE.format(rule?.backlogQuotaBytes ?? 10 * 2 ** 30),
+        parse: (text) => Math.ceil(SIZE.parse(text)), help: "Above this size, the oldest messages are not replicated and the topic reports a gap.",
+      },
+    ],
+    request: ({ scope, peer, ...body }) => ({ method: "PUT", path: rulePath({ scope, peer }), body, timeoutMs: 60_000 }),
+    cli: (values) => command("enable", values, "--backlog-quota", values.backlogQuotaBytes, values.bothWays && "--both-ways"),
+    successMessage: "Saved the rule.",
+  });
+}
+
+export function openPause(target) {
+  actionDialog({
+    title: "Pause replication",
+    description: `Messages of ${target.scope} wait for ${target.peer}, up to the backlog quota.`,
+    request: () => ({ method: "POST", path: rulePath(target, "pause") }),
+    cli: () => command("pause", target),
+    successMessage: "Paused replication.",
+  });
+}
+
+export function openResume(target) {
+  actionDialog({
+    title: "Resume replication",
+    description: `${target.peer} receives the backlog of ${target.scope}.`,
+    fields: [{
+      name: "skipRejected", label: "Skip rejected messages", type: "checkbox", when: () => target.state === "stopped",
+      help: "The peer will never receive them, and the topic reports a gap.",
+    }],
+    request: (query) => ({ method: "POST", path: rulePath(target, "resume"), query }),
+    cli: ({ skipRejected }) => command("resume", target, skipRejected && "--skip-rejected"),
+    successMessage: "Resumed replication.",
+  });
+}
+
+export function openAcknowledgeGaps(target) {
+  actionDialog({
+    title: "Acknowledge gaps",
+    description: "This clears the warning and does not send the missing messages. The audit log keeps their number.",
+    request: () => ({ method: "DELETE", path: rulePath(target, "gaps") }),
+    cli: () => command("acknowledge-gaps", target),
+    successMessage: "Acknowledged the gaps.",
+  });
+}
+
+export function openRemove(rule) {
+  actionDialog({
+    title: "Remove rule",
+    description: `${rule.peer} keeps its messages, but will not receive the backlog of ${rule.scope} unless another rule covers it.`,
+    danger: true,
+    fields: [{ name: "bothWays", label: "Also remove the opposite rule on the peer", type: "checkbox" }],
+    request: (query) => ({ method: "DELETE", path: rulePath(rule), query, timeoutMs: 60_000 }),
+    cli: ({ bothWays }) => command("remove", rule, bothWays && "--both-ways"),
+    successMessage: "Removed the rule.",
+  });
+}
