@@ -12,12 +12,12 @@ import click
 
 from scalable.domain.errors import ScalableError
 from scalable.domain.jobs import FIRST_DAY, parse_day
+from scalable.domain.migration import PERSISTENT_SCHEME
 from scalable.domain.names import SEGMENT_SCHEME, TOPIC_SCHEME, NamespaceName, SegmentName, TopicName
 from scalable.domain.strict_json import load_shallow_json, unique_keys
 from scalable.domain.subscriptions.checkpoint import Checkpoint, checkpoint_from_text
 
 UNIT_SECONDS = {"s": 1, "m": 60, "h": 3_600, "d": 86_400, "w": 604_800}
-PERSISTENT_SCHEME = "persistent://"
 MAX_DURATION_SECONDS = 100 * 366 * 86_400
 MAX_TIMEOUT_SECONDS = 7 * 86_400.0
 _DURATION = re.compile(r"(?P<number>\d+(\.\d+)?)(?P<unit>[smhdw]?)", re.ASCII)

@@ -7,6 +7,7 @@ from typing import Any, get_args
 
 import click
 
+from scalable.cli.commands import migrations
 from scalable.cli.commands.watch import watch
 from scalable.cli.output import format_range, format_timestamp, lineage_row
 from scalable.cli.pagination import fetch_all
@@ -15,7 +16,6 @@ from scalable.cli.params import (
     NAMESPACE,
     PAIR,
     TIMESTAMP,
-    RegularTopicType,
     epoch_option,
     filter_option,
     limit_option,
@@ -361,14 +361,5 @@ def load_history(session: Session, admin: Admin, topic: TopicName, last: float) 
     session.output.rows(rows, ("from", "minutes", "segmentId", "mean/s"), empty="No load reported.")
 
 
-@topics.command()
-@click.argument("topic", type=RegularTopicType())
-@click.option("-f", "--force", is_flag=True, help="Migrate even if clients are connected.")
-@with_admin
-def migrate(session: Session, admin: Admin, topic: TopicName, force: bool) -> None:
-    """Migrate a regular Pulsar topic (not supported yet)."""
-    admin.migrate(topic, force=force)
-    session.output.done(f"Migrated {topic}", topic=str(topic))
-
-
+topics.add_command(migrations.start, "migrate")
 topics.add_command(watch)

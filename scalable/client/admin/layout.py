@@ -150,18 +150,6 @@ class LayoutAdmin(RestClient):
             self._require_finished(response)
         return None if response.status_code == 204 else cast("results.Operation", decode_body(response))
 
-    def migrate(self, topic: TopicName | str, *, force: bool = False) -> None:
-        """Convert a regular Pulsar topic to a scalable topic.
-
-        Args:
-            topic: The topic name.
-            force: Pulsar's `force` flag.
-
-        Raises:
-            NotSupported: The server has no Pulsar adapter.
-        """
-        self._call("POST", topic_path(topic, "migrate"), params={"force": str(force).lower()})
-
     def _require_finished(self, response: httpx.Response) -> None:
         if response.status_code == 202:
             raise OperationWaitLimit(

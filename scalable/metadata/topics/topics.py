@@ -12,6 +12,7 @@ from scalable.domain.errors import (
     NamespaceDeleting,
     NamespaceNotFound,
     TopicExists,
+    TopicMigrating,
     TopicNotFound,
 )
 from scalable.domain.names import TopicName
@@ -38,6 +39,9 @@ _LOCK_NAMESPACE = "SELECT id, deleting FROM scalable_namespace WHERE tenant = %s
 _TOPICS = "scalable_topic AS topic JOIN scalable_namespace AS namespace ON namespace.id = topic.namespace_id"
 _HAS_NAME = "namespace.tenant = %s AND namespace.name = %s AND topic.name = %s"
 _FIND = f"SELECT topic.id FROM {_TOPICS} WHERE {_HAS_NAME}"
+_NAME_USES = f"""
+SELECT EXISTS ({_FIND}), (SELECT source FROM scalable_topicmigration WHERE topic = %s AND ended_at IS NULL)
+"""
 _READ = f"""
 SELECT namespace.tenant, namespace.name, topic.name, topic.id, topic.revision,
        topic.epoch, topic.next_segment_id, {LAYOUT_SEGMENTS},
@@ -190,13 +194,19 @@ def segment_ids(incarnations: Collection[int]) -> set[tuple[int, int]]:
 
 
 def insert(
-    *, name: TopicName, layout: Layout, properties: Mapping[str, str], created_at: datetime
+    *,
+    name: TopicName,
+    layout: Layout,
+    properties: Mapping[str, str],
+    created_at: datetime,
+    incarnation: int | None = None,
 ) -> TopicRecord:
-    """Create a topic with its initial segments.
+    """Create a topic with its initial segments. A migration passes the `incarnation` that it has reserved.
 
-    Raises NamespaceNotFound, NamespaceDeleting or TopicExists.
+    Raises NamespaceNotFound, NamespaceDeleting, TopicExists or TopicMigrating.
     """
     row = TopicRow(
+        id=incarnation,
         namespace_id=_lock_namespace(name.tenant, name.namespace),
         name=name.name,
         epoch=layout.epoch,
@@ -206,8 +216,11 @@ def insert(
         active_segments=len(layout.active),
         sealed_segments=len(layout.segments) - len(layout.active),
     )
-    if prepared.execute(_FIND, [name.tenant, name.namespace, name.name]):
+    ((exists, source),) = prepared.execute(_NAME_USES, [name.tenant, name.namespace, name.name, str(name)])
+    if exists:
         raise TopicExists(topic=str(name))
+    if source is not None:
+        raise TopicMigrating(topic=str(name), source=source)
     try:
         with transaction.atomic():
             row.save(force_insert=True)

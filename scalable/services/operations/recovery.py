@@ -7,7 +7,7 @@ from operator import attrgetter
 from django.conf import settings
 
 from scalable import events
-from scalable.metadata.topics import operations, topics
+from scalable.metadata.topics import migration, operations, topics
 from scalable.services.topics.provisioning import delete_stores
 from scalable.storage.base import SegmentKey
 from scalable.storage.registry import get_storage
@@ -39,6 +39,9 @@ def sweep_stores() -> list[SegmentKey]:
     store for an orphan.
     """
     keys = set(get_storage().keys(incarnation=None))
+    # A migration's stores have no segments yet. Read migrations first, in case one completes meanwhile.
+    staged = {each.incarnation for each in migration.unfinished()}
+    keys = {key for key in keys if key.incarnation not in staged}
     incarnations = sorted({key.incarnation for key in keys})
     for start in range(0, len(incarnations), TOPICS_PER_PAGE):
         page = incarnations[start : start + TOPICS_PER_PAGE]

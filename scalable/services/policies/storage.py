@@ -37,10 +37,13 @@ def get_policy(*, name: TopicName) -> StorageReport:
 def get_namespace_policy(*, tenant: str, namespace: str) -> StorageReport:
     """Raises NamespaceNotFound."""
     namespace_id = topics.namespace_id(tenant, namespace)
-    policy = resolve_storage(
+    return _report(resolve_namespace(tenant, namespace_id), quotas.topic_ids(namespace_id))
+
+
+def resolve_namespace(tenant: str, namespace_id: int) -> StoragePolicy:
+    return resolve_storage(
         tenant, namespace=metadata.read_namespace(namespace_id), server=settings.SCALABLE_STORAGE_BACKEND
     )
-    return _report(policy, quotas.topic_ids(namespace_id))
 
 
 @transaction.atomic

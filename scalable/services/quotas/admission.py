@@ -14,10 +14,12 @@ from cachetools import TTLCache, cached
 from django.db import connection
 
 from scalable.domain.errors import DiskFull, QuotaExceeded
-from scalable.domain.topics.quotas import QuotaUsage
+from scalable.domain.names import TopicName
+from scalable.domain.topics.quotas import Quota, QuotaUsage
 from scalable.domain.topics.storage import StorageBackend
 from scalable.metadata.topics import quotas as metadata
 from scalable.metadata.topics.quotas import QuotaRecord
+from scalable.metadata.topics.topics import namespace_id
 from scalable.services.quotas import eviction
 from scalable.services.quotas.usage import measure_namespace, measure_topic
 from scalable.storage.postgres import disk
@@ -51,6 +53,20 @@ def admit(incarnation: int, batches: Sequence[bytes]) -> None:
     size_bytes = sum(map(len, batches))
     for key, measure in _limits(_read_quota(incarnation), batches):
         _spend(key, size_bytes, measure)
+
+
+def admit_staged(name: TopicName, batches: Sequence[bytes], *, staged_bytes: int) -> None:
+    """Like `admit`, for a topic that a migration has filled with `staged_bytes` but not yet created."""
+    key = namespace_id(name.tenant, name.namespace)
+    total_bytes = Quota.resolve(None, metadata.read_namespace_override(key)).total_storage_bytes
+    if total_bytes is not None:
+        used_bytes = staged_bytes + sum(measure_namespace(key).values())
+        _require_space(
+            f"{name.tenant}/{name.namespace}", QuotaUsage("total_storage", used_bytes, total_bytes)
+        )
+    if disk.is_monitored():
+        for is_large in {len(batch) > disk.TOAST_THRESHOLD_BYTES for batch in batches}:
+            _disk_space(is_large=is_large)
 
 
 def admit_from_memory(incarnation: int, batches: Sequence[bytes]) -> StorageBackend | None:

@@ -21,6 +21,7 @@ from scalable.domain.errors import (
 from scalable.domain.names import validate_part
 from scalable.metadata.access import tenants
 from scalable.metadata.autoscale.decisions import SYSTEM_TENANT
+from scalable.metadata.topics import migration
 from scalable.metadata.topics import namespaces as metadata
 from scalable.metadata.topics.namespaces import NamespaceRecord
 from scalable.services.access import grants
@@ -61,12 +62,13 @@ def delete_namespace(*, tenant: str, namespace: str, force: bool = False, actor:
     `force` is required if it has topics. The namespace rejects new topics from now on. Each call deletes a
     bounded number, and `finish_deletions` deletes the rest.
 
-    Raises NamespaceNotFound, NamespaceProtected, NamespaceNotEmpty or TopicsDisabled.
+    Raises NamespaceNotFound, NamespaceProtected, NamespaceNotEmpty, TopicMigrating or TopicsDisabled.
     """
     with transaction.atomic():
         found = metadata.lock(tenant, namespace)
         if found.tenant == SYSTEM_TENANT:
             raise NamespaceProtected(namespace=str(found))
+        migration.require_none(namespace_id=found.namespace_id)
         topics = metadata.count_topics(found.namespace_id)
         if topics and not settings.SCALABLE_TOPICS_ENABLED:
             raise TopicsDisabled(namespace=str(found), topics=topics)

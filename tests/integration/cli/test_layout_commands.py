@@ -109,9 +109,9 @@ def test_segment_stats_and_loads(command: Command, topic: str) -> None:
 
 
 @pytest.mark.parametrize("scheme", ["", "topic://", "persistent://"])
-def test_migrate_is_not_supported(command: Command, topic: str, scheme: str) -> None:
-    rejected = command("-o", "json", "topics", "migrate", scheme + topic)
-    assert (rejected.status, rejected.error["code"]) == (1, "not_supported")
+def test_migrate_requires_a_cluster(command: Command, topic: str, scheme: str) -> None:
+    rejected = command("-o", "json", "topics", "migrate", f"{scheme}{topic}-old")
+    assert (rejected.status, rejected.error["code"]) == (1, "pulsar_not_configured")
 
 
 @pytest.mark.parametrize(

@@ -17,6 +17,7 @@ from scalable.domain.errors import (
     NamespaceNotFound,
     NamespaceProtected,
     TenantNotFound,
+    TopicMigrating,
     TopicsDisabled,
 )
 from scalable.services.policies import namespace as namespace_policies
@@ -56,7 +57,7 @@ class NamespaceView(EndpointView):
             level=Level.TENANT,
             query=DeleteNamespaceQuery,
             responses={204: None, 202: None},
-            errors=(NamespaceNotFound, NamespaceNotEmpty, NamespaceProtected, TopicsDisabled),
+            errors=(NamespaceNotFound, NamespaceNotEmpty, TopicMigrating, NamespaceProtected, TopicsDisabled),
         ),
     }
 

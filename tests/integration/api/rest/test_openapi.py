@@ -40,11 +40,6 @@ include-operation-id = ["deleteTopic", "deleteNamespace", "deleteTenant", "delet
 "path.tenant" = "gone"
 "path.topic" = "gone"
 "path.subscription" = "gone"
-
-[[operations]]
-include-operation-id = "migrate"
-[operations.checks.not_a_server_error]
-expected-statuses = ["2xx", "3xx", "4xx", "501"]
 """
 
 

@@ -152,7 +152,3 @@ def test_segment_stats(rest: Rest, orders: Orders) -> None:
     assert stats["backlogSize"] == stats["subscriptions"]["s"]["backlogSize"] > 0
     assert stats["subscriptions"]["s"]["msgBacklog"] == 3
     assert rest.error("GET", f"{orders.path}/segments/99/stats") == (404, "segment_not_found")
-
-
-def test_migrate_is_not_supported(rest: Rest) -> None:
-    assert rest.error("POST", f"{NAMESPACE}/old/migrate?force=true") == (501, "not_supported")

@@ -1,0 +1,129 @@
+"""Admin operations for migrations of Pulsar topics."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from scalable.client.admin import results
+from scalable.client.admin.http import RestClient, page_items, topic_path
+from scalable.domain.migration import SubscriptionMode
+from scalable.domain.names import TopicName
+
+
+class MigrationAdmin(RestClient):
+    """Migration methods of `Admin`. They require a superuser."""
+
+    def migrate(
+        self,
+        topic: TopicName | str,
+        *,
+        source: str | None = None,
+        segments: int | None = None,
+        subscription_types: Mapping[str, SubscriptionMode] | None = None,
+    ) -> results.Migration:
+        """Start copying a Pulsar topic while its clients keep running. Requires a superuser.
+
+        The new topic exists only after `cut_over_migration`.
+
+        Args:
+            topic: The name of the new topic.
+            source: The partitioned or plain Pulsar topic. Defaults to the one with the same name.
+            segments: The number of active segments. Defaults to the number of partitions.
+            subscription_types: Types by subscription name, in place of those that Pulsar reports.
+
+        Raises:
+            PulsarNotConfigured: The server has no Pulsar cluster.
+            SourceNotFound: The source does not exist.
+            SourceNotMigratable: The source cannot be copied completely.
+            TopicExists: The new topic already exists.
+            TopicMigrating: One of the topics is part of an unfinished migration.
+        """
+        body = {"source": source, "segments": segments, "subscriptionTypes": dict(subscription_types or {})}
+        return self._result(results.Migration, "POST", topic_path(topic, "migrate"), json=body)
+
+    def preview_migrate(
+        self,
+        topic: TopicName | str,
+        *,
+        source: str | None = None,
+        segments: int | None = None,
+        subscription_types: Mapping[str, SubscriptionMode] | None = None,
+    ) -> results.MigrationPreview:
+        """Return what `migrate` would copy, or raise its errors. Nothing changes.
+
+        Args:
+            topic: The name of the new topic.
+            source: The partitioned or plain Pulsar topic. Defaults to the one with the same name.
+            segments: The number of active segments. Defaults to the number of partitions.
+            subscription_types: Types by subscription name, in place of those that Pulsar reports.
+        """
+        body = {"source": source, "segments": segments, "subscriptionTypes": dict(subscription_types or {})}
+        path = topic_path(topic, "migrate")
+        return self._result(results.MigrationPreview, "POST", path, params={"preview": "true"}, json=body)
+
+    def list_migrations(self, *, limit: int = 100, offset: int = 0) -> list[results.Migration]:
+        """Return migrations, newest first.
+
+        Args:
+            limit: The page size.
+            offset: The number of results to skip.
+        """
+        page = self._json("GET", "/admin/v2/scalable-migrations", params={"limit": limit, "offset": offset})
+        return page_items(page, "migrations")
+
+    def get_migration(self, topic: TopicName | str) -> results.Migration:
+        """Return the state and progress of the latest migration to a topic.
+
+        Raises:
+            MigrationNotFound: The topic has no migration.
+        """
+        return self._result(results.Migration, "GET", topic_path(topic, "migration"))
+
+    def cut_over_migration(
+        self,
+        topic: TopicName | str,
+        *,
+        terminate_source: str,
+        force: bool = False,
+        subscription_types: Mapping[str, SubscriptionMode] | None = None,
+    ) -> results.Migration:
+        """Start the cut-over, which terminates the source. This cannot be undone.
+
+        A worker first finishes and verifies the copy. Poll `get_migration` until the state is COMPLETED
+        or it reports an error.
+
+        Args:
+            topic: The name of the new topic.
+            terminate_source: The name of the source, as a confirmation.
+            force: Allow connected consumers. The new topic redelivers what they acknowledge afterwards.
+            subscription_types: Types by subscription name, in place of those that Pulsar reports.
+
+        Raises:
+            MigrationNotFound: The topic has no migration.
+            MigrationStateConflict: The migration is blocked, finished or already cutting over.
+            SourceInUse: The source has connected producers or consumers.
+        """
+        body = {
+            "terminateSource": terminate_source,
+            "force": force,
+            "subscriptionTypes": dict(subscription_types or {}),
+        }
+        return self._result(results.Migration, "POST", topic_path(topic, "migration", "cutOver"), json=body)
+
+    def resume_migration(self, topic: TopicName | str) -> results.Migration:
+        """Continue a blocked migration from where it stopped.
+
+        Raises:
+            MigrationNotFound: The topic has no migration.
+            MigrationStateConflict: The migration is not blocked.
+        """
+        return self._result(results.Migration, "POST", topic_path(topic, "migration", "resume"))
+
+    def cancel_migration(self, topic: TopicName | str) -> results.Migration:
+        """Cancel a migration. A worker deletes the copy and the holding subscription in Pulsar.
+
+        Raises:
+            MigrationNotFound: The topic has no migration.
+            MigrationStateConflict: The migration has finished or is terminating the source.
+        """
+        return self._result(results.Migration, "POST", topic_path(topic, "migration", "cancel"))

@@ -1,0 +1,228 @@
+"""Queries for migrations of Pulsar topics, their leases and their position index."""
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+from itertools import accumulate
+from typing import Any
+
+import msgspec
+from django.db import transaction
+from django.db.models import F, Q, Sum
+
+from scalable.domain.errors import MigrationNotFound, TopicMigrating
+from scalable.domain.migration import (
+    MigrationState,
+    PartitionProgress,
+    Position,
+    SubscriptionMode,
+    parse_source,
+    source_name,
+)
+from scalable.domain.names import TopicName
+from scalable.metadata.clock import ClockTimestamp, milliseconds, optional_milliseconds, seconds_from_now
+from scalable.models import MigrationPage, TopicMigration
+from scalable.utils import prepared
+
+MAX_FINISHED = 1_000
+
+
+class Superseded(Exception):
+    """Another worker or a request has taken over the migration."""
+
+
+@dataclass(slots=True)
+class MigrationDetails:
+    """A migration's options and progress. `hold` names the subscription that retains uncopied entries."""
+
+    actor: str
+    hold: str
+    segments: int
+    requested_modes: dict[str, SubscriptionMode]
+    warnings: list[str]
+    partitions: list[PartitionProgress]
+    observed_modes: dict[str, SubscriptionMode | None] = field(default_factory=dict)
+    producers: int = 0
+    consumers: int = 0
+    force: bool = False
+    error: dict[str, Any] | None = None
+
+    @property
+    def probe(self) -> str:
+        return f"{self.hold}-probe"
+
+    @property
+    def subscriptions(self) -> dict[str, SubscriptionMode]:
+        """The subscriptions that the new topic will have."""
+        observed = self.observed_modes.items()
+        return {name: self.requested_modes.get(name, mode or "STREAM") for name, mode in observed}
+
+
+@dataclass(slots=True)
+class MigrationRecord:
+    """A migration. Change `state` and `details`, then call `save`."""
+
+    incarnation: int
+    topic: TopicName
+    source: TopicName
+    state: MigrationState
+    details: MigrationDetails
+    lease_token: int
+    is_blocked: bool
+    created_at_ms: int
+    ended_at_ms: int | None
+
+
+def insert(*, namespace_id: int, topic: TopicName, source: TopicName, details: MigrationDetails) -> None:
+    """Create a migration and reserve its topic's incarnation. Call `lock_creation` first."""
+    ((incarnation,),) = prepared.execute("SELECT nextval(pg_get_serial_sequence('scalable_topic', 'id'))")
+    TopicMigration.objects.create(
+        id=incarnation,
+        namespace_id=namespace_id,
+        topic=str(topic),
+        source=source_name(source),
+        state=MigrationState.COPYING,
+        details=msgspec.to_builtins(details),
+        due_at=ClockTimestamp(),
+        created_at=ClockTimestamp(),
+    )
+    finished = TopicMigration.objects.filter(ended_at__isnull=False, due_at=None).order_by("-pk")
+    TopicMigration.objects.filter(pk__in=finished.values("pk")[MAX_FINISHED:]).delete()
+
+
+def lock_creation() -> None:
+    """Make other new migrations wait for this transaction."""
+    prepared.execute("SELECT pg_advisory_xact_lock('scalable_topicmigration'::regclass::bigint)")
+
+
+def require_none(
+    *, topic: TopicName | None = None, source: TopicName | None = None, namespace_id: int = 0
+) -> None:
+    """Raise TopicMigrating if an unfinished migration matches any argument."""
+    matches = (
+        Q(topic=str(topic or ""))
+        | Q(source=source_name(source) if source else "")
+        | Q(namespace_id=namespace_id)
+    )
+    if row := TopicMigration.objects.filter(matches, ended_at=None).first():
+        raise TopicMigrating(topic=row.topic, source=row.source)
+
+
+def read(topic: TopicName) -> MigrationRecord:
+    """Return a topic's latest migration, or raise MigrationNotFound."""
+    row = TopicMigration.objects.filter(topic=str(topic)).order_by("pk").last()
+    if row is None:
+        raise MigrationNotFound(topic=str(topic))
+    return _to_record(row)
+
+
+def page(*, limit: int, offset: int) -> list[MigrationRecord]:
+    return [_to_record(row) for row in TopicMigration.objects.order_by("-pk")[offset : offset + limit]]
+
+
+def unfinished() -> list[MigrationRecord]:
+    return [_to_record(row) for row in TopicMigration.objects.filter(ended_at=None)]
+
+
+def take_over(incarnation: int) -> MigrationRecord:
+    """Lock a migration and revoke its lease."""
+    TopicMigration.objects.filter(pk=incarnation).update(lease_token=F("lease_token") + 1)
+    return _to_record(TopicMigration.objects.get(pk=incarnation))
+
+
+def claim_due(*, lease_seconds: float) -> MigrationRecord | None:
+    """Lease the migration that has been due the longest."""
+    with transaction.atomic():
+        due = TopicMigration.objects.filter(due_at__lte=ClockTimestamp()).order_by("due_at")
+        incarnation = (
+            due.select_for_update(no_key=True, skip_locked=True).values_list("pk", flat=True).first()
+        )
+        if incarnation is None:
+            return None
+        TopicMigration.objects.filter(pk=incarnation).update(due_at=seconds_from_now(lease_seconds))
+        return take_over(incarnation)
+
+
+def reload(migration: MigrationRecord) -> MigrationRecord:
+    """Return a migration without its unsaved changes, or raise Superseded."""
+    row = TopicMigration.objects.filter(pk=migration.incarnation, lease_token=migration.lease_token).first()
+    if row is None:
+        raise Superseded
+    return _to_record(row)
+
+
+def save(migration: MigrationRecord, *, due_in_seconds: float | None) -> None:
+    """Write and lock a migration, or raise Superseded. This fences the rest of the transaction."""
+    rows = TopicMigration.objects.filter(pk=migration.incarnation, lease_token=migration.lease_token)
+    ends_now = migration.state.is_finished and migration.ended_at_ms is None
+    if not rows.update(
+        state=migration.state,
+        details=msgspec.to_builtins(migration.details),
+        due_at=None if due_in_seconds is None else seconds_from_now(due_in_seconds),
+        ended_at=ClockTimestamp() if ends_now else F("ended_at"),
+    ):
+        raise Superseded
+
+
+def repeat_cleanup(incarnation: int) -> None:
+    """Make a migration due again if it has finished."""
+    rows = TopicMigration.objects.filter(pk=incarnation, ended_at__isnull=False)
+    rows.update(due_at=ClockTimestamp(), lease_token=F("lease_token") + 1)
+
+
+def insert_page(
+    incarnation: int, partition: int, *, first: Position, first_offset: int, message_counts: Sequence[int]
+) -> None:
+    MigrationPage.objects.create(
+        migration_id=incarnation,
+        partition=partition,
+        ledger_id=first.ledger_id,
+        first_entry_id=first.entry_id,
+        first_offset=first_offset,
+        message_counts=list(message_counts),
+    )
+
+
+def count_entries(incarnation: int, partition: int) -> dict[int, int]:
+    """Return the number of copied entries by ledger id."""
+    pages = MigrationPage.objects.filter(migration_id=incarnation, partition=partition)
+    return dict(pages.values_list("ledger_id").annotate(entries=Sum("message_counts__len")))
+
+
+def offsets_after(incarnation: int, partition: int, positions: Iterable[Position]) -> dict[Position, int]:
+    """Map each position to the offset of the first message after that entry."""
+    pages = MigrationPage.objects.filter(migration_id=incarnation, partition=partition)
+    pending = sorted(set(positions))
+    offsets = dict.fromkeys(pending, 0)
+    while pending:
+        ledger_id, entry_id = pending[-1]
+        earlier = pages.filter(ledger_id__lte=ledger_id).exclude(
+            ledger_id=ledger_id, first_entry_id__gt=entry_id
+        )
+        row = earlier.order_by("ledger_id", "first_entry_id").last()
+        if row is None:
+            break
+        ends = list(accumulate(row.message_counts))
+        while pending and pending[-1] >= (row.ledger_id, row.first_entry_id):
+            position = pending.pop()
+            index = position.entry_id - row.first_entry_id
+            is_inside = position.ledger_id == row.ledger_id and index < len(ends)
+            offsets[position] = row.first_offset + ends[index if is_inside else -1]
+    return offsets
+
+
+def delete_pages(incarnation: int) -> None:
+    MigrationPage.objects.filter(migration_id=incarnation).delete()
+
+
+def _to_record(row: TopicMigration) -> MigrationRecord:
+    return MigrationRecord(
+        incarnation=row.pk,
+        topic=TopicName.parse(row.topic),
+        source=parse_source(row.source),
+        state=MigrationState(row.state),
+        details=msgspec.convert(row.details, MigrationDetails),
+        lease_token=row.lease_token,
+        is_blocked=row.due_at is None and row.ended_at is None,
+        created_at_ms=milliseconds(row.created_at),
+        ended_at_ms=optional_milliseconds(row.ended_at),
+    )

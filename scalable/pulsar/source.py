@@ -1,0 +1,189 @@
+"""Inspect, hold and terminate the regular Pulsar topic that a migration copies."""
+
+import re
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from http import HTTPStatus
+from typing import Any
+from urllib.parse import quote, unquote_plus
+
+from scalable.domain.errors import SourceNotFound, SourceNotMigratable
+from scalable.domain.migration import (
+    MAX_PARTITIONS,
+    PERSISTENT_SCHEME,
+    Position,
+    SubscriptionMode,
+    source_name,
+)
+from scalable.domain.names import TopicName
+from scalable.pulsar.admin import PulsarAdmin
+
+SUBSCRIPTION_PREFIX = "scalable-migration-"
+"""Starts the names of the subscriptions that migrations create in Pulsar."""
+EARLIEST = Position(-1, -1)
+
+_MODES: Mapping[str, SubscriptionMode] = {
+    "Exclusive": "STREAM",
+    "Failover": "STREAM",
+    "Key_Shared": "KEY_SHARED",
+    "Shared": "QUEUE",
+}
+_RANGE = re.compile(r"\((\d+:-?\d+)\.\.(\d+:-?\d+)\]")
+
+
+@dataclass(frozen=True, slots=True)
+class SourceCursor:
+    """A durable subscription in one partition.
+
+    The entries up to `mark_delete` are acknowledged, and so are those in the ranges (after, last].
+    `mode` is None if no consumer has connected since the broker loaded the topic.
+    """
+
+    mode: SubscriptionMode | None
+    consumers: int
+    mark_delete: Position
+    acknowledged: tuple[tuple[Position, Position], ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Partition:
+    """A snapshot of a partition or plain topic. `ledgers` has the entry counts, by ascending ledger id."""
+
+    name: str
+    ledgers: Mapping[int, int]
+    size_bytes: int
+    producers: int
+    cursors: Mapping[str, SourceCursor]
+    migration_subscriptions: frozenset[str]
+    is_terminated: bool
+    is_compacted: bool
+
+    def entries_after(self, position: Position | None) -> Iterator[tuple[int, range]]:
+        """Yield the id of each ledger that has later entries, with their ids."""
+        after = position or EARLIEST
+        for ledger_id, count in self.ledgers.items():
+            first = after.entry_id + 1 if ledger_id == after.ledger_id else 0
+            if ledger_id >= after.ledger_id and first < count:
+                yield ledger_id, range(first, count)
+
+    def count_after(self, position: Position | None) -> int:
+        return sum(len(entry_ids) for _, entry_ids in self.entries_after(position))
+
+
+def admin_path(topic: str) -> str:
+    return "persistent/" + quote(topic.removeprefix(PERSISTENT_SCHEME))
+
+
+class SourceTopic:
+    """A partitioned or plain topic. Each call can be repeated, and can raise the errors of `PulsarAdmin`."""
+
+    def __init__(self, admin: PulsarAdmin, name: TopicName) -> None:
+        self.admin = admin
+        self.name = source_name(name)
+
+    def partition_names(self) -> list[str]:
+        """Return the names in partition order. Raises SourceNotFound."""
+        count = self._get(self.name, "partitions")["partitions"]
+        return [f"{self.name}-partition-{index}" for index in range(count)] or [self.name]
+
+    def inspect(self) -> list[Partition]:
+        """Return all partitions in order. Raises SourceNotFound or SourceNotMigratable."""
+        names = self.partition_names()
+        if len(names) > MAX_PARTITIONS:
+            raise SourceNotMigratable(
+                source=self.name,
+                problem=f"it has {len(names)} partitions, and the limit is {MAX_PARTITIONS}",
+                remedy="Copy this topic with a consumer and a producer.",
+            )
+        return [
+            _parse_partition(name, self._get(name, "stats"), self._get(name, "internalStats"))
+            for name in names
+        ]
+
+    def has_schema(self) -> bool:
+        path = f"schemas/{quote(self.name.removeprefix(PERSISTENT_SCHEME))}/schema"
+        return self.admin.request("GET", path, allow=[HTTPStatus.NOT_FOUND]).is_success
+
+    def has_message_ttl(self) -> bool:
+        # Brokers without topic policies reject this request.
+        response = self.admin.request(
+            "GET",
+            f"{admin_path(self.name)}/messageTTL",
+            params={"applied": True},
+            allow=[HTTPStatus.METHOD_NOT_ALLOWED],
+        )
+        return response.status_code == HTTPStatus.OK and bool(response.content and response.json())
+
+    def subscribe(self, partition: str, subscription: str, position: Position) -> None:
+        """Create a subscription whose backlog starts at `position`, unless it exists."""
+        path = _subscription_path(partition, subscription)
+        self.admin.request("PUT", path, json=_message_id(position), allow=[HTTPStatus.CONFLICT])
+
+    def seek(self, partition: str, subscription: str, position: Position) -> None:
+        path = f"{_subscription_path(partition, subscription)}/resetcursor"
+        self.admin.request("POST", path, json=_message_id(position), allow=[HTTPStatus.NOT_FOUND])
+
+    def unsubscribe(self, partition: str, subscription: str) -> None:
+        path = _subscription_path(partition, subscription)
+        self.admin.request("DELETE", path, params={"force": True}, allow=[HTTPStatus.NOT_FOUND])
+
+    def terminate(self, partition: str) -> None:
+        """Make a partition reject messages forever."""
+        self.admin.request("POST", f"{admin_path(partition)}/terminate")
+
+    def _get(self, topic: str, resource: str) -> Any:
+        response = self.admin.request("GET", f"{admin_path(topic)}/{resource}", allow=[HTTPStatus.NOT_FOUND])
+        if not response.is_success:
+            raise SourceNotFound(source=topic)
+        return response.json()
+
+
+def _subscription_path(partition: str, subscription: str) -> str:
+    return f"{admin_path(partition)}/subscription/{subscription}"
+
+
+def _message_id(position: Position) -> dict[str, int]:
+    return {"ledgerId": position.ledger_id, "entryId": position.entry_id}
+
+
+def _parse_position(text: str) -> Position:
+    return Position(*map(int, text.split(":")))
+
+
+def _parse_partition(name: str, stats: Any, internal: Any) -> Partition:
+    last = _parse_position(internal["lastConfirmedEntry"])
+    cursors = {unquote_plus(key): cursor for key, cursor in internal["cursors"].items()}
+    replicators = sum(bool(peer.get("inboundConnection")) for peer in stats["replication"].values())
+    return Partition(
+        name=name,
+        ledgers={
+            # Pulsar reports 0 entries for the ledger that is still open.
+            ledger["ledgerId"]: last.entry_id + 1
+            if ledger["ledgerId"] == last.ledger_id
+            else ledger["entries"]
+            for ledger in internal["ledgers"]
+            if ledger["ledgerId"] <= last.ledger_id
+        },
+        size_bytes=internal["totalSize"],
+        producers=len(stats["publishers"]) + replicators,
+        cursors={
+            key: _parse_cursor(subscription, cursors.get(key, {}))
+            for key, subscription in stats["subscriptions"].items()
+            if subscription.get("durable", True)
+            and key != "__compaction"
+            and not key.startswith(SUBSCRIPTION_PREFIX)
+        },
+        migration_subscriptions=frozenset(key for key in cursors if key.startswith(SUBSCRIPTION_PREFIX)),
+        is_terminated=internal["state"] == "Terminated",
+        is_compacted=internal.get("compactedLedger", {}).get("ledgerId", -1) >= 0,
+    )
+
+
+def _parse_cursor(subscription: Any, cursor: Any) -> SourceCursor:
+    ranges = _RANGE.findall(cursor.get("individuallyDeletedMessages", ""))
+    return SourceCursor(
+        mode=_MODES.get(subscription.get("type")),
+        consumers=len(subscription["consumers"]),
+        mark_delete=_parse_position(cursor.get("markDeletePosition", str(EARLIEST))),
+        acknowledged=tuple((_parse_position(after), _parse_position(last)) for after, last in ranges),
+    )

@@ -1,0 +1,1 @@
+"""Migrate regular Pulsar topics to scalable topics. See docs/design/migration.md."""

@@ -1,0 +1,20 @@
+"""Fixtures for migrations. They import lazily, because Django is not set up when pytest loads this file."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+import pytest
+
+if TYPE_CHECKING:
+    from tests.support.migration import Source
+    from tests.support.pulsar import PulsarCluster
+
+
+@pytest.fixture
+def source(pulsar_cluster: PulsarCluster) -> Iterator[Source]:
+    from tests.support.migration import new_source
+
+    with new_source(pulsar_cluster) as source:
+        yield source

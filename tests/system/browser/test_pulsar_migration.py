@@ -1,0 +1,57 @@
+"""The Migrations page."""
+
+from collections.abc import Iterator
+
+import pytest
+from playwright.async_api import expect
+
+from tests.support.migration import Source, advance, new_source
+from tests.support.processes import LiveNode, ProcessFactory
+from tests.support.pulsar import PulsarCluster
+from tests.support.ws.peers import run_sync
+from tests.system.browser.conftest import Console
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def live_node(processes: ProcessFactory, pulsar_cluster: PulsarCluster) -> LiveNode:
+    return processes.node(**pulsar_cluster.environment)
+
+
+@pytest.fixture
+def source(pulsar_cluster: PulsarCluster) -> Iterator[Source]:
+    with new_source(pulsar_cluster) as source:
+        source.request("PUT", "/partitions", 3)
+        source.request("PUT", "/subscription/billing", {"ledgerId": -1, "entryId": -1})
+        source.send(range(30), batch_size=5)
+        yield source
+
+
+async def test_preview_copy_and_cut_over(console: Console, source: Source) -> None:
+    page, dialog = console.page, console.page.get_by_role("dialog")
+    await console.open("/migrations")
+    await page.get_by_role("button", name="Migrate a topic").click()
+    await dialog.get_by_label("New topic").fill("public/default/orders")
+    await dialog.get_by_label("Pulsar topic").fill(source.name)
+    await expect(dialog).to_contain_text("billing (Stream)")
+    await console.screenshot("migration-preview")
+    await dialog.get_by_role("button", name="Start copying").click()
+    row = page.get_by_role("row").filter(has_text=source.name)
+    await expect(row).to_contain_text("Copying")
+    await run_sync(advance)
+    await expect(row).to_contain_text("100% copied · 30 messages")
+    await console.check_accessibility()
+    await console.screenshot("migrations")
+
+    await row.get_by_role("button", name="Cut over").click()
+    await expect(dialog).to_contain_text("This cannot be undone")
+    await dialog.get_by_label("billing").select_option("QUEUE")
+    await dialog.get_by_label("to confirm").fill("orders")
+    await console.screenshot("migration-cut-over")
+    await dialog.get_by_role("button", name="Terminate source").click()
+    await expect(row).to_contain_text("Verifying")
+    assert (await run_sync(advance)).details.subscriptions == {"billing": "QUEUE"}
+    await row.get_by_role("link", name="public/default/orders").click()
+    await expect(page.get_by_text("migratedFrom").first).to_be_visible()
+    await console.screenshot("migrated-topic")
