@@ -14,7 +14,7 @@ from launch.embedded import embedded_postgres, embedded_valkey, postgres_url, re
 from launch.ports import free_port
 from launch.processes.logs import RotatingLog
 from launch.processes.process import LaunchError, ManagedProcess, ProcessSpec, Watchdog
-from launch.services import beat_spec, web_spec, worker_spec
+from launch.services import beat_spec, replicator_spec, web_spec, worker_spec
 
 LOG_TAIL_LINES = 60
 """Number of log lines in the error for a process that fails to start."""
@@ -149,6 +149,10 @@ class ProcessFactory:
         name = f"worker-{len(self.processes)}"
         merged = {**self._environment, **environment}
         return self.run(worker_spec(environment=merged, name=name, concurrency=concurrency))
+
+    def replicator(self, **environment: str) -> ManagedProcess:
+        """Start a replicator. Keyword arguments are extra environment variables."""
+        return self.run(replicator_spec(environment={**self._environment, **environment}))
 
     def beat(self) -> ManagedProcess:
         """Start Celery beat."""

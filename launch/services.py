@@ -106,6 +106,15 @@ def beat_spec(*, environment: Mapping[str, str], schedule: Path) -> ProcessSpec:
     )
 
 
+def replicator_spec(*, environment: Mapping[str, str], name: str = "replicator") -> ProcessSpec:
+    """Describe a replicator, which sends replicated topics to the peers."""
+    return ProcessSpec(
+        name=name,
+        argv=(sys.executable, "-m", "scalable", "replicate"),
+        environment={**SETTINGS, **environment},
+    )
+
+
 def reporter_spec(
     *, urls: Sequence[str], directory: Path, java: Mapping[str, str], tls: Tls | None = None
 ) -> ProcessSpec:

@@ -87,6 +87,11 @@ services:
       - --pidfile=
       - --schedule=/srv/scalable-topics/beat-schedule
     depends_on: *prepared
+  replicator:
+    <<: *product
+    environment: *servers
+    command: [.venv/bin/python, -m, scalable, replicate]
+    depends_on: *prepared
   load-report:
     <<: *product
     command: [.venv/bin/python, -m, spark.streaming.load_report, --url, "http://node:8080"]

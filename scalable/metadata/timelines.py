@@ -72,3 +72,13 @@ def read_end(timeline: int, incarnation: int) -> TimelineEnd | None:
     return (
         None if row is None else TimelineEnd(row[0], json.loads(row[1] or "{}"), json.loads(row[2] or "{}"))
     )
+
+
+def read_common_end(timeline: int, incarnation: int) -> TimelineEnd | None:
+    """Like `read_end`. For a timeline that began after the restored backup, return the end of the backup."""
+    with connections[DEFAULT_DB_ALIAS].cursor() as cursor:
+        cursor.execute(
+            "SELECT max(id) FROM scalable_timeline WHERE id = %s OR id < %s AND has_ends", [timeline] * 2
+        )
+        ((common,),) = cursor.fetchall()
+    return None if common is None else read_end(common, incarnation)

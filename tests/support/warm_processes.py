@@ -18,7 +18,7 @@ from launch.sandbox import Sandbox
 
 PR_SET_CHILD_SUBREAPER = 36
 """The prctl option that makes this process the parent of its orphaned descendants."""
-MODULES = frozenset({"uvicorn", "celery"})
+MODULES = frozenset({"uvicorn", "celery", "scalable"})
 
 
 class WarmStarter:

@@ -289,6 +289,11 @@ urlpatterns: list[URLPattern] = [
     path("admin/v2/jobs/<str:job_id>/files/<str:file>", jobs.JobFileView.as_view(), name="job-file"),
     # Apache Pulsar's tools
     path("admin/v2/clusters", pulsar_tools.ClusterNamesView.as_view(), name="cluster-names"),
+    path(
+        "admin/v2/brokers/configuration/runtime",
+        pulsar_tools.BrokerConfigurationView.as_view(),
+        name="broker-configuration",
+    ),
     path("admin/v2/brokers/health", pulsar_tools.BrokerHealthView.as_view(), name="broker-health"),
     path("admin/v2/brokers/version", pulsar_tools.BrokerVersionView.as_view(), name="broker-version"),
     path(f"{NAMESPACE}/retention", pulsar_tools.PulsarRetentionView.as_view(), name="retention-minutes"),

@@ -79,6 +79,7 @@ class Entry(msgspec.Struct, eq=False, gc=False):
         sequence: Assigned when the entry is first batched, unless `explicit_sequence` is set.
         maybe_stored: Whether the entry was sent with an unknown result.
         deliver_at_ms: The earliest delivery time on QUEUE subscriptions; 0 for no delay.
+        result_index: The position of the message in its `submit_batch` call.
     """
 
     key: str | None
@@ -94,6 +95,7 @@ class Entry(msgspec.Struct, eq=False, gc=False):
     maybe_stored: bool = False
     deliver_at_ms: int = 0
     transaction: TransactionWork | None = None
+    result_index: int = 0
 
     @property
     def is_new(self) -> bool:

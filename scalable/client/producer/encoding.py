@@ -3,11 +3,12 @@
 import time
 from collections.abc import Iterator, Mapping
 
-from scalable.client.producer.batches import Batch, sub_block_starts
+from scalable.client.producer.batches import Batch
 from scalable.domain.keyspace import HashRange
 from scalable.wire.frames import PARTS, Publish, SegmentFrame, count_parts, encode_publish
 from scalable.wire.frames.data import MAX_PUBLISH_BATCHES, PUBLISH_OVERHEAD_BYTES
 from scalable.wire.records.batch import Codec, encode_batch
+from scalable.wire.records.bucket_batch import sub_block_starts
 
 TARGET_FRAME_BYTES = 1024 * 1024
 

@@ -16,6 +16,9 @@ from scalable.domain.keyspace import HashRange, bucket_hash, key_hash
 from scalable.wire.records.batch import Record, decode_block
 from scalable.wire.records.header import BatchHeader, BucketEntry, Mode, decode_header
 
+RECORDS_PER_SUB_BLOCK = 32
+"""The minimum average number of records in a sub-block."""
+
 
 @dataclass(frozen=True, slots=True)
 class BatchSlice:
@@ -32,6 +35,16 @@ class BucketBatch:
     header: BatchHeader
     count: int
     records: Sequence[tuple[int, Record]]
+
+
+def sub_block_starts(entry_bucket_splits: Sequence[int], records: int) -> Sequence[int]:
+    """Choose the bucket boundaries at which to divide a batch into sub-blocks.
+
+    Small batches use fewer boundaries, because a tiny sub-block costs more than it saves a key-shared
+    consumer.
+    """
+    step = -(-RECORDS_PER_SUB_BLOCK * (len(entry_bucket_splits) + 1) // records)
+    return entry_bucket_splits[step - 1 :: step]
 
 
 def slice_batch(batch: bytes, bucket_range: HashRange, *, base_offset: int) -> BatchSlice | None:

@@ -20,6 +20,7 @@ PROCESSES = {
     "node": "uvicorn",
     "worker": "tasks.app --quiet worker",
     "beat": "tasks.app --quiet beat",
+    "replicator": "scalable replicate",
     "load-report": "spark.streaming.load_report",
 }
 """Maps each process to a substring that identifies its command."""

@@ -22,7 +22,7 @@ from launch.java import java_environment
 from launch.ports import free_port
 from launch.processes.logs import RotatingLog
 from launch.processes.process import ROOT, ManagedProcess, ProcessSpec, Watchdog
-from launch.services import beat_spec, is_healthy, node_argv, worker_spec
+from launch.services import beat_spec, is_healthy, node_argv, replicator_spec, worker_spec
 from launch.tls import Tls
 from scalable.client import Admin, AsyncProducer
 from tests.support.processes import Sandbox
@@ -50,13 +50,14 @@ def without_locations(words: list[str]) -> list[str]:
     return sorted(word for before, word in pairs if before not in ADDRESSES_AND_NAMES)
 
 
-@pytest.mark.parametrize("process", ["node", "worker", "beat"])
+@pytest.mark.parametrize("process", ["node", "worker", "beat", "replicator"])
 def test_guide_matches_launcher_commands(process: str) -> None:
     tls = Tls(Path("node.pem"), Path("node.key"))
     environment = {"REDIS_URL": "redis://localhost"}
     ours = {
         "node": node_argv(port=1, tls=tls),
         "worker": worker_spec(environment=environment).argv,
+        "replicator": replicator_spec(environment=environment).argv,
         "beat": beat_spec(environment=environment, schedule=Path("beat-schedule")).argv,
     }
     assert without_locations(pages.documented_command(process)) == without_locations(list(ours[process][1:]))
@@ -90,7 +91,7 @@ def test_systemd_units_are_valid(tmp_path: Path) -> None:
     assert not complaints
 
 
-@pytest.mark.parametrize("process", ["node", "worker", "beat"])
+@pytest.mark.parametrize("process", ["node", "worker", "beat", "replicator"])
 def test_compose_commands_match_guide(process: str) -> None:
     command = pages.parse_arguments(
         " ".join(f"'{word}'" for word in pages.read_compose_service(process)["command"])

@@ -34,7 +34,7 @@ def volume() -> Iterator[Path]:
 
 @pytest.fixture
 def instance(volume: Path) -> Iterator[RunningServices]:
-    command = [sys.executable, "-m", "launch", "up", "--no-demo", "--no-spark"]
+    command = [sys.executable, "-m", "launch", "up", "--no-demo", "--no-spark", "--no-replicator"]
     command += ["--data-dir", str(volume), "--port", str(free_port(0))]
     inherited = ("SCALABLE_", "DATABASE_URL", "REDIS_URL")
     environment = {name: value for name, value in os.environ.items() if not name.startswith(inherited)}

@@ -39,8 +39,9 @@ class Launched:
         self.folder = folder
         self.environment: dict[str, str] = {}
 
-    def start(self, *options: str, without: str = "--no-spark") -> None:
+    def start(self, *options: str, without: str = "--no-spark", with_replicator: bool = False) -> None:
         command = [sys.executable, "-m", "launch", "up", without, "--data-dir", str(self.data), *options]
+        command += [] if with_replicator else ["--no-replicator"]
         with self.output.open("wb") as output:
             self.process = subprocess.Popen(
                 command,
@@ -181,8 +182,9 @@ def test_restart_after_supervisor_and_watchdog_are_killed(launched: Launched) ->
 
 
 def test_every_service_is_restarted(launched: Launched) -> None:
-    launched.start()
-    for words in (("uvicorn",), ("celery", "worker"), ("celery", "beat"), ("valkey",), ("postgres", "-D")):
+    launched.start(with_replicator=True)
+    application = (("uvicorn",), ("celery", "worker"), ("celery", "beat"), ("scalable", "replicate"))
+    for words in (*application, ("valkey",), ("postgres", "-D")):
         before = launched.child(*words)
         kill_hard(before.pid)
         wait_until(partial(launched.replaced, before, *words), seconds=90)

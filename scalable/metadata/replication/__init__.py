@@ -1,0 +1,1 @@
+"""Queries for the leases and the progress of replication."""

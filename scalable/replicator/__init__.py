@@ -1,0 +1,1 @@
+"""The replicator process, which sends the messages of replicated topics to the peers."""

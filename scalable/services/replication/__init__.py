@@ -1,0 +1,1 @@
+"""Send and receive replicated messages. See docs/design/replication.md."""

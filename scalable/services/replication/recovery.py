@@ -1,0 +1,93 @@
+"""Decide where a link continues, even if either installation has lost data since the last shipment."""
+
+import logging
+
+from django.db import transaction
+
+from scalable.domain.errors import LeaseLost
+from scalable.domain.origins import StreamProgress, surviving_progress
+from scalable.domain.peers import GapCause, subscription_name
+from scalable.metadata import timelines
+from scalable.metadata.peers.gaps import record_gap
+from scalable.metadata.peers.installation import get_installation
+from scalable.metadata.replication import leases
+from scalable.metadata.replication.leases import Lease
+from scalable.metadata.subscriptions import subscriptions
+from scalable.metadata.topics import topics
+from scalable.services.peers.restores import renew_installation
+from scalable.services.replication.confirmation import Confirmed, LinkCursors
+from scalable.services.subscriptions.reconcile import reconcile_after_seek
+from scalable.storage.base import SegmentKey
+from scalable.storage.registry import get_storage
+from scalable.wire.replication import ReplicaState, SourceState
+
+logger = logging.getLogger(__name__)
+
+
+def resume(lease: Lease, replica: ReplicaState) -> SourceState:
+    """Return the state to continue from, after recording any gap and rewinding to what the peer lacks.
+
+    Raises LeaseLost, also after giving a restored installation its new id.
+    """
+    timeline, installation_id = timelines.current_timeline(), get_installation().installation_id
+    link, topic, stored = leases.read(lease), topics.read_incarnation(lease.incarnation), replica.source
+    confirmed = Confirmed.from_json(link.confirmed)
+    known = confirmed.progress if confirmed else StreamProgress()
+    progress, surviving = StreamProgress(), None
+    if stored and (stored.incarnation, stored.created_at_ms) == (topic.incarnation, topic.created_at_ms):
+        progress = stored.progress
+        end = timelines.read_common_end(stored.timeline, topic.incarnation)
+        surviving = surviving_progress(progress, end.kept) if end else None
+    elif stored and stored.incarnation >= topic.incarnation:  # A restore has undone that topic's creation.
+        progress = surviving = known
+    peer_is_behind = not progress.covers(known)
+
+    if stored and surviving is not None:
+        if stored.installation_id == installation_id:
+            renew_installation(installation_id, evidence=f"Peer {lease.peer} is ahead of {topic.name}.")
+            raise LeaseLost(resource=f"installation id {installation_id}", token=lease.token)
+        detail = "This installation was restored. The peer keeps the messages that the restore removed here."
+        record_gap(lease.link_id, GapCause.RESTORED, detail=detail)
+        progress = surviving if peer_is_behind else surviving.advance({}, known.finished)
+
+    current = Confirmed(replica.created_at_ms, progress)
+    if confirmed and peer_is_behind:
+        is_same_topic = confirmed.replica_created_at_ms == replica.created_at_ms
+        _rewind(
+            lease, current, known, GapCause.PEER_RESTORED if is_same_topic else GapCause.PEER_TOPIC_DELETED
+        )
+    elif confirmed is None and progress != StreamProgress():
+        # An earlier link was removed, and nothing has retained the messages since then.
+        _rewind(lease, current, known, GapCause.DROPPED)
+    else:
+        leases.write(lease, confirmed=current.to_json())
+    return SourceState(installation_id, topic.incarnation, topic.created_at_ms, timeline, progress)
+
+
+def _rewind(lease: Lease, current: Confirmed, known: StreamProgress, cause: GapCause) -> None:
+    """Move the cursors back to the peer's progress, and record a gap for messages that no longer exist."""
+    progress, name = current.progress, subscription_name(lease.peer)
+    with transaction.atomic():
+        topic = topics.lock_incarnation(lease.incarnation)  # This excludes retention.
+        leases.write(lease, confirmed=current.to_json())
+        record = subscriptions.find(topic.incarnation, name)
+        (subscription,) = subscriptions.lock_many([record.subscription_id] if record else [])
+        deleted, moved = 0, []
+        for key, cursor in LinkCursors(lease).read().items():
+            if progress.is_finished(key):
+                continue
+            offset = progress.offsets.get(key, 0)
+            deleted += max(0, cursor.start_offset - offset)
+            if cursor.position > (position := max(offset, cursor.start_offset)):
+                get_storage().seek(SegmentKey(topic.incarnation, key), subscription=name, position=position)
+                moved.append(key)
+        reconcile_after_seek(subscription, segment_ids=moved)
+        available = progress.advance({}, [(key, key + 1) for key in topic.layout.segments])
+        needed = known.advance({}, [(0, min(topic.layout.segments))])
+        lacks_pruned = bool(available.offsets) or not available.covers(needed)
+        if deleted or lacks_pruned:
+            detail = "The peer lacks messages that retention has deleted here."
+            suffix = " The count leaves out pruned segments." if lacks_pruned else ""
+            record_gap(lease.link_id, cause, messages=deleted, detail=detail + suffix)
+    if moved:
+        logger.warning("Sending messages of %s to peer %s again (%s)", topic.name, lease.peer, cause)

@@ -1,0 +1,57 @@
+"""The requests that a replicator sends to a peer. See docs/design/replication.md."""
+
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta
+
+from scalable.domain.keyspace import MAX_HASH
+from scalable.domain.origins import StreamProgress
+
+MAX_SHIPMENT_BATCHES = 500
+
+Identifier = Annotated[str, Meta(pattern="^[0-9A-Za-z]+$", max_length=32)]
+Number = Annotated[int, Meta(ge=0, le=2**62)]
+
+
+class SourceState(msgspec.Struct, frozen=True, rename="camel"):
+    """A source topic, and how much of it the peer has stored. `timeline` is that of the source database."""
+
+    installation_id: Identifier
+    incarnation: Number
+    created_at_ms: Number
+    timeline: Number
+    progress: StreamProgress
+
+
+class ReplicaState(msgspec.Struct, frozen=True, rename="camel"):
+    """The peer's topic. `version` changes with every shipment, and `source` is null before the first."""
+
+    version: Identifier
+    created_at_ms: Number
+    max_request_bytes: Number
+    source: SourceState | None
+
+
+class SourceBatch(msgspec.Struct, frozen=True, array_like=True):
+    """A batch as the source stores it. `keyless_hash` routes it if it has neither keys nor a routing hash."""
+
+    segment_id: Number
+    base_offset: Number
+    keyless_hash: Annotated[int, Meta(ge=0, le=MAX_HASH)]
+    payload: bytes
+
+
+class Shipment(msgspec.Struct, frozen=True, rename="camel"):
+    """Batches that the peer stores together with the new `source` state, if it is still at `version`."""
+
+    lineage_id: Identifier
+    version: Identifier
+    source: SourceState
+    batches: Annotated[list[SourceBatch], Meta(max_length=MAX_SHIPMENT_BATCHES)]
+
+
+class ShipmentReceipt(msgspec.Struct, frozen=True):
+    """The version that the next shipment must name."""
+
+    version: Identifier

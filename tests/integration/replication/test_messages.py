@@ -1,0 +1,225 @@
+"""Each message reaches the peer once, unchanged and in the order of its key."""
+
+import itertools
+import random
+
+import httpx
+import msgspec
+import pytest
+from django.test import override_settings
+
+from scalable.domain.errors import LeaseLost
+from scalable.domain.origins import Origin, StreamProgress
+from scalable.metadata.peers.installation import get_installation
+from scalable.metadata.replication import sources
+from scalable.services import retention
+from scalable.services.messaging.publish import NewMessage, publish
+from scalable.services.peers import rules
+from scalable.services.replication import outbound
+from scalable.services.replication.routing import BatchRouter
+from scalable.storage.base import SegmentKey
+from scalable.storage.registry import get_storage
+from scalable.wire.frames import Publish
+from scalable.wire.records.batch import BatchHeader, Codec, Record, decode_batch, decode_header, encode_batch
+from scalable.wire.replication import Shipment, SourceBatch
+from tests.support.replication import PEER_ROLE, TOPIC, Link, Message, Site, Sites, by_key
+from tests.support.rest.client import NAMESPACE, Rest
+from tests.support.services.transactional_writes import abort, commit, send, send_open
+from tests.support.values import non_null
+
+
+def append(site: Site, *batches: bytes, producer: str | None = None) -> None:
+    with site:
+        get_storage().append(SegmentKey(site.topic.incarnation, 0), batches, producer=producer)
+
+
+def test_missing_topic_is_created_like_the_source(east: Site, west: Site) -> None:
+    east.create_topic(3, team="shop")
+    sent = east.produce(50)
+    link = east.replicate_to(west)
+    link.drain()
+    assert (link.row.state, link.row.reason, link.row.replicated_messages) == ("replicating", "", 50)
+    assert (len(west.topic.layout.active), west.topic.properties) == (3, {"team": "shop"})
+    assert west.messages() == by_key(sent)
+
+
+def test_copies_keep_all_fields_on_another_layout(east: Site, west: Site, link: Link) -> None:
+    west.create_topic(3)
+    keyed = [Record(f"k{n}", b"v" * n if n % 7 else None, n, 1_000 + n, {"n": str(n)}) for n in range(300)]
+    append(
+        east,
+        encode_batch(keyed, published_at_ms=11, deliver_at_ms=22, codec=Codec.ZSTD, bucket_starts=[0x8000]),
+        encode_batch([Record(None, b"")], published_at_ms=33, keyless_hash=0xFFF0),
+    )
+    link.drain()
+    *parts, keyless = (batch.payload for batch in west.batches())
+    headers = list(map(decode_header, parts))
+    assert [(h.published_at_ms, h.deliver_at_ms, h.codec) for h in headers] == [(11, 22, Codec.ZSTD)] * 3
+    assert sorted(itertools.chain(*map(decode_batch, parts)), key=lambda record: record.sequence) == keyed
+    assert decode_batch(keyless) == [Record(None, b"", sequence=300)]
+    assert (decode_header(keyless).published_at_ms, decode_header(keyless).hash_max) == (33, 0xFFF0)
+    with east:
+        origin = Origin(get_installation().installation_id, east.topic.incarnation, 0)
+    assert {batch.origin for batch in west.batches()} == {str(origin)}
+
+
+@pytest.mark.slow
+def test_three_installations_converge_despite_layout_changes_and_lost_responses(
+    sites: Sites, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(outbound, "READ_BYTES", 600)  # Parents then still have a backlog when children do.
+    everywhere, chance, sent = [sites.add(name) for name in "abc"], random.Random(1), []
+    for site in everywhere:
+        site.create_topic(2)
+    links = [site.replicate_to(peer) for site, peer in itertools.permutations(everywhere, 2)]
+
+    def lose_response(request: httpx.Request) -> httpx.Response:
+        sites.by_host[request.url.host].serve(request)
+        raise httpx.ReadError("lost")
+
+    for _ in range(3):
+        for site in everywhere:
+            sent += site.produce(20) + site.produce(20)
+            active = [segment.segment_id for segment in site.topic.layout.active]
+            if len(active) > 1 and chance.random() < 0.5:
+                site.merge(*active[:2])
+            else:
+                site.split(chance.choice(active))
+            sent += site.produce(20)
+        for link in links:
+            link.take_over()
+            link.step()
+            with monkeypatch.context() as faulty:
+                for site in everywhere:
+                    faulty.setattr(site, "handle", lose_response)
+                link.step()
+            assert link.row.state == "unreachable"
+    for link in links * 2:
+        link.take_over()
+        link.drain()
+    assert [site.messages() for site in everywhere] == [by_key(sent)] * 3
+    assert not any(link.gaps for link in links)
+
+
+def test_only_committed_messages_are_replicated(east: Site, west: Site, link: Link) -> None:
+    with east:
+        send(east.topic, range(2))
+        committed, aborted = send_open(east.topic, range(2, 5)), send_open(east.topic, range(5, 9))
+        east.split(0)
+        east.produce(10)
+        link.drain()
+        assert len(west.messages()) == 2  # The children wait for the outcomes in their parent.
+        commit(committed)
+        abort(aborted)
+    link.drain()
+    assert len(west.messages()) == 15
+    assert west.messages() == east.messages()
+
+
+@pytest.mark.parametrize("meanwhile", ["takeover", "split"])
+def test_request_that_stalls_in_the_peer_stores_nothing_twice(
+    east: Site, west: Site, link: Link, monkeypatch: pytest.MonkeyPatch, meanwhile: str
+) -> None:
+    stale, sent, route = link.take_over(), east.produce(20), BatchRouter.route
+
+    def stall(router: BatchRouter, batch: SourceBatch, header: BatchHeader) -> list[Publish]:
+        monkeypatch.setattr(BatchRouter, "route", route)
+        sent.extend(east.produce(20))
+        if meanwhile == "split":
+            west.split(0)
+        else:
+            link.take_over()
+            link.drain()
+        return route(router, batch, header)
+
+    monkeypatch.setattr(BatchRouter, "route", stall)
+    link.drain()
+    assert (len(sent), west.messages()) == (40, by_key(sent))
+    if meanwhile == "takeover":
+        with east, pytest.raises(LeaseLost):
+            stale.step()
+
+
+def test_finished_streams_are_retired_and_accept_nothing(east: Site, west: Site, link: Link) -> None:
+    sent = []
+    for root in (0, 3, 6):
+        sent += east.produce(20)
+        east.split(root)
+        sent += east.produce(20)
+        east.merge(root + 1, root + 2)
+    sent += east.produce(5)
+    with east:
+        assert retention.prune_topic(incarnation=east.topic.incarnation) == ()
+        link.drain()
+        assert len(retention.prune_topic(incarnation=east.topic.incarnation)) == 9
+    with west:
+        ((lineage_id, (version, state)),) = sources.read_all(west.topic.incarnation).items()
+        assert non_null(state).progress == StreamProgress({9: 5}, ((0, 9),))
+        payload = encode_batch([Record("k", b"late")], published_at_ms=0)
+        for segment_id, offset in ((0, 20), (9, 4), (9, 5)):  # Retired, repeated, and beyond the progress.
+            late = Shipment(
+                lineage_id, version, non_null(state), [SourceBatch(segment_id, offset, 0, payload)]
+            )
+            error = Rest(PEER_ROLE).error(
+                "POST", f"{NAMESPACE}/orders/replication/messages", msgspec.msgpack.encode(late)
+            )
+            assert error == (409, "replication_conflict")
+    assert west.messages() == by_key(sent)
+
+
+def test_producer_cannot_forge_or_block_an_origin_stream(east: Site, west: Site, link: Link) -> None:
+    sent = east.produce(5)
+    link.drain()
+    origin = west.batches()[0].origin
+    append(west, encode_batch([Record("k", b"forged", 10**9)], published_at_ms=0), producer=origin)
+    with west:
+        Rest().call("POST", f"{NAMESPACE}/orders/permissions/app", ["produce", "consume"])
+        for suffix in ("open", "messages"):
+            assert Rest("app").error("POST", f"{NAMESPACE}/orders/replication/{suffix}") == (403, "forbidden")
+    sent += east.produce(5)
+    link.drain()
+    assert west.messages() == by_key([*sent, Message("k", b"forged")])
+    assert [batch.origin for batch in west.batches()] == [origin, None, origin]
+
+
+@pytest.mark.parametrize("limit", ["SCALABLE_MAX_MESSAGE_BYTES", "SCALABLE_MAX_FRAME_BYTES"])
+def test_rejected_message_stops_only_its_stream_until_an_operator_acts(
+    east: Site, west: Site, limit: str
+) -> None:
+    east.create_topic(2)
+    link = east.replicate_to(west)
+    stopped = [Message("x", value) for value in (b"a", b"1" * 5_000, b"b", b"2" * 5_000, b"c")]
+    other = Message("k1", b"in the other segment")
+
+    def resume(*, skip: bool) -> None:
+        rules.resume(scope=TOPIC, peer="west", skip_rejected=skip)
+        link.take_over()
+        link.drain()
+
+    with east:
+        publish(name=TOPIC, messages=[NewMessage(Record(*each)) for each in (*stopped, other)])
+        with override_settings(**{limit: 4_000}):
+            link.drain()
+            resume(skip=False)
+            assert link.row.state == "stopped"
+            assert "offset 1 of segment 0" in link.row.reason
+            assert (west.messages(), link.gaps) == ([other, stopped[0]], {})
+            resume(skip=True)
+            assert "offset 3 of segment 0" in link.row.reason
+        resume(skip=False)
+    assert (west.messages(), link.gaps) == ([other, stopped[0], *stopped[2:]], {"skipped": 1})
+    assert link.row.state == "replicating"
+
+
+def test_url_that_leads_to_another_installation_stops_the_link(
+    sites: Sites, east: Site, west: Site, link: Link
+) -> None:
+    other = sites.add("other")
+    east.replicate_to(other)
+    sent, west.handle = east.produce(3), other.serve
+    link.drain()
+    assert link.row.state == "stopped"
+    assert "different installation" in link.row.reason
+    west.handle = west.serve
+    link.drain()
+    assert (link.row.state, west.messages()) == ("replicating", by_key(sent))

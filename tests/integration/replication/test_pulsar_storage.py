@@ -1,0 +1,44 @@
+"""Replication between installations that store their payloads in Pulsar."""
+
+from uuid import uuid4
+
+from scalable.client import Admin, Producer, StreamConsumer
+from tests.support.pulsar import PulsarCluster
+from tests.support.replication import TOPIC, Site
+from tests.system.launch.children import wait_until
+
+
+def test_payloads_in_pulsar_are_replicated(east: Site, west: Site, pulsar_cluster: PulsarCluster) -> None:
+    here, there = (
+        {
+            **pulsar_cluster.environment,
+            "SCALABLE_STORAGE_BACKEND": "pulsar",
+            "SCALABLE_PULSAR_INLINE_BYTES": "0",
+            "SCALABLE_PULSAR_NAMESPACE": f"scalable/{site.database}",
+        }
+        for site in (east, west)
+    )
+    east.processes.replicator(**here)
+    source, target = east.processes.node(**here), west.processes.node(**there)
+    west.url = target.url
+    east.create_topic()
+    west.create_topic(2)
+    east.replicate_to(west)
+    token = source.admin_token
+    with (
+        Producer(source.url, TOPIC, token) as producer,
+        StreamConsumer(
+            target.url, TOPIC, token=token, subscription="s", initial_position="earliest"
+        ) as consumer,
+        Admin(source.url, token) as local,
+        Admin(target.url, token) as remote,
+    ):
+
+        def replicate_one() -> bool:
+            """Return whether both sides use Pulsar. The first batches of a segment stay in PostgreSQL."""
+            value = uuid4().bytes
+            producer.send("key", value)
+            assert consumer.receive(timeout_seconds=60).value == value
+            return all(admin.get_storage_policy(TOPIC)["pulsarBytes"] for admin in (local, remote))
+
+        wait_until(replicate_one)
