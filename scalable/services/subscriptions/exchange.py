@@ -13,6 +13,7 @@ from scalable.domain.errors import InvalidParameter, MalformedBody
 from scalable.domain.names import TopicName, validate_part
 from scalable.domain.peers import reject_reserved
 from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.domain.subscriptions.progress import Progress
 from scalable.metadata.subscriptions import progress as metadata
 from scalable.metadata.subscriptions import subscriptions
 from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
@@ -63,7 +64,8 @@ class ProgressExchange:
         self.has_subscriptions = bool(ours.subscriptions) or any(each.create for each in theirs.subscriptions)
 
     def _remember(self, ours: ProgressReport, theirs: ProgressReport) -> None:
-        versions, by_name = {}, {each.name: each for each in theirs.subscriptions}
+        versions: dict[str, int] = {}
+        by_name = {each.name: each for each in theirs.subscriptions if each.name not in theirs.conflicts}
         for local in ours.subscriptions:
             remote = by_name.get(local.name)
             # If only one side is new, it has missed the other's earlier changes. Both then start again.
@@ -172,7 +174,7 @@ def _store(
         return
     if (conflict := report.conflicts.get(subscription.name, "")) != state.conflict:
         metadata.record_conflict(subscription_id, peer, conflict)
-    progress = decode_progress(entry.streams) if entry else {}
+    progress: Progress = decode_progress(entry.streams) if entry else {}
     if progress or state.peer_timelines.get(peer) != timeline:
         progress = restores.limit_to_kept(topic, progress, report.timelines)
         progress = restores.limit_to_received(

@@ -23,11 +23,13 @@ CONSUMERS: dict[str, Any] = {
 
 def test_consumers_receive_only_what_the_peer_has_not_acknowledged(live_node: LiveNode) -> None:
     url, token, keys = live_node.url, live_node.admin_token, [str(number) for number in range(300)]
-    with Admin(url, token) as admin, Producer(url, TOPIC, token) as producer:
+    with Admin(url, token) as admin:
+        admin.create_topic(TOPIC)
         for name, consumer_class in CONSUMERS.items():
             with consumer_class(url, TOPIC, name, token, replicated=True):
                 pass
-        producer.send_batch([(key, b"") for key in keys])
+        with Producer(url, TOPIC, token) as producer:
+            producer.send_batch([(key, b"") for key in keys])
         start = Checkpoint.earliest(get_incarnation(TopicName.resolve(TOPIC)))
         portable = json.loads(admin.export_checkpoint(TOPIC, start))
 
@@ -73,7 +75,7 @@ def test_consumers_receive_only_what_the_peer_has_not_acknowledged(live_node: Li
 def test_commands(command: Command, tmp_path: Path) -> None:
     def is_replicated() -> bool:
         return bool(
-            command("--json", "subscriptions", "replication", "get", TOPIC, "-s", "s").body["replicated"]
+            command("-ojson", "subscriptions", "replication", "get", TOPIC, "-s", "s").body["replicated"]
         )
 
     assert command("topics", "create", TOPIC).status == 0
@@ -88,7 +90,7 @@ def test_commands(command: Command, tmp_path: Path) -> None:
         assert command(*arguments, TOPIC, "-s", "s").status == 0
         assert is_replicated() is expected
     group = command(
-        "--json", "subscriptions", "create", TOPIC, "-s", "g", "--type", "checkpoint", "--replicated"
+        "-ojson", "subscriptions", "create", TOPIC, "-s", "g", "--type", "checkpoint", "--replicated"
     )
     assert group.error["code"] == "subscription_type_mismatch"
     assert command("subscriptions", "get", TOPIC, "-s", "g").status != 0
