@@ -91,6 +91,7 @@ nav:
       - reference/websocket.md
       - reference/batch-format.md
       - reference/pulsar-compatibility.md
+      - reference/specifications.md
       - reference/benchmarks.md
       - reference/glossary.md
   - Design:
