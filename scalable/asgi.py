@@ -1,5 +1,6 @@
 """The ASGI application of a web node."""
 
+import gc
 import logging
 import os
 import sys
@@ -65,3 +66,6 @@ application: Any = ProtocolTypeRouter(
 if settings.SCALABLE_BEHIND_PROXY:
     # Any client can forge `X-Forwarded-For`, so trust it only from the configured proxies.
     application = ProxyHeadersMiddleware(application, settings.SCALABLE_PROXY_ADDRESSES)
+
+# A full collection stops all traffic. It need not scan the modules, which live as long as the process.
+gc.freeze()

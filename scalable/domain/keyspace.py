@@ -130,9 +130,8 @@ def key_hash(key: str) -> int:
     return encoded_key_hash(key.encode())
 
 
-def encoded_key_hash(key: bytes) -> int:
-    """Hash a key that is already UTF-8 encoded."""
-    return mmh3.hash(key, 0, False)  # Unsigned. A keyword argument would be slower.
+encoded_key_hash = mmh3.mmh3_32_uintdigest
+"""Hash a key that is already UTF-8 encoded. A wrapper function would cost more than the hash."""
 
 
 def segment_hash(hash32: int) -> int:

@@ -219,7 +219,8 @@ class Appender:
                 self._start_upload(pending)
             else:
                 pending.finish(outcome)
-        _notify_readers(group, outcomes)
+        # The receipts go first, so that the producers prepare their next frames during the delivery.
+        asyncio.get_running_loop().call_soon(_notify_readers, group, outcomes)
 
     def _wait_for_lock(self, pending: PendingAppend) -> None:
         if pending.lock_deadline is None:

@@ -114,6 +114,7 @@ class ProduceSocket(TopicSocket):
         self._streams: dict[int, SegmentStream] = {}
         self._changed: dict[int, SegmentStream] = {}
         self._receipts: list[Receipt] = []
+        self._uncounted: list[Accepted] = []
 
     def make_send_queue(self) -> SendQueue:
         """Size the queue for one response per permit."""
@@ -231,7 +232,7 @@ class ProduceSocket(TopicSocket):
     def _confirm(self, accepted: Accepted, result: AppendResult) -> None:
         publish = accepted.publish
         if not result.duplicate:
-            sampler.count_in(self.topic, self.incarnation, publish, accepted.batch.header)
+            self._uncounted.append(accepted)
         self._release(publish)
         self._receipts.append(
             Receipt(publish.request_id, publish.segment_id, result.base_offset, result.duplicate)
@@ -241,6 +242,12 @@ class ProduceSocket(TopicSocket):
         if self._receipts:
             self.push(Receipts(receipts=self._receipts))
             self._receipts = []
+            asyncio.get_running_loop().call_soon(self._count_stored)  # Let the writer task run first.
+
+    def _count_stored(self) -> None:
+        stored, self._uncounted = self._uncounted, []
+        for accepted in stored:
+            sampler.count_in(self.topic, self.incarnation, accepted.publish, accepted.batch.header)
 
     def _break(self, stream: SegmentStream, publish: Publish, error: ScalableError) -> None:
         stream.broken_by = error.code

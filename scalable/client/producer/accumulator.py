@@ -184,12 +184,17 @@ class MessageAccumulator:
         Entries with explicit sequence ids all use the keyed queue, because a segment requires increasing
         ids.
         """
+        starts = self._starts
+        keyed_queues: dict[int, list[Entry]] = {}
         for entry in entries:
             if entry.key is None and not entry.explicit_sequence:
                 entry.hash16 = self._keyless.choose_hash(entry.size, self._limits)
                 self._route(entry.hash16).keyless.append(entry)
             else:
-                self._route(entry.hash16).keyed.append(entry)
+                index = bisect_right(starts, entry.hash16)
+                if index not in keyed_queues:
+                    keyed_queues[index] = self._route(entry.hash16).keyed
+                keyed_queues[index].append(entry)
 
     def flush(self, now: float) -> None:
         """Make all entries added up to `now` ready to send."""

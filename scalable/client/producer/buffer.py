@@ -25,16 +25,18 @@ class BatchResults:
     def __init__(self, entries: Sequence[Entry], future: asyncio.Future[Any] | Future[Any]) -> None:
         self.future = future
         # An entry refers to this object. A reference back would be a cycle that is never collected.
-        self._ids: dict[int, MessageId | None] = dict.fromkeys(map(id, entries))
+        self._ids: list[MessageId | None] = [None] * len(entries)
+        for index, entry in enumerate(entries):
+            entry.result_index = index
         self._remaining = len(entries)
         if not entries:
             future.set_result([])
 
     def record(self, entry: Entry, message_id: MessageId) -> None:
-        self._ids[id(entry)] = message_id
+        self._ids[entry.result_index] = message_id
         self._remaining -= 1
         if not self._remaining:
-            self.future.set_result(list(self._ids.values()))
+            self.future.set_result(self._ids)
 
 
 @dataclass(slots=True)

@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
+from operator import add
 
 from scalable.domain.keyspace import HashRange
 from scalable.domain.load.hot_keys import HotKeys
@@ -77,7 +78,7 @@ class SegmentCounts:
         self.messages_in += messages
         self.bytes_in += size
         if parts is not None:
-            self.parts = [total + part for total, part in zip(self.parts, parts, strict=True)]
+            self.parts = list(map(add, self.parts, parts))
         else:
             self._add_span(span, messages)
 

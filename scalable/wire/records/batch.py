@@ -7,11 +7,12 @@ is compressed and checksummed separately and can be decoded on its own.
 
 import struct
 from bisect import bisect_right
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import lru_cache
 from io import BytesIO
 from itertools import accumulate, chain
 from operator import itemgetter, lt
-from typing import Protocol, Self, TypeVar
+from typing import Any, Protocol, Self, TypeVar
 
 import msgspec
 import zstandard
@@ -51,11 +52,13 @@ __all__ = [
     "check_batch",
     "decode_batch",
     "decode_block",
+    "decode_blocks",
     "decode_bucket",
     "decode_columns",
     "decode_header",
     "decode_keys",
     "encode_batch",
+    "publish_order",
 ]
 
 MAX_TEXT_BYTES = 65_535
@@ -142,15 +145,15 @@ def encode_batch(
     if deliver_at_ms < 0:
         raise BatchInvalid(problem=f"the delivery time {deliver_at_ms} is before 1970")
     first, last = records[0].sequence, records[-1].sequence
-    blocks, entries = [], []
+    blocks, entries, uncompressed_bytes = [], [], 0
     try:
         keys = [] if mode is Mode.KEYLESS else [(record.key or "").encode() for record in records]
         hashes = None if mode is Mode.KEYLESS else list(map(encoded_key_hash, keys))
-        groups = _group(hashes, len(records), _check_starts(bucket_starts))
-        for start, end, positions in groups:
+        for start, end, positions in _group(hashes, len(records), bucket_starts):
             plain = _pack_block(_pick(records, positions), _pick(keys, positions), positions, first)
             stored = compress(plain, codec)
             blocks.append(stored)
+            uncompressed_bytes += len(plain)
             entries.append(BucketEntry(start, end, len(positions), len(stored), len(plain), crc32c(stored)))
         header = encode_header(
             codec=codec,
@@ -166,7 +169,7 @@ def encode_batch(
             problem=find_oversized_text((record.key, record.properties) for record in records)
             or f"a field cannot be encoded: {error}"
         ) from error
-    return _check_size(b"".join([header, *blocks]), entries)
+    return _check_size(b"".join([header, *blocks]), uncompressed_bytes)
 
 
 def decode_batch(data: bytes | memoryview) -> list[Record]:
@@ -177,18 +180,33 @@ def decode_batch(data: bytes | memoryview) -> list[Record]:
 
 def decode_columns(header: BatchHeader, data: bytes | memoryview) -> Columns:
     """Decode the fields of all records in publish order, or raise BatchInvalid."""
+    blocks = decode_blocks(header, data)
+    if len(blocks) == 1:
+        return blocks[0]
+    in_order = publish_order(blocks)
+    fields = zip(*map(msgspec.structs.astuple, blocks), strict=True)
+    _, *others = (list(chain.from_iterable(parts)) for parts in fields)
+    return Columns(range(header.count), *map(in_order, others))
+
+
+def decode_blocks(header: BatchHeader, data: bytes | memoryview) -> list[Columns]:
+    """Decode the fields of each sub-block, or raise BatchInvalid."""
     blocks, start = [], header.size
     for entry in header.buckets:
         blocks.append(_decode_columns(header, entry, bytes(data[start : start + entry.stored_bytes])))
         start += entry.stored_bytes
-    if len(blocks) == 1:
-        return blocks[0]
-    fields = zip(*map(msgspec.structs.astuple, blocks), strict=True)
-    positions, *others = (list(chain.from_iterable(parts)) for parts in fields)
-    if len(set(positions)) != header.count:
+    return blocks
+
+
+def publish_order(blocks: Sequence[Columns]) -> Callable[[Sequence[Any]], Sequence[Any]]:
+    """Return a function that puts the concatenated records of two or more sub-blocks in publish order.
+
+    Raises BatchInvalid if two records have the same position.
+    """
+    positions = list(chain.from_iterable(block.positions for block in blocks))
+    if len(set(positions)) != len(positions):
         raise BatchInvalid(problem="two records have the same position")
-    in_order = itemgetter(*sorted(range(header.count), key=positions.__getitem__))
-    return Columns(range(header.count), *map(in_order, others))
+    return itemgetter(*sorted(range(len(positions)), key=positions.__getitem__))
 
 
 def decode_bucket(data: bytes | memoryview, index: int) -> list[tuple[int, Record]]:
@@ -220,17 +238,19 @@ def describe_if_oversized(label: str, text: str) -> str | None:
 def _check_records(records: Sequence[RecordFields]) -> Mode:
     if not 1 <= len(records) <= MAX_RECORDS:
         raise BatchInvalid(problem=f"it has {len(records)} records, but must have 1 to {MAX_RECORDS}")
-    keyless = len([record for record in records if record.key is None])
-    if keyless not in {0, len(records)}:
-        raise BatchInvalid(problem="keyed and keyless records cannot share a batch")
-    sequences = [record.sequence for record in records]
-    if sequences[0] < NO_SEQUENCE:
-        raise BatchInvalid(problem=f"the sequence {sequences[0]} is below {NO_SEQUENCE}")
-    if sequences[0] == NO_SEQUENCE:
-        if any(sequence != NO_SEQUENCE for sequence in sequences):
-            raise BatchInvalid(problem="either all records or none must have a sequence number")
-    elif not all(map(lt, sequences, sequences[1:])):
-        raise BatchInvalid(problem="sequence numbers must be strictly increasing")
+    keyless, first = records[0].key is None, records[0].sequence
+    if first < NO_SEQUENCE:
+        raise BatchInvalid(problem=f"the sequence {first} is below {NO_SEQUENCE}")
+    previous = first
+    for record in records[1:]:
+        if (record.key is None) is not keyless:
+            raise BatchInvalid(problem="keyed and keyless records cannot share a batch")
+        if first == NO_SEQUENCE:
+            if record.sequence != NO_SEQUENCE:
+                raise BatchInvalid(problem="either all records or none must have a sequence number")
+        elif record.sequence <= previous:
+            raise BatchInvalid(problem="sequence numbers must be strictly increasing")
+        previous = record.sequence
     return Mode.KEYLESS if keyless else Mode.KEYED
 
 
@@ -243,20 +263,20 @@ def _check_starts(bucket_starts: Sequence[int]) -> list[int]:
     return starts
 
 
-def _check_size(batch: bytes, entries: Sequence[BucketEntry]) -> bytes:
-    uncompressed = sum(entry.uncompressed_bytes for entry in entries)
-    if len(batch) > MAX_BATCH_BYTES or uncompressed > MAX_UNCOMPRESSED_BYTES:
+def _check_size(batch: bytes, uncompressed_bytes: int) -> bytes:
+    if len(batch) > MAX_BATCH_BYTES or uncompressed_bytes > MAX_UNCOMPRESSED_BYTES:
         raise BatchInvalid(
-            problem=f"{len(batch)} bytes ({uncompressed} uncompressed) exceed the batch size limit"
+            problem=f"{len(batch)} bytes ({uncompressed_bytes} uncompressed) exceed the batch size limit"
         )
     return batch
 
 
 def _group(
-    hashes: Sequence[int] | None, count: int, starts: Sequence[int]
+    hashes: Sequence[int] | None, count: int, bucket_starts: Sequence[int]
 ) -> list[tuple[int, int, Sequence[int]]]:
     """Return (start hash, end hash, record positions) for each non-empty entry bucket."""
-    if hashes is None or len(starts) == 1:
+    starts = _check_starts(bucket_starts) if bucket_starts else None
+    if hashes is None or starts is None:
         return [(0, MAX_HASH, range(count))]
     ends = [*(start - 1 for start in starts[1:]), MAX_HASH]
     members: list[list[int]] = [[] for _ in starts]
@@ -278,32 +298,36 @@ def _hash_bounds(hashes: Sequence[int] | None, keyless_hash: int | None) -> tupl
 # Sub-block layout: flags, one column per field, then the bytes of the keys, values and properties.
 
 
+@lru_cache(maxsize=1_024)
+def column_formats(count: int) -> tuple[struct.Struct, struct.Struct, struct.Struct]:
+    """Return the formats of columns with `count` numbers of the types u16, u32 and i64."""
+    return struct.Struct(f">{count}H"), struct.Struct(f">{count}I"), struct.Struct(f">{count}q")
+
+
 def _pack_block(
     records: Sequence[RecordFields], keys: Sequence[bytes], positions: Sequence[int], first_sequence: int
 ) -> bytes:
-    count = len(records)
-    values = [record.value or b"" for record in records]
-    value_lengths = [NULL_LENGTH if record.value is None else len(record.value) for record in records]
-    properties = (
-        [_pack_properties(record.properties) for record in records] if _any_properties(records) else []
-    )
-    parts = [
+    values, value_lengths, event_times, deltas, has_properties = [], [], [], [], False
+    for record in records:
+        value = record.value
+        values.append(value or b"")
+        value_lengths.append(NULL_LENGTH if value is None else len(value))
+        event_times.append(record.event_time_ms)
+        deltas.append(record.sequence - first_sequence)
+        if record.properties:
+            has_properties = True
+    properties = [_pack_properties(record.properties) for record in records] if has_properties else []
+    u16, u32, i64 = column_formats(len(records))
+    columns = (
         bytes([HAS_PROPERTIES if properties else 0]),
-        struct.pack(f">{count}H", *positions),
-        struct.pack(f">{count}q", *[record.event_time_ms for record in records]),
-        struct.pack(f">{count}I", *value_lengths),
-    ]
-    if first_sequence != NO_SEQUENCE:
-        parts.append(struct.pack(f">{count}I", *[record.sequence - first_sequence for record in records]))
-    if keys:
-        parts.append(struct.pack(f">{count}H", *map(len, keys)))
-    if properties:
-        parts.append(struct.pack(f">{count}I", *map(len, properties)))
-    return b"".join([*parts, *keys, *values, *properties])
-
-
-def _any_properties(records: Sequence[RecordFields]) -> bool:
-    return any([record.properties for record in records])  # noqa: C419 - a list is faster here
+        u16.pack(*positions),
+        i64.pack(*event_times),
+        u32.pack(*value_lengths),
+        u32.pack(*deltas) if first_sequence != NO_SEQUENCE else b"",
+        u16.pack(*map(len, keys)) if keys else b"",
+        u32.pack(*map(len, properties)) if properties else b"",
+    )
+    return b"".join([*columns, *keys, *values, *properties])
 
 
 def _pack_properties(properties: Mapping[str, str]) -> bytes:
@@ -376,9 +400,10 @@ def decode_keys(header: BatchHeader, index: int, data: bytes | memoryview) -> li
     plain = decompress(bytes(data[start:end]), entry, header.codec)
     fixed = _FIXED_BYTES + (0 if header.first_sequence == NO_SEQUENCE else 4)
     try:
-        columns = ColumnReader(plain, entry.count, offset=1 + fixed * entry.count)
-        lengths = columns.numbers("H", 2)
-        return columns.texts(lengths) if not plain[0] else columns.skip(4).texts(lengths)
+        u16, u32, _ = column_formats(entry.count)
+        columns = ColumnReader(plain, offset=1 + fixed * entry.count)
+        lengths = columns.numbers(u16)
+        return columns.texts(lengths) if not plain[0] else columns.skip(u32).texts(lengths)
     except (struct.error, UnicodeDecodeError, IndexError) as error:
         raise BatchInvalid(problem=f"a sub-block cannot be decoded: {error}") from error
 
@@ -387,13 +412,14 @@ def _unpack_block(plain: bytes, header: BatchHeader, count: int) -> Columns:
     flags = plain[0]
     if flags & ~HAS_PROPERTIES:
         raise BatchInvalid(problem=f"a sub-block has unknown flags {flags:#04x}")
-    columns = ColumnReader(plain, count)
-    positions = columns.numbers("H", 2)
-    event_times = columns.numbers("q", 8)
-    value_lengths = columns.numbers("I", 4)
-    deltas = (0,) * count if header.first_sequence == NO_SEQUENCE else columns.numbers("I", 4)
-    key_lengths = columns.numbers("H", 2) if header.mode is Mode.KEYED else None
-    property_lengths = columns.numbers("I", 4) if flags else None
+    u16, u32, i64 = column_formats(count)
+    columns = ColumnReader(plain)
+    positions = columns.numbers(u16)
+    event_times = columns.numbers(i64)
+    value_lengths = columns.numbers(u32)
+    deltas = (0,) * count if header.first_sequence == NO_SEQUENCE else columns.numbers(u32)
+    key_lengths = columns.numbers(u16) if header.mode is Mode.KEYED else None
+    property_lengths = columns.numbers(u32) if flags else None
     keys: Sequence[str | None] = (None,) * count if key_lengths is None else columns.texts(key_lengths)
     values = columns.nullable_slices(value_lengths)
     if property_lengths is None:
@@ -427,20 +453,18 @@ def _unpack_properties(packed: bytes) -> dict[str, str]:
 class ColumnReader:
     """A sequential, bounds-checked reader for the columns of a sub-block."""
 
-    def __init__(self, plain: bytes, count: int, *, offset: int = 1) -> None:
+    def __init__(self, plain: bytes, *, offset: int = 1) -> None:
         self._plain = plain
-        self._count = count
         self._offset = offset
 
-    def skip(self, width: int) -> Self:
-        """Skip a column of numbers that are `width` bytes each."""
-        self._offset += self._count * width
+    def skip(self, column: struct.Struct) -> Self:
+        self._offset += column.size
         return self
 
-    def numbers(self, kind: str, width: int) -> tuple[int, ...]:
-        column = struct.unpack_from(f">{self._count}{kind}", self._plain, self._offset)
-        self._offset += self._count * width
-        return column
+    def numbers(self, column: struct.Struct) -> tuple[int, ...]:
+        numbers = column.unpack_from(self._plain, self._offset)
+        self._offset += column.size
+        return numbers
 
     def slices(self, lengths: Sequence[int]) -> list[bytes]:
         stream = BytesIO(self._plain)  # Its `read` cuts the slices without running Python code for each.

@@ -112,15 +112,15 @@ def encode_header(
     """Encode a header, including its index and checksum."""
     version = VERSION_DELAYED if deliver_at_ms else VERSION
     times = (published_at_ms, deliver_at_ms) if deliver_at_ms else (published_at_ms,)
-    count = sum(entry.count for entry in buckets)
-    uncompressed = sum(entry.uncompressed_bytes for entry in buckets)
+    index, count, uncompressed = [], 0, 0
+    for entry in buckets:
+        index.append(_ENTRY.pack(*msgspec.structs.astuple(entry)))
+        count += entry.count
+        uncompressed += entry.uncompressed_bytes
     fixed = _fixed_struct(version).pack(
-        *(MAGIC, version, codec, mode, 0, len(buckets), count),
-        *(*hashes, *sequences, *times, uncompressed),
+        MAGIC, version, codec, mode, 0, len(buckets), count, *hashes, *sequences, *times, uncompressed
     )
-    head = fixed + b"".join(
-        _ENTRY.pack(e.start, e.end, e.count, e.stored_bytes, e.uncompressed_bytes, e.crc) for e in buckets
-    )
+    head = fixed + b"".join(index)
     return head + _CRC.pack(crc32c(head))
 
 

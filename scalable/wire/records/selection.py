@@ -9,7 +9,14 @@ from crc32c import crc32c
 
 from scalable.domain.errors import BatchInvalid
 from scalable.domain.keyspace import MAX_HASH
-from scalable.wire.records.batch import HAS_PROPERTIES, NULL_LENGTH, ColumnReader, compress, decompress
+from scalable.wire.records.batch import (
+    HAS_PROPERTIES,
+    NULL_LENGTH,
+    ColumnReader,
+    column_formats,
+    compress,
+    decompress,
+)
 from scalable.wire.records.header import (
     MAX_BATCH_BYTES,
     MAX_UNCOMPRESSED_BYTES,
@@ -63,16 +70,17 @@ def select_records(batch: bytes, ranges: Ranges) -> bytes:
 def _read_rows(plain: bytes, header: BatchHeader, count: int, ranges: Ranges) -> list[_Row]:
     if plain[0] & ~HAS_PROPERTIES:
         raise BatchInvalid(problem=f"a sub-block has unknown flags {plain[0]:#04x}")
-    columns, absent = ColumnReader(plain, count), (0,) * count
+    u16, u32, i64 = column_formats(count)
+    columns, absent = ColumnReader(plain), (0,) * count
     positions, event_times, lengths = (
-        columns.numbers("H", 2),
-        columns.numbers("q", 8),
-        columns.numbers("I", 4),
+        columns.numbers(u16),
+        columns.numbers(i64),
+        columns.numbers(u32),
     )
     if header.first_sequence != NO_SEQUENCE:
-        columns.skip(4)
-    key_sizes = columns.numbers("H", 2) if header.mode is Mode.KEYED else absent
-    property_sizes = columns.numbers("I", 4) if plain[0] else absent
+        columns.skip(u32)
+    key_sizes = columns.numbers(u16) if header.mode is Mode.KEYED else absent
+    property_sizes = columns.numbers(u32) if plain[0] else absent
     value_sizes = (
         [0 if each == NULL_LENGTH else each for each in lengths] if NULL_LENGTH in lengths else lengths
     )

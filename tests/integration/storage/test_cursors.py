@@ -184,3 +184,14 @@ def test_grouped_acks_skip_locked_and_rejected_cursors(storage: SegmentStorage) 
         (positions,) = in_threads([lambda: storage.try_acknowledge(incarnation=key.incarnation, acks=acks)])
     assert positions == [None, None, None, 2]
     assert [cursor.subscription for cursor in storage.cursors(key) if cursor.position] == ["free"]
+
+
+def test_grouped_acks_keep_the_rules_of_single_acks(storage: SegmentStorage) -> None:
+    key = new_store(storage, "backward", "gaps", "past-end", "twice")
+    storage.append(key, [batch(0, 9)], producer="p")
+    storage.acknowledge(key, subscription="backward", generation=0, position=5)
+    storage.acknowledge_ranges(key, subscription="gaps", generation=0, ranges=[(2, 4)])
+    targets = [("backward", 3), ("gaps", 2), ("past-end", 10), ("twice", 9), ("twice", 9)]
+    acks = [CumulativeAck(0, cursor, 0, position) for cursor, position in targets]
+    assert storage.try_acknowledge(incarnation=key.incarnation, acks=acks) == [5, 4, None, 9, 9]
+    assert [cursor.position for cursor in storage.cursors(key)] == [5, 4, 0, 9]

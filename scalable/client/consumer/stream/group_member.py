@@ -51,7 +51,7 @@ from scalable.wire.frames import (
     Register,
 )
 
-DEFAULT_PREFETCH_MESSAGES = 5_000
+DEFAULT_PREFETCH_MESSAGES = 10_000
 LEAVE_SECONDS = 5.0
 """The time allowed for leaving the subscription, in addition to the flush timeout."""
 MAX_LEAVE_RETRY_SECONDS = 1.0

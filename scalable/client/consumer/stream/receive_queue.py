@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections import OrderedDict, deque
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from itertools import repeat
+from operator import add
 from sys import maxsize
 from typing import Protocol, cast
 
@@ -16,7 +17,7 @@ from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import BucketKey
 from scalable.wire.frames import Ack, Acked, AssignedSegment, Assignment, Delivery
 from scalable.wire.frames.consume import MAX_ACK_RANGES
-from scalable.wire.records.batch import BatchHeader, Record, decode_columns, decode_header
+from scalable.wire.records.batch import BatchHeader, Record, decode_blocks, decode_header, publish_order
 from scalable.wire.records.bucket_batch import decode_slice
 
 Range = tuple[int, int]
@@ -114,7 +115,7 @@ class OwnedSegment:
                 self._gaps.append((self.received, start))
             self.received = end
 
-    def _add_messages(self, messages: list[Message], size_bytes: int) -> None:
+    def _add_messages(self, messages: Sequence[Message], size_bytes: int) -> None:
         self.buffer.extend(messages)
         self._batches.append((messages[-1].message_id.offset + 1, size_bytes))
         self.buffered_bytes += size_bytes
@@ -261,12 +262,13 @@ class OwnedSegment:
         self.sent = self.durable
 
 
-def _decode_messages(delivery: Delivery, topic: TopicName, header: BatchHeader) -> list[Message]:
+def _decode_messages(delivery: Delivery, topic: TopicName, header: BatchHeader) -> Sequence[Message]:
     """Decode a whole batch. `map` builds the messages without running Python code for each."""
-    columns = decode_columns(header, delivery.batch)
-    offsets = range(delivery.base_offset, delivery.base_offset + header.count)
-    return list(
-        map(
+    blocks, base_offset = decode_blocks(header, delivery.batch), delivery.base_offset
+    messages: list[Message] = []
+    for columns in blocks:
+        offsets = map(add, repeat(base_offset), columns.positions)
+        messages += map(
             Message,
             repeat(topic),
             columns.keys,
@@ -277,7 +279,7 @@ def _decode_messages(delivery: Delivery, topic: TopicName, header: BatchHeader) 
             columns.properties,
             repeat(delivery.generation),
         )
-    )
+    return messages if len(blocks) == 1 else publish_order(blocks)(messages)
 
 
 def _build_message(

@@ -240,14 +240,37 @@ $$;
 CREATE FUNCTION segment_try_acknowledge(
     p_incarnation bigint, segment_ids bigint[], cursors text[], generations bigint[], positions bigint[]
 ) RETURNS SETOF bigint LANGUAGE plpgsql
-SET enable_seqscan = off SET enable_bitmapscan = off SET plan_cache_mode = force_generic_plan AS $$
+SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off SET jit = off
+SET plan_cache_mode = force_generic_plan AS $$
+DECLARE
+    locked   bigint[];
+    advanced bigint[];
 BEGIN
+    locked := ARRAY(
+        SELECT (SELECT c.cursor_id FROM segment_cursor c
+                WHERE c.subscription = ack.name AND c.generation = ack.generation AND c.log_id = (
+                    SELECT l.log_id FROM segment_log l WHERE l.incarnation = p_incarnation AND l.segment_id = ack.segment_id)
+                FOR NO KEY UPDATE SKIP LOCKED)
+        FROM unnest(segment_ids, cursors, generations) AS ack (segment_id, name, generation));
+    -- Most cursors have no pending ranges and only move forward. One statement handles all of those.
+    WITH moved AS (
+        SELECT DISTINCT ON (ack.cursor_id) ack.*, before.*
+        FROM unnest(locked, segment_ids, positions) WITH ORDINALITY AS ack (cursor_id, segment_id, target, number)
+        CROSS JOIN LATERAL (
+            SELECT p.ctid AS row_id, p.incarnation, p.position, p.ranges, p.due_floor FROM segment_position p
+            WHERE p.cursor_id = ack.cursor_id ORDER BY p.incarnation DESC, p.position DESC, p.revision DESC LIMIT 1) AS before
+        WHERE before.ranges = 0 AND ack.target > before.position AND ack.target <= (
+            SELECT segment_stable_offset(l) FROM segment_log l
+            WHERE l.incarnation = p_incarnation AND l.segment_id = ack.segment_id)
+    ), inserted AS (
+        INSERT INTO segment_position (cursor_id, incarnation, position, frontier, due_floor)
+        SELECT cursor_id, incarnation, target, target, due_floor FROM moved
+    ), deleted AS (
+        DELETE FROM segment_position WHERE ctid = ANY (ARRAY(SELECT row_id FROM moved))
+    )
+    SELECT array_agg(number) INTO advanced FROM moved;
     FOR i IN 1 .. cardinality(segment_ids) LOOP
-        PERFORM FROM segment_cursor c
-        WHERE c.subscription = cursors[i] AND c.log_id = (
-            SELECT l.log_id FROM segment_log l WHERE l.incarnation = p_incarnation AND l.segment_id = segment_ids[i])
-        FOR NO KEY UPDATE SKIP LOCKED;
-        RETURN NEXT CASE WHEN FOUND THEN (
+        RETURN NEXT CASE WHEN i = ANY (advanced) THEN positions[i] WHEN locked[i] IS NOT NULL THEN (
             segment_acknowledge(p_incarnation, segment_ids[i], cursors[i], generations[i], NULL, positions[i])
         ).cursor_position END;
     END LOOP;
