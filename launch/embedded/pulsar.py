@@ -53,6 +53,8 @@ SETTINGS = {
     "managedLedgerDefaultAckQuorum": "1",
     "journalSyncData": "true",
     "journalMaxGroupWaitMSec": "1",
+    # With the bookie's default, the broker would retry a message of the maximum size forever.
+    "nettyMaxFrameSizeBytes": "5253120",
     # By default, the bookie becomes read-only on a disk that is 95% full.
     "diskUsageThreshold": "0.999",
     "diskUsageWarnThreshold": "0.99",

@@ -84,7 +84,11 @@ class PartitionReader:
         if messages and stream.is_past(position):
             return messages
         # The entry has no message, or its batch may be incomplete. Only the broker knows.
-        metadata = self._read_metadata(position)
+        try:
+            metadata = self._read_metadata(position)
+        except PulsarUnavailable:
+            stream.take(position, len(messages), LONG_WAIT_MS)
+            metadata = self._read_metadata(position, was_omitted=stream.is_past(position))
         expected = _count_messages(metadata)
         if expected and (chunks := _count_chunks(metadata)) > 1:
             # The first chunk can precede this page.
@@ -120,17 +124,23 @@ class PartitionReader:
         )
         return _Stream(reader)
 
-    def _read_metadata(self, position: Position) -> Mapping[str, str]:
-        path = f"{admin_path(self._partition.name)}/ledger/{position.ledger_id}/entry/{position.entry_id}"
-        response = self._source.admin.request("GET", path, allow=[HTTPStatus.INTERNAL_SERVER_ERROR])
-        if not response.is_success:
+    def _read_metadata(self, position: Position, *, was_omitted: bool = False) -> Mapping[str, str]:
+        name = self._partition.name
+        path = f"{admin_path(name)}/ledger/{position.ledger_id}/entry/{position.entry_id}"
+        response = self._source.admin.request(
+            "GET", path, allow=[HTTPStatus.NOT_FOUND, HTTPStatus.INTERNAL_SERVER_ERROR]
+        )
+        if response.is_success:
+            return response.headers
+        if was_omitted and response.is_server_error:  # Later entries arrived, so this is not an outage.
             raise entry_error(
-                self._partition.name,
+                name,
                 position,
                 "cannot be inspected. It may be corrupt, or a chunk of a compressed message",
                 "Check the broker's log. Resume the migration to try again, or cancel it.",
             )
-        return response.headers
+        # If the entry was deleted, the next snapshot of the partition shows that.
+        raise PulsarUnavailable(problem=f"entry {position} of {name} returned status {response.status_code}")
 
     def _add_delivery_times(self, entries: list[Entry]) -> Iterator[Entry]:
         """Look up the delivery times, which the client does not expose. Batches are never delayed."""

@@ -11,8 +11,6 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
 
-NOT_IMPLEMENTED = 501
-
 
 @dataclass(frozen=True, slots=True)
 class LogContext:
@@ -77,11 +75,11 @@ class StripQueryFilter(logging.Filter):
 
 
 class ClientErrorFilter(logging.Filter):
-    """Logs 4xx and 501 responses as warnings without a traceback, because any client can cause them."""
+    """Logs 4xx responses as warnings without a traceback, because any client can cause them."""
 
     def filter(self, record: logging.LogRecord) -> bool:
         status = getattr(record, "status_code", 0)
-        if 400 <= status < 500 or status == NOT_IMPLEMENTED:
+        if 400 <= status < 500:
             record.exc_info = record.exc_text = None
             if record.levelno > logging.WARNING:
                 record.levelno, record.levelname = logging.WARNING, "WARNING"

@@ -87,11 +87,11 @@ def claim() -> metadata.MigrationRecord:
     return migration
 
 
-def advance() -> metadata.MigrationRecord:
+def advance(name: TopicName = TARGET) -> metadata.MigrationRecord:
     """Run steps until the migration has caught up, is blocked, or has finished and cleaned up."""
     for _ in range(50):
         runner.run_step(claim())
-        migration = metadata.read(TARGET)
+        migration = metadata.read(name)
         is_retrying = (migration.details.error or {}).get("code") == "pulsar_unavailable"
         if (migration.state == "READY" and not is_retrying) or not TopicMigration.objects.exclude(
             due_at=None

@@ -195,7 +195,6 @@ ERROR_RESPONSES: dict[str, ErrorResponse] = {
     "pulsar_unavailable": ErrorResponse(503, 4503),
     "segment_not_loaded": ErrorResponse(503, 4503),
     "idempotency_keys_full": ErrorResponse(503, 4503),
-    "not_supported": ErrorResponse(501, 4501),
     "unavailable": ErrorResponse(503, 4503),
     "internal": ErrorResponse(500, 4500),
     "layout_corrupt": ErrorResponse(500, 4500),

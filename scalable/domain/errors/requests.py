@@ -20,15 +20,6 @@ class ReadOnly(ScalableError):
     hint_template = "Only reads and previews are allowed. Unset SCALABLE_READ_ONLY to allow changes."
 
 
-class NotSupported(ScalableError):
-    """This server cannot {action} yet."""
-
-    code = "not_supported"
-    hint_template = "This requires {needs}, which this server does not provide."
-    action: str
-    needs: str
-
-
 class ClusterNotFound(ScalableError):
     """Cluster {cluster!r} does not exist."""
 

@@ -75,7 +75,7 @@ def _check_messages(partition: Partition, progress: PartitionProgress) -> None:
     if last is not None and partition.ledgers.get(last.ledger_id, 0) <= last.entry_id:
         raise CopyMismatch(
             source=partition.name,
-            problem=f"Pulsar deleted entry {last} and possibly uncopied ones. Check its TTL and backlog quota",
+            problem=f"Pulsar deleted entry {last} and possibly uncopied ones. Check its TTL and quotas",
         )
 
 

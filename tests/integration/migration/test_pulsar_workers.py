@@ -4,6 +4,7 @@ import json
 from collections import defaultdict
 from collections.abc import Callable
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -12,17 +13,19 @@ from django.db import connection, transaction
 from launch.processes.process import ManagedProcess
 from scalable.cli.root import run
 from scalable.client import Admin, Producer, StreamConsumer
-from scalable.domain.migration import Position
+from scalable.domain.migration import Position, parse_source
 from scalable.metadata.topics import migration as metadata
 from scalable.pulsar.source import Partition
-from tests.support.migration import TARGET, Source, expire_leases
+from scalable.services.topics.namespaces import create_namespace
+from tests.support.migration import TARGET, Source, advance, expire_leases
 from tests.support.processes import ProcessFactory
-from tests.support.pulsar import PulsarCluster
+from tests.support.pulsar import PulsarCluster, run_java
 from tests.system.faults.waiting import until
 
 pytestmark = pytest.mark.slow
 
 MESSAGES = 100_000
+PULSAR_ADMIN = Path("org.apache.pulsar.admin.cli.PulsarAdminTool")
 WAITERS = "SELECT 1 FROM pg_locks WHERE NOT granted AND pg_backend_pid() = ANY(pg_blocking_pids(pid))"
 
 
@@ -96,7 +99,7 @@ def test_migration_killed_twice_delivers_each_message_once_in_key_order(
     with Producer(url, "orders", token) as producer:
         for number in range(MESSAGES, total):
             producer.submit(f"key-{number % 100}", b"%d" % number)
-    received = defaultdict(list)
+    received: dict[str | None, list[int]] = defaultdict(list)
     with StreamConsumer(url, "orders", "billing", token) as consumer:
         while sum(map(len, received.values())) < total:
             messages = consumer.receive_batch(5_000, 60)
@@ -105,3 +108,20 @@ def test_migration_killed_twice_delivers_each_message_once_in_key_order(
                 received[message.key].append(int(message.value or b""))
             consumer.acknowledge_batch(messages)
     assert received == {f"key-{key}": list(range(key, total, 100)) for key in range(100)}
+
+
+def test_pulsar_admin_starts_the_copy_but_never_cuts_over(
+    source: Source, pulsar_cluster: PulsarCluster, processes: ProcessFactory, tmp_path: Path
+) -> None:
+    node, name = processes.node(**pulsar_cluster.environment), parse_source(source.name)
+    create_namespace(tenant=name.tenant, namespace=name.namespace, actor="test")
+    source.send(range(3))
+    config = tmp_path / "client.conf"
+    config.write_text(
+        f"webServiceUrl={node.url}\n"
+        "authPlugin=org.apache.pulsar.client.impl.auth.AuthenticationToken\n"
+        f"authParams=token:{node.admin_token}\n"
+    )
+    run_java(PULSAR_ADMIN, str(config), "scalable-topics", "migrate", "--force", source.name)
+    assert advance(name).details.partitions[0].copied_messages == 3
+    assert source.terminated() == [False]

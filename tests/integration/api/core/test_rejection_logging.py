@@ -49,7 +49,7 @@ def test_rejected_requests_log_no_traceback(live_node: LiveNode) -> None:
 
 @pytest.mark.parametrize(
     ("status", "level"),
-    [(400, "WARNING"), (499, "WARNING"), (500, "ERROR"), (501, "WARNING"), (503, "ERROR")],
+    [(400, "WARNING"), (499, "WARNING"), (500, "ERROR"), (503, "ERROR")],
 )
 def test_only_server_errors_keep_traceback(status: int, level: str) -> None:
     error = ValueError("trouble")
