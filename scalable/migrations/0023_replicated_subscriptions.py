@@ -42,7 +42,17 @@ class Migration(migrations.Migration):
         migrations.CreateModel(
             name="OriginProgress",
             fields=[
-                ("pk", models.CompositePrimaryKey("subscription_id", "stream")),
+                (
+                    "pk",
+                    models.CompositePrimaryKey(
+                        "subscription_id",
+                        "stream",
+                        blank=True,
+                        editable=False,
+                        primary_key=True,
+                        serialize=False,
+                    ),
+                ),
                 (
                     "subscription",
                     models.ForeignKey(

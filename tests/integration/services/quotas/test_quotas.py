@@ -282,3 +282,12 @@ def test_skip_and_seek_postpone_expiry(rest: Rest, topic: TopicRecord) -> None:
         assert response.status_code in {200, 204}, action
     sweep()
     assert set(Subscription.objects.values_list("name", flat=True)) == {"skipped", "moved", "cleared"}
+
+
+def test_replicated_subscription_does_not_expire(topic: TopicRecord) -> None:
+    limit(subscriptionExpirySeconds=600)
+    for path in ("local", "standby?replicated=true"):
+        assert Rest().call("PUT", f"{NAMESPACE}/limited/subscriptions/{path}").status_code == 204
+    Subscription.objects.update(idle_since=F("created_at") - timedelta(hours=1))
+    sweep()
+    assert list(Subscription.objects.values_list("name", flat=True)) == ["standby"]
