@@ -6,12 +6,13 @@ from typing import Any, get_type_hints, is_typeddict
 import msgspec
 import pytest
 
-from scalable.api.rest.views import pulsar_tools
+from scalable.api.rest.views import pulsar_tools, replication_inbound
 from scalable.api.rest.views.docs import openapi_schema
 from scalable.client import Admin
 from scalable.client.admin import results
 
 Schema = dict[str, Any]
+TAGS_WITHOUT_METHODS = {pulsar_tools.TAG, replication_inbound.TAG}
 
 
 def shape(schema: Schema, components: Schema) -> Any:
@@ -39,7 +40,7 @@ def response_shapes() -> dict[str, Any]:
         name = re.sub("(?=[A-Z])", "_", operation["operationId"]).lower()
         for status, response in operation["responses"].items():
             content = response.get("content", {}).get("application/json")
-            if content and status.startswith("2") and pulsar_tools.TAG not in operation["tags"]:
+            if content and status.startswith("2") and TAGS_WITHOUT_METHODS.isdisjoint(operation["tags"]):
                 is_preview = status == "200" and hasattr(Admin, f"preview_{name}")
                 method = f"preview_{name}" if is_preview else name
                 shapes[method] = shape(content["schema"], document["components"]["schemas"])
@@ -48,10 +49,11 @@ def response_shapes() -> dict[str, Any]:
 
 RESPONSES = response_shapes()
 SHARED_METHODS = {"search_topics": "list_topic_summaries"}
+CONVERTED_RESULT = {"export_checkpoint", "import_checkpoint"}
 WITHOUT_RESULT = {"merge_pair", "report_load_history"}
 
 
-@pytest.mark.parametrize("method", sorted(RESPONSES.keys() - WITHOUT_RESULT))
+@pytest.mark.parametrize("method", sorted(RESPONSES.keys() - WITHOUT_RESULT - CONVERTED_RESULT))
 def test_result_type_matches_response(method: str) -> None:
     function = getattr(Admin, SHARED_METHODS.get(method, method))
     (schema,), components = msgspec.json.schema_components([get_type_hints(function)["return"]])
