@@ -5,7 +5,7 @@ with it, and both sync to disk. The payloads are not compressed. Every round ver
 
 * **Written.** The blocking producer pipelines batches of 256 kB, each with 64 messages.
 * **Read.** A stream consumer then reads that backlog, which is several times larger than the node's caches.
-* **Append.** The producer sends 100 bytes at a time, so that each has its own commit. Even these go to Pulsar.
+* **Append.** The producer sends 100 bytes at a time, so each has its own commit. Even these go to Pulsar.
 * **Attached topic.** The poller reads idle scalable topics from the same standalone.
 """
 

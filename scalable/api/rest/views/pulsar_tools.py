@@ -39,6 +39,21 @@ class ClusterNamesView(EndpointView):
         return Response([CLUSTER])
 
 
+class BrokerConfigurationView(EndpointView):
+    tag = TAG
+    endpoints = {
+        "GET": Endpoint(
+            operation_id="getBrokerConfiguration",
+            summary="Get the local cluster's name, which `pulsar-admin clusters list` needs",
+            permission=Permission.AUTHENTICATED,
+            responses={200: dict[str, str]},
+        ),
+    }
+
+    def get(self, request: Request) -> Response:
+        return Response({"clusterName": CLUSTER})
+
+
 class BrokerHealthView(EndpointView):
     tag = TAG
     endpoints = {
