@@ -428,6 +428,7 @@ REST_TAGS = (
     "Access",
     "Segments (system)",
     "Pulsar tools",
+    "Between peers",
 )
 SPECTACULAR_SETTINGS = {
     "TITLE": "Scalable Topics",

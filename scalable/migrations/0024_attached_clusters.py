@@ -29,7 +29,7 @@ class Migration(migrations.Migration):
                 ),
                 ("name", models.CharField(max_length=40, unique=True)),
                 ("admin_url", models.CharField(max_length=500, unique=True)),
-                ("token", scalable.models.credentials.CredentialField(null=True)),
+                ("token", scalable.models.credentials.CredentialField(null=True)),  # type: ignore[misc]
                 ("ca_certificate", models.TextField(default="")),
                 (
                     "namespaces",

@@ -8,7 +8,7 @@ from django.db.models import Q
 
 from scalable.domain.attached.control import Mode
 from scalable.domain.attached.names import CLUSTER_PATTERN
-from scalable.models.credentials import CredentialField
+from scalable.models.credentials import Credential, CredentialField
 from scalable.models.topics import Topic
 
 
@@ -20,7 +20,7 @@ class AttachedCluster(models.Model):
 
     name = models.CharField(max_length=40, unique=True)
     admin_url = models.CharField(max_length=500, unique=True)
-    token = CredentialField(null=True)
+    token: "models.Field[Credential | None, Credential | None]" = CredentialField(null=True)  # type: ignore[misc, assignment]
     ca_certificate = models.TextField(default="")
     namespaces = ArrayField(models.TextField(), default=list)
     mode = models.CharField(max_length=7)

@@ -1,6 +1,6 @@
 """Calls to the scalable topics API of Pulsar 5. None of them deletes a topic, subscription or message.
 
-Every function raises PulsarUnavailable or PulsarRefused.
+Every function raises PulsarUnavailable or PulsarRefused. Those that take a topic also raise InvalidName.
 """
 
 from collections.abc import Iterator
@@ -14,7 +14,7 @@ import msgspec
 
 from scalable.domain.attached.control import Override
 from scalable.domain.attached.stats import RemoteStats
-from scalable.domain.errors import InvalidRange, PulsarUnavailable
+from scalable.domain.errors import InvalidName, InvalidRange, PulsarUnavailable
 from scalable.domain.names import TopicName
 from scalable.domain.topics.buckets import bucket_count
 from scalable.domain.topics.layout import Layout, LayoutChange, layout_from_json
@@ -74,7 +74,10 @@ def change_layout(admin: PulsarAdmin, name: TopicName, plan: LayoutChange) -> No
 
 
 def _path(name: TopicName) -> str:
-    return f"scalable/{quote(name.path)}"
+    # Pulsar 5.0.1 does not decode the name in a stats request, and starts a controller for the wrong topic.
+    if quote(name.name, safe=":=@,") != name.name:
+        raise InvalidName(field="topic", value=str(name), problem="Pulsar has no stats for URL-encoded names")
+    return f"scalable/{quote(name.tenant)}/{quote(name.namespace)}/{name.name}"
 
 
 def _list(admin: PulsarAdmin, path: str) -> list[str]:

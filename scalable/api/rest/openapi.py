@@ -41,6 +41,7 @@ PATH_PARAMETERS = {
     "transaction_id": "The transaction id.",
     "schedule": "The name of a periodic task.",
     "producer": "The producer name.",
+    "peer": "The peer name.",
     "file": "A file name from the job's result.",
     "subscription": "The subscription name.",
     "descriptor": "The segment's hash range and id, such as `0000-7fff-1`.",

@@ -37,7 +37,7 @@ class AttachmentAdmin(RestClient):
 
         Raises:
             AttachmentConflict: The name or URL is already attached.
-            PulsarUnavailable: The server cannot reach the cluster.
+            InvalidParameter: A value is malformed, or the server finds no Pulsar 5 at the URL.
             PulsarRefused: Pulsar rejected the token.
         """
         body = {"adminUrl": admin_url, "token": token, "caCertificate": ca_certificate}

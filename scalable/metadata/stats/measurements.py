@@ -5,6 +5,7 @@ from operator import attrgetter
 
 from django.db import connection, transaction
 
+from scalable.domain.attached.names import is_attached
 from scalable.domain.stats import Levels, Measurement, Progress, Rates
 from scalable.domain.subscriptions.sizing import Consumption
 from scalable.metadata.stats import history
@@ -16,8 +17,10 @@ _PROTECT = "SELECT id FROM {table} WHERE id = ANY(%s::bigint[]) FOR KEY SHARE SK
 
 def count_segments(incarnations: Collection[int]) -> tuple[dict[int, int], dict[int, int]]:
     """Return the number of active segments of each local topic, and of each attached one."""
-    rows = list(Topic.objects.filter(pk__in=incarnations).values_list("pk", "active_segments", "attachment"))
-    local = {key: count for key, count, attachment in rows if attachment is None}
+    rows = list(
+        Topic.objects.filter(pk__in=incarnations).values_list("pk", "active_segments", "namespace__tenant")
+    )
+    local = {key: count for key, count, tenant in rows if not is_attached(tenant)}
     return local, {key: count for key, count, _ in rows if key not in local}
 
 

@@ -9,7 +9,13 @@ from django.db import transaction
 
 from scalable.domain.attached.control import Attachment, Mode
 from scalable.domain.attached.names import is_attached, validate_cluster
-from scalable.domain.errors import AttachmentConflict, InvalidParameter, PulsarNotConfigured, TopicNotAttached
+from scalable.domain.errors import (
+    AttachmentConflict,
+    InvalidParameter,
+    PulsarNotConfigured,
+    PulsarUnavailable,
+    TopicNotAttached,
+)
 from scalable.domain.names import NamespaceName, TopicName
 from scalable.metadata.attached import clusters as metadata
 from scalable.metadata.attached import mirrors
@@ -47,8 +53,7 @@ def attach_cluster(
 ) -> None:
     """Check that a cluster responds, and start polling it.
 
-    Raises InvalidParameter, InvalidName, AttachmentConflict, SecretKeyRequired, PulsarUnavailable or
-    PulsarRefused.
+    Raises InvalidParameter, InvalidName, AttachmentConflict, SecretKeyRequired or PulsarRefused.
     """
     validate_cluster(name)
     selected = _parse_namespaces(namespaces)
@@ -165,13 +170,14 @@ def _check_url_unused(name: str, url: str) -> None:
 
 def _check_connection(config: PulsarConfig, namespaces: Sequence[str]) -> None:
     try:
-        admin = PulsarAdmin(config)
+        with PulsarAdmin(config) as admin:
+            if not namespaces:
+                scalable_topics.list_tenants(admin)
+            scalable_topics.list_topics(admin, namespaces[0] if namespaces else "public/default")
     except PulsarNotConfigured as error:
         raise InvalidParameter(parameter="caCertificate", value="***", problem=error.problem) from None
-    with admin:
-        if not namespaces:
-            scalable_topics.list_tenants(admin)
-        scalable_topics.list_topics(admin, namespaces[0] if namespaces else "public/default")
+    except PulsarUnavailable as error:  # Clients would retry this error, but the usual cause is a wrong URL.
+        raise InvalidParameter(parameter="adminUrl", value=config.admin_url, problem=error.problem) from None
 
 
 def _target(name: str) -> str:

@@ -135,13 +135,13 @@ def _inputs(topic: TopicRecord, policy: AutoScalePolicy, data: _BatchData, now_m
 
 
 def _for_attached(inputs: Inputs, attachment: Attachment) -> Inputs:
-    stale = GuardCode.CLUSTER_STALE if attachment.stale else None
+    observing = GuardCode.OBSERVE_ONLY if attachment.mode == "observe" else None
     snapshot = replace(
         inputs.snapshot,
         policy=restrict_policy(inputs.snapshot.policy),
         halves_only=True,
         bucket_consumers=None,  # All of Pulsar's stream consumers can share entry buckets.
-        suspended_by=GuardCode.OBSERVE_ONLY if attachment.mode == "observe" else stale,
+        suspended_by=GuardCode.CLUSTER_STALE if attachment.stale else observing,
     )
     return replace(inputs, snapshot=snapshot, advisory=not attachment.managed)
 

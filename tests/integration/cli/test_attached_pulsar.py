@@ -14,12 +14,12 @@ from tests.support.pulsar import PulsarCluster
 def test_attach_use_and_detach(
     command: Command, pulsar_cluster: PulsarCluster, pulsar_namespace: str, tmp_path: Path
 ) -> None:
-    command = partial(command, "--json")
+    command = partial(command, "-o", "json")
     with pulsar_cluster.admin() as admin:
-        admin.request("PUT", f"scalable/{pulsar_namespace}/a%20b%2Bc")
-    topic, token = f"pulsar.prod.{pulsar_namespace}/a b+c", tmp_path / "token"
+        admin.request("PUT", f"scalable/{pulsar_namespace}/a:b=c")
+    topic, token = f"pulsar.prod.{pulsar_namespace}/a:b=c", tmp_path / "token"
     token.write_text("secret\n")
-    assert command("pulsar", "attach", "prod", "http://127.0.0.1:1").error["code"] == "pulsar_unavailable"
+    assert command("pulsar", "attach", "prod", "http://127.0.0.1:1").error["code"] == "invalid_parameter"
     command("pulsar", "attach", "prod", pulsar_cluster.admin_url, "--namespace", pulsar_namespace)
     command("pulsar", "update", "prod", "--pulsar-token-file", str(token))
     poll()

@@ -317,3 +317,15 @@ def test_credentials_and_topics_stay_private(rest: Rest, remote: Remote) -> None
     poll()
     attachment = Rest("local").json(f"{remote.mirror}/attachment")
     assert (attachment["stale"], attachment["error"]) == (True, None)
+
+
+def test_all_namespaces_are_discovered_up_to_a_limit(
+    rest: Rest, remote: Remote, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("scalable.services.attached.poller.MAX_TOPICS", 1)
+    remote.call("PUT", "2")
+    rest.call("POST", CLUSTER, {"namespaces": []})
+    poll()
+    cluster = rest.json(CLUSTER)
+    assert (cluster["state"], cluster["topics"], cluster["staleTopics"]) == ("CONNECTED", 1, 0)
+    assert cluster["error"].startswith("Only 1 of")

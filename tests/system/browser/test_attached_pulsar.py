@@ -3,6 +3,7 @@
 import asyncio
 import re
 import sys
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -16,12 +17,12 @@ from tests.system.browser.conftest import Console
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
-PIPELINE_TIMEOUT_MS = 360_000
+PIPELINE_TIMEOUT_MS = 180_000
 POLICY = {
     "splitMsgRateInThreshold": 0.5,
     "mergeMsgRateInThreshold": 0,
     "maxSegments": 2,
-    "rateWindowSeconds": 10,
+    "rateWindowSeconds": 50,
     "autoScaleIntervalSeconds": 1,
 }
 
@@ -46,12 +47,23 @@ def busy_topic(
     spark = (
         *(sys.executable, "-m", "spark.streaming.load_report", "--url", console.node.url),
         *("--token-file", str(token), "--directory", str(tmp_path / "spark"), "--history-days", "0"),
-        *("--trigger-ms", "2000", "--rollup-trigger-ms", "10000", "--partitions", "1"),
+        *("--trigger-ms", "2000", "--rollup-trigger-ms", "15000", "--partitions", "1"),
     )
     processes.run(ProcessSpec(name="spark", argv=spark, environment=java_environment() or {}))
     processes.worker(SCALABLE_ATTACHED_POLL_SECONDS="1")
     processes.beat()
     return topic
+
+
+async def wait_for_spark(processes: ProcessFactory, condition: Callable[[], object]) -> None:
+    """Wait for a result of the load pipeline, but fail as soon as a process exits."""
+    while not condition():
+        for process in processes.processes:
+            if process.returncode is not None:
+                # Spark gives a new Python process ten seconds to connect, which a busy machine can exceed.
+                assert "failed to connect back" in process.log.tail(400), process.log.tail(100)
+                process.start()
+        await asyncio.sleep(1)
 
 
 async def attach(console: Console, admin_url: str, namespace: str) -> None:
@@ -70,7 +82,11 @@ async def attach(console: Console, admin_url: str, namespace: str) -> None:
 
 
 async def test_autoscaler_splits_a_native_topic(
-    console: Console, pulsar_cluster: PulsarCluster, pulsar_namespace: str, busy_topic: str
+    console: Console,
+    pulsar_cluster: PulsarCluster,
+    pulsar_namespace: str,
+    busy_topic: str,
+    processes: ProcessFactory,
 ) -> None:
     page, dialog, mirror = console.page, console.page.locator("dialog"), f"pulsar.prod.{busy_topic}"
     page.on(
@@ -93,6 +109,7 @@ async def test_autoscaler_splits_a_native_topic(
             page.get_by_text(re.compile("^(Produce message|Create subscription|Delete topic|Split…)$"))
         ).to_have_count(0)
         await console.screenshot(f"pulsar-{tab.lower()}")
+    await wait_for_spark(processes, lambda: console.call("GET", f"scalable/{mirror}/loadMap")["rows"])
     await expect(page.locator("#activity-card")).to_contain_text(
         "Would split segment 0", timeout=PIPELINE_TIMEOUT_MS
     )
@@ -105,8 +122,7 @@ async def test_autoscaler_splits_a_native_topic(
     (operation,) = console.call("GET", f"scalable/{mirror}/operations")["operations"]
     assert (operation["actor"], operation["reason"]) == ("autoscaler", "msgRateIn")
     assert console.call("GET", f"scalable/{mirror}/backlogs")["segments"][0]["msgBacklog"] > 0
-    while not console.call("GET", f"scalable/{mirror}/loadMap")["rows"]:  # noqa: ASYNC110 - there is no event
-        await asyncio.sleep(0.5)
+    assert console.call("GET", f"scalable/{mirror}/subscriptions/billing")["consumers"]
     await console.screenshot("pulsar-split")
 
     console.call("DELETE", "scalable-attachments/prod")

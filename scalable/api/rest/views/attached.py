@@ -14,7 +14,6 @@ from scalable.domain.errors import (
     AttachmentConflict,
     CredentialUnreadable,
     PulsarRefused,
-    PulsarUnavailable,
     SecretKeyRequired,
     TopicNotAttached,
     TopicNotFound,
@@ -22,7 +21,7 @@ from scalable.domain.errors import (
 from scalable.services.attached import clusters
 
 TAG = "Attached Pulsar clusters"
-CONNECTION_ERRORS = (AttachmentConflict, PulsarUnavailable, PulsarRefused, SecretKeyRequired)
+CONNECTION_ERRORS = (AttachmentConflict, PulsarRefused, SecretKeyRequired)
 
 
 class AttachedClustersView(EndpointView):

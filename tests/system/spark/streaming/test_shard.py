@@ -61,7 +61,7 @@ def test_rates_match_oracle_and_repeated_batches_are_identical(seed: int) -> Non
 
 
 def test_silence_of_a_poller_is_not_idleness() -> None:
-    state, rates = Shard(), {}
+    state, rates = Shard(), dict[int, float]()
     for second in range(30):
         update = feed_heartbeat(state, START_MS + second * 1000, second)
         assert (update.watermark_ms, update.loads) == (START_MS + second * 1000, [])

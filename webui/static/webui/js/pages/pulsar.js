@@ -13,7 +13,7 @@ const tenantPrefix = (name) => `pulsar.${name}.`;
 function settingsFields(cluster) {
   const optional = { parse: (text) => text.trim() || undefined, help: cluster ? "Leave empty to keep the current one." : "Optional." };
   return [
-    { name: "adminUrl", label: "Admin URL", required: true, placeholder: "http://pulsar:8080", value: cluster?.adminUrl, errorCodes: ["pulsar_unavailable"] },
+    { name: "adminUrl", label: "Admin URL", required: true, placeholder: "http://pulsar:8080", value: cluster?.adminUrl },
     { ...MODE_FIELD, value: cluster?.mode ?? "observe" },
     {
       name: "namespaces", label: "Namespaces", value: cluster?.namespaces.join(", "), placeholder: "All namespaces",

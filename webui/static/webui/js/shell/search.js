@@ -9,7 +9,7 @@ const MAX_RESULTS = 8;
 export function openSearch() {
   const links = (selector) => [...document.querySelectorAll(selector)];
   const actions = links("#actions a[href]").map((link) => ({ label: link.textContent, href: link.href }));
-  if (!deniedReason("admin", config.namespace)) {
+  if (!config.attached && !deniedReason("admin", config.namespace)) {
     actions.push({ label: "Create topic", href: pageUrl("topics", { namespace: config.namespace, action: "create" }) });
   }
   openPicker({
