@@ -123,7 +123,7 @@ def request_cut_over(
         for progress in details.partitions:
             progress.verified_messages = progress.verified_checksum = 0
         migration.state = MigrationState.VERIFYING
-        return _submit(migration, "migration.cut_over")
+        return _submit(migration, "cut_over")
 
 
 def resume_migration(*, name: TopicName) -> MigrationRecord:
@@ -132,7 +132,7 @@ def resume_migration(*, name: TopicName) -> MigrationRecord:
         migration = metadata.take_over(metadata.read(name).incarnation)
         if not migration.is_blocked:
             raise _conflict(migration, "resume")
-        return _submit(migration, "migration.resume")
+        return _submit(migration, "resume")
 
 
 def cancel_migration(*, name: TopicName) -> MigrationRecord:
@@ -146,13 +146,13 @@ def cancel_migration(*, name: TopicName) -> MigrationRecord:
         if is_terminating or migration.state.is_finished:
             raise _conflict(migration, "cancel")
         migration.state = MigrationState.CANCELLED
-        return _submit(migration, "migration.cancel")
+        return _submit(migration, "cancel")
 
 
 def _submit(migration: MigrationRecord, action: str) -> MigrationRecord:
     migration.details.error = None
     metadata.save(migration, due_in_seconds=0)
-    audit_log.record(action, migration.topic, after={"source": source_name(migration.source)})
+    audit_log.record(f"migration.{action}", migration.topic, after={"source": source_name(migration.source)})
     return metadata.reload(migration)
 
 

@@ -23,7 +23,7 @@ TODAY = datetime.now(UTC).date().isoformat()
 BODY = (
     b'{"operations": [], "decisions": [], "rollups": [], "subscriptions": [], "messages": [], "tokens": [], '
     b'"users": [], "clusters": [], "peers": [], "grants": [], "transactions": [], '
-    b'"redriven": 0, "skipped": 0, "remaining": 0, "schedules": [], '
+    b'"redriven": 0, "skipped": 0, "remaining": 0, "schedules": [], "migrations": [], '
     b'"events": [], "segments": [], "nodes": [], "producers": [], "topics": [], "jobs": [], "namespaces": []}'
 )
 
