@@ -4,7 +4,7 @@ import logging
 
 from django.db import transaction
 
-from scalable.domain.errors import LeaseLost
+from scalable.domain.errors import LeaseLost, SubscriptionNotFound
 from scalable.domain.origins import StreamProgress, surviving_progress
 from scalable.domain.peers import GapCause, subscription_name
 from scalable.metadata import timelines
@@ -69,9 +69,11 @@ def _rewind(lease: Lease, current: Confirmed, known: StreamProgress, cause: GapC
     progress, name = current.progress, subscription_name(lease.peer)
     with transaction.atomic():
         topic = topics.lock_incarnation(lease.incarnation)  # This excludes retention.
-        leases.write(lease, confirmed=current.to_json())
         record = subscriptions.find(topic.incarnation, name)
-        (subscription,) = subscriptions.lock_many([record.subscription_id] if record else [])
+        if record is None:
+            raise SubscriptionNotFound(subscription=name)
+        subscription = subscriptions.lock(record.subscription_id)
+        leases.write(lease, confirmed=current.to_json())
         deleted, moved = 0, []
         for key, cursor in LinkCursors(lease).read().items():
             if progress.is_finished(key):

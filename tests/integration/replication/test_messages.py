@@ -6,6 +6,7 @@ import random
 import httpx
 import msgspec
 import pytest
+from django.db import connection
 from django.test import override_settings
 
 from scalable.domain.errors import LeaseLost
@@ -94,8 +95,8 @@ def test_three_installations_converge_despite_layout_changes_and_lost_responses(
                     faulty.setattr(site, "handle", lose_response)
                 link.step()
             assert link.row.state == "unreachable"
+    monkeypatch.setattr(outbound, "READ_BYTES", 2**20)
     for link in links * 2:
-        link.take_over()
         link.drain()
     assert [site.messages() for site in everywhere] == [by_key(sent)] * 3
     assert not any(link.gaps for link in links)
@@ -209,6 +210,21 @@ def test_rejected_message_stops_only_its_stream_until_an_operator_acts(
         resume(skip=False)
     assert (west.messages(), link.gaps) == ([other, stopped[0], *stopped[2:]], {"skipped": 1})
     assert link.row.state == "replicating"
+
+
+def test_corrupt_batch_can_be_skipped(east: Site, west: Site, link: Link) -> None:
+    before, _, after = east.produce(3), east.produce(4), east.produce(5)
+    with east:
+        connection.cursor().execute(
+            "UPDATE segment_batch SET payload = set_byte(payload, length(payload) - 1, 0) WHERE count = 4"
+        )
+        link.drain()
+        assert "checksum" in link.row.reason
+        assert west.messages() == by_key(before)
+        rules.resume(scope=TOPIC, peer="west", skip_rejected=True)
+    link.take_over()
+    link.drain()
+    assert (west.messages(), link.gaps) == (by_key(before + after), {"skipped": 4})
 
 
 def test_url_that_leads_to_another_installation_stops_the_link(
