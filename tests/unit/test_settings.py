@@ -24,6 +24,8 @@ VALIDATORS = {
     "validate_origins": "origins",
     "validate_node_url": "site",
     "url_scheme": "server",
+    "tenant/namespace": "namespace",
+    "validate_pulsar_url": "server",
 }
 WITH_FILES = {"secret", "public_key"}
 UNVALIDATED = {"SCALABLE_DATABASE_VOLUME", "SCALABLE_DATA_DIR", "SPARK_MASTER"}
@@ -53,6 +55,7 @@ INVALID_VALUES = {
     ),
     "server": ("localhost:5432", "mysql://host/name", "http://host"),
     "public_key": ("not a key", "-----BEGIN PUBLIC KEY-----"),
+    "namespace": ("segments", "a/b/c", "a/../b", "a/b?c"),
     "file": ("missing.pem",),
 }
 COMPUTED_DEFAULTS = {

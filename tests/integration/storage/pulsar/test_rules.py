@@ -7,9 +7,15 @@ import pytest
 from django.db import IntegrityError, transaction
 
 from scalable.domain.errors import PulsarNotConfigured, PulsarUnavailable, SegmentTerminated, StoredBatchLost
+from scalable.domain.names import TopicName
+from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.metadata.peers.installation import get_installation
+from scalable.metadata.topics import topics
 from scalable.pulsar.admin import PulsarAdmin
 from scalable.services.pulsar_storage import find_problem, sweep_storage
+from scalable.services.subscriptions.backlog import read_backlog
+from scalable.services.subscriptions.lifecycle import create_subscription
+from scalable.services.subscriptions.seek import skip
 from scalable.storage.base import AppendOutcome, AppendRequest, EntryLocation, ReadRequest, SegmentKey
 from scalable.storage.postgres.backend import PostgresStorage
 from scalable.storage.pulsar import catalog, metrics, payloads
@@ -20,6 +26,7 @@ from scalable.utils.prepared import execute
 from scalable.wire.records.batch import Record, encode_batch
 from tests.support.pulsar import PulsarCluster
 from tests.support.pulsar_storage import WAIT_SECONDS, UploadingStorage, wait_until
+from tests.support.rest.client import NAMESPACE, Rest
 from tests.support.storage import batch, new_store, read_all, remove_store, sequences
 from tests.support.values import non_null
 
@@ -237,3 +244,21 @@ def test_database_transaction_never_waits_for_the_broker(key: SegmentKey, settin
         sequences(storage, key)
         with transaction.atomic():
             assert sequences(storage, key) == [0]
+
+
+@pytest.mark.usefixtures("pulsar_storage")
+def test_key_shared_skip_reads_entries_and_its_backlog_survives_an_outage(settings: Any) -> None:
+    settings.SCALABLE_PULSAR_CACHE_BYTES = 1
+    Rest().call("PUT", f"{NAMESPACE}/keys")
+    topic = topics.read(TopicName("public", "default", "keys"))
+    subscription = create_subscription(
+        name=topic.name, subscription="s", kind=SubscriptionType.STREAM, key_shared=True
+    )
+    key = SegmentKey(topic.incarnation, 0)
+    commit(upload(key, *range(12)))
+    storage.seek(key, subscription=storage.cursors(key)[0].subscription, position=8)
+    skip(name=topic.name, subscription="s", count=1)
+    assert min(cursor.position for cursor in storage.cursors(key)) > 0
+    close_session(WAIT_SECONDS)
+    settings.PULSAR_URL = ""
+    assert not read_backlog(subscription, topic.layout).exact
