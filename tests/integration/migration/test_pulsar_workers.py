@@ -29,6 +29,11 @@ PULSAR_ADMIN = Path("org.apache.pulsar.admin.cli.PulsarAdminTool")
 WAITERS = "SELECT 1 FROM pg_locks WHERE NOT granted AND pg_backend_pid() = ANY(pg_blocking_pids(pid))"
 
 
+def has_payloads_in_pulsar() -> bool:
+    with connection.cursor() as cursor:
+        return bool(cursor.execute("SELECT 1 FROM segment_batch WHERE payload IS NULL LIMIT 1").fetchone())
+
+
 def kill_before_commit(start_worker: Callable[[], ManagedProcess], index: int, partition: Partition) -> None:
     """Kill a worker that has appended the first page of a partition. A conflicting row holds it there."""
     with transaction.atomic(), connection.cursor() as cursor:
@@ -89,15 +94,16 @@ def test_migration_killed_twice_delivers_each_message_once_in_key_order(
     start_worker()
     source.send(range(MESSAGES - 1_000, MESSAGES))
     assert command("watch", "orders")["state"] == "READY"
+    sent = MESSAGES
+    while not has_payloads_in_pulsar():  # Batches stay inline until the worker has opened their Pulsar topic.
+        source.send(range(sent, sent + 100))
+        sent += 100
     assert command("cut-over", "orders", "--yes")["state"] == "COMPLETED"
     assert source.terminated() == [True] * 4
-    with connection.cursor() as cursor:
-        query = "SELECT count(*) FROM segment_batch WHERE payload IS NULL"
-        assert cursor.execute(query).fetchone()[0] > 0
 
-    total = MESSAGES + 100
+    total = sent + 100
     with Producer(url, "orders", token) as producer:
-        for number in range(MESSAGES, total):
+        for number in range(sent, total):
             producer.submit(f"key-{number % 100}", b"%d" % number)
     received: dict[str | None, list[int]] = defaultdict(list)
     with StreamConsumer(url, "orders", "billing", token) as consumer:
