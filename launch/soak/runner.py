@@ -106,10 +106,9 @@ class Soak:
         restarting = asyncio.create_task(self._restart_clients())
         changing_layout = asyncio.create_task(self.layout_changer.run())
         injecting = [asyncio.create_task(each.run()) for each in (self.killer, self.interrupter)]
-        if self.plan.pulsar:
-            injecting.append(asyncio.create_task(self.broker_killer.run()))
+        killing_broker = [asyncio.create_task(self.broker_killer.run())] if self.plan.pulsar else []
         disturbing = asyncio.create_task(self.application_faults.run())
-        tasks = [inspecting, restarting, changing_layout, disturbing, *injecting]
+        tasks = [inspecting, restarting, changing_layout, disturbing, *injecting, *killing_broker]
         try:
             done, _ = await asyncio.wait(
                 tasks, timeout=self.plan.seconds, return_when=asyncio.FIRST_EXCEPTION
@@ -120,8 +119,9 @@ class Soak:
                 _Drain(lambda: max(0, self.plan.min_transactions - self.count_commits())), EXTRA_SECONDS
             )
             await _until(lambda: any(self.killer.kills.values()), WAIT_SECONDS)
-            await _until(lambda: all(self.broker_killer.counts.values()), WAIT_SECONDS)
             await _cancel(injecting)
+            await _until(lambda: all(self.broker_killer.counts.values()), WAIT_SECONDS)
+            await _cancel(killing_broker)
             await self.broker_killer.wait_for_restart()
             await _until(lambda: all(self.application_faults.counts.values()), WAIT_SECONDS)
             await _cancel([disturbing])
