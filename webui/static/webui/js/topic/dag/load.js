@@ -27,7 +27,9 @@ export function compareRates(rates, policy) {
 /** Return the loads of the active segments by id. The result is empty if the load reports are stale. */
 export function currentLoads({ active, detail }) {
   if (!detail.loadKnown) return new Map();
-  return new Map(active.map(({ segmentId }) => [segmentId, compareRates(detail.loads[segmentId] ?? {}, detail.policy.policy)]));
+  // An attached segment has no load while it is new or its cluster is stale, however busy it is.
+  const known = detail.attachment ? active.filter(({ segmentId }) => detail.loads[segmentId]) : active;
+  return new Map(known.map(({ segmentId }) => [segmentId, compareRates(detail.loads[segmentId] ?? {}, detail.policy.policy)]));
 }
 
 export const formatRate = ({ metric, rate }) => metric.format(rate) + metric.unit;

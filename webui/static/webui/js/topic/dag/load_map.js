@@ -72,7 +72,7 @@ export function mountLoadMap(card, view) {
     const inputs = [history, size, palette, view.lineage, view.loads, view.selected];
     if (inputs.every((input, index) => input === drawn?.[index])) return;
     drawn = inputs;
-    const { loadKnown } = topic.state.detail;
+    const loadKnown = view.loads.size > 0;
     scale = createScale(history, view.lineage.segments, size);
     Object.assign(canvas, { width: size.width * devicePixelRatio, height: size.height * devicePixelRatio });
     const context = canvas.getContext("2d");
