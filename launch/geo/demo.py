@@ -43,8 +43,8 @@ async def _publish(workload: Workload, events: Iterator[Event], total: int, repo
         messages = ((event.key, event.value) for event in islice(events, count))
         await asyncio.gather(
             workload.produce(east, messages, rate=EVENTS_PER_SECOND),
-            _change_layout(workload, east, should_split=stage < STAGES),
-            _change_layout(workload, west, should_split=stage > 1),
+            _change_layout(workload, east, should_split=stage != STAGES - 1),
+            _change_layout(workload, west, should_split=stage != STAGES),
         )
         sizes = [f"{len(await site.active_segments(workload.topic))} in {site.name}" for site in (east, west)]
         report(f"published {workload.produced.total():,} events in east; segments: {', '.join(sizes)}")

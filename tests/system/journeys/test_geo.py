@@ -1,7 +1,15 @@
 """The demo and the soak test of geo-replication."""
 
+import json
+import subprocess
+import sys
+
+import pytest
+
 from launch.geo.tally import StorageTally, Tally
+from launch.processes.process import ROOT
 from scalable.client import MessageId
+from tests.system.launch.children import user_environment
 
 
 def record(tally: Tally, *deliveries: tuple[int, str, int]) -> Tally:
@@ -20,3 +28,15 @@ def test_order_and_loss_are_counted_per_origin() -> None:
     tally = record(Tally(), (0, "east", 2), (1, "west", 0), (2, "east", 0))
     assert tally.out_of_order == 1
     assert tally.count_missing({"east": 4, "west": 1}) == 2
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_demo_moves_consumers_between_diverging_installations() -> None:
+    command = [sys.executable, "-m", "launch", "demo", "--geo", "--json", "--events", "1001"]
+    run = subprocess.run(
+        command, cwd=ROOT, env=user_environment(), capture_output=True, text=True, check=False
+    )
+    assert run.returncode == 0, run.stderr[-6_000:]
+    expected = {"produced": 1001, "lost": 0, "duplicated": 0, "out_of_order": 0, "failovers": 1}
+    assert expected.items() <= json.loads(run.stdout).items()

@@ -48,9 +48,11 @@ export function subscriptionButtons({ name, type }, replication) {
   if (isReserved(name)) return button("Manage replication", { icon: "globe", href: pageUrl("replication") });
   const move = { permission: "consume", disabledReason: type === "CHECKPOINT" && "The application sets the position of a checkpoint group." };
   return [
-    replication?.replicated && pill("Replicated", "accent"),
-    replication?.conflict && pill("Replication conflict", "danger"),
-    replication && type !== "CHECKPOINT" && button("Replication…", { icon: "globe", onclick: () => openReplication(name, replication) }),
+    // These load later. Their own element keeps `render` from reusing the other buttons for them.
+    h("span", { class: "row" },
+      replication?.replicated && pill("Replicated", "accent"),
+      replication?.conflict && pill("Replication conflict", "danger"),
+      replication && type !== "CHECKPOINT" && button("Replication…", { icon: "globe", onclick: () => openReplication(name, replication) })),
     button("Reset…", { ...move, icon: "rotate-ccw", onclick: () => openReset(name) }),
     button("Skip…", { ...move, icon: "skip-forward", onclick: () => openSkip(name) }),
     button("Clear backlog…", { ...move, icon: "eraser", onclick: () => openClear(name) }),
