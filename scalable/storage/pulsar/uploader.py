@@ -67,6 +67,8 @@ class Uploader:
         self._lock = threading.Lock()
         self._writers: dict[SegmentKey, _Writer] = {}
         self._pending_bytes = 0
+        self._outage: tuple[str, float] | None = None
+        """The latest problem and its time, unless a write has succeeded since."""
         self._pool = ThreadPoolExecutor(OPENING_THREADS, thread_name_prefix="pulsar_open")
         self._preparing = threading.Lock()
         self._is_prepared = False
@@ -125,7 +127,14 @@ class Uploader:
         if key not in self._writers and len(self._writers) >= MAX_WRITERS:
             metrics.INLINE_BATCHES.labels("producer_limit").inc()
             return None
-        writer = self._writers.setdefault(key, _Writer())
+        if (writer := self._writers.get(key)) is None:
+            writer = self._writers[key] = _Writer()
+            # During an outage, each split would otherwise move the producers' backlog into PostgreSQL.
+            if (
+                self._outage
+                and monotonic() - self._outage[1] < RECENT_SECONDS + self._cluster.timeout_seconds
+            ):
+                writer.problem = self._outage[0]
         writer.used_at = upload.started_at
         if writer.producer is not None:
             return writer
@@ -151,6 +160,7 @@ class Uploader:
         else:
             problem = f"it did not confirm a write ({result.name})"
         with self._lock:
+            self._outage = (problem, monotonic()) if problem else None
             if problem:
                 upload.problem = writer.problem = problem
                 self._retire(writer)
@@ -178,6 +188,7 @@ class Uploader:
         except Exception as error:
             logger.warning("Could not open the Pulsar topic of %s: %s", key, error)
             with self._lock:
+                self._outage = describe(error), monotonic()
                 # The queued segments would otherwise fill PostgreSQL until each has had its own timeout.
                 for waiting in self._writers.values():
                     if waiting.is_opening:

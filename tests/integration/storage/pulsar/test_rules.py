@@ -262,3 +262,11 @@ def test_key_shared_skip_reads_entries_and_its_backlog_survives_an_outage(settin
     close_session(WAIT_SECONDS)
     settings.PULSAR_URL = ""
     assert not read_backlog(subscription, topic.layout).exact
+
+
+def test_new_segment_stores_nothing_inline_during_a_known_outage(key: SegmentKey, settings: Any) -> None:
+    settings.PULSAR_ADMIN_URL = "http://127.0.0.1:1"
+    with pytest.raises(PulsarUnavailable):
+        upload(key, 0)
+    with pytest.raises(PulsarUnavailable):
+        payloads.upload(request(new_store(storage), batch(0, 1)))
