@@ -14,8 +14,8 @@ from scalable.pulsar.source import Partition
 from scalable.pulsar.source_messages import SourceMessage
 from scalable.pulsar.source_reader import PAGE_BYTES, Entry
 from scalable.services.messaging import appends
-from scalable.services.policies.storage import resolve_namespace
 from scalable.services.quotas import admission
+from scalable.services.storage_policy import resolve_namespace
 from scalable.storage.base import AppendRequest, NewStore, SegmentKey
 from scalable.storage.pulsar import payloads
 from scalable.storage.registry import get_storage

@@ -6,12 +6,15 @@ import pytest
 
 from scalable.domain.errors import InvalidParameter
 from scalable.domain.names import SAMPLES_TOPIC
-from scalable.services.policies import storage
+from scalable.services import storage_policy
 
 
 def test_system_topics_ignore_the_default_backend(db: None, settings: Any) -> None:
     settings.SCALABLE_STORAGE_BACKEND = "pulsar"
-    assert storage.get_namespace_policy(tenant="public", namespace="default").policy == ("pulsar", "server")
-    assert storage.get_policy(name=SAMPLES_TOPIC).policy == ("postgres", "system")
+    assert storage_policy.get_namespace_policy(tenant="public", namespace="default").policy == (
+        "pulsar",
+        "server",
+    )
+    assert storage_policy.get_policy(name=SAMPLES_TOPIC).policy == ("postgres", "system")
     with pytest.raises(InvalidParameter):
-        storage.set_policy(name=SAMPLES_TOPIC, backend="pulsar")
+        storage_policy.set_policy(name=SAMPLES_TOPIC, backend="pulsar")

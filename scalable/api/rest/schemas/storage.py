@@ -7,7 +7,7 @@ from msgspec import to_builtins
 from scalable.api.core.parsing import Body
 from scalable.domain.topics.storage import StorageBackend, StorageSource
 from scalable.pulsar.config import is_configured
-from scalable.services.policies.storage import StorageReport
+from scalable.services.storage_policy import StorageReport
 
 
 class StorageBackendBody(Body):
