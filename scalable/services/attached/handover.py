@@ -41,7 +41,7 @@ def take_over(admin: PulsarAdmin, lease: PollLease, attachment: Attachment, remo
         _check_sole_manager(attachment, remote)
         _write(lease, attachment, override_saved=True, saved_override=original, autoscaler_off=False)
         if not attachment.override_saved or original != attachment.saved_override:
-            _audit("pulsar.take_over", attachment, original)
+            audit_log.record("pulsar.take_over", **_audit_fields(attachment, original))
     scalable_topics.write_override(admin, attachment.remote_name, disable_autoscaler(original))
     _write(lease, attachment, autoscaler_off=True)
 
@@ -57,14 +57,14 @@ def hand_back(admin: PulsarAdmin, lease: PollLease, attachment: Attachment, remo
         scalable_topics.write_override(admin, attachment.remote_name, original)
     with transaction.atomic():
         _write(lease, attachment, override_saved=False, saved_override=None)
-        _audit("pulsar.hand_back", attachment, original)
+        audit_log.record("pulsar.hand_back", **_audit_fields(attachment, original))
 
 
 @transaction.atomic
 def abandon(lease: PollLease, attachment: Attachment) -> None:
     """Delete a mirror, and leave its saved override in the audit log for an operator to restore."""
     mirror.delete_mirror(lease, attachment)
-    _audit("pulsar.abandon", attachment, attachment.saved_override)
+    audit_log.record("pulsar.abandon", **_audit_fields(attachment, attachment.saved_override))
 
 
 def _check_sole_manager(attachment: Attachment, remote: RemoteTopic) -> None:
@@ -84,6 +84,6 @@ def _write(lease: PollLease, attachment: Attachment, **columns: Any) -> None:
     mirror.publish_changes([attachment])
 
 
-def _audit(action: str, attachment: Attachment, override: Override) -> None:
+def _audit_fields(attachment: Attachment, override: Override) -> dict[str, Any]:
     name = local_name(attachment.cluster, attachment.remote_name)
-    audit_log.record(action, name, actor=mirror.ACTOR, before={"pulsarOverride": override})
+    return {"target": name, "actor": mirror.ACTOR, "before": {"pulsarOverride": override}}
