@@ -5,8 +5,10 @@ Each segment of the source topic is one origin stream. See docs/design/replicati
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
+from operator import itemgetter
 from typing import NamedTuple
 
 from scalable.domain.keyspace import HashRange, key_hash
@@ -47,7 +49,8 @@ class StreamProgress:
     finished: tuple[tuple[int, int], ...] = ()
 
     def is_finished(self, segment_id: int) -> bool:
-        return any(first <= segment_id < end for first, end in self.finished)
+        index = bisect_right(self.finished, segment_id, key=itemgetter(0))
+        return index > 0 and segment_id < self.finished[index - 1][1]
 
     def advance(self, offsets: Mapping[int, int], finished: Iterable[tuple[int, int]] = ()) -> StreamProgress:
         """Move streams forward, and retire those in the `finished` ranges."""

@@ -25,9 +25,10 @@ from scalable.metadata.topics import topics
 from scalable.replicator.peer import PeerTopic, PeerUnreachable
 from scalable.replicator.status import LinkStatus
 from scalable.services.peers.connection import PeerConnection
+from scalable.services.peers.remote import describe_replica
 from scalable.services.replication import recovery
 from scalable.services.replication.confirmation import Confirmed, LinkCursors
-from scalable.services.replication.outbound import Outbound, read_outbound
+from scalable.services.replication.outbound import MAX_SCALE, Outbound, read_outbound
 from scalable.services.subscriptions.exchange import ProgressExchange
 from scalable.services.timelines import run_on_timeline
 from scalable.storage.base import CursorBacklog
@@ -41,6 +42,8 @@ CHECK_SECONDS = 15.0
 """How often an idle link checks that the peer is reachable and has lost nothing."""
 EXCHANGE_SECONDS = 1.0
 """How often a link exchanges the progress of replicated subscriptions."""
+SHIPMENT_SECONDS = 2.0
+"""The target duration of a shipment. A longer one hides more latency, but delays the exchange of progress."""
 MAX_CONFLICTS = 5
 """A conflict is normal after a takeover or a split on the peer. More in a row are reported."""
 MAX_RETRY_SECONDS = {LinkState.UNREACHABLE: 5.0, LinkState.STOPPED: 30.0}
@@ -56,11 +59,17 @@ class Session:
     replica: ReplicaState
     source: SourceState
     answered_at: float
+    scale: int = 1
 
     def ship(self, source: SourceState, batches: list[SourceBatch]) -> None:
         version = self.peer.ship(Shipment(self.lineage_id, self.replica.version, source, batches))
         self.replica = replace(self.replica, version=version, source=source)
         self.source, self.answered_at = source, time.monotonic()
+
+    def resize(self, shipped: Outbound, seconds: float) -> None:
+        """Choose the size of the next shipment. Only a full one proves that a larger one can fit."""
+        fitting = self.scale * SHIPMENT_SECONDS / seconds
+        self.scale = int(max(1, min(fitting, MAX_SCALE if shipped.has_more else self.scale)))
 
 
 class LinkReplicator:
@@ -115,15 +124,7 @@ class LinkReplicator:
         link, topic = leases.read(self.lease), topics.read_incarnation(self.lease.incarnation)
         lineage_id, registered = get_installation().lineage_id, peers.read(self.lease.peer)
         peer = PeerTopic(PeerConnection.from_peer(registered), topic.name)
-        replica = peer.open(
-            {
-                "lineageId": lineage_id,
-                "peerLineageId": registered.lineage_id,
-                "segments": len(topic.layout.active),
-                "properties": topic.properties,
-                "recreate": link.confirmed is None,
-            }
-        )
+        replica = peer.open(describe_replica(topic, registered, recreate=link.confirmed is None))
         source = run_on_timeline(current_timeline(), lambda: recovery.resume(self.lease, replica))
         session = Session(peer, lineage_id, replica, source, time.monotonic())
         # The peer creates its subscriptions, and drops progress from before a restore, ahead of any shipment.
@@ -138,7 +139,7 @@ class LinkReplicator:
         self._exchange_at = time.monotonic() + EXCHANGE_SECONDS
 
     def _send(self, session: Session) -> float:
-        timeline = session.source.timeline
+        timeline, started_at = session.source.timeline, time.monotonic()
         try:
             cursors, outbound = run_on_timeline(timeline, lambda: self._read(session))
             has_advanced = outbound.progress != session.source.progress
@@ -153,6 +154,7 @@ class LinkReplicator:
             timeline, lambda: self._cursors.confirm(confirmed, cursors, messages=outbound.messages)
         )
         self._report(outbound)
+        session.resize(outbound, time.monotonic() - started_at)
         if has_advanced:
             self._delay_seconds = 0.0 if outbound.has_more else MIN_DELAY_SECONDS
             return self._delay_seconds
@@ -173,6 +175,7 @@ class LinkReplicator:
             cursors,
             stops={key: error.offset for key, error in self._rejected.items()},
             max_request_bytes=session.replica.max_request_bytes,
+            scale=session.scale,
         )
 
     def _report(self, outbound: Outbound) -> None:

@@ -8,7 +8,9 @@ from msgspec import Meta
 from scalable.domain.keyspace import MAX_HASH
 from scalable.domain.origins import StreamProgress
 
-MAX_SHIPMENT_BATCHES = 500
+MAX_SHIPMENT_BATCHES = 4_000
+MAX_PROGRESS_ENTRIES = 2 * (MAX_HASH + 1)
+"""Enough for an open stream per hash, with a range of retired streams beside each."""
 
 Identifier = Annotated[str, Meta(pattern="^[0-9A-Za-z]+$", max_length=32)]
 Number = Annotated[int, Meta(ge=0, le=2**62)]
@@ -22,6 +24,10 @@ class SourceState(msgspec.Struct, frozen=True, rename="camel"):
     created_at_ms: Number
     timeline: Number
     progress: StreamProgress
+
+    def __post_init__(self) -> None:
+        if len(self.progress.offsets) + len(self.progress.finished) > MAX_PROGRESS_ENTRIES:
+            raise ValueError(f"the progress must have at most {MAX_PROGRESS_ENTRIES} entries")
 
 
 class ReplicaState(msgspec.Struct, frozen=True, rename="camel"):

@@ -8,14 +8,21 @@ from urllib.parse import urlsplit
 
 import httpx
 import msgspec
+from django import db
 
+from scalable.client.admin.http import topic_path
 from scalable.client.admin.peers import INSTALLATION_PATH, PEERS_PATH, rule_path
 from scalable.client.admin.tenants import namespace_path
 from scalable.client.credentials import validate_token
 from scalable.domain.access import Permission
 from scalable.domain.errors import PeerInvalid, ReplicationNotFound, TopicNotFound
+from scalable.domain.names import TopicName
 from scalable.domain.peers import ReplicationScope
+from scalable.metadata.peers import peers
 from scalable.metadata.peers.installation import get_installation
+from scalable.metadata.peers.peers import PeerRecord
+from scalable.metadata.topics import topics
+from scalable.metadata.topics.topics import TopicRecord
 from scalable.services.peers.connection import PeerConnection
 
 T = TypeVar("T")
@@ -85,8 +92,11 @@ class RemotePeer:
 
     def enable_reverse(self, scope: ReplicationScope, *, backlog_quota_bytes: int | None) -> None:
         """Make the peer replicate the scope to this installation."""
-        body = {"backlogQuotaBytes": backlog_quota_bytes, "createTopic": True}
-        self._request("PUT", rule_path(scope, self._find_own_name()), body=body)
+        path = rule_path(scope, self._find_own_name())
+        if isinstance(scope, TopicName):  # The rule needs its topic before a replicator has created it.
+            body = describe_replica(topics.read(scope), peers.read(self.name), recreate=True)
+            self._request("POST", topic_path(scope, "replication", "open"), body=body)
+        self._request("PUT", path, body={"backlogQuotaBytes": backlog_quota_bytes})
 
     def remove_reverse(self, scope: ReplicationScope) -> None:
         """Remove the peer's rule for this installation, if it has one."""
@@ -139,6 +149,8 @@ class RemotePeer:
         return content
 
     def _exchange(self, method: str, path: str, body: object) -> tuple[int, bytes]:
+        if not db.connection.in_atomic_block:
+            db.connection.close()  # The peer may call back, and that request needs a connection too.
         deadline, content = time.monotonic() + TIMEOUT_SECONDS, bytearray()
         with httpx.stream(
             method,
@@ -166,6 +178,17 @@ class RemotePeer:
         if field == "url":  # The text can quote the other server, which may echo the request.
             problem, remedy = (text.replace(self.connection.token, "***") for text in (problem, remedy))
         return PeerInvalid(peer=self.name, field=field, problem=problem, remedy=remedy)
+
+
+def describe_replica(topic: TopicRecord, peer: PeerRecord, *, recreate: bool) -> dict[str, object]:
+    """Return the request body that opens a topic on a peer, or creates it there."""
+    return {
+        "lineageId": get_installation().lineage_id,
+        "peerLineageId": peer.lineage_id,
+        "segments": len(topic.layout.active),
+        "properties": topic.properties,
+        "recreate": recreate,
+    }
 
 
 def _is_plain_url(url: str) -> bool:

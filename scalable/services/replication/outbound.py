@@ -15,7 +15,10 @@ from scalable.wire.records.batch import decode_batch, encode_batch
 from scalable.wire.records.header import decode_header, peek_uncompressed_bytes
 from scalable.wire.replication import MAX_SHIPMENT_BATCHES, SourceBatch
 
+MAX_SCALE = 8
+"""A link that has a backlog multiplies the next three limits by up to this factor."""
 READ_BYTES = 1024 * 1024
+READ_BATCHES = MAX_SHIPMENT_BATCHES // MAX_SCALE
 UNCOMPRESSED_BYTES = 4 * 1024 * 1024
 """Bounds the peer's work for one shipment. A larger batch travels alone."""
 ENVELOPE_BYTES = 512
@@ -28,6 +31,7 @@ class Outbound:
     """The batches of the next shipment, and the peer's progress once it has stored them."""
 
     progress: StreamProgress
+    max_uncompressed_bytes: int
     batches: list[SourceBatch] = field(default_factory=list)
     messages: int = 0
     size_bytes: int = 0
@@ -42,6 +46,7 @@ def read_outbound(
     *,
     stops: Mapping[int, int],
     max_request_bytes: int,
+    scale: int,
 ) -> Outbound:
     """Read committed local messages that follow `progress`, from segments whose ancestors have finished.
 
@@ -62,8 +67,8 @@ def read_outbound(
     ]
     entries = len(readable) + len(progress.offsets) + len(progress.finished)
     limit_bytes = max_request_bytes - ENVELOPE_BYTES - ENTRY_BYTES * entries
-    outbound = Outbound(progress)
-    pages = _read_pages(topic.incarnation, requests) if requests else []
+    outbound = Outbound(progress, scale * UNCOMPRESSED_BYTES)
+    pages = _read_pages(topic.incarnation, requests, scale) if requests else []
     for (key, offset, _), page in zip(requests, pages, strict=False):
         if page is not None:
             offsets[key] = _add_page(outbound, layout.get(key), page, range(offset, ends[key]), limit_bytes)
@@ -78,10 +83,13 @@ def read_outbound(
     return outbound
 
 
-def _read_pages(incarnation: int, requests: list[ReadRequest]) -> list[ReadResult | None]:
+def _read_pages(incarnation: int, requests: list[ReadRequest], scale: int) -> list[ReadResult | None]:
     try:
         return get_storage().read_many(
-            incarnation=incarnation, requests=requests, max_bytes=READ_BYTES, max_batches=MAX_SHIPMENT_BATCHES
+            incarnation=incarnation,
+            requests=requests,
+            max_bytes=scale * READ_BYTES,
+            max_batches=scale * READ_BATCHES,
         )
     except StoredBatchLost as error:
         offset = max(error.offset, *(each.offset for each in requests if each.segment_id == error.segment_id))
@@ -100,7 +108,9 @@ def _add_page(outbound: Outbound, segment: Segment, page: ReadResult, wanted: ra
         payload, count = _fit(segment.segment_id, batch, span, limit_bytes - ENTRY_BYTES)
         size_bytes = outbound.size_bytes + len(payload) + ENTRY_BYTES
         uncompressed_bytes = outbound.uncompressed_bytes + peek_uncompressed_bytes(payload)
-        if outbound.batches and (size_bytes > limit_bytes or uncompressed_bytes > UNCOMPRESSED_BYTES):
+        if outbound.batches and (
+            size_bytes > limit_bytes or uncompressed_bytes > outbound.max_uncompressed_bytes
+        ):
             return span.start
         routing_hash = keyless_hash(segment.hash_range, batch.base_offset)
         outbound.batches.append(SourceBatch(segment.segment_id, span.start, routing_hash, payload))

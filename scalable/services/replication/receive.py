@@ -115,6 +115,9 @@ def _check_offsets(stored: SourceState | None, shipment: Shipment, headers: Sequ
         source.incarnation,
     ):
         before = stored.progress
+    elif source.installation_id == get_installation().installation_id:
+        # Replicated subscriptions would mistake these messages for local ones with the same offsets.
+        raise ReplicationConflict(problem="their origin is the receiving installation")
     offsets = dict(before.offsets)
     for batch, header in zip(shipment.batches, headers, strict=True):
         key = batch.segment_id

@@ -22,7 +22,7 @@ from scalable.storage.base import SegmentKey
 from scalable.storage.registry import get_storage
 from scalable.wire.frames import Publish
 from scalable.wire.records.batch import BatchHeader, Codec, Record, decode_batch, decode_header, encode_batch
-from scalable.wire.replication import Shipment, SourceBatch
+from scalable.wire.replication import MAX_PROGRESS_ENTRIES, Shipment, SourceBatch
 from tests.support.replication import PEER_ROLE, TOPIC, Link, Message, Site, Sites, by_key
 from tests.support.rest.client import NAMESPACE, Rest
 from tests.support.services.transactional_writes import abort, commit, send, send_open
@@ -69,6 +69,7 @@ def test_three_installations_converge_despite_layout_changes_and_lost_responses(
     sites: Sites, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(outbound, "READ_BYTES", 600)  # Parents then still have a backlog when children do.
+    monkeypatch.setattr("scalable.replicator.link.SHIPMENT_SECONDS", 0)
     everywhere, chance, sent = [sites.add(name) for name in "abc"], random.Random(1), []
     for site in everywhere:
         site.create_topic(2)
@@ -100,6 +101,19 @@ def test_three_installations_converge_despite_layout_changes_and_lost_responses(
         link.drain()
     assert [site.messages() for site in everywhere] == [by_key(sent)] * 3
     assert not any(link.gaps for link in links)
+
+
+def test_shipments_grow_while_the_peer_answers_in_time(
+    east: Site, west: Site, link: Link, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(outbound, "READ_BATCHES", 1)
+    append(east, *[encode_batch([Record("k", b"v")], published_at_ms=0)] * 20)
+    stored = []
+    for target_seconds in (3600, 3600, 0, 0):
+        monkeypatch.setattr("scalable.replicator.link.SHIPMENT_SECONDS", target_seconds)
+        link.step()
+        stored.append(len(west.batches()))
+    assert stored == [1, 9, 17, 18]
 
 
 def test_only_committed_messages_are_replicated(east: Site, west: Site, link: Link) -> None:
@@ -166,6 +180,20 @@ def test_finished_streams_are_retired_and_accept_nothing(east: Site, west: Site,
             )
             assert error == (409, "replication_conflict")
     assert west.messages() == by_key(sent)
+
+
+def test_shipment_with_a_local_origin_or_endless_progress_is_rejected(west: Site, link: Link) -> None:
+    link.drain()
+    with west:
+        ((lineage_id, (version, state)),) = sources.read_all(west.topic.incarnation).items()
+        endless = StreamProgress(dict.fromkeys(range(MAX_PROGRESS_ENTRIES + 1), 1))
+        for change, expected in (
+            ({"installationId": get_installation().installation_id}, (409, "replication_conflict")),
+            ({"progress": endless}, (400, "malformed_body")),
+        ):
+            source = msgspec.to_builtins(state) | change
+            body = msgspec.msgpack.encode(Shipment(lineage_id, version, source, []))
+            assert Rest(PEER_ROLE).error("POST", f"{NAMESPACE}/orders/replication/messages", body) == expected
 
 
 def test_producer_cannot_forge_or_block_an_origin_stream(east: Site, west: Site, link: Link) -> None:

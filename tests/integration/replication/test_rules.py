@@ -89,7 +89,7 @@ def test_topic_rule_overrides_and_outlives_the_namespace_rule(
 
 def test_both_ways(east: Site, west: Site) -> None:
     here, there, token = connect(east), connect(west), mint_token(role="admin")
-    east.create_topic()
+    east.create_topic(2, team="shop")
     here.set_peer("west", url=west.url, token=token)
     here.create_namespace("public/private")
     with pytest.raises(PeerInvalid, match="public/private"):
@@ -100,6 +100,7 @@ def test_both_ways(east: Site, west: Site) -> None:
 
     there.set_peer("origin", url=east.url, token=token)
     here.enable_replication(TOPIC, "west", both_ways=True)
+    assert (len(west.topic.layout.active), west.topic.properties) == (2, {"team": "shop"})
     sent = west.produce(3)
     Link(west, "origin").drain()
     assert east.messages() == sent

@@ -72,14 +72,13 @@ class PeerList(Body):
 
 
 class EnableReplicationBody(Body):
-    """`bothWays` also adds the opposite rule on the peer. `createTopic` creates a missing local topic.
+    """`bothWays` also adds the opposite rule on the peer.
 
     `backlogQuotaBytes` applies to each topic. If it is null, a new rule gets 10 GiB.
     """
 
     both_ways: bool = False
     backlog_quota_bytes: Annotated[int, Meta(ge=1, le=MAX_BIGINT)] | None = None
-    create_topic: bool = False
 
 
 class RemoveReplicationQuery(Query):

@@ -1,13 +1,12 @@
 """Configure the replication of topics and namespaces, and report its status."""
 
 from collections.abc import Mapping
-from contextlib import suppress
 from dataclasses import replace
 
 from rest_framework.request import Request
 from rest_framework.response import Response
 
-from scalable.api.core.authentication import get_actor, get_subject
+from scalable.api.core.authentication import get_subject
 from scalable.api.core.endpoint import Endpoint
 from scalable.api.rest.schemas.discovery import TopicSelectorQuery
 from scalable.api.rest.schemas.peers import (
@@ -22,19 +21,16 @@ from scalable.api.rest.views.base import EndpointView, parse_body, parse_topic
 from scalable.domain.access import Permission
 from scalable.domain.errors import (
     CredentialUnreadable,
-    NamespaceDeleting,
     NamespaceNotFound,
     PeerInvalid,
     PeerNotFound,
     ReplicationNotFound,
     TenantProtected,
-    TopicExists,
     TopicNotFound,
 )
-from scalable.domain.names import NamespaceName, TopicName
+from scalable.domain.names import NamespaceName
 from scalable.domain.peers import ReplicationScope, validate_peer_name
 from scalable.services.peers import rules, status
-from scalable.services.topics.lifecycle import create_topic
 
 _MISSING = (PeerNotFound, NamespaceNotFound, TopicNotFound)
 _REMOTE = (PeerInvalid, CredentialUnreadable)
@@ -77,7 +73,7 @@ class RuleView(EndpointView):
             body=EnableReplicationBody,
             body_required=False,
             responses={204: None},
-            errors=(*_MISSING, *_REMOTE, TenantProtected, NamespaceDeleting),
+            errors=(*_MISSING, *_REMOTE, TenantProtected),
         ),
         "DELETE": Endpoint(
             operation_id="removeReplication",
@@ -92,9 +88,6 @@ class RuleView(EndpointView):
     def put(self, request: Request, **path: str) -> Response:
         scope, peer = _parse_path(path)
         body = parse_body(request, EnableReplicationBody, default=EnableReplicationBody())
-        if body.create_topic and isinstance(scope, TopicName):
-            with suppress(TopicExists):
-                create_topic(name=scope, actor=get_actor(request))
         rules.enable(
             scope=scope, peer=peer, both_ways=body.both_ways, backlog_quota_bytes=body.backlog_quota_bytes
         )

@@ -1,0 +1,64 @@
+"""Consumers of the SDK fail over and back between two nodes whose layouts differ."""
+
+from itertools import islice
+from typing import Any
+
+import pytest
+
+from launch.sandbox import LiveNode
+from scalable.client import (
+    Admin,
+    CheckpointConsumer,
+    KeySharedConsumer,
+    QueueConsumer,
+    StreamConsumer,
+    TransactionClient,
+)
+from tests.support.replication import TOPIC, Link, Message, Site
+
+CONSUMERS: dict[str, Any] = {"queue": QueueConsumer, "shared": KeySharedConsumer, "stream": StreamConsumer}
+
+
+def consume(node: LiveNode, subscription: str, count: int) -> list[Message]:
+    """The stream consumer acknowledges in transactions."""
+    received: list[Message] = []
+    with (
+        CONSUMERS[subscription](node.url, TOPIC, subscription, node.admin_token, replicated=True) as consumer,
+        TransactionClient(node.url, node.admin_token) as client,
+    ):
+        while len(received) < count:
+            messages = consumer.receive_batch(count - len(received), timeout_seconds=60)
+            if subscription == "stream":
+                with client.transaction() as transaction:
+                    consumer.acknowledge_batch(messages, transaction=transaction)
+            else:
+                consumer.acknowledge_batch(messages)
+            received += [Message(each.key, each.value) for each in messages]
+        consumer.flush()
+    return received
+
+
+def read(node: LiveNode, exported: str | None, count: int) -> tuple[list[Message], str]:
+    with Admin(node.url, node.admin_token) as admin:
+        options: Any = {"start": admin.import_checkpoint(TOPIC, exported)} if exported else {}
+        with CheckpointConsumer(node.url, TOPIC, token=node.admin_token, group="g", **options) as consumer:
+            received = [Message(each.key, each.value) for each in islice(consumer, count)]
+            return received, admin.export_checkpoint(TOPIC, consumer.checkpoint())
+
+
+@pytest.mark.slow
+def test_each_kind_of_consumer_continues_on_the_other_side(east: Site, west: Site, link: Link) -> None:
+    west.create_topic(2)
+    links, exported = [link, west.replicate_to(east)], None
+    nodes = {site: site.processes.node() for site in (east, west)}
+    for site in (east, west, east):
+        sent = east.produce(20)
+        site.split(site.topic.layout.active[0].segment_id)
+        sent += west.produce(20)
+        for each in links:
+            each.take_over()  # A new session exchanges the progress at once.
+            each.drain()
+        for subscription in CONSUMERS:
+            assert set(consume(nodes[site], subscription, len(sent))) == set(sent), subscription
+        received, exported = read(nodes[site], exported, len(sent))
+        assert set(received) == set(sent)
