@@ -51,7 +51,7 @@ def set_policy(*, name: TopicName, backend: StorageBackend | None) -> None:
     """None inherits. Raises TopicNotFound, InvalidParameter or PulsarNotConfigured."""
     incarnation = topics.lock(name).incarnation
     _validate(name.tenant, backend)
-    _record("topic.storage", name, metadata.read_topic(incarnation), backend)
+    _record("topic", name, metadata.read_topic(incarnation), backend)
     metadata.write_topic(incarnation, backend or "")
 
 
@@ -60,7 +60,7 @@ def set_namespace_policy(*, tenant: str, namespace: str, backend: StorageBackend
     """None inherits. Raises NamespaceNotFound, InvalidParameter or PulsarNotConfigured."""
     locked = namespaces.lock(tenant, namespace)
     _validate(tenant, backend)
-    _record("namespace.storage", locked, metadata.read_namespace(locked.namespace_id), backend)
+    _record("namespace", locked, metadata.read_namespace(locked.namespace_id), backend)
     metadata.write_namespace(locked.namespace_id, backend or "")
 
 
@@ -74,8 +74,8 @@ def _validate(tenant: str, backend: StorageBackend | None) -> None:
         import_pulsar()
 
 
-def _record(action: str, target: object, before: str, after: StorageBackend | None) -> None:
-    audit_log.record(action, target, before={"backend": before or None}, after={"backend": after})
+def _record(level: str, target: object, before: str, after: StorageBackend | None) -> None:
+    audit_log.record(f"{level}.storage", target, before={"backend": before or None}, after={"backend": after})
     transaction.on_commit(admission.invalidate)
 
 
