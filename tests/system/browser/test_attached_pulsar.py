@@ -100,6 +100,7 @@ async def test_autoscaler_splits_a_native_topic(
     for tab, text in {
         "Subscriptions": "#0",
         "Settings": "Permissions",
+        "Autoscaling": "Inherit all",
         "Segments": "#0",
         "Overview": "Segment 0",
     }.items():
