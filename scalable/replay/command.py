@@ -112,6 +112,15 @@ def _read_override(path: Path | None) -> dict[str, Any]:
         raise ValueError(f"{path.name} is not valid UTF-8 JSON: {error}") from None
 
 
+def _warn_if_truncated(trace: traces.Trace, config: ReplayConfig) -> None:
+    limit, option = traces.point_limit(trace, config)
+    if (total := len(trace.values)) > limit:
+        print(
+            f"warning: replaying only the first {limit} points of {trace.name}; use {option} {total} for all",
+            file=sys.stderr,
+        )
+
+
 def _run_replays(options: argparse.Namespace, config: ReplayConfig, override: dict[str, Any]) -> int:
     spread = keys.parse(options.keys)
     policy_profile = override.pop("profile", None)
@@ -122,6 +131,8 @@ def _run_replays(options: argparse.Namespace, config: ReplayConfig, override: di
     results, replays = [], []
     for name in options.trace or traces.bundled():
         load = load_named(name, config)
+        if name not in synthetic.SHAPES and Path(name).is_file():
+            _warn_if_truncated(traces.read(Path(name)), config)
         for rule in rules:
             result = replay(Path(name).stem, load, rule, config=config, keys=spread, override=override)
             results.append(result[0])

@@ -5,7 +5,7 @@ from __future__ import annotations
 import csv
 from collections.abc import Iterator
 from dataclasses import dataclass
-from datetime import datetime
+from datetime import UTC, datetime
 from pathlib import Path
 
 import numpy as np
@@ -100,7 +100,14 @@ def _seconds(text: str) -> float:
         return float(text)
     except ValueError:
         timestamp = datetime.fromisoformat(text)
-        return (timestamp - datetime(1970, 1, 1, tzinfo=timestamp.tzinfo)).total_seconds()
+        return timestamp.replace(tzinfo=timestamp.tzinfo or UTC).timestamp()
+
+
+def point_limit(trace: Trace, config: ReplayConfig) -> tuple[int, str]:
+    """Return how many points of a trace a replay uses at most, and the option that sets this limit."""
+    if np.median(np.diff(trace.seconds)) >= COARSE_SECONDS:
+        return max(2, config.coarse_points), "--coarse-points"
+    return max(2, config.points), "--points"
 
 
 def resample(trace: Trace, config: ReplayConfig) -> Series:
@@ -109,12 +116,14 @@ def resample(trace: Trace, config: ReplayConfig) -> Series:
     The trace is truncated, scaled so that `scale_percentile` equals `scale_rate`, interpolated linearly
     or held, and capped at `cap_rate`.
     """
-    coarse = float(np.median(np.diff(trace.seconds))) >= COARSE_SECONDS
-    count = max(2, config.coarse_points if coarse else config.points)
+    count, _ = point_limit(trace, config)
     seconds, values = trace.seconds[:count], trace.values[:count]
     reference = float(np.percentile(values, config.scale_percentile))
     if reference <= 0:
-        raise InvalidTrace(f"{trace.name} cannot be scaled: its value at --scale-percentile is zero")
+        raise InvalidTrace(
+            f"{trace.name} cannot be scaled: its value at --scale-percentile is zero; "
+            "for a mostly idle trace, use --scale-percentile 100"
+        )
     times = steps(trace.name, seconds[-1], config)
     if config.stepped:
         times = seconds[np.searchsorted(seconds, times, side="right") - 1]

@@ -257,6 +257,20 @@ def test_spreadsheet_csv_is_accepted(end: str, tmp_path: Path) -> None:
         traces.read(file)
 
 
+def test_trace_can_cross_a_clock_change(tmp_path: Path) -> None:
+    file = tmp_path / "local.csv"
+    file.write_text("timestamp,value\n2025-10-26T02:55+02:00,1\n2025-10-26T02:00+01:00,1\n2025-10-26 01:05,1")
+    assert traces.read(file).seconds.tolist() == [0, 300, 600]
+
+
+def test_command_warns_if_it_skips_part_of_a_file(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    file = tmp_path / "own.csv"
+    file.write_text("timestamp,value\n0,1\n60,1\n120,9")
+    for points in (2, 3):
+        assert command.main(["--trace", str(file), "--profile=pip-483", f"--points={points}"]) == 0
+        assert ("use --points 3 for all" in capsys.readouterr().err) == (points == 2)
+
+
 def test_table_is_not_truncated(capsys: pytest.CaptureFixture[str]) -> None:
     arguments = ["--trace", "step", "--trace", "nyc_taxi", "--profile", "recommended", "--coarse-points", "9"]
     assert command.main(arguments) == 0
