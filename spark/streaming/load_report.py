@@ -14,7 +14,9 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from typing import NoReturn
 
+from py4j.protocol import Py4JError
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql.streaming.query import StreamingQuery
 
@@ -147,7 +149,11 @@ def run(options: ReportOptions) -> int:
             directory=options.directory,
             configuration=options.session_settings,
         )
-        status = run_queries(session, options, stop)
+        try:
+            status = run_queries(session, options, stop)
+        except (Py4JError, ConnectionError) as error:
+            logger.error("The load reporter's JVM failed or was killed: %s", summarize_error(error))
+            _exit_now(1)
         _shut_down(session, status)
         return status
 
@@ -165,8 +171,13 @@ def _shut_down(session: SparkSession, status: int) -> None:
     stopping.join(STOP_TIMEOUT_SECONDS)
     if stopping.is_alive():
         logger.warning("Exiting before Spark has stopped. The next start repeats unfinished micro-batches")
-        logging.shutdown()
-        os._exit(status)
+        _exit_now(status)
+
+
+def _exit_now(status: int) -> NoReturn:
+    """Exit without PySpark's clean-up, which needs a responsive JVM."""
+    logging.shutdown()
+    os._exit(status)
 
 
 def _server(options: ReportOptions) -> Server:

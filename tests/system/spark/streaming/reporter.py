@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import httpx
+import psutil
 import pyarrow.dataset as ds
 from pyspark.sql import SparkSession
 
@@ -25,7 +26,7 @@ from spark.streaming.load_report import Pipeline
 from spark.streaming.options import ReportOptions, parse_options
 from tests.support.processes import LiveNode, ProcessFactory
 from tests.system.spark.streaming.oracle import Message, encoded
-from tests.system.spark.waiting import WAIT_SECONDS, wait_for
+from tests.system.spark.waiting import wait_for
 
 SAMPLES_SEGMENTS = 2
 
@@ -175,7 +176,7 @@ class Reporter:
         return response.raise_for_status().json()
 
 
-def kill(process: ManagedProcess) -> None:
-    """Kill the driver and its JVM."""
-    process.kill_group()
-    assert process.wait(WAIT_SECONDS) is not None
+def kill_jvm(driver: ManagedProcess) -> None:
+    """Kill only the driver's JVM, as the kernel does when memory runs out."""
+    (jvm,) = (child for child in psutil.Process(driver.pid).children() if child.name() == "java")
+    jvm.kill()

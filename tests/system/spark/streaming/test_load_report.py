@@ -38,7 +38,7 @@ from tests.system.spark.streaming.oracle import (
     make_messages,
     with_repeats,
 )
-from tests.system.spark.streaming.reporter import Reporter, kill
+from tests.system.spark.streaming.reporter import Reporter, kill_jvm
 from tests.system.spark.waiting import WAIT_SECONDS, wait_for
 
 pytestmark = [pytest.mark.spark, pytest.mark.django_db(transaction=True)]
@@ -167,7 +167,8 @@ def test_job_killed_in_mid_batch_resumes_exactly(
                 reporter.publish(published[150:-4])
             wait_for(lambda: min(reporter.read_messages("offsets")) > 150, "both queries to start a batch")
             wait_for(is_progress_blocked, "a query to post its results")
-            kill(job)
+            kill_jvm(job)
+            assert job.wait(WAIT_SECONDS) == 1
         finally:
             blocker.execute("ROLLBACK")
             blocker.db.close()
