@@ -15,6 +15,8 @@ from launch.sandbox import ProcessFactory
 from tests.system.spark.waiting import wait_for
 
 SPARK_CLASS = Path(pyspark.__file__).parent / "bin" / "spark-class"
+# The executors inherit these options. The tests that use local Spark verify the same bytecode.
+FAST_START = "-XX:+IgnoreUnrecognizedVMOptions -XX:+UnlockDiagnosticVMOptions -XX:-BytecodeVerificationRemote"
 
 
 @dataclass(frozen=True)
@@ -27,7 +29,9 @@ class Cluster:
     def status(self) -> dict[str, Any]:
         """Return the master's status, or an empty dict while it is starting."""
         try:
-            status: dict[str, Any] = httpx.get(self.status_url, timeout=25).raise_for_status().json()
+            # The URL is plain HTTP, and loading the CA certificates would dominate the cost of each poll.
+            response = httpx.get(self.status_url, timeout=25, verify=False)
+            status: dict[str, Any] = response.raise_for_status().json()
         except (httpx.HTTPError, JSONDecodeError):  # The master returns HTML during startup.
             return {}
         return status
@@ -55,6 +59,7 @@ def spark_daemon(name: str, *arguments: str, java: Mapping[str, str], directory:
         argv=(str(SPARK_CLASS), f"org.apache.spark.deploy.{name}", "--host", HOST, *arguments),
         environment={
             **java,
+            "JAVA_TOOL_OPTIONS": FAST_START,
             "SPARK_HOME": str(SPARK_CLASS.parent.parent),
             "SPARK_LOCAL_IP": HOST,
             "SPARK_DAEMON_MEMORY": "256m",
