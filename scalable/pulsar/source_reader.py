@@ -99,7 +99,8 @@ class PartitionReader:
     def _require(self, stream: "_Stream", position: Position, index: int) -> Any:
         if message := stream.take(position, index, LONG_WAIT_MS):
             return message
-        if stream.is_past(position):
+        # The entry's transaction may have been aborted during the wait. The next attempt then passes over it.
+        if stream.is_past(position) and _count_messages(self._read_metadata(position)):
             raise entry_error(self._partition.name, position, "is corrupt or incomplete")
         raise PulsarUnavailable(
             problem=f"{self._partition.name} did not deliver entry {position}. A transaction may be open"
@@ -125,22 +126,24 @@ class PartitionReader:
         return _Stream(reader)
 
     def _read_metadata(self, position: Position, *, was_omitted: bool = False) -> Mapping[str, str]:
-        name = self._partition.name
+        name, admin = self._partition.name, self._source.admin
         path = f"{admin_path(name)}/ledger/{position.ledger_id}/entry/{position.entry_id}"
-        response = self._source.admin.request(
-            "GET", path, allow=[HTTPStatus.NOT_FOUND, HTTPStatus.INTERNAL_SERVER_ERROR]
-        )
-        if response.is_success:
-            return response.headers
-        if was_omitted and response.is_server_error:  # Later entries arrived, so this is not an outage.
+        try:
+            response = admin.request("GET", path, allow=[HTTPStatus.NOT_FOUND])
+        except PulsarUnavailable:
+            if not was_omitted:
+                raise
+            # The broker never responds for an entry that it cannot decompress. In an outage, this fails too.
+            admin.get(f"{admin_path(name)}/internalStats")
             raise entry_error(
                 name,
                 position,
                 "cannot be inspected. It may be corrupt, or a chunk of a compressed message",
                 "Check the broker's log. Resume the migration to try again, or cancel it.",
-            )
-        # If the entry was deleted, the next snapshot of the partition shows that.
-        raise PulsarUnavailable(problem=f"entry {position} of {name} returned status {response.status_code}")
+            ) from None
+        if not response.is_success:  # If the entry was deleted, the next snapshot shows that.
+            raise PulsarUnavailable(problem=f"entry {position} of {name} was not found")
+        return response.headers
 
     def _add_delivery_times(self, entries: list[Entry]) -> Iterator[Entry]:
         """Look up the delivery times, which the client does not expose. Batches are never delayed."""

@@ -12,7 +12,8 @@ FLOORS_PER_WINDOW = 24
 """How often a topic's floor may rise within one backup window."""
 
 _PREFIX = "(SELECT %(namespace)s || '/' || lineage_id || '-' FROM scalable_installation)"
-_IN_NAMESPACE = "starts_with(t.name, %(namespace)s || '/')"
+# A detached copy of the database also refers to the original's topics, which it must not sweep.
+_IS_OWN = f"starts_with(t.name, {_PREFIX})"
 _CUTOFF = "clock_timestamp() - make_interval(secs => %(age_seconds)s)"
 _CREATE_IDENTITY = """
 INSERT INTO scalable_installation (id, installation_id, lineage_id) VALUES (1, %(id)s, %(id)s)
@@ -32,12 +33,12 @@ _MARK_UNUSED = """
 UPDATE segment_pulsar_topic SET unused_since = clock_timestamp() WHERE log_id IS NULL AND unused_since IS NULL
 """
 _UNUSED = f"""
-SELECT name FROM segment_pulsar_topic t WHERE {_IN_NAMESPACE} AND unused_since <= {_CUTOFF}
+SELECT name FROM segment_pulsar_topic t WHERE {_IS_OWN} AND unused_since <= {_CUTOFF}
 ORDER BY random() LIMIT %(limit)s
 """
 _TRIMMED = f"""
 SELECT name FROM segment_pulsar_topic t JOIN segment_log l USING (log_id)
-WHERE {_IN_NAMESPACE} AND t.is_created AND l.start_offset > t.swept_offset AND (
+WHERE {_IS_OWN} AND t.is_created AND l.start_offset > t.swept_offset AND (
     SELECT count(*) <= {FLOORS_PER_WINDOW} AND coalesce(max(recorded_at) <= {_CUTOFF}, true)
     FROM segment_pulsar_floor f WHERE f.name = t.name)
 ORDER BY random() LIMIT %(limit)s
@@ -45,12 +46,20 @@ ORDER BY random() LIMIT %(limit)s
 _FLOORS = f"""
 SELECT * FROM (
     SELECT DISTINCT ON (name) name, ledger_id, entry_id FROM segment_pulsar_floor t
-    WHERE {_IN_NAMESPACE} AND recorded_at <= {_CUTOFF} ORDER BY name, ledger_id DESC, entry_id DESC
+    WHERE {_IS_OWN} AND recorded_at <= {_CUTOFF} ORDER BY name, ledger_id DESC, entry_id DESC
 ) AS highest ORDER BY random() LIMIT %(limit)s
 """
 _DELETE_FLOORS = """
 DELETE FROM segment_pulsar_floor
 WHERE name = %(topic)s AND (ledger_id, entry_id) <= (%(ledger_id)s, %(entry_id)s)
+"""
+_SWEEPER = """
+SELECT lineage_id, scalable_current_timeline(), (extract(epoch FROM clock_timestamp()) * 1000000)::bigint
+FROM scalable_installation
+"""
+_RESTART_WINDOW = """
+WITH floors AS (UPDATE segment_pulsar_floor SET recorded_at = clock_timestamp())
+UPDATE segment_pulsar_topic SET unused_since = clock_timestamp() WHERE unused_since IS NOT NULL
 """
 _STORED_BYTES = """
 SELECT coalesce(sum(
@@ -74,6 +83,23 @@ class Floor(NamedTuple):
     topic: str
     ledger_id: int
     entry_id: int
+
+
+class Sweeper(NamedTuple):
+    """This run of the database. A timeline's id is its start time in microseconds."""
+
+    lineage_id: str
+    timeline: int
+    now_us: int
+
+
+def identify_sweeper() -> Sweeper:
+    _query(_CREATE_IDENTITY, id=secrets.token_hex(8))
+    return Sweeper(*_query(_SWEEPER)[0])
+
+
+def restart_backup_window() -> None:
+    _query(_RESTART_WINDOW)
 
 
 def register(key: SegmentKey, namespace: str) -> SegmentTopic | None:

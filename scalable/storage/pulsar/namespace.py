@@ -62,6 +62,13 @@ class StorageNamespace:
         for policy in unsafe:
             self._admin.request("POST", f"namespaces/{self.name}/{policy.path}", json=policy.value)
 
+    def read_property(self, key: str) -> str | None:
+        properties: dict[str, str] = self._admin.get(f"namespaces/{self.name}/properties")
+        return properties.get(key)
+
+    def write_property(self, key: str, value: str) -> None:
+        self._admin.request("PUT", f"namespaces/{self.name}/properties", json={key: value})
+
     def list_topics(self) -> list[str]:
         return [name.removeprefix("persistent://") for name in self._admin.get(f"persistent/{self.name}")]
 

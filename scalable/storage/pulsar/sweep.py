@@ -6,7 +6,7 @@ from functools import partial
 from time import monotonic
 from typing import TypeVar
 
-from scalable.domain.errors import PulsarRefused, PulsarUnavailable, ScalableError
+from scalable.domain.errors import PulsarNotConfigured, PulsarRefused, PulsarUnavailable, ScalableError
 from scalable.storage.pulsar import catalog
 from scalable.storage.pulsar.catalog import Floor
 from scalable.storage.pulsar.namespace import StorageNamespace
@@ -23,6 +23,7 @@ def sweep(namespace: StorageNamespace, *, window_seconds: float, step_seconds: f
     A failing topic does not stop the others. Its error is raised at the end.
     """
     name = namespace.name
+    _require_single_database(namespace)
     catalog.release_connection()
     catalog.mark_unused(name, namespace.list_topics())
     trimmed = catalog.find_trimmed(name, window_seconds=window_seconds, limit=MAX_TOPICS)
@@ -33,6 +34,29 @@ def sweep(namespace: StorageNamespace, *, window_seconds: float, step_seconds: f
     errors += _run(partial(_delete, namespace), unused, step_seconds)
     if errors:
         raise errors[0]
+
+
+def _require_single_database(namespace: StorageNamespace) -> None:
+    """Restart the backup window and raise PulsarNotConfigured if a copy of this database sweeps too.
+
+    After a restart or a restore, the previous timeline's mark predates this timeline. A later mark can only
+    come from a database that runs at the same time.
+    """
+    sweeper = catalog.identify_sweeper()
+    catalog.release_connection()
+    key = f"scalable-sweeper-{sweeper.lineage_id}"
+    timeline, marked_at_us = map(int, (namespace.read_property(key) or "0:0").split(":"))
+    if timeline == sweeper.timeline:
+        return
+    if is_shared := marked_at_us > sweeper.timeline:
+        catalog.restart_backup_window()
+        catalog.release_connection()
+    namespace.write_property(key, f"{sweeper.timeline}:{sweeper.now_us}")
+    if is_shared:
+        raise PulsarNotConfigured(
+            problem=f"two copies of this database use {namespace.name}, so neither frees space. "
+            "Stop one of them, or run `manage.py detach_installation` on it"
+        )
 
 
 def _run(step: Callable[[T], None], items: Sequence[T], seconds: float) -> list[ScalableError]:

@@ -1,20 +1,26 @@
 """Migrations from a real broker. Requests go through REST, and the tests run the workers' steps."""
 
 import random
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import replace
+from itertools import chain, repeat
 from pathlib import Path
 from typing import Any
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
+import httpx
 import pytest
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import rsa
 from django.db import connection
 from django.test import override_settings
 
+from scalable.domain.errors import PulsarUnavailable
 from scalable.metadata.topics import topics
 from scalable.metadata.topics.migration import Superseded
 from scalable.pulsar import source_reader
+from scalable.pulsar.admin import PulsarAdmin
 from scalable.pulsar.client import import_pulsar
 from scalable.pulsar.source import SourceTopic
 from scalable.services.migration import copying, runner
@@ -162,6 +168,40 @@ def test_oversized_chunked_message_blocks_until_resumed(rest: Rest, source: Sour
         assert rest.call("POST", f"{MIGRATION}/resume").status_code == 200
         finish(rest, source)
     assert stored_records() == [Record(None, value)]
+
+
+@contextmanager
+def omit_first_entry(inspect: Mock) -> Iterator[None]:
+    """Make readers pass over entry 0, and let `inspect` respond to the admin requests for it."""
+    request, open_reader = PulsarAdmin.request, source_reader.PartitionReader._open
+
+    def respond(admin: PulsarAdmin, method: str, path: str, **options: Any) -> Any:
+        return inspect() if path.endswith("/entry/0") else request(admin, method, path, **options)
+
+    with (
+        patch.object(PulsarAdmin, "request", respond),
+        patch.object(
+            source_reader.PartitionReader,
+            "_open",
+            lambda reader, first: open_reader(reader, first._replace(entry_id=1)),
+        ),
+    ):
+        yield
+
+
+def test_omitted_entry_blocks_unless_its_transaction_was_aborted(rest: Rest, source: Source) -> None:
+    source.send(range(2))
+    start(rest, source)
+    with omit_first_entry(Mock(side_effect=PulsarUnavailable(problem="timed out"))):
+        assert "chunk of a compressed message" in blocking_reason()
+    rest.call("POST", f"{MIGRATION}/resume")
+    ordinary, aborted = httpx.Response(200), httpx.Response(200, headers={"X-Pulsar-txn-aborted": "true"})
+    with omit_first_entry(Mock(return_value=ordinary)):
+        assert "is corrupt" in blocking_reason()
+    rest.call("POST", f"{MIGRATION}/resume")
+    with omit_first_entry(Mock(side_effect=chain([ordinary], repeat(aborted)))):
+        finish(rest, source)
+    assert stored_numbers() == [1]
 
 
 def test_encrypted_message_blocks_and_cancel_cleans_up(rest: Rest, source: Source, tmp_path: Path) -> None:

@@ -13,6 +13,12 @@ from tests.system.browser.conftest import Console
 
 pytestmark = pytest.mark.slow
 
+PARENTS_SHARE_A_COLUMN = """() => {
+  const nodes = document.querySelectorAll('[data-segment][data-state="SEALED"]');
+  const [a, b, c] = [...nodes].map((node) => node.getBoundingClientRect());
+  return c.left < a.right && a.bottom <= b.top && b.bottom <= c.top;
+}"""
+
 
 @pytest.fixture
 def live_node(processes: ProcessFactory, pulsar_cluster: PulsarCluster) -> LiveNode:
@@ -54,4 +60,8 @@ async def test_preview_copy_and_cut_over(console: Console, source: Source) -> No
     assert (await run_sync(advance)).details.subscriptions == {"billing": "QUEUE"}
     await row.get_by_role("link", name="public/default/orders").click()
     await expect(page.get_by_text("migratedFrom").first).to_be_visible()
+    parents = page.locator('[data-segment][data-state="SEALED"]')
+    await expect(parents).to_have_count(3)
+    await expect(page.locator('[data-origin="migration"]')).to_have_count(3)
+    await page.wait_for_function(PARENTS_SHARE_A_COLUMN)
     await console.screenshot("migrated-topic")

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 from django.db import IntegrityError, transaction
@@ -9,7 +10,7 @@ from django.db import IntegrityError, transaction
 from scalable.domain.errors import PulsarNotConfigured, PulsarUnavailable, SegmentTerminated, StoredBatchLost
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import SubscriptionType
-from scalable.metadata.peers.installation import get_installation
+from scalable.metadata.peers.installation import get_installation, replace_identity
 from scalable.metadata.topics import topics
 from scalable.pulsar.admin import PulsarAdmin
 from scalable.services.pulsar_storage import find_problem, sweep_storage
@@ -231,6 +232,39 @@ def test_topic_that_a_restored_database_lacks_is_replaced_and_swept(
     assert [location is not None for location in locations(key)] == [False, True]
     assert {foreign, non_null(stale.batches[0].location).topic} & set(namespace.list_topics()) == {foreign}
     assert read_from_broker(key) == [0, 1]
+
+
+def test_copy_of_the_database_frees_nothing_that_the_original_needs(
+    key: SegmentKey, admin: PulsarAdmin
+) -> None:
+    def sweep_original() -> None:
+        sweeper = catalog.identify_sweeper()._replace(timeline=original.timeline)
+        with (
+            patch.object(catalog, "identify_sweeper", return_value=sweeper),
+            patch.object(catalog, "restart_backup_window"),  # The original has its own tables.
+            pytest.raises(PulsarNotConfigured, match="two copies"),
+        ):
+            sweep_storage()
+
+    commit(upload(key, 0, 1))
+    path, original = topic_path(key), catalog.identify_sweeper()
+    sweep_storage()
+    execute("UPDATE scalable_timeline SET fingerprint = 'original'")
+    storage.trim(key, before_offset=1, max_batches=10)
+    sweep_storage()  # So far, this could be a restart.
+    remove_store(storage, key)
+    sweep_storage()
+    pass_backup_window()
+    sweep_original()
+    with pytest.raises(PulsarNotConfigured, match="two copies"):
+        sweep_storage()
+    sweep_storage()
+    assert held_entries(admin, path) == 2
+
+    replace_identity()
+    pass_backup_window()
+    sweep_storage()
+    assert held_entries(admin, path) == 2
 
 
 def test_database_transaction_never_waits_for_the_broker(key: SegmentKey, settings: Any) -> None:

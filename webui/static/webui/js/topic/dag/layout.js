@@ -1,6 +1,7 @@
 /**
  * Fold the DAG to a readable size and place it on a grid.
  * A node's column is its generation. Its row is the rank of its range among the boundaries in view, so nodes never overlap.
+ * The partitions of a migrated topic all have the same range, so they share a column and divide its rows.
  *
  * @typedef {object} GraphNode
  * @property {"leaf"|"group"|"ancestor"|"folded"} kind A leaf is active at the epoch in view, and a group holds adjacent leaves.
@@ -12,9 +13,10 @@
  * @property {number} row
  */
 
-import { contains, overlaps, wasActive } from "./lineage.js";
+import { FULL_RANGE, contains, overlaps, wasActive } from "./lineage.js";
 
 const PINNED_RELATIVES = 2;
+const MAX_PARTITIONS = 8;
 
 /** @returns {{nodes: GraphNode[], edges: {from: GraphNode, to: GraphNode}[], columns: number, rows: number}} */
 export function layOut(lineage, { epoch, focus, selected, maxLeaves, generations }) {
@@ -29,14 +31,20 @@ export function layOut(lineage, { epoch, focus, selected, maxLeaves, generations
   const targets = (segment) => [...new Set(lineage.children(segment).map((child) => nodeBySegment.get(child)))].filter(Boolean);
   const ancestors = [];
   const folded = [];
+  const partitions = inView.filter((segment) => segment.createdAtEpoch === 0 && contains(segment, FULL_RANGE));
+  const isPartition = (node) => partitions.length > 1 && node.members.every((member) => partitions.includes(member));
+  const inSequence = (a, b) => overlaps(a, b) && !(isPartition(a) && isPartition(b));
 
   for (const segment of sealed.toReversed()) {
+    const ancestor = toNode("ancestor", [segment]);
     const group = leaves.find((node) => node.kind === "group" && contains(node, segment));
-    const age = 1 + Math.max(0, ...ancestors.filter((node) => overlaps(node, segment)).map((node) => node.age));
+    const age = 1 + Math.max(0, ...ancestors.filter((node) => inSequence(node, ancestor)).map((node) => node.age));
     const fits = age <= generations && cuts.size + bounds(segment).filter((cut) => !cuts.has(cut)).length <= maxCuts;
     const wouldFoldAlone = segment === sealed[0] && folded.length === 0; // Folding one segment saves no space.
-    if (pinned.has(segment) || (!group && (fits || wouldFoldAlone) && targets(segment).length > 0)) {
-      ancestors.unshift({ ...toNode("ancestor", [segment]), age });
+    if (partitions.length > MAX_PARTITIONS && isPartition(ancestor) && segment !== selected) {
+      folded.push(segment);
+    } else if (pinned.has(segment) || (!group && (fits || wouldFoldAlone) && targets(segment).length > 0)) {
+      ancestors.unshift({ ...ancestor, age });
       nodeBySegment.set(segment, ancestors[0]);
       bounds(segment).forEach((cut) => cuts.add(cut));
     } else if (group) {
@@ -51,18 +59,21 @@ export function layOut(lineage, { epoch, focus, selected, maxLeaves, generations
     bounds(focus).forEach((cut) => cuts.add(cut));
   }
   ancestors.forEach((node, index) => {
-    node.column = 1 + Math.max(-1, ...ancestors.slice(0, index).filter((other) => overlaps(other, node)).map((other) => other.column));
+    node.column = 1 + Math.max(-1, ...ancestors.slice(0, index).filter((other) => inSequence(other, node)).map((other) => other.column));
   });
   const lastColumn = 1 + Math.max(-1, ...ancestors.map((node) => node.column));
   const ranks = [...cuts].sort((a, b) => a - b);
   const nodes = [...ancestors, ...leaves];
+  const stacked = nodes.filter(isPartition);
+  const ranges = Math.max(1, ranks.length - 1);
+  const rows = Math.max(ranges, stacked.length);
   for (const node of nodes) {
     const [first, last] = bounds(node).map((cut) => ranks.indexOf(cut));
-    node.row = (first + last) / 2;
+    node.row = stacked.includes(node) ? stacked.indexOf(node) + (1 + rows - stacked.length) / 2 : (first + last + rows - ranges) / 2;
     node.column ??= lastColumn;
   }
   const edges = ancestors.flatMap((from) => [...new Set(from.members.flatMap(targets))].map((to) => ({ from, to })));
-  return { nodes, edges, columns: lastColumn + 1, rows: Math.max(1, ranks.length - 1) };
+  return { nodes, edges, columns: lastColumn + 1, rows };
 }
 
 /** Combine adjacent segments if there are too many. The selected segment keeps its own node. */

@@ -42,7 +42,7 @@ export class Lineage {
   origin(segment) {
     const parents = this.parents(segment);
     if (parents.length === 0) return null;
-    if (parents.length > 1) return "merge";
+    if (parents.length > 1) return overlaps(parents[0], parents[1]) ? "migration" : "merge";
     return contains(segment, parents[0]) ? "rebucket" : "split";
   }
 }
