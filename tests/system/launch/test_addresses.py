@@ -124,7 +124,11 @@ def valid_settings(folder: Path) -> dict[str, str]:
         "public_key_file": "file",
         "public_key": pem.decode(),
     }
-    servers = {"REDIS_URL": "redis://given"}
+    servers = {
+        "REDIS_URL": "redis://given",
+        "PULSAR_URL": "pulsar://given",
+        "PULSAR_ADMIN_URL": "http://given",
+    }
     return {
         name: values.get(reader)
         or (servers.get(name, "postgresql://given/name") if reader == "server" else str(get_default(name)))

@@ -45,11 +45,11 @@ def test_statements_per_request(segments: int, monkeypatch: pytest.MonkeyPatch) 
         "merge": count("POST", f"/merge/{segments}/{segments + 1}"),
         "delete": count("DELETE", "?force=true"),
     } == {
-        "create": 12,
+        "create": 13,
         "subscribe": 9 + segments,
         "get": 1,
         "stats": 15,
         "split": 32,
         "merge": 34,
-        "delete": 13,
+        "delete": 14,
     }

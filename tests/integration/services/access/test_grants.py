@@ -165,10 +165,11 @@ def test_grant_and_token_quotas_are_enforced(settings: Settings, monkeypatch: py
 # Tenants
 
 
-def test_tenant_admin_has_all_permissions_in_tenant() -> None:
+def test_tenant_admin_has_all_permissions_in_tenant_except_replicate() -> None:
     tenants.update_tenant(tenant="public", admin_roles=["boss", "boss"], actor=ACTOR)
     assert tenants.get_tenant(tenant="public").admin_roles == ("boss",)
-    assert all(is_allowed(permission, TOPIC, role="boss") for permission in GRANTABLE)
+    denied = {permission for permission in GRANTABLE if not is_allowed(permission, TOPIC, role="boss")}
+    assert denied == {Permission.REPLICATE}
     assert not is_allowed(Permission.ADMIN, Scope("elsewhere"), role="boss")
     grant(TENANT, "lookup", role="boss")
     assert is_allowed(Permission.ADMIN, TOPIC, role="boss")

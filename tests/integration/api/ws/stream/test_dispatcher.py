@@ -29,7 +29,8 @@ class Socket:
     def __init__(self) -> None:
         topic = make_topic("orders", segments=len(SEGMENTS))
         self.incarnation, self.reads, self.queue = topic.incarnation, 0, SendQueue()
-        ownership: Any = SimpleNamespace(subscription=topic, verify=self.verify)
+        subscription = SimpleNamespace(incarnation=topic.incarnation, replicated=False)
+        ownership: Any = SimpleNamespace(subscription=subscription, verify=self.verify)
         self.dispatcher = module.Dispatcher(
             topic.name, ownership, send_queue=self.queue, on_error=lambda _, error: pytest.fail(str(error))
         )

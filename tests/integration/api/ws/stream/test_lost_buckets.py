@@ -22,7 +22,7 @@ async def test_mass_reassignment_does_not_overflow_send_queue(monkeypatch: pytes
 
     monkeypatch.setattr(node.coalesced, "owned", owned)
     session: Any = ConsumeSocket()
-    session.subscription = SimpleNamespace(subscription_id=1, incarnation=1)
+    session.subscription = SimpleNamespace(subscription_id=1, incarnation=1, replicated=False)
     session._ownership = OwnershipVerifier(session.subscription, "a", "")
     dispatcher = session._dispatcher = Dispatcher(
         TopicName.resolve("orders"),
