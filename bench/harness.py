@@ -1,4 +1,4 @@
-"""Give a scenario its servers and run its measurements in interleaved rounds."""
+"""Start a scenario's servers and run its measurements in interleaved rounds."""
 
 from collections.abc import Callable
 from typing import TypeVar

@@ -18,7 +18,7 @@ class Recorder:
     """Receives and acknowledges messages until `stop` is set.
 
     Attributes:
-        idle: Set once the consumer has connected and waited for a message in vain.
+        idle: Set once the consumer has connected and timed out waiting for a message.
         stamps: The stamp of each message.
         arrivals: The `time.monotonic()` at which each message arrived.
     """

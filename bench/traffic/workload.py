@@ -15,7 +15,7 @@ class Target(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class Workload:
-    """What the producers and consumers do.
+    """The settings of the producers and consumers.
 
     Attributes:
         method: The producer method. With `submit_batch`, the consumers call `receive_batch`.

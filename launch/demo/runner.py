@@ -59,17 +59,17 @@ class Demo:
 
     async def _run(self) -> None:
         events = asyncio.create_task(asyncio.to_thread(self.plan.stream.read, self.plan.events))
-        helpers: list[asyncio.Task[None]] = []
+        background: list[asyncio.Task[None]] = []
         try:
             await asyncio.to_thread(self._recreate_topic)
-            helpers.append(asyncio.create_task(self.observer.run()))
-            helpers.append(asyncio.create_task(self._consume("reader-1")))
-            helpers.append(asyncio.create_task(self._join_later()))
-            await run_with_helpers(self._run_phases(await events), helpers)
+            background.append(asyncio.create_task(self.observer.run()))
+            background.append(asyncio.create_task(self._consume("reader-1")))
+            background.append(asyncio.create_task(self._join_later()))
+            await run_with_background(self._run_phases(await events), background)
         finally:
-            for task in helpers:
+            for task in background:
                 task.cancel()
-            await asyncio.gather(*helpers, return_exceptions=True)
+            await asyncio.gather(*background, return_exceptions=True)
             self._admin.close()
 
     def _recreate_topic(self) -> None:
@@ -221,16 +221,18 @@ class Demo:
         )
 
 
-async def run_with_helpers(work: Coroutine[Any, Any, None], helpers: Sequence[asyncio.Task[None]]) -> None:
-    """Await `work`. If a helper task fails first, cancel `work` and raise that error."""
+async def run_with_background(
+    work: Coroutine[Any, Any, None], background: Sequence[asyncio.Task[None]]
+) -> None:
+    """Await `work`. If a background task fails first, cancel `work` and raise that error."""
     task = asyncio.create_task(work)
     try:
         while not task.done():
-            running = [helper for helper in helpers if not helper.done()]
+            running = [each for each in background if not each.done()]
             await asyncio.wait([task, *running], return_when=asyncio.FIRST_COMPLETED)
-            for helper in helpers:
-                if helper.done() and not helper.cancelled() and helper.exception() is not None:
-                    helper.result()
+            for each in background:
+                if each.done() and not each.cancelled() and each.exception() is not None:
+                    each.result()
         task.result()
     finally:
         task.cancel()

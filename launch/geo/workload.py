@@ -13,7 +13,7 @@ from typing import Any
 
 import psycopg
 
-from launch.demo.runner import run_with_helpers
+from launch.demo.runner import run_with_background
 from launch.geo.sites import Outcome, Site
 from launch.geo.tally import StorageTally, Tally
 from launch.processes.process import LaunchError
@@ -157,11 +157,11 @@ class Workload:
         return leaked
 
 
-async def run_beside(work: Coroutine[Any, Any, Any], helpers: Iterable[Coroutine[Any, Any, None]]) -> None:
-    """Run the helpers until `work` finishes. Raise the first error of any of them."""
-    tasks = [asyncio.create_task(helper) for helper in helpers]
+async def run_beside(work: Coroutine[Any, Any, Any], background: Iterable[Coroutine[Any, Any, None]]) -> None:
+    """Run the background tasks until `work` finishes. Raise the first error of any of them."""
+    tasks = [asyncio.create_task(each) for each in background]
     try:
-        await run_with_helpers(work, tasks)
+        await run_with_background(work, tasks)
     finally:
         for task in tasks:
             task.cancel()

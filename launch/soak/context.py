@@ -1,4 +1,4 @@
-"""What all client processes of the soak test share."""
+"""Common code of the soak test's client processes."""
 
 import argparse
 import asyncio

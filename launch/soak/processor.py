@@ -37,7 +37,7 @@ QUEUE_CONCURRENCY = 12
 PREFETCH_MESSAGES = 60
 RECEIVE_SECONDS = 0.5
 EXPECTED_ERRORS = (TransactionAborted, TransactionConflict, TransactionExpired, TransactionUnknown)
-"""What the guide tells applications to handle. Any other error fails the run."""
+"""The errors that applications must handle. Any other error fails the run."""
 
 logger = logging.getLogger(__name__)
 

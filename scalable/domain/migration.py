@@ -69,7 +69,7 @@ def parse_source(text: str) -> TopicName:
 
 
 def migrated_layout(initial: Layout, *, partitions: int, started_at_ms: int, now_ms: int) -> Layout:
-    """Give the segments of an initial layout one sealed parent per partition.
+    """Add one sealed parent per partition to an initial layout.
 
     Each parent covers all hashes, because Pulsar's producers can route any key to any partition.
     """

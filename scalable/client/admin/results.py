@@ -1213,7 +1213,7 @@ class Attachment(TypedDict):
 
 
 class MigrationSummary(TypedDict):
-    """What a migration creates. `producers` and `consumers` are connected to the source."""
+    """The plan of a migration. `producers` and `consumers` are connected to the source."""
 
     topic: str
     source: str

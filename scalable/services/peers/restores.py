@@ -1,4 +1,4 @@
-"""Give the installation a new id when its database was restored or copied.
+"""Replace the installation id when its database was restored or copied.
 
 A restored database reuses offsets. Under the old id, peers would discard its new messages as duplicates.
 """

@@ -28,7 +28,7 @@ class SegmentReader:
         self.reported_offset = 0
         """The offset that the consumer knows this reader has reached."""
         self.aborted = 0
-        """The number of aborted offsets just below `offset` that the consumer has not been told about."""
+        """The number of aborted offsets just below `offset` that are not yet reported to the consumer."""
         self.active = False
         """True from the ownership check until the reader is detached or has reached the end."""
         self.stale = True

@@ -88,7 +88,7 @@ class Reporter:
 
     @contextmanager
     def configured(self, session: SparkSession, *arguments: str) -> Iterator[ReportOptions]:
-        """Give a shared session the job's settings. Afterwards, stop its queries and restore it."""
+        """Apply the job's settings to a shared session. Afterwards, stop its queries and restore it."""
         self.directory.mkdir(exist_ok=True)
         options = parse_options([*self._arguments(), *arguments], {})
         before = {name: session.conf.get(name, None) for name in options.query_settings}
