@@ -32,6 +32,8 @@ from scalable.domain.errors import SessionSuperseded
 from scalable.domain.subscriptions.checkpoint import Checkpoint, checkpoint_from_json
 
 CLOSE_SECONDS = 30.0
+FLUSH_SECONDS = 120.0
+"""A broker that was killed near the end of the run must first recover its topics."""
 
 
 async def produce(client: ClientContext) -> None:
@@ -52,7 +54,7 @@ async def produce(client: ClientContext) -> None:
         receipt.add_done_callback(partial(_on_receipt, client, key, numbers[key]))
         numbers[key] += 1
         await _pause(client, 1 / client.rate)
-    await producer.flush(CLOSE_SECONDS)
+    await producer.flush(FLUSH_SECONDS)
     await producer.close(CLOSE_SECONDS)
 
 

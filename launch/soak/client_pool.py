@@ -14,7 +14,7 @@ from launch.processes.process import ManagedProcess, ProcessSpec, Watchdog
 from launch.soak.journal import Entry, EntryKind, JournalReader
 from launch.soak.plan import Role, SoakPlan
 
-STOP_SECONDS = 45.0
+STOP_SECONDS = 150.0
 
 
 @dataclass
