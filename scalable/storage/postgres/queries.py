@@ -125,16 +125,9 @@ LEFT JOIN LATERAL segment_current_position(c.cursor_id) AS at ON true
 WHERE l.incarnation = %(incarnation)s AND l.segment_id = %(segment_id)s
 ORDER BY c.subscription
 """
-# Lock the cursors by id, as a transaction with holds does.
 ADVANCE_GENERATIONS = """
-UPDATE segment_cursor target SET generation = locked.generation FROM (
-    SELECT c.cursor_id, requested.generation
-    FROM unnest(%(segment_ids)s::bigint[], %(cursors)s::text[], %(generations)s::bigint[])
-         AS requested (segment_id, subscription, generation)
-    JOIN segment_log l ON l.incarnation = %(incarnation)s AND l.segment_id = requested.segment_id
-    JOIN segment_cursor c ON c.log_id = l.log_id AND c.subscription = requested.subscription
-    WHERE c.generation < requested.generation ORDER BY c.cursor_id FOR NO KEY UPDATE OF c
-) locked WHERE target.cursor_id = locked.cursor_id
+SELECT segment_advance_generations(
+    %(incarnation)s::bigint, %(segment_ids)s::bigint[], %(cursors)s::text[], %(generations)s::bigint[])
 """
 ACKNOWLEDGE = """
 SELECT rejected, cursor_position, cursor_incarnation FROM segment_acknowledge(

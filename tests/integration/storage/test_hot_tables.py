@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from django.db import connections
+from django.db import connections, transaction
 
 from scalable.domain.keyspace import FULL_RANGE
 from scalable.metadata.schema import SQL_FILES
@@ -195,6 +195,23 @@ def test_stable_offset_lookup_skips_ended_transactions(old_snapshot: None) -> No
     assert len(read_all(topic)) == 400
     commit(running)
     assert len(read_all(topic)) == 401
+
+
+def test_fencing_cost_is_linear_although_statistics_show_no_cursors(storage: PostgresStorage) -> None:
+    names, key = [f"s/{bucket}" for bucket in range(500)], fresh_key()
+    with transaction.atomic():
+        create_store(storage, key, hash_range=FULL_RANGE, subscriptions=names)
+        transaction.set_rollback(True)
+    _analyze()
+    create_store(storage, key, hash_range=FULL_RANGE, subscriptions=names)
+    values = {
+        "incarnation": key.incarnation,
+        "segment_ids": [key.segment_id] * 500,
+        "cursors": names,
+        "generations": [1] * 500,
+    }
+    assert _pages(queries.ADVANCE_GENERATIONS, values) < 50 * len(names)
+    assert {cursor.generation for cursor in storage.cursors(key)} == {1}
 
 
 def test_hot_functions_disable_sequential_scans(storage: PostgresStorage) -> None:

@@ -1,5 +1,6 @@
 """TLS, mutual TLS and certificate validation at startup."""
 
+import asyncio
 import datetime
 import ipaddress
 import ssl
@@ -162,10 +163,10 @@ async def test_mutual_tls_requires_trusted_client_certificate(
         connection = PeerConnection(url, token("admin"), *(file.read_text() for file in files))
         RemotePeer("west", connection).check_scope(NamespaceName("public", "default"))
 
-    check_as_peer(authority.file, client.cert, client.key)
+    await asyncio.to_thread(check_as_peer, authority.file, client.cert, client.key)
     for incomplete in ([], [authority.file]):
         with pytest.raises(PeerInvalid, match="request failed"):
-            check_as_peer(*incomplete)
+            await asyncio.to_thread(check_as_peer, *incomplete)
 
 
 @pytest.mark.parametrize("encrypted", [True, False])

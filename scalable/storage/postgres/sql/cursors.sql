@@ -141,6 +141,27 @@ BEGIN
 END
 $$;
 
+-- Raise the generations of cursors. Lock them by id, as a transaction with holds does.
+-- A join would take quadratic time whenever the statistics predate the cursors.
+CREATE FUNCTION segment_advance_generations(p_incarnation bigint, segment_ids bigint[], names text[], generations bigint[])
+RETURNS void LANGUAGE plpgsql
+SET enable_seqscan = off SET enable_bitmapscan = off SET plan_cache_mode = force_generic_plan AS $$
+DECLARE
+    target record;
+BEGIN
+    FOR target IN
+        SELECT requested.generation, (
+            SELECT c.cursor_id FROM segment_cursor c WHERE c.subscription = requested.name AND c.log_id = (
+                SELECT l.log_id FROM segment_log l
+                WHERE l.incarnation = p_incarnation AND l.segment_id = requested.segment_id)) AS cursor_id
+        FROM unnest(segment_ids, names, generations) AS requested (segment_id, name, generation) ORDER BY 2
+    LOOP
+        UPDATE segment_cursor SET generation = target.generation
+        WHERE cursor_id = target.cursor_id AND generation < target.generation;
+    END LOOP;
+END
+$$;
+
 -- Drop unacknowledged messages that retention has deleted.
 CREATE FUNCTION segment_discard_trimmed(INOUT state segment_position, log segment_log) LANGUAGE plpgsql AS $$
 BEGIN
