@@ -2,11 +2,13 @@
 
 import asyncio
 import threading
+from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
 from queue import SimpleQueue
+from time import monotonic
 from typing import Any, ParamSpec, Protocol, TypeVar
 
 from django.db import DEFAULT_DB_ALIAS, connections
@@ -19,6 +21,10 @@ T = TypeVar("T")
 
 WAITING_PER_THREAD = 256
 RETRY_AFTER_SECONDS = 1.0
+HEALTH_CHECK_IDLE_SECONDS = 1.0
+"""A thread that was idle for this long tests its connection, because it may have missed a restart."""
+
+Job = tuple[asyncio.Future[Any], Callable[[], Any]]
 
 
 class Call(Protocol):
@@ -33,13 +39,16 @@ class ServiceExecutor:
 
     Every message passes through here. The threads complete asyncio futures directly, because the second
     future and the locks of `run_in_executor` cost more than the thread switch itself.
+
+    A call goes to the thread that finished last. Its PostgreSQL process is still in the CPU caches.
     """
 
     def __init__(self, *, threads: int) -> None:
         self._max_threads = threads
         self._limit = threads * WAITING_PER_THREAD
         self._threads: list[threading.Thread] = []
-        self._queue: SimpleQueue[tuple[asyncio.Future[Any], Callable[[], Any]] | None] = SimpleQueue()
+        self._idle: list[SimpleQueue[Job | None]] = []
+        self._waiting: deque[Job] = deque()
         self._unfinished: set[asyncio.Future[Any]] = set()
         self._lock = threading.Lock()
         self._closed = False
@@ -57,36 +66,49 @@ class ServiceExecutor:
         if self.unfinished >= self._limit:
             raise TooManyRequests(limit=self._limit, retry_after_seconds=RETRY_AFTER_SECONDS)
         future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+        job = future, partial(copy_context().run, partial(function, *args, **kwargs))
         with self._lock:
             if self._closed:
                 raise RuntimeError("The service executor is closed.")
-            if len(self._threads) < min(self.unfinished + 1, self._max_threads):
-                thread = threading.Thread(
-                    target=self._work, name=f"service_{len(self._threads)}", daemon=True
-                )
-                thread.start()
-                self._threads.append(thread)
+            if not self._idle and len(self._threads) < self._max_threads:
+                self._start_thread()
             self._unfinished.add(future)
-            self._queue.put((future, partial(copy_context().run, partial(function, *args, **kwargs))))
+            if self._idle:
+                self._idle.pop().put(job)
+            else:
+                self._waiting.append(job)
         return await future
 
     def close(self) -> None:
         """Cancel the queued calls, wait for the running ones and close the database connections."""
         with self._lock:
             self._closed = True
-        for _ in self._threads:
-            self._queue.put(None)
+            for jobs in self._idle:
+                jobs.put(None)
         for thread in self._threads:
             thread.join()
 
-    def _work(self) -> None:
-        connection = connections[DEFAULT_DB_ALIAS]
-        while item := self._queue.get():
-            self._run(connection, *item)
-            del item  # An idle thread must not keep a batch in memory.
+    def _start_thread(self) -> None:
+        jobs: SimpleQueue[Job | None] = SimpleQueue()
+        thread = threading.Thread(
+            target=self._work, args=[jobs], name=f"service_{len(self._threads)}", daemon=True
+        )
+        thread.start()
+        self._threads.append(thread)
+        self._idle.append(jobs)
+
+    def _work(self, jobs: SimpleQueue[Job | None]) -> None:
+        connection, used_at = connections[DEFAULT_DB_ALIAS], monotonic()
+        while job := jobs.get():
+            if monotonic() - used_at >= HEALTH_CHECK_IDLE_SECONDS and not connection.is_usable():
+                drop(connection)
+            self._run(connection, job, jobs)
+            del job  # An idle thread must not keep a batch in memory.
+            used_at = monotonic()
         connection.close()
 
-    def _run(self, connection: BaseDatabaseWrapper, future: asyncio.Future[T], call: Callable[[], T]) -> None:
+    def _run(self, connection: BaseDatabaseWrapper, job: Job, jobs: SimpleQueue[Job | None]) -> None:
+        future, call = job
         complete: Callable[[], object] = future.cancel
         if not (self._closed or future.cancelled()):
             try:
@@ -94,8 +116,18 @@ class ServiceExecutor:
             except BaseException as error:
                 complete = partial(future.set_exception, error)
         self._unfinished.discard(future)
-        with suppress(RuntimeError):  # The loop is closed, so nobody is waiting.
+        self._request_job(jobs)  # Do this first, so that the caller's next call can use this thread.
+        with suppress(RuntimeError):  # The loop is closed, so no task is waiting.
             future.get_loop().call_soon_threadsafe(lambda: future.cancelled() or complete())
+
+    def _request_job(self, jobs: SimpleQueue[Job | None]) -> None:
+        with self._lock:
+            if self._waiting:
+                jobs.put(self._waiting.popleft())
+            elif self._closed:
+                jobs.put(None)
+            else:
+                self._idle.append(jobs)
 
 
 def _call_with(connection: BaseDatabaseWrapper, call: Callable[[], T]) -> T:

@@ -38,7 +38,29 @@ async def test_a_thread_keeps_its_connection(executor: ServiceExecutor) -> None:
     assert await executor.call(backend_pid) == await executor.call(backend_pid)
 
 
-async def test_terminated_connection_is_replaced(executor: ServiceExecutor) -> None:
+async def test_sequential_calls_stay_on_one_connection_after_a_burst() -> None:
+    executor, barrier = ServiceExecutor(threads=4), threading.Barrier(4)
+    try:
+        await asyncio.gather(*(executor.call(barrier.wait, 60) for _ in range(4)))
+        assert len({await executor.call(backend_pid) for _ in range(8)}) == 1
+    finally:
+        await asyncio.to_thread(executor.close)
+
+
+async def test_connection_that_broke_while_idle_fails_no_call(
+    executor: ServiceExecutor, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(module, "HEALTH_CHECK_IDLE_SECONDS", 0)
+    pid = await executor.call(backend_pid)
+    assert await executor.call(backend_pid) == pid
+    await asyncio.to_thread(terminate, pid)
+    assert await executor.call(backend_pid) != pid
+
+
+async def test_terminated_connection_is_replaced(
+    executor: ServiceExecutor, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(module, "HEALTH_CHECK_IDLE_SECONDS", float("inf"))
     pid = await executor.call(backend_pid)
     await asyncio.to_thread(terminate, pid)
     with pytest.raises(DatabaseError):
