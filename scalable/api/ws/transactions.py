@@ -4,7 +4,7 @@ import asyncio
 
 from scalable.api.core.errors import internal_error
 from scalable.api.ws.core.concurrency import MAX_CONCURRENT_CALLS
-from scalable.api.ws.core.consumer import Socket
+from scalable.api.ws.core.consumer import DataSocket
 from scalable.domain.access import Permission
 from scalable.domain.errors import ScalableError
 from scalable.domain.transactions import parse_transaction_id
@@ -22,7 +22,7 @@ from scalable.wire.frames import (
 )
 
 
-class TransactionSocket(Socket):
+class TransactionSocket(DataSocket):
     """Runs requests concurrently, and stops reading while too many are in progress."""
 
     permission = Permission.AUTHENTICATED

@@ -423,10 +423,8 @@ def error_frame(
     )
 
 
-class TopicSocket(Socket):
-    """Base of the producer and consumer endpoints. The socket closes when its topic is deleted."""
-
-    incarnation: int = 0
+class DataSocket(Socket):
+    """Base of the endpoints on the message path. They receive nothing from the channel layer."""
 
     async def _serve(self, scope: Any, receive: Any, send: Any) -> None:
         # Channels' loop costs a task and a thread switch per incoming frame, too much for the data path.
@@ -438,6 +436,12 @@ class TopicSocket(Socket):
                 else:
                     await self.receive(message.get("text"), message.get("bytes"))
             await self.disconnect(message["code"])
+
+
+class TopicSocket(DataSocket):
+    """Base of the producer and consumer endpoints. The socket closes when its topic is deleted."""
+
+    incarnation: int = 0
 
     def follow(self, incarnation: int) -> None:
         """Bind the socket to a topic incarnation and watch for its deletion."""

@@ -6,8 +6,8 @@ RETURNS boolean LANGUAGE plpgsql STABLE AS $$
 BEGIN
     IF lower(offsets) < greatest(state.position, log.start_offset) THEN
         RETURN false;
-    ELSIF lower(offsets) >= state.frontier THEN
-        RETURN true;
+    ELSIF lower(offsets) >= state.frontier OR state.pending = state.frontier - state.position THEN
+        RETURN true;  -- No acknowledged message follows the first offset.
     END IF;
     RETURN offsets <@ multirange(int8range(state.frontier, NULL)) + (
         SELECT coalesce(range_agg(int8range(p.first_offset, p.end_offset)), '{}') FROM segment_pending p
@@ -31,7 +31,9 @@ BEGIN
             deliveries = greatest(p.deliveries, 1)
         WHERE p.cursor_id = state.cursor_id AND p.first_offset >= lower(held) AND p.first_offset < upper(held);
     END LOOP;
-    state := segment_save_position(before, state);
+    IF state.ranges > before.ranges THEN
+        state := segment_save_position(before, state);
+    END IF;
 END
 $$;
 
