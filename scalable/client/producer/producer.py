@@ -562,7 +562,8 @@ class AsyncProducer:
                 # If the error is fatal, the server closes the socket next.
                 logger.warning("producer %s: %s", self.name, error_from_frame(frame))
             self._pacer.on_response(monotonic())
-            self._wake.set()
+            if self._accumulator.has_unsent:
+                self._wake.set()
 
     def _on_receipt(self, frame: Receipt) -> list[SendResult]:
         return self._accumulator.on_receipt(
