@@ -3,7 +3,6 @@
 import re
 import tomllib
 from collections.abc import Iterable, Mapping, Sequence
-from itertools import groupby
 from pathlib import Path
 
 from bench import capacity, catalog, charts
@@ -14,6 +13,7 @@ RESULTS = Path("docs/benchmarks")
 PAGE = Path("docs/reference/benchmarks.md")
 README = Path("README.md")
 CAPACITY_GUIDE = Path("docs/how-to/capacity.md")
+UNKNOWN_CAUSE = "The cause has not been analyzed."
 GENERATED = re.compile(
     r"(?<=<!-- begin benchmark results -->\n).*(?=<!-- end benchmark results -->)", re.DOTALL
 )
@@ -66,7 +66,8 @@ def _section(result: Result, causes: Mapping[str, str]) -> Iterable[str]:
     yield f"## {name}"
     yield catalog.description(name)
     yield f"![Bar chart of the results below](../benchmarks/{name}.svg)"
-    for sides, rows in groupby(result.comparisons, key=lambda row: row.sides):
+    for sides in dict.fromkeys(row.sides for row in result.comparisons):
+        rows = (row for row in result.comparisons if row.sides == sides)
         yield _table(("Measure", *sides, "Ratio", "Required", "Goal", "Status"), map(_cells, rows))
     yield "\n".join(f"* {row.label}: {row.note}" for row in result.comparisons if row.note)
     yield "\n".join(_explanations(result.comparisons, causes))
@@ -74,12 +75,15 @@ def _section(result: Result, causes: Mapping[str, str]) -> Iterable[str]:
 
 
 def _explanations(rows: Sequence[Comparison], causes: Mapping[str, str]) -> Iterable[str]:
+    """State each cause once, after the labels of all measures that it explains."""
+    labels: dict[str, list[str]] = {}
     for row in rows:
         cause = next((text for prefix, text in causes.items() if row.label.startswith(prefix)), "")
         if row.misses(row.required):
-            yield f"* **Missed: {row.label}.** {cause or 'The cause has not been analyzed.'}"
+            labels.setdefault(cause or UNKNOWN_CAUSE, []).append(f"**Missed: {row.label}.**")
         elif cause and row.misses(row.goal):
-            yield f"* Short of the goal: {row.label}. {cause}"
+            labels.setdefault(cause, []).append(f"Short of the goal: {row.label}.")
+    return (f"* {' '.join(explained)} {cause}" for cause, explained in labels.items())
 
 
 def _cells(row: Comparison) -> Sequence[str]:
