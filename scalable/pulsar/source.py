@@ -57,6 +57,8 @@ class Partition:
     migration_subscriptions: frozenset[str]
     is_terminated: bool
     is_compacted: bool
+    backlog_quota_bytes: int | None
+    backlog_quota_seconds: int | None
 
     def entries_after(self, position: Position | None) -> Iterator[tuple[int, range]]:
         """Yield the id of each ledger that has later entries, with their ids."""
@@ -154,6 +156,8 @@ def _parse_partition(name: str, stats: Any, internal: Any) -> Partition:
     last = _parse_position(internal["lastConfirmedEntry"])
     cursors = {unquote_plus(key): cursor for key, cursor in internal["cursors"].items()}
     replicators = sum(bool(peer.get("inboundConnection")) for peer in stats["replication"].values())
+    quota_bytes = stats.get("backlogQuotaLimitSize", -1)
+    quota_seconds = stats.get("backlogQuotaLimitTime", -1)
     return Partition(
         name=name,
         ledgers={
@@ -176,6 +180,8 @@ def _parse_partition(name: str, stats: Any, internal: Any) -> Partition:
         migration_subscriptions=frozenset(key for key in cursors if key.startswith(SUBSCRIPTION_PREFIX)),
         is_terminated=internal["state"] == "Terminated",
         is_compacted=internal.get("compactedLedger", {}).get("ledgerId", -1) >= 0,
+        backlog_quota_bytes=quota_bytes if quota_bytes >= 0 else None,
+        backlog_quota_seconds=quota_seconds if quota_seconds > 0 else None,
     )
 
 

@@ -3,9 +3,16 @@
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
-from scalable.domain.errors import CopyMismatch, InvalidName, SourceInUse, SourceNotMigratable
+from scalable.domain.errors import (
+    CopyMismatch,
+    InvalidName,
+    SourceInUse,
+    SourceNotMigratable,
+    SubscriptionReserved,
+)
 from scalable.domain.migration import PartitionProgress, SubscriptionMode, source_name
 from scalable.domain.names import TopicName, validate_part
+from scalable.domain.peers import reject_reserved
 from scalable.metadata.topics.migration import MigrationDetails, MigrationRecord
 from scalable.pulsar.admin import PulsarAdmin
 from scalable.pulsar.config import PulsarConfig
@@ -55,6 +62,30 @@ def require_no_clients(migration: MigrationRecord, *, allow_consumers: bool) -> 
         )
 
 
+def check_backlog_quotas(partitions: Sequence[Partition]) -> Iterator[str]:
+    """Yield warnings, or raise SourceNotMigratable if the holding subscription would exceed a quota.
+
+    That subscription first holds all retained entries. Later it holds the last copied one, however old it is.
+    """
+    limited = [each for each in partitions if not each.is_terminated]
+    for partition in limited:
+        limit_bytes, limit_seconds = partition.backlog_quota_bytes, partition.backlog_quota_seconds
+        if limit_seconds is not None:
+            quota = f"{limit_seconds} seconds"
+        elif limit_bytes is not None and partition.size_bytes >= limit_bytes:
+            quota = f"{limit_bytes} bytes"
+        else:
+            continue
+        raise SourceNotMigratable(
+            source=partition.name,
+            problem=f"the copy would exceed its backlog quota of {quota}, "
+            "so Pulsar would stop its producers or evict messages",
+            remedy="Remove the quota in Pulsar until the cut-over, then try again.",
+        )
+    if any(each.backlog_quota_bytes is not None for each in limited):
+        yield "The source has a backlog quota. If the copy falls behind, Pulsar can stop its producers."
+
+
 def list_warnings(details: MigrationDetails) -> list[str]:
     return details.warnings + [
         f"Pulsar does not report the type of subscription {name}. It becomes STREAM unless you choose one."
@@ -80,11 +111,13 @@ def _check_messages(partition: Partition, progress: PartitionProgress) -> None:
 
 
 def _check_subscription(partition: Partition, name: str) -> None:
+    """Reject the names that `create_subscription` would, because that runs after the termination."""
     try:
-        validate_part(name, "subscription")
-    except InvalidName as error:
+        reject_reserved(validate_part(name, "subscription"))
+    except (InvalidName, SubscriptionReserved) as error:
+        cause = error.problem if isinstance(error, InvalidName) else "it is reserved for replication"
         raise SourceNotMigratable(
             source=partition.name,
-            problem=f"the subscription name {name!r} is not valid here, because {error.problem}",
+            problem=f"the subscription name {name!r} is not valid here, because {cause}",
             remedy="Replace or delete this subscription in Pulsar, then try again.",
         ) from None

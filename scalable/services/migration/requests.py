@@ -27,7 +27,12 @@ from scalable.metadata.topics.namespaces import NamespaceRecord
 from scalable.pulsar.client import import_pulsar
 from scalable.pulsar.source import SUBSCRIPTION_PREFIX, SourceTopic
 from scalable.services.audit import log as audit_log
-from scalable.services.migration.inspection import observe, open_source, require_no_clients
+from scalable.services.migration.inspection import (
+    check_backlog_quotas,
+    observe,
+    open_source,
+    require_no_clients,
+)
 
 MAX_UNFINISHED = 100
 
@@ -57,7 +62,7 @@ def plan_migration(
     with open_source(source) as topic:
         import_pulsar()
         partitions = topic.inspect()
-        warnings = list(_find_warnings(topic, namespace))
+        warnings = [*check_backlog_quotas(partitions), *_find_warnings(topic, namespace)]
     details = MigrationDetails(
         actor=actor,
         hold=SUBSCRIPTION_PREFIX + secrets.token_hex(6),

@@ -319,6 +319,39 @@ def test_messages_deleted_from_the_source_block_the_copy(rest: Rest, source: Sou
     assert "Pulsar deleted entry" in blocking_reason()
 
 
+def set_backlog_quota(source: Source, kind: str, *, size_bytes: int = -1, seconds: int = -1) -> None:
+    namespace = source.name.removeprefix("persistent://").rpartition("/")[0]
+    quota = {"limitSize": size_bytes, "limitTime": seconds, "policy": "producer_exception"}
+    source.admin.request("POST", f"namespaces/{namespace}/backlogQuota?backlogQuotaType={kind}", json=quota)
+
+
+def test_copy_that_would_exceed_the_backlog_quota_of_the_source_is_rejected(
+    rest: Rest, source: Source
+) -> None:
+    def preview() -> Any:
+        return rest.call("POST", f"{TOPIC}/migrate?preview=true", {"source": source.name}).json()
+
+    with source.producer() as producer:
+        producer.send(bytes(20_000))
+    set_backlog_quota(source, "destination_storage", size_bytes=10_000)
+    until(lambda: "quota of 10000 bytes" in preview().get("reason", ""), what="the size limit")
+    assert rest.error("POST", f"{TOPIC}/migrate", {"source": source.name}) == (412, "source_not_migratable")
+
+    set_backlog_quota(source, "destination_storage", size_bytes=1_000_000)
+    until(lambda: "backlog quota" in "".join(preview().get("warnings", [])), what="the warning")
+    set_backlog_quota(source, "message_age", seconds=3_600)
+    until(lambda: "quota of 3600 seconds" in preview().get("reason", ""), what="the time limit")
+
+
+def test_reserved_subscription_name_leaves_the_source_writable(rest: Rest, source: Source) -> None:
+    source.send(range(3))
+    start(rest, source)
+    request_cut_over(rest, source)
+    source.request("PUT", "/subscription/__replication.west", {"ledgerId": -1, "entryId": -1})
+    assert "reserved for replication" in blocking_reason()
+    assert source.terminated() == [False]
+
+
 @pytest.mark.parametrize("name", ["scalable/segments/any", "a/b/__change_events", "a/b/c-partition-0"])
 def test_internal_topics_and_single_partitions_are_rejected(rest: Rest, name: str) -> None:
     assert rest.error("POST", f"{TOPIC}/migrate", {"source": name}) == (412, "source_not_migratable")
