@@ -6,7 +6,7 @@ import argparse
 import json
 import sys
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import fields
+from dataclasses import fields, replace
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +16,7 @@ from scalable.domain.autoscale.policy import PROFILES, parse_override, validate
 from scalable.domain.errors import ScalableError
 from scalable.domain.strict_json import DuplicateKey, load_shallow_json, unique_keys
 from scalable.replay import keys, plot, studies, synthetic, table, traces
-from scalable.replay.config import ReplayConfig
+from scalable.replay.config import MAX_START_SECONDS, ReplayConfig
 from scalable.replay.profile import resolve_policy
 from scalable.replay.run import RULES, load_named, replay
 from scalable.replay.traces import InvalidTrace
@@ -69,10 +69,11 @@ def parser() -> argparse.ArgumentParser:
         name, text = f"--{field.name.replace('_', '-')}", field.metadata["help"]
         if field.type == "bool":
             group.add_argument(name, action="store_true", help=text)
-            continue
-        group.add_argument(
-            name, type=kind, default=field.default, metavar="N", help=f"{text}; default: {field.default:g}"
-        )
+        elif field.name == "start_seconds":
+            group.add_argument(name, type=kind, metavar="N", help=f"{text}; default: the trace's start")
+        else:
+            text += f"; default: {field.default:g}"
+            group.add_argument(name, type=kind, default=field.default, metavar="N", help=text)
     return arguments
 
 
@@ -80,7 +81,8 @@ def main(argv: Sequence[str]) -> int:
     """Run the command and return its exit status, which is 2 for invalid input."""
     options = parser().parse_args(argv)
     try:
-        config = ReplayConfig(**{field.name: getattr(options, field.name) for field in fields(ReplayConfig)})
+        values = {field.name: getattr(options, field.name) for field in fields(ReplayConfig)}
+        config = ReplayConfig(**{name: value for name, value in values.items() if value is not None})
         if options.study:
             for lines in _study(options)(config):
                 print(lines, end="", flush=True)
@@ -121,6 +123,14 @@ def _warn_if_truncated(trace: traces.Trace, config: ReplayConfig) -> None:
         )
 
 
+def _start_with(trace: traces.Trace, config: ReplayConfig) -> ReplayConfig:
+    """Start the clock at the trace's first timestamp, so that schedules open at the recorded times."""
+    if not 0 <= trace.start_seconds <= MAX_START_SECONDS:
+        return config
+    # Steps must stay aligned with the sampling intervals and the rollups.
+    return replace(config, start_seconds=trace.start_seconds // 60 * 60)
+
+
 def _run_replays(options: argparse.Namespace, config: ReplayConfig, override: dict[str, Any]) -> int:
     spread = keys.parse(options.keys)
     policy_profile = override.pop("profile", None)
@@ -130,11 +140,14 @@ def _run_replays(options: argparse.Namespace, config: ReplayConfig, override: di
             validate(resolve_policy(name, override, config.max_segments))
     results, replays = [], []
     for name in options.trace or traces.bundled():
-        load = load_named(name, config)
-        if name not in synthetic.SHAPES and Path(name).is_file():
-            _warn_if_truncated(traces.read(Path(name)), config)
+        load, timed = load_named(name, config), config
+        if name not in synthetic.SHAPES:
+            trace = traces.read(traces.find(name))
+            timed = _start_with(trace, config) if options.start_seconds is None else config
+            if Path(name).is_file():
+                _warn_if_truncated(trace, config)
         for rule in rules:
-            result = replay(Path(name).stem, load, rule, config=config, keys=spread, override=override)
+            result = replay(Path(name).stem, load, rule, config=timed, keys=spread, override=override)
             results.append(result[0])
             replays.append(result)
             if options.json:

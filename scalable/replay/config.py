@@ -7,6 +7,7 @@ from dataclasses import dataclass, field, fields
 from scalable.domain.load.rates import DEFAULT_CHANGE_THRESHOLD
 
 MAX_VALUE = 1e12
+MAX_START_SECONDS = 1e11
 MAX_PARTS = 65_536
 
 
@@ -43,7 +44,9 @@ class ReplayConfig:
     step_seconds: float = _number(10, "duration of a simulation step", minimum=0.01, maximum=1e6)
     stepped: bool = _flag("hold each trace value until the next one instead of interpolating")
     noise: float = _number(0, "standard deviation of each step's load, as a fraction of it", maximum=1)
-    start_seconds: float = _number(0, "Unix time of the first step, which schedules depend on", maximum=1e11)
+    start_seconds: float = _number(
+        0, "Unix time of the first step, which schedules depend on", maximum=MAX_START_SECONDS
+    )
     points: int = _count(2_016, "maximum number of trace points to replay")
     coarse_points: int = _count(672, "replaces --points for traces sampled every 30 minutes or less often")
     warm_up_seconds: float = _number(

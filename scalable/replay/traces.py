@@ -28,11 +28,12 @@ class InvalidTrace(ValueError):
 
 @dataclass(frozen=True)
 class Trace:
-    """A time series whose timestamps are ascending seconds, starting at 0."""
+    """A time series whose timestamps are ascending seconds since the Unix time `start_seconds`."""
 
     name: str
     seconds: Series
     values: Series
+    start_seconds: float = 0
 
 
 def bundled() -> list[str]:
@@ -66,7 +67,7 @@ def read(path: Path) -> Trace:
     if len(points) < 2:
         raise InvalidTrace(f"{path.name} has fewer than two points")
     columns = np.array(points, dtype=np.float64)
-    return Trace(path.stem, columns[:, 0] - columns[0, 0], columns[:, 1])
+    return Trace(path.stem, columns[:, 0] - columns[0, 0], columns[:, 1], points[0][0])
 
 
 def _rows(path: Path) -> Iterator[tuple[int, list[str]]]:

@@ -271,6 +271,23 @@ def test_command_warns_if_it_skips_part_of_a_file(tmp_path: Path, capsys: pytest
         assert ("use --points 3 for all" in capsys.readouterr().err) == (points == 2)
 
 
+@pytest.mark.parametrize(
+    ("day", "options", "splits"),
+    [("2026-12-07", [], 1), ("2026-12-06", [], 0), ("2026-12-07", ["--start-seconds=0"], 0)],
+    ids=["monday", "sunday", "explicit start"],
+)
+def test_schedule_follows_the_timestamps_of_a_trace(
+    day: str, options: list[str], splits: int, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    file, policy = tmp_path / "own.csv", tmp_path / "policy.json"
+    file.write_text(f"timestamp,value\n{day}T07:00:07+01:00,1\n{day}T09:00+01:00,1")
+    schedule = {"cron": "45 7 * * MON", "timeZone": "Europe/Berlin", "durationSeconds": 600, "minSegments": 4}
+    policy.write_text(json.dumps({"profile": "recommended", "schedules": [schedule]}))
+    arguments = [f"--trace={file}", f"--policy={policy}", "--scale-rate=1", "--initial-segments=1", "--json"]
+    assert command.main([*arguments, *options]) == 0
+    assert json.loads(capsys.readouterr().out)["splits"] == splits
+
+
 def test_table_is_not_truncated(capsys: pytest.CaptureFixture[str]) -> None:
     arguments = ["--trace", "step", "--trace", "nyc_taxi", "--profile", "recommended", "--coarse-points", "9"]
     assert command.main(arguments) == 0
