@@ -258,7 +258,8 @@ class CursorUsage(NamedTuple):
 class SegmentLag(NamedTuple):
     """A subscription's backlog in one segment. With entry buckets, it is that of the slowest cursor.
 
-    `oldest_at_ms` is when the first unacknowledged message was stored or, if delayed, became due.
+    `oldest_at_ms` is when the first unacknowledged message was stored. `due_at_ms` respects delays, as a
+    queue does: it is the earliest time at which an unacknowledged message was or will be deliverable.
     """
 
     incarnation: int
@@ -267,6 +268,7 @@ class SegmentLag(NamedTuple):
     stable_offset: int
     backlog: int
     oldest_at_ms: int | None
+    due_at_ms: int | None
 
 
 class ClaimRequest(NamedTuple):

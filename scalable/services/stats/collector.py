@@ -18,6 +18,7 @@ from scalable.domain.stats import (
     Traffic,
     reported_until_ms,
 )
+from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.metadata import stats_schedule
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.stats import history, measurements
@@ -86,8 +87,11 @@ def _progress(record: SubscriptionRecord, segments: Sequence[SegmentLag], now_ms
         # The cursors of entry buckets give only an upper bound, because the buckets share offsets.
         with suppress(TopicNotFound, SegmentStoreMissing):
             pending |= read_backlog(record, subscriptions.read_layout(record.incarnation)).pending
+    is_queue = record.type == SubscriptionType.QUEUE
     ages_ms = [
-        now_ms - each.oldest_at_ms for each in segments if each.oldest_at_ms and pending[each.segment_id]
+        now_ms - since_ms
+        for each in segments
+        if pending[each.segment_id] and (since_ms := each.due_at_ms if is_queue else each.oldest_at_ms)
     ]
     acknowledged = {str(each.segment_id): each.stable_offset - pending[each.segment_id] for each in segments}
     return Progress(sum(pending.values()), max([0, *ages_ms]), acknowledged)

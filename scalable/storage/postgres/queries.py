@@ -234,6 +234,8 @@ SELECT segment_id, max(end_offset) FROM (
 ) AS oldest WHERE older_bytes < %(size_bytes)s::bigint GROUP BY segment_id
 """
 BACKLOGS = "SELECT * FROM segment_backlogs(%(incarnation)s::bigint, %(subscription)s::text)"
+# A delayed batch stays at a queue's position and would hide the lag of the messages behind it. In that case
+# the query also reads the pending ranges that are due first and the next undispatched batches.
 LAGS = """
 SELECT l.incarnation, split_part(c.subscription, '/', 1), l.segment_id, max(log_end),
        max(greatest(0, log_end - greatest(at.frontier, l.start_offset))
@@ -242,15 +244,38 @@ SELECT l.incarnation, split_part(c.subscription, '/', 1), l.segment_id, max(log_
            + CASE WHEN at.position >= l.start_offset THEN at.pending ELSE coalesce((
                SELECT sum(p.end_offset - greatest(p.first_offset, l.start_offset)) FROM segment_pending p
                WHERE p.cursor_id = c.cursor_id AND p.end_offset > l.start_offset), 0) END)::bigint,
-       min((SELECT greatest((extract(epoch FROM b.appended_at) * 1000)::bigint, b.deliver_at_ms)
-            FROM segment_batch b
-            WHERE at.position < log_end AND b.log_id = l.log_id
-              AND b.base_offset <= (
-                  SELECT segment_pass_aborted(l.log_id, greatest(at.position, l.start_offset)))
-            ORDER BY b.base_offset DESC LIMIT 1))
+       min(head.stored_at_ms),
+       min(CASE WHEN head.deliver_at_ms > head.stored_at_ms THEN least(head.deliver_at_ms, (
+           SELECT min(greatest((extract(epoch FROM appended_at) * 1000)::bigint, deliver_at_ms)) FROM (
+               (SELECT b.appended_at, b.deliver_at_ms
+                FROM (
+                    SELECT p.batch_offset FROM segment_pending p
+                    WHERE p.cursor_id = c.cursor_id AND p.due_at >= at.due_floor ORDER BY p.due_at LIMIT 100
+                ) p, LATERAL (
+                    SELECT b.appended_at, b.deliver_at_ms FROM segment_batch b
+                    WHERE b.log_id = l.log_id AND b.base_offset = p.batch_offset LIMIT 1) b)
+               UNION ALL
+               (SELECT b.appended_at, b.deliver_at_ms
+                FROM (
+                    SELECT b.base_offset, b.transaction_id, b.appended_at, b.deliver_at_ms
+                    FROM segment_batch b
+                    WHERE at.frontier < log_end AND b.log_id = l.log_id AND b.base_offset < log_end
+                      AND b.base_offset >= (SELECT segment_batch_at(l.log_id, at.frontier))
+                    ORDER BY b.base_offset LIMIT 100
+                ) b
+                WHERE segment_batch_outcome(l.log_id, b.base_offset, b.transaction_id)
+                      IS DISTINCT FROM 'aborted')
+           ) AS later)) ELSE head.stored_at_ms END)
 FROM segment_log l JOIN segment_cursor c ON c.log_id = l.log_id
 CROSS JOIN LATERAL segment_current_position(c.cursor_id) AS at
 CROSS JOIN LATERAL segment_stable_offset(l) AS log_end
+LEFT JOIN LATERAL (
+    SELECT (extract(epoch FROM b.appended_at) * 1000)::bigint AS stored_at_ms, b.deliver_at_ms
+    FROM segment_batch b
+    WHERE at.position < log_end AND b.log_id = l.log_id
+      AND b.base_offset <= (SELECT segment_pass_aborted(l.log_id, greatest(at.position, l.start_offset)))
+    ORDER BY b.base_offset DESC LIMIT 1
+) AS head ON true
 WHERE l.incarnation = ANY(%(incarnations)s::bigint[]) GROUP BY 1, 2, 3
 """
 # The byte count includes all of the batch that contains the position.

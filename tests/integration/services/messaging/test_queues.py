@@ -21,6 +21,7 @@ from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
 from scalable.services import retention
 from scalable.services.messaging import queues
 from scalable.services.operations import requests as operation_requests
+from scalable.services.stats.collector import measure
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.subscriptions import seek
 from scalable.services.subscriptions.positions import AtTime
@@ -151,6 +152,32 @@ def test_ack_is_ignored_for_pruned_and_rejected_for_unknown_segment() -> None:
             worker.acknowledge(0, segment_id=segment_id)
     with pytest.raises(PositionInvalid):
         worker.acknowledge(0, segment_id=unused_id - 1)
+
+
+def test_delayed_message_does_not_hide_lag() -> None:
+    topic = make_topic(segments=1)
+    queue = create_queue(topic)
+    stream = subscriptions.create_subscription(
+        name=topic.name, subscription="s", kind=SubscriptionType.STREAM
+    )
+    worker, now_ms = Worker(topic, queue), time.time_ns() // 1_000_000
+
+    def lag_minutes(subscription: SubscriptionRecord, *, after_minutes: int = 10) -> int:
+        measured = measure([topic.incarnation], now_ms=now_ms + after_minutes * 60_000)[topic.incarnation]
+        return round(measured.subscriptions[subscription.subscription_id].lag_ms / 60_000)
+
+    for minutes in (120, 60):
+        late = encode_batch(
+            [Record(None, b"late")], published_at_ms=0, deliver_at_ms=now_ms + minutes * 60_000
+        )
+        get_storage().append(SegmentKey(topic.incarnation, 0), [late], producer=None)
+    assert (lag_minutes(queue), lag_minutes(stream)) == (0, 10)
+    append(topic, 0, "prompt")
+    assert lag_minutes(queue) == 10
+    assert values(worker.claim()) == {"prompt"}
+    assert lag_minutes(queue) == 10
+    worker.acknowledge(2)
+    assert (lag_minutes(queue), lag_minutes(queue, after_minutes=70)) == (0, 10)
 
 
 @pytest.mark.django_db(transaction=True)
