@@ -246,7 +246,9 @@ def _prunable(layout: Layout, constraints: Constraints) -> Pruning:
 def _remove_segments(topic: TopicRecord, pruning: Pruning) -> None:
     incarnation = topic.incarnation
     pruned = [segment.segment_id for segment in pruning.segments]
-    preserve(subscriptions.list_for_topic(incarnation))
+    # Lock all subscriptions first. `preserve` locks only the replicated ones, which would break the id order.
+    keys = [each.subscription_id for each in subscriptions.list_for_topic(incarnation)]
+    preserve(subscriptions.lock_many(keys))
     ends = {key: _end_offset(SegmentKey(incarnation, key)) for key in pruned}
     for subscription_id in metadata.delete_segment_state(incarnation, pruned):
         subscriptions.increment_generations([subscription_id])

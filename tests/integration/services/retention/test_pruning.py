@@ -6,13 +6,13 @@ from threading import Barrier
 from unittest.mock import patch
 
 import pytest
-from django.db import connections
+from django.db import connections, transaction
 
 from scalable.domain.errors import SegmentNotFound, SegmentStoreMissing
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.topics.operations import OperationKind, Phase
 from scalable.metadata.topics import retention
-from scalable.models import Assignment, LoadRollup, Namespace, PrunedSegment, SegmentLoad
+from scalable.models import Assignment, LoadRollup, Namespace, PrunedSegment, SegmentLoad, Subscription
 from scalable.services import retention as pruning
 from scalable.services.load import reports as load_reports
 from scalable.services.load.progress import advance_watermark
@@ -26,6 +26,7 @@ from scalable.services.topics import watch
 from scalable.storage.base import CursorBacklog, SegmentKey, SegmentStorage
 from scalable.storage.postgres.backend import PostgresStorage
 from scalable.storage.registry import override_storage
+from tests.support.locks import wait_for_lock_waiters
 from tests.support.services.aged_topics import (
     FOREVER,
     acknowledge,
@@ -394,3 +395,25 @@ def test_repeated_layout_changes_keep_state_bounded(history_limit: int) -> None:
     assert store_ids(topic) == set(layout.segments)
     assert PrunedSegment.objects.filter(topic_id=topic.incarnation).count() == history_limit
     assert len(operation_requests.list_operations(name=topic.name, limit=100)) == 12
+
+
+def test_pruning_locks_replicated_subscriptions_in_id_order() -> None:
+    topic = split_topic(messages=0)
+    subscribe(topic, "local")
+    subscribe(topic, "shared")
+    subscriptions.set_replicated(name=topic.name, subscription="shared", replicated=True)
+    set_retention(topic, 0)
+
+    def prune_and_disconnect() -> tuple[int, ...]:
+        try:
+            return prune(topic)
+        finally:
+            connections.close_all()
+
+    with ThreadPoolExecutor(1) as pool:
+        with transaction.atomic():
+            Subscription.objects.select_for_update().get(name="local")
+            pruned = pool.submit(prune_and_disconnect)
+            wait_for_lock_waiters()
+            Subscription.objects.select_for_update(nowait=True).get(name="shared")
+        assert pruned.result() == (0,)
