@@ -1,6 +1,7 @@
 """Decide where a link continues, even if either installation has lost data since the last shipment."""
 
 import logging
+from collections.abc import Iterable
 
 from django.db import transaction
 
@@ -12,7 +13,7 @@ from scalable.metadata.peers.gaps import record_gap
 from scalable.metadata.peers.installation import get_installation
 from scalable.metadata.replication import leases
 from scalable.metadata.replication.leases import Lease
-from scalable.metadata.subscriptions import subscriptions
+from scalable.metadata.subscriptions import checkpoints, subscriptions
 from scalable.metadata.topics import topics
 from scalable.services.peers.restores import renew_installation
 from scalable.services.replication.confirmation import Confirmed, LinkCursors
@@ -33,9 +34,9 @@ def resume(lease: Lease, replica: ReplicaState) -> SourceState:
     link, topic, stored = leases.read(lease), topics.read_incarnation(lease.incarnation), replica.source
     confirmed = Confirmed.from_json(link.confirmed)
     known = confirmed.progress if confirmed else StreamProgress()
-    progress, surviving = StreamProgress(), None
+    progress, surviving, has_replicated = StreamProgress(), None, False
     if stored and (stored.incarnation, stored.created_at_ms) == (topic.incarnation, topic.created_at_ms):
-        progress = stored.progress
+        progress, has_replicated = stored.progress, True
         end = timelines.read_common_end(stored.timeline, topic.incarnation)
         surviving = surviving_progress(progress, end.kept) if end else None
     elif stored and stored.incarnation >= topic.incarnation:  # A restore has undone that topic's creation.
@@ -50,17 +51,21 @@ def resume(lease: Lease, replica: ReplicaState) -> SourceState:
         record_gap(lease.link_id, GapCause.RESTORED, detail=detail)
         progress = surviving if peer_is_behind else surviving.advance({}, known.finished)
 
-    current = Confirmed(replica.created_at_ms, progress)
+    current, pruned = (
+        Confirmed(replica.created_at_ms, progress),
+        checkpoints.pruned_extents(topic.incarnation),
+    )
     if confirmed and peer_is_behind:
         is_same_topic = confirmed.replica_created_at_ms == replica.created_at_ms
         _rewind(
             lease, current, known, GapCause.PEER_RESTORED if is_same_topic else GapCause.PEER_TOPIC_DELETED
         )
-    elif confirmed is None and progress != StreamProgress():
+    elif confirmed is None and has_replicated:
         # An earlier link was removed, and nothing has retained the messages since then.
         _rewind(lease, current, known, GapCause.DROPPED)
     else:
         leases.write(lease, confirmed=current.to_json())
+    progress = _retire(progress, pruned)  # A later rewind must not count these segments again.
     return SourceState(installation_id, topic.incarnation, topic.created_at_ms, timeline, progress)
 
 
@@ -84,12 +89,21 @@ def _rewind(lease: Lease, current: Confirmed, known: StreamProgress, cause: GapC
                 get_storage().seek(SegmentKey(topic.incarnation, key), subscription=name, position=position)
                 moved.append(key)
         reconcile_after_seek(subscription, segment_ids=moved)
-        available = progress.advance({}, [(key, key + 1) for key in topic.layout.segments])
+        pruned = checkpoints.pruned_extents(topic.incarnation)
+        for key, extent in pruned.items():
+            if not progress.is_finished(key):
+                deleted += max(0, extent.end_offset - progress.offsets.get(key, 0))
+        # The history of pruned segments is bounded, so older ones cannot be counted.
+        counted = _retire(progress, [*topic.layout.segments, *pruned])
         needed = known.advance({}, [(0, min(topic.layout.segments))])
-        lacks_pruned = bool(available.offsets) or not available.covers(needed)
-        if deleted or lacks_pruned:
+        lacks_uncounted = bool(counted.offsets) or not counted.covers(needed)
+        if deleted or lacks_uncounted:
             detail = "The peer lacks messages that retention has deleted here."
-            suffix = " The count leaves out pruned segments." if lacks_pruned else ""
+            suffix = " The count may leave out old segments." if lacks_uncounted else ""
             record_gap(lease.link_id, cause, messages=deleted, detail=detail + suffix)
     if moved:
         logger.warning("Sending messages of %s to peer %s again (%s)", topic.name, lease.peer, cause)
+
+
+def _retire(progress: StreamProgress, segment_ids: Iterable[int]) -> StreamProgress:
+    return progress.advance({}, [(key, key + 1) for key in segment_ids])

@@ -19,6 +19,16 @@ def delete(site: Site) -> None:
         delete_topic(name=TOPIC, force=True, actor=ACTOR)
 
 
+def remove_rule(site: Site) -> None:
+    with site:
+        rules.remove(scope=NAMESPACE, peer="west")
+
+
+def prune(site: Site) -> tuple[int, ...]:
+    with site:
+        return retention.prune_topic(incarnation=site.topic.incarnation)
+
+
 def trim(site: Site, before_offset: int) -> None:
     with site:
         get_storage().trim(SegmentKey(site.topic.incarnation, 0), before_offset=before_offset, max_batches=10)
@@ -48,8 +58,7 @@ def test_deleted_peer_topic_stops_the_link_until_it_is_recreated(east: Site, wes
     east.split(0)
     retained = east.produce(20)
     link.drain()
-    with east:
-        assert retention.prune_topic(incarnation=east.topic.incarnation) == (0,)
+    assert prune(east) == (0,)
     delete(west)
     retained += east.produce(5)
     link.drain()
@@ -58,7 +67,7 @@ def test_deleted_peer_topic_stops_the_link_until_it_is_recreated(east: Site, wes
     assert "deleted on the peer" in link.row.reason
     west.create_topic(3)
     link.drain()
-    assert (west.messages(), link.gaps) == (by_key(retained), {"peer_topic_deleted": 0})
+    assert (west.messages(), link.gaps) == (by_key(retained), {"peer_topic_deleted": 5})
 
 
 def test_recreated_source_topic_starts_new_streams(east: Site, west: Site, link: Link) -> None:
@@ -72,19 +81,43 @@ def test_recreated_source_topic_starts_new_streams(east: Site, west: Site, link:
     assert (west.messages(), link.gaps) == (by_key(sent), {})
 
 
+@pytest.mark.parametrize("count", [10, 0])
 def test_link_that_is_added_again_continues_and_reports_what_expired(
-    east: Site, west: Site, link: Link
+    east: Site, west: Site, link: Link, count: int
 ) -> None:
-    sent = east.produce(10)
+    sent = east.produce(count) if count else []
     link.drain()
-    with east:
-        rules.remove(scope=NAMESPACE, peer="west")
+    remove_rule(east)
     east.produce(3)
     sent += east.produce(5)
-    trim(east, 13)
+    trim(east, count + 3)
     link = east.replicate_to(west)
     link.drain()
     assert (west.messages(), link.gaps) == (by_key(sent), {"dropped": 3})
+
+
+def test_link_that_is_added_again_reports_the_segments_that_were_pruned_meanwhile(
+    east: Site, west: Site
+) -> None:
+    east.create_topic(2)
+    east.produce(20)
+    east.split(1)
+    assert prune(east) == (1,)  # This precedes the first rule, so it is no gap.
+    east.replicate_to(west).drain()
+    before = len(east.messages())
+    remove_rule(east)
+    east.produce(40)
+    east.merge(2, 3)
+    assert prune(east) == (2, 3)
+    link = east.replicate_to(west)
+    link.drain()
+    assert west.messages() == east.messages()
+    assert link.gaps == {"dropped": before + 40 - len(west.messages())}
+
+    remove_rule(east)
+    link = east.replicate_to(west)
+    link.drain()
+    assert link.gaps == {}
 
 
 @pytest.mark.parametrize("lost", ["messages", "split", "topic"])
