@@ -19,6 +19,7 @@ from launch.geo.tally import StorageTally, Tally
 from launch.processes.process import LaunchError
 from launch.supervisor import Report
 from scalable.client import AsyncProducer, AsyncQueueConsumer, AsyncStreamConsumer
+from scalable.domain.errors import Unavailable
 from scalable.domain.names import TopicName
 
 AUDIT, STREAM, QUEUE = "audit", "stream", "queue"
@@ -86,11 +87,11 @@ class Workload:
                     await asyncio.sleep(PACE_SECONDS)
 
     async def split(self, site: Site, segment_id: int) -> None:
-        await site.admin.split(self.topic, segment_id)
+        await _retry_unavailable(lambda: site.admin.split(self.topic, segment_id))
         self.events[f"{site.name}_splits"] += 1
 
     async def merge(self, site: Site, segment_ids: list[int]) -> None:
-        await site.admin.merge(self.topic, segment_ids)
+        await _retry_unavailable(lambda: site.admin.merge(self.topic, segment_ids))
         self.events[f"{site.name}_merges"] += 1
 
     def move_consumers(self) -> None:
@@ -166,6 +167,19 @@ async def run_beside(work: Coroutine[Any, Any, Any], background: Iterable[Corout
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
+
+
+async def _retry_unavailable(request: Callable[[], Awaitable[object]]) -> None:
+    """Repeat a request after a lock timeout. A frozen replicator can hold a lock for longer than that."""
+    deadline = time.monotonic() + STALL_SECONDS
+    while True:
+        try:
+            await request()
+            return
+        except Unavailable:
+            if time.monotonic() > deadline:
+                raise
+        await asyncio.sleep(POLL_INTERVAL_SECONDS)
 
 
 async def _wait_for_zero(count: Callable[[], Awaitable[int]]) -> int:
