@@ -45,13 +45,14 @@ _quotas: TTLCache[Hashable, QuotaRecord] = TTLCache(MAX_CACHE_ENTRIES, CACHE_SEC
 _read_quota = cached(_quotas, lock=_lock)(metadata.read)
 
 
-def admit(incarnation: int, batches: Sequence[bytes]) -> None:
+def admit(incarnation: int, batches: Sequence[bytes], *, from_peer: bool = False) -> None:
     """Raise QuotaExceeded or DiskFull if a limit has been reached, or TopicNotFound.
 
     The append that crosses a limit is accepted, so a batch that is larger than a quota can still be sent.
+    Only local backlogs reject batches `from_peer`. Otherwise two full installations would block each other.
     """
     size_bytes = sum(map(len, batches))
-    for key, measure in _limits(_read_quota(incarnation), batches):
+    for key, measure in _limits(_read_quota(incarnation), batches, from_peer=from_peer):
         _spend(key, size_bytes, measure)
 
 
@@ -92,10 +93,13 @@ def get_backend(incarnation: int) -> StorageBackend:
     return _read_quota(incarnation).storage.backend
 
 
-def _limits(topic: QuotaRecord, batches: Sequence[bytes]) -> Iterator[tuple[Hashable, Callable[[], int]]]:
+def _limits(
+    topic: QuotaRecord, batches: Sequence[bytes], *, from_peer: bool = False
+) -> Iterator[tuple[Hashable, Callable[[], int]]]:
     """Yield the allowance key of each limit that applies, and a function that measures its free bytes."""
     if topic.quota.limits_topic_size:
-        yield ("topic", topic.incarnation), partial(_topic_space, topic)
+        local_only = from_peer and topic.quota.action == "reject"
+        yield ("topic", topic.incarnation, local_only), partial(_topic_space, topic, local_only=local_only)
     if (total_bytes := topic.namespace_limit_bytes) is not None:
         yield ("namespace", topic.namespace_id, total_bytes), partial(_namespace_space, topic, total_bytes)
     if disk.is_monitored():
@@ -121,19 +125,20 @@ def _spend(key: Hashable, size_bytes: int, measure: Callable[[], int]) -> None:
         _allowances[key] = allowance
 
 
-def _topic_space(topic: QuotaRecord) -> int:
-    limit = _tightest_limit(topic)
+def _topic_space(topic: QuotaRecord, *, local_only: bool) -> int:
+    limit = _tightest_limit(topic, local_only=local_only)
     # Eviction locks the topic, which would break the lock order inside a caller's transaction.
     if limit.is_reached and not connection.in_atomic_block:
         eviction.enforce_size(topic.incarnation, max_rounds=EVICTION_ROUNDS)
-        limit = _tightest_limit(topic)
+        limit = _tightest_limit(topic, local_only=local_only)
     if topic.quota.action == "reject":
         _require_space(str(topic.name), limit)
     return limit.remaining_bytes
 
 
-def _tightest_limit(topic: QuotaRecord) -> QuotaUsage:
-    return min(measure_topic(topic.incarnation).compare(topic.quota), key=lambda limit: limit.remaining_bytes)
+def _tightest_limit(topic: QuotaRecord, *, local_only: bool) -> QuotaUsage:
+    usage = measure_topic(topic.incarnation, local_only=local_only)
+    return min(usage.compare(topic.quota), key=lambda limit: limit.remaining_bytes)
 
 
 def _namespace_space(topic: QuotaRecord, limit_bytes: int) -> int:

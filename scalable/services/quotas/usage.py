@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 from dataclasses import dataclass
 
+from scalable.domain.peers import is_reserved
 from scalable.domain.topics.quotas import Quota, QuotaUsage
 from scalable.metadata.subscriptions import subscriptions
 from scalable.metadata.topics import quotas as metadata
@@ -38,10 +39,17 @@ class TopicUsage:
         return limits
 
 
-def measure_topic(incarnation: int) -> TopicUsage:
-    """Measure a topic. A key-shared backlog starts at the subscription's slowest entry bucket."""
+def measure_topic(incarnation: int, *, local_only: bool = False) -> TopicUsage:
+    """Measure a topic. A key-shared backlog starts at the subscription's slowest entry bucket.
+
+    `local_only` leaves out the backlogs that wait for a peer or for its consumers.
+    """
     storage = get_storage()
-    holders = [record.name for record in subscriptions.list_for_topic(incarnation) if record.holds_pruning]
+    holders = [
+        record.name
+        for record in subscriptions.list_for_topic(incarnation)
+        if record.holds_pruning and not (local_only and (record.replicated or is_reserved(record.name)))
+    ]
     sizes: dict[str, dict[int, int]] = {name: {} for name in holders}
     positions: dict[str, dict[int, int]] = {name: {} for name in holders}
     ahead = {(row.segment_id, row.cursor): row for row in storage.usage(incarnation=incarnation)}

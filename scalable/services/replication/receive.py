@@ -140,7 +140,7 @@ def _store(topic: TopicRecord, shipment: Shipment, headers: Sequence[BatchHeader
             batches.append(NewBatch(part.segment_id, part.batch, decode_header(part.batch), origin=origin))
     request = AppendRequest(topic.incarnation, batches)
     if batches:
-        admission.admit(topic.incarnation, [batch.payload for batch in batches])
+        admission.admit(topic.incarnation, [batch.payload for batch in batches], from_peer=True)
         request = appends.upload(request)
     with transaction.atomic():
         version = sources.replace(

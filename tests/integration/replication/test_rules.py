@@ -9,6 +9,7 @@ import pytest
 from scalable.domain.errors import (
     LeaseLost,
     PeerInvalid,
+    QuotaExceeded,
     ReplicationNotFound,
     ReplicationPending,
     SubscriptionReserved,
@@ -169,6 +170,31 @@ def test_unreachable_peer_builds_a_bounded_backlog_and_reports_the_gap(
     assert (status["state"], [gap["messages"] for gap in status["gaps"]]) == ("gap", [10])
     admin.acknowledge_replication_gaps(NAMESPACE, "west")
     assert admin.get_peer("west")["state"] == "replicating"
+
+
+def test_full_backlogs_on_both_sides_drain_after_an_outage(east: Site, west: Site, link: Link) -> None:
+    connect(east).create_subscription(TOPIC, "billing", replicated=True)
+    link.drain()
+    back, sent = west.replicate_to(east), []
+    for site in (east, west):
+        connect(site).set_quota(TOPIC, backlog_bytes=100)
+        sent += site.produce(50)
+        with pytest.raises(QuotaExceeded):
+            site.produce(1)
+    link.drain()
+    back.drain()
+    assert east.messages() == west.messages() == by_key(sent)
+
+
+def test_backlog_of_a_local_subscription_rejects_shipments(east: Site, west: Site, link: Link) -> None:
+    link.drain()
+    connect(west).create_subscription(TOPIC, "local")
+    connect(west).set_quota(TOPIC, backlog_bytes=100)
+    stored = west.produce(50)
+    east.produce(1)
+    link.drain()
+    assert (link.row.state, west.messages()) == ("stopped", by_key(stored))
+    assert "backlog" in link.row.reason
 
 
 def test_forced_pruning_and_the_topic_quota_report_gaps(east: Site, link: Link) -> None:
