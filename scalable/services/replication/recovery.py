@@ -41,6 +41,9 @@ def resume(lease: Lease, replica: ReplicaState) -> SourceState:
         surviving = surviving_progress(progress, end.kept) if end else None
     elif stored and stored.incarnation >= topic.incarnation:  # A restore has undone that topic's creation.
         progress = surviving = known
+    elif stored and stored.progress != StreamProgress():
+        detail = "The topic was recreated here. The peer keeps any messages that the deleted topic had sent."
+        record_gap(lease.link_id, GapCause.TOPIC_RECREATED, detail=detail)
     peer_is_behind = not progress.covers(known)
 
     if stored and surviving is not None:

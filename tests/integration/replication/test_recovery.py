@@ -70,12 +70,22 @@ def test_deleted_peer_topic_stops_the_link_until_it_is_recreated(east: Site, wes
     assert (west.messages(), link.gaps) == (by_key(retained), {"peer_topic_deleted": 5})
 
 
-def test_recreated_source_topic_starts_new_streams(east: Site, west: Site, link: Link) -> None:
+def test_recreated_source_topic_starts_new_streams_and_reports_a_gap(
+    east: Site, west: Site, link: Link
+) -> None:
     sent = east.produce(10)
     link.drain()
     delete(east)
     east.create_topic()
     sent += east.produce(5)
+    link.take_over()
+    link.drain()
+    assert (west.messages(), link.gaps) == (by_key(sent), {"topic_recreated": 0})
+
+    delete(east)
+    delete(west)
+    east.create_topic()
+    sent = east.produce(5)
     link.take_over()
     link.drain()
     assert (west.messages(), link.gaps) == (by_key(sent), {})
