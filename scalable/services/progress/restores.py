@@ -11,6 +11,7 @@ from scalable.metadata.subscriptions import progress as metadata
 from scalable.metadata.subscriptions.progress import ReplicationState
 from scalable.metadata.timelines import current_timeline, read_end
 from scalable.services.progress.streams import TopicStreams
+from scalable.storage.registry import get_storage
 from scalable.wire.replication import SourceState
 
 
@@ -29,6 +30,20 @@ def limit_to_kept(topic: TopicStreams, progress: Progress, timelines: Mapping[st
 
     def find_limit(origin: Origin) -> int:
         return kept.get(origin.segment_id, 0) if origin.installation_id == topic.installation_id else maxsize
+
+    return _limit(progress, find_limit)
+
+
+def limit_to_written(topic: TopicStreams, progress: Progress) -> Progress:
+    """Limit the local streams to their current ends, so that a peer cannot acknowledge future messages."""
+    stats = get_storage().segment_stats(incarnation=topic.incarnation) if progress else {}
+
+    def find_limit(origin: Origin) -> int:
+        if (origin.installation_id, origin.incarnation) != (topic.installation_id, topic.incarnation):
+            return maxsize
+        if origin.segment_id in stats:
+            return stats[origin.segment_id].end_offset
+        return maxsize if origin.segment_id < topic.layout.next_segment_id else 0
 
     return _limit(progress, find_limit)
 

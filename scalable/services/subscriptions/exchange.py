@@ -177,6 +177,7 @@ def _store(
     progress: Progress = decode_progress(entry.streams) if entry else {}
     if progress or state.peer_timelines.get(peer) != timeline:
         progress = restores.limit_to_kept(topic, progress, report.timelines)
+        progress = restores.limit_to_written(topic, progress)
         progress = restores.limit_to_received(
             topic, progress, lambda each: each not in (peer, topic.installation_id)
         )

@@ -13,10 +13,12 @@ from scalable.services import retention
 from scalable.services.access.authorization import mint_token
 from scalable.services.progress import streams
 from scalable.services.progress.delivery import filter_pages
+from scalable.services.progress.restores import read_timelines
 from scalable.services.quotas import eviction
 from scalable.services.subscriptions import exchange, replicated, seek
 from scalable.storage.base import ReadRequest, ReadResult, SegmentKey
 from scalable.storage.registry import get_storage
+from scalable.wire.progress import ProgressReport, ProgressRequest, SubscriptionProgress
 from scalable.wire.records.batch import decode_batch
 from tests.support.replication import TOPIC, Link, Message, Site, by_key
 from tests.support.services.aged_topics import acknowledge, set_retention
@@ -180,6 +182,31 @@ def test_lowest_bucket_decides_and_evicted_messages_do_not_count(east: Site, wes
     assert positions(east) == {0: 20}
     run(link)
     assert deliverable(west) == by_key(sent)
+
+
+def test_peer_cannot_acknowledge_future_messages(east: Site) -> None:
+    incarnation = east.create_topic().incarnation
+    subscribe(east)
+    east.produce(3)
+    with east:
+        topic = streams.TopicStreams(incarnation)
+        forged = SubscriptionProgress(
+            name="s",
+            type="STREAM",
+            key_shared=False,
+            create=False,
+            state_id="forged",
+            version=1,
+            streams={topic.local_stream(key): ((0, 10**9),) for key in range(3)},
+        )
+        report = ProgressReport(
+            installation_id="west", timelines=read_timelines(topic), subscriptions=[forged], conflicts={}
+        )
+        exchange.respond(name=TOPIC, request=ProgressRequest(report=report, since={}))
+    later = east.produce(5)
+    east.split(0)
+    later += east.produce(20)
+    assert deliverable(east) == by_key(later)
 
 
 def test_backward_seek_stays_local(
