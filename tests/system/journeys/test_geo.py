@@ -3,12 +3,15 @@
 import json
 import subprocess
 import sys
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from launch.geo.tally import StorageTally, Tally
+from launch.geo.workload import Workload
 from launch.processes.process import ROOT
 from scalable.client import MessageId
+from scalable.domain.errors import Unavailable
 from tests.system.launch.children import user_environment
 
 
@@ -28,6 +31,14 @@ def test_order_and_loss_are_counted_per_origin() -> None:
     tally = record(Tally(), (0, "east", 2), (1, "west", 0), (2, "east", 0))
     assert tally.out_of_order == 1
     assert tally.count_missing({"east": 4, "west": 1}) == 2
+
+
+async def test_layout_change_is_retried_after_a_lock_timeout() -> None:
+    site = Mock()
+    site.admin.merge = AsyncMock(side_effect=[Unavailable(reference="0"), None])
+    workload = Workload(site, Mock(), Mock(), print)
+    await workload.merge(site, [1, 2])
+    assert (site.admin.merge.await_count, workload.events.total()) == (2, 1)
 
 
 @pytest.mark.slow
