@@ -117,13 +117,8 @@ SELECT segment_delete_cursors(log_id, %(subscription)s::text) FROM segment_log
 WHERE incarnation = %(incarnation)s AND segment_id = %(segment_id)s
 """
 CURSORS = """
-SELECT c.subscription, at.position, c.incarnation, c.generation,
-       segment_acknowledged_ranges(at, %(max_ranges)s::integer), segment_stable_offset(l), l.start_offset
-FROM segment_log l LEFT JOIN segment_cursor c
-  ON c.log_id = l.log_id AND c.subscription = coalesce(%(subscription)s::text, c.subscription)
-LEFT JOIN LATERAL segment_current_position(c.cursor_id) AS at ON true
-WHERE l.incarnation = %(incarnation)s AND l.segment_id = %(segment_id)s
-ORDER BY c.subscription
+SELECT * FROM segment_cursors(
+    %(incarnation)s::bigint, %(segment_id)s::bigint, %(subscription)s::text, %(max_ranges)s::integer)
 """
 ADVANCE_GENERATIONS = """
 SELECT segment_advance_generations(

@@ -101,6 +101,11 @@ class Load:
         request = AppendRequest(self.key.incarnation, batches, "p")
         return {**group_parameters([request], awaited=request), "wait": "never"}
 
+    def pages_without_planning(self) -> dict[str, int]:
+        """Measure twice, because autovacuum can invalidate a plan at any time, and planning reads pages."""
+        first, second = self.pages(), self.pages()
+        return {name: min(pages, second[name]) for name, pages in first.items()}
+
     def pages(self) -> dict[str, int]:
         names = {"incarnation": self.key.incarnation, "segment_id": self.key.segment_id}
         acknowledge = {
@@ -174,12 +179,27 @@ def test_query_cost_does_not_grow_with_dead_rows(
     load = Load(storage)
     for _ in range(100):
         load.step()
-    baseline = load.pages()
+    baseline = load.pages_without_planning()
     until = time.perf_counter() + seconds
     while time.perf_counter() < until:
         load.step()
-    final = load.pages()
+    final = load.pages_without_planning()
     assert {name: pages for name, pages in final.items() if pages > baseline[name] + 12} == {}
+
+
+def test_query_cost_does_not_grow_with_deleted_cursors(storage: PostgresStorage, old_snapshot: None) -> None:
+    """ANALYZE sees two live cursors, which makes a scan of the whole table look cheaper than its index."""
+    with transaction.atomic():
+        names = [f"s/{bucket}" for bucket in range(12_000)]
+        create_store(storage, fresh_key(), hash_range=FULL_RANGE, subscriptions=names)
+        transaction.set_rollback(True)
+    load = Load(storage)
+    for _ in range(100):
+        load.step()
+    baseline = load.pages_without_planning()
+    _analyze()
+    final = load.pages_without_planning()
+    assert {name: pages for name, pages in final.items() if pages > baseline[name] + 25} == {}
 
 
 @pytest.mark.django_db(transaction=True)
@@ -244,8 +264,7 @@ def test_queries_use_indexes_despite_misleading_statistics(
     for _ in range(100):
         load.step()
         load.share()
-    load.pages()  # Warm up, because planning reads catalog pages.
-    baseline = load.pages()
+    baseline = load.pages_without_planning()
     for _ in range(1_200):
         load.step()
         load.share()
@@ -253,7 +272,7 @@ def test_queries_use_indexes_despite_misleading_statistics(
     _analyze()
     load.pages()  # Replan and discard the trimmed ranges.
     load.step()
-    final = load.pages()
+    final = load.pages_without_planning()
     # A full scan adds at least 40 pages. Passing a few dead rows adds about 12.
     assert {name: pages for name, pages in final.items() if pages > baseline[name] + 25} == {}
 
@@ -264,5 +283,5 @@ def test_queries_on_long_log_touch_few_pages(storage: PostgresStorage) -> None:
     for first in range(0, 2_000, 100):
         storage.append(key, [batch(number, number + 1) for number in range(first, first + 100)], producer="p")
     load.sequence = 2_000
-    pages = load.pages()
+    pages = load.pages_without_planning()
     assert max(pages[name] for name in ("append", "acknowledge", "cursor", "read")) < 60

@@ -222,6 +222,30 @@ BEGIN
 END
 $$;
 
+-- Return one cursor of a log, or all of them if p_subscription is NULL. If there is none, return one row with
+-- only the log's offsets. If the log is missing, return no row.
+CREATE FUNCTION segment_cursors(p_incarnation bigint, p_segment_id bigint, p_subscription text, max_ranges integer)
+RETURNS TABLE (
+    subscription text, cursor_position bigint, incarnation bigint, generation bigint, acknowledged int8range[],
+    stable_offset bigint, start_offset bigint
+) LANGUAGE plpgsql STABLE
+SET enable_seqscan = off SET enable_bitmapscan = off AS $$
+DECLARE
+    log segment_log;
+BEGIN
+    SELECT * INTO log FROM segment_log l WHERE l.incarnation = p_incarnation AND l.segment_id = p_segment_id;
+    IF FOUND THEN
+        RETURN QUERY
+        SELECT c.subscription::text, at.position, c.incarnation::bigint, c.generation,
+               segment_acknowledged_ranges(at, max_ranges), offsets.stable, log.start_offset
+        FROM segment_stable_offset(log) AS offsets (stable)
+        LEFT JOIN segment_cursor c ON c.log_id = log.log_id AND c.subscription = coalesce(p_subscription, c.subscription)
+        LEFT JOIN LATERAL segment_current_position(c.cursor_id) AS at ON true
+        ORDER BY c.subscription;
+    END IF;
+END
+$$;
+
 -- Acknowledge everything below new_position. The generation and incarnation are checked under the cursor
 -- lock, so an acknowledgement cannot take effect after a change of owner or a seek.
 CREATE FUNCTION segment_acknowledge(
