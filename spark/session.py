@@ -66,7 +66,6 @@ def make_session(
     try:
         with _preserve_sigint_handler(), _unzipped_spark_home(directory / "temporary" / name / "home"):
             session = builder.getOrCreate()
-        session.sparkContext.setLogLevel("FATAL")  # Jobs log their own, shorter error messages.
         session.dataSource.register(ScalableTopicSource)
     except (PySparkException, Py4JJavaError) as error:
         if is_local(master):

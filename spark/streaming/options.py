@@ -23,8 +23,6 @@ _APPLICATION_SETTINGS = {
     "spark.scheduler.mode": "FAIR",
     "spark.driver.memory": "1g",
     "spark.executor.memory": "1g",
-    # Hadoop's default adds a checksum file to each file. Parquet and RocksDB have their own checksums.
-    "spark.hadoop.fs.file.impl": "org.apache.hadoop.fs.RawLocalFileSystem",
     # Both queries run their generated code in every micro-batch, so all of it must stay cached.
     "spark.sql.codegen.cache.maxEntries": "500",
     # Recording the call site of every column expression slows down start-up.
