@@ -1,6 +1,9 @@
-"""The lifetime of a producer's deduplication state."""
+"""The owner and the lifetime of a producer's deduplication state."""
 
 from typing import Literal
+
+NO_ROLE = ""
+"""The role of state that the server wrote itself, or that is older than the separation by role."""
 
 DeduplicationExpiry = Literal["close", "idle", "never"]
 """When the server deletes a producer's sequence ids.

@@ -40,6 +40,7 @@ MAX_GROUP_BYTES = 4 * 1024 * 1024
 MAX_LANE_BYTES = 64 * 1024 * 1024
 BATCH_MEMORY_BYTES = 1_024
 """The estimated memory of a waiting batch in addition to its payload."""
+LOCK_RETRY_SECONDS = 0.01
 
 GROUP_BATCHES = Histogram(
     "scalable_append_group_batches",
@@ -53,7 +54,7 @@ GROUP_SECONDS = Histogram(
     buckets=(0.0005, 0.001, 0.002, 0.005, 0.01, 0.025, 0.1, 0.5, 2.5),
     registry=None,
 )
-LOCK_WAITS = Counter("scalable_append_lock_waits", "Appends that found their segment locked.", registry=None)
+LOCK_WAITS = Counter("scalable_append_lock_waits", "Appends that found a lock taken.", registry=None)
 
 Outcome = list[AppendResult] | Exception
 
@@ -61,12 +62,13 @@ Outcome = list[AppendResult] | Exception
 class PendingAppend:
     """A request and the callback that receives its outcome on the event loop, after the commit."""
 
-    __slots__ = ("lock_deadline", "name", "on_done", "request", "size_bytes")
+    __slots__ = ("lock_deadline", "name", "on_done", "rejection", "request", "size_bytes")
 
     def __init__(self, name: TopicName, request: AppendRequest, on_done: Callable[[Outcome], None]) -> None:
         self.name, self.request, self.on_done = name, request, on_done
         self.size_bytes = sum([len(batch.payload) + BATCH_MEMORY_BYTES for batch in request.batches])
         self.lock_deadline: float | None = None
+        self.rejection: appends.Rejection | None = None
 
     def finish(self, outcome: Outcome) -> None:
         try:
@@ -76,14 +78,18 @@ class PendingAppend:
 
 
 class LaneKey(NamedTuple):
-    """`unmeasured` is the incarnation of the topic whose quotas the lane checks before each append."""
+    """`unmeasured` is the incarnation of the topic whose quotas the lane checks before each append.
 
-    wait: LockWait
+    The lane whose `wait` is None stores nothing. It explains the rejections of the others.
+    """
+
+    wait: LockWait | None
     unmeasured: int | None = None
 
 
 MAIN_LANE = LaneKey("never")
 LOCK_LANE = LaneKey("briefly")
+REJECTION_LANE = LaneKey(None)
 
 
 @dataclass(slots=True)
@@ -102,7 +108,6 @@ class Lane:
             batches += len(pending.request.batches)
             size_bytes += pending.size_bytes
         self.waiting_bytes -= size_bytes
-        GROUP_BATCHES.observe(batches)
 
 
 class Appender:
@@ -196,25 +201,39 @@ class Appender:
                 random.shuffle(lane.group)  # Only the first request waits, so each must get its turn.
             outcomes = await self._store(key, lane.group)
             group, lane.group = lane.group, []
-            self._finish(group, outcomes)
-            await asyncio.sleep(0)  # Let the callers add the requests that waited for these outcomes.
+            self._finish(key, group, outcomes)
+            # Let the callers add the requests that waited for these outcomes. A statement does not wait for
+            # a locked producer, so the lock lane must.
+            is_stuck = key == LOCK_LANE and all(isinstance(each, LogLocked) for each in outcomes)
+            await asyncio.sleep(LOCK_RETRY_SECONDS if is_stuck else 0)
         del self._lanes[key]
 
     async def _store(self, key: LaneKey, group: Sequence[PendingAppend]) -> Sequence[Outcome]:
-        store = appends.append_group if key.unmeasured is None else appends.admit_and_append_group
-        names = {pending.request.incarnation: pending.name for pending in group}
-        started_at = monotonic()
+        requests = [pending.request for pending in group]
         try:
-            return await self._call(store, [pending.request for pending in group], names=names, wait=key.wait)
+            if key.wait is None:
+                return await self._call(appends.explain, [each.rejection for each in group if each.rejection])
+            GROUP_BATCHES.observe(sum([len(request.batches) for request in requests]))
+            with GROUP_SECONDS.time():
+                if key.unmeasured is None:
+                    return await self._call(appends.append_group, requests, wait=key.wait)
+                return await self._call(
+                    appends.admit_and_append_group, group[0].name, requests, wait=key.wait
+                )
         except Exception as error:
             return [error] * len(group)
-        finally:
-            GROUP_SECONDS.observe(monotonic() - started_at)
 
-    def _finish(self, group: Sequence[PendingAppend], outcomes: Sequence[Outcome]) -> None:
+    def _finish(self, key: LaneKey, group: Sequence[PendingAppend], outcomes: Sequence[Outcome]) -> None:
         for pending, outcome in zip(group, outcomes, strict=True):
-            if isinstance(outcome, LogLocked):
+            if isinstance(outcome, list) or key == REJECTION_LANE:
+                pending.finish(outcome)
+            elif isinstance(outcome, LogLocked):
                 self._wait_for_lock(pending)
+            elif isinstance(outcome, appends.AdmissionDeferred):
+                self._enqueue(key, pending)
+            elif isinstance(outcome, appends.Unexplained):
+                pending.rejection = appends.Rejection(pending.name, pending.request.incarnation, outcome)
+                self._enqueue(REJECTION_LANE, pending)
             elif isinstance(outcome, appends.UploadRequired):
                 self._start_upload(pending)
             else:
@@ -231,7 +250,7 @@ class Appender:
             self._enqueue(LOCK_LANE, pending)
         else:
             pending.finish(
-                OperationalError(f"A segment of {pending.name} is locked beyond the lock timeout.")
+                OperationalError(f"An append to {pending.name} was blocked beyond the lock timeout.")
             )
 
 

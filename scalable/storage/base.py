@@ -15,9 +15,8 @@ from uuid import UUID
 
 import msgspec
 
-from scalable.domain.errors import ScalableError
 from scalable.domain.keyspace import HashRange
-from scalable.domain.producers import DeduplicationExpiry
+from scalable.domain.producers import NO_ROLE, DeduplicationExpiry
 from scalable.storage.holds import HoldStore
 from scalable.storage.progress import ProgressStore
 from scalable.storage.transactions import TransactionCatalog, TransactionStore
@@ -51,6 +50,7 @@ class ProducerRecord(NamedTuple):
     """A producer that has deduplication state. `used_at_ms` can lag its last append by 10 seconds."""
 
     name: str
+    role: str
     last_sequence: int
     expiry: DeduplicationExpiry
     used_at_ms: int
@@ -106,13 +106,17 @@ class TransactionRef(NamedTuple):
 
 
 class AppendRequest(msgspec.Struct, frozen=True):
-    """One or more batches for the segments of one topic, to be stored atomically and in order."""
+    """One or more batches for the segments of one topic, to be stored atomically and in order.
+
+    Deduplication state belongs to `producer` and `role` together. The server's own writes have no role.
+    """
 
     incarnation: int
     batches: Sequence[NewBatch]
     producer: str | None = None
     expiry: DeduplicationExpiry = "idle"
     transaction: TransactionRef | None = None
+    role: str = NO_ROLE
 
 
 class AppendResult(msgspec.Struct, frozen=True):
@@ -127,10 +131,10 @@ class AppendResult(msgspec.Struct, frozen=True):
 
 
 class LogLocked(Exception):
-    """A request was skipped, because one of its logs or the header of its transaction is locked."""
+    """A request was skipped, because its producer, one of its logs or its transaction's header is locked."""
 
 
-AppendOutcome = list[AppendResult] | ScalableError | LogLocked
+AppendOutcome = list[AppendResult] | Exception
 """A result for each batch of a request, or the reason why none was stored."""
 
 LockWait = Literal["never", "briefly", "fully"]
@@ -398,6 +402,7 @@ class SegmentLog(Protocol):
 
         A request also fails if its transaction is unusable, or with TransactionSequenceUsed. `wait` applies
         to the transaction and the logs of the first request. The other requests never wait for either.
+        Only `fully` waits for producers. A request that is not stored because of a lock gets LogLocked.
         """
 
     def read(self, key: SegmentKey, *, offset: int, max_bytes: int, max_batches: int) -> ReadResult:
@@ -449,7 +454,9 @@ class SegmentLog(Protocol):
         `time_ms` is Unix time on the database clock.
         """
 
-    def producer_sequences(self, key: SegmentKey, *, producer: str) -> Sequence[ProducerSequence]:
+    def producer_sequences(
+        self, key: SegmentKey, *, producer: str, role: str = NO_ROLE
+    ) -> Sequence[ProducerSequence]:
         """Return a producer's deduplication state as sorted, disjoint hash ranges."""
 
 
@@ -667,15 +674,18 @@ class ProducerStore(Protocol):
     """Inspect and delete a topic's deduplication state."""
 
     def producers(self, *, incarnation: int, limit: int, offset: int = 0) -> Sequence[ProducerRecord]:
-        """Return a page of the producers that have deduplication state, sorted by name."""
+        """Return a page of the producers that have deduplication state, sorted by name and role."""
 
-    def last_sequence(self, *, incarnation: int, producer: str) -> int:
+    def last_sequence(self, *, incarnation: int, producer: str, role: str) -> int:
         """Return a producer's highest stored sequence, or -1."""
 
     def delete_producer(
-        self, *, incarnation: int, producer: str, expiry: DeduplicationExpiry | None = None
+        self, *, incarnation: int, producer: str, role: str | None, expiry: DeduplicationExpiry | None = None
     ) -> bool:
-        """Delete a producer's state, unless `expiry` is set and differs. Return whether it was deleted."""
+        """Delete a producer's state and return whether it had any. `role` and `expiry` filter unless None."""
+
+    def transfer_producers(self, role: str, *, new_role: str | None) -> None:
+        """Move a role's state in all topics to `new_role`, which keeps its own. None deletes the state."""
 
     def expire_producers(self, *, expiry: DeduplicationExpiry, idle_seconds: float, limit: int) -> int:
         """Delete the state of up to `limit` idle producers of any topic. Return the count."""

@@ -124,7 +124,9 @@ class ProduceSocket(TopicSocket):
         """Send the producer's name, last sequence id and permits. Raises TopicNotFound or TopicDeleted."""
         if hello.producer is not None:
             validate_part(hello.producer, "producer")
-        state = await node.call(streams.producer_state, name=self.topic, producer=hello.producer)
+        state = await node.call(
+            streams.producer_state, name=self.topic, producer=hello.producer, role=self.subject.role
+        )
         if hello.incarnation not in {None, state.incarnation}:
             raise TopicDeleted(topic=str(self.topic))
         self.producer = hello.producer or f"producer-{uuid.uuid4().hex}"
@@ -140,7 +142,12 @@ class ProduceSocket(TopicSocket):
 
     async def close_requested(self, frame: Close) -> None:
         if frame.final and self.expiry == "close" and not self._in_flight:
-            await node.call(producers.close_producer, incarnation=self.incarnation, producer=self.producer)
+            await node.call(
+                producers.close_producer,
+                incarnation=self.incarnation,
+                producer=self.producer,
+                role=self.subject.role,
+            )
 
     async def data_received(self, data: bytes) -> None:
         """Queue each batch for its segment. Raises FrameInvalid or PermitsExceeded."""
@@ -195,7 +202,9 @@ class ProduceSocket(TopicSocket):
         batches, transaction = [accepted.batch for accepted in storing], None
         if transaction_id := storing[0].publish.transaction_id:
             transaction = writes.reference(self.subject, uuid.UUID(bytes=transaction_id))
-        return AppendRequest(self.incarnation, batches, self.producer, self.expiry, transaction)
+        return AppendRequest(
+            self.incarnation, batches, self.producer, self.expiry, transaction, self.subject.role
+        )
 
     def _reject_leading(self, stream: SegmentStream) -> None:
         """Reject batches until the first one can be stored."""

@@ -10,7 +10,7 @@ from scalable.cli.session import Session, with_admin
 from scalable.client import Admin
 from scalable.domain.names import TopicName
 
-COLUMNS = ("producerName", "lastSequence", "expiry", "lastUsedAtMs")
+COLUMNS = ("producerName", "role", "lastSequence", "expiry", "lastUsedAtMs")
 
 
 @click.group()
@@ -31,14 +31,17 @@ def list_producers(session: Session, admin: Admin, topic: TopicName, limit: int 
 @producers.command()
 @topic_argument
 @click.argument("producer")
+@click.option("--role", help="Delete only the state of this role. The default is all roles.")
 @yes_option
 @with_admin
-def delete(session: Session, admin: Admin, topic: TopicName, producer: str, yes: bool) -> None:
+def delete(
+    session: Session, admin: Admin, topic: TopicName, producer: str, role: str | None, yes: bool
+) -> None:
     """Delete a producer's deduplication state.
 
     Messages that the producer resends afterwards are stored again.
     """
     if not yes:
         click.confirm(f"Delete the deduplication state of {producer}?", abort=True, err=True)
-    admin.delete_producer(topic, producer)
+    admin.delete_producer(topic, producer, role=role)
     session.output.done(f"Deleted the deduplication state of {producer}", producer=producer)

@@ -610,7 +610,7 @@ class Admin(
     def list_producers(
         self, topic: TopicName | str, *, limit: int = 100, offset: int = 0
     ) -> list[results.ProducerState]:
-        """Return the producers that have deduplication state, sorted by name.
+        """Return the producers that have deduplication state, sorted by name and role.
 
         Args:
             topic: The topic name.
@@ -620,14 +620,16 @@ class Admin(
         params = {"limit": limit, "offset": offset}
         return page_items(self._json("GET", topic_path(topic, "producers"), params=params), "producers")
 
-    def delete_producer(self, topic: TopicName | str, producer: str) -> None:
+    def delete_producer(self, topic: TopicName | str, producer: str, *, role: str | None = None) -> None:
         """Delete a producer's deduplication state, if it has any. Messages that it resends are stored again.
 
         Args:
             topic: The topic name.
             producer: The producer name.
+            role: The role whose producer to delete. By default, every role's producer of this name.
         """
-        self._call("DELETE", topic_path(topic, "producers", producer))
+        params = {} if role is None else {"role": role}
+        self._call("DELETE", topic_path(topic, "producers", producer), params=params)
 
     # Load pipeline (system role)
 

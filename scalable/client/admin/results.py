@@ -182,9 +182,13 @@ class SegmentPosition(TypedDict):
 
 
 class ProducerState(TypedDict):
-    """A producer's deduplication state. `lastUsedAtMs` can lag its last message by 10 seconds."""
+    """A producer's deduplication state. `lastUsedAtMs` can lag its last message by 10 seconds.
+
+    `role` is None for state that is older than the separation by role.
+    """
 
     producerName: str
+    role: str | None
     lastSequence: int
     expiry: Literal["close", "idle", "never"]
     lastUsedAtMs: int

@@ -10,6 +10,7 @@ from scalable.metadata.access import tenants as tenant_rows
 from scalable.metadata.access import tokens as token_rows
 from scalable.metadata.audit import idempotency as keys
 from scalable.services.access import grants, tenants, tokens
+from scalable.storage.registry import get_storage
 
 
 def delete(*, roles: Collection[str], actor: str) -> None:
@@ -18,7 +19,7 @@ def delete(*, roles: Collection[str], actor: str) -> None:
 
 
 def rename(*, role: str, to: str, actor: str) -> None:
-    """Transfer a role's grants, tenant administration and idempotency keys to another role.
+    """Transfer a role's grants, tenant administration, producers and idempotency keys to another role.
 
     Its tokens contain the old name and are revoked.
 
@@ -45,6 +46,8 @@ def _replace_roles(replacements: Mapping[str, str | None], actor: str) -> None:
                 grants.transfer(scope=scope, role=role, to_role=replacements[role], actor=actor)
         for token_id in token_ids:
             tokens.revoke_token(token_id=token_id, actor=actor)
+        for role, new_role in sorted(replacements.items()):
+            get_storage().transfer_producers(role, new_role=new_role)
         # Idempotency keys come last in the lock order.
         for role, new_role in sorted(replacements.items()):
             keys.transfer(role, new_role=new_role)

@@ -1,9 +1,12 @@
 """Append batches: check the quotas, store the batches and explain rejections."""
 
-from collections.abc import Mapping, Sequence
+from bisect import bisect_left
+from collections.abc import Sequence
 from contextlib import suppress
+from itertools import accumulate, compress
+from typing import NamedTuple
 
-from django.db import connection
+from django.db import Error, connection
 
 from scalable import events
 from scalable.domain.access import SYSTEM_TENANT
@@ -28,6 +31,20 @@ class UploadRequired(Exception):
     """A request was admitted but not stored, because its payloads must go to Pulsar first."""
 
 
+class AdmissionDeferred(Exception):
+    """A request must be admitted again, because the earlier ones of its group have used up the free space."""
+
+
+Unexplained = SegmentTerminated | SegmentStoreMissing
+"""The outcomes that `explain` must complete before a client gets them."""
+
+
+class Rejection(NamedTuple):
+    name: TopicName
+    incarnation: int
+    error: Unexplained
+
+
 def upload(request: AppendRequest) -> AppendRequest:
     """Send the payloads to Pulsar if the topic stores them there. Raises PulsarUnavailable.
 
@@ -46,11 +63,12 @@ def append(name: TopicName, request: AppendRequest, *, admitted: bool = False) -
     TopicDeleted, BatchInvalid, BatchPartlyDuplicate, QuotaExceeded, DiskFull, PulsarUnavailable or a
     transaction error.
     """
-    names = {request.incarnation: name}
-    outcome = None if admitted else admit_and_append_group([request], names=names, wait="fully")[0]
+    outcome = None if admitted else admit_and_append_group(name, [request], wait="fully")[0]
     if outcome is None or isinstance(outcome, UploadRequired):
         uploaded = request if name.tenant == SYSTEM_TENANT else upload(request)
-        (outcome,) = append_group([uploaded], names=names, wait="fully")
+        (outcome,) = append_group([uploaded], wait="fully")
+    if isinstance(outcome, Unexplained):
+        (outcome,) = explain([Rejection(name, request.incarnation, outcome)])
     if isinstance(outcome, Exception):
         raise outcome
     results = zip(request.batches, outcome, strict=True)
@@ -59,44 +77,52 @@ def append(name: TopicName, request: AppendRequest, *, admitted: bool = False) -
     return outcome
 
 
-def append_group(
-    requests: Sequence[AppendRequest], *, names: Mapping[int, TopicName], wait: LockWait
-) -> list[AppendOutcome]:
-    """Store admitted requests with one statement. `names` is keyed by incarnation.
+def append_group(requests: Sequence[AppendRequest], *, wait: LockWait) -> list[AppendOutcome]:
+    """Store admitted requests with one statement. See `SegmentLog.append_group` for `wait` and the outcomes.
 
-    The caller must notify the readers. See `SegmentLog.append_group` for `wait` and the outcomes.
+    The caller must notify the readers, and `explain` the Unexplained outcomes.
     """
-    outcomes = get_storage().append_group(requests, wait=wait)
-    explained: dict[tuple[int, int], ScalableError] = {}
-    for index, (request, outcome) in enumerate(zip(requests, outcomes, strict=True)):
-        if isinstance(outcome, SegmentTerminated | SegmentStoreMissing):
-            key = request.incarnation, outcome.segment_id
-            if key not in explained:
-                is_sealed = isinstance(outcome, SegmentTerminated)
-                name = names[request.incarnation]
-                explained[key] = terminated_error(*key) if is_sealed else not_found_error(name, *key)
-            outcomes[index] = explained[key]
-    return outcomes
+    return get_storage().append_group(requests, wait=wait)
 
 
 def admit_and_append_group(
-    requests: Sequence[AppendRequest], *, names: Mapping[int, TopicName], wait: LockWait
-) -> Sequence[AppendOutcome | UploadRequired]:
-    """Like `append_group`, for requests to a single topic whose quotas have not been checked."""
-    ((incarnation, name),) = names.items()
+    name: TopicName, requests: Sequence[AppendRequest], *, wait: LockWait
+) -> list[AppendOutcome]:
+    """Like `append_group`, for requests to a single topic whose quotas have not been checked.
+
+    An outcome can also be UploadRequired or, except for the first, AdmissionDeferred.
+    """
+    incarnation = requests[0].incarnation
     try:
-        admission.admit(incarnation, [batch.payload for request in requests for batch in request.batches])
-        if admission.get_backend(incarnation) == "pulsar":
-            return [UploadRequired() for _ in requests]
+        free_bytes = admission.admit(
+            incarnation, [batch.payload for request in requests for batch in request.batches]
+        )
+        in_pulsar = admission.get_backend(incarnation) == "pulsar"
     except TopicNotFound:
         return [TopicDeleted(topic=str(name)) for _ in requests]
     except (QuotaExceeded, DiskFull) as error:
         # A retry of stored batches needs no space. Rejecting it would report them as not stored.
-        return [
-            append_group([request], names=names, wait=wait)[0] if _is_retry(request) else error
-            for request in requests
-        ]
-    return append_group(requests, names=names, wait=wait)
+        retries = list(map(_is_retry, requests))
+        repeated = iter(append_group([*compress(requests, retries)], wait=wait) if any(retries) else ())
+        return [next(repeated) if is_retry else error for is_retry in retries]
+    # The request that crosses a limit is the last one that this measurement admits.
+    ends = accumulate(sum(len(batch.payload) for batch in request.batches) for request in requests)
+    admitted = requests[: bisect_left([*ends], free_bytes) + 1]
+    outcomes = [UploadRequired() for _ in admitted] if in_pulsar else append_group(admitted, wait=wait)
+    return [*outcomes, *(AdmissionDeferred() for _ in requests[len(admitted) :])]
+
+
+def explain(rejections: Sequence[Rejection]) -> list[Exception]:
+    """Add what the topic's layout knows to each error. A failed lookup affects only its own segment."""
+    explained: dict[tuple[int, int], Exception] = {}
+    for name, incarnation, error in rejections:
+        if (key := (incarnation, error.segment_id)) not in explained:
+            is_sealed = isinstance(error, SegmentTerminated)
+            try:
+                explained[key] = terminated_error(*key) if is_sealed else not_found_error(name, *key)
+            except (Error, ScalableError) as failure:
+                explained[key] = failure
+    return [explained[incarnation, error.segment_id] for _, incarnation, error in rejections]
 
 
 def _is_retry(request: AppendRequest) -> bool:
@@ -105,7 +131,7 @@ def _is_retry(request: AppendRequest) -> bool:
     for batch in request.batches:
         key = SegmentKey(request.incarnation, batch.segment_id)
         try:
-            sequences = get_storage().producer_sequences(key, producer=request.producer)
+            sequences = get_storage().producer_sequences(key, producer=request.producer, role=request.role)
         except SegmentStoreMissing:
             return True  # The append stores nothing and reports the missing segment.
         if not any(0 <= batch.header.first_sequence <= stored.last_sequence for stored in sequences):

@@ -17,20 +17,20 @@ MAX_DELETES_PER_SWEEP = 100
 
 
 def list_producers(*, name: TopicName, limit: int, offset: int) -> Sequence[ProducerRecord]:
-    """Return a page of producers, sorted by name. Raises TopicNotFound."""
+    """Return a page of producers, sorted by name and role. Raises TopicNotFound."""
     return get_storage().producers(incarnation=get_incarnation(name), limit=limit, offset=offset)
 
 
-def delete_producer(*, name: TopicName, producer: str) -> None:
-    """Delete a producer's state, if it has any. Raises TopicNotFound."""
+def delete_producer(*, name: TopicName, producer: str, role: str | None) -> None:
+    """Delete a producer's state, if it has any. A `role` of None means all roles. Raises TopicNotFound."""
     with transaction.atomic():
-        if get_storage().delete_producer(incarnation=get_incarnation(name), producer=producer):
-            audit_log.record("producer.delete", name, before={"producer": producer})
+        if get_storage().delete_producer(incarnation=get_incarnation(name), producer=producer, role=role):
+            audit_log.record("producer.delete", name, before={"producer": producer, "role": role})
 
 
-def close_producer(*, incarnation: int, producer: str) -> None:
+def close_producer(*, incarnation: int, producer: str, role: str) -> None:
     """Delete a producer's state if it expires on close."""
-    get_storage().delete_producer(incarnation=incarnation, producer=producer, expiry="close")
+    get_storage().delete_producer(incarnation=incarnation, producer=producer, role=role, expiry="close")
 
 
 def expire_producers() -> None:

@@ -189,12 +189,13 @@ def topic_exists(*, incarnation: int) -> bool:
     return topics.find_name(incarnation) is not None
 
 
-def producer_state(*, name: TopicName, producer: str | None) -> ProducerState:
+def producer_state(*, name: TopicName, producer: str | None, role: str) -> ProducerState:
     """Return the state that a producer needs before it sends its first batch. Raises TopicNotFound."""
     incarnation = metadata.get_incarnation(name)
     if producer is None:
         return ProducerState(incarnation, NO_SEQUENCE)
-    return ProducerState(incarnation, get_storage().last_sequence(incarnation=incarnation, producer=producer))
+    last_sequence = get_storage().last_sequence(incarnation=incarnation, producer=producer, role=role)
+    return ProducerState(incarnation, last_sequence)
 
 
 def positions(*, name: TopicName) -> Positions:

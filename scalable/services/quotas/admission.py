@@ -45,15 +45,15 @@ _quotas: TTLCache[Hashable, QuotaRecord] = TTLCache(MAX_CACHE_ENTRIES, CACHE_SEC
 _read_quota = cached(_quotas, lock=_lock)(metadata.read)
 
 
-def admit(incarnation: int, batches: Sequence[bytes], *, from_peer: bool = False) -> None:
-    """Raise QuotaExceeded or DiskFull if a limit has been reached, or TopicNotFound.
+def admit(incarnation: int, batches: Sequence[bytes], *, from_peer: bool = False) -> int:
+    """Return how many of the bytes fit within the limits. Raises QuotaExceeded, DiskFull or TopicNotFound.
 
     The append that crosses a limit is accepted, so a batch that is larger than a quota can still be sent.
     Only local backlogs reject batches `from_peer`. Otherwise two full installations would block each other.
     """
     size_bytes = sum(map(len, batches))
-    for key, measure in _limits(_read_quota(incarnation), batches, from_peer=from_peer):
-        _spend(key, size_bytes, measure)
+    limits = _limits(_read_quota(incarnation), batches, from_peer=from_peer)
+    return min([_spend(key, size_bytes, measure) for key, measure in limits], default=size_bytes)
 
 
 def admit_staged(name: TopicName, batches: Sequence[bytes], *, staged_bytes: int) -> None:
@@ -114,15 +114,16 @@ def invalidate() -> None:
         _allowances.clear()
 
 
-def _spend(key: Hashable, size_bytes: int, measure: Callable[[], int]) -> None:
+def _spend(key: Hashable, size_bytes: int, measure: Callable[[], int]) -> int:
     with _lock:
         if allowance := _allowances.get(key):
             allowance.remaining_bytes -= size_bytes
             if allowance.remaining_bytes >= 0:
-                return
-    allowance = _Allowance(measure() // SHARES - size_bytes)
+                return size_bytes
+    free_bytes = measure()
     with _lock:
-        _allowances[key] = allowance
+        _allowances[key] = _Allowance(free_bytes // SHARES - size_bytes)
+    return min(free_bytes, size_bytes)
 
 
 def _topic_space(topic: QuotaRecord, *, local_only: bool) -> int:

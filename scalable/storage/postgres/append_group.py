@@ -37,6 +37,7 @@ class BatchRow(msgspec.Struct, omit_defaults=True):
     log_index: int
     stream_index: int
     producer: str | None
+    role: str
     expiry: str
     count: int
     hash_min: int | None
@@ -57,20 +58,22 @@ def group_parameters(requests: Sequence[AppendRequest], *, awaited: AppendReques
     awaited_keys = {(awaited.incarnation, batch.segment_id) for batch in awaited.batches}
     log_indexes = {key: index for index, key in enumerate(keys, start=1)}
     transactions = _transaction_rows(requests, log_indexes, awaited.transaction)
-    stream_indexes: dict[tuple[int, str | None], int] = {}
+    stream_indexes: dict[tuple[int, str | None, str], int] = {}
     rows, payloads, start = [], [], 1
     for request in requests:
         transaction_index = transactions[request.transaction].index if request.transaction else None
         for position, batch in enumerate(request.batches):
             header, log_index = batch.header, log_indexes[request.incarnation, batch.segment_id]
             producer = None if header.first_sequence == NO_SEQUENCE else request.producer
+            stream = log_index, producer, request.role
             hash_min, hash_max = (None, None) if header.unrouted else (header.hash_min, header.hash_max)
             rows.append(
                 BatchRow(
                     starts_request=position == 0,
                     log_index=log_index,
-                    stream_index=stream_indexes.setdefault((log_index, producer), len(stream_indexes) + 1),
+                    stream_index=stream_indexes.setdefault(stream, len(stream_indexes) + 1),
                     producer=producer,
+                    role=request.role,
                     expiry=request.expiry,
                     count=header.count,
                     hash_min=hash_min,

@@ -2,11 +2,12 @@
 
 from collections.abc import Mapping, Sequence
 
+from django.db import Error
 from msgspec.structs import replace
 
 from scalable.domain.errors import ScalableError, SegmentStoreMissing, TransactionSequenceUsed
 from scalable.domain.keyspace import HashRange
-from scalable.domain.producers import DeduplicationExpiry
+from scalable.domain.producers import NO_ROLE, DeduplicationExpiry
 from scalable.domain.transactions import rejection_error
 from scalable.storage.base import (
     AppendOutcome,
@@ -53,7 +54,7 @@ class PostgresSegmentLog(PostgresBase, SegmentLog):
         return outcome
 
     def append_group(self, requests: Sequence[AppendRequest], *, wait: LockWait) -> list[AppendOutcome]:
-        ordered = sorted(enumerate(requests), key=lambda item: (item[1].incarnation, item[1].producer or ""))
+        ordered = sorted(enumerate(requests), key=lambda item: _lock_order(item[1]))
         parameters = group_parameters([request for _, request in ordered], awaited=requests[0])
         ((errors, offsets, duplicates),) = self._execute(
             queries.APPEND, {**parameters, "wait": wait}
@@ -65,10 +66,8 @@ class PostgresSegmentLog(PostgresBase, SegmentLog):
             start, end = end, end + len(request.batches)
             outcomes[index] = results[start:end]
             for batch, error in zip(request.batches, errors[start:end], strict=True):
-                if error in _LOCATION_ERRORS:
-                    outcomes[index] = self._append_inline(error, request, batch, "never" if index else wait)
-                elif error:
-                    outcomes[index] = self._batch_error(error, request, batch)
+                if error:
+                    outcomes[index] = self._resolve(error, request, batch, "never" if index else wait)
         return [outcomes[index] for index in range(len(requests))]
 
     def read(self, key: SegmentKey, *, offset: int, max_bytes: int, max_batches: int) -> ReadResult:
@@ -149,12 +148,22 @@ class PostgresSegmentLog(PostgresBase, SegmentLog):
         parameters = {"incarnation": incarnation, "time_ms": time_ms}
         return dict(self._execute(queries.OFFSETS_AT, parameters).fetchall())
 
-    def producer_sequences(self, key: SegmentKey, *, producer: str) -> Sequence[ProducerSequence]:
-        sequences = flatten(self._read_sequences(self._find_log(key)[0], producer))
+    def producer_sequences(
+        self, key: SegmentKey, *, producer: str, role: str = NO_ROLE
+    ) -> Sequence[ProducerSequence]:
+        sequences = flatten(self._read_sequences(self._find_log(key)[0], producer, role))
         return [
             ProducerSequence(producer, HashRange(entry.hash_start, entry.hash_end), entry.last_sequence)
             for entry in sequences
         ]
+
+    def _resolve(self, error: str, request: AppendRequest, batch: NewBatch, wait: LockWait) -> AppendOutcome:
+        try:
+            if error in _LOCATION_ERRORS:
+                return self._append_inline(error, request, batch, wait)
+            return self._batch_error(error, request, batch)
+        except Error as failure:  # The rest of the group is already stored.
+            return failure
 
     def _append_inline(
         self, error: str, request: AppendRequest, batch: NewBatch, wait: LockWait
@@ -183,7 +192,8 @@ class PostgresSegmentLog(PostgresBase, SegmentLog):
             return log_error
         if error == "outside_range":
             return outside_range_error(batch.header, hash_range)
-        return partly_duplicate_error(key, batch.header, self._read_sequences(log_id, request.producer))
+        sequences = self._read_sequences(log_id, request.producer, request.role)
+        return partly_duplicate_error(key, batch.header, sequences)
 
     def _find_log(self, key: SegmentKey) -> tuple[int, HashRange, bool]:
         row = self._execute(queries.LOG, key_parameters(key)).fetchone()
@@ -192,6 +202,10 @@ class PostgresSegmentLog(PostgresBase, SegmentLog):
         log_id, start, end, terminated = row
         return log_id, HashRange(start, end), terminated
 
-    def _read_sequences(self, log_id: int, producer: str | None) -> list[SequenceRange]:
-        rows = self._execute(queries.PRODUCER_SEQUENCES, {"log_id": log_id, "producer": producer}).fetchall()
-        return [SequenceRange(*row) for row in rows]
+    def _read_sequences(self, log_id: int, producer: str | None, role: str) -> list[SequenceRange]:
+        parameters = {"log_id": log_id, "producer": producer, "role": role}
+        return [SequenceRange(*row) for row in self._execute(queries.PRODUCER_SEQUENCES, parameters)]
+
+
+def _lock_order(request: AppendRequest) -> tuple[int, str, str]:
+    return request.incarnation, request.producer or "", request.role

@@ -70,30 +70,38 @@ FROM segment_log WHERE incarnation = %(incarnation)s AND segment_id = %(segment_
 """
 PRODUCER_SEQUENCES = """
 SELECT lower(s.hashes), upper(s.hashes) - 1, s.last_sequence
-FROM segment_log l JOIN segment_producer p USING (incarnation)
+FROM segment_log l JOIN segment_producer p
+  ON p.producer_id = segment_find_producer(l.incarnation, %(producer)s::text, %(role)s::text)
 CROSS JOIN LATERAL segment_producer_sequences(l.log_id, p.producer_id, l.hash_start, l.hash_end) s
-WHERE l.log_id = %(log_id)s AND p.name = %(producer)s
+WHERE l.log_id = %(log_id)s AND p.incarnation = l.incarnation AND p.name = %(producer)s
 """
 
 # Producers
 
 PRODUCERS = """
-SELECT p.name,
+SELECT p.name, p.role,
        (SELECT coalesce(max(segment_last_sequence(s)), -1) FROM segment_sequence s
         WHERE s.producer_id = p.producer_id),
        p.expiry, floor(extract(epoch FROM p.used_at) * 1000)::bigint
 FROM (SELECT * FROM segment_producer WHERE incarnation = %(incarnation)s
-      ORDER BY name LIMIT %(limit)s OFFSET %(offset)s) p
-ORDER BY p.name
+      ORDER BY name, role LIMIT %(limit)s OFFSET %(offset)s) p
+ORDER BY p.name, p.role
 """
 LAST_SEQUENCE = """
 SELECT coalesce(max(segment_last_sequence(s)), -1) FROM segment_sequence s WHERE s.producer_id = (
-    SELECT producer_id FROM segment_producer WHERE incarnation = %(incarnation)s AND name = %(producer)s)
+    SELECT segment_find_producer(%(incarnation)s::bigint, %(producer)s::text, %(role)s::text))
 """
 DELETE_PRODUCER = """
 DELETE FROM segment_producer
-WHERE incarnation = %(incarnation)s AND name = %(producer)s AND expiry = coalesce(%(expiry)s::text, expiry)
+WHERE incarnation = %(incarnation)s AND name = %(producer)s AND role = coalesce(%(role)s::text, role)
+  AND expiry = coalesce(%(expiry)s::text, expiry)
 """
+RENAME_PRODUCER_ROLE = """
+UPDATE segment_producer p SET role = %(new_role)s WHERE role = %(role)s AND NOT EXISTS (
+    SELECT FROM segment_producer other
+    WHERE other.incarnation = p.incarnation AND other.name = p.name AND other.role = %(new_role)s)
+"""
+DELETE_PRODUCER_ROLE = "DELETE FROM segment_producer WHERE role = %(role)s"
 EXPIRE_PRODUCERS = """
 DELETE FROM segment_producer WHERE producer_id = ANY (ARRAY(
     SELECT producer_id FROM segment_producer

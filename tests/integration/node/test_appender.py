@@ -7,11 +7,13 @@ import httpx
 import psycopg
 import pytest
 from django.db import OperationalError, connection
+from django.db.transaction import atomic
 
-from scalable.domain.errors import BatchInvalid, SegmentNotFound, TooManyRequests, Unavailable
+from scalable.domain.errors import BatchInvalid, QuotaExceeded, SegmentNotFound, TooManyRequests, Unavailable
 from scalable.node.appender import Appender, Outcome, PendingAppend
 from scalable.node.executor import ServiceExecutor
 from scalable.services.quotas import admission
+from scalable.services.quotas.policies import set_quota
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.base import AppendRequest, AppendResult, NewBatch
 from scalable.wire.records.header import check_batch
@@ -92,6 +94,63 @@ async def test_locked_log_delays_only_its_own_requests(
     assert not waiting.done()
     database.rollback()
     assert await waiting == [AppendResult(6, False), AppendResult(0, False)]
+
+
+async def test_locked_producer_delays_only_its_own_requests(
+    appender: Appender,
+    topic: TopicRecord,
+    database: psycopg.Connection,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("scalable.node.appender.monotonic", lambda: 0.0)
+    other_topic = await run_sync(make_topic, "other", segments=1)
+    await submit(appender, topic, "a", (1, HIGH_BATCH))
+    database.execute("SELECT FROM segment_producer WHERE name = 'a' FOR UPDATE")
+    database.execute("SELECT segment_use_producer(l, 'new', '', 'idle', true) FROM segment_log l")
+    waiting = [submit(appender, topic, name, (0, batch(5, 6, within=LOW))) for name in ("a", "new")]
+    for offset in (0, 2):
+        stored = await submit(appender, other_topic, f"b{offset}", (0, LOW_BATCH))
+        assert stored == [AppendResult(offset, False)]
+    assert not any(each.done() for each in waiting)
+    database.rollback()
+    assert {repr(await each) for each in waiting} == {repr([AppendResult(n, False)]) for n in (0, 1)}
+
+
+async def test_lookup_for_a_rejection_affects_no_other_request(
+    appender: Appender, topic: TopicRecord, database: psycopg.Connection
+) -> None:
+    database.execute("LOCK TABLE scalable_segment")
+    rejected = submit(appender, topic, "a", (9, LOW_BATCH))
+    assert await submit(appender, topic, "b", (0, LOW_BATCH)) == [AppendResult(0, False)]
+    assert await submit(appender, topic, "c", (0, LOW_BATCH)) == [AppendResult(2, False)]
+    assert not rejected.done()
+    cancel = (
+        "SELECT pg_cancel_backend(pid) FROM pg_locks WHERE pg_backend_pid() = ANY (pg_blocking_pids(pid))"
+    )
+    while not rejected.done():
+        database.execute(cancel)
+        await asyncio.sleep(0.01)
+    assert isinstance(rejected.result(), OperationalError)
+
+
+async def test_failed_lookup_in_storage_fails_only_its_request(
+    appender: Appender, topic: TopicRecord, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("scalable.storage.postgres.queries.LOG", "SELECT pg_cancel_backend(pg_backend_pid())")
+    outside, stored = await asyncio.gather(
+        submit(appender, topic, "a", (1, LOW_BATCH)), submit(appender, topic, "b", (0, LOW_BATCH))
+    )
+    assert (type(outside), stored) == (OperationalError, [AppendResult(0, False)])
+
+
+async def test_only_one_request_of_a_group_crosses_a_quota(
+    appender: Appender, topic: TopicRecord, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(admission, "admit_from_memory", lambda *_: None)
+    limit = {"storage_bytes": 2 * len(LOW_BATCH) + 1}
+    await run_sync(atomic(set_quota), name=topic.name, changes=limit, actor="admin")
+    outcomes = await asyncio.gather(*(submit(appender, topic, name, (0, LOW_BATCH)) for name in "abcde"))
+    assert [type(each) for each in outcomes] == [list] * 3 + [QuotaExceeded] * 2
 
 
 async def test_wait_for_a_lock_is_bounded(

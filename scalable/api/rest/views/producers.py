@@ -5,7 +5,7 @@ from rest_framework.response import Response
 
 from scalable.api.core.endpoint import Endpoint
 from scalable.api.rest.schemas.common import PageQuery
-from scalable.api.rest.schemas.producers import ProducerStatePage, serialize_producer
+from scalable.api.rest.schemas.producers import ProducerQuery, ProducerStatePage, serialize_producer
 from scalable.api.rest.views.base import EndpointView, parse_topic
 from scalable.domain.access import Permission
 from scalable.domain.errors import TopicNotFound
@@ -39,13 +39,17 @@ class ProducerView(EndpointView):
             operation_id="deleteProducer",
             summary="Delete a producer's deduplication state (idempotent)",
             permission=Permission.ADMIN,
+            query=ProducerQuery,
             responses={204: None},
             errors=(TopicNotFound,),
         ),
     }
 
     def delete(self, request: Request, **path: str) -> Response:
+        role = self.query(ProducerQuery).role
         producers.delete_producer(
-            name=parse_topic(path), producer=validate_part(path["producer"], "producer")
+            name=parse_topic(path),
+            producer=validate_part(path["producer"], "producer"),
+            role=None if role is None else validate_part(role, "role"),
         )
         return Response(status=204)

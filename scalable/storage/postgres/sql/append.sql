@@ -101,7 +101,7 @@ BEGIN
                segment_check_location(l.log_id, r.location) AS location_error,
                greatest(tail.appended_at, (SELECT clock_timestamp())) AS appended_at
         FROM ROWS FROM (jsonb_to_recordset(batches) AS (
-            starts_request boolean, log_index integer, stream_index integer, producer text, expiry text,
+            starts_request boolean, log_index integer, stream_index integer, producer text, role text, expiry text,
             count integer, hash_min integer, hash_max integer, first_sequence bigint, last_sequence bigint,
             deliver_at_ms bigint, start integer, size integer, transaction_index integer, origin text,
             location jsonb)) WITH ORDINALITY AS r
@@ -115,7 +115,8 @@ BEGIN
                 ORDER BY b.last_sequence DESC LIMIT 1)) AS last_stored
             FROM segment_sequence s WHERE s.log_id = l.log_id AND s.producer_id = (
                 SELECT p.producer_id FROM segment_producer p
-                WHERE p.incarnation = l.incarnation AND p.name = r.producer AND segment_producer_is_current(p, r.expiry))
+                WHERE p.incarnation = l.incarnation AND p.name = r.producer AND p.role = r.role
+                  AND segment_producer_is_current(p, r.expiry))
             LIMIT 1) known ON true
         ORDER BY r.ordinality
     LOOP
@@ -150,13 +151,13 @@ BEGIN
         ELSE
             last_stored := batch.last_stored;
             IF last_stored IS NULL THEN
-                state := segment_use_producer(batch.log, batch.producer, batch.expiry);
+                state := segment_use_producer(batch.log, batch.producer, batch.role, batch.expiry, p_wait = 'fully');
                 last_stored := segment_last_sequence(state);
             END IF;
-            verdict := segment_classify_batch(
+            verdict := CASE WHEN state.producer_id IS NULL THEN 'locked' ELSE segment_classify_batch(
                 state, greatest(last_stored, added_sequences[batch.stream_index]),
-                batch.hash_low, batch.hash_high, batch.first_sequence, batch.last_sequence);
-            IF verdict <> 'new' THEN
+                batch.hash_low, batch.hash_high, batch.first_sequence, batch.last_sequence) END;
+            IF verdict NOT IN ('new', 'locked') THEN
                 IF segment_repeats_hidden(
                     state, transaction_ids[batch.transaction_index],
                     batch.hash_low, batch.hash_high, batch.first_sequence, batch.last_sequence

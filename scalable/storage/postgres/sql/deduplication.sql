@@ -35,23 +35,97 @@ LANGUAGE sql STABLE AS $$
            AND (SELECT l.end_offset IS NULL FROM segment_log l WHERE l.log_id = s.log_id) IS NOT TRUE)
 $$;
 
--- Return a producer's state in a locked log, and create it on the producer's first append.
-CREATE FUNCTION segment_use_producer(log segment_log, p_name text, p_expiry text) RETURNS segment_sequence
+-- Return the id of a role's producer, or else of the state without a role that its first append will inherit.
+CREATE FUNCTION segment_find_producer(p_incarnation bigint, p_name text, p_role text) RETURNS bigint
+LANGUAGE plpgsql STABLE
+SET enable_seqscan = off SET enable_bitmapscan = off AS $$
+BEGIN
+    RETURN (
+        SELECT producer_id FROM segment_producer
+        WHERE incarnation = p_incarnation AND name = p_name AND role IN (p_role, '') AND p_role <> ALL (heirs)
+        ORDER BY role DESC LIMIT 1);
+END
+$$;
+
+-- Lock what an update or a creation of a producer needs. Return false if it is locked and p_wait is false.
+CREATE FUNCTION segment_lock_producer(p_incarnation bigint, p_name text, p_role text, p_wait boolean) RETURNS boolean
+LANGUAGE plpgsql
+SET enable_seqscan = off SET enable_bitmapscan = off AS $$
+DECLARE
+    name_key  integer := hashtext(p_incarnation || '/' || p_name);
+    source_id bigint;
+BEGIN
+    PERFORM FROM segment_producer WHERE incarnation = p_incarnation AND name = p_name AND role = p_role
+    FOR NO KEY UPDATE SKIP LOCKED;
+    IF FOUND THEN
+        RETURN true;
+    END IF;
+    -- An insert would wait for a concurrent one with the same key, whose row is not visible yet.
+    IF p_wait THEN
+        PERFORM pg_advisory_xact_lock(hashtext('producer'), name_key);
+    ELSIF NOT pg_try_advisory_xact_lock(hashtext('producer'), name_key) THEN
+        RETURN false;
+    END IF;
+    source_id := segment_find_producer(p_incarnation, p_name, p_role);
+    IF p_wait THEN
+        PERFORM FROM segment_producer WHERE producer_id = source_id FOR NO KEY UPDATE;
+    ELSE
+        PERFORM FROM segment_producer WHERE producer_id = source_id FOR NO KEY UPDATE SKIP LOCKED;
+    END IF;
+    RETURN p_wait OR FOUND OR source_id IS NULL;
+END
+$$;
+
+-- Give a role a copy of locked state that has no role. The batches keep referring to the original, so the copy
+-- treats them as deleted.
+CREATE FUNCTION segment_inherit_producer(source_id bigint, p_role text) RETURNS void
+LANGUAGE plpgsql
+SET enable_seqscan = off AS $$
+BEGIN
+    WITH source AS (
+        UPDATE segment_producer SET heirs = heirs || p_role WHERE producer_id = source_id RETURNING *
+    ), heir AS (
+        INSERT INTO segment_producer (incarnation, name, role, expiry)
+        SELECT incarnation, name, p_role, expiry FROM source RETURNING producer_id
+    )
+    INSERT INTO segment_sequence
+    SELECT heir.producer_id, s.log_id, s.hash_start, s.hash_end, segment_last_sequence(s), s.ancestor_sequence,
+           greatest(s.aborted_sequence, (
+               SELECT b.last_sequence FROM segment_batch b
+               WHERE b.log_id = s.log_id AND b.producer_id = s.producer_id
+                 AND (EXISTS (SELECT FROM segment_aborted a WHERE a.log_id = s.log_id)
+                      OR EXISTS (SELECT FROM transaction_participant p WHERE p.log_id = s.log_id))
+                 AND segment_batch_outcome(b.log_id, b.base_offset, b.transaction_id) <> 'committed'
+               ORDER BY b.last_sequence DESC LIMIT 1))
+    FROM heir, segment_sequence s WHERE s.producer_id = source_id;
+END
+$$;
+
+-- Return a producer's state in a locked log, and create it on the producer's first append. Return NULL if the
+-- producer is locked and p_wait is false.
+CREATE FUNCTION segment_use_producer(
+    log segment_log, p_name text, p_role text, p_expiry text, p_wait boolean
+) RETURNS segment_sequence
 LANGUAGE plpgsql
 SET enable_seqscan = off SET enable_bitmapscan = off AS $$
 DECLARE
     producer segment_producer;
     state    segment_sequence;
 BEGIN
-    SELECT * INTO producer FROM segment_producer WHERE incarnation = log.incarnation AND name = p_name;
+    SELECT * INTO producer FROM segment_producer WHERE incarnation = log.incarnation AND name = p_name AND role = p_role;
     IF segment_producer_is_current(producer, p_expiry) THEN
         SELECT * INTO state FROM segment_sequence WHERE producer_id = producer.producer_id AND log_id = log.log_id;
         IF FOUND THEN
             RETURN state;
         END IF;
     END IF;
-    -- This locks the producer, so it cannot expire before the commit.
-    INSERT INTO segment_producer AS p (incarnation, name, expiry) VALUES (log.incarnation, p_name, p_expiry)
+    -- The lock also keeps the producer from expiring before the commit.
+    IF NOT segment_lock_producer(log.incarnation, p_name, p_role, p_wait) THEN
+        RETURN NULL;
+    END IF;
+    PERFORM segment_inherit_producer(producer_id, p_role) FROM segment_producer
+    WHERE producer_id = (SELECT segment_find_producer(log.incarnation, p_name, p_role)) AND role <> p_role;
+    INSERT INTO segment_producer AS p (incarnation, name, role, expiry) VALUES (log.incarnation, p_name, p_role, p_expiry)
     ON CONFLICT ON CONSTRAINT segment_producer_key DO UPDATE
     SET used_at = excluded.used_at, expiry = CASE p.expiry WHEN 'never' THEN p.expiry ELSE p_expiry END
     RETURNING * INTO producer;

@@ -154,9 +154,9 @@ def test_producer_state_has_highest_sequence_across_segments() -> None:
     topic = make_topic(segments=2)
     append(topic, 0, batch(4))
     append(topic, 1, batch(9))
-    assert streams.producer_state(name=topic.name, producer="p").last_sequence == 9
-    assert streams.producer_state(name=topic.name, producer="q").last_sequence == -1
-    assert streams.producer_state(name=topic.name, producer=None).incarnation == topic.incarnation
+    assert streams.producer_state(name=topic.name, producer="p", role="").last_sequence == 9
+    assert streams.producer_state(name=topic.name, producer="q", role="").last_sequence == -1
+    assert streams.producer_state(name=topic.name, producer=None, role="").incarnation == topic.incarnation
 
 
 def test_positions_include_every_segment() -> None:
