@@ -122,6 +122,8 @@ class Appender:
         self._lanes: dict[LaneKey, Lane] = {}
         self._uploads: dict[PendingAppend, asyncio.Task[None]] = {}
         self._loop: asyncio.AbstractEventLoop | None = None
+        self.validation_turn = asyncio.Lock()
+        """Lets one socket at a time validate a large batch, so that they cannot fill one loop iteration."""
 
     @property
     def is_started(self) -> bool:
@@ -129,7 +131,7 @@ class Appender:
 
     def start(self) -> None:
         """Accept requests from other threads too."""
-        self._loop = asyncio.get_running_loop()
+        self._loop, self.validation_turn = asyncio.get_running_loop(), asyncio.Lock()
 
     def stop(self) -> None:
         """Fail all unfinished requests with Unavailable. Those of a running statement may still be stored."""

@@ -12,8 +12,9 @@ from scalable.domain.errors import (
 )
 from scalable.domain.keyspace import HashRange
 from scalable.storage.base import CursorState, NewBatch, SegmentKey
-from scalable.wire.records.batch import BatchHeader, check_batch
+from scalable.wire.records.batch import BatchHeader
 from scalable.wire.records.deduplication import SequenceRange, flatten
+from scalable.wire.records.validation import validate_batch
 
 MAX_BATCHES_PER_APPEND = 1_000
 MAX_BATCHES_AHEAD = 1_000
@@ -21,12 +22,12 @@ MAX_BATCHES_AHEAD = 1_000
 
 
 def validate_batches(segment_id: int, batches: Sequence[bytes]) -> list[NewBatch]:
-    """Verify the batches of one append, or raise BatchInvalid."""
+    """Verify the batches of one append. Raises BatchInvalid or BatchTooLarge."""
     if not 1 <= len(batches) <= MAX_BATCHES_PER_APPEND:
         raise BatchInvalid(
             problem=f"an append must contain 1 to {MAX_BATCHES_PER_APPEND} batches, not {len(batches)}"
         )
-    return [NewBatch(segment_id, batch, check_batch(batch)) for batch in batches]
+    return [NewBatch(segment_id, batch, validate_batch(batch)) for batch in batches]
 
 
 def outside_range_error(header: BatchHeader, hash_range: HashRange) -> BatchInvalid:

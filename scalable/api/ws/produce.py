@@ -20,7 +20,6 @@ from scalable.domain.access import Permission
 from scalable.domain.errors import (
     BatchInvalid,
     BatchPartlyDuplicate,
-    BatchTooLarge,
     DiskFull,
     PermitsExceeded,
     QuotaExceeded,
@@ -46,7 +45,8 @@ from scalable.wire.frames import (
     SendError,
     decode_publish,
 )
-from scalable.wire.records.header import BatchHeader, check_batch
+from scalable.wire.records.header import peek_uncompressed_bytes
+from scalable.wire.records.validation import validate_batch
 
 MAX_REQUEST_BATCHES = 128
 MAX_REQUEST_BYTES = 4 * 1024 * 1024
@@ -54,6 +54,8 @@ MAX_QUEUED_BYTES = 32 * 1024 * 1024
 MAX_STREAMS = 4_096
 BATCH_OVERHEAD_BYTES = 1024 * 1024
 """Space for keys, properties and small messages in a batch that holds a message of the maximum size."""
+TURN_BYTES = 64 * 1024
+"""After validating this much of a frame, uncompressed, a socket lets the node do other work."""
 BATCH_ERRORS = (BatchInvalid, BatchPartlyDuplicate, TransactionSequenceUsed, QuotaExceeded, DiskFull)
 """Errors that may apply to only some batches of a request."""
 
@@ -155,9 +157,10 @@ class ProduceSocket(TopicSocket):
         if self._in_flight + len(batches) > self._permits:
             raise PermitsExceeded(limit=self._permits)
         self._in_flight += len(batches)
-        for publish in batches:
+        for validated in await _validate_all(batches):
+            publish = validated.publish
             stream = self._changed[publish.segment_id] = self._stream(publish.segment_id)
-            stream.pending.append(_validate(publish))
+            stream.pending.append(validated)
             self._queued_bytes += len(publish.batch)
         self._advance()
         while self._queued_bytes > MAX_QUEUED_BYTES:  # Apply backpressure by not reading.
@@ -283,22 +286,29 @@ class ProduceSocket(TopicSocket):
         self._queued_bytes -= len(publish.batch)
 
 
+async def _validate_all(batches: list[Publish]) -> list[Accepted | Invalid]:
+    """Validate on the event loop. A thread would hold the same interpreter lock, and cost two switches."""
+    validated, size_bytes = [], 0
+    for publish in batches:
+        size_bytes += peek_uncompressed_bytes(publish.batch)
+        if size_bytes > TURN_BYTES:
+            size_bytes = 0
+            async with node.appender.validation_turn:
+                await asyncio.sleep(0)
+        validated.append(_validate(publish))
+    return validated
+
+
 def _validate(publish: Publish) -> Accepted | Invalid:
+    limit = settings.SCALABLE_MAX_MESSAGE_BYTES
     try:
-        header = check_batch(publish.batch)
-    except ScalableError as error:
-        return Invalid(publish, error)
-    if problem := _find_error(publish, header):
-        return Invalid(publish, problem)
-    return Accepted(publish, NewBatch(publish.segment_id, publish.batch, header))
-
-
-def _find_error(publish: Publish, header: BatchHeader) -> ScalableError | None:
-    limit = settings.SCALABLE_MAX_MESSAGE_BYTES + BATCH_OVERHEAD_BYTES
-    if header.uncompressed_bytes > limit:
-        return BatchTooLarge(size_bytes=header.uncompressed_bytes, limit_bytes=limit)
-    if publish.parts is not None and sum(publish.parts) != header.count:
-        return BatchInvalid(
-            problem=f"its part counts add up to {sum(publish.parts)} records, not {header.count}"
+        header = validate_batch(
+            publish.batch, max_message_bytes=limit, max_batch_bytes=limit + BATCH_OVERHEAD_BYTES
         )
-    return None
+    except ScalableError as error:
+        error.__traceback__ = error.__cause__ = error.__context__ = None  # They hold the decompressed batch.
+        return Invalid(publish, error)
+    if publish.parts is not None and sum(publish.parts) != header.count:
+        problem = f"its part counts add up to {sum(publish.parts)} records, not {header.count}"
+        return Invalid(publish, BatchInvalid(problem=problem))
+    return Accepted(publish, NewBatch(publish.segment_id, publish.batch, header))

@@ -16,6 +16,7 @@ from scalable.client.serializers import Serializer, serialize
 from scalable.domain.errors import BatchInvalid, MessageTooLarge
 from scalable.domain.keyspace import encoded_key_hash, key_hash, segment_hash
 from scalable.wire.records.batch import (
+    MAX_PROPERTIES,
     MAX_TEXT_BYTES,
     NO_SEQUENCE,
     Codec,
@@ -168,7 +169,8 @@ def _measure_properties(properties: Mapping[str, str]) -> int:
     size = 0
     for name, value in properties.items():
         size += len(_encode_utf8(name, "property")) + len(_encode_utf8(value, "property"))
-    if size > MAX_TEXT_BYTES and (problem := find_oversized_text([(None, properties)])):
+    is_large = size > MAX_TEXT_BYTES or len(properties) > MAX_PROPERTIES
+    if is_large and (problem := find_oversized_text([(None, properties)])):
         raise BatchInvalid(problem=problem)
     return size
 

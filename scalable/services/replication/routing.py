@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 
 from django.conf import settings
 
-from scalable.domain.errors import BatchInvalid, MessageTooLarge, ReplicationRejected
+from scalable.domain.errors import BatchInvalid, BatchTooLarge, MessageTooLarge, ReplicationRejected
 from scalable.domain.keyspace import key_hash, segment_hash
 from scalable.domain.topics.layout import Layout
 from scalable.services.messaging.publish import NewMessage
@@ -17,6 +17,7 @@ from scalable.wire.frames import Publish, count_parts
 from scalable.wire.records.batch import Record, decode_columns, encode_batch
 from scalable.wire.records.bucket_batch import sub_block_starts
 from scalable.wire.records.header import BatchHeader, Mode
+from scalable.wire.records.validation import validate_batch
 from scalable.wire.replication import SourceBatch
 
 
@@ -32,7 +33,7 @@ class BatchRouter:
         """
         try:
             return list(self._encode(batch, header, _decode(batch, header)))
-        except BatchInvalid as error:
+        except (BatchInvalid, BatchTooLarge) as error:
             raise ReplicationRejected(
                 segment_id=batch.segment_id,
                 offset=batch.base_offset,
@@ -67,6 +68,7 @@ class BatchRouter:
 
 
 def _decode(batch: SourceBatch, header: BatchHeader) -> list[Record]:
+    validate_batch(batch.payload)  # Unlike decoding, this is bounded.
     columns = decode_columns(header, batch.payload)
     offsets = range(batch.base_offset, batch.base_offset + header.count)
     records = list(

@@ -64,6 +64,11 @@ __all__ = [
 MAX_TEXT_BYTES = 65_535
 """The maximum UTF-8 size of a key, property name or property value. The length field has two bytes."""
 
+MAX_PROPERTIES = 1_000
+TOO_MANY_PROPERTIES = (
+    f"a message has more than {MAX_PROPERTIES} properties; put large data in the message value"
+)
+
 MAX_SHOWN_CHARACTERS = 100
 """Property names are truncated to this length in error messages."""
 _COMPRESSION_LEVEL = 1
@@ -220,6 +225,8 @@ def find_oversized_text(texts: Iterable[tuple[str | None, Mapping[str, str]]]) -
     for key, properties in texts:
         if key is not None and (problem := describe_if_oversized("a key", key)):
             return problem
+        if len(properties) > MAX_PROPERTIES:
+            return TOO_MANY_PROPERTIES
         for name, value in properties.items():
             label = f"the property {name[:MAX_SHOWN_CHARACTERS]!r}"
             problem = describe_if_oversized("a property name", name) or describe_if_oversized(label, value)
@@ -331,6 +338,8 @@ def _pack_block(
 
 
 def _pack_properties(properties: Mapping[str, str]) -> bytes:
+    if len(properties) > MAX_PROPERTIES:
+        raise BatchInvalid(problem=TOO_MANY_PROPERTIES)
     parts = []
     for name, value in properties.items():
         for text in (name.encode(), value.encode()):
@@ -458,7 +467,10 @@ class ColumnReader:
         self._offset = offset
 
     def skip(self, column: struct.Struct) -> Self:
-        self._offset += column.size
+        return self.skip_bytes(column.size)
+
+    def skip_bytes(self, size: int) -> Self:
+        self._offset += size
         return self
 
     def numbers(self, column: struct.Struct) -> tuple[int, ...]:

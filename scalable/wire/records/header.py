@@ -1,6 +1,6 @@
 """The record batch header (see docs/reference/batch-format.md).
 
-The server can store and deliver a batch by reading only its header. The header checksum covers the index,
+The server can route and deliver a batch by reading only its header. The header checksum covers the index,
 and the index contains the checksum of each sub-block, so together they cover the whole batch.
 """
 

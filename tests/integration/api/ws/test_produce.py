@@ -29,6 +29,7 @@ from scalable.wire.frames import (
     encode_publish,
 )
 from scalable.wire.records.batch import Codec, Record, decode_batch, encode_batch
+from tests.integration.services.messaging.test_corrupt_batches import corrupt_batch
 from tests.support.services.transactional_writes import abort, commit
 from tests.support.services.transactions import begin
 from tests.support.topology import ACTOR, drive, make_topic
@@ -210,6 +211,8 @@ async def test_invalid_batches_get_specific_errors(live_node: LiveNode, topic: T
         (Publish(2, 0, True, batch(keys, value=bytes(4 * MIB), codec=Codec.ZSTD)), "batch_too_large"),
         (Publish(3, 0, True, batch(keys), parts), "batch_invalid"),
         (Publish(4, 0, True, batch(keys)[:-1]), "batch_invalid"),
+        (Publish(6, 0, True, corrupt_batch()), "batch_invalid"),
+        (Publish(7, 0, True, batch(keys[:1], value=bytes(5 * MIB + 1))), "message_too_large"),
     ]
     async with socket(live_node, PATH, producer="p") as peer:
         await peer.expect(Welcome)

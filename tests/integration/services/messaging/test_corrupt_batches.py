@@ -1,4 +1,4 @@
-"""A batch with valid checksums and a corrupt body is stored and counted, and blocks nothing."""
+"""A stored batch with valid checksums and a corrupt body is counted, and blocks nothing."""
 
 import struct
 
@@ -10,7 +10,7 @@ from scalable.domain.subscriptions.cursors import bucket_ranges, cursor_name
 from scalable.domain.topics.operations import OperationKind
 from scalable.services.subscriptions import peek, seek
 from scalable.services.topics.lifecycle import TopicRecord
-from scalable.storage.base import SegmentKey, SegmentStorage
+from scalable.storage.base import AppendRequest, NewBatch, SegmentKey, SegmentStorage
 from scalable.wire.records.batch import Record, check_batch, decode_batch, decode_header, encode_batch
 from tests.integration.services.subscriptions.test_lifecycle import backlog, create
 from tests.support.topology import append, drive, make_topic, read_layout, request
@@ -38,7 +38,8 @@ def append_corrupt_batch(storage: SegmentStorage, segment_id: int, topic: TopicR
     """Append a corrupt batch between two valid messages."""
     key = SegmentKey(topic.incarnation, segment_id)
     append(topic, segment_id, "before")
-    storage.append(key, [corrupt_batch()], producer=None)
+    batch = NewBatch(segment_id, corrupt_batch(), check_batch(corrupt_batch()))
+    storage.append_group([AppendRequest(topic.incarnation, [batch])], wait="fully")
     append(topic, segment_id, "behind")
     return key
 
