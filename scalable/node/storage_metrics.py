@@ -10,7 +10,7 @@ from scalable.storage.pulsar import metrics as pulsar_metrics
 from scalable.storage.pulsar.catalog import stored_bytes
 
 COUNTERS = {
-    "dropped_messages": "Unacknowledged messages deleted to make space.",
+    "dropped_messages": "Unacknowledged messages deleted to make space, and skipped corrupt ones.",
     "expired_messages": "Unacknowledged messages deleted by a TTL.",
     "trimmed_messages": "Acknowledged messages deleted ahead of retention.",
     "expired_subscriptions": "Subscriptions deleted because they had no consumer.",

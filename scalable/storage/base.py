@@ -424,6 +424,19 @@ class SegmentLog(Protocol):
     ) -> list[ReadResult | None]:
         """Like `read_many`, but return the location of a batch in Pulsar instead of its payload."""
 
+    def find_batch(self, key: SegmentKey, *, offset: int) -> StoredBatch | None:
+        """Return the batch with an offset, even a hidden one, or None if it is missing or still uncommitted.
+
+        A batch in Pulsar has a location instead of its payload.
+        """
+
+    def hide_batch(self, key: SegmentKey, *, base_offset: int) -> Mapping[str, int] | None:
+        """Make all readers and cursors treat a committed batch as aborted. Return None if there is none.
+
+        Otherwise return how many of its messages each subscription had not acknowledged. A key-shared
+        subscription reports the count of its slowest entry bucket.
+        """
+
     def find_ended(self, *, incarnation: int, positions: Mapping[int, int]) -> Sequence[int]:
         """Return the ids of the terminated segments whose given position is at their end."""
 

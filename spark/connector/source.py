@@ -29,7 +29,7 @@ from pyspark.sql.types import StructType
 
 from scalable.client import Admin
 from scalable.client.credentials import Token
-from scalable.domain.errors import ReadOnly, SegmentNotFound, TopicDeleted
+from scalable.domain.errors import BatchInvalid, ReadOnly, SegmentNotFound, TopicDeleted
 from scalable.domain.subscriptions.checkpoint import Checkpoint, SegmentExtent, resume
 from scalable.wire.records.batch import Record, decode_batch, decode_header
 from spark.connector.options import FORMAT, SourceOptions, parse_offset, sink_options, source_options
@@ -45,6 +45,7 @@ SCHEMA = (
     "segment_id bigint, offset bigint, key string, value binary, sequence bigint, event_time timestamp,"
     " published_at timestamp, properties map<string, string>, timestamp timestamp"
 )
+_MAX_TIME_MS = 2**63 // 1000
 _TIME = pa.timestamp("us", tz="UTC")
 ARROW_SCHEMA = pa.schema(
     [
@@ -353,14 +354,22 @@ def _arrow_batch(part: SegmentSlice, batches: Sequence[tuple[int, bytes]]) -> pa
 
 
 def _rows(part: SegmentSlice, base_offset: int, data: bytes) -> Iterator[tuple[Any, ...]]:
-    published_at_us = decode_header(data).published_at_ms * 1000
-    for offset, record in enumerate(decode_batch(data), start=base_offset):
+    try:
+        published_at_us, records = _to_timestamp(decode_header(data).published_at_ms), decode_batch(data)
+    except BatchInvalid as error:
+        raise error.stored_at(part.segment_id, base_offset) from error
+    for offset, record in enumerate(records, start=base_offset):
         if part.first <= offset < part.end:
             yield (part.segment_id, offset, *_fields(record, published_at_us))
 
 
-def _fields(record: Record, published_at_us: int) -> tuple[Any, ...]:
-    event_time_us = record.event_time_ms * 1000 if record.event_time_ms else None
+def _to_timestamp(time_ms: int) -> int | None:
+    """Return microseconds, or None for a time beyond Spark's range. It must not stop the query."""
+    return time_ms * 1000 if abs(time_ms) <= _MAX_TIME_MS else None
+
+
+def _fields(record: Record, published_at_us: int | None) -> tuple[Any, ...]:
+    event_time_us = _to_timestamp(record.event_time_ms) if record.event_time_ms else None
     properties = list(record.properties.items())
     time_us = event_time_us or published_at_us
     return record.key, record.value, record.sequence, event_time_us, published_at_us, properties, time_us

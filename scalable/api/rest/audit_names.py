@@ -72,6 +72,7 @@ _OPERATIONS_BY_ACTION = {
     "topic.policy": ("setPolicy", "removePolicy"),
     "topic.properties": ("setProperties",),
     "topic.publish": ("publishMessages",),
+    "topic.skip_corrupt_batch": ("skipCorruptBatch",),
     "topic.storage": ("setStoragePolicy", "removeStoragePolicy"),
     "topic.quota": ("setQuota", "removeQuota"),
     "topic.retention": ("setRetention", "removeRetention"),

@@ -167,6 +167,11 @@ urlpatterns: list[URLPattern] = [
     ),
     # Messages
     path(f"{TOPIC}/messages", messages.MessagesView.as_view(), name="messages"),
+    path(
+        f"{TOPIC}/segments/<str:segment_id>/skipCorruptBatch",
+        messages.SkipCorruptBatchView.as_view(),
+        name="skip-corrupt-batch",
+    ),
     # Producers
     path(f"{TOPIC}/producers", producers.ProducersView.as_view(), name="producers"),
     path(f"{TOPIC}/producers/<str:producer>", producers.ProducerView.as_view(), name="producer"),

@@ -18,7 +18,7 @@ from scalable.cli.browsing import WHOLE_VALUE_BYTES, MessageReader, format_messa
 from scalable.cli.commands.produce import flush_option, name_option, produce, resume_option
 from scalable.cli.files import private_file
 from scalable.cli.pagination import MAX_PAGE_SIZE
-from scalable.cli.params import DURATION, TIMESTAMP, topic_argument
+from scalable.cli.params import DURATION, TIMESTAMP, topic_argument, yes_option
 from scalable.cli.session import Session, with_admin
 from scalable.client import Admin
 from scalable.client.admin.results import BrowsedMessage
@@ -146,3 +146,22 @@ def export(session: Session, admin: Admin, /, topic: TopicName, path: str | None
 def import_messages(**options: Any) -> None:
     """Publish the output of "messages export". The messages get new offsets and publish times."""
     click.get_current_context().invoke(produce, input_format="messages", values=(), properties=(), **options)
+
+
+@messages.command("skip-corrupt")
+@topic_argument
+@click.argument("segment_id", type=click.IntRange(0))
+@click.argument("offset", type=click.IntRange(0))
+@yes_option
+@with_admin
+def skip_corrupt(
+    session: Session, admin: Admin, topic: TopicName, segment_id: int, offset: int, yes: bool
+) -> None:
+    """Drop a corrupt or lost batch for all readers.
+
+    The reader's error gives the segment and the offset. The server refuses an intact batch.
+    """
+    if not yes:
+        click.confirm(f"Drop the batch at offset {offset} of segment {segment_id}?", abort=True, err=True)
+    skipped = admin.skip_corrupt_batch(topic, segment_id, offset)
+    session.output.done(f"Messages dropped: {skipped['count']}. {skipped['problem']}", **skipped)

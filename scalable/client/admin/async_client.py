@@ -144,6 +144,7 @@ class AsyncAdmin:
     delete_producer = _to_async(Admin.delete_producer)
     publish_messages = _to_async(Admin.publish_messages)
     browse_messages = _to_async(Admin.browse_messages)
+    skip_corrupt_batch = _to_async(Admin.skip_corrupt_batch)
     read_batches = _to_async(Admin.read_batches)
     report_loads = _to_async(Admin.report_loads)
     report_load_progress = _to_async(Admin.report_load_progress)

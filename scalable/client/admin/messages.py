@@ -90,3 +90,23 @@ class MessageAdmin(RestClient):
         }
         params = {name: value for name, value in options.items() if value is not None}
         return self._result(results.MessagePage, "GET", topic_path(topic, "messages"), params=params)
+
+    def skip_corrupt_batch(
+        self, topic: TopicName | str, segment_id: int, offset: int
+    ) -> results.SkippedBatch:
+        """Drop a corrupt or lost batch for all readers, and count its messages as dropped.
+
+        This cannot be undone. Repeating it has no effect. Restart the consumers that stopped at the batch.
+
+        Args:
+            topic: The topic name.
+            segment_id: The segment that the reader's error names.
+            offset: The offset of any message in the batch.
+
+        Raises:
+            InvalidParameter: The batch is intact, or the segment has no message at this offset.
+            SegmentNotFound: The segment does not exist.
+            PulsarUnavailable: The server cannot tell whether the batch is lost.
+        """
+        path = topic_path(topic, "segments", str(segment_id), "skipCorruptBatch")
+        return self._result(results.SkippedBatch, "POST", path, params={"offset": offset})

@@ -181,6 +181,15 @@ class SegmentPosition(TypedDict):
     childIds: list[int]
 
 
+class SkippedBatch(TypedDict):
+    """A batch that readers now pass. It has `count` messages from `offset` onward."""
+
+    segmentId: int
+    offset: int
+    count: int
+    problem: str
+
+
 class ProducerState(TypedDict):
     """A producer's deduplication state. `lastUsedAtMs` can lag its last message by 10 seconds.
 

@@ -405,8 +405,7 @@ def locate_batch_errors(segment_id: int, base_offset: int) -> Iterator[None]:
     try:
         yield
     except BatchInvalid as error:
-        location = f"in segment {segment_id} at offset {base_offset}"
-        raise BatchInvalid(problem=f"{error.fields['problem']} ({location})") from error
+        raise error.stored_at(segment_id, base_offset) from error
 
 
 def registration(start: Start, *, kind: Literal["STREAM", "CHECKPOINT"] = "STREAM") -> Register:

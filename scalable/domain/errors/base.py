@@ -12,6 +12,11 @@ from inspect import get_annotations
 from typing import Any, ClassVar, dataclass_transform
 
 BY_CODE: dict[str, type[ScalableError]] = {}
+SKIP_CORRUPT_HINT = (
+    "To drop a corrupt or lost batch for all readers, "
+    "run `scalable-topics messages skip-corrupt TOPIC {segment_id} {offset}`."
+)
+
 MAX_FIELD_LENGTH = 1_000
 """Longer field values are truncated so that an error never echoes a large input."""
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from scalable.domain.errors.base import ScalableError
+from scalable.domain.errors.base import SKIP_CORRUPT_HINT, ScalableError
 
 
 class SegmentTerminated(ScalableError):
@@ -37,6 +37,11 @@ class BatchInvalid(ScalableError):
     code = "batch_invalid"
     hint_template = "See the batch format reference."
     problem: str
+
+    def stored_at(self, segment_id: int, offset: int) -> BatchInvalid:
+        """Return this error for a stored batch, with its location and the way to skip it."""
+        remedy = SKIP_CORRUPT_HINT.format(segment_id=segment_id, offset=offset).removesuffix(".")
+        return BatchInvalid(problem=f"{self.problem} (in segment {segment_id} at offset {offset}). {remedy}")
 
 
 class BatchPartlyDuplicate(ScalableError):

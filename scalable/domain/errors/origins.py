@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from scalable.domain.errors.base import ScalableError
+from scalable.domain.errors.base import SKIP_CORRUPT_HINT, ScalableError
 
 
 class ReplicationConflict(ScalableError):
@@ -17,7 +17,10 @@ class ReplicationRejected(ScalableError):
     """Cannot replicate {count} message(s) at offset {offset} of segment {segment_id}. {problem}"""
 
     code = "replication_rejected"
-    hint_template = "Fix the cause and resume the replication, or resume it and skip the rejected messages."
+    hint_template = (
+        "Fix the cause and resume the replication, or resume it and skip the rejected messages. "
+        + SKIP_CORRUPT_HINT
+    )
     segment_id: int
     offset: int
     count: int

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from scalable.domain.errors.base import ScalableError
+from scalable.domain.errors.base import SKIP_CORRUPT_HINT, ScalableError
 
 
 class PulsarNotConfigured(ScalableError):
@@ -35,7 +35,7 @@ class StoredBatchLost(ScalableError):
     """Cannot read {count} messages from offset {offset} of segment {segment_id}: Pulsar {problem}."""
 
     code = "stored_batch_lost"
-    hint_template = "Restore the entry in Pulsar, or skip these messages in each subscription."
+    hint_template = f"Restore the entry in Pulsar if you can. {SKIP_CORRUPT_HINT}"
     segment_id: int
     offset: int
     count: int

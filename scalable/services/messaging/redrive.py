@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from django.db import transaction
 
-from scalable.domain.errors import InvalidParameter, TooManyRequests
+from scalable.domain.errors import BatchInvalid, InvalidParameter, TooManyRequests
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions import dead_letters
 from scalable.domain.subscriptions.assignment import SubscriptionType
@@ -177,7 +177,11 @@ def _scan(incarnation: int, unread: Mapping[int, range]) -> Iterator[tuple[int, 
         for batch in page.batches:
             if batch.base_offset >= offsets.stop:
                 break
-            for offset, record in enumerate(decode_batch(batch.payload), start=batch.base_offset):
+            try:
+                records = decode_batch(batch.payload)
+            except BatchInvalid as error:
+                raise error.stored_at(segment_id, batch.base_offset) from error
+            for offset, record in enumerate(records, start=batch.base_offset):
                 if offset in offsets:
                     yield segment_id, offset, record
 

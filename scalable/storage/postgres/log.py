@@ -116,6 +116,17 @@ class PostgresSegmentLog(PostgresBase, SegmentLog):
                 batches = []
         return pages
 
+    def find_batch(self, key: SegmentKey, *, offset: int) -> StoredBatch | None:
+        row = self._execute(queries.FIND_BATCH, {**key_parameters(key), "offset": offset}).fetchone()
+        if row is None:
+            return None
+        base_offset, count, payload, origin, location = row
+        return StoredBatch(base_offset, count, payload, origin, location and EntryLocation(*location))
+
+    def hide_batch(self, key: SegmentKey, *, base_offset: int) -> Mapping[str, int] | None:
+        missed: Mapping[str, int] | None = self._call(queries.HIDE_BATCH, key, offset=base_offset)[0]
+        return missed
+
     def find_ended(self, *, incarnation: int, positions: Mapping[int, int]) -> Sequence[int]:
         parameters = {"incarnation": incarnation, "segment_ids": list(positions)}
         rows = self._execute(queries.FINAL_OFFSETS, parameters).fetchall()

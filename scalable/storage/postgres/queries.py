@@ -35,6 +35,17 @@ FROM segment_read(
     %(incarnation)s::bigint, %(segment_ids)s::bigint[], %(offsets)s::bigint[], %(max_messages)s::bigint[],
     %(max_bytes)s::bigint, %(max_batches)s::integer)
 """
+FIND_BATCH = """
+SELECT b.base_offset, b.count, coalesce(b.payload, ''), b.origin,
+       segment_location(b.log_id, b.ledger_id, b.entry_id, b.entry_bytes, b.checksum)
+FROM segment_log l CROSS JOIN LATERAL (
+    SELECT * FROM segment_batch WHERE log_id = l.log_id AND base_offset <= %(offset)s::bigint
+    ORDER BY base_offset DESC LIMIT 1) b
+WHERE l.incarnation = %(incarnation)s AND l.segment_id = %(segment_id)s
+  AND b.base_offset + b.count > %(offset)s::bigint
+  AND segment_batch_outcome(b.log_id, b.base_offset, b.transaction_id) IS DISTINCT FROM 'open'
+"""
+HIDE_BATCH = "SELECT segment_hide_batch(%(incarnation)s::bigint, %(segment_id)s::bigint, %(offset)s::bigint)"
 FINAL_OFFSETS = """
 SELECT segment_id, end_offset FROM segment_log
 WHERE incarnation = %(incarnation)s AND segment_id = ANY (%(segment_ids)s::bigint[])

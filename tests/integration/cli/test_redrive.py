@@ -7,13 +7,16 @@ from unittest.mock import patch
 import pytest
 
 from scalable.client import Admin
+from scalable.domain.errors import BatchInvalid
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.metadata.subscriptions.subscriptions import get_incarnation
 from scalable.models import AuditEvent
 from scalable.services.messaging.publish import NewMessage, publish
 from scalable.services.messaging.redrive import redrive
 from scalable.services.subscriptions.lifecycle import create_subscription
 from scalable.services.topics.lifecycle import create_topic
+from scalable.utils.prepared import execute
 from scalable.wire.records.batch import Record
 from tests.integration.cli.conftest import Command
 from tests.support.processes import LiveNode
@@ -73,3 +76,17 @@ def test_redrive_needs_both_permissions_and_is_audited() -> None:
         assert Rest(action).error("POST", f"{PATH}/redrive") == (403, "forbidden")
     assert Rest("both").call("POST", f"{PATH}/redrive").json()["redriven"] == 1
     assert AuditEvent.objects.get(action="subscription.redrive", outcome="done").actor == "both"
+
+
+def test_redrive_continues_after_a_corrupt_batch_is_skipped(command: Command) -> None:
+    for _ in range(2):
+        add_dead_letters([1])
+    ((segment_id,),) = execute(
+        "UPDATE segment_batch b SET payload = 'junk' FROM segment_log l"
+        " WHERE l.log_id = b.log_id AND incarnation = %s AND base_offset = 0 RETURNING segment_id",
+        [get_incarnation(DEAD)],
+    )
+    with pytest.raises(BatchInvalid, match=f"skip-corrupt TOPIC {segment_id} 0"):
+        redrive(name=JOBS, subscription="s", dead_letter_topic=DEAD)
+    command("messages", "skip-corrupt", str(DEAD), str(segment_id), "0", "--yes")
+    assert redrive(name=JOBS, subscription="s", dead_letter_topic=DEAD).redriven == 1

@@ -135,6 +135,7 @@ CALLS: dict[str, Call] = {
     "seek": lambda admin: admin.seek(TOPIC, SUBSCRIPTION, 1),
     "clearBacklog": lambda admin: admin.clear_backlog(TOPIC, SUBSCRIPTION),
     "skip": lambda admin: admin.skip(TOPIC, SUBSCRIPTION, 1),
+    "skipCorruptBatch": lambda admin: admin.skip_corrupt_batch(TOPIC, 0, 1),
     "publishMessages": lambda admin: admin.publish_messages(TOPIC, [{"value": "a"}]),
     "browseMessages": lambda admin: admin.browse_messages(
         TOPIC, segment_id=0, key="k", since_ms=1, until_ms=2, cursor="c"

@@ -14,6 +14,7 @@ from scalable.domain.origins import Origin, StreamProgress
 from scalable.metadata.peers.installation import get_installation
 from scalable.metadata.replication import sources
 from scalable.services import retention
+from scalable.services.messaging.corruption import skip_corrupt_batch
 from scalable.services.messaging.publish import NewMessage, publish
 from scalable.services.peers import rules
 from scalable.services.replication import outbound
@@ -240,7 +241,8 @@ def test_rejected_message_stops_only_its_stream_until_an_operator_acts(
     assert link.row.state == "replicating"
 
 
-def test_corrupt_batch_can_be_skipped(east: Site, west: Site, link: Link) -> None:
+@pytest.mark.parametrize("for_all_readers", [False, True])
+def test_corrupt_batch_can_be_skipped(east: Site, west: Site, link: Link, for_all_readers: bool) -> None:
     before, _, after = east.produce(3), east.produce(4), east.produce(5)
     with east:
         connection.cursor().execute(
@@ -249,10 +251,16 @@ def test_corrupt_batch_can_be_skipped(east: Site, west: Site, link: Link) -> Non
         link.drain()
         assert "checksum" in link.row.reason
         assert west.messages() == by_key(before)
-        rules.resume(scope=TOPIC, peer="west", skip_rejected=True)
-    link.take_over()
+        assert "skip-corrupt TOPIC 0 3" in link.row.reason
+        if for_all_readers:
+            skip_corrupt_batch(name=TOPIC, segment_id=0, offset=3)
+        else:
+            rules.resume(scope=TOPIC, peer="west", skip_rejected=True)
+    if not for_all_readers:
+        link.take_over()
     link.drain()
     assert (west.messages(), link.gaps) == (by_key(before + after), {"skipped": 4})
+    assert link.row.state == "replicating"
 
 
 def test_url_that_leads_to_another_installation_stops_the_link(

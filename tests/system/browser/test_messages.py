@@ -6,6 +6,8 @@ from typing import Any
 import pytest
 from playwright.async_api import Page, Route, expect
 
+from tests.integration.client.consumer.test_corrupt_batches import corrupt_batch
+from tests.support.ws.peers import run_sync
 from tests.system.browser.conftest import Console
 
 pytestmark = pytest.mark.slow
@@ -129,3 +131,19 @@ async def test_upload_files_and_redrive_dead_letters(console: Console) -> None:
     await dialog.get_by_role("link", name="Redrive").click()
     await click(page, "Redrive")
     await expect(page.locator("#messages tbody tr").first).to_contain_text("try again")
+
+
+async def test_skip_a_corrupt_batch(console: Console) -> None:
+    page, dialog = console.page, console.page.get_by_role("dialog")
+    console.call("PUT", f"{TOPIC}?numInitialSegments=1")
+    for count in (2, 3):
+        console.call("POST", MESSAGES, orders(count))
+    await run_sync(corrupt_batch, console.call("GET", TOPIC)["incarnation"], 2, "body")
+    await console.open_topic("orders", "messages?segment=0")
+    await expect(page.get_by_text("Some messages may be missing")).to_be_visible()
+    await click(page, "Skip a corrupt batch")
+    await dialog.get_by_label("Offset").fill("2")
+    await console.screenshot("skip-corrupt")
+    await click(page, "Skip batch")
+    await expect(page.get_by_text("Dropped 3 messages")).to_be_visible()
+    await expect(page.get_by_text("Some messages may be missing")).to_be_hidden()

@@ -105,3 +105,18 @@ def _serialize_message(message: BrowsedMessage, max_value_bytes: int) -> dict[st
         "storedAtMs": message.stored_at_ms,
         "deliverAtMs": message.header.deliver_at_ms,
     }
+
+
+class SkipCorruptBatchQuery(Query):
+    """`offset` is that of any message in the batch."""
+
+    offset: Identifier
+
+
+class SkippedBatchBody(Body):
+    """A batch that readers now pass. It has `count` messages from `offset` onward."""
+
+    segment_id: int
+    offset: int
+    count: int
+    problem: str

@@ -3,7 +3,7 @@
 from typing import Annotated
 
 from asgiref.sync import async_to_sync
-from msgspec import UNSET, Raw
+from msgspec import UNSET, Raw, to_builtins
 from rest_framework.request import Request
 from rest_framework.response import Response
 
@@ -17,9 +17,11 @@ from scalable.api.rest.schemas.messages import (
     PublishBody,
     PublishedBody,
     PublishQuery,
+    SkipCorruptBatchQuery,
+    SkippedBatchBody,
     serialize_page,
 )
-from scalable.api.rest.views.base import EndpointView, parse_topic, require_json
+from scalable.api.rest.views.base import EndpointView, parse_segment_id, parse_topic, require_json
 from scalable.domain.access import Permission
 from scalable.domain.errors import (
     BatchInvalid,
@@ -47,6 +49,7 @@ from scalable.domain.transactions import parse_transaction_id
 from scalable.node.runtime import node
 from scalable.node.sampling.sampler import sampler
 from scalable.services.messaging.browse import Filters, browse
+from scalable.services.messaging.corruption import skip_corrupt_batch
 from scalable.services.messaging.publish import NewMessage, append_in_transaction, publish
 from scalable.services.transactions import writes
 from scalable.wire.frames import Publish
@@ -148,3 +151,22 @@ async def count_load(name: TopicName, incarnation: int, batches: list[Publish]) 
     """Runs on the event loop, because the sampler is not thread-safe."""
     for batch in batches:
         sampler.count_in(name, incarnation, batch, decode_header(batch.batch))
+
+
+class SkipCorruptBatchView(EndpointView):
+    tag = "Messages"
+    endpoints = {
+        "POST": Endpoint(
+            operation_id="skipCorruptBatch",
+            summary="Drop a corrupt or lost batch for all readers (idempotent)",
+            permission=Permission.ADMIN,
+            query=SkipCorruptBatchQuery,
+            responses={200: SkippedBatchBody},
+            errors=(TopicNotFound, SegmentNotFound, InvalidParameter, PulsarUnavailable),
+        ),
+    }
+
+    def post(self, request: Request, **path: str) -> Response:
+        offset = self.query(SkipCorruptBatchQuery).offset
+        skipped = skip_corrupt_batch(name=parse_topic(path), segment_id=parse_segment_id(path), offset=offset)
+        return Response(to_builtins(SkippedBatchBody(**skipped._asdict())))

@@ -202,6 +202,45 @@ BEGIN
 END
 $$;
 
+-- Make readers pass a committed batch as if it had been aborted. The nil transaction id marks it as hidden.
+-- `missed` has the number of its messages that each subscription had not acknowledged. It is NULL if there is no
+-- such batch. The fencing tokens stay, so connected consumers continue undisturbed.
+CREATE FUNCTION segment_hide_batch(p_incarnation bigint, p_segment_id bigint, low bigint, OUT missed jsonb)
+LANGUAGE plpgsql AS $$
+DECLARE
+    log    segment_log;
+    high   bigint;
+    target record;
+    before segment_position;
+    after  segment_position;
+BEGIN
+    SELECT * INTO log FROM segment_lock(p_incarnation, p_segment_id);
+    UPDATE segment_batch b SET transaction_id = '00000000-0000-0000-0000-000000000000'
+    WHERE b.log_id = log.log_id AND b.base_offset = low
+      AND coalesce(segment_batch_outcome(b.log_id, b.base_offset, b.transaction_id), 'committed') = 'committed'
+    RETURNING low + b.count INTO high;
+    IF NOT FOUND THEN
+        RETURN;
+    END IF;
+    INSERT INTO segment_aborted (log_id, first_offset, end_offset) VALUES (log.log_id, low, high);
+    missed := '{}';
+    FOR target IN
+        SELECT c.cursor_id, split_part(c.subscription, '/', 1) AS name FROM segment_cursor c
+        WHERE c.log_id = log.log_id ORDER BY c.cursor_id FOR NO KEY UPDATE
+    LOOP
+        before := segment_current_position(target.cursor_id);
+        after := segment_remove_pending(before, log.log_id, low, high);
+        missed := missed || jsonb_build_object(target.name, greatest(
+            (missed -> target.name)::bigint,
+            before.pending - after.pending + greatest(0, high - greatest(low, before.frontier))));
+        IF after.frontier >= low THEN
+            after.frontier := greatest(after.frontier, high);
+        END IF;
+        PERFORM segment_save_position(before, after);
+    END LOOP;
+END
+$$;
+
 -- Return the lowest acknowledged ranges above the position, which are the gaps between pending ranges.
 CREATE FUNCTION segment_acknowledged_ranges(state segment_position, max_ranges integer) RETURNS int8range[]
 LANGUAGE plpgsql STABLE

@@ -168,6 +168,7 @@ EXPECTED_PERMISSIONS = {
     "POST-messages": Permission.PRODUCE,
     "GET-peek": Permission.CONSUME,
     "PUT-subscription": Permission.CONSUME,
+    "POST-skip-corrupt-batch": Permission.ADMIN,
     "POST-redrive": Permission.PRODUCE,
     "POST-seek": Permission.CONSUME,
     "GET-assignments": Permission.ADMIN,

@@ -57,6 +57,19 @@ async def acknowledge_all(consumer: Any) -> None:
             consumer.acknowledge(await consumer.receive(timeout_seconds=WAIT_SECONDS))
 
 
+async def skip_and_resume(admin: Admin, topic: str, consumer: Any) -> None:
+    for _ in range(2):
+        skipped = await asyncio.to_thread(admin.skip_corrupt_batch, topic, 0, 1)
+        assert (skipped["offset"], skipped["count"]) == (1, 1)
+    values: list[bytes] = []
+    async with consumer:
+        while b"3" not in values:
+            message = await consumer.receive(timeout_seconds=WAIT_SECONDS)
+            values.append(message.value)
+            consumer.acknowledge(message)
+    assert [value for value in values if value != b"0"] == [b"2", b"3"]  # The first can be unacknowledged.
+
+
 @pytest.mark.parametrize("at", BYTES)
 @pytest.mark.parametrize("kind", KINDS)
 async def test_corrupt_batch_stops_consumer_until_skipped(
@@ -70,17 +83,9 @@ async def test_corrupt_batch_stops_consumer_until_skipped(
         return KINDS[kind](live_node.url, topic, "s", live_node.admin_token, name="worker")
 
     for _ in range(2):  # a restarted consumer fails again
-        with pytest.raises(BatchInvalid, match="segment 0 at offset 1"):
+        with pytest.raises(BatchInvalid, match=r"segment 0 at offset 1.*skip-corrupt TOPIC 0 1"):
             await acknowledge_all(consumer())
-    for count in (1, 2):  # the acknowledgement of the first message may have been lost
-        moves = await asyncio.to_thread(admin.skip, topic, "s", count, preview=True)
-        if moves is not None and moves["segments"][0]["toPosition"] == 2:
-            await asyncio.to_thread(admin.skip, topic, "s", count)
-    async with consumer() as resumed:
-        for expected in (b"2", b"3"):
-            message = await resumed.receive(timeout_seconds=WAIT_SECONDS)
-            assert message.value == expected
-            resumed.acknowledge(message)
+    await skip_and_resume(admin, topic, consumer())
 
 
 @pytest.mark.parametrize("at", BYTES)
@@ -95,3 +100,5 @@ async def test_corrupt_batch_stops_key_shared_consumer_but_not_peek(
             )
     seen = await asyncio.to_thread(admin.peek, topic, "s")
     assert [each["offset"] for each in seen if each["offset"] > 0] == [2, 3]
+    consumer = AsyncKeySharedConsumer(live_node.url, topic, "s", live_node.admin_token, name="worker")
+    await skip_and_resume(admin, topic, consumer)

@@ -5,13 +5,18 @@ import struct
 import pytest
 from crc32c import crc32c
 
-from scalable.domain.errors import BatchInvalid
+from scalable.domain.errors import BatchInvalid, InvalidParameter, ReplicationRejected
 from scalable.domain.subscriptions.cursors import bucket_ranges, cursor_name
 from scalable.domain.topics.operations import OperationKind
+from scalable.metadata.topics import quotas
+from scalable.models import AuditEvent, Topic
+from scalable.services.messaging.corruption import skip_corrupt_batch
+from scalable.services.replication.routing import BatchRouter
 from scalable.services.subscriptions import peek, seek
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.base import AppendRequest, NewBatch, SegmentKey, SegmentStorage
 from scalable.wire.records.batch import Record, check_batch, decode_batch, decode_header, encode_batch
+from scalable.wire.replication import SourceBatch
 from tests.integration.services.subscriptions.test_lifecycle import backlog, create
 from tests.support.topology import append, drive, make_topic, read_layout, request
 from tests.support.values import non_null
@@ -73,3 +78,30 @@ def test_corrupt_batch_counts_until_every_bucket_acks_it(storage: SegmentStorage
     assert MESSAGES <= backlog(topic)[segment.segment_id] <= MESSAGES + 2
     seek.skip(name=topic.name, subscription="s", count=100)
     assert backlog(topic)[segment.segment_id] == 0
+
+
+def test_skipped_batch_is_hidden_and_counted_once(storage: SegmentStorage) -> None:
+    topic = make_topic(segments=1)
+    create(topic)
+    key = append_corrupt_batch(storage, 0, topic)
+    storage.acknowledge_ranges(key, subscription="s", generation=None, ranges=[(2, 3)])
+    for offset in (0, MESSAGES + 1, MESSAGES + 2):
+        with pytest.raises(InvalidParameter):
+            skip_corrupt_batch(name=topic.name, segment_id=0, offset=offset)
+    for offset in (2, 1):
+        assert skip_corrupt_batch(name=topic.name, segment_id=0, offset=offset)[:3] == (0, 1, MESSAGES)
+    assert backlog(topic) == {0: 2}
+    assert quotas.read_missed(topic.incarnation) == {"s": MESSAGES - 1}
+    assert Topic.objects.get(pk=topic.incarnation).dropped_messages == MESSAGES
+    assert AuditEvent.objects.filter(action="topic.skip_corrupt_batch").count() == 1
+    storage.seek(key, subscription="s", position=0)
+    assert backlog(topic) == {0: 2}
+    page = storage.read(key, offset=0, max_bytes=2**20, max_batches=10)
+    assert [batch.base_offset for batch in page.batches] == [0, MESSAGES + 1]
+
+
+def test_peer_cannot_ship_unbounded_properties(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("scalable.wire.records.validation.MAX_PROPERTIES", 1)
+    batch = encode_batch([Record("k", b"", properties={"a": "", "b": ""})], published_at_ms=0)
+    with pytest.raises(ReplicationRejected, match="properties"):
+        BatchRouter(make_topic().layout).route(SourceBatch(0, 0, 0, batch), decode_header(batch))

@@ -120,6 +120,10 @@ def test_every_append_and_read_path(start_node: StartNode) -> None:
             receive(stream, 1)
     with pytest.raises(StoredBatchLost), QueueConsumer(reader.url, TOPIC, "queue", token) as queue:
         receive(queue, len(expected))
+    with Admin(reader.url, token) as admin:
+        assert admin.skip_corrupt_batch(TOPIC, first.segment_id, first.offset + 1)["count"] == 1
+    with StreamConsumer(reader.url, TOPIC, "after-skip", token) as stream:
+        assert receive(stream, len(expected) - 1) == [expected[0], *expected[2:]]
 
 
 def through(binary: TcpProxy, web: TcpProxy) -> dict[str, str]:

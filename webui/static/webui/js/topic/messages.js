@@ -7,6 +7,7 @@ import { messageId, openSelectedMessage } from "../messages/details.js";
 import { openProduce } from "../messages/produce.js";
 import { PAGE_SIZE, TAIL_SIZE, readPage, readTail } from "../messages/reader.js";
 import { openRedrive } from "../messages/redrive.js";
+import { openSkipCorrupt } from "../messages/skip.js";
 import { openUpload } from "../messages/upload.js";
 import { textPreview, valuePreview } from "../messages/values.js";
 import { topic } from "./store.js";
@@ -120,7 +121,8 @@ function start() {
     segmented({ label: "Order", options: MODES, value: mode(), onchange: (value) => params.set({ mode: value }) }),
     button("Refresh", { icon: "refresh-cw", onclick: restart }),
     button("Upload file", { icon: "upload", permission: "produce", onclick: () => openUpload(showNewest) }),
-    button("Redrive dead letters", { icon: "rotate-ccw", permission: "produce", onclick: () => openRedrive(showNewest) }));
+    button("Redrive dead letters", { icon: "rotate-ccw", permission: "produce", onclick: () => openRedrive(showNewest) }),
+    button("Skip a corrupt batch", { permission: "admin", onclick: () => openSkipCorrupt(restart) }));
   polling?.stop();
   page = null;
   polling = poll({
