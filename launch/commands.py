@@ -239,6 +239,10 @@ def run_demo(argv: Sequence[str]) -> int:
 def run_soak(argv: Sequence[str]) -> int:
     options = soak.parse(argv)
     interrupt_by_signal()
+    if options.endurance:
+        from launch import endurance  # It needs the development requirements.
+
+        return endurance.run(options, reporter(sys.stderr))
     return (geo_soak.run if options.geo else soak.run)(options, reporter(sys.stderr))
 
 

@@ -35,6 +35,11 @@ class RunningServices:
         return self.urls[0]
 
     @property
+    def log_directories(self) -> tuple[Path, ...]:
+        """The directories with the logs of the services and of the batch jobs."""
+        return self.data_directory / "logs", self.data_directory / "spark" / "jobs"
+
+    @property
     def display_urls(self) -> tuple[str, ...]:
         """The node URLs to show to the user."""
         return self.public_urls or self.urls

@@ -27,6 +27,7 @@ from launch.services import (
 )
 from launch.supervisor import Report, Supervisor
 from launch.tls import Tls
+from spark.env import WITHHELD
 from spark.master import DEFAULT_MASTER, UnusableMaster, check_master, is_local
 
 DEFAULT_PORT = 8080
@@ -45,7 +46,7 @@ class Instance:
 
     `port` is the first web node's port and must be free. By default, nodes prefer their previous ports,
     and the first node initially prefers 8080. With public URLs, nodes use consecutive ports. `settings` is
-    added to the environment of the nodes, workers and beat. `with_pulsar` makes Apache Pulsar the default
+    added to the environment of the product's processes. `with_pulsar` makes Apache Pulsar the default
     storage backend.
     """
 
@@ -119,6 +120,10 @@ class Instance:
         self._supervisor.launch(traffic_spec(url=self.running.url, directory=self._directory.path))
         self._report("sample traffic started in the namespace public/demo")
 
+    def process_ids(self) -> dict[str, int]:
+        """Return the id of each running process by its name."""
+        return self._supervisor.process_ids()
+
     def is_ready(self, name: str) -> bool:
         """Return whether a process is running and passes its readiness probe."""
         process = self._supervisor.running(name)
@@ -126,17 +131,15 @@ class Instance:
 
     def kill(self, name: str) -> bool:
         """Kill a process, which the supervisor then restarts. Return False if it is not running."""
-        process = self._supervisor.running(name)
-        if process is None:
-            return False
-        process.kill_group()
-        return True
+        return self.signal(name, signal.SIGKILL)
 
     def signal(self, name: str, number: signal.Signals) -> bool:
         """Signal a process and its children. Return False if it is not running."""
         process = self._supervisor.running(name)
         if process is None:
             return False
+        if number not in (signal.SIGSTOP, signal.SIGCONT):
+            self._supervisor.expect_exit(process)
         process.kill_group(number)
         return True
 
@@ -309,8 +312,11 @@ class Instance:
         if java is None:
             self._report("Java 17 or newer not found: topics will scale by consumer count only, not by load")
             return
+        settings = {name: value for name, value in self._settings.items() if name not in WITHHELD}
         self._supervisor.launch(
-            reporter_spec(urls=urls, directory=self._directory.path, java=java, tls=self._tls)
+            reporter_spec(
+                urls=urls, directory=self._directory.path, environment=settings | java, tls=self._tls
+            )
         )
         self._report("Spark load reporter started")
 

@@ -116,7 +116,7 @@ def replicator_spec(*, environment: Mapping[str, str], name: str = "replicator")
 
 
 def reporter_spec(
-    *, urls: Sequence[str], directory: Path, java: Mapping[str, str], tls: Tls | None = None
+    *, urls: Sequence[str], directory: Path, environment: Mapping[str, str], tls: Tls | None = None
 ) -> ProcessSpec:
     """Describe the Spark job that turns load samples into load reports.
 
@@ -133,7 +133,7 @@ def reporter_spec(
         ),
         environment={
             "PYTHONUNBUFFERED": "1",
-            **java,
+            **environment,
             **(tls.environment() if tls else {}),
         },
         excluded_env=tuple(WITHHELD),

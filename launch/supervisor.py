@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from launch.data_directory import DataDirectory
-from launch.processes.logs import RotatingLog
+from launch.processes.logs import PLANNED_RESTART, UNPLANNED_RESTART, RotatingLog
 from launch.processes.orphans import serialize_processes, stop_orphans
 from launch.processes.process import LaunchError, ManagedProcess, ProcessSpec, Watchdog
 
@@ -42,6 +42,7 @@ class Supervised:
     process: ManagedProcess
     backoff: Backoff = field(default_factory=Backoff)
     restart_at_monotonic: float | None = None
+    is_exit_planned: bool = False
 
 
 class Supervisor:
@@ -110,6 +111,17 @@ class Supervisor:
                 return child.process
         return None
 
+    def process_ids(self) -> dict[str, int]:
+        return {
+            child.spec.name: child.process.pid for child in self._children if self.running(child.spec.name)
+        }
+
+    def expect_exit(self, process: ManagedProcess) -> None:
+        """Announce that a process is about to be killed, so that its restart is not logged as an error."""
+        for child in self._children:
+            if child.process is process:
+                child.is_exit_planned = True
+
     def watch(self) -> None:
         """Start the background thread that restarts processes."""
         self._watcher = threading.Thread(target=self._watch, name="supervisor", daemon=True)
@@ -140,6 +152,9 @@ class Supervisor:
                 delay = child.backoff.delay_seconds
                 child.restart_at_monotonic = now + delay
                 ended.kill_group()
+                notice = PLANNED_RESTART if child.is_exit_planned else UNPLANNED_RESTART
+                ended.log.write_line(f"{notice} {ended.returncode}")
+                child.is_exit_planned = False
                 self._report(
                     f"{child.spec.name} exited with status {ended.returncode}; restarting in {delay:g} s"
                     f" (see {ended.log.path})"

@@ -24,6 +24,7 @@ from scalable.domain.autoscale.broker_settings import (
 )
 from scalable.domain.autoscale.broker_settings import PREFIX as POLICY_PREFIX
 from scalable.domain.errors import MalformedPolicy, PolicyInvalid
+from scalable.domain.jobs import UTC_OFFSET, history_zone
 from scalable.utils.env import (
     SettingsEnv,
     url_scheme,
@@ -201,6 +202,10 @@ SCALABLE_REQUEST_CONNECTIONS = env.int("SCALABLE_REQUEST_CONNECTIONS", 8, valida
 SCALABLE_REDIS_URL = env.str("REDIS_URL", "redis://127.0.0.1:6379/0", validate=url_scheme("redis", "rediss"))
 SCALABLE_REDIS_PREFIX = "scalable:"
 SPARK_MASTER = env.str("SPARK_MASTER", "local[2]")
+try:
+    SCALABLE_HISTORY_ZONE = history_zone({UTC_OFFSET: env.str("SCALABLE_UTC_OFFSET", "")})
+except ValueError as error:
+    raise EnvError(str(error)) from None
 
 # Apache Pulsar
 

@@ -1,4 +1,4 @@
-"""The load history: one row per segment and minute, stored as Parquet and partitioned by UTC day.
+"""The load history: one row per segment and minute, stored as Parquet and partitioned by day.
 
 The streaming job writes it and the batch jobs read it. Late samples, restarts and interrupted compactions
 can leave several rows for the same minute, so readers apply `deduplicate`.
@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
-from datetime import UTC, date, datetime, timedelta
+from datetime import UTC, date, datetime, timedelta, timezone
 from functools import reduce
 from itertools import compress
 from operator import and_
@@ -26,6 +26,7 @@ from pyspark.errors import PySparkException
 from pyspark.sql import Column, DataFrame, SparkSession
 from pyspark.sql import functions as sf
 
+from scalable.domain.jobs import MAX_UTC_OFFSET
 from scalable.domain.keyspace import KEYSPACE_SIZE
 
 logger = logging.getLogger("spark.history")
@@ -80,15 +81,16 @@ class RecordedFiles:
 class History:
     """Appends to the history at a path or URI, and deletes days older than `kept_days`."""
 
-    def __init__(self, location: str, *, kept_days: int = KEPT_DAYS) -> None:
+    def __init__(self, location: str, *, kept_days: int = KEPT_DAYS, zone: timezone = UTC) -> None:
+        self._zone = zone
         self._location = location
         self._kept_days = kept_days
         self._trimmed_on: date | None = None
 
     def append(self, rows: DataFrame) -> None:
         """Write rows of SCHEMA from the executors. Raises PySparkException, Py4JJavaError or OSError."""
-        self._trim(datetime.now(UTC).date())  # Trim first, because the disk may be full.
-        day = sf.date_from_unix_date(sf.floor(sf.col("minute_ms") / DAY_MS).cast("int"))
+        self._trim(datetime.now(self._zone).date())  # Trim first, because the disk may be full.
+        day = sf.date_from_unix_date(sf.floor(local_minute_ms(self._zone) / DAY_MS).cast("int"))
         writer = rows.withColumn("day", day).write.partitionBy("day")
         writer.option("mapreduce.fileoutputcommitter.marksuccessfuljobs", "false")
         writer.parquet(self._location, mode="append", compression="zstd")
@@ -101,6 +103,11 @@ class History:
         for day, path in list_days(files, directory):
             if day < today - timedelta(days=self._kept_days):
                 files.delete_dir(path)
+
+
+def local_minute_ms(zone: timezone) -> Column:
+    """Shift `minute_ms` so that the zone's days start at multiples of DAY_MS."""
+    return sf.col("minute_ms") + zone.utcoffset(None) // timedelta(milliseconds=1)
 
 
 def file_system(location: str) -> tuple[fs.FileSystem, str]:
@@ -208,14 +215,16 @@ def escape_glob(path: str) -> str:
 
 
 def _is_valid_row() -> Column:
-    """Match rows that have plausible values and a timestamp within their day.
+    """Match rows that have plausible values and a timestamp within their day in some time zone.
 
-    A single stray timestamp would otherwise stretch a replay over the entire gap.
+    A single stray timestamp would otherwise stretch a replay over the entire gap. The current zone does not
+    decide, because the operator may have changed it since the row was written.
     """
     first_ms = sf.unix_date(sf.col("day")).cast("bigint") * DAY_MS
     minute, start, end = sf.col("minute_ms"), sf.col("hash_start"), sf.col("hash_end")
     known = [sf.col(name).isNotNull() for name in ("topic", "incarnation", "segment_id")]
-    in_day = (minute >= first_ms) & (minute < first_ms + DAY_MS)
+    margin_ms = MAX_UTC_OFFSET // timedelta(milliseconds=1)
+    in_day = (minute >= first_ms - margin_ms) & (minute < first_ms + DAY_MS + margin_ms)
     ranged = start.isNull() | end.isNull() | ((start >= 0) & (start <= end) & (end < KEYSPACE_SIZE))
     measured = [_in_range(sf.col(name)) for name in ("observed_ms", *RATE_COLUMNS)]
     counted = [_null_or(sf.col(name), _in_range) for name in ("active_segments", "keys_seen", "keys_error")]

@@ -2,6 +2,7 @@
 
 import logging
 import os
+from datetime import UTC, datetime, time, timezone
 from typing import Any
 
 from celery import Celery
@@ -9,6 +10,7 @@ from celery.schedules import crontab
 from celery.signals import beat_init, worker_init
 from django.conf import settings
 
+from scalable.domain.jobs import NIGHTLY_DELAY
 from tasks.broker import install_patched_transport
 
 logger = logging.getLogger(__name__)
@@ -58,6 +60,13 @@ def _every(seconds: float, task: str) -> dict[str, Any]:
     return {"task": f"tasks.jobs.{task}", "schedule": seconds, "options": {"expires": seconds}}
 
 
+def nightly(zone: timezone) -> crontab:
+    """Build the schedule of the nightly jobs. Celery's own time zone is UTC."""
+    midnight = datetime.combine(datetime.now(zone), time(), zone)
+    start = (midnight + NIGHTLY_DELAY).astimezone(UTC)
+    return crontab(hour=start.hour, minute=start.minute)
+
+
 app.conf.beat_schedule = {
     "sweep-operations": _every(settings.SCALABLE_OPERATION_SWEEP_SECONDS, "sweep_operations"),
     "sweep-stores": _every(STORE_SWEEP_SECONDS, "sweep_stores"),
@@ -81,7 +90,7 @@ app.conf.beat_schedule = {
     "sweep-spark-jobs": _every(SPARK_SWEEP_SECONDS, "sweep_spark_jobs"),
     "daily-load-report": {
         "task": "tasks.jobs.daily_load_report",
-        "schedule": crontab(hour=0, minute=20),
+        "schedule": nightly(settings.SCALABLE_HISTORY_ZONE),
         "options": {"expires": 6 * 3600},
     },
     "autoscale-tick": _every(settings.SCALABLE_AUTOSCALE_TICK_SECONDS, "autoscale_tick"),

@@ -15,6 +15,7 @@ from launch.demo.plan import plan_for
 from launch.demo.report import find_problems, print_json, print_table, summarize
 from launch.demo.runner import PREPARING, Demo
 from launch.demo.streams import STREAMS
+from launch.processes.logs import LogCheck
 from launch.processes.process import LaunchError
 from scalable.client import ConnectionLost
 from scalable.domain.errors import ScalableError
@@ -33,6 +34,7 @@ def main(argv: Sequence[str], services: RunningServices) -> int:
     # Reserve stdout for the result in JSON mode.
     console = Console(stderr=options.json)
     demo = Demo(plan_for(options.events, STREAMS[options.stream]), services, with_pulsar=options.pulsar)
+    logs = LogCheck(*services.log_directories)
     stopped_by = None
     try:
         asyncio.run(_run(demo, console))
@@ -41,6 +43,7 @@ def main(argv: Sequence[str], services: RunningServices) -> int:
     result = summarize(demo)
     # An aborted run has incomplete counts, so report only the cause.
     problems = [stopped_by] if stopped_by else list(find_problems(demo, result))
+    problems += logs.problems()
     if options.json:
         print_json(result)
     elif demo.phase != PREPARING:

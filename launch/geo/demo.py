@@ -30,7 +30,7 @@ def run(options: argparse.Namespace, report: Report, *, echo: bool) -> int:
         title=stream.title,
         report=report,
         as_json=options.json,
-        with_pulsar=options.pulsar,
+        east_options={"with_pulsar": options.pulsar},
         replicators=1,
         echo=echo,
     )

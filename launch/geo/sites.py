@@ -6,7 +6,7 @@ import os
 import shutil
 import sys
 import tempfile
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Callable, Coroutine, Iterable, Mapping
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -18,6 +18,7 @@ from launch.embedded import remove_postgres
 from launch.geo.network import Route
 from launch.instance import Instance
 from launch.ports import free_port
+from launch.processes.logs import LogCheck
 from launch.processes.process import LaunchError
 from launch.supervisor import Report
 from scalable.client import AsyncAdmin, ConnectionLost
@@ -26,7 +27,7 @@ from scalable.domain.names import TopicName
 
 NAMES = ("east", "west")
 
-Outcome = tuple[Mapping[str, int], list[str]]
+Outcome = tuple[Mapping[str, Any], list[str]]
 """The counts to print, and the failed checks."""
 
 
@@ -49,6 +50,12 @@ class Site:
 Scenario = Callable[[Site, Site], Coroutine[Any, Any, Outcome]]
 
 
+def check_logs(*sites: Site, expected: Iterable[str] = ()) -> LogCheck:
+    """Return a check of everything that the installations have logged and will log."""
+    directories = [each for site in sites for each in site.instance.running.log_directories]
+    return LogCheck(*directories, expected=expected, from_start=True)
+
+
 def run_scenario(
     scenario: Scenario,
     *,
@@ -56,13 +63,15 @@ def run_scenario(
     report: Report,
     as_json: bool,
     keep: bool = False,
-    with_pulsar: bool,
+    expected_errors: Iterable[str] = (),
+    east_options: Mapping[str, Any],
     **options: Any,
 ) -> int:
-    """Return the exit status. `options` are passed to `Instance`, and `with_pulsar` only to the first."""
+    """Return the exit status. `options` are passed to `Instance`, and `east_options` only to the first."""
     if os.environ.get("DATABASE_URL") or os.environ.get("REDIS_URL"):
         raise LaunchError(
-            "--geo needs separate servers for each installation", "unset DATABASE_URL and REDIS_URL"
+            "this run starts two installations, which need separate servers",
+            "unset DATABASE_URL and REDIS_URL",
         )
     folder = Path(tempfile.mkdtemp(prefix="scalable-geo-"))
     folder.chmod(0o755)  # PostgreSQL may run as another user.
@@ -71,16 +80,11 @@ def run_scenario(
         with ExitStack() as stack:
             sites: list[Site] = []
             for name in NAMES:
-                instance = Instance(
-                    folder / name,
-                    port=free_port(),
-                    report=_prefixed(report, name),
-                    with_spark=False,
-                    with_pulsar=with_pulsar and not sites,
-                    **options,
-                )
+                chosen = {"with_spark": False, **options, **({} if sites else east_options)}
+                instance = Instance(folder / name, port=free_port(), report=_prefixed(report, name), **chosen)
                 sites.append(Site(name, stack.enter_context(instance)))
             counts, problems = asyncio.run(_run_connected(scenario, *sites))
+            problems += check_logs(*sites, expected=expected_errors).problems()
         _print_counts(counts, title=title, as_json=as_json)
     except (ScalableError, ConnectionLost) as error:
         problems = [str(error)]
@@ -109,11 +113,12 @@ def _prefixed(report: Report, name: str) -> Report:
     return lambda message: report(f"{name}: {message}")
 
 
-def _print_counts(counts: Mapping[str, int], *, title: str, as_json: bool) -> None:
+def _print_counts(counts: Mapping[str, Any], *, title: str, as_json: bool) -> None:
     if as_json:
         print(json.dumps(counts), flush=True)
         return
     table = Table(title=title, show_header=False, title_justify="left")
     for name, value in counts.items():
-        table.add_row(name.replace("_", " "), f"{value:,}")
+        if not isinstance(value, Mapping):  # Details are only in the JSON.
+            table.add_row(name.replace("_", " "), f"{value:,}")
     Console().print(table)

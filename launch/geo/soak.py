@@ -41,7 +41,7 @@ def run(options: argparse.Namespace, report: Report) -> int:
         report=report,
         as_json=options.json,
         keep=options.keep,
-        with_pulsar=options.pulsar,
+        east_options={"with_pulsar": options.pulsar},
         replicators=2,
         settings=SETTINGS,
     )

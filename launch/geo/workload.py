@@ -48,9 +48,9 @@ class Workload:
         async def work() -> None:
             await script()
             self._report("waiting for both sides to catch up")
-            leftovers["lost"] = await _wait_for_zero(self._count_missing)
-            leftovers["backlog"] = await _wait_for_zero(self._count_backlog)
-            leftovers["leaked_deduplication_entries"] = await _wait_for_zero(self._count_leaked_entries)
+            leftovers["lost"] = await wait_for_zero(self._count_missing)
+            leftovers["backlog"] = await wait_for_zero(self._count_backlog)
+            leftovers["leaked_deduplication_entries"] = await wait_for_zero(self._count_leaked_entries)
 
         auditors = [self._consume(site, AUDIT, tally) for site, tally in self._stored.items()]
         await run_beside(work(), [*auditors, self._run_moving_consumers()])
@@ -114,7 +114,7 @@ class Workload:
                 self._consumed.keys() - (await west.admin.get_stats(self.topic))["subscriptions"].keys()
             )
 
-        if await _wait_for_zero(count_uncopied):
+        if await wait_for_zero(count_uncopied):
             raise LaunchError("the replicated subscriptions did not reach the peer")
 
     async def _run_moving_consumers(self) -> None:
@@ -182,12 +182,12 @@ async def _retry_unavailable(request: Callable[[], Awaitable[object]]) -> None:
         await asyncio.sleep(POLL_INTERVAL_SECONDS)
 
 
-async def _wait_for_zero(count: Callable[[], Awaitable[int]]) -> int:
+async def wait_for_zero(count: Callable[[], Awaitable[int]], *, stall_seconds: float = STALL_SECONDS) -> int:
     """Poll a count until it is 0 or has stopped falling, and return it."""
     lowest, deadline = float("inf"), 0.0
     while current := await count():
         if current < lowest:
-            lowest, deadline = current, time.monotonic() + STALL_SECONDS
+            lowest, deadline = current, time.monotonic() + stall_seconds
         elif time.monotonic() > deadline:
             break
         await asyncio.sleep(POLL_INTERVAL_SECONDS)

@@ -1,6 +1,10 @@
-"""Size-limited log files for child process output."""
+"""Write the output of child processes to size-limited log files, and find the errors in them."""
 
+import os
+import re
 import threading
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -8,6 +12,27 @@ MAX_LOG_BYTES = 10 * 1024 * 1024
 MAX_LINE_BYTES = 64 * 1024
 JSON_PREFIX = b'{"'
 """JSON log lines get no prefix, so that a collector can parse them."""
+PLANNED_RESTART = "INFO supervisor: Restarting the process, which was killed on request, with status"
+UNPLANNED_RESTART = "ERROR supervisor: Restarting the process, which exited with status"
+MAX_EXAMPLES = 20
+MAX_ERROR_CHARACTERS = 600
+_PREFIX = re.compile(r"[0-9:.]{12} \S+ *\| ")
+_LEVEL = re.compile(
+    r"""(?: [\[\d][\d/:,.\- ]+ (?:UTC\ \[\d+\]\ )?    # The time, as Python, Spark or PostgreSQL writes it.
+          | \{".*?"level(?:name)?":\ ?"
+        )?
+        (DEBUG|INFO|LOG|WARN|WARNING|ERROR|CRITICAL|FATAL|PANIC)\b""",
+    re.VERBOSE,
+)
+_ERROR_LEVELS = frozenset({"ERROR", "CRITICAL", "FATAL", "PANIC"})
+_UNCAUGHT = re.compile(r"Exception (in thread|ignored) |Fatal Python error")
+_ROUTINE = (
+    r"FATAL:  the database system is starting up",  # The answer to the readiness probe.
+    r"ERROR:  function scalable_current_timeline\(\) does not exist",  # Before the first migration.
+    r"ERROR:  canceling autovacuum task",
+)
+"""PostgreSQL logs these as errors, although nothing has failed."""
+_TRACEBACK = "Traceback (most recent call last):"
 
 
 class RotatingLog:
@@ -37,6 +62,11 @@ class RotatingLog:
             if lines:
                 self._append(lines)
 
+    def write_line(self, line: str) -> None:
+        """Add a line that does not come from the process."""
+        with self._lock:
+            self._append([line.encode()])
+
     def finish(self) -> None:
         """Flush a final line that has no newline."""
         with self._lock:
@@ -62,3 +92,81 @@ class RotatingLog:
             file.seek(max(0, self.path.stat().st_size - MAX_LINE_BYTES))
             lines = file.read().decode(errors="replace").splitlines()
         return "\n".join(lines[-line_count:])
+
+
+def find_errors(lines: Iterable[str]) -> Iterator[str]:
+    """Yield each error record and uncaught exception as one line, which ends with the exception if any.
+
+    A traceback directly below a warning belongs to that warning.
+    """
+    error, in_traceback, follows_level = "", False, False
+    for line in (_PREFIX.sub("", each.rstrip(), count=1) for each in lines):
+        level = _LEVEL.match(line)
+        is_chained = not line or line.startswith(("During handling of", "The above exception"))
+        if level or _UNCAUGHT.match(line) or (line == _TRACEBACK and not follows_level):
+            if error:
+                yield error
+            error = "" if level and level[1] not in _ERROR_LEVELS else line
+            in_traceback, follows_level = line == _TRACEBACK, True
+        elif line == _TRACEBACK:
+            in_traceback = True
+        elif in_traceback and not line.startswith(" "):
+            error = error and f"{error} | {line}"
+            in_traceback = follows_level = False
+        elif is_chained:
+            follows_level = True
+    if error:
+        yield error
+
+
+class LogCheck:
+    """Counts the unplanned restarts and unexpected errors that are logged after its creation.
+
+    It reads the logs in `directories`, also across a rotation. `expected` holds regular expressions,
+    which are searched for in `<file name>: <error>`.
+    """
+
+    def __init__(self, *directories: Path, expected: Iterable[str] = (), from_start: bool = False) -> None:
+        self.restarts = 0
+        self.errors = 0
+        self.examples: list[str] = []
+        self._directories = directories
+        self._expected = [re.compile(pattern) for pattern in (*_ROUTINE, *expected)]
+        self._offsets = {} if from_start else {each.st_ino: each.st_size for _, each in self._files()}
+
+    def _files(self) -> Iterator[tuple[Path, os.stat_result]]:
+        for directory in self._directories:
+            for path in (*sorted(directory.glob("*.log.1")), *sorted(directory.glob("*.log"))):
+                with suppress(FileNotFoundError):
+                    yield path, path.stat()
+
+    def update(self) -> None:
+        """Read the new lines."""
+        offsets = {}
+        for path, status in self._files():
+            offset = self._offsets.get(status.st_ino, 0)
+            with suppress(FileNotFoundError), path.open("rb") as file:
+                file.seek(offset if offset <= status.st_size else 0)
+                for error in find_errors(line.decode(errors="replace") for line in file):
+                    self._record(f"{path.name}: {error}")
+                offsets[status.st_ino] = file.tell()
+        self._offsets = offsets
+
+    def _record(self, error: str) -> None:
+        if any(pattern.search(error) for pattern in self._expected):
+            return
+        if UNPLANNED_RESTART in error:
+            self.restarts += 1
+        else:
+            self.errors += 1
+        if len(self.examples) < MAX_EXAMPLES:
+            self.examples.append(error[:MAX_ERROR_CHARACTERS])
+
+    def counts(self) -> dict[str, int]:
+        return {"restarts": self.restarts, "errors_logged": self.errors}
+
+    def problems(self) -> list[str]:
+        """Read the new lines. Return a message for each count above 0, followed by examples."""
+        self.update()
+        failed = [f"{name} is {count}, expected 0" for name, count in self.counts().items() if count]
+        return failed + self.examples

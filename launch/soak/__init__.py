@@ -22,8 +22,9 @@ from launch import pulsar_storage
 from launch.embedded import remove_postgres
 from launch.instance import Instance
 from launch.ports import free_port
+from launch.processes.logs import LogCheck
 from launch.soak.display import show
-from launch.soak.plan import NODES, SETTINGS, WORKERS, SoakPlan, transaction_plan
+from launch.soak.plan import EXPECTED_ERRORS, NODES, SETTINGS, WORKERS, SoakPlan, transaction_plan
 from launch.soak.runner import Soak
 from launch.supervisor import Report
 
@@ -48,6 +49,11 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
     parser.add_argument("--minutes", type=_minutes, metavar="N", help=f"default: {DEFAULT_MINUTES:g}")
     workloads = parser.add_mutually_exclusive_group()
     workloads.add_argument("--geo", action="store_true", help="replicate both ways between two instances")
+    workloads.add_argument(
+        "--endurance",
+        action="store_true",
+        help="run the whole stack without faults and measure its growth; 60 minutes by default",
+    )
     workloads.add_argument(
         "--transactions",
         action="store_true",
@@ -96,7 +102,9 @@ def run(options: argparse.Namespace, report: Report) -> int:
         ) as instance:
             soak = Soak(plan, instance, folder)
             asyncio.run(_run(soak, console))
-        problems = find_problems(soak)
+            directories = (folder, *instance.running.log_directories)
+            logged = LogCheck(*directories, expected=EXPECTED_ERRORS, from_start=True).problems()
+        problems = find_problems(soak) + logged
         _print_result(soak, console, as_json=options.json)
     finally:
         _clean(folder, keep=options.keep or bool(problems), report=report)

@@ -21,6 +21,7 @@ TRANSACTION_TIMEOUT_SECONDS = 5.0
 MAX_POLL_INTERVAL_SECONDS = 4.0
 FENCING_SECONDS = 45.0
 """The time by which a replaced or hung consumer must have lost its work. It allows for concurrent outages."""
+EXPECTED_ERRORS = ()
 SETTINGS = {
     "SCALABLE_SESSION_GRACE_SECONDS": "6",
     "SCALABLE_PULSAR_BACKUP_WINDOW_SECONDS": "0",

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from datetime import date
+from datetime import date, timedelta, timezone
 from enum import StrEnum
 from typing import Any
 
@@ -20,6 +20,10 @@ MAX_SEGMENTS = 65_536
 MAX_RATE = 1e12
 MAX_WARM_UP_SECONDS = 86_400.0
 FIRST_DAY = date(1970, 1, 1)
+UTC_OFFSET = "SCALABLE_UTC_OFFSET"
+MAX_UTC_OFFSET = timedelta(hours=14)
+NIGHTLY_DELAY = timedelta(minutes=20)
+"""The nightly jobs start this long after midnight, so that the history has the day's last minutes."""
 """The earliest valid day, because load history uses Unix time."""
 DAY_OPTIONS = ("day", "lastDay", "before")
 _DAY = re.compile(r"\d{4}-\d{2}-\d{2}", re.ASCII)
@@ -85,8 +89,17 @@ def parse_day(text: str) -> date:
     return day
 
 
+def history_zone(environment: Mapping[str, str]) -> timezone:
+    """Return the time zone whose midnight separates the days of the load history. Raises ValueError."""
+    text = environment.get(UTC_OFFSET) or "+00:00"
+    match = re.fullmatch(r"([+-])([0-9]{2}):([0-5][0-9])", text)
+    if not match or (offset := timedelta(hours=int(match[2]), minutes=int(match[3]))) > MAX_UTC_OFFSET:
+        raise ValueError(f"{UTC_OFFSET}={text} must be an offset from -14:00 to +14:00, such as +05:30.")
+    return timezone(offset if match[1] == "+" else -offset)
+
+
 def check_options(kind: JobKind, options: Mapping[str, Any], *, today: date) -> dict[str, Any]:
-    """Validate and normalize a job's options. Dates are in UTC and must not be after `today`.
+    """Validate and normalize a job's options. Dates must not be after `today`.
 
     Raises InvalidParameter or InvalidName. Policies can also raise UnknownField, MalformedPolicy or
     PolicyInvalid.
@@ -112,7 +125,7 @@ def _day(name: str, value: Any, today: date) -> str:
     except (TypeError, ValueError):
         raise _invalid(name, value, f"it must be a YYYY-MM-DD date on or after {FIRST_DAY}") from None
     if day > today:
-        raise _invalid(name, value, f"it is in the future (today is {today} in UTC)")
+        raise _invalid(name, value, f"it is in the future (today is {today})")
     return day.isoformat()
 
 

@@ -7,7 +7,6 @@ minute, its job restarts from the beginning. Every job must therefore be safe to
 from __future__ import annotations
 
 from collections.abc import Mapping
-from datetime import UTC
 from enum import StrEnum
 from math import isfinite
 from pathlib import Path
@@ -47,7 +46,8 @@ def start_job(*, kind: JobKind, options: Mapping[str, Any], actor: str) -> JobRe
 
     Raises JobBusy if a job of this kind is unfinished, and the errors of `check_options`.
     """
-    checked = check_options(kind, options, today=database_now().astimezone(UTC).date())
+    today = database_now().astimezone(settings.SCALABLE_HISTORY_ZONE).date()
+    checked = check_options(kind, options, today=today)
     job = metadata.insert(kind, checked, actor=actor)
     if job is None:
         busy = metadata.unfinished(kind)

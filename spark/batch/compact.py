@@ -11,7 +11,7 @@ import logging
 import os
 import sys
 from collections.abc import Mapping, Sequence
-from datetime import UTC, date, datetime
+from datetime import date
 from functools import partial
 
 from py4j.protocol import Py4JJavaError
@@ -19,7 +19,7 @@ from pyarrow import fs
 from pyspark.errors import PySparkException
 from pyspark.sql import SparkSession
 
-from spark.batch.runner import Result, day_argument, job_parser, run_job
+from spark.batch.runner import Result, day_argument, days_ago, job_parser, run_job
 from spark.errors import summarize_error
 from spark.history import (
     RecordedFiles,
@@ -89,12 +89,11 @@ def _merge(
 
 def parse_options(arguments: Sequence[str], environment: Mapping[str, str]) -> argparse.Namespace:
     parser = job_parser("compact", __doc__, environment)
-    today = str(datetime.now(UTC).date())
     parser.add_argument(
         "--before",
         type=day_argument,
-        default=today,
-        help="compact days before this UTC date (default: today)",
+        default=days_ago(parser, 0),
+        help="compact days before this date (default: today)",
     )
     return parser.parse_args(arguments)
 

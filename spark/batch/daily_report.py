@@ -22,15 +22,16 @@ from spark.batch.runner import (
     add_into_option,
     check_namespace,
     day_argument,
+    days_ago,
     job_parser,
     run_job,
     write_csv,
-    yesterday,
 )
 from spark.history import (
     RecordedFiles,
     file_system,
     in_namespace,
+    local_minute_ms,
     read_recorded,
     recorded_files,
     skip_corrupt_files,
@@ -179,12 +180,13 @@ def report(session: SparkSession, options: argparse.Namespace) -> Result:
 def _report(session: SparkSession, options: argparse.Namespace, recorded: RecordedFiles) -> Result:
     rows = in_namespace(read_recorded(session, options.history, recorded), options.namespace).cache()
     minutes = topic_minutes(rows, options.segment_rate).cache()
+    local_minutes = minutes.withColumn("minute_ms", local_minute_ms(options.zone))
     tables = {
         "topics": summarize_topics(minutes, options.segment_rate).cache(),
         "segments": hot_segments(rows).cache(),
         "keys": hot_keys(rows).cache(),
         "parts": hot_parts(rows).cache(),
-        "hours": hourly_coverage(minutes).cache(),
+        "hours": hourly_coverage(local_minutes).cache(),
     }
     output = options.into or f"{options.output}/day={options.day}/{options.namespace}".rstrip("/")
     for name, table in tables.items():
@@ -192,7 +194,9 @@ def _report(session: SparkSession, options: argparse.Namespace, recorded: Record
         write_csv(table.coalesce(1), f"{output}/{name}.csv")
     top_rows = {name: table.limit(TOP_ROWS).toArrow().to_pylist() for name, table in tables.items()}
     chart = draw_chart(
-        busiest_quarters(minutes, tables["topics"]).toArrow().to_pylist(), options.segment_rate
+        busiest_quarters(local_minutes, tables["topics"]).toArrow().to_pylist(),
+        options.segment_rate,
+        options.zone,
     )
     title = f"Load of {options.namespace or 'all topics'} on {options.day}"
     unreadable = list(recorded.unreadable)
@@ -220,7 +224,9 @@ def parse_options(arguments: Sequence[str], environment: Mapping[str, str]) -> a
     parser = job_parser("daily_report", __doc__, environment)
     reports = Path(environment.get("SCALABLE_DATA_DIR") or ".data").resolve() / "spark" / "reports"
     add = parser.add_argument
-    add("--day", type=day_argument, default=yesterday(), help="UTC date to report on (default: yesterday)")
+    add(
+        "--day", type=day_argument, default=days_ago(parser, 1), help="date to report on (default: yesterday)"
+    )
     add("--namespace", default="", help="limit to one tenant/namespace")
     add("--output", default=str(reports), help="base path or URI for reports")
     add("--segment-rate", type=float, default=SEGMENT_RATE, help="capacity of one segment in messages/s")

@@ -34,10 +34,10 @@ from spark.batch.runner import (
     add_into_option,
     check_namespace,
     day_argument,
+    days_ago,
     job_parser,
     run_job,
     write_csv,
-    yesterday,
 )
 from spark.history import RecordedFiles, in_namespace, read_recorded, recorded_files, skip_corrupt_files
 
@@ -225,8 +225,13 @@ def parse_options(arguments: Sequence[str], environment: Mapping[str, str]) -> a
     parser = job_parser("policy_replay", __doc__, environment)
     replays = Path(environment.get("SCALABLE_DATA_DIR") or ".data").resolve() / "spark" / "replays"
     add, defaults = parser.add_argument, ReplayConfig()
-    add("--day", type=day_argument, default=yesterday(), help="first UTC date to replay (default: yesterday)")
-    add("--last-day", type=day_argument, help="last UTC date to replay (default: --day)")
+    add(
+        "--day",
+        type=day_argument,
+        default=days_ago(parser, 1),
+        help="first date to replay (default: yesterday)",
+    )
+    add("--last-day", type=day_argument, help="last date to replay (default: --day)")
     add("--namespace", default="", help="limit to one tenant/namespace")
     add(
         "--profile",

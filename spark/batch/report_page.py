@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import io
 from collections.abc import Mapping, Sequence
+from datetime import UTC, timezone
 from html import escape
 from itertools import groupby
 from typing import Any
@@ -90,7 +91,7 @@ def _cell(value: object) -> str:
     return escape(str(value))
 
 
-def draw_chart(quarters: Rows, segment_rate: float) -> bytes:
+def draw_chart(quarters: Rows, segment_rate: float, zone: timezone = UTC) -> bytes:
     """Plot each topic's load and capacity as a PNG. Return empty bytes if there are no rows."""
     topics = [(key, list(rows)) for key, rows in groupby(quarters, key=_topic)]
     if not topics:
@@ -98,6 +99,7 @@ def draw_chart(quarters: Rows, segment_rate: float) -> bytes:
     figure = Figure(figsize=(11, 2.6 * len(topics)), layout="constrained")
     for axes, (key, rows) in zip(figure.subplots(len(topics), squeeze=False)[:, 0], topics, strict=True):
         _draw_topic(axes, rows, segment_rate)
+        axes.set_xlabel(f"hour ({zone})")
         axes.set_title(key[0], fontsize=10, loc="left", parse_math=False)  # Names may contain "$".
     buffer = io.BytesIO()
     figure.savefig(buffer, dpi=100, format="png")
@@ -118,5 +120,4 @@ def _draw_topic(axes: Axes, rows: Rows, segment_rate: float) -> None:
     axes.set_xlim(0, 24)
     axes.set_ylim(bottom=0)
     axes.set_ylabel("messages/s")
-    axes.set_xlabel("hour (UTC)")
     axes.legend(loc="upper left", bbox_to_anchor=(1, 1), fontsize=8, frameon=False)

@@ -18,7 +18,7 @@ import time
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from contextlib import suppress
-from datetime import UTC, date, datetime, timedelta
+from datetime import date, datetime, timedelta
 from pathlib import Path
 from typing import IO, Any
 
@@ -28,7 +28,7 @@ from pyspark.errors import PySparkException
 from pyspark.sql import DataFrame, SparkSession
 
 from scalable.domain.errors import ScalableError
-from scalable.domain.jobs import FIRST_DAY, parse_day
+from scalable.domain.jobs import FIRST_DAY, history_zone, parse_day
 from scalable.domain.names import TopicName
 from spark.errors import summarize_error
 from spark.master import DEFAULT_MASTER
@@ -62,6 +62,10 @@ def job_parser(name: str, summary: str | None, environment: Mapping[str, str]) -
     parser = argparse.ArgumentParser(
         prog=f"python -m spark.batch.{name}", description=summary, allow_abbrev=False
     )
+    try:
+        parser.set_defaults(zone=history_zone(environment))
+    except ValueError as error:
+        parser.error(str(error))
     add = parser.add_argument
     add(
         "--history",
@@ -104,9 +108,9 @@ def day_argument(text: str) -> date:
         raise argparse.ArgumentTypeError(problem) from None
 
 
-def yesterday() -> str:
-    """Return yesterday's UTC date in ISO format."""
-    return str((datetime.now(UTC) - timedelta(days=1)).date())
+def days_ago(parser: argparse.ArgumentParser, days: int) -> date:
+    """Return a recent date in the history's time zone, which a `job_parser` knows."""
+    return (datetime.now(parser.get_default("zone")) - timedelta(days=days)).date()
 
 
 def run_job(name: str, options: argparse.Namespace, work: Callable[[SparkSession], Result]) -> int:

@@ -83,7 +83,9 @@ class Pipeline:
     def start_minutes(self) -> None:
         options = self._options
         history = (
-            History(options.history, kept_days=options.history_days) if options.history_days > 0 else None
+            History(options.history, kept_days=options.history_days, zone=options.zone)
+            if options.history_days > 0
+            else None
         )
         sink = MinutesSink(self._session, self._server, self._generation, history)
         self._start("minutes", minute_windows(self._read("minutes")), sink, options.rollup_trigger_ms)

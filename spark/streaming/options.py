@@ -3,9 +3,11 @@
 import argparse
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from datetime import timezone
 from pathlib import Path
 
 from scalable.domain.autoscale.broker_settings import CHANGE_THRESHOLD, change_threshold
+from scalable.domain.jobs import history_zone
 from scalable.domain.names import SAMPLES_TOPIC
 from spark.history import KEPT_DAYS
 from spark.master import DEFAULT_MASTER, is_local
@@ -65,6 +67,7 @@ class ReportOptions:
     max_messages: int
     history: str
     history_days: int
+    zone: timezone
     change_threshold: float
     conf: Mapping[str, str]
 
@@ -124,6 +127,10 @@ def parse_options(arguments: Sequence[str], environment: Mapping[str, str]) -> R
     )
     add("--conf", type=_setting, action="append", default=[], metavar="NAME=VALUE", help="Spark setting")
     chosen = parser.parse_args(arguments)
+    try:
+        chosen.zone = history_zone(environment)
+    except ValueError as error:
+        parser.error(str(error))
     chosen.directory = chosen.directory.resolve()
     chosen.checkpoint = chosen.checkpoint or str(chosen.directory / "checkpoint")
     chosen.history = chosen.history or str(chosen.directory / "history")

@@ -39,7 +39,7 @@ def jobs() -> None:
 
 
 @jobs.command("daily-report")
-@click.option("--day", type=DAY, help="UTC date to report on. Defaults to yesterday.")
+@click.option("--day", type=DAY, help="Date to report on. Defaults to yesterday.")
 @click.option("--namespace", type=NAMESPACE, help="Limit the report to one namespace.")
 @click.option("--segment-rate", type=float, help="Capacity of one segment in messages/s.")
 @wait_option
@@ -50,7 +50,7 @@ def daily_report(session: Session, admin: Admin, /, wait: bool, **options: Any) 
 
 
 @jobs.command()
-@click.option("--before", type=DAY, help="Compact days before this UTC date. Defaults to today.")
+@click.option("--before", type=DAY, help="Compact days before this date. Defaults to today.")
 @wait_option
 @with_admin
 def compact(session: Session, admin: Admin, /, wait: bool, **options: Any) -> int:
@@ -59,8 +59,8 @@ def compact(session: Session, admin: Admin, /, wait: bool, **options: Any) -> in
 
 
 @jobs.command("policy-replay")
-@click.option("--day", type=DAY, help="First UTC date to replay. Defaults to yesterday.")
-@click.option("--last-day", type=DAY, help="Last UTC date to replay. Defaults to --day.")
+@click.option("--day", type=DAY, help="First date to replay. Defaults to yesterday.")
+@click.option("--last-day", type=DAY, help="Last date to replay. Defaults to --day.")
 @click.option("--namespace", type=NAMESPACE, help="Limit the replay to one namespace.")
 @click.option(
     "--profile", "profiles", multiple=True, help="Built-in policy to compare. Repeatable. Defaults to all."

@@ -9,6 +9,7 @@ import pyarrow.parquet as pq
 import pytest
 from pyspark.sql import SparkSession
 
+from scalable.domain.jobs import history_zone
 from spark.batch.compact import compact
 from spark.history import SCHEMA, History, read_history, recorded_files
 from tests.system.spark.recorded import DAY, START_MS, minute, record
@@ -23,6 +24,15 @@ def test_days_are_utc_and_expire(session: SparkSession, tmp_path: Path) -> None:
     History(str(tmp_path)).append(session.createDataFrame(rows))
     assert {path.name for path in tmp_path.iterdir()} == {f"day={DAY - timedelta(days=1)}", f"day={DAY}"}
     assert pq.read_table(tmp_path / f"day={DAY}")["minute_ms"].to_pylist() == [START_MS]
+
+
+@pytest.mark.spark
+def test_days_follow_the_utc_offset(session: SparkSession, tmp_path: Path) -> None:
+    rows = pa.Table.from_pylist([minute(TOPIC, 0, number, 1.0) for number in (-331, -330, 0)], schema=SCHEMA)
+    zone = history_zone({"SCALABLE_UTC_OFFSET": "+05:30"})
+    History(str(tmp_path), zone=zone).append(session.createDataFrame(rows))
+    found = read_history(session, str(tmp_path), first=DAY, last=DAY).collect()
+    assert sorted(row["minute_ms"] for row in found) == [START_MS - 330 * 60_000, START_MS]
 
 
 UNREADABLE: Mapping[str, Callable[[bytes], bytes]] = {

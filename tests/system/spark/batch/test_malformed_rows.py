@@ -14,8 +14,8 @@ from tests.system.spark.recorded import DAY, START_MS, Row, minute, record
 pytestmark = pytest.mark.spark
 
 INVALID: dict[str, Row] = {
-    "the day before": {"minute_ms": START_MS - 60_000},
-    "the day after": {"minute_ms": START_MS + DAY_MS},
+    "the day before": {"minute_ms": START_MS - DAY_MS},
+    "the day after": {"minute_ms": START_MS + 2 * DAY_MS - 60_000},
     "far future": {"minute_ms": START_MS + 365_000 * DAY_MS},
     "far past": {"minute_ms": -(2**62)},
     "NaN rate": {"msg_rate_in": math.nan},
