@@ -3,6 +3,7 @@
 import os
 import signal
 import sys
+import threading
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Self
@@ -27,10 +28,13 @@ from launch.services import (
 )
 from launch.supervisor import Report, Supervisor
 from launch.tls import Tls
+from scalable.client import Admin
+from scalable.domain.errors import ScalableError
 from spark.env import WITHHELD
 from spark.master import DEFAULT_MASTER, UnusableMaster, check_master, is_local
 
 DEFAULT_PORT = 8080
+REPORT_SECONDS = 120.0
 SECRETS = {"SCALABLE_SECRET_KEY": "secret-key", "SCALABLE_TOKEN_SECRET": "token-secret"}
 """Maps each signing key setting to the file that stores its generated default."""
 FILE_SETTINGS = (
@@ -148,7 +152,9 @@ class Instance:
         return self._database_url
 
     def __enter__(self) -> Self:
-        self._supervisor = Supervisor(self._directory, report=self._report, echo=self._echo)
+        self._supervisor = Supervisor(
+            self._directory, report=self._report, echo=self._echo, on_restart=self._on_restart
+        )
         try:
             self._start()
         except BaseException:
@@ -159,6 +165,19 @@ class Instance:
     def __exit__(self, *_: object) -> None:
         self._stop()
         self._report("stopped")
+
+    def _on_restart(self, name: str, failure: str) -> None:
+        """Report the restart of an embedded server. The product's processes report their own."""
+        if name in ("postgres", "valkey", "pulsar") and self._services is not None:
+            threading.Thread(target=self._report_restart, args=[name, failure], daemon=True).start()
+
+    def _report_restart(self, name: str, failure: str) -> None:
+        services = self.running
+        try:
+            with Admin(services.urls, services.system_token, retry_timeout_seconds=REPORT_SECONDS) as admin:
+                admin.report_restart(name, name, error=failure)
+        except ScalableError as error:
+            self._report(f"could not add the restart of {name} to the cluster's health: {error}")
 
     def _stop(self) -> None:
         self._supervisor.stop()

@@ -110,7 +110,7 @@ def replicator_spec(*, environment: Mapping[str, str], name: str = "replicator")
     """Describe a replicator, which sends replicated topics to the peers."""
     return ProcessSpec(
         name=name,
-        argv=(sys.executable, "-m", "scalable", "replicate"),
+        argv=(sys.executable, "-m", "scalable", "replicate", "--name", name),
         environment={**SETTINGS, **environment},
     )
 

@@ -4,16 +4,23 @@ import queue
 import threading
 import time
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from launch.data_directory import DataDirectory
-from launch.processes.logs import PLANNED_RESTART, UNPLANNED_RESTART, RotatingLog
+from launch.processes.logs import (
+    MAX_ERROR_CHARACTERS,
+    PLANNED_RESTART,
+    UNPLANNED_RESTART,
+    RotatingLog,
+    find_errors,
+)
 from launch.processes.orphans import serialize_processes, stop_orphans
 from launch.processes.process import LaunchError, ManagedProcess, ProcessSpec, Watchdog
 
 FIRST_DELAY_SECONDS = 0.5
 MAX_DELAY_SECONDS = 30.0
 STEADY_SECONDS = 60.0
+SEARCHED_LINES = 500
 
 Report = Callable[[str], None]
 
@@ -43,6 +50,18 @@ class Supervised:
     backoff: Backoff = field(default_factory=Backoff)
     restart_at_monotonic: float | None = None
     is_exit_planned: bool = False
+    failure: str = ""
+
+
+def describe_failure(process: ManagedProcess) -> str:
+    """Describe how a process ended, with the last error that it logged."""
+    status = process.returncode or 0
+    ending = f"Exited with status {status}." if status >= 0 else f"Killed by signal {-status}."
+    process.drain_output()
+    own_lines = process.log.tail(SEARCHED_LINES).rpartition("supervisor: Restarting")[2].splitlines()
+    errors = list(find_errors(own_lines))
+    last = errors[-1][:MAX_ERROR_CHARACTERS].replace("\0", "") if errors else ""
+    return f"{ending} Last logged error: {last}" if last else ending
 
 
 class Supervisor:
@@ -52,7 +71,15 @@ class Supervisor:
     SIGKILL the directory stays locked until all children have exited.
     """
 
-    def __init__(self, directory: DataDirectory, *, report: Report, echo: bool = False) -> None:
+    def __init__(
+        self,
+        directory: DataDirectory,
+        *,
+        report: Report,
+        echo: bool = False,
+        on_restart: Callable[[str, str], None] = lambda name, failure: None,
+    ) -> None:
+        self._on_restart = on_restart
         self.directory = directory
         self._report = report
         self._echo = echo
@@ -152,6 +179,7 @@ class Supervisor:
                 delay = child.backoff.delay_seconds
                 child.restart_at_monotonic = now + delay
                 ended.kill_group()
+                child.failure = describe_failure(ended)
                 notice = PLANNED_RESTART if child.is_exit_planned else UNPLANNED_RESTART
                 ended.log.write_line(f"{notice} {ended.returncode}")
                 child.is_exit_planned = False
@@ -165,7 +193,9 @@ class Supervisor:
         for child in self._children:
             if child.restart_at_monotonic is not None and child.restart_at_monotonic <= now:
                 child.restart_at_monotonic = None
-                child.process = self._spawn(child.spec)
+                environment = {**child.spec.environment, "SCALABLE_PREVIOUS_FAILURE": child.failure}
+                child.process = self._spawn(replace(child.spec, environment=environment))
+                self._on_restart(child.spec.name, child.failure)
         self._save_processes()
 
     def stop(self) -> None:

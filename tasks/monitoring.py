@@ -8,15 +8,16 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from celery.signals import worker_ready, worker_shutdown
+from celery.signals import worker_ready, worker_shutdown, worker_shutting_down
 from django.db import Error, connection
 
-from scalable.services.cluster import heartbeats, schedules
+from scalable.services.cluster import heartbeats, processes, schedules
 from tasks.app import app
 
 logger = logging.getLogger(__name__)
 
 DEREGISTER_TIMEOUT_SECONDS = 2.0
+_asked_to_stop = threading.Event()
 _stopping = threading.Event()
 _deregistered = threading.Event()
 
@@ -72,6 +73,11 @@ def _start_heartbeats(sender: Any, **_: object) -> None:
     threading.Thread(target=_send_heartbeats, args=[sender.hostname], name="heartbeat", daemon=True).start()
 
 
+@worker_shutting_down.connect
+def _note_stop_signal(**_: object) -> None:
+    _asked_to_stop.set()  # A worker also shuts down after an error that it cannot recover from.
+
+
 @worker_shutdown.connect
 def _stop_heartbeats(**_: object) -> None:
     _stopping.set()
@@ -79,10 +85,16 @@ def _stop_heartbeats(**_: object) -> None:
 
 
 def _send_heartbeats(name: str) -> None:
+    is_start_recorded = False
     while not _stopping.is_set():
         with best_effort("record a heartbeat"):
+            if not is_start_recorded:
+                processes.record_start("worker", name)
+                is_start_recorded = True
             heartbeats.record("worker", name)
         _stopping.wait(heartbeats.INTERVAL_SECONDS)
     with best_effort("deregister the worker"):
         heartbeats.deregister("worker", name)
+        if _asked_to_stop.is_set():
+            processes.record_stop("worker", name)
     _deregistered.set()

@@ -91,6 +91,12 @@ groups:
         labels: {severity: info}
         annotations:
           summary: "{{ $labels.subscription }} of {{ $labels.topic }} has more consumers than segments to read"
+      - alert: ScalableProcessRestarted
+        expr: time() - max by (kind, name) (scalable_process_last_restart_timestamp_seconds) < 900
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The {{ $labels.kind }} process {{ $labels.name }} failed and was restarted"
       - alert: ScalablePulsarStorageDown
         expr: max(scalable_unhealthy_components{kind="pulsar"}) > 0
         for: 2m

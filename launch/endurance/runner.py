@@ -108,7 +108,10 @@ class Endurance:
         await east.enable_replication(TOPIC, self._west.name, both_ways=True)
         await east.grant_on_topic(TOPIC, ROLE, ["produce", "consume"])
         await self._write_token(ROLE)
-        for site in (self._east, self._west):  # The API does not allow changes to the load samples' namespace.
+        for site in (
+            self._east,
+            self._west,
+        ):  # The API does not allow changes to the load samples' namespace.
             async with await psycopg.AsyncConnection.connect(site.instance.database_url) as connection:
                 await connection.execute(
                     "UPDATE scalable_namespace SET retention_seconds = %s WHERE tenant = 'system'",

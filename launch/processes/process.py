@@ -222,8 +222,7 @@ class ManagedProcess:
         deadline = self.started_monotonic + spec.ready_timeout_seconds
         while spec.ready is not None and not spec.ready():
             if self.returncode is not None:
-                # Let the final output reach the log. A grandchild can keep the pipe open, so limit the wait.
-                self._threads[0].join(OUTPUT_DRAIN_SECONDS)
+                self.drain_output()
                 raise LaunchError(
                     f"{spec.name} exited with status {self.returncode} while starting", self._log_hint()
                 )
@@ -233,6 +232,10 @@ class ManagedProcess:
                 )
             time.sleep(READY_POLL_SECONDS)
         return time.monotonic() - self.started_monotonic
+
+    def drain_output(self) -> None:
+        """Let the final output reach the log. A grandchild can keep the pipe open, so the wait is limited."""
+        self._threads[0].join(OUTPUT_DRAIN_SECONDS)
 
     def _log_hint(self) -> str:
         return f"last lines of {self.log.path}:\n{self.log.tail()}"

@@ -8,7 +8,7 @@ from scalable.models.access import AccessStamp, Grant, ServiceToken, Tenant
 from scalable.models.attached import AttachedCluster, AttachedTopic
 from scalable.models.audit import AuditEvent, IdempotentRequest
 from scalable.models.autoscale import Decision, Evaluation, RetiredCount
-from scalable.models.cluster import Heartbeat, Schedule
+from scalable.models.cluster import Heartbeat, Process, Schedule
 from scalable.models.controller import ControllerLease, Node
 from scalable.models.jobs import SparkJob
 from scalable.models.load import LoadProgress, LoadRollup, LoadWatermark, PendingRollup, SegmentLoad
@@ -50,6 +50,7 @@ __all__ = [
     "OriginProgress",
     "Peer",
     "PendingRollup",
+    "Process",
     "PrunedSegment",
     "ReplicationGap",
     "ReplicationLink",

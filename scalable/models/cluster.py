@@ -1,4 +1,4 @@
-"""The state of Celery's processes and periodic tasks."""
+"""The state of processes and periodic tasks."""
 
 from django.db import models
 from django.db.models import F, Q
@@ -15,6 +15,31 @@ class Heartbeat(models.Model):
     class Meta:
         constraints = [
             models.CheckConstraint(condition=Q(kind__in=["worker", "beat"]), name="heartbeat_kind")
+        ]
+
+    def __str__(self) -> str:
+        return self.name
+
+
+class Process(models.Model):
+    """A process and its restarts. `is_running` stays set if the process fails."""
+
+    pk = models.CompositePrimaryKey("kind", "name")
+    kind = models.CharField(max_length=16)
+    name = models.TextField()
+    is_running = models.BooleanField(default=False)
+    started_at = models.DateTimeField()
+    restarts = models.PositiveBigIntegerField(default=0)
+    last_restart_at = models.DateTimeField(null=True)
+    last_error = models.TextField(default="", blank=True)
+
+    class Meta:
+        constraints = [
+            models.CheckConstraint(
+                condition=Q(restarts=0, last_restart_at=None)
+                | Q(restarts__gt=0, last_restart_at__isnull=False),
+                name="process_restarts",
+            )
         ]
 
     def __str__(self) -> str:

@@ -1,4 +1,4 @@
-"""Prometheus metrics for component health, the load pipeline and periodic tasks."""
+"""Prometheus metrics for component health, restarts, the load pipeline and periodic tasks."""
 
 from collections.abc import Iterator
 from typing import get_args
@@ -7,10 +7,13 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 
 from scalable.services.cluster import health, schedules
 
+MAX_LABEL_CHARACTERS = 200
+
 
 def cluster_metrics() -> Iterator[Metric]:
     checked = health.check_health()
     yield from _pipeline_metrics(checked)
+    yield from _restart_metrics(checked)
     kinds = [component.kind for component in checked.components if component.status != "healthy"]
     unhealthy = GaugeMetricFamily("scalable_unhealthy_components", "Unhealthy components.", labels=["kind"])
     for kind in get_args(health.Kind):
@@ -23,6 +26,22 @@ def cluster_metrics() -> Iterator[Metric]:
         failures.add_metric([task.name], task.failures)
         paused.add_metric([task.name], task.paused)
     yield from (unhealthy, failures, paused)
+
+
+def _restart_metrics(checked: health.Health) -> Iterator[Metric]:
+    count = CounterMetricFamily(
+        "scalable_process_restarts", "Restarts of a process after a failure.", labels=["kind", "name"]
+    )
+    last = GaugeMetricFamily(
+        "scalable_process_last_restart_timestamp_seconds",
+        "Time and cause of a process's last restart.",
+        labels=["kind", "name", "error"],
+    )
+    for process in checked.restarts:
+        count.add_metric([process.kind, process.name], process.count)
+        error = process.last_error[:MAX_LABEL_CHARACTERS]
+        last.add_metric([process.kind, process.name, error], process.last_restart_at_ms / 1000)
+    yield from (count, last)
 
 
 def _pipeline_metrics(checked: health.Health) -> Iterator[Metric]:

@@ -23,6 +23,7 @@ from scalable.node.sampling.publisher import SamplePublisher
 from scalable.node.sampling.sampler import FINISH_SECONDS, sampler
 from scalable.node.tail_cache import tail_cache
 from scalable.services import timelines
+from scalable.services.cluster import processes
 from scalable.services.controller import sessions as controller
 from scalable.services.subscriptions import balance, reconcile
 from scalable.storage.pulsar.session import close_session
@@ -93,6 +94,7 @@ class Node:
         self._executor = ServiceExecutor(threads=settings.SCALABLE_EXECUTOR_THREADS)
         self.timeline = await self._executor.call(current_timeline, refresh=True)
         await self.call(controller.register_node, node_id=self.id, url=self.url)
+        await self.call(processes.record_start, "node", self.url)
         self._heartbeat_at, self._not_ready_reason = time.monotonic(), None
         if settings.SCALABLE_TOPICS_ENABLED:
             self._sample_publisher = SamplePublisher(node_id=str(self.id))
@@ -159,6 +161,7 @@ class Node:
 
     async def _deregister(self, executor: ServiceExecutor) -> None:
         try:
+            await executor.call(processes.record_stop, "node", self.url)
             if self._sample_publisher is not None:
                 await sampler.finish(self._sample_publisher, executor.call)
                 await asyncio.wait_for(sampler.traffic.report(executor.call), FINISH_SECONDS)

@@ -22,6 +22,7 @@ from scalable.metadata.replication.leases import Lease
 from scalable.metadata.subscriptions import progress
 from scalable.node.executor import drop
 from scalable.replicator.link import LinkReplicator
+from scalable.services.cluster import processes
 from scalable.storage.registry import get_storage
 
 logger = logging.getLogger(__name__)
@@ -34,7 +35,9 @@ STEPS_PER_PEER = 8
 class Replicator:
     """Runs each step of a link on its own thread. All other state belongs to the thread that calls `run`."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, process_name: str = "") -> None:
+        self._process_name = process_name or socket.gethostname()
+        self._is_start_recorded = False
         self._name = f"{socket.gethostname()}-{os.getpid()}-{secrets.token_hex(3)}"
         self._links: dict[Lease, LinkReplicator] = {}
         self._due_at: dict[Lease, float] = {}
@@ -68,15 +71,19 @@ class Replicator:
             self._running[link.lease.peer] -= 1
             if self._links.get(link.lease) is link:
                 self._due_at[link.lease] = time.monotonic() + delay_seconds
-        if self._links and not self._is_failing:
+        if self._is_start_recorded and not self._is_failing:
             with suppress(DatabaseError):
                 leases.release(self._name)
+                processes.record_stop("replicator", self._process_name)
 
     def _poll(self) -> None:
         """Update the leases, and wake the links that have new work."""
         if not settings.SCALABLE_TOPICS_ENABLED:
             return
         try:
+            if not self._is_start_recorded:
+                processes.record_start("replicator", self._process_name)
+                self._is_start_recorded = True
             owned = leases.acquire(self._name, lease_seconds=settings.SCALABLE_REPLICATION_LEASE_SECONDS)
             busy = find_busy(owned) if owned else set()
         except DatabaseError as error:

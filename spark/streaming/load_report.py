@@ -43,6 +43,7 @@ HEAD_START_SECONDS = 60.0
 """How long the minutes query waits for the first rates, so that its start-up does not delay them."""
 POLL_SECONDS = 0.5
 STOP_TIMEOUT_SECONDS = 3.0
+MAX_ERROR_CHARACTERS = 1_000
 _UNUSABLE_CHECKPOINT = (DatabaseRolledBack.__name__, TopicChanged.__name__, "CANNOT_LOAD_STATE_STORE")
 """These errors come from other processes, so only their text is available."""
 
@@ -145,6 +146,7 @@ def run(options: ReportOptions) -> int:
     options.directory.mkdir(parents=True, exist_ok=True)
     with _locked(options.directory / "lock"):
         _server(options).admin.get_positions(options.topic)  # Check the URL and token before starting a JVM.
+        failure_file = _track_failures(options)
         session = make_session(
             name="scalable-topics load report",
             master=options.master,
@@ -152,12 +154,29 @@ def run(options: ReportOptions) -> int:
             configuration=options.session_settings,
         )
         try:
-            status = run_queries(session, options, stop)
+            try:
+                status = run_queries(session, options, stop)
+            finally:
+                if stop.is_set():
+                    failure_file.unlink(missing_ok=True)
         except (Py4JError, ConnectionError) as error:
             logger.error("The load reporter's JVM failed or was killed: %s", summarize_error(error))
             _exit_now(1)
         _shut_down(session, status)
         return status
+
+
+def _track_failures(options: ReportOptions) -> Path:
+    """Report a restart if the last run failed. Return this run's error file, which a clean stop deletes."""
+    path = options.directory / "failure"
+    error = os.environ.get("SCALABLE_PREVIOUS_FAILURE", "")
+    if error or path.exists():
+        error = error or path.read_text(errors="replace").strip()[-MAX_ERROR_CHARACTERS:]
+        _server(options).admin.report_restart("spark", options.reporter, error=error)
+    handler = logging.FileHandler(path, mode="w")
+    handler.setLevel(logging.ERROR)
+    logger.addHandler(handler)
+    return path
 
 
 def _shut_down(session: SparkSession, status: int) -> None:

@@ -47,7 +47,7 @@ TENANT = "admin/v2/tenants/<str:tenant>"
 NAMESPACE = "admin/v2/namespaces/<str:tenant>/<str:namespace>"
 TRANSACTIONS = "admin/v2/transactions"
 TRANSACTION = f"{TRANSACTIONS}/<str:transaction_id>"
-HEALTH = "admin/v2/scalable-cluster/health"
+CLUSTER = "admin/v2/scalable-cluster"
 SCHEDULE = "admin/v2/schedules/<str:schedule>"
 ATTACHMENTS = "admin/v2/scalable-attachments"
 LOAD = "admin/v2/scalable-load"
@@ -280,7 +280,8 @@ urlpatterns: list[URLPattern] = [
     path("admin/v2/tokens/<str:token_id>", access.TokenView.as_view(), name="token"),
     path("admin/v2/audit", audit.AuditView.as_view(), name="audit"),
     # Cluster
-    path(HEALTH, cluster.HealthView.as_view(), name="health"),
+    path(f"{CLUSTER}/health", cluster.HealthView.as_view(), name="health"),
+    path(f"{CLUSTER}/restarts", cluster.RestartsView.as_view(), name="restarts"),
     path("admin/v2/schedules", cluster.SchedulesView.as_view(), name="schedules"),
     path(f"{SCHEDULE}/pause", cluster.PauseScheduleView.as_view(), name="pause-schedule"),
     path(f"{SCHEDULE}/resume", cluster.ResumeScheduleView.as_view(), name="resume-schedule"),
@@ -310,7 +311,7 @@ urlpatterns: list[URLPattern] = [
 def is_topic_route(entry: URLPattern) -> bool:
     """Return whether SCALABLE_TOPICS_ENABLED=false disables this route."""
     route = str(entry.pattern)
-    has_topic_prefix = route != HEALTH and route.startswith(
+    has_topic_prefix = not route.startswith(CLUSTER) and route.startswith(
         (TOPICS, SUMMARIES, LOAD, TRANSACTIONS, "admin/v2/segments")
     )
     return (

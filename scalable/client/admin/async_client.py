@@ -192,6 +192,7 @@ class AsyncAdmin:
     set_attachment_mode = _to_async(Admin.set_attachment_mode)
     list_audit_events = _to_async(Admin.list_audit_events)
     get_health = _to_async(Admin.get_health)
+    report_restart = _to_async(Admin.report_restart)
     list_schedules = _to_async(Admin.list_schedules)
     pause_schedule = _to_async(Admin.pause_schedule)
     resume_schedule = _to_async(Admin.resume_schedule)

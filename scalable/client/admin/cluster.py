@@ -19,6 +19,19 @@ class ClusterAdmin(RestClient):
         """
         return self._result(results.Health, "GET", "/admin/v2/scalable-cluster/health")
 
+    def report_restart(self, kind: str, name: str, *, error: str = "") -> None:
+        """Count a restart in the cluster's health. Requires the system role.
+
+        Nodes, workers, beat, replicators and the load reporter count their own restarts.
+
+        Args:
+            kind: The kind of process, such as `postgres` or `valkey`.
+            name: The name under which the process is listed.
+            error: The cause of the failure, if it is known.
+        """
+        body = {"kind": kind, "name": name, "error": error}
+        self._call("POST", "/admin/v2/scalable-cluster/restarts", json=body)
+
     def list_schedules(self) -> list[results.Schedule]:
         """Return the periodic tasks, ordered by name. Requires a superuser."""
         return page_items(self._json("GET", SCHEDULE_ROOT), "schedules")

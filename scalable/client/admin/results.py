@@ -1070,6 +1070,16 @@ class PipelineQuery(TypedDict):
     missing: int
 
 
+class Restarts(TypedDict):
+    """How often a process was restarted after a failure, and what is known about the last one."""
+
+    kind: Literal["node", "worker", "beat", "replicator", "spark", "postgres", "valkey", "pulsar"]
+    name: str
+    count: int
+    lastRestartAtMs: int
+    lastError: str
+
+
 class Health(TypedDict):
     """The cluster's health. Only superusers and the system role receive the details."""
 
@@ -1078,6 +1088,7 @@ class Health(TypedDict):
     components: list[Component]
     disk: Disk | None
     pipeline: list[PipelineQuery]
+    restarts: list[Restarts]
 
 
 class Schedule(TypedDict):

@@ -13,9 +13,11 @@ from redis.retry import Retry
 from scalable.domain.disk import DiskSpace
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.cluster import heartbeats, schedules
+from scalable.metadata.cluster.processes import Restarts
 from scalable.metadata.cluster.schedules import ScheduleRecord
 from scalable.metadata.load.progress import QueryProgress, read_queries
 from scalable.services import pulsar_storage
+from scalable.services.cluster import processes
 from scalable.services.cluster.heartbeats import TIMEOUT_MS
 from scalable.services.controller import nodes
 from scalable.storage.postgres import disk
@@ -63,6 +65,7 @@ class Health:
     autoscaler_last_run_ms: int | None
     disk: DiskSpace | None
     pipeline: list[QueryProgress]
+    restarts: list[Restarts]
 
     @property
     def is_healthy(self) -> bool:
@@ -97,7 +100,11 @@ def check_health() -> Health:
     if space is not None and not space.available_bytes():
         components.append(Component("disk", "Disk", "full", now_ms, OUTAGES["disk"]))
     return Health(
-        components, autoscale.last_run_at_ms if autoscale else None, space, read_queries(now_ms=now_ms)
+        components,
+        autoscale.last_run_at_ms if autoscale else None,
+        space,
+        read_queries(now_ms=now_ms),
+        processes.list_restarts(),
     )
 
 

@@ -23,6 +23,7 @@ WITHOUT_COMMAND = {
     "hold_checkpoint",
     # Internal APIs for the system role.
     "report_loads",
+    "report_restart",
     "report_load_progress",
     "report_load_history",
     "ensure_segment",

@@ -183,6 +183,7 @@ CALLS: dict[str, Call] = {
     "listNodes": lambda admin: admin.list_nodes(),
     "listLedTopics": lambda admin: admin.list_led_topics(NODE),
     "getHealth": lambda admin: admin.get_health(),
+    "reportRestart": lambda admin: admin.report_restart("valkey", "valkey"),
     "listSchedules": lambda admin: admin.list_schedules(),
     "pauseSchedule": lambda admin: admin.pause_schedule("autoscale-tick"),
     "resumeSchedule": lambda admin: admin.resume_schedule("autoscale-tick"),

@@ -73,6 +73,11 @@ async def test_see_autoscale_schedule_and_stalled_components(
     await console.refresh()
     await expect(page.locator("#health")).to_contain_text("All services healthy")
     await expect(page.locator("#pipeline td.numeric")).to_have_text(["–", "420 ms", "0", "1,200", "0", "3"])
+    restart = {"kind": "replicator", "name": "replicator-1", "error": HOSTILE}
+    console.call("POST", "scalable-cluster/restarts", restart, role="system")
+    await console.refresh()
+    await expect(page.locator("#summary")).to_contain_text("replicator-1 failed and was restarted")
+    await expect(page.locator("#restarts tbody tr")).to_contain_text(HOSTILE)
     try:
         for process in celery:
             process.send_signal(signal.SIGSTOP)

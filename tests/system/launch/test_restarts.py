@@ -50,6 +50,13 @@ def read_admin_token(data: Path) -> str:
     return (data / "admin-token").read_text().strip()
 
 
+def count_restarts(urls: list[str], token: str) -> dict[str, int]:
+    with Admin(urls, token) as admin:
+        restarts = admin.get_health()["restarts"]
+    assert all(process["lastError"].startswith("Killed by signal 9.") for process in restarts)
+    return {process["name"]: process["count"] for process in restarts}
+
+
 def kill_and_wait(instance: Launched, *words: str) -> None:
     before = instance.child(*words)
     kill_hard(before.pid)
@@ -57,7 +64,7 @@ def kill_and_wait(instance: Launched, *words: str) -> None:
 
 
 def test_rolling_and_full_restarts_lose_no_messages(launched: Launched) -> None:
-    launched.start("--nodes", "2")
+    launched.start("--nodes", "2", with_replicator=True)
     urls, token = launched.urls, read_admin_token(launched.data)
     with Admin(urls, token) as admin:
         admin.create_topic(TOPIC, initial_segments=2)
@@ -68,14 +75,18 @@ def test_rolling_and_full_restarts_lose_no_messages(launched: Launched) -> None:
         *(("uvicorn", port) for port in ports),
         ("celery", "worker"),
         ("celery", "beat"),
+        ("scalable", "replicate"),
         ("valkey",),
         ("postgres", "-D"),
     ):
         kill_and_wait(launched, *words)
         sender.wait_for_progress()
+    killed = dict.fromkeys((*urls, "worker@127.0.0.1", "beat", "replicator", "valkey", "postgres"), 1)
+    wait_until(lambda: count_restarts(urls, token) == killed, seconds=120)
     assert launched.signal(signal.SIGTERM) == 0
     launched.start("--nodes", "2")
     sender.wait_for_progress()
+    assert count_restarts(urls, token) == killed, "a clean stop is not a failure"
     launched.signal(signal.SIGKILL)
     launched.start("--nodes", "2")
     assert launched.urls == urls

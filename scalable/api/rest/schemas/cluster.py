@@ -9,7 +9,9 @@ from scalable.api.core.parsing import Body
 from scalable.api.rest.schemas.common import Page
 from scalable.domain.disk import DiskSpace
 from scalable.metadata.cluster.schedules import ScheduleRecord
+from scalable.services.cluster import processes
 from scalable.services.cluster.health import Health, Kind, Status
+from scalable.wire.loads import Name
 
 
 class ComponentBody(Body):
@@ -47,6 +49,24 @@ class PipelineQueryBody(Body):
     missing: int
 
 
+class RestartsBody(Body):
+    """How often a process was restarted after a failure, and what is known about the last one."""
+
+    kind: processes.Kind
+    name: str
+    count: int
+    last_restart_at_ms: int
+    last_error: str
+
+
+class RestartReport(Body):
+    """A restart of a process that has no access to the database. `error` is the cause, if it is known."""
+
+    kind: processes.Kind
+    name: Name
+    error: str = ""
+
+
 class HealthBody(Body):
     """The cluster's health. Only superusers and the system role receive the details."""
 
@@ -55,6 +75,7 @@ class HealthBody(Body):
     components: list[ComponentBody]
     disk: DiskBody | None
     pipeline: list[PipelineQueryBody]
+    restarts: list[RestartsBody]
 
 
 class ScheduleBody(Body):
@@ -88,6 +109,7 @@ def serialize_health(health: Health, *, detailed: bool) -> Any:
         components=[ComponentBody(**asdict(component)) for component in health.components if detailed],
         disk=_disk_body(health.disk) if detailed and health.disk else None,
         pipeline=[PipelineQueryBody(**asdict(query)) for query in health.pipeline if detailed],
+        restarts=[RestartsBody(**asdict(process)) for process in health.restarts if detailed],
     )
     return msgspec.to_builtins(body)
 

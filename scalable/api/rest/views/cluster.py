@@ -5,13 +5,19 @@ from rest_framework.response import Response
 
 from scalable.api.core.authentication import get_actor, get_subject
 from scalable.api.core.endpoint import Endpoint
-from scalable.api.rest.schemas.cluster import HealthBody, SchedulePage, serialize_health, serialize_schedule
+from scalable.api.rest.schemas.cluster import (
+    HealthBody,
+    RestartReport,
+    SchedulePage,
+    serialize_health,
+    serialize_schedule,
+)
 from scalable.api.rest.schemas.common import PageQuery
-from scalable.api.rest.views.base import EndpointView
+from scalable.api.rest.views.base import EndpointView, parse_body
 from scalable.domain.access import Permission
 from scalable.domain.errors import ScheduleNotFound
 from scalable.services.access import authorization
-from scalable.services.cluster import health, schedules
+from scalable.services.cluster import health, processes, schedules
 
 
 class HealthView(EndpointView):
@@ -28,6 +34,25 @@ class HealthView(EndpointView):
     def get(self, request: Request) -> Response:
         detailed = authorization.has_permission(subject=get_subject(request), permission=Permission.OBSERVE)
         return Response(serialize_health(health.check_health(), detailed=detailed))
+
+
+class RestartsView(EndpointView):
+    tag = "Nodes"
+    endpoints = {
+        "POST": Endpoint(
+            operation_id="reportRestart",
+            summary="Report that a process was restarted after a failure",
+            permission=Permission.SYSTEM,
+            from_pipeline=True,
+            body=RestartReport,
+            responses={204: None},
+        ),
+    }
+
+    def post(self, request: Request) -> Response:
+        report = parse_body(request, RestartReport)
+        processes.record_restart(report.kind, report.name, error=report.error)
+        return Response(status=204)
 
 
 class SchedulesView(EndpointView):

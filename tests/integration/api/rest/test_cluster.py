@@ -10,10 +10,10 @@ from django.test import override_settings
 from scalable.domain.disk import DiskSpace
 from scalable.metadata.clock import database_now
 from scalable.metadata.cluster.schedules import ScheduleEntry
-from scalable.models import AuditEvent, Heartbeat, LoadWatermark, Schedule
+from scalable.models import AuditEvent, Heartbeat, LoadWatermark, Process, Schedule
 from scalable.node.health_metrics import cluster_metrics
 from scalable.services.autoscale import evaluate
-from scalable.services.cluster import heartbeats, schedules
+from scalable.services.cluster import heartbeats, processes, schedules
 from scalable.storage.postgres import disk
 from tasks import jobs
 from tests.support.rest.client import Rest
@@ -55,6 +55,44 @@ def test_silent_components_are_stalled_after_25_seconds(rest: Rest) -> None:
     assert statuses(rest)["spark"] == "stalled"
 
 
+def restarts(rest: Rest) -> list[tuple[str, int, str]]:
+    return [(each["name"], each["count"], each["lastError"]) for each in rest.json(HEALTH)["restarts"]]
+
+
+def test_only_a_start_after_a_failure_is_a_restart(rest: Rest) -> None:
+    processes.record_start("worker", "one")
+    processes.record_start("worker", "two")
+    processes.record_stop("worker", "one")
+    processes.record_start("worker", "one")
+    assert restarts(rest) == []
+    processes.record_start("worker", "one")
+    assert restarts(rest) == [("one", 1, processes.UNKNOWN_ERROR)]
+    with override_settings(SCALABLE_PREVIOUS_FAILURE="Killed by signal 9."):
+        processes.record_start("worker", "one")
+    assert restarts(rest) == [("one", 2, "Killed by signal 9.")]
+    exported = {
+        (sample.name, *sample.labels.values()): sample.value
+        for metric in cluster_metrics()
+        for sample in metric.samples
+    }
+    assert exported["scalable_process_restarts_total", "worker", "one"] == 2
+    assert exported["scalable_process_last_restart_timestamp_seconds", "worker", "one", "Killed by signal 9."]
+
+
+def test_reported_restarts_are_private_and_bounded(rest: Rest, monkeypatch: pytest.MonkeyPatch) -> None:
+    def report(role: str, name: str) -> int:
+        body = {"kind": "spark", "name": name, "error": "x" * 5_000}
+        return Rest(role).call("POST", "/admin/v2/scalable-cluster/restarts", body).status_code
+
+    monkeypatch.setattr(processes, "MAX_PROCESSES", 2)
+    assert [report("system", name) for name in "abc"] == [204] * 3
+    assert report("vera", "d") == 403
+    assert restarts(rest) == [(name, 1, "x" * processes.MAX_ERROR_CHARACTERS) for name in "cb"]
+    assert restarts(Rest("vera")) == []
+    Process.objects.update(last_restart_at=database_now() - timedelta(days=8))
+    assert restarts(rest) == []
+
+
 def test_pipeline_progress_counts_each_batch_once(rest: Rest) -> None:
     def post(query: str, query_id: str, batch_id: int, watermark_ms: int) -> None:
         batch = {"query": query, "queryId": query_id, "batchId": batch_id, "watermarkMs": watermark_ms}
@@ -91,6 +129,7 @@ def test_ordinary_users_see_only_a_summary_of_outages(rest: Rest, monkeypatch: p
         "components": [],
         "disk": None,
         "pipeline": [],
+        "restarts": [],
     }
 
 

@@ -1,4 +1,4 @@
-/** The cluster page: component health, the load pipeline, the database's disk, and nodes with the topics that they lead. */
+/** The cluster page: component health, restarts, the load pipeline, the database's disk, and nodes with the topics that they lead. */
 
 import {
   api, badge, banner, button, byId, emptyState, equivalents, facts, format, h, kpi, localTable, openDialog, pageUrl, params, pill, poll,
@@ -13,14 +13,17 @@ const KINDS = {
   node: { icon: "server", label: "Web node" },
   worker: { icon: "cog", label: "Celery worker" },
   beat: { icon: "calendar-clock", label: "Celery scheduler" },
+  replicator: { icon: "globe", label: "Replicator" },
   spark: { icon: "activity", label: "Load reporter" },
   autoscaler: { icon: "gauge", label: "Periodic task" },
   task: { icon: "timer", label: "Periodic task" },
   disk: { icon: "hard-drive", label: "Database volume" },
 };
 
+const RECENT_RESTART_MS = 3_600_000;
+
 const isHealthy = (component) => component.status === "healthy";
-const tone = (status) => ({ healthy: "success", paused: "warning" })[status] ?? "danger";
+const tone = (status) => ({ healthy: "success", paused: "warning", restarted: "warning" })[status] ?? "danger";
 const statusPill = (status) => pill(status[0].toUpperCase() + status.slice(1), tone(status));
 
 function componentName({ kind, name, status }) {
@@ -29,7 +32,11 @@ function componentName({ kind, name, status }) {
     h("div", {}, h("b", {}, name), h("p", { class: "muted small" }, KINDS[kind].label)));
 }
 
-function diagnosis([first, ...others]) {
+function diagnosis([first, ...others], [restarted]) {
+  if (!first && restarted && Date.now() - restarted.lastRestartAtMs < RECENT_RESTART_MS) {
+    const title = `All services are running, but ${restarted.name} failed and was restarted ${format.relative(restarted.lastRestartAtMs)}.`;
+    return banner({ tone: "warning", title, text: restarted.lastError });
+  }
   if (!first) return banner({ tone: "success", title: "All services are healthy." });
   const subject = { node: `Node ${first.name}`, worker: "A Celery worker", beat: "Celery beat" }[first.kind] ?? first.name;
   const more = others.length ? `, and ${format.count(others.length, "other component needs", "other components need")} attention` : "";
@@ -77,6 +84,19 @@ const componentTable = localTable(byId("components"), {
   empty: () => emptyState({ icon: "lock", title: "Only superusers can see the components" }),
 });
 
+const restartTable = localTable(byId("restarts"), {
+  label: "Restarts",
+  prefix: "restarts-",
+  key: ({ kind, name }) => `${kind}:${name}`,
+  columns: [
+    { label: "Process", cell: (process) => componentName({ ...process, status: "restarted" }) },
+    { label: "Restarts", numeric: true, cell: ({ count }) => format.number(count) },
+    { label: "Last restart", cell: ({ lastRestartAtMs }) => timestamp(lastRestartAtMs) },
+    { label: "Last error", cell: ({ lastError }) => h("p", { class: "muted", style: { "min-width": "240px", "overflow-wrap": "anywhere" } }, lastError) },
+  ],
+  empty: () => emptyState({ title: "No restarts" }),
+});
+
 const QUERIES = { rates: "Segment rates", minutes: "Load history" };
 const SKIPPED = { malformed: "Malformed", late: "Late", future: "Future-dated", missing: "Lost in gaps" };
 
@@ -99,7 +119,10 @@ poll({
   load: loadHealth,
   show(health) {
     const problems = health.components.filter((component) => !isHealthy(component));
-    render(byId("summary"), diagnosis(problems), tiles(health));
+    const restarts = health.restarts ?? [];
+    render(byId("summary"), diagnosis(problems, restarts), tiles(health));
+    byId("restarts-card").hidden = !restarts.length;
+    restartTable.update(restarts);
     render(byId("disk"), diskState(health.disk));
     pipelineTable.update(health.pipeline ?? []);
     componentTable.update([...problems, ...health.components.filter(isHealthy)]);
