@@ -61,6 +61,7 @@ class Plan:
         return {
             UTC_OFFSET: f"{'-' if minutes < 0 else '+'}{hours:02}:{rest:02}",
             "SCALABLE_RETENTION_SECONDS": str(RETENTION_SECONDS),
+            "SCALABLE_AUTOSCALE_TICK_SECONDS": "5",
             "SCALABLE_RETENTION_SWEEP_SECONDS": "10",
             "SCALABLE_UNNAMED_PRODUCER_EXPIRY_SECONDS": "120",
             "SCALABLE_TAIL_CACHE_BYTES": str(2**20),

@@ -29,7 +29,7 @@ STREAM, QUEUE, PEER = "stream", "queue", "peer"
 EVENTS = 50_000
 """The run repeats this many flights."""
 MAX_WAITING = 100_000
-PACE_SECONDS = 0.5
+PACE_SECONDS = 1.0
 SAMPLE_SECONDS = 7.0
 """Shares no factor with the periods of the tasks, so that samples fall on every phase of them."""
 PROGRESS_SECONDS = 30.0
@@ -92,6 +92,7 @@ class Endurance:
             self._consume(AsyncStreamConsumer(self._west.url, TOPIC, PEER, self._west.token), PEER),
             self._rotate_tokens(),
             self._request_slow_tasks(),
+            self._shorten_sample_retention(),
             self._observe(),
         ]
         await run_beside(self._produce_and_drain(events), background)
@@ -108,10 +109,11 @@ class Endurance:
         await east.enable_replication(TOPIC, self._west.name, both_ways=True)
         await east.grant_on_topic(TOPIC, ROLE, ["produce", "consume"])
         await self._write_token(ROLE)
-        for site in (
-            self._east,
-            self._west,
-        ):  # The API does not allow changes to the load samples' namespace.
+
+    async def _shorten_sample_retention(self) -> None:
+        """Keep load samples as briefly as messages. The API cannot change the system's namespace."""
+        await asyncio.sleep(self._plan.midnight_at - time.time())  # Spark needs the first day's samples.
+        for site in (self._east, self._west):
             async with await psycopg.AsyncConnection.connect(site.instance.database_url) as connection:
                 await connection.execute(
                     "UPDATE scalable_namespace SET retention_seconds = %s WHERE tenant = 'system'",

@@ -10,6 +10,7 @@ from functools import partial
 
 from launch.geo.sites import Outcome, Site, run_scenario
 from launch.geo.workload import Workload, run_beside
+from launch.processes.logs import KILLED_CLIENT, PAUSED_CLIENT
 from launch.soak import DEFAULT_MINUTES
 from launch.soak.plan import MAX_ACTIVE_SEGMENTS, TOPIC
 from launch.supervisor import Report
@@ -42,6 +43,7 @@ def run(options: argparse.Namespace, report: Report) -> int:
         as_json=options.json,
         keep=options.keep,
         east_options={"with_pulsar": options.pulsar},
+        expected_errors=(KILLED_CLIENT, PAUSED_CLIENT),
         replicators=2,
         settings=SETTINGS,
     )

@@ -32,6 +32,19 @@ _ROUTINE = (
     r"ERROR:  canceling autovacuum task",
 )
 """PostgreSQL logs these as errors, although nothing has failed."""
+DATABASE_OUTAGE = (
+    r"terminating connection (due to|because of) "
+    r"|the database system is (shutting down|in recovery mode|not yet accepting)"
+    r"|server closed the connection unexpectedly|the connection is (closed|lost)|connection failed: "
+    r"|couldn't get a connection after"
+)
+"""Matches the errors that follow when PostgreSQL is killed or ends a session."""
+VALKEY_OUTAGE = (
+    r"(redis|kombu)\.exceptions\.(Connection|BusyLoading|Operational)Error|Cannot connect to redis://"
+)
+KILLED_CLIENT = r"FATAL:  connection to client lost"
+PAUSED_CLIENT = r"canceling statement due to lock timeout|due to idle-in-transaction timeout"
+"""Matches the errors that follow when a process is paused while it holds a lock."""
 _TRACEBACK = "Traceback (most recent call last):"
 
 
@@ -95,26 +108,21 @@ class RotatingLog:
 
 
 def find_errors(lines: Iterable[str]) -> Iterator[str]:
-    """Yield each error record and uncaught exception as one line, which ends with the exception if any.
-
-    A traceback directly below a warning belongs to that warning.
-    """
-    error, in_traceback, follows_level = "", False, False
+    """Yield each error record and uncaught exception as one line, without its stack frames."""
+    error, has_record = "", False
     for line in (_PREFIX.sub("", each.rstrip(), count=1) for each in lines):
-        level = _LEVEL.match(line)
-        is_chained = not line or line.startswith(("During handling of", "The above exception"))
-        if level or _UNCAUGHT.match(line) or (line == _TRACEBACK and not follows_level):
-            if error:
-                yield error
-            error = "" if level and level[1] not in _ERROR_LEVELS else line
-            in_traceback, follows_level = line == _TRACEBACK, True
-        elif line == _TRACEBACK:
-            in_traceback = True
-        elif in_traceback and not line.startswith(" "):
-            error = error and f"{error} | {line}"
-            in_traceback = follows_level = False
-        elif is_chained:
-            follows_level = True
+        if level := _LEVEL.match(line):
+            # A warning or an error owns the traceback below it.
+            is_error, has_record = level[1] in _ERROR_LEVELS, level[1] not in ("DEBUG", "INFO")
+        elif _UNCAUGHT.match(line) or (line == _TRACEBACK and not has_record):
+            is_error = has_record = True
+        else:
+            if error and line[:1].strip() and line != _TRACEBACK:
+                error = f"{error} | {line}"[:MAX_LINE_BYTES]
+            continue
+        if error:
+            yield error
+        error = line if is_error else ""
     if error:
         yield error
 
@@ -145,6 +153,9 @@ class LogCheck:
         offsets = {}
         for path, status in self._files():
             offset = self._offsets.get(status.st_ino, 0)
+            offsets[status.st_ino] = offset
+            if offset == status.st_size:
+                continue
             with suppress(FileNotFoundError), path.open("rb") as file:
                 file.seek(offset if offset <= status.st_size else 0)
                 for error in find_errors(line.decode(errors="replace") for line in file):

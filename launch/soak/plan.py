@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 from enum import StrEnum
 
+from launch.processes.logs import DATABASE_OUTAGE, KILLED_CLIENT, PAUSED_CLIENT, VALKEY_OUTAGE
 from scalable.domain.names import TopicName
 
 TOPIC = TopicName("public", "default", "soak")
@@ -21,7 +22,7 @@ TRANSACTION_TIMEOUT_SECONDS = 5.0
 MAX_POLL_INTERVAL_SECONDS = 4.0
 FENCING_SECONDS = 45.0
 """The time by which a replaced or hung consumer must have lost its work. It allows for concurrent outages."""
-EXPECTED_ERRORS = ()
+EXPECTED_ERRORS = (DATABASE_OUTAGE, VALKEY_OUTAGE, KILLED_CLIENT, PAUSED_CLIENT)
 SETTINGS = {
     "SCALABLE_SESSION_GRACE_SECONDS": "6",
     "SCALABLE_PULSAR_BACKUP_WINDOW_SECONDS": "0",

@@ -172,7 +172,10 @@ class ControllerSocket(TopicSocket):
         if previous is not None:
             previous.fail(SessionSuperseded(consumer=self.consumer))
         self.spawn(self._follow_assignment(led, subscription))
-        self.spawn(self.run_unless_deleted(self._remove_when_stalled(led, subscription)))
+        self.spawn(self._watch_progress(led, subscription))
+
+    async def _watch_progress(self, led: LedTopic, subscription: SubscriptionRecord) -> None:
+        await self.run_unless_deleted(self._remove_when_stalled(led, subscription))
 
     async def _remove_when_stalled(self, led: LedTopic, subscription: SubscriptionRecord) -> None:
         with suppress(TimeoutError):

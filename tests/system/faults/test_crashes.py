@@ -23,6 +23,7 @@ from tests.system.faults.waiting import until
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.slow, pytest.mark.essential]
 
 
+@pytest.mark.expected_errors(r"signal 9 \(SIGKILL\)")
 def test_operation_resumes_after_kill_at_any_point(workers: Workers, broker: redis.Redis) -> None:
     workers.prefork(children=3, SCALABLE_OPERATION_LEASE_SECONDS="600")
     points = product(OperationKind, PHASES, ProbePoint)

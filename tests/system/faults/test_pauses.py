@@ -10,6 +10,7 @@ from itertools import product
 import pytest
 import redis
 
+from launch.processes.logs import DATABASE_OUTAGE, PAUSED_CLIENT
 from scalable.domain.topics.operations import OperationKind
 from scalable.metadata.topics.operations import read
 from scalable.services.operations import recovery
@@ -36,6 +37,7 @@ def resume_on_exit(events: list[Event]) -> Iterator[None]:
 
 
 @pytest.mark.parametrize("kind", [OperationKind.SPLIT, OperationKind.MERGE])
+@pytest.mark.expected_errors(PAUSED_CLIENT, DATABASE_OUTAGE)
 def test_worker_paused_past_its_lease_changes_nothing(
     workers: Workers, broker: redis.Redis, kind: OperationKind
 ) -> None:

@@ -20,6 +20,7 @@ import pytest
 from launch import commands
 from launch.embedded import remove_postgres
 from launch.ports import HOST, PortReservations, is_free
+from launch.processes.logs import DATABASE_OUTAGE, KILLED_CLIENT, UNPLANNED_RESTART, VALKEY_OUTAGE
 from launch.processes.process import ROOT
 from scalable.client import Admin
 from tests.system.launch.children import MARK, kill_hard, marked, user_environment, wait_until
@@ -181,6 +182,7 @@ def test_restart_after_supervisor_and_watchdog_are_killed(launched: Launched) ->
     assert marked(launched.mark) == []
 
 
+@pytest.mark.expected_errors(UNPLANNED_RESTART, DATABASE_OUTAGE, VALKEY_OUTAGE, KILLED_CLIENT)
 def test_every_service_is_restarted(launched: Launched) -> None:
     launched.start(with_replicator=True)
     application = (("uvicorn",), ("celery", "worker"), ("celery", "beat"), ("scalable", "replicate"))
@@ -191,6 +193,7 @@ def test_every_service_is_restarted(launched: Launched) -> None:
     wait_until(lambda: is_healthy(launched.url), seconds=90)
 
 
+@pytest.mark.expected_errors(f"^web.*{UNPLANNED_RESTART}", KILLED_CLIENT)
 def test_node_restarts_independently_on_same_port(launched: Launched) -> None:
     launched.start("--nodes", "2", "--workers", "2")
     urls = launched.urls
@@ -238,6 +241,7 @@ def test_two_instances_start_concurrently(launched: Launched, tmp_path: Path) ->
     assert marked(second.mark) == []
 
 
+@pytest.mark.expected_errors(f"^web.*{UNPLANNED_RESTART}", KILLED_CLIENT)
 def test_port_stays_reserved_during_node_restart(launched: Launched) -> None:
     launched.start()
     node, port = launched.child("uvicorn"), int(launched.url.rpartition(":")[2])

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from launch.processes import watchdog as watchdog_script
-from launch.processes.logs import RotatingLog
+from launch.processes.logs import LogCheck, RotatingLog
 from launch.processes.process import ROOT, LaunchError, ManagedProcess, Watchdog
 from launch.sandbox import Sandbox
 from tests.system.launch.children import alive, child, kill_hard, spec, wait_until
@@ -176,6 +176,34 @@ def test_overlong_line_is_flushed(tmp_path: Path) -> None:
     for _ in range(40):
         log.write(b"x" * 10_000)
     assert (tmp_path / "web.log").stat().st_size > 300_000
+
+
+TRACEBACK = b"\nTraceback (most recent call last):\n  File\n"
+ERRORS = [
+    b"2026-12-26 01:00:00,123 ERROR scalable.node: Failed" + TRACEBACK + b"KeyError: 1",
+    b"26/12/26 01:00:00 ERROR Executor: Task failed",
+    b"2026-12-26 01:00:00.123 UTC [17] FATAL:  out of memory",
+    b'{"asctime": "2026-12-26 01:00:00,123", "levelname": "CRITICAL", "message": "Failed"}',
+    b"INFO client: Started" + TRACEBACK + b"KeyError: 2",
+    b"Exception in thread heartbeat:" + TRACEBACK + b"KeyError: 3",
+]
+HARMLESS = [
+    b"2026-12-26 01:00:00,123 INFO scalable.access: GET /topics/ERROR 200",
+    b"2026-12-26 01:00:00,123 WARNING scalable: Retrying" + TRACEBACK + b"OSError",
+    b"2026-12-26 01:00:00,123 ERROR scalable: Lost" + TRACEBACK + b"InjectedError",
+]
+
+
+def test_log_check_counts_each_new_error_once_across_a_rotation(tmp_path: Path) -> None:
+    log = RotatingLog(tmp_path / "web.log", name="web", limit_bytes=1_200)
+    log.write(ERRORS[0] + b"\n")
+    check = LogCheck(tmp_path, expected=["InjectedError"])
+    for record in (*ERRORS, *HARMLESS):
+        log.write(record + b"\n")
+        check.update()
+    assert (tmp_path / "web.log.1").exists()
+    assert check.counts() == {"restarts": 0, "errors_logged": len(ERRORS)}
+    assert check.examples[0].endswith("Failed | KeyError: 1")
 
 
 def test_stop_ignores_reused_pid(tmp_path: Path) -> None:

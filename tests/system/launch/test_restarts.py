@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from launch.processes.logs import DATABASE_OUTAGE, KILLED_CLIENT, UNPLANNED_RESTART, VALKEY_OUTAGE
 from scalable.client import Admin, Producer, StreamConsumer
 from tests.system.launch.children import kill_hard, wait_until
 from tests.system.launch.test_instance import Launched, is_healthy, launched
@@ -63,6 +64,7 @@ def kill_and_wait(instance: Launched, *words: str) -> None:
     wait_until(partial(instance.replaced, before, *words), seconds=60)
 
 
+@pytest.mark.expected_errors(UNPLANNED_RESTART, DATABASE_OUTAGE, VALKEY_OUTAGE, KILLED_CLIENT)
 def test_rolling_and_full_restarts_lose_no_messages(launched: Launched) -> None:
     launched.start("--nodes", "2", with_replicator=True)
     urls, token = launched.urls, read_admin_token(launched.data)

@@ -203,6 +203,8 @@ class Socket(AsyncWebsocketConsumer):
         """Start a task that is cancelled on disconnect. If the task fails, the socket closes."""
         task = self.spawn_detached(work)
         self._tasks.add(task)
+        if self._is_torn_down:  # A detached task can still get here, and nothing else would end this one.
+            task.cancel()
         return task
 
     def spawn_detached(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:

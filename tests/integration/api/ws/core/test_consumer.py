@@ -142,6 +142,14 @@ async def test_disconnect_is_detected_during_blocked_send() -> None:
         assert socket.is_closed
 
 
+async def test_task_spawned_after_the_disconnect_is_cancelled() -> None:
+    async with connection() as (_, socket, _):
+        pass
+    late = socket.spawn(asyncio.sleep(3_600))
+    await asyncio.wait([late], timeout=10)
+    assert late.cancelled()
+
+
 async def test_queued_frames_are_sent_before_close() -> None:
     async with connection() as (server, socket, _):
         socket.push(TopicDeletedFrame(topic="t", incarnation=1))
