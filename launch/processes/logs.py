@@ -16,7 +16,7 @@ PLANNED_RESTART = "INFO supervisor: Restarting the process, which was killed on 
 UNPLANNED_RESTART = "ERROR supervisor: Restarting the process, which exited with status"
 MAX_EXAMPLES = 20
 MAX_ERROR_CHARACTERS = 600
-_PREFIX = re.compile(r"[0-9:.]{12} \S+ *\| ")
+_PREFIX = re.compile(r"[0-9:.]{12} \S+ *\| ?")
 _LEVEL = re.compile(
     r"""(?: [\[\d][\d/:,.\- ]+ (?:UTC\ \[\d+\]\ )?    # The time, as Python, Spark or PostgreSQL writes it.
           | \{".*?"level(?:name)?":\ ?"
@@ -32,18 +32,17 @@ _ROUTINE = (
     r"ERROR:  canceling autovacuum task",
 )
 """PostgreSQL logs these as errors, although nothing has failed."""
+_UNAVAILABLE = r"django\.request: Service Unavailable|errors\.\w+\.Unavailable: "
 DATABASE_OUTAGE = (
-    r"terminating connection (due to|because of) "
-    r"|the database system is (shutting down|in recovery mode|not yet accepting)"
-    r"|server closed the connection unexpectedly|the connection is (closed|lost)|connection failed: "
-    r"|couldn't get a connection after"
+    r"FATAL:  (terminating connection|the database system is)"
+    rf"|django\.db\.utils\.(Operational|Interface)Error: (?!deadlock)|{_UNAVAILABLE}"
 )
 """Matches the errors that follow when PostgreSQL is killed or ends a session."""
 VALKEY_OUTAGE = (
     r"(redis|kombu)\.exceptions\.(Connection|BusyLoading|Operational)Error|Cannot connect to redis://"
 )
 KILLED_CLIENT = r"FATAL:  connection to client lost"
-PAUSED_CLIENT = r"canceling statement due to lock timeout|due to idle-in-transaction timeout"
+PAUSED_CLIENT = rf"due to (lock|idle-in-transaction) timeout|{_UNAVAILABLE}"
 """Matches the errors that follow when a process is paused while it holds a lock."""
 _TRACEBACK = "Traceback (most recent call last):"
 

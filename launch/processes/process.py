@@ -43,7 +43,7 @@ class ProcessSpec:
     excluded_env: Sequence[str] = ()
     directory: Path = ROOT
     ready: Callable[[], bool] | None = None
-    ready_timeout_seconds: float = 60
+    ready_timeout_seconds: float = 180
     stop_signal: signal.Signals = signal.SIGTERM
     stop_timeout_seconds: float = 10
     user: int | None = None

@@ -4,6 +4,7 @@ from collections import Counter
 from datetime import UTC, datetime, time, timedelta
 
 import pytest
+from celery.schedules import crontab
 
 from launch.endurance.growth import MIB, Window, judge
 from launch.endurance.plan import Plan
@@ -49,6 +50,6 @@ def test_midnight_and_the_nightly_jobs_fall_into_the_run(hour: float) -> None:
     zone = history_zone(plan.settings)
     midnight = datetime.fromtimestamp(plan.midnight_at, zone)
     assert midnight.time() == time()
-    due, schedule = (midnight + NIGHTLY_DELAY).astimezone(UTC), nightly(zone)
-    assert (schedule.hour, schedule.minute) == ({due.hour}, {due.minute})
+    due = (midnight + NIGHTLY_DELAY).astimezone(UTC)
+    assert nightly(zone) == crontab(hour=due.hour, minute=due.minute)
     assert start < midnight < due < start + timedelta(minutes=30)

@@ -82,7 +82,7 @@ def test_only_a_start_after_a_failure_is_a_restart(rest: Rest) -> None:
 def test_reported_restarts_are_private_and_bounded(rest: Rest, monkeypatch: pytest.MonkeyPatch) -> None:
     def report(role: str, name: str) -> int:
         body = {"kind": "spark", "name": name, "error": "x" * 5_000}
-        return Rest(role).call("POST", "/admin/v2/scalable-cluster/restarts", body).status_code
+        return int(Rest(role).call("POST", "/admin/v2/scalable-cluster/restarts", body).status_code)
 
     monkeypatch.setattr(processes, "MAX_PROCESSES", 2)
     assert [report("system", name) for name in "abc"] == [204] * 3
