@@ -31,6 +31,7 @@ def run(options: argparse.Namespace, report: Report) -> int:
         report=report,
         as_json=options.json,
         keep=options.keep,
-        east_options={"nodes": 2, "replicators": 1, "with_spark": True},
+        east_options={"nodes": 2, "with_spark": True},
+        replicators=1,
         settings=plan.settings,
     )

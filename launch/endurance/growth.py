@@ -49,6 +49,8 @@ _FILES = {
     "spark/results": Bound("the output of 100 jobs"),
     "valkey": Bound("Valkey rewrites its append-only file at 64 MiB"),
 }
+_SPARK_STATE = ("spark/load-report/checkpoint", "spark/load-report/local", "spark/load-report/temporary")
+_SPARK_CLEAN_UP = "Spark deletes old state and shuffle files periodically"
 BOUNDS: Mapping[str, Mapping[str, Bound]] = {
     "memory_bytes": {
         "spark-jvm": Bound("a heap of 1 GiB, and 768 MiB for code, threads and RocksDB", 1_792 * MIB),
@@ -57,10 +59,14 @@ BOUNDS: Mapping[str, Mapping[str, Bound]] = {
     "descriptors": {
         "postgres": Bound("each session keeps up to 1,000 table files open (max_files_per_process)"),
     },
-    "table_rows": _TABLES,
-    "table_bytes": _TABLES,
-    "files": _FILES,
-    "file_bytes": _FILES,
+    # The next parts swing with the load and with the timing of their clean-up.
+    "table_rows": {**_TABLES, "segment_batch": Bound("a minute of messages, and a sweep", 3_000)},
+    "table_bytes": {
+        **_TABLES,
+        "segment_batch": Bound("a minute of messages, a sweep and a vacuum", 32 * MIB),
+    },
+    "files": {**_FILES, **dict.fromkeys(_SPARK_STATE, Bound(_SPARK_CLEAN_UP, 1_000))},
+    "file_bytes": {**_FILES, **dict.fromkeys(_SPARK_STATE, Bound(_SPARK_CLEAN_UP, 128 * MIB))},
 }
 
 
@@ -70,9 +76,7 @@ def measure(*instances: Instance) -> Sizes:
     for instance in instances:
         for name, process in _processes(instance):
             with suppress(psutil.NoSuchProcess):
-                memory = process.memory_full_info()
-                # Unlike the resident size, the proportional size counts shared pages only once.
-                sizes["memory_bytes"][name] += getattr(memory, "pss", memory.uss)
+                sizes["memory_bytes"][name] += _memory_bytes(name, process)
                 sizes["descriptors"][name] += process.num_fds()
         for table, rows, size in _tables(instance.database_url):
             sizes["table_rows"][table] += rows
@@ -81,6 +85,14 @@ def measure(*instances: Instance) -> Sizes:
             sizes["files"][part] += 1
             sizes["file_bytes"][part] += size
     return sizes
+
+
+def _memory_bytes(name: str, process: psutil.Process) -> int:
+    """Return the resident size. For PostgreSQL, avoid counting the shared buffers once per session."""
+    if name != "postgres":
+        return int(process.memory_info().rss)
+    memory = process.memory_full_info()
+    return int(getattr(memory, "pss", memory.uss))
 
 
 def _processes(instance: Instance) -> Iterator[tuple[str, psutil.Process]]:
@@ -152,7 +164,7 @@ def judge(before: Window, after: Window) -> tuple[dict[str, Any], list[str]]:
             "total": [first.total(), last.total()],
             "fastest_growing": growing,
             "bounded": {
-                part: {"size": [first[part], last[part]], "bound": bound.description}
+                part: {"size": [first[part], last[part]], "bound": bound.description, "limit": bound.limit}
                 for part, bound in bounds.items()
                 if last[part]
             },
