@@ -171,25 +171,27 @@ def _load_tls(options: argparse.Namespace, addresses: Addresses = LOCAL_ONLY) ->
 
 
 def _serve(instance: Instance, *, with_demo: bool, with_pulsar: bool) -> NoReturn:
-    _print_banner(instance, new_password=instance.new_password)
+    _print_banner(instance, new_password=instance.new_password, login_token=instance.login_token)
     if with_demo:
-        if demo.main(["--pulsar"] if with_pulsar else [], instance.running) == 0:
-            instance.start_traffic()
-        _print_banner(instance, new_password=None)
+        demo.main(["--pulsar"] if with_pulsar else [], instance.running)  # It prints its own errors.
+        instance.start_traffic()
+        _print_banner(instance)
     while True:
         signal.pause()
 
 
-def _print_banner(instance: Instance, *, new_password: str | None) -> None:
+def _print_banner(
+    instance: Instance, *, new_password: str | None = None, login_token: str | None = None
+) -> None:
     services = instance.running
     directory = services.data_directory
     password = new_password or f"(in {directory / PASSWORD_FILE}, unless you changed it)"
     url, *more = services.display_urls
     others = "".join(f"              {each}/\n" for each in more)
     link = (
-        f"  Sign in     {url}/login#token={instance.login_token}\n"
+        f"  Sign in     {url}/login#token={login_token}\n"
         f"              (works once, within {LOGIN_LINK_SECONDS // 60} minutes of startup)\n"
-        if instance.login_token
+        if login_token
         else ""
     )
     print(

@@ -17,7 +17,6 @@ from launch.demo.runner import PREPARING, Demo
 from launch.demo.streams import STREAMS
 from launch.processes.logs import LogCheck
 from launch.processes.process import LaunchError
-from scalable.client import ConnectionLost
 from scalable.domain.errors import ScalableError
 
 DEFAULT_EVENTS = 60_000
@@ -38,8 +37,8 @@ def main(argv: Sequence[str], services: RunningServices) -> int:
     stopped_by = None
     try:
         asyncio.run(_run(demo, console))
-    except (LaunchError, ScalableError, ConnectionLost) as error:
-        stopped_by = "; ".join(filter(None, (str(error), getattr(error, "hint", ""))))
+    except (LaunchError, ScalableError, ConnectionError, TimeoutError) as error:
+        stopped_by = "; ".join(filter(None, (str(error) or repr(error), getattr(error, "hint", ""))))
     result = summarize(demo)
     # An aborted run has incomplete counts, so report only the cause.
     problems = [stopped_by] if stopped_by else list(find_problems(demo, result))

@@ -64,10 +64,7 @@ def render_progress(demo: Demo) -> Group:
             f"{pluralize(count, 'segment')}, {pluralize(stats.splits, 'split')} and "
             f"{pluralize(stats.merges, 'merge')} by load"
         ),
-        Text(
-            f"{pluralize(len(stats.load_reports), 'load report')}; "
-            f"autoscaler: {stats.decision or 'nothing yet'}"
-        ),
+        Text(f"{pluralize(len(stats.load_reports), 'load report')}. {stats.decision}"),
     )
 
 

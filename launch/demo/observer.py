@@ -14,6 +14,23 @@ LOAD_RULES = frozenset({"msgRateIn", "bytesRateIn", "msgRateOut", "bytesRateOut"
 MERGE_RULE = "cold"
 POLL_INTERVAL_SECONDS = 1.0
 MAX_OPERATIONS = 1_000
+STALL_SECONDS = 600.0
+"""How long a wait may make no progress. Spark can take minutes to start on a busy machine."""
+SETTLE_MS = 60_000
+"""The load has settled when Spark has processed this much time after a change of rate."""
+_DECISIONS = {
+    "SPLIT": "The autoscaler decided to split.",
+    "MERGE": "The autoscaler decided to merge.",
+    "LOAD_UNKNOWN": "The autoscaler is waiting for load data.",
+    "SEGMENT_LOAD_UNKNOWN": "The autoscaler is waiting for the load of a new segment.",
+    "OPERATION_IN_FLIGHT": "The autoscaler is waiting for a split or merge to finish.",
+    "SPLIT_COOLDOWN": "The autoscaler is pausing after the last split.",
+    "MERGE_COOLDOWN": "The autoscaler is pausing after the last merge.",
+    "MERGE_WINDOW": "The autoscaler will merge if the load stays low.",
+    "MAX_SEGMENTS": "The topic has as many segments as its policy allows.",
+    "MIN_SEGMENTS": "The topic has as few segments as its policy allows.",
+    "steady": "The segments fit the load.",
+}
 
 
 @dataclass
@@ -23,8 +40,10 @@ class ScalingStats:
     splits: int = 0
     merges: int = 0
     other_operations: int = 0
-    decision: str = ""
+    is_operating: bool = False
+    decision: str = "The autoscaler has made no decision yet."
     load_known: bool = False
+    watermark_ms: int = 0
     load_reports: set[tuple[str, int]] = field(default_factory=set)
 
     def update_operations(self, operations: Sequence[Mapping[str, Any]]) -> None:
@@ -33,16 +52,18 @@ class ScalingStats:
         self.splits = sum(kind == "SPLIT" and reason in LOAD_RULES for kind, reason in done)
         self.merges = sum(kind == "MERGE" and reason == MERGE_RULE for kind, reason in done)
         self.other_operations = len(done) - self.splits - self.merges
+        self.is_operating = any(each["outcome"] is None for each in operations)
 
     def update_loads(self, loads: Mapping[str, Any]) -> None:
         """Collect distinct load reports, identified by segment and modification time."""
         self.load_known = bool(loads["known"])
+        self.watermark_ms = loads["watermarkMs"] or 0
         self.load_reports |= {(key, value["modifiedAtMs"]) for key, value in loads["segments"].items()}
 
     def update_decisions(self, decisions: Sequence[Mapping[str, Any]]) -> None:
         if decisions:
-            last = decisions[0]
-            self.decision = f"{last.get('action') or 'hold'}: {last.get('rule', '')}"
+            code = decisions[0]["action"] or decisions[0]["rule"]
+            self.decision = _DECISIONS.get(code, "The autoscaler is keeping the current segments.")
 
 
 class Observer:
@@ -91,14 +112,25 @@ class Observer:
         self._polled.set()
         self._polled = asyncio.Event()
 
-    async def until(self, condition: Callable[[], bool], *, timeout_seconds: float, description: str) -> None:
-        """Wait until `condition` is true. Raise LaunchError on timeout."""
-        deadline = time.monotonic() + timeout_seconds
-        while not condition():
-            try:
-                async with asyncio.timeout(deadline - time.monotonic()):
-                    await self._polled.wait()
-            except TimeoutError:
-                raise LaunchError(
-                    f"timed out after {timeout_seconds:.0f} s waiting for {description}"
-                ) from None
+    async def changed(self) -> None:
+        """Wait for the next poll."""
+        await self._polled.wait()
+
+    async def until(self, condition: Callable[[], bool], *, description: str) -> None:
+        """Wait until `condition` is true. Raise LaunchError after `STALL_SECONDS` without progress.
+
+        Progress is a finished operation, or Spark working towards the time at which the load has settled.
+        """
+        settled_ms, progress = time.time_ns() // 1_000_000 + SETTLE_MS, None
+        try:
+            async with asyncio.timeout(None) as timeout:
+                while not condition():
+                    stats, previous = self.stats, progress
+                    progress = (stats.splits, stats.merges, min(stats.watermark_ms, settled_ms))
+                    if progress != previous:
+                        timeout.reschedule(asyncio.get_running_loop().time() + STALL_SECONDS)
+                    await self.changed()
+        except TimeoutError:
+            raise LaunchError(
+                f"no progress for {STALL_SECONDS:.0f} s while waiting for {description}", self.stats.decision
+            ) from None

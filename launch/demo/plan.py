@@ -1,6 +1,6 @@
 """Publish rates for the demo and an autoscale policy to match them."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from launch.demo.streams import FLIGHTS, Stream
@@ -10,10 +10,10 @@ SMALL_RUN_EVENTS = 5_000
 MAX_RATE = 3_000.0
 MIN_SPLITS = 3
 MIN_MERGES = 1
-
-
-FAST_SHARE = 0.4
-"""The fraction of the hot phase that always runs at the full rate."""
+MIN_SPLIT_RATE = 2.0
+MAX_WINDOW_SECONDS = 20
+ROUND_SHARE = 0.4
+"""The fraction of its remaining events that the hot phase publishes before it slows down."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,6 +25,7 @@ class Plan:
     cold_rate: float
     cold_events: int
     stream: Stream = FLIGHTS
+    window_seconds: int = 5
 
     @property
     def expects_scaling(self) -> bool:
@@ -36,10 +37,15 @@ class Plan:
         """The warm-up rate. It is low to save events for the hot phase."""
         return self.hot_rate / 100
 
-    @property
-    def sustained_rate(self) -> float:
-        """A reduced rate that still exceeds the split threshold."""
-        return self.hot_rate * self.stream.sustained_share
+    def slowed(self) -> "Plan":
+        """Return the plan for a machine on which the splits are late.
+
+        The hot rate and the thresholds are halved, so the topic stays overloaded with fewer events. The rate
+        window is doubled, so the autoscaler accepts older load reports.
+        """
+        hot_rate = max(self.hot_rate / 2, MIN_SPLIT_RATE / self.stream.segment_share)
+        window_seconds = min(2 * self.window_seconds, MAX_WINDOW_SECONDS)
+        return replace(self, hot_rate=hot_rate, window_seconds=window_seconds)
 
     @property
     def policy(self) -> dict[str, Any]:
@@ -48,7 +54,7 @@ class Plan:
         The hot phase exceeds the split threshold. The cold phase stays well below the merge threshold,
         even with the minimum number of segments.
         """
-        split_rate = max(2.0, round(self.hot_rate * self.stream.segment_share, 1))
+        split_rate = max(MIN_SPLIT_RATE, round(self.hot_rate * self.stream.segment_share, 1))
         merge_rate = round(split_rate / 2, 1)
         return {
             "enabled": True,
@@ -63,7 +69,7 @@ class Plan:
             "mergeMsgRateOutThreshold": 5 * merge_rate,
             "autoScaleIntervalSeconds": 1,
             "loadReportIntervalSeconds": 1,
-            "rateWindowSeconds": 5,
+            "rateWindowSeconds": self.window_seconds,
         }
 
 

@@ -2,9 +2,11 @@
 
 import asyncio
 import json
+import math
 import time
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from typing import Any
 
 from launch import pulsar_storage
@@ -12,7 +14,7 @@ from launch.data_directory import RunningServices, exclusive_lock
 from launch.demo.audit import Audit
 from launch.demo.events import Event
 from launch.demo.observer import Observer
-from launch.demo.plan import FAST_SHARE, MIN_MERGES, MIN_SPLITS, Plan
+from launch.demo.plan import MIN_MERGES, MIN_SPLITS, ROUND_SHARE, Plan
 from launch.processes.process import LaunchError
 from scalable.client import Admin, AsyncProducer, AsyncStreamConsumer, MessageId, ServiceAddress
 from scalable.domain.errors import TopicNotFound
@@ -21,9 +23,7 @@ SUBSCRIPTION = "demo"
 PREPARING = "preparing"
 PACE_SECONDS = 0.02
 MAX_CATCH_UP_SECONDS = 0.2
-PIPELINE_SECONDS = 360.0
-MERGE_SECONDS = 180.0
-STALL_SECONDS = 60.0
+DELIVERY_STALL_SECONDS = 180.0
 RETENTION_SECONDS = 3600
 """Keeps sealed segments visible on the dashboard's map."""
 
@@ -40,7 +40,7 @@ class Demo:
         self._with_pulsar = with_pulsar
         self._services = services
         self._topic = plan.stream.topic
-        self._admin = Admin(services.url, services.admin_token)
+        self._admin = Admin(services.url, services.admin_token, retry_timeout_seconds=DELIVERY_STALL_SECONDS)
         self.observer = Observer(self._admin, ServiceAddress(services.url, services.admin_token), self._topic)
         self._hot_phase_done = False
         self._started_at = time.monotonic()
@@ -51,7 +51,7 @@ class Demo:
         return time.monotonic() - self._started_at
 
     async def run(self) -> None:
-        """Run all phases. Raise LaunchError if one times out or the topic is in use."""
+        """Run all phases. Raise LaunchError if one stalls or the topic is in use."""
         lock = self._services.data_directory / f"demo-{self._topic.name}.lock"
         hint = "wait for it to finish, or choose another data set with --stream"
         with exclusive_lock(lock, f"a demo with {self._topic}", hint):
@@ -91,7 +91,11 @@ class Demo:
 
     async def _run_phases(self, events: Iterator[Event]) -> None:
         async with AsyncProducer(
-            self._services.url, self._topic, self._services.admin_token, name="demo"
+            self._services.url,
+            self._topic,
+            self._services.admin_token,
+            name="demo",
+            send_timeout_seconds=DELIVERY_STALL_SECONDS,
         ) as producer:
             await self._warm_up(producer, events)
             await self._publish_hot(producer, events)
@@ -113,7 +117,6 @@ class Demo:
         measured = asyncio.create_task(
             self.observer.until(
                 lambda: self.observer.stats.load_known,
-                timeout_seconds=PIPELINE_SECONDS,
                 description="a load report from Spark (not available with --no-spark)",
             )
         )
@@ -122,16 +125,25 @@ class Demo:
         await measured
 
     async def _publish_hot(self, producer: AsyncProducer, events: Iterator[Event]) -> None:
-        """Publish at the full rate. If splits are late, slow down to make the remaining events last."""
+        """Publish at the full rate. While splits are late, slow down to make the remaining events last."""
         self.phase = "hot"
         last = self.plan.events - self.plan.cold_events
-        fast = int((last - self.sent) * FAST_SHARE)
-        await self._pace(producer, events, fast, self.plan.hot_rate)
-        if self.plan.expects_scaling:
-            rate = self.plan.sustained_rate
-            await self._pace(producer, events, last - self.sent, rate, should_stop=self._has_split_enough)
+        await self._pace(producer, events, int((last - self.sent) * ROUND_SHARE), self.plan.hot_rate)
+        slow = self.plan
+        while self.plan.expects_scaling and self.sent < last and not self._has_split_enough():
+            self.phase = "hot, at a lower rate and threshold"
+            slow = slow.slowed()
+            await self._set_policy(slow)
+            count = math.ceil((last - self.sent) * ROUND_SHARE)
+            await self._pace(producer, events, count, slow.hot_rate, should_stop=self._has_split_enough)
+        if slow is not self.plan:
+            self.phase = "hot"
+            await self._set_policy(replace(self.plan, window_seconds=slow.window_seconds))
         await self._pace(producer, events, last - self.sent, self.plan.hot_rate)
         self._hot_phase_done = True
+
+    async def _set_policy(self, plan: Plan) -> None:
+        await asyncio.to_thread(self._admin.set_policy, self._topic, plan.policy)
 
     def _has_split_enough(self) -> bool:
         return self.observer.stats.splits >= MIN_SPLITS
@@ -174,11 +186,8 @@ class Demo:
 
     async def _join_later(self) -> None:
         """Start the second consumer after the first split, so that the consumer count cannot cause it."""
-        await self.observer.until(
-            lambda: self.observer.active_segments > 1 or self._hot_phase_done,
-            timeout_seconds=3_600,
-            description="a second segment",
-        )
+        while self.observer.active_segments <= 1 and not self._hot_phase_done:
+            await self.observer.changed()
         await self._consume("reader-2")
 
     async def _consume(self, name: str) -> None:
@@ -193,21 +202,26 @@ class Demo:
     async def _until_all_consumed(self) -> None:
         self._last_delivery_at = time.monotonic()
         while self.audit.lost:
-            if time.monotonic() - self._last_delivery_at > STALL_SECONDS:
+            if time.monotonic() - self._last_delivery_at > DELIVERY_STALL_SECONDS:
                 raise LaunchError(
-                    f"no event arrived for {STALL_SECONDS:.0f} s; {self.audit.lost} are missing"
+                    f"no event arrived for {DELIVERY_STALL_SECONDS:.0f} s; {self.audit.lost} are missing"
                 )
             await asyncio.sleep(PACE_SECONDS)
 
     async def _wait_for_scaling(self) -> None:
+        """Wait for a merge, but not while the topic has the fewest segments that its policy allows."""
         if not self.plan.expects_scaling:
             return
         self.phase = "waiting for a merge"
-        stats = self.observer.stats
-        await self.observer.until(
-            lambda: stats.merges >= MIN_MERGES,
-            timeout_seconds=MERGE_SECONDS,
+        observer, fewest = self.observer, self.plan.stream.min_segments
+        await observer.until(
+            lambda: observer.stats.merges >= MIN_MERGES or observer.active_segments <= fewest,
             description="an automatic merge",
+        )
+        # The layout changes before its operation counts as finished, so look at the operations again.
+        await observer.changed()
+        await observer.until(
+            lambda: not observer.stats.is_operating, description="a split or merge to finish"
         )
 
     async def _wait_for_load_report(self) -> None:
@@ -215,9 +229,7 @@ class Demo:
         self.phase = "waiting for a load report"
         stats = self.observer.stats
         await self.observer.until(
-            lambda: bool(stats.load_reports),
-            timeout_seconds=PIPELINE_SECONDS,
-            description="a load report for the demo topic",
+            lambda: bool(stats.load_reports), description="a load report for the demo topic"
         )
 
 

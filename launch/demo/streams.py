@@ -15,8 +15,7 @@ from scalable.domain.names import TopicName
 class Stream:
     """A data set and its scaling parameters.
 
-    `segment_share` is the split threshold and `sustained_share` is the rate used while waiting for splits.
-    Both are fractions of the hot rate.
+    `segment_share` is the split threshold as a fraction of the hot rate.
     """
 
     title: str
@@ -24,7 +23,6 @@ class Stream:
     total: int
     read: Callable[[int], Iterator[Event]]
     segment_share: float
-    sustained_share: float
     min_segments: int
 
 
@@ -35,7 +33,6 @@ FLIGHTS = Stream(
     read=read_flights,
     # Thousands of keys. The full rate needs four to eight segments.
     segment_share=1 / 6,
-    sustained_share=0.45,
     min_segments=2,
 )
 WEATHER = Stream(
@@ -45,7 +42,6 @@ WEATHER = Stream(
     read=read_weather,
     # Three equally busy keys. A segment can carry one of them but not two.
     segment_share=0.4,
-    sustained_share=0.9,
     min_segments=1,
 )
 STREAMS: Mapping[str, Stream] = {"flights": FLIGHTS, "weather": WEATHER}

@@ -10,14 +10,15 @@ from typing import Any, TextIO
 
 import pytest
 
+from launch.data_directory import exclusive_lock
 from launch.embedded import remove_postgres
 from launch.java import java_environment
 from launch.ports import free_port
 from launch.processes.process import ROOT
 from tests.system.browser.conftest import CHROMIUM
 from tests.system.journeys.dag_watcher import watch_topic
-from tests.system.launch.children import user_environment
-from tests.system.launch.test_instance import Launched, launched
+from tests.system.launch.children import user_environment, wait_until
+from tests.system.launch.test_instance import START_SECONDS, Launched, launched
 from tests.system.launch.test_tls import LOCAL, Authority
 
 __all__ = ["launched"]
@@ -92,6 +93,16 @@ def test_short_demo_waits_for_its_own_load_report(launched: Launched) -> None:
         result = json.loads(output)
         assert result["produced"] == result["consumed"] == events
         assert result["load_reports"] >= 1
+
+
+def test_sample_traffic_follows_a_failed_demo(launched: Launched) -> None:
+    launched.data.mkdir()
+    with exclusive_lock(launched.data / "demo-flights.lock", "another demo", ""):
+        launched.start(without="--no-replicator")
+        wait_until(lambda: launched.output.read_text().count("Ctrl-C") == 2, seconds=START_SECONDS)
+    output = launched.output.read_text()
+    assert output.index("is already running") < output.index("sample traffic started")
+    assert output.count("/login#token=") == 1
 
 
 def test_demo_works_with_mutual_tls(tmp_path: Path) -> None:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
+import time
 from pathlib import Path
 
 import pytest
@@ -15,13 +17,14 @@ from launch.demo.display import pluralize
 from launch.demo.events import Event
 from launch.demo.flights import TOTAL_FLIGHTS, read_flights
 from launch.demo.observer import ScalingStats
-from launch.demo.plan import MIN_SPLITS, SMALL_RUN_EVENTS, plan_for
-from launch.demo.report import summarize
+from launch.demo.plan import MIN_SPLITS, SMALL_RUN_EVENTS, Plan, plan_for
+from launch.demo.report import find_problems, summarize
 from launch.demo.runner import Demo
 from launch.demo.streams import STREAMS, Stream
 from launch.demo.weather import TOTAL_OBSERVATIONS, read_weather
 from launch.processes.process import LaunchError
-from scalable.client import Admin
+from scalable.client import Admin, AsyncAdmin
+from scalable.domain.autoscale.decision import GuardCode
 from scalable.domain.autoscale.policy import parse_override, resolve, violations
 from scalable.domain.errors import TopicNotFound
 from scalable.domain.keyspace import key_hash, segment_hash
@@ -142,8 +145,33 @@ def test_rates_cross_policy_thresholds(events: int, stream: Stream) -> None:
     assert 0 <= plan.cold_events < events
     if plan.expects_scaling:
         assert plan.warm_up_rate < policy.split_msg_rate_in_threshold
-        assert plan.sustained_rate / 2 > policy.split_msg_rate_in_threshold, "two segments stay hot"
         assert plan.cold_rate / policy.min_segments < policy.merge_msg_rate_in_threshold / 2
+        for _ in range(12):
+            assert plan.hot_rate / 2 > policy.split_msg_rate_in_threshold, "two segments stay hot"
+            plan = plan.slowed()
+            policy = resolve(topic=parse_override(plan.policy)).policy
+            assert not violations(policy)
+        assert plan.hot_rate <= 12
+
+
+async def test_demo_does_not_wait_for_a_forbidden_merge(
+    live_node: LiveNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """No worker runs, so the topic never splits. The test reports the load in place of Spark."""
+    monkeypatch.setattr("launch.demo.plan.SMALL_RUN_EVENTS", 1)
+    services = RunningServices((live_node.url,), tmp_path, live_node.admin_token, "")
+    demo = Demo(Plan(events=20, hot_rate=1_000, cold_rate=1_000, cold_events=2), services)
+    running = asyncio.create_task(demo.run())
+    async with AsyncAdmin(live_node.url, live_node.system_token) as system:
+        while not running.done():
+            now_ms = time.time_ns() // 1_000_000
+            progress = {"query": "rates", "queryId": "q", "batchId": now_ms, "durationMs": 1}
+            await system.report_load_progress({"reporter": "test", "watermarkMs": now_ms, **progress})
+            demo.observer.stats.load_reports.add(("0", 0))
+            await asyncio.wait([running], timeout=0.5)
+    await running
+    problems = list(find_problems(demo, summarize(demo)))
+    assert problems == ["splits is 0, expected at least 3", "merges is 0, expected at least 1"]
 
 
 def audited(*numbers: int, key: str | None = "k", events: int = 3) -> Audit:
@@ -193,8 +221,17 @@ def test_only_successful_load_operations_are_counted() -> None:
 def test_repeated_load_report_counts_once() -> None:
     stats = ScalingStats()
     for modified_at_ms in (5, 5, 6):
-        stats.update_loads({"known": True, "segments": {"0": {"modifiedAtMs": modified_at_ms}}})
+        stats.update_loads(
+            {"known": True, "watermarkMs": 7, "segments": {"0": {"modifiedAtMs": modified_at_ms}}}
+        )
     assert len(stats.load_reports) == 2
+
+
+def test_decisions_are_shown_as_sentences() -> None:
+    stats = ScalingStats()
+    for action, rule in [("SPLIT", "msgRateIn"), (None, "steady"), *((None, code) for code in GuardCode)]:
+        stats.update_decisions([{"action": action, "rule": rule}])
+        assert re.fullmatch(r"The [a-z ]+\.", stats.decision)
 
 
 @pytest.mark.parametrize(("count", "text"), [(0, "0 splits"), (1, "1 split"), (2, "2 splits")])
