@@ -23,7 +23,8 @@ def spark(**settings: str) -> Iterator[SparkSession]:
     """Start Spark on two cores with JVM options suited to large jobs."""
     os.environ.update(java_environment() or {})
     large = {"spark.driver.memory": "2g", "spark.driver.extraJavaOptions": "-XX:+UseParallelGC"}
-    configuration = {**large, **settings}
+    fixed_plans = {"spark.sql.adaptive.enabled": "false", "spark.sql.shuffle.partitions": "1"}
+    configuration = {**large, **fixed_plans, **settings}
     with tempfile.TemporaryDirectory() as directory:
         session = make_session(
             name="bench", master="local[2]", directory=Path(directory), configuration=configuration

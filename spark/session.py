@@ -22,22 +22,21 @@ from spark.master import UnusableMaster, check_master, is_local
 ROOT = Path(__file__).resolve().parent.parent
 LOOPBACK = "127.0.0.1"
 
-# Most jobs are short and small. The optimizing JIT compiler, parallel garbage collection and additional
-# shuffle partitions would cost more CPU than they save. By default, the JVM would interpret the long
-# methods that Spark generates.
-_SMALL_JVM = "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC -XX:-DontCompileHugeMethods"
+# For short jobs and micro-batches, the optimizing compiler and a concurrent collector cost more CPU than they
+# save. Without that compiler, the JVM shrinks its code cache to 48 MB, which the load reporter would fill.
+_SMALL_JVM = "-XX:TieredStopAtLevel=1 -XX:ReservedCodeCacheSize=240m -XX:+UseSerialGC"
 _DEFAULTS = {
-    "spark.sql.shuffle.partitions": "1",
-    "spark.sql.adaptive.enabled": "false",
+    "spark.driver.extraJavaOptions": _SMALL_JVM,
+    "spark.executor.extraJavaOptions": _SMALL_JVM,
+    "spark.executorEnv.PYTHONPATH": str(ROOT),
+    # The history and the reports use UTC days.
     "spark.sql.session.timeZone": "UTC",
-    "spark.sql.catalogImplementation": "in-memory",
-    "spark.sql.streaming.minBatchesToRetain": "20",
-    "spark.sql.redaction.options.regex": "(?i)url|token",
-    "spark.redaction.regex": "(?i)secret|password|token|access[.]?key",
-    "spark.driver.memory": "512m",
-    "spark.executor.memory": "512m",
+    # Spark's web UI has no authentication, and its progress bar would garble the log.
     "spark.ui.enabled": "false",
     "spark.ui.showConsoleProgress": "false",
+    # At INFO, a cluster's executors log every task to files that nothing rotates.
+    "spark.log.level": "WARN",
+    "spark.executor.syncLogLevel.enabled": "true",
 }
 
 
@@ -52,19 +51,19 @@ def make_session(
     Raises UnusableMaster.
     """
     check_master(master)
-    directory.mkdir(parents=True, exist_ok=True)
     _prepare_environment(master)
+    temporary = _reset_directory(directory / "temporary" / name)
     settings = {
         **_DEFAULTS,
-        **_path_settings(directory, name),
-        **_local_settings(master),
+        # Shuffle files and working copies of the state go here too, so a killed JVM leaves nothing for long.
+        "spark.driver.defaultJavaOptions": f"-Djava.io.tmpdir={_quoted(temporary)}",
         **(configuration or {}),
     }
     builder = SparkSession.builder.appName(name).master(master)
     for setting, value in settings.items():
         builder = builder.config(setting, value)
     try:
-        with _preserve_sigint_handler(), _unzipped_spark_home(directory / "temporary" / name / "home"):
+        with _preserve_sigint_handler(), _unzipped_spark_home(temporary / "home"):
             session = builder.getOrCreate()
         session.dataSource.register(ScalableTopicSource)
     except (PySparkException, Py4JJavaError) as error:
@@ -110,30 +109,17 @@ def _unzipped_spark_home(home: Path) -> Iterator[None]:
 
 
 def _prepare_environment(master: str) -> None:
-    """Set the variables that the JVM needs to start Python workers."""
+    """Set the variables that the JVM and its Python workers read."""
     os.environ.setdefault("PYSPARK_PYTHON", sys.executable)
     python_path = os.environ.get("PYTHONPATH", "")
     if str(ROOT) not in python_path.split(os.pathsep):
         os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [str(ROOT), python_path]))
-    if is_local(master):
+    if is_local(master):  # Spark's ports have no authentication.
         os.environ.setdefault("SPARK_LOCAL_IP", LOOPBACK)
 
 
-def _path_settings(directory: Path, name: str) -> dict[str, str]:
-    temporary = _reset_directory(directory / "temporary" / name)
-    properties = {"derby.system.home": directory / "derby", "java.io.tmpdir": temporary}
-    java_options = " ".join(f"-D{option}={_quoted(path)}" for option, path in properties.items())
-    return {
-        "spark.local.dir": str(directory / "local"),
-        "spark.sql.warehouse.dir": str(directory / "warehouse"),
-        "spark.driver.extraJavaOptions": f"{_SMALL_JVM} {java_options}",
-        "spark.executor.extraJavaOptions": _SMALL_JVM,
-        "spark.executorEnv.PYTHONPATH": str(ROOT),
-    }
-
-
 def _quoted(path: Path) -> str:
-    """Quote a path for `extraJavaOptions`."""
+    """Quote a path for Spark's Java options."""
     escaped = str(path).replace("\\", "\\\\").replace('"', '\\"')
     return f'"{escaped}"'
 
@@ -143,9 +129,3 @@ def _reset_directory(directory: Path) -> Path:
     shutil.rmtree(directory, ignore_errors=True)
     directory.mkdir(parents=True)
     return directory
-
-
-def _local_settings(master: str) -> dict[str, str]:
-    if not is_local(master):
-        return {}
-    return {"spark.driver.host": LOOPBACK, "spark.driver.bindAddress": LOOPBACK}

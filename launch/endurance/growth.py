@@ -49,7 +49,7 @@ _FILES = {
     "spark/results": Bound("the output of 100 jobs"),
     "valkey": Bound("Valkey rewrites its append-only file at 64 MiB"),
 }
-_SPARK_STATE = ("spark/load-report/checkpoint", "spark/load-report/local", "spark/load-report/temporary")
+_SPARK_STATE = ("spark/load-report/checkpoint", "spark/load-report/temporary")
 _SPARK_CLEAN_UP = "Spark deletes old state and shuffle files periodically"
 BOUNDS: Mapping[str, Mapping[str, Bound]] = {
     "memory_bytes": {

@@ -44,7 +44,6 @@ STOP_TIMEOUT_SECONDS = 5.0
 """Time that a cancelled job waits for Spark to stop. The JVM exits with this process anyway."""
 EXIT_TIMEOUT_SECONDS = 3 * STOP_TIMEOUT_SECONDS
 """Deadline for exiting after a signal, in case a library callback swallows `Cancelled`."""
-_SETTINGS = {"spark.sql.adaptive.enabled": "true"}
 TASKS_PER_CORE = 4
 Result = dict[str, Any]
 
@@ -163,7 +162,7 @@ def _run(
                 name=f"scalable-topics {name}",
                 master=options.master,
                 directory=directory,
-                configuration={**_SETTINGS, **dict(setting.split("=", 1) for setting in options.conf)},
+                configuration=dict(setting.split("=", 1) for setting in options.conf),
             )
         )
         result = _work(session, progress, work)

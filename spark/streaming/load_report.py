@@ -46,6 +46,8 @@ STOP_TIMEOUT_SECONDS = 3.0
 MAX_ERROR_CHARACTERS = 1_000
 _UNUSABLE_CHECKPOINT = (DatabaseRolledBack.__name__, TopicChanged.__name__, "CANNOT_LOAD_STATE_STORE")
 """These errors come from other processes, so only their text is available."""
+_SLOW_WORKER = "Python worker failed to connect back"
+"""Spark gives a query's source ten seconds to start. The limit is fixed, and a busy machine can exceed it."""
 
 
 class Pipeline:
@@ -64,12 +66,22 @@ class Pipeline:
         self.start_rates()
         deadline = time.monotonic() + HEAD_START_SECONDS
         while not stop.wait(POLL_SECONDS):
-            for query in self.queries.values():
-                if not query.isActive:
-                    return query.exception() or RuntimeError(f"Spark stopped the query {query.name}.")
+            if error := self.supervise():
+                return error
             is_due = self._rates_sink.has_reported.is_set() or time.monotonic() > deadline
             if is_due and "minutes" not in self.queries:
                 self.start_minutes()
+        return None
+
+    def supervise(self) -> Exception | None:
+        """Restart the queries whose source was too slow to start. Return any other query's error."""
+        for name, start in (("rates", self.start_rates), ("minutes", self.start_minutes)):
+            if name in self.queries and not self.queries[name].isActive:
+                error = self.queries[name].exception() or RuntimeError(f"Spark stopped the {name} query.")
+                if _SLOW_WORKER not in str(error):
+                    return error
+                logger.warning("Python took too long to start for the %s query. Trying again", name)
+                start()
         return None
 
     def start_rates(self) -> None:
@@ -79,7 +91,8 @@ class Pipeline:
             shards=self._options.partitions * SHARDS_PER_PARTITION,
             change_threshold=self._options.change_threshold,
         )
-        self._start("rates", summaries, self._rates_sink, self._options.trigger_ms)
+        # The query runs whenever there are samples. With an interval, Spark would warn of each longer batch.
+        self._start("rates", summaries, self._rates_sink, trigger_ms=0)
 
     def start_minutes(self) -> None:
         options = self._options
@@ -108,8 +121,6 @@ class Pipeline:
     def _start(
         self, name: str, rows: DataFrame, sink: Callable[[DataFrame, int], None], trigger_ms: int
     ) -> None:
-        # The query's thread inherits the pool, so the two queries share the cores fairly.
-        self._session.sparkContext.setLocalProperty("spark.scheduler.pool", name)
         self.queries[name] = (
             rows.writeStream.queryName(f"load-{name}")
             .outputMode("update")
@@ -187,6 +198,8 @@ def _shut_down(session: SparkSession, status: int) -> None:
             query.stop()
         session.stop()
 
+    # Py4J would log the deliberate interruption of a micro-batch as an error.
+    logging.getLogger("py4j.clientserver").disabled = True
     stopping = threading.Thread(target=stop, daemon=True)
     stopping.start()
     stopping.join(STOP_TIMEOUT_SECONDS)
@@ -220,7 +233,6 @@ def _locked(path: Path) -> Iterator[None]:
 def main() -> int:
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s: %(message)s")
     logging.getLogger("httpx").setLevel(logging.WARNING)  # It logs every request at INFO.
-    logging.getLogger("py4j.clientserver").disabled = True  # It logs a traceback when a batch is interrupted.
     try:
         return run(parse_options(sys.argv[1:], os.environ))
     except (ScalableError, UnusableMaster, OSError) as error:

@@ -22,28 +22,24 @@ _APPLICATION_SETTINGS = {
     "spark.cores.max": "2",
     # State stays on the executor that first loads it, so wait for all of them.
     "spark.scheduler.minRegisteredResourcesRatio": "1.0",
-    "spark.scheduler.mode": "FAIR",
-    "spark.driver.memory": "1g",
-    "spark.executor.memory": "1g",
-    # Both queries run their generated code in every micro-batch, so all of it must stay cached.
-    "spark.sql.codegen.cache.maxEntries": "500",
-    # Recording the call site of every column expression slows down start-up.
-    "spark.python.sql.dataFrameDebugging.enabled": "false",
+    # Spark deletes a micro-batch's shuffle files only after a full collection, by default every 30 minutes.
+    "spark.cleaner.periodicGC.interval": "1min",
+    # Spark keeps the plans of 1,000 micro-batches on the heap, even without a web UI.
     "spark.sql.ui.retainedExecutions": "20",
-    "spark.ui.retainedJobs": "100",
-    "spark.ui.retainedStages": "100",
 }
 _QUERY_SETTINGS = {
+    # The default store keeps several versions of the whole state on the heap.
     "spark.sql.streaming.stateStore.providerClass": f"{_STREAMING}.state.RocksDBStateStoreProvider",
+    # A micro-batch writes only its changes, and snapshots are uploaded in the background.
     "spark.sql.streaming.stateStore.rocksdb.changelogCheckpointing.enabled": "true",
-    "spark.sql.streaming.stateStore.rocksdb.trackTotalNumberOfRows": "false",
-    "spark.sql.streaming.noDataMicroBatches.enabled": "false",
+    # A restart needs only the last version, and each version of the rates is as large as their whole state.
     "spark.sql.streaming.minBatchesToRetain": "5",
-    "spark.sql.execution.arrow.maxRecordsPerBatch": "5000",
+    # A micro-batch without samples would only evict state, which the next one does anyway.
+    "spark.sql.streaming.noDataMicroBatches.enabled": "false",
 }
 _LOCAL_DISK_SETTINGS = {
-    # These save file operations in every micro-batch, but are only safe with a single writer.
-    "spark.sql.streaming.checkpoint.fileChecksum.enabled": "false",
+    # The default manager starts subprocesses for every rename: 40 ms of CPU per file instead of 6.
+    # This one is safe only with a single writer, which the directory's lock ensures.
     "spark.sql.streaming.checkpointFileManagerClass": (
         f"{_STREAMING}.checkpointing.FileSystemBasedCheckpointFileManager"
     ),
@@ -79,6 +75,7 @@ class ReportOptions:
             **_QUERY_SETTINGS,
             **(_LOCAL_DISK_SETTINGS if on_local_disk else {}),
             "spark.sql.shuffle.partitions": str(self.partitions),
+            "spark.sql.streaming.pollingDelay": f"{self.trigger_ms}ms",
         }
 
     @property
@@ -114,7 +111,7 @@ def parse_options(arguments: Sequence[str], environment: Mapping[str, str]) -> R
     add("--partitions", type=_positive, help="state partitions per query; a change starts a new checkpoint")
     add("--topic", default=str(SAMPLES_TOPIC), help="samples topic")
     add("--reporter", default="spark", help="name under which the server stores the watermark")
-    add("--trigger-ms", type=_positive, default=500, help="minimum interval between rate updates")
+    add("--trigger-ms", type=_positive, default=500, help="interval at which an idle query looks for samples")
     add("--rollup-trigger-ms", type=_positive, default=30_000, help="minimum interval between rollup updates")
     add("--max-messages", type=_positive, default=1_000, help="messages per micro-batch and segment")
     add("--history", help="path or URI of the history (default: DIRECTORY/history)")

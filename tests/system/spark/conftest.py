@@ -25,7 +25,12 @@ def java() -> dict[str, str]:
 def session(java: dict[str, str], tmp_path_factory: pytest.TempPathFactory) -> Iterator[SparkSession]:
     """A local session, shared because starting a JVM is slow."""
     os.environ.update(java)
-    started = make_session(name="tests", master="local[2]", directory=tmp_path_factory.mktemp("spark"))
+    started = make_session(
+        name="tests",
+        master="local[2]",
+        directory=tmp_path_factory.mktemp("spark"),
+        configuration={"spark.sql.shuffle.partitions": "1", "spark.sql.adaptive.enabled": "false"},
+    )
     yield started
     started.stop()
 

@@ -1,20 +1,27 @@
-"""File locations of a Spark session."""
+"""The files, ports and limits of a Spark session."""
 
+import os
+import subprocess
+import sys
+from ipaddress import ip_address
 from pathlib import Path
 
+import psutil
 import pyspark
 import pytest
 from pyspark.sql import SparkSession
 
-from spark.session import _path_settings
+from tests.system.spark.waiting import WAIT_SECONDS
 
 pytestmark = [pytest.mark.spark]
 
-
-def test_jvm_temp_directory_is_inside_session_directory(session: SparkSession) -> None:
-    local = Path(session.sparkContext.getConf().get("spark.local.dir") or "")
-    temporary = session.sparkContext._jvm.System.getProperty("java.io.tmpdir")  # type: ignore[union-attr]
-    assert Path(temporary) == local.parent / "temporary" / str(session.sparkContext.appName)
+JOB = """
+import os, pathlib, sys
+from spark.session import make_session
+own_options = {"spark.driver.extraJavaOptions": "-XX:TieredStopAtLevel=1"}
+make_session(name="one", master="local[1]", directory=pathlib.Path(sys.argv[1]), configuration=own_options)
+print(*(path.parent for path in pathlib.Path(sys.argv[1]).rglob("blockmgr-*")))
+"""
 
 
 def test_python_workers_import_the_installed_pyspark(session: SparkSession) -> None:
@@ -22,18 +29,19 @@ def test_python_workers_import_the_installed_pyspark(session: SparkSession) -> N
     assert location == pyspark.__file__
 
 
-def test_java_options_quote_paths(tmp_path: Path) -> None:
-    directory = tmp_path / 'a "quoted\\" one'
-    java_options = _path_settings(directory, "name")["spark.driver.extraJavaOptions"]
-    home = str(directory / "derby").replace("\\", "\\\\").replace('"', '\\"')
-    assert f'-Dderby.system.home="{home}"' in java_options
+def test_local_session_listens_only_on_loopback(session: SparkSession) -> None:
+    jvm = psutil.Process(session.sparkContext._jvm.ProcessHandle.current().pid())  # type: ignore[union-attr]
+    hosts = {each.laddr.ip for each in jvm.net_connections() if each.status == psutil.CONN_LISTEN}
+    assert {ip_address(host.removeprefix("::ffff:")).is_loopback for host in hosts} == {True}
 
 
-def test_session_clears_only_its_own_temp_directory(
-    tmp_path: Path,
-) -> None:
+def test_session_replaces_the_scratch_files_of_its_predecessor(java: dict[str, str], tmp_path: Path) -> None:
+    directory = tmp_path / 'a "quoted" one'
     for name in ("one", "another"):
-        _path_settings(tmp_path, name)
-        (tmp_path / "temporary" / name / "lib.so").touch()
-    assert f'-Djava.io.tmpdir="{tmp_path}/temporary/one"' in str(_path_settings(tmp_path, "one").values())
-    assert [each.parent.name for each in (tmp_path / "temporary").rglob("*.so")] == ["another"]
+        (directory / "temporary" / name).mkdir(parents=True)
+        (directory / "temporary" / name / "left.so").touch()
+    output = subprocess.check_output(
+        [sys.executable, "-c", JOB, directory], env=os.environ | java, text=True, timeout=WAIT_SECONDS
+    )
+    assert output.strip() == str(directory / "temporary" / "one")
+    assert [each.parent.name for each in directory.rglob("left.so")] == ["another"]
