@@ -22,6 +22,7 @@ SQL_FILES = (
     _PACKAGE / "storage/postgres/sql/append.sql",
     _PACKAGE / "storage/postgres/sql/cursors.sql",
     _PACKAGE / "storage/postgres/sql/queue.sql",
+    _PACKAGE / "storage/postgres/sql/trim.sql",
     _PACKAGE / "storage/postgres/sql/holds.sql",
     _PACKAGE / "storage/postgres/sql/transactions.sql",
     _PACKAGE / "storage/postgres/sql/progress.sql",

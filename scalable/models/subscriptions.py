@@ -27,6 +27,7 @@ class Subscription(models.Model):
     restored_generation = models.BigIntegerField(default=0)
     assignment_generation = models.BigIntegerField(default=0)
     missed_messages = models.PositiveBigIntegerField(db_default=0)
+    skipped_messages = models.PositiveBigIntegerField(db_default=0)
     remote_consumers = models.PositiveIntegerField(db_default=0, default=0)
     idle_since = models.DateTimeField(null=True)
     created_at = models.DateTimeField()

@@ -34,6 +34,7 @@ def cluster_metrics() -> Iterator[Metric]:
         dead_rows.add_metric([table], count)
     yield dead_rows
     yield from _usage_metrics(stats)
+    yield from _loss_metrics(stats)
 
 
 def node_metrics() -> Iterator[Metric]:
@@ -64,3 +65,17 @@ def _usage_metrics(stats: StorageMetrics) -> Iterator[Metric]:
     for name, limit in stats.namespaces.items():
         ratio.add_metric([name, limit.quota, "reject"], limit.used_bytes / limit.limit_bytes)
     yield from (storage, backlog, ratio)
+
+
+def _loss_metrics(stats: StorageMetrics) -> Iterator[Metric]:
+    labels = ["topic", "subscription"]
+    missed = CounterMetricFamily(
+        "scalable_subscription_missed_messages", "Unacknowledged messages that were deleted.", labels=labels
+    )
+    skipped = CounterMetricFamily(
+        "scalable_subscription_skipped_messages", "Unacknowledged messages that were skipped.", labels=labels
+    )
+    for topic, subscription, missed_count, skipped_count in stats.losses:
+        missed.add_metric([topic, subscription], missed_count)
+        skipped.add_metric([topic, subscription], skipped_count)
+    yield from (missed, skipped)

@@ -7,6 +7,7 @@ from scalable.metadata.topics import storage as policies
 from scalable.pulsar.admin import PulsarAdmin
 from scalable.pulsar.client import import_pulsar
 from scalable.pulsar.config import PulsarConfig, is_configured
+from scalable.storage.postgres import disk
 from scalable.storage.pulsar import catalog
 from scalable.storage.pulsar.namespace import StorageNamespace
 from scalable.storage.pulsar.session import find_recent_problem
@@ -57,4 +58,5 @@ def sweep_storage() -> None:
             namespace,
             window_seconds=settings.SCALABLE_PULSAR_BACKUP_WINDOW_SECONDS,
             step_seconds=SWEEP_STEP_SECONDS,
+            move_kept=not disk.is_tight(),
         )

@@ -6,9 +6,11 @@ Seeks and new subscriptions take the same lock, so they cannot race with a delet
 
 import logging
 import time
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
+from typing import NamedTuple
 
 from django.conf import settings
 from django.db import transaction
@@ -30,16 +32,17 @@ from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.peers import gaps, links
 from scalable.metadata.subscriptions import subscriptions
 from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
-from scalable.metadata.topics import operations, topics
+from scalable.metadata.topics import operations, quotas, topics
 from scalable.metadata.topics import retention as metadata
 from scalable.metadata.topics.topics import TopicRecord
 from scalable.services.audit import log as audit_log
 from scalable.services.policies.retention import resolve_retention
 from scalable.services.progress.collect import preserve
+from scalable.services.subscriptions.backlog import count_key_shared, read_backlog
 from scalable.services.subscriptions.cursors import cursors_in
 from scalable.services.subscriptions.reconcile import reconcile_subscriptions
 from scalable.services.topics.provisioning import delete_stores
-from scalable.storage.base import CursorBacklog, SegmentKey
+from scalable.storage.base import CursorBacklog, Ranges, SegmentKey, SegmentStats, Spare
 from scalable.storage.registry import get_storage
 
 logger = logging.getLogger(__name__)
@@ -48,7 +51,15 @@ TOPICS_PER_BATCH = 50
 PRUNED_PER_SWEEP = 100
 ROUNDS_PER_SWEEP = 100
 SEGMENTS_PER_ROUND = 10
-BATCHES_PER_ROUND = 200
+BATCHES_PER_ROUND = 2_000
+
+Batches = Mapping[int, Ranges]
+"""The offsets of the batches to delete, by segment id."""
+
+
+class Deleted(NamedTuple):
+    messages: int
+    unacknowledged: int
 
 
 def _no_probe() -> None:
@@ -59,29 +70,46 @@ def _no_probe() -> None:
 class Constraints:
     """The retention period, cursors and unfinished operations that protect a topic's messages.
 
-    `expired_offsets` maps each segment to the offset below which messages are past retention.
-    `pinned` has the segments that an open transaction has written to.
+    `expired_offsets` maps each segment to the offset below which messages are past retention. `delayed` has
+    the segments with a message that waits for a future queue, because no queue retains messages yet.
     """
 
     retention_seconds: int
     now_ms: int
-    holders: list[SubscriptionRecord]
+    subscriptions: list[SubscriptionRecord]
     cursors: Mapping[tuple[int, str], CursorBacklog]
+    stores: Mapping[int, SegmentStats]
     expired_offsets: Mapping[int, int]
     claimed: frozenset[int]
-    pinned: frozenset[int]
+    delayed: frozenset[int]
+
+    @cached_property
+    def holders(self) -> list[SubscriptionRecord]:
+        return [subscription for subscription in self.subscriptions if subscription.holds_pruning]
+
+    @cached_property
+    def spare(self) -> Spare:
+        """Unfinished jobs, and delayed messages whose retention period counts from their delivery time."""
+        due_after_ms = self.now_ms - self.retention_seconds * 1000
+        return Spare(queue_names(self.holders), queue_names(self.subscriptions), due_after_ms)
 
     def may_prune(self, segment: Segment) -> bool:
-        """Return whether a sealed segment is past retention, drained, and neither claimed nor pinned."""
+        """Return whether a settled segment is drained and has no delayed message for a future queue."""
+        drained = all(each and each.next_offset >= each.end_offset for each in self._cursors(segment))
+        return drained and segment.segment_id not in self.delayed and self.is_settled(segment)
+
+    def is_settled(self, segment: Segment) -> bool:
+        """Return whether only delayed or unfinished jobs can keep a sealed segment from being pruned."""
         old = is_past_retention(self.retention_seconds, since_ms=segment.sealed_at_ms, now_ms=self.now_ms)
-        if not old or segment.segment_id in self.claimed or segment.segment_id in self.pinned:
+        store = self.stores.get(segment.segment_id)
+        if not old or segment.segment_id in self.claimed or (store and store.is_pinned):
             return False
         return all(
             cursor and self._needed_from(cursor) >= cursor.end_offset for cursor in self._cursors(segment)
         )
 
     def trim_point(self, segment: Segment) -> int:
-        """Return the offset below which messages can be deleted.
+        """Return the offset below which the messages that `spare` does not cover can be deleted.
 
         Without a retention period or any subscription, messages are kept for the first subscriber.
         Replication does not count as a subscriber.
@@ -95,11 +123,13 @@ class Constraints:
         return min(points, default=0)
 
     def may_trim(self, segment: Segment) -> bool:
-        """Return whether the trim point is past the segment's known start offset."""
-        starts = [cursor.start_offset for cursor in self._cursors(segment) if cursor]
-        return self.trim_point(segment) > max(starts, default=0)
+        """Return whether the segment stores a message below its trim point."""
+        store = self.stores.get(segment.segment_id)
+        return store is not None and self.trim_point(segment) > store.first_offset
 
     def _needed_from(self, cursor: CursorBacklog) -> int:
+        if cursor.cursor in self.spare.holders:
+            return max(cursor.frontier, cursor.next_offset)
         # A checkpoint's reader would report deleted messages as lost even if they were aborted.
         return cursor.position if cursor.cursor in self._checkpoint_groups else cursor.next_offset
 
@@ -248,13 +278,26 @@ def _remove_segments(topic: TopicRecord, pruning: Pruning) -> None:
     pruned = [segment.segment_id for segment in pruning.segments]
     # Lock all subscriptions first. `preserve` locks only the replicated ones, which would break the id order.
     keys = [each.subscription_id for each in subscriptions.list_for_topic(incarnation)]
-    preserve(subscriptions.lock_many(keys))
+    locked = subscriptions.lock_many(keys)
+    preserve(locked)
+    _count_missed(topic, locked, pruned)
     ends = {key: _end_offset(SegmentKey(incarnation, key)) for key in pruned}
     for subscription_id in metadata.delete_segment_state(incarnation, pruned):
         subscriptions.increment_generations([subscription_id])
         events.publish(events.AssignmentChanged(subscription_id, incarnation))
     revision = topics.write_layout(topic, pruning.layout, end_offsets=ends)
     events.publish(events.TopicChanged(incarnation, str(topic.name), revision))
+
+
+def _count_missed(topic: TopicRecord, locked: Sequence[SubscriptionRecord], pruned: Sequence[int]) -> None:
+    cursors = get_storage().backlogs(incarnation=topic.incarnation)
+    behind = {each.cursor.partition("/")[0] for each in cursors if each.segment_id in pruned and each.backlog}
+    for subscription in locked:
+        if subscription.name in behind:
+            pending = read_backlog(subscription, topic.layout).pending
+            quotas.add_missed(
+                topic.incarnation, {subscription.name: sum(pending.get(key, 0) for key in pruned)}
+            )
 
 
 def _end_offset(key: SegmentKey) -> int:
@@ -285,39 +328,85 @@ def trim_topic(*, incarnation: int, state: RetentionState | None = None) -> int:
     due = [key for key, segment in state.layout.segments.items() if state.constraints.may_trim(segment)]
     rounds = 0
     for start in range(0, len(due), SEGMENTS_PER_ROUND):
-        group = due[start : start + SEGMENTS_PER_ROUND]
-        while group and rounds < ROUNDS_PER_SWEEP:
-            group = _trim_round(incarnation, group)
+        group = [state.layout.get(key) for key in due[start : start + SEGMENTS_PER_ROUND]]
+        while rounds < ROUNDS_PER_SWEEP and _find_expired(
+            incarnation, group, state.constraints, max_batches=1
+        ):
             rounds += 1
+            with transaction.atomic():
+                topics.lock_row(incarnation)
+                constraints = read_constraints(incarnation)
+                batches = _find_expired(incarnation, group, constraints, max_batches=BATCHES_PER_ROUND)
+                if not delete_batches(incarnation, batches).messages:
+                    break
     return rounds
 
 
-def _trim_round(incarnation: int, segment_ids: Sequence[int]) -> list[int]:
-    """Trim each segment once and return those that may need another round."""
-    with transaction.atomic():
-        topics.lock_row(incarnation)
-        constraints, layout = read_constraints(incarnation), subscriptions.read_layout(incarnation)
-        preserve(subscriptions.list_for_topic(incarnation))
-        kept = [layout.segments[key] for key in segment_ids if key in layout.segments]
-        return [
-            segment.segment_id
-            for segment in kept
-            if _trim(SegmentKey(incarnation, segment.segment_id), constraints.trim_point(segment))
-        ]
+def _find_expired(
+    incarnation: int, segments: Sequence[Segment], constraints: Constraints, *, max_batches: int
+) -> Batches:
+    ranges = {segment.segment_id: (0, constraints.trim_point(segment)) for segment in segments}
+    return get_storage().find_deletable(
+        incarnation=incarnation, ranges=ranges, max_batches=max_batches, spare=constraints.spare
+    )
 
 
-def _trim(key: SegmentKey, before_offset: int) -> bool:
-    """Delete a limited number of whole batches below an offset. Return whether more may remain."""
-    try:
-        start_offset = get_storage().stats(key).start_offset
-        if before_offset <= start_offset:
-            return False
-        trimmed_to = get_storage().trim(key, before_offset=before_offset, max_batches=BATCHES_PER_ROUND)
-        if trimmed_to > start_offset:
-            events.publish(events.SegmentTrimmed(key.incarnation, key.segment_id))
-        return start_offset < trimmed_to < before_offset
-    except SegmentStoreMissing:
-        return False
+def delete_batches(incarnation: int, batches: Batches) -> Deleted:
+    """Delete batches of a locked topic, and count what each subscription and replication link missed."""
+    if not batches:
+        return Deleted(0, 0)
+    keys = [record.subscription_id for record in subscriptions.list_for_topic(incarnation)]
+    records = subscriptions.lock_many(keys)
+    replicated = links.lock_for_topic(incarnation)
+    preserve(records)
+    exact = count_key_shared_losses(incarnation, records, batches)
+    trimmed = get_storage().delete_batches(
+        incarnation=incarnation, batches=batches, queues=queue_names(records)
+    )
+    missed: Counter[str] = Counter()
+    unacknowledged = 0
+    for key, result in trimmed.items():
+        counts = {name: min(count, exact.get((name, key), count)) for name, count in result.missed.items()}
+        missed += Counter(counts)
+        unacknowledged += min(result.visible, max(counts.values(), default=0)) if records else result.visible
+        events.publish(events.SegmentTrimmed(incarnation, key))
+    quotas.add_missed(incarnation, missed)
+    for link in replicated:
+        if count := missed[link.subscription]:
+            detail = "The topic's quota or message TTL deleted messages before they were replicated."
+            gaps.record_gap(link.link_id, GapCause.DROPPED, messages=count, detail=detail)
+    return Deleted(sum(result.messages for result in trimmed.values()), unacknowledged)
+
+
+def count_key_shared_losses(
+    incarnation: int, records: Sequence[SubscriptionRecord], batches: Batches
+) -> dict[tuple[str, int], int]:
+    """Count what deleting batches would cost key-shared subscriptions, by name and segment id."""
+    ends = {key: ranges[-1][1] for key, ranges in batches.items()}
+    return {
+        (record.name, key): count
+        for record in records
+        if record.key_shared
+        for key, count in count_key_shared(record, subscriptions.read_layout(incarnation), ends).items()
+    }
+
+
+def queue_names(records: Sequence[SubscriptionRecord]) -> list[str]:
+    return [record.name for record in records if record.type is SubscriptionType.QUEUE]
+
+
+def find_settled(topic: TopicRecord) -> frozenset[int]:
+    """Return the segments that would be pruned if it were not for delayed or unfinished jobs."""
+    constraints = read_constraints(topic.incarnation)
+    settled: set[int] = set()
+    for key, segment in sorted(topic.layout.segments.items()):  # Parents have lower ids than their children.
+        if (
+            not segment.is_active
+            and settled.issuperset(segment.parent_ids)
+            and constraints.is_settled(segment)
+        ):
+            settled.add(key)
+    return frozenset(settled)
 
 
 def _read_state(incarnation: int) -> RetentionState:
@@ -328,22 +417,21 @@ def read_constraints(incarnation: int) -> Constraints:
     retention_seconds, now_ms = resolve_retention(incarnation=incarnation).value, milliseconds(database_now())
     storage, running = get_storage(), operations.unfinished([incarnation])
     oldest_ms = now_ms - retention_seconds * 1000
+    records = subscriptions.list_for_topic(incarnation)
+    has_queue = any(record.holds_pruning and record.type is SubscriptionType.QUEUE for record in records)
     return Constraints(
         retention_seconds=retention_seconds,
         now_ms=now_ms,
-        holders=[
-            subscription
-            for subscription in subscriptions.list_for_topic(incarnation)
-            if subscription.holds_pruning
-        ],
+        subscriptions=records,
         cursors={
             (cursor.segment_id, cursor.cursor): cursor for cursor in storage.backlogs(incarnation=incarnation)
         },
+        stores=storage.segment_stats(incarnation=incarnation),
         expired_offsets=storage.offsets_at(incarnation=incarnation, time_ms=oldest_ms)
         if retention_seconds > 0
         else {},
         claimed=frozenset(key for operation in running for key in operation.plan.parent_ids),
-        pinned=frozenset(
-            key for key, stats in storage.segment_stats(incarnation=incarnation).items() if stats.is_pinned
-        ),
+        delayed=frozenset()
+        if has_queue
+        else storage.find_delayed(incarnation=incarnation, due_after_ms=oldest_ms),
     )

@@ -10,6 +10,7 @@ transaction usable.
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from sys import maxsize
 from typing import Literal, NamedTuple, Protocol
 from uuid import UUID
 
@@ -26,13 +27,13 @@ MAX_ACKNOWLEDGED_RANGES = 1_000
 """The maximum length of `CursorState.acknowledged`."""
 
 MAX_PENDING_RANGES = 100_000
-"""A cursor with this many unacknowledged ranges stops dispatching new messages."""
+"""A cursor with this many delivered but unacknowledged ranges stops dispatching new messages."""
 
 STORE_BATCH_SIZE = 500
 """The batch size for creating or deleting all stores of a topic."""
 
 MAX_TRIM_BYTES = 8 * 1024 * 1024
-"""One trim deletes at most this much, plus one batch. This bounds its WAL and its lock time."""
+"""One trim deletes at most this much from PostgreSQL, plus one batch. This bounds its WAL and lock time."""
 
 Ranges = Sequence[tuple[int, int]]
 """Half-open offset ranges [first, end)."""
@@ -225,7 +226,8 @@ class CursorBacklog:
     """The offsets that determine a backlog.
 
     `acknowledged` counts the offsets above `position` that the cursor has dealt with, and `aborted` the other
-    aborted ones below `stable_offset`. `next_offset` is the position moved past trimmed and aborted messages.
+    aborted ones below `stable_offset`. `next_offset` is the position moved past aborted messages. No message
+    from `frontier` on was claimed or acknowledged. Only a queue's position can be below `start_offset`.
     """
 
     segment_id: int
@@ -238,18 +240,22 @@ class CursorBacklog:
     stable_offset: int
     aborted: int
     next_offset: int
+    frontier: int
+    first_offset: int
+    missed_from: int | None = None
+    """For a checkpoint group, the committed position if a trim has since moved the cursor past messages."""
 
     @property
     def backlog(self) -> int:
         """The number of deliverable messages that are not acknowledged."""
-        ahead = self.stable_offset - max(self.position, self.start_offset)
-        return max(0, ahead - self.acknowledged - self.aborted)
+        return max(0, self.stable_offset - self.position - self.acknowledged - self.aborted)
 
 
 class CursorUsage(NamedTuple):
     """A cursor's backlog in bytes and its number of currently claimed messages.
 
-    `bytes_ahead` counts complete stored batches, starting with the one at `first_offset`.
+    `bytes_ahead` counts complete stored batches, starting with the one at the frontier, which begins at
+    `first_offset`. `pending` and `pending_bytes` count the unacknowledged messages below the frontier.
     """
 
     segment_id: int
@@ -257,6 +263,41 @@ class CursorUsage(NamedTuple):
     first_offset: int
     bytes_ahead: int
     claimed: int
+    pending: int
+    pending_bytes: int
+
+    def estimate_bytes(self, messages: int, *, end_offset: int) -> int:
+        """Return the size of a backlog with this many messages, in a store that ends at `end_offset`."""
+        pending, stored = min(messages, self.pending), max(1, end_offset - self.first_offset)
+        ahead_bytes = self.bytes_ahead * min(messages - pending, stored) // stored
+        return self.pending_bytes * pending // max(1, self.pending) + ahead_bytes
+
+
+class Spare(NamedTuple):
+    """The batches that a trim must keep.
+
+    These are the batches that a queue in `holders` has not acknowledged. They also include those that are
+    delayed until `due_after_ms` or later, unless there are `queues` and all of them have acknowledged them.
+    """
+
+    holders: Sequence[str] = ()
+    queues: Sequence[str] = ()
+    due_after_ms: int | None = None
+
+
+SPARE_NOTHING = Spare()
+
+
+class Trimmed(NamedTuple):
+    """The messages that a trim deleted from a store. `visible` leaves out the aborted ones.
+
+    `missed` counts the unacknowledged messages that each subscription lost. A key-shared subscription has
+    the count of its slowest entry bucket, which is an upper bound.
+    """
+
+    messages: int
+    visible: int
+    missed: Mapping[str, int]
 
 
 class SegmentLag(NamedTuple):
@@ -336,9 +377,10 @@ class ClaimResult:
 
 @dataclass(frozen=True, slots=True)
 class SegmentStats:
-    """The offsets, size and state of a store. Offsets count messages and have no gaps.
+    """The offsets, size and state of a store. Offsets count messages.
 
     Readers stop at `stable_offset`, the first offset of the oldest open transaction or else the end offset.
+    `first_offset` is below `start_offset` if a trim has kept batches for queues. Only those have gaps.
     """
 
     start_offset: int
@@ -348,6 +390,7 @@ class SegmentStats:
     created_at_ms: int
     terminated_at_ms: int | None
     stable_offset: int
+    first_offset: int
 
     @property
     def is_pinned(self) -> bool:
@@ -364,11 +407,32 @@ class SegmentLifecycle(Protocol):
     def terminate(self, key: SegmentKey) -> int:
         """Reject all further appends and return the final end offset."""
 
-    def trim(self, key: SegmentKey, *, before_offset: int, max_batches: int) -> int:
-        """Delete up to `max_batches` complete batches below an offset and return the new start offset.
+    def find_deletable(
+        self,
+        *,
+        incarnation: int,
+        ranges: Mapping[int, tuple[int, int]],
+        max_batches: int,
+        size_bytes: int = maxsize,
+        spare: Spare = SPARE_NOTHING,
+    ) -> Mapping[int, Ranges]:
+        """Select a topic's oldest batches until they total `size_bytes` or reach `MAX_TRIM_BYTES`.
 
-        Deduplication state is preserved. `MAX_TRIM_BYTES` and the stable offset also limit the call.
+        Return their offsets by segment id. A batch qualifies only if its last message is within the offsets
+        [first, end) that `ranges` lists for its segment, and is stable.
         """
+
+    def delete_batches(
+        self, *, incarnation: int, batches: Mapping[int, Ranges], queues: Sequence[str] = ()
+    ) -> Mapping[int, Trimmed]:
+        """Delete the result of `find_deletable`, and move the start offsets and cursors past it.
+
+        Earlier batches are kept for the cursors named in `queues`. Deduplication state is preserved, and
+        consumers are not interrupted. The caller holds the topic lock. Missing stores are ignored.
+        """
+
+    def trim(self, key: SegmentKey, *, before_offset: int, max_batches: int) -> int:
+        """Find and delete up to `max_batches` batches below an offset. Return the new start offset."""
 
     def delete(self, *, incarnation: int, segment_ids: Sequence[int]) -> None:
         """Delete stores and all their contents, ignoring missing ones."""
@@ -405,8 +469,13 @@ class SegmentLog(Protocol):
         Only `fully` waits for producers. A request that is not stored because of a lock gets LogLocked.
         """
 
-    def read(self, key: SegmentKey, *, offset: int, max_bytes: int, max_batches: int) -> ReadResult:
-        """Read batches, starting with the one that contains `offset`. The first may exceed the limits."""
+    def read(
+        self, key: SegmentKey, *, offset: int, max_bytes: int, max_batches: int, kept: bool = False
+    ) -> ReadResult:
+        """Read batches, starting with the one that contains `offset`. The first may exceed the limits.
+
+        `kept` includes the batches below the start offset, one per page.
+        """
 
     def read_many(
         self, *, incarnation: int, requests: Sequence[ReadRequest], max_bytes: int, max_batches: int
@@ -444,7 +513,7 @@ class SegmentLog(Protocol):
         """Return the aborted parts of the retained offsets [first, end). A missing store has none."""
 
     def count_visible_many(self, *, incarnation: int, spans: Mapping[int, range]) -> Mapping[int, int]:
-        """Count the offsets that are not aborted, by segment id. No span may pass the stable offset."""
+        """Count the stored offsets that are not aborted, by segment id. Spans must be stable."""
 
     def count_visible(self, key: SegmentKey, *, first: int, end: int) -> int:
         """Like `count_visible_many`, for the offsets [first, end) of one store."""
@@ -461,11 +530,14 @@ class SegmentLog(Protocol):
         The batches hold the messages from the segment's position onward, or those before it if `backward`.
         """
 
-    def offsets_at(self, *, incarnation: int, time_ms: int) -> Mapping[int, int]:
+    def offsets_at(self, *, incarnation: int, time_ms: int, kept: bool = False) -> Mapping[int, int]:
         """Map each segment id to the first offset appended at or after `time_ms`, up to its stable offset.
 
-        `time_ms` is Unix time on the database clock.
+        `time_ms` is Unix time on the database clock. `kept` allows results below the start offset.
         """
+
+    def find_delayed(self, *, incarnation: int, due_after_ms: int) -> frozenset[int]:
+        """Return the ids of the segments with a batch that is delayed until `due_after_ms` or later."""
 
     def producer_sequences(
         self, key: SegmentKey, *, producer: str, role: str = NO_ROLE
@@ -532,18 +604,14 @@ class CursorStore(Protocol):
         last claimed or acknowledged message.
         """
 
-    def discard_trimmed(self, key: SegmentKey, *, count_from: int, aborted: Ranges) -> Mapping[str, int]:
-        """Move all cursors past the deleted messages. Unlike `skip`, this does not interrupt consumers.
-
-        Return, for each subscription, how many deleted messages from offset `count_from` onward it had not
-        acknowledged. A key-shared subscription reports the count of its slowest entry bucket.
-        The `aborted` ranges, which the caller reads before the trim, do not count.
-        """
+    def count_unacknowledged(self, key: SegmentKey, *, subscription: str, before: int) -> int:
+        """Lock a cursor and count its backlog below a stable offset. A missing cursor has none."""
 
     def seek(self, key: SegmentKey, *, subscription: str, position: int) -> CursorState:
         """Move a cursor in either direction and increment its incarnation.
 
-        Raises PositionInvalid if the position is outside the retained offsets.
+        Only a queue may move below the start offset, to the kept batches. Raises PositionInvalid if the
+        position is outside the retained offsets.
         """
 
     def skip(self, key: SegmentKey, *, subscription: str, count: int) -> CursorState:
@@ -575,7 +643,7 @@ class QueueDispatch(Protocol):
 
         Redeliveries and delayed messages come first, in the order they became due, followed by new
         messages. If any message is due, at least one is claimed despite the limits. No new messages are
-        claimed while the cursor has `MAX_PENDING_RANGES` unacknowledged ranges.
+        claimed while the cursor has `MAX_PENDING_RANGES` delivered but unacknowledged ranges.
 
         A batch in Pulsar has a location instead of its payload.
         """
@@ -660,15 +728,6 @@ class StorageStats(Protocol):
 
     def topic_sizes(self, *, incarnations: Sequence[int] | None = None) -> Mapping[int, int]:
         """Return the stored bytes of these topics (default: all), largest first."""
-
-    def oldest_batches(
-        self, *, incarnation: int, ranges: Mapping[int, tuple[int, int]], size_bytes: int, max_batches: int
-    ) -> Mapping[int, int]:
-        """Select a topic's oldest batches until they total `size_bytes`.
-
-        Return the offset after the last selected batch, by segment id. A batch qualifies only if its last
-        message is within the offsets [first, end) that `ranges` lists for its segment, and is stable.
-        """
 
     def backlogs(self, *, incarnation: int, subscription: str | None = None) -> Sequence[CursorBacklog]:
         """Return the backlog of each of a topic's cursors, sorted by segment id and cursor name.

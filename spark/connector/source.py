@@ -11,9 +11,11 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence, Set
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cache
+from itertools import count
 from typing import Any
 from uuid import uuid4
 
@@ -28,14 +30,17 @@ from pyspark.sql.streaming.datasource import (
 from pyspark.sql.types import StructType
 
 from scalable.client import Admin
+from scalable.client.admin.results import SegmentNode
 from scalable.client.credentials import Token
 from scalable.domain.errors import BatchInvalid, ReadOnly, SegmentNotFound, TopicDeleted
+from scalable.domain.keyspace import HashRange
 from scalable.domain.subscriptions.checkpoint import Checkpoint, SegmentExtent, resume
 from scalable.wire.records.batch import Record, decode_batch, decode_header
 from spark.connector.options import FORMAT, SourceOptions, parse_offset, sink_options, source_options
 from spark.connector.sink import TopicStreamWriter, TopicWriter
 
 REQUEST_TIMEOUT_SECONDS = 10.0
+HISTORY_PAGE_SIZE = 100
 HOLD_INTERVAL_SECONDS = 5.0
 """How often a streaming query moves its subscription. This also keeps the subscription from expiring."""
 
@@ -193,15 +198,14 @@ class TopicStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         _require_same_history(self._options, checkpoint, extents)
         end = self._plan(checkpoint, extents, _max_messages(limit))
         offset = replace(end, timeline=extents.timeline).to_json()
+        if pruned := checkpoint.positions.keys() - extents.segments.keys():
+            _report_pruned(self._options, checkpoint, pruned)  # The executors report the other gaps.
         if not self._options.hold_retention:
             return offset
         subscription = self._options.subscription or start.get("subscription", self._generated_name)
-        pruned = checkpoint.positions.keys() - extents.segments.keys()
         is_finished = self._target is not None and end == checkpoint
         if pruned or is_finished or time.monotonic() >= self._hold_due_at:
-            # The executors report the gaps in the segments that still exist.
-            for segment_id in pruned.intersection(self._hold(subscription, checkpoint)):
-                _report_gap(self._options, segment_id, checkpoint.positions[segment_id])
+            self._hold(subscription, checkpoint)
         return {**offset, "subscription": subscription}
 
     def _plan(self, start: Checkpoint, extents: TopicExtents, max_messages: int | None) -> Checkpoint:
@@ -218,12 +222,10 @@ class TopicStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         # If the database clock was set back, a child can look older than its parent.
         return end if positions == start.positions else replace(end, positions=positions)
 
-    def _hold(self, subscription: str, checkpoint: Checkpoint) -> list[int]:
+    def _hold(self, subscription: str, checkpoint: Checkpoint) -> None:
         self._hold_due_at = time.monotonic() + HOLD_INTERVAL_SECONDS
-        try:
-            return _admin(self._options).hold_checkpoint(self._options.topic, subscription, checkpoint)
-        except ReadOnly:  # A read-only server deletes no messages.
-            return []
+        with suppress(ReadOnly):  # A read-only server deletes no messages.
+            _admin(self._options).hold_checkpoint(self._options.topic, subscription, checkpoint)
 
     def prepareForTriggerAvailableNow(self) -> None:
         """Make the query stop at the topic's current end offsets."""
@@ -274,6 +276,23 @@ def read_slice(options: SourceOptions, part: SegmentSlice) -> Iterator[pa.Record
             _report_gap(options, part.segment_id, offset)
         yield _arrow_batch(part, page.batches)
         offset = page.next_offset
+
+
+def _report_pruned(options: SourceOptions, checkpoint: Checkpoint, pruned: Set[int]) -> None:
+    """Report the unread messages of the checkpoint's `pruned` segments and of their pruned descendants."""
+    history: dict[int, SegmentNode] = {}
+    for offset in count(step=HISTORY_PAGE_SIZE):  # The most recently pruned segments come first.
+        page = _admin(options).list_pruned_segments(options.topic, limit=HISTORY_PAGE_SIZE, offset=offset)
+        history |= {segment["segmentId"]: segment for segment in page}
+        if not page or pruned <= history.keys():
+            break
+    earlier: list[HashRange] = []
+    for segment_id, segment in sorted(history.items()):  # A later segment that overlaps is a descendant.
+        hashes, position = HashRange(**segment["hashRange"]), checkpoint.positions.get(segment_id, 0)
+        if segment_id in pruned or any(map(hashes.overlaps, earlier)):
+            earlier.append(hashes)
+            if position < (segment["endOffset"] or 0):
+                _report_gap(options, segment_id, position)
 
 
 def _report_gap(options: SourceOptions, segment_id: int, offset: int) -> None:

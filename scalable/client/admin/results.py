@@ -516,6 +516,8 @@ class SubscriptionStats(TypedDict):
 
     If `backlogExact` is false, `msgBacklog` is an upper bound, because the entry buckets' cursors are too
     far apart to count. `backlogSize` and `unackedMessages` are totals over all segments.
+    `missedMessages` counts the unacknowledged messages that were ever deleted, and `skippedMessages` those
+    that a skip or a seek has passed.
     """
 
     type: Literal["CHECKPOINT", "QUEUE", "STREAM"]
@@ -527,6 +529,8 @@ class SubscriptionStats(TypedDict):
     backlogExact: bool
     backlogSize: int
     unackedMessages: int | None
+    missedMessages: int
+    skippedMessages: int
     segments: dict[str, SubscriptionSegment]
     consumers: list[ConsumerStats]
 

@@ -512,8 +512,8 @@ class CheckpointConsumer(_BlockingGroupMember):
     def skipped(self) -> tuple[Skipped, ...]:
         """The segments whose unread messages were deleted, each with the segments where reading resumed.
 
-        This can omit messages that were deleted before their segment was assigned to this consumer. The
-        group's `missedMessages` in `Admin.get_quota` counts those that a TTL or quota deleted.
+        A segment that was pruned before this consumer got it is listed only after a `start` or `restore`.
+        The group's `missedMessages` in `Admin.get_subscription` counts all deleted messages.
         """
         return self._portal.call(lambda: tuple(self._consumer.skipped))
 

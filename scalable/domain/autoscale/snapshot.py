@@ -36,6 +36,7 @@ class Snapshot:
         lagging: The lag in seconds of each lagging subscription that has consumers.
         suspended_by: The reason why no rule may run for an attached topic.
         halves_only: Whether segments can be split only at their midpoint.
+        settled: The sealed segments that remain only for delayed or unfinished jobs. They add no merge depth.
     """
 
     layout: Layout
@@ -58,6 +59,7 @@ class Snapshot:
     lagging: Mapping[str, float] = field(default_factory=dict)
     suspended_by: GuardCode | None = None
     halves_only: bool = False
+    settled: frozenset[int] = frozenset()
 
 
 class EvaluationContext:

@@ -7,7 +7,7 @@ children. It can be applied to a newer layout, as long as its parents are still 
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from itertools import pairwise
@@ -121,10 +121,10 @@ class Layout:
         self.get(segment_id)
         return lineage.descendants(self.segments, segment_id)
 
-    def merge_depth(self, segment_id: int, limit: int | None = None) -> int:
+    def merge_depth(self, segment_id: int, limit: int | None = None, *, ignored: Container[int] = ()) -> int:
         """Count the merges in a segment's lineage, up to `limit`, or raise SegmentNotFound."""
         self.get(segment_id)
-        return lineage.merge_depth(self.segments, segment_id, limit)
+        return lineage.merge_depth(self.segments, segment_id, limit, ignored=ignored)
 
     # Plans.
 

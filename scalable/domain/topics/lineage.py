@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from itertools import islice
 from typing import Protocol
 
@@ -49,11 +49,16 @@ def _walk(
         stack.extend(unseen)
 
 
-def merge_depth(nodes: Mapping[int, Node], segment_id: int, limit: int | None = None) -> int:
+def merge_depth(
+    nodes: Mapping[int, Node], segment_id: int, limit: int | None = None, *, ignored: Container[int] = ()
+) -> int:
     """Count the merged segments among a segment and its ancestors (PIP-483, Anti-flip-flop).
 
-    The traversal stops at `limit`, which keeps it short in a deep DAG.
+    The `ignored` ancestors count as pruned. Stopping at `limit` keeps the traversal short in a deep DAG.
     """
-    lineage = _walk(nodes, [segment_id], lambda node: node.parent_ids)
-    merges = (member for member in lineage if len(nodes[member].parent_ids) >= 2)
+
+    def parents(node: Node) -> list[int]:
+        return [key for key in node.parent_ids if key not in ignored]
+
+    merges = (member for member in _walk(nodes, [segment_id], parents) if len(parents(nodes[member])) >= 2)
     return sum(1 for _ in islice(merges, limit))

@@ -45,7 +45,7 @@ _OWNER_COLUMNS = ("owner", "next_owner", "generation", "release_deadline")
 
 _SUBSCRIPTIONS = """
 SELECT id, topic_id, name, type, assignment_generation, created_at, key_shared, holds_pruning,
-       restored_generation, multi_topic, replicated
+       restored_generation, multi_topic, replicated, missed_messages, skipped_messages
   FROM scalable_subscription
 """
 _OWNERSHIPS = f"""
@@ -81,6 +81,8 @@ class SubscriptionRecord:
     restored_generation: int = 0
     multi_topic: bool = False
     replicated: bool = False
+    missed_messages: int = 0
+    skipped_messages: int = 0
 
 
 @dataclass(frozen=True, slots=True)

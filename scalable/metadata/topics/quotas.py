@@ -111,6 +111,22 @@ def add_missed(incarnation: int, counts: Mapping[str, int]) -> None:
         rows.update(missed_messages=F("missed_messages") + count)
 
 
+def add_skipped(subscription_id: int, count: int) -> None:
+    """Count the unacknowledged messages that a locked subscription has passed with a skip or seek."""
+    if count:
+        Subscription.objects.filter(pk=subscription_id).update(skipped_messages=F("skipped_messages") + count)
+
+
+def list_losses(limit: int) -> list[tuple[str, str, int, int]]:
+    """Return (topic, subscription, missed, skipped) for the subscriptions that lost the most messages."""
+    rows = Subscription.objects.alias(lost=F("missed_messages") + F("skipped_messages")).filter(lost__gt=0)
+    names = "topic__namespace__tenant", "topic__namespace__name", "topic__name", "name"
+    return [
+        (str(TopicName(*row[:3])), row[3], row[4], row[5])
+        for row in rows.order_by("-lost").values_list(*names, "missed_messages", "skipped_messages")[:limit]
+    ]
+
+
 def read_missed(incarnation: int) -> dict[str, int]:
     rows = Subscription.objects.filter(topic_id=incarnation).order_by("name")
     return dict(rows.values_list("name", "missed_messages"))

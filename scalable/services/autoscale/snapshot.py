@@ -27,6 +27,7 @@ from scalable.metadata.topics.topics import TopicRecord
 from scalable.services.load.history import recent_loads
 from scalable.services.load.reports import load_known
 from scalable.services.policies.autoscale import MALFORMED_POLICY_ERRORS, resolve
+from scalable.services.retention import find_settled
 
 ErrorHandler = Callable[[TopicRecord, Exception], None]
 
@@ -69,6 +70,7 @@ class _BatchData:
     lagging: Mapping[int, Mapping[str, float]]
     merged_for_ms: Mapping[int, Mapping[int, int]]
     attachments: Mapping[int, Attachment]
+    settled: Mapping[int, frozenset[int]]
 
 
 def _policies(topics: Collection[TopicRecord], on_error: ErrorHandler) -> dict[int, AutoScalePolicy]:
@@ -99,7 +101,18 @@ def _read_batch(
         lagging=lists.lagging_with_consumers([key for key in keys if policies[key].merge_waits_for_lag]),
         merged_for_ms=_reverted_merges(topics, policies, now_ms=now_ms),
         attachments=mirrors.read_many([each.incarnation for each in topics if is_attached(each.name.tenant)]),
+        settled={
+            each.incarnation: find_settled(each)
+            for each in topics
+            if _is_deep(each, policies[each.incarnation])
+        },
     )
+
+
+def _is_deep(topic: TopicRecord, policy: AutoScalePolicy) -> bool:
+    """Return whether `maxDagDepth` could prevent a merge. Only such topics cost extra queries."""
+    merges = sum(len(segment.parent_ids) >= 2 for segment in topic.layout.segments.values())
+    return 0 < policy.max_dag_depth <= merges and not is_attached(topic.name.tenant)
 
 
 def _inputs(topic: TopicRecord, policy: AutoScalePolicy, data: _BatchData, now_ms: int) -> Inputs:
@@ -129,6 +142,7 @@ def _inputs(topic: TopicRecord, policy: AutoScalePolicy, data: _BatchData, now_m
         backoffs=data.backoffs.get(key, {}),
         lagging=data.lagging.get(key, {}),
         merged_for_ms=data.merged_for_ms.get(key, {}),
+        settled=data.settled.get(key, frozenset()),
     )
     inputs = Inputs(topic, snapshot, stale_after, policy.uses_history)
     return _for_attached(inputs, data.attachments[key]) if key in data.attachments else inputs

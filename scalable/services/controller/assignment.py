@@ -237,13 +237,16 @@ def _require_term(leader: Leader, current: AssignmentVersion | AssignmentSnapsho
 def _positions(subscription_id: int, found: AssignmentSnapshot) -> dict[tuple[int, str], int]:
     """Return the start position for a new owner, by segment and cursor.
 
-    A CHECKPOINT group resumes where the previous owner stopped, but never before its cursor.
+    A CHECKPOINT group resumes where the previous owner stopped, but never before its last commit. If a trim
+    has passed that position, the new owner notices the gap and reports it.
     """
     rows = get_storage().backlogs(incarnation=found.incarnation, subscription=found.name)
-    stopped: Mapping[int, int] = {}
-    if found.type is SubscriptionType.CHECKPOINT:
-        stopped = checkpoints.positions(subscription_id)
+    if found.type is not SubscriptionType.CHECKPOINT:
+        return {(row.segment_id, row.cursor): row.position for row in rows}
+    stopped = checkpoints.positions(subscription_id)
     return {
-        (cursor.segment_id, cursor.cursor): max(cursor.position, stopped.get(cursor.segment_id, 0))
-        for cursor in rows
+        (row.segment_id, row.cursor): max(
+            row.position if row.missed_from is None else row.missed_from, stopped.get(row.segment_id, 0)
+        )
+        for row in rows
     }

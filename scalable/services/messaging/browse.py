@@ -103,7 +103,7 @@ def _read_visible(topic: TopicRecord, filters: Filters) -> tuple[dict[int, range
     pinned = {key for key, stats in stores.items() if stats.is_pinned and key in layout.segments}
     held_back = {child for key in pinned if filters.segment_id is None for child in layout.descendants(key)}
     readable = {
-        key: range(stats.start_offset, stats.start_offset if key in held_back else stats.stable_offset)
+        key: range(stats.first_offset, stats.first_offset if key in held_back else stats.stable_offset)
         for key, stats in stores.items()
     }
     return readable, pinned | held_back | {segment.segment_id for segment in layout.active}
@@ -112,7 +112,9 @@ def _read_visible(topic: TopicRecord, filters: Filters) -> tuple[dict[int, range
 def _select(topic: TopicRecord, filters: Filters, retained: Mapping[int, range]) -> dict[int, range]:
     """Return the offsets that can match the filters, by segment id."""
     since, until = (
-        {} if time_ms is None else get_storage().offsets_at(incarnation=topic.incarnation, time_ms=time_ms)
+        {}
+        if time_ms is None
+        else get_storage().offsets_at(incarnation=topic.incarnation, time_ms=time_ms, kept=True)
         for time_ms in (filters.since_ms, filters.until_ms)
     )
     selected = {}
@@ -229,6 +231,9 @@ class _Scan:
                 batch = queues[segment_id].popleft()
                 heapq.heappush(heads, (-batch.stored_at_us if self.backward else batch.stored_at_us, batch))
             else:
+                if span := self.unread.get(segment_id):  # The remaining messages were deleted.
+                    self.skipped |= not self.backward
+                    self._advance(segment_id, span.start if self.backward else span.stop)
                 lineage.done(segment_id)
 
         while lineage.is_active():
@@ -268,7 +273,11 @@ class _Scan:
         """Return None if the batch is corrupt or was deleted after it was listed."""
         key = SegmentKey(self.topic.incarnation, batch.segment_id)
         try:
-            stored = get_storage().read(key, offset=batch.base_offset, max_bytes=1, max_batches=1).batches
+            stored = (
+                get_storage()
+                .read(key, offset=batch.base_offset, max_bytes=1, max_batches=1, kept=True)
+                .batches
+            )
             if not stored or stored[0].base_offset != batch.base_offset:
                 return None
             payload = stored[0].payload

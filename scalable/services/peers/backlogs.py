@@ -77,15 +77,15 @@ def _skip_oldest(link: LinkRecord, size_bytes: int) -> int:
     storage = get_storage()
     cursors = storage.backlogs(incarnation=link.incarnation, subscription=link.subscription)
     starts = {cursor.segment_id: max(cursor.position, cursor.start_offset) for cursor in cursors}
-    ends = storage.oldest_batches(
+    oldest = storage.find_deletable(
         incarnation=link.incarnation,
         ranges={segment_id: (start, maxsize) for segment_id, start in starts.items()},
         size_bytes=size_bytes,
         max_batches=MAX_DROPPED_BATCHES,
     )
     skipped = 0
-    for segment_id, end in sorted(ends.items()):
-        key = SegmentKey(link.incarnation, segment_id)
+    for segment_id, ranges in sorted(oldest.items()):
+        key, end = SegmentKey(link.incarnation, segment_id), ranges[-1][1]
         skipped += storage.count_visible(key, first=starts[segment_id], end=end)
         storage.skip_to(key, subscription=link.subscription, position=end)
     return skipped

@@ -60,7 +60,7 @@ def measure_topic(incarnation: int, *, local_only: bool = False) -> TopicUsage:
             continue
         # Count the messages behind an open transaction too, or it would suspend the quota.
         messages = cursor.backlog + cursor.end_offset - cursor.stable_offset
-        size_bytes = row.bytes_ahead * messages // max(1, cursor.end_offset - row.first_offset)
+        size_bytes = row.estimate_bytes(messages, end_offset=cursor.end_offset)
         sizes[name][segment_id] = max(size_bytes, sizes[name].get(segment_id, 0))
         positions[name][segment_id] = min(cursor.position, positions[name].get(segment_id, cursor.position))
     return TopicUsage(

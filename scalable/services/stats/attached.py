@@ -27,6 +27,8 @@ _NO_CURSOR = CursorBacklog(
     stable_offset=0,
     aborted=0,
     next_offset=0,
+    frontier=0,
+    first_offset=0,
 )
 
 

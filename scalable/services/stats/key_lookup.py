@@ -138,5 +138,4 @@ def _readings(
 
 def _reading(one: SegmentBacklog, bucket: int, owner: str | None) -> ReadProgress:
     cursor = one.cursors[bucket]
-    position = max(cursor.position, cursor.start_offset)
-    return ReadProgress(one.segment.segment_id, position, one.end_offset, one.messages, owner)
+    return ReadProgress(one.segment.segment_id, cursor.position, one.end_offset, one.messages, owner)

@@ -13,6 +13,8 @@ from scalable.services.quotas.usage import TopicUsage, measure_topic
 from scalable.storage.postgres import disk
 from scalable.storage.registry import get_storage
 
+SUBSCRIPTIONS_PER_TOPIC = 20
+
 
 @dataclass(frozen=True, slots=True)
 class StorageMetrics:
@@ -24,6 +26,7 @@ class StorageMetrics:
     namespaces: Mapping[str, QuotaUsage]
     disk: DiskSpace | None
     dead_rows: Mapping[str, int]
+    losses: Sequence[tuple[str, str, int, int]]
 
 
 def read_storage_metrics() -> StorageMetrics:
@@ -42,4 +45,5 @@ def read_storage_metrics() -> StorageMetrics:
         },
         disk=disk.measure() if disk.is_monitored() else None,
         dead_rows=disk.count_dead_rows(),
+        losses=metadata.list_losses(SUBSCRIPTIONS_PER_TOPIC * count),
     )

@@ -7,7 +7,7 @@ buckets of a segment are at different offsets, and that scan is bounded.
 from bisect import bisect_right
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from sys import maxsize
 from typing import NamedTuple
 
@@ -36,7 +36,7 @@ Usages = Mapping[tuple[int, str], CursorUsage]
 
 
 class AckState(NamedTuple):
-    """A cursor's position, past trimmed and aborted messages, and the ranges acknowledged beyond it."""
+    """A cursor's position, past aborted messages, and the ranges acknowledged beyond it."""
 
     position: int
     acknowledged: tuple[tuple[int, int], ...] = ()
@@ -67,7 +67,7 @@ class SegmentBacklog:
 
     @property
     def position(self) -> int:
-        """The lowest position of any entry bucket, past trimmed and aborted messages."""
+        """The lowest position of any entry bucket, past aborted messages."""
         return min(cursor.next_offset for cursor in self.cursors)
 
     @property
@@ -172,8 +172,9 @@ def _segment_backlog(
         return SegmentBacklog(segment, cursors, cursors[0].backlog)
     key = SegmentKey(incarnation, segment.segment_id)
     ack_states = tuple(_read_ack_state(key, cursor) for cursor in cursors)
-    low, high = min(state.position for state in ack_states), max(state.frontier for state in ack_states)
     storage, stable_offset = get_storage(), cursors[0].stable_offset
+    low = min(state.position for state in ack_states)
+    high = min(stable_offset, max(state.frontier for state in ack_states))
     count, scanned_to = max(0, stable_offset - high), low
     if any(cursor.aborted for cursor in cursors):
         count = storage.count_visible(key, first=high, end=stable_offset)
@@ -183,6 +184,21 @@ def _segment_backlog(
             scanned_to = batch.base_offset + batch.count
     unscanned = storage.count_visible(key, first=scanned_to, end=high)
     return SegmentBacklog(segment, cursors, count + unscanned, ack_states, exact=not unscanned)
+
+
+def count_key_shared(
+    subscription: SubscriptionRecord, layout: Layout, ends: Mapping[int, int]
+) -> dict[int, int]:
+    """Count the backlog below a stable offset in each segment of `ends` that has several entry buckets."""
+    rows = get_storage().backlogs(incarnation=subscription.incarnation, subscription=subscription.name)
+    scanner, counts = BatchScanner(MAX_SCAN_BYTES), {}
+    for key, end in ends.items():
+        cursors = tuple(replace(row, stable_offset=end) for row in rows if row.segment_id == key)
+        if len(cursors) > 1 and key in layout.segments:
+            counts[key] = _segment_backlog(
+                subscription.incarnation, layout.get(key), cursors, scanner
+            ).messages
+    return counts
 
 
 def _read_ack_state(key: SegmentKey, cursor: CursorBacklog) -> AckState:
@@ -233,7 +249,9 @@ class BatchScanner:
         """Yield the batches that overlap the offsets [offset, before)."""
         while offset < before and self.remaining_bytes > 0:
             size = min(self._page_bytes, self.remaining_bytes)
-            page = get_storage().read(key, offset=offset, max_bytes=size, max_batches=self._page_batches)
+            page = get_storage().read(
+                key, offset=offset, max_bytes=size, max_batches=self._page_batches, kept=True
+            )
             if not page.batches:
                 return
             for batch in page.batches:
@@ -275,8 +293,5 @@ def compute_usage(
 
 
 def _backlog_bytes(segment: SegmentBacklog, cursors: Sequence[CursorUsage]) -> int:
-    if not cursors or not segment.messages:
-        return 0
-    furthest_back = min(cursors, key=lambda each: each.first_offset)
-    stored = max(1, segment.end_offset - furthest_back.first_offset)
-    return round(furthest_back.bytes_ahead * min(1.0, segment.messages / stored))
+    sizes = (cursor.estimate_bytes(segment.messages, end_offset=segment.end_offset) for cursor in cursors)
+    return max(sizes, default=0)

@@ -357,7 +357,7 @@ def _create(
         found = metadata.insert(
             topic.incarnation, subscription, kind, key_shared=key_shared, holds_pruning=holds_pruning
         )
-        create_cursors(found, topic.layout, _positions(topic, start))
+        create_cursors(found, topic.layout, _positions(topic, start, kind))
         audit_log.record(
             "subscription.create",
             f"{topic.name}/subscriptions/{subscription}",
@@ -366,5 +366,5 @@ def _create(
     return found
 
 
-def _positions(topic: TopicRecord, start: Start) -> dict[int, int]:
-    return {} if start == "earliest" else resolve_start(topic, start, read_extents(topic))
+def _positions(topic: TopicRecord, start: Start, kind: SubscriptionType) -> dict[int, int]:
+    return resolve_start(topic, start, read_extents(topic, kept=kind is SubscriptionType.QUEUE))

@@ -67,10 +67,11 @@ def resolve_start(topic: TopicRecord, start: Start, extents: Mapping[int, Extent
             return {key: start.positions.get(key, extent.start_offset) for key, extent in extents.items()}
 
 
-def read_extents(topic: TopicRecord) -> dict[int, Extent]:
+def read_extents(topic: TopicRecord, *, kept: bool) -> dict[int, Extent]:
+    """Return each segment's extent. `kept` includes the batches that only queues can read."""
     stores = get_storage().segment_stats(incarnation=topic.incarnation)
     return {
-        key: Extent(stores[key].start_offset, stores[key].stable_offset)
+        key: Extent(stores[key].first_offset if kept else stores[key].start_offset, stores[key].stable_offset)
         for key in sorted(topic.layout.segments)
         if key in stores  # The segment may have been deleted concurrently.
     }
@@ -119,8 +120,8 @@ def _at_time(topic: TopicRecord, extents: Mapping[int, Extent], time_ms: int) ->
         else:
             searched.add(key)
     if searched:
-        offsets = get_storage().offsets_at(incarnation=topic.incarnation, time_ms=time_ms)
-        positions |= {key: offsets[key] for key in searched}
+        offsets = get_storage().offsets_at(incarnation=topic.incarnation, time_ms=time_ms, kept=True)
+        positions |= {key: max(offsets[key], extents[key].start_offset) for key in searched}
     return positions
 
 

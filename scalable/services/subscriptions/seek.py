@@ -19,7 +19,7 @@ from scalable.metadata.stats_schedule import mark_active_on_commit
 from scalable.metadata.subscriptions import activity
 from scalable.metadata.subscriptions import subscriptions as metadata
 from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
-from scalable.metadata.topics import topics
+from scalable.metadata.topics import quotas, topics
 from scalable.metadata.topics.topics import TopicRecord
 from scalable.pulsar.config import is_configured
 from scalable.services.audit import log as audit_log
@@ -28,6 +28,7 @@ from scalable.services.subscriptions.backlog import (
     Backlog,
     BatchScanner,
     SegmentBacklog,
+    count_key_shared,
     pending_in,
     read_backlog,
 )
@@ -93,9 +94,7 @@ def seek(*, name: TopicName, subscription: str, start: Start, preview: bool = Fa
     """
 
     def plan(topic: TopicRecord, record: SubscriptionRecord, backlog: Backlog) -> _Plan:
-        extents = {
-            key: Extent(entry.start_offset, entry.stable_offset) for key, entry in backlog.segments.items()
-        }
+        extents = {key: _extent(record, entry) for key, entry in backlog.segments.items()}
         return _plan_seek(record, backlog, resolve_start(topic, start, extents), forward_only=_is_end(start))
 
     return _move(name, subscription, plan, verb="seek", preview=preview)
@@ -130,7 +129,7 @@ def move_segment(*, name: TopicName, subscription: str, segment_id: int, start: 
         entry = backlog.segments.get(segment_id)
         if entry is None:
             raise SegmentStoreMissing(segment_id=segment_id)
-        extents = {segment_id: Extent(entry.start_offset, entry.stable_offset)}
+        extents = {segment_id: _extent(record, entry)}
         single_segment = replace(backlog, segments={segment_id: entry})
         moved = _plan_seek(
             record, single_segment, resolve_start(topic, start, extents), forward_only=_is_end(start)
@@ -139,6 +138,11 @@ def move_segment(*, name: TopicName, subscription: str, segment_id: int, start: 
 
     verb = "clear_backlog" if start == "latest" else "seek"
     return _move(name, subscription, plan, verb=verb, preview=False)
+
+
+def _extent(subscription: SubscriptionRecord, entry: SegmentBacklog) -> Extent:
+    is_queue = subscription.type is SubscriptionType.QUEUE
+    return Extent(entry.cursors[0].first_offset if is_queue else entry.start_offset, entry.stable_offset)
 
 
 def _is_end(start: Start) -> bool:
@@ -172,6 +176,7 @@ def _plan_and_move(
         backlog = read_backlog(locked, topic.layout)
         plan = planner(topic, locked, backlog)
         collect.store_locked(locked, replay_ends=_replay_ends(plan, backlog))
+        quotas.add_skipped(locked.subscription_id, _count_skipped(topic, locked, plan, backlog))
         move_cursors(plan.moves)
         activity.mark_active(locked.subscription_id)
         if locked.type is SubscriptionType.STREAM:
@@ -185,6 +190,22 @@ def _plan_and_move(
         )
         mark_active_on_commit(topic.incarnation)
         return _build_result(topic, backlog, plan, applied=True)
+
+
+def _count_skipped(
+    topic: TopicRecord, subscription: SubscriptionRecord, plan: _Plan, backlog: Backlog
+) -> int:
+    """Lock the cursors that will move, and count the unacknowledged messages that they will pass."""
+    counts: dict[int, int] = {}
+    ends = {}
+    for cursor, move in sorted(plan.moves.items()):
+        key = cursor.key.segment_id
+        ends[key] = backlog.segments[key].stable_offset if move.skip_count else move.position
+        count = get_storage().count_unacknowledged(cursor.key, subscription=cursor.name, before=ends[key])
+        counts[key] = min(count, move.skip_count or count)
+    if subscription.key_shared:
+        counts |= count_key_shared(subscription, topic.layout, ends)
+    return sum(counts.values())
 
 
 def _replay_ends(plan: _Plan, backlog: Backlog) -> dict[int, int]:
@@ -215,7 +236,9 @@ def _plan_seek(
     spans = {}
     for segment_id, entry in backlog.segments.items():
         # Clamp to the backlog that was read, so that messages appended since then are not skipped.
-        position = min(max(positions[segment_id], entry.start_offset), entry.stable_offset)
+        position = min(
+            max(positions[segment_id], _extent(subscription, entry).start_offset), entry.stable_offset
+        )
         spans[segment_id] = range(position, entry.stable_offset)
         # A sealed segment that is drained before and after the seek needs no move.
         if entry.messages or spans[segment_id] or entry.segment.is_active:

@@ -1,6 +1,6 @@
 """The PostgreSQL implementation of `CursorStore`."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 
 from scalable.domain.errors import SegmentStoreMissing
 from scalable.storage.base import CumulativeAck, CursorState, CursorStore, Ranges, SegmentKey
@@ -9,7 +9,6 @@ from scalable.storage.postgres.base import (
     PostgresBase,
     concurrent_change_error,
     key_parameters,
-    multirange,
     range_parameters,
 )
 from scalable.storage.validation import (
@@ -105,9 +104,8 @@ class PostgresCursorStore(PostgresBase, CursorStore):
             raise too_far_ahead_error(key, too_far_offset)
         return CursorState(subscription, *state)
 
-    def discard_trimmed(self, key: SegmentKey, *, count_from: int, aborted: Ranges) -> Mapping[str, int]:
-        parameters = {**key_parameters(key), "count_from": count_from, "aborted": multirange(aborted)}
-        return dict(self._execute(queries.DISCARD_TRIMMED, parameters).fetchall())
+    def count_unacknowledged(self, key: SegmentKey, *, subscription: str, before: int) -> int:
+        return int(self._call(queries.COUNT_UNACKNOWLEDGED, key, subscription=subscription, before=before)[0])
 
     def seek(self, key: SegmentKey, *, subscription: str, position: int) -> CursorState:
         rejected, cursor_incarnation, cursor_generation = self._call(

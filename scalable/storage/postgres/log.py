@@ -1,5 +1,6 @@
 """The PostgreSQL implementation of `SegmentLog`."""
 
+import dataclasses
 from collections.abc import Mapping, Sequence
 
 from django.db import Error
@@ -70,14 +71,26 @@ class PostgresSegmentLog(PostgresBase, SegmentLog):
                     outcomes[index] = self._resolve(error, request, batch, "never" if index else wait)
         return [outcomes[index] for index in range(len(requests))]
 
-    def read(self, key: SegmentKey, *, offset: int, max_bytes: int, max_batches: int) -> ReadResult:
+    def read(
+        self, key: SegmentKey, *, offset: int, max_bytes: int, max_batches: int, kept: bool = False
+    ) -> ReadResult:
         requests = [ReadRequest(key.segment_id, offset)]
         (page,) = self.read_many(
             incarnation=key.incarnation, requests=requests, max_bytes=max_bytes, max_batches=max_batches
         )
         if page is None:
             raise SegmentStoreMissing(segment_id=key.segment_id)
+        if kept and offset < page.start_offset and (batch := self._read_kept(key, offset)):
+            return dataclasses.replace(page, batches=(batch,), next_offset=batch.base_offset + batch.count)
         return page
+
+    def _read_kept(self, key: SegmentKey, offset: int) -> StoredBatch | None:
+        row = self._execute(queries.READ_KEPT, {**key_parameters(key), "offset": offset}).fetchone()
+        if row is None:
+            return None
+        batch = StoredBatch(row[0], row[1], row[2], row[3], row[4] and EntryLocation(*row[4]))
+        entries = payloads.download([batch.location]) if batch.location else {}
+        return replace(batch, payload=payloads.get_payload(key.segment_id, batch, entries), location=None)
 
     def read_many(
         self, *, incarnation: int, requests: Sequence[ReadRequest], max_bytes: int, max_batches: int
@@ -139,8 +152,8 @@ class PostgresSegmentLog(PostgresBase, SegmentLog):
     def count_visible_many(self, *, incarnation: int, spans: Mapping[int, range]) -> Mapping[int, int]:
         bounds = range_parameters([(span.start, span.stop) for span in spans.values()])
         parameters = {"incarnation": incarnation, "segment_ids": list(spans), **bounds}
-        aborted: dict[int, int] = dict(self._execute(queries.COUNT_ABORTED, parameters).fetchall())
-        return {segment_id: len(span) - aborted.get(segment_id, 0) for segment_id, span in spans.items()}
+        hidden: dict[int, int] = dict(self._execute(queries.COUNT_INVISIBLE, parameters).fetchall())
+        return {segment_id: len(span) - hidden.get(segment_id, 0) for segment_id, span in spans.items()}
 
     def list_batches(
         self, *, incarnation: int, positions: Mapping[int, int], backward: bool, limit: int
@@ -155,9 +168,13 @@ class PostgresSegmentLog(PostgresBase, SegmentLog):
         rows = self._execute(queries.LIST_BATCHES, parameters).fetchall()
         return sorted((BatchSummary(*row) for row in rows), reverse=backward)
 
-    def offsets_at(self, *, incarnation: int, time_ms: int) -> Mapping[int, int]:
-        parameters = {"incarnation": incarnation, "time_ms": time_ms}
+    def offsets_at(self, *, incarnation: int, time_ms: int, kept: bool = False) -> Mapping[int, int]:
+        parameters = {"incarnation": incarnation, "time_ms": time_ms, "kept": kept}
         return dict(self._execute(queries.OFFSETS_AT, parameters).fetchall())
+
+    def find_delayed(self, *, incarnation: int, due_after_ms: int) -> frozenset[int]:
+        parameters = {"incarnation": incarnation, "due_after_ms": due_after_ms}
+        return frozenset(key for (key,) in self._execute(queries.DELAYED_SEGMENTS, parameters).fetchall())
 
     def producer_sequences(
         self, key: SegmentKey, *, producer: str, role: str = NO_ROLE

@@ -11,10 +11,27 @@ TERMINATE = """
 SELECT error, final_offset FROM segment_terminate(
     %(incarnation)s::bigint, %(segment_id)s::bigint)
 """
+DELETABLE = """
+SELECT segment_id, lower(part), upper(part) FROM (
+    SELECT segment_id, range_agg(offsets) AS offsets FROM (
+        SELECT l.segment_id, b.offsets, sum(b.size_bytes) OVER oldest - b.size_bytes AS older_bytes,
+               sum(b.inline_bytes) OVER oldest - b.inline_bytes AS older_inline_bytes
+        FROM unnest(%(segment_ids)s::bigint[], %(firsts)s::bigint[], %(ends)s::bigint[])
+             AS requested (segment_id, low, high)
+        JOIN segment_log l ON l.incarnation = %(incarnation)s AND l.segment_id = requested.segment_id
+        CROSS JOIN LATERAL segment_deletable(
+            l, low, high, %(holders)s::text[], %(queues)s::text[], %(due_after_ms)s::bigint,
+            %(max_batches)s::integer) b
+        WINDOW oldest AS (ORDER BY b.appended_at, l.segment_id, b.offsets)
+        ORDER BY b.appended_at, l.segment_id, b.offsets LIMIT %(max_batches)s
+    ) AS batches
+    WHERE older_bytes < %(size_bytes)s::bigint AND older_inline_bytes < %(max_inline_bytes)s::bigint
+    GROUP BY segment_id
+) AS segments, unnest(offsets) AS part ORDER BY 1, 2
+"""
 TRIM = """
-SELECT error, new_start FROM segment_trim(
-    %(incarnation)s::bigint, %(segment_id)s::bigint, %(before)s::bigint, %(max_batches)s::integer,
-    %(max_bytes)s::bigint)
+SELECT segment, deleted, visible, missed FROM segment_trim(
+    %(incarnation)s::bigint, %(segment_ids)s::bigint[], %(offsets)s::int8multirange[], %(queues)s::text[])
 """
 DELETE = "SELECT segment_delete(%(incarnation)s::bigint, %(segment_ids)s::bigint[])"
 KEYS = """
@@ -46,6 +63,17 @@ WHERE l.incarnation = %(incarnation)s AND l.segment_id = %(segment_id)s
   AND segment_batch_outcome(b.log_id, b.base_offset, b.transaction_id) IS DISTINCT FROM 'open'
 """
 HIDE_BATCH = "SELECT segment_hide_batch(%(incarnation)s::bigint, %(segment_id)s::bigint, %(offset)s::bigint)"
+READ_KEPT = """
+SELECT b.base_offset, b.count, coalesce(b.payload, ''), b.origin,
+       segment_location(b.log_id, b.ledger_id, b.entry_id, b.entry_bytes, b.checksum)
+FROM segment_log l CROSS JOIN LATERAL (
+    SELECT * FROM segment_batch
+    WHERE log_id = l.log_id AND base_offset >= (SELECT segment_batch_at(l.log_id, %(offset)s::bigint))
+      AND base_offset < l.start_offset AND base_offset + count > %(offset)s::bigint
+      AND segment_batch_outcome(log_id, base_offset, transaction_id) IS DISTINCT FROM 'aborted'
+    ORDER BY base_offset LIMIT 1) b
+WHERE l.incarnation = %(incarnation)s AND l.segment_id = %(segment_id)s
+"""
 FINAL_OFFSETS = """
 SELECT segment_id, end_offset FROM segment_log
 WHERE incarnation = %(incarnation)s AND segment_id = ANY (%(segment_ids)s::bigint[])
@@ -56,8 +84,13 @@ SELECT lower(part), upper(part)
 FROM segment_log l, unnest(segment_aborted_offsets(l.log_id, %(first)s::bigint, %(end)s::bigint)) AS part
 WHERE l.incarnation = %(incarnation)s AND l.segment_id = %(segment_id)s
 """
-COUNT_ABORTED = """
-SELECT l.segment_id, segment_count_offsets(segment_aborted_offsets(l.log_id, low, high))
+# Counts the aborted offsets, and the deleted ones between kept batches.
+COUNT_INVISIBLE = """
+SELECT l.segment_id, segment_count_offsets(
+    segment_aborted_offsets(l.log_id, low, high) + CASE WHEN l.kept_bytes > 0 AND low < l.start_offset THEN
+        multirange(int8range(low, greatest(low, least(high, l.start_offset)))) - (
+            SELECT range_agg(int8range(b.base_offset, b.base_offset + b.count)) FROM segment_batch b
+            WHERE b.log_id = l.log_id AND b.base_offset < l.start_offset) ELSE '{}' END)
 FROM unnest(%(segment_ids)s::bigint[], %(firsts)s::bigint[], %(ends)s::bigint[])
      AS requested (segment_id, low, high)
 JOIN segment_log l ON l.incarnation = %(incarnation)s AND l.segment_id = requested.segment_id
@@ -71,9 +104,19 @@ JOIN segment_log l ON l.incarnation = %(incarnation)s AND l.segment_id = request
 CROSS JOIN segment_list_batches(l.log_id, requested.position, %(backward)s, %(limit)s::integer) b
 """
 OFFSETS_AT = """
-SELECT l.segment_id, segment_offset_at(l, to_timestamp(%(time_ms)s::bigint / 1000.0))
+SELECT l.segment_id, segment_offset_at(
+    l, to_timestamp(%(time_ms)s::bigint / 1000.0),
+    CASE WHEN %(kept)s THEN segment_first_offset(l) ELSE l.start_offset END)
 FROM segment_log l
 WHERE l.incarnation = %(incarnation)s
+"""
+DELAYED_SEGMENTS = """
+SELECT l.segment_id FROM segment_log l
+WHERE l.incarnation = %(incarnation)s AND %(due_after_ms)s::bigint <= (
+    SELECT b.deliver_at_ms FROM segment_batch b
+    WHERE b.log_id = l.log_id AND b.deliver_at_ms IS NOT NULL
+      AND segment_batch_outcome(b.log_id, b.base_offset, b.transaction_id) IS DISTINCT FROM 'aborted'
+    ORDER BY b.deliver_at_ms DESC LIMIT 1)
 """
 LOG = """
 SELECT log_id, hash_start, hash_end, end_offset IS NOT NULL
@@ -159,10 +202,9 @@ FROM segment_acknowledge_ranges(
     %(incarnation)s::bigint, %(segment_id)s::bigint, %(subscription)s::text, %(generation)s::bigint,
     %(cursor_incarnation)s::bigint, %(firsts)s::bigint[], %(ends)s::bigint[], %(max_ahead)s::integer)
 """
-DISCARD_TRIMMED = """
-SELECT split_part(cursor_name, '/', 1), max(missed) FROM segment_advance_cursors(
-    %(incarnation)s::bigint, %(segment_id)s::bigint, %(count_from)s::bigint,
-    %(aborted)s::int8multirange) GROUP BY 1
+COUNT_UNACKNOWLEDGED = """
+SELECT segment_count_unacknowledged(
+    %(incarnation)s::bigint, %(segment_id)s::bigint, %(subscription)s::text, %(before)s::bigint)
 """
 SEEK = """
 SELECT rejected, cursor_incarnation, cursor_generation FROM segment_seek(
@@ -199,65 +241,32 @@ SELECT rejected, messages FROM segment_update_claims(
 
 # Statistics
 
-SEGMENT_STATS = """
-SELECT l.segment_id, l.start_offset, segment_end_offset(l), l.end_offset IS NOT NULL,
-       coalesce((SELECT b.end_bytes FROM segment_batch b
-                 WHERE b.log_id = l.log_id ORDER BY b.base_offset DESC LIMIT 1)
-              - (SELECT b.end_bytes - coalesce(b.entry_bytes, octet_length(b.payload))
-                 FROM segment_batch b
-                 WHERE b.log_id = l.log_id ORDER BY b.base_offset LIMIT 1), 0),
+# The same as segment_bytes_from, without a function call for each of a cluster's logs.
+_SIZE = """(l.kept_bytes + coalesce(
+    (SELECT b.end_bytes FROM segment_batch b WHERE b.log_id = l.log_id ORDER BY b.base_offset DESC LIMIT 1)
+  - (SELECT b.end_bytes - coalesce(b.entry_bytes, octet_length(b.payload)) FROM segment_batch b
+     WHERE b.log_id = l.log_id AND b.base_offset >= l.start_offset ORDER BY b.base_offset LIMIT 1), 0))"""
+SEGMENT_STATS = f"""
+SELECT l.segment_id, l.start_offset, segment_end_offset(l), l.end_offset IS NOT NULL, {_SIZE},
        floor(extract(epoch FROM l.created_at) * 1000)::bigint,
-       floor(extract(epoch FROM l.terminated_at) * 1000)::bigint, segment_stable_offset(l)
+       floor(extract(epoch FROM l.terminated_at) * 1000)::bigint, segment_stable_offset(l),
+       segment_first_offset(l)
 FROM segment_log l WHERE l.incarnation = %(incarnation)s
 """
 STATS = SEGMENT_STATS + "AND l.segment_id = %(segment_id)s"
-SIZES = """
-SELECT l.segment_id, coalesce((SELECT b.end_bytes FROM segment_batch b
-                               WHERE b.log_id = l.log_id ORDER BY b.base_offset DESC LIMIT 1)
-                            - (SELECT b.end_bytes - coalesce(b.entry_bytes, octet_length(b.payload))
-                               FROM segment_batch b
-                               WHERE b.log_id = l.log_id ORDER BY b.base_offset LIMIT 1), 0)
-FROM segment_log l WHERE l.incarnation = %(incarnation)s
-"""
-TOPIC_SIZES = """
-SELECT l.incarnation, coalesce(sum((SELECT b.end_bytes FROM segment_batch b
-                                    WHERE b.log_id = l.log_id ORDER BY b.base_offset DESC LIMIT 1)
-                                 - (SELECT b.end_bytes - coalesce(b.entry_bytes, octet_length(b.payload))
-                                    FROM segment_batch b
-                                    WHERE b.log_id = l.log_id ORDER BY b.base_offset LIMIT 1)), 0)::bigint
+SIZES = f"SELECT l.segment_id, {_SIZE} FROM segment_log l WHERE l.incarnation = %(incarnation)s"
+TOPIC_SIZES = f"""
+SELECT l.incarnation, sum({_SIZE})::bigint
 FROM segment_log l WHERE %(incarnations)s::bigint[] IS NULL OR l.incarnation = ANY(%(incarnations)s::bigint[])
 GROUP BY 1 ORDER BY 2 DESC, 1
-"""
-OLDEST_BATCHES = """
-SELECT segment_id, max(end_offset) FROM (
-    SELECT l.segment_id, b.end_offset,
-           sum(b.size) OVER (ORDER BY b.appended_at, l.segment_id, b.end_offset) - b.size AS older_bytes
-    FROM unnest(%(segment_ids)s::bigint[], %(firsts)s::bigint[], %(ends)s::bigint[])
-         AS requested (segment_id, low, high)
-    JOIN segment_log l ON l.incarnation = %(incarnation)s AND l.segment_id = requested.segment_id
-    CROSS JOIN LATERAL (
-        SELECT base_offset + count AS end_offset, appended_at,
-               coalesce(entry_bytes, octet_length(payload)) AS size
-        FROM segment_batch
-        WHERE log_id = l.log_id AND base_offset >= greatest(l.start_offset, segment_batch_at(l.log_id, low))
-          AND base_offset < (SELECT least(high, segment_stable_offset(l)))
-          AND base_offset + count > low AND base_offset + count <= high
-        ORDER BY base_offset LIMIT %(max_batches)s
-    ) b
-    ORDER BY b.appended_at, l.segment_id, b.end_offset LIMIT %(max_batches)s
-) AS oldest WHERE older_bytes < %(size_bytes)s::bigint GROUP BY segment_id
 """
 BACKLOGS = "SELECT * FROM segment_backlogs(%(incarnation)s::bigint, %(subscription)s::text)"
 # A delayed batch stays at a queue's position and would hide the lag of the messages behind it. In that case
 # the query also reads the pending ranges that are due first and the next undispatched batches.
 LAGS = """
 SELECT l.incarnation, split_part(c.subscription, '/', 1), l.segment_id, max(log_end),
-       max(greatest(0, log_end - greatest(at.frontier, l.start_offset))
-           - segment_count_offsets(
-               segment_aborted_offsets(l.log_id, greatest(at.frontier, l.start_offset), log_end))
-           + CASE WHEN at.position >= l.start_offset THEN at.pending ELSE coalesce((
-               SELECT sum(p.end_offset - greatest(p.first_offset, l.start_offset)) FROM segment_pending p
-               WHERE p.cursor_id = c.cursor_id AND p.end_offset > l.start_offset), 0) END)::bigint,
+       max(greatest(0, log_end - at.frontier) + at.pending
+           - segment_count_offsets(segment_aborted_offsets(l.log_id, at.frontier, log_end)))::bigint,
        min(head.stored_at_ms),
        min(CASE WHEN head.deliver_at_ms > head.stored_at_ms THEN least(head.deliver_at_ms, (
            SELECT min(greatest((extract(epoch FROM appended_at) * 1000)::bigint, deliver_at_ms)) FROM (
@@ -287,33 +296,30 @@ LEFT JOIN LATERAL (
     SELECT (extract(epoch FROM b.appended_at) * 1000)::bigint AS stored_at_ms, b.deliver_at_ms
     FROM segment_batch b
     WHERE at.position < log_end AND b.log_id = l.log_id
-      AND b.base_offset <= (SELECT segment_pass_aborted(l.log_id, greatest(at.position, l.start_offset)))
+      AND b.base_offset <= (SELECT segment_pass_aborted(l.log_id, at.position))
     ORDER BY b.base_offset DESC LIMIT 1
 ) AS head ON true
 WHERE l.incarnation = ANY(%(incarnations)s::bigint[]) GROUP BY 1, 2, 3
 """
-# The byte count includes all of the batch that contains the position.
+# The size of the pending messages is extrapolated from the first 1,000 ranges.
 USAGE = """
-SELECT l.segment_id, c.subscription, next.base_offset, next.bytes,
+SELECT l.segment_id, c.subscription, next_batch, segment_bytes_from(l.log_id, next_batch),
        CASE WHEN at.pending = 0 THEN 0 ELSE coalesce((
            SELECT sum(p.end_offset - p.first_offset) FROM segment_pending p
            WHERE p.cursor_id = c.cursor_id AND p.first_offset >= at.position
-             AND p.session IS NOT NULL AND p.due_at > clock_timestamp()), 0) END::bigint
+             AND p.session IS NOT NULL AND p.due_at > clock_timestamp()), 0) END::bigint,
+       at.pending,
+       CASE WHEN at.pending = 0 THEN 0 ELSE (
+           SELECT coalesce(sum(p.messages * b.message_bytes) * at.pending / sum(p.messages), 0) FROM (
+               SELECT batch_offset, end_offset - first_offset AS messages FROM segment_pending
+               WHERE cursor_id = c.cursor_id AND first_offset >= at.position ORDER BY first_offset LIMIT 1000
+           ) p, LATERAL (
+               SELECT coalesce(entry_bytes, octet_length(payload))::numeric / count AS message_bytes
+               FROM segment_batch WHERE log_id = l.log_id AND base_offset = p.batch_offset LIMIT 1) b
+       ) END::bigint
 FROM segment_log l JOIN segment_cursor c ON c.log_id = l.log_id
 CROSS JOIN LATERAL segment_current_position(c.cursor_id) AS at
-CROSS JOIN LATERAL (
-    SELECT coalesce(min(b.base_offset), l.start_offset) AS base_offset,
-           coalesce((
-               SELECT last.end_bytes FROM segment_batch last
-               WHERE last.log_id = l.log_id ORDER BY last.base_offset DESC LIMIT 1
-           ) - min(b.before_bytes), 0) AS bytes
-    FROM (
-        SELECT b.base_offset, b.end_bytes - coalesce(b.entry_bytes, octet_length(b.payload)) AS before_bytes
-        FROM segment_batch b
-        WHERE b.log_id = l.log_id AND b.base_offset >= segment_batch_at(l.log_id, at.position)
-        ORDER BY b.base_offset LIMIT 1
-    ) b
-) AS next
+CROSS JOIN LATERAL greatest(l.start_offset, segment_batch_at(l.log_id, at.frontier)) AS next_batch
 WHERE l.incarnation = %(incarnation)s
   AND (%(subscription)s::text IS NULL OR split_part(c.subscription, '/', 1) = %(subscription)s)
 ORDER BY l.segment_id, c.subscription

@@ -12,7 +12,7 @@ from scalable.storage.base import (
     StorageStats,
 )
 from scalable.storage.postgres import queries
-from scalable.storage.postgres.base import PostgresBase, key_parameters, range_parameters
+from scalable.storage.postgres.base import PostgresBase, key_parameters
 
 
 class PostgresStorageStats(PostgresBase, StorageStats):
@@ -32,18 +32,6 @@ class PostgresStorageStats(PostgresBase, StorageStats):
     def topic_sizes(self, *, incarnations: Sequence[int] | None = None) -> Mapping[int, int]:
         parameters = {"incarnations": None if incarnations is None else list(incarnations)}
         return dict(self._execute(queries.TOPIC_SIZES, parameters).fetchall())
-
-    def oldest_batches(
-        self, *, incarnation: int, ranges: Mapping[int, tuple[int, int]], size_bytes: int, max_batches: int
-    ) -> Mapping[int, int]:
-        parameters = {
-            "incarnation": incarnation,
-            "segment_ids": list(ranges),
-            "size_bytes": size_bytes,
-            "max_batches": max_batches,
-            **range_parameters(list(ranges.values())),
-        }
-        return dict(self._execute(queries.OLDEST_BATCHES, parameters).fetchall())
 
     def backlogs(self, *, incarnation: int, subscription: str | None = None) -> Sequence[CursorBacklog]:
         parameters = {"incarnation": incarnation, "subscription": subscription}

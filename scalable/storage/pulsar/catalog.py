@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 
 from django.db import connection
 
-from scalable.storage.base import SegmentKey
+from scalable.storage.base import MAX_TRIM_BYTES, EntryLocation, SegmentKey
 
 FLOORS_PER_WINDOW = 24
 """How often a topic's floor may rise within one backup window."""
@@ -61,12 +61,36 @@ _RESTART_WINDOW = """
 WITH floors AS (UPDATE segment_pulsar_floor SET recorded_at = clock_timestamp())
 UPDATE segment_pulsar_topic SET unused_since = clock_timestamp() WHERE unused_since IS NOT NULL
 """
+_KEPT = """
+SELECT ledger_id, entry_id, entry_bytes, checksum FROM (
+    SELECT b.*, sum(b.entry_bytes) OVER (ORDER BY b.base_offset) - b.entry_bytes AS older_bytes
+    FROM segment_pulsar_topic t JOIN segment_log l USING (log_id) CROSS JOIN LATERAL (
+        SELECT base_offset, ledger_id, entry_id, entry_bytes, checksum FROM segment_batch
+        WHERE log_id = l.log_id AND base_offset < l.start_offset AND ledger_id IS NOT NULL
+        ORDER BY base_offset LIMIT %(limit)s) b
+    WHERE t.name = %(topic)s
+) AS kept WHERE older_bytes < %(max_bytes)s
+"""
+# A row that a trim has locked is about to be deleted.
+_STORE_INLINE = """
+UPDATE segment_batch
+SET payload = %(payload)s, ledger_id = NULL, entry_id = NULL, entry_bytes = NULL, checksum = NULL
+WHERE ctid = ANY (ARRAY(
+    SELECT b.ctid FROM segment_pulsar_topic t JOIN segment_log l USING (log_id)
+    JOIN segment_batch b USING (log_id)
+    WHERE t.name = %(topic)s AND b.ledger_id = %(ledger_id)s AND b.entry_id = %(entry_id)s
+      AND b.base_offset < l.start_offset FOR UPDATE OF b SKIP LOCKED))
+"""
 _STORED_BYTES = """
 SELECT coalesce(sum(
     (SELECT coalesce(b.end_entry_bytes, 0) FROM segment_batch b
      WHERE b.log_id = l.log_id ORDER BY b.base_offset DESC LIMIT 1)
   - (SELECT coalesce(b.end_entry_bytes, 0) - coalesce(b.entry_bytes, 0) FROM segment_batch b
-     WHERE b.log_id = l.log_id ORDER BY b.base_offset LIMIT 1)), 0)::bigint
+     WHERE b.log_id = l.log_id AND b.base_offset >= l.start_offset
+     ORDER BY b.base_offset LIMIT 1)), 0)::bigint
+  + coalesce(sum((
+    SELECT sum(b.entry_bytes) FROM segment_batch b
+    WHERE l.kept_bytes > 0 AND b.log_id = l.log_id AND b.base_offset < l.start_offset)), 0)::bigint
 FROM segment_pulsar_topic JOIN segment_log l USING (log_id)
 WHERE %(incarnations)s::bigint[] IS NULL OR l.incarnation = ANY (%(incarnations)s::bigint[])
 """
@@ -142,6 +166,17 @@ def find_trimmed(namespace: str, *, window_seconds: float, limit: int) -> list[s
     """Return topics that are due for a new floor, because their segment was trimmed."""
     age_seconds = window_seconds / FLOORS_PER_WINDOW
     return [name for (name,) in _query(_TRIMMED, namespace=namespace, age_seconds=age_seconds, limit=limit)]
+
+
+def find_kept(topic: str, *, limit: int) -> list[EntryLocation]:
+    """Return the entries of a topic's first kept batches, up to about `MAX_TRIM_BYTES`."""
+    rows = _query(_KEPT, topic=topic, limit=limit, max_bytes=MAX_TRIM_BYTES)
+    return [EntryLocation(topic, *row) for row in rows]
+
+
+def store_inline(location: EntryLocation, payload: bytes) -> None:
+    """Replace a kept batch's location with its payload."""
+    _query(_STORE_INLINE, payload=payload, **location._asdict())
 
 
 def raise_floor(limit: Floor) -> None:

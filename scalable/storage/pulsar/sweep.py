@@ -7,7 +7,7 @@ from time import monotonic
 from typing import TypeVar
 
 from scalable.domain.errors import PulsarNotConfigured, PulsarRefused, PulsarUnavailable, ScalableError
-from scalable.storage.pulsar import catalog
+from scalable.storage.pulsar import catalog, payloads
 from scalable.storage.pulsar.catalog import Floor
 from scalable.storage.pulsar.namespace import StorageNamespace
 
@@ -15,19 +15,23 @@ logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 MAX_TOPICS = 1_000
+MAX_MOVED_BATCHES = 1_000
 
 
-def sweep(namespace: StorageNamespace, *, window_seconds: float, step_seconds: float) -> None:
+def sweep(
+    namespace: StorageNamespace, *, window_seconds: float, step_seconds: float, move_kept: bool = True
+) -> None:
     """Run each of the three steps for up to `step_seconds`. Repeated and concurrent sweeps are safe.
 
     A failing topic does not stop the others. Its error is raised at the end.
+    `move_kept` allows payloads to move to the database.
     """
     name = namespace.name
     _require_single_database(namespace)
     catalog.release_connection()
     catalog.mark_unused(name, namespace.list_topics())
     trimmed = catalog.find_trimmed(name, window_seconds=window_seconds, limit=MAX_TOPICS)
-    errors = _run(partial(_raise_floor, namespace), trimmed, step_seconds)
+    errors = _run(partial(_raise_floor, namespace, move_kept=move_kept), trimmed, step_seconds)
     floors = catalog.find_floors(name, age_seconds=window_seconds, limit=MAX_TOPICS)
     errors += _run(partial(_apply_floor, namespace), floors, step_seconds)
     unused = catalog.find_unused(name, age_seconds=window_seconds, limit=MAX_TOPICS)
@@ -74,8 +78,20 @@ def _run(step: Callable[[T], None], items: Sequence[T], seconds: float) -> list[
     return errors
 
 
-def _raise_floor(namespace: StorageNamespace, topic: str) -> None:
+def _raise_floor(namespace: StorageNamespace, topic: str, *, move_kept: bool) -> None:
+    if move_kept:
+        _move_kept(topic)
+        catalog.release_connection()
     catalog.raise_floor(Floor(topic, *namespace.read_end(topic)))
+
+
+def _move_kept(topic: str) -> None:
+    """Move kept batches to the database. Pulsar frees only a prefix, so each would hold all later entries."""
+    for location, payload in payloads.download(catalog.find_kept(topic, limit=MAX_MOVED_BATCHES)).items():
+        if isinstance(payload, bytes):
+            catalog.store_inline(location, payload)
+        else:
+            logger.warning("Could not move a kept batch out of %s: %s", topic, payload.problem)
 
 
 def _apply_floor(namespace: StorageNamespace, floor: Floor) -> None:

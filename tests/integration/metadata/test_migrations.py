@@ -54,6 +54,20 @@ def test_migrations_are_reversible() -> None:
     assert ends == [3, *[None] * 8], "existing samples stay readable in the sealed parent"
 
 
+def test_upgrade_moves_a_cursor_that_a_trim_left_behind() -> None:
+    call_command("migrate", "scalable", "0026", verbosity=0)
+    with connection.cursor() as cursor:
+        cursor.execute("""
+            INSERT INTO segment_log OVERRIDING SYSTEM VALUE VALUES (-1, -1, 0, 0, 65535, 10);
+            INSERT INTO segment_cursor OVERRIDING SYSTEM VALUE VALUES (-1, -1, 'jobs');
+            INSERT INTO segment_position VALUES (-1, 1, 2, 0, 14, 3, 2);
+            INSERT INTO segment_pending VALUES (-1, 2, 4, 0, now(), 1), (-1, 12, 13, 10, now(), 1)
+        """)
+    call_command("migrate", verbosity=0)
+    state = "SELECT ARRAY[position, frontier, pending, ranges] FROM segment_current_position(-1)"
+    assert fetch_value(state) == [12, 14, 1, 1]
+
+
 def test_current_functions_are_not_reinstalled() -> None:
     assert not schema.install_functions(connection)
 

@@ -124,7 +124,7 @@ def test_create_and_delete_cursor(storage: SegmentStorage) -> None:
     storage.trim(key, before_offset=10, max_batches=1)
     storage.create_cursor(key, subscription="earliest", position=None)
     found = {cursor.subscription: cursor.position for cursor in storage.cursors(key)}
-    assert found == {"s": 0, "latest": 10, "earliest": 10}
+    assert found == {"s": 10, "latest": 10, "earliest": 10}
     for _ in range(2):
         storage.delete_cursor(key, subscription="s")
     assert storage.cursor(key, subscription="s") is None

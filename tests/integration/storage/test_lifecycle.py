@@ -57,8 +57,8 @@ def test_delete_removes_contents_and_is_idempotent(storage: SegmentStorage) -> N
 
 def test_bulk_create_preserves_existing_stores(storage: SegmentStorage) -> None:
     key = new_store(storage, "a")
-    storage.append(key, [batch(0, 3)], producer="p")
-    storage.acknowledge(key, subscription="a", generation=0, position=2)
+    storage.append(key, [batch(0, 3), batch(3, 5)], producer="p")
+    storage.acknowledge(key, subscription="a", generation=0, position=4)
     storage.trim(key, before_offset=3, max_batches=1)
     stores = [NewStore(number, FULL_RANGE, ["a", "b"]) for number in reversed(range(STORE_BATCH_SIZE))]
     for _ in range(2):
@@ -68,7 +68,7 @@ def test_bulk_create_preserves_existing_stores(storage: SegmentStorage) -> None:
     found = {
         each: [(cursor.subscription, cursor.position) for cursor in storage.cursors(each)] for each in created
     }
-    assert found.pop(key) == [("a", 2), ("b", 3)]
+    assert found.pop(key) == [("a", 4), ("b", 3)]
     assert all(cursors == [("a", 0), ("b", 0)] for cursors in found.values())
     storage.append(created[-1], [batch(0, 3)], producer="p")
     assert sequences(storage, created[-1]) == [0, 1, 2]

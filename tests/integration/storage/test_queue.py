@@ -276,11 +276,11 @@ def test_usage_reports_backlog_bytes_and_claims(storage: SegmentStorage) -> None
     storage.acknowledge(key, subscription="s/8000-ffff", generation=0, position=30)
     claim(storage, key, messages=7)
     claim(storage, key, messages=5, session="y", lease=-HOUR)  # Already expired.
-    found = {each.cursor: each[2:] for each in storage.usage(incarnation=key.incarnation)}
+    found = {each.cursor: each[2:6] for each in storage.usage(incarnation=key.incarnation)}
     assert found == {
-        "s": (0, sum(sizes), 7),
-        "other": (10, sum(sizes[1:]), 0),
-        "s/8000-ffff": (20, sizes[2], 0),
+        "s": (10, sum(sizes[1:]), 7, 12),
+        "other": (10, sum(sizes[1:]), 0, 0),
+        "s/8000-ffff": (20, sizes[2], 0, 0),
     }
     own = storage.usage(incarnation=key.incarnation, subscription="s")
     assert [(each.segment_id, each.cursor) for each in own] == [(0, "s"), (0, "s/8000-ffff")]
@@ -293,7 +293,7 @@ def test_usage_reports_backlog_bytes_and_claims(storage: SegmentStorage) -> None
 
 def test_empty_store_has_no_usage(storage: SegmentStorage) -> None:
     key = new_store(storage, "s")
-    assert [each[2:] for each in storage.usage(incarnation=key.incarnation)] == [(0, 0, 0)]
+    assert [each[2:] for each in storage.usage(incarnation=key.incarnation)] == [(0, 0, 0, 0, 0)]
     assert storage.sizes(incarnation=key.incarnation) == {0: 0}
     assert {
         each.name: each.last_sequence for each in storage.producers(incarnation=key.incarnation, limit=10)

@@ -146,6 +146,8 @@ class SubscriptionStatsBody(Body):
 
     If `backlogExact` is false, `msgBacklog` is an upper bound, because the entry buckets' cursors are too
     far apart to count. `backlogSize` and `unackedMessages` are totals over all segments.
+    `missedMessages` counts the unacknowledged messages that were ever deleted, and `skippedMessages` those
+    that a skip or a seek has passed.
     """
 
     type: SubscriptionKind
@@ -157,6 +159,8 @@ class SubscriptionStatsBody(Body):
     backlog_exact: bool
     backlog_size: int
     unacked_messages: int | None
+    missed_messages: int
+    skipped_messages: int
     segments: dict[str, SubscriptionSegmentBody]
     consumers: list[ConsumerBody]
 
@@ -331,6 +335,8 @@ def serialize_subscription_stats(stats: SubscriptionStats, sessions: SessionLook
         "backlogExact": stats.backlog.exact,
         "backlogSize": sum(each.backlog_bytes for each in stats.usage.values()),
         "unackedMessages": _unacked(stats),
+        "missedMessages": stats.subscription.missed_messages,
+        "skippedMessages": stats.subscription.skipped_messages,
         "segments": _serialize_segments(stats),
         "consumers": [
             _serialize_consumer(each.name, sessions(each.name), each.registered_at_ms)

@@ -96,7 +96,7 @@ BEGIN
     FOR batch IN
         SELECT r.*, l.*, known.state, known.last_stored,
                coalesce(r.hash_min, l.hash_start) AS hash_low, coalesce(r.hash_max, l.hash_end) AS hash_high,
-               coalesce(tail.next_offset, l.start_offset) AS next_offset, coalesce(tail.end_bytes, 0) AS end_bytes,
+               greatest(tail.next_offset, l.start_offset) AS next_offset, coalesce(tail.end_bytes, 0) AS end_bytes,
                coalesce(tail.end_entry_bytes, 0) AS end_entry_bytes,
                segment_check_location(l.log_id, r.location) AS location_error,
                greatest(tail.appended_at, (SELECT clock_timestamp())) AS appended_at

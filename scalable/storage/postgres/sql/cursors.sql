@@ -3,16 +3,33 @@
 -- A writer locks the segment_cursor row, loads the current segment_position into a variable, passes it
 -- through the helper functions and stores it with segment_save_position.
 
--- Create any missing cursors at p_position, or at the earliest retained offset if it is NULL.
-CREATE FUNCTION segment_add_cursors(log segment_log, subscriptions text[], p_position bigint) RETURNS void
-LANGUAGE sql VOLATILE AS $$
-    WITH inserted AS (
-        INSERT INTO segment_cursor (log_id, subscription) SELECT log.log_id, name FROM unnest(subscriptions) AS name
-        ON CONFLICT ON CONSTRAINT segment_cursor_key DO NOTHING RETURNING cursor_id, incarnation
-    )
+-- Store the first state of a cursor's incarnation. Kept batches from p_position on become pending.
+CREATE FUNCTION segment_start_cursor(log segment_log, p_cursor_id bigint, p_incarnation bigint, p_position bigint)
+RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+    state segment_position;
+BEGIN
     INSERT INTO segment_position (cursor_id, incarnation, position, frontier)
-    SELECT cursor_id, incarnation, coalesce(p_position, log.start_offset), coalesce(p_position, log.start_offset)
-    FROM inserted
+    VALUES (p_cursor_id, p_incarnation, p_position, p_position) RETURNING * INTO state;
+    IF p_position < log.start_offset THEN
+        PERFORM segment_save_position(state, segment_advance_frontier(state, log.log_id, log.start_offset));
+    END IF;
+END
+$$;
+
+-- Create any missing cursors at p_position, or at the start offset if it is NULL.
+CREATE FUNCTION segment_add_cursors(log segment_log, subscriptions text[], p_position bigint) RETURNS void
+LANGUAGE plpgsql AS $$
+DECLARE
+    cursor segment_cursor;
+BEGIN
+    FOR cursor IN
+        INSERT INTO segment_cursor (log_id, subscription) SELECT log.log_id, name FROM unnest(subscriptions) AS name
+        ON CONFLICT ON CONSTRAINT segment_cursor_key DO NOTHING RETURNING *
+    LOOP
+        PERFORM segment_start_cursor(log, cursor.cursor_id, cursor.incarnation, coalesce(p_position, log.start_offset));
+    END LOOP;
+END
 $$;
 
 -- Delete one cursor, or all cursors of the log if p_subscription is NULL. The first DELETE waits for
@@ -162,43 +179,25 @@ BEGIN
 END
 $$;
 
--- Drop unacknowledged messages that retention has deleted.
-CREATE FUNCTION segment_discard_trimmed(INOUT state segment_position, log segment_log) LANGUAGE plpgsql AS $$
-BEGIN
-    IF state.position < log.start_offset THEN
-        state := segment_remove_pending(state, log.log_id, state.position, log.start_offset);
-        state.frontier := greatest(state.frontier, log.start_offset);
-    END IF;
-END
-$$;
-
--- Move every cursor of a log past the trimmed messages. Return how many of them, starting at count_from, each
--- cursor had not acknowledged. The fencing tokens stay, so connected consumers continue undisturbed.
-CREATE FUNCTION segment_advance_cursors(p_incarnation bigint, p_segment_id bigint, count_from bigint, aborted int8multirange)
-RETURNS TABLE (cursor_name text, missed bigint) LANGUAGE plpgsql AS $$
+-- Lock a cursor and count its unacknowledged messages below an offset.
+CREATE FUNCTION segment_count_unacknowledged(p_incarnation bigint, p_segment_id bigint, p_subscription text, high bigint)
+RETURNS bigint LANGUAGE plpgsql
+SET enable_seqscan = off SET enable_bitmapscan = off AS $$
 DECLARE
-    log       segment_log;
-    untrimmed segment_log;
-    target_id bigint;
-    before    segment_position;
-    counted   segment_position;
-    after     segment_position;
+    cursor segment_cursor;
+    state  segment_position;
 BEGIN
-    SELECT * INTO log FROM segment_log WHERE incarnation = p_incarnation AND segment_id = p_segment_id;
-    untrimmed := log;
-    untrimmed.start_offset := count_from;
-    FOR target_id, cursor_name IN
-        SELECT c.cursor_id, c.subscription FROM segment_cursor c WHERE c.log_id = log.log_id
-        ORDER BY c.cursor_id FOR NO KEY UPDATE
-    LOOP
-        before := segment_current_position(target_id);
-        counted := segment_discard_trimmed(before, untrimmed);
-        after := segment_discard_trimmed(counted, log);
-        missed := counted.pending - after.pending + segment_count_offsets(
-            multirange(int8range(counted.frontier, after.frontier)) - aborted);
-        PERFORM segment_save_position(before, after);
-        RETURN NEXT;
-    END LOOP;
+    SELECT * INTO cursor FROM segment_cursor c WHERE c.subscription = p_subscription AND c.log_id = (
+        SELECT l.log_id FROM segment_log l WHERE l.incarnation = p_incarnation AND l.segment_id = p_segment_id)
+    FOR NO KEY UPDATE;
+    IF NOT FOUND THEN
+        RETURN 0;
+    END IF;
+    state := segment_current_position(cursor.cursor_id);
+    RETURN greatest(0, high - state.frontier)
+         - segment_count_offsets(segment_aborted_offsets(cursor.log_id, state.frontier, high))
+         + (SELECT coalesce(sum(least(p.end_offset, high) - p.first_offset), 0) FROM segment_pending p
+            WHERE p.cursor_id = cursor.cursor_id AND p.first_offset >= state.position AND p.first_offset < high);
 END
 $$;
 
@@ -429,7 +428,7 @@ DECLARE
     target_id bigint;
 BEGIN
     SELECT * INTO log FROM segment_log WHERE incarnation = p_incarnation AND segment_id = p_segment_id;
-    rejected := NOT coalesce(new_position BETWEEN log.start_offset AND segment_stable_offset(log), false);
+    rejected := NOT coalesce(new_position BETWEEN segment_first_offset(log) AND segment_stable_offset(log), false);
     IF rejected THEN
         RETURN;
     END IF;
@@ -442,8 +441,7 @@ BEGIN
     END IF;
     DELETE FROM segment_pending p WHERE p.cursor_id = target_id;
     DELETE FROM segment_position p WHERE p.cursor_id = target_id;
-    INSERT INTO segment_position (cursor_id, incarnation, position, frontier)
-    VALUES (target_id, cursor_incarnation, new_position, new_position);
+    PERFORM segment_start_cursor(log, target_id, cursor_incarnation, new_position);
 END
 $$;
 
@@ -490,7 +488,7 @@ BEGIN
         RETURN;
     END IF;
     before := segment_current_position(before.cursor_id);
-    state := segment_discard_trimmed(before, log);
+    state := before;
     IF p_count <= state.pending THEN
         SELECT p.first_offset + p_count - p.earlier INTO target FROM (
             SELECT first_offset, end_offset, coalesce(sum(end_offset - first_offset) OVER (
@@ -528,33 +526,28 @@ BEGIN
         RETURN;
     END IF;
     before := segment_current_position(before.cursor_id);
-    state := segment_discard_trimmed(before, log);
-    state := segment_skip_below(before, state, log, least(new_position, segment_stable_offset(log)), cursor_incarnation);
+    state := segment_skip_below(before, before, log, least(new_position, segment_stable_offset(log)), cursor_incarnation);
     cursor_position := state.position;
 END
 $$;
 
 -- Return the progress of a topic's cursors, or of one subscription's cursors.
--- If the position was trimmed, count only the acknowledged messages that are still retained.
 CREATE FUNCTION segment_backlogs(p_incarnation bigint, p_subscription text)
 RETURNS TABLE (
     segment bigint, cursor_name text, cursor_position bigint, acknowledged bigint, log_start bigint, log_end bigint,
-    terminated boolean, stable_offset bigint, aborted bigint, next_offset bigint
+    terminated boolean, stable_offset bigint, aborted bigint, next_offset bigint, frontier bigint, first_offset bigint,
+    missed_from bigint
 )
 LANGUAGE plpgsql STABLE
 SET enable_seqscan = off SET enable_bitmapscan = off SET plan_cache_mode = force_generic_plan AS $$
 BEGIN
     RETURN QUERY
-    SELECT l.segment_id, c.subscription::text, at.position,
-           CASE WHEN at.position >= l.start_offset THEN at.frontier - at.position - at.pending
-                ELSE greatest(0, at.frontier - l.start_offset) - coalesce((
-                    SELECT sum(p.end_offset - greatest(p.first_offset, l.start_offset)) FROM segment_pending p
-                    WHERE p.cursor_id = c.cursor_id AND p.end_offset > l.start_offset), 0)::bigint END,
+    SELECT l.segment_id, c.subscription::text, at.position, at.frontier - at.position - at.pending,
            l.start_offset, bounds.log_end, l.end_offset IS NOT NULL, coalesce(bounds.pin, bounds.log_end),
            CASE WHEN bounds.has_aborted THEN segment_count_offsets(segment_aborted_offsets(
-               l.log_id, greatest(at.frontier, l.start_offset), coalesce(bounds.pin, bounds.log_end))) ELSE 0 END,
-           CASE WHEN bounds.has_aborted THEN segment_pass_aborted(l.log_id, greatest(at.position, l.start_offset))
-                ELSE greatest(at.position, l.start_offset) END
+               l.log_id, at.frontier, coalesce(bounds.pin, bounds.log_end))) ELSE 0 END,
+           CASE WHEN bounds.has_aborted THEN segment_pass_aborted(l.log_id, at.position) ELSE at.position END,
+           at.frontier, CASE WHEN l.kept_bytes > 0 THEN segment_first_offset(l) ELSE l.start_offset END, at.missed_from
     FROM segment_log l
     CROSS JOIN LATERAL (
         SELECT segment_end_offset(l) AS log_end,

@@ -214,8 +214,8 @@ BEGIN
 END
 $$;
 
--- Save the sequences of a locked log's batches below an offset. Call this before deleting the batches.
-CREATE FUNCTION segment_save_sequences(p_log_id bigint, before_offset bigint) RETURNS void
+-- Save the sequences of a locked log's batches in [from_offset, before_offset). Call this before deleting them.
+CREATE FUNCTION segment_save_sequences(p_log_id bigint, before_offset bigint, from_offset bigint DEFAULT 0) RETURNS void
 LANGUAGE plpgsql
 SET enable_seqscan = off AS $$
 DECLARE
@@ -225,7 +225,8 @@ BEGIN
         SELECT producer_id, max(last_sequence) AS last_sequence, max(last_sequence) FILTER (
             WHERE segment_batch_outcome(log_id, base_offset, transaction_id) <> 'committed') AS last_aborted
         FROM segment_batch
-        WHERE log_id = p_log_id AND base_offset < before_offset AND producer_id IS NOT NULL GROUP BY producer_id
+        WHERE log_id = p_log_id AND base_offset >= from_offset AND base_offset < before_offset AND producer_id IS NOT NULL
+        GROUP BY producer_id
     LOOP
         -- Lock the producer first. The expiry sweep then skips it instead of deadlocking.
         PERFORM FROM segment_producer WHERE producer_id = deleted.producer_id FOR KEY SHARE;

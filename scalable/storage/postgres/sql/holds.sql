@@ -1,10 +1,10 @@
 -- Holds: acknowledgements that wait for the end of a transaction. See docs/design/transactions.md.
 
--- Return whether all the offsets are retained and unacknowledged.
+-- Return whether all the offsets are unacknowledged. A trim moves the cursor past those that it deletes.
 CREATE FUNCTION segment_is_unacknowledged(state segment_position, log segment_log, offsets int8multirange)
 RETURNS boolean LANGUAGE plpgsql STABLE AS $$
 BEGIN
-    IF lower(offsets) < greatest(state.position, log.start_offset) THEN
+    IF lower(offsets) < state.position THEN
         RETURN false;
     ELSIF lower(offsets) >= state.frontier OR state.pending = state.frontier - state.position THEN
         RETURN true;  -- No acknowledged message follows the first offset.
@@ -177,7 +177,6 @@ BEGIN
         before := segment_current_position(hold.cursor_id);
         after := before;
         IF p_commit THEN
-            after := segment_discard_trimmed(after, hold.log);
             FOR held IN SELECT unnest(hold.offsets + multirange(int8range(0, hold.position))) LOOP
                 IF lower(held) > after.frontier THEN
                     after := segment_advance_frontier(after, hold.log_id, lower(held));

@@ -1,4 +1,4 @@
--- Segment logs: create, read, terminate, trim and delete.
+-- Segment logs: create, read, terminate and delete.
 --
 -- Conventions for the files in this directory:
 --
@@ -24,13 +24,37 @@ CREATE FUNCTION segment_end_offset(log segment_log) RETURNS bigint
 LANGUAGE plpgsql STABLE
 SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off AS $$
 BEGIN
+    -- Read the start offset again. A trim may have passed the last batch since the caller read the log's row.
     RETURN coalesce(log.end_offset, (
-        SELECT b.base_offset + b.count FROM segment_batch b
-        WHERE b.log_id = log.log_id ORDER BY b.base_offset DESC LIMIT 1
-    ), (
-        -- The log may have been emptied since the caller read its row, for example during a wait for a cursor.
-        SELECT l.start_offset FROM segment_log l WHERE l.log_id = log.log_id
+        SELECT greatest(l.start_offset, (
+            SELECT b.base_offset + b.count FROM segment_batch b
+            WHERE b.log_id = log.log_id ORDER BY b.base_offset DESC LIMIT 1))
+        FROM segment_log l WHERE l.log_id = log.log_id
     ), log.start_offset);
+END
+$$;
+
+-- Return the offset of the first kept batch, or the start offset if there is none.
+CREATE FUNCTION segment_first_offset(log segment_log) RETURNS bigint
+LANGUAGE plpgsql STABLE
+SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off AS $$
+BEGIN
+    IF log.kept_bytes = 0 THEN
+        RETURN log.start_offset;
+    END IF;
+    RETURN least(log.start_offset, (SELECT min(b.base_offset) FROM segment_batch b WHERE b.log_id = log.log_id));
+END
+$$;
+
+-- Return the size of the batches from p_offset on, which must not be below the start offset.
+CREATE FUNCTION segment_bytes_from(p_log_id bigint, p_offset bigint) RETURNS bigint
+LANGUAGE plpgsql STABLE
+SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off AS $$
+BEGIN
+    RETURN coalesce(
+        (SELECT b.end_bytes FROM segment_batch b WHERE b.log_id = p_log_id ORDER BY b.base_offset DESC LIMIT 1)
+      - (SELECT b.end_bytes - coalesce(b.entry_bytes, octet_length(b.payload)) FROM segment_batch b
+         WHERE b.log_id = p_log_id AND b.base_offset >= p_offset ORDER BY b.base_offset LIMIT 1), 0);
 END
 $$;
 
@@ -178,13 +202,12 @@ BEGIN
 END
 $$;
 
--- Return the first offset appended at or after a time, but at most the stable offset. Binary search works
+-- Return the first offset appended at or after a time, between `low` and the stable offset. Binary search works
 -- because appended_at never decreases within a log.
-CREATE FUNCTION segment_offset_at(log segment_log, p_time timestamptz) RETURNS bigint
+CREATE FUNCTION segment_offset_at(log segment_log, p_time timestamptz, low bigint) RETURNS bigint
 LANGUAGE plpgsql STABLE
 SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off AS $$
 DECLARE
-    low   bigint := log.start_offset;
     high  bigint := segment_stable_offset(log);  -- The result is always in [low, high].
     entry record;
 BEGIN
@@ -196,7 +219,7 @@ BEGIN
         IF entry.appended_at >= p_time THEN
             high := entry.base_offset;
         ELSE
-            low := entry.end_offset;
+            low := greatest(entry.end_offset, (low + high) / 2 + 1);  -- A gap can follow a kept batch.
         END IF;
     END LOOP;
     RETURN high;
@@ -219,40 +242,6 @@ BEGIN
         UPDATE segment_log SET end_offset = final_offset, terminated_at = clock_timestamp()
         WHERE log_id = log.log_id AND end_offset IS NULL;
     END IF;
-END
-$$;
-
--- Delete up to max_batches complete batches below an offset. Their sequences still count for deduplication.
-CREATE FUNCTION segment_trim(
-    p_incarnation bigint, p_segment_id bigint, before_offset bigint, max_batches integer, max_bytes bigint,
-    OUT error text, OUT new_start bigint
-) LANGUAGE plpgsql AS $$
-DECLARE
-    log segment_log;
-BEGIN
-    SELECT * INTO log FROM segment_lock(p_incarnation, p_segment_id);
-    IF NOT FOUND THEN
-        error := 'missing';
-        RETURN;
-    END IF;
-    before_offset := least(before_offset, segment_stable_offset(log));
-    SELECT max(target.end_offset) INTO new_start FROM (
-        SELECT b.base_offset + b.count AS end_offset,
-               -- Only inline payloads add to the WAL of the deletion.
-               coalesce(sum(octet_length(b.payload)) OVER (
-                   ORDER BY b.base_offset ROWS BETWEEN UNBOUNDED PRECEDING AND 1 PRECEDING), 0) AS older_bytes
-        FROM segment_batch b
-        WHERE b.log_id = log.log_id AND b.base_offset < before_offset AND b.base_offset + b.count <= before_offset
-        ORDER BY b.base_offset LIMIT max_batches
-    ) target WHERE target.older_bytes < max_bytes;
-    IF new_start IS NULL THEN
-        new_start := log.start_offset;
-        RETURN;
-    END IF;
-    PERFORM segment_save_sequences(log.log_id, new_start);
-    DELETE FROM segment_batch WHERE log_id = log.log_id AND base_offset < new_start;
-    DELETE FROM segment_aborted WHERE log_id = log.log_id AND end_offset <= new_start;
-    UPDATE segment_log SET start_offset = new_start WHERE log_id = log.log_id;
 END
 $$;
 

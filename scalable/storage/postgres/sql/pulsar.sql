@@ -45,7 +45,11 @@ BEGIN
     WHERE b.log_id = log.log_id AND b.ledger_id IS NOT NULL ORDER BY b.ledger_id, b.entry_id LIMIT 1;
     ledger := coalesce(ledger, end_ledger_id);
     entry := coalesce(entry, end_entry_id);
-    UPDATE segment_pulsar_topic SET swept_offset = log.start_offset WHERE name = p_name;
+    -- While a kept batch refers to an entry, the next sweep must return to this topic.
+    UPDATE segment_pulsar_topic SET swept_offset = least(log.start_offset, (
+        SELECT min(b.base_offset) FROM segment_batch b
+        WHERE b.log_id = log.log_id AND b.base_offset < log.start_offset AND b.ledger_id IS NOT NULL))
+    WHERE name = p_name;
     UPDATE segment_pulsar_topic SET floor_ledger_id = ledger, floor_entry_id = entry
     WHERE name = p_name AND (floor_ledger_id, floor_entry_id) < (ledger, entry);
     IF FOUND THEN

@@ -78,11 +78,12 @@ BEGIN
     LOOP
         log := target.log;
         state := target.state;
-        IF state.position < log.start_offset THEN
-            state := segment_discard_trimmed(state, log);
-            state.position := coalesce((
-                SELECT min(p.first_offset) FROM segment_pending p
-                WHERE p.cursor_id = state.cursor_id AND p.first_offset >= log.start_offset), state.frontier);
+        -- Ranges that were never delivered do not count towards the limit, or delayed messages would stop the queue.
+        -- Only claims maintain their number, so count them again before the limit takes effect.
+        state.undelivered := least(state.undelivered, state.ranges);
+        IF state.ranges - state.undelivered >= max_ranges THEN
+            SELECT count(*) INTO state.undelivered FROM segment_pending p
+            WHERE p.cursor_id = state.cursor_id AND p.first_offset >= state.position AND p.deliveries = 0;
         END IF;
         now_at := greatest(started_at, state.due_floor);  -- Tolerate a clock that jumps back.
         lease_end := now_at + make_interval(secs => lease_seconds[target.i]);
@@ -115,6 +116,7 @@ BEGIN
                 delivery_count := candidate.deliveries + 1;
                 unreported_count := candidate.unreported;
                 state := segment_split_pending(state, log.log_id, claim_end);
+                state.undelivered := greatest(0, state.undelivered - (candidate.deliveries = 0 AND claim_end = candidate.end_offset)::integer);
                 UPDATE segment_pending p
                 SET session = sessions[target.i], consumer = p_consumer, due_at = lease_end, deliveries = delivery_count,
                     reported = false, unreported = unreported_count
@@ -140,7 +142,7 @@ BEGIN
                     ORDER BY a.base_offset DESC LIMIT 1), state.frontier)
                 ORDER BY b.base_offset LIMIT max_ahead
             LOOP
-                EXIT WHEN state.ranges >= max_ranges OR candidate.outcome = 'open';
+                EXIT WHEN state.ranges - state.undelivered >= max_ranges OR candidate.outcome = 'open';
                 claim_first := greatest(candidate.base_offset, state.frontier);
                 claim_end := candidate.base_offset + candidate.count;
                 IF candidate.outcome = 'aborted' THEN
@@ -150,6 +152,7 @@ BEGIN
                     CONTINUE;
                 ELSIF segment_due_at(candidate.deliver_at_ms) > now_at THEN
                     next_due_at := least(next_due_at, segment_due_at(candidate.deliver_at_ms));
+                    state.undelivered := state.undelivered + 1;
                     new_pending := new_pending || ROW(
                         state.cursor_id, claim_first, claim_end, candidate.base_offset,
                         segment_due_at(candidate.deliver_at_ms), 0, NULL, NULL, true, 0)::segment_pending;
@@ -272,8 +275,8 @@ BEGIN
     IF cardinality(new_pending) > 0 THEN
         INSERT INTO segment_pending SELECT * FROM unnest(new_pending);
     END IF;
-    INSERT INTO segment_position (cursor_id, incarnation, revision, frontier, pending, ranges, due_floor, position)
-    SELECT s.cursor_id, s.incarnation, s.revision + 1, s.frontier, s.pending, s.ranges, s.due_floor,
+    INSERT INTO segment_position (cursor_id, incarnation, revision, frontier, pending, ranges, undelivered, due_floor, position)
+    SELECT s.cursor_id, s.incarnation, s.revision + 1, s.frontier, s.pending, s.ranges, s.undelivered, s.due_floor,
            CASE WHEN s.ranges = 0 THEN s.frontier ELSE (
                SELECT p.first_offset FROM segment_pending p
                WHERE p.cursor_id = s.cursor_id AND p.first_offset >= s.position ORDER BY p.first_offset LIMIT 1) END

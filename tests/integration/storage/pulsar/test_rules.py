@@ -185,6 +185,21 @@ def test_trim_keeps_the_lowest_entry_and_an_append_in_flight(
     assert held_entries(admin, topic_path(key)) == 1
 
 
+def test_kept_batch_does_not_hold_later_entries(key: SegmentKey, admin: PulsarAdmin, settings: Any) -> None:
+    settings.SCALABLE_PULSAR_BACKUP_WINDOW_SECONDS = 0
+    for number in range(4):
+        commit(upload(key, number))
+    path, (first,) = topic_path(key), storage.read(key, offset=0, max_bytes=1, max_batches=1).batches
+    storage.delete_batches(incarnation=key.incarnation, batches={key.segment_id: [(1, 3)]})
+    size_bytes = storage.stats(key).bytes_stored
+    assert catalog.stored_bytes([key.incarnation]) == size_bytes
+    sweep_storage()
+    assert held_entries(admin, path) == 1
+    assert storage.read(key, offset=0, max_bytes=1, max_batches=1, kept=True).batches == (first,)
+    assert storage.stats(key).bytes_stored == size_bytes
+    assert catalog.stored_bytes([key.incarnation]) == size_bytes - len(first.payload)
+
+
 def test_space_is_freed_only_after_the_backup_window(
     key: SegmentKey, admin: PulsarAdmin, settings: Any
 ) -> None:

@@ -35,6 +35,7 @@ from spark.connector.source import (
     TopicStreamReader,
 )
 from tests.support.processes import LiveNode
+from tests.support.services.aged_topics import split
 from tests.support.services.transactional_writes import abort, commit, send, send_open
 from tests.support.topology import ACTOR, drive, make_topic, read_layout, request
 from tests.system.spark.streaming.reporter import append_values
@@ -243,6 +244,23 @@ def test_gaps_are_reported(live_node: LiveNode, topic: TopicRecord) -> None:
     drive(request(OperationKind.SPLIT, topic))
     retention.prune_segment(incarnation=topic.incarnation, segment_id=0, force=True)
     with pytest.raises(DataLoss, match="from offset 1 in segment 0"):
+        reader.latestOffset(start, ReadAllAvailable())
+
+
+def test_pruned_descendant_is_reported_without_a_subscription(
+    live_node: LiveNode, topic: TopicRecord
+) -> None:
+    options = {"url": live_node.url, "topic": topic.name, "token": live_node.admin_token}
+    reader = make_reader(options, holdRetention=False, failOnDataLoss=True)
+    append(topic, "read")
+    start = reader.latestOffset(reader.initialOffset(), ReadAllAvailable())
+    drive(request(OperationKind.SPLIT, topic))
+    append(topic, "unread", segment_id=1)
+    retention.prune_segment(incarnation=topic.incarnation, segment_id=0, force=True)
+    reader.latestOffset(start, ReadAllAvailable())
+    split(topic, 1)
+    retention.prune_segment(incarnation=topic.incarnation, segment_id=1, force=True)
+    with pytest.raises(DataLoss, match="from offset 0 in segment 1"):
         reader.latestOffset(start, ReadAllAvailable())
 
 

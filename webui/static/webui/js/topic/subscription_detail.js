@@ -59,8 +59,15 @@ function describeLeader(stats) {
   return stats.consumers.length > 0 ? "Electing a leader" : "No leader is needed until a consumer connects";
 }
 
+function describeLosses({ missedMessages, skippedMessages }) {
+  return [
+    missedMessages > 0 && `${format.count(missedMessages, "unacknowledged message")} deleted`,
+    skippedMessages > 0 && `${format.count(skippedMessages, "message")} skipped`,
+  ].filter(Boolean);
+}
+
 function showStats(stats) {
-  render(byId("leader"), !config.attached && describeLeader(stats));
+  render(byId("leader"), !config.attached && [describeLeader(stats), ...describeLosses(stats)].join(" · "));
   consumers.update(stats.consumers.map((each) => ({ ...each, ...describeConsumer(each, stats) })));
   segments.update(Object.entries(stats.segments).map(([id, each]) => ({ id: Number(id), ...each })));
 }

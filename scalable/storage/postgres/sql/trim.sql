@@ -1,0 +1,124 @@
+-- Trimming: select batches and delete them. See docs/design/storage.md.
+
+-- List a log's first stable batches whose last message is in [low, high), except those that must be spared:
+--
+-- * a batch with a message that one of the cursors in `holders` has not acknowledged;
+-- * a batch that is delayed until due_after_ms or later, unless there are `queues` and all have acknowledged it.
+CREATE FUNCTION segment_deletable(
+    log segment_log, low bigint, high bigint, holders text[], queues text[], due_after_ms bigint, max_batches integer
+) RETURNS TABLE (offsets int8range, appended_at timestamptz, size_bytes integer, inline_bytes integer)
+LANGUAGE plpgsql STABLE
+SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off SET jit = off AS $$
+DECLARE
+    holder_ids      bigint[];
+    holder_frontier bigint;
+    queue_ids       bigint[];
+    queue_frontier  bigint;
+BEGIN
+    SELECT array_agg(c.cursor_id) FILTER (WHERE c.subscription = ANY (holders)),
+           min(at.frontier) FILTER (WHERE c.subscription = ANY (holders)),
+           array_agg(c.cursor_id), coalesce(min(at.frontier), 0)
+    INTO holder_ids, holder_frontier, queue_ids, queue_frontier
+    FROM segment_cursor c, segment_current_position(c.cursor_id) AS at
+    WHERE c.log_id = log.log_id AND c.subscription = ANY (holders || queues);
+    low := greatest(low, segment_first_offset(log));
+    high := least(high, segment_stable_offset(log));
+    RETURN QUERY
+    SELECT int8range(b.base_offset, b.base_offset + b.count), b.appended_at,
+           coalesce(b.entry_bytes, octet_length(b.payload)), coalesce(octet_length(b.payload), 0)
+    FROM segment_batch b
+    WHERE b.log_id = log.log_id AND b.base_offset >= (SELECT segment_batch_at(log.log_id, low)) AND b.base_offset < high
+      AND b.base_offset + b.count > low AND b.base_offset + b.count <= high
+      AND CASE
+          WHEN segment_batch_outcome(b.log_id, b.base_offset, b.transaction_id) = 'aborted' THEN true
+          WHEN b.base_offset + b.count > CASE WHEN b.deliver_at_ms >= due_after_ms THEN queue_frontier ELSE holder_frontier END
+          THEN false
+          ELSE NOT EXISTS (
+              SELECT FROM segment_pending p
+              WHERE p.cursor_id = ANY (CASE WHEN b.deliver_at_ms >= due_after_ms THEN queue_ids ELSE holder_ids END)
+                AND p.first_offset >= b.base_offset AND p.first_offset < b.base_offset + b.count OFFSET 0) END
+    ORDER BY b.base_offset LIMIT max_batches;
+END
+$$;
+
+-- Delete the batches in `offsets` from several logs, and move each log's start offset and cursors past them.
+-- Earlier batches are kept, and remain pending on the cursors in `queues` that have not acknowledged them.
+-- The cursors' fencing tokens stay, so connected consumers continue undisturbed.
+--
+-- Return a row per log. `missed` maps each subscription to the number of unacknowledged messages that it lost.
+CREATE FUNCTION segment_trim(p_incarnation bigint, segment_ids bigint[], offsets int8multirange[], queues text[])
+RETURNS TABLE (segment bigint, deleted bigint, visible bigint, missed jsonb) LANGUAGE plpgsql
+SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off AS $$
+DECLARE
+    log        segment_log;
+    cursor     segment_cursor;
+    cursor_ids bigint[];
+    before     segment_position;
+    after      segment_position;
+    removed    int8multirange;
+    hidden     int8multirange;
+    lost       int8multirange;
+    part       int8range;
+    new_start  bigint;
+    old_bytes  bigint;
+    freed      bigint;
+    messages   bigint;
+BEGIN
+    PERFORM FROM segment_log l WHERE l.incarnation = p_incarnation AND l.segment_id = ANY (segment_ids)
+    ORDER BY l.segment_id FOR NO KEY UPDATE;
+    PERFORM segment_save_sequences(l.log_id, upper(offsets[array_position(segment_ids, l.segment_id)]), l.start_offset)
+    FROM segment_log l WHERE l.incarnation = p_incarnation AND l.segment_id = ANY (segment_ids);
+    -- The caller's topic lock keeps the other cursors from moving back.
+    cursor_ids := ARRAY(
+        SELECT c.cursor_id FROM segment_cursor c WHERE c.cursor_id = ANY (ARRAY(
+            SELECT behind.cursor_id FROM segment_log l JOIN segment_cursor behind USING (log_id)
+            WHERE l.incarnation = p_incarnation AND l.segment_id = ANY (segment_ids)
+              AND (segment_current_position(behind.cursor_id)).position < upper(offsets[array_position(segment_ids, l.segment_id)])))
+        ORDER BY c.cursor_id FOR NO KEY UPDATE);
+    FOR log IN SELECT * FROM segment_log l WHERE l.incarnation = p_incarnation AND l.segment_id = ANY (segment_ids) LOOP
+        segment := log.segment_id;
+        removed := offsets[array_position(segment_ids, segment)];
+        new_start := greatest(log.start_offset, upper(removed));
+        hidden := segment_aborted_offsets(log.log_id, lower(removed), new_start);
+        old_bytes := log.kept_bytes + segment_bytes_from(log.log_id, log.start_offset);
+        WITH gone AS (
+            DELETE FROM segment_batch b WHERE b.ctid = ANY (ARRAY(
+                SELECT selected.ctid FROM unnest(removed) AS wanted, LATERAL (
+                    SELECT a.ctid FROM segment_batch a
+                    WHERE a.log_id = log.log_id AND a.base_offset >= lower(wanted) AND a.base_offset < upper(wanted)
+                    OFFSET 0) AS selected))
+            RETURNING b.count, coalesce(b.entry_bytes, octet_length(b.payload)) AS size_bytes
+        )
+        SELECT coalesce(sum(gone.count), 0), coalesce(sum(gone.size_bytes), 0) INTO deleted, freed FROM gone;
+        visible := segment_count_offsets(removed - hidden);
+
+        missed := '{}';
+        FOR cursor IN SELECT * FROM segment_cursor c WHERE c.log_id = log.log_id AND c.cursor_id = ANY (cursor_ids) LOOP
+            before := segment_current_position(cursor.cursor_id);
+            after := before;
+            lost := CASE WHEN cursor.subscription = ANY (queues) THEN removed ELSE multirange(int8range(0, new_start)) END;
+            FOR part IN SELECT unnest(lost * multirange(int8range(before.position, before.frontier))) LOOP
+                after := segment_remove_pending(after, log.log_id, lower(part), upper(part));
+            END LOOP;
+            messages := before.pending - after.pending
+                      + segment_count_offsets(lost * multirange(int8range(before.frontier, NULL)) - hidden);
+            IF cursor.subscription = ANY (queues) THEN
+                after := segment_advance_frontier(after, log.log_id, new_start);
+            END IF;
+            after.frontier := greatest(after.frontier, new_start);
+            after.missed_from := coalesce(before.missed_from, CASE WHEN messages > 0 THEN before.position END);
+            PERFORM segment_save_position(before, after);
+            missed := missed || jsonb_build_object(split_part(cursor.subscription, '/', 1), greatest(
+                messages, (missed -> split_part(cursor.subscription, '/', 1))::bigint));
+        END LOOP;
+
+        DELETE FROM segment_aborted a WHERE a.log_id = log.log_id AND a.end_offset <= new_start AND NOT EXISTS (
+            SELECT FROM segment_batch b
+            WHERE b.log_id = log.log_id AND b.base_offset >= a.first_offset AND b.base_offset < a.end_offset);
+        UPDATE segment_log l
+        SET start_offset = new_start, kept_bytes = old_bytes - freed - segment_bytes_from(log.log_id, new_start)
+        WHERE l.log_id = log.log_id;
+        RETURN NEXT;
+    END LOOP;
+END
+$$;
