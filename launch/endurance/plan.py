@@ -38,7 +38,7 @@ class Plan:
 
     @classmethod
     def starting_at(cls, now: float, *, seconds: float) -> Self:
-        return cls(seconds, math.ceil((now + max(MIN_SECONDS_TO_MIDNIGHT, seconds / 10)) / 60) * 60)
+        return cls(seconds, math.ceil((now + max(MIN_SECONDS_TO_MIDNIGHT, seconds / 8)) / 60) * 60)
 
     @property
     def wave_seconds(self) -> float:

@@ -81,7 +81,7 @@ class Endpoint:
     """Descriptions of the response headers, by name."""
 
     from_pipeline: bool = False
-    """True for reports from the load pipeline, which change no user data."""
+    """True for reports from the load pipeline or a supervisor, which change no user data."""
 
     read_only: bool = False
     """True for a POST that changes nothing."""

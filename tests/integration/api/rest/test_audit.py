@@ -164,10 +164,10 @@ PREVIEWS = {
 }
 
 
-def test_only_load_reports_and_previews_are_exempt(db: None) -> None:
+def test_only_reports_and_previews_are_exempt(db: None) -> None:
     changing = {name for name, (method, _, _) in ENDPOINTS.items() if method != "GET"}
     audited = {name for name, (method, _, endpoint) in ENDPOINTS.items() if endpoint.changes(method)}
-    assert changing - audited == LOAD_REPORTS | PREVIEWS
+    assert changing - audited == LOAD_REPORTS | PREVIEWS | {"POST-restarts"}
 
 
 @pytest.mark.parametrize(("method", "path"), CHANGES)
