@@ -204,7 +204,7 @@ SCALABLE_REDIS_URL = env.str("REDIS_URL", "redis://127.0.0.1:6379/0", validate=u
 SCALABLE_REDIS_PREFIX = "scalable:"
 SPARK_MASTER = env.str("SPARK_MASTER", "local[2]")
 try:
-    SCALABLE_HISTORY_ZONE = history_zone({UTC_OFFSET: env.str("SCALABLE_UTC_OFFSET", "")})
+    SCALABLE_HISTORY_ZONE = history_zone({UTC_OFFSET: env.str("SCALABLE_UTC_OFFSET", "+00:00")})
 except ValueError as error:
     raise EnvError(str(error)) from None
 

@@ -54,7 +54,7 @@ _SPARK_CLEAN_UP = "Spark deletes old state and shuffle files periodically"
 BOUNDS: Mapping[str, Mapping[str, Bound]] = {
     "memory_bytes": {
         "spark-jvm": Bound("a heap of 1 GiB, and 768 MiB for code, threads and RocksDB", 1_792 * MIB),
-        "postgres": Bound("for each server, 128 MiB of shared buffers and as much for sessions", 512 * MIB),
+        "postgres": Bound("per server, 128 MiB of shared buffers and 384 MiB for its sessions", 1_024 * MIB),
     },
     "descriptors": {
         "postgres": Bound("each session keeps up to 1,000 table files open (max_files_per_process)"),
