@@ -3,6 +3,7 @@
 import os
 import runpy
 from collections.abc import Mapping
+from itertools import cycle
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -15,8 +16,6 @@ from scalable.domain.errors import ScalableError
 
 HINT = "see docs/reference/settings.md"
 REDIS_TIMEOUT_SECONDS = 5
-DJANGO_ONLY_OPTIONS = {"pool", "isolation_level", "assume_role", "server_side_binding"}
-"""Database options that psycopg does not accept."""
 CONNECTION_PARAMETERS = {
     "host": "HOST",
     "port": "PORT",
@@ -24,7 +23,7 @@ CONNECTION_PARAMETERS = {
     "user": "USER",
     "password": "PASSWORD",
 }
-"""Maps psycopg parameters to Django's keys. They can also be options, as in `?host=/run/postgresql`."""
+"""Maps psycopg parameters to Django's keys."""
 INVALID_URL_ERRORS = (TypeError, ValueError, AttributeError, LookupError, ArithmeticError)
 """Exceptions that the drivers raise for invalid host names or URL options."""
 
@@ -41,14 +40,13 @@ def check_database(database: Mapping[str, Any]) -> None:
     """Raise LaunchError if DATABASE_URL is set and connecting fails."""
     if not os.environ.get("DATABASE_URL"):
         return
-    parameters = {
-        name: value for name, value in database["OPTIONS"].items() if name not in DJANGO_ONLY_OPTIONS
-    }
+    parameters = {name: value for name, value in database["OPTIONS"].items() if name != "pool"}
     parameters |= {name: database[key] for name, key in CONNECTION_PARAMETERS.items() if database[key]}
     try:
         psycopg.connect(**parameters).close()
     except (psycopg.Error, OSError, *INVALID_URL_ERRORS) as error:
-        address = f"{parameters.get('host', 'localhost')}:{parameters.get('port', 5432)}"
+        hosts, ports = parameters.get("host", "localhost").split(","), parameters.get("port", "").split(",")
+        address = ",".join(f"{host}:{port or 5432}" for host, port in zip(hosts, cycle(ports)))
         raise _unreachable("PostgreSQL", address, "DATABASE_URL", error) from None
 
 

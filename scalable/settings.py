@@ -12,7 +12,6 @@ from pathlib import Path
 from typing import Any, TypeVar
 from urllib.parse import urlsplit
 
-import dj_database_url
 from csp.constants import NONE, SELF
 from environs import EnvError, validate
 
@@ -27,8 +26,11 @@ from scalable.domain.errors import MalformedPolicy, PolicyInvalid
 from scalable.domain.jobs import UTC_OFFSET, history_zone
 from scalable.utils.env import (
     SettingsEnv,
+    parse_database_url,
+    read_libpq_defaults,
     url_scheme,
     validate_cors_origins,
+    validate_database_url,
     validate_networks,
     validate_node_url,
     validate_origins,
@@ -59,30 +61,37 @@ _USES_POOLER = env.bool("SCALABLE_TRANSACTION_POOLING", False)
 
 
 def _database(url: str, *, pool_size: int) -> dict[str, Any]:
-    config = dj_database_url.parse(url, engine="scalable.metadata.engine", conn_health_checks=True)
+    parameters = parse_database_url(url)
+    # An explicit value hides the one in PGOPTIONS or the service file, so include that.
+    effective = read_libpq_defaults(parameters.get("service")) | parameters
+    session_options = effective.get("options", "")
     # A stalled process that holds a lock or an open transaction must not block a takeover.
     lock_ms = env.int("SCALABLE_LOCK_TIMEOUT_MS", 5_000, validate=_NON_NEGATIVE_INT)
     idle_ms = env.int("SCALABLE_IDLE_TRANSACTION_TIMEOUT_MS", 10_000, validate=_NON_NEGATIVE_INT)
     timeouts_ms = {"lock_timeout": lock_ms, "idle_in_transaction_session_timeout": idle_ms}
-    options: dict[str, Any] = {
-        **TCP_KEEPALIVE_OPTIONS,
-        **config.get("OPTIONS", {}),
-        "connect_timeout": 5,
-        "application_name": "scalable",
-    }
+    if any(name in session_options.lower().replace("-", "_") for name in timeouts_ms):
+        raise EnvError(
+            f"The options of DATABASE_URL must not set {' or '.join(timeouts_ms)}."
+            " Set SCALABLE_LOCK_TIMEOUT_MS or SCALABLE_IDLE_TRANSACTION_TIMEOUT_MS instead."
+        )
+    keys = {"HOST": "host", "PORT": "port", "USER": "user", "PASSWORD": "password", "NAME": "dbname"}
+    config = {key: parameters.pop(name, "") for key, name in keys.items()}
+    defaults = {**TCP_KEEPALIVE_OPTIONS, "connect_timeout": 5, "application_name": "scalable"}
+    options: dict[str, Any] = {name: effective.get(name, value) for name, value in defaults.items()}
+    options |= parameters
     # The ORM binds parameters on the client, so its queries are never prepared.
     options["prepare_threshold"] = 5 if env.bool("SCALABLE_PREPARED_STATEMENTS", not _USES_POOLER) else None
-    if _USES_POOLER:
-        # Each transaction may run in another session. The pooler sets the timeouts; the engine checks them.
-        config["DISABLE_SERVER_SIDE_CURSORS"] = True
-    else:
-        options["options"] = " ".join(f"-c {name}={value}" for name, value in timeouts_ms.items())
+    if not _USES_POOLER:  # A pooler sets the timeouts itself, and the engine checks them.
+        timeout_options = " ".join(f"-c {name}={value}" for name, value in timeouts_ms.items())
+        options["options"] = " ".join(filter(None, [timeout_options, session_options]))
     if pool_size:
         options["pool"] = {"min_size": 1, "max_size": pool_size, "max_idle": 60}
     return {
         **config,
-        "NAME": config["NAME"] or "scalable",
-        "PORT": str(config["PORT"]),
+        "ENGINE": "scalable.metadata.engine",
+        "NAME": effective.get("dbname") or effective.get("user", ""),
+        "CONN_HEALTH_CHECKS": True,
+        "DISABLE_SERVER_SIDE_CURSORS": _USES_POOLER,  # Each transaction may run in another session.
         "OPTIONS": options,
         "TIMEOUTS_MS": timeouts_ms,
     }
@@ -111,8 +120,9 @@ SCALABLE_TOKEN_SECRET_CONFIGURED = bool(_token_secret)
 SCALABLE_TLS_CA = env.file("SCALABLE_TLS_CA")
 SCALABLE_TLS_CERT = env.file("SCALABLE_TLS_CERT")
 SCALABLE_TLS_KEY = env.file("SCALABLE_TLS_KEY")
-_database_url = env.str("DATABASE_URL", "", validate=url_scheme("postgresql", "postgres"))
+_database_url = env.str("DATABASE_URL", "", validate=validate_database_url)
 SCALABLE_DATABASE_CONFIGURED = bool(_database_url)
+SCALABLE_DATABASE_SILENCE_SECONDS = env.float("SCALABLE_DATABASE_SILENCE_SECONDS", 10, validate=_POSITIVE)
 SCALABLE_TOKEN_PUBLIC_KEY = env.public_key("SCALABLE_TOKEN_PUBLIC_KEY")
 SCALABLE_BEHIND_PROXY = env.bool("SCALABLE_BEHIND_PROXY", False)
 SCALABLE_PROXY_ADDRESSES = env.csv("SCALABLE_PROXY_ADDRESSES", "127.0.0.1,::1", validate=validate_networks)
@@ -468,7 +478,9 @@ CELERY_BROKER_TRANSPORT_OPTIONS = {
     "global_keyprefix": f"{SCALABLE_REDIS_PREFIX}celery:",
     "visibility_timeout": env.int("SCALABLE_TASK_VISIBILITY_SECONDS", 300, validate=_POSITIVE_INT),
     "socket_connect_timeout": 5,
+    "socket_timeout": 5,
     "socket_keepalive": True,
+    "health_check_interval": 5,  # Also the deadline for a worker's blocking read, which has no socket timeout.
 }
 CELERY_TASK_DEFAULT_QUEUE = "scalable"
 CELERY_TASK_ACKS_LATE = True

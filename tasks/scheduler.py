@@ -8,6 +8,7 @@ from typing import Any
 from celery.beat import PersistentScheduler
 
 from scalable.metadata.cluster.schedules import ScheduleEntry
+from scalable.metadata.engine.deadlines import SHORT_STATEMENT_SECONDS, limit_statements
 from scalable.services.cluster import heartbeats, processes, schedules
 from tasks.app import app
 from tasks.monitoring import best_effort
@@ -24,7 +25,7 @@ class ReportingScheduler(PersistentScheduler):
 
     def tick(self, *args: Any, **kwargs: Any) -> Any:
         if time.monotonic() >= self._publish_at:
-            with best_effort("publish the schedule"):
+            with best_effort("publish the schedule"), limit_statements(SHORT_STATEMENT_SECONDS):
                 if not self._is_start_recorded:
                     processes.record_start("beat", "beat")
                     self._is_start_recorded = True

@@ -67,6 +67,8 @@ logger = logging.getLogger("scalable.client")
 OPEN_TIMEOUT_SECONDS = 10.0
 CLOSE_TIMEOUT_SECONDS = 2.0
 KEEP_ALIVE_SECONDS = 20.0
+SILENT_CHECKS = 4
+"""A socket is checked twice per ping interval, and aborted after this many checks without data."""
 MAX_RETRY_AFTER_SECONDS = 60.0
 MAX_RECEIVED_BYTES = 64 * 1024 * 1024
 CLOSE_UNAUTHENTICATED = 4401
@@ -222,6 +224,35 @@ class FrameOverLimit(Exception):
 
     def __init__(self) -> None:
         super().__init__(f"A frame exceeded the server's size limit (close code {CLOSE_TOO_BIG}).")
+
+
+class _WatchedSocket(ClientConnection):
+    """Aborts when nothing arrives for two ping intervals.
+
+    Any data counts, because a pong waits behind a large frame. While a large frame of ours is on its way, the
+    node's pings arrive.
+    """
+
+    _silent_checks = 0
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        super().connection_made(transport)
+        self._silence_timer = self.loop.call_later(KEEP_ALIVE_SECONDS / 2, self._check_silence)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._silence_timer.cancel()
+        super().connection_lost(exc)
+
+    def data_received(self, data: bytes) -> None:
+        self._silent_checks = 0
+        super().data_received(data)
+
+    def _check_silence(self) -> None:
+        if self._silent_checks >= SILENT_CHECKS:
+            self.transport.abort()
+        else:
+            self._silent_checks += 1
+            self._silence_timer = self.loop.call_later(KEEP_ALIVE_SECONDS / 2, self._check_silence)
 
 
 class Connection:
@@ -403,7 +434,8 @@ async def _connect(address: ServiceAddress, url: str) -> ClientConnection:
             open_timeout=OPEN_TIMEOUT_SECONDS,
             close_timeout=CLOSE_TIMEOUT_SECONDS,
             ping_interval=KEEP_ALIVE_SECONDS,
-            ping_timeout=KEEP_ALIVE_SECONDS,
+            ping_timeout=None,
+            create_connection=_WatchedSocket,
         )
     except InvalidStatus as rejection:
         raise _handshake_error(rejection) from rejection

@@ -1,4 +1,4 @@
-"""Install the SQL functions and triggers.
+"""Claim a schema, and install the SQL functions and triggers in it.
 
 The `.sql` files hold the current definition of each function and trigger. To change one, edit its file and
 run `manage.py migrate`, which reinstalls all of them if the files have changed. Tables, indexes and data
@@ -11,6 +11,7 @@ from pathlib import Path
 
 from django.db import transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.migrations.recorder import MigrationRecorder
 
 _PACKAGE = Path(__file__).parents[1]
 SQL_FILES = (
@@ -38,6 +39,61 @@ SELECT proname, obj_description(pg_proc.oid, 'pg_proc')
  WHERE nspname = current_schema()
    AND (proname = ANY(%s) OR starts_with(obj_description(pg_proc.oid, 'pg_proc'), %s))
 """
+_CLAIM = "Scalable Topics"
+"""The comment on `django_migrations`. It identifies a first migration that stopped before our own tables."""
+_TABLES = """
+SELECT relname, obj_description(oid, 'pg_class') FROM pg_class
+ WHERE relnamespace = quote_ident(current_schema())::regnamespace AND relkind IN ('r', 'p')
+   AND NOT EXISTS (SELECT FROM pg_depend WHERE classid = 'pg_class'::regclass AND objid = oid AND deptype = 'e')
+"""
+_OTHER_INSTALLATION = """
+SELECT relnamespace::regnamespace::text FROM pg_class
+ WHERE relname = 'scalable_topic' AND pg_table_is_visible(oid)
+"""
+_REMEDY = """\
+Nothing has been changed. Point DATABASE_URL at an empty database. Alternatively, run `CREATE SCHEMA topics`
+and add `?options=-c%20search_path%3Dtopics` to DATABASE_URL."""
+
+
+class SchemaUnusable(Exception):
+    """The session's schema cannot hold an installation. The message gives the remedy."""
+
+
+def check_schema(connection: BaseDatabaseWrapper) -> bool:
+    """Return whether the session's schema is empty. Raise SchemaUnusable unless it is empty or ours."""
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT current_schema(), current_setting('search_path')")
+        schema, search_path = cursor.fetchone()
+        if schema is None:
+            raise SchemaUnusable(
+                f"The search path ({search_path}) has no schema that exists and that this role may use."
+                " Create the schema, or correct the options of DATABASE_URL."
+            )
+        cursor.execute(_TABLES)
+        tables = dict(cursor.fetchall())
+        if "django_migrations" in tables:
+            cursor.execute("SELECT FROM django_migrations WHERE app = 'scalable' LIMIT 1")
+            if cursor.rowcount or tables["django_migrations"] == _CLAIM:
+                return False
+        if tables:
+            raise SchemaUnusable(
+                f"The schema {schema} belongs to another application: it has tables such as {min(tables)}."
+                f" Sharing it could give that application's users access to the topics.\n{_REMEDY}"
+            )
+        cursor.execute(_OTHER_INSTALLATION)
+        if other := cursor.fetchone():
+            raise SchemaUnusable(
+                f"The search path ({search_path}) starts with the empty schema {schema}, but {other[0]} has an"
+                " installation. Keep only the schema that you want to use in the search path."
+            )
+    return True
+
+
+def claim_schema(connection: BaseDatabaseWrapper) -> None:
+    """Create the migration history, which also hides that of another application on the search path."""
+    with connection.schema_editor() as editor:
+        editor.create_model(MigrationRecorder.Migration)
+        editor.execute(f"COMMENT ON TABLE django_migrations IS '{_CLAIM}'")
 
 
 def install_functions(connection: BaseDatabaseWrapper) -> bool:

@@ -12,6 +12,7 @@ from django.db import DEFAULT_DB_ALIAS, Error, ProgrammingError, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from scalable.domain.timelines import Counters
+from scalable.metadata.engine.deadlines import DEFAULT_STATEMENT_SECONDS, limit_statements
 
 _END = """
 SELECT t.has_ends, e.counters, CASE WHEN t.has_ends THEN scalable_topic_counters(e.topic_id) END
@@ -44,7 +45,8 @@ def current_timeline(*, refresh: bool = False) -> int:
 def handle_connection_created(connection: BaseDatabaseWrapper, **_: object) -> None:
     """Record a database restart or restore, if there was one, before the new connection can write."""
     try:
-        _read_timeline(connection, refresh=False)
+        with limit_statements(DEFAULT_STATEMENT_SECONDS):  # Ending a timeline reads every topic.
+            _read_timeline(connection, refresh=False)
     except ProgrammingError:
         pass  # `migrate` has not installed the function yet.
     except Error:

@@ -23,6 +23,7 @@ from prometheus_client import Counter, Histogram
 
 from scalable.domain.errors import TooManyRequests, Unavailable
 from scalable.domain.names import TopicName
+from scalable.metadata.engine.deadlines import SHORT_STATEMENT_SECONDS
 from scalable.node import pubsub
 from scalable.node.executor import RETRY_AFTER_SECONDS, Call
 from scalable.node.notifier import notifier, segment_key
@@ -41,6 +42,8 @@ MAX_LANE_BYTES = 64 * 1024 * 1024
 BATCH_MEMORY_BYTES = 1_024
 """The estimated memory of a waiting batch in addition to its payload."""
 LOCK_RETRY_SECONDS = 0.01
+THREAD_WAIT_SECONDS = 2 * SHORT_STATEMENT_SECONDS
+"""Enough for the running statement of a lane and the next one."""
 
 GROUP_BATCHES = Histogram(
     "scalable_append_group_batches",
@@ -158,13 +161,19 @@ class Appender:
                 self._enqueue(key, pending)
 
     def append_from_thread(self, name: TopicName, request: AppendRequest) -> list[AppendResult]:
-        """Store a request and block until it has committed. The caller must not be in a transaction."""
+        """Store a request and block until it has committed. The caller must not be in a transaction.
+
+        After Unavailable, the request may still be stored.
+        """
         if (loop := self._loop) is None:
             raise Unavailable(reference="append interrupted")
         connection.close()  # Waiting threads must leave a connection in the pool for the lane.
         result: Future[Outcome] = Future()
         loop.call_soon_threadsafe(self.submit, [PendingAppend(name, request, result.set_result)])
-        outcome = result.result()
+        try:
+            outcome = result.result(THREAD_WAIT_SECONDS)
+        except TimeoutError:
+            raise Unavailable(reference="append not confirmed") from None
         if isinstance(outcome, Exception):
             raise outcome
         return outcome

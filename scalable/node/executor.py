@@ -15,6 +15,7 @@ from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from scalable.domain.errors import TooManyRequests
+from scalable.metadata.engine.deadlines import SHORT_STATEMENT_SECONDS, limit_statements
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -97,6 +98,7 @@ class ServiceExecutor:
         self._threads.append(thread)
         self._idle.append(jobs)
 
+    @limit_statements(SHORT_STATEMENT_SECONDS)  # One stuck append would hold up all the others.
     def _work(self, jobs: SimpleQueue[Job | None]) -> None:
         connection, used_at = connections[DEFAULT_DB_ALIAS], monotonic()
         while job := jobs.get():

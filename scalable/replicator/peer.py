@@ -1,7 +1,9 @@
 """Call the replication endpoints of a peer."""
 
 import functools
+import socket
 import time
+from collections.abc import Iterator
 from typing import Any, TypeVar
 
 import httpx
@@ -13,10 +15,14 @@ from scalable.domain.errors import error_from_json
 from scalable.domain.names import TopicName
 from scalable.services.peers.connection import PeerConnection
 from scalable.wire.replication import ReplicaState, Shipment, ShipmentReceipt
+from scalable.wire.tcp import MIN_BYTES_PER_SECOND
 
 T = TypeVar("T")
 
 TIMEOUT_SECONDS = 30.0
+"""The longest silence. It applies to each write and each read, not to the whole request."""
+MAX_UNSENT_BYTES = 64 * 1024
+"""The kernel would otherwise accept megabytes at once, and their transfer would look like silence."""
 CONNECT_TIMEOUT_SECONDS = 5.0
 MAX_RESPONSE_BYTES = 16 * 1024 * 1024
 TRANSIENT_STATUSES = frozenset({408, 429, 500, 502, 503, 504})
@@ -58,7 +64,7 @@ class PeerTopic:
         headers = {"Content-Type": content_type, "Content-Length": str(len(content))}
         try:
             with _client(self._peer).stream(
-                "POST", path, content=iter([content]), headers=headers
+                "POST", path, content=_split(content), headers=headers
             ) as response:
                 body = _read_body(response)
             if response.is_success:
@@ -80,17 +86,26 @@ def _client(peer: PeerConnection) -> httpx.Client:
     return httpx.Client(
         base_url=peer.url,
         headers={"Authorization": f"Bearer {peer.token}"},
-        verify=peer.ssl_context(),
+        transport=httpx.HTTPTransport(
+            verify=peer.ssl_context(),
+            limits=httpx.Limits(keepalive_expiry=2),  # A node closes an idle connection after five seconds.
+            socket_options=[(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, MAX_UNSENT_BYTES)],
+            trust_env=False,
+        ),
         timeout=httpx.Timeout(TIMEOUT_SECONDS, connect=CONNECT_TIMEOUT_SECONDS),
-        limits=httpx.Limits(keepalive_expiry=2),  # A node closes an idle connection after five seconds.
         trust_env=False,
     )
+
+
+def _split(content: bytes) -> Iterator[bytes]:
+    for start in range(0, len(content), MAX_UNSENT_BYTES):
+        yield content[start : start + MAX_UNSENT_BYTES]
 
 
 def _read_body(response: httpx.Response) -> bytearray:
     body, deadline = bytearray(), time.monotonic() + TIMEOUT_SECONDS
     for chunk in response.iter_bytes():
         body += chunk
-        if len(body) > MAX_RESPONSE_BYTES or time.monotonic() > deadline:
+        if len(body) > MAX_RESPONSE_BYTES or time.monotonic() > deadline + len(body) / MIN_BYTES_PER_SECOND:
             raise httpx.ReadError("the response is too large or too slow")
     return body

@@ -2,6 +2,7 @@
 
 import difflib
 import ipaddress
+import os
 import re
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
@@ -10,6 +11,8 @@ from urllib.parse import SplitResult, urlsplit
 
 from cryptography.hazmat.primitives.serialization import load_pem_public_key
 from environs import Env, EnvError, ValidationError, validate
+from psycopg import ProgrammingError, pq
+from psycopg.conninfo import conninfo_to_dict
 
 PREFIX = "SCALABLE_"
 KUBERNETES_SUFFIX = re.compile(r"_(SERVICE_(HOST|PORT(_\w+)?)|PORT(_\d+_(TCP|UDP)(_(PROTO|PORT|ADDR))?)?)$")
@@ -18,6 +21,7 @@ CLIENT_VARIABLES = frozenset(
     {"SCALABLE_SYSTEM_TOKEN_FILE", "SCALABLE_URL", "SCALABLE_TOKEN", "SCALABLE_TOKEN_FILE", "SCALABLE_CONFIG"}
 )
 """Variables of the load pipeline and the CLI, which the settings do not read."""
+ESCAPING = "Percent-encode special characters, such as a space, =, @ or /, in the password and the options."
 
 
 class SettingsEnv(Env):
@@ -130,6 +134,42 @@ def url_scheme(*schemes: str) -> Callable[[str], None]:
             raise ValidationError(f"Expected a URL that starts with {schemes[0]}://.")
 
     return validator
+
+
+def parse_database_url(url: str) -> dict[str, str]:
+    """Return libpq's parameters for a URL or a `key=value` string. Errors omit values, such as passwords."""
+    try:
+        parameters = {name: str(value) for name, value in conninfo_to_dict(url).items()}
+    except ProgrammingError as error:
+        if unknown := re.match(r'invalid (?:URI query parameter:|connection option) "(\w+)"', str(error)):
+            raise ValidationError(
+                f"libpq has no parameter {unknown[1]}. Pass server settings as options=-c%20name%3Dvalue."
+            ) from None
+        raise ValidationError(
+            f"Expected a URL like postgresql://user:password@host/name. {ESCAPING}"
+        ) from None
+    ports = parameters.get("port", "").split(",")
+    if not all(re.fullmatch(r"\s*[0-9]{0,5}\s*", port) and int(port.strip() or 0) < 2**16 for port in ports):
+        raise ValidationError(f"A port is invalid. {ESCAPING}")
+    return parameters
+
+
+def validate_database_url(url: str) -> None:
+    parse_database_url(url)
+
+
+def read_libpq_defaults(service: str | None) -> dict[str, str]:
+    """Return the values that libpq takes from the service file, the PG variables and its own defaults."""
+    previous = os.environ.get("PGSERVICE")
+    if service:  # libpq has no other way to look up a service without connecting.
+        os.environ["PGSERVICE"] = service
+    try:
+        return {each.keyword.decode(): each.val.decode() for each in pq.Conninfo.get_defaults() if each.val}
+    finally:
+        if previous is not None:
+            os.environ["PGSERVICE"] = previous
+        elif service:
+            del os.environ["PGSERVICE"]
 
 
 def validate_pulsar_url(url: str) -> None:

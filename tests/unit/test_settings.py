@@ -4,10 +4,12 @@ import ast
 import os
 import re
 import runpy
+import traceback
 import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 from environs import EnvError
@@ -26,6 +28,7 @@ VALIDATORS = {
     "url_scheme": "server",
     "tenant/namespace": "namespace",
     "validate_pulsar_url": "server",
+    "validate_database_url": "server",
 }
 WITH_FILES = {"secret", "public_key"}
 UNVALIDATED = {"SCALABLE_DATABASE_VOLUME", "SCALABLE_DATA_DIR", "SPARK_MASTER"}
@@ -192,6 +195,63 @@ def test_choices_ignore_case(monkeypatch: pytest.MonkeyPatch) -> None:
     logging = loaded["LOGGING"]
     assert isinstance(logging, dict)
     assert (logging["handlers"]["console"]["formatter"], logging["root"]["level"]) == ("json", "WARNING")
+
+
+def database(monkeypatch: pytest.MonkeyPatch, url: str, **environment: str) -> dict[str, Any]:
+    databases = load(monkeypatch, DATABASE_URL=url, **environment)["DATABASES"]
+    assert isinstance(databases, dict)
+    return {**databases["default"], **databases["default"]["OPTIONS"]}
+
+
+@pytest.mark.parametrize(
+    ("url", "expected"),
+    [
+        (
+            "postgresql://u:p%40ss@a:5432,[::1]:5433/topics?target_session_attrs=read-write",
+            {"HOST": "a,::1", "PORT": "5432,5433", "PASSWORD": "p@ss", "target_session_attrs": "read-write"},
+        ),
+        ("postgres://%2Frun%2Fpostgresql/topics", {"HOST": "/run/postgresql", "NAME": "topics"}),
+        ("postgresql://u@/a?host=/run&dbname=b", {"HOST": "/run", "NAME": "b"}),
+        ("postgresql://u@h", {"NAME": "u"}),
+        ("host=h dbname='my topics'", {"HOST": "h", "NAME": "my topics"}),
+        (
+            "postgresql://h/d?application_name=shop&connect_timeout=9",
+            {"application_name": "shop", "connect_timeout": "9"},
+        ),
+    ],
+)
+def test_database_url_is_read_by_libpq(
+    url: str, expected: dict[str, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert expected.items() <= database(monkeypatch, url).items()
+
+
+def test_session_options_are_kept_from_every_source(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    (services := tmp_path / "services").write_text("[shop]\ndbname=orders\noptions=-c search_path=service\n")
+    environment = {"PGOPTIONS": "-c search_path=variable", "PGSERVICEFILE": str(services)}
+    for query, source in (
+        ("", "variable"),
+        ("service=shop", "service"),
+        ("options=-csearch_path%3Durl", "url"),
+    ):
+        options = database(monkeypatch, f"postgresql://h?{query}", **environment)["options"]
+        assert options.startswith("-c lock_timeout=5000 ")
+        assert options.endswith(f"search_path={source}")
+
+
+@pytest.mark.parametrize(
+    ("url", "message"),
+    [
+        ("postgresql://u:pa55word@h/d?schema=broker", "no parameter schema"),
+        ("postgresql://u:pa55word%zz@h/d", "Percent-encode"),
+        ("postgresql://u:pa55word/x@h/d", "port is invalid"),
+        ("postgresql://u:pa55word@h/d?options=-c%20lock_timeout%3D0", "SCALABLE_LOCK_TIMEOUT_MS"),
+    ],
+)
+def test_invalid_database_url_is_explained(url: str, message: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    with pytest.raises(EnvError, match=f"DATABASE_URL.*{message}") as caught:
+        database(monkeypatch, url)
+    assert "pa55word" not in "".join(traceback.format_exception(caught.value, limit=0))
 
 
 def test_errors_do_not_leak_passwords(monkeypatch: pytest.MonkeyPatch) -> None:

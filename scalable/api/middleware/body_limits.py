@@ -14,20 +14,19 @@ from django.db import close_old_connections
 from scalable.api.core.authentication import is_unauthenticated
 from scalable.api.core.errors import response_for
 from scalable.domain.errors import BodyTooSlow, MessageTooLarge, ScalableError
+from scalable.wire.tcp import MIN_BYTES_PER_SECOND
 
 Message = dict[str, Any]
 Receive = Callable[[], Awaitable[Message]]
 Send = Callable[[Message], Awaitable[None]]
 Application = Callable[[Any, Any, Any], Awaitable[None]]
 
-BODY_BYTES_PER_SECOND = 8 * 1024
-"""A body that arrives at least this fast never times out."""
 logger = logging.getLogger(__name__)
 
 
 def body_limit_seconds(size_bytes: int) -> float:
     """Return the time allowed for a body or WebSocket message, after `size_bytes` have arrived."""
-    return float(settings.SCALABLE_REQUEST_BODY_SECONDS) + size_bytes / BODY_BYTES_PER_SECOND
+    return float(settings.SCALABLE_REQUEST_BODY_SECONDS) + size_bytes / MIN_BYTES_PER_SECOND
 
 
 class BodyLimitMiddleware:

@@ -51,8 +51,7 @@ class BoundedHttp(HttpToolsProtocol):
     def pause_writing(self) -> None:
         super().pause_writing()
         self._cancel_response_timer()
-        limit_seconds = settings.SCALABLE_RESPONSE_TIMEOUT_SECONDS
-        self._response_timer = self.loop.call_later(limit_seconds, self.transport.abort)
+        self._start_response_timer()
 
     def resume_writing(self) -> None:
         self._cancel_response_timer()
@@ -127,6 +126,13 @@ class BoundedHttp(HttpToolsProtocol):
             self.transport.abort()
         else:
             self.transport.close()
+
+    def _start_response_timer(self) -> None:
+        has_sent = self._paced.watch_sending()
+        self._response_timer = self.loop.call_later(
+            settings.SCALABLE_RESPONSE_TIMEOUT_SECONDS,
+            lambda: self._start_response_timer() if has_sent() else self.transport.abort(),
+        )
 
     def _cancel_response_timer(self) -> None:
         if self._response_timer is not None:

@@ -10,6 +10,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
+from scalable.wire.tcp import SendProgress
+
 SLICE_BYTES = 8_192
 TURN_SECONDS = 0.002
 """How long one connection may parse before it yields to the event loop."""
@@ -84,6 +86,13 @@ class PacedTransport:
             if raw_socket is not None:
                 raw_socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, NO_LINGERING)
         self.raw.abort()
+
+    def watch_sending(self) -> Callable[[], bool]:
+        """Return a function that tells whether the client has accepted waiting data since the last call."""
+        raw_socket = self.raw.get_extra_info("socket")
+        progress = SendProgress(-1 if raw_socket is None else raw_socket.fileno())
+        progress.has_advanced()
+        return progress.has_advanced
 
     def release(self) -> None:
         """Discard buffered input and cancel timers after a disconnect or a protocol upgrade."""

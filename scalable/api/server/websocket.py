@@ -6,6 +6,7 @@ invalid frame.
 """
 
 import asyncio
+from collections.abc import Callable
 from typing import Any, cast
 
 from django.conf import settings
@@ -25,6 +26,8 @@ CONTROLS_PER_SECOND_MAX = 256
 
 RESET_EXTENSION = "scalable.reset"
 """The ASGI scope extension that lets a consumer reset its connection."""
+PROGRESS_EXTENSION = "scalable.watch_sending"
+"""The ASGI scope extension for `PacedTransport.watch_sending`."""
 
 
 class BoundedSocket(WebSocketsSansIOProtocol):
@@ -37,6 +40,8 @@ class BoundedSocket(WebSocketsSansIOProtocol):
     _message_since = 0.0
     _controls = 0
     _controls_since = 0.0
+    _has_received = False
+    _has_sent: Callable[[], bool]
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         raw, limit_seconds = cast(asyncio.Transport, transport), settings.SCALABLE_SOCKET_SEND_SECONDS
@@ -53,6 +58,7 @@ class BoundedSocket(WebSocketsSansIOProtocol):
         self.conn.reader.buffer.clear()
 
     def data_received(self, data: bytes) -> None:
+        self._has_received = True
         if self.handshake_initiated:
             self._paced.receive(data)
         else:
@@ -62,6 +68,17 @@ class BoundedSocket(WebSocketsSansIOProtocol):
         """Start parsing frames. Uvicorn calls this once the handshake is accepted."""
         super().start_keepalive()
         self._paced.resume_reading()
+
+    def send_keepalive_ping(self) -> None:
+        self._has_received, self._has_sent = False, self._paced.watch_sending()
+        super().send_keepalive_ping()
+
+    def keepalive_timeout(self) -> None:
+        """Ping again if data is moving, because the ping or its pong may be behind a large frame."""
+        if self._has_received or self._has_sent():
+            self.send_keepalive_ping()
+        else:
+            super().keepalive_timeout()
 
     async def send(self, message: ASGISendEvent) -> None:
         """Mark a rejected handshake as complete, which uvicorn does not do for a custom response."""
@@ -126,6 +143,7 @@ class BoundedSocket(WebSocketsSansIOProtocol):
             self._paced.hold()
             extensions = cast("dict[str, Any]", self.scope["extensions"])
             extensions[RESET_EXTENSION] = self._paced.reset
+            extensions[PROGRESS_EXTENSION] = self._paced.watch_sending
 
     def _parse(self, data: bytes) -> None:
         super().data_received(data)

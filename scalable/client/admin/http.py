@@ -18,6 +18,7 @@ from scalable.client.fork import PerProcess
 from scalable.domain.errors import IdempotencyKeyBusy, IdempotencyKeysFull, InvalidName, error_from_json
 from scalable.domain.names import TopicName
 from scalable.domain.strict_json import load_json, load_shallow_json
+from scalable.wire.tcp import MIN_BYTES_PER_SECOND
 
 ROOT = "/admin/v2/scalable"
 LOAD_ROOT = "/admin/v2/scalable-load"
@@ -162,7 +163,7 @@ class RestClient:
     def _send_once(
         self, method: str, url: str, request: Json, authorization: dict[str, str]
     ) -> httpx.Response:
-        """Limit the whole body in time and size. The timeout of httpx applies to each read separately."""
+        """Require a minimum rate and a maximum size. The timeout of httpx applies to each read separately."""
         deadline = time.monotonic() + self._timeout_seconds
         request = {**request, "headers": {**request["headers"], **authorization}}
         body = bytearray()
@@ -174,7 +175,7 @@ class RestClient:
                         CLOSE_TOO_BIG,
                         f"the response exceeds {MAX_RESPONSE_BYTES} bytes; request a smaller page",
                     )
-                if time.monotonic() > deadline:
+                if time.monotonic() > deadline + response.num_bytes_downloaded / MIN_BYTES_PER_SECOND:
                     raise httpx.ReadTimeout("timed out")
         response.headers.pop("Content-Encoding", None)  # The body is already decoded.
         return httpx.Response(

@@ -1,14 +1,16 @@
 """Extend Django's `migrate` to reject incompatible databases and to install the SQL functions."""
 
+from math import inf
 from typing import Any
 
 from django.core.management.base import CommandError
 from django.core.management.commands import migrate
-from django.db import connections
+from django.db import OperationalError, connections
 from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.recorder import MigrationRecorder
 
-from scalable.metadata.schema import install_functions
+from scalable.metadata.engine.deadlines import limit_statements
+from scalable.metadata.schema import SchemaUnusable, check_schema, claim_schema, install_functions
 
 PRE_RELEASE_MIGRATION = ("scalable", "0001_initial")
 INCOMPATIBLE_DATABASE = """\
@@ -21,12 +23,20 @@ If you set DATABASE_URL, point it at a new database."""
 class Command(migrate.Command):
     help = "Apply migrations, then install the current SQL functions and triggers."
 
+    @limit_statements(inf)
     def handle(self, *args: Any, **options: Any) -> None:
         connection = connections[options["database"]]
+        try:
+            is_empty = check_schema(connection)
+        except (SchemaUnusable, OperationalError) as error:
+            raise CommandError(error) from error
+        is_read_only = options["plan"] or options["check_unapplied"] or options["prune"]
+        if is_empty and not is_read_only:
+            claim_schema(connection)
         if PRE_RELEASE_MIGRATION in MigrationRecorder(connection).applied_migrations():
             raise CommandError(INCOMPATIBLE_DATABASE)
         super().handle(*args, **options)
-        if options["plan"] or options["check_unapplied"] or options["prune"]:
+        if is_read_only:
             return
         # The functions are written for the latest tables.
         loader = MigrationLoader(connection)

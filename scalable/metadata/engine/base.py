@@ -6,16 +6,18 @@ early when new connections fail and no existing connection has become available 
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable
 from math import inf
 from time import monotonic
 from typing import Any, Self
 
-import psycopg
 from django.core.exceptions import ImproperlyConfigured
 from django.db import DEFAULT_DB_ALIAS
-from django.db.backends.postgresql import base
+from django.db.backends.postgresql import base, client, schema
+from psycopg import pq
 from psycopg_pool import PoolTimeout
+
+from scalable.metadata.engine.deadlines import Server, WatchedConnection, get_server
 
 POLL_INTERVAL_SECONDS = 0.5
 """How often a waiting caller checks whether the server is reachable."""
@@ -26,37 +28,53 @@ RECONNECT_SECONDS = 5.0
 MAX_PREPARED_STATEMENTS = 256
 """The limit per connection. psycopg prepares a statement once for each combination of parameter types."""
 
-ServerAddress = tuple[str, str]
-_failing_servers: set[ServerAddress] = set()
-_verified_servers: set[ServerAddress] = set()
-_last_acquired_at: dict[ServerAddress, float] = {}
-
-
-class PoolConnection(psycopg.Connection[Any]):
-    """A connection class that records whether the pool's background connection attempts succeed."""
-
-    @classmethod
-    def connect(cls, conninfo: str = "", **parameters: Any) -> Self:
-        address = _get_address(parameters)
-        try:
-            connection = super().connect(conninfo, **parameters)
-        except psycopg.Error:
-            _failing_servers.add(address)
-            raise
-        _failing_servers.discard(address)
-        connection.prepared_max = MAX_PREPARED_STATEMENTS
-        return connection
-
-
 POOL_OPTIONS: dict[str, Any] = {
-    "connection_class": PoolConnection,
+    "connection_class": WatchedConnection,
     "timeout": POLL_INTERVAL_SECONDS,
     "reconnect_timeout": RECONNECT_SECONDS,
 }
 
+_drained_at: dict[str, float] = {}
+"""For each alias, the `Server.silent_at` after which its pool was last emptied."""
+
+_SHOW_TRIGRAMS = """
+SELECT set_config('search_path', current_setting('search_path') || ',' || extnamespace::regnamespace, true)
+FROM pg_extension WHERE extname = 'pg_trgm'
+"""
+
+
+class DatabaseSchemaEditor(schema.DatabaseSchemaEditor):
+    """Lets migrations use `pg_trgm` if another schema has it. A database can install it only once."""
+
+    def __enter__(self) -> Self:
+        super().__enter__()
+        if self.atomic_migration:
+            with self.connection.cursor() as cursor:
+                cursor.execute(_SHOW_TRIGRAMS)
+        return self
+
+
+class DatabaseClient(client.DatabaseClient):
+    """Gives `dbshell` the parameters that Django omits, such as `options` and `target_session_attrs`."""
+
+    @classmethod
+    def settings_to_cmd_args_env(
+        cls, settings_dict: dict[str, Any], parameters: Iterable[str]
+    ) -> tuple[list[str], dict[str, str] | None]:
+        arguments, environment = super().settings_to_cmd_args_env(settings_dict, parameters)
+        variables = {
+            each.envvar.decode(): str(value)
+            for each in pq.Conninfo.get_defaults()
+            if each.envvar and (value := settings_dict["OPTIONS"].get(each.keyword.decode()))
+        }
+        return arguments, variables | (environment or {})
+
 
 class DatabaseWrapper(base.DatabaseWrapper):
     """Django's PostgreSQL wrapper with fail-fast connection pooling."""
+
+    SchemaEditorClass = DatabaseSchemaEditor
+    client_class = DatabaseClient
 
     def __init__(self, settings_dict: dict[str, Any], alias: str = DEFAULT_DB_ALIAS) -> None:
         super().__init__(settings_dict, alias)
@@ -65,28 +83,45 @@ class DatabaseWrapper(base.DatabaseWrapper):
 
     def get_new_connection(self, conn_params: dict[str, Any]) -> Any:
         """Return a connection, or raise PoolTimeout if the server is down or the pool stays exhausted."""
-        address, deadline = _get_address(conn_params), monotonic() + ACQUIRE_TIMEOUT_SECONDS
+        server, deadline = get_server(conn_params), monotonic() + ACQUIRE_TIMEOUT_SECONDS
         while True:
+            self._drain_after_silence(server)
+            attempted_at = monotonic()
             try:
                 connection = super().get_new_connection(conn_params)
-            except PoolTimeout:
-                if _is_unreachable(address) or monotonic() >= deadline:
+            except PoolTimeout as error:
+                if _is_unreachable(server):
+                    raise PoolTimeout(f"Cannot connect to the database: {server.connect_error}") from error
+                # The pool's check of a silent connection can use up all the time. Try a new one as well.
+                if attempted_at >= deadline or (monotonic() >= deadline and server.silent_at < attempted_at):
                     raise
             else:
-                _last_acquired_at[address] = monotonic()
+                server.acquired_at = monotonic()
+                connection.prepared_max = MAX_PREPARED_STATEMENTS
                 return connection
+
+    def _drain_after_silence(self, server: Server) -> None:
+        """Replace all pooled connections, so that callers do not find them silent one by one."""
+        if self.pool and server.silent_at > _drained_at.get(self.alias, -inf):
+            _drained_at[self.alias] = server.silent_at
+            self.pool.drain()
+
+    def is_usable(self) -> bool:
+        is_suspect = isinstance(self.connection, WatchedConnection) and self.connection.is_suspect
+        return not is_suspect and super().is_usable()
 
     def init_connection_state(self) -> None:
         super().init_connection_state()
-        address = self.settings_dict["HOST"], self.settings_dict["PORT"]
-        if address in _verified_servers:
+        server = get_server({"host": self.settings_dict["HOST"], "port": self.settings_dict["PORT"]})
+        if server.is_verified:
             return
         try:
             self._verify_timeouts()
+            self._verify_search_path()
         except Exception:
             self.close()
             raise
-        _verified_servers.add(address)
+        server.is_verified = True
 
     def _verify_timeouts(self) -> None:
         """Raise ImproperlyConfigured if a pooler has dropped the timeouts that failover depends on."""
@@ -101,14 +136,18 @@ class DatabaseWrapper(base.DatabaseWrapper):
                     " and set SCALABLE_TRANSACTION_POOLING=true."
                 )
 
+    def _verify_search_path(self) -> None:
+        """Raise ImproperlyConfigured if a pooler has dropped the schema that the URL selects."""
+        if "search_path" not in self.settings_dict["OPTIONS"].get("options", ""):
+            return
+        query = "SELECT source FROM pg_settings WHERE name = 'search_path'"
+        if self.connection.execute(query).fetchone()[0] not in {"client", "session"}:
+            raise ImproperlyConfigured(
+                "The pooler ignores the search_path in DATABASE_URL."
+                " Remove it there, and set it with ALTER ROLE ... SET search_path."
+            )
 
-def _is_unreachable(address: ServerAddress) -> bool:
+
+def _is_unreachable(server: Server) -> bool:
     """Distinguish a server that is down from one at `max_connections`, whose open connections still work."""
-    return (
-        address in _failing_servers
-        and monotonic() - _last_acquired_at.get(address, -inf) >= POLL_INTERVAL_SECONDS
-    )
-
-
-def _get_address(parameters: Mapping[str, Any]) -> ServerAddress:
-    return str(parameters.get("host", "")), str(parameters.get("port", ""))
+    return server.connect_error is not None and monotonic() - server.acquired_at >= POLL_INTERVAL_SECONDS

@@ -13,7 +13,6 @@ from scalable.metadata.load.reports import RollupRecord
 from scalable.models import LoadRollup
 from scalable.wire.loads import MAX_TIME_MS, ROLLUP_PARTS
 
-_ROLL_UP_LOCK = 0x10AD_0010
 
 # Means are weighted by observed time, so aggregation preserves the total number of messages. Rounding
 # avoids an underflow, which is an error in PostgreSQL.
@@ -88,7 +87,7 @@ def take_pending(*, until_ms: int, max_entries: int, limit: int) -> tuple[int, l
     until the transaction ends, so that an older aggregate cannot overwrite a newer one.
     """
     with connection.cursor() as cursor:
-        cursor.execute("SELECT pg_advisory_xact_lock(%s)", [_ROLL_UP_LOCK])
+        cursor.execute("SELECT pg_advisory_xact_lock('scalable_loadrollup'::regclass::bigint)")
         cursor.execute(_TAKE_PENDING, {"until_ms": until_ms, "max_entries": max_entries, "limit": limit})
         row: tuple[int, list[int]] | None = cursor.fetchone()
     return row

@@ -1,6 +1,7 @@
 """Periodic enforcement of quotas, message TTL, subscription expiry and free disk space."""
 
 import logging
+import math
 import random
 import time
 from collections.abc import Callable, Mapping
@@ -9,6 +10,7 @@ from functools import partial
 
 from scalable.domain.errors import TopicNotFound
 from scalable.domain.topics.quotas import QuotaUsage
+from scalable.metadata.engine.deadlines import limit_statements
 from scalable.metadata.topics import quotas as metadata
 from scalable.services.quotas import eviction
 from scalable.services.quotas.expiry import expire_subscriptions
@@ -40,6 +42,7 @@ def sweep_quotas(*, seconds: float) -> None:
             return
 
 
+@limit_statements(math.inf)  # A vacuum takes as long as the table is large.
 def reclaim_disk_space() -> None:
     """If the disk is nearly full, recover the space of deleted messages, then trim acknowledged ones."""
     if not disk.is_tight():

@@ -13,10 +13,14 @@ TOAST_THRESHOLD_BYTES = 1_900
 
 _WAL = "SELECT sum(size)::bigint, pg_size_bytes(current_setting('max_wal_size')) FROM pg_ls_waldir()"
 _WAL_SINCE_CHECKPOINT = "SELECT (pg_current_wal_insert_lsn() - redo_lsn)::bigint FROM pg_control_checkpoint()"
+# The extension may be in a schema that is not on the search path.
+_EXTENSION_SCHEMA = """
+SELECT coalesce(min(extnamespace::regnamespace::text), 'public') FROM pg_extension WHERE extname = 'pg_freespacemap'
+"""
 # Sample up to 4,096 pages of each table. A gap of less than 2 KiB may not fit another row.
 _REUSABLE = """
 SELECT (SELECT coalesce(sum(free) * step, 0)::bigint
-        FROM generate_series(0, pages - 1, step) AS page, pg_freespace(relation, page) AS free
+        FROM generate_series(0, pages - 1, step) AS page, {schema}.pg_freespace(relation, page) AS free
         WHERE free >= 2048)
 FROM pg_class, unnest(ARRAY[oid, reltoastrelid]) WITH ORDINALITY AS tables (relation, number),
      LATERAL (SELECT pg_relation_size(relation) / current_setting('block_size')::bigint AS pages) AS size,
@@ -46,7 +50,8 @@ def install_extension() -> None:
 
 def measure() -> DiskSpace:
     with connection.cursor() as cursor:
-        cursor.execute(_REUSABLE)
+        cursor.execute(_EXTENSION_SCHEMA)
+        cursor.execute(_REUSABLE.format(schema=cursor.fetchone()[0]))
         (heap_bytes,), (toast_bytes,) = cursor.fetchall()
         cursor.execute(_IS_VACUUMING)
         (is_vacuuming,) = cursor.fetchone()

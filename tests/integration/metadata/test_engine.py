@@ -17,6 +17,7 @@ from pytest_django import DjangoDbBlocker
 from launch.ports import free_port
 from scalable.metadata.engine import base
 from scalable.metadata.engine.base import DatabaseWrapper
+from scalable.metadata.engine.deadlines import get_server
 from scalable.settings import TCP_KEEPALIVE_OPTIONS, _database
 from tests.system.faults.waiting import until
 
@@ -89,7 +90,7 @@ def test_full_server_is_distinguished_from_unreachable_server(
                 waiting.result(WAIT_SECONDS)
             return
         until(
-            lambda: ("127.0.0.1", database.settings_dict["PORT"]) in base._failing_servers,
+            lambda: get_server(database.get_connection_params()).connect_error,
             what="a failed connection attempt",
         )
         errors = database.pool.get_stats().get("requests_errors", 0)

@@ -92,6 +92,45 @@ def test_failed_installation_keeps_previous_functions(extra_sql: Path) -> None:
     assert fetch_value(TRIGGERS) == triggers
 
 
+def use_new_schema(*statements: str, search_path: str = "broker") -> None:
+    with connection.cursor() as cursor:
+        cursor.execute(
+            ";".join(["CREATE SCHEMA broker", f"SET LOCAL search_path = {search_path}", *statements])
+        )
+
+
+@pytest.mark.parametrize(
+    ("statement", "search_path", "message"),
+    [
+        ("CREATE TABLE orders ()", "broker", "belongs to another application"),
+        (
+            "CREATE TABLE django_migrations AS SELECT 'auth' AS app",
+            "broker",
+            "belongs to another application",
+        ),
+        ("", "broker, public", "public has an installation"),
+        ("", "misspelled", "no schema that exists"),
+    ],
+)
+def test_unusable_schema_is_rejected_without_writes(statement: str, search_path: str, message: str) -> None:
+    use_new_schema(statement, search_path=search_path)
+    with CaptureQueriesContext(connection) as queries, pytest.raises(CommandError, match=message):
+        call_command("migrate", verbosity=0)
+    assert {query["sql"].split()[0] for query in queries} == {"SELECT"}
+
+
+def test_interrupted_first_migration_resumes_beside_another_application() -> None:
+    use_new_schema(
+        "CREATE SCHEMA shop",
+        "CREATE TABLE shop.django_migrations AS TABLE public.django_migrations",
+        "CREATE TABLE shop.auth_user AS SELECT 'root' AS username",
+        search_path="broker, shop",
+    )
+    call_command("migrate", "auth", verbosity=0)
+    call_command("migrate", "sessions", verbosity=0)
+    assert fetch_value("SELECT count(*) FROM auth_user") == 0
+
+
 def test_pre_release_database_is_rejected_without_writes() -> None:
     recorder = MigrationRecorder(connection)
     recorder.flush()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 from types import TracebackType
 from typing import Self
 from urllib.parse import urlsplit
@@ -21,6 +22,8 @@ class TcpProxy:
         self._open.set()
         self._dropping = False
         self._blocked: tuple[bytes, ...] = ()
+        self._silenced: set[asyncio.StreamWriter] = set()
+        self._bytes_per_second: int | None = None
         self.lost = asyncio.Event()
         self.connections = 0
         self.url = ""
@@ -44,6 +47,16 @@ class TcpProxy:
         self._dropping = False
         for writer in list(self._writers):
             writer.transport.abort()
+
+    def silence(self) -> None:
+        """Keep the open connections open, but never forward anything on them again. New ones work."""
+        self._silenced |= self._writers
+
+    def throttle(self, bytes_per_second: int) -> None:
+        """Limit each direction of each connection. Like a slow link, the proxy then buffers little."""
+        self._bytes_per_second = bytes_per_second
+        for each in (*self._server.sockets, *(writer.get_extra_info("socket") for writer in self._writers)):
+            each.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, CHUNK_BYTES)
 
     def block(self, *requests: str) -> None:
         """Reset all open connections, and any new one whose request contains one of these strings."""
@@ -83,6 +96,10 @@ class TcpProxy:
     ) -> None:
         try:
             while data := await source.read(CHUNK_BYTES):
+                if self._bytes_per_second:
+                    await asyncio.sleep(len(data) / self._bytes_per_second)
+                if sink in self._silenced:
+                    await asyncio.Event().wait()
                 if from_node:
                     await self._open.wait()
                 elif any(request in data for request in self._blocked):
@@ -93,6 +110,8 @@ class TcpProxy:
                 self.on_data(data, from_node=from_node)
                 sink.write(data)
                 await sink.drain()
+            if sink in self._silenced:
+                await asyncio.Event().wait()
         except OSError:
             pass
         finally:

@@ -59,8 +59,8 @@ def start_pooler(processes: ProcessFactory) -> Iterator[StartPooler]:
         yield start
 
 
-def migrate(environment: Mapping[str, str]) -> subprocess.CompletedProcess[str]:
-    argv = (sys.executable, str(ROOT / "manage.py"), "migrate")
+def manage(environment: Mapping[str, str], *arguments: str) -> subprocess.CompletedProcess[str]:
+    argv = (sys.executable, str(ROOT / "manage.py"), *arguments)
     return subprocess.run(
         argv, env={**os.environ, **environment}, capture_output=True, text=True, check=False
     )
@@ -72,7 +72,7 @@ def test_messages_flow_across_a_split_and_lock_waits_time_out(
     # Discard session state after every transaction, so that relying on it always fails.
     reset = "server_reset_query_always = 1\nserver_reset_query = CLOSE ALL; DEALLOCATE ALL; DISCARD TEMP"
     pooled = start_pooler({"[pgbouncer]": f"[pgbouncer]\n{reset}"})
-    migration = migrate(pooled)
+    migration = manage(pooled, "migrate")
     assert migration.returncode == 0, migration.stderr
     node = processes.node(**pooled)
     processes.worker(**pooled)
@@ -101,7 +101,13 @@ def test_messages_flow_across_a_split_and_lock_waits_time_out(
                 admin.set_properties(TOPIC, {"blocked": "yes"})
 
 
+def test_long_statement_is_not_mistaken_for_silence(start_pooler: StartPooler) -> None:
+    script = "from django.db import connection; connection.cursor().execute('SELECT pg_sleep(4.5)')"
+    result = manage({**start_pooler({}), "SCALABLE_DATABASE_SILENCE_SECONDS": "1.5"}, "shell", "-c", script)
+    assert result.returncode == 0, result.stderr
+
+
 def test_pooler_without_a_timeout_is_rejected(start_pooler: StartPooler) -> None:
-    migration = migrate(start_pooler({"; SET idle_in_transaction_session_timeout = 10000": ""}))
+    migration = manage(start_pooler({"; SET idle_in_transaction_session_timeout = 10000": ""}), "migrate")
     assert migration.returncode != 0
     assert "idle_in_transaction_session_timeout = 0 instead of 10000. Add connect_query" in migration.stderr

@@ -17,7 +17,7 @@ from django.conf import settings
 
 from scalable.api.core.errors import close_code_for, internal_error
 from scalable.api.core.request import check_scope
-from scalable.api.server.websocket import RESET_EXTENSION
+from scalable.api.server.websocket import PROGRESS_EXTENSION, RESET_EXTENSION
 from scalable.api.ws.core.handshake import authenticate, deny, parse_topic, select_subprotocol
 from scalable.api.ws.core.send_queue import CloseRequest, Entry, ExpiringFrame, SendQueue
 from scalable.domain.access import Permission, Subject
@@ -317,7 +317,7 @@ class Socket(AsyncWebsocketConsumer):
                 continue
             self._sending_since = time.monotonic()
             if "send" not in self._timers:
-                self._check_send_timeout()
+                self._call_later("send", self._send_timeout_seconds / 10, self._check_send_timeout)
             try:
                 await self.base_send(_message(frame))
             except DISCONNECT_ERRORS:
@@ -327,14 +327,19 @@ class Socket(AsyncWebsocketConsumer):
             if isinstance(frame, CloseRequest):
                 return
 
-    def _check_send_timeout(self) -> None:
-        """Drop the client if a send blocks for too long. Sends share one timer to keep fan-out cheap."""
+    def _check_send_timeout(self, has_sent: Callable[[], bool] | None = None) -> None:
+        """Drop the client if a blocked send makes no progress. Sends share one timer to keep fan-out cheap."""
         if self._sending_since is None:
             del self._timers["send"]
             return
+        if has_sent is None:
+            watch_sending = self.scope.get("extensions", {}).get(PROGRESS_EXTENSION)
+            has_sent = watch_sending() if watch_sending else None
+        elif has_sent():
+            self._sending_since = time.monotonic()
         remaining_seconds = self._sending_since + self._send_timeout_seconds - time.monotonic()
         if remaining_seconds > 0:
-            self._call_later("send", remaining_seconds, self._check_send_timeout)
+            self._call_later("send", remaining_seconds, lambda: self._check_send_timeout(has_sent))
         else:
             self.drop(ReaderTooSlow(limit=len(self.send_queue)))
 

@@ -23,7 +23,7 @@ BEGIN
         -- The transaction's first write flushes the header too. A crash before then loses an empty transaction.
         SET LOCAL synchronous_commit = off;
     END IF;
-    PERFORM pg_advisory_xact_lock(hashtext('transaction owner'), hashtext(p_owner));
+    PERFORM pg_advisory_xact_lock('transaction_header'::regclass::integer, hashtext(p_owner));
     now_at := clock_timestamp();
     RETURN QUERY
     INSERT INTO transaction_header (owner, label, epoch, attempt, started_at, expires_at, attempt_key)
@@ -41,7 +41,7 @@ CREATE FUNCTION transaction_lock_label(
 ) LANGUAGE plpgsql
 SET enable_seqscan = off AS $$
 BEGIN
-    PERFORM pg_advisory_xact_lock(hashtext('transaction label'), hashtext(p_owner || '/' || p_label));
+    PERFORM pg_advisory_xact_lock('transaction_label'::regclass::integer, hashtext(p_owner || '/' || p_label));
     SELECT transaction_id INTO open_id FROM transaction_header
     WHERE owner = p_owner AND label = p_label AND ended_at IS NULL AND epoch IS NOT NULL FOR NO KEY UPDATE;
     SELECT epoch INTO committed_epoch FROM transaction_label WHERE owner = p_owner AND label = p_label;

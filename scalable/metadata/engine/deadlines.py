@@ -1,0 +1,259 @@
+"""Give up database connections that have gone silent.
+
+TCP keep-alive cannot find them, because the kernel of a proxy or of a frozen server still answers it. A long
+statement is silent too, so a second connection asks the server whether it is working on the statement.
+See docs/design/deadlines.md.
+"""
+
+from __future__ import annotations
+
+import logging
+import selectors
+import threading
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from math import inf
+from time import monotonic
+from typing import Any, Self, TypeVar
+
+import psycopg
+from django.conf import settings
+from psycopg.abc import PQGen
+
+from scalable.wire.tcp import SendProgress
+
+T = TypeVar("T")
+
+logger = logging.getLogger(__name__)
+
+GRACE_SECONDS = 1.0
+"""How long a response may be in transit. Also the deadline after another connection was found silent."""
+PROBE_SECONDS = 10.0
+MAX_REFUSED_PROBES = 6
+"""A server at `max_connections` refuses the probe, although it may be working on the statement."""
+MAX_DEADLINE_FACTOR = 4
+FORGET_SECONDS = 300.0
+DEFAULT_STATEMENT_SECONDS = 3_600.0
+SHORT_STATEMENT_SECONDS = 60.0
+
+_IDENTIFY = "SELECT pg_backend_pid(), pg_postmaster_start_time(), now()"
+# After a failover, the process id may belong to another session.
+_OWN_SESSION = "pid = %(pid)s AND pg_postmaster_start_time() = %(server_start)s AND backend_start <= %(now)s"
+# A pooler hides which session runs the statement. Accept any whose statement began at about the same time.
+_LIKELY_SESSIONS = """
+(datname, usename, application_name) = (current_database(), session_user, current_setting('application_name'))
+AND extract(epoch FROM clock_timestamp() - query_start) BETWEEN %(min_age)s AND %(max_age)s
+"""
+_IS_WORKING = """
+SELECT count(*) > 0, extract(epoch FROM current_setting('statement_timeout')::interval)::float8
+FROM pg_stat_activity WHERE state NOT LIKE 'idle%%' AND wait_event_type IS DISTINCT FROM 'Client' AND
+"""
+# Ending a wait for a synchronous standby would reveal a commit that a failover can still lose.
+_TERMINATE = f"""
+SELECT pg_terminate_backend(pid) FROM pg_stat_activity
+WHERE wait_event IS DISTINCT FROM 'SyncRep' AND {_OWN_SESSION}
+"""
+
+
+class ConnectionSilent(psycopg.OperationalError):
+    """The connection was given up. Its last statement or commit may still have taken effect."""
+
+
+@dataclass(slots=True)
+class Server:
+    """What this process knows about a database address. Times are monotonic seconds."""
+
+    connect_error: str | None = None
+    is_verified: bool = False
+    acquired_at: float = -inf
+    silent_at: float = -inf
+    _factor: int = 1
+
+    @property
+    def silence_seconds(self) -> float:
+        """The deadline. It grows after each loss, in case a proxy was slowly forwarding a large statement."""
+        if monotonic() - self.silent_at > FORGET_SECONDS:
+            self._factor = 1
+        return self._factor * float(settings.SCALABLE_DATABASE_SILENCE_SECONDS)
+
+    def record_silence(self, *, is_new: bool) -> None:
+        self.silent_at = monotonic()
+        if is_new:
+            self._factor = min(2 * self._factor, MAX_DEADLINE_FACTOR)
+
+
+_servers: dict[tuple[str, str], Server] = {}
+
+
+def get_server(parameters: Mapping[str, Any]) -> Server:
+    return _servers.setdefault((str(parameters.get("host", "")), str(parameters.get("port", ""))), Server())
+
+
+class _ThreadLimit(threading.local):
+    statement_seconds = DEFAULT_STATEMENT_SECONDS
+
+
+_limit = _ThreadLimit()
+
+
+@contextmanager
+def limit_statements(seconds: float) -> Iterator[None]:
+    """Set how long this thread waits for a silent statement that the server reports as running.
+
+    A frozen server process is reported as running forever. A longer `statement_timeout` raises the limit.
+    """
+    previous, _limit.statement_seconds = _limit.statement_seconds, seconds
+    try:
+        yield
+    finally:
+        _limit.statement_seconds = previous
+
+
+class _Probe(psycopg.Connection[Any]):
+    """A connection for short statements, with a fixed deadline."""
+
+    def wait(self, gen: PQGen[T], *args: Any, **kwargs: Any) -> T:
+        return super().wait(self._watch(gen), *args, **kwargs)
+
+    def _watch(self, operation: PQGen[T]) -> PQGen[T]:
+        deadline = monotonic() + max(PROBE_SECONDS, settings.SCALABLE_DATABASE_SILENCE_SECONDS)
+        try:
+            wanted = next(operation)
+            while (ready := (yield wanted)) or monotonic() < deadline:
+                wanted = operation.send(ready)
+        except StopIteration as finished:
+            result: T = finished.value
+            return result
+        self.close()
+        raise ConnectionSilent("The database accepted a connection but did not respond.")
+
+
+class WatchedConnection(psycopg.Connection[Any]):
+    """Raises ConnectionSilent and closes if no data moves and the server is not working for it."""
+
+    server: Server
+    parameters: dict[str, Any]
+    """Connects to the same host, even if the URL lists several."""
+    session: dict[str, Any] | None = None
+    """The server process, or None behind a pooler."""
+    heard_at = inf
+
+    @classmethod
+    def connect(cls, conninfo: str = "", **parameters: Any) -> Self:
+        server = get_server(parameters)
+        try:
+            connection = super().connect(conninfo, **parameters)
+            connection.server, info = server, connection.info
+            address = {"host": info.host, "port": info.port, "hostaddr": info.hostaddr}
+            connection.parameters = {**parameters, **address, "target_session_attrs": "any"}
+            connection._identify()
+        except psycopg.Error as error:
+            server.connect_error = str(error)
+            raise
+        server.connect_error = None
+        return connection
+
+    @property
+    def is_suspect(self) -> bool:
+        """Whether another connection was found silent since this one last responded."""
+        return self.heard_at < self.server.silent_at
+
+    def wait(self, gen: PQGen[T], *args: Any, **kwargs: Any) -> T:
+        """Psycopg passes every exchange with the server through this method."""
+        return super().wait(self._watch(gen), *args, **kwargs)
+
+    def _identify(self) -> None:
+        ((pid, server_start, now),) = self.execute(_IDENTIFY).fetchall()
+        if pid == self.info.backend_pid:  # A pooler reports a made-up process id.
+            self.session = {"pid": pid, "server_start": server_start, "now": now}
+
+    def _watch(self, operation: PQGen[T]) -> PQGen[T]:
+        """Psycopg resumes this ten times per second. `ready` is false if nothing has happened."""
+        silence: _Silence | None = None
+        try:
+            wanted = next(operation)
+            started_at = monotonic()
+            while True:
+                if ready := (yield wanted):
+                    self.heard_at, silence = monotonic(), None
+                else:
+                    silence = silence or _Silence(self, started_at)
+                    silence.check()
+                wanted = operation.send(ready)
+        except StopIteration as finished:
+            result: T = finished.value
+            return result
+
+
+class _Silence:
+    """A period in which a connection is waiting and has received nothing."""
+
+    def __init__(self, connection: WatchedConnection, statement_started_at: float) -> None:
+        self._connection, self._statement_started_at = connection, statement_started_at
+        self._period_seconds = connection.server.silence_seconds
+        self._sending = SendProgress(connection.fileno())
+        self._began_at = self._checked_at = monotonic()
+        self._refusals = 0
+
+    def check(self) -> None:
+        """Close the connection and raise ConnectionSilent, unless there is a reason to keep waiting."""
+        connection = self._connection
+        if self._sending.has_advanced():
+            self._began_at = self._checked_at = connection.heard_at = monotonic()
+        is_hurried = connection.is_suspect and self._checked_at == self._began_at
+        if monotonic() - self._checked_at < (GRACE_SECONDS if is_hurried else self._period_seconds):
+            return
+        if problem := self._find_problem():
+            connection.close()
+            connection.server.record_silence(is_new=not connection.is_suspect)
+            message = f"The database did not respond for {monotonic() - self._began_at:.0f} s, and {problem}."
+            logger.warning("%s Replacing the connections", message)
+            raise ConnectionSilent(f"{message} The statement may still have taken effect.")
+        self._checked_at = monotonic()
+
+    def _find_problem(self) -> str | None:
+        try:
+            with _Probe.connect(**self._connection.parameters) as probe:
+                problem = self._ask(probe)
+                if problem is None or self._has_response():
+                    return None
+                if self._connection.session:
+                    # Release its locks, and keep a statement that is stuck in a proxy from running later.
+                    with suppress(psycopg.Error):
+                        _query(probe, _TERMINATE, self._connection.session)
+                return problem
+        except psycopg.Error as error:
+            self._refusals += 1
+            is_refusal = "FATAL" in str(error)  # The server's own errors have no code before the login.
+            if (is_refusal and self._refusals < MAX_REFUSED_PROBES) or self._has_response():
+                return None
+            return f"a new connection failed too ({error})"
+
+    def _ask(self, probe: _Probe) -> str | None:
+        session, silent_seconds = self._connection.session, monotonic() - self._began_at
+        ages = {  # The statement may have waited in the pooler's queue.
+            "min_age": max(silent_seconds - self._period_seconds, min(silent_seconds / 2, GRACE_SECONDS)),
+            "max_age": monotonic() - self._statement_started_at + self._period_seconds,
+        }
+        query = _IS_WORKING + (_OWN_SESSION if session else _LIKELY_SESSIONS)
+        ((is_working, timeout_seconds),) = _query(probe, query, session or ages)
+        if not is_working:
+            return "it is not working on the statement"
+        if silent_seconds > max(_limit.statement_seconds, timeout_seconds + self._period_seconds):
+            return "the statement has exceeded its time limit (a longer statement_timeout raises it)"
+        self._refusals = 0
+        return None
+
+    def _has_response(self) -> bool:
+        """The statement may have finished just before the probe looked for it."""
+        with selectors.DefaultSelector() as selector:
+            selector.register(self._connection.fileno(), selectors.EVENT_READ)
+            return bool(selector.select(GRACE_SECONDS))
+
+
+def _query(probe: _Probe, statement: str, values: Mapping[str, Any]) -> list[Any]:
+    """Run a statement as the login role, because a role that the URL assumes cannot see its sessions."""
+    with psycopg.ClientCursor(probe) as cursor:
+        cursor.execute(f"SET LOCAL ROLE NONE; {statement}", values)
+        return cursor.set_result(-1).fetchall()
