@@ -103,6 +103,7 @@ nav:
       - design/group-commit.md
       - design/stream-reads.md
       - design/timelines.md
+      - design/deadlines.md
       - design/producers.md
       - design/subscriptions.md
       - design/replicated-subscriptions.md

@@ -480,7 +480,7 @@ CELERY_BROKER_TRANSPORT_OPTIONS = {
     "socket_connect_timeout": 5,
     "socket_timeout": 5,
     "socket_keepalive": True,
-    "health_check_interval": 5,  # Also the deadline for a worker's blocking read, which has no socket timeout.
+    "health_check_interval": 5,  # Also limits a worker's blocking read, which has no socket timeout.
 }
 CELERY_TASK_DEFAULT_QUEUE = "scalable"
 CELERY_TASK_ACKS_LATE = True

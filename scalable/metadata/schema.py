@@ -44,7 +44,7 @@ _CLAIM = "Scalable Topics"
 _TABLES = """
 SELECT relname, obj_description(oid, 'pg_class') FROM pg_class
  WHERE relnamespace = quote_ident(current_schema())::regnamespace AND relkind IN ('r', 'p')
-   AND NOT EXISTS (SELECT FROM pg_depend WHERE classid = 'pg_class'::regclass AND objid = oid AND deptype = 'e')
+   AND oid NOT IN (SELECT objid FROM pg_depend WHERE classid = 'pg_class'::regclass AND deptype = 'e')
 """
 _OTHER_INSTALLATION = """
 SELECT relnamespace::regnamespace::text FROM pg_class
@@ -83,8 +83,8 @@ def check_schema(connection: BaseDatabaseWrapper) -> bool:
         cursor.execute(_OTHER_INSTALLATION)
         if other := cursor.fetchone():
             raise SchemaUnusable(
-                f"The search path ({search_path}) starts with the empty schema {schema}, but {other[0]} has an"
-                " installation. Keep only the schema that you want to use in the search path."
+                f"The search path ({search_path}) starts with the empty schema {schema}, but {other[0]}"
+                " has an installation. Keep only the schema that you want to use in the search path."
             )
     return True
 

@@ -11,6 +11,7 @@ import httpx
 
 from scalable.domain.errors import PulsarNotConfigured, PulsarRefused, PulsarUnavailable, ScalableError
 from scalable.pulsar.config import PulsarConfig
+from scalable.wire.tcp import MIN_BYTES_PER_SECOND
 
 MAX_REDIRECTS = 5
 MAX_CONNECTIONS = 16
@@ -108,7 +109,7 @@ class PulsarAdmin:
                 body += chunk
                 if len(body) > MAX_RESPONSE_BYTES:
                     raise httpx.ReadError(f"the response exceeds {MAX_RESPONSE_BYTES} bytes")
-                _remaining_seconds(deadline)
+                _remaining_seconds(deadline + len(body) / MIN_BYTES_PER_SECOND)
         response.headers.pop("Content-Encoding", None)
         return httpx.Response(
             response.status_code, headers=response.headers, content=bytes(body), request=request

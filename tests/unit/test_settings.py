@@ -4,9 +4,9 @@ import ast
 import os
 import re
 import runpy
-import traceback
 import subprocess
 import sys
+import traceback
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

@@ -13,7 +13,6 @@ from scalable.metadata.load.reports import RollupRecord
 from scalable.models import LoadRollup
 from scalable.wire.loads import MAX_TIME_MS, ROLLUP_PARTS
 
-
 # Means are weighted by observed time, so aggregation preserves the total number of messages. Rounding
 # avoids an underflow, which is an error in PostgreSQL.
 _MEAN = "round(sum({} * observed_ms) * 1e9) / 1e9 / sum(observed_ms)"

@@ -15,7 +15,8 @@ _WAL = "SELECT sum(size)::bigint, pg_size_bytes(current_setting('max_wal_size'))
 _WAL_SINCE_CHECKPOINT = "SELECT (pg_current_wal_insert_lsn() - redo_lsn)::bigint FROM pg_control_checkpoint()"
 # The extension may be in a schema that is not on the search path.
 _EXTENSION_SCHEMA = """
-SELECT coalesce(min(extnamespace::regnamespace::text), 'public') FROM pg_extension WHERE extname = 'pg_freespacemap'
+SELECT coalesce(min(extnamespace::regnamespace::text), 'public')
+FROM pg_extension WHERE extname = 'pg_freespacemap'
 """
 # Sample up to 4,096 pages of each table. A gap of less than 2 KiB may not fit another row.
 _REUSABLE = """

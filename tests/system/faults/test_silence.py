@@ -37,7 +37,7 @@ def through(proxy: TcpProxy, url: str) -> str:
 
 def is_ready(url: str) -> bool:
     response = httpx.get(f"{url}/readyz", timeout=WAIT_SECONDS)
-    return response.is_success and "not connected" not in response.text
+    return response.is_success and "pubsub: ok" in response.text
 
 
 @pytest.mark.slow

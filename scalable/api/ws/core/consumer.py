@@ -328,7 +328,7 @@ class Socket(AsyncWebsocketConsumer):
                 return
 
     def _check_send_timeout(self, has_sent: Callable[[], bool] | None = None) -> None:
-        """Drop the client if a blocked send makes no progress. Sends share one timer to keep fan-out cheap."""
+        """Drop the client if a send makes no progress. Sends share one timer to keep fan-out cheap."""
         if self._sending_since is None:
             del self._timers["send"]
             return
