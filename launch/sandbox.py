@@ -154,10 +154,10 @@ class ProcessFactory:
         """Start a replicator. Keyword arguments are extra environment variables."""
         return self.run(replicator_spec(environment={**self._environment, **environment}))
 
-    def beat(self) -> ManagedProcess:
-        """Start Celery beat."""
+    def beat(self, **environment: str) -> ManagedProcess:
+        """Start Celery beat. Keyword arguments are extra environment variables."""
         schedule = self._sandbox.directory / f"beat-{len(self.processes)}"
-        return self.run(beat_spec(environment=self._environment, schedule=schedule))
+        return self.run(beat_spec(environment={**self._environment, **environment}, schedule=schedule))
 
     def stop(self) -> None:
         for process in reversed(self.processes):

@@ -20,7 +20,7 @@ from scalable.replicator import peer
 from scalable.services.peers.connection import PeerConnection
 from tests.support.client.proxy import TcpProxy
 from tests.support.paths import ROOT
-from tests.support.processes import ProcessFactory, Sandbox
+from tests.support.processes import ProcessFactory
 from tests.support.ws.peers import run_sync
 from tests.support.ws.topic_watcher import create
 from tests.system.faults.waiting import until
@@ -42,21 +42,21 @@ def is_ready(url: str) -> bool:
 
 @pytest.mark.slow
 async def test_installation_recovers_from_silent_servers(
-    service_environment: dict[str, str], sandbox: Sandbox
+    processes: ProcessFactory, service_environment: dict[str, str]
 ) -> None:
     """It lives in its own schema, beside another installation, and its first database host is down."""
 
     def execute(statement: str) -> Any:
         with psycopg.connect(service_environment["DATABASE_URL"], autocommit=True) as database:
             cursor = database.execute(statement)
-            return cursor.fetchall() if cursor.description else None
+            return cursor.fetchall() if statement.startswith("SELECT") else None
 
     def start() -> Any:
         migrate = (sys.executable, str(ROOT / "manage.py"), "migrate")
         subprocess.run(migrate, env={**os.environ, **environment}, capture_output=True, check=True)
-        processes.worker(concurrency=2)
-        processes.beat()
-        return processes.node()
+        processes.worker(concurrency=2, **environment)
+        processes.beat(**environment)
+        return processes.node(**environment)
 
     def wait_for_periodic_task() -> None:
         ((before,),) = execute("SELECT now()")
@@ -72,7 +72,6 @@ async def test_installation_recovers_from_silent_servers(
             "REDIS_URL": through(valkey, service_environment["REDIS_URL"]),
             "SCALABLE_DATABASE_SILENCE_SECONDS": "2",
         }
-        processes = ProcessFactory(sandbox, environment)
         execute("CREATE SCHEMA broker")
         try:
             node = await asyncio.to_thread(start)
