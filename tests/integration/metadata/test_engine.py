@@ -90,7 +90,7 @@ def test_full_server_is_distinguished_from_unreachable_server(
                 waiting.result(WAIT_SECONDS)
             return
         until(
-            lambda: get_server(database.get_connection_params()).connect_error,
+            lambda: get_server(database.get_connection_params()).connect_error is not None,
             what="a failed connection attempt",
         )
         errors = database.pool.get_stats().get("requests_errors", 0)
