@@ -69,6 +69,7 @@ def test_endless_response_is_abandoned(
     monkeypatch: pytest.MonkeyPatch, chunk: bytes, timeout_seconds: float, problem: str
 ) -> None:
     monkeypatch.setattr("scalable.client.admin.http.MAX_RESPONSE_BYTES", 1_000)
+    monkeypatch.setattr("scalable.client.admin.http.MIN_BYTES_PER_SECOND", 10**12)
     monkeypatch.setattr(
         httpx.HTTPTransport, "handle_request", lambda *_: httpx.Response(200, content=repeat(chunk))
     )

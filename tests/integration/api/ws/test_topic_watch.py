@@ -149,7 +149,7 @@ async def test_unresponsive_client_fails_keepalive(processes: ProcessFactory) ->
     await run_sync(create, NAME)
     async with watching(node, NAME) as watcher, watching(node, NAME) as gone:
         gone.peer.connection.transport.pause_reading()
-        assert await watcher.stays_silent(3.5)
+        assert await watcher.stays_silent(5.5)  # The hello may count as a response to the first ping.
         gone.peer.connection.transport.resume_reading()
         assert await gone.peer.close_code() == 1011
         await run_sync(split, NAME, 0)
