@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import codecs
 import csv
+import io
 import json
 from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime, timedelta
 from functools import partial
+from itertools import count
 from typing import IO, Any, NamedTuple
 
 import click
 import msgspec
 
+from scalable.cli.exit_codes import USAGE
 from scalable.domain.strict_json import load_json, reject_duplicate_keys
 from scalable.wire.json_messages import JsonMessage
 from scalable.wire.records.batch import Record
@@ -32,7 +35,11 @@ class InputMessage(NamedTuple):
     deliver_at: datetime | None = None
 
 
-class BadLine(click.UsageError):
+class BadLine(click.ClickException):
+    """An error in the data. Unlike a UsageError, it is shown without the command's usage."""
+
+    exit_code = USAGE
+
     def __init__(self, number: int, problem: str) -> None:
         super().__init__(f"Input line {number} {problem.rstrip('.')}.")
 
@@ -50,12 +57,30 @@ class PrintedMessage(JsonMessage):
     truncated: bool = False
 
 
-def read_lines(source: IO[bytes]) -> Lines:
-    """Yield numbered lines, rejecting oversized ones without reading them in full."""
-    for number, line in enumerate(iter(partial(source.readline, MAX_LINE_BYTES + 1), b""), start=1):
+def read_lines(source: IO[bytes], encoding: str | None = None) -> Lines:
+    """Yield numbered lines, rejecting oversized ones without reading them in full.
+
+    With an `encoding`, the lines are converted to UTF-8.
+    """
+    lines = iter(partial(source.readline, MAX_LINE_BYTES + 1), b"")
+    for number, line in enumerate(_transcode(source, encoding) if encoding else lines, start=1):
         if len(line) > MAX_LINE_BYTES:
             raise BadLine(number, f"is longer than {MAX_LINE_BYTES:,} bytes")
         yield number, line
+
+
+def _transcode(source: IO[bytes], encoding: str) -> Iterator[bytes]:
+    # The decoder reads ahead. With escapes, a bad byte fails its own line and not an earlier one.
+    text = io.TextIOWrapper(source, encoding, errors="surrogateescape", newline="\n")
+    for number in count(1):
+        try:
+            line = text.readline(MAX_LINE_BYTES + 1).encode()
+        except UnicodeError as error:
+            where = "is" if isinstance(error, UnicodeEncodeError) else "or a later one is"
+            raise BadLine(number, f"{where} not valid {encoding}") from error
+        if not line:
+            return
+        yield line
 
 
 def parse_plain(lines: Lines, *, key_separator: str | None) -> Iterator[InputMessage]:
@@ -147,4 +172,4 @@ def _decode(number: int, line: bytes) -> str:
     try:
         return (line.removeprefix(codecs.BOM_UTF8) if number == 1 else line).decode()
     except UnicodeDecodeError as error:
-        raise BadLine(number, "is not valid UTF-8") from error
+        raise BadLine(number, "is not valid UTF-8. Name the encoding with --encoding") from error

@@ -45,6 +45,14 @@ flush_option = click.option(
 )
 
 
+def _check_encoding(_context: click.Context, _option: click.Parameter, encoding: str | None) -> str | None:
+    try:
+        "".encode("utf-8" if encoding is None else encoding)
+    except LookupError:
+        raise click.BadParameter(f"{encoding!r} is not a known text encoding.") from None
+    return encoding
+
+
 @click.command()
 @topic_argument
 @click.option("-m", "--message", "values", multiple=True, help="Message value. Repeatable.")
@@ -58,6 +66,11 @@ flush_option = click.option(
 @click.option("--key-field", help="CSV column or JSON field that holds the key, such as id or customer.id.")
 @click.option("--key-separator", help="Split each plain line into key and value at this string.")
 @click.option("--delimiter", help="CSV field delimiter. The default is a comma.")
+@click.option(
+    "--encoding",
+    callback=_check_encoding,
+    help="Encoding of the file, such as cp1252 or utf-16. Messages are sent as UTF-8.",
+)
 @click.option("-k", "--key", help="Key for messages that have none.")
 @property_option
 @click.option(
@@ -88,6 +101,7 @@ def produce(
     key_field: str | None,
     key_separator: str | None,
     delimiter: str | None,
+    encoding: str | None,
     key: str | None,
     properties: tuple[tuple[str, str], ...],
     repeat: int,
@@ -106,8 +120,8 @@ def produce(
     """
     if bool(values) == (source is not None):
         raise click.UsageError("Pass either --message or --file.")
-    if values and (input_format or key_separator):
-        raise click.UsageError("--format and --key-separator require --file.")
+    if values and (input_format or key_separator or encoding):
+        raise click.UsageError("--format, --encoding and --key-separator require --file.")
     if resume and not name:
         raise click.UsageError("--resume requires --name.")
     suffix = Path(str(source.name)).suffix.lower() if source else ""
@@ -133,7 +147,13 @@ def produce(
             on_progress=lambda completed: progress.update(task, completed=completed),
         )
         messages = (
-            _parse(sender.open(source), input_format, key_field, key_separator, delimiter)
+            _parse(
+                input_formats.read_lines(sender.open(source), encoding),
+                input_format,
+                key_field,
+                key_separator,
+                delimiter,
+            )
             if source
             else (InputMessage(line, Record(None, value.encode())) for line, value in enumerate(values, 1))
         )
@@ -156,13 +176,12 @@ def _check_format_options(
 
 
 def _parse(
-    source: IO[bytes],
+    lines: input_formats.Lines,
     input_format: str,
     key_field: str | None,
     key_separator: str | None,
     delimiter: str | None,
 ) -> Iterator[InputMessage]:
-    lines = input_formats.read_lines(source)
     if input_format == "csv":
         return input_formats.parse_csv(lines, key_field=key_field, delimiter=delimiter or ",")
     if input_format == "jsonl":

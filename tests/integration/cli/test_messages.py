@@ -52,6 +52,22 @@ def test_produce_reads_csv_and_json_lines(command: Command, tmp_path: Path) -> N
         assert result.error["reason"].startswith(f"Input line {line} ")
 
 
+def test_produce_converts_other_encodings(command: Command, tmp_path: Path) -> None:
+    command("topics", "create", TOPIC)
+    table = tmp_path / "a.csv"
+    produce = ("produce", TOPIC, "-f", str(table), "-k", "k")
+    for encoding in ("utf-16", "cp1252"):
+        table.write_text("name\nZoë\n", encoding)
+        assert command(*produce, "--encoding", encoding).status == 0
+    assert [each["value"] for each in printed(command, "messages", "browse", TOPIC)] == ['{"name":"Zoë"}'] * 2
+    for options, problem in (((), "--encoding"), (("--encoding", "ascii"), "not valid ascii")):
+        result = command(*produce, *options)
+        assert (result.status, "Usage" in result.err) == (2, False)
+        assert "Input line 2" in result.err
+        assert problem in result.err
+    assert "not a known text encoding" in command(*produce, "--encoding", "hex").err
+
+
 def test_only_resume_skips_stored_lines(command: Command, tmp_path: Path) -> None:
     command("topics", "create", TOPIC, "-s", "2")
     source = tmp_path / "a.jsonl"
