@@ -1,6 +1,7 @@
 """A Django view that publishes orders. Run it with: python django_producer.py runserver"""
 
 import threading
+from contextlib import suppress
 
 from django import forms
 from django.conf import settings
@@ -18,8 +19,12 @@ _lock = threading.Lock()
 
 
 def get_producer(topic: str) -> Producer:
-    """Share one producer between all threads. It connects on first use and flushes at exit."""
+    """Share one producer between all threads. It connects on first use, and again once it has stopped."""
     with _lock:
+        producer = _producers.get(topic)
+        if producer is not None and producer.stopped:  # For example, after a database failover lost data.
+            with suppress(Exception):  # `close` repeats the error that stopped the producer.
+                _producers.pop(topic).close()
         if topic not in _producers:
             _producers[topic] = Producer(topic=topic, serializer=JSON)
         return _producers[topic]

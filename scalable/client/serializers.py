@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, TypeVar, cast
 
@@ -67,3 +68,12 @@ def deserialize(message: MessageT, serializer: Serializer | None) -> MessageT:
             "To skip it, catch this error and acknowledge its `message`.",
             message,
         ) from error
+
+
+def deserialize_batch(messages: list[MessageT], serializer: Serializer) -> list[MessageT]:
+    """Decode the messages before the first undecodable one. Raise its error only if it comes first."""
+    decoded = [deserialize(messages[0], serializer)]
+    with suppress(DeserializationError):
+        for message in messages[1:]:
+            decoded.append(deserialize(message, serializer))  # noqa: PERF401
+    return decoded

@@ -22,6 +22,11 @@ def user_role(name: str) -> str:
     return f"user:{name}"
 
 
+def workers_role(topic: str) -> str:
+    """Return the role that stands for a topic's workers in grants on other topics of its namespace."""
+    return f"topic:{topic}"
+
+
 def validate_role(role: str) -> str:
     """Return `role`, or raise InvalidName. Surrounding spaces are rejected to prevent look-alike roles."""
     if role != role.strip():
@@ -125,6 +130,22 @@ def allowed(subject: Subject, permission: Permission, scope: Scope, grants: Gran
     if subject.superuser or (subject.system and permission is Permission.LOOKUP):
         return True
     return any(permission in implied(grants.get(outer, frozenset())) for outer in scope.enclosing)
+
+
+def allowed_as_worker(
+    permission: Permission, scope: Scope, grants: Grants, by_role: Mapping[str, Grants]
+) -> bool:
+    """Return whether a grant to `workers_role` gives the holder of `grants` a permission on a topic.
+
+    A topic's workers are the roles that may both produce to it and consume it.
+    """
+    return bool(scope.topic) and any(
+        permission in implied(by_role.get(workers_role(source.topic), {}).get(scope, frozenset()))
+        and {Permission.PRODUCE, Permission.CONSUME}
+        <= implied(frozenset().union(*(grants.get(outer, ()) for outer in source.enclosing)))
+        for source in grants
+        if source.topic and (source.tenant, source.namespace) == (scope.tenant, scope.namespace)
+    )
 
 
 def implied(actions: frozenset[Permission]) -> frozenset[Permission]:

@@ -705,11 +705,12 @@ class QueueDispatch(Protocol):
         ranges: Ranges | None,
         delay_seconds: float = 0,
         count_delivery: bool = True,
+        suspect: bool = False,
     ) -> int:
         """Release a session's claims in `ranges` (None: all) and return the message count.
 
         The messages can be claimed again after `delay_seconds`. If `count_delivery` is false, this
-        delivery does not add to their delivery count. If it is true and `ranges` is None, the delivery
+        delivery does not add to their delivery count. Otherwise, with `suspect` or without `ranges`, it
         counts as unreported, like an expired claim, unless `renew` has reported an attempt.
         """
 

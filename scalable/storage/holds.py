@@ -32,6 +32,7 @@ class HoldStore(Protocol):
         subscription_id: int,
         is_queue: bool,
         max_deliveries: int | None,
+        shared: bool,
     ) -> None:
         """Hold messages on distinct cursors, atomically and idempotently.
 

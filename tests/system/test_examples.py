@@ -50,6 +50,10 @@ def test_order_goes_from_django_view_to_queue_worker(live_node: LiveNode) -> Non
             log = worker.communicate(timeout=60)[1]
         assert (worker.returncode, log.count("Shipped lamp to ada")) == (0, 1), log
         assert 0 not in [message["offset"] for message in admin.peek("orders", "shipping")]
+        admin.delete_topic("orders", force=True)  # This stops the view's producer.
+        assert http.post(url, data=order).status_code == 503
+        admin.create_topic("orders")
+        assert http.post(url, data=order).json() == {"segment": 0, "offset": 0}
 
 
 def test_transfer_is_posted_and_acknowledged(live_node: LiveNode) -> None:

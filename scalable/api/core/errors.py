@@ -104,6 +104,7 @@ ERROR_RESPONSES: dict[str, ErrorResponse] = {
     "batch_partly_duplicate": ErrorResponse(409, 4409),
     "checkpoint_superseded": ErrorResponse(409, 4409),
     "consumer_stalled": ErrorResponse(409, 4409),
+    "dead_letter_failed": ErrorResponse(409, 4409),
     "cursor_in_use": ErrorResponse(409, 4409),
     "cursor_reset": ErrorResponse(409, 4409),
     "database_rolled_back": ErrorResponse(409, 4409),

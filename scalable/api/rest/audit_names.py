@@ -67,7 +67,7 @@ _OPERATIONS_BY_ACTION = {
     "tenant.update": ("updateTenant",),
     "token.issue": ("mintToken",),
     "token.revoke": ("revokeToken",),
-    "topic.create": ("createTopic",),
+    "topic.create": ("createTopic", "createDeadLetterTopic"),
     "topic.delete": ("deleteTopic",),
     "topic.policy": ("setPolicy", "removePolicy"),
     "topic.properties": ("setProperties",),

@@ -155,6 +155,7 @@ urlpatterns: list[URLPattern] = [
     ),
     path(f"{SUBSCRIPTION}/skip-all", subscriptions.SkipAllView.as_view(), name="skip-all"),
     path(f"{SUBSCRIPTION}/skip", subscriptions.SkipView.as_view(), name="skip"),
+    path(f"{SUBSCRIPTION}/deadLetterTopic", redrive.DeadLetterTopicView.as_view(), name="dead-letter-topic"),
     path(f"{SUBSCRIPTION}/redrive", redrive.RedriveView.as_view(), name="redrive"),
     path(f"{SUBSCRIPTION}/peek", subscriptions.PeekView.as_view(), name="peek"),
     # Stats

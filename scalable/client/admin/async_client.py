@@ -163,6 +163,7 @@ class AsyncAdmin:
     import_checkpoint = _to_async(Admin.import_checkpoint)
     clear_backlog = _to_async(Admin.clear_backlog)
     skip = _to_async(Admin.skip)
+    create_dead_letter_topic = _to_async(Admin.create_dead_letter_topic)
     redrive = _to_async(Admin.redrive)
     peek = _to_async(Admin.peek)
     get_stats = _to_async(Admin.get_stats)

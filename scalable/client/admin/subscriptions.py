@@ -259,6 +259,18 @@ class SubscriptionAdmin(RestClient):
         params = {"count": count}
         return page_items(self._json("GET", _path(topic, subscription, "peek"), params=params), "messages")
 
+    def create_dead_letter_topic(self, topic: TopicName | str, subscription: str) -> None:
+        """Create a queue subscription's default dead-letter topic, unless it exists. Workers call this.
+
+        It needs `produce` and `consume` on `topic`. Every role with both can then produce to the new topic.
+
+        Raises:
+            SubscriptionNotFound: The subscription does not exist.
+            TopicDeleted: The dead-letter topic was deleted. Only `create_topic` creates it again.
+            DeadLetterFailed: The topic has too many dead-letter topics.
+        """
+        self._call("PUT", _path(topic, subscription, "deadLetterTopic"))
+
     def redrive(
         self,
         topic: TopicName | str,

@@ -1,137 +1,271 @@
-"""Let application threads call an asyncio consumer directly while its event loop sleeps.
+"""Let application threads use an asyncio consumer without changing its state.
 
-A round trip through a portal costs two thread switches, which is far more than a buffered message is worth.
-The loop's thread therefore holds a lock except while it waits for I/O. A thread that holds the lock may call
-the consumer's synchronous methods, provided that they do not need a running loop.
+A signal handler can raise an exception anywhere in the main thread, so only the event loop changes the
+consumer. A round trip per message would cost two thread switches. Instead, the loop *offers* its next
+messages when it goes to sleep. Application threads take them and queue their acknowledgements, each in one
+atomic step. When the loop wakes up, it withdraws the offer and applies what the threads did.
 """
 
 from __future__ import annotations
 
 import asyncio
 import selectors
-import threading
-from collections.abc import Awaitable, Callable, Coroutine, Iterator
-from contextlib import contextmanager, suppress
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from math import inf
+from queue import SimpleQueue
 from time import monotonic
 from typing import Any, ParamSpec, TypeVar
 
-from scalable.client.blocking.portal import Portal
-from scalable.client.connection import ConnectionLost
-from scalable.client.consumer.base import BaseConsumer, MessageT
+from scalable.client.blocking.portal import MAX_WAIT_SECONDS, Portal
+from scalable.client.consumer.base import BaseConsumer
+from scalable.client.errors import DeserializationError
 from scalable.client.fork import require_process
+from scalable.client.serializers import deserialize_batch
+from scalable.client.transactions.aborts import aborts, acting_for, current_caller
 
 P = ParamSpec("P")
 T = TypeVar("T")
 ConsumerT = TypeVar("ConsumerT", bound=BaseConsumer[Any])
 
-MIN_WAIT_SECONDS = 0.000_05
-MAX_WAIT_SECONDS = 1.0
-"""A signal handler can close the consumer just before a wait begins, so that no notification follows."""
+BUSY_SLEEP_SECONDS = 0.01
+"""The loop's longest sleep while the application is busy. Acknowledgements need not wake it meanwhile."""
+OFFER_SECONDS = 0.05
+"""How long an offer is valid. After a longer pause of the process, its claims may have expired."""
+MAX_OFFER_MESSAGES = 4_096
+MAX_DEFERRED_CALLS = 10_000
 
 
-class _UnlockingSelector(selectors.DefaultSelector):
-    """Releases the lock while the event loop has nothing to do."""
+class _Offer:
+    """The consumer's next messages, for calls that take `batch_size` at a time.
 
-    def __init__(self, lock: threading.RLock) -> None:
+    The only key of `turn` is the index of the first message that is still on offer. A thread takes messages
+    by replacing that key, and the loop withdraws the rest by removing it.
+    """
+
+    def __init__(self, messages: list[Any], batch_size: int, last_abort: int) -> None:
+        self.messages, self.batch_size, self._last_abort = messages, batch_size, last_abort
+        self.turn: dict[int, None] = {0: None}
+        self._expires_at = monotonic() + OFFER_SECONDS
+
+    def find_start(self, batch_size: int) -> int | None:
+        """Return the index at which a call may take messages, if any."""
+        if batch_size != self.batch_size or aborts.last != self._last_abort or monotonic() > self._expires_at:
+            return None
+        for start in self.turn.copy():
+            if start < len(self.messages) and not start % batch_size:
+                return start
+        return None
+
+    def withdraw(self) -> list[Any]:
+        """End the offer and return the messages that were taken."""
+        while True:
+            with suppress(KeyError):  # Without a GIL, a thread can be between the old key and the new one.
+                return self.messages[: self.turn.popitem()[0]]
+
+
+@dataclass(slots=True, eq=False)
+class _Request:
+    """A thread's wait for an offer. The reply says whether there is one, or is the error to raise."""
+
+    batch_size: int
+    deadline: float
+    caller: object = field(default_factory=current_caller)
+    reply: SimpleQueue[bool | BaseException] = field(default_factory=SimpleQueue)
+    abandoned: bool = False
+
+
+class _Selector(selectors.DefaultSelector):
+    """Calls the portal before and after the event loop waits for I/O."""
+
+    def __init__(self, before: Callable[[float], float], after: Callable[[], None]) -> None:
         super().__init__()
-        self._lock = lock
-        self.is_sleeping = False
+        self._before, self._after = before, after
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
-        if timeout == 0:
-            return super().select(0)
-        self.is_sleeping = True
-        self._lock.release()
+        seconds = self._before(inf if timeout is None else timeout)
         try:
-            return super().select(timeout)
+            return super().select(None if seconds == inf else seconds)
         finally:
-            self._lock.acquire()
-            self.is_sleeping = False
+            self._after()
 
 
-class _SharedLoop(asyncio.SelectorEventLoop):
-    """Wakes up when another thread schedules a callback, for example by setting an `asyncio.Event`."""
+class _Loop(asyncio.SelectorEventLoop):
+    """Records new callbacks, because the loop computes its timeout before it calls the selector."""
 
-    def __init__(self, lock: threading.RLock) -> None:
-        self._unlocking_selector = _UnlockingSelector(lock)
-        super().__init__(self._unlocking_selector)
+    has_new_callbacks = False
 
     def call_soon(self, *args: Any, **kwargs: Any) -> asyncio.Handle:  # type: ignore[override]
-        if self._unlocking_selector.is_sleeping:
-            return self.call_soon_threadsafe(*args, **kwargs)
+        self.has_new_callbacks = True
         return super().call_soon(*args, **kwargs)
 
 
 class ConsumerPortal(Portal):
-    """A portal that runs synchronous calls and `receive` on the calling thread."""
+    """The portal of one consumer. Most receive calls and acknowledgements do not wait for its event loop."""
+
+    consumer: BaseConsumer[Any]
+    _loop: _Loop
 
     def __init__(self) -> None:
-        self._state_lock = threading.RLock()
-        self._changed = threading.Condition(self._state_lock)
+        self._offer: _Offer | None = None
+        self._requests: deque[_Request] = deque()
+        self._deferred: deque[tuple[Callable[[Any], object], Any]] = deque()
+        self._offer_messages = 0
+        self._is_busy = self._needs_wakeup = False
         super().__init__()
 
-    def _run_loop(self, main: Coroutine[Any, Any, None]) -> None:
-        with self._state_lock, asyncio.Runner(loop_factory=lambda: _SharedLoop(self._state_lock)) as runner:
-            try:
-                runner.run(main)
-            finally:
-                self.notify()
+    # Application threads
 
-    def notify(self) -> None:
-        """Wake the threads that wait for a message. The caller must hold the lock."""
-        self._changed.notify_all()
+    def receive(self, max_messages: int | None, timeout_seconds: float | None) -> Any:
+        """Return a batch, or one message if `max_messages` is None. The caller must return it at once."""
+        require_process(self._process, "client")
+        batch_size, serializer = max_messages or 1, self.consumer._serializer
+        deadline = inf if timeout_seconds is None else monotonic() + timeout_seconds
+        raw: list[Any] = []
+        batch: list[Any] = []
+        error: DeserializationError | None = None
+        while True:
+            offer = self._offer
+            if offer is None or (start := offer.find_start(batch_size)) is None:
+                self._wait_for_offer(batch_size, deadline)
+                continue
+            # The loop can withdraw an offer during a slow serializer, which must not start over forever.
+            if not raw or offer.messages[start : start + len(raw)] != raw:
+                raw = batch = offer.messages[start : start + batch_size]
+                if serializer is not None:
+                    try:
+                        batch, error = deserialize_batch(raw, serializer), None
+                    except DeserializationError as undecodable:
+                        batch, error = [], undecodable
+                    raw = raw[: len(batch) or 1]
+            turn, end = offer.turn, start + len(raw)
+            result = batch[0] if batch and max_messages is None else batch
+            # Python runs signal handlers at calls and loops, and trace functions between lines. Neither
+            # can happen within the two lines below, so a call takes messages only if it ends there.
+            try:
+                if error is not None:
+                    del turn[start]; turn[end] = None; raise error  # noqa: E702 # fmt: skip
+                del turn[start]; turn[end] = None; return result  # noqa: E702 # fmt: skip
+            except KeyError:
+                continue  # The loop or another thread came first.
+
+    def _wait_for_offer(self, batch_size: int, deadline: float) -> None:
+        self._require_running()
+        request = _Request(batch_size, min(deadline, monotonic() + MAX_WAIT_SECONDS))
+        try:
+            self._requests.append(request)
+            self._wake()
+            reply = self._wait(request.reply)
+        except BaseException:
+            request.abandoned = True
+            raise
+        if isinstance(reply, BaseException):
+            raise reply
+        if not reply and request.deadline == deadline:
+            raise TimeoutError
+
+    def defer(self, function: Callable[[T], object], argument: T) -> None:
+        """Have the event loop call a function soon, and before any later call."""
+        self._require_running()
+        self._deferred.append((function, argument))
+        if self._needs_wakeup:
+            self._wake()
+        elif len(self._deferred) > MAX_DEFERRED_CALLS:
+            self.call(lambda: None)
 
     def call(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
-        """Call a regular function while the event loop sleeps, and return its result."""
-        require_process(self._process, "client")  # A forked child may have inherited a held lock.
-        with self._state_lock:
-            if self._stopped:
-                raise ConnectionLost(1000, "the client was closed")
-            return function(*args, **kwargs)
+        caller = current_caller()
 
-    def receive(self, consumer: BaseConsumer[MessageT], timeout_seconds: float | None) -> MessageT:
-        """Take the consumer's next message, waiting for one if necessary."""
-        require_process(self._process, "client")
-        with self._state_lock:
-            consumer._poll_timer.reset()
-            message = consumer._take_message()
-            return self._wait_for_message(consumer, timeout_seconds) if message is None else message
+        def invoke() -> T:
+            with acting_for(caller):
+                return function(*args, **kwargs)
 
-    def _wait_for_message(self, consumer: BaseConsumer[MessageT], timeout_seconds: float | None) -> MessageT:
-        deadline = float("inf") if timeout_seconds is None else monotonic() + timeout_seconds
-        with consumer._poll_timer:
-            while not self._stopped:
-                consumer._raise_failure()
-                # Wait even if the timeout is 0, so that a polling application lets the event loop run.
-                remaining_seconds = min(max(deadline - monotonic(), MIN_WAIT_SECONDS), MAX_WAIT_SECONDS)
-                self._changed.wait(remaining_seconds)
-                if (message := consumer._take_message()) is not None:
-                    return message
-                if monotonic() >= deadline:
-                    raise TimeoutError
-        raise ConnectionLost(1000, "the client was closed")
+        return super().call(invoke)
 
-    def run(self, function: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs) -> T:
-        with self._unlocked():
-            return super().run(function, *args, **kwargs)
+    def _wake(self) -> None:
+        self._call_soon(lambda: None)
 
-    def stop(self) -> None:
-        with self._unlocked():
-            super().stop()
+    # The event loop
 
-    @contextmanager
-    def _unlocked(self) -> Iterator[None]:
-        """Release the lock if this thread holds it, as it may when a signal handler closes the consumer."""
-        depth = 0
-        with suppress(RuntimeError):
-            while threading.current_thread() is not self._thread:
-                self._state_lock.release()
-                depth += 1
+    def _create_loop(self) -> asyncio.AbstractEventLoop:
+        return _Loop(_Selector(self._before_sleep, self._after_sleep))
+
+    def _before_call(self) -> None:
+        self._run_deferred()
+
+    def _before_sleep(self, seconds: float) -> float:
+        """Answer the waiting threads, and return how long the loop may sleep."""
+        if not seconds:
+            return 0
+        self._loop.has_new_callbacks = False
+        self._run_deferred()
+        if self._requests:
+            seconds = min(seconds, self._answer_requests())
+        if self._loop.has_new_callbacks:
+            return 0
+        is_busy, self._is_busy = self._is_busy, False
+        if is_busy or self._offer is not None:
+            return min(seconds, BUSY_SLEEP_SECONDS)
+        self._needs_wakeup = True
+        return 0 if self._deferred else seconds
+
+    def _answer_requests(self) -> float:
+        """Return the time until the next deadline of the requests that must wait on."""
+        for request in [each for each in self._requests.copy() if each.abandoned]:
+            self._requests.remove(request)
+        if not self._requests:
+            return inf
+        failure = None
         try:
-            yield
-        finally:
-            for _ in range(depth):
-                self._state_lock.acquire()
+            self._make_offer(self._requests[0])
+        except Exception as error:
+            failure = error
+        if failure is None and self._loop.has_new_callbacks:
+            self._offer = None  # The loop would withdraw it at once to run them.
+            return 0
+        offer, now, seconds = self._offer, monotonic(), inf
+        for request in self._requests.copy():
+            if offer is not None and offer.batch_size != request.batch_size:
+                continue  # It gets the next offer.
+            if offer is None and failure is None and now < request.deadline:
+                seconds = min(seconds, request.deadline - now)
+            else:
+                self._requests.remove(request)
+                request.reply.put(failure or offer is not None)
+        return seconds
+
+    def _make_offer(self, request: _Request) -> None:
+        consumer, last_abort = self.consumer, aborts.last
+        consumer._poll_timer.reset()
+        batches = max(1, self._offer_messages // request.batch_size)
+        with acting_for(request.caller):
+            messages = consumer._peek_usable(batches * request.batch_size)
+        if messages:
+            self._offer = _Offer(messages, request.batch_size, last_abort)
+        else:
+            consumer._raise_before_waiting()
+
+    def _after_sleep(self) -> None:
+        self._needs_wakeup = False
+        offer, self._offer = self._offer, None
+        if offer is not None and (taken := offer.withdraw()):
+            self.consumer._poll_timer.reset()
+            self.consumer._take(taken, offer.batch_size)
+            self._offer_messages = min(4 * len(taken), MAX_OFFER_MESSAGES)
+        elif self._requests:
+            self.consumer._poll_timer.reset()  # Waiting counts as progress.
+        self._run_deferred()
+
+    def _run_deferred(self) -> None:
+        for _ in range(len(self._deferred)):
+            function, argument = self._deferred.popleft()
+            self._is_busy = True
+            try:
+                function(argument)
+            except Exception as error:
+                self.consumer._fail(error)
 
 
 def start_consumer(
@@ -141,8 +275,7 @@ def start_consumer(
     portal = ConsumerPortal()
 
     async def start() -> ConsumerT:
-        consumer = factory(*args, **kwargs)
-        consumer.on_change = portal.notify
+        portal.consumer = consumer = factory(*args, **kwargs)
         await consumer.start()
         return consumer
 

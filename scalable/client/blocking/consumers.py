@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import datetime
 from types import TracebackType
 from typing import Any, Generic, Literal, Self
@@ -71,6 +71,8 @@ class BlockingConsumer(Generic[MessageT]):
     def receive(self, timeout_seconds: float | None = None) -> MessageT:
         """Wait for the next message.
 
+        If the call is interrupted, for example by Ctrl-C, it has received nothing.
+
         Args:
             timeout_seconds: How long to wait. `None` waits indefinitely.
 
@@ -81,10 +83,11 @@ class BlockingConsumer(Generic[MessageT]):
             TimeoutError: No message arrived in time.
             DeserializationError: The serializer could not decode the next message.
             UsedAfterFork: The consumer belongs to the parent process.
+            DeadLetterFailed: A queue consumer is idle and cannot store a dead letter. It keeps trying.
             ConnectionLost: The consumer is closed.
             ScalableError: The consumer has failed, for example with `TopicDeleted`.
         """
-        return self._portal.receive(self._consumer, timeout_seconds)
+        return self._portal.receive(None, timeout_seconds)  # type: ignore[no-any-return]
 
     def receive_batch(
         self, max_messages: int = DEFAULT_BATCH_MESSAGES, timeout_seconds: float | None = None
@@ -92,7 +95,8 @@ class BlockingConsumer(Generic[MessageT]):
         """Wait for a message, and return it with the messages that are already buffered.
 
         The call never waits to fill the batch. It therefore returns early at the end of a sealed segment,
-        whose children follow only after its messages are processed.
+        whose children follow only after its messages are processed. If the call is interrupted, for
+        example by Ctrl-C, it has received nothing.
 
         Args:
             max_messages: The most messages to return.
@@ -106,13 +110,32 @@ class BlockingConsumer(Generic[MessageT]):
             ValueError: `max_messages` is not a positive integer.
             DeserializationError: The serializer could not decode the next message. A batch ends before such
                 a message, and the following call raises the error.
+            DeadLetterFailed: A queue consumer is idle and cannot store a dead letter. It keeps trying.
             ConnectionLost: The consumer is closed.
             ScalableError: The consumer has failed, for example with `TopicDeleted`.
         """
         validate_max_messages(max_messages)
-        return self._portal.call(
-            lambda: self._consumer._fill_batch(self.receive(timeout_seconds), max_messages)
-        )
+        return self._portal.receive(max_messages, timeout_seconds)  # type: ignore[no-any-return]
+
+    def _settle(
+        self, method: Callable[..., Any], message: MessageT, transaction: BaseTransaction | None
+    ) -> bool:
+        """Call an acknowledgement method. Only one in a transaction has to wait for the event loop."""
+        if transaction is not None:
+            return bool(self._portal.call(method, message, transaction=transaction))
+        accepted = self._consumer._owns(message)
+        self._portal.defer(method, message)
+        return accepted
+
+    def _settle_batch(
+        self, method: Callable[..., Any], messages: Iterable[MessageT], transaction: BaseTransaction | None
+    ) -> bool:
+        messages = list(messages)
+        if transaction is not None:
+            return bool(self._portal.call(method, messages, transaction=transaction))
+        accepted = self._consumer._owns_all(messages)
+        self._portal.defer(method, messages)
+        return accepted
 
     def close(self, timeout_seconds: float = 10.0) -> None:
         """Flush acknowledgements, leave the subscription and disconnect.
@@ -226,7 +249,7 @@ class StreamConsumer(_BlockingGroupMember):
             `False` if the segment was reassigned or its cursor was reset since the delivery. The
                 acknowledgement is then ignored.
         """
-        return self._portal.call(self._consumer.acknowledge, message, transaction=transaction)
+        return self._settle(self._consumer.acknowledge, message, transaction)
 
     def acknowledge_batch(
         self, messages: Iterable[Message], *, transaction: BaseTransaction | None = None
@@ -241,7 +264,7 @@ class StreamConsumer(_BlockingGroupMember):
         Returns:
             `False` if `acknowledge` would return `False` for any of them. The others are still acknowledged.
         """
-        return self._portal.call(self._consumer.acknowledge_batch, list(messages), transaction=transaction)
+        return self._settle_batch(self._consumer.acknowledge_batch, messages, transaction)
 
     def positions(self) -> Positions:
         """Return the position after the last received message of each assigned segment."""
@@ -348,7 +371,7 @@ class KeySharedConsumer(_BlockingGroupMember):
         Returns:
             `False` if the bucket was reassigned. Its new owner receives the message again.
         """
-        return self._portal.call(self._consumer.acknowledge, message, transaction=transaction)
+        return self._settle(self._consumer.acknowledge, message, transaction)
 
     def acknowledge_batch(
         self, messages: Iterable[Message], *, transaction: BaseTransaction | None = None
@@ -363,7 +386,7 @@ class KeySharedConsumer(_BlockingGroupMember):
         Returns:
             `False` if `acknowledge` would return `False` for any of them. The others are still acknowledged.
         """
-        return self._portal.call(self._consumer.acknowledge_batch, list(messages), transaction=transaction)
+        return self._settle_batch(self._consumer.acknowledge_batch, messages, transaction)
 
     def acknowledge_individually(
         self, message: Message, *, transaction: BaseTransaction | None = None
@@ -378,7 +401,7 @@ class KeySharedConsumer(_BlockingGroupMember):
         Returns:
             `False` if the bucket was reassigned. Its new owner receives the message again.
         """
-        return self._portal.call(self._consumer.acknowledge_individually, message, transaction=transaction)
+        return self._settle(self._consumer.acknowledge_individually, message, transaction)
 
     @property
     def owned_buckets(self) -> tuple[BucketKey, ...]:
@@ -539,8 +562,10 @@ class QueueConsumer(BlockingConsumer[QueueMessage]):
         ack_timeout_seconds: The minimum time to process a message before it is redelivered, from 0.1
             seconds to 12 hours. Defaults to the server's setting.
         max_deliveries: Move a message to the dead-letter topic after this many failed attempts. Unlimited
-            by default. Prefetching does not count, nor does the first crash that a message causes.
-        dead_letter_topic: Defaults to `<topic>-<subscription>-DLQ`. It is created on first use.
+            by default. Prefetching does not count, nor does the first crash that a message causes, nor a
+            last attempt that fails together with other messages.
+        dead_letter_topic: Defaults to `<topic>-<subscription>-DLQ`. It is created on first use, which needs
+            the `admin` permission only for another name.
         negative_ack_backoff: The redelivery delay after a negative acknowledgement; see
             `NegativeAckBackoff`.
         prefetch_messages: How many messages to buffer per segment.
@@ -610,7 +635,7 @@ class QueueConsumer(BlockingConsumer[QueueMessage]):
             transaction: Acknowledge only if this transaction commits. An abort causes a redelivery. If the
                 acknowledgement is rejected, the commit raises `TransactionConflict`.
         """
-        self._portal.call(self._consumer.acknowledge, message, transaction=transaction)
+        self._settle(self._consumer.acknowledge, message, transaction)
 
     def acknowledge_batch(
         self, messages: Iterable[QueueMessage], *, transaction: BaseTransaction | None = None
@@ -622,7 +647,7 @@ class QueueConsumer(BlockingConsumer[QueueMessage]):
             transaction: Acknowledge only if this transaction commits. An abort causes a redelivery. If the
                 acknowledgement is rejected, the commit raises `TransactionConflict`.
         """
-        self._portal.call(self._consumer.acknowledge_batch, list(messages), transaction=transaction)
+        self._settle_batch(self._consumer.acknowledge_batch, messages, transaction)
 
     def negative_acknowledge(self, message: QueueMessage) -> None:
         """Request redelivery of a message after the `negative_ack_backoff` delay.
@@ -633,7 +658,7 @@ class QueueConsumer(BlockingConsumer[QueueMessage]):
         Args:
             message: A message received from this consumer.
         """
-        self._portal.call(self._consumer.negative_acknowledge, message)
+        self._settle(self._consumer.negative_acknowledge, message, None)
 
     def flush(self, timeout_seconds: float = DEFAULT_TIMEOUT_SECONDS) -> None:
         """Wait until all acknowledgements are stored durably.
@@ -779,7 +804,7 @@ class MultiTopicStreamConsumer(_BlockingMultiTopicConsumer[MultiTopicMessage]):
             `False` if the consumer no longer owns the segment or did not receive this message. The message
                 is then redelivered.
         """
-        return self._portal.call(self._consumer.acknowledge, message, transaction=transaction)
+        return self._settle(self._consumer.acknowledge, message, transaction)
 
     def acknowledge_batch(
         self, messages: Iterable[MultiTopicMessage], *, transaction: BaseTransaction | None = None
@@ -794,7 +819,7 @@ class MultiTopicStreamConsumer(_BlockingMultiTopicConsumer[MultiTopicMessage]):
         Returns:
             `False` if `acknowledge` would return `False` for any of them. The others are still acknowledged.
         """
-        return self._portal.call(self._consumer.acknowledge_batch, list(messages), transaction=transaction)
+        return self._settle_batch(self._consumer.acknowledge_batch, messages, transaction)
 
     def acknowledge_cumulative(self, message: MultiTopicMessage) -> bool:
         """Acknowledge a message and all messages received before it, across all topics.
@@ -806,7 +831,7 @@ class MultiTopicStreamConsumer(_BlockingMultiTopicConsumer[MultiTopicMessage]):
             `False` if the consumer no longer owns the message's segment. For another consumer's message,
                 the result is `False` and nothing is acknowledged.
         """
-        return self._portal.call(self._consumer.acknowledge_cumulative, message)
+        return self._settle(self._consumer.acknowledge_cumulative, message, None)
 
     def positions(self) -> PositionVector:
         """Return the position after the last received message, by topic and segment id."""
@@ -852,8 +877,10 @@ class MultiTopicQueueConsumer(_BlockingMultiTopicConsumer[MultiTopicQueueMessage
         ack_timeout_seconds: The minimum time to process a message before it is redelivered, from 0.1
             seconds to 12 hours. Defaults to the server's setting.
         max_deliveries: Move a message to the dead-letter topic after this many failed attempts. Unlimited
-            by default. Prefetching does not count, nor does the first crash that a message causes.
-        dead_letter_topic: Defaults to `<topic>-<subscription>-DLQ`. It is created on first use.
+            by default. Prefetching does not count, nor does the first crash that a message causes, nor a
+            last attempt that fails together with other messages.
+        dead_letter_topic: Defaults to `<topic>-<subscription>-DLQ`. It is created on first use, which needs
+            the `admin` permission only for another name.
         negative_ack_backoff: The redelivery delay after a negative acknowledgement; see
             `NegativeAckBackoff`.
         prefetch_messages: How many messages to buffer across all topics (at least one per segment).
@@ -927,7 +954,7 @@ class MultiTopicQueueConsumer(_BlockingMultiTopicConsumer[MultiTopicQueueMessage
             `False` if the consumer has since left the topic or did not receive this message. The message
                 may then be redelivered.
         """
-        return self._portal.call(self._consumer.acknowledge, message, transaction=transaction)
+        return self._settle(self._consumer.acknowledge, message, transaction)
 
     def acknowledge_batch(
         self, messages: Iterable[MultiTopicQueueMessage], *, transaction: BaseTransaction | None = None
@@ -942,7 +969,7 @@ class MultiTopicQueueConsumer(_BlockingMultiTopicConsumer[MultiTopicQueueMessage
         Returns:
             `False` if `acknowledge` would have returned `False` for any of them.
         """
-        return self._portal.call(self._consumer.acknowledge_batch, list(messages), transaction=transaction)
+        return self._settle_batch(self._consumer.acknowledge_batch, messages, transaction)
 
     def negative_acknowledge(self, message: MultiTopicQueueMessage) -> bool:
         """Request redelivery of a message after the `negative_ack_backoff` delay.
@@ -953,4 +980,4 @@ class MultiTopicQueueConsumer(_BlockingMultiTopicConsumer[MultiTopicQueueMessage
         Returns:
             `False` if the consumer has since left the topic or did not receive this message.
         """
-        return self._portal.call(self._consumer.negative_acknowledge, message)
+        return self._settle(self._consumer.negative_acknowledge, message, None)

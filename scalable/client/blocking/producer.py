@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from concurrent.futures import Future
 from datetime import datetime, timedelta
 from functools import partial
+from queue import SimpleQueue
 from types import TracebackType
 from typing import Any, Literal, Self, TypeVar
 
@@ -131,13 +132,18 @@ class Producer:
         return self._client.get()[2]
 
     def _wait(self, future: Future[T]) -> T:
+        # An interrupt in a blocking `result()` could leave a lock held that the event loop needs.
+        finished: SimpleQueue[Future[T]] = SimpleQueue()
+        future.add_done_callback(finished.put)
         try:
-            return future.result()
+            return finished.get().result()
         except (QuotaExceeded, DiskFull):
             self._submitter.buffer.mark_rejection_reported()
             raise
 
     def _close(self, cleanup: Callable[[], Awaitable[None]]) -> None:
+        if self._client.existing():
+            self._portal.require_application_thread()
         self._closed = True
         try:
             if self._client.existing():
@@ -166,6 +172,8 @@ class Producer:
         transaction: BaseTransaction | None = None,
     ) -> MessageId:
         """Publish a message and wait until it is stored durably.
+
+        If the call is interrupted, for example by Ctrl-C, the message may still be stored.
 
         Args:
             key: The routing key, at most 65,535 bytes. Messages without one are spread over all segments.
@@ -282,7 +290,7 @@ class Producer:
         entries = make_entries(submitter.buffer.limits, self._serializer, messages)
         if self._process != current_process():
             require_no_inherited_sequence(self._name, entries)
-        future: Future[list[MessageId]] = Future()
+        future: Future[list[MessageId]] = LightFuture()
         results = BatchResults(entries, future)
         if entries:
             submitter.add(entries, results, transaction)
@@ -311,6 +319,7 @@ class Producer:
 
         Raises:
             SendTimeout: Some messages were not confirmed in time. They may still have been stored.
+            RuntimeError: The caller is a callback of one of the producer's futures. The producer stays open.
             ScalableError: The producer has failed, for example with `TopicDeleted`.
         """
         self._close(lambda: self._producer.close(timeout_seconds))
@@ -322,6 +331,15 @@ class Producer:
         Its positions lie inside the last batches, so it is not an exact start position for a consumer.
         """
         return self._portal.call(self._producer.checkpoint)
+
+    @property
+    def stopped(self) -> bool:
+        """Whether the producer has failed permanently, for example with `DatabaseRolledBack`, or was closed.
+
+        Every send then raises, so close the producer and create a new one. A producer that is reconnecting,
+        or that a quota rejects, has not stopped.
+        """
+        return self._closed or (self._client.existing() is not None and self._producer.stopped)
 
     @property
     def topology(self) -> Topology | None:

@@ -9,22 +9,18 @@ from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from datetime import datetime
-from itertools import islice
 from math import ceil
 from time import monotonic
 from types import TracebackType
-from typing import Any, Generic, Literal, Self, TypeVar, cast
-
-import msgspec
+from typing import Generic, Literal, Self, TypeVar
 
 from scalable.client._utils import Yielder, require_new, time_limit
 from scalable.client.connection import ConnectionLost
-from scalable.client.consumer.message import Message
 from scalable.client.consumer.poll_timer import DEFAULT_MAX_POLL_INTERVAL_SECONDS, PollTimer
 from scalable.client.errors import DeserializationError
 from scalable.client.fork import current_process, require_process
 from scalable.client.history import ObservedHistory
-from scalable.client.serializers import Serializer, deserialize, validate_serializer
+from scalable.client.serializers import Serializer, deserialize_batch, validate_serializer
 from scalable.domain.errors import (
     BatchInvalid,
     InvalidParameter,
@@ -64,8 +60,6 @@ class BaseConsumer(ABC, Generic[MessageT]):
         self._changed = asyncio.Event()
         self._failure: BaseException | None = None
         self._leaving = False
-        self._undecodable: DeserializationError | None = None
-        """The error that ended the last batch early. The next call raises it."""
         self._started = False
         self.on_change: Callable[[], None] | None = None
         """Called in the event loop when a message may be available or the consumer stops.
@@ -82,15 +76,25 @@ class BaseConsumer(ABC, Generic[MessageT]):
         """Flush acknowledgements, leave the subscription and disconnect."""
 
     @abstractmethod
+    def _peek(self, limit: int) -> list[MessageT]:
+        """Return up to `limit` prefetched messages to an application that asks for them. Move no position."""
+
+    @abstractmethod
+    def _take(self, messages: list[MessageT], batch_size: int) -> None:
+        """Record that the application has received the first messages of the last `_peek`.
+
+        It has received them in calls of `batch_size` messages, of which the last may be shorter.
+        """
+
+    @abstractmethod
+    def _owns(self, message: MessageT) -> bool:
+        """Return whether an acknowledgement of the message would be accepted. Any thread may call this."""
+
+    def _owns_all(self, messages: list[MessageT]) -> bool:
+        return all(map(self._owns, messages))
+
     def _next_message(self) -> MessageT | None:
-        """Return the next prefetched message, if any."""
-
-    def _next_messages(self, limit: int) -> list[MessageT]:
-        """Return up to `limit` more prefetched messages for the batch that `_next_message` has begun."""
-        return list(islice(iter(self._next_message, None), limit))
-
-    def _peek_message(self) -> Message | None:
-        """Return the next message without taking it. Only consumers that report positions need this."""
+        """Take the next prefetched message, if a subclass can do that faster than `_peek` and `_take`."""
         return None
 
     def _record_progress(self) -> None:
@@ -133,16 +137,9 @@ class BaseConsumer(ABC, Generic[MessageT]):
         # Yield before taking a message, so that a cancellation cannot lose it.
         if monotonic() >= self._yielder.due_at:  # Checking here saves a coroutine per message.
             await self._yielder.yield_if_due()
-        message = self._take_message()
-        if message is not None:
+        if self._serializer is None and self._failure is None and (message := self._next_message()):
             return message
-        with self._poll_timer:
-            async with time_limit(timeout_seconds):
-                while (message := self._take_message()) is None:
-                    self._raise_failure()
-                    await self._changed.wait()
-                    self._yielder.postpone()
-        return message
+        return (await self._wait_for_batch(1, timeout_seconds))[0]
 
     async def receive_batch(
         self, max_messages: int = DEFAULT_BATCH_MESSAGES, timeout_seconds: float | None = None
@@ -168,49 +165,41 @@ class BaseConsumer(ABC, Generic[MessageT]):
             ScalableError: The consumer has failed, for example with `TopicDeleted`.
         """
         validate_max_messages(max_messages)
-        return self._fill_batch(await self.receive(timeout_seconds), max_messages)
+        self._record_progress()
+        await self._yielder.yield_if_due()
+        return await self._wait_for_batch(max_messages, timeout_seconds)
 
-    def _fill_batch(self, first: MessageT, max_messages: int) -> list[MessageT]:
-        if self._serializer is None:
-            return [first, *self._next_messages(max_messages - 1)]
-        messages = [first]
-        while len(messages) < max_messages and (message := self._next_decodable()) is not None:
-            messages.append(message)
-        return messages
-
-    def _next_decodable(self) -> MessageT | None:
-        """Take and decode one more message for a batch. Return None if the batch must end."""
-        upcoming: Any = self._peek_message()
+    async def _wait_for_batch(self, limit: int, timeout_seconds: float | None) -> list[MessageT]:
+        if not (messages := self._peek_usable(limit)):
+            with self._poll_timer:
+                async with time_limit(timeout_seconds):
+                    while not messages:
+                        self._raise_before_waiting()
+                        await self._changed.wait()
+                        self._yielder.postpone()
+                        messages = self._peek_usable(limit)
+        # Decode first, so that an interrupted serializer takes nothing.
         try:
-            decoded = upcoming and deserialize(upcoming, self._serializer)
+            batch = messages if self._serializer is None else deserialize_batch(messages, self._serializer)
         except DeserializationError:
-            return None  # It stays buffered, so no position covers it before the application gets the error.
-        taken: Any = next(iter(self._next_messages(1)), None)
-        if taken is None:
-            return None
-        if upcoming is not None and taken.value is upcoming.value:
-            return cast("MessageT", msgspec.structs.replace(taken, value=decoded.value))
-        try:
-            return cast("MessageT", deserialize(taken, self._serializer))
-        except DeserializationError as error:
-            self._undecodable = error
-            return None
+            self._take(messages[:1], limit)
+            raise
+        self._take(messages[: len(batch)], limit)
+        return batch
+
+    def _peek_usable(self, limit: int) -> list[MessageT]:
+        # After a failure, the buffered messages may belong to another consumer. A corrupt batch is the
+        # exception: it does not affect the messages before it.
+        usable = self._failure is None or isinstance(self._failure, BatchInvalid | StoredBatchLost)
+        return self._peek(limit) if usable else []
+
+    def _raise_before_waiting(self) -> None:
+        """Raise the reason, if there is one, why waiting for messages may be futile."""
+        self._raise_failure()
 
     def _raise_unless_closed(self) -> None:
         if not self._leaving:
             self._raise_failure()
-
-    def _take_message(self) -> MessageT | None:
-        if self._undecodable is not None:
-            error, self._undecodable = self._undecodable, None
-            raise error
-        # After a failure, the buffered messages may belong to another consumer. A corrupt batch is the
-        # exception: it does not affect the messages before it.
-        usable = self._failure is None or isinstance(self._failure, BatchInvalid | StoredBatchLost)
-        message = self._next_message() if usable else None
-        if message is None or self._serializer is None:
-            return message
-        return deserialize(message, self._serializer)
 
     async def _wait_for_failure(self) -> BaseException:
         """Wait until the consumer stops and return the cause."""

@@ -59,6 +59,8 @@ class PendingHold:
     transaction_id: str
     sources: dict[Source, HeldOffsets] = field(default_factory=dict)
     stored: Future[None] = field(default_factory=Future)
+    shared: bool = False
+    """See `Hold`."""
 
     def frames(self, max_deliveries: int | None) -> Iterator[Hold]:
         pages = (
@@ -72,7 +74,12 @@ class PendingHold:
             for ranges in group_ranges(held.offsets)
         )
         for cursors in group_by_ranges(pages, lambda page: len(page.ranges) + FRAME_RANGES):
-            yield Hold(transaction_id=self.transaction_id, cursors=cursors, max_deliveries=max_deliveries)
+            yield Hold(
+                transaction_id=self.transaction_id,
+                cursors=cursors,
+                max_deliveries=max_deliveries,
+                shared=self.shared,
+            )
 
 
 def report_conflict(work: TransactionWork, segment_id: int, cause: str) -> None:

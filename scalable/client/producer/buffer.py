@@ -143,10 +143,10 @@ class SendBuffer:
             or added_bytes - self._released_bytes > self._max_bytes
         ):
             return False
-        self._sequences.accept(entries)
-        self.added_messages += len(entries)
-        self._added_bytes = added_bytes
-        self._inbox.append((entries, rejection))
+        state = self._sequences.check(entries), self.added_messages + len(entries), added_bytes
+        inbox, item = self._inbox, (entries, rejection)
+        # One line without a call, so that an interrupt cannot use up ids or space for unsent messages.
+        self._sequences.state, self.added_messages, self._added_bytes = state; inbox += [item]  # noqa: E702 # fmt: skip
         return True
 
     def collect(self) -> None:

@@ -150,6 +150,12 @@ class AsyncProducer:
         return self._routes
 
     @property
+    def stopped(self) -> bool:
+        """Whether the producer has failed permanently or was closed. See `Producer.stopped`."""
+        self._detach_from_parent()
+        return self._closing or self._buffer.failure is not None
+
+    @property
     def pending_messages(self) -> int:
         """The number of messages that the server has not confirmed yet."""
         self._detach_from_parent()

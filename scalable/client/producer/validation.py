@@ -59,13 +59,14 @@ class SequenceValidator:
     """Checks that explicit sequence ids increase and are set on all messages or on none."""
 
     def __init__(self) -> None:
-        self._explicit: bool | None = None
-        self._last = NO_SEQUENCE
+        self.state: tuple[bool | None, int] = None, NO_SEQUENCE
+        """Whether the ids are explicit, and the last one."""
 
-    def accept(self, entries: Sequence[Entry]) -> None:
-        """Record the ids of all entries, or raise BatchInvalid and record none."""
-        explicit = entries[0].explicit_sequence if self._explicit is None else self._explicit
-        last = self._last
+    def check(self, entries: Sequence[Entry]) -> tuple[bool | None, int]:
+        """Return the `state` after all entries, or raise BatchInvalid."""
+        explicit, last = self.state
+        if explicit is None:
+            explicit = entries[0].explicit_sequence
         for entry in entries:
             if entry.explicit_sequence is not explicit:
                 raise BatchInvalid(problem="sequence must be set on all messages of a producer or on none")
@@ -74,12 +75,13 @@ class SequenceValidator:
                     problem=f"sequence must be greater than {last} and below 2**63, got {entry.sequence}"
                 )
             last = entry.sequence
-        self._explicit, self._last = explicit, last
+        return explicit, last
 
     def rewind(self, sequence: int) -> None:
         """Allow a rejected message to be sent again with its sequence id."""
-        if self._explicit:
-            self._last = min(self._last, sequence - 1)
+        explicit, last = self.state
+        if explicit:
+            self.state = explicit, min(last, sequence - 1)
 
 
 def require_no_inherited_sequence(name: str | None, entries: Sequence[Entry]) -> None:

@@ -4,13 +4,30 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from weakref import WeakKeyDictionary
 
 from scalable.client.fork import PerProcess
 
+_acting_for: ContextVar[object] = ContextVar("acting_for", default=None)
+
+
+@contextmanager
+def acting_for(caller: object) -> Iterator[None]:
+    """Attribute the block to the application's thread, although a blocking client's event loop runs it."""
+    token = _acting_for.set(caller)
+    try:
+        yield
+    finally:
+        _acting_for.reset(token)
+
 
 def current_caller() -> object:
     """Return the running task, or else the current thread."""
+    if (caller := _acting_for.get()) is not None:
+        return caller
     try:
         return asyncio.current_task() or threading.current_thread()
     except RuntimeError:

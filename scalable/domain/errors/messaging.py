@@ -153,6 +153,18 @@ class ConsumerStalled(ScalableError):
     consumer: str
 
 
+class DeadLetterFailed(ScalableError):
+    """Cannot store dead letters in {topic}. {problem}"""
+
+    code = "dead_letter_failed"
+    hint_template = (
+        "Make sure that the topic exists and has space, and grant the worker's role produce on it. "
+        "Until then, the messages stay in their queue."
+    )
+    topic: str
+    problem: str
+
+
 class PermitsExceeded(ScalableError):
     """The client exceeded its limit of {limit} permits."""
 

@@ -15,6 +15,8 @@ TOPIC_PROPERTY = "dead-letter-topic"
 """A topic created with this property set to "true" gets the dead-letter retention, whatever its name."""
 RETENTION_SECONDS = 14 * 86_400
 """Dead letters usually have no subscription, and must last until a person has looked at them."""
+MAX_TOPICS = 100
+"""How many dead-letter topics the workers of one topic can create without the admin permission."""
 RESERVE_BYTES = 64 * 1024 * 1024
 """How far dead letters may exceed a namespace's total storage limit.
 

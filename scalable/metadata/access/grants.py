@@ -88,6 +88,10 @@ def count_grants() -> int:
     return Grant.objects.count()
 
 
+def count_role_grants(role: str, *, tenant: str, namespace: str) -> int:
+    return Grant.objects.filter(role=role, tenant=tenant, namespace=namespace).count()
+
+
 def count_grants_at(scope: Scope) -> int:
     return _filter_scope(scope).count()
 

@@ -6,7 +6,15 @@ from typing import Any
 import jwt
 from django.conf import settings
 
-from scalable.domain.access import GRANTABLE, Permission, Scope, Subject, allowed, validate_role
+from scalable.domain.access import (
+    GRANTABLE,
+    Permission,
+    Scope,
+    Subject,
+    allowed,
+    allowed_as_worker,
+    validate_role,
+)
 from scalable.domain.errors import Forbidden, InvalidName, Unauthenticated
 from scalable.domain.names import validate_part
 from scalable.metadata.access.grants import AccessRules
@@ -83,7 +91,11 @@ def has_permission(
 ) -> bool:
     """Return whether the subject has a permission. Pass the rules as `known` to avoid a query."""
     if needs_rules(subject, permission):
-        return allowed(subject, permission, scope, (known or rules.current()).grants.get(subject.role, {}))
+        by_role = (known or rules.current()).grants
+        grants = by_role.get(subject.role, {})
+        return allowed(subject, permission, scope, grants) or allowed_as_worker(
+            permission, scope, grants, by_role
+        )
     return allowed(subject, permission, scope, {})
 
 

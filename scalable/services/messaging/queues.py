@@ -114,11 +114,12 @@ def release(
     ranges: Ranges | None,
     delay_seconds: float = 0.0,
     count_delivery: bool = True,
+    suspect: bool = False,
 ) -> None:
     """Release a session's claims for redelivery after the delay. `ranges=None` releases all of them.
 
-    Pass `count_delivery=False` if the application never saw the messages. A missing segment or
-    subscription is ignored.
+    Pass `count_delivery=False` if the application never saw the messages, and `suspect=True` if another
+    message may have caused their failure. A missing segment or subscription is ignored.
     """
     try:
         returned = get_storage().return_claims(
@@ -128,6 +129,7 @@ def release(
             ranges=ranges,
             delay_seconds=delay_seconds,
             count_delivery=count_delivery,
+            suspect=suspect,
         )
     except (SegmentStoreMissing, SubscriptionNotFound):
         return

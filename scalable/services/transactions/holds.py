@@ -38,6 +38,7 @@ def add_holds(*, subject: Subject, subscription: SubscriptionRecord, request: Ho
         subscription_id=subscription.subscription_id,
         is_queue=subscription.type is SubscriptionType.QUEUE,
         max_deliveries=request.max_deliveries,
+        shared=request.shared,
     )
 
 

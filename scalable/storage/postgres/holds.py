@@ -13,7 +13,8 @@ from scalable.storage.validation import MAX_BATCHES_AHEAD
 _ADD = """
 SELECT cause, rejected_segment_id FROM transaction_add_holds(
     %(id)s, %(owner)s::text, %(incarnation)s::bigint, %(subscription_id)s::bigint, %(is_queue)s,
-    %(requests)s::jsonb, %(max_deliveries)s::bigint, %(max_ranges)s::integer, %(max_ahead)s::integer)
+    %(requests)s::jsonb, %(max_deliveries)s::bigint, %(shared)s,
+    %(max_ranges)s::integer, %(max_ahead)s::integer)
 """
 _INHERITED = """
 SELECT l.segment_id, c.subscription
@@ -33,6 +34,7 @@ class PostgresHoldStore(PostgresBase, HoldStore):
         subscription_id: int,
         is_queue: bool,
         max_deliveries: int | None,
+        shared: bool,
     ) -> None:
         rows = [each._asdict() | {"ranges": multirange(each.ranges)} for each in requests]
         parameters = {
@@ -43,6 +45,7 @@ class PostgresHoldStore(PostgresBase, HoldStore):
             "is_queue": is_queue,
             "requests": msgspec.json.encode(rows).decode(),
             "max_deliveries": max_deliveries,
+            "shared": shared,
             "max_ranges": MAX_HELD_RANGES,
             "max_ahead": MAX_BATCHES_AHEAD,
         }

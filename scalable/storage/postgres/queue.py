@@ -99,6 +99,7 @@ class PostgresQueueDispatch(PostgresBase, QueueDispatch):
         ranges: Ranges | None,
         delay_seconds: float = 0,
         count_delivery: bool = True,
+        suspect: bool = False,
     ) -> int:
         delivery_decrement = 0 if count_delivery else 1
         return self._update_claims(
@@ -108,7 +109,7 @@ class PostgresQueueDispatch(PostgresBase, QueueDispatch):
             ranges,
             delay_seconds,
             keep_claims=False,
-            reported=ranges is not None or not count_delivery,
+            reported=(ranges is not None and not suspect) or not count_delivery,
             delivery_decrement=delivery_decrement,
         )
 

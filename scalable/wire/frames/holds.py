@@ -44,6 +44,8 @@ class Hold(Frame, frozen=True, tag="hold", omit_defaults=True):
     transaction_id: str
     cursors: Annotated[list[HeldMessages], msgspec.Meta(max_length=MAX_RANGES)] = []
     max_deliveries: Number | None = None
+    shared: bool = False
+    """True if another message can cause the abort. A last attempt then counts as unreported."""
 
 
 class Redeliver(Frame, frozen=True, tag="redeliver"):

@@ -71,6 +71,8 @@ class NegativeAck(Frame, frozen=True, tag="negative_ack"):
     delay_ms: Annotated[int, msgspec.Meta(ge=0, le=MAX_DELAY_MS)] = 0
     count_delivery: bool = True
     """False if the application never saw the messages, so the delivery should not be counted."""
+    suspect: bool = False
+    """True if another message may have caused the failure. The delivery then counts as unreported."""
 
 
 class Renew(Frame, frozen=True, tag="renew"):

@@ -140,6 +140,7 @@ CALLS: dict[str, Call] = {
     "browseMessages": lambda admin: admin.browse_messages(
         TOPIC, segment_id=0, key="k", since_ms=1, until_ms=2, cursor="c"
     ),
+    "createDeadLetterTopic": lambda admin: admin.create_dead_letter_topic(TOPIC, SUBSCRIPTION),
     "redrive": lambda admin: admin.redrive(TOPIC, SUBSCRIPTION),
     "peek": lambda admin: admin.peek(TOPIC, SUBSCRIPTION),
     "listTenants": lambda admin: admin.list_tenants(),

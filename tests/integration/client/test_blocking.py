@@ -6,18 +6,21 @@ import subprocess
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from queue import SimpleQueue
 
 import pytest
 
 from scalable.client import (
     Admin,
+    BatchLimits,
     CheckpointConsumer,
     ConnectionLost,
     KeySharedConsumer,
     Producer,
     StreamConsumer,
 )
-from scalable.domain.errors import CheckpointSuperseded, MessageTooLarge, TopicNotFound
+from scalable.domain.errors import CheckpointSuperseded, MessageTooLarge, TopicDeleted, TopicNotFound
+from tests.integration.client.test_deletion import wait_until
 from tests.support.client.topic_reader import stored_records
 from tests.support.processes import LiveNode
 
@@ -130,3 +133,30 @@ def test_script_exits_without_close(live_node: LiveNode, topic: str) -> None:
     command = [sys.executable, "-c", UNCLOSED_CLIENTS, live_node.url, topic, live_node.admin_token]
     result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert (result.returncode, result.stdout, result.stderr) == (0, "hello\n", "")
+
+
+def test_close_in_a_callback_is_refused(live_node: LiveNode, topic: str) -> None:
+    errors: SimpleQueue[Exception] = SimpleQueue()
+
+    def close(_: object) -> None:
+        try:
+            producer.close()
+        except RuntimeError as error:
+            errors.put(error)
+
+    limits = BatchLimits(linger_seconds=60)
+    with Producer(live_node.url, topic, live_node.admin_token, limits=limits) as producer:
+        producer.submit("key", b"first").add_done_callback(close)
+        producer.flush()
+        assert "own callbacks" in str(errors.get(timeout=60))
+        assert not producer.stopped
+        producer.send_batch([("key", b"second")])
+    assert producer.stopped
+
+
+def test_failed_producer_says_that_it_has_stopped(live_node: LiveNode, admin: Admin, topic: str) -> None:
+    producer = Producer(live_node.url, topic, live_node.admin_token)
+    admin.delete_topic(topic, force=True)
+    wait_until(lambda: producer.stopped)
+    with pytest.raises(TopicDeleted):
+        producer.close()

@@ -1,4 +1,4 @@
-"""Redrive a queue subscription's dead letters."""
+"""Create a queue subscription's dead-letter topic, and redrive its dead letters."""
 
 from msgspec import UNSET, to_builtins
 from rest_framework.request import Request
@@ -11,9 +11,12 @@ from scalable.api.rest.views.base import EndpointView, parse_topic
 from scalable.domain.access import Permission, Scope
 from scalable.domain.attached.names import require_local
 from scalable.domain.errors import (
+    AccessQuotaExceeded,
     BatchInvalid,
+    DeadLetterFailed,
     DiskFull,
     MessageTooLarge,
+    NamespaceDeleting,
     PulsarUnavailable,
     QuotaExceeded,
     SegmentStoreMissing,
@@ -22,6 +25,7 @@ from scalable.domain.errors import (
     SubscriptionNotFound,
     SubscriptionTypeMismatch,
     TopicDeleted,
+    TopicMigrating,
     TopicNotFound,
 )
 from scalable.domain.names import TopicName, validate_part
@@ -29,6 +33,37 @@ from scalable.domain.subscriptions.dead_letters import default_topic
 from scalable.node import metrics
 from scalable.services.access import authorization
 from scalable.services.messaging.redrive import redrive
+from scalable.services.topics.dead_letters import create_default_topic
+
+
+class DeadLetterTopicView(EndpointView):
+    tag = "Subscriptions"
+    endpoints = {
+        "PUT": Endpoint(
+            operation_id="createDeadLetterTopic",
+            summary="Create the default dead-letter topic unless it exists (also needs consume)",
+            permission=Permission.PRODUCE,
+            responses={204: None},
+            errors=(
+                TopicNotFound,
+                TopicDeleted,
+                TopicMigrating,
+                NamespaceDeleting,
+                SubscriptionNotFound,
+                SubscriptionTypeMismatch,
+                AccessQuotaExceeded,
+                DeadLetterFailed,
+            ),
+        ),
+    }
+
+    def put(self, request: Request, **path: str) -> Response:
+        subject = authorization.require(
+            subject=get_subject(request), permission=Permission.CONSUME, scope=Scope.from_path(path)
+        )
+        subscription = validate_part(path["subscription"], "subscription")
+        create_default_topic(name=parse_topic(path), subscription=subscription, subject=subject)
+        return Response(status=204)
 
 
 class RedriveView(EndpointView):

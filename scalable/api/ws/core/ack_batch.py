@@ -14,8 +14,8 @@ class AckBatch:
 
     acknowledged: dict[int, list[Range]] = field(default_factory=dict)
     """Keyed by cursor incarnation."""
-    returned: dict[tuple[int, bool], list[Range]] = field(default_factory=dict)
-    """Keyed by (redelivery delay in milliseconds, whether the delivery counts)."""
+    returned: dict[tuple[int, bool, bool], list[Range]] = field(default_factory=dict)
+    """Keyed by the `delay_ms`, `count_delivery` and `suspect` of the frames."""
     renewals: dict[bool, list[Renew]] = field(default_factory=dict)
     """Keyed by whether they report an attempt."""
 
@@ -23,7 +23,9 @@ class AckBatch:
         self.acknowledged.setdefault(frame.incarnation, []).extend(frame.ranges)
 
     def return_claims(self, frame: NegativeAck) -> None:
-        self.returned.setdefault((frame.delay_ms, frame.count_delivery), []).extend(frame.ranges)
+        self.returned.setdefault((frame.delay_ms, frame.count_delivery, frame.suspect), []).extend(
+            frame.ranges
+        )
 
     def renew(self, frame: Renew) -> None:
         self.renewals.setdefault(frame.attempt, []).append(frame)

@@ -271,8 +271,8 @@ class QueueSocket(TopicSocket):
             for renewals in acks.renewals.values():
                 self._confirm_renewals(renewals, complete=False)
             return
-        for (delay_ms, counted), ranges in acks.returned.items():
-            await self._report_errors(segment_id, self._return_claims(attachment, ranges, delay_ms, counted))
+        for options, ranges in acks.returned.items():
+            await self._report_errors(segment_id, self._return_claims(attachment, ranges, *options))
         for attempt, renewals in acks.renewals.items():
             await self._report_errors(segment_id, self._renew(attachment, renewals, attempt=attempt))
 
@@ -305,7 +305,7 @@ class QueueSocket(TopicSocket):
             self.push(QueueAcked(acks=group))
 
     async def _return_claims(
-        self, attachment: Attachment, ranges: list[Range], delay_ms: int, count_delivery: bool
+        self, attachment: Attachment, ranges: list[Range], delay_ms: int, count_delivery: bool, suspect: bool
     ) -> None:
         await node.call(
             queues.release,
@@ -315,6 +315,7 @@ class QueueSocket(TopicSocket):
             ranges=merge_ranges(ranges),
             delay_seconds=delay_ms / 1_000,
             count_delivery=count_delivery,
+            suspect=suspect,
         )
 
     async def _renew(self, attachment: Attachment, renewals: list[Renew], *, attempt: bool) -> None:

@@ -104,10 +104,13 @@ class QueueReader:
                 for attachment in attachments:
                     attachment.may_hold = True
                 raise
+            errors: list[ScalableError] = []
             if incomplete:
-                claims = await self._download(incomplete)
+                claims, errors = await self._download(incomplete)
             if claims:
                 self._deliver(claims, claimed_at)
+            for error in errors:  # They come last, so that the consumer first gets the readable messages.
+                self.socket.send_error(error)
         for attachment in attachments:
             result = results.get(attachment.segment_id)
             if result is not None and result.drained and self._is_attached(attachment):
@@ -166,7 +169,7 @@ class QueueReader:
             ]
         return [_cut(*each) for each in batches if each.batch.ranges]
 
-    async def _download(self, batches: Sequence[_Batch]) -> list[_Claim]:
+    async def _download(self, batches: Sequence[_Batch]) -> tuple[list[_Claim], list[ScalableError]]:
         """Read payloads from Pulsar. Return the claims of unreadable batches without counting a delivery."""
         wait_seconds = min(each.attachment.lease_seconds for each in batches) * DOWNLOAD_LEASE_FRACTION
         entries = await payloads.download_async(
@@ -174,6 +177,7 @@ class QueueReader:
             timeout_seconds=min(wait_seconds, settings.SCALABLE_PULSAR_TIMEOUT_SECONDS),
         )
         loaded: list[_Batch] = []
+        errors: list[ScalableError] = []
         failed: dict[type[ScalableError], list[_Claim]] = {}
         for attachment, incarnation, batch in batches:
             attachment.may_hold = True
@@ -181,7 +185,7 @@ class QueueReader:
                 payload = payloads.get_payload(attachment.segment_id, batch, entries)
             except ScalableError as error:
                 if type(error) not in failed:
-                    self.socket.send_error(error)
+                    errors.append(error)
                 failed.setdefault(type(error), []).append(_cut(attachment, incarnation, batch))
             else:
                 loaded.append(_Batch(attachment, incarnation, replace(batch, payload=payload)))
@@ -191,8 +195,8 @@ class QueueReader:
             self._pause_for(self._return_unsent(unavailable), self._returning)
             self._pause_for(asyncio.sleep(UNAVAILABLE_RETRY_SECONDS), self._sending)
         if self.socket.subscription.replicated:
-            return await node.call(self._cut_all, loaded)
-        return self._cut_all(loaded)
+            return await node.call(self._cut_all, loaded), errors
+        return self._cut_all(loaded), errors
 
     def _deliver(self, claims: Sequence[_Claim], claimed_at: float) -> None:
         socket, sent, unsent = self.socket, [], []

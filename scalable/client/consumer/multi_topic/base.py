@@ -6,9 +6,11 @@ import asyncio
 import secrets
 import uuid
 from abc import abstractmethod
-from collections.abc import Callable, Mapping
+from collections import OrderedDict
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
-from itertools import count
+from itertools import count, groupby
+from operator import attrgetter
 from types import MappingProxyType
 from typing import Generic, TypeVar
 
@@ -214,7 +216,8 @@ class BaseMultiTopicConsumer(BaseConsumer[MessageT], Generic[MessageT, ConsumerT
         self._numbers = count(self._first_number)
         self._consumer_numbers: dict[ConsumerT, int] = {}
         self._consumers: dict[int, ConsumerT] = {}
-        self._ready: dict[ConsumerT, None] = {}
+        self._ready: OrderedDict[ConsumerT, None] = OrderedDict()
+        """The consumers that may have prefetched messages, next first."""
         self._task: asyncio.Task[None] | None = None
 
     # Subclass hooks
@@ -224,8 +227,8 @@ class BaseMultiTopicConsumer(BaseConsumer[MessageT], Generic[MessageT, ConsumerT
         """Create the consumer for a topic. `added_later` is true if the topic appeared after startup."""
 
     @abstractmethod
-    def _pop_message(self, consumer: ConsumerT, number: int) -> MessageT | None:
-        """Take a prefetched message from `consumer` and tag it with the consumer's number."""
+    def _peek_topic(self, consumer: ConsumerT, number: int, limit: int, *, index: int) -> list[MessageT]:
+        """Peek at one topic's messages and tag them with `number`. They follow `index` other messages."""
 
     async def flush(self, timeout_seconds: float = DEFAULT_TIMEOUT_SECONDS) -> None:
         """Wait until all acknowledgements are stored durably.
@@ -393,16 +396,29 @@ class BaseMultiTopicConsumer(BaseConsumer[MessageT], Generic[MessageT, ConsumerT
 
     # Messages
 
-    def _next_message(self) -> MessageT | None:
-        """Return the next prefetched message, rotating through the topics."""
-        while self._ready and not self._leaving:
-            consumer = next(iter(self._ready))
-            del self._ready[consumer]
-            message = self._pop_message(consumer, self._consumer_numbers[consumer])
-            if message is not None:
-                self._ready[consumer] = None
-                return message
-        return None
+    def _peek(self, limit: int) -> list[MessageT]:
+        """Let each topic in turn give as many messages as it has."""
+        messages: list[MessageT] = []
+        givers: dict[ConsumerT, None] = {}
+        while self._ready and len(messages) < limit and not self._leaving:
+            consumer, _ = self._ready.popitem(last=False)
+            number, index = self._consumer_numbers[consumer], len(messages)
+            if consumer not in givers and (
+                found := self._peek_topic(consumer, number, limit - index, index=index)
+            ):
+                messages += found
+                givers[consumer] = None
+        for consumer in reversed(givers):
+            self._ready[consumer] = None
+            self._ready.move_to_end(consumer, last=False)
+        return messages
+
+    def _end_turns(self, messages: list[MessageT]) -> Iterator[tuple[ConsumerT, list[MessageT]]]:
+        """Yield the taken messages by topic, and move those topics to the end of the line."""
+        for number, group in groupby(messages, attrgetter("consumer")):
+            consumer = self._consumers[number]
+            self._ready.move_to_end(consumer)
+            yield consumer, list(group)
 
 
 async def _flush(consumer: AsyncStreamConsumer | AsyncQueueConsumer, timeout_seconds: float) -> None:

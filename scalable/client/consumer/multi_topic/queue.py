@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
+from msgspec.structs import astuple
+
 from scalable.client.admin.subscriptions import Edge
 from scalable.client.connection import Urls
 from scalable.client.consumer.base import DEFAULT_RECEIVE_BUFFER_BYTES
@@ -14,7 +16,7 @@ from scalable.client.consumer.queue.consumer import (
     AsyncQueueConsumer,
     NegativeAckBackoff,
 )
-from scalable.client.consumer.queue.isolation import SuspectIsolation
+from scalable.client.consumer.queue.isolation import SuspectIsolation, mark_batches
 from scalable.client.consumer.queue.segment import QueueMessage
 from scalable.client.credentials import Token
 from scalable.client.serializers import Serializer
@@ -74,7 +76,9 @@ class AsyncMultiTopicQueueConsumer(BaseMultiTopicConsumer[MultiTopicQueueMessage
         self._max_poll_interval_seconds = max_poll_interval_seconds
         self._isolation = SuspectIsolation()
         self._held_back: dict[int, None] = {}
-        """The numbers of the consumers whose messages wait for a suspect, possibly of another topic."""
+        """The numbers of the consumers whose messages wait for an isolated one, possibly of another topic."""
+        self._failing: dict[int, None] = {}
+        """The numbers of the consumers that could not store a dead letter."""
         self._ack_timeout_seconds, self._max_deliveries = ack_timeout_seconds, max_deliveries
         self._negative_ack_backoff = negative_ack_backoff
         self._dead_letter_topic = (
@@ -137,34 +141,37 @@ class AsyncMultiTopicQueueConsumer(BaseMultiTopicConsumer[MultiTopicQueueMessage
         is_dead_letter_topic = topic.name.endswith(f"-{self.subscription}{DEAD_LETTER_SUFFIX}")
         return not is_dead_letter_topic and topic != self._dead_letter_topic
 
-    def _next_message(self) -> MultiTopicQueueMessage | None:
-        for number in self._held_back:
-            self._ready[self._consumers[number]] = None
-        self._held_back.clear()
-        return super()._next_message()
-
-    def _next_messages(self, limit: int) -> list[MultiTopicQueueMessage]:
-        return self._isolation.fill_batch(self._next_message, limit)
+    def _owns(self, message: MultiTopicQueueMessage) -> bool:
+        return message.consumer in self._consumers
 
     def _discard_state(self, number: int) -> None:
         self._held_back.pop(number, None)
+        self._failing.pop(number, None)
 
-    def _pop_message(self, consumer: AsyncQueueConsumer, number: int) -> MultiTopicQueueMessage | None:
-        message = consumer._next_message()
-        if message is None:
-            if any(consumer._receive_queue.prefetched()):
-                self._held_back[number] = None
-            return None
-        return MultiTopicQueueMessage(
-            topic=message.topic,
-            key=message.key,
-            value=message.value,
-            message_id=message.message_id,
-            published_at_ms=message.published_at_ms,
-            event_time_ms=message.event_time_ms,
-            properties=message.properties,
-            deliveries=message.deliveries,
-            incarnation=message.incarnation,
-            subscription_id=message.subscription_id,
-            consumer=number,
-        )
+    def _raise_before_waiting(self) -> None:
+        self._raise_failure()
+        while self._failing:
+            self._consumers[self._failing.popitem()[0]]._raise_dead_letter_error()
+
+    def _peek(self, limit: int) -> list[MultiTopicQueueMessage]:
+        for number in self._held_back:
+            self._ready[self._consumers[number]] = None
+        self._held_back.clear()
+        self._isolation.start_batch()
+        return super()._peek(limit)
+
+    def _peek_topic(
+        self, consumer: AsyncQueueConsumer, number: int, limit: int, *, index: int
+    ) -> list[MultiTopicQueueMessage]:
+        messages = consumer._extend_batch(limit)
+        if not messages and any(consumer._receive_queue.prefetched()):
+            self._held_back[number] = None
+        elif not messages and consumer._lost_batch is not None and consumer._failure is None:
+            consumer._fail(consumer._lost_batch)  # It appears in `topic_errors`, and the other topics go on.
+        if consumer._dead_letter_error is not None:
+            self._failing[number] = None
+        return [MultiTopicQueueMessage(*astuple(message), consumer=number) for message in messages]
+
+    def _take(self, messages: list[MultiTopicQueueMessage], batch_size: int) -> None:
+        turns = self._end_turns(messages)
+        mark_batches([each for consumer, taken in turns for each in consumer._take_claims(taken)], batch_size)

@@ -48,7 +48,7 @@ class DeliveryTracker:
         self._max_entries = max_entries
         self._numbers: dict[Ownership, list[int]] = {}
         self._positions: dict[Ownership, list[int]] = {}
-        self._next_number = 0
+        self.next_number = 0
         self._entries = 0
 
     def __len__(self) -> int:
@@ -56,8 +56,8 @@ class DeliveryTracker:
 
     def record(self, ownership: Ownership, position: int) -> int:
         """Record the position after a message and return the message's number in delivery order."""
-        number = self._next_number
-        self._next_number += 1
+        number = self.next_number
+        self.next_number += 1
         self._numbers.setdefault(ownership, []).append(number)
         self._positions.setdefault(ownership, []).append(position)
         self._entries += 1
@@ -278,33 +278,28 @@ class AsyncMultiTopicStreamConsumer(BaseMultiTopicConsumer[MultiTopicMessage, As
     def _discard_state(self, number: int) -> None:
         self._tracker.discard(number)
 
-    def _take_message(self) -> MultiTopicMessage | None:
+    def _owns(self, message: MultiTopicMessage) -> bool:
+        consumer = self._consumers.get(message.consumer)
+        return consumer is not None and consumer._owns(message)
+
+    def _peek(self, limit: int) -> list[MultiTopicMessage]:
         if self._last_abort != aborts.last:  # Topics without buffered messages must notice it too.
             self._last_abort = aborts.last
             for holds in self._holds:
                 holds.before_receive()
-        return super()._take_message()
+        return super()._peek(limit)
 
-    def _peek_message(self) -> Message | None:
-        return next(filter(None, (consumer._peek_message() for consumer in self._ready)), None)
+    def _peek_topic(
+        self, consumer: AsyncStreamConsumer, number: int, limit: int, *, index: int
+    ) -> list[MultiTopicMessage]:
+        return [
+            MultiTopicMessage(*msgspec.structs.astuple(message), consumer=number, number=order)
+            for order, message in enumerate(consumer._peek(limit), self._tracker.next_number + index)
+        ]
 
-    def _pop_message(self, consumer: AsyncStreamConsumer, number: int) -> MultiTopicMessage | None:
-        message = consumer._next_message()
-        if message is None:
-            return None
-        message_id = message.message_id
-        return MultiTopicMessage(
-            topic=message.topic,
-            key=message.key,
-            value=message.value,
-            message_id=message_id,
-            published_at_ms=message.published_at_ms,
-            event_time_ms=message.event_time_ms,
-            properties=message.properties,
-            generation=message.generation,
-            bucket=message.bucket,
-            consumer=number,
-            number=self._tracker.record(
-                Ownership(number, message_id.segment_id, message.generation), message_id.offset + 1
-            ),
-        )
+    def _take(self, messages: list[MultiTopicMessage], batch_size: int) -> None:
+        for consumer, taken in self._end_turns(messages):
+            consumer._receive_queue.next_messages(len(taken))
+        for message in messages:
+            ownership = Ownership(message.consumer, message.message_id.segment_id, message.generation)
+            self._tracker.record(ownership, message.message_id.offset + 1)

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import uuid
-from collections.abc import Iterable
-from functools import partial
+from collections.abc import Iterable, Sequence
 from time import monotonic
 from typing import NamedTuple
 
@@ -25,14 +24,21 @@ from scalable.client.consumer.poll_timer import PollTimer
 from scalable.client.consumer.queue.dead_letter import DeadLetterPublisher
 from scalable.client.consumer.queue.fetcher import TICK_FRACTION, QueueFetcher
 from scalable.client.consumer.queue.holds import QueueHolds
+from scalable.client.consumer.queue.isolation import mark_batches
 from scalable.client.consumer.queue.receive_queue import QueueReceiveQueue
-from scalable.client.consumer.queue.segment import QueueMessage
+from scalable.client.consumer.queue.segment import Claimed, QueueMessage, QueueSegment
 from scalable.client.credentials import Token
 from scalable.client.fork import current_process, require_process
 from scalable.client.serializers import Serializer
 from scalable.client.transactions.work import BaseTransaction, work_of
 from scalable.client.watch.topology import AsyncTopologyWatch, Topology
-from scalable.domain.errors import SubscriptionNotFound, TopicDeleted, TopicNotFound
+from scalable.domain.errors import (
+    DeadLetterFailed,
+    StoredBatchLost,
+    SubscriptionNotFound,
+    TopicDeleted,
+    TopicNotFound,
+)
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.checkpoint import Checkpoint
 from scalable.domain.subscriptions.dead_letters import default_topic
@@ -107,7 +113,9 @@ class AsyncQueueConsumer(BaseConsumer[QueueMessage]):
         self._replicated = replicated
         self._max_deliveries = max_deliveries
         self._negative_ack_backoff = _validate_backoff(negative_ack_backoff)
-        self._receive_queue = QueueReceiveQueue(self._membership, max_deliveries=max_deliveries)
+        self._receive_queue = QueueReceiveQueue(
+            self._membership, max_deliveries=max_deliveries, on_buffer_change=self._on_buffer_change
+        )
         self._hold_sender = HoldSender(
             self._address,
             self._membership,
@@ -116,8 +124,12 @@ class AsyncQueueConsumer(BaseConsumer[QueueMessage]):
             on_rejected=self._on_hold_rejected,
             max_deliveries=max_deliveries,
         )
-        self._holds = QueueHolds(self._receive_queue, self._hold_sender)
+        self._holds = QueueHolds(
+            self._receive_queue, self._hold_sender, limits_attempts=max_deliveries is not None
+        )
         self._dead_letters = self._make_dead_letters(url, token, dead_letter_topic)
+        self._dead_letter_error: DeadLetterFailed | None = None
+        self._lost_batch: StoredBatchLost | None = None
         self._dead_letter_tasks: dict[tuple[int, int], asyncio.Task[None]] = {}
         self._watch = AsyncTopologyWatch(
             self._address, self.topic, client=self.name, on_change=self._follow_topology
@@ -140,7 +152,14 @@ class AsyncQueueConsumer(BaseConsumer[QueueMessage]):
         name = TopicName.resolve(topic)
         if name == self.topic:
             raise ValueError("dead_letter_topic must differ from the topic being consumed.")
-        return DeadLetterPublisher(url, token, name, source=self.topic, subscription=self.subscription)
+        return DeadLetterPublisher(
+            url,
+            token,
+            name,
+            source=self.topic,
+            subscription=self.subscription,
+            on_result=self._on_dead_letter_result,
+        )
 
     # Lifecycle
 
@@ -209,6 +228,7 @@ class AsyncQueueConsumer(BaseConsumer[QueueMessage]):
             ack_timeout_seconds=self._ack_timeout_seconds,
             socket=socket,
             on_change=self._on_frame,
+            on_lost_batch=self._on_lost_batch,
         )
 
     async def _wait_until_connected(self) -> None:
@@ -259,22 +279,48 @@ class AsyncQueueConsumer(BaseConsumer[QueueMessage]):
     # Messages
 
     def _next_message(self) -> QueueMessage | None:
-        message = None if self._leaving else self._receive_queue.next_message(monotonic())
-        if message is not None:
-            segment = self._receive_queue.segments[message.message_id.segment_id]
-            self._fetchers[segment.socket].on_taken(segment)
-        elif self._receive_queue.isolation.is_active:
-            self._wake_fetchers()
-        return message
+        return None if self._leaving else self._receive_queue.take_ordinary(monotonic())
 
-    def _next_messages(self, limit: int) -> list[QueueMessage]:
-        if self._leaving:
-            return []
-        queue = self._receive_queue
-        messages = queue.isolation.fill_batch(partial(queue.next_message, monotonic()), limit)
-        if messages or queue.isolation.is_active:
-            self._wake_fetchers()
-        return messages
+    def _peek(self, limit: int) -> list[QueueMessage]:
+        self._receive_queue.isolation.start_batch()
+        return self._extend_batch(limit)
+
+    def _extend_batch(self, limit: int) -> list[QueueMessage]:
+        return [] if self._leaving else self._receive_queue.peek(monotonic(), limit)
+
+    def _take(self, messages: list[QueueMessage], batch_size: int) -> None:
+        mark_batches(self._take_claims(messages), batch_size)
+
+    def _take_claims(self, messages: Sequence[QueueMessage]) -> list[Claimed]:
+        return self._receive_queue.take(messages, monotonic())
+
+    def _raise_before_waiting(self) -> None:
+        """Raise each problem once, after the readable messages. It is reported again while it lasts."""
+        self._raise_failure()
+        self._raise_dead_letter_error()
+        if self._lost_batch is not None and not any(self._receive_queue.prefetched()):
+            error, self._lost_batch = self._lost_batch, None
+            raise error
+
+    def _raise_dead_letter_error(self) -> None:
+        error, self._dead_letter_error = self._dead_letter_error, None
+        if error is not None and not self._leaving:
+            raise error
+
+    def _on_dead_letter_result(self, error: DeadLetterFailed | None) -> None:
+        self._dead_letter_error = error
+        if error is not None:
+            self._notify()
+
+    def _on_lost_batch(self, error: StoredBatchLost) -> None:
+        logger.warning("Consumer %s of %s: %s", self.name, self.topic, error)
+        self._lost_batch = error
+
+    def _on_buffer_change(self, segment: QueueSegment) -> None:
+        self._fetchers[segment.socket].on_buffer_change(segment)
+
+    def _owns(self, message: QueueMessage) -> bool:
+        return self._receive_queue.find_segment(message) is not None
 
     def acknowledge(self, message: QueueMessage, *, transaction: BaseTransaction | None = None) -> None:
         """Acknowledge a single message. See `QueueConsumer.acknowledge`."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 
 from scalable.client._utils import time_limit
@@ -12,7 +12,15 @@ from scalable.client.connection import Backoff, Urls, logger, requested_delay_se
 from scalable.client.consumer.queue.segment import QueueMessage
 from scalable.client.credentials import Token
 from scalable.client.producer.producer import AsyncProducer
-from scalable.domain.errors import BatchInvalid, BatchTooLarge, MessageTooLarge, TopicExists, TopicNotFound
+from scalable.domain.errors import (
+    BatchInvalid,
+    BatchTooLarge,
+    DeadLetterFailed,
+    Forbidden,
+    MessageTooLarge,
+    TopicExists,
+    TopicNotFound,
+)
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.dead_letters import (
     DELIVERIES,
@@ -20,6 +28,7 @@ from scalable.domain.subscriptions.dead_letters import (
     ORIGINAL_SUBSCRIPTION,
     ORIGINAL_TOPIC,
     TOPIC_PROPERTY,
+    is_default_topic,
 )
 
 MAX_RETRY_SECONDS = 30.0
@@ -30,15 +39,25 @@ class DeadLetterPublisher:
     """Publishes to a dead-letter topic, creating it on first use unless it was deleted.
 
     A message keeps its key, value, event time and properties. Properties that describe its origin are
-    added unless they would make it too large.
+    added unless they would make it too large. `on_result` gets the error of each failed attempt, and None
+    after a success.
     """
 
     def __init__(
-        self, url: Urls | None, token: Token | None, topic: TopicName, *, source: TopicName, subscription: str
+        self,
+        url: Urls | None,
+        token: Token | None,
+        topic: TopicName,
+        *,
+        source: TopicName,
+        subscription: str,
+        on_result: Callable[[DeadLetterFailed | None], None] = lambda _: None,
     ) -> None:
+        self._on_result = on_result
         self.topic = topic
         self._url, self._token = url, token
         self._source, self._subscription = source, subscription
+        self._is_default = is_default_topic(topic, source, subscription)
         self._producer: AsyncProducer | None = None
         self._connecting = asyncio.Lock()
         self._attempts = 0
@@ -59,12 +78,21 @@ class DeadLetterPublisher:
                     error,
                     wait_seconds,
                 )
+                self._on_result(self._describe(error))
                 with suppress(TimeoutError):
                     async with time_limit(wait_seconds):
                         await self._stopping.wait()
             else:
+                self._on_result(None)
                 return True
         return False
+
+    def _describe(self, error: Exception) -> DeadLetterFailed:
+        if isinstance(error, DeadLetterFailed):
+            return error
+        failure = DeadLetterFailed(topic=str(self.topic), problem=str(error) or "The request timed out.")
+        failure.__cause__ = error
+        return failure
 
     def stop_retrying(self) -> None:
         self._stopping.set()
@@ -107,7 +135,7 @@ class DeadLetterPublisher:
             ORIGINAL_TOPIC: str(self._source),
             ORIGINAL_SUBSCRIPTION: self._subscription,
             ORIGINAL_MESSAGE_ID: f"{message_id.segment_id}:{message_id.offset}",
-            DELIVERIES: str(message.deliveries),
+            DELIVERIES: str(message.deliveries - 1),  # The application does not get this delivery.
         }
 
     async def _get_producer(self) -> AsyncProducer:
@@ -133,15 +161,18 @@ class DeadLetterPublisher:
         producer = AsyncProducer(self._url, self.topic, self._token)
         try:
             await producer.start()
-        except TopicNotFound:
+        except (TopicNotFound, Forbidden) as error:
+            # A grant on the source topic covers its default dead-letter topic only once that exists.
+            if isinstance(error, Forbidden) and not self._is_default:
+                raise
             await asyncio.to_thread(self._create_topic)
             producer = AsyncProducer(self._url, self.topic, self._token)
             await producer.start()
         return producer
 
     def _create_topic(self) -> None:
-        with Admin(self._url, self._token) as admin:
-            try:
+        with Admin(self._url, self._token) as admin, suppress(TopicExists):
+            if self._is_default:
+                admin.create_dead_letter_topic(self._source, self._subscription)
+            else:
                 admin.create_topic(self.topic, properties={TOPIC_PROPERTY: "true"}, recreate=False)
-            except TopicExists:
-                return

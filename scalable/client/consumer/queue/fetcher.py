@@ -64,11 +64,12 @@ class QueueFetcher:
         ack_timeout_seconds: float | None,
         socket: int,
         on_change: Callable[[], None],
+        on_lost_batch: Callable[[StoredBatchLost], None] = lambda _: None,
     ) -> None:
         self._address, self._membership = address, membership
         self._consumer, self._receive_queue, self._prefetch = membership.consumer, receive_queue, prefetch
         self._ack_timeout_seconds, self._socket = ack_timeout_seconds, socket
-        self._on_change = on_change
+        self._on_change, self._on_lost_batch = on_change, on_lost_batch
         self._wake = asyncio.Event()
         self._backoff = Backoff()
         self._renew_at = self._next_ack_at = 0.0
@@ -87,9 +88,9 @@ class QueueFetcher:
         self._next_ack_at = 0.0
         self._wake.set()
 
-    def on_taken(self, segment: QueueSegment) -> None:
-        """Wake the send loop if a message that left the buffer may have freed permits or the window."""
-        if self._is_buffer_full or segment.owed_permits * 2 >= segment.granted_permits:
+    def on_buffer_change(self, segment: QueueSegment) -> None:
+        """Wake the send loop if it must report an attempt, or if permits or the window may be free."""
+        if segment.starting or self._is_buffer_full or segment.owed_permits * 2 >= segment.granted_permits:
             self._wake.set()
 
     def on_acknowledged(self) -> None:
@@ -199,6 +200,7 @@ class QueueFetcher:
         return frames
 
     def _take_outcomes(self, segments: list[QueueSegment], now: float) -> list[QueueRequest]:
+        self._receive_queue.isolation.release_rejected()
         changed = [segment for segment in segments if segment.acknowledged or segment.returned]
         is_due = (
             now >= self._next_ack_at
@@ -261,7 +263,8 @@ class QueueFetcher:
     def _on_error(self, frame: ErrorFrame) -> None:
         error = error_from_frame(frame)
         if isinstance(error, StoredBatchLost):
-            raise error
+            self._on_lost_batch(error)
+            return
         segment = None if frame.segment_id is None else self._receive_queue.segments.get(frame.segment_id)
         if isinstance(error, SegmentNotFound):
             # Expected when a drained segment is pruned. The topology watch may have removed it already.

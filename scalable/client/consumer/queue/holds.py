@@ -1,6 +1,7 @@
 """Acknowledge queue messages in a transaction. Once it has stored a hold, the server handles the outcome."""
 
 from collections.abc import Iterable
+from functools import partial
 from weakref import WeakKeyDictionary
 
 from scalable.client.consumer.hold_sender import HeldOffsets, HoldSender, PendingHold, Source, report_conflict
@@ -9,19 +10,23 @@ from scalable.client.consumer.queue.segment import QueueMessage
 from scalable.client.producer.batches import MessageId
 from scalable.client.transactions.work import TransactionWork
 
+Offsets = dict[tuple[int, int, int], list[int]]
+"""Offsets by the fields of their `Source`."""
+
 
 class QueueHolds:
     """The transactional acknowledgements of one topic."""
 
-    def __init__(self, queue: QueueReceiveQueue, sender: HoldSender) -> None:
-        self._queue, self._sender = queue, sender
+    def __init__(self, queue: QueueReceiveQueue, sender: HoldSender, *, limits_attempts: bool) -> None:
+        self._queue, self._sender, self._limits_attempts = queue, sender, limits_attempts
         self._deliveries: WeakKeyDictionary[TransactionWork, dict[MessageId, MessageId]] = WeakKeyDictionary()
         """Each delivery has its own id object, which reveals a message that was processed twice."""
 
     def acknowledge(self, messages: Iterable[QueueMessage], work: TransactionWork) -> None:
         """Hold the messages. A conflict makes the commit fail."""
         pending, deliveries = self._sender.next_hold(work), self._deliveries.setdefault(work, {})
-        by_source: dict[tuple[int, int, int], list[int]] = {}
+        by_source: Offsets = {}
+        shared = False
         for message in messages:
             segment, message_id = self._queue.find_segment(message), message.message_id
             offset = message_id.offset
@@ -34,11 +39,33 @@ class QueueHolds:
             else:
                 if deliveries.setdefault(message_id, message_id) is not message_id:
                     report_conflict(work, segment.segment_id, "repeated")  # Hold it, so the abort returns it.
-                segment.running.pop(offset, None)
+                if (claimed := segment.running.pop(offset, None)) is not None:
+                    claimed.transaction = work
+                    shared |= claimed.batch is not None
                 segment.discard(offset)  # A redelivered copy may already be buffered.
                 by_source.setdefault((segment.segment_id, 0, message.incarnation), []).append(offset)
-        for source, offsets in by_source.items():
-            pending.sources.setdefault(Source(*source), HeldOffsets()).offsets.update(offsets)
+        _add(pending, by_source)
+        if by_source and self._limits_attempts:
+            self._check_shared(work, pending, by_source, shared=shared)
+
+    def _check_shared(
+        self, work: TransactionWork, pending: PendingHold, by_source: Offsets, *, shared: bool
+    ) -> None:
+        """Tell the server if the abort of the transaction could be the fault of another message."""
+        isolation = self._queue.isolation
+        shared = shared or work in isolation.transactions or sum(map(len, by_source.values())) > 1
+        if not (shared or isolation.has_running):
+            isolation.transactions[work] = partial(self._hold_as_shared, by_source)
+            return
+        pending.shared = True
+        if (share_first := isolation.transactions.get(work)) is not None:
+            share_first(work)
+        isolation.transactions[work] = None
+
+    def _hold_as_shared(self, by_source: Offsets, work: TransactionWork) -> None:
+        pending = self._sender.next_hold(work)
+        pending.shared = True
+        _add(pending, by_source)
 
     def return_rejected(self, rejected: PendingHold) -> None:
         """Release the claims of a rejected hold, which the abort does not know about."""
@@ -46,4 +73,9 @@ class QueueHolds:
             segment = self._queue.segments.get(source.segment_id)
             if segment is not None and segment.incarnation == source.fence:
                 for offset in held.offsets.difference(segment.buffer, segment.dead):
-                    segment.fail_attempt(offset)
+                    segment.fail_attempt(offset, suspect=rejected.shared)
+
+
+def _add(pending: PendingHold, by_source: Offsets) -> None:
+    for source, offsets in by_source.items():
+        pending.sources.setdefault(Source(*source), HeldOffsets()).offsets.update(offsets)

@@ -1,21 +1,20 @@
-"""Find the message that crashes a worker, without blaming the messages that were prefetched with it.
+"""Find the message that fails, without blaming the messages that were processed or prefetched with it.
 
-After a crash, the server cannot tell which of the worker's messages the application was processing, so all of
-them become *suspects*. A suspect reaches the application only after the server has recorded the attempt. Its
-last attempt also runs alone, so that a concurrent handler cannot take it down. Performs no I/O.
+A message that has failed before gets a batch of its own. After a crash, the server cannot tell which of the
+worker's messages the application was processing, so all of them become *suspects*. So do messages that fail
+together on their last attempt. A suspect reaches the application only after the server has recorded the
+attempt. Its last attempt also runs alone, so that a concurrent handler cannot take it down. Performs no I/O.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
-from itertools import islice
-from typing import TypeVar
-from weakref import WeakSet
+from weakref import WeakKeyDictionary, WeakSet
 
 from scalable.client.consumer.queue.segment import Claimed, QueueSegment
-
-T = TypeVar("T")
+from scalable.client.transactions.work import TransactionWork
 
 MAX_WAIT_SECONDS = 30.0
 WAIT_FRACTION = 1 / 4
@@ -37,6 +36,11 @@ class Attempt:
     def is_running(self) -> bool:
         return self.segment.running.get(self.claimed.offset) is self.claimed
 
+    def is_held(self, started_after: float) -> bool:
+        """Return whether a recent attempt can still fail with its transaction."""
+        work = self.claimed.transaction
+        return work is not None and work.state == "OPEN" and self.claimed.started_at > started_after
+
     @property
     def has_pending_ack(self) -> bool:
         return self.segment.attached and self.segment.is_acknowledged(self.claimed.message)
@@ -47,43 +51,57 @@ class SuspectIsolation:
 
     def __init__(self) -> None:
         self.segments: WeakSet[QueueSegment] = WeakSet()
+        self.transactions: WeakKeyDictionary[TransactionWork, Callable[[TransactionWork], None] | None] = (
+            WeakKeyDictionary()
+        )
+        """The transactions that hold messages. While one holds only one, a function marks that as shared."""
         self._attempts: list[Attempt] = []
-        self._filling_batch = False
+        self._has_rejected = False
+        self._batch_has_messages = self._batch_is_closed = False
 
     @property
     def is_active(self) -> bool:
         """Whether buffered messages may be held back."""
         return bool(self._attempts)
 
-    def fill_batch(self, next_message: Callable[[], T | None], limit: int) -> list[T]:
-        """Take up to `limit` more messages for a batch. A suspect never shares its batch, or the blame."""
-        self._filling_batch = True
-        try:
-            return list(islice(iter(next_message, None), limit))
-        finally:
-            self._filling_batch = False
+    def start_batch(self) -> None:
+        self._batch_has_messages = self._batch_is_closed = False
 
     def admit(self, segment: QueueSegment, claimed: Claimed, now: float, ack_timeout_seconds: float) -> bool:
-        """Return whether the application may receive the message now.
+        """Return whether the message may join the current batch.
 
         For a suspect, this sets `segment.starting`, which makes the fetcher report the attempt.
         """
-        if not (claimed.suspect or self._attempts):
-            return True
+        if self._batch_is_closed:
+            return False
+        if claimed.alone or self._attempts:
+            if self._batch_has_messages or not self._may_start(segment, claimed, now, ack_timeout_seconds):
+                return False
+            self._batch_is_closed = claimed.alone or bool(self._attempts)
+        self._batch_has_messages = True
+        return True
+
+    def _may_start(
+        self, segment: QueueSegment, claimed: Claimed, now: float, ack_timeout_seconds: float
+    ) -> bool:
         attempts = self._attempts = [
-            each for each in self._attempts if each.is_waiting or each.is_running or each.has_pending_ack
+            each
+            for each in self._attempts
+            if each.is_waiting
+            or each.is_running
+            or each.has_pending_ack
+            or each.is_held(now - ack_timeout_seconds)
         ]
         waiting = next((each for each in attempts if each.is_waiting), None)
         if waiting is not None and waiting.claimed is not claimed:
             return False
         if waiting is None and claimed.suspect:
             attempts.append(Attempt(segment, claimed))
-        if self._filling_batch and attempts:
-            return False
         if any(each.claimed.last for each in attempts) and self._wait_for_handlers(now, ack_timeout_seconds):
             return False
         if claimed.suspect and not claimed.recorded:
-            segment.starting = claimed
+            if not segment.is_reporting(claimed):
+                segment.starting = claimed
             return False
         # If this message crashed the worker now, a successful attempt would count as a failure.
         return not any(each.has_pending_ack for each in attempts)
@@ -91,5 +109,44 @@ class SuspectIsolation:
     def _wait_for_handlers(self, now: float, ack_timeout_seconds: float) -> bool:
         # The wait must end: a handler can hang, and an application can acknowledge in batches.
         started = [each.started_at for segment in self.segments for each in segment.running.values()]
+        started += [each.claimed.started_at for each in self._attempts if each.claimed.transaction]
         limit_seconds = min(MAX_WAIT_SECONDS, ack_timeout_seconds * WAIT_FRACTION)
         return bool(started) and now - min(started) < limit_seconds
+
+    @property
+    def has_running(self) -> bool:
+        return any(segment.running for segment in self.segments)
+
+    def _running(self) -> list[Attempt]:
+        return [Attempt(segment, each) for segment in self.segments for each in segment.running.values()]
+
+    def mark_concurrent(self) -> None:
+        """Treat all running messages like a batch, because one handler may be holding up the others."""
+        if len(running := self._running()) > 1:
+            for each in running:
+                each.claimed.batch = each.claimed.batch or object()
+
+    def reject(self, claimed: Claimed) -> None:
+        """Keep a negative acknowledgement until it is known whether the rest of the batch fails too."""
+        claimed.rejected = self._has_rejected = True
+
+    def release_rejected(self) -> None:
+        """Release the rejected messages of finished batches. Only a batch's sole failure counts."""
+        if not self._has_rejected:
+            return
+        running = self._running()
+        unfinished = {each.claimed.batch for each in running if not each.claimed.rejected}
+        failures = Counter(each.claimed.batch for each in running if each.claimed.rejected)
+        self._has_rejected = not unfinished.isdisjoint(failures)
+        for each in running:
+            if each.claimed.batch not in unfinished:
+                each.segment.fail_attempt(each.claimed.offset, suspect=failures[each.claimed.batch] > 1)
+
+
+def mark_batches(claims: list[Claimed], batch_size: int) -> None:
+    """Record which of the claims the application received together."""
+    if batch_size > 1:
+        for start in range(0, len(claims) - 1, batch_size):
+            batch = object()
+            for claimed in claims[start : start + batch_size]:
+                claimed.batch = batch

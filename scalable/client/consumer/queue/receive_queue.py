@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from itertools import count
 
 from scalable.client.consumer.base import (
@@ -12,7 +12,7 @@ from scalable.client.consumer.base import (
     message_bytes,
 )
 from scalable.client.consumer.queue.isolation import SuspectIsolation
-from scalable.client.consumer.queue.segment import Claimed, QueueMessage, QueueSegment, Range, Renewal
+from scalable.client.consumer.queue.segment import UNSEEN, Claimed, QueueMessage, QueueSegment, Range, Renewal
 from scalable.client.consumer.ranges import group_ranges
 from scalable.client.producer.batches import MessageId
 from scalable.wire.frames import (
@@ -43,7 +43,14 @@ class QueueReceiveQueue:
     `dead_messages` instead of the application.
     """
 
-    def __init__(self, membership: Membership, *, max_deliveries: int | None = None) -> None:
+    def __init__(
+        self,
+        membership: Membership,
+        *,
+        max_deliveries: int | None = None,
+        on_buffer_change: Callable[[QueueSegment], None] = lambda _: None,
+    ) -> None:
+        self._on_buffer_change = on_buffer_change
         self._membership = membership
         self._max_deliveries = max_deliveries
         self._rotation: OrderedDict[QueueSegment, None] = OrderedDict()
@@ -149,7 +156,7 @@ class QueueReceiveQueue:
         for first, end, claims, unreported in delivery.ranges:
             suspect = unreported > 0 and self._max_deliveries is not None
             deliveries = claims - unreported if suspect else claims
-            last = deliveries == self._max_deliveries
+            last, alone = deliveries == self._max_deliveries, suspect or claims - unreported > 1
             start = stop if is_cut else first - base
             stop = start + end - first
             messages = [
@@ -168,41 +175,74 @@ class QueueReceiveQueue:
                 for offset, (key, value, event_time_ms, properties) in enumerate(records[start:stop], first)
             ]
             yield [
-                Claimed(each, since, message_bytes(each.key, each.value, each.properties), suspect, last)
+                Claimed(
+                    each, since, message_bytes(each.key, each.value, each.properties), suspect, last, alone
+                )
                 for each in messages
             ]
 
-    def next_message(self, now: float) -> QueueMessage | None:
-        """Return the next prefetched message, if any, rotating through the segments."""
-        rotation = self._rotation
-        for _ in range(len(rotation)):
-            segment = next(iter(rotation))
-            message = self._take(segment, now)
-            if segment.buffer:
-                rotation.move_to_end(segment)
+    def peek(self, now: float, limit: int) -> list[QueueMessage]:
+        """Return up to `limit` more messages for the batch. Each segment in turn gives what it has."""
+        messages: list[QueueMessage] = []
+        emptied = []
+        for segment in self._rotation:
+            messages += self._peek_segment(segment, now, limit - len(messages))
+            if not segment.buffer:
+                emptied.append(segment)
+            if len(messages) == limit:
+                break
+        for segment in emptied:
+            del self._rotation[segment]
+        return messages
+
+    def _peek_segment(self, segment: QueueSegment, now: float, limit: int) -> list[QueueMessage]:
+        oldest, timeout_seconds = now - self.lease_seconds * MAX_AGE_FRACTION, self.ack_timeout_seconds
+        messages: list[QueueMessage] = []
+        expired, starting = [], segment.starting
+        for offset, claimed in segment.buffer.items():
+            if claimed.since < oldest:
+                expired.append(offset)
+            elif len(messages) < limit and self.isolation.admit(segment, claimed, now, timeout_seconds):
+                messages.append(claimed.message)
             else:
-                del rotation[segment]
-            if message is not None:
-                return message
-        return None
+                break
+        for offset in expired:
+            segment.discard(offset)
+        if expired or segment.starting is not starting:
+            self._on_buffer_change(segment)
+        return messages
+
+    def take_ordinary(self, now: float) -> QueueMessage | None:
+        """Take the next message in the usual case, in which it is neither expired nor isolated."""
+        segment = next(iter(self._rotation), None)
+        if segment is None or not segment.buffer or self.isolation.is_active:
+            return None
+        claimed = next(iter(segment.buffer.values()))
+        if claimed.alone or now - claimed.since > self.lease_seconds * MAX_AGE_FRACTION:
+            return None
+        self.take((claimed.message,), now)
+        return claimed.message
+
+    def take(self, messages: Sequence[QueueMessage], now: float) -> list[Claimed]:
+        """Remove peeked messages from the buffer, and return their claims if attempts are limited."""
+        started: list[Claimed] = []
+        segments = {}
+        for message in messages:
+            segment_id, offset = message.message_id.segment_id, message.message_id.offset
+            segment = segments[segment_id] = self.segments[segment_id]
+            claimed = segment.buffer.remove(offset)
+            segment.owed_permits += 1
+            if claimed is not None and self._max_deliveries is not None:
+                claimed.started_at, segment.running[offset] = now, claimed
+                started.append(claimed)
+        for segment in segments.values():
+            self._rotation.move_to_end(segment)
+            self._on_buffer_change(segment)
+        return started
 
     def dead_messages(self) -> list[QueueMessage]:
         """Return the messages that exceeded `max_deliveries`. They remain until acknowledged."""
         return [claimed.message for segment in self.segments.values() for claimed in segment.dead.values()]
-
-    def _take(self, segment: QueueSegment, now: float) -> QueueMessage | None:
-        while segment.buffer:
-            offset, claimed = next(iter(segment.buffer.items()))
-            valid = now - claimed.since <= self.lease_seconds * MAX_AGE_FRACTION
-            if valid and not self.isolation.admit(segment, claimed, now, self.ack_timeout_seconds):
-                return None
-            segment.buffer.remove(offset)
-            segment.owed_permits += 1
-            if valid:
-                if self._max_deliveries is not None:
-                    claimed.started_at, segment.running[offset] = now, claimed
-                return claimed.message
-        return None
 
     def is_dead(self, message: QueueMessage) -> bool:
         return self._max_deliveries is not None and message.deliveries > self._max_deliveries
@@ -240,14 +280,18 @@ class QueueReceiveQueue:
         if segment is None or message.incarnation != segment.incarnation or offset in segment.dead:
             return
         segment.owed_permits += segment.buffer.remove(offset) is not None
-        segment.fail_attempt(offset, delay_ms=delay_ms)
+        if (claimed := segment.running.get(offset)) is not None and claimed.may_be_blamed:
+            self.isolation.reject(claimed)
+        else:
+            segment.fail_attempt(offset, delay_ms=delay_ms)
 
     def expire_attempts(self, now: float) -> bool:
-        """Report attempts that are timing out, which the server would not count. Return True if any are.
+        """Report attempts that are timing out, which the server would not count.
 
         The redelivery is delayed until the acknowledgement timeout, so the handler can still finish in time.
+        Return whether there is anything to report.
         """
-        expired = False
+        expired = []
         for segment in self.segments.values():
             for claimed in list(segment.running.values()):
                 age_seconds = now - claimed.since
@@ -255,20 +299,25 @@ class QueueReceiveQueue:
                 if age_seconds >= self.lease_seconds:  # A report could now apply to a newer claim.
                     del segment.running[claimed.offset]
                 elif not left_seconds or age_seconds >= self.lease_seconds * REPORT_FRACTION:
-                    segment.fail_attempt(claimed.offset, delay_ms=round(left_seconds * 1_000))
-                    expired = True
-        return expired
+                    expired.append((segment, claimed, round(left_seconds * 1_000)))
+        if expired:
+            self.isolation.mark_concurrent()
+        for segment, claimed, delay_ms in expired:
+            segment.fail_attempt(claimed.offset, delay_ms=delay_ms, suspect=claimed.may_be_blamed)
+        return any(segment.returned for segment in self.segments.values())
 
     def fail_attempts(self, socket: int) -> None:
         """Release the socket's messages that the application is still processing."""
+        self.isolation.release_rejected()
+        self.isolation.mark_concurrent()
         for segment in self._segments_by_socket[socket].values():
-            for offset in list(segment.running):
-                segment.fail_attempt(offset)
+            for claimed in list(segment.running.values()):
+                segment.fail_attempt(claimed.offset, suspect=claimed.may_be_blamed)
 
     def return_buffered(self, socket: int) -> None:
         """Release the socket's prefetched messages without counting their delivery."""
         for segment in self._segments_by_socket[socket].values():
-            returned = segment.returned.setdefault((0, False), set())
+            returned = segment.returned.setdefault(UNSEEN, set())
             returned |= segment.buffer.keys() | segment.dead.keys()
             segment.buffer.clear()
             segment.dead.clear()
@@ -286,11 +335,9 @@ class QueueReceiveQueue:
             ]
         segment.sent |= segment.acknowledged
         segment.acknowledged.clear()
-        for (delay_ms, counted), returned_offsets in segment.returned.items():
+        for release, returned_offsets in segment.returned.items():
             frames += [
-                NegativeAck(
-                    segment_id=segment.segment_id, ranges=page, delay_ms=delay_ms, count_delivery=counted
-                )
+                NegativeAck(segment_id=segment.segment_id, ranges=page, **release._asdict())
                 for page in group_ranges(returned_offsets)
             ]
         segment.returned.clear()
@@ -313,7 +360,7 @@ class QueueReceiveQueue:
         claimed, segment.starting = segment.starting, None
         if claimed is None or claimed.recorded or segment.buffer.get(claimed.offset) is not claimed:
             return None
-        if any(renewal.attempt is claimed for renewal in segment.renewals.values()):
+        if segment.is_reporting(claimed):
             return None
         request_id, ranges = next(self._request_ids), [(claimed.offset, claimed.offset + 1)]
         segment.renewals[request_id] = Renewal(now, ranges, claimed)

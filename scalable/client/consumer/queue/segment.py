@@ -5,11 +5,13 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 import msgspec
 
 from scalable.client.consumer.base import permits_due
 from scalable.client.consumer.message import BaseMessage
+from scalable.client.transactions.work import TransactionWork
 
 Range = tuple[int, int]
 
@@ -46,14 +48,38 @@ class Claimed(msgspec.Struct, eq=False, gc=False):
     """Whether an earlier delivery may have crashed a worker."""
     last: bool = False
     """Whether another failure makes the message a dead letter."""
+    alone: bool = False
+    """Whether an earlier delivery failed or is suspected to, so that the message needs its own batch."""
+    batch: object = None
+    """Identifies the batch in which the application received the message, if it had other messages."""
     recorded: bool = False
     """Whether the server has recorded this delivery as an attempt."""
     started_at: float = 0.0
     """When the application received the message."""
+    rejected: bool = False
+    """Whether a negative acknowledgement waits for the outcome of the rest of the batch."""
+    transaction: TransactionWork | None = None
+    """The transaction in which the application has acknowledged the message."""
+
+    @property
+    def may_be_blamed(self) -> bool:
+        """Whether the failure of another message could make this one a dead letter."""
+        return self.last and not self.suspect and self.batch is not None
 
     @property
     def offset(self) -> int:
         return self.message.message_id.offset
+
+
+class Release(NamedTuple):
+    """The options of a negative acknowledgement. See `NegativeAck`."""
+
+    delay_ms: int = 0
+    count_delivery: bool = True
+    suspect: bool = False
+
+
+UNSEEN = Release(count_delivery=False)
 
 
 class MessageBuffer(OrderedDict[int, Claimed]):
@@ -108,8 +134,8 @@ class QueueSegment:
     acknowledged: set[tuple[int, int]] = field(default_factory=set)
     """Pairs of cursor incarnation and offset."""
     sent: set[tuple[int, int]] = field(default_factory=set)
-    returned: dict[tuple[int, bool], set[int]] = field(default_factory=dict)
-    """Offsets to release, keyed by the delay in milliseconds and whether the delivery counts."""
+    returned: dict[Release, set[int]] = field(default_factory=dict)
+    """The offsets to release."""
     renewals: dict[int, Renewal] = field(default_factory=dict)
     """Pending renewals by request id."""
     incarnation: int = 0
@@ -163,12 +189,16 @@ class QueueSegment:
     def return_message(self, offset: int) -> None:
         """Release a prefetched message. The application never saw it, so the delivery does not count."""
         self.discard(offset)
-        self.returned.setdefault((0, False), set()).add(offset)
+        self.returned.setdefault(UNSEEN, set()).add(offset)
 
-    def fail_attempt(self, offset: int, *, delay_ms: int = 0) -> None:
-        """Release a message that the application received. The delivery counts."""
+    def fail_attempt(self, offset: int, *, delay_ms: int = 0, suspect: bool = False) -> None:
+        """Release a message that the application received. The delivery counts, or makes it a suspect."""
         self.running.pop(offset, None)
-        self.returned.setdefault((delay_ms, True), set()).add(offset)
+        self.returned.setdefault(Release(delay_ms, suspect=suspect), set()).add(offset)
+
+    def is_reporting(self, claimed: Claimed) -> bool:
+        """Return whether the report of a suspect's attempt waits for its confirmation."""
+        return any(renewal.attempt is claimed for renewal in self.renewals.values())
 
     def is_acknowledged(self, message: QueueMessage) -> bool:
         ack = message.incarnation, message.message_id.offset

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from dataclasses import replace
 from itertools import count
@@ -346,11 +346,19 @@ class AsyncCheckpointConsumer(GroupMember):
             self._record_received(message)
         return message
 
-    def _next_messages(self, limit: int) -> list[Message]:
-        messages = super()._next_messages(limit)
-        for message in messages:
+    def _peek(self, limit: int) -> list[Message]:
+        if self._restoring:
+            return []
+        self._finish_processed()
+        return super()._peek(limit)
+
+    def _take(self, messages: list[Message], batch_size: int) -> None:
+        super()._take(messages, batch_size)
+        last_call = (len(messages) - 1) // batch_size * batch_size
+        for index, message in enumerate(messages):
+            if index == last_call > 0:
+                self._finish_processed(keep={each.message_id.segment_id for each in messages[index:]})
             self._record_received(message)
-        return messages
 
     def _record_received(self, message: Message) -> None:
         # Record the position now, because the fetcher can drop the segment before the new assignment arrives.
@@ -358,11 +366,14 @@ class AsyncCheckpointConsumer(GroupMember):
         self._finished[message_id.segment_id] = message_id.offset + 1
         self._processing.setdefault(message_id.segment_id, message_id.offset)
 
-    def _finish_processed(self) -> None:
+    def _finish_processed(self, keep: Collection[int] = ()) -> None:
+        """Finish the segments that the application has passed. It is still processing those in `keep`."""
         segments = [*self._ended, *map(self._receive_queue.owned.get, map(BucketKey, self._processing))]
         self._ended.clear()
         self._processing.clear()
         for segment in segments:
+            if segment is None or segment.segment_id in keep:
+                continue
             if isinstance(segment, CheckpointSegment) and segment.finish():
                 segment.end_due = True
                 self._reportable[segment] = None

@@ -221,11 +221,22 @@ class GroupMember(BaseConsumer[Message]):
             self._holds.before_receive()
         return None if self._leaving else self._receive_queue.next_message()
 
-    def _peek_message(self) -> Message | None:
-        return None if self._leaving else self._receive_queue.peek_message()
+    def _peek(self, limit: int) -> list[Message]:
+        self._holds.before_receive()
+        return [] if self._leaving else self._receive_queue.peek(limit)
 
-    def _next_messages(self, limit: int) -> list[Message]:
-        return [] if self._leaving else self._receive_queue.next_messages(limit)
+    def _take(self, messages: list[Message], batch_size: int) -> None:
+        self._receive_queue.next_messages(len(messages))
+
+    def _owns(self, message: Message) -> bool:
+        return (
+            self._receive_queue.find(message.message_id.segment_id, message.bucket, message.generation)
+            is not None
+        )
+
+    def _owns_all(self, messages: list[Message]) -> bool:
+        sources = {(each.message_id.segment_id, each.bucket, each.generation) for each in messages}
+        return all(self._receive_queue.find(*source) is not None for source in sources)
 
     @property
     def owned_segments(self) -> tuple[int, ...]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import OrderedDict, deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from itertools import repeat
+from itertools import chain, islice, repeat
 from operator import add
 from sys import maxsize
 from typing import Protocol, cast
@@ -417,9 +417,9 @@ class StreamReceiveQueue:
             if was_empty and segment.buffer:
                 self._rotation.append(segment)
 
-    def peek_message(self) -> Message | None:
-        """Return the next prefetched message, if any, and leave it in the buffer."""
-        return self._rotation[0].buffer[0] if self._rotation else None
+    def peek(self, limit: int) -> list[Message]:
+        """Return the messages that `next_messages` would, and leave them in the buffer."""
+        return list(islice(chain.from_iterable(segment.buffer for segment in self._rotation), limit))
 
     def next_message(self) -> Message | None:
         """Return the next prefetched message, if any, rotating through the segments."""

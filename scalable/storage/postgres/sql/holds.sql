@@ -17,8 +17,10 @@ END
 $$;
 
 -- Make a transaction the claimant of pending queue messages. Its claims never expire, and no consumer can return them.
-CREATE FUNCTION transaction_take_claims(p_id uuid, before segment_position, p_log_id bigint, offsets int8multirange)
-RETURNS void LANGUAGE plpgsql AS $$
+-- If this is attempt number suspect_from or later of a message that was never a suspect, an abort makes it one.
+CREATE FUNCTION transaction_take_claims(
+    p_id uuid, before segment_position, p_log_id bigint, offsets int8multirange, suspect_from bigint
+) RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
     state segment_position := before;
     held  int8range;
@@ -27,7 +29,8 @@ BEGIN
         state := segment_split_pending(state, p_log_id, lower(held));
         state := segment_split_pending(state, p_log_id, upper(held));
         UPDATE segment_pending p
-        SET session = p_id::text, consumer = coalesce(p.consumer, ''), due_at = '9999-01-01', reported = true,
+        SET session = p_id::text, consumer = coalesce(p.consumer, ''), due_at = '9999-01-01',
+            reported = (p.unreported = 0 AND p.deliveries >= suspect_from) IS NOT TRUE,
             deliveries = greatest(p.deliveries, 1)
         WHERE p.cursor_id = state.cursor_id AND p.first_offset >= lower(held) AND p.first_offset < upper(held);
     END LOOP;
@@ -41,7 +44,8 @@ $$;
 -- If `cause` is set, nothing has changed. It describes rejected_segment_id, or the transaction if that is NULL.
 CREATE FUNCTION transaction_add_holds(
     p_id uuid, p_owner text, p_incarnation bigint, p_subscription_id bigint, is_queue boolean, requests jsonb,
-    max_deliveries bigint, max_ranges integer, max_ahead integer, OUT cause text, OUT rejected_segment_id bigint
+    max_deliveries bigint, shared boolean, max_ranges integer, max_ahead integer,
+    OUT cause text, OUT rejected_segment_id bigint
 ) LANGUAGE plpgsql
 SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off SET plan_cache_mode = force_generic_plan AS $$
 DECLARE
@@ -113,7 +117,8 @@ BEGIN
         EXIT WHEN cause IS NOT NULL;
 
         IF is_queue THEN
-            PERFORM transaction_take_claims(p_id, state, cursor.log_id, hold.offsets);
+            PERFORM transaction_take_claims(
+                p_id, state, cursor.log_id, hold.offsets, CASE WHEN shared THEN max_deliveries END);
         ELSIF request.acknowledged > state.position THEN
             PERFORM segment_acknowledge(
                 p_incarnation, request.segment_id, request.cursor, cursor.generation, NULL, request.acknowledged);

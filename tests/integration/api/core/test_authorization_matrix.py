@@ -107,7 +107,7 @@ def test_endpoint_authorization(callers: dict[str, str], method: str, path: str,
     for caller in INVALID:
         assert _request(callers[caller], method, path) == (401, "unauthenticated"), caller
     authorized = authorized_callers(endpoint.permission, endpoint.level)
-    if endpoint.operation_id == "redrive":  # It also reads the dead-letter topic.
+    if endpoint.operation_id in {"redrive", "createDeadLetterTopic"}:  # They also need consume.
         authorized &= AUTHORIZED[Permission.CONSUME]
     for caller in VALID - authorized:
         assert _request(callers[caller], method, path) == (403, "forbidden"), caller
@@ -169,6 +169,7 @@ EXPECTED_PERMISSIONS = {
     "GET-peek": Permission.CONSUME,
     "PUT-subscription": Permission.CONSUME,
     "POST-skip-corrupt-batch": Permission.ADMIN,
+    "PUT-dead-letter-topic": Permission.PRODUCE,
     "POST-redrive": Permission.PRODUCE,
     "POST-seek": Permission.CONSUME,
     "GET-assignments": Permission.ADMIN,

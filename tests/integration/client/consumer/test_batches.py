@@ -1,4 +1,4 @@
-"""Receiving and acknowledging batches, and calls that run on the application's thread."""
+"""Receiving and acknowledging batches."""
 
 from typing import Any
 
@@ -85,12 +85,11 @@ def test_positions_exclude_an_undecodable_message_until_it_is_reported(
 
 
 def test_consumer_can_be_closed_in_the_middle_of_a_call(live_node: LiveNode, topic: str) -> None:
-    """The serializer stands in for a signal handler, which also runs while the thread holds the lock."""
+    """The serializer stands in for a signal handler."""
     publish(live_node, topic, "1", "2")
     closing = Serializer(bytes, lambda _: consumer.close())
     consumer: StreamConsumer = StreamConsumer(
         live_node.url, topic, "s", live_node.admin_token, serializer=closing
     )
-    assert len(consumer.receive_batch(9, TIMEOUT_SECONDS)) == 1
     with pytest.raises(ConnectionLost):
-        consumer.receive()
+        consumer.receive_batch(9, TIMEOUT_SECONDS)

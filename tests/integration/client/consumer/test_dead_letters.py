@@ -3,10 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
+from itertools import product
+from typing import Any
 
 import pytest
 
-from scalable.client import Admin, AsyncProducer, AsyncQueueConsumer
+from scalable.client import (
+    Admin,
+    AsyncMultiTopicQueueConsumer,
+    AsyncProducer,
+    AsyncQueueConsumer,
+    AsyncTransactionClient,
+    DeadLetterFailed,
+)
 from scalable.client.consumer.queue.dead_letter import DeadLetterPublisher
 from scalable.client.consumer.queue.segment import QueueMessage
 from scalable.client.producer.batches import MessageId
@@ -54,7 +64,7 @@ async def test_poison_message_is_dead_lettered(live_node: LiveNode, admin: Admin
             "original-topic": topic,
             "original-subscription": "tasks",
             "original-message-id": f"{poison.segment_id}:{poison.offset}",
-            "deliveries": "4",
+            "deliveries": "3",
         }
         await until(lambda: not consumer._receive_queue.waiting_count)
         await consumer.flush()
@@ -168,10 +178,135 @@ async def test_message_is_kept_while_dead_letter_topic_is_unavailable(
     async with member(live_node, topic, "a", **options) as consumer:
         consumer.negative_acknowledge(await consumer.receive(timeout_seconds=WAIT_SECONDS))
         await until(lambda: consumer._receive_queue.waiting_count == 1)
-        with pytest.raises(TimeoutError):
-            await consumer.receive(timeout_seconds=1)
+        with pytest.raises(DeadLetterFailed, match="public/elsewhere"):
+            await consumer.receive(timeout_seconds=WAIT_SECONDS)
     async with member(live_node, topic, "b") as consumer:
         assert numbers(await take(consumer, 1)) == [0]
+
+
+async def process_jobs(
+    consumer: AsyncQueueConsumer, client: AsyncTransactionClient, style: str, done: set[int]
+) -> int:
+    """Fail each batch with job 1 until no job has an attempt left, and return how often job 1 ran."""
+    runs, failed_alone = 0, False
+    while len(done) < 4 or not failed_alone:
+        batch = await consumer.receive_batch(9, WAIT_SECONDS)
+        jobs = numbers(batch)
+        if 1 in jobs:
+            runs += 1
+            failed_alone = jobs == [1] and batch[0].deliveries == consumer._max_deliveries
+        else:
+            done.update(jobs)
+        if style == "negative":
+            for message in batch:
+                (consumer.negative_acknowledge if 1 in jobs else consumer.acknowledge)(message)
+            continue
+        with suppress(KeyError):
+            async with client.transaction() as transaction:
+                consumer.acknowledge_batch(batch, transaction=transaction)
+                if 1 in jobs:
+                    raise KeyError
+    return runs
+
+
+async def test_only_the_bad_job_of_a_batch_is_dead_lettered(
+    live_node: LiveNode, admin: Admin, topic: str
+) -> None:
+    admin.publish_messages(topic, [{"key": "k", "value": str(number)} for number in range(5)])
+    url, token = live_node.url, live_node.admin_token
+    async with AsyncTransactionClient(url, token) as client:
+        for style, limit in product(["abort", "negative"], [1, 2, 3]):
+            name, done = f"{style}-{limit}", set[int]()
+            async with AsyncQueueConsumer(
+                url,
+                topic,
+                name,
+                token,
+                max_deliveries=limit,
+                negative_ack_backoff=(0, 0, 1),
+                **LONG_ACK_TIMEOUT,
+            ) as consumer:
+                assert await process_jobs(consumer, client, style, done) == max(limit, 2), name
+                await wait_until_drained(admin, topic, name)
+            (letter,) = admin.browse_messages(f"{topic}-{name}-DLQ")["messages"]
+            assert letter["properties"]["original-message-id"] == "0:1"
+            assert letter["properties"]["deliveries"] == str(limit)
+
+
+async def test_abort_blames_only_a_message_that_was_alone(
+    live_node: LiveNode, admin: Admin, topic: str
+) -> None:
+    await fill(live_node, topic, 0, 2)
+    async with (
+        AsyncTransactionClient(live_node.url, live_node.admin_token) as client,
+        member(live_node, topic, "a", max_deliveries=1) as consumer,
+    ):
+        transaction = await client.begin()
+        for _ in range(2):
+            consumer.acknowledge(*await take(consumer, 1), transaction=transaction)
+            await transaction.flush()
+        await transaction.abort()
+        transaction = await client.begin()
+        consumer.acknowledge(*await take(consumer, 1), transaction=transaction)
+        with pytest.raises(TimeoutError):  # The other suspect does not join the transaction.
+            await consumer.receive(0.2)
+        await transaction.abort()
+        consumer.acknowledge(*await take(consumer, 1))
+        await wait_until_drained(admin, topic, "tasks")
+    assert len(admin.browse_messages(f"{topic}-tasks-DLQ")["messages"]) == 1
+
+
+async def test_worker_needs_only_produce_and_consume(live_node: LiveNode, admin: Admin, topic: str) -> None:
+    await fill(live_node, topic, 0, 1)
+    url, foreign = live_node.url, f"{topic}-taken-DLQ"
+    admin.create_topic(foreign)
+    admin.grant_on_namespace("public/default", "wide", ["produce", "consume"])
+    admin.grant_on_topic(topic, "narrow", ["produce", "consume"])
+    tokens = {role: admin.mint_token(role)["token"] for role in ("wide", "narrow")}
+    for role, token in tokens.items():
+        async with AsyncQueueConsumer(url, topic, role, token, max_deliveries=1) as worker:
+            worker.negative_acknowledge(await worker.receive(WAIT_SECONDS))
+            await wait_until_drained(admin, topic, role)
+        assert len(admin.browse_messages(f"{topic}-{role}-DLQ")["messages"]) == 1
+
+    # The name of a subscription gives no access to an existing topic.
+    async with AsyncQueueConsumer(url, topic, "taken", tokens["narrow"], max_deliveries=1) as worker:
+        worker.negative_acknowledge(await worker.receive(WAIT_SECONDS))
+        with pytest.raises(DeadLetterFailed, match="lacks the"):
+            await worker.receive(WAIT_SECONDS)
+    assert not admin.browse_messages(foreign)["messages"]
+    with Admin(url, tokens["narrow"]) as narrow, pytest.raises(Forbidden):
+        narrow.browse_messages(f"{topic}-narrow-DLQ")
+    with Admin(url, tokens["wide"]) as wide:
+        wide.create_subscription(foreign, "more", kind="QUEUE")
+        with pytest.raises(DeadLetterFailed, match="admin permission"):
+            wide.create_dead_letter_topic(foreign, "more")
+    admin.grant_on_topic(topic, "narrow", ["consume"])
+    with Admin(url, tokens["narrow"]) as narrow:
+        await until(lambda: is_forbidden(narrow, f"{topic}-narrow-DLQ"))
+
+    options: dict[str, Any] = {
+        "max_deliveries": 1,
+        "dead_letter_topic": "custom",
+        "properties": {"jobs": "true"},
+    }
+    admin.set_properties(topic, {"jobs": "true"})
+    async with AsyncMultiTopicQueueConsumer(url, "public/default", "all", tokens["wide"], **options) as multi:
+        multi.negative_acknowledge(await multi.receive(WAIT_SECONDS))
+        with pytest.raises(DeadLetterFailed, match="admin permission"):
+            await multi.receive(WAIT_SECONDS)
+
+
+async def wait_until_drained(admin: Admin, topic: str, subscription: str) -> None:
+    await until(lambda: not admin.get_subscription(topic, subscription)["msgBacklog"])
+
+
+def is_forbidden(admin: Admin, topic: str) -> bool:
+    try:
+        admin.publish_messages(topic, [{"value": "x"}])
+    except Forbidden:
+        return True
+    return False
 
 
 async def wait_for_topic(admin: Admin, topic: str) -> str:

@@ -118,8 +118,10 @@ def test_every_append_and_read_path(start_node: StartNode) -> None:
         assert receive(stream, 1) == [b"socket"]
         with pytest.raises(StoredBatchLost):
             receive(stream, 1)
-    with pytest.raises(StoredBatchLost), QueueConsumer(reader.url, TOPIC, "queue", token) as queue:
-        receive(queue, len(expected))
+    with QueueConsumer(reader.url, TOPIC, "queue", token) as queue:
+        assert receive(queue, 1) == [b"socket"]
+        with pytest.raises(StoredBatchLost):
+            receive(queue, len(expected))
     with Admin(reader.url, token) as admin:
         assert admin.skip_corrupt_batch(TOPIC, first.segment_id, first.offset + 1)["count"] == 1
     with StreamConsumer(reader.url, TOPIC, "after-skip", token) as stream:

@@ -7,6 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from scalable.client.consumer.base import Membership
+from scalable.client.consumer.queue.isolation import mark_batches
 from scalable.client.consumer.queue.receive_queue import SEGMENTS_PER_SOCKET, QueueReceiveQueue
 from scalable.client.consumer.queue.segment import QueueMessage
 from scalable.domain.names import TopicName
@@ -45,9 +46,20 @@ def delivery(
     return QueueDelivery(segment_id, incarnation, base, delivered, batch)
 
 
+def take_batch(receive_queue: QueueReceiveQueue, limit: int, now: float = 0.0) -> list[QueueMessage]:
+    receive_queue.isolation.start_batch()
+    messages = receive_queue.peek(now, limit)
+    mark_batches(receive_queue.take(messages, now), limit)
+    return messages
+
+
+def take_one(receive_queue: QueueReceiveQueue, now: float) -> QueueMessage | None:
+    return next(iter(take_batch(receive_queue, 1, now)), None)
+
+
 def take(receive_queue: QueueReceiveQueue, now: float = 0.0) -> list[QueueMessage]:
     taken = []
-    while (message := receive_queue.next_message(now)) is not None:
+    while (message := take_one(receive_queue, now)) is not None:
         taken.append(message)
     return taken
 
@@ -105,7 +117,7 @@ def test_ack_ranges_are_split_across_frames() -> None:
 def test_disconnect_resends_acks_and_drops_buffer() -> None:
     receive_queue = make_queue(0)
     receive_queue.deliver(delivery((0, 4, 1)), since=0.0)
-    first = receive_queue.next_message(0.0)
+    first = take_one(receive_queue, 0.0)
     assert first is not None
     receive_queue.acknowledge(first)
     outcomes(receive_queue)
@@ -123,7 +135,7 @@ def test_stale_message_requires_confirmed_renewal() -> None:
     (renewal,) = receive_queue.take_renewals(receive_queue.segments[0], LEASE_SECONDS / 4)
     assert renewal == Renew(segment_id=0, ranges=[(0, 3)], request_id=1)
     assert receive_queue.take_renewals(receive_queue.segments[0], LEASE_SECONDS / 3) == []
-    assert receive_queue.next_message(LEASE_SECONDS * 0.5 + 1) is None  # the renewal is not confirmed yet
+    assert take_one(receive_queue, LEASE_SECONDS * 0.5 + 1) is None  # the renewal is not confirmed yet
     receive_queue.deliver(delivery((0, 1, 2)), since=LEASE_SECONDS / 4)
     receive_queue.on_renewed(0, 1, complete=True)
     assert offsets(take(receive_queue, LEASE_SECONDS * 0.75)) == [0]
@@ -135,18 +147,18 @@ def test_renewal_counts_from_request_time() -> None:
     receive_queue.deliver(delivery((0, 2, 1)), since=0.0)
     receive_queue.take_renewals(receive_queue.segments[0], 10.0)
     receive_queue.on_renewed(0, 1, complete=True)
-    assert receive_queue.next_message(10.0 + LEASE_SECONDS / 2) is not None
-    assert receive_queue.next_message(10.1 + LEASE_SECONDS / 2) is None
+    assert take_one(receive_queue, 10.0 + LEASE_SECONDS / 2) is not None
+    assert take_one(receive_queue, 10.1 + LEASE_SECONDS / 2) is None
 
 
 def test_incomplete_renewal_releases_messages_uncounted() -> None:
     receive_queue = make_queue(0)
     receive_queue.deliver(delivery((0, 3, 1)), since=0.0)
     receive_queue.take_renewals(receive_queue.segments[0], 1.0)
-    assert offsets([message for message in [receive_queue.next_message(1.0)] if message]) == [0]
+    assert offsets([message for message in [take_one(receive_queue, 1.0)] if message]) == [0]
     receive_queue.on_renewed(0, 1, complete=False)
     receive_queue.on_renewed(0, 1, complete=False)
-    assert receive_queue.next_message(1.0) is None
+    assert take_one(receive_queue, 1.0) is None
     assert outcomes(receive_queue) == [NegativeAck(segment_id=0, ranges=[(1, 3)], count_delivery=False)]
     assert receive_queue.segments[0].owed_permits == 3
     assert receive_queue.take_renewals(receive_queue.segments[0], 2.0) == []
@@ -192,7 +204,7 @@ def test_nacks_are_grouped_by_delay() -> None:
 def test_close_releases_prefetched_messages_uncounted() -> None:
     receive_queue = make_queue(0, max_deliveries=1)
     receive_queue.deliver(delivery((0, 2, 1), (4, 5, 2)), since=0.0)
-    receive_queue.next_message(0.0)
+    take_one(receive_queue, 0.0)
     receive_queue.return_buffered(0)
     assert outcomes(receive_queue) == [
         NegativeAck(segment_id=0, ranges=[(1, 2), (4, 5)], count_delivery=False)
@@ -217,7 +229,7 @@ def test_dead_messages_stay_claimed_until_acknowledged() -> None:
 def test_seek_invalidates_earlier_acks() -> None:
     receive_queue = make_queue(0)
     receive_queue.deliver(delivery((0, 3, 1)), since=0.0)
-    first, second = receive_queue.next_message(0.0), receive_queue.next_message(0.0)
+    first, second = take_one(receive_queue, 0.0), take_one(receive_queue, 0.0)
     assert first is not None
     assert second is not None
     receive_queue.acknowledge(first)
@@ -240,7 +252,7 @@ def test_foreign_messages_are_ignored(name: str, subscription_id: int, incarnati
     topic = TopicName("public", "default", name)
     receive_queue, other = make_queue(0), make_queue(0, topic=topic, subscription_id=subscription_id)
     receive_queue.deliver(delivery((0, 2, 1), incarnation=2), since=0.0)
-    assert receive_queue.next_message(0.0) is not None
+    assert take_one(receive_queue, 0.0) is not None
     other.deliver(delivery((0, 2, 1), incarnation=incarnation), since=0.0)
     for foreign in take(other):
         receive_queue.acknowledge(foreign)
@@ -272,7 +284,7 @@ def test_rejected_ack_with_higher_incarnation_is_dropped() -> None:
 def test_pruned_segment_state_is_discarded() -> None:
     receive_queue = make_queue(0, 1)
     receive_queue.deliver(delivery((0, 3, 1)), since=0.0)
-    message = receive_queue.next_message(0.0)
+    message = take_one(receive_queue, 0.0)
     assert message is not None
     receive_queue.acknowledge(message)
     receive_queue.set_segments({1, 2})
@@ -296,7 +308,7 @@ def test_every_permit_is_returned(data: st.DataObject) -> None:
         receive_queue.deliver(delivery((first, first + count, deliveries)), now)
         used += count
         now += data.draw(st.sampled_from([0.0, 1.0, LEASE_SECONDS * 2]))
-        message = receive_queue.next_message(now)
+        message = take_one(receive_queue, now)
         if message is not None and data.draw(st.booleans()):
             receive_queue.acknowledge(message)
     take(receive_queue, now)

@@ -1,0 +1,187 @@
+"""An exception at any line of a blocking call, as from Ctrl-C, loses nothing and leaves the client usable."""
+
+from __future__ import annotations
+
+import asyncio
+import linecache
+import sys
+from collections.abc import Callable
+from functools import partial
+from itertools import count
+from types import FrameType
+from typing import Any
+
+import pytest
+
+from scalable import client
+from scalable.client import JSON, Admin, CheckpointConsumer, Producer, Serializer, StreamConsumer
+from scalable.domain.errors import BatchInvalid
+from tests.support.client.topic_reader import stored_records
+from tests.support.processes import LiveNode
+
+WAIT_SECONDS = 60
+KINDS = ["Stream", "KeyShared", "Checkpoint", "Queue", "MultiTopicStream", "MultiTopicQueue"]
+INTERRUPTED = object()
+
+
+class Interrupt(BaseException):
+    """Like KeyboardInterrupt, which would end the test run if it escaped."""
+
+
+def interrupt_at(step: int, call: Callable[[], Any]) -> Any:
+    """Raise in place of the given line of the call. Return INTERRUPTED, or the result of a shorter call."""
+    steps = count()
+
+    def trace(frame: FrameType, event: str, _: object) -> Any:
+        if event != "line" or frame.f_globals["__name__"] in {"weakref", "_weakrefset"}:
+            return trace  # Python ignores an exception in a finalizer.
+        # Only a trace function can raise between the end of a `with` block and the release of its lock.
+        line = linecache.getline(frame.f_code.co_filename, frame.f_lineno).lstrip()
+        if not line.startswith("with ") and next(steps) == step:
+            raise Interrupt
+        return trace
+
+    previous = sys.gettrace()
+    sys.settrace(trace)
+    try:
+        return call()
+    except Interrupt:
+        return INTERRUPTED
+    finally:
+        sys.settrace(previous)
+
+
+def interrupt_each_line(call: Callable[[], Any], check: Callable[[], None] = lambda: None) -> Any:
+    """Repeat the call with ever later interrupts, and return its result once it gets through."""
+    for step in count():
+        if (result := interrupt_at(step, call)) is not INTERRUPTED:
+            return result
+        check()
+    raise AssertionError
+
+
+def fill(node: LiveNode, topic: str, messages: int) -> None:
+    with Producer(node.url, topic, node.admin_token, serializer=JSON) as producer:
+        producer.send_batch([("key", number) for number in range(messages)])
+
+
+def subscribe(kind: str, node: LiveNode, admin: Admin, topic: str, serializer: Serializer) -> Any:
+    admin.set_properties(topic, {"test": topic})
+    source: dict[str, Any] = {"topic": topic}
+    if "Multi" in kind:
+        source = {"namespace": "public/default", "properties": {"test": topic}}
+    source["group" if "Checkpoint" in kind else "subscription"] = kind.removeprefix("Async")
+    return getattr(client, f"{kind}Consumer")(
+        node.url, token=node.admin_token, serializer=serializer, **source
+    )
+
+
+def position(consumer: Any) -> int | None:
+    """Return the position in the only segment, if the consumer reports one."""
+    if hasattr(consumer, "checkpoint"):
+        return int(consumer.checkpoint().positions[0])
+    if not hasattr(consumer, "positions"):
+        return None
+    (entry,) = consumer.positions().values()
+    return int(entry if isinstance(entry, int) else entry[0].position)
+
+
+def check_calls(consumer: Any, messages: int) -> None:
+    received: list[Any] = []
+
+    def check_position() -> None:
+        assert position(consumer) in {None, len(received)}
+
+    def iterate() -> list[Any]:
+        iterators.append(iter(consumer))  # Keep it, so that its finalizer does not run in the call.
+        return [next(iterators[-1])]
+
+    iterators: list[Any] = []
+    calls = [
+        lambda: [consumer.receive(WAIT_SECONDS)],
+        lambda: consumer.receive_batch(3, WAIT_SECONDS),
+        iterate,
+    ]
+    for call in calls:
+        # Checking the position withdraws the offer, so the call waits for the event loop only in that round.
+        for check in (check_position, lambda: None):
+            received += interrupt_each_line(call, check)
+    check_position()
+    while len(received) < messages:
+        received += consumer.receive_batch(timeout_seconds=WAIT_SECONDS)
+    assert [message.value for message in received] == list(range(messages))
+    if isinstance(consumer, CheckpointConsumer):
+        interrupt_each_line(lambda: consumer.commit(consumer.checkpoint()))
+    else:
+        interrupt_each_line(partial(consumer.acknowledge, received[0]))
+        interrupt_each_line(partial(consumer.acknowledge_batch, received[1:]))
+        interrupt_each_line(consumer.flush)
+
+
+def test_interrupted_consumer_calls_lose_nothing(live_node: LiveNode, admin: Admin, topic: str) -> None:
+    fill(live_node, topic, 20)
+    for kind in KINDS:
+        with subscribe(kind, live_node, admin, topic, JSON) as consumer:
+            check_calls(consumer, 20)
+        assert admin.get_subscription(topic, kind)["msgBacklog"] == 0, kind
+
+
+async def test_interrupted_serializer_and_cancellation_take_nothing(
+    live_node: LiveNode, admin: Admin, topic: str
+) -> None:
+    def decode(value: bytes) -> int:
+        if value in interrupts:
+            interrupts.remove(value)
+            raise Interrupt
+        return int(value)
+
+    fill(live_node, topic, 5)
+    for kind in KINDS:
+        interrupts = {b"3"}
+        async with subscribe(f"Async{kind}", live_node, admin, topic, Serializer(str, decode)) as consumer:
+            cancelled = asyncio.create_task(consumer.receive_batch())
+            await asyncio.sleep(0)
+            assert cancelled.cancel()
+            with pytest.raises(Interrupt):
+                await consumer.receive_batch(9, WAIT_SECONDS)
+            assert position(consumer) in {None, 0}
+            assert [each.value for each in await consumer.receive_batch(9, WAIT_SECONDS)] == [0, 1, 2, 3, 4]
+
+
+def test_slow_serializer_decodes_each_message_once(live_node: LiveNode, topic: str) -> None:
+    decoded = []
+
+    def decode(value: bytes) -> bytes:
+        decoded.append(value)
+        consumer.positions()  # The event loop runs, as it would during a long call.
+        return value
+
+    fill(live_node, topic, 2)
+    serializer = Serializer(bytes, decode)
+    with StreamConsumer(live_node.url, topic, "s", live_node.admin_token, serializer=serializer) as consumer:
+        assert [each.value for each in consumer.receive_batch(9, WAIT_SECONDS)] == decoded == [b"0", b"1"]
+
+
+def test_interrupted_close_can_be_repeated(live_node: LiveNode, topic: str) -> None:
+    fill(live_node, topic, 5)
+    consumer = CheckpointConsumer(live_node.url, topic, live_node.admin_token, group="g", name="a")
+    consumer.receive(WAIT_SECONDS)
+    interrupt_each_line(consumer.close)
+    with CheckpointConsumer(live_node.url, topic, live_node.admin_token, group="g", name="a") as consumer:
+        assert consumer.receive(WAIT_SECONDS).value in {b"0", b"1"}
+
+
+def test_interrupted_send_uses_its_sequence_only_if_it_is_stored(
+    live_node: LiveNode, admin: Admin, topic: str
+) -> None:
+    with Producer(live_node.url, topic, live_node.admin_token, name="p") as producer:
+        for step in count():
+            send = partial(producer.send, "key", str(step), sequence=step)
+            if interrupt_at(step, send) is not INTERRUPTED:
+                break
+            try:
+                send()
+            except BatchInvalid:  # The interrupted call has queued the message.
+                producer.flush()
+        assert (producer.pending_messages, producer.pending_bytes) == (0, 0)
+    assert len(stored_records(admin, topic)) == step + 1
