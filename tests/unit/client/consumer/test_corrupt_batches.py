@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from time import monotonic
 
 import msgspec
 import pytest
 
-from scalable.domain.errors import BatchInvalid
+from scalable.client import AsyncQueueConsumer
+from scalable.domain.errors import BatchInvalid, StoredBatchLost
+from scalable.wire.frames import ErrorFrame
 from tests.unit.client.consumer import (
     test_bucket_receive_queue,
     test_queue_receive_queue,
@@ -44,3 +47,17 @@ def to_a_queue() -> None:
 def test_error_names_segment_and_offset(deliver: Callable[[], None]) -> None:
     with pytest.raises(BatchInvalid, match=rf"checksum.*segment 0 at offset {OFFSET}"):
         deliver()
+
+
+async def test_queue_delivers_the_readable_message_before_it_reports_a_lost_batch() -> None:
+    consumer = AsyncQueueConsumer("http://node", "t", "s", "token")
+    queue, fetcher = consumer._receive_queue, consumer._make_fetcher(0)
+    consumer._fetchers.append(fetcher)
+    queue.lease_seconds = 600
+    queue.set_segments([0])
+    queue.deliver(test_queue_receive_queue.delivery((0, 1, 1)), monotonic())
+    lost = StoredBatchLost(segment_id=0, offset=1, count=1, problem="has no such entry")
+    fetcher._on_error(ErrorFrame(**lost.to_json()))
+    assert (await consumer.receive(0)).value == b"0"
+    with pytest.raises(StoredBatchLost):
+        await consumer.receive(0)
