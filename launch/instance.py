@@ -4,6 +4,7 @@ import os
 import signal
 import sys
 import threading
+import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Self
@@ -28,7 +29,7 @@ from launch.services import (
 )
 from launch.supervisor import Report, Supervisor
 from launch.tls import Tls
-from scalable.client import Admin
+from scalable.client import Admin, ConnectionLost
 from scalable.domain.errors import ScalableError
 from spark.env import WITHHELD
 from spark.master import DEFAULT_MASTER, UnusableMaster, check_master, is_local
@@ -172,12 +173,18 @@ class Instance:
             threading.Thread(target=self._report_restart, args=[name, failure], daemon=True).start()
 
     def _report_restart(self, name: str, failure: str) -> None:
-        services = self.running
-        try:
-            with Admin(services.urls, services.system_token, retry_timeout_seconds=REPORT_SECONDS) as admin:
-                admin.report_restart(name, name, error=failure)
-        except ScalableError as error:
-            self._report(f"could not add the restart of {name} to the cluster's health: {error}")
+        """Retry, because the nodes cannot store the report until PostgreSQL is back."""
+        deadline = time.monotonic() + REPORT_SECONDS
+        with Admin(self.running.urls, self.running.system_token) as admin:
+            while True:
+                try:
+                    admin.report_restart(name, name, error=failure)
+                    return
+                except (ScalableError, ConnectionLost) as error:
+                    if time.monotonic() > deadline:
+                        self._report(f"could not add the restart of {name} to the cluster's health: {error}")
+                        return
+                time.sleep(1)
 
     def _stop(self) -> None:
         self._supervisor.stop()
