@@ -175,11 +175,17 @@ class Endurance:
     async def _request_slow_tasks(self) -> None:
         """In a short run, start the tasks that beat would not reach. From 30 minutes on, there are none."""
         await asyncio.sleep(self._plan.midnight_at + DAY_RECORDED_SECONDS - time.time())
+        await wait_for_zero(self._count_missing_days, stall_seconds=JOB_SECONDS)
         last_ms = (self._started_at + self._plan.seconds - RETENTION_SECONDS) * 1000
         for task in await self._east.admin.list_schedules():
             if not task["runs"] and (task["nextRunAtMs"] or 0) > last_ms:
                 await self._east.admin.run_schedule(task["name"])
                 self._requested_tasks.append(task["name"])
+
+    async def _count_missing_days(self) -> int:
+        """Count which of the days before and after midnight are not in the history yet."""
+        history = self._directory / "spark" / "load-report" / "history"
+        return max(0, 2 - len(list(history.glob("day=*"))))
 
     async def _observe(self) -> None:
         reported_at = 0.0
@@ -224,7 +230,6 @@ class Endurance:
         await self._monitor()
         tasks = await self._east.admin.list_schedules()
         jobs = await self._east.admin.list_jobs(state=JobState.SUCCEEDED)
-        days = len(list((self._directory / "spark" / "load-report" / "history").glob("day=*")))
         errors = {
             "lost": await self._count_waiting(),
             "reordered": self._deliveries[STREAM].reordered + self._deliveries[PEER].reordered,
@@ -233,7 +238,7 @@ class Endurance:
             "splits": self._scaling.splits,
             "merges": self._scaling.merges,
             "token_renewals": self._token_renewals,
-            "day_changes": max(0, days - 1),
+            "day_changes": int(not await self._count_missing_days()),
             "compactions": sum(job["kind"] == JobKind.COMPACT for job in jobs),
             "daily_reports": sum(bool((job["result"] or {}).get("minutesWithData")) for job in jobs),
             "periodic_tasks": sum(task["runs"] > 0 for task in tasks),
