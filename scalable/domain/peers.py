@@ -44,6 +44,7 @@ class GapCause(StrEnum):
     """A quota or a time to live removed messages before they were replicated."""
     SKIPPED = "skipped"
     RESTORED = "restored"
+    FORGED = "forged"
     TOPIC_RECREATED = "topic_recreated"
     PEER_RESTORED = "peer_restored"
     PEER_TOPIC_DELETED = "peer_topic_deleted"

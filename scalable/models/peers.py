@@ -1,5 +1,6 @@
 """This installation, its peers and the topics that are replicated to them."""
 
+from django.contrib.postgres.functions import RandomUUID
 from django.db import models
 from django.db.models import Q
 
@@ -11,12 +12,13 @@ class Installation(models.Model):
     """The identity of this installation, in a single row.
 
     `installation_id` is part of every origin stream, and changes after a restore. `lineage_id` never changes,
-    so peers use it to recognize the installation.
+    so peers use it to recognize the installation. `signing_key` signs the progress that they store for it.
     """
 
     id = models.SmallIntegerField(primary_key=True, default=1)
     installation_id = models.CharField(max_length=32)
     lineage_id = models.CharField(max_length=32)
+    signing_key = models.UUIDField(db_default=RandomUUID())
 
     class Meta:
         constraints = [models.CheckConstraint(condition=Q(id=1), name="installation_single_row")]

@@ -1,4 +1,4 @@
-"""The state of replicated subscriptions. Writers of scans and positions hold the subscription lock."""
+"""The state of replicated subscriptions. Writers of scans and coverage hold the subscription lock."""
 
 from django.db import models
 
@@ -27,7 +27,7 @@ class SubscriptionReplication(models.Model):
 
 
 class OriginProgress(models.Model):
-    """A subscription's positions in one origin stream. Each change gets the subscription's next `version`."""
+    """A subscription's `Coverage` of one origin stream. Each change gets its next `version`."""
 
     pk = models.CompositePrimaryKey("subscription_id", "stream")
     subscription = models.ForeignKey(Subscription, on_delete=models.CASCADE, related_name="+", db_index=False)

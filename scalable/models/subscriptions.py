@@ -12,7 +12,8 @@ class Subscription(models.Model):
     A CHECKPOINT group is a subscription whose cursors follow its last committed checkpoint. Unless
     `holds_pruning` is set, retention may delete messages that the group has not read. Checkpoints from
     before `restored_generation` cannot be committed. `multi_topic` is set once a multi-topic consumer joins.
-    `remote_consumers` is the consumer count that Pulsar reports for an attached topic.
+    `remote_consumers` is the consumer count that Pulsar reports for an attached topic. `pairing` is a
+    `scalable.domain.subscriptions.progress.Pairing`. It stays when the replication is disabled.
     """
 
     topic = models.ForeignKey(Topic, on_delete=models.CASCADE, related_name="subscriptions")
@@ -23,6 +24,7 @@ class Subscription(models.Model):
     key_shared = models.BooleanField(default=False)
     multi_topic = models.BooleanField(db_default=False, default=False)
     replicated = models.BooleanField(db_default=False, default=False)
+    pairing = models.JSONField(null=True)
     holds_pruning = models.BooleanField(default=True)
     restored_generation = models.BigIntegerField(default=0)
     assignment_generation = models.BigIntegerField(default=0)

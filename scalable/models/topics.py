@@ -5,7 +5,7 @@ from django.contrib.postgres.fields import ArrayField, RangeOperators
 from django.contrib.postgres.indexes import GinIndex, HashIndex, OpClass
 from django.db import models
 from django.db.models import F, Func, Q, Value
-from django.db.models.functions import Upper
+from django.db.models.functions import Now, Upper
 
 _VALID_BACKEND = Q(storage_backend__in=["", "postgres", "pulsar"])
 """An empty backend is inherited."""
@@ -172,6 +172,7 @@ class TopicTombstone(models.Model):
     """The full name of a deleted topic. It prevents automatic creation, and outlives the namespace."""
 
     topic = models.TextField()
+    deleted_at = models.DateTimeField(db_default=Now())
 
     class Meta:
         # A full name can be too long for a B-tree entry.

@@ -2,6 +2,7 @@
 
 import logging
 import time
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 
@@ -10,14 +11,17 @@ from msgspec.structs import replace
 
 from scalable.domain.errors import (
     LeaseLost,
+    QuotaExceeded,
     ReplicationConflict,
     ReplicationRejected,
+    ReplicationSourceTaken,
     ScalableError,
     TopicDeleted,
 )
+from scalable.domain.origins import StreamProgress
 from scalable.domain.peers import LinkState
 from scalable.metadata.peers import peers
-from scalable.metadata.peers.installation import get_installation
+from scalable.metadata.peers.installation import get_installation, read_signing_key
 from scalable.metadata.replication import leases
 from scalable.metadata.replication.leases import Lease
 from scalable.metadata.timelines import current_timeline
@@ -47,6 +51,9 @@ SHIPMENT_SECONDS = 2.0
 MAX_CONFLICTS = 5
 """A conflict is normal after a takeover or a split on the peer. More in a row are reported."""
 MAX_RETRY_SECONDS = {LinkState.UNREACHABLE: 5.0, LinkState.STOPPED: 30.0}
+PEER_FULL = (
+    "Consume its backlog or raise its quota. If both sides are full of unsent messages, raise one quota."
+)
 TOPIC_DELETED = "The topic was deleted on the peer. Create it there again, or remove the replication."
 
 
@@ -58,11 +65,14 @@ class Session:
     lineage_id: str
     replica: ReplicaState
     source: SourceState
+    sign: Callable[[SourceState], str]
     answered_at: float
     scale: int = 1
 
-    def ship(self, source: SourceState, batches: list[SourceBatch]) -> None:
-        version = self.peer.ship(Shipment(self.lineage_id, self.replica.version, source, batches))
+    def ship(self, progress: StreamProgress, batches: list[SourceBatch], starts: dict[int, int]) -> None:
+        source = replace(self.source, progress=progress)
+        source = replace(source, signature=self.sign(source))
+        version = self.peer.ship(Shipment(self.lineage_id, self.replica.version, source, batches, starts))
         self.replica = replace(self.replica, version=version, source=source)
         self.source, self.answered_at = source, time.monotonic()
 
@@ -105,13 +115,8 @@ class LinkReplicator:
             raise
         except PeerUnreachable as error:
             return self._fail(LinkState.UNREACHABLE, str(error))
-        except TopicDeleted:
-            return self._fail(LinkState.STOPPED, TOPIC_DELETED)
         except ScalableError as error:
-            if isinstance(error, ReplicationConflict) and self._conflicts < MAX_CONFLICTS:
-                self._conflicts += 1
-                return 0.0
-            return self._fail(LinkState.STOPPED, f"{error.reason} {error.hint}")
+            return self._handle_rejection(error)
         except Exception:
             logger.exception("Replication of topic #%d failed", self.lease.incarnation)
             return self._fail(LinkState.STOPPED, "The replicator failed. See its log for the cause.")
@@ -124,13 +129,17 @@ class LinkReplicator:
         link, topic = leases.read(self.lease), topics.read_incarnation(self.lease.incarnation)
         lineage_id, registered = get_installation().lineage_id, peers.read(self.lease.peer)
         peer = PeerTopic(PeerConnection.from_peer(registered), topic.name)
-        replica = peer.open(describe_replica(topic, registered, recreate=link.confirmed is None))
-        source = run_on_timeline(current_timeline(), lambda: recovery.resume(self.lease, replica))
-        session = Session(peer, lineage_id, replica, source, time.monotonic())
+        is_new, age_seconds = link.confirmed is None, leases.read_age_seconds(self.lease)
+        replica = peer.open(
+            describe_replica(topic, registered, recreate=is_new, link_age_seconds=age_seconds)
+        )
+        sign = partial(recovery.sign, read_signing_key(), registered.lineage_id)
+        source = run_on_timeline(current_timeline(), lambda: recovery.resume(self.lease, replica, sign))
+        session = Session(peer, lineage_id, replica, source, sign, time.monotonic())
         # The peer creates its subscriptions, and drops progress from before a restore, ahead of any shipment.
         self._exchange_progress(session)
         # This changes the version, which fences every request that an earlier session still has in flight.
-        session.ship(source, [])
+        session.ship(source.progress, [], {})
         self._rejected.clear()
         return session
 
@@ -144,7 +153,7 @@ class LinkReplicator:
             cursors, outbound = run_on_timeline(timeline, lambda: self._read(session))
             has_advanced = outbound.progress != session.source.progress
             if has_advanced or time.monotonic() - session.answered_at >= CHECK_SECONDS:
-                session.ship(replace(session.source, progress=outbound.progress), outbound.batches)
+                session.ship(outbound.progress, outbound.batches, outbound.starts)
         except ReplicationRejected as error:
             # Nothing was stored. The next shipment ends this stream just before the rejected message.
             self._rejected[error.segment_id] = error
@@ -185,6 +194,19 @@ class LinkReplicator:
             self._status.report(LinkState.STOPPED, f"{reached[0].reason} {reached[0].hint}", reached)
         else:
             self._status.report(LinkState.REPLICATING)
+
+    def _handle_rejection(self, error: ScalableError) -> float:
+        reason = f"{error.reason} {error.hint}"
+        if isinstance(error, ReplicationConflict) and self._conflicts < MAX_CONFLICTS:
+            self._conflicts += 1
+            return 0.0
+        if isinstance(error, TopicDeleted):
+            reason = TOPIC_DELETED
+        elif isinstance(error, QuotaExceeded):
+            reason = f"The peer is full. {error.reason} {PEER_FULL}"
+        elif isinstance(error, ReplicationSourceTaken):  # A rebind makes the peer forget our progress.
+            self._exchange = ProgressExchange(self.lease.incarnation)
+        return self._fail(LinkState.STOPPED, reason)
 
     def _fail(self, state: LinkState, reason: str) -> float:
         self._status.report(state, reason)

@@ -95,6 +95,8 @@ class NewBatch(msgspec.Struct, frozen=True):
     payload: bytes
     header: BatchHeader
     origin: str | None = None
+    origin_start: int | None = None
+    """See `scalable.domain.subscriptions.progress.SourceBatch`."""
     location: EntryLocation | None = None
     """Set after an upload. The database then stores it in place of the payload."""
 

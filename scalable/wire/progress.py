@@ -5,23 +5,24 @@ from typing import Annotated, Literal
 from msgspec import Meta, Struct
 
 from scalable.domain.origins import Origin
-from scalable.domain.subscriptions.progress import HashPositions, Progress
+from scalable.domain.subscriptions.progress import Coverage, Pairing, Progress
+from scalable.wire.replication import Identifier
 
 MAX_REPLICATED_SUBSCRIPTIONS = 256
 """The limit per topic."""
 
 Number = Annotated[int, Meta(ge=0, le=2**63 - 1)]
 Text = Annotated[str, Meta(max_length=512, pattern=r"^[^\x00]*$")]
-Streams = dict[Text, tuple[tuple[Number, Number], ...]]
+Streams = dict[Text, tuple[tuple[Number, ...], ...]]
 
 
 def encode_progress(progress: Progress) -> Streams:
-    return {stream: positions.steps for stream, positions in progress.items()}
+    return {stream: coverage.to_rows() for stream, coverage in progress.items()}
 
 
-def decode_progress(streams: Streams) -> dict[str, HashPositions]:
+def decode_progress(streams: Streams) -> dict[str, Coverage]:
     """Raises ValueError if the name or the steps of a stream are invalid."""
-    return {str(Origin.parse(stream)): HashPositions(steps) for stream, steps in streams.items()}
+    return {str(Origin.parse(stream)): Coverage.from_rows(steps) for stream, steps in streams.items()}
 
 
 class _Document(Struct, forbid_unknown_fields=True, kw_only=True, rename="camel"):
@@ -31,8 +32,9 @@ class _Document(Struct, forbid_unknown_fields=True, kw_only=True, rename="camel"
 class SubscriptionProgress(_Document, kw_only=True):
     """The streams of a replicated subscription that have changed, up to `version`.
 
-    Each stream has [first hash, position] pairs. Versions are comparable only while `stateId` stays the same.
-    With `create`, the receiver creates the subscription if it is missing.
+    Each stream has steps [first hash, end, first, end, ...], whose first range of offsets starts at 0.
+    Versions are comparable only while `stateId` stays the same. With `create`, the receiver creates the
+    subscription if it is missing. `pairingId`, `exclusive` and `partners` decide who may follow it.
     """
 
     name: Text
@@ -41,10 +43,17 @@ class SubscriptionProgress(_Document, kw_only=True):
     create: bool
     state_id: Text
     version: Number
+    pairing_id: Identifier
+    exclusive: bool
+    partners: dict[Identifier, Identifier]
     streams: Streams
 
     def __post_init__(self) -> None:
         decode_progress(self.streams)
+
+    @property
+    def pairing(self) -> Pairing:
+        return Pairing(self.pairing_id, exclusive=self.exclusive, partners=self.partners)
 
 
 class ProgressReport(_Document, kw_only=True):
@@ -54,7 +63,8 @@ class ProgressReport(_Document, kw_only=True):
     `conflicts` explains, by name, which subscriptions of the previous report the sender has ignored.
     """
 
-    installation_id: Text
+    lineage_id: Identifier
+    installation_id: Identifier
     timelines: dict[Text, Number]
     subscriptions: Annotated[list[SubscriptionProgress], Meta(max_length=MAX_REPLICATED_SUBSCRIPTIONS)]
     conflicts: dict[Text, Text]

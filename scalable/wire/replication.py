@@ -17,13 +17,17 @@ Number = Annotated[int, Meta(ge=0, le=2**62)]
 
 
 class SourceState(msgspec.Struct, frozen=True, rename="camel"):
-    """A source topic, and how much of it the peer has stored. `timeline` is that of the source database."""
+    """A source topic, and how much of it the peer has stored. `timeline` is that of the source database.
+
+    The source recognizes its own states by their `signature`. Only a state from an older release has none.
+    """
 
     installation_id: Identifier
     incarnation: Number
     created_at_ms: Number
     timeline: Number
     progress: StreamProgress
+    signature: Annotated[str, Meta(pattern="^[0-9a-f]*$", max_length=64)] = ""
 
     def __post_init__(self) -> None:
         if len(self.progress.offsets) + len(self.progress.finished) > MAX_PROGRESS_ENTRIES:
@@ -49,12 +53,17 @@ class SourceBatch(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Shipment(msgspec.Struct, frozen=True, rename="camel"):
-    """Batches that the peer stores together with the new `source` state, if it is still at `version`."""
+    """Batches that the peer stores together with the new `source` state, if it is still at `version`.
+
+    `starts` has, by segment id, the offset from which the batches leave no message out. An advance of the
+    progress that does not start there is a gap.
+    """
 
     lineage_id: Identifier
     version: Identifier
     source: SourceState
     batches: Annotated[list[SourceBatch], Meta(max_length=MAX_SHIPMENT_BATCHES)]
+    starts: dict[Number, Number] = {}
 
 
 class ShipmentReceipt(msgspec.Struct, frozen=True):

@@ -16,6 +16,7 @@ import pytest
 from django.core.management import call_command
 from django.db import DEFAULT_DB_ALIAS, connections
 from django.test import Client
+from django.urls import get_resolver
 
 from scalable.domain.access import Scope
 from scalable.domain.names import NamespaceName
@@ -218,6 +219,7 @@ def migrated_template(sandbox: Sandbox) -> Site:
     with Site("template", sandbox, "template1") as site:
         call_command("migrate", verbosity=0)
     site.disconnect()
+    get_resolver().check()  # Otherwise the first request imports all views, and can miss its deadline.
     return site
 
 

@@ -129,6 +129,7 @@ ERROR_RESPONSES: dict[str, ErrorResponse] = {
     "operation_not_abortable": ErrorResponse(409, 4409),
     "operation_not_retriable": ErrorResponse(409, 4409),
     "replication_conflict": ErrorResponse(409, 4409),
+    "replication_source_taken": ErrorResponse(409, 4409),
     "replication_rejected": ErrorResponse(422, 4422),
     "segment_claimed": ErrorResponse(409, 4409),
     "segment_not_owned": ErrorResponse(409, 4409),

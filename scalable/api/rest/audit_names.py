@@ -39,6 +39,7 @@ _OPERATIONS_BY_ACTION = {
     "replication.acknowledge_gaps": ("acknowledgeReplicationGaps", "acknowledgeNamespaceReplicationGaps"),
     "replication.enable": ("enableReplication", "enableNamespaceReplication"),
     "replication.pause": ("pauseReplication", "pauseNamespaceReplication"),
+    "replication.rebind": ("rebindReplicationSource", "rebindNamespaceReplicationSource"),
     "replication.receive": ("openReplica", "receiveShipment"),
     "replication.remove": ("removeReplication", "removeNamespaceReplication"),
     "replication.resume": ("resumeReplication", "resumeNamespaceReplication"),

@@ -42,6 +42,7 @@ PATH_PARAMETERS = {
     "schedule": "The name of a periodic task.",
     "producer": "The producer name.",
     "peer": "The peer name.",
+    "lineage": "The lineage id of another installation.",
     "file": "A file name from the job's result.",
     "subscription": "The subscription name.",
     "descriptor": "The segment's hash range and id, such as `0000-7fff-1`.",

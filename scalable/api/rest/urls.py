@@ -230,6 +230,16 @@ urlpatterns: list[URLPattern] = [
     # Replicated messages
     path(f"{TOPIC}/replication/open", replication_inbound.OpenReplicaView.as_view(), name="replica-open"),
     path(f"{TOPIC}/replication/messages", replication_inbound.ShipmentView.as_view(), name="shipment"),
+    path(
+        f"{TOPIC}/replication/sources/<str:lineage>",
+        replication_rules.SourceView.as_view(),
+        name="replication-source",
+    ),
+    path(
+        f"{NAMESPACE}/replication/sources/<str:lineage>",
+        replication_rules.NamespaceSourceView.as_view(),
+        name="namespace-replication-source",
+    ),
     # Peers and replication rules
     path("admin/v2/installation", peers.InstallationView.as_view(), name="installation"),
     path("admin/v2/peers", peers.PeersView.as_view(), name="peers"),

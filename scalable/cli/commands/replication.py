@@ -110,3 +110,14 @@ def acknowledge_gaps(session: Session, admin: Admin, target: Target, peer: str) 
     """Clear reported gaps. The audit log keeps their counts."""
     admin.acknowledge_replication_gaps(target, peer)
     session.output.done(f"Acknowledged the gaps of {target} on {peer}", peer=peer, **target_field(target))
+
+
+@replication.command()
+@target_argument
+@click.argument("lineage_id")
+@click.argument("role")
+@with_admin
+def rebind(session: Session, admin: Admin, target: Target, lineage_id: str, role: str) -> None:
+    """Accept another installation's messages from a new role."""
+    admin.rebind_replication_source(target, lineage_id, role)
+    session.output.done(f"Bound source {lineage_id} of {target} to {role}", role=role, **target_field(target))

@@ -99,6 +99,7 @@ class AsyncAdmin:
     pause_replication = _to_async(Admin.pause_replication)
     resume_replication = _to_async(Admin.resume_replication)
     remove_replication = _to_async(Admin.remove_replication)
+    rebind_replication_source = _to_async(Admin.rebind_replication_source)
     acknowledge_replication_gaps = _to_async(Admin.acknowledge_replication_gaps)
     get_replication = _to_async(Admin.get_replication)
     get_quota = _to_async(Admin.get_quota)

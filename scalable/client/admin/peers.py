@@ -140,6 +140,19 @@ class PeerAdmin(RestClient):
         """Clear the reported gaps of a topic or `tenant/namespace`. The audit log keeps their counts."""
         self._call("DELETE", rule_path(scope, peer, "gaps"))
 
+    def rebind_replication_source(self, scope: ReplicationScope | str, lineage_id: str, role: str) -> None:
+        """Let another role write in the name of an installation that replicates to this one.
+
+        Args:
+            scope: A topic or `tenant/namespace`.
+            lineage_id: The lineage id of the other installation. See `get_installation`.
+            role: The role of the token that the other installation now uses.
+
+        Raises:
+            InvalidParameter: No topic in the scope receives messages from that installation.
+        """
+        self._call("PUT", _scope_path(scope, "replication", "sources", lineage_id), json={"role": role})
+
     def get_replication(
         self, scope: ReplicationScope | str | None = None, *, limit: int = 100, offset: int = 0
     ) -> results.Replication:
@@ -158,7 +171,11 @@ class PeerAdmin(RestClient):
 
 
 def rule_path(scope: ReplicationScope | str, peer: str, *suffix: str) -> str:
-    name, parts = _resolve(scope), ("replication", "peers", peer, *suffix)
+    return _scope_path(scope, "replication", "peers", peer, *suffix)
+
+
+def _scope_path(scope: ReplicationScope | str, *parts: str) -> str:
+    name = _resolve(scope)
     return topic_path(name, *parts) if isinstance(name, TopicName) else namespace_path(name.path, *parts)
 
 

@@ -60,7 +60,7 @@ from scalable.domain.errors.migration import (
     SourceNotMigratable,
     TopicMigrating,
 )
-from scalable.domain.errors.origins import ReplicationConflict, ReplicationRejected
+from scalable.domain.errors.origins import ReplicationConflict, ReplicationRejected, ReplicationSourceTaken
 from scalable.domain.errors.peers import (
     CredentialUnreadable,
     PeerInUse,
@@ -233,6 +233,7 @@ __all__ = [
     "ReplicationNotFound",
     "ReplicationPending",
     "ReplicationRejected",
+    "ReplicationSourceTaken",
     "ScalableError",
     "ScheduleNotFound",
     "SecretKeyRequired",

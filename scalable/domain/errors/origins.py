@@ -25,3 +25,13 @@ class ReplicationRejected(ScalableError):
     offset: int
     count: int
     problem: str
+
+
+class ReplicationSourceTaken(ScalableError):
+    """Another role replicates to {topic} in the name of installation {source}."""
+
+    code = "replication_source_taken"
+    hint_template = "{remedy}"
+    source: str
+    topic: str
+    remedy: str

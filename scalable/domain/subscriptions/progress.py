@@ -1,32 +1,62 @@
 """Describe what a subscription has acknowledged in a form that does not depend on a layout.
 
 A message has the same origin stream, source offset and hash on every installation. Progress gives each hash
-of a stream a position, and covers the messages below it. See docs/design/replicated-subscriptions.md.
+of a stream the ranges of source offsets that it covers. See docs/design/replicated-subscriptions.md.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
-from itertools import groupby, pairwise
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from itertools import chain, groupby, pairwise
 from operator import itemgetter
 from typing import NamedTuple
 
-from scalable.domain.keyspace import FULL_RANGE, MAX_HASH, HashRange
-from scalable.domain.topics.layout import Layout
+from scalable.domain.keyspace import MAX_HASH, HashRange
 
-Step = tuple[int, int]
+MAX_RANGES = 8_192
+"""The ranges kept per origin stream. Dropping one can only cause repeats."""
+
+Ranges = tuple[tuple[int, int], ...]
+"""Offset ranges [first, end) that are sorted and do not touch."""
+
+
+def unite(ranges: Iterable[tuple[int, int]]) -> Ranges:
+    united: list[tuple[int, int]] = []
+    for first, end in sorted(ranges):
+        if united and first <= united[-1][1]:
+            united[-1] = united[-1][0], max(end, united[-1][1])
+        elif first < end:
+            united.append((first, end))
+    return tuple(united)
+
+
+def clip(ranges: Ranges, first: int, end: int) -> Ranges:
+    """Return the parts of the ranges within [first, end)."""
+    index, parts = bisect_right(ranges, first, key=itemgetter(1)), []
+    while index < len(ranges) and max(first, ranges[index][0]) < end:
+        parts.append((max(first, ranges[index][0]), min(end, ranges[index][1])))
+        index += 1
+    return tuple(parts)
+
+
+def subtract(ranges: Iterable[tuple[int, int]], removed: Ranges) -> Ranges:
+    parts: list[tuple[int, int]] = []
+    for first, end in ranges:
+        bounds = [first, *chain.from_iterable(clip(removed, first, end)), end]
+        parts += zip(bounds[::2], bounds[1::2], strict=True)
+    return unite(parts)
 
 
 @dataclass(frozen=True, slots=True)
-class HashPositions:
-    """The first unacknowledged source offset for each hash of one origin stream.
+class Coverage:
+    """The acknowledged source offsets for each hash of one origin stream.
 
-    Each step is (first hash, position) and lasts until the next one. Raises ValueError for invalid steps.
+    Each step is (first hash, ranges) and lasts until the next one. Raises ValueError for invalid steps.
     """
 
-    steps: tuple[Step, ...] = ((0, 0),)
+    steps: tuple[tuple[int, Ranges], ...] = ((0, ()),)
 
     def __post_init__(self) -> None:
         starts = [*(start for start, _ in self.steps), MAX_HASH + 1]
@@ -34,63 +64,103 @@ class HashPositions:
             raise ValueError(f"the hashes of a stream must start at 0 and ascend to at most {MAX_HASH}")
 
     @classmethod
-    def within(cls, hash_range: HashRange, position: int) -> HashPositions:
-        """Cover the messages below `position` in one hash range."""
-        steps = {0: 0, hash_range.start: position, hash_range.end + 1: 0}
+    def within(cls, hash_range: HashRange, ranges: Iterable[tuple[int, int]]) -> Coverage:
+        """Cover some source offsets in one hash range."""
+        steps = {0: (), hash_range.start: unite(ranges), hash_range.end + 1: ()}
         return _coalesce(step for step in steps.items() if step[0] <= MAX_HASH)
 
-    def at(self, hash16: int) -> int:
+    @classmethod
+    def from_rows(cls, rows: Iterable[Sequence[int]]) -> Coverage:
+        """Parse the output of `to_rows`, or raise ValueError."""
+        steps = []
+        for start, *bounds in rows:
+            if len(bounds) % 2 == 0:
+                raise ValueError("a step must have a hash, an offset, and then pairs of offsets")
+            steps.append((start, unite(zip([0, *bounds[1::2]], bounds[::2], strict=True))))
+        return cls(tuple(steps))
+
+    def to_rows(self) -> tuple[tuple[int, ...], ...]:
+        """Return each step as its hash, the end of the range that starts at 0, and the other ranges."""
+        rows = []
+        for start, ranges in self.steps:
+            bounds = list(chain.from_iterable(ranges))
+            rows.append((start, *bounds[1:]) if bounds[:1] == [0] else (start, 0, *bounds))
+        return tuple(rows)
+
+    @property
+    def size(self) -> int:
+        return sum(max(1, len(ranges)) for _, ranges in self.steps)
+
+    @property
+    def end(self) -> int:
+        """The offset after the last covered one."""
+        return max((ranges[-1][1] for _, ranges in self.steps if ranges), default=0)
+
+    def at(self, hash16: int) -> Ranges:
         return self.steps[self._index(hash16)][1]
 
-    def bounds(self, hash_min: int, hash_max: int) -> tuple[int, int]:
-        """Return the lowest and highest position in an inclusive range of hashes."""
-        positions = [step[1] for step in self.steps[self._index(hash_min) : self._index(hash_max) + 1]]
-        return min(positions), max(positions)
+    def between(self, hash_min: int, hash_max: int) -> list[Ranges]:
+        """Return the ranges of each step in an inclusive range of hashes."""
+        return [ranges for _, ranges in self.steps[self._index(hash_min) : self._index(hash_max) + 1]]
 
-    def merge(self, other: HashPositions) -> HashPositions:
-        """Return the higher position for each hash."""
+    def merge(self, other: Coverage) -> Coverage:
+        """Return the union, within `MAX_RANGES`."""
         starts = sorted({start for start, _ in self.steps + other.steps})
-        return _coalesce((start, max(self.at(start), other.at(start))) for start in starts)
+        return _coalesce((start, unite(self.at(start) + other.at(start))) for start in starts).fit(MAX_RANGES)
 
-    def limit(self, max_position: int) -> HashPositions:
-        return _coalesce((start, min(position, max_position)) for start, position in self.steps)
+    def limit(self, end: int) -> Coverage:
+        return _coalesce((start, clip(ranges, 0, end)) for start, ranges in self.steps)
+
+    def fit(self, size: int) -> Coverage:
+        """Shrink to about `size` ranges. Keep the first, which is usually the longest, and the newest."""
+        if self.size <= size:
+            return self
+        newest = max(1, size // len(self.steps) - 1)
+        return _coalesce((start, ranges[:1] + ranges[1:][-newest:]) for start, ranges in self.steps)
 
     def _index(self, hash16: int) -> int:
         return bisect_right(self.steps, hash16, key=itemgetter(0)) - 1
 
 
-def _coalesce(steps: Iterable[Step]) -> HashPositions:
-    return HashPositions(tuple(next(group) for _, group in groupby(steps, key=itemgetter(1))))
+def _coalesce(steps: Iterable[tuple[int, Ranges]]) -> Coverage:
+    return Coverage(tuple(next(group) for _, group in groupby(steps, key=itemgetter(1))))
 
 
-NOTHING = HashPositions()
-Progress = Mapping[str, HashPositions]
-"""Positions by origin stream."""
+NOTHING = Coverage()
+Progress = Mapping[str, Coverage]
+"""Coverage by origin stream."""
 
 
-def find_advances(known: Progress, reported: Progress) -> dict[str, HashPositions]:
-    """Return the merged positions of the streams that `reported` moves forward."""
-    merged = {stream: known.get(stream, NOTHING).merge(positions) for stream, positions in reported.items()}
-    return {
-        stream: positions for stream, positions in merged.items() if positions != known.get(stream, NOTHING)
-    }
+def find_advances(known: Progress, reported: Progress) -> dict[str, Coverage]:
+    """Return the merged coverage of the streams to which `reported` adds something."""
+    merged = {stream: known.get(stream, NOTHING).merge(each) for stream, each in reported.items()}
+    return {stream: each for stream, each in merged.items() if each != known.get(stream, NOTHING)}
 
 
 # From progress to offsets
 
 
 class SourceBatch(NamedTuple):
-    """A stored batch, its origin stream, and the source offsets of its first and last message."""
+    """A stored batch, its origin stream, and the source offsets of its first and last message.
+
+    From `origin_start` to `last_source`, the stream has no other message in the segment's hash range.
+    """
 
     segment_id: int
     base_offset: int
     end_offset: int
     stream: str
+    origin_start: int
     first_source: int
     last_source: int
     hash_min: int
     hash_max: int
     aborted: bool = False
+
+    @property
+    def is_consecutive(self) -> bool:
+        """Whether the batch has every source offset from its first to its last."""
+        return self.last_source - self.first_source < self.end_offset - self.base_offset
 
 
 Identify = Callable[[SourceBatch], Sequence[tuple[int, int]]]
@@ -99,13 +169,18 @@ Identify = Callable[[SourceBatch], Sequence[tuple[int, int]]]
 
 def find_uncovered(progress: Progress, batch: SourceBatch, identify: Identify) -> list[range]:
     """Return the offsets that still need a delivery. `identify` is called only if the bounds cannot tell."""
-    lowest, highest = progress.get(batch.stream, NOTHING).bounds(batch.hash_min, batch.hash_max)
-    if batch.aborted or batch.last_source < lowest:
+    coverage, sources = progress.get(batch.stream, NOTHING), (batch.first_source, batch.last_source + 1)
+    overlaps = [clip(ranges, *sources) for ranges in coverage.between(batch.hash_min, batch.hash_max)]
+    if batch.aborted or all(overlap == (sources,) for overlap in overlaps):
         return []
-    if batch.first_source >= highest or not (messages := identify(batch)):
+    if batch.is_consecutive and len(set(overlaps)) == 1:
+        shift = batch.base_offset - batch.first_source
+        return [range(first + shift, end + shift) for first, end in subtract([sources], overlaps[0])]
+    if not any(overlaps) or not (messages := identify(batch)):
         return [range(batch.base_offset, batch.end_offset)]
-    position_at, runs, end = progress[batch.stream].at, [], batch.base_offset
-    for is_covered, group in groupby(source < position_at(hash16) for hash16, source in messages):
+    covered = (bool(clip(coverage.at(hash16), source, source + 1)) for hash16, source in messages)
+    runs, end = [], batch.base_offset
+    for is_covered, group in groupby(covered):
         first, end = end, end + len(list(group))
         if not is_covered:
             runs.append(range(first, end))
@@ -132,54 +207,48 @@ class SegmentScan:
     """How much of a subscription's cursor in one segment has been turned into progress.
 
     Attributes:
-        offset: The messages below it need no further scan.
-        unreported: The position that the scan found for each stream, until it is safe to report.
+        done: The offsets that need no further scan.
         replay_end: A seek has asked for the messages below this offset, so progress does not apply to them.
     """
 
-    offset: int = 0
-    unreported: Mapping[str, int] = field(default_factory=dict)
+    done: Ranges = ()
     replay_end: int = 0
 
-    def advance(self, position: int, batches: Iterable[SourceBatch], identify: Identify) -> SegmentScan:
-        """Scan up to `position`, given at least the last batch of each stream that starts below it."""
-        offset, unreported = position, dict(self.unreported)
-        for batch in batches:
-            count = position - batch.base_offset
-            if batch.end_offset <= position:
-                reached = batch.last_source + 1
-            elif batch.last_source - batch.first_source < batch.end_offset - batch.base_offset:
-                reached = batch.first_source + count  # The source offsets are consecutive.
-            elif messages := identify(batch):
-                reached = messages[count - 1][1] + 1
-            else:  # Use a lower bound, and leave the last message to the next scan.
-                reached, offset = batch.first_source + count, position - 1
-            unreported[batch.stream] = max(reached, unreported.get(batch.stream, 0))
-        return replace(self, offset=offset, unreported=unreported)
+
+def find_sources(batch: SourceBatch, acknowledged: Ranges, identify: Identify) -> Ranges | None:
+    """Convert the acknowledged offsets of a batch to source offsets. Return None if it is unreadable."""
+    base = batch.base_offset
+    parts = clip(acknowledged, base, batch.end_offset)
+    if parts == ((base, batch.end_offset),):
+        return ((batch.origin_start, batch.last_source + 1),)
+    sources: Sequence[int] = range(batch.first_source, batch.last_source + 1)
+    if not batch.is_consecutive and not (sources := [source for _, source in identify(batch)]):
+        return None
+    return tuple(
+        (sources[first - base - 1] + 1 if first > base else batch.origin_start, sources[end - base - 1] + 1)
+        for first, end in parts
+    )
 
 
-def report_scans(
-    layout: Layout, scans: Mapping[int, SegmentScan], drained: Collection[int], local: Callable[[int], str]
-) -> tuple[dict[str, HashPositions], dict[int, SegmentScan]]:
-    """Return the progress that the scans prove, and the scans without it. `local` names a segment's stream.
+# Which subscriptions share progress
 
-    A replicated stream may have earlier messages in any ancestor, so it waits until all of them are drained.
+
+@dataclass(frozen=True, slots=True)
+class Pairing:
+    """Tells a subscription from another one with the same name.
+
+    Attributes:
+        id: Chosen when the subscription is first replicated. A copy has the id of its original.
+        inherited: Whether the subscription began as a copy.
+        exclusive: Its progress covers messages from before its start, so only its copies may follow it.
+        partners: The id of the subscription with which it has shared progress, by the peer's lineage id.
     """
-    progress: dict[str, HashPositions] = {}
-    remaining: dict[int, SegmentScan] = {}
-    unfinished: set[int] = set()
-    for segment_id, segment in sorted(layout.segments.items()):  # Parents have lower ids than their children.
-        is_blocked = not unfinished.isdisjoint(segment.parent_ids)
-        if is_blocked or segment_id not in drained:
-            unfinished.add(segment_id)
-        scan, waiting = scans.get(segment_id, SegmentScan()), {}
-        for stream, position in scan.unreported.items():
-            if stream == local(segment_id):
-                progress[stream] = HashPositions.within(FULL_RANGE, position)
-            elif is_blocked:
-                waiting[stream] = position
-            else:
-                positions = HashPositions.within(segment.hash_range, position)
-                progress[stream] = positions.merge(progress.get(stream, NOTHING))
-        remaining[segment_id] = replace(scan, unreported=waiting)
-    return progress, remaining
+
+    id: str = ""
+    inherited: bool = False
+    exclusive: bool = False
+    partners: Mapping[str, str] = field(default_factory=dict)
+
+    def has_replaced(self, other: Pairing, lineage_id: str) -> bool:
+        """Return whether `other` knew a different subscription on this one's installation."""
+        return self.id != other.id and other.partners.get(lineage_id, self.id) != self.id

@@ -21,6 +21,10 @@ def get_installation() -> InstallationRecord:
     return InstallationRecord(row.installation_id, row.lineage_id)
 
 
+def read_signing_key() -> bytes:
+    return Installation.objects.get().signing_key.bytes
+
+
 def replace_id(installation_id: str) -> bool:
     """Replace this installation id. Return False if another process has already replaced it."""
     return bool(

@@ -4,7 +4,9 @@ from collections import Counter
 from typing import Any, NamedTuple
 
 from scalable.domain.errors import LeaseLost
-from scalable.models import ReplicationLink
+from scalable.domain.peers import subscription_name
+from scalable.metadata.clock import database_now
+from scalable.models import ReplicationLink, Subscription
 from scalable.utils import prepared
 
 _OWNERS = """
@@ -72,6 +74,14 @@ def read(lease: Lease) -> ReplicationLink:
     if link is None:
         raise _lost(lease)
     return link
+
+
+def read_age_seconds(lease: Lease) -> float:
+    """Return the age of the link, which is that of its reserved subscription. Raises LeaseLost."""
+    row = Subscription.objects.filter(topic_id=lease.incarnation, name=subscription_name(lease.peer)).first()
+    if row is None:
+        raise _lost(lease)
+    return max(0.0, (database_now() - row.created_at).total_seconds())
 
 
 def write(lease: Lease, **columns: Any) -> None:

@@ -1,14 +1,23 @@
 """Queries for replicated subscriptions. Unless noted, a function that writes needs the subscription lock."""
 
-from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass
+import secrets
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, replace
 from datetime import timedelta
 
 import msgspec
 from django.db.models import F, Max, Q
 
 from scalable.domain.names import TopicName
-from scalable.domain.subscriptions.progress import HashPositions, Progress, SegmentScan, find_advances
+from scalable.domain.origins import Origin
+from scalable.domain.subscriptions.progress import (
+    NOTHING,
+    Coverage,
+    Pairing,
+    Progress,
+    SegmentScan,
+    find_advances,
+)
 from scalable.metadata.clock import ClockTimestamp, optional_milliseconds
 from scalable.models import OriginProgress, Subscription, SubscriptionReplication
 
@@ -33,6 +42,8 @@ class ReplicationState:
 
 def enable(subscription_id: int, *, created_by_peer: bool) -> None:
     Subscription.objects.filter(pk=subscription_id).update(replicated=True)
+    if not (pairing := read_pairing(subscription_id)).id:
+        write_pairing(subscription_id, replace(pairing, id=secrets.token_hex(8)))
     SubscriptionReplication.objects.update_or_create(
         subscription_id=subscription_id, defaults={"created_by_peer": created_by_peer, "conflict": ""}
     )
@@ -42,6 +53,15 @@ def disable(subscription_id: int) -> None:
     Subscription.objects.filter(pk=subscription_id).update(replicated=False)
     SubscriptionReplication.objects.filter(subscription_id=subscription_id).delete()
     OriginProgress.objects.filter(subscription_id=subscription_id).delete()
+
+
+def read_pairing(subscription_id: int) -> Pairing:
+    stored = Subscription.objects.filter(pk=subscription_id).values_list("pairing", flat=True).first()
+    return msgspec.convert(stored or {}, Pairing)
+
+
+def write_pairing(subscription_id: int, pairing: Pairing) -> None:
+    Subscription.objects.filter(pk=subscription_id).update(pairing=msgspec.to_builtins(pairing))
 
 
 def find_state(subscription_id: int) -> ReplicationState | None:
@@ -121,38 +141,38 @@ def filter_topics(incarnations: Collection[int]) -> set[int]:
     return set(rows.values_list("topic_id", flat=True))
 
 
-# Positions
+# Coverage
 
 
 def count_streams(subscription_id: int) -> int:
     return OriginProgress.objects.filter(subscription_id=subscription_id).count()
 
 
-def read(subscription_id: int, streams: Collection[str] | None = None) -> dict[str, HashPositions]:
-    """Return the positions in these streams (default: all)."""
+def read(subscription_id: int, streams: Collection[str] | None = None) -> dict[str, Coverage]:
+    """Return the coverage of these streams (default: all)."""
     rows = OriginProgress.objects.filter(subscription_id=subscription_id)
     if streams is not None:
         rows = rows.filter(stream__in=list(streams))
-    return {stream: _parse(steps) for stream, steps in rows.values_list("stream", "steps")}
+    return {stream: Coverage.from_rows(steps) for stream, steps in rows.values_list("stream", "steps")}
 
 
 def read_changes(
-    subscription_id: int, *, since: int, max_streams: int, max_steps: int
+    subscription_id: int, *, since: int, max_streams: int, max_ranges: int
 ) -> tuple[Progress, int]:
-    """Return the oldest changes after a version, up to about `max_steps`, and the version reached."""
+    """Return the oldest changes after a version, up to about `max_ranges`, and the version reached."""
     rows = OriginProgress.objects.filter(subscription_id=subscription_id, version__gt=since)
-    changes = {}
+    changes, size = {}, 0
     for stream, steps, version in rows.order_by("version").values_list("stream", "steps", "version")[
         :max_streams
     ]:
-        changes[stream], since = _parse(steps), version
-        if (max_steps := max_steps - len(steps)) <= 0:
+        changes[stream], since = Coverage.from_rows(steps).fit(max_ranges), version
+        if (size := size + changes[stream].size) >= max_ranges:
             break
     return changes, since
 
 
-def merge(subscription_id: int, progress: Progress) -> None:
-    """Keep the higher position for each hash."""
+def merge(subscription_id: int, progress: Progress) -> bool:
+    """Add to the stored progress. Return whether it has changed."""
     known = read(subscription_id, progress)
     advances = find_advances(known, progress)
     overwrite(subscription_id, advances)
@@ -162,6 +182,16 @@ def merge(subscription_id: int, progress: Progress) -> None:
             MAX_STREAMS : MAX_STREAMS + 1
         ]:
             rows.filter(version__lte=cutoff).delete()
+    return bool(advances)
+
+
+def forget(subscription_id: int, installation_ids: Collection[str]) -> None:
+    """Drop the progress in the streams of these installation ids."""
+    streams = [
+        each for each in read(subscription_id) if Origin.parse(each).installation_id in installation_ids
+    ]
+    overwrite(subscription_id, dict.fromkeys(streams, NOTHING))
+    _revise(subscription_id)
 
 
 def overwrite(subscription_id: int, progress: Progress) -> None:
@@ -171,14 +201,12 @@ def overwrite(subscription_id: int, progress: Progress) -> None:
     last = rows.aggregate(last=Max("version", default=0))["last"]
     OriginProgress.objects.bulk_create(
         (
-            OriginProgress(subscription_id=subscription_id, stream=stream, steps=each.steps, version=version)
+            OriginProgress(
+                subscription_id=subscription_id, stream=stream, steps=each.to_rows(), version=version
+            )
             for version, (stream, each) in enumerate(progress.items(), last + 1)
         ),
         update_conflicts=True,
         unique_fields=["subscription", "stream"],
         update_fields=["steps", "version"],
     )
-
-
-def _parse(steps: Iterable[list[int]]) -> HashPositions:
-    return HashPositions(tuple((start, position) for start, position in steps))

@@ -180,7 +180,9 @@ class RemotePeer:
         return PeerInvalid(peer=self.name, field=field, problem=problem, remedy=remedy)
 
 
-def describe_replica(topic: TopicRecord, peer: PeerRecord, *, recreate: bool) -> dict[str, object]:
+def describe_replica(
+    topic: TopicRecord, peer: PeerRecord, *, recreate: bool, link_age_seconds: float = 0
+) -> dict[str, object]:
     """Return the request body that opens a topic on a peer, or creates it there."""
     return {
         "lineageId": get_installation().lineage_id,
@@ -188,6 +190,7 @@ def describe_replica(topic: TopicRecord, peer: PeerRecord, *, recreate: bool) ->
         "segments": len(topic.layout.active),
         "properties": topic.properties,
         "recreate": recreate,
+        "linkAgeSeconds": link_age_seconds,
     }
 
 

@@ -20,7 +20,7 @@ def renew_installation(installation_id: str, *, evidence: str) -> None:
     if installation.replace_id(installation_id):
         links.restart(links.lock_all())
         _audit(installation_id, actor="replicator")
-        logger.warning("Replaced the installation id %s after a restore: %s", installation_id, evidence)
+        logger.warning("Replaced the installation id %s: %s", installation_id, evidence)
 
 
 @transaction.atomic

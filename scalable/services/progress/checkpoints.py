@@ -3,10 +3,9 @@
 from typing import NamedTuple
 
 from scalable.domain.errors import TopicDeleted
-from scalable.domain.keyspace import FULL_RANGE
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.checkpoint import Checkpoint, Resumption, SegmentExtent, resume
-from scalable.domain.subscriptions.progress import HashPositions, report_scans
+from scalable.domain.subscriptions.progress import unite
 from scalable.metadata.subscriptions import checkpoints, subscriptions
 from scalable.metadata.timelines import current_timeline
 from scalable.services import timelines
@@ -27,13 +26,12 @@ def export_checkpoint(*, name: TopicName, checkpoint: Checkpoint) -> PortableChe
     """Raises TopicNotFound, TopicDeleted, DatabaseRolledBack or InvalidParameter."""
     topic = TopicStreams(subscriptions.get_incarnation(name))
     extents, resumption = _resume(name, topic, checkpoint)
-    read = {key: range(extents[key].start_offset, end) for key, end in resumption.positions.items()}
-    scans = topic.scan({}, read, topic.read_and_identify)
-    progress, _ = report_scans(topic.layout, scans, resumption.ended, topic.local_stream)
+    read = {key: unite([(extents[key].start_offset, end)]) for key, end in resumption.positions.items()}
+    progress, _ = topic.scan(read, {}, topic.read_and_identify)
     if not resumption.skipped:  # The reader has also seen the local messages that have been deleted.
         ends = {key: each.end_offset for key, each in checkpoints.pruned_extents(topic.incarnation).items()}
-        for key, position in (ends | dict(resumption.positions)).items():
-            progress[topic.local_stream(key)] = HashPositions.within(FULL_RANGE, position)
+        ends |= resumption.positions
+        progress |= topic.cover_local({key: ((0, end),) for key, end in ends.items() if end})
     return PortableCheckpoint(timelines=restores.read_timelines(topic), streams=encode_progress(progress))
 
 

@@ -86,6 +86,5 @@ def _limit(progress: Progress, find_limit: Callable[[Origin], int]) -> Progress:
 
 
 def _read_sources(topic: TopicStreams) -> dict[str, SourceState]:
-    return {
-        state.installation_id: state for _, state in sources.read_all(topic.incarnation).values() if state
-    }
+    records = sources.read_all(topic.incarnation).values()
+    return {record.state.installation_id: record.state for record in records if record.state}

@@ -33,6 +33,8 @@ class Outbound:
     progress: StreamProgress
     max_uncompressed_bytes: int
     batches: list[SourceBatch] = field(default_factory=list)
+    starts: dict[int, int] = field(default_factory=dict)
+    """See `Shipment`."""
     messages: int = 0
     size_bytes: int = 0
     uncompressed_bytes: int = 0
@@ -65,12 +67,17 @@ def read_outbound(
         for key in readable
         if offsets[key] < ends[key]
     ]
-    entries = len(readable) + len(progress.offsets) + len(progress.finished)
+    entries = 2 * len(readable) + len(progress.offsets) + len(progress.finished)
     limit_bytes = max_request_bytes - ENVELOPE_BYTES - ENTRY_BYTES * entries
     outbound = Outbound(progress, scale * UNCOMPRESSED_BYTES)
+    starts = {
+        key: max(progress.offsets.get(key, 0), cursors[key].position, cursors[key].start_offset)
+        for key in readable
+    }
     pages = _read_pages(topic.incarnation, requests, scale) if requests else []
     for (key, offset, _), page in zip(requests, pages, strict=False):
         if page is not None:
+            starts[key] = _find_start(topic.incarnation, key, starts[key], page)
             offsets[key] = _add_page(outbound, layout.get(key), page, range(offset, ends[key]), limit_bytes)
 
     ended = [
@@ -79,6 +86,7 @@ def read_outbound(
     pruned = progress.offsets.keys() - layout.segments.keys()
     finished = [(0, min(layout.segments)), *((key, key + 1) for key in (*ended, *pruned))]
     outbound.progress = progress.advance({key: offset for key, offset in offsets.items() if offset}, finished)
+    outbound.starts = {key: start for key, start in starts.items() if start < offsets[key]}
     outbound.has_more = bool(ended) or any(offsets[key] < ends[key] for key in readable)
     return outbound
 
@@ -97,6 +105,16 @@ def _read_pages(incarnation: int, requests: list[ReadRequest], scale: int) -> li
         raise ReplicationRejected(
             segment_id=error.segment_id, offset=offset, count=count, problem=error.reason
         ) from error
+
+
+def _find_start(incarnation: int, segment_id: int, offset: int, page: ReadResult) -> int:
+    """Return the offset from which the page lacks no message, given the first one that the peer needs."""
+    span = range(max(offset, page.start_offset), page.next_offset)
+    if sum(
+        batch.base_offset + batch.count - max(batch.base_offset, span.start) for batch in page.batches
+    ) >= len(span):
+        return span.start
+    return max(span.start, get_storage().find_hidden_end(incarnation=incarnation, span=(segment_id, span)))
 
 
 def _add_page(outbound: Outbound, segment: Segment, page: ReadResult, wanted: range, limit_bytes: int) -> int:

@@ -1,8 +1,10 @@
 """Decide where a link continues, even if either installation has lost data since the last shipment."""
 
+import hmac
 import logging
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
+import msgspec
 from django.db import transaction
 
 from scalable.domain.errors import LeaseLost, SubscriptionNotFound
@@ -24,8 +26,20 @@ from scalable.wire.replication import ReplicaState, SourceState
 
 logger = logging.getLogger(__name__)
 
+FORGED = (
+    "The peer had progress that this installation never sent, and may have forged messages. "
+    "Replication continues from the last confirmed message."
+)
 
-def resume(lease: Lease, replica: ReplicaState) -> SourceState:
+
+def sign(key: bytes, peer_lineage_id: str, state: SourceState) -> str:
+    """Return the signature of a state that one peer stores."""
+    topic = state.installation_id, state.incarnation, state.created_at_ms, state.timeline
+    fields = peer_lineage_id, topic, sorted(state.progress.offsets.items()), state.progress.finished
+    return hmac.new(key, msgspec.json.encode(fields), "sha256").hexdigest()
+
+
+def resume(lease: Lease, replica: ReplicaState, sign: Callable[[SourceState], str]) -> SourceState:
     """Return the state to continue from, after recording any gap and rewinding to what the peer lacks.
 
     Raises LeaseLost, also after giving a restored installation its new id.
@@ -35,7 +49,12 @@ def resume(lease: Lease, replica: ReplicaState) -> SourceState:
     confirmed = Confirmed.from_json(link.confirmed)
     known = confirmed.progress if confirmed else StreamProgress()
     progress, surviving, has_replicated = StreamProgress(), None, False
-    if stored and (stored.incarnation, stored.created_at_ms) == (topic.incarnation, topic.created_at_ms):
+    cause = GapCause.RESTORED
+    detail = "This installation was restored. The peer keeps the messages that the restore removed here."
+    if stored and stored.signature and not hmac.compare_digest(stored.signature, sign(stored)):
+        progress = surviving = known
+        cause, detail = GapCause.FORGED, FORGED
+    elif stored and (stored.incarnation, stored.created_at_ms) == (topic.incarnation, topic.created_at_ms):
         progress, has_replicated = stored.progress, True
         end = timelines.read_common_end(stored.timeline, topic.incarnation)
         surviving = surviving_progress(progress, end.kept) if end else None
@@ -50,8 +69,7 @@ def resume(lease: Lease, replica: ReplicaState) -> SourceState:
         if stored.installation_id == installation_id:
             renew_installation(installation_id, evidence=f"Peer {lease.peer} is ahead of {topic.name}.")
             raise LeaseLost(resource=f"installation id {installation_id}", token=lease.token)
-        detail = "This installation was restored. The peer keeps the messages that the restore removed here."
-        record_gap(lease.link_id, GapCause.RESTORED, detail=detail)
+        record_gap(lease.link_id, cause, detail=detail)
         progress = surviving if peer_is_behind else surviving.advance({}, known.finished)
 
     current, pruned = (
@@ -67,9 +85,19 @@ def resume(lease: Lease, replica: ReplicaState) -> SourceState:
         # An earlier link was removed, and nothing has retained the messages since then.
         _rewind(lease, current, known, GapCause.DROPPED)
     else:
-        leases.write(lease, confirmed=current.to_json())
+        with transaction.atomic():
+            leases.write(lease, confirmed=current.to_json())
+            if confirmed is None:
+                _record_kept_jobs(lease)
     progress = _retire(progress, pruned)  # A later rewind must not count these segments again.
     return SourceState(installation_id, topic.incarnation, topic.created_at_ms, timeline, progress)
+
+
+def _record_kept_jobs(lease: Lease) -> None:
+    """Report the jobs that a trim had already passed when the link began. Only their queues can read them."""
+    if any(cursor.first_offset < cursor.start_offset for cursor in LinkCursors(lease).read().values()):
+        detail = "Unfinished jobs from before the replication began stay on this installation."
+        record_gap(lease.link_id, GapCause.DROPPED, detail=detail)
 
 
 def _rewind(lease: Lease, current: Confirmed, known: StreamProgress, cause: GapCause) -> None:

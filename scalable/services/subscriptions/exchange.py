@@ -4,6 +4,7 @@ The response carries the peer's progress, so one link serves both failover and f
 """
 
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from typing import Any
 
 import msgspec
@@ -11,14 +12,17 @@ from django.db import transaction
 
 from scalable.domain.errors import InvalidParameter, MalformedBody
 from scalable.domain.names import TopicName, validate_part
+from scalable.domain.origins import Origin
 from scalable.domain.peers import reject_reserved
 from scalable.domain.subscriptions.assignment import SubscriptionType
-from scalable.domain.subscriptions.progress import Progress
+from scalable.domain.subscriptions.progress import Pairing, Progress
 from scalable.metadata.subscriptions import progress as metadata
 from scalable.metadata.subscriptions import subscriptions
 from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
 from scalable.metadata.topics import topics
 from scalable.services.progress import restores
+from scalable.services.progress.collect import cover_deleted
+from scalable.services.progress.sources import authorize
 from scalable.services.progress.streams import TopicStreams
 from scalable.services.subscriptions import lifecycle
 from scalable.services.subscriptions.replicated import synchronize
@@ -31,7 +35,7 @@ from scalable.wire.progress import (
 )
 
 REPORT_STREAMS = 4_096
-REPORT_STEPS = 32_768
+REPORT_RANGES = 32_768
 """The subscriptions of a report share these limits. The next report continues with the remaining changes."""
 
 
@@ -59,7 +63,7 @@ class ProgressExchange:
             theirs = msgspec.convert(response, ProgressReport)
         except msgspec.ValidationError as error:
             raise MalformedBody(problem=f"the peer's progress report is invalid: {error}") from error
-        self._conflicts = _receive(name, topic, theirs)
+        self._conflicts = _receive(name, topic, theirs, is_trusted=True)
         self._remember(ours, theirs)
         self.has_subscriptions = bool(ours.subscriptions) or any(each.create for each in theirs.subscriptions)
 
@@ -74,13 +78,14 @@ class ProgressExchange:
         self._versions = versions
 
 
-def respond(*, name: TopicName, request: ProgressRequest) -> ProgressReport:
+def respond(*, name: TopicName, request: ProgressRequest, role: str) -> ProgressReport:
     """Apply a peer's progress and return ours.
 
-    Raises TopicNotFound, TopicDeleted, InvalidName or SubscriptionReserved.
+    Raises TopicNotFound, TopicDeleted, InvalidName, SubscriptionReserved or an error of `authorize`.
     """
-    topic = TopicStreams(subscriptions.get_incarnation(name))
-    conflicts = _receive(name, topic, request.report)
+    topic, report = TopicStreams(subscriptions.get_incarnation(name)), request.report
+    authorize(name, topic.incarnation, report.lineage_id, role=role, installation_id=report.installation_id)
+    conflicts = _receive(name, topic, report, is_trusted=False)
     return _build_report(topic, request.since, conflicts)
 
 
@@ -98,8 +103,9 @@ def _build_report(topic: TopicStreams, since: Mapping[str, int], conflicts: dict
             subscription.subscription_id,
             since=since.get(state_id, 0),
             max_streams=REPORT_STREAMS // len(replicated),
-            max_steps=REPORT_STEPS // len(replicated),
+            max_ranges=REPORT_RANGES // len(replicated),
         )
+        pairing = metadata.read_pairing(subscription.subscription_id)  # It must be as new as the changes.
         entries.append(
             SubscriptionProgress(
                 name=subscription.name,
@@ -108,16 +114,28 @@ def _build_report(topic: TopicStreams, since: Mapping[str, int], conflicts: dict
                 create=not state.created_by_peer,
                 state_id=state_id,
                 version=version,
+                pairing_id=pairing.id,
+                exclusive=pairing.exclusive,
+                partners=dict(pairing.partners),
                 streams=encode_progress(changes),
             )
         )
     return ProgressReport(
-        installation_id=topic.installation_id, timelines=timelines, subscriptions=entries, conflicts=conflicts
+        lineage_id=topic.installation.lineage_id,
+        installation_id=topic.installation_id,
+        timelines=timelines,
+        subscriptions=entries,
+        conflicts=conflicts,
     )
 
 
-def _receive(name: TopicName, topic: TopicStreams, report: ProgressReport) -> dict[str, str]:
-    """Store a report. Return the reason for each subscription that it cannot be applied to."""
+def _receive(
+    name: TopicName, topic: TopicStreams, report: ProgressReport, *, is_trusted: bool
+) -> dict[str, str]:
+    """Store a report. Return the reason for each subscription that it cannot be applied to.
+
+    A registered peer's response is trusted. A request can acknowledge only the messages of its sender.
+    """
     conflicts = {}
     local = {each.name: each for each in subscriptions.list_for_topic(topic.incarnation)}
     entries = {entry.name: entry for entry in report.subscriptions}
@@ -128,11 +146,11 @@ def _receive(name: TopicName, topic: TopicStreams, report: ProgressReport) -> di
                 local[entry.name] = _create(name, topic, entry)
             except InvalidParameter as error:
                 conflicts[entry.name] = f"The peer cannot create the subscription. {error}"
-        if entry.name in local and (conflict := _find_conflict(local[entry.name], entry)):
+        if entry.name in local and (conflict := _pair(topic, local[entry.name], report.lineage_id, entry)):
             conflicts[entry.name] = conflict
     for key, subscription in local.items():
         if subscription.replicated:
-            _store(topic, subscription, report, None if key in conflicts else entries.get(key))
+            _store(topic, subscription, report, None if key in conflicts else entries.get(key), is_trusted)
     return conflicts
 
 
@@ -141,24 +159,44 @@ def _create(name: TopicName, topic: TopicStreams, entry: SubscriptionProgress) -
     topics.lock_row(topic.incarnation)
     if found := subscriptions.find(topic.incarnation, entry.name):
         return found
-    lifecycle.create_subscription(
+    created = lifecycle.create_subscription(
         name=name,
         subscription=entry.name,
         kind=SubscriptionType(entry.type),
         key_shared=entry.key_shared,
         incarnation=topic.incarnation,
     )
+    metadata.write_pairing(created.subscription_id, Pairing(entry.pairing_id, inherited=True))
     return lifecycle.set_replicated(name=name, subscription=entry.name, replicated=True, created_by_peer=True)
 
 
-def _find_conflict(subscription: SubscriptionRecord, entry: SubscriptionProgress) -> str | None:
-    """Describe the conflict from the peer's point of view."""
+def _pair(
+    topic: TopicStreams, subscription: SubscriptionRecord, lineage_id: str, entry: SubscriptionProgress
+) -> str | None:
+    """Record a peer's subscription as a partner, or describe the conflict from the peer's point of view."""
     if subscription.type.value != entry.type:
         return f"The peer has a {subscription.type.value} subscription with this name. Delete one of the two."
     if not subscription.replicated:
         return (
             "The peer's subscription with this name is not replicated. Enable its replication or delete it."
         )
+    subscription_id, theirs = subscription.subscription_id, entry.pairing
+    ours = metadata.read_pairing(subscription_id)
+    if ours.has_replaced(theirs, topic.installation.lineage_id) or theirs.has_replaced(ours, lineage_id):
+        return "One of the two subscriptions was recreated. Delete the other, which has the old progress."
+    if ours.id != theirs.id and (ours.exclusive or theirs.exclusive):
+        return (
+            "The two subscriptions were created separately, and one started after the earliest message. "
+            "Delete one of the two."
+        )
+    if ours.partners.get(lineage_id) == theirs.id and ours.exclusive >= theirs.exclusive:
+        return None
+    with transaction.atomic():
+        subscriptions.lock_many([subscription_id])
+        ours = metadata.read_pairing(subscription_id)
+        partners, exclusive = {**ours.partners, lineage_id: theirs.id}, ours.exclusive or theirs.exclusive
+        metadata.write_pairing(subscription_id, replace(ours, partners=partners, exclusive=exclusive))
+        cover_deleted(topic, subscription)
     return None
 
 
@@ -167,6 +205,7 @@ def _store(
     subscription: SubscriptionRecord,
     report: ProgressReport,
     entry: SubscriptionProgress | None,
+    is_trusted: bool,
 ) -> None:
     subscription_id, peer = subscription.subscription_id, report.installation_id
     state, timeline = metadata.find_state(subscription_id), report.timelines.get(peer, 0)
@@ -175,6 +214,8 @@ def _store(
     if (conflict := report.conflicts.get(subscription.name, "")) != state.conflict:
         metadata.record_conflict(subscription_id, peer, conflict)
     progress: Progress = decode_progress(entry.streams) if entry else {}
+    if not is_trusted:
+        progress = {key: each for key, each in progress.items() if Origin.parse(key).installation_id == peer}
     if progress or state.peer_timelines.get(peer) != timeline:
         progress = restores.limit_to_kept(topic, progress, report.timelines)
         progress = restores.limit_to_written(topic, progress)

@@ -23,6 +23,7 @@ from scalable.domain.names import TopicName, validate_part
 from scalable.domain.peers import reject_reserved
 from scalable.domain.subscriptions.assignment import BucketKey, SubscriptionType
 from scalable.domain.subscriptions.ownership import Ownership
+from scalable.domain.subscriptions.progress import Pairing
 from scalable.metadata.subscriptions import checkpoints, progress
 from scalable.metadata.subscriptions import subscriptions as metadata
 from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
@@ -30,6 +31,8 @@ from scalable.metadata.topics import topics
 from scalable.metadata.topics.topics import TopicRecord
 from scalable.services.audit import log as audit_log
 from scalable.services.clients import describe_clients
+from scalable.services.progress.collect import cover_deleted
+from scalable.services.progress.streams import TopicStreams
 from scalable.services.subscriptions.cursors import create_cursors, delete_cursors
 from scalable.services.subscriptions.positions import Start, read_extents, resolve_start, validate_position
 from scalable.services.subscriptions.reconcile import find_bucket, find_cursor_name
@@ -121,6 +124,7 @@ def set_replicated(
     if replicated:
         _check_replicable(found)
         progress.enable(found.subscription_id, created_by_peer=created_by_peer)
+        cover_deleted(TopicStreams(topic.incarnation), found)
     else:
         progress.disable(found.subscription_id)
     if replicated != found.replicated:
@@ -357,14 +361,14 @@ def _create(
         found = metadata.insert(
             topic.incarnation, subscription, kind, key_shared=key_shared, holds_pruning=holds_pruning
         )
-        create_cursors(found, topic.layout, _positions(topic, start, kind))
+        extents = read_extents(topic, kept=kind is SubscriptionType.QUEUE)
+        positions = resolve_start(topic, start, extents)
+        create_cursors(found, topic.layout, positions)
+        if any(position > extents[key].start_offset for key, position in positions.items()):
+            progress.write_pairing(found.subscription_id, Pairing(exclusive=True))
         audit_log.record(
             "subscription.create",
             f"{topic.name}/subscriptions/{subscription}",
             after={"type": kind.value, "keyShared": key_shared, "holdsPruning": holds_pruning},
         )
     return found
-
-
-def _positions(topic: TopicRecord, start: Start, kind: SubscriptionType) -> dict[int, int]:
-    return resolve_start(topic, start, read_extents(topic, kept=kind is SubscriptionType.QUEUE))

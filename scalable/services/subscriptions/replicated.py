@@ -4,7 +4,6 @@ import logging
 import time
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
@@ -14,6 +13,7 @@ from scalable import events
 from scalable.domain.errors import ScalableError, SegmentStoreMissing, SubscriptionNotFound, TopicNotFound
 from scalable.domain.names import TopicName, validate_part
 from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.domain.subscriptions.progress import Ranges, subtract
 from scalable.metadata.stats_schedule import mark_active_on_commit
 from scalable.metadata.subscriptions import progress as metadata
 from scalable.metadata.subscriptions import subscriptions
@@ -79,15 +79,27 @@ def _synchronize(subscription: SubscriptionRecord) -> None:
     state = metadata.find_state(subscription_id)
     if state is None:
         return
-    progress, scans, cursors = collect(topic, subscription, state.scans, topic.read_and_identify)
-    unread = {
-        key: range(cursor.next_offset, cursor.stable_offset)
-        for key, cursor in cursors.items()
-        if cursor.next_offset >= scans[key].replay_end
-    }
-    positions, _ = topic.pass_covered(unread, partial(metadata.read, subscription_id))
-    targets = {key: position for key, position in positions.items() if position > unread[key].start}
-    if not targets and scans == state.scans:
+    progress, scans, cursors, acknowledged = collect(
+        topic, subscription, state.scans, topic.read_and_identify
+    )
+    load, is_queue = partial(metadata.read, subscription_id), subscription.type is SubscriptionType.QUEUE
+    covered: dict[int, Ranges] = {}
+    targets: dict[int, int] = {}
+    if is_queue:
+        waiting = {
+            key: subtract([(scans[key].replay_end, cursor.stable_offset)], acknowledged[key])
+            for key, cursor in cursors.items()
+        }
+        covered = topic.find_covered(waiting, load)
+    else:
+        unread = {
+            key: range(cursor.next_offset, cursor.stable_offset)
+            for key, cursor in cursors.items()
+            if cursor.next_offset >= scans[key].replay_end
+        }
+        positions, _ = topic.pass_covered(unread, load)
+        targets = {key: position for key, position in positions.items() if position > unread[key].start}
+    if not targets and not covered and scans == state.scans:
         return
     with transaction.atomic():
         subscriptions.lock(subscription_id)
@@ -95,12 +107,14 @@ def _synchronize(subscription: SubscriptionRecord) -> None:
         if current is None or (current.state_id, current.revision) != (state.state_id, state.revision):
             return
         reached = _move_cursors(subscription, targets, cursors) if targets else {}
-        for key, position in reached.items():
-            # No local consumer has acknowledged these messages, so they prove nothing about earlier ones.
-            scans[key] = replace(scans[key], offset=max(scans[key].offset, min(position, targets[key])))
+        if covered:
+            reached = get_storage().follow_ranges(
+                incarnation=subscription.incarnation, subscription=subscription.name, ranges=covered
+            )
         metadata.merge(subscription_id, progress)
         metadata.write_scans(subscription_id, scans)
     if reached:
+        mark_active_on_commit(subscription.incarnation)
         _report_drained(subscription, reached)
 
 
@@ -111,7 +125,6 @@ def _move_cursors(
     owned = subscriptions.ownerships(subscription.subscription_id).owned
     busy = {key.segment_id for key, ownership in owned.items() if ownership.owner is not None}
     positions = {key: each for key, each in targets.items() if not (key in busy and cursors[key].terminated)}
-    mark_active_on_commit(subscription.incarnation)
     return get_storage().follow(
         incarnation=subscription.incarnation, subscription=subscription.name, positions=positions
     )

@@ -49,6 +49,7 @@ class BatchRow(msgspec.Struct, omit_defaults=True):
     size: int
     transaction_index: int | None = None
     origin: str | None = None
+    origin_start: int | None = None
     location: EntryLocation | None = None
 
 
@@ -85,6 +86,7 @@ def group_parameters(requests: Sequence[AppendRequest], *, awaited: AppendReques
                     size=len(batch.payload),
                     transaction_index=transaction_index,
                     origin=batch.origin,
+                    origin_start=batch.origin_start,
                     location=batch.location,
                 )
             )

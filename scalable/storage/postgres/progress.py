@@ -2,8 +2,9 @@
 
 from collections.abc import Mapping, Sequence
 
-from scalable.storage.postgres.base import PostgresBase, range_parameters
-from scalable.storage.progress import BatchOrigin, ProgressStore, Span
+from scalable.storage.base import MAX_PENDING_RANGES, Ranges
+from scalable.storage.postgres.base import PostgresBase, multirange, range_parameters
+from scalable.storage.progress import BatchOrigin, OriginRun, ProgressStore, Span
 
 _ORIGINS = """
 segment_list_origins(
@@ -11,9 +12,25 @@ segment_list_origins(
     %(limit)s::integer)
 """
 _LIST = f"SELECT * FROM {_ORIGINS} ORDER BY segment, base_offset"
-_LAST = f"""
-SELECT DISTINCT ON (segment, origin) * FROM {_ORIGINS} WHERE NOT aborted
-ORDER BY segment, origin, base_offset DESC
+_HIDDEN_END = f"SELECT coalesce(max(end_offset), 0) FROM {_ORIGINS} WHERE hidden"
+_SUMMARIZE = """
+WITH batch AS (
+    SELECT b.*
+    FROM unnest(%(segment_ids)s::bigint[], %(firsts)s::bigint[], %(ends)s::bigint[]) AS span (id, low, high),
+         segment_list_origins(%(incarnation)s::bigint, ARRAY[id], ARRAY[low], ARRAY[high], NULL) AS b
+    WHERE b.base_offset >= low AND b.end_offset <= high AND NOT b.hidden
+), summary (segment, origin, runs) AS (
+    SELECT segment, NULL, range_agg(int8range(base_offset, end_offset)) FROM batch GROUP BY segment
+    UNION ALL
+    SELECT segment, origin, range_agg(int8range(origin_start, last_sequence + 1)) FROM batch
+    WHERE origin IS NOT NULL AND NOT aborted GROUP BY segment, origin
+)
+SELECT segment, origin, lower(run), upper(run) FROM summary, unnest(runs) AS run
+"""
+_FOLLOW_RANGES = """
+SELECT id, segment_follow_ranges(
+    %(incarnation)s::bigint, id, %(subscription)s::text, covered::int8multirange, %(max_ranges)s::integer)
+FROM unnest(%(segment_ids)s::bigint[], %(ranges)s::text[]) AS requested (id, covered)
 """
 _FOLLOW = """
 SELECT segment, min(cursor_position) FROM segment_follow(
@@ -24,10 +41,16 @@ GROUP BY segment
 
 class PostgresProgressStore(PostgresBase, ProgressStore):
     def list_origins(self, *, incarnation: int, spans: Sequence[Span], limit: int) -> list[BatchOrigin]:
-        return self._select_origins(_LIST, incarnation, spans, limit)
+        parameters = {**_span_parameters(incarnation, spans), "limit": limit}
+        return [BatchOrigin(*row) for row in self._execute(_LIST, parameters).fetchall()]
 
-    def last_origins(self, *, incarnation: int, spans: Sequence[Span]) -> list[BatchOrigin]:
-        return self._select_origins(_LAST, incarnation, spans, None)
+    def summarize_origins(self, *, incarnation: int, spans: Sequence[Span]) -> list[OriginRun]:
+        rows = self._execute(_SUMMARIZE, _span_parameters(incarnation, spans)).fetchall()
+        return [OriginRun(*row) for row in rows]
+
+    def find_hidden_end(self, *, incarnation: int, span: Span) -> int:
+        parameters = {**_span_parameters(incarnation, [span]), "limit": None}
+        return int(self._execute(_HIDDEN_END, parameters).fetchall()[0][0])
 
     def follow(self, *, incarnation: int, subscription: str, positions: Mapping[int, int]) -> dict[int, int]:
         parameters = {
@@ -38,13 +61,23 @@ class PostgresProgressStore(PostgresBase, ProgressStore):
         }
         return dict(self._execute(_FOLLOW, parameters).fetchall())
 
-    def _select_origins(
-        self, statement: str, incarnation: int, spans: Sequence[Span], limit: int | None
-    ) -> list[BatchOrigin]:
+    def follow_ranges(
+        self, *, incarnation: int, subscription: str, ranges: Mapping[int, Ranges]
+    ) -> dict[int, int]:
         parameters = {
             "incarnation": incarnation,
-            "segment_ids": [segment_id for segment_id, _ in spans],
-            "limit": limit,
-            **range_parameters([(span.start, span.stop) for _, span in spans]),
+            "subscription": subscription,
+            "segment_ids": list(ranges),
+            "ranges": [multirange(each) for each in ranges.values()],
+            "max_ranges": MAX_PENDING_RANGES // 2,  # A cursor at the limit would dispatch no new messages.
         }
-        return [BatchOrigin(*row) for row in self._execute(statement, parameters).fetchall()]
+        rows = self._execute(_FOLLOW_RANGES, parameters).fetchall()
+        return {segment_id: position for segment_id, position in rows if position is not None}
+
+
+def _span_parameters(incarnation: int, spans: Sequence[Span]) -> dict[str, object]:
+    return {
+        "incarnation": incarnation,
+        "segment_ids": [segment_id for segment_id, _ in spans],
+        **range_parameters([(span.start, span.stop) for _, span in spans]),
+    }

@@ -1,15 +1,17 @@
 """Replicated subscriptions on a live node. The test plays the peer."""
 
-import json
 from pathlib import Path
 from typing import Any
 
-import httpx
+from django.db import transaction
 
 from scalable.client import Admin, Checkpoint, KeySharedConsumer, Producer, QueueConsumer, StreamConsumer
 from scalable.domain.keyspace import key_hash, segment_hash
 from scalable.domain.names import TopicName
-from scalable.metadata.subscriptions.subscriptions import get_incarnation
+from scalable.domain.subscriptions.progress import Coverage
+from scalable.metadata.subscriptions import progress
+from scalable.metadata.subscriptions.subscriptions import get_incarnation, list_for_topic, lock
+from scalable.services.progress.streams import TopicStreams
 from tests.integration.cli.conftest import Command
 from tests.support.processes import LiveNode
 
@@ -30,36 +32,11 @@ def test_consumers_receive_only_what_the_peer_has_not_acknowledged(live_node: Li
                 pass
         with Producer(url, TOPIC, token) as producer:
             producer.send_batch([(key, b"") for key in keys])
-        start = Checkpoint.earliest(get_incarnation(TopicName.resolve(TOPIC)))
-        portable = json.loads(admin.export_checkpoint(TOPIC, start))
-
-        def report(steps: list[list[int]]) -> int:
-            common = {
-                "create": False,
-                "keyShared": False,
-                "stateId": "1",
-                "version": 1,
-                "streams": dict.fromkeys(portable["streams"], steps),
-            }
-            entries = [
-                {"name": each["name"], "type": each["type"], **common}
-                for each in admin.list_subscriptions(TOPIC)
-            ]
-            body = {
-                "installationId": "peer",
-                "timelines": portable["timelines"],
-                "subscriptions": entries,
-                "conflicts": {},
-            }
-            return httpx.post(
-                f"{url}/admin/v2/scalable/{TOPIC}/replication/progress",
-                json={"report": body, "since": {}},
-                headers={"Authorization": f"Bearer {token}"},
-                timeout=60,
-            ).status_code
-
-        assert report([[5, 300]]) == 400
-        assert report([[0, 20], [0x8000, 299]]) == 200
+        topic = TopicStreams(get_incarnation(TopicName.resolve(TOPIC)))
+        acknowledged = {topic.local_stream(0): Coverage.from_rows([(0, 20), (0x8000, 299)])}
+        for each in list_for_topic(topic.incarnation):
+            with transaction.atomic():
+                progress.merge(lock(each.subscription_id).subscription_id, acknowledged)
         expected = [key for key in keys if int(key) >= (20 if segment_hash(key_hash(key)) < 0x8000 else 299)]
         for name, consumer_class in CONSUMERS.items():
             received = []

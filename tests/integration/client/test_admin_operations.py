@@ -92,6 +92,10 @@ CALLS: dict[str, Call] = {
     "acknowledgeNamespaceReplicationGaps": lambda admin: admin.acknowledge_replication_gaps(
         NAMESPACE, "west"
     ),
+    "rebindReplicationSource": lambda admin: admin.rebind_replication_source(TOPIC, "ab12", "east"),
+    "rebindNamespaceReplicationSource": lambda admin: admin.rebind_replication_source(
+        NAMESPACE, "ab12", "east"
+    ),
     "getQuota": lambda admin: admin.get_quota(TOPIC),
     "setQuota": lambda admin: admin.set_quota(TOPIC, storage_bytes=2**30),
     "removeQuota": lambda admin: admin.remove_quota(TOPIC),

@@ -9,11 +9,14 @@ import pytest
 from django.db import connection
 from django.test import override_settings
 
+from scalable.client import Admin
 from scalable.domain.errors import LeaseLost
 from scalable.domain.origins import Origin, StreamProgress
 from scalable.metadata.peers.installation import get_installation
 from scalable.metadata.replication import sources
+from scalable.models import AuditEvent
 from scalable.services import retention
+from scalable.services.access.authorization import mint_token
 from scalable.services.messaging.corruption import skip_corrupt_batch
 from scalable.services.messaging.publish import NewMessage, publish
 from scalable.services.peers import rules
@@ -169,7 +172,7 @@ def test_finished_streams_are_retired_and_accept_nothing(east: Site, west: Site,
         link.drain()
         assert len(retention.prune_topic(incarnation=east.topic.incarnation)) == 9
     with west:
-        ((lineage_id, (version, state)),) = sources.read_all(west.topic.incarnation).items()
+        ((lineage_id, (version, state, *_)),) = sources.read_all(west.topic.incarnation).items()
         assert non_null(state).progress == StreamProgress({9: 5}, ((0, 9),))
         payload = encode_batch([Record("k", b"late")], published_at_ms=0)
         for segment_id, offset in ((0, 20), (9, 4), (9, 5)):  # Retired, repeated, and beyond the progress.
@@ -186,7 +189,7 @@ def test_finished_streams_are_retired_and_accept_nothing(east: Site, west: Site,
 def test_shipment_with_a_local_origin_or_endless_progress_is_rejected(west: Site, link: Link) -> None:
     link.drain()
     with west:
-        ((lineage_id, (version, state)),) = sources.read_all(west.topic.incarnation).items()
+        ((lineage_id, (version, state, *_)),) = sources.read_all(west.topic.incarnation).items()
         endless = StreamProgress(dict.fromkeys(range(MAX_PROGRESS_ENTRIES + 1), 1))
         for change, expected in (
             ({"installationId": get_installation().installation_id}, (409, "replication_conflict")),
@@ -195,6 +198,41 @@ def test_shipment_with_a_local_origin_or_endless_progress_is_rejected(west: Site
             source = msgspec.to_builtins(state) | change
             body = msgspec.msgpack.encode(Shipment(lineage_id, version, source, []))
             assert Rest(PEER_ROLE).error("POST", f"{NAMESPACE}/orders/replication/messages", body) == expected
+
+
+def test_source_belongs_to_one_role_and_forged_progress_hides_nothing(
+    east: Site, west: Site, link: Link
+) -> None:
+    path = f"{NAMESPACE}/orders/replication"
+    sent = east.produce(5)
+    link.drain()
+    sent += east.produce(10)
+    with west:
+        Rest().call("POST", f"{NAMESPACE}/orders/permissions/north", ["replicate"])
+        ((lineage_id, (version, state, *_)),) = sources.read_all(west.topic.incarnation).items()
+        ahead = msgspec.structs.replace(non_null(state), progress=StreamProgress({0: 15}))
+        forged = msgspec.msgpack.encode(Shipment(lineage_id, version, ahead, []))
+        opening = {"lineageId": lineage_id, "peerLineageId": get_installation().lineage_id}
+        for suffix, body in (("open", opening), ("messages", forged)):
+            assert Rest("north").error("POST", f"{path}/{suffix}", body) == (409, "replication_source_taken")
+        rebind = "PUT", f"{path}/sources/{lineage_id}", {"role": "north"}
+        assert Rest("north").error(*rebind) == (403, "forbidden")
+        Rest().call(*rebind)
+        Rest("north").call("POST", f"{path}/messages", forged)
+    link.drain()
+    assert link.row.state == "stopped"
+    assert f"replication rebind {TOPIC.path} {lineage_id} {PEER_ROLE}" in link.row.reason
+
+    admin = Admin(west.url, mint_token(role="admin"))
+    admin.rebind_replication_source("public/default", lineage_id, PEER_ROLE)
+    with pytest.raises(LeaseLost):  # East takes a new id, because the peer accepts no offset twice.
+        link.step()
+    link.take_over()
+    link.drain()
+    assert (west.messages(), link.gaps) == (by_key(sent), {"forged": 0})
+    with west:
+        events = AuditEvent.objects.filter(action="replication.rebind", after__isnull=False).order_by("pk")
+        assert [event.after["role"] for event in events] == ["north", PEER_ROLE]
 
 
 def test_producer_cannot_forge_or_block_an_origin_stream(east: Site, west: Site, link: Link) -> None:

@@ -3,9 +3,11 @@
 import pytest
 from django.db import OperationalError
 
+from scalable.client import Admin
 from scalable.domain.errors import LeaseLost
 from scalable.metadata.peers.installation import get_installation
 from scalable.services import retention
+from scalable.services.access.authorization import mint_token
 from scalable.services.peers import rules
 from scalable.services.topics.lifecycle import delete_topic
 from scalable.storage.base import SegmentKey
@@ -68,6 +70,26 @@ def test_deleted_peer_topic_stops_the_link_until_it_is_recreated(east: Site, wes
     west.create_topic(3)
     link.drain()
     assert (west.messages(), link.gaps) == (by_key(retained), {"peer_topic_deleted": 5})
+
+
+def test_link_that_never_connected_respects_a_later_deletion(east: Site, west: Site, link: Link) -> None:
+    west.create_topic()
+    delete(west)
+    link.drain()
+    assert "deleted on the peer" in link.row.reason
+
+
+def test_full_peer_stops_the_link_with_the_remedy(east: Site, west: Site, link: Link) -> None:
+    west.create_topic()
+    sent = west.produce(5)
+    admin = Admin(west.url, mint_token(role="admin"))
+    admin.set_quota(TOPIC, storage_bytes=1)
+    sent += east.produce(5)
+    link.step()
+    assert (link.row.state, "If both sides are full" in link.row.reason) == ("stopped", True)
+    admin.remove_quota(TOPIC)
+    link.drain()
+    assert west.messages() == by_key(sent)
 
 
 def test_recreated_source_topic_starts_new_streams_and_reports_a_gap(

@@ -3,14 +3,18 @@
 from typing import Any
 
 import pytest
+from django.db import connection
 
 from scalable.client import Admin, Checkpoint
+from scalable.domain.subscriptions.progress import Coverage
 from scalable.metadata.subscriptions import progress, subscriptions
 from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
 from scalable.node.progress_metrics import cluster_metrics
 from scalable.replicator import link as link_module
 from scalable.services import retention
 from scalable.services.access.authorization import mint_token
+from scalable.services.messaging.corruption import skip_corrupt_batch
+from scalable.services.peers import backlogs, rules
 from scalable.services.progress import streams
 from scalable.services.progress.delivery import filter_pages
 from scalable.services.progress.restores import read_timelines
@@ -18,9 +22,10 @@ from scalable.services.quotas import eviction
 from scalable.services.subscriptions import exchange, replicated, seek
 from scalable.storage.base import ReadRequest, ReadResult, SegmentKey
 from scalable.storage.registry import get_storage
-from scalable.wire.progress import ProgressReport, ProgressRequest, SubscriptionProgress
 from scalable.wire.records.batch import decode_batch
-from tests.support.replication import TOPIC, Link, Message, Site, by_key
+from tests.support.replication import NAMESPACE, TOPIC, Link, Message, Site, by_key
+from tests.support.rest.client import NAMESPACE as REST_NAMESPACE
+from tests.support.rest.client import Rest
 from tests.support.services.aged_topics import acknowledge, set_retention
 from tests.support.services.consumer_group import Group
 from tests.support.services.transactional_writes import abort, commit
@@ -71,7 +76,9 @@ def deliverable(site: Site) -> list[Message]:
     with site:
         for request in requests:
             key = SegmentKey(subscription.incarnation, request.segment_id)
-            stored = get_storage().read(key, offset=request.offset, max_bytes=2**30, max_batches=1_000)
+            stored = get_storage().read(
+                key, offset=request.offset, max_bytes=2**30, max_batches=1_000, kept=True
+            )
             (page,) = filter_pages(subscription, [request], [stored])
             assert isinstance(page, ReadResult)
             for batch in page.batches:
@@ -132,13 +139,13 @@ def test_slow_stream_does_not_cause_repeats_of_the_others(east: Site, west: Site
     run(link)
     assert (backlog(west), deliverable(west)) == (53, by_key(only_west))
 
-    run(west.replicate_to(east))
+    run(back := west.replicate_to(east))
     assert deliverable(east) == by_key(only_west)
     consume(east)
     with east:
         set_retention(east.topic, 0)
         retention.trim_topic(incarnation=east.topic.incarnation)
-    run(link)
+    run(back)
     assert backlog(west) == 0
 
 
@@ -184,25 +191,16 @@ def test_lowest_bucket_decides_and_evicted_messages_do_not_count(east: Site, wes
     assert deliverable(west) == by_key(sent)
 
 
-def test_peer_cannot_acknowledge_future_messages(east: Site) -> None:
-    incarnation = east.create_topic().incarnation
+def test_peer_cannot_acknowledge_future_messages(east: Site, west: Site, link: Link) -> None:
     subscribe(east)
     east.produce(3)
+    run(link)
     with east:
-        topic = streams.TopicStreams(incarnation)
-        forged = SubscriptionProgress(
-            name="s",
-            type="STREAM",
-            key_shared=False,
-            create=False,
-            state_id="forged",
-            version=1,
-            streams={topic.local_stream(key): ((0, 10**9),) for key in range(3)},
-        )
-        report = ProgressReport(
-            installation_id="west", timelines=read_timelines(topic), subscriptions=[forged], conflicts={}
-        )
-        exchange.respond(name=TOPIC, request=ProgressRequest(report=report, since={}))
+        topic = streams.TopicStreams(east.topic.incarnation)
+        forged = {topic.local_stream(key): Coverage.from_rows([(0, 10**9)]) for key in range(3)}
+    with west:
+        progress.merge(record(west).subscription_id, forged)
+    run(link, steps=1)
     later = east.produce(5)
     east.split(0)
     later += east.produce(20)
@@ -351,6 +349,164 @@ def test_old_progress_does_not_cover_reused_offsets(
         link.take_over()
         run(link, back)
         assert deliverable(east) == deliverable(west) == by_key(sent)
+
+
+def test_peer_does_not_acknowledge_the_messages_of_a_gap(east: Site, west: Site, link: Link) -> None:
+    west.create_topic(segments=2)
+    subscribe(east)
+    east.produce(20)
+    run(link, steps=1)
+    over_quota = east.produce(20)
+    with east:
+        rules.enable(scope=NAMESPACE, peer="west", backlog_quota_bytes=1)
+        backlogs.sweep_links(seconds=0)
+    assert link.gaps == {"dropped": 20}
+    east.produce(20)
+    run(link, steps=1)
+    consume(west)
+    run(link, steps=2)
+    assert (positions(east), deliverable(east)) == ({0: 20}, by_key(over_quota))
+
+    evicted = east.produce(20)
+    run(link, steps=1)
+    admin(west).set_quota(TOPIC, storage_bytes=1, action="drop_oldest")
+    with west:
+        eviction.enforce_size(west.topic.incarnation)
+    admin(west).remove_quota(TOPIC)
+    east.produce(20)
+    run(link, steps=1)
+    consume(west)
+    run(link, steps=1)
+    assert deliverable(east) == by_key(over_quota + evicted)
+
+
+def test_source_does_not_acknowledge_the_messages_that_it_dropped(east: Site, west: Site, link: Link) -> None:
+    subscribe(east)
+    evicted = east.produce(20)
+    run(link, steps=1)
+    admin(east).set_quota(TOPIC, storage_bytes=1, action="drop_oldest")
+    with east:
+        eviction.enforce_size(east.topic.incarnation)
+    admin(east).remove_quota(TOPIC)
+    _, corrupt, _ = east.produce(5), east.produce(5), east.produce(5)
+    run(link, steps=1)
+    with east:
+        connection.cursor().execute(
+            "UPDATE segment_batch SET payload = set_byte(payload, 60, 255) WHERE base_offset = 25"
+        )
+        skip_corrupt_batch(name=TOPIC, segment_id=0, offset=25)
+    consume(east)
+    run(link, steps=1)
+    assert deliverable(west) == by_key(evicted + corrupt)
+
+
+def test_unfinished_job_is_the_only_one_left_on_either_side(east: Site, west: Site, link: Link) -> None:
+    def finish(site: Site, segment_id: int, *ranges: tuple[int, int]) -> None:
+        with site:
+            key = SegmentKey(site.topic.incarnation, segment_id)
+            get_storage().acknowledge_ranges(key, subscription="s", generation=None, ranges=ranges)
+
+    west.create_topic(segments=2)
+    subscribe(east, kind="QUEUE")
+    sent = east.produce(10) + east.produce(10) + east.produce(20)
+    finish(east, 0, (1, 25), (26, 40))
+    run(link, steps=2)
+    assert (backlog(west), deliverable(west)) == (2, by_key([sent[0], sent[25]]))
+
+    for site in (east, west):  # The finished jobs make room, and their deletion loses no acknowledgement.
+        with site:
+            set_retention(site.topic, 0)
+            retention.trim_topic(incarnation=site.topic.incarnation)
+    consume(west)
+    late, *_ = east.produce(20)
+    finish(east, 0, (41, 60))
+    run(link, steps=2)
+    assert (backlog(east), backlog(west), deliverable(west)) == (1, 1, [late])
+
+
+def test_recreated_or_late_subscription_shares_no_progress(east: Site, west: Site, link: Link) -> None:
+    def assert_conflict(text: str) -> None:
+        run(link, steps=2)
+        for site in (east, west):
+            assert text in str(admin(site).get_subscription_replication(TOPIC, "s")["conflict"])
+
+    subscribe(east)
+    sent = east.produce(20)
+    consume(east)
+    run(link, steps=2)
+    admin(east).delete_subscription(TOPIC, "s")
+    subscribe(east)
+    assert_conflict("recreated")
+    assert deliverable(east) == by_key(sent)
+
+    admin(west).delete_subscription(TOPIC, "s")
+    run(link, steps=2)
+    assert admin(east).get_subscription_replication(TOPIC, "s")["conflict"] is None
+    assert deliverable(east) == deliverable(west) == by_key(sent)
+
+    for site in (east, west):
+        admin(site).delete_subscription(TOPIC, "s")
+    subscribe(east)
+    subscribe(west, start="latest")
+    assert_conflict("created separately")
+    assert deliverable(east) == by_key(sent)
+
+
+def test_copy_starts_where_its_original_is(east: Site, west: Site, link: Link) -> None:
+    east.produce(20)
+    run(link, steps=1)
+    with east:
+        get_storage().trim(SegmentKey(east.topic.incarnation, 0), before_offset=20, max_batches=10)
+    east.produce(5)
+    subscribe(east, start="latest")
+    later = east.produce(5)
+    run(link)
+    assert (backlog(west), deliverable(west)) == (5, by_key(later))
+
+
+def test_job_that_predates_the_link_is_a_gap_and_stays(east: Site, west: Site) -> None:
+    key = SegmentKey(east.create_topic().incarnation, 0)
+    subscribe(east, kind="QUEUE")
+    job, _ = east.produce(1), east.produce(5)
+    with east:
+        get_storage().acknowledge_ranges(key, subscription="s", generation=None, ranges=[(1, 6)])
+        set_retention(east.topic, 0)
+        retention.trim_topic(incarnation=key.incarnation)
+    east.produce(5)
+    run(link := east.replicate_to(west), steps=1)
+    consume(west)
+    run(link, steps=2)
+    assert (link.gaps, backlog(east), deliverable(east)) == ({"dropped": 0}, 1, job)
+
+
+def test_another_role_cannot_acknowledge_messages(east: Site, west: Site, link: Link) -> None:
+    subscribe(east)
+    sent = east.produce(20)
+    run(link, steps=1)
+    sent += west.produce(5)
+    east_ids = admin(east).get_installation()
+    with west:
+        Rest().call("POST", f"{REST_NAMESPACE}/orders/permissions/north", ["replicate"])
+        path, topic = (
+            f"{REST_NAMESPACE}/orders/replication/progress",
+            streams.TopicStreams(west.topic.incarnation),
+        )
+        report = {
+            "lineageId": "north",
+            "installationId": "north",
+            "timelines": read_timelines(topic),
+            "conflicts": {},
+        }
+        empty = {"report": report | {"subscriptions": []}, "since": {}}
+        (entry,) = Rest("north").call("POST", path, empty).json()["subscriptions"]
+        entry["streams"] = {stream: [[0, 25]] for stream in (west.batches()[0].origin, topic.local_stream(0))}
+        report["subscriptions"] = [entry]
+        assert Rest("north").call("POST", path, {"report": report, "since": {}}).status_code == 200
+        for field in ("lineageId", "installationId"):
+            body = {"report": report | {field: east_ids[field]}, "since": {}}
+            assert Rest("north").error("POST", path, body) == (409, "replication_source_taken")
+    run(link, steps=1)
+    assert (deliverable(west), backlog(east)) == (by_key(sent), 20)
 
 
 def test_checkpoint_moves_there_and_back(

@@ -81,6 +81,12 @@ class EnableReplicationBody(Body):
     backlog_quota_bytes: Annotated[int, Meta(ge=1, le=MAX_BIGINT)] | None = None
 
 
+class RebindSourceBody(Body):
+    """The role of the token that the other installation now uses."""
+
+    role: str
+
+
 class RemoveReplicationQuery(Query):
     """`bothWays` also removes the opposite rule on the peer."""
 

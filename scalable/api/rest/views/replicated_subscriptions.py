@@ -4,6 +4,7 @@ import msgspec
 from rest_framework.request import Request
 from rest_framework.response import Response
 
+from scalable.api.core.authentication import get_subject
 from scalable.api.core.endpoint import Endpoint
 from scalable.api.rest.schemas.readers import ReaderCheckpointBody
 from scalable.api.rest.schemas.replicated_subscriptions import (
@@ -16,6 +17,8 @@ from scalable.api.rest.views.base import EndpointView, parse_body, parse_topic
 from scalable.domain.access import Permission
 from scalable.domain.errors import (
     DatabaseRolledBack,
+    ReplicationConflict,
+    ReplicationSourceTaken,
     SegmentStoreMissing,
     SubscriptionNotFound,
     SubscriptionReserved,
@@ -78,12 +81,19 @@ class ExchangeProgressView(EndpointView):
             permission=Permission.REPLICATE,
             body=ProgressRequest,
             responses={200: ProgressReport},
-            errors=(TopicNotFound, TopicDeleted, SubscriptionReserved),
+            errors=(
+                TopicNotFound,
+                TopicDeleted,
+                SubscriptionReserved,
+                ReplicationConflict,
+                ReplicationSourceTaken,
+            ),
         ),
     }
 
     def post(self, request: Request, **path: str) -> Response:
-        report = exchange.respond(name=parse_topic(path), request=parse_body(request, ProgressRequest))
+        name, body = parse_topic(path), parse_body(request, ProgressRequest)
+        report = exchange.respond(name=name, request=body, role=get_subject(request).role)
         return Response(msgspec.to_builtins(report))
 
 

@@ -23,6 +23,7 @@ from scalable.domain.errors import (
     QuotaExceeded,
     ReplicationConflict,
     ReplicationRejected,
+    ReplicationSourceTaken,
     SegmentStoreMissing,
     TopicDeleted,
     TopicNotFound,
@@ -34,13 +35,17 @@ TAG = "Between peers"
 
 
 class OpenReplicaBody(Body):
-    """The sender, the installation that it expects to reach, and how to create a missing topic."""
+    """The sender, the installation that it expects to reach, and how to create a missing topic.
+
+    `recreate` also creates a deleted topic, unless it was deleted within the last `linkAgeSeconds`.
+    """
 
     lineage_id: Identifier
     peer_lineage_id: Identifier
     segments: Annotated[int, msgspec.Meta(ge=1)] = 1
     properties: Properties = {}
     recreate: bool = False
+    link_age_seconds: Annotated[float, msgspec.Meta(ge=0, le=1e10)] = 0
 
 
 class OpenReplicaView(EndpointView):
@@ -52,14 +57,20 @@ class OpenReplicaView(EndpointView):
             permission=Permission.REPLICATE,
             body=OpenReplicaBody,
             responses={200: ReplicaState},
-            errors=(TopicNotFound, TopicDeleted, NamespaceNotFound, NamespaceDeleting),
+            errors=(
+                TopicNotFound,
+                TopicDeleted,
+                NamespaceNotFound,
+                NamespaceDeleting,
+                ReplicationSourceTaken,
+            ),
             replayable=False,
         )
     }
 
     def post(self, request: Request, **path: str) -> Response:
         name, body = parse_topic(path), parse_body(request, OpenReplicaBody)
-        state = open_replica(name=name, actor=get_subject(request).role, **msgspec.structs.asdict(body))
+        state = open_replica(name=name, role=get_subject(request).role, **msgspec.structs.asdict(body))
         return Response(msgspec.to_builtins(state, str_keys=True))
 
 
@@ -76,6 +87,7 @@ class ShipmentView(EndpointView):
                 TopicNotFound,
                 ReplicationConflict,
                 ReplicationRejected,
+                ReplicationSourceTaken,
                 BatchInvalid,
                 SegmentStoreMissing,
                 QuotaExceeded,
@@ -91,6 +103,6 @@ class ShipmentView(EndpointView):
             shipment = msgspec.msgpack.decode(request._request.body, type=Shipment)
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
             raise MalformedBody(problem=str(error)) from error
-        received = receive(name=name, shipment=shipment)
+        received = receive(name=name, shipment=shipment, role=get_subject(request).role)
         async_to_sync(count_load)(name, received.incarnation, received.batches)
         return Response({"version": received.version})

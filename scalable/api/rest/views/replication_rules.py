@@ -11,6 +11,7 @@ from scalable.api.core.endpoint import Endpoint
 from scalable.api.rest.schemas.discovery import TopicSelectorQuery
 from scalable.api.rest.schemas.peers import (
     EnableReplicationBody,
+    RebindSourceBody,
     RemoveReplicationQuery,
     ReplicationPage,
     ResumeReplicationQuery,
@@ -28,9 +29,10 @@ from scalable.domain.errors import (
     TenantProtected,
     TopicNotFound,
 )
-from scalable.domain.names import NamespaceName
+from scalable.domain.names import NamespaceName, validate_part
 from scalable.domain.peers import ReplicationScope, validate_peer_name
 from scalable.services.peers import rules, status
+from scalable.services.progress import sources
 
 _MISSING = (PeerNotFound, NamespaceNotFound, TopicNotFound)
 _REMOTE = (PeerInvalid, CredentialUnreadable)
@@ -154,6 +156,26 @@ class GapsView(EndpointView):
         return Response(status=204)
 
 
+class SourceView(EndpointView):
+    tag = "Replication"
+    endpoints = {
+        "PUT": Endpoint(
+            operation_id="rebindReplicationSource",
+            summary="Choose the role that may write to a topic in the name of another installation",
+            permission=Permission.ADMIN,
+            body=RebindSourceBody,
+            responses={204: None},
+        ),
+    }
+
+    def put(self, request: Request, **path: str) -> Response:
+        role = parse_body(request, RebindSourceBody).role
+        sources.rebind(
+            scope=_parse_scope(path), lineage_id=validate_part(path["lineage"], "lineage"), role=role
+        )
+        return Response(status=204)
+
+
 def _for_namespace(view: type[EndpointView]) -> dict[str, Endpoint]:
     return {
         method: replace(
@@ -182,6 +204,13 @@ class NamespaceGapsView(GapsView):
     endpoints = _for_namespace(GapsView)
 
 
+class NamespaceSourceView(SourceView):
+    endpoints = _for_namespace(SourceView)
+
+
+def _parse_scope(path: Mapping[str, str]) -> ReplicationScope:
+    return parse_topic(path) if "topic" in path else NamespaceName(path["tenant"], path["namespace"])
+
+
 def _parse_path(path: Mapping[str, str]) -> tuple[ReplicationScope, str]:
-    scope = parse_topic(path) if "topic" in path else NamespaceName(path["tenant"], path["namespace"])
-    return scope, validate_peer_name(path["peer"])
+    return _parse_scope(path), validate_peer_name(path["peer"])

@@ -104,7 +104,7 @@ BEGIN
             starts_request boolean, log_index integer, stream_index integer, producer text, role text, expiry text,
             count integer, hash_min integer, hash_max integer, first_sequence bigint, last_sequence bigint,
             deliver_at_ms bigint, start integer, size integer, transaction_index integer, origin text,
-            location jsonb)) WITH ORDINALITY AS r
+            origin_start bigint, location jsonb)) WITH ORDINALITY AS r
         LEFT JOIN LATERAL (SELECT log, log.* FROM segment_log log WHERE log.log_id = locked[r.log_index] LIMIT 1) l ON true
         LEFT JOIN LATERAL (
             SELECT b.base_offset + b.count AS next_offset, b.end_bytes, b.end_entry_bytes, b.appended_at FROM segment_batch b
@@ -190,7 +190,8 @@ BEGIN
                 batch.appended_at, nullif(batch.deliver_at_ms, 0),
                 transaction_ids[batch.transaction_index], batch.origin,
                 batch.location[1]::bigint, batch.location[2]::bigint, batch.location[4]::bigint,
-                nullif(batch.end_entry_bytes + added_in_pulsar[batch.log_index], 0), batch.location[3]::integer)::segment_batch;
+                nullif(batch.end_entry_bytes + added_in_pulsar[batch.log_index], 0), batch.location[3]::integer,
+                batch.origin_start)::segment_batch;
         ELSIF verdict = 'duplicate' THEN
             duplicates[batch.ordinality] := true;
             base_offsets[batch.ordinality] := coalesce((

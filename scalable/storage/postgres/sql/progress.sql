@@ -4,8 +4,8 @@
 CREATE FUNCTION segment_list_origins(
     p_incarnation bigint, segment_ids bigint[], firsts bigint[], ends bigint[], max_batches integer
 ) RETURNS TABLE (
-    segment bigint, base_offset bigint, end_offset bigint, origin text, first_sequence bigint, last_sequence bigint,
-    hash_min integer, hash_max integer, aborted boolean
+    segment bigint, base_offset bigint, end_offset bigint, origin text, origin_start bigint, first_sequence bigint,
+    last_sequence bigint, hash_min integer, hash_max integer, aborted boolean, hidden boolean
 )
 LANGUAGE plpgsql STABLE
 SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off SET jit = off
@@ -17,9 +17,10 @@ BEGIN
         SELECT l.log_id INTO target_id FROM segment_log l
         WHERE l.incarnation = p_incarnation AND l.segment_id = segment_ids[i];
         RETURN QUERY
-        SELECT segment_ids[i], b.base_offset, b.base_offset + b.count, b.origin, b.first_sequence, b.last_sequence,
-               b.hash_min, b.hash_max,
-               segment_batch_outcome(b.log_id, b.base_offset, b.transaction_id) IS NOT DISTINCT FROM 'aborted'
+        SELECT segment_ids[i], b.base_offset, b.base_offset + b.count, b.origin,
+               coalesce(b.origin_start, b.first_sequence), b.first_sequence, b.last_sequence, b.hash_min, b.hash_max,
+               segment_batch_outcome(b.log_id, b.base_offset, b.transaction_id) IS NOT DISTINCT FROM 'aborted',
+               b.transaction_id IS NOT DISTINCT FROM '00000000-0000-0000-0000-000000000000'
         FROM segment_batch b
         WHERE b.log_id = target_id AND b.base_offset >= (SELECT segment_batch_at(target_id, firsts[i]))
           AND b.base_offset < ends[i] AND b.base_offset + b.count > firsts[i]
@@ -62,5 +63,42 @@ BEGIN
             RETURN NEXT;
         END LOOP;
     END LOOP;
+END
+$$;
+
+-- Acknowledge ranges of a queue, except for unexpired claims and holds. Return the cursor's position, or NULL if the
+-- cursor is missing or locked. The messages that it passes become pending, up to about max_ranges ranges.
+CREATE FUNCTION segment_follow_ranges(
+    p_incarnation bigint, p_segment_id bigint, p_subscription text, covered int8multirange, max_ranges integer
+) RETURNS bigint LANGUAGE plpgsql
+SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off AS $$
+DECLARE
+    cursor segment_cursor;
+    before segment_position;
+    after  segment_position;
+    part   int8range;
+BEGIN
+    SELECT * INTO cursor FROM segment_cursor c WHERE c.subscription = p_subscription AND c.log_id = (
+        SELECT l.log_id FROM segment_log l WHERE l.incarnation = p_incarnation AND l.segment_id = p_segment_id)
+    FOR NO KEY UPDATE SKIP LOCKED;
+    IF NOT FOUND THEN
+        RETURN NULL;
+    END IF;
+    before := segment_current_position(cursor.cursor_id);
+    after := before;
+    FOR part IN SELECT unnest(covered - coalesce((
+        SELECT range_agg(h.offsets) FROM transaction_hold h
+        WHERE h.cursor_id = cursor.cursor_id AND h.cursor_incarnation = cursor.incarnation
+    ), '{}') - coalesce((
+        SELECT range_agg(int8range(p.first_offset, p.end_offset)) FROM segment_pending p
+        WHERE p.cursor_id = cursor.cursor_id AND p.first_offset BETWEEN before.position AND upper(covered)
+          AND p.session IS NOT NULL AND p.due_at > clock_timestamp()
+    ), '{}')) LOOP
+        EXIT WHEN after.ranges >= max_ranges AND lower(part) > after.frontier;
+        after := segment_advance_frontier(after, cursor.log_id, lower(part));
+        after := segment_remove_pending(after, cursor.log_id, lower(part), upper(part));
+        after.frontier := greatest(after.frontier, upper(part));
+    END LOOP;
+    RETURN (segment_save_position(before, after)).position;
 END
 $$;

@@ -37,6 +37,7 @@ PARTS = {
     "subscription": "s",
     "producer": "p",
     "peer": "west",
+    "lineage": "ab12",
     "descriptor": "0000-ffff-0",
     "role": "anyone",
     "username": "anyone",

@@ -21,7 +21,7 @@ from scalable.domain.errors import (
 from scalable.domain.names import TopicName
 from scalable.domain.peers import GapCause
 from scalable.domain.subscriptions.assignment import SubscriptionType
-from scalable.domain.subscriptions.progress import HashPositions
+from scalable.domain.subscriptions.progress import Coverage
 from scalable.metadata import stats_schedule
 from scalable.metadata.peers.gaps import record_gap
 from scalable.metadata.replication import sources
@@ -84,7 +84,7 @@ def make(name: str, namespace: str = "default") -> TopicRecord:
 def populate(topic: TopicRecord, node_id: Any) -> None:
     """Create rows for the topic in every table that can refer to one."""
     leader = elect_leader(topic, node_id)
-    sources.insert(topic.incarnation, "peer")
+    sources.bind(topic.incarnation, "peer", role="peer", installation_ids=[])
     name = topic.name
     grants.grant(
         scope=Scope(name.tenant, name.namespace, name.name), role="r", actions=["produce"], actor=ACTOR
@@ -93,7 +93,7 @@ def populate(topic: TopicRecord, node_id: Any) -> None:
         subscribe(topic, kind.value, kind=kind)
     subscribe(topic, "shared", key_shared=True)
     replicated = subscriptions.set_replicated(name=name, subscription="shared", replicated=True)
-    progress.merge(replicated.subscription_id, {"peer:1:0": HashPositions(((0, 1),))})
+    progress.merge(replicated.subscription_id, {"peer:1:0": Coverage.from_rows([(0, 1)])})
     for subscription in (SubscriptionType.STREAM.value, "shared"):
         found = subscriptions.find_subscription(
             name=topic.name, subscription=subscription, kind=SubscriptionType.STREAM

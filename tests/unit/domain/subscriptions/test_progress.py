@@ -1,22 +1,23 @@
 """Progress covers exactly what was acknowledged, however the layouts of two installations change."""
 
 from collections import defaultdict
-from itertools import groupby
+from functools import reduce
+from itertools import groupby, product
 from random import Random
 from typing import NamedTuple
 
 import pytest
 
-from scalable.domain.keyspace import MAX_HASH, HashRange
+from scalable.domain.keyspace import FULL_RANGE, MAX_HASH, HashRange
 from scalable.domain.subscriptions.progress import (
     NOTHING,
-    HashPositions,
-    SegmentScan,
+    Coverage,
     SourceBatch,
+    clip,
     find_advances,
+    find_sources,
     find_uncovered,
-    pass_covered,
-    report_scans,
+    unite,
 )
 from scalable.domain.topics.layout import Layout
 
@@ -28,30 +29,24 @@ class Message(NamedTuple):
 
 
 class Site:
-    """An installation with one subscription. Unless `ordered`, it consumes children before their parents."""
+    """An installation with one subscription, which acknowledges in any order."""
 
-    def __init__(self, name: str, random: Random, acknowledged: set[Message], *, ordered: bool) -> None:
-        self.name, self.random, self.acknowledged, self.ordered = name, random, acknowledged, ordered
+    def __init__(self, name: str, random: Random, acknowledged: set[Message]) -> None:
+        self.name, self.random, self.acknowledged = name, random, acknowledged
         self.layout = Layout.initial(random.randint(1, 3), 0)
         self.logs: dict[int, list[Message]] = defaultdict(list)
-        self.batches: dict[int, list[SourceBatch]] = defaultdict(list)
-        self.cursors: dict[int, int] = defaultdict(int)
+        self.batches: list[SourceBatch] = []
+        self.finished: set[Message] = set()
         self.unsent: list[Message] = []
-        self.scans: dict[int, SegmentScan] = {}
-        self.progress: dict[str, HashPositions] = {}
+        self.origin_starts: dict[tuple[int, str], int] = {}
+        self.progress: dict[str, Coverage] = {}
         self.peer = self
 
-    def stream(self, segment_id: int) -> str:
-        return f"{self.name}:{segment_id}"
+    def messages(self, batch: SourceBatch) -> list[Message]:
+        return self.logs[batch.segment_id][batch.base_offset : batch.end_offset]
 
     def identify(self, batch: SourceBatch) -> list[tuple[int, int]]:
-        messages = self.logs[batch.segment_id][batch.base_offset : batch.end_offset]
-        return [(each.hash16, each.source) for each in messages]
-
-    @property
-    def drained(self) -> set[int]:
-        sealed = (key for key, segment in self.layout.segments.items() if not segment.is_active)
-        return {key for key in sealed if self.cursors[key] == len(self.logs[key])}
+        return [(each.hash16, each.source) for each in self.messages(batch)]
 
     def store(self, messages: list[Message]) -> None:
         def route(message: Message) -> tuple[int, str]:
@@ -61,14 +56,16 @@ class Site:
             base = len(self.logs[key])
             self.logs[key] += group
             _, sources, hashes = zip(*self.logs[key][base:], strict=True)
-            bounds = sources[0], sources[-1], min(hashes), max(hashes)
-            self.batches[key].append(SourceBatch(key, base, base + len(sources), stream, *bounds))
+            start = self.origin_starts.get((key, stream), sources[0])
+            self.origin_starts[key, stream] = sources[-1] + 1
+            bounds = start, sources[0], sources[-1], min(hashes), max(hashes)
+            self.batches.append(SourceBatch(key, base, base + len(sources), stream, *bounds))
 
     def produce(self) -> None:
         segment = self.random.choice(self.layout.active)
         key, low, high = segment.segment_id, segment.hash_range.start, segment.hash_range.end
         hashes = self.random.choices([low, high, self.random.randint(low, high)], k=self.random.randint(1, 8))
-        messages = [Message(self.stream(key), *each) for each in enumerate(hashes, len(self.logs[key]))]
+        messages = [Message(f"{self.name}:{key}", *each) for each in enumerate(hashes, len(self.logs[key]))]
         self.store(messages)
         self.unsent += messages
 
@@ -77,6 +74,10 @@ class Site:
         self.peer.store(self.unsent[:count])
         del self.unsent[:count]
 
+    def leave_gap(self) -> None:
+        del self.unsent[:2]
+        self.peer.origin_starts.clear()
+
     def change_layout(self) -> None:
         index = self.random.randrange(len(self.layout.active))
         ids = [each.segment_id for each in self.layout.active[index : index + self.random.randint(1, 2)]]
@@ -84,96 +85,79 @@ class Site:
         self.layout = self.layout.reserve(plan).apply(plan, 0)
 
     def consume(self) -> None:
-        for key in self.layout.segments:
-            if not self.ordered or self.layout.ancestors(key) <= self.drained:
-                messages = self.logs[key][self.cursors[key] :][: self.random.randint(0, 3)]
-                self.acknowledged.update(messages)
-                self.cursors[key] += len(messages)
+        messages = {each for each in sorted(self.retained()) if self.random.random() < 0.3}
+        self.finished |= messages
+        self.acknowledged |= messages
 
-    def collect(self, *, read_payloads: bool = True) -> None:
-        for key in self.layout.segments:
-            scan, position = self.scans.get(key, SegmentScan()), self.cursors[key]
-            batches = [
-                each
-                for each in self.batches[key]
-                if max(each.base_offset, scan.offset) < min(each.end_offset, position)
-            ]
-            self.scans[key] = scan.advance(
-                position, batches, self.identify if read_payloads else lambda _: ()
-            )
-        progress, self.scans = report_scans(self.layout, self.scans, self.drained, self.stream)
-        self.progress |= find_advances(self.progress, progress)
+    def collect(self) -> None:
+        for batch in self.batches:
+            offsets = enumerate(self.messages(batch), batch.base_offset)
+            done = unite((offset, offset + 1) for offset, each in offsets if each in self.finished)
+            sources = find_sources(batch, done, self.identify) or ()
+            coverage = Coverage.within(self.layout.get(batch.segment_id).hash_range, sources)
+            self.progress |= find_advances(self.progress, {batch.stream: coverage})
 
-    def trim(self) -> None:
-        self.collect(read_payloads=False)
-        for key in sorted(self.layout.segments):
-            self.batches[key] = [each for each in self.batches[key] if each.end_offset > self.cursors[key]]
-            if key in self.drained and not self.layout.get(key).parent_ids:
-                self.layout = self.layout.prune(key)
+    def evict(self) -> None:
+        self.collect()
+        self.batches = [each for each in self.batches if self.random.random() < 0.8]
 
     def report(self) -> None:
         self.collect()
-        peer = self.peer
-        peer.progress |= find_advances(peer.progress, self.progress)
-        for key, batches in peer.batches.items():
-            ahead = [each for each in batches if each.end_offset > peer.cursors[key]]
-            peer.cursors[key] = pass_covered(peer.progress, peer.cursors[key], ahead, peer.identify)
+        received = {stream: Coverage.from_rows(each.to_rows()) for stream, each in self.progress.items()}
+        self.peer.progress |= find_advances(self.peer.progress, received)
+
+    def retained(self) -> set[Message]:
+        return {message for batch in self.batches for message in self.messages(batch)}
 
     def deliverable(self) -> set[Message]:
         return {
-            self.logs[key][offset]
-            for key, batches in self.batches.items()
-            for batch in batches
+            self.logs[batch.segment_id][offset]
+            for batch in self.batches
             for run in find_uncovered(self.progress, batch, self.identify)
             for offset in run
-            if offset >= self.cursors[key]
         }
 
-    def unacknowledged(self) -> set[Message]:
-        return {message for log in self.logs.values() for message in log} - self.acknowledged
 
-
-@pytest.mark.parametrize("ordered", [True, False], ids=["stream", "queue"])
-def test_moving_consumer_skips_nothing_and_repeats_only_unreported_messages(ordered: bool) -> None:
-    steps = [Site.produce, Site.replicate] * 2 + [Site.change_layout, Site.consume, Site.trim, Site.report]
-    for seed in range(60):
+def test_progress_covers_exactly_the_acknowledged_messages() -> None:
+    steps = [Site.produce, Site.replicate] * 3
+    steps += [Site.change_layout, Site.consume, Site.leave_gap, Site.evict, Site.report]
+    for seed in range(40):
         random, acknowledged = Random(seed), set[Message]()
-        east, west = sites = [Site(name, random, acknowledged, ordered=ordered) for name in ("east", "west")]
+        east, west = sites = [Site(name, random, acknowledged) for name in ("east", "west")]
         east.peer, west.peer = west, east
         for _ in range(100):
             site, step = random.choice(sites), random.choice(steps)
             step(site)
             if step is Site.report:
-                assert site.peer.deliverable() >= site.peer.unacknowledged(), seed
-                if ordered:
-                    site.peer.report()
-                    assert site.deliverable() == site.unacknowledged(), seed
-        while west.unsent or east.deliverable():
-            west.replicate()
-            east.consume()
-        west.store(east.unsent)
-        for site in (west, east):
-            site.report()
-        assert all(west.cursors[key] == len(log) for key, log in west.logs.items()), seed
+                site.peer.report()
+                assert site.deliverable() == site.retained() - acknowledged, seed
 
 
-def test_merge_keeps_the_maximum_per_hash_in_any_order() -> None:
+def test_merge_is_the_union_in_any_order() -> None:
     random = Random(0)
     for _ in range(100):
         marks = [
             (HashRange(*sorted(random.choices([0, 1, 2, 9, MAX_HASH], k=2))), random.randint(0, 3))
             for _ in range(4)
         ]
-        forward = backward = NOTHING
-        for first, last in zip(marks, reversed(marks), strict=True):
-            forward = forward.merge(HashPositions.within(*first))
-            backward = backward.merge(HashPositions.within(*last))
-        assert forward == backward == forward.merge(backward)
-        for hash16 in (0, 1, 2, 3, 9, 10, MAX_HASH):
-            assert forward.at(hash16) == max(position * span.contains(hash16) for span, position in marks)
+        parts = [Coverage.within(span, [(offset, offset + 1)]) for span, offset in marks]
+        merged = reduce(Coverage.merge, parts, NOTHING)
+        assert merged == reduce(Coverage.merge, reversed(parts), NOTHING) == merged.merge(merged)
+        for hash16, offset in product((0, 1, 2, 3, 9, 10, MAX_HASH), range(5)):
+            expected = any(span.contains(hash16) and offset == each for span, each in marks)
+            assert bool(clip(merged.at(hash16), offset, offset + 1)) == expected
+
+
+def test_size_limit_drops_ranges_and_never_joins_them() -> None:
+    coverage = Coverage.within(FULL_RANGE, [(first, first + 5) for first in range(0, 100, 10)])
+    assert coverage.fit(3).at(0) == ((0, 5), (80, 85), (90, 95))
+
+
+def test_position_from_an_older_checkpoint_covers_a_prefix() -> None:
+    assert Coverage.from_rows([(0, 7), (9, 0)]) == Coverage.within(HashRange(0, 8), [(0, 7)])
 
 
 @pytest.mark.parametrize("starts", [[], [1], [0, 0], [0, 9, 5], [0, MAX_HASH + 1]])
 def test_invalid_steps_are_rejected(starts: list[int]) -> None:
     with pytest.raises(ValueError, match="must start at 0 and ascend"):
-        HashPositions(tuple((start, 1) for start in starts))
+        Coverage.from_rows((start, 1) for start in starts)
