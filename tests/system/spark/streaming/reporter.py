@@ -66,14 +66,13 @@ class Reporter:
         append_values(self._samples, segment_id, values)
         self._published += len(values)
 
-    def start(self, *, master: str = "local[2]", **options: object) -> ManagedProcess:
-        """Start the job in a subprocess. Keyword arguments become command-line options."""
-        arguments = [f"--{name.replace('_', '-')}={value}" for name, value in options.items()]
+    def start(self, *arguments: str, **environment: str) -> ManagedProcess:
+        """Start the job in a subprocess, with additional options and environment variables."""
         return self._processes.run(
             ProcessSpec(
                 name="spark",
                 argv=(sys.executable, "-m", "spark.streaming.load_report", *self._arguments(), *arguments),
-                environment={**self._java, "SPARK_MASTER": master},
+                environment={**self._java, "SPARK_MASTER": "local[2]", **environment},
                 excluded_env=("DATABASE_URL", "REDIS_URL", "SCALABLE_SECRET_KEY", "SCALABLE_TOKEN_SECRET"),
                 stop_timeout_seconds=30,
             )
@@ -104,6 +103,11 @@ class Reporter:
                 if previous is not None:
                     session.conf.set(name, previous)
 
+    def state_versions(self, suffix: str) -> list[list[int]]:
+        """Return, for each state store, the versions that have a `.changelog` or a `.zip` snapshot."""
+        stores = self.directory.glob("checkpoint/generation-*/*/state/[0-9]/[0-9]")
+        return [sorted(int(path.stem) for path in store.glob(f"[0-9]*{suffix}")) for store in stores]
+
     def faults(self) -> dict[str, Any]:
         """Return the totals that the server has recorded."""
         rows = LoadProgress.objects.filter(query="rates").values("malformed", "late", "future", "missing")
@@ -125,8 +129,7 @@ class Reporter:
             if isinstance(job, ManagedProcess):
                 assert job.returncode is None, job.log.tail()
             else:
-                for query in job.queries.values():
-                    assert query.isActive, query.exception()
+                assert job.supervise() is None
             return self.read_messages("commits") == [self._published] * 2
 
         wait_for(is_committed, f"both queries to commit {self._published} messages")

@@ -17,6 +17,7 @@ import pytest
 from django.db import connection, transaction
 from pyspark.sql import SparkSession
 
+from launch.processes.process import ManagedProcess
 from launch.services import web_spec
 from scalable.client import Admin
 from scalable.domain.autoscale.broker_settings import CHANGE_THRESHOLD
@@ -24,6 +25,7 @@ from scalable.domain.autoscale.decision import GuardCode
 from scalable.services.autoscale import evaluate as autoscaler
 from scalable.services.topics.lifecycle import TopicRecord
 from spark.history import read_history
+from spark.streaming.checkpoint import MANIFEST
 from spark.streaming.load_report import Pipeline
 from tests.support.processes import LiveNode, ProcessFactory
 from tests.support.topology import make_topic
@@ -189,11 +191,73 @@ def test_job_killed_in_mid_batch_resumes_exactly(
     assert job.wait(WAIT_SECONDS) == 0
 
 
+MISS_DEADLINE_ONCE = """
+import os, sys
+if sys.orig_argv[-1].endswith("source_runner") and not os.path.exists(__file__ + ".missed"):
+    open(__file__ + ".missed", "w").close()
+    os._exit(0)
+"""
+"""A `sitecustomize` module with which the first Python process of a source never connects to Spark."""
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+@pytest.mark.expected_errors("failed to connect back", "CANNOT_OPEN_SOCKET")
+def test_job_compacts_its_checkpoint_and_resumes_from_a_snapshot(
+    session: SparkSession, reporter: Reporter, topic: TopicRecord, tmp_path: Path
+) -> None:
+    """The job starts from changelogs alone, and its first Python worker is too slow."""
+    messages = recent_messages(topic, seed=7)
+
+    def publish_batches(job: ManagedProcess | Pipeline, first: int, end: int, size: int) -> None:
+        for start in range(first, end, size):
+            with transaction.atomic():
+                reporter.publish(messages[start : min(start + size, end)])
+            reporter.wait_until_committed(job)
+
+    def run_in_session(first: int, end: int, size: int) -> None:
+        with reporter.configured(session) as options:
+            reporter.publish(messages[first : first + 1])
+            pipeline = Pipeline(session, options)
+            pipeline.start_rates()
+            pipeline.start_minutes()
+            publish_batches(pipeline, first + 1, end, size)
+
+    run_in_session(0, 60, size=20)
+    assert reporter.state_versions(".zip") == [[], [], []]
+    for checksum in reporter.directory.glob("checkpoint/**/.*.crc"):
+        checksum.unlink()  # Earlier versions wrote none.
+    manifest = (reporter.directory / "checkpoint" / MANIFEST).read_text()
+
+    (tmp_path / "sitecustomize.py").write_text(MISS_DEADLINE_ONCE)
+    job = reporter.start(
+        "--conf=spark.sql.streaming.stateStore.minDeltasForSnapshot=2",
+        "--conf=spark.sql.streaming.stateStore.maintenanceInterval=500ms",
+        PYTHONPATH=str(tmp_path),
+    )
+    publish_batches(job, 60, len(messages) - 4, size=15)
+    wait_for(
+        lambda: all(versions[0] > 4 for versions in reporter.state_versions(".changelog")),
+        "Spark to delete the first changelogs",
+    )
+    job.send_signal(signal.SIGTERM)
+    assert job.wait(WAIT_SECONDS) == 0
+    log = job.log.path.read_text()
+    assert "Python took too long to start for the rates query" in log
+    errors = [line for line in log.splitlines() if " ERROR " in line]
+    assert len(errors) == log.count("Python took too long"), errors
+    assert reporter.node.system_token not in log
+
+    run_in_session(len(messages) - 4, len(messages), size=4)
+    assert (reporter.directory / "checkpoint" / MANIFEST).read_text() == manifest
+    check(reporter, topic, messages)
+
+
 def test_job_with_invalid_token_or_master_exits_with_one_error(reporter: Reporter, tmp_path: Path) -> None:
     forged = tmp_path / "forged"
     forged.write_text("forged")
-    assert reporter.start(token_file=forged).wait(WAIT_SECONDS) == 1
-    job = reporter.start(master="spark://127.0.0.1:1")
+    assert reporter.start(f"--token-file={forged}").wait(WAIT_SECONDS) == 1
+    job = reporter.start(SPARK_MASTER="spark://127.0.0.1:1")
     assert job.wait(WAIT_SECONDS) == 1
     wait_for(lambda: "Set SPARK_MASTER" in job.log.tail(), "the error")
     assert "Traceback" not in job.log.tail()
@@ -212,11 +276,12 @@ def test_cluster_shares_state_and_survives_loss_of_a_worker(
     withheld = [message for message in messages[200:] if message["node"] == messages[-1]["node"]]
     reporter.publish([message for message in messages if message not in withheld])
     wait = f"spark.scheduler.maxRegisteredResourcesWaitingTime={WAIT_SECONDS}s"
-    job = reporter.start(master=cluster.master, conf=wait)
+    job = reporter.start(f"--conf={wait}", SPARK_MASTER=cluster.master)
     reporter.wait_until_committed(job)
     assert [worker["coresused"] for worker in cluster.status()["workers"]] == [1, 1]
     for directory in cluster.workers:
         assert any("StateStoreId" in path for path, _, _ in os.walk(directory))
+        assert not any("Finished task" in log.read_text() for log in Path(directory).glob("work/*/*/stderr"))
     next(iter(cluster.workers.values())).kill_group()
     with transaction.atomic():
         reporter.publish(withheld)
