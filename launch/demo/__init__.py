@@ -15,7 +15,7 @@ from launch.demo.plan import plan_for
 from launch.demo.report import find_problems, print_json, print_table, summarize
 from launch.demo.runner import PREPARING, Demo
 from launch.demo.streams import STREAMS
-from launch.processes.logs import LogCheck
+from launch.processes.logs import SLOW_SPARK_START, LogCheck
 from launch.processes.process import LaunchError
 from scalable.domain.errors import ScalableError
 
@@ -33,7 +33,7 @@ def main(argv: Sequence[str], services: RunningServices) -> int:
     # Reserve stdout for the result in JSON mode.
     console = Console(stderr=options.json)
     demo = Demo(plan_for(options.events, STREAMS[options.stream]), services, with_pulsar=options.pulsar)
-    logs = LogCheck(*services.log_directories)
+    logs = LogCheck(*services.log_directories, expected=[SLOW_SPARK_START])
     stopped_by = None
     try:
         asyncio.run(_run(demo, console))

@@ -44,6 +44,8 @@ VALKEY_OUTAGE = (
 KILLED_CLIENT = r"FATAL:  connection to client lost"
 PAUSED_CLIENT = rf"due to (lock|idle-in-transaction) timeout|{_UNAVAILABLE}"
 """Matches the errors that follow when a process is paused while it holds a lock."""
+SLOW_SPARK_START = r"Python worker failed to connect back|CANNOT_OPEN_SOCKET"
+"""Spark gives a query's Python process ten seconds to start. If it takes longer, the reporter retries."""
 _TRACEBACK = "Traceback (most recent call last):"
 
 

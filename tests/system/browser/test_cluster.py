@@ -12,6 +12,7 @@ from django.db.models import F
 from django.utils import timezone
 from playwright.async_api import Page, expect
 
+from launch.processes.logs import DATABASE_OUTAGE, PAUSED_CLIENT
 from scalable.client import AsyncStreamConsumer
 from scalable.domain.jobs import Counts, JobKind, JobState
 from scalable.models import Heartbeat, LoadWatermark, Schedule
@@ -39,6 +40,7 @@ def age_heartbeats() -> None:
         Schedule.objects.update(last_run_at=F("last_run_at") - elapsed)
 
 
+@pytest.mark.expected_errors(PAUSED_CLIENT, DATABASE_OUTAGE)
 async def test_see_autoscale_schedule_and_stalled_components(
     console: Console, processes: ProcessFactory
 ) -> None:

@@ -14,6 +14,7 @@ import pytest
 from django.db import connection, transaction
 
 from launch.ports import free_port
+from launch.processes.logs import PAUSED_CLIENT
 from launch.processes.process import ROOT, ProcessSpec
 from scalable.client import Admin, Producer, QueueConsumer, StreamConsumer
 from scalable.domain.errors import Unavailable
@@ -66,6 +67,7 @@ def manage(environment: Mapping[str, str], *arguments: str) -> subprocess.Comple
     )
 
 
+@pytest.mark.expected_errors(PAUSED_CLIENT)
 def test_messages_flow_across_a_split_and_lock_waits_time_out(
     processes: ProcessFactory, start_pooler: StartPooler
 ) -> None:

@@ -17,6 +17,7 @@ from uuid import uuid4
 import pytest
 
 from launch.embedded import embedded_postgres, remove_postgres
+from launch.processes.logs import DATABASE_OUTAGE
 from scalable.client import (
     Admin,
     AsyncCheckpointConsumer,
@@ -35,7 +36,11 @@ from scalable.client import (
 from tests.support.processes import LiveNode, ProcessFactory, Sandbox
 from tests.system.docs.pages import page, section
 
-pytestmark = pytest.mark.slow
+# While a dump is restored, the schema is incomplete.
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.expected_errors(DATABASE_OUTAGE, r"ProgrammingError: .* does not exist"),
+]
 
 WAIT_SECONDS = 60
 

@@ -13,6 +13,7 @@ import psycopg
 import pytest
 
 from launch.ports import free_port
+from launch.processes.logs import DATABASE_OUTAGE, VALKEY_OUTAGE
 from scalable.client import Admin, AsyncProducer, AsyncStreamConsumer, connection
 from scalable.domain.errors import ScalableError
 from scalable.domain.names import TopicName
@@ -25,6 +26,7 @@ from tests.support.ws.peers import run_sync
 from tests.support.ws.topic_watcher import create
 from tests.system.faults.waiting import until
 
+SILENT_VALKEY = r"redis\.exceptions\.TimeoutError|Timeout (reading from|connecting to)"
 NAME = TopicName("public", "default", "orders")
 TOPIC = str(NAME)
 WAIT_SECONDS = 120
@@ -41,6 +43,7 @@ def is_ready(url: str) -> bool:
 
 
 @pytest.mark.slow
+@pytest.mark.expected_errors(DATABASE_OUTAGE, VALKEY_OUTAGE, SILENT_VALKEY)
 async def test_installation_recovers_from_silent_servers(
     processes: ProcessFactory, service_environment: dict[str, str]
 ) -> None:
@@ -103,6 +106,7 @@ async def test_installation_recovers_from_silent_servers(
 
 
 @pytest.mark.slow
+@pytest.mark.expected_errors(DATABASE_OUTAGE, VALKEY_OUTAGE, SILENT_VALKEY)
 async def test_slow_connections_are_kept_and_silent_ones_replaced(
     processes: ProcessFactory, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -12,6 +12,7 @@ from pyspark.sql import SparkSession
 from pyspark.sql.streaming.datasource import ReadAllAvailable
 from pyspark.sql.types import StringType, StructType
 
+from launch.processes.logs import DATABASE_OUTAGE
 from scalable.client import DatabaseRolledBack
 from spark.connector.options import sink_options, source_options
 from spark.connector.receipts import RECEIPTS_FILE
@@ -23,7 +24,11 @@ from tests.support.topology import make_topic
 from tests.system.spark.streaming.reporter import Reporter
 from tests.system.spark.waiting import wait_for
 
-pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.django_db(transaction=True),
+    pytest.mark.expected_errors(DATABASE_OUTAGE),
+]
 
 
 def restart_database(*, kept_messages: int) -> None:

@@ -148,6 +148,7 @@ def is_progress_blocked() -> bool:
 
 
 @pytest.mark.timeout(600)
+@pytest.mark.expected_errors(r"^spark")
 def test_job_killed_in_mid_batch_resumes_exactly(
     reporter: Reporter, topic: TopicRecord, processes: ProcessFactory, service_environment: dict[str, str]
 ) -> None:
@@ -253,6 +254,7 @@ def test_job_compacts_its_checkpoint_and_resumes_from_a_snapshot(
     check(reporter, topic, messages)
 
 
+@pytest.mark.expected_errors("The load reporter cannot start")
 def test_job_with_invalid_token_or_master_exits_with_one_error(reporter: Reporter, tmp_path: Path) -> None:
     forged = tmp_path / "forged"
     forged.write_text("forged")
@@ -265,6 +267,7 @@ def test_job_with_invalid_token_or_master_exits_with_one_error(reporter: Reporte
 
 @pytest.mark.slow
 @pytest.mark.timeout(1200)
+@pytest.mark.expected_errors(r"^spark")
 def test_cluster_shares_state_and_survives_loss_of_a_worker(
     reporter: Reporter, cluster: Cluster, processes: ProcessFactory, java: dict[str, str], tmp_path: Path
 ) -> None:
