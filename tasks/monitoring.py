@@ -17,7 +17,6 @@ from tasks.app import app
 logger = logging.getLogger(__name__)
 
 DEREGISTER_TIMEOUT_SECONDS = 2.0
-_asked_to_stop = threading.Event()
 _stopping = threading.Event()
 _deregistered = threading.Event()
 
@@ -74,8 +73,14 @@ def _start_heartbeats(sender: Any, **_: object) -> None:
 
 
 @worker_shutting_down.connect
-def _note_stop_signal(**_: object) -> None:
-    _asked_to_stop.set()  # A worker also shuts down after an error that it cannot recover from.
+def _on_stop_signal(sender: str, **_: object) -> None:
+    """Record the stop at once, because a supervisor may kill a worker that is slow to finish its tasks."""
+
+    def record() -> None:
+        with best_effort("record the stop"):
+            processes.record_stop("worker", sender)
+
+    threading.Thread(target=record, name="stop").start()
 
 
 @worker_shutdown.connect
@@ -95,6 +100,4 @@ def _send_heartbeats(name: str) -> None:
         _stopping.wait(heartbeats.INTERVAL_SECONDS)
     with best_effort("deregister the worker"):
         heartbeats.deregister("worker", name)
-        if _asked_to_stop.is_set():
-            processes.record_stop("worker", name)
     _deregistered.set()
