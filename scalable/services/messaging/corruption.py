@@ -1,6 +1,6 @@
 """Let an operator hide an unreadable batch from all readers of a topic."""
 
-from typing import NamedTuple
+from dataclasses import dataclass
 
 from django.db import transaction
 
@@ -25,7 +25,8 @@ from scalable.storage.registry import get_storage
 from scalable.wire.records.validation import validate_batch
 
 
-class SkippedBatch(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class SkippedBatch:
     """`offset` is that of the batch's first message."""
 
     segment_id: int

@@ -156,3 +156,12 @@ def test_state_of_pruned_segments_does_not_pile_up(storage: SegmentStorage) -> N
             [key.incarnation],
         )
         assert cursor.fetchone() == (2,)
+
+
+def test_resent_batch_is_a_duplicate_after_it_was_skipped(storage: SegmentStorage) -> None:
+    key = new_store(storage)
+    storage.append(key, [batch(0, 3)], producer="p")
+    storage.hide_batch(key, base_offset=0)
+    assert storage.append(key, [batch(0, 3)], producer="p") == [AppendResult(0, True)]
+    storage.trim(key, before_offset=3, max_batches=1)
+    assert storage.append(key, [batch(0, 3)], producer="p") == [AppendResult(-1, True)]

@@ -1,5 +1,6 @@
 """Publish and browse messages as JSON."""
 
+from dataclasses import asdict
 from typing import Annotated
 
 from asgiref.sync import async_to_sync
@@ -169,4 +170,4 @@ class SkipCorruptBatchView(EndpointView):
     def post(self, request: Request, **path: str) -> Response:
         offset = self.query(SkipCorruptBatchQuery).offset
         skipped = skip_corrupt_batch(name=parse_topic(path), segment_id=parse_segment_id(path), offset=offset)
-        return Response(to_builtins(SkippedBatchBody(**skipped._asdict())))
+        return Response(to_builtins(SkippedBatchBody(**asdict(skipped))))

@@ -201,7 +201,7 @@ BEGIN
 END
 $$;
 
--- Make readers pass a committed batch as if it had been aborted. The nil transaction id marks it as hidden.
+-- Make readers pass a committed batch as if it had been aborted.
 -- `missed` has the number of its messages that each subscription had not acknowledged. It is NULL if there is no
 -- such batch. The fencing tokens stay, so connected consumers continue undisturbed.
 CREATE FUNCTION segment_hide_batch(p_incarnation bigint, p_segment_id bigint, low bigint, OUT missed jsonb)
@@ -214,7 +214,7 @@ DECLARE
     after  segment_position;
 BEGIN
     SELECT * INTO log FROM segment_lock(p_incarnation, p_segment_id);
-    UPDATE segment_batch b SET transaction_id = '00000000-0000-0000-0000-000000000000'
+    UPDATE segment_batch b SET transaction_id = segment_hidden_id()
     WHERE b.log_id = log.log_id AND b.base_offset = low
       AND coalesce(segment_batch_outcome(b.log_id, b.base_offset, b.transaction_id), 'committed') = 'committed'
     RETURNING low + b.count INTO high;

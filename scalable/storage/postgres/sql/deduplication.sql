@@ -35,6 +35,12 @@ LANGUAGE sql STABLE AS $$
            AND (SELECT l.end_offset IS NULL FROM segment_log l WHERE l.log_id = s.log_id) IS NOT TRUE)
 $$;
 
+-- Return whether a batch's transaction has not committed. A skipped batch was committed, so it can have duplicates.
+CREATE FUNCTION segment_is_uncommitted(p_log_id bigint, p_base_offset bigint, p_transaction_id uuid) RETURNS boolean
+LANGUAGE sql STABLE AS $$
+    SELECT segment_batch_outcome(p_log_id, p_base_offset, nullif(p_transaction_id, segment_hidden_id())) <> 'committed'
+$$;
+
 -- Return the id of a role's producer, or else of the state without a role that its first append will inherit.
 CREATE FUNCTION segment_find_producer(p_incarnation bigint, p_name text, p_role text) RETURNS bigint
 LANGUAGE plpgsql STABLE
@@ -95,7 +101,7 @@ BEGIN
                WHERE b.log_id = s.log_id AND b.producer_id = s.producer_id
                  AND (EXISTS (SELECT FROM segment_aborted a WHERE a.log_id = s.log_id)
                       OR EXISTS (SELECT FROM transaction_participant p WHERE p.log_id = s.log_id))
-                 AND segment_batch_outcome(b.log_id, b.base_offset, b.transaction_id) <> 'committed'
+                 AND segment_is_uncommitted(b.log_id, b.base_offset, b.transaction_id)
                ORDER BY b.last_sequence DESC LIMIT 1))
     FROM heir, segment_sequence s WHERE s.producer_id = source_id;
 END
@@ -203,7 +209,7 @@ BEGIN
         LOOP
             EXIT WHEN matched AND original.first_sequence > p_last;
             IF original.transaction_id IS DISTINCT FROM p_transaction_id
-               AND segment_batch_outcome(source.log_id, original.base_offset, original.transaction_id) <> 'committed'
+               AND segment_is_uncommitted(source.log_id, original.base_offset, original.transaction_id)
             THEN
                 RETURN true;
             END IF;
@@ -223,7 +229,7 @@ DECLARE
 BEGIN
     FOR deleted IN
         SELECT producer_id, max(last_sequence) AS last_sequence, max(last_sequence) FILTER (
-            WHERE segment_batch_outcome(log_id, base_offset, transaction_id) <> 'committed') AS last_aborted
+            WHERE segment_is_uncommitted(log_id, base_offset, transaction_id)) AS last_aborted
         FROM segment_batch
         WHERE log_id = p_log_id AND base_offset >= from_offset AND base_offset < before_offset AND producer_id IS NOT NULL
         GROUP BY producer_id

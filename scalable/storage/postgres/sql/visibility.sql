@@ -31,6 +31,10 @@ BEGIN
 END
 $$;
 
+-- The transaction id that marks a batch that an operator has skipped. Readers treat the batch as aborted.
+CREATE FUNCTION segment_hidden_id() RETURNS uuid
+LANGUAGE sql IMMUTABLE AS $$ SELECT '00000000-0000-0000-0000-000000000000'::uuid $$;
+
 -- Return the aborted offsets within [low, high).
 CREATE FUNCTION segment_aborted_offsets(p_log_id bigint, low bigint, high bigint) RETURNS int8multirange
 LANGUAGE plpgsql STABLE

@@ -89,7 +89,8 @@ def test_skipped_batch_is_hidden_and_counted_once(storage: SegmentStorage) -> No
         with pytest.raises(InvalidParameter):
             skip_corrupt_batch(name=topic.name, segment_id=0, offset=offset)
     for offset in (2, 1):
-        assert skip_corrupt_batch(name=topic.name, segment_id=0, offset=offset)[:3] == (0, 1, MESSAGES)
+        skipped = skip_corrupt_batch(name=topic.name, segment_id=0, offset=offset)
+        assert (skipped.offset, skipped.count) == (1, MESSAGES)
     assert backlog(topic) == {0: 2}
     assert quotas.read_missed(topic.incarnation) == {"s": MESSAGES - 1}
     assert Topic.objects.get(pk=topic.incarnation).dropped_messages == MESSAGES

@@ -17,7 +17,7 @@ from scalable.domain.errors import (
 from scalable.domain.transactions import MAX_PARTICIPANTS
 from scalable.services import retention
 from scalable.services.topics.lifecycle import TopicRecord
-from scalable.storage.base import AppendResult, LockWait, LogLocked, SegmentKey, TransactionRef
+from scalable.storage.base import AppendOutcome, AppendResult, LockWait, LogLocked, SegmentKey, TransactionRef
 from scalable.storage.registry import get_storage
 from scalable.utils import prepared
 from tests.support.services.aged_topics import set_retention, split
@@ -110,3 +110,20 @@ def test_original_in_the_same_group_is_found(topic: TopicRecord) -> None:
     )
     assert same == [AppendResult(-1, True)]
     assert isinstance(plain, TransactionSequenceUsed)
+
+
+def test_role_inherits_aborted_sequences_and_those_of_ancestors(topic: TopicRecord) -> None:
+    def resend(numbers: range, role: str) -> AppendOutcome:
+        request = replace(build_request(topic, numbers, segment_id=1), role=role)
+        return get_storage().append_group([request], wait="never")[0]
+
+    abort(send_open(topic, range(2)))
+    send(topic, range(2, 4))
+    split(topic, 0)
+    for role in ("first", "second"):
+        assert isinstance(resend(range(2), role), TransactionSequenceUsed)
+        assert resend(range(2, 4), role) == [AppendResult(-1, True)]
+    assert [resend(range(4, 6), role) for role in ("first", "second")] == [
+        [AppendResult(0, False)],
+        [AppendResult(2, False)],
+    ]

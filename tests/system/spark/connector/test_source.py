@@ -15,7 +15,14 @@ from pyspark.sql.streaming.datasource import ReadAllAvailable
 from pyspark.sql.types import StructType
 
 from scalable.client import ConnectionLost
-from scalable.domain.errors import Forbidden, InvalidParameter, ScalableError, TopicNotFound, Unauthenticated
+from scalable.domain.errors import (
+    BatchInvalid,
+    Forbidden,
+    InvalidParameter,
+    ScalableError,
+    TopicNotFound,
+    Unauthenticated,
+)
 from scalable.domain.names import TopicName
 from scalable.domain.topics.operations import OperationKind
 from scalable.metadata.timelines import current_timeline
@@ -33,6 +40,7 @@ from spark.connector.source import (
     SegmentSlice,
     TopicChanged,
     TopicStreamReader,
+    _arrow_batch,
 )
 from tests.support.processes import LiveNode
 from tests.support.services.aged_topics import split
@@ -402,3 +410,12 @@ def test_reader_raises_typed_errors(live_node: LiveNode, stream: Stream, topic: 
 def test_reader_fails_over_to_next_node(live_node: LiveNode, stream: Stream, topic: TopicRecord) -> None:
     reader = make_reader(stream.options, url=f"http://127.0.0.1:1,{live_node.url}")
     assert reader.initialOffset()["incarnation"] == topic.incarnation
+
+
+def test_extreme_times_are_null_and_a_corrupt_batch_is_located() -> None:
+    part = SegmentSlice(incarnation=1, segment_id=3, first=0, end=9)
+    batch = encode_batch([Record("k", b"", event_time_ms=2**62)], published_at_ms=-(2**62))
+    (row,) = _arrow_batch(part, [(7, batch)]).to_pylist()
+    assert (row["event_time"], row["published_at"], row["timestamp"]) == (None, None, None)
+    with pytest.raises(BatchInvalid, match="skip-corrupt TOPIC 3 7"):
+        _arrow_batch(part, [(7, batch[:-1])])
