@@ -27,6 +27,13 @@ def workers_role(topic: str) -> str:
     return f"topic:{topic}"
 
 
+def reject_workers_role(role: str) -> str:
+    """Return `role`, or raise InvalidName if it is a `workers_role`, which no token can have."""
+    if role.startswith(workers_role("")):
+        raise InvalidName(field="role", value=role, problem="it stands for the workers of a topic")
+    return role
+
+
 def validate_role(role: str) -> str:
     """Return `role`, or raise InvalidName. Surrounding spaces are rejected to prevent look-alike roles."""
     if role != role.strip():

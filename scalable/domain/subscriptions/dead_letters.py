@@ -38,6 +38,16 @@ def is_default_topic(candidate: TopicName, topic: TopicName, subscription: str) 
     return candidate.path == f"{topic.tenant}/{topic.namespace}/{_default_name(topic, subscription)}"
 
 
+def possible_sources(topic: TopicName) -> list[TopicName]:
+    """Return each topic for which this can be the default dead-letter topic.
+
+    Names can contain hyphens, so `orders-eu-billing-DLQ` can belong to `orders` or to `orders-eu`.
+    """
+    parts = topic.name.removesuffix(TOPIC_SUFFIX).split("-") if is_dead_letter_topic(topic) else []
+    names = ("-".join(parts[:count]) for count in range(1, len(parts)))
+    return [TopicName(topic.tenant, topic.namespace, name) for name in names if name not in {"", ".", ".."}]
+
+
 def redrive_subscription(topic: TopicName, subscription: str) -> str:
     """Return the name of the subscription that records which dead letters have been republished.
 

@@ -13,6 +13,7 @@ from scalable.domain.access import (
     Subject,
     allowed,
     allowed_as_worker,
+    reject_workers_role,
     validate_role,
 )
 from scalable.domain.errors import Forbidden, InvalidName, Unauthenticated
@@ -63,7 +64,7 @@ def _parse_claims(claims: dict[str, Any]) -> Subject:
     expiry = claims.get("exp")
     try:
         return build_subject(
-            validate_part(claims["sub"], "role"),
+            reject_workers_role(validate_part(claims["sub"], "role")),
             token_id=str(claims.get("jti", "")),
             expires_at_seconds=None if expiry is None else float(expiry),
         )
@@ -146,7 +147,7 @@ def mint_token(*, role: str, ttl_seconds: float | None = None, token_id: str = "
 
     Raises InvalidName.
     """
-    claims: dict[str, object] = {"sub": validate_role(role)}
+    claims: dict[str, object] = {"sub": reject_workers_role(validate_role(role))}
     if ttl_seconds is not None:
         claims["exp"] = int(time.time() + ttl_seconds)
     if token_id:

@@ -8,7 +8,7 @@ from datetime import timedelta
 from django.conf import settings
 from django.db import transaction
 
-from scalable.domain.access import Subject, validate_role
+from scalable.domain.access import Subject, reject_workers_role, validate_role
 from scalable.domain.errors import AccessQuotaExceeded, TokenNotFound, Unauthenticated
 from scalable.domain.names import validate_part
 from scalable.metadata.access import tokens as metadata
@@ -40,7 +40,7 @@ def issue_token(
 
     Raises InvalidName or AccessQuotaExceeded.
     """
-    validate_role(role)
+    reject_workers_role(validate_role(role))
     token_id = str(uuid.uuid4())
     expires_at = None if ttl_seconds is None else int(time.time() + ttl_seconds)
     with transaction.atomic():

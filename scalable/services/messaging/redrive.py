@@ -10,10 +10,12 @@ from typing import NamedTuple
 
 from django.db import transaction
 
+from scalable.domain.access import Scope, workers_role
 from scalable.domain.errors import BatchInvalid, InvalidParameter, TooManyRequests
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions import dead_letters
 from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.metadata.access.grants import grants_at
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.subscriptions.subscriptions import get_incarnation
 from scalable.metadata.topics import topics
@@ -58,12 +60,24 @@ def redrive(
         raise InvalidParameter(
             parameter="deadLetterTopic", value=str(name), problem="it must be another topic"
         )
+    _check_writers(name, dead_letter_topic)
     if before_ms is None:
         before_ms = milliseconds(database_now()) + 1
     for _ in range(MAX_ATTEMPTS):
         with suppress(_ProgressChanged):
             return _Attempt(name, subscription, dead_letter_topic, before_ms, max_messages).run()
     raise TooManyRequests(limit=MAX_ATTEMPTS, retry_after_seconds=1.0)
+
+
+def _check_writers(name: TopicName, topic: TopicName) -> None:
+    """Refuse a dead-letter topic that another topic's workers created. They could write to `name` with it."""
+    grants = grants_at(Scope(topic.tenant, topic.namespace, topic.name))
+    for source in dead_letters.possible_sources(topic):
+        if source != name and (role := workers_role(source.name)) in grants:
+            problem = (
+                f"the workers of {source} can write to it. Check its messages and revoke the role {role}"
+            )
+            raise InvalidParameter(parameter="deadLetterTopic", value=str(topic), problem=problem)
 
 
 class _ProgressChanged(Exception):

@@ -98,6 +98,7 @@ def _signed(claims: dict[str, object]) -> str:
                 "nul": "a\0",
                 "surrogate": "a\ud800",
                 "long": "a" * 256,
+                "workers": "topic:orders",
             }.items()
         ),
         *(

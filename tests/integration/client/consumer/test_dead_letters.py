@@ -20,7 +20,7 @@ from scalable.client import (
 from scalable.client.consumer.queue.dead_letter import DeadLetterPublisher
 from scalable.client.consumer.queue.segment import QueueMessage
 from scalable.client.producer.batches import MessageId
-from scalable.domain.errors import Forbidden, InvalidName
+from scalable.domain.errors import Forbidden, InvalidName, InvalidParameter
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.dead_letters import default_topic
 from tests.integration.client.consumer.test_queue import (
@@ -295,6 +295,27 @@ async def test_worker_needs_only_produce_and_consume(live_node: LiveNode, admin:
         multi.negative_acknowledge(await multi.receive(WAIT_SECONDS))
         with pytest.raises(DeadLetterFailed, match="admin permission"):
             await multi.receive(WAIT_SECONDS)
+
+
+def test_worker_cannot_reach_another_topic_through_its_dead_letters(
+    live_node: LiveNode, admin: Admin, topic: str
+) -> None:
+    admin.grant_on_topic(topic, "intruder", ["produce", "consume"])
+    admin.create_topic(f"{topic}-eu")
+    with Admin(live_node.url, admin.mint_token("intruder")["token"]) as intruder:
+        for subscription in ("eu-billing", "us-billing"):
+            intruder.create_subscription(topic, subscription, kind="QUEUE")
+        with pytest.raises(DeadLetterFailed, match="reserved"):
+            intruder.create_dead_letter_topic(topic, "eu-billing")
+        intruder.create_dead_letter_topic(topic, "us-billing")  # Its rightful owner does not exist yet.
+        intruder.publish_messages(f"{topic}-us-billing-DLQ", [{"value": "forged"}])
+    admin.create_topic(f"{topic}-us")
+    admin.create_subscription(f"{topic}-us", "billing", kind="QUEUE")
+    with pytest.raises(InvalidParameter, match="can write to it"):
+        admin.redrive(f"{topic}-us", "billing")
+    assert admin.redrive(topic, "us-billing")["redriven"] == 1
+    with pytest.raises(InvalidName, match="workers of a topic"):
+        admin.mint_token("topic:orders")
 
 
 async def wait_until_drained(admin: Admin, topic: str, subscription: str) -> None:
