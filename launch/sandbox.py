@@ -6,6 +6,7 @@ import tempfile
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
+from uuid import uuid4
 
 import jwt
 import redis
@@ -156,7 +157,7 @@ class ProcessFactory:
 
     def beat(self, **environment: str) -> ManagedProcess:
         """Start Celery beat. Keyword arguments are extra environment variables."""
-        schedule = self._sandbox.directory / f"beat-{len(self.processes)}"
+        schedule = self._sandbox.directory / f"beat-{uuid4().hex}"
         return self.run(beat_spec(environment={**self._environment, **environment}, schedule=schedule))
 
     def stop(self) -> None:
