@@ -232,7 +232,7 @@ def test_source_belongs_to_one_role_and_forged_progress_hides_nothing(
     assert (west.messages(), link.gaps) == (by_key(sent), {"forged": 0})
     with west:
         events = AuditEvent.objects.filter(action="replication.rebind", after__isnull=False).order_by("pk")
-        assert [event.after["role"] for event in events] == ["north", PEER_ROLE]
+        assert list(events.values_list("after__role", flat=True)) == ["north", PEER_ROLE]
 
 
 def test_producer_cannot_forge_or_block_an_origin_stream(east: Site, west: Site, link: Link) -> None:

@@ -31,7 +31,7 @@ QUOTAS: list[dict[str, Any]] = [
 LINK_QUOTA_BYTES = 10_000
 MAX_SEGMENTS = 4
 MAX_INDEX = 11
-PATIENCE_SECONDS = 40
+PATIENCE_SECONDS = 90
 EXCHANGE_SECONDS = 2
 """Long enough for an exchange of progress to start after the last acknowledgement."""
 

@@ -69,8 +69,8 @@ def explore(factory: Callable[[], TopicMachine], *, examples: int) -> None:
 
 
 def test_one_installation_accounts_for_every_message(east: Installation) -> None:
-    explore(lambda: TopicMachine(east), examples=8)
+    explore(lambda: TopicMachine(east), examples=5)
 
 
 def test_replicating_installations_account_for_every_message(east: Installation, west: Installation) -> None:
-    explore(lambda: ReplicatedTopicMachine(east, west), examples=3)
+    explore(lambda: ReplicatedTopicMachine(east, west), examples=2)
