@@ -186,7 +186,7 @@ def test_populate_covers_every_topic_table() -> None:
     """When you add a table, extend `populate` or list the table here."""
     shared_tables = {"scalable_node", "scalable_namespace", "scalable_loadwatermark", "scalable_tenant"}
     unrelated_tables = {"scalable_servicetoken", "scalable_idempotentrequest", "scalable_sparkjob"}
-    unrelated_tables |= {"scalable_heartbeat", "scalable_schedule", "scalable_loginlink"}
+    unrelated_tables |= {"scalable_heartbeat", "scalable_process", "scalable_schedule", "scalable_loginlink"}
     unrelated_tables.add("scalable_loadprogress")
     unrelated_tables |= {"scalable_topicmigration", "scalable_migrationpage"}  # They precede their topic.
     unrelated_tables |= {"scalable_attachedcluster", "scalable_attachedtopic"}  # The poller deletes these.
