@@ -35,6 +35,7 @@ logger = logging.getLogger(__name__)
 
 RESTART_SECONDS = 1.0
 SESSIONS_SECONDS = 1.0
+CANCEL_SECONDS = 5.0
 TIMELINE_SECONDS = 1.0
 
 
@@ -135,8 +136,11 @@ class Node:
         self.timeline, self.changing_timeline = 0, False
 
     async def _stop_tasks(self) -> None:
-        for task in self._tasks:
-            task.cancel()
+        # A library can mistake a cancellation for its own timeout. The node serves nobody until this ends.
+        while running := [task for task in self._tasks if task.cancel()]:
+            _, pending = await asyncio.wait(running, timeout=CANCEL_SECONDS)
+            for task in pending:
+                logger.warning("The task %s has not stopped. Cancelling it again", task.get_name())
         await asyncio.gather(*self._tasks, return_exceptions=True)
         self._tasks.clear()
 
