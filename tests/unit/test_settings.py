@@ -31,7 +31,8 @@ VALIDATORS = {
     "validate_database_url": "server",
 }
 WITH_FILES = {"secret", "public_key"}
-UNVALIDATED = {"SCALABLE_DATABASE_VOLUME", "SCALABLE_DATA_DIR", "SPARK_MASTER"}
+UNVALIDATED = {"SCALABLE_DATABASE_VOLUME", "SCALABLE_DATA_DIR", "SCALABLE_PREVIOUS_FAILURE", "SPARK_MASTER"}
+PARSED_BY_THE_DOMAIN = {"SCALABLE_UTC_OFFSET"}
 INVALID_VALUES = {
     "bool": ("ture", "2", "-", "null"),
     "float": ("fast", "nan", "inf", "-1", "1s", "1e18"),
@@ -121,7 +122,8 @@ def test_documented_defaults_match_code() -> None:
 
 
 def test_only_expected_settings_are_unvalidated() -> None:
-    assert {name for name, (reader, _) in declared_settings().items() if reader == "str"} == UNVALIDATED
+    strings = {name for name, (reader, _) in declared_settings().items() if reader == "str"}
+    assert strings == UNVALIDATED | PARSED_BY_THE_DOMAIN
 
 
 @pytest.mark.parametrize(

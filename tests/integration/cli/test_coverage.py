@@ -21,6 +21,8 @@ WITHOUT_COMMAND = {
     "read_batches",  # Returns encoded batches; `consume` prints messages.
     "align_checkpoint",  # For callers of `read_batches`.
     "hold_checkpoint",
+    # Queue consumers call it.
+    "create_dead_letter_topic",
     # Internal APIs for the system role.
     "report_loads",
     "report_restart",

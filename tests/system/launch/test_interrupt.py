@@ -69,7 +69,7 @@ def test_run_blocks_sigint_before_exec(monkeypatch: pytest.MonkeyPatch) -> None:
     run.__file__ = str(ROOT / "run")
     loader.exec_module(run)
     blocked: list[set[int]] = []
-    monkeypatch.setattr(run, "set_up", lambda command: None)
+    monkeypatch.setattr(run, "set_up", lambda *_: None)
     monkeypatch.setattr(
         run.os, "execve", lambda *args: blocked.append(signal.pthread_sigmask(signal.SIG_BLOCK, ()))
     )

@@ -260,8 +260,9 @@ def test_expiry_keeps_at_least_30_days(db: None) -> None:
 @pytest.mark.parametrize(("method", "path"), CHANGES)
 def test_read_only_mode_rejects_changes(db: None, method: str, path: str) -> None:
     role = "system" if path.startswith("/admin/v2/segments") else "admin"
+    required_query = "?offset=0" if path.endswith("/skipCorruptBatch") else ""
     with override_settings(SCALABLE_READ_ONLY=True):
-        assert Rest(role).error(method, path) == (403, "read_only")
+        assert Rest(role).error(method, path + required_query) == (403, "read_only")
 
 
 def test_read_only_mode_allows_reads_and_previews(db: None) -> None:

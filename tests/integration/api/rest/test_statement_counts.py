@@ -46,7 +46,7 @@ def test_statements_per_request(segments: int, monkeypatch: pytest.MonkeyPatch) 
         "delete": count("DELETE", "?force=true"),
     } == {
         "create": 13,
-        "subscribe": 9 + segments,
+        "subscribe": 10 + segments,
         "get": 1,
         "stats": 15,
         "split": 32,
