@@ -63,9 +63,11 @@ def explore(factory: Callable[[], TopicMachine], *, examples: int) -> None:
         report_multiple_bugs=False,
     )
     deadline = time.monotonic() + 60 * MINUTES
-    run_state_machine_as_test(factory, settings=settings)
-    while time.monotonic() < deadline:
-        run_state_machine_as_test(factory, settings=settings)
+    while True:
+        # Hypothesis accepts any factory, although its annotation asks for a class.
+        run_state_machine_as_test(factory, settings=settings)  # type: ignore[arg-type]
+        if time.monotonic() >= deadline:
+            return
 
 
 def test_one_installation_accounts_for_every_message(east: Installation) -> None:
