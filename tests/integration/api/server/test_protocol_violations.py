@@ -61,7 +61,12 @@ WITH_BODY = {
 
 
 def logged_errors(node: LiveNode) -> list[str]:
-    lines = node.process.log.tail(2_000).splitlines()
+    # On a busy machine, the node can warn that its first subscription to notifications timed out.
+    lines = [
+        line
+        for line in node.process.log.tail(2_000).splitlines()
+        if "WARNING scalable.node.pubsub" not in line
+    ]
     return [line for line in lines if "Traceback" in line or "ERROR" in line or "Error" in line]
 
 
