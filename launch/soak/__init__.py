@@ -24,7 +24,15 @@ from launch.instance import Instance
 from launch.ports import free_port
 from launch.processes.logs import LogCheck
 from launch.soak.display import show
-from launch.soak.plan import EXPECTED_ERRORS, NODES, SETTINGS, WORKERS, SoakPlan, transaction_plan
+from launch.soak.plan import (
+    EXPECTED_ERRORS,
+    NODES,
+    PULSAR_OUTAGE,
+    SETTINGS,
+    WORKERS,
+    SoakPlan,
+    transaction_plan,
+)
 from launch.soak.runner import Soak
 from launch.supervisor import Report
 
@@ -103,7 +111,8 @@ def run(options: argparse.Namespace, report: Report) -> int:
             soak = Soak(plan, instance, folder)
             asyncio.run(_run(soak, console))
             directories = (folder, *instance.running.log_directories)
-            logged = LogCheck(*directories, expected=EXPECTED_ERRORS, from_start=True).problems()
+            expected = (*EXPECTED_ERRORS, PULSAR_OUTAGE) if plan.pulsar else EXPECTED_ERRORS
+            logged = LogCheck(*directories, expected=expected, from_start=True).problems()
         problems = find_problems(soak) + logged
         _print_result(soak, console, as_json=options.json)
     finally:

@@ -23,6 +23,8 @@ MAX_POLL_INTERVAL_SECONDS = 4.0
 FENCING_SECONDS = 45.0
 """The time by which a replaced or hung consumer must have lost its work. It allows for concurrent outages."""
 EXPECTED_ERRORS = (DATABASE_OUTAGE, VALKEY_OUTAGE, KILLED_CLIENT, PAUSED_CLIENT)
+PULSAR_OUTAGE = r"ClientConnection:\d+ .*Failed to establish connection"
+"""Pulsar's client logs this while the killed broker restarts."""
 SETTINGS = {
     "SCALABLE_SESSION_GRACE_SECONDS": "6",
     "SCALABLE_PULSAR_BACKUP_WINDOW_SECONDS": "0",
