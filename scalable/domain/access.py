@@ -146,13 +146,23 @@ def allowed_as_worker(
 
     A topic's workers are the roles that may both produce to it and consume it.
     """
-    return bool(scope.topic) and any(
-        permission in implied(by_role.get(workers_role(source.topic), {}).get(scope, frozenset()))
-        and {Permission.PRODUCE, Permission.CONSUME}
-        <= implied(frozenset().union(*(grants.get(outer, ()) for outer in source.enclosing)))
-        for source in grants
-        if source.topic and (source.tenant, source.namespace) == (scope.tenant, scope.namespace)
-    )
+
+    def is_worker(source: Scope) -> bool:
+        held = implied(frozenset().union(*(grants.get(outer, ()) for outer in source.enclosing)))
+        return {Permission.PRODUCE, Permission.CONSUME} <= held
+
+    if not scope.topic:
+        return False
+    namespace = Scope(scope.tenant, scope.namespace)
+    if is_worker(namespace):
+        roles = [role for role in by_role if role.startswith(workers_role(""))]
+    else:
+        roles = [
+            workers_role(source.topic)
+            for source in grants
+            if (source.tenant, source.namespace) == (scope.tenant, scope.namespace) and is_worker(source)
+        ]
+    return any(permission in implied(by_role.get(role, {}).get(scope, frozenset())) for role in roles)
 
 
 def implied(actions: frozenset[Permission]) -> frozenset[Permission]:

@@ -118,6 +118,7 @@ ERROR_RESPONSES: dict[str, ErrorResponse] = {
     "migration_state_conflict": ErrorResponse(409, 4409),
     "source_in_use": ErrorResponse(409, 4409),
     "topic_migrating": ErrorResponse(409, 4409),
+    "topic_name_reserved": ErrorResponse(409, 4409),
     "job_ended": ErrorResponse(409, 4409),
     "key_sharing_mismatch": ErrorResponse(409, 4409),
     "lease_lost": ErrorResponse(409, 4409),

@@ -127,6 +127,7 @@ class Admin(
 
         Raises:
             TopicExists: The topic already exists.
+            TopicNameReserved: Another topic has one of this topic's default dead-letter topics.
             TopicDeleted: The topic was deleted and `recreate` is false.
             NamespaceNotFound: The namespace does not exist.
             InvalidInitialSegments: `initial_segments` is out of range.

@@ -267,7 +267,7 @@ class SubscriptionAdmin(RestClient):
         Raises:
             SubscriptionNotFound: The subscription does not exist.
             TopicDeleted: The dead-letter topic was deleted. Only `create_topic` creates it again.
-            DeadLetterFailed: The topic has too many dead-letter topics.
+            DeadLetterFailed: The topic has too many dead-letter topics, or the name belongs to another topic.
         """
         self._call("PUT", _path(topic, subscription, "deadLetterTopic"))
 

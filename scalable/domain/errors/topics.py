@@ -23,6 +23,16 @@ class TopicExists(ScalableError):
     topic: str
 
 
+class TopicNameReserved(ScalableError):
+    """{dead_letter_topic} would appear to hold dead letters of {topic}, but {role} can write to it."""
+
+    code = "topic_name_reserved"
+    hint_template = "Choose another name, or delete that dead-letter topic after you redrive its messages."
+    topic: str
+    dead_letter_topic: str
+    role: str
+
+
 class TopicDeleted(ScalableError):
     """Topic {topic} was deleted."""
 

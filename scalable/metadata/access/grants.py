@@ -92,6 +92,12 @@ def count_role_grants(role: str, *, tenant: str, namespace: str) -> int:
     return Grant.objects.filter(role=role, tenant=tenant, namespace=namespace).count()
 
 
+def list_role_topics(roles: Collection[str], *, tenant: str, namespace: str) -> list[tuple[str, str]]:
+    """Return (role, topic) for each grant of these roles on a topic of the namespace."""
+    rows = Grant.objects.filter(role__in=roles, tenant=tenant, namespace=namespace).exclude(topic="")
+    return list(rows.order_by("topic", "role").values_list("role", "topic"))
+
+
 def count_grants_at(scope: Scope) -> int:
     return _filter_scope(scope).count()
 

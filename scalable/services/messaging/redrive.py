@@ -10,12 +10,11 @@ from typing import NamedTuple
 
 from django.db import transaction
 
-from scalable.domain.access import Scope, workers_role
+from scalable.domain.access import workers_role
 from scalable.domain.errors import BatchInvalid, InvalidParameter, TooManyRequests
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions import dead_letters
 from scalable.domain.subscriptions.assignment import SubscriptionType
-from scalable.metadata.access.grants import grants_at
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.subscriptions.subscriptions import get_incarnation
 from scalable.metadata.topics import topics
@@ -24,6 +23,7 @@ from scalable.services.messaging import appends
 from scalable.services.messaging.publish import NewMessage, publish
 from scalable.services.quotas import admission
 from scalable.services.subscriptions import lifecycle as subscriptions
+from scalable.services.topics.dead_letters import find_other_writer
 from scalable.storage.base import AppendRequest, AppendResult, SegmentKey
 from scalable.storage.registry import get_storage
 from scalable.wire.records.batch import Record, decode_batch
@@ -71,13 +71,10 @@ def redrive(
 
 def _check_writers(name: TopicName, topic: TopicName) -> None:
     """Refuse a dead-letter topic that another topic's workers created. They could write to `name` with it."""
-    grants = grants_at(Scope(topic.tenant, topic.namespace, topic.name))
-    for source in dead_letters.possible_sources(topic):
-        if source != name and (role := workers_role(source.name)) in grants:
-            problem = (
-                f"the workers of {source} can write to it. Check its messages and revoke the role {role}"
-            )
-            raise InvalidParameter(parameter="deadLetterTopic", value=str(topic), problem=problem)
+    if source := find_other_writer(topic, name):
+        role = workers_role(source.name)
+        problem = f"the workers of {source} can write to it. Check its messages and revoke the role {role}"
+        raise InvalidParameter(parameter="deadLetterTopic", value=str(topic), problem=problem)
 
 
 class _ProgressChanged(Exception):

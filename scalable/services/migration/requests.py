@@ -33,6 +33,7 @@ from scalable.services.migration.inspection import (
     open_source,
     require_no_clients,
 )
+from scalable.services.topics.lifecycle import check_dead_letter_names
 
 MAX_UNFINISHED = 100
 
@@ -54,8 +55,8 @@ def plan_migration(
 ) -> Plan:
     """Check that a migration can start, without changing anything.
 
-    Raises a namespace or Pulsar error, TopicExists, TopicMigrating, SourceNotFound, SourceNotMigratable or
-    SubscriptionNotFound.
+    Raises a namespace or Pulsar error, TopicExists, TopicMigrating, TopicNameReserved, SourceNotFound,
+    SourceNotMigratable or SubscriptionNotFound.
     """
     namespace = namespaces.read(name.tenant, name.namespace)
     _check_names(namespace, name, source)
@@ -185,6 +186,7 @@ def _check_names(namespace: NamespaceRecord, name: TopicName, source: TopicName)
     metadata.require_none(topic=name, source=source)
     if watch.find_incarnation(name) is not None:
         raise TopicExists(topic=str(name))
+    check_dead_letter_names(name)
     internal_namespaces = {"pulsar/system", settings.SCALABLE_PULSAR_NAMESPACE}
     if f"{source.tenant}/{source.namespace}" in internal_namespaces or source.name.startswith("__"):
         problem, remedy = "it is an internal topic", "Choose the topic of an application."

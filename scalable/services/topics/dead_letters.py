@@ -1,19 +1,32 @@
 """Create a queue subscription's default dead-letter topic for workers that cannot create topics."""
 
+from collections.abc import Callable
 from contextlib import suppress
 
 from django.db import transaction
 
 from scalable.domain.access import Permission, Scope, Subject, workers_role
-from scalable.domain.errors import DeadLetterFailed, TopicExists, TopicNotFound
+from scalable.domain.errors import (
+    DeadLetterFailed,
+    InvalidName,
+    SubscriptionNotFound,
+    SubscriptionReserved,
+    SubscriptionTypeMismatch,
+    TopicExists,
+    TopicMigrating,
+    TopicNotFound,
+)
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions import dead_letters
 from scalable.domain.subscriptions.assignment import SubscriptionType
-from scalable.metadata.access.grants import count_role_grants
+from scalable.metadata.access.grants import count_role_grants, grants_at
 from scalable.metadata.subscriptions.subscriptions import get_incarnation
+from scalable.metadata.topics import migration
 from scalable.services.access import authorization, grants
 from scalable.services.subscriptions.lifecycle import find_subscription
 from scalable.services.topics.lifecycle import create_topic
+
+_REMEDY = "Set dead_letter_topic, or use a subscription with another name."
 
 
 def create_default_topic(*, name: TopicName, subscription: str, subject: Subject) -> None:
@@ -21,32 +34,72 @@ def create_default_topic(*, name: TopicName, subscription: str, subject: Subject
 
     An existing topic gets no grant. The caller chooses the subscription's name, so it may be someone else's.
 
-    Raises TopicNotFound, SubscriptionNotFound, SubscriptionTypeMismatch, TopicDeleted, AccessQuotaExceeded or
-    DeadLetterFailed.
+    Raises TopicNotFound, SubscriptionNotFound, SubscriptionTypeMismatch, TopicDeleted, TopicNameReserved,
+    AccessQuotaExceeded or DeadLetterFailed, which includes a name that belongs to another topic.
     """
     find_subscription(name=name, subscription=subscription, kind=SubscriptionType.QUEUE)
-    topic, role = dead_letters.default_topic(name, subscription), workers_role(name.name)
-    scope = Scope(topic.tenant, topic.namespace, topic.name)
+    topic = dead_letters.default_topic(name, subscription)
+    if not _exists(topic):
+        with suppress(TopicExists):
+            _create(topic, name, subject)
+    if find_other_writer(topic, name):
+        problem = f"It holds the dead letters of another topic. {_REMEDY}"
+        raise DeadLetterFailed(topic=str(topic), problem=problem)
+    # A topic that an administrator created has no grant that tells its source.
+    _check_name_is_free(topic, name, lambda other: _has_queue(other, topic))
+
+
+def find_other_writer(topic: TopicName, source: TopicName) -> TopicName | None:
+    """Return a topic other than `source` whose workers have `topic` as a default dead-letter topic."""
+    roles = grants_at(Scope(topic.tenant, topic.namespace, topic.name))
+    others = (other for other in dead_letters.possible_sources(topic) if other != source)
+    return next((other for other in others if workers_role(other.name) in roles), None)
+
+
+def _create(topic: TopicName, source: TopicName, subject: Subject) -> None:
+    role, scope = workers_role(source.name), Scope(topic.tenant, topic.namespace, topic.name)
     is_admin = authorization.has_permission(subject=subject, permission=Permission.ADMIN, scope=scope)
-    may_produce = authorization.has_permission(subject=subject, permission=Permission.PRODUCE, scope=scope)
-    with suppress(TopicExists), transaction.atomic():
-        # The grant locks the namespace, so concurrent requests cannot exceed the limit.
+    with transaction.atomic():
+        # The grant locks the namespace, so concurrent requests cannot exceed the limit or take the name.
         grants.grant(scope=scope, role=role, actions=[Permission.PRODUCE], actor=subject.role)
         properties = {dead_letters.TOPIC_PROPERTY: "true"}
         create_topic(name=topic, properties=properties, recreate=False, actor=subject.role)
-        if not may_produce:
-            _check_name_is_free(topic, name)
-        limit = 0 if dead_letters.is_dead_letter_topic(name) else dead_letters.MAX_TOPICS
-        if not is_admin and count_role_grants(role, tenant=name.tenant, namespace=name.namespace) > limit:
-            problem = f"Without the admin permission, {name} can have {limit} dead-letter topics."
+        _check_name_is_free(topic, source, _exists_or_is_migrating)
+        limit = 0 if dead_letters.is_dead_letter_topic(source) else dead_letters.MAX_TOPICS
+        if not is_admin and count_role_grants(role, tenant=source.tenant, namespace=source.namespace) > limit:
+            problem = f"Without the admin permission, {source} can have {limit} dead-letter topics."
             raise DeadLetterFailed(topic=str(topic), problem=problem)
 
 
-def _check_name_is_free(topic: TopicName, source: TopicName) -> None:
+def _check_name_is_free(topic: TopicName, source: TopicName, has_claim: Callable[[TopicName], bool]) -> None:
     """Leave the name to the longest topic that it can belong to, which no subscription's name can change."""
     for other in dead_letters.possible_sources(topic):
-        if len(other.name) > len(source.name):
-            with suppress(TopicNotFound):
-                get_incarnation(other)
-                problem = "The name is reserved for the dead letters of another topic."
-                raise DeadLetterFailed(topic=str(topic), problem=problem)
+        if len(other.name) > len(source.name) and has_claim(other):
+            problem = f"The name is reserved for the dead letters of another topic. {_REMEDY}"
+            raise DeadLetterFailed(topic=str(topic), problem=problem)
+
+
+def _exists(topic: TopicName) -> bool:
+    with suppress(TopicNotFound):
+        get_incarnation(topic)
+        return True
+    return False
+
+
+def _exists_or_is_migrating(topic: TopicName) -> bool:
+    try:
+        migration.require_none(topic=topic)
+    except TopicMigrating:
+        return True
+    return _exists(topic)
+
+
+def _has_queue(source: TopicName, topic: TopicName) -> bool:
+    """Return whether `topic` is the default dead-letter topic of a queue subscription of `source`."""
+    subscription = topic.name.removeprefix(f"{source.name}-").removesuffix(dead_letters.TOPIC_SUFFIX)
+    with suppress(
+        TopicNotFound, InvalidName, SubscriptionReserved, SubscriptionNotFound, SubscriptionTypeMismatch
+    ):
+        find_subscription(name=source, subscription=subscription, kind=SubscriptionType.QUEUE)
+        return True
+    return False

@@ -8,12 +8,20 @@ from django.conf import settings
 from django.db import transaction
 
 from scalable import events
-from scalable.domain.access import Scope
+from scalable.domain.access import Scope, workers_role
 from scalable.domain.autoscale.policy import EffectivePolicy, parse_override, validate
-from scalable.domain.errors import SegmentClaimed, SegmentsProtected, TopicDeleted, TopicExists, TopicInUse
+from scalable.domain.errors import (
+    SegmentClaimed,
+    SegmentsProtected,
+    TopicDeleted,
+    TopicExists,
+    TopicInUse,
+    TopicNameReserved,
+)
 from scalable.domain.names import SAMPLES_TOPIC, TopicName
 from scalable.domain.subscriptions import dead_letters
 from scalable.domain.topics.layout import Layout
+from scalable.metadata.access.grants import list_role_topics
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.subscriptions import subscriptions
 from scalable.metadata.topics import operations, summaries, tombstones
@@ -34,6 +42,7 @@ __all__ = [
     "TopicFilter",
     "TopicRecord",
     "TopicSummaryRecord",
+    "check_dead_letter_names",
     "create_topic",
     "delete_topic",
     "effective_policy",
@@ -59,8 +68,9 @@ def create_topic(
 ) -> TopicRecord:
     """Create a topic whose initial segments divide the hash space evenly.
 
-    Raises NamespaceNotFound, NamespaceDeleting, TopicExists, TopicMigrating or InvalidInitialSegments. If
-    `recreate` is false and a topic with this name was deleted, raises TopicDeleted.
+    Raises NamespaceNotFound, NamespaceDeleting, TopicExists, TopicMigrating, TopicNameReserved or
+    InvalidInitialSegments. If `recreate` is false and a topic with this name was deleted, raises
+    TopicDeleted.
     """
     with transaction.atomic():
         now = database_now()
@@ -97,6 +107,7 @@ def insert_topic(
     # Check after the insert, which succeeds only once a concurrent deletion has committed.
     if tombstones.delete(name) and not recreate:
         raise TopicDeleted(topic=str(name))
+    check_dead_letter_names(name)
     create_stores(topic, layout.active)
     links.create_links(topic)
     has_marker = properties.get(dead_letters.TOPIC_PROPERTY) == "true"
@@ -112,10 +123,22 @@ def insert_topic(
     return topic
 
 
+def check_dead_letter_names(name: TopicName) -> None:
+    """Raise TopicNameReserved for `orders-eu` if workers of `orders` can write to `orders-eu-billing-DLQ`.
+
+    Lock the namespace first, as inserting a topic does, so that a concurrent grant waits.
+    """
+    roles = [workers_role(name.name[:end]) for end, character in enumerate(name.name) if character == "-"]
+    for role, granted in list_role_topics(roles, tenant=name.tenant, namespace=name.namespace):
+        topic = TopicName(name.tenant, name.namespace, granted)
+        if name in dead_letters.possible_sources(topic):
+            raise TopicNameReserved(topic=str(name), dead_letter_topic=str(topic), role=role)
+
+
 def ensure_topic(*, name: TopicName, actor: str) -> int:
     """Return a topic's incarnation, creating the topic with one segment if it has never existed.
 
-    Raises TopicNotFound, TopicMigrating, NamespaceNotFound or NamespaceDeleting.
+    Raises TopicNotFound, TopicMigrating, TopicNameReserved, NamespaceNotFound or NamespaceDeleting.
     """
     try:
         return create_topic(name=name, recreate=False, actor=actor).incarnation

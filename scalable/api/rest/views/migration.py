@@ -35,6 +35,7 @@ from scalable.domain.errors import (
     SubscriptionNotFound,
     TopicExists,
     TopicMigrating,
+    TopicNameReserved,
 )
 from scalable.domain.migration import parse_source
 from scalable.services.migration import requests
@@ -68,6 +69,7 @@ class MigrateView(EndpointView):
                 NamespaceProtected,
                 TopicExists,
                 TopicMigrating,
+                TopicNameReserved,
             ),
             headers={"Location": "The URL of the migration."},
         ),

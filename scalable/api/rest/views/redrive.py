@@ -26,6 +26,7 @@ from scalable.domain.errors import (
     SubscriptionTypeMismatch,
     TopicDeleted,
     TopicMigrating,
+    TopicNameReserved,
     TopicNotFound,
 )
 from scalable.domain.names import TopicName, validate_part
@@ -48,6 +49,7 @@ class DeadLetterTopicView(EndpointView):
                 TopicNotFound,
                 TopicDeleted,
                 TopicMigrating,
+                TopicNameReserved,
                 NamespaceDeleting,
                 SubscriptionNotFound,
                 SubscriptionTypeMismatch,

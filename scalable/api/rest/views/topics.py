@@ -45,6 +45,7 @@ from scalable.domain.errors import (
     TopicExists,
     TopicInUse,
     TopicMigrating,
+    TopicNameReserved,
     TopicNotFound,
 )
 from scalable.domain.keyspace import key_hash
@@ -123,6 +124,7 @@ class TopicView(EndpointView):
                 NamespaceDeleting,
                 TopicExists,
                 TopicMigrating,
+                TopicNameReserved,
                 TopicDeleted,
                 InvalidInitialSegments,
             ),

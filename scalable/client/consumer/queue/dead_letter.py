@@ -158,16 +158,20 @@ class DeadLetterPublisher:
         return producer
 
     async def _open(self) -> AsyncProducer:
+        if self._is_default:
+            # Ask even if the topic exists, because its name may belong to another topic's subscription.
+            # A role that may not ask can still have its own grant on the dead-letter topic.
+            with suppress(Forbidden):
+                await asyncio.to_thread(self._create_topic)
+                return await self._start_producer()
+        with suppress(TopicNotFound):
+            return await self._start_producer()
+        await asyncio.to_thread(self._create_topic)
+        return await self._start_producer()
+
+    async def _start_producer(self) -> AsyncProducer:
         producer = AsyncProducer(self._url, self.topic, self._token)
-        try:
-            await producer.start()
-        except (TopicNotFound, Forbidden) as error:
-            # A grant on the source topic covers its default dead-letter topic only once that exists.
-            if isinstance(error, Forbidden) and not self._is_default:
-                raise
-            await asyncio.to_thread(self._create_topic)
-            producer = AsyncProducer(self._url, self.topic, self._token)
-            await producer.start()
+        await producer.start()
         return producer
 
     def _create_topic(self) -> None:

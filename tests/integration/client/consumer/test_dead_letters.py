@@ -20,7 +20,7 @@ from scalable.client import (
 from scalable.client.consumer.queue.dead_letter import DeadLetterPublisher
 from scalable.client.consumer.queue.segment import QueueMessage
 from scalable.client.producer.batches import MessageId
-from scalable.domain.errors import Forbidden, InvalidName, InvalidParameter
+from scalable.domain.errors import Forbidden, InvalidName, InvalidParameter, TopicNameReserved
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.dead_letters import default_topic
 from tests.integration.client.consumer.test_queue import (
@@ -309,13 +309,71 @@ def test_worker_cannot_reach_another_topic_through_its_dead_letters(
             intruder.create_dead_letter_topic(topic, "eu-billing")
         intruder.create_dead_letter_topic(topic, "us-billing")  # Its rightful owner does not exist yet.
         intruder.publish_messages(f"{topic}-us-billing-DLQ", [{"value": "forged"}])
-    admin.create_topic(f"{topic}-us")
-    admin.create_subscription(f"{topic}-us", "billing", kind="QUEUE")
+    with pytest.raises(TopicNameReserved, match="us-billing-DLQ"):
+        admin.create_topic(f"{topic}-us")
+    admin.create_topic(f"{topic}-us-billing")  # None of its default names is taken.
+    admin.create_subscription(f"{topic}-eu", "billing", kind="QUEUE")
     with pytest.raises(InvalidParameter, match="can write to it"):
-        admin.redrive(f"{topic}-us", "billing")
+        admin.redrive(f"{topic}-eu", "billing", dead_letter_topic=f"{topic}-us-billing-DLQ")
     assert admin.redrive(topic, "us-billing")["redriven"] == 1
+    admin.delete_topic(f"{topic}-us-billing-DLQ", force=True)
+    admin.create_topic(f"{topic}-us")
     with pytest.raises(InvalidName, match="workers of a topic"):
         admin.mint_token("topic:orders")
+
+
+@pytest.mark.parametrize("creator", ["nobody", "worker", "administrator"])
+async def test_two_topics_never_share_a_default_dead_letter_topic(
+    live_node: LiveNode, admin: Admin, topic: str, creator: str
+) -> None:
+    owner, shared = f"{topic}-eu", f"{topic}-eu-billing-DLQ"
+    admin.create_topic(owner)
+    admin.create_subscription(owner, "billing", kind="QUEUE")
+    if creator == "worker":
+        admin.create_dead_letter_topic(owner, "billing")
+        admin.delete_subscription(owner, "billing")
+    elif creator == "administrator":
+        admin.create_topic(shared)
+    url, token = live_node.url, live_node.admin_token
+    for source in (topic, owner):
+        admin.publish_messages(source, [{"value": "job"}])
+    async with AsyncQueueConsumer(url, topic, "eu-billing", token, max_deliveries=1) as worker:
+        worker.negative_acknowledge(await worker.receive(WAIT_SECONDS))
+        with pytest.raises(DeadLetterFailed, match="dead letters of another topic"):
+            await worker.receive(WAIT_SECONDS)
+    assert admin.get_subscription(topic, "eu-billing")["msgBacklog"] == 1
+    async with AsyncQueueConsumer(url, owner, "billing", token, max_deliveries=1) as worker:
+        worker.negative_acknowledge(await worker.receive(WAIT_SECONDS))
+        await wait_until_drained(admin, owner, "billing")
+    (letter,) = admin.browse_messages(shared)["messages"]
+    assert letter["properties"]["original-topic"] == owner
+
+
+async def test_consumer_uses_its_own_grant_on_the_dead_letter_topic(
+    live_node: LiveNode, admin: Admin, topic: str
+) -> None:
+    await fill(live_node, topic, 0, 1)
+    admin.create_topic(f"{topic}-tasks-DLQ")
+    admin.grant_on_topic(topic, "reader", ["consume"])
+    admin.grant_on_topic(f"{topic}-tasks-DLQ", "reader", ["produce"])
+    token = admin.mint_token("reader")["token"]
+    async with AsyncQueueConsumer(live_node.url, topic, "tasks", token, max_deliveries=1) as worker:
+        worker.negative_acknowledge(await worker.receive(WAIT_SECONDS))
+        await wait_until_drained(admin, topic, "tasks")
+
+
+def test_workers_role_includes_workers_of_the_namespace(
+    live_node: LiveNode, admin: Admin, topic: str
+) -> None:
+    admin.grant_on_namespace("public/default", "everywhere", ["produce", "consume"])
+    admin.grant_on_namespace("public/default", "sender", ["produce"])
+    admin.grant_on_topic(topic, "topic:orders", ["admin"])
+    with Admin(live_node.url, admin.mint_token("everywhere")["token"]) as worker:
+        worker.set_properties(topic, {"checked": "true"})
+        with pytest.raises(Forbidden):
+            worker.create_topic(f"{topic}-other")
+    with Admin(live_node.url, admin.mint_token("sender")["token"]) as sender, pytest.raises(Forbidden):
+        sender.set_properties(topic, {})
 
 
 async def wait_until_drained(admin: Admin, topic: str, subscription: str) -> None:
