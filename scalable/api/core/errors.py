@@ -121,6 +121,7 @@ ERROR_RESPONSES: dict[str, ErrorResponse] = {
     "topic_name_reserved": ErrorResponse(409, 4409),
     "job_ended": ErrorResponse(409, 4409),
     "key_sharing_mismatch": ErrorResponse(409, 4409),
+    "last_attempt_shared": ErrorResponse(409, 4409),
     "lease_lost": ErrorResponse(409, 4409),
     "namespace_deleting": ErrorResponse(409, 4409),
     "topic_in_use": ErrorResponse(409, 4409),

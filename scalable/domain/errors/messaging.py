@@ -165,6 +165,17 @@ class DeadLetterFailed(ScalableError):
     problem: str
 
 
+class LastAttemptShared(ScalableError):
+    """Transaction {transaction_id} failed with several messages, one of which had to run alone."""
+
+    code = "last_attempt_shared"
+    hint_template = (
+        "Use one transaction for each result of receive_batch, and do not wait for more messages. "
+        "The attempt was not counted, so the messages stay in their queue."
+    )
+    transaction_id: str
+
+
 class PermitsExceeded(ScalableError):
     """The client exceeded its limit of {limit} permits."""
 

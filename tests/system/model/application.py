@@ -13,6 +13,7 @@ from scalable.client import (
     CheckpointConsumer,
     CheckpointSuperseded,
     KeySharedConsumer,
+    LastAttemptShared,
     MultiTopicQueueConsumer,
     MultiTopicStreamConsumer,
     OutgoingMessage,
@@ -178,7 +179,7 @@ class Application:
         ledger, worker.decodes_until_interrupt = worker.ledger, interrupt_at
         try:
             messages = worker.consumer.receive_batch(count, 0.2 if ledger.due - set(worker.jobs) else 0.01)
-        except (TimeoutError, Interrupt):
+        except (TimeoutError, Interrupt, LastAttemptShared):
             return False
         finally:
             worker.decodes_until_interrupt = 0

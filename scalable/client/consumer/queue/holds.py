@@ -26,7 +26,7 @@ class QueueHolds:
         """Hold the messages. A conflict makes the commit fail."""
         pending, deliveries = self._sender.next_hold(work), self._deliveries.setdefault(work, {})
         by_source: Offsets = {}
-        shared = False
+        shared = isolated = False
         for message in messages:
             segment, message_id = self._queue.find_segment(message), message.message_id
             offset = message_id.offset
@@ -36,36 +36,41 @@ class QueueHolds:
                 report_conflict(work, segment.segment_id, "dead")
             elif segment.is_acknowledged(message):
                 report_conflict(work, segment.segment_id, "acknowledged")
-            else:
+            elif deliveries.get(message_id) is not message_id:
                 if deliveries.setdefault(message_id, message_id) is not message_id:
                     report_conflict(work, segment.segment_id, "repeated")  # Hold it, so the abort returns it.
                 if (claimed := segment.running.pop(offset, None)) is not None:
                     claimed.transaction = work
                     shared |= claimed.batch is not None
+                    isolated |= claimed.is_isolated
                 segment.discard(offset)  # A redelivered copy may already be buffered.
                 by_source.setdefault((segment.segment_id, 0, message.incarnation), []).append(offset)
         _add(pending, by_source)
         if by_source and self._limits_attempts:
-            self._check_shared(work, pending, by_source, shared=shared)
+            self._check_shared(work, by_source, shared=shared, isolated=isolated)
 
     def _check_shared(
-        self, work: TransactionWork, pending: PendingHold, by_source: Offsets, *, shared: bool
+        self, work: TransactionWork, by_source: Offsets, *, shared: bool, isolated: bool
     ) -> None:
         """Tell the server if the abort of the transaction could be the fault of another message."""
         isolation = self._queue.isolation
-        shared = shared or work in isolation.transactions or sum(map(len, by_source.values())) > 1
-        if not (shared or isolation.has_running):
-            isolation.transactions[work] = partial(self._hold_as_shared, by_source)
+        # Concurrent handlers do not excuse an isolated attempt, or a slow poison message would never end.
+        shared = not isolated and (shared or isolation.has_running)
+        share = partial(self._hold_as_shared, by_source, isolated)
+        if not (shared or work in isolation.transactions or sum(map(len, by_source.values())) > 1):
+            isolation.transactions[work] = share
             return
-        pending.shared = True
+        share(work)
         if (share_first := isolation.transactions.get(work)) is not None:
             share_first(work)
         isolation.transactions[work] = None
 
-    def _hold_as_shared(self, by_source: Offsets, work: TransactionWork) -> None:
+    def _hold_as_shared(self, by_source: Offsets, isolated: bool, work: TransactionWork) -> None:
         pending = self._sender.next_hold(work)
         pending.shared = True
         _add(pending, by_source)
+        if isolated:
+            self._queue.isolation.report_shared(work)
 
     def return_rejected(self, rejected: PendingHold) -> None:
         """Release the claims of a rejected hold, which the abort does not know about."""
@@ -73,7 +78,10 @@ class QueueHolds:
             segment = self._queue.segments.get(source.segment_id)
             if segment is not None and segment.incarnation == source.fence:
                 for offset in held.offsets.difference(segment.buffer, segment.dead):
-                    segment.fail_attempt(offset, suspect=rejected.shared)
+                    if rejected.shared and self._queue.isolation.is_isolated(segment, offset):
+                        segment.return_message(offset)  # Take back the attempt that the server has recorded.
+                    else:
+                        segment.fail_attempt(offset, suspect=rejected.shared)
 
 
 def _add(pending: PendingHold, by_source: Offsets) -> None:

@@ -11,10 +11,13 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from weakref import WeakKeyDictionary, WeakSet
 
+from scalable.client.connection import logger
 from scalable.client.consumer.queue.segment import Claimed, QueueSegment
 from scalable.client.transactions.work import TransactionWork
+from scalable.domain.errors import LastAttemptShared
 
 MAX_WAIT_SECONDS = 30.0
 WAIT_FRACTION = 1 / 4
@@ -56,16 +59,41 @@ class SuspectIsolation:
         )
         """The transactions that hold messages. While one holds only one, a function marks that as shared."""
         self._attempts: list[Attempt] = []
+        self._error: LastAttemptShared | None = None
         self._has_rejected = False
         self._batch_has_messages = self._batch_is_closed = False
 
     @property
     def is_active(self) -> bool:
         """Whether buffered messages may be held back."""
-        return bool(self._attempts)
+        return bool(self._attempts) or self._error is not None
 
     def start_batch(self) -> None:
+        """Raise a pending error first. If it interrupted a later batch, that batch would fail too."""
+        if (error := self._error) is not None:
+            self._error = None
+            raise error
         self._batch_has_messages = self._batch_is_closed = False
+
+    def report_shared(self, work: TransactionWork) -> None:
+        """Tell the application that an isolated attempt will not count. It could otherwise repeat forever."""
+        # The callback does not run if another process ends the transaction.
+        logger.warning(
+            "Transaction %s has several messages, one of which must run alone. If it aborts, the attempt "
+            "does not count. Use one transaction for each result of receive_batch.",
+            work.transaction_id,
+        )
+        work.on_end(partial(self._on_shared_end, work.transaction_id))
+
+    def _on_shared_end(self, transaction_id: str, committed: bool) -> None:
+        if not committed:
+            self._error = LastAttemptShared(transaction_id=transaction_id)
+
+    def is_isolated(self, segment: QueueSegment, offset: int) -> bool:
+        return any(
+            each.segment is segment and each.claimed.offset == offset and each.claimed.is_isolated
+            for each in self._attempts
+        )
 
     def admit(self, segment: QueueSegment, claimed: Claimed, now: float, ack_timeout_seconds: float) -> bool:
         """Return whether the message may join the current batch.

@@ -67,6 +67,11 @@ class Claimed(msgspec.Struct, eq=False, gc=False):
         return self.last and not self.suspect and self.batch is not None
 
     @property
+    def is_isolated(self) -> bool:
+        """Whether this is the last attempt of a suspect, which must run alone."""
+        return self.last and self.suspect
+
+    @property
     def offset(self) -> int:
         return self.message.message_id.offset
 

@@ -17,7 +17,8 @@ END
 $$;
 
 -- Make a transaction the claimant of pending queue messages. Its claims never expire, and no consumer can return them.
--- If this is attempt number suspect_from or later of a message that was never a suspect, an abort makes it one.
+-- If this is attempt number suspect_from or later, an abort leaves it unreported, which makes the message a suspect.
+-- The attempt of a suspect whose claim has been released stays counted, because it has failed by timing out.
 CREATE FUNCTION transaction_take_claims(
     p_id uuid, before segment_position, p_log_id bigint, offsets int8multirange, suspect_from bigint
 ) RETURNS void LANGUAGE plpgsql AS $$
@@ -30,7 +31,8 @@ BEGIN
         state := segment_split_pending(state, p_log_id, upper(held));
         UPDATE segment_pending p
         SET session = p_id::text, consumer = coalesce(p.consumer, ''), due_at = '9999-01-01',
-            reported = (p.unreported = 0 AND p.deliveries >= suspect_from) IS NOT TRUE,
+            reported = (p.deliveries - p.unreported >= suspect_from AND (p.unreported = 0 OR p.session IS NOT NULL))
+                       IS NOT TRUE,
             deliveries = greatest(p.deliveries, 1)
         WHERE p.cursor_id = state.cursor_id AND p.first_offset >= lower(held) AND p.first_offset < upper(held);
     END LOOP;

@@ -16,7 +16,10 @@ from scalable.client import (
     AsyncQueueConsumer,
     AsyncTransactionClient,
     DeadLetterFailed,
+    LastAttemptShared,
+    TransactionConflict,
 )
+from scalable.client.consumer.queue import isolation
 from scalable.client.consumer.queue.dead_letter import DeadLetterPublisher
 from scalable.client.consumer.queue.segment import QueueMessage
 from scalable.client.producer.batches import MessageId
@@ -254,6 +257,72 @@ async def test_abort_blames_only_a_message_that_was_alone(
         consumer.acknowledge(*await take(consumer, 1))
         await wait_until_drained(admin, topic, "tasks")
     assert len(admin.browse_messages(f"{topic}-tasks-DLQ")["messages"]) == 1
+
+
+async def abort_fixed_batch(
+    consumer: AsyncQueueConsumer, client: AsyncTransactionClient, size: int, style: str
+) -> None:
+    transaction = await client.begin()
+    if style == "at-once":
+        consumer.acknowledge_batch(await take(consumer, size), transaction=transaction)
+    else:
+        for _ in range(size):
+            consumer.acknowledge(*await take(consumer, 1), transaction=transaction)
+            await transaction.flush()
+    await transaction.abort()
+
+
+@pytest.mark.parametrize("style", ["at-once", "one-by-one"])
+async def test_transaction_of_fixed_size_dead_letters_no_healthy_job(
+    live_node: LiveNode, admin: Admin, topic: str, monkeypatch: pytest.MonkeyPatch, style: str
+) -> None:
+    monkeypatch.setattr(isolation, "MAX_WAIT_SECONDS", 0)
+    await fill(live_node, topic, 0, 5)
+    async with (
+        AsyncTransactionClient(live_node.url, live_node.admin_token) as client,
+        member(live_node, topic, "a", max_deliveries=1) as consumer,
+    ):
+        await abort_fixed_batch(consumer, client, 5, style)  # All five become suspects.
+        for _ in range(2):
+            await abort_fixed_batch(consumer, client, 5, style)
+            with pytest.raises(LastAttemptShared, match="had to run alone"):
+                await consumer.receive(1)
+
+        # Suspects can commit together, and one that fails alone still becomes a dead letter.
+        bad, *healthy = await take(consumer, 5)
+        async with client.transaction() as transaction:
+            consumer.acknowledge_batch(healthy[1:], transaction=transaction)
+        transaction = await client.begin()
+        for _ in range(2):  # Neither a repeated acknowledgement nor a concurrent handler excuses it.
+            consumer.acknowledge(bad, transaction=transaction)
+        await transaction.abort()
+        consumer.acknowledge(healthy[0])
+        await wait_until_drained(admin, topic, "tasks")
+        with pytest.raises(TimeoutError):
+            await consumer.receive(0.01)
+    (letter,) = admin.browse_messages(f"{topic}-tasks-DLQ")["messages"]
+    assert letter["properties"]["original-message-id"] == f"0:{bad.message_id.offset}"
+
+
+async def test_conflict_of_another_message_does_not_count_a_last_attempt(
+    live_node: LiveNode, topic: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(isolation, "MAX_WAIT_SECONDS", 0)
+    await fill(live_node, topic, 0, 2)
+    async with (
+        AsyncTransactionClient(live_node.url, live_node.admin_token) as client,
+        member(live_node, topic, "a", max_deliveries=1) as consumer,
+    ):
+        await abort_fixed_batch(consumer, client, 2, "at-once")
+        finished, healthy = await take(consumer, 2)
+        consumer.acknowledge(finished)
+        await consumer.flush()
+        with pytest.raises(TransactionConflict):
+            async with client.transaction() as transaction:
+                consumer.acknowledge_batch([finished, healthy], transaction=transaction)
+        with pytest.raises(LastAttemptShared):
+            await consumer.receive(1)
+        assert numbers(await take(consumer, 1)) == numbers([healthy])
 
 
 async def test_worker_needs_only_produce_and_consume(live_node: LiveNode, admin: Admin, topic: str) -> None:
