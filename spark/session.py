@@ -25,18 +25,16 @@ LOOPBACK = "127.0.0.1"
 # For short jobs and micro-batches, the optimizing compiler and a concurrent collector cost more CPU than they
 # save. Without that compiler, the JVM shrinks its code cache to 48 MB, which the load reporter would fill.
 _SMALL_JVM = "-XX:TieredStopAtLevel=1 -XX:ReservedCodeCacheSize=240m -XX:+UseSerialGC"
+_EXECUTOR_LOGGING = f"-Dlog4j2.configurationFile={(ROOT / 'spark' / 'executor-log4j2.properties').as_uri()}"
 _DEFAULTS = {
     "spark.driver.extraJavaOptions": _SMALL_JVM,
-    "spark.executor.extraJavaOptions": _SMALL_JVM,
+    "spark.executor.extraJavaOptions": f"{_SMALL_JVM} {_EXECUTOR_LOGGING}",
     "spark.executorEnv.PYTHONPATH": str(ROOT),
     # The history and the reports use UTC days.
     "spark.sql.session.timeZone": "UTC",
     # Spark's web UI has no authentication, and its progress bar would garble the log.
     "spark.ui.enabled": "false",
     "spark.ui.showConsoleProgress": "false",
-    # At INFO, a cluster's executors log every task to files that nothing rotates.
-    "spark.log.level": "WARN",
-    "spark.executor.syncLogLevel.enabled": "true",
 }
 
 
