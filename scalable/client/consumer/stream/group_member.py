@@ -169,9 +169,11 @@ class GroupMember(BaseConsumer[Message]):
         now = asyncio.get_running_loop().time
         deadline = now() + timeout_seconds + min(timeout_seconds, LEAVE_SECONDS)
         try:
-            if self._failure is None and self._task is not None:
+            if self._task is not None and not self._task.done():
                 with self._poll_timer:
-                    await self._finish_within(timeout_seconds)
+                    # A failed consumer cannot flush, but its successor should not wait for the grace period.
+                    if self._failure is None:
+                        await self._finish_within(timeout_seconds)
                     await self._leave(self._task, deadline - now())
         except (ConnectionLost, SessionSuperseded, SubscriptionNotFound) as error:
             logger.info("Consumer %s did not close cleanly: %s", self.name, error)
@@ -352,7 +354,8 @@ class GroupMember(BaseConsumer[Message]):
             changed = self._changed
             await self._release_segments(connection)
             await changed.wait()
-        await self._before_leave(connection)
+        if self._failure is None:
+            await self._before_leave(connection)
         await self._send_leave(connection)
 
     async def _report_progress(self, connection: Connection) -> None:

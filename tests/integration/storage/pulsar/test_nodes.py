@@ -84,7 +84,6 @@ def test_every_append_and_read_path(start_node: StartNode) -> None:
         )
         create_topic(admin, TOPIC)
         admin.create_subscription(TOPIC, "keys", start="latest", key_shared=True)
-        admin.create_subscription(TOPIC, "after-skip", start="latest")
         inline_bytes = admin.get_storage_policy(TOPIC)["postgresBytes"]
         with Producer(writer.url, TOPIC, token) as producer, TransactionClient(writer.url, token) as client:
             first = producer.send("k", b"socket")
@@ -124,8 +123,10 @@ def test_every_append_and_read_path(start_node: StartNode) -> None:
         with pytest.raises(StoredBatchLost):
             receive(queue, len(expected))
     with Admin(reader.url, token) as admin:
+        # The failed consumer has left, so its successor does not wait for the grace period.
+        assert admin.get_stats(TOPIC)["subscriptions"]["stream"]["consumers"] == []
         assert admin.skip_corrupt_batch(TOPIC, first.segment_id, first.offset + 1)["count"] == 1
-    with StreamConsumer(reader.url, TOPIC, "after-skip", token) as stream:
+    with StreamConsumer(reader.url, TOPIC, "stream", token) as stream:
         assert receive(stream, len(expected) - 1) == [expected[0], *expected[2:]]
 
 
