@@ -13,7 +13,7 @@ from rich.console import Console, RenderableType
 from rich.table import Table
 from rich.text import Text
 
-from scalable.cli.exit_codes import FAILED, NO_ACCESS, UNREACHABLE
+from scalable.cli.exit_codes import FAILED, NO_ACCESS, UNREACHABLE, USAGE
 from scalable.client import ConnectionLost
 from scalable.client.admin import results
 from scalable.domain.errors import Forbidden, ScalableError, Unauthenticated
@@ -108,7 +108,7 @@ def report_click_error(error: click.ClickException, *, as_json: bool) -> int:
     context = error.ctx if isinstance(error, click.UsageError) else None
     _print_json_error(
         {
-            "code": "usage" if isinstance(error, click.UsageError) else "failed",
+            "code": "usage" if error.exit_code == USAGE else "failed",
             "reason": error.format_message(),
             "fields": {},
             "hint": f"Run '{context.command_path} --help' for usage." if context else "",
