@@ -25,8 +25,7 @@ from launch.soak.plan import (
     Role,
 )
 from launch.soak.processor import process_transfers
-from scalable.client import AsyncProducer, AsyncStreamConsumer, MessageId
-from scalable.client.consumer.queue.consumer import AsyncQueueConsumer
+from scalable.client import AsyncProducer, AsyncQueueConsumer, AsyncStreamConsumer, MessageId
 from scalable.client.consumer.stream.checkpoint import AsyncCheckpointConsumer
 from scalable.domain.errors import SessionSuperseded
 from scalable.domain.subscriptions.checkpoint import Checkpoint, checkpoint_from_json

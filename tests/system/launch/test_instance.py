@@ -190,7 +190,7 @@ def test_every_service_is_restarted(launched: Launched) -> None:
         before = launched.child(*words)
         kill_hard(before.pid)
         wait_until(partial(launched.replaced, before, *words), seconds=90)
-    wait_until(lambda: is_healthy(launched.url), seconds=90)
+        wait_until(lambda: is_healthy(launched.url), seconds=90)
 
 
 @pytest.mark.expected_errors(f"^web.*{UNPLANNED_RESTART}", KILLED_CLIENT)

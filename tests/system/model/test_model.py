@@ -20,7 +20,11 @@ from tests.system.model.machines import ReplicatedTopicMachine, TopicMachine
 
 MINUTES = float(os.environ.get("MODEL_MINUTES", "0"))
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900 + 60 * MINUTES)]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.timeout(900 + 60 * MINUTES),
+    pytest.mark.expected_errors("Insufficient Storage"),  # The machines publish beyond their quotas.
+]
 
 
 @pytest.fixture(autouse=True)

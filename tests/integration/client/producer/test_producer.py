@@ -28,6 +28,7 @@ from scalable.domain.errors import (
 from scalable.domain.topics.operations import OperationKind
 from scalable.services.operations import requests as operation_requests
 from scalable.services.topics.lifecycle import TopicRecord
+from scalable.wire.records.batch import MAX_PROPERTIES
 from tests.support.client.proxy import TcpProxy
 from tests.support.client.topic_reader import stored_records, values_by_key
 from tests.support.processes import LiveNode
@@ -115,7 +116,7 @@ async def test_keys_and_properties_of_extreme_sizes_are_stored(
     live_node: LiveNode, admin: Admin, topic: str
 ) -> None:
     longest = "x" * 65_535
-    many = {str(number): "" for number in range(70_000)}
+    many = {str(number): "" for number in range(MAX_PROPERTIES)}
     messages: list[tuple[str, dict[str, str]]] = [
         (longest, {longest: longest}),
         ("", {"": ""}),
