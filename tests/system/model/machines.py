@@ -81,6 +81,10 @@ class TopicMachine(RuleBasedStateMachine):
         try:
             if self.model.ledgers and sys.exception() is None:
                 self.settle()
+                if not self.model.is_replicated:
+                    # Random steps rarely line up for these two checks.
+                    self._interrupt_pending_delivery()
+                    self._fill_quota_behind_late_job()
         finally:
             self.application.close()
             for site in self.sites:
@@ -264,9 +268,27 @@ class TopicMachine(RuleBasedStateMachine):
                 return f"{ledger.name} counts {counted} drops, and has not received {missing}."
         return None
 
-    def _send_probe(self) -> str | None:
-        is_stored = self.application.send(self.application.new_jobs([None]))
+    def _send_probe(self, key: str | None = None, **options: int) -> str | None:
+        is_stored = self.application.send(self.application.new_jobs([key], **options))
         return None if is_stored else "The quota rejects producers although no job is due."
+
+    def _interrupt_pending_delivery(self) -> None:
+        """Interrupt each consumer while a job waits. The next drain must still deliver that job."""
+        self.set_quota({})
+        _eventually(self._send_probe)
+        for worker in self.application.workers:
+            self.application.receive(worker, 100, interrupt_at=1)
+
+    def _fill_quota_behind_late_job(self) -> None:
+        """Check that a finished job makes room although a late one precedes it."""
+        self.set_quota({})
+        _eventually(lambda: self._send_probe("ada", delay_seconds=LATE_SECONDS))
+        _eventually(lambda: self._send_probe("ada", size_bytes=3 * QUOTA_BYTES))
+        finished = self.model.jobs[-1]
+        self._drain()
+        self.set_quota({"storage_bytes": QUOTA_BYTES, "action": "reject"})
+        problem = f"The finished {finished} still fills the quota."
+        _eventually(lambda: problem if finished in self._stored(self.site) else None)
 
     def _read_dead_letters(self) -> None:
         for site in self.sites:
