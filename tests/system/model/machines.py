@@ -82,7 +82,8 @@ class TopicMachine(RuleBasedStateMachine):
             if self.model.ledgers and sys.exception() is None:
                 self.settle()
                 if not self.model.is_replicated:
-                    # Random steps rarely line up for these two checks.
+                    # Random steps rarely line up for these checks.
+                    self._abort_batch_with_bad_job()
                     self._interrupt_pending_delivery()
                     self._fill_quota_behind_late_job()
         finally:
@@ -271,6 +272,17 @@ class TopicMachine(RuleBasedStateMachine):
     def _send_probe(self, key: str | None = None, **options: int) -> str | None:
         is_stored = self.application.send(self.application.new_jobs([key], **options))
         return None if is_stored else "The quota rejects producers although no job is due."
+
+    def _abort_batch_with_bad_job(self) -> None:
+        """Abort each queue's transactions until the attempts run out. Only the bad job may be given up."""
+        self.set_quota({})
+        for ledger in [each for each in self.model.ledgers if each.is_queue]:
+            self.application.restart_workers(ledger)  # A disturbed worker may lose attempts of healthy jobs.
+        self.application.send(self.application.new_jobs(["ada"] * 3, bad=1))
+        for index, worker in enumerate(self.application.workers):
+            if worker.ledger.is_queue:
+                self.process_in_transactions(index, ["ada"], rounds=2 * MAX_DELIVERIES, commit=True)
+        self._drain()
 
     def _interrupt_pending_delivery(self) -> None:
         """Interrupt each consumer while a job waits. The next drain must still deliver that job."""
