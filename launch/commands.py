@@ -10,15 +10,14 @@ from pathlib import Path
 from types import FrameType
 from typing import NoReturn, TextIO
 
-from launch import check, demo, pulsar_storage, soak, testing
+from launch import check, demo, pulsar_storage, testing
 from launch.addresses import LOCAL_ONLY, Addresses, resolve_addresses
 from launch.data_directory import DataDirectory
-from launch.geo import demo as geo_demo
-from launch.geo import soak as geo_soak
 from launch.instance import Instance
 from launch.ports import HOST
 from launch.prepare import LOGIN_LINK_SECONDS, PASSWORD_FILE, SUPERUSER
 from launch.processes.process import ROOT, LaunchError
+from launch.replication import demo as geo_demo
 from launch.supervisor import Report
 from launch.tls import Tls
 from scalable.replay import command
@@ -238,18 +237,12 @@ def run_demo(argv: Sequence[str]) -> int:
         return demo.main(rest, instance.running)
 
 
-def run_soak(argv: Sequence[str]) -> int:
-    options = soak.parse(argv)
-    interrupt_by_signal()
-    if options.endurance:
-        from launch import endurance  # It needs the development requirements.
-
-        return endurance.run(options, reporter(sys.stderr))
-    return (geo_soak.run if options.geo else soak.run)(options, reporter(sys.stderr))
+def soak(argv: Sequence[str]) -> NoReturn:
+    _become("tools.soak", argv)
 
 
 def bench(argv: Sequence[str]) -> NoReturn:
-    _become("bench", argv)
+    _become("tools.bench", argv)
 
 
 def _become(module: str, arguments: Sequence[str]) -> NoReturn:
@@ -260,7 +253,7 @@ def _become(module: str, arguments: Sequence[str]) -> NoReturn:
 COMMANDS: dict[str, Callable[[Sequence[str]], int]] = {
     "up": up,
     "demo": run_demo,
-    "soak": run_soak,
+    "soak": soak,
     "replay": command.main,
     "test": testing.main,
     "check": check.main,
@@ -269,12 +262,16 @@ COMMANDS: dict[str, Callable[[Sequence[str]], int]] = {
 
 
 def main(argv: Sequence[str]) -> int:
-    """Run a subcommand and return its exit status. A LaunchError is printed without a traceback."""
     name, *rest = argv or ["up"]
+    return run_command(COMMANDS[name], rest)
+
+
+def run_command(run: Callable[[Sequence[str]], int], argv: Sequence[str]) -> int:
+    """Run a subcommand and return its exit status. A LaunchError is printed without a traceback."""
     try:
         if signal.getsignal(signal.SIGINT) is signal.SIG_DFL:  # Undo the change made in __main__.
             signal.signal(signal.SIGINT, signal.default_int_handler)
-        return COMMANDS[name](rest)
+        return run(argv)
     except LaunchError as error:
         print(f"error: {error.message}", file=sys.stderr)
         if error.hint:

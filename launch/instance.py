@@ -31,8 +31,7 @@ from launch.supervisor import Report, Supervisor
 from launch.tls import Tls
 from scalable.client import Admin, ConnectionLost
 from scalable.domain.errors import ScalableError
-from spark.env import WITHHELD
-from spark.master import DEFAULT_MASTER, UnusableMaster, check_master, is_local
+from spark.master import DEFAULT_MASTER, WITHHELD, UnusableMaster, check_master, is_local
 
 DEFAULT_PORT = 8080
 REPORT_SECONDS = 120.0

@@ -46,10 +46,10 @@ def ensure_superuser(directory: Path) -> None:
 
 def write_login_token(directory: Path) -> None:
     """Pass the token of a login link to the launcher in a file, because this process's output is logged."""
-    from scalable.services.access import login_links
+    from scalable.services.access import users
 
     if user := get_user_model()._default_manager.filter(username=SUPERUSER, is_active=True).first():
-        token = login_links.issue(user=user, ttl_seconds=LOGIN_LINK_SECONDS)
+        token = users.issue_login_link(user=user, ttl_seconds=LOGIN_LINK_SECONDS)
         write_private_file(directory / LOGIN_TOKEN_FILE, token)
 
 

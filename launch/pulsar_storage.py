@@ -14,7 +14,7 @@ from scalable.client import Admin
 from scalable.domain.errors import ScalableError
 from scalable.domain.names import TopicName
 from scalable.pulsar.admin import PulsarAdmin
-from scalable.pulsar.config import PulsarConfig
+from scalable.pulsar.client import PulsarConfig
 
 DIRECTORY = "pulsar"
 """The standalone's directory within the data directory."""

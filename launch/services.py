@@ -13,7 +13,7 @@ from launch.addresses import LOCAL_ONLY, Addresses
 from launch.ports import HOST
 from launch.processes.process import ProcessSpec
 from launch.tls import Tls
-from spark.env import WITHHELD
+from spark.master import WITHHELD
 
 SETTINGS = {"DJANGO_SETTINGS_MODULE": "scalable.settings", "PYTHONUNBUFFERED": "1"}
 QUIET = ("--quiet",)

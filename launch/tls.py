@@ -10,7 +10,7 @@ from cryptography import x509
 
 from launch.ports import HOST
 from launch.processes.process import LaunchError
-from scalable.wire.tls import client_context
+from scalable.wire.transport import client_context
 
 LOCAL_NAME = "localhost"
 LOOPBACK = {HOST, "::1"}

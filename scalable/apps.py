@@ -17,13 +17,13 @@ class ScalableConfig(AppConfig):
     def ready(self) -> None:
         from scalable.api.middleware import login_throttle  # These modules import models.
         from scalable.metadata import timelines
-        from scalable.services.access import acl_cache
+        from scalable.services.access import authorization
 
         register(checks.check_secrets, Tags.security, deploy=True)
         register(checks.check_lengths, Tags.security, deploy=True)
         register(checks.check_encryption, Tags.security, deploy=True)
         register(checks.check_names, Tags.security)
         connection_created.connect(timelines.handle_connection_created)
-        events.add_listener(acl_cache.handle_event)
+        events.add_listener(authorization.handle_event)
         events.add_listener(pubsub.publish)
         login_throttle.audit_failed_logins()

@@ -14,7 +14,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from scalable.domain.load.rates import DEFAULT_CHANGE_THRESHOLD, METRICS, exceeds_change
+from scalable.domain.load import DEFAULT_CHANGE_THRESHOLD, METRICS, exceeds_change
 
 Floats = NDArray[np.float64]
 Integers = NDArray[np.int64]

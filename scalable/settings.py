@@ -15,13 +15,8 @@ from urllib.parse import urlsplit
 from csp.constants import NONE, SELF
 from environs import EnvError, validate
 
-from scalable.domain.autoscale.broker_settings import (
-    CHANGE_THRESHOLD,
-    SETTINGS,
-    change_threshold,
-    policy_defaults,
-)
-from scalable.domain.autoscale.broker_settings import PREFIX as POLICY_PREFIX
+from scalable.domain.autoscale.policy import CHANGE_THRESHOLD, SETTINGS, change_threshold, policy_defaults
+from scalable.domain.autoscale.policy import PREFIX as POLICY_PREFIX
 from scalable.domain.errors import MalformedPolicy, PolicyInvalid
 from scalable.domain.jobs import UTC_OFFSET, history_zone
 from scalable.utils.env import (

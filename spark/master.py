@@ -1,7 +1,9 @@
-"""Check a Spark master URL without starting a JVM."""
+"""Check a Spark master URL and prepare a Spark process's environment, without starting a JVM."""
 
 import re
 import socket
+
+# Check a Spark master URL without starting a JVM
 
 DEFAULT_MASTER = "local[2]"
 CONNECT_TIMEOUT_SECONDS = 5.0
@@ -43,3 +45,19 @@ def check_master(master: str) -> None:
         except (OSError, UnicodeError) as error:
             problems.append(f"{host}:{port} is unreachable ({error})")
     raise UnusableMaster(master, "; ".join(problems))
+
+
+# Environment variables to remove before starting a Spark process, which needs only the public API
+
+WITHHELD = frozenset(
+    {
+        *("DATABASE_URL", "REDIS_URL"),
+        *("PGPASSWORD", "PGPASSFILE", "PGSERVICE", "PGSERVICEFILE"),
+        *("PULSAR_URL", "PULSAR_ADMIN_URL", "PULSAR_TOKEN", "PULSAR_TOKEN_FILE"),
+        *("PULSAR_TLS_CERT", "PULSAR_TLS_KEY"),
+        *("SCALABLE_SECRET_KEY", "SCALABLE_SECRET_KEY_FILE"),
+        *("SCALABLE_SECRET_KEY_FALLBACK", "SCALABLE_SECRET_KEY_FALLBACK_FILE"),
+        *("SCALABLE_TOKEN_SECRET", "SCALABLE_TOKEN_SECRET_FILE"),
+    }
+)
+"""Secrets, and connection settings that may contain passwords."""

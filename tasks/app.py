@@ -42,7 +42,7 @@ install_patched_transport()
 app = Celery("scalable")
 app.config_from_object("django.conf:settings", namespace="CELERY")
 app.conf.imports = ["tasks.jobs"]
-app.conf.beat_scheduler = "tasks.scheduler:ReportingScheduler"
+app.conf.beat_scheduler = "tasks.monitoring:ReportingScheduler"
 
 
 @worker_init.connect

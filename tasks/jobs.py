@@ -8,27 +8,19 @@ from typing import ParamSpec
 from celery import shared_task
 from django.conf import settings
 
-from scalable.services import pulsar_storage, retention
+from scalable.services import audit, cluster, idempotency, load, quotas, retention, storage, transactions
 from scalable.services.attached import poller
-from scalable.services.audit import idempotency
-from scalable.services.audit import log as audit_log
 from scalable.services.autoscale import evaluate as autoscaler
-from scalable.services.cluster import schedules
-from scalable.services.load import rollups
-from scalable.services.messaging import producers
+from scalable.services.messages import appends
 from scalable.services.migration import runner as migrations
-from scalable.services.operations import executor, recovery
-from scalable.services.peers import backlogs
-from scalable.services.quotas import sweep as quotas
+from scalable.services.operations import executor
+from scalable.services.replication import rules, subscriptions
 from scalable.services.stats import collector
-from scalable.services.subscriptions import replicated
 from scalable.services.topics import namespaces, watch
-from scalable.services.transactions import sweep as transactions
 from scalable.utils import log_context
 from tasks import spark_jobs
 from tasks.app import PROGRESS_SWEEP_SECONDS, RETENTION_WORK_SECONDS, app
-from tasks.monitoring import periodic
-from tasks.runner import runner_name
+from tasks.monitoring import periodic, runner_name
 
 P = ParamSpec("P")
 
@@ -84,7 +76,7 @@ def drive(operation_id: str) -> None:
 @periodic
 def sweep_operations() -> None:
     """Enqueue unfinished operations that have no worker."""
-    recovery.sweep_operations()
+    executor.sweep_operations()
 
 
 @shared_task
@@ -93,7 +85,7 @@ def sweep_operations() -> None:
 @periodic
 def sweep_stores() -> None:
     """Delete orphaned segment logs and create missing ones."""
-    recovery.sweep_stores()
+    executor.sweep_stores()
 
 
 @shared_task
@@ -123,7 +115,7 @@ def sweep_quotas() -> None:
 @periodic
 def sweep_replication() -> None:
     """Apply replication rules, measure the lag and enforce the backlog quotas of peers."""
-    backlogs.sweep_links(seconds=RETENTION_WORK_SECONDS)
+    rules.sweep_links(seconds=RETENTION_WORK_SECONDS)
 
 
 @shared_task
@@ -133,7 +125,7 @@ def sweep_replication() -> None:
 @periodic
 def sweep_replicated_subscriptions() -> None:
     """Apply the progress that replicated subscriptions have received, even if the peer is down."""
-    replicated.sweep(seconds=PROGRESS_SWEEP_SECONDS / 2)
+    subscriptions.sweep(seconds=PROGRESS_SWEEP_SECONDS / 2)
 
 
 @shared_task
@@ -153,7 +145,7 @@ def reclaim_disk_space() -> None:
 @periodic
 def sweep_pulsar_storage() -> None:
     """Free the space of deleted messages in Pulsar."""
-    pulsar_storage.sweep_storage()
+    storage.sweep_storage()
 
 
 @shared_task
@@ -182,7 +174,7 @@ def trim_topic_changes() -> None:
 @periodic
 def expire_producers() -> None:
     """Delete the deduplication state of idle producers."""
-    producers.expire_producers()
+    appends.expire_producers()
 
 
 @shared_task
@@ -230,7 +222,7 @@ def collect_stats() -> None:
 @periodic
 def roll_up_load_history() -> None:
     """Aggregate the load history into coarser tiers, and delete expired rollups."""
-    rollups.roll_up_history()
+    load.roll_up_history()
 
 
 @shared_task
@@ -238,7 +230,7 @@ def roll_up_load_history() -> None:
 @periodic
 def delete_expired_audit_events() -> None:
     """Delete audit events that are past their retention period."""
-    audit_log.delete_expired()
+    audit.delete_expired()
 
 
 @shared_task
@@ -303,5 +295,5 @@ def daily_load_report() -> None:
 @shared_task
 def run_requested(name: str) -> None:
     """Run a periodic task at an operator's request. A redelivery does nothing."""
-    if schedules.claim_requested_run(name=name):
+    if cluster.claim_requested_run(name=name):
         app.tasks[app.conf.beat_schedule[name]["task"]]()

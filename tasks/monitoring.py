@@ -1,20 +1,30 @@
-"""Report worker heartbeats and the runs of periodic tasks to the database."""
+"""Report the workers, beat and the runs of periodic tasks to the database."""
 
 import functools
 import logging
+import os
+import socket
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from datetime import timedelta
 from typing import Any
 
+from celery.beat import PersistentScheduler
 from celery.signals import worker_ready, worker_shutdown, worker_shutting_down
 from django.db import Error, connection
 
-from scalable.services.cluster import heartbeats, processes, schedules
+from scalable.metadata.cluster import ScheduleEntry
+from scalable.metadata.engine.deadlines import SHORT_STATEMENT_SECONDS, limit_statements
+from scalable.services import cluster
 from tasks.app import app
 
 logger = logging.getLogger(__name__)
+
+
+# Report worker heartbeats and the runs of periodic tasks to the database
 
 DEREGISTER_TIMEOUT_SECONDS = 2.0
 _stopping = threading.Event()
@@ -47,7 +57,7 @@ def periodic(task: Callable[[], None]) -> Callable[[], None]:
             task()
             return
         is_scheduled = received.name == app.conf.beat_schedule[name]["task"]
-        if not (is_scheduled and schedules.is_paused(name=name)):
+        if not (is_scheduled and cluster.is_paused(name=name)):
             _run_and_record(name, task)
 
     return run
@@ -64,7 +74,7 @@ def _run_and_record(name: str, task: Callable[[], None]) -> None:
     finally:
         duration_ms = round((time.monotonic() - started_at) * 1000)
         with best_effort(f"record a run of {name}"):
-            schedules.record_run(name=name, duration_ms=duration_ms, error=message)
+            cluster.record_run(name=name, duration_ms=duration_ms, error=message)
 
 
 @worker_ready.connect
@@ -78,7 +88,7 @@ def _on_stop_signal(sender: str, **_: object) -> None:
 
     def record() -> None:
         with best_effort("record the stop"):
-            processes.record_stop("worker", sender)
+            cluster.record_stop("worker", sender)
 
     threading.Thread(target=record, name="stop").start()
 
@@ -94,10 +104,58 @@ def _send_heartbeats(name: str) -> None:
     while not _stopping.is_set():
         with best_effort("record a heartbeat"):
             if not is_start_recorded:
-                processes.record_start("worker", name)
+                cluster.record_start("worker", name)
                 is_start_recorded = True
-            heartbeats.record("worker", name)
-        _stopping.wait(heartbeats.INTERVAL_SECONDS)
+            cluster.record_heartbeat("worker", name)
+        _stopping.wait(cluster.INTERVAL_SECONDS)
     with best_effort("deregister the worker"):
-        heartbeats.deregister("worker", name)
+        cluster.deregister("worker", name)
     _deregistered.set()
+
+
+# Beat's scheduler
+
+CRONTAB_INTERVAL = timedelta(days=1)
+"""The schedule uses crontab entries only for daily tasks."""
+
+
+class ReportingScheduler(PersistentScheduler):
+    """Publishes the schedule from beat's main loop, so that the heartbeat stops if the loop is blocked."""
+
+    _publish_at = 0.0
+    _is_start_recorded = False
+
+    def tick(self, *args: Any, **kwargs: Any) -> Any:
+        if time.monotonic() >= self._publish_at:
+            with best_effort("publish the schedule"), limit_statements(SHORT_STATEMENT_SECONDS):
+                if not self._is_start_recorded:
+                    cluster.record_start("beat", "beat")
+                    self._is_start_recorded = True
+                cluster.publish_schedule([_describe(self.schedule[name]) for name in app.conf.beat_schedule])
+                cluster.enqueue_requested_runs()
+            self._publish_at = time.monotonic() + cluster.INTERVAL_SECONDS
+        return min(super().tick(*args, **kwargs), cluster.INTERVAL_SECONDS)
+
+    def close(self) -> None:
+        """Record a clean stop. Beat also calls this method while an error unwinds its main loop."""
+        super().close()
+        if self._is_start_recorded and not isinstance(sys.exception(), Exception):
+            with best_effort("record the stop"):
+                cluster.record_stop("beat", "beat")
+
+
+def _describe(entry: Any) -> ScheduleEntry:
+    return ScheduleEntry(
+        name=entry.name,
+        description=(app.tasks[entry.task].__doc__ or "").partition("\n")[0],
+        interval_seconds=getattr(entry.schedule, "run_every", CRONTAB_INTERVAL).total_seconds(),
+        due_in_seconds=entry.is_due().next,
+    )
+
+
+# Worker identity for leases
+
+
+def runner_name() -> str:
+    """Return `host:pid:thread`, which identifies this thread as a lease holder."""
+    return f"{socket.gethostname()}:{os.getpid()}:{threading.get_ident()}"

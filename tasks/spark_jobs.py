@@ -27,8 +27,8 @@ from scalable.domain.jobs import Counts, JobKind, JobState
 from scalable.metadata.jobs import JobRecord
 from scalable.services import jobs
 from scalable.services.jobs import JobAction
-from spark.env import WITHHELD
-from tasks.runner import runner_name
+from spark.master import WITHHELD
+from tasks.monitoring import runner_name
 
 logger = logging.getLogger("tasks.spark_jobs")
 

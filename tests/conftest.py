@@ -104,7 +104,7 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Producer) -> Longest
 @pytest.fixture(autouse=True)
 def clear_acl_cache() -> None:
     """Keep cached grants from leaking between tests."""
-    from scalable.services.access.acl_cache import rules  # needs Django to be set up
+    from scalable.services.access.authorization import rules  # needs Django to be set up
 
     rules.clear()
 

@@ -10,9 +10,8 @@ from rich.console import Console
 
 from launch import pulsar_storage
 from launch.data_directory import RunningServices
-from launch.demo.display import show
 from launch.demo.plan import plan_for
-from launch.demo.report import find_problems, print_json, print_table, summarize
+from launch.demo.report import find_problems, print_json, print_table, show, summarize
 from launch.demo.runner import PREPARING, Demo
 from launch.demo.streams import STREAMS
 from launch.processes.logs import SLOW_SPARK_START, LogCheck

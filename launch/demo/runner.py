@@ -11,10 +11,9 @@ from typing import Any
 
 from launch import pulsar_storage
 from launch.data_directory import RunningServices, exclusive_lock
-from launch.demo.audit import Audit
-from launch.demo.events import Event
 from launch.demo.observer import Observer
 from launch.demo.plan import MIN_MERGES, MIN_SPLITS, ROUND_SHARE, Plan
+from launch.demo.streams import Audit, Event
 from launch.processes.process import LaunchError
 from scalable.client import Admin, AsyncProducer, AsyncStreamConsumer, MessageId, ServiceAddress
 from scalable.domain.errors import TopicNotFound

@@ -20,11 +20,11 @@ from scalable.admin.base import CappedPaginator, NoAddAdmin, ReadOnlyAdmin, Stri
 from scalable.admin.site import get_actor, site
 from scalable.domain.access import Scope, user_role
 from scalable.domain.errors import ScalableError
-from scalable.metadata.audit.log import IndexedColumn, distinct_values
+from scalable.metadata.audit import IndexedColumn, distinct_values
 from scalable.models.access import ACTIONS, Grant, ServiceToken, Tenant
 from scalable.models.audit import AuditEvent
-from scalable.services.access import grants, roles, tenants, tokens
-from scalable.services.audit import log as audit_log
+from scalable.services import audit
+from scalable.services.access import grants, tenants, tokens, users
 
 if TYPE_CHECKING:  # These classes are generic only in the type stubs.
     ModelForm = forms.ModelForm[Model]
@@ -60,7 +60,7 @@ class AuditedAdmin(StrictModelAdmin):
         kind = row._meta.model_name
         state = {**_get_flags(row), **extra}
         change = {"before": state} if verb == "delete" else {"after": state}
-        audit_log.record(f"{kind}.{verb}", f"{kind}s/{row}", actor=get_actor(request), **change)
+        audit.record(f"{kind}.{verb}", f"{kind}s/{row}", actor=get_actor(request), **change)
 
 
 def _get_flags(row: User | Group) -> dict[str, Any]:
@@ -91,7 +91,7 @@ class AuditedUserAdmin(AuditedAdmin, BaseUserAdmin):
         name = user_role(obj.get_username())
         for role in previous:
             if role != name:
-                roles.rename(role=role, to=name, actor=get_actor(request))
+                users.rename_role(role=role, to=name, actor=get_actor(request))
 
     def delete_model(self, request: HttpRequest, obj: User) -> None:
         self.delete_queryset(request, User.objects.filter(pk=obj.pk))
@@ -99,7 +99,7 @@ class AuditedUserAdmin(AuditedAdmin, BaseUserAdmin):
     def delete_queryset(self, request: HttpRequest, queryset: QuerySet[User]) -> None:
         previous = _lock_roles(queryset)
         super().delete_queryset(request, queryset)
-        roles.delete(roles=previous, actor=get_actor(request))
+        users.delete_role(roles=previous, actor=get_actor(request))
 
 
 def _lock_roles(users: QuerySet[User]) -> list[str]:

@@ -18,7 +18,7 @@ from scalable.api.middleware import page_permissions
 from scalable.api.rest.views.base import UNAUDITED_STATUSES
 from scalable.domain.access import user_role
 from scalable.domain.errors import Forbidden, ReadOnly, ScalableError
-from scalable.services.audit import log as audit_log
+from scalable.services import audit
 
 if TYPE_CHECKING:  # Unfold has no types.
     from django.contrib.admin import AdminSite
@@ -52,7 +52,7 @@ def _audit_denials(request: HttpRequest) -> Iterator[None]:
 def _record_denied(request: HttpRequest, outcome: str) -> None:
     if request.method not in SAFE_METHODS:
         match = request.resolver_match
-        audit_log.record_denied(
+        audit.record_denied(
             action=f"{request.method} {match.view_name if match else ''}",
             target=request.path_info,
             outcome=outcome,

@@ -18,7 +18,7 @@ from scalable.models.controller import Node
 from scalable.models.operations import Operation
 from scalable.models.subscriptions import ConsumerRegistration, Subscription
 from scalable.models.topics import Segment, Topic
-from scalable.services.audit import log as audit_log
+from scalable.services import audit
 from scalable.services.operations import requests
 
 MAX_SELECTED_ROWS = 100
@@ -70,9 +70,7 @@ def _apply(
             service(name=name, actor=actor, **arguments(row))
             accepted += 1
         except ScalableError as error:
-            audit_log.record_denied(
-                action=f"operation.{verb}", target=str(name), outcome=error.code, actor=actor
-            )
+            audit.record_denied(action=f"operation.{verb}", target=str(name), outcome=error.code, actor=actor)
             messages.error(request, format_html("{}: {} {}", name.path, error.reason, error.hint))
     if accepted:
         messages.success(request, f"{verb.capitalize()} requested for {accepted} of {len(rows)} selected.")

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import json
+import os
 import sys
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from datetime import UTC, datetime
-from typing import Any
+from pathlib import Path
+from typing import IO, Any
 
 import click
 from rich.console import Console, RenderableType
@@ -17,6 +20,8 @@ from scalable.cli.exit_codes import FAILED, NO_ACCESS, UNREACHABLE, USAGE
 from scalable.client import ConnectionLost
 from scalable.client.admin import results
 from scalable.domain.errors import Forbidden, ScalableError, Unauthenticated
+
+# Output
 
 PIPE_WIDTH = 240
 """Line width when stdout is not a terminal, wide enough to avoid wrapping."""
@@ -195,3 +200,37 @@ def lineage_row(node: results.SegmentNode, parents: list[int]) -> dict[str, Any]
         "pruned": format_timestamp(node["prunedAtMs"]),
         "end offset": node["endOffset"],
     }
+
+
+# Write files with mode 0600
+
+
+@contextmanager
+def private_file(path: str) -> Iterator[IO[str]]:
+    """Create a file for writing. Raises UsageError if it exists or cannot be created.
+
+    The file is deleted if the block raises, so that no partial output remains.
+    """
+    try:
+        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+    except OSError as error:
+        raise click.UsageError(f"Cannot create {path}: {error.strerror}") from error
+    try:
+        with os.fdopen(descriptor, "w", encoding="utf-8") as file:
+            yield file
+    except BaseException:
+        Path(path).unlink()
+        raise
+
+
+def replace_private_file(path: str, content: str) -> None:
+    """Replace a file atomically. Raises ClickException on failure."""
+    new = Path(path).with_name(f".{Path(path).name}.{os.getpid()}")
+    try:
+        descriptor = os.open(new, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+        with os.fdopen(descriptor, "w") as opened:
+            opened.write(content)
+        new.replace(path)
+    except OSError as error:
+        new.unlink(missing_ok=True)
+        raise click.ClickException(f"Cannot write {path}: {error.strerror}") from error

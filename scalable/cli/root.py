@@ -10,39 +10,30 @@ from pathlib import Path
 import click
 
 from scalable.cli.commands import (
+    access,
+    attached,
     audit,
     autoscale,
     cluster,
     consume,
     jobs,
     messages,
-    migrations,
+    migration,
     namespaces,
-    nodes,
     operations,
-    peers,
-    permissions,
     produce,
-    producers,
-    pulsar,
-    quotas,
     replication,
-    retention,
-    schedules,
     segments,
+    settings,
     stats,
-    storage,
     subscriptions,
-    tenants,
-    tokens,
     topics,
     transactions,
-    users,
 )
 from scalable.cli.exit_codes import INTERRUPTED
+from scalable.cli.invocation import Invocation, default_config_file, find_token, read_config
 from scalable.cli.output import Output, report_click_error, report_error
 from scalable.cli.params import TIMEOUT, is_utf8
-from scalable.cli.session import Session, default_config_file, find_token, read_config
 from scalable.cli.streams import OutputFailed
 from scalable.client import ConnectionLost
 from scalable.client.connection import DEFAULT_URL
@@ -135,7 +126,7 @@ def command(
     Global options other than -o go before the command.
     """
     config = read_config(Path(config_file or default_config_file()), required=config_file is not None)
-    context.obj = Session(
+    context.obj = Invocation(
         url=url or config.get("url") or DEFAULT_URL,
         token=find_token(token, token_file, config),
         output=Output(as_json=output == "json"),
@@ -147,30 +138,30 @@ command.add_command(audit.audit)
 command.add_command(autoscale.autoscale)
 command.add_command(consume.consume)
 command.add_command(cluster.cluster)
-command.add_command(schedules.schedules)
+command.add_command(cluster.schedules)
 command.add_command(jobs.jobs)
-command.add_command(migrations.migrations)
+command.add_command(migration.migrations)
 command.add_command(transactions.transactions)
 command.add_command(messages.messages)
 command.add_command(namespaces.namespaces)
-command.add_command(nodes.nodes)
+command.add_command(cluster.nodes)
 command.add_command(stats.stats)
-command.add_command(producers.producers)
+command.add_command(messages.producers)
 command.add_command(operations.operations)
-command.add_command(permissions.permissions)
+command.add_command(access.permissions)
 command.add_command(produce.produce)
-command.add_command(retention.retention)
-command.add_command(retention.session_grace)
-command.add_command(quotas.quotas)
-command.add_command(storage.storage)
-command.add_command(peers.peers)
+command.add_command(settings.retention)
+command.add_command(settings.session_grace)
+command.add_command(settings.quotas)
+command.add_command(settings.storage)
+command.add_command(replication.peers)
 command.add_command(replication.replication)
 command.add_command(segments.segments)
 command.add_command(subscriptions.subscriptions)
-command.add_command(tenants.tenants)
-command.add_command(tokens.tokens)
-command.add_command(users.users)
-command.add_command(pulsar.pulsar)
+command.add_command(access.tenants)
+command.add_command(access.tokens)
+command.add_command(access.users)
+command.add_command(attached.pulsar)
 command.add_command(topics.topics)
 
 

@@ -38,10 +38,8 @@ from scalable.client.producer.producer import AsyncProducer
 from scalable.client.producer.shutdown import install_sigterm_handler
 from scalable.client.producer.validation import OutgoingMessage
 from scalable.client.serializers import JSON, TEXT, Serializer
-from scalable.client.transactions.client import AsyncTransactionClient
-from scalable.client.transactions.transaction import AsyncTransaction
-from scalable.client.watch.namespace import AsyncNamespaceWatch, TopicsChange
-from scalable.client.watch.topology import AsyncTopologyWatch, Topology
+from scalable.client.transactions.client import AsyncTransaction, AsyncTransactionClient
+from scalable.client.watch import AsyncNamespaceWatch, AsyncTopologyWatch, TopicsChange, Topology
 from scalable.domain.errors import (
     AccessQuotaExceeded,
     AttachedClusterNotFound,

@@ -60,7 +60,7 @@ from scalable.wire.frames import (
     decoder,
     encode,
 )
-from scalable.wire.tls import environment_context
+from scalable.wire.transport import environment_context
 
 logger = logging.getLogger("scalable.client")
 

@@ -17,7 +17,7 @@ from scalable.wire.frames import (
     Snapshot,
     Welcome,
 )
-from scalable.wire.frames.session import MAX_OBSERVED_COUNTERS, Observed
+from scalable.wire.frames.base import MAX_OBSERVED_COUNTERS, Observed
 
 
 class ObservedHistory:

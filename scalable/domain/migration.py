@@ -6,7 +6,7 @@ from typing import Literal, NamedTuple
 
 from scalable.domain.keyspace import FULL_RANGE
 from scalable.domain.names import TopicName
-from scalable.domain.topics.layout import Layout, Segment
+from scalable.domain.topics import Layout, Segment
 
 PERSISTENT_SCHEME = "persistent://"
 MAX_PARTITIONS = 256

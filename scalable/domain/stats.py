@@ -46,7 +46,7 @@ class Levels(NamedTuple):
     active_segments: int
 
 
-class Progress(NamedTuple):
+class SubscriptionLevels(NamedTuple):
     """A subscription's backlog and lag, and its count of acknowledged messages by segment id."""
 
     backlog: int
@@ -66,7 +66,7 @@ class Measurement(NamedTuple):
 
     rates: Rates
     levels: Levels
-    subscriptions: Mapping[int, Progress]
+    subscriptions: Mapping[int, SubscriptionLevels]
 
     @property
     def lag_ms(self) -> int:

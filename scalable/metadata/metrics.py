@@ -9,9 +9,9 @@ from django.db import connection
 from django.db.models import Count, F
 
 from scalable.domain.names import TopicName
-from scalable.domain.topics.operations import OperationKind, Outcome
-from scalable.domain.topics.segment import SegmentState
-from scalable.metadata.autoscale.evaluations import COUNTERS
+from scalable.domain.operations import OperationKind, Outcome
+from scalable.domain.segments import SegmentState
+from scalable.metadata.autoscale import COUNTERS
 from scalable.metadata.clock import database_now
 from scalable.models import Operation, Segment, SegmentLoad, Topic
 

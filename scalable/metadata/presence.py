@@ -11,8 +11,7 @@ from typing import NamedTuple
 from django.conf import settings
 from django.db.models import Count, Q, QuerySet
 
-from scalable.metadata.controller import nodes
-from scalable.metadata.subscriptions import activity
+from scalable.metadata import controller, subscriptions
 from scalable.models import ClientConnection
 from scalable.utils import prepared
 
@@ -50,11 +49,11 @@ class ClientCounts(NamedTuple):
 
 def insert(node_id: uuid.UUID, connections: Collection[ConnectionRecord]) -> None:
     """Record connections, unless they are recorded already or the node is not registered."""
-    if nodes.exists(node_id):
+    if controller.node_exists(node_id):
         rows = [ClientConnection(node_id=node_id, **asdict(each)) for each in connections]
         ClientConnection.objects.bulk_create(rows, ignore_conflicts=True, batch_size=1_000)
     for subscription_id in {each.subscription_id for each in connections if each.subscription_id}:
-        activity.mark_active(subscription_id)
+        subscriptions.mark_active(subscription_id)
 
 
 def delete(connection_ids: Collection[uuid.UUID]) -> None:
@@ -67,7 +66,7 @@ def list_connection_ids(node_id: uuid.UUID) -> set[uuid.UUID]:
 
 def live_connections() -> QuerySet[ClientConnection]:
     """Return the connections to nodes whose heartbeat has not timed out."""
-    cutoff = nodes.heartbeat_cutoff(settings.SCALABLE_NODE_TIMEOUT_SECONDS)
+    cutoff = controller.heartbeat_cutoff(settings.SCALABLE_NODE_TIMEOUT_SECONDS)
     return ClientConnection.objects.filter(node__heartbeat_at__gte=cutoff)
 
 

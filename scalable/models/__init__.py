@@ -4,21 +4,26 @@ The database enforces the invariants of the segment DAG. Rules that Django canno
 are triggers, defined in `sql/triggers.sql`. Business logic is in `scalable.domain`.
 """
 
-from scalable.models.access import AccessStamp, Grant, ServiceToken, Tenant
+from scalable.models.access import AccessStamp, Grant, LoginLink, ServiceToken, Tenant
 from scalable.models.attached import AttachedCluster, AttachedTopic
 from scalable.models.audit import AuditEvent, IdempotentRequest
 from scalable.models.autoscale import Decision, Evaluation, RetiredCount
 from scalable.models.cluster import Heartbeat, Process, Schedule
-from scalable.models.controller import ControllerLease, Node
+from scalable.models.controller import ClientConnection, ControllerLease, Node
 from scalable.models.jobs import SparkJob
 from scalable.models.load import LoadProgress, LoadRollup, LoadWatermark, PendingRollup, SegmentLoad
-from scalable.models.login_links import LoginLink
 from scalable.models.migration import MigrationPage, TopicMigration
 from scalable.models.operations import Operation, OperationClaim
-from scalable.models.origins import ReplicationSource
-from scalable.models.peers import Installation, Peer, ReplicationGap, ReplicationLink, ReplicationRule
-from scalable.models.presence import ClientConnection
-from scalable.models.progress import OriginProgress, SubscriptionReplication
+from scalable.models.replication import (
+    Installation,
+    OriginProgress,
+    Peer,
+    ReplicationGap,
+    ReplicationLink,
+    ReplicationRule,
+    ReplicationSource,
+    SubscriptionReplication,
+)
 from scalable.models.stats import SubscriptionDelta, SubscriptionStats, TopicDelta, TopicStats
 from scalable.models.subscriptions import Assignment, ConsumerRegistration, Subscription
 from scalable.models.topics import Namespace, PrunedSegment, Segment, Topic, TopicTombstone

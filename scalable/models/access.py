@@ -1,9 +1,12 @@
-"""Tenants, grants and service tokens."""
+"""Tenants, grants, service tokens and login links."""
 
+from django.conf import settings
 from django.contrib.postgres.fields import ArrayField
 from django.db import models
 from django.db.models import F, Q, Value
 from django.db.models.functions import MD5, Concat
+
+# Tenants, grants and service tokens
 
 ACTIONS = ["produce", "consume", "lookup", "admin", "replicate"]
 
@@ -98,3 +101,17 @@ class AccessStamp(models.Model):
 
     def __str__(self) -> str:
         return str(self.stamp)
+
+
+# Single-use login links
+
+
+class LoginLink(models.Model):
+    """A user's unused login link. Only the SHA-256 digest of its token is stored."""
+
+    user = models.OneToOneField(settings.AUTH_USER_MODEL, on_delete=models.CASCADE, primary_key=True)
+    digest = models.CharField(max_length=64, unique=True)
+    expires_at = models.DateTimeField()
+
+    def __str__(self) -> str:
+        return f"Login link of user {self.pk}"

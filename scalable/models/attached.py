@@ -6,8 +6,7 @@ from django.contrib.postgres.fields import ArrayField
 from django.db import models
 from django.db.models import Q
 
-from scalable.domain.attached.control import Mode
-from scalable.domain.attached.names import CLUSTER_PATTERN
+from scalable.domain.attached import CLUSTER_PATTERN, Mode
 from scalable.models.credentials import Credential, CredentialField
 from scalable.models.topics import Topic
 

@@ -13,7 +13,7 @@ class Subscription(models.Model):
     `holds_pruning` is set, retention may delete messages that the group has not read. Checkpoints from
     before `restored_generation` cannot be committed. `multi_topic` is set once a multi-topic consumer joins.
     `remote_consumers` is the consumer count that Pulsar reports for an attached topic. `pairing` is a
-    `scalable.domain.subscriptions.progress.Pairing`. It stays when the replication is disabled.
+    `scalable.domain.replication.Pairing`. It stays when the replication is disabled.
     """
 
     topic = models.ForeignKey(Topic, on_delete=models.CASCADE, related_name="subscriptions")

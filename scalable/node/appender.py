@@ -28,8 +28,8 @@ from scalable.node import pubsub
 from scalable.node.executor import RETRY_AFTER_SECONDS, Call
 from scalable.node.notifier import notifier, segment_key
 from scalable.node.tail_cache import tail_cache
-from scalable.services.messaging import appends
-from scalable.services.quotas import admission
+from scalable.services import quotas
+from scalable.services.messages import appends
 from scalable.storage.base import AppendRequest, AppendResult, LockWait, LogLocked, StoredBatch
 from scalable.storage.pulsar.payloads import upload_async
 
@@ -152,7 +152,7 @@ class Appender:
         """Queue one or more requests for the same topic. A full lane fails them with TooManyRequests."""
         incarnation = requests[0].request.incarnation
         payloads = [batch.payload for pending in requests for batch in pending.request.batches]
-        backend = admission.admit_from_memory(incarnation, payloads)
+        backend = quotas.admit_from_memory(incarnation, payloads)
         key = MAIN_LANE if backend else LaneKey("never", unmeasured=incarnation)
         for pending in requests:
             if backend == "pulsar":

@@ -5,13 +5,13 @@ from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
 from typing import Generic, TypeVar
 
 from scalable.domain.errors import SessionSuperseded
-from scalable.metadata.subscriptions.subscriptions import AssignmentVersion, SubscriptionRecord
+from scalable.metadata.subscriptions import AssignmentVersion, SubscriptionRecord
 from scalable.node.executor import Call
-from scalable.services.controller import assignment, placement
+from scalable.services.controller import assignment
 from scalable.services.controller import sessions as controller
 from scalable.services.controller.assignment import Assignments, Release, ReleaseError
 from scalable.services.controller.sessions import ConsumerSession, Leader
-from scalable.services.messaging import streams
+from scalable.services.messages import streams
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.subscriptions.lifecycle import Owned
 
@@ -145,13 +145,13 @@ class CoalescedServices:
         )
 
     async def live_node_urls(self) -> frozenset[str]:
-        return await self._node_urls.read(None, lambda: self._call(placement.live_node_urls))
+        return await self._node_urls.read(None, lambda: self._call(assignment.live_node_urls))
 
     async def placement(self, incarnation: int, node_urls: frozenset[str]) -> Mapping[int, str]:
         """Return the URL of the node that serves each segment's stream reads."""
         return await self._placements.read(
             (incarnation, node_urls),
-            lambda: self._call(placement.read_placement, incarnation=incarnation, node_urls=node_urls),
+            lambda: self._call(assignment.read_placement, incarnation=incarnation, node_urls=node_urls),
         )
 
     async def register(self, leader: Leader, subscription_id: int, session: ConsumerSession) -> None:

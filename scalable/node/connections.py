@@ -1,33 +1,39 @@
-"""Track open WebSockets and close those that are no longer authorized.
-
-Permissions are rechecked whenever the ACLs change. Dashboard sessions are polled with a single query.
-"""
+"""The open WebSockets of this node."""
 
 import asyncio
 import logging
+import time
+import uuid
 from collections import Counter
 from dataclasses import dataclass
 from typing import Protocol
 
 from django.conf import settings
+from django.db import Error
 
 from scalable.domain.access import Permission, Scope, Subject
 from scalable.domain.errors import ScalableError, TooManyRequests, Unauthenticated
-from scalable.metadata.access.grants import AccessRules
-from scalable.metadata.access.sessions import SessionState, find_valid_sessions
+from scalable.metadata import presence
+from scalable.metadata.access import AccessRules, SessionState, find_valid_sessions
+from scalable.metadata.presence import ConnectionRecord
 from scalable.node.executor import Call
 from scalable.node.notifier import access_key, notifier
 from scalable.services.access import authorization
-from scalable.services.access.acl_cache import rules
+from scalable.services.access.authorization import rules
 
 logger = logging.getLogger(__name__)
+
+
+# Track open WebSockets and close those that are no longer authorized.
+#
+# Permissions are rechecked whenever the ACLs change. Dashboard sessions are polled with a single query.
 
 CHECKS_PER_YIELD = 500
 RETRY_AFTER_SECONDS = 1.0
 
 
 @dataclass(frozen=True, slots=True)
-class Session:
+class Login:
     """A dashboard login. `auth_hash` changes when the user's password changes."""
 
     key: str
@@ -42,7 +48,7 @@ class Credentials:
     subject: Subject
     permission: Permission
     scope: Scope
-    session: Session | None = None
+    session: Login | None = None
 
 
 class Connection(Protocol):
@@ -126,7 +132,7 @@ class ConnectionRegistry:
             if number % CHECKS_PER_YIELD == 0:
                 await asyncio.sleep(0)
 
-    def _check_session(self, connection: Connection, session: Session, state: SessionState | None) -> None:
+    def _check_session(self, connection: Connection, session: Login, state: SessionState | None) -> None:
         credentials = self._connections.get(connection)
         if credentials is None:
             return
@@ -155,3 +161,51 @@ def _check_limit(count: int, limit: int) -> None:
 
 
 connection_registry = ConnectionRegistry()
+
+
+# Record this node's producers and queue consumers in the database, where every node can see them
+
+RECONCILE_SECONDS = 5.0
+
+
+class PresenceTracker:
+    """Writes once when a client connects and once when it disconnects.
+
+    A failed write does not affect the client. `reconcile` makes up for it.
+    """
+
+    def __init__(self, node_id: uuid.UUID, call: Call) -> None:
+        self._node_id, self._call = node_id, call
+        self._connections: dict[object, ConnectionRecord] = {}
+
+    async def add(
+        self, socket: object, *, name: str, incarnation: int, subscription_id: int | None = None
+    ) -> None:
+        """Record a producer, or a queue consumer if `subscription_id` is set."""
+        record = ConnectionRecord(
+            uuid.uuid4(), incarnation, subscription_id, name, round(time.time() * 1_000)
+        )
+        self._connections[socket] = record
+        try:
+            await self._call(presence.insert, self._node_id, [record])
+        except (Error, ScalableError) as error:
+            logger.info("Could not record the connection of %s yet: %s", name, error)
+
+    async def remove(self, socket: object) -> None:
+        """Delete the socket's record, if it has one."""
+        record = self._connections.pop(socket, None)
+        if record is None:
+            return
+        try:
+            await self._call(presence.delete, [record.id])
+        except (Error, ScalableError) as error:
+            logger.info("Could not record the disconnect of %s yet: %s", record.name, error)
+
+    async def reconcile(self) -> None:
+        """Repair the rows after a failed write, a database restore or a long pause of this node."""
+        # Read the rows first. A connection is in memory before it has a row, so a new one never looks closed.
+        stored = await self._call(presence.list_connection_ids, self._node_id)
+        if closed := stored - {record.id for record in self._connections.values()}:
+            await self._call(presence.delete, closed)
+        if missing := [record for record in self._connections.values() if record.id not in stored]:
+            await self._call(presence.insert, self._node_id, missing)

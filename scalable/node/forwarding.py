@@ -11,7 +11,7 @@ from rest_framework.request import Request
 from rest_framework.response import Response
 
 from scalable.node.runtime import node
-from scalable.wire.tls import client_context
+from scalable.wire.transport import client_context
 
 logger = logging.getLogger(__name__)
 

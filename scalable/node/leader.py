@@ -24,8 +24,7 @@ from scalable.domain.errors import (
 from scalable.domain.names import TopicName
 from scalable.node.coalescing import WriteBatcher
 from scalable.node.executor import Call
-from scalable.services.controller import nodes
-from scalable.services.controller import sessions as controller
+from scalable.services.controller import sessions
 from scalable.services.controller.sessions import Leader
 
 logger = logging.getLogger(__name__)
@@ -94,7 +93,7 @@ class SessionTracker:
 
     async def lead(self, name: TopicName, *, node_id: uuid.UUID) -> LedTopic:
         """Acquire or confirm the leadership of a topic. Raises NotLeader or TopicNotFound."""
-        leadership = await self._call(controller.acquire_leadership, name=name, node_id=node_id)
+        leadership = await self._call(sessions.acquire_leadership, name=name, node_id=node_id)
         if not leadership.is_local:
             error = NotLeader(topic=str(name), url=leadership.url)
             self._step_down(leadership.incarnation, error)
@@ -192,7 +191,7 @@ class SessionTracker:
     async def sweep(self, *, node_id: uuid.UUID) -> None:
         """Drop lost leaderships, adopt topics whose leader died and expire sessions."""
         await self._drop_lost_leaderships(node_id)
-        for name in await self._call(controller.orphaned_topics):
+        for name in await self._call(sessions.orphaned_topics):
             await self._adopt(name, node_id)
         grace_seconds = await self._read_grace_periods()
         for led in list(self._led.values()):
@@ -205,7 +204,7 @@ class SessionTracker:
     async def _drop_lost_leaderships(self, node_id: uuid.UUID) -> None:
         """Step down from topics that another node has taken over. A former leader is not notified."""
         terms = {incarnation: led.leader.term for incarnation, led in self._led.items()}
-        lost = await self._call(nodes.lost_leaderships, node_id=node_id, terms=terms) if terms else {}
+        lost = await self._call(sessions.lost_leaderships, node_id=node_id, terms=terms) if terms else {}
         for incarnation, current_term in lost.items():
             led = self._led.get(incarnation)
             if led is not None and led.leader.term == terms[incarnation]:
@@ -216,7 +215,7 @@ class SessionTracker:
 
     async def _load_topic(self, leader: Leader) -> LedTopic:
         led = LedTopic(leader, last_used_at=self._clock())
-        for key in await self._call(controller.registrations, incarnation=leader.incarnation):
+        for key in await self._call(sessions.registrations, incarnation=leader.incarnation):
             led.sessions[key] = Session(disconnected_at=self._clock())
         known = self._led.get(leader.incarnation)
         if known is not None and known.leader == leader:  # A concurrent call got here first.
@@ -240,7 +239,7 @@ class SessionTracker:
         ]
         if not incarnations:
             return {}
-        found = await self._call(controller.session_graces, incarnations=incarnations)
+        found = await self._call(sessions.session_graces, incarnations=incarnations)
         return dict.fromkeys(incarnations, 0.0) | found  # Sessions of deleted topics expire immediately.
 
     async def _expire(self, led: LedTopic, key: SessionKey, grace_seconds: float | None) -> None:
@@ -274,7 +273,7 @@ class SessionTracker:
     async def _remove_all(self, key: tuple[Leader, int], consumers: Sequence[str]) -> Sequence[None]:
         leader, subscription_id = key
         await self._call(
-            controller.remove_consumers,
+            sessions.remove_consumers,
             leader=leader,
             subscription_id=subscription_id,
             consumers=consumers,

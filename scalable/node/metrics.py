@@ -26,22 +26,11 @@ from prometheus_client import (
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from scalable.node import (
-    appender,
-    attached_metrics,
-    health_metrics,
-    lag_metrics,
-    migration_metrics,
-    progress_metrics,
-    pubsub,
-    replication_metrics,
-    storage_metrics,
-    transaction_metrics,
-)
+from scalable.node import appender, cluster_metrics, pubsub
 from scalable.node.runtime import node
-from scalable.node.sampling.sampler import sampler
+from scalable.node.sampling import sampler
 from scalable.node.tail_cache import tail_cache
-from scalable.services.stats.cluster import (
+from scalable.services.stats.metrics import (
     ClusterMetrics,
     SubscriptionMetrics,
     TopicMetrics,
@@ -146,14 +135,14 @@ class ClusterCollector(Collector):
         try:
             self._metrics = [
                 *_metrics(read_metrics()),
-                *storage_metrics.cluster_metrics(),
-                *transaction_metrics.cluster_metrics(),
-                *migration_metrics.cluster_metrics(),
-                *attached_metrics.cluster_metrics(),
-                *progress_metrics.cluster_metrics(),
-                *replication_metrics.cluster_metrics(),
-                *health_metrics.cluster_metrics(),
-                *lag_metrics.cluster_metrics(),
+                *cluster_metrics.storage_metrics(),
+                *cluster_metrics.transaction_metrics(),
+                *cluster_metrics.migration_metrics(),
+                *cluster_metrics.attached_metrics(),
+                *cluster_metrics.replicated_subscription_metrics(),
+                *cluster_metrics.replication_metrics(),
+                *cluster_metrics.health_metrics(),
+                *cluster_metrics.lag_metrics(),
             ]
         except DatabaseError:
             logger.warning("Could not read the cluster metrics", exc_info=True)
@@ -261,8 +250,8 @@ class NodeCollector(Collector):
 
     def collect(self) -> Iterator[Metric]:
         yield from _gauges()
-        yield from storage_metrics.node_metrics()
-        yield from transaction_metrics.node_metrics()
+        yield from cluster_metrics.node_storage_metrics()
+        yield from cluster_metrics.node_transaction_metrics()
         for metric in (appender.GROUP_BATCHES, appender.GROUP_SECONDS, appender.LOCK_WAITS):
             yield from metric.collect()
         totals = sampler.totals

@@ -15,18 +15,15 @@ from scalable.metadata.timelines import current_timeline
 from scalable.node import pubsub
 from scalable.node.appender import Appender
 from scalable.node.coalescing import CoalescedServices
-from scalable.node.connections import connection_registry
+from scalable.node.connections import RECONCILE_SECONDS, PresenceTracker, connection_registry
 from scalable.node.executor import ServiceExecutor
 from scalable.node.leader import SessionTracker
-from scalable.node.presence import RECONCILE_SECONDS, PresenceTracker
-from scalable.node.sampling.publisher import SamplePublisher
-from scalable.node.sampling.sampler import FINISH_SECONDS, sampler
+from scalable.node.sampling import FINISH_SECONDS, SamplePublisher, sampler
 from scalable.node.tail_cache import tail_cache
-from scalable.services import timelines
-from scalable.services.cluster import processes
+from scalable.services import cluster, timelines
 from scalable.services.controller import sessions as controller
-from scalable.services.subscriptions import balance, reconcile
-from scalable.storage.pulsar.session import close_session
+from scalable.services.subscriptions import reconcile
+from scalable.storage.pulsar.payloads import close_transfers
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -95,7 +92,7 @@ class Node:
         self._executor = ServiceExecutor(threads=settings.SCALABLE_EXECUTOR_THREADS)
         self.timeline = await self._executor.call(current_timeline, refresh=True)
         await self.call(controller.register_node, node_id=self.id, url=self.url)
-        await self.call(processes.record_start, "node", self.url)
+        await self.call(cluster.record_start, "node", self.url)
         self._heartbeat_at, self._not_ready_reason = time.monotonic(), None
         if settings.SCALABLE_TOPICS_ENABLED:
             self._sample_publisher = SamplePublisher(node_id=str(self.id))
@@ -165,7 +162,7 @@ class Node:
 
     async def _deregister(self, executor: ServiceExecutor) -> None:
         try:
-            await executor.call(processes.record_stop, "node", self.url)
+            await executor.call(cluster.record_stop, "node", self.url)
             if self._sample_publisher is not None:
                 await sampler.finish(self._sample_publisher, executor.call)
                 await asyncio.wait_for(sampler.traffic.report(executor.call), FINISH_SECONDS)
@@ -173,7 +170,7 @@ class Node:
         except Exception:
             logger.warning("Could not deregister the node. Its leases will expire", exc_info=True)
         await asyncio.to_thread(executor.close)
-        await asyncio.to_thread(close_session)
+        await asyncio.to_thread(close_transfers)
 
     async def call(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Run a synchronous service on the executor. Raises TooManyRequests if its queue is full."""
@@ -199,7 +196,7 @@ class Node:
 
     async def _balance_groups(self) -> None:
         if self.leader.led:  # Only leaders balance. If there are consumers, some node is a leader.
-            await self.call(balance.balance_groups)
+            await self.call(reconcile.balance_groups)
 
     async def _reconcile_next_page(self) -> None:
         self._reconciled_up_to = await self.call(reconcile.sweep, above=self._reconciled_up_to)

@@ -10,8 +10,8 @@ from typing import Any, Self
 import httpx
 
 from scalable.domain.errors import PulsarNotConfigured, PulsarRefused, PulsarUnavailable, ScalableError
-from scalable.pulsar.config import PulsarConfig
-from scalable.wire.tcp import MIN_BYTES_PER_SECOND
+from scalable.pulsar.client import PulsarConfig
+from scalable.wire.transport import MIN_BYTES_PER_SECOND
 
 MAX_REDIRECTS = 5
 MAX_CONNECTIONS = 16

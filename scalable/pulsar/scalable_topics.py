@@ -12,13 +12,12 @@ from urllib.parse import quote
 
 import msgspec
 
-from scalable.domain.attached.control import Override
-from scalable.domain.attached.stats import RemoteStats
+from scalable.domain.attached import Override, RemoteStats
 from scalable.domain.errors import InvalidName, InvalidRange, PulsarUnavailable
 from scalable.domain.names import TopicName
-from scalable.domain.topics.buckets import bucket_count
-from scalable.domain.topics.layout import Layout, LayoutChange, layout_from_json
-from scalable.domain.topics.operations import OperationKind
+from scalable.domain.operations import OperationKind
+from scalable.domain.segments import bucket_count
+from scalable.domain.topics import Layout, LayoutChange, layout_from_json
 from scalable.pulsar.admin import PulsarAdmin
 
 

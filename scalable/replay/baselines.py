@@ -18,9 +18,8 @@ import numpy.typing as npt
 from numpy.lib.stride_tricks import sliding_window_view
 
 from scalable.domain.autoscale.decision import Action, Merge, Split
-from scalable.domain.autoscale.split_points import even_cuts
-from scalable.replay.history import History
-from scalable.replay.topic import SimulatedTopic
+from scalable.domain.autoscale.split import even_cuts
+from scalable.replay.topic import History, SimulatedTopic
 from scalable.replay.traces import Series
 
 PRAVEGA_TARGET = 10_000.0

@@ -15,11 +15,10 @@ from rich.console import Console
 from scalable.domain.autoscale.policy import PROFILES, parse_override, validate
 from scalable.domain.errors import ScalableError
 from scalable.domain.strict_json import DuplicateKey, load_shallow_json, unique_keys
-from scalable.replay import keys, plot, studies, synthetic, table, traces
-from scalable.replay.config import MAX_START_SECONDS, ReplayConfig
+from scalable.replay import plot, studies, synthetic, traces
 from scalable.replay.profile import resolve_policy
-from scalable.replay.run import RULES, load_named, replay
-from scalable.replay.traces import InvalidTrace
+from scalable.replay.studies import RULES, load_named, replay
+from scalable.replay.traces import MAX_START_SECONDS, InvalidTrace, ReplayConfig
 
 NON_STUDY_OPTIONS = ("trace", "profile", "policy", "keys", "json", "picture")
 
@@ -132,7 +131,7 @@ def _start_with(trace: traces.Trace, config: ReplayConfig) -> ReplayConfig:
 
 
 def _run_replays(options: argparse.Namespace, config: ReplayConfig, override: dict[str, Any]) -> int:
-    spread = keys.parse(options.keys)
+    spread = traces.parse_keys(options.keys)
     policy_profile = override.pop("profile", None)
     rules = options.profile or ([policy_profile] if policy_profile else RULES)
     for name in rules:
@@ -153,7 +152,7 @@ def _run_replays(options: argparse.Namespace, config: ReplayConfig, override: di
             if options.json:
                 print(json.dumps(result[0].to_json()), flush=True)
     if not options.json:
-        table.show(results, Console())
+        studies.show_table(results, Console())
     if options.picture:
         plot.draw(replays, options.picture)
     return 0

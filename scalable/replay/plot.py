@@ -10,8 +10,7 @@ import numpy as np
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from scalable.replay.metrics import ReplayMetrics
-from scalable.replay.simulation import Outcome
+from scalable.replay.simulation import Outcome, ReplayMetrics
 from scalable.replay.traces import Series
 
 LOAD, CAPACITY, OVER, UNCOUNTED = "#222222", "#2a78d6", "#d03b3b", "#9a9a9a"

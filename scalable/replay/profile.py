@@ -5,19 +5,153 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
+from functools import cached_property
 from typing import Any
+
+import numpy as np
 
 from scalable.domain.autoscale.decision import Action
 from scalable.domain.autoscale.evaluate import Snapshot, decide
-from scalable.domain.autoscale.policy import AutoScalePolicy, resolve
-from scalable.domain.autoscale.schedules import next_change_ms, open_window
+from scalable.domain.autoscale.merge import CAPACITY_MERGE_SHARE, small_topic_limit
+from scalable.domain.autoscale.policy import AutoScalePolicy, next_change_ms, open_window, resolve
 from scalable.domain.autoscale.snapshot import milliseconds
-from scalable.domain.load.history import RecentLoad, history_start_ms, summarize_recent_load
-from scalable.replay.history import History
-from scalable.replay.reports import Reports
-from scalable.replay.rollups import Rollups
-from scalable.replay.screening import Screen
-from scalable.replay.topic import SimulatedTopic
+from scalable.domain.autoscale.split import ISOLATION_FLOOR
+from scalable.domain.load import IDLE_PEAK_SECONDS, RecentLoad, history_start_ms, summarize_recent_load
+from scalable.replay.reports import Reports, Rollups
+from scalable.replay.topic import History, SimulatedTopic
+from scalable.replay.traces import Series
+
+# Find the steps on which no rule can fire, so that the replay can skip the costly snapshot and decision.
+#
+# The checks are necessary conditions only. They never choose an action.
+
+ROUNDING = 1 + 1e-9
+SAMPLING_MARGIN = 0.8
+"""A key with this fraction of the dominant share can look dominant in a sampled histogram."""
+
+
+class Screen:
+    """The checks for one layout. Arrays have one entry per active segment, and unknown load is NaN."""
+
+    def __init__(
+        self, topic: SimulatedTopic, policy: AutoScalePolicy, reports: Reports, rollups: Rollups
+    ) -> None:
+        self._topic, self._policy, self._rollups = topic, policy, rollups
+        births, self._cohort_index = np.unique(topic.created_ms, return_inverse=True)
+        self._cohorts = [reports.cohorts[born_ms] for born_ms in births.tolist()]
+        self._splittable = np.array([segment.hash_range.size > 1 for segment in topic.layout.active])
+        longest = min(policy.max_merge_segments, len(topic.shares) - policy.min_segments + 1)
+        self._run = np.ones(max(2, min(policy.min_merge_segments, longest)))
+        self._least_shares, self._peak_excess = topic.shares, 1.0
+        self._peak_shares_until_ms = self._least_run_share = 0.0
+        self.refresh()
+
+    def refresh(self) -> None:
+        """Take changed load records into account."""
+        known = [cohort for cohort in self._cohorts if cohort.rate >= 0]
+        demands = [cohort.demand for cohort in known] or [math.nan]
+        self._all_known = len(known) == len(self._cohorts)
+        self._lowest_demand, self._highest_demand = min(demands), max(demands)
+        self._lowest_rate = min([cohort.rate for cohort in known] or [math.nan])
+
+    def may_split(self, *, even_if_blocked: bool) -> bool:
+        """Return whether the load can cause a split, or a merge that frees capacity for one."""
+        topic, limit = self._topic, self._policy.split_msg_rate_in_threshold / ROUNDING
+        if self._may_isolate(limit):
+            return True
+        if not self._highest_demand * topic.largest_share > limit:
+            return False
+        demand = self._by_segment([cohort.demand for cohort in self._cohorts])
+        if not (demand > limit).any():
+            return False
+        if even_if_blocked:
+            return True
+        later = self._by_segment([cohort.later_demand for cohort in self._cohorts])
+        hot = demand[self._splittable & (later > limit)]
+        if len(hot) == 0 or len(demand) < self._policy.max_segments:
+            return len(hot) > 0
+        fits = demand[:-1] + demand[1:] <= CAPACITY_MERGE_SHARE * ROUNDING * hot.max()
+        return self._policy.merge_at_max_segments and bool(fits.any())
+
+    def _may_isolate(self, limit: float) -> bool:
+        if not self._policy.isolate_dominant_key:
+            return False
+        dominant = SAMPLING_MARGIN * self._policy.dominant_key_share
+        if self._all_known and self._hottest_bin < dominant:
+            return False
+        demand = self._by_segment([cohort.demand for cohort in self._cohorts])
+        known_share = self._topic.shares[demand >= 0].sum()
+        is_dominated = self._hottest_bins >= dominant * known_share
+        return bool((is_dominated & (demand > ISOLATION_FLOOR * limit)).any())
+
+    @cached_property
+    def _hottest_bins(self) -> Series:
+        bins = [self._topic.heat(segment.hash_range).max() for segment in self._topic.layout.active]
+        return np.where(self._splittable, bins, 0.0)
+
+    @cached_property
+    def _hottest_bin(self) -> float:
+        return float(self._hottest_bins.max())
+
+    def may_merge(self, now_ms: int) -> bool:
+        """Return whether any run of the minimum length can be cold enough and old enough to merge."""
+        topic, policy = self._topic, self._policy
+        if len(topic.shares) <= max(1, policy.min_segments):
+            return False
+        cold_limit = policy.merge_msg_rate_in_threshold * ROUNDING
+        limit = policy.merge_target_share * policy.split_msg_rate_in_threshold * ROUNDING
+        if now_ms >= self._peak_shares_until_ms:
+            self._bound_peak_shares(now_ms)
+        run_limit = limit or cold_limit * len(self._run)
+        if not self._least_run_share * self._lowest_demand <= run_limit:
+            return False
+        peak = self._least_peak(now_ms)
+        if self._least_run_share * peak > run_limit:
+            return False
+        demand = self._by_segment([cohort.demand for cohort in self._cohorts])
+        load = np.maximum(demand, self._least_shares * peak)
+        if policy.merge_peak_seconds:
+            load = np.maximum(load, self._by_segment([cohort.rate for cohort in self._cohorts]))
+        ready = now_ms >= topic.created_ms + round(policy.merge_min_age_seconds * 1000)
+        ready &= (now_ms >= self._repeat_ms) | ((demand < cold_limit) & (policy.merge_idle_share > 0))
+        ready &= load <= (limit or cold_limit)
+        return bool((np.convolve(np.where(ready, load, np.nan), self._run, "valid") <= run_limit).any())
+
+    def _least_peak(self, now_ms: int) -> float:
+        """Return the topic's peak rate over the shortest peak window that any segment can have."""
+        seconds = self._policy.merge_peak_seconds
+        if not seconds:
+            return 0.0
+        peak = self._rollups.peak(now_ms, seconds)
+        if self._lowest_rate < self._policy.merge_idle_share * peak * self._peak_excess:
+            return self._rollups.peak(now_ms, min(seconds, IDLE_PEAK_SECONDS))
+        return peak
+
+    def _bound_peak_shares(self, now_ms: int) -> None:
+        """Bound each segment's share of a past peak, which the service estimates from older histograms."""
+        topic, seconds = self._topic, self._policy.merge_peak_seconds
+        since_ms = history_start_ms(now_ms, seconds)
+        sealed = topic.sealed_since(since_ms) if seconds else []
+        by_layout = np.array([topic.shares, *topic.inherited_shares(sealed)])
+        self._least_shares = by_layout.min(axis=0)
+        self._least_run_share = float(np.convolve(self._least_shares, self._run, "valid").min())
+        self._peak_excess = ROUNDING * float((by_layout / np.maximum(topic.shares, 1e-12)).max())
+        self._peak_shares_until_ms = now_ms + sealed[0].sealed_at_ms - since_ms if sealed else math.inf
+
+    @cached_property
+    def _repeat_ms(self) -> Series:
+        """The time until which a reverted merge can block each segment."""
+        topic, span_ms = self._topic, round(self._policy.merge_repeat_seconds * 1000)
+        is_small = len(topic.shares) <= small_topic_limit(self._policy.max_segments)
+        lifetimes_ms = [topic.merged_for_ms.get(item.segment_id, math.inf) for item in topic.layout.active]
+        return np.where(is_small & (np.array(lifetimes_ms) < span_ms), topic.created_ms + span_ms, 0.0)
+
+    def _by_segment(self, by_cohort: list[float]) -> Series:
+        rates: Series = np.array(by_cohort)[self._cohort_index] * self._topic.shares
+        return rates
+
+
+# Profile
 
 
 class ProfileRules:

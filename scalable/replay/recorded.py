@@ -11,12 +11,10 @@ import msgspec
 import numpy as np
 
 from scalable.domain.autoscale.policy import AutoScalePolicy
-from scalable.replay.config import ReplayConfig
-from scalable.replay.history import History
-from scalable.replay.keys import KeyDistribution
 from scalable.replay.profile import ProfileRules
 from scalable.replay.simulation import simulate
-from scalable.replay.traces import Series
+from scalable.replay.topic import History
+from scalable.replay.traces import KeyDistribution, ReplayConfig, Series
 
 STEP_MS = 10_000
 MAX_POINTS = 720

@@ -1,20 +1,19 @@
-"""The simulation loop."""
+"""Run a replay and summarize it."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field
-from typing import Protocol
+from dataclasses import asdict, dataclass, field
+from typing import Any, Protocol
 
 import numpy as np
 
 from scalable.domain.autoscale.decision import Action, Merge, Split
-from scalable.domain.topics.layout import Layout
-from scalable.replay.config import ReplayConfig
-from scalable.replay.history import History
-from scalable.replay.keys import KeyDistribution
-from scalable.replay.topic import SimulatedTopic
-from scalable.replay.traces import Series
+from scalable.domain.topics import Layout
+from scalable.replay.topic import History, SimulatedTopic
+from scalable.replay.traces import KeyDistribution, ReplayConfig, Series
+
+# The simulation loop
 
 
 class Rules(Protocol):
@@ -66,3 +65,74 @@ def simulate(
             outcome.count(action, step, topic.act(action, now_ms))
     outcome.layout = topic.layout
     return outcome
+
+
+# Summary metrics of a replay
+
+KINDS = ("splits", "merges", "rebuckets")
+STEP_RATIO = 4.0
+"""The minimum growth factor between two consecutive steps that counts as a load step."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class ReplayMetrics:
+    """The results of one replay, excluding the warm-up.
+
+    Attributes:
+        violation_percent: The share of the time during which some segment was over capacity.
+        over_capacity_percent: The busiest segment's excess load as a share of the total load.
+        segments_over_clairvoyant: The segments used, relative to an ideal scaler that always has exactly
+            enough.
+    """
+
+    profile: str
+    trace: str
+    keys: str
+    violation_percent: float
+    over_capacity_percent: float
+    segments_over_clairvoyant: float
+    actions: int
+    splits: int
+    merges: int
+    rebuckets: int
+    new_segments: int
+    mean_segments: float
+    converged_after_step_seconds: float | None
+
+    def to_json(self) -> dict[str, Any]:
+        return asdict(self)
+
+
+def measure(outcome: Outcome, *, profile: str, trace: str, keys: str) -> ReplayMetrics:
+    """Compute the metrics for the period after the warm-up."""
+    config = outcome.config
+    first = round(config.warm_up_seconds / config.step_seconds)
+    first = first if first < len(outcome.load) else 0
+    load, segments, busiest = outcome.load[first:], outcome.segments[first:], outcome.busiest[first:]
+    needed = np.maximum(1, np.ceil(load / config.capacity))
+    over = np.maximum(0, busiest - config.capacity)
+    done = {name: [action for action in getattr(outcome, name) if action[0] >= first] for name in KINDS}
+    return ReplayMetrics(
+        profile=profile,
+        trace=trace,
+        keys=keys,
+        violation_percent=round(100 * float(np.mean(busiest > config.capacity)), 4),
+        over_capacity_percent=round(100 * float(over.sum() / max(load.sum(), 1e-9)), 4),
+        segments_over_clairvoyant=round(float(segments.sum() / needed.sum()), 4),
+        actions=sum(map(len, done.values())),
+        **{name: len(actions) for name, actions in done.items()},
+        new_segments=sum(added for actions in done.values() for _, added in actions),
+        mean_segments=round(float(segments.mean()), 3),
+        converged_after_step_seconds=_convergence_seconds(outcome),
+    )
+
+
+def _convergence_seconds(outcome: Outcome) -> float | None:
+    """Return the time from the largest load step until the last overload ends, or None without a step."""
+    load, step_seconds = outcome.load, outcome.config.step_seconds
+    rises = load[1:] / np.maximum(load[:-1], 1e-9)
+    if len(rises) == 0 or rises.max() < STEP_RATIO:
+        return None
+    step = int(rises.argmax()) + 1
+    over = outcome.busiest[step:] > outcome.config.capacity
+    return float(np.flatnonzero(over)[-1] + 1) * step_seconds if over.any() else 0.0

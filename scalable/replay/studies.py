@@ -1,7 +1,4 @@
-"""Predefined comparisons of autoscaling policies (see docs/concepts/autoscaling.md).
-
-A study runs its replays on all cores and yields a Markdown table as the results arrive.
-"""
+"""Run, compare and print replays."""
 
 from __future__ import annotations
 
@@ -9,18 +6,115 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import islice
+from itertools import groupby, islice
 from multiprocessing import get_context
 from typing import Any
 
-from scalable.domain.autoscale.policy import COUNT_LIMITS, DEFAULTS, RECOMMENDED
-from scalable.replay import keys, table, traces
-from scalable.replay.config import ReplayConfig
-from scalable.replay.keys import KeyDistribution
-from scalable.replay.metrics import ReplayMetrics
-from scalable.replay.run import RULES, load_named, replay
-from scalable.replay.traces import Series
+import numpy as np
+from rich.console import Console
+from rich.table import Table
+
+from scalable.domain.autoscale.policy import COUNT_LIMITS, DEFAULTS, PROFILES, RECOMMENDED
+from scalable.replay import synthetic, traces
+from scalable.replay.baselines import PravegaRules, YdbRules
+from scalable.replay.profile import ProfileRules, resolve_policy
+from scalable.replay.simulation import Outcome, ReplayMetrics, Rules, measure, simulate
+from scalable.replay.topic import History
+from scalable.replay.traces import KeyDistribution, ReplayConfig, Series
 from scalable.replay.windows import WINDOWS
+
+# Look up traces and rules by name and run a single replay
+
+PUBLISHED: dict[str, type[PravegaRules | YdbRules]] = {"pravega": PravegaRules, "ydb": YdbRules}
+RULES = (*PROFILES, *PUBLISHED)
+
+
+def load_named(name: str, config: ReplayConfig) -> Series:
+    """Return the load of a synthetic shape, bundled trace or CSV file, or raise InvalidTrace."""
+    if name in synthetic.SHAPES:
+        return synthetic.SHAPES[name](config)
+    return traces.resample(traces.read(traces.find(name)), config)
+
+
+def rules_named(name: str, history: History, override: Mapping[str, Any]) -> Rules:
+    """Return a baseline's rules, or a profile's rules with `override` applied."""
+    if name in PUBLISHED:
+        return PUBLISHED[name](history)
+    return ProfileRules(history, resolve_policy(name, override, history.config.max_segments))
+
+
+def replay(
+    trace: str,
+    load: Series,
+    rule: str,
+    *,
+    config: ReplayConfig,
+    keys: KeyDistribution,
+    override: Mapping[str, Any] | None = None,
+    label: str | None = None,
+) -> tuple[ReplayMetrics, Outcome]:
+    """Simulate a rule on a load series and return the summary metrics and the per-step outcome."""
+    if config.noise:
+        load = load * np.random.default_rng(0).normal(1, config.noise, len(load)).clip(0)
+    history = History(load, config)
+    outcome = simulate(load, rules_named(rule, history, override or {}), history, keys)
+    return measure(outcome, profile=label or rule, trace=trace, keys=keys.name), outcome
+
+
+# Format replay results for the terminal or as Markdown
+
+COLUMNS: tuple[tuple[str, Callable[[ReplayMetrics], str]], ...] = (
+    ("trace", lambda row: row.trace),
+    ("rule", lambda row: row.profile),
+    ("keys", lambda row: row.keys),
+    ("violation %", lambda row: f"{row.violation_percent:.2f}"),
+    ("over capacity %", lambda row: f"{row.over_capacity_percent:.3f}"),
+    ("segments over clairvoyant", lambda row: f"{row.segments_over_clairvoyant:.2f}"),
+    ("actions", lambda row: str(row.actions)),
+    ("splits", lambda row: str(row.splits)),
+    ("merges", lambda row: str(row.merges)),
+    ("new segments", lambda row: str(row.new_segments)),
+    ("converged after step", lambda row: _seconds(row.converged_after_step_seconds)),
+)
+
+MIN_WIDTH = 112
+"""Wide enough that column headings are never truncated."""
+
+
+def _seconds(seconds: float | None) -> str:
+    return "" if seconds is None else f"{seconds:g} s"
+
+
+def show_table(results: Sequence[ReplayMetrics], console: Console) -> None:
+    """Print one table per trace, omitting empty columns."""
+    console.width = max(console.width, MIN_WIDTH)
+    for (trace, keys), group in groupby(results, key=lambda row: (row.trace, row.keys)):
+        rows = list(group)
+        table = Table(box=None, pad_edge=False, padding=(0, 2, 0, 0))
+        shown = [(name, cell) for name, cell in COLUMNS[3:] if any(map(cell, rows))]
+        table.add_column("rule", no_wrap=True)
+        for name, _ in shown:
+            table.add_column(name, justify="right", min_width=max(map(len, name.split())))
+        for row in rows:
+            table.add_row(row.profile, *(cell(row) for _, cell in shown))
+        console.print(f"{trace}, {keys} keys", style="bold")
+        console.print(table)
+        console.print()
+
+
+def markdown_table(results: Iterable[ReplayMetrics]) -> str:
+    """Return the main result columns as a Markdown table."""
+    shown = [
+        column for column in COLUMNS if column[0] not in ("keys", "over capacity %", "converged after step")
+    ]
+    lines = [" | ".join(name for name, _ in shown), "|".join("---" for _ in shown)]
+    lines += [" | ".join(cell(row) for _, cell in shown) for row in results]
+    return "".join(f"| {line} |\n" for line in lines)
+
+
+# Predefined comparisons of autoscaling policies (see docs/concepts/autoscaling.md).
+#
+# A study runs its replays on all cores and yields a Markdown table as the results arrive.
 
 VARIED = (
     "autoScaleIntervalSeconds",
@@ -68,7 +162,7 @@ class Trial:
     name: str
     load: Series
     rule: str
-    keys: KeyDistribution = field(default_factory=keys.uniform)
+    keys: KeyDistribution = field(default_factory=traces.uniform)
     override: Mapping[str, Any] = field(default_factory=dict)
 
 
@@ -87,7 +181,7 @@ def _run_trials(trials: Iterable[Trial], config: ReplayConfig) -> Iterator[Repla
 def comparison(config: ReplayConfig) -> Iterator[str]:
     """Compare all rules on the bundled traces."""
     trials = [Trial(name, load_named(name, config), rule) for name in traces.bundled() for rule in RULES]
-    yield table.markdown(_run_trials(trials, config))
+    yield markdown_table(_run_trials(trials, config))
 
 
 def held_out(config: ReplayConfig) -> Iterator[str]:
@@ -119,7 +213,7 @@ def sensitivity(config: ReplayConfig) -> Iterator[str]:
         for factor in (1 - CHANGE, 1 + CHANGE):
             value = _varied(name, factor)
             variants[f"{name} {value:g}"] = {name: value}
-    return _by_variant(config, variants, [(name, keys.uniform()) for name in traces.bundled()])
+    return _by_variant(config, variants, [(name, traces.uniform()) for name in traces.bundled()])
 
 
 def _varied(name: str, factor: float) -> float:
@@ -132,8 +226,8 @@ def _varied(name: str, factor: float) -> float:
 def ablation(config: ReplayConfig) -> Iterator[str]:
     """Disable the features of the `recommended` profile one at a time."""
     without = {f"without {name}": change for name, change in OPTIONS.items()}
-    workloads = [(name, keys.uniform()) for name in traces.bundled()]
-    workloads += [("nyc_taxi", keys.dominant(0.6)), ("nyc_taxi", keys.zipf(1.0))]
+    workloads = [(name, traces.uniform()) for name in traces.bundled()]
+    workloads += [("nyc_taxi", traces.dominant(0.6)), ("nyc_taxi", traces.zipf(1.0))]
     return _by_variant(config, {"recommended": {}, **without}, workloads)
 
 

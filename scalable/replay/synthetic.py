@@ -6,8 +6,7 @@ from collections.abc import Callable
 
 import numpy as np
 
-from scalable.replay.config import ReplayConfig
-from scalable.replay.traces import Series, steps
+from scalable.replay.traces import ReplayConfig, Series, steps
 
 HOUR = 3_600.0
 THRESHOLD = 10_000.0

@@ -1,17 +1,90 @@
-"""Read load traces from `timestamp,value` CSV files, then scale and resample them."""
+"""The inputs of a replay: its parameters, load traces and key distributions."""
 
 from __future__ import annotations
 
 import csv
-from collections.abc import Iterator
-from dataclasses import dataclass
+import math
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field, fields
 from datetime import UTC, datetime
 from pathlib import Path
 
 import numpy as np
 import numpy.typing as npt
 
-from scalable.replay.config import ReplayConfig
+from scalable.domain.keyspace import KEYSPACE_SIZE, HashRange, key_hash, segment_hash
+from scalable.domain.load import DEFAULT_CHANGE_THRESHOLD
+
+# Simulation parameters
+
+MAX_VALUE = 1e12
+MAX_START_SECONDS = 1e11
+MAX_PARTS = 65_536
+
+
+def _number(default: float, help_text: str, *, minimum: float = 0, maximum: float = MAX_VALUE) -> float:
+    value: float = field(
+        default=default, metadata={"help": help_text, "minimum": minimum, "maximum": maximum}
+    )
+    return value
+
+
+def _positive(default: float, help_text: str) -> float:
+    return _number(default, help_text, minimum=1e-6)
+
+
+def _count(default: int, help_text: str, *, maximum: float = MAX_VALUE) -> int:
+    value: int = field(default=default, metadata={"help": help_text, "minimum": 1, "maximum": maximum})
+    return value
+
+
+def _flag(help_text: str) -> bool:
+    value: bool = field(default=False, metadata={"help": help_text, "minimum": 0, "maximum": 1})
+    return value
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ReplayConfig:
+    """Simulation parameters, each also a command-line option. Raises ValueError if one is out of range."""
+
+    scale_percentile: float = _number(
+        99.5, "percentile of the trace that is scaled to --scale-rate", maximum=100
+    )
+    scale_rate: float = _positive(400_000, "messages per second at --scale-percentile")
+    cap_rate: float = _positive(620_000, "maximum messages per second after scaling")
+    step_seconds: float = _number(10, "duration of a simulation step", minimum=0.01, maximum=1e6)
+    stepped: bool = _flag("hold each trace value until the next one instead of interpolating")
+    noise: float = _number(0, "standard deviation of each step's load, as a fraction of it", maximum=1)
+    start_seconds: float = _number(
+        0, "Unix time of the first step, which schedules depend on", maximum=MAX_START_SECONDS
+    )
+    points: int = _count(2_016, "maximum number of trace points to replay")
+    coarse_points: int = _count(672, "replaces --points for traces sampled every 30 minutes or less often")
+    warm_up_seconds: float = _number(
+        1_800, "initial period excluded from the results, unless it covers the whole trace"
+    )
+    capacity: float = _positive(12_500, "capacity of one segment in messages per second")
+    initial_segments: int = _count(8, "initial number of segments", maximum=MAX_PARTS)
+    max_segments: int = _count(64, "maximum number of segments")
+    report_delay_seconds: float = _number(10, "time from the end of a sample until a split can take effect")
+    rollup_interval_seconds: float = _number(30, "time between updates of peaks and histograms", minimum=1)
+    material_change: float = _number(DEFAULT_CHANGE_THRESHOLD, "relative change required to store a new rate")
+    retention_seconds: float = _number(0, "time for which a sealed segment counts towards maxDagDepth")
+
+    def __post_init__(self) -> None:
+        for option in fields(self):
+            minimum, maximum = option.metadata["minimum"], option.metadata["maximum"]
+            value = getattr(self, option.name)
+            if not minimum <= value <= maximum:
+                raise ValueError(
+                    f"{option.name} is {value:g}: it must be between {minimum:g} and {maximum:g}"
+                )
+        if self.initial_segments > self.max_segments:
+            maximum = f"max_segments ({self.max_segments})"
+            raise ValueError(f"initial_segments is {self.initial_segments}: it must not be above {maximum}")
+
+
+# Read load traces from `timestamp,value` CSV files, then scale and resample them
 
 Series = npt.NDArray[np.float64]
 FOLDER = Path(__file__).parent / "traces"
@@ -142,3 +215,78 @@ def steps(name: str, seconds: float, config: ReplayConfig) -> Series:
             "check that timestamps are in seconds, lower --points or raise --step-seconds"
         )
     return np.arange(0.0, seconds, config.step_seconds)
+
+
+# Distributions of load over the hash space
+
+ZIPF_KEYS = 10_000
+DOMINANT_KEY = "the-one"
+
+
+@dataclass(frozen=True)
+class KeyDistribution:
+    """A cumulative distribution: `below[h]` is the fraction of the load on hashes less than `h`."""
+
+    name: str
+    below: Series
+
+    def share(self, hash_range: HashRange) -> float:
+        """Return the fraction of the load in a range."""
+        return float(self.below[hash_range.end + 1] - self.below[hash_range.start])
+
+    def heat(self, hash_range: HashRange, parts: int) -> Series:
+        """Return the fraction of the load in each of `parts` equal bins of a range."""
+        edges = hash_range.start - (-np.arange(parts + 1) * hash_range.size // parts)
+        return np.diff(self.below[edges])
+
+
+def uniform() -> KeyDistribution:
+    """Spread load evenly over all hashes."""
+    return KeyDistribution("uniform", np.linspace(0.0, 1.0, KEYSPACE_SIZE + 1))
+
+
+def zipf(exponent: float, keys: int = ZIPF_KEYS) -> KeyDistribution:
+    """Spread load over keys so that the n-th most frequent has the weight 1 / n ** exponent."""
+    weights = np.arange(1, keys + 1, dtype=np.float64) ** -exponent
+    return _from_weights(f"zipf:{exponent:g}", [f"key-{number}" for number in range(keys)], weights)
+
+
+def dominant(share: float) -> KeyDistribution:
+    """Put `share` of the load on one key and spread the rest evenly."""
+    below = np.linspace(0.0, 1.0 - share, KEYSPACE_SIZE + 1)
+    below[segment_hash(key_hash(DOMINANT_KEY)) + 1 :] += share
+    return KeyDistribution(f"dominant:{share:g}", below)
+
+
+def from_histograms(histograms: Iterable[tuple[HashRange, Series]]) -> KeyDistribution:
+    """Combine the load in equal bins of possibly overlapping ranges. Without load, return `uniform`."""
+    loads = np.zeros(KEYSPACE_SIZE)
+    for hash_range, histogram in histograms:
+        bins = np.arange(hash_range.size) * len(histogram) // hash_range.size
+        widths = np.bincount(bins, minlength=len(histogram))
+        loads[hash_range.start : hash_range.end + 1] += (histogram / np.maximum(widths, 1))[bins]
+    if not loads.sum() > 0:
+        return uniform()
+    return KeyDistribution("recorded", np.concatenate([[0.0], np.cumsum(loads / loads.sum())]))
+
+
+def _from_weights(name: str, keys: list[str], weights: Series) -> KeyDistribution:
+    loads = np.zeros(KEYSPACE_SIZE)
+    np.add.at(loads, [segment_hash(key_hash(key)) for key in keys], weights / weights.sum())
+    return KeyDistribution(name, np.concatenate([[0.0], np.cumsum(loads)]))
+
+
+def parse_keys(text: str) -> KeyDistribution:
+    """Parse `uniform`, `zipf:A` or `dominant:S`, or raise ValueError."""
+    if text == "uniform":
+        return uniform()
+    kind, _, rest = text.partition(":")
+    try:
+        number = math.nan if "_" in rest else float(rest)
+    except ValueError:
+        number = math.nan
+    if kind == "zipf" and 0 < number <= 10:
+        return zipf(number)
+    if kind == "dominant" and 0 < number < 1:
+        return dominant(number)
+    raise ValueError(f"{text!r} is not uniform, zipf:A (0 < A <= 10) or dominant:S (0 < S < 1)")

@@ -9,8 +9,7 @@ from functools import partial
 import numpy as np
 
 from scalable.replay import synthetic, traces
-from scalable.replay.config import ReplayConfig
-from scalable.replay.traces import Series, Trace
+from scalable.replay.traces import ReplayConfig, Series, Trace
 
 AMZN, ELB, TAXI = "Twitter_volume_AMZN", "elb_request_count_8c0756", "nyc_taxi"
 DAY_SECONDS = 86_400.0

@@ -19,10 +19,10 @@ from scalable import events
 from scalable.domain.errors import JobBusy, JobEnded, JobFileNotFound
 from scalable.domain.jobs import Counts, JobKind, JobState, check_options
 from scalable.events import JobRequested
-from scalable.metadata import jobs as metadata
+from scalable.metadata import jobs as job_metadata
 from scalable.metadata.clock import database_now
 from scalable.metadata.jobs import JobRecord
-from scalable.services.audit import log as audit_log
+from scalable.services import audit
 
 LEASE_SECONDS = 60.0
 MAX_ATTEMPTS = 3
@@ -48,36 +48,36 @@ def start_job(*, kind: JobKind, options: Mapping[str, Any], actor: str) -> JobRe
     """
     today = database_now().astimezone(settings.SCALABLE_HISTORY_ZONE).date()
     checked = check_options(kind, options, today=today)
-    job = metadata.insert(kind, checked, actor=actor)
+    job = job_metadata.insert(kind, checked, actor=actor)
     if job is None:
-        busy = metadata.unfinished(kind)
+        busy = job_metadata.unfinished(kind)
         raise JobBusy(kind=kind.value, job_id=busy.job_id if busy else "")
-    audit_log.record("job.start", f"job://{kind}/{job.job_id}", actor=actor, after={"options": checked})
+    audit.record("job.start", f"job://{kind}/{job.job_id}", actor=actor, after={"options": checked})
     events.publish(JobRequested(job.job_id))
     return job
 
 
 def list_jobs(*, kind: JobKind | None, state: JobState | None, limit: int, offset: int) -> list[JobRecord]:
     """Return a page of jobs, newest first."""
-    return metadata.page(kind=kind, state=state, limit=limit, offset=offset)
+    return job_metadata.page(kind=kind, state=state, limit=limit, offset=offset)
 
 
 def get_job(*, job_id: str) -> JobRecord:
     """Return a job. Raises JobNotFound."""
-    return metadata.read(job_id)
+    return job_metadata.read(job_id)
 
 
 @transaction.atomic
 def cancel_job(*, job_id: str, actor: str) -> JobRecord:
     """Cancel a queued job, or ask the worker to cancel a running job. Raises JobNotFound or JobEnded."""
-    job = metadata.read(job_id, lock=True)
+    job = job_metadata.read(job_id, lock=True)
     if job.state.is_finished:
         raise JobEnded(job_id=job.job_id, state=job.state.value)
     if job.state is JobState.QUEUED:
-        metadata.finish(job_id, JobState.CANCELLED)
-    metadata.request_cancel(job_id)
-    audit_log.record("job.cancel", f"job://{job.kind}/{job.job_id}", actor=actor)
-    return metadata.read(job_id)
+        job_metadata.finish(job_id, JobState.CANCELLED)
+    job_metadata.request_cancel(job_id)
+    audit.record("job.cancel", f"job://{job.kind}/{job.job_id}", actor=actor)
+    return job_metadata.read(job_id)
 
 
 @transaction.atomic
@@ -86,15 +86,15 @@ def claim_job(*, job_id: str, runner: str) -> JobRecord | None:
 
     Raises JobNotFound.
     """
-    return metadata.read(job_id) if metadata.claim(job_id, runner=runner) else None
+    return job_metadata.read(job_id) if job_metadata.claim(job_id, runner=runner) else None
 
 
 @transaction.atomic
 def report_job(*, job_id: str, runner: str, counts: Counts) -> JobAction:
     """Record a job's progress, renew its lease and return the worker's next action. Raises JobNotFound."""
-    if not metadata.heartbeat(job_id, runner=runner, counts=counts):
+    if not job_metadata.heartbeat(job_id, runner=runner, counts=counts):
         return JobAction.ABANDON
-    return JobAction.CANCEL if metadata.read(job_id).cancel_requested else JobAction.CONTINUE
+    return JobAction.CANCEL if job_metadata.read(job_id).cancel_requested else JobAction.CONTINUE
 
 
 @transaction.atomic
@@ -103,8 +103,8 @@ def end_job(
 ) -> bool:
     """Finish a job and enqueue the next. Return False if the worker no longer owns the job."""
     message = error[:MAX_ERROR_CHARACTERS].replace("\0", "")
-    ended = metadata.finish(job_id, state, runner=runner, result=_sanitize_json(result), error=message)
-    metadata.delete_finished(keep=KEPT_JOBS)
+    ended = job_metadata.finish(job_id, state, runner=runner, result=_sanitize_json(result), error=message)
+    job_metadata.delete_finished(keep=KEPT_JOBS)
     _enqueue_next()
     return ended
 
@@ -112,21 +112,21 @@ def end_job(
 @transaction.atomic
 def release_job(*, job_id: str, runner: str) -> None:
     """Return a job to the queue without counting the attempt."""
-    metadata.release(job_id, runner=runner)
+    job_metadata.release(job_id, runner=runner)
     _enqueue_next()
 
 
 @transaction.atomic
 def sweep_jobs() -> None:
     """Requeue or end jobs with expired leases, then enqueue the next job."""
-    for job in metadata.lock_expired(lease_seconds=LEASE_SECONDS):
+    for job in job_metadata.lock_expired(lease_seconds=LEASE_SECONDS):
         if job.cancel_requested:
-            metadata.finish(job.job_id, JobState.CANCELLED)
+            job_metadata.finish(job.job_id, JobState.CANCELLED)
         elif job.attempts >= MAX_ATTEMPTS:
             error = f"The worker stopped responding in all {job.attempts} attempts. Check the worker logs."
-            metadata.finish(job.job_id, JobState.FAILED, error=error)
+            job_metadata.finish(job.job_id, JobState.FAILED, error=error)
         else:
-            metadata.requeue(job.job_id)
+            job_metadata.requeue(job.job_id)
     _enqueue_next()
 
 
@@ -142,12 +142,12 @@ def results_root() -> Path:
 
 def known_jobs() -> set[str]:
     """Return the ids of all retained jobs."""
-    return metadata.ids()
+    return job_metadata.ids()
 
 
 def read_file(*, job_id: str, file: str) -> bytes:
     """Read a result file, concatenating Spark's part files. Raises JobNotFound or JobFileNotFound."""
-    job = metadata.read(job_id)
+    job = job_metadata.read(job_id)
     if file not in (job.result or {}).get("files", ()):
         raise JobFileNotFound(job_id=job.job_id, file=file[:100])
     path = result_directory(job.job_id) / file
@@ -174,6 +174,6 @@ def _sanitize_json(value: Any) -> Any:
 
 
 def _enqueue_next() -> None:
-    waiting = metadata.next_queued()
+    waiting = job_metadata.next_queued()
     if waiting is not None:
         events.publish(JobRequested(waiting))

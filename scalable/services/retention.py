@@ -23,25 +23,29 @@ from scalable.domain.errors import (
     TopicNotFound,
 )
 from scalable.domain.names import SegmentName
-from scalable.domain.peers import GapCause, is_reserved
+from scalable.domain.replication import GapCause, is_reserved
+from scalable.domain.retention import (
+    MAX_PAUSE_INTERVALS,
+    Pruning,
+    is_past_retention,
+    pause_seconds,
+    prune_oldest,
+)
 from scalable.domain.subscriptions.assignment import SubscriptionType
-from scalable.domain.topics.layout import Layout, Segment
-from scalable.domain.topics.pruning import MAX_PAUSE_INTERVALS, Pruning, pause_seconds, prune_oldest
-from scalable.domain.topics.retention import is_past_retention
+from scalable.domain.topics import Layout, Segment
+from scalable.metadata import operations, quotas, subscriptions, topics
+from scalable.metadata import retention as retention_metadata
 from scalable.metadata.clock import database_now, milliseconds
-from scalable.metadata.peers import gaps, links
-from scalable.metadata.subscriptions import subscriptions
-from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
-from scalable.metadata.topics import operations, quotas, topics
-from scalable.metadata.topics import retention as metadata
-from scalable.metadata.topics.topics import TopicRecord
-from scalable.services.audit import log as audit_log
-from scalable.services.policies.retention import resolve_retention
-from scalable.services.progress.collect import preserve
+from scalable.metadata.replication import links
+from scalable.metadata.subscriptions import SubscriptionRecord
+from scalable.metadata.topics import TopicRecord
+from scalable.services import audit
+from scalable.services.policies import resolve_retention
+from scalable.services.replication.progress import preserve
 from scalable.services.subscriptions.backlog import count_key_shared, read_backlog
 from scalable.services.subscriptions.cursors import cursors_in
 from scalable.services.subscriptions.reconcile import reconcile_subscriptions
-from scalable.services.topics.provisioning import delete_stores
+from scalable.services.topics.lifecycle import delete_stores
 from scalable.storage.base import CursorBacklog, Ranges, SegmentKey, SegmentStats, Spare
 from scalable.storage.registry import get_storage
 
@@ -160,7 +164,7 @@ def sweep_due_topics(*, seconds: float = 0) -> list[int]:
     """
     swept: list[int] = []
     deadline = time.monotonic() + seconds
-    while due := metadata.take_due(limit=TOPICS_PER_BATCH, interval_seconds=_interval_seconds()):
+    while due := retention_metadata.take_due(limit=TOPICS_PER_BATCH, interval_seconds=_interval_seconds()):
         for incarnation, idle_sweeps in due.items():
             _try_to_sweep(incarnation, idle_sweeps)
         swept += due
@@ -179,9 +183,9 @@ def sweep_topic(*, incarnation: int, idle_sweeps: int = 0) -> None:
     state = _read_state(incarnation)
     trimmed = trim_topic(incarnation=incarnation, state=state)
     pruned = prune_topic(incarnation=incarnation, state=state)
-    metadata.trim_operations(incarnation)
+    retention_metadata.trim_operations(incarnation)
     if trimmed >= ROUNDS_PER_SWEEP or len(pruned) >= PRUNED_PER_SWEEP:
-        metadata.sweep_soon(incarnation)
+        retention_metadata.sweep_soon(incarnation)
     else:
         has_sealed = len(state.layout.active) < len(state.layout.segments)
         _reschedule(state, 0 if trimmed or has_sealed else idle_sweeps + 1, before=idle_sweeps)
@@ -204,7 +208,9 @@ def _reschedule(state: RetentionState, idle_sweeps: int, *, before: int) -> None
         interval_seconds=_interval_seconds(),
         retention_seconds=state.constraints.retention_seconds,
     )
-    metadata.write_idle_sweeps(state.incarnation, min(idle_sweeps, MAX_PAUSE_INTERVALS), pause_seconds=pause)
+    retention_metadata.write_idle_sweeps(
+        state.incarnation, min(idle_sweeps, MAX_PAUSE_INTERVALS), pause_seconds=pause
+    )
 
 
 def _interval_seconds() -> float:
@@ -257,7 +263,7 @@ def prune_segment(*, incarnation: int, segment_id: int, force: bool = False) -> 
         _remove_segments(topic, Pruning(layout, (segment,)))
         _record_replication_gaps(incarnation, segment_id)
         name = SegmentName(topic.name, segment.hash_range, segment_id)
-        audit_log.record("segment.delete", f"{topic.name}/segments/{name.descriptor}")
+        audit.record("segment.delete", f"{topic.name}/segments/{name.descriptor}")
     _finish(incarnation, (segment_id,))
 
 
@@ -266,7 +272,7 @@ def _record_replication_gaps(incarnation: int, segment_id: int) -> None:
         for cursor in get_storage().backlogs(incarnation=incarnation, subscription=link.subscription):
             if cursor.segment_id == segment_id and (count := cursor.end_offset - cursor.next_offset):
                 detail = f"Segment {segment_id} was deleted before it was replicated."
-                gaps.record_gap(link.link_id, GapCause.DROPPED, messages=count, detail=detail)
+                links.record_gap(link.link_id, GapCause.DROPPED, messages=count, detail=detail)
 
 
 def _prunable(layout: Layout, constraints: Constraints) -> Pruning:
@@ -282,7 +288,7 @@ def _remove_segments(topic: TopicRecord, pruning: Pruning) -> None:
     preserve(locked)
     _count_missed(topic, locked, pruned)
     ends = {key: _end_offset(SegmentKey(incarnation, key)) for key in pruned}
-    for subscription_id in metadata.delete_segment_state(incarnation, pruned):
+    for subscription_id in retention_metadata.delete_segment_state(incarnation, pruned):
         subscriptions.increment_generations([subscription_id])
         events.publish(events.AssignmentChanged(subscription_id, incarnation))
     revision = topics.write_layout(topic, pruning.layout, end_offsets=ends)
@@ -374,7 +380,7 @@ def delete_batches(incarnation: int, batches: Batches) -> Deleted:
     for link in replicated:
         if count := missed[link.subscription]:
             detail = "The topic's quota or message TTL deleted messages before they were replicated."
-            gaps.record_gap(link.link_id, GapCause.DROPPED, messages=count, detail=detail)
+            links.record_gap(link.link_id, GapCause.DROPPED, messages=count, detail=detail)
     return Deleted(sum(result.messages for result in trimmed.values()), unacknowledged)
 
 

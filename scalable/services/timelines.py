@@ -8,8 +8,8 @@ from django.db import OperationalError, connection
 from scalable.domain.errors import DatabaseRolledBack, TopicDeleted
 from scalable.domain.names import TopicName
 from scalable.domain.timelines import Counters, find_loss, offset_counters
-from scalable.metadata import timelines as metadata
-from scalable.metadata.subscriptions.subscriptions import get_incarnation
+from scalable.metadata import timelines as timeline_metadata
+from scalable.metadata.subscriptions import get_incarnation
 
 T = TypeVar("T")
 
@@ -19,7 +19,7 @@ def verify_counters(*, name: TopicName, timeline: int, incarnation: int, counter
 
     Raises DatabaseRolledBack, TopicDeleted or TopicNotFound.
     """
-    end = metadata.read_end(timeline, incarnation)
+    end = timeline_metadata.read_end(timeline, incarnation)
     if end is None:
         raise DatabaseRolledBack(topic=str(name), problem=f"timeline {timeline} is unknown")
     if get_incarnation(name) != incarnation:
@@ -51,6 +51,6 @@ def run_on_timeline(timeline: int, work: Callable[[], T]) -> T:
 
 
 def _require_timeline(timeline: int) -> None:
-    if metadata.current_timeline() != timeline:
+    if timeline_metadata.current_timeline() != timeline:
         connection.errors_occurred = True  # Reconnect, in case this connection is to a former primary.
         raise OperationalError(f"The database is no longer on timeline {timeline}.")

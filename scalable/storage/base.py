@@ -19,7 +19,7 @@ import msgspec
 from scalable.domain.keyspace import HashRange
 from scalable.domain.producers import NO_ROLE, DeduplicationExpiry
 from scalable.storage.holds import HoldStore
-from scalable.storage.progress import ProgressStore
+from scalable.storage.replication import ProgressStore
 from scalable.storage.transactions import TransactionCatalog, TransactionStore
 from scalable.wire.records.header import BatchHeader
 
@@ -96,7 +96,7 @@ class NewBatch(msgspec.Struct, frozen=True):
     header: BatchHeader
     origin: str | None = None
     origin_start: int | None = None
-    """See `scalable.domain.subscriptions.progress.SourceBatch`."""
+    """See `scalable.domain.replication.SourceBatch`."""
     location: EntryLocation | None = None
     """Set after an upload. The database then stores it in place of the payload."""
 
@@ -146,7 +146,7 @@ LockWait = Literal["never", "briefly", "fully"]
 class StoredBatch(msgspec.Struct, frozen=True, gc=False):
     """A record batch. `payload` is encoded as described in `scalable.wire.records.batch`.
 
-    A replicated batch has an `origin` (see `scalable.domain.origins`). Its sequence ids are source offsets.
+    A replicated batch has an `origin` (see `domain.replication`). Its sequence ids are source offsets.
     """
 
     base_offset: int

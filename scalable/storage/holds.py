@@ -9,7 +9,7 @@ MAX_HELD_RANGES = 100_000
 
 
 class HoldRequest(NamedTuple):
-    """Messages to hold on one cursor. `scalable.wire.frames.holds.HeldMessages` describes the fields."""
+    """Messages to hold on one cursor. The frame `HeldMessages` describes the fields."""
 
     segment_id: int
     cursor: str

@@ -24,10 +24,8 @@ from scalable.domain.errors import ScalableError
 from scalable.domain.jobs import check_policies
 from scalable.domain.keyspace import HashRange
 from scalable.domain.strict_json import load_shallow_json
-from scalable.replay.config import ReplayConfig
-from scalable.replay.keys import KeyDistribution, from_histograms
-from scalable.replay.run import RULES, replay
-from scalable.replay.traces import Series
+from scalable.replay.studies import RULES, replay
+from scalable.replay.traces import KeyDistribution, ReplayConfig, Series, from_histograms
 from spark.batch.runner import (
     TASKS_PER_CORE,
     Result,

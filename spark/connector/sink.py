@@ -40,9 +40,8 @@ from scalable.client import AsyncProducer, AsyncTransactionClient, OutgoingMessa
 from scalable.domain.subscriptions.checkpoint import Checkpoint
 from spark.connector import transactions
 from spark.connector.options import SinkOptions
-from spark.connector.receipts import verify_receipts
 from spark.connector.sorting import sorted_tables
-from spark.connector.transactions import Attempt
+from spark.connector.transactions import Attempt, verify_receipts
 
 DEFAULT_PARTS = 8
 MAX_PARTS = 255

@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from scalable.wire.samples import POLLER_PREFIX
+from scalable.wire.load import POLLER_PREFIX
 
 CLOCK_TOLERANCE_MS = 60_000
 """A message is rejected if its timestamp is further in the future than this."""

@@ -16,7 +16,7 @@ from pyspark.sql import Column, DataFrame, SparkSession
 from pyspark.sql import functions as sf
 from pyspark.sql.pandas.types import from_arrow_schema
 
-from scalable.domain.load.rollups import MINUTE_MS
+from scalable.domain.load import MINUTE_MS
 from spark.errors import summarize_error
 from spark.history import SCHEMA, History
 from spark.streaming.completeness import CLOCK_TOLERANCE_MS

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from datetime import timezone
 from pathlib import Path
 
-from scalable.domain.autoscale.broker_settings import CHANGE_THRESHOLD, change_threshold
+from scalable.domain.autoscale.policy import CHANGE_THRESHOLD, change_threshold
 from scalable.domain.jobs import history_zone
 from scalable.domain.names import SAMPLES_TOPIC
 from spark.history import KEPT_DAYS

@@ -8,9 +8,9 @@ from typing import Any, NamedTuple
 import numpy as np
 import pyarrow as pa
 
-from scalable.domain.load.rollups import MINUTE_MS
+from scalable.domain.load import MINUTE_MS
 from scalable.estimation import Floats, Integers, Mask
-from scalable.wire.loads import ROLLUP_PARTS
+from scalable.wire.load import ROLLUP_PARTS
 from spark.history import RATE_COLUMNS, SCHEMA
 from spark.streaming.samples import COUNTS, MAX_COUNT
 
@@ -84,7 +84,7 @@ def summarize(windows: pa.RecordBatch) -> pa.RecordBatch:
 
 
 def to_reports(rollups: pa.RecordBatch) -> list[dict[str, Any]]:
-    """Convert rollups to the form of `scalable.wire.loads.ReportedRollup`."""
+    """Convert rollups to the form of `scalable.wire.load.ReportedRollup`."""
     columns = {key: rollups[name].to_numpy(zero_copy_only=False) for key, name in _REPORTED.items()}
     columns |= {name: _to_matrix(rollups[name]).round(REPORTED_DECIMALS) for name in ("mean", "max")}
     rows = zip(*(column.tolist() for column in columns.values()), strict=True)
@@ -130,7 +130,7 @@ def _hot_keys(periods: _Periods, sketches: pa.StructArray, messages: Floats) -> 
     """Merge the hot keys of the samples whose middle is in the minute.
 
     A node that inspected a tenth of its messages weighs ten times as much as one that inspected all. The
-    result keeps the bounds of `scalable.domain.load.hot_keys`, in units of inspected keys.
+    result keeps the bounds of `scalable.domain.load`, in units of inspected keys.
     """
     size = len(periods.first)
     used = (periods.middle_ms > 0) & (periods.middle_ms <= MINUTE_MS)

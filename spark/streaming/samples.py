@@ -4,9 +4,9 @@ from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as sf
 
 from scalable.domain.keyspace import KEYSPACE_SIZE
-from scalable.domain.load.hot_keys import CAPACITY
+from scalable.domain.load import CAPACITY
 from scalable.domain.names import MAX_NAME_LENGTH
-from scalable.wire.loads import MAX_TIME_MS, ROLLUP_PARTS
+from scalable.wire.load import MAX_TIME_MS, ROLLUP_PARTS
 
 MAX_INTERVAL_MS = 3_600_000
 MAX_WINDOW_MS = 86_400_000

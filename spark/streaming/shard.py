@@ -17,8 +17,8 @@ import pyarrow as pa
 from numpy.typing import NDArray
 
 from scalable import estimation
-from scalable.domain.load.rates import DEFAULT_CHANGE_THRESHOLD, METRICS
-from scalable.wire.samples import POLLER_PREFIX
+from scalable.domain.load import DEFAULT_CHANGE_THRESHOLD, METRICS
+from scalable.wire.load import POLLER_PREFIX
 from spark.streaming.completeness import RETENTION_MS, Completeness, Header
 from spark.streaming.samples import COUNTS
 
@@ -54,7 +54,7 @@ class ShardUpdate:
     """The result of one micro-batch.
 
     Attributes:
-        loads: The entries to report, in the form of `scalable.wire.loads.ReportedLoad`.
+        loads: The entries to report, in the form of `scalable.wire.load.ReportedLoad`.
         message_faults: The `duplicates`, `future` and `missing` messages. All shards count the same ones.
         sample_faults: The `malformed` and `late` rows of this shard.
     """

@@ -9,8 +9,8 @@ from django.test import override_settings
 
 from scalable.domain.migration import parse_source
 from scalable.domain.names import TopicName
+from scalable.metadata import migration as migration_metadata
 from scalable.metadata.clock import ClockTimestamp
-from scalable.metadata.topics import migration as metadata
 from scalable.models import TopicMigration
 from scalable.pulsar.admin import PulsarAdmin
 from scalable.pulsar.client import create_client, import_pulsar
@@ -80,18 +80,18 @@ def expire_leases() -> None:
     TopicMigration.objects.exclude(due_at=None).update(due_at=ClockTimestamp())
 
 
-def claim() -> metadata.MigrationRecord:
+def claim() -> migration_metadata.MigrationRecord:
     expire_leases()
-    migration = metadata.claim_due(lease_seconds=3_600)
+    migration = migration_metadata.claim_due(lease_seconds=3_600)
     assert migration is not None
     return migration
 
 
-def advance(name: TopicName = TARGET) -> metadata.MigrationRecord:
+def advance(name: TopicName = TARGET) -> migration_metadata.MigrationRecord:
     """Run steps until the migration has caught up, is blocked, or has finished and cleaned up."""
     for _ in range(50):
         runner.run_step(claim())
-        migration = metadata.read(name)
+        migration = migration_metadata.read(name)
         is_retrying = (migration.details.error or {}).get("code") == "pulsar_unavailable"
         if (migration.state == "READY" and not is_retrying) or not TopicMigration.objects.exclude(
             due_at=None

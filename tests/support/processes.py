@@ -1,5 +1,5 @@
-"""The real processes that tests start (see `launch/sandbox.py`)."""
+"""The real processes that tests start (see `tools/sandbox.py`)."""
 
-from launch.sandbox import LiveNode, ProcessFactory, Sandbox, token
+from tools.sandbox import LiveNode, ProcessFactory, Sandbox, token
 
 __all__ = ["LiveNode", "ProcessFactory", "Sandbox", "token"]

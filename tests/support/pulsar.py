@@ -13,9 +13,9 @@ import pytest
 
 from launch.embedded.pulsar import embedded_pulsar, find_libraries
 from launch.processes.process import LaunchError
-from launch.sandbox import Sandbox
 from scalable.pulsar.admin import PulsarAdmin
-from scalable.pulsar.config import PulsarConfig
+from scalable.pulsar.client import PulsarConfig
+from tools.sandbox import Sandbox
 
 BROKER_SETTINGS = {
     "statsUpdateFrequencyInSecs": "2",

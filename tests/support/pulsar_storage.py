@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 from scalable.storage.base import AppendOutcome, AppendRequest, ClaimResult, LockWait, SegmentKey
 from scalable.storage.postgres.backend import PostgresStorage
 from scalable.storage.pulsar import payloads
-from scalable.storage.pulsar.session import get_session
+from scalable.storage.pulsar.payloads import get_transfers
 
 T = TypeVar("T")
 WAIT_SECONDS = 90
@@ -28,7 +28,7 @@ class UploadingStorage(PostgresStorage):
     def upload(self, request: AppendRequest) -> AppendRequest:
         def is_uploaded() -> bool:
             nonlocal request
-            request = get_session().uploader.start(request).result(WAIT_SECONDS)
+            request = get_transfers().uploader.start(request).result(WAIT_SECONDS)
             inline = {batch.segment_id for batch in request.batches if batch.location is None}
             stores = self.segment_stats(incarnation=request.incarnation) if inline else {}
             return all(stores[segment_id].terminated for segment_id in inline & set(stores))

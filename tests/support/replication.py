@@ -20,19 +20,19 @@ from django.urls import get_resolver
 
 from scalable.domain.access import Scope
 from scalable.domain.names import NamespaceName
+from scalable.metadata import topics
 from scalable.metadata.engine.base import DatabaseWrapper
-from scalable.metadata.replication import leases
-from scalable.metadata.topics import topics
-from scalable.metadata.topics.topics import TopicRecord
+from scalable.metadata.replication import links
+from scalable.metadata.topics import TopicRecord
 from scalable.models import ReplicationGap, ReplicationLink
-from scalable.replicator.link import LinkReplicator
-from scalable.services.access import acl_cache, grants
+from scalable.replicator import LinkReplicator
+from scalable.services import quotas
+from scalable.services.access import authorization, grants
 from scalable.services.access.authorization import mint_token
-from scalable.services.messaging.publish import NewMessage, publish
+from scalable.services.messages.publish import NewMessage, publish
 from scalable.services.operations.requests import request_merge, request_split
-from scalable.services.peers import registry, rules
-from scalable.services.peers.connection import PeerConnection
-from scalable.services.quotas import admission
+from scalable.services.replication import peers, rules
+from scalable.services.replication.remote import PeerConnection
 from scalable.services.subscriptions.reconcile import clear_bucket_cache
 from scalable.storage.base import SegmentKey, StoredBatch
 from scalable.storage.registry import get_storage
@@ -92,7 +92,7 @@ class Site:
         with peer:
             grants.grant(scope=Scope("public", "default"), role=PEER_ROLE, actions=["replicate"], actor=ACTOR)
         with self:
-            registry.set_peer(name=peer.name, connection=PeerConnection(peer.url, mint_token(role=PEER_ROLE)))
+            peers.set_peer(name=peer.name, connection=PeerConnection(peer.url, mint_token(role=PEER_ROLE)))
             rules.enable(scope=NAMESPACE, peer=peer.name)
         return Link(self, peer.name)
 
@@ -190,7 +190,7 @@ class Link:
         """Let the lease expire, and continue with a new replicator."""
         with self._site:
             ReplicationLink.objects.filter(pk=self.row.pk).update(lease_expires_at=None)
-            owned = leases.acquire(uuid4().hex, lease_seconds=3600)
+            owned = links.acquire_leases(uuid4().hex, lease_seconds=3600)
         self._replicator = LinkReplicator(next(lease for lease in owned if lease.peer == self._peer))
         return self._replicator
 
@@ -238,8 +238,8 @@ def running_sites(sandbox: Sandbox, template: Site, monkeypatch: pytest.MonkeyPa
 
 def _switch(connection: DatabaseWrapper) -> None:
     connections[DEFAULT_DB_ALIAS] = connection
-    acl_cache.rules.clear()
-    admission.invalidate()
+    authorization.rules.clear()
+    quotas.invalidate()
     clear_bucket_cache()
 
 

@@ -2,13 +2,12 @@
 
 from collections.abc import Sequence
 
-from scalable.domain.load.rollups import MINUTE_MS
+from scalable.domain.load import MINUTE_MS
 from scalable.domain.names import TopicName
+from scalable.metadata import topics
 from scalable.metadata.clock import database_now, milliseconds
-from scalable.metadata.topics import topics
 from scalable.services.autoscale.evaluate import evaluate_topic
-from scalable.services.load.progress import advance_watermark
-from scalable.services.load.reports import report_load_history, report_loads
+from scalable.services.load import advance_watermark, report_load_history, report_loads
 
 MESSAGE_BYTES = 100
 

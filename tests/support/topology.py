@@ -3,9 +3,9 @@
 from collections.abc import Iterable
 
 from scalable.domain.names import TopicName
-from scalable.domain.topics.layout import Layout
-from scalable.domain.topics.operations import OperationKind
-from scalable.metadata.topics.operations import read
+from scalable.domain.operations import OperationKind
+from scalable.domain.topics import Layout
+from scalable.metadata.operations import read
 from scalable.services.operations import executor
 from scalable.services.operations import requests as operation_requests
 from scalable.services.operations.requests import OperationRecord

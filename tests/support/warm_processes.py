@@ -14,7 +14,7 @@ from typing import IO
 
 from launch.processes.logs import RotatingLog
 from launch.processes.process import ROOT, ManagedProcess, ProcessSpec, Watchdog
-from launch.sandbox import Sandbox
+from tools.sandbox import Sandbox
 
 PR_SET_CHILD_SUBREAPER = 36
 """The prctl option that makes this process the parent of its orphaned descendants."""

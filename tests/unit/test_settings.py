@@ -15,9 +15,9 @@ import pytest
 from environs import EnvError
 
 from scalable import settings
-from scalable.domain.autoscale.broker_settings import CHANGE_THRESHOLD, SETTINGS
+from scalable.domain.autoscale.policy import CHANGE_THRESHOLD, SETTINGS
 from scalable.utils.env import CLIENT_VARIABLES
-from spark.env import WITHHELD
+from spark.master import WITHHELD
 from tests.support.paths import ROOT
 
 FILE = ROOT / "scalable" / "settings.py"

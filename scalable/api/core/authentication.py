@@ -18,7 +18,7 @@ from scalable.api.core.throttling import address_key, request_buckets
 from scalable.domain.access import Scope, Subject, user_role
 from scalable.domain.errors import Unauthenticated
 from scalable.services.access import authorization
-from scalable.services.access.acl_cache import rules
+from scalable.services.access.authorization import rules
 from scalable.utils import log_context
 
 if TYPE_CHECKING:

@@ -6,7 +6,7 @@ from django.contrib.auth.backends import BaseBackend, ModelBackend
 from django.contrib.auth.models import User
 from django.http import HttpRequest
 
-from scalable.services.access import login_links
+from scalable.services.access import users
 
 
 class LoginLinkBackend(BaseBackend):
@@ -14,7 +14,7 @@ class LoginLinkBackend(BaseBackend):
 
     def authenticate(self, request: HttpRequest | None, **credentials: Any) -> User | None:
         token = credentials.get("link_token")
-        return login_links.redeem(token=token) if token else None
+        return users.redeem_login_link(token=token) if token else None
 
     def get_user(self, user_id: int) -> User | None:
         return ModelBackend().get_user(user_id)

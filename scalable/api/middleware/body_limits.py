@@ -14,7 +14,7 @@ from django.db import close_old_connections
 from scalable.api.core.authentication import is_unauthenticated
 from scalable.api.core.errors import response_for
 from scalable.domain.errors import BodyTooSlow, MessageTooLarge, ScalableError
-from scalable.wire.tcp import MIN_BYTES_PER_SECOND
+from scalable.wire.transport import MIN_BYTES_PER_SECOND
 
 Message = dict[str, Any]
 Receive = Callable[[], Awaitable[Message]]

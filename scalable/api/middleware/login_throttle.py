@@ -21,7 +21,7 @@ from redis.retry import Retry
 
 from scalable.api.core.throttling import address_key
 from scalable.domain.errors import TooManyRequests, Unauthenticated
-from scalable.services.audit import log as audit_log
+from scalable.services import audit
 
 logger = logging.getLogger(__name__)
 
@@ -97,7 +97,7 @@ def _on_login_failed(*, credentials: Mapping[str, Any], **_: Any) -> None:
 
 def _record_denied(username: str, outcome: str) -> None:
     printable = "".join(filter(str.isprintable, username))
-    audit_log.record_denied(action="login", target=f"users/{printable}", outcome=outcome)
+    audit.record_denied(action="login", target=f"users/{printable}", outcome=outcome)
 
 
 def _per_window(attempts: int) -> RateLimitItem:

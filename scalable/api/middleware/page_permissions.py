@@ -15,10 +15,11 @@ from scalable.api.core import errors
 from scalable.api.core.authentication import user_to_subject
 from scalable.api.rest.schemas.discovery import serialize_identity
 from scalable.domain.access import Permission, Scope, Subject
-from scalable.domain.attached.names import is_attached
+from scalable.domain.attached import is_attached
 from scalable.domain.autoscale.policy import PROFILES
 from scalable.domain.errors import Forbidden, ScalableError
-from scalable.services.access import authorization, discovery
+from scalable.services.access import authorization
+from scalable.services.access import grants as access_grants
 
 DASHBOARD_APP = "webui"
 ADMIN_APP = "admin"
@@ -102,12 +103,12 @@ class Viewer:
 
     def default_namespace(self) -> str | None:
         """Return the user's only namespace, or None if they can see several or none."""
-        names = discovery.search_namespaces(subject=self.subject, limit=2)
+        names = access_grants.search_namespaces(subject=self.subject, limit=2)
         return names[0] if len(names) == 1 else None
 
     def to_json(self) -> dict[str, Any]:
         """Return the data that a page embeds to set up its controls without a request."""
-        grants = discovery.effective_grants(subject=self.subject)
+        grants = access_grants.own_grants(subject=self.subject)
         return {"identity": serialize_identity(self.subject, grants), "profiles": list(PROFILES)}
 
 

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
-from scalable.wire.tcp import SendProgress
+from scalable.wire.transport import SendProgress
 
 SLICE_BYTES = 8_192
 TURN_SECONDS = 0.002

@@ -26,7 +26,7 @@ from scalable.domain.errors import (
 from scalable.domain.names import validate_part
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.checkpoint import Checkpoint
-from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
+from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.node.leader import LedTopic
 from scalable.node.metrics import CONSUMER_STALLS
 from scalable.node.notifier import notifier, subscription_key, topic_key
@@ -36,7 +36,7 @@ from scalable.services.controller import sessions as controller
 from scalable.services.controller.assignment import AssignmentRecord, OwnedSegment, Release
 from scalable.services.controller.checkpoints import CheckpointResult
 from scalable.services.controller.sessions import ConsumerSession, Leader
-from scalable.services.subscriptions.positions import AtPositions, AtTime, Start
+from scalable.services.subscriptions.cursors import AtPositions, AtTime, Start
 from scalable.wire.frames import (
     AssignedSegment,
     Assignment,
@@ -45,10 +45,10 @@ from scalable.wire.frames import (
     Committed,
     ControllerClientFrame,
     Frame,
+    Heartbeat,
     HeldCheckpoint,
     Hello,
     Leave,
-    Progress,
     Register,
     Released,
     Restore,
@@ -99,7 +99,7 @@ class ControllerSocket(TopicSocket):
         self.welcome()
 
     async def frame_received(self, frame: Frame) -> None:
-        if isinstance(frame, Progress):  # It bypasses the queue, so that a slow commit cannot delay it.
+        if isinstance(frame, Heartbeat):  # It bypasses the queue, so that a slow commit cannot delay it.
             self._progress_timeout_seconds = frame.timeout_ms / 1_000
             self._progressed.set()
             return

@@ -32,9 +32,9 @@ from scalable.domain.names import validate_part
 from scalable.domain.producers import DeduplicationExpiry
 from scalable.node.appender import Outcome, PendingAppend
 from scalable.node.runtime import node
-from scalable.node.sampling.sampler import sampler
-from scalable.services.messaging import producers, streams
-from scalable.services.transactions import writes
+from scalable.node.sampling import sampler
+from scalable.services import transactions
+from scalable.services.messages import appends, streams
 from scalable.storage.base import AppendRequest, AppendResult, NewBatch
 from scalable.wire.frames import (
     Close,
@@ -145,7 +145,7 @@ class ProduceSocket(TopicSocket):
     async def close_requested(self, frame: Close) -> None:
         if frame.final and self.expiry == "close" and not self._in_flight:
             await node.call(
-                producers.close_producer,
+                appends.close_producer,
                 incarnation=self.incarnation,
                 producer=self.producer,
                 role=self.subject.role,
@@ -204,7 +204,7 @@ class ProduceSocket(TopicSocket):
     def _build_request(self, storing: list[Accepted]) -> AppendRequest:
         batches, transaction = [accepted.batch for accepted in storing], None
         if transaction_id := storing[0].publish.transaction_id:
-            transaction = writes.reference(self.subject, uuid.UUID(bytes=transaction_id))
+            transaction = transactions.reference(self.subject, uuid.UUID(bytes=transaction_id))
         return AppendRequest(
             self.incarnation, batches, self.producer, self.expiry, transaction, self.subject.role
         )

@@ -9,11 +9,10 @@ from scalable.api.core.errors import no_such_path
 from scalable.api.ws.controller import ControllerSocket
 from scalable.api.ws.core.consumer import Socket
 from scalable.api.ws.core.handshake import deny
-from scalable.api.ws.holds import HoldsSocket
 from scalable.api.ws.produce import ProduceSocket
 from scalable.api.ws.queue.consumer import QueueSocket
 from scalable.api.ws.stream.consumer import ConsumeSocket
-from scalable.api.ws.transactions import TransactionSocket
+from scalable.api.ws.transactions import HoldsSocket, TransactionSocket
 from scalable.api.ws.watch import NamespaceWatchConsumer, TopicWatchConsumer
 
 ROOT = "ws/v2/scalable"

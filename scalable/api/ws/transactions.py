@@ -1,25 +1,35 @@
-"""Begin and end transactions without the cost of an HTTP request. A transaction outlives its socket."""
+"""The endpoints for transactions and their acknowledgements."""
 
 import asyncio
 
 from scalable.api.core.errors import internal_error
-from scalable.api.ws.core.concurrency import MAX_CONCURRENT_CALLS
-from scalable.api.ws.core.consumer import DataSocket
+from scalable.api.ws.core.consumer import MAX_CONCURRENT_CALLS, DataSocket, TopicSocket
+from scalable.api.ws.stream.acks import OwnershipVerifier
 from scalable.domain.access import Permission
-from scalable.domain.errors import ScalableError
-from scalable.domain.transactions import parse_transaction_id
+from scalable.domain.errors import GenerationSuperseded, ScalableError, SegmentNotOwned
+from scalable.domain.names import validate_part
+from scalable.domain.subscriptions.assignment import BucketKey, SubscriptionType
+from scalable.domain.transactions import conflict_error, parse_transaction_id
+from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.node.runtime import node
-from scalable.services.transactions import lifecycle
+from scalable.services import transactions as transaction_service
+from scalable.services.subscriptions.lifecycle import OwnershipClaim, find_acknowledging
 from scalable.storage.transactions import TransactionRecord
 from scalable.wire.frames import (
+    Accepted,
     BeginTransaction,
     EndTransaction,
     Frame,
     Hello,
+    Hold,
+    HoldsClientFrame,
+    Redeliver,
     TransactionClientFrame,
     TransactionStatus,
     decoder,
 )
+
+# Begin and end transactions without the cost of an HTTP request. A transaction outlives its socket.
 
 
 class TransactionSocket(DataSocket):
@@ -64,12 +74,70 @@ class TransactionSocket(DataSocket):
 
     def _execute(self, request: BeginTransaction | EndTransaction) -> TransactionRecord:
         if isinstance(request, BeginTransaction):
-            return lifecycle.begin(
+            return transaction_service.begin(
                 subject=self.subject,
                 timeout_seconds=request.timeout_seconds,
                 label=request.label,
                 epoch=request.epoch,
                 attempt_key=request.attempt_key,
             )
-        end = lifecycle.commit if request.commit else lifecycle.abort
+        end = transaction_service.commit if request.commit else transaction_service.abort
         return end(subject=self.subject, transaction_id=parse_transaction_id(request.transaction_id))
+
+
+# The holds endpoint: stores the transactional acknowledgements of a stream or queue consumer
+
+
+class HoldsSocket(TopicSocket):
+    """Handles one request at a time. Holds outlive the socket."""
+
+    permission = Permission.CONSUME
+    frames = decoder(HoldsClientFrame)
+    subscription: SubscriptionRecord
+    _ownership: OwnershipVerifier
+
+    async def opened(self, hello: Hello) -> None:
+        consumer = validate_part(hello.consumer or "", "consumer")
+        self.subscription = await node.call(
+            find_acknowledging,
+            name=self.topic,
+            subscription=self.scope["url_route"]["kwargs"]["subscription"],
+            incarnation=hello.incarnation,
+            subscription_id=hello.joined_subscription_id,
+        )
+        self._ownership = OwnershipVerifier(self.subscription, consumer, hello.session_id)
+        self.follow(self.subscription.incarnation)
+        self.welcome(
+            incarnation=self.subscription.incarnation, subscription_id=self.subscription.subscription_id
+        )
+
+    async def frame_received(self, frame: Frame) -> None:
+        if isinstance(frame, Hold):
+            if self.subscription.type is SubscriptionType.STREAM:
+                await self._verify_ownership(frame)
+            await node.call(
+                transaction_service.add_holds,
+                subject=self.subject,
+                subscription=self.subscription,
+                request=frame,
+            )
+        elif isinstance(frame, Redeliver):
+            await node.call(
+                transaction_service.redeliver_owned,
+                subscription=self.subscription,
+                consumer=self._ownership.consumer,
+                generations={BucketKey(*entry[:2]): entry[2] for entry in frame.cursors},
+            )
+        self.push(Accepted())
+
+    async def _verify_ownership(self, frame: Hold) -> None:
+        claims = [
+            OwnershipClaim(key, each.fence)
+            for each in frame.cursors
+            if not self._ownership.is_verified(key := BucketKey(each.segment_id, each.bucket), each.fence)
+        ]
+        for outcome in await self._ownership.verify(claims):
+            if isinstance(outcome, GenerationSuperseded | SegmentNotOwned):
+                raise conflict_error(frame.transaction_id, outcome.segment_id, "superseded")
+            if isinstance(outcome, ScalableError):
+                raise outcome

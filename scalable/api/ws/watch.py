@@ -25,7 +25,7 @@ from scalable.wire.frames import (
     WatchTopics,
     decoder,
 )
-from scalable.wire.frames.namespace import MAX_FILTER_BYTES
+from scalable.wire.frames.watch import MAX_FILTER_BYTES
 
 
 class TopicWatchConsumer(Socket):

@@ -12,13 +12,11 @@ from typing import Any, TypeVar
 import click
 from rich.console import Console
 
-from scalable.cli.files import private_file
-from scalable.cli.output import format_timestamp
-from scalable.cli.pagination import MAX_PAGE_SIZE
+from scalable.cli.invocation import MAX_PAGE_SIZE, Invocation, with_admin
+from scalable.cli.output import format_timestamp, private_file
 from scalable.cli.params import (
     TIMESTAMP,
 )
-from scalable.cli.session import Session, with_admin
 from scalable.client import Admin
 from scalable.client.admin import results
 
@@ -55,23 +53,23 @@ def audit() -> None:
     help="Maximum number of results.",
 )
 @with_admin
-def list_events(session: Session, admin: Admin, /, limit: int, **filters: Any) -> None:
+def list_events(invocation: Invocation, admin: Admin, /, limit: int, **filters: Any) -> None:
     """List audit events, newest first."""
     rows = [
         {**event, "at": format_timestamp(event["atMs"])}
         for event in admin.list_audit_events(limit=limit, **filters)
     ]
-    session.output.rows(rows, COLUMNS, empty="No events.")
+    invocation.output.rows(rows, COLUMNS, empty="No events.")
 
 
 @audit.command()
 @filter_options
 @click.option("-f", "--file", "path", help="Write to a new file with mode 0600 instead of stdout.")
 @with_admin
-def export(session: Session, admin: Admin, /, path: str | None, **filters: Any) -> None:
+def export(invocation: Invocation, admin: Admin, /, path: str | None, **filters: Any) -> None:
     """Export audit events as JSON Lines, newest first."""
     fetch = partial(admin.list_audit_events, limit=MAX_PAGE_SIZE, **filters)
-    console = Console(stderr=True, quiet=session.output.as_json)
+    console = Console(stderr=True, quiet=invocation.output.as_json)
     count = 0
     with (
         private_file(path) if path else nullcontext(sys.stdout) as out,
@@ -81,7 +79,7 @@ def export(session: Session, admin: Admin, /, path: str | None, **filters: Any) 
             out.writelines(json.dumps(event, ensure_ascii=False) + "\n" for event in page)
             count += len(page)
             status.update(f"exporting: {count:,} events")
-    session.output.note(f"Exported {count} events")
+    invocation.output.note(f"Exported {count} events")
 
 
 def _pages(fetch: Callable[..., list[results.AuditEvent]]) -> Iterator[list[results.AuditEvent]]:

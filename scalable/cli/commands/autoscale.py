@@ -9,6 +9,7 @@ from typing import Any, get_args
 
 import click
 
+from scalable.cli.invocation import Invocation, with_admin
 from scalable.cli.output import format_timestamp
 from scalable.cli.params import (
     DURATION,
@@ -22,7 +23,6 @@ from scalable.cli.params import (
     target_field,
     topic_argument,
 )
-from scalable.cli.session import Session, with_admin
 from scalable.client import Admin
 from scalable.client.admin import results
 from scalable.domain.autoscale.decision import DecisionKind
@@ -40,13 +40,13 @@ def autoscale() -> None:
 @autoscale.command("get-policy")
 @target_argument
 @with_admin
-def get_policy(session: Session, admin: Admin, target: Target) -> None:
+def get_policy(invocation: Invocation, admin: Admin, target: Target) -> None:
     """Show the policy override of a topic or namespace."""
     policy = _get_override(admin, target)
     if policy is None:
-        session.output.note(f"{target} has no policy override.")
+        invocation.output.note(f"{target} has no policy override.")
         policy = {}
-    session.output.document(policy)
+    invocation.output.document(policy)
 
 
 def _get_override(admin: Admin, target: Target) -> dict[str, Any] | None:
@@ -63,7 +63,7 @@ def _get_override(admin: Admin, target: Target) -> dict[str, Any] | None:
 @epoch_option
 @with_admin
 def set_policy(
-    session: Session,
+    invocation: Invocation,
     admin: Admin,
     target: Target,
     fields: tuple[tuple[str, str], ...],
@@ -84,12 +84,12 @@ def set_policy(
         override = {**previous, **override}
     _set_override(admin, target, override, expected_epoch)
     removed = {name: value for name, value in previous.items() if name not in override}
-    session.output.done(
+    invocation.output.done(
         f"Set the policy of {target}", **target_field(target), policy=override, removed=removed
     )
     if removed:
         pairs = ", ".join(f"{name}={json.dumps(value)}" for name, value in removed.items())
-        session.output.note(f"Removed {pairs}. Pass --merge to keep the fields that you do not specify.")
+        invocation.output.note(f"Removed {pairs}. Pass --merge to keep the fields that you do not specify.")
 
 
 def _set_override(
@@ -110,7 +110,7 @@ def _set_override(
 @click.option("--time-zone", default="UTC", show_default=True, help="The IANA time zone of --cron.")
 @with_admin
 def set_schedule(
-    session: Session,
+    invocation: Invocation,
     admin: Admin,
     target: Target,
     name: str,
@@ -133,14 +133,14 @@ def set_schedule(
     override = _get_override(admin, target) or {}
     others = [each for each in override.get("schedules", []) if each.get("name") != name]
     _set_override(admin, target, {**override, "schedules": [*others, schedule]})
-    session.output.done(f"Set the schedule {name} of {target}", **target_field(target), schedule=schedule)
+    invocation.output.done(f"Set the schedule {name} of {target}", **target_field(target), schedule=schedule)
 
 
 @autoscale.command("remove-schedule")
 @target_argument
 @click.argument("name")
 @with_admin
-def remove_schedule(session: Session, admin: Admin, target: Target, name: str) -> None:
+def remove_schedule(invocation: Invocation, admin: Admin, target: Target, name: str) -> None:
     """Remove a schedule from the policy override."""
     override = _get_override(admin, target) or {}
     schedules = override.get("schedules", [])
@@ -148,7 +148,7 @@ def remove_schedule(session: Session, admin: Admin, target: Target, name: str) -
     if others == schedules:
         raise click.UsageError(f"{target} has no schedule named {name!r}. List them with get-policy.")
     _set_override(admin, target, {**override, "schedules": others or None})
-    session.output.done(f"Removed the schedule {name} of {target}", **target_field(target))
+    invocation.output.done(f"Removed the schedule {name} of {target}", **target_field(target))
 
 
 def _check_epoch(target: Target, expected_epoch: int | None) -> None:
@@ -160,14 +160,14 @@ def _check_epoch(target: Target, expected_epoch: int | None) -> None:
 @target_argument
 @epoch_option
 @with_admin
-def remove_policy(session: Session, admin: Admin, target: Target, expected_epoch: int | None) -> None:
+def remove_policy(invocation: Invocation, admin: Admin, target: Target, expected_epoch: int | None) -> None:
     """Make a topic or namespace inherit its policy."""
     _check_epoch(target, expected_epoch)
     if isinstance(target, TopicName):
         admin.remove_policy(target, expected_epoch=expected_epoch)
     else:
         admin.remove_namespace_policy(str(target))
-    session.output.done(f"Removed the policy of {target}", **target_field(target))
+    invocation.output.done(f"Removed the policy of {target}", **target_field(target))
 
 
 @autoscale.command("effective-policy")
@@ -175,7 +175,7 @@ def remove_policy(session: Session, admin: Admin, target: Target, expected_epoch
 @click.argument("fields", type=PAIR, nargs=-1)
 @with_admin
 def effective_policy(
-    session: Session, admin: Admin, target: Target, fields: tuple[tuple[str, str], ...]
+    invocation: Invocation, admin: Admin, target: Target, fields: tuple[tuple[str, str], ...]
 ) -> None:
     """Show the resolved policy and the source of each field.
 
@@ -192,17 +192,17 @@ def effective_policy(
         body = admin.preview_namespace_policy(str(target), override)
     else:
         body = admin.get_effective_namespace_policy(str(target))
-    if session.output.as_json:
-        session.output.document(body)
+    if invocation.output.as_json:
+        invocation.output.document(body)
         return
     sources = body["sources"]
     rows = [
         {"field": field, "value": value, "from": sources.get(field)}
         for field, value in body["policy"].items()
     ]
-    session.output.rows(rows, ("field", "value", "from"), empty="No fields.")
+    invocation.output.rows(rows, ("field", "value", "from"), empty="No fields.")
     if body.get("violations"):
-        session.output.document({"violations": body["violations"]})
+        invocation.output.document({"violations": body["violations"]})
 
 
 def _parse_fields(fields: tuple[tuple[str, str], ...]) -> dict[str, Any]:
@@ -239,28 +239,30 @@ def _read_object(text: str) -> dict[str, Any]:
 )
 @click.option("--before", type=int, help="Show only decisions older than this id.")
 @with_admin
-def decisions(session: Session, admin: Admin, topic: TopicName, limit: int, before: int | None) -> None:
+def decisions(invocation: Invocation, admin: Admin, topic: TopicName, limit: int, before: int | None) -> None:
     """List the autoscaler's decisions, newest first."""
     found = admin.list_decisions(topic, limit=limit, before_id=before)
     rows = [_decision_row(each) for each in found]
-    session.output.rows(rows, DECISION_COLUMNS, empty="No decisions.")
+    invocation.output.rows(rows, DECISION_COLUMNS, empty="No decisions.")
 
 
 @autoscale.command()
 @topic_argument
 @click.argument("fields", type=PAIR, nargs=-1)
 @with_admin
-def preview(session: Session, admin: Admin, topic: TopicName, fields: tuple[tuple[str, str], ...]) -> None:
+def preview(
+    invocation: Invocation, admin: Admin, topic: TopicName, fields: tuple[tuple[str, str], ...]
+) -> None:
     """Show what the autoscaler would do now, and why.
 
     Nothing is changed. Pass FIELDS as NAME=VALUE pairs to try them in place of the topic's policy
     override.
     """
     body = admin.preview_decision(topic, _parse_fields(fields) if fields else None)
-    if session.output.as_json:
-        session.output.document(body)
+    if invocation.output.as_json:
+        invocation.output.document(body)
         return
-    session.output.document(_summarize(body["decision"]))
+    invocation.output.document(_summarize(body["decision"]))
 
 
 @autoscale.command()
@@ -272,13 +274,13 @@ def preview(session: Session, admin: Admin, topic: TopicName, fields: tuple[tupl
 @click.option("--kind", type=click.Choice(get_args(DecisionKind)), help="Show only decisions of this kind.")
 @click.option("--latest", is_flag=True, help="Consider only each topic's latest decision.")
 @with_admin
-def search(session: Session, admin: Admin, /, namespace: NamespaceName | None, **criteria: Any) -> None:
+def search(invocation: Invocation, admin: Admin, /, namespace: NamespaceName | None, **criteria: Any) -> None:
     """List decisions across topics, newest first.
 
     Pass --latest --kind BLOCKED to list the topics that are blocked now.
     """
     rows = [_decision_row(each) for each in admin.search_decisions(str(namespace or ""), **criteria)]
-    session.output.rows(rows, ("topic", *DECISION_COLUMNS), empty="No decisions.")
+    invocation.output.rows(rows, ("topic", *DECISION_COLUMNS), empty="No decisions.")
 
 
 @autoscale.command()
@@ -287,20 +289,20 @@ def search(session: Session, admin: Admin, /, namespace: NamespaceName | None, *
 @click.option("--window", type=DURATION, default="1h", show_default=True, help="How far to look back.")
 @with_admin
 def simulate(
-    session: Session, admin: Admin, topic: TopicName, fields: tuple[tuple[str, str], ...], window: float
+    invocation: Invocation, admin: Admin, topic: TopicName, fields: tuple[tuple[str, str], ...], window: float
 ) -> None:
     """Compare the current policy with another on the topic's recorded load.
 
     Nothing is changed. FIELDS are NAME=VALUE pairs to try in place of the topic's policy override.
     """
     result = admin.simulate_policy(topic, _parse_fields(fields), window_seconds=math.ceil(window))
-    if session.output.as_json:
-        session.output.document(result or {})
+    if invocation.output.as_json:
+        invocation.output.document(result or {})
         return
     runs = {"current": result["current"], "proposed": result["proposed"]} if result else {}
     rows = [{**run, "policy": name, "peakSegments": max(run["segments"])} for name, run in runs.items()]
     columns = ("policy", "overloadedMs", "peakSegments", "splits", "merges")
-    session.output.rows(rows, columns, empty="No load was recorded in this window.")
+    invocation.output.rows(rows, columns, empty="No load was recorded in this window.")
 
 
 def _decision_row(decision: results.Decision) -> dict[str, Any]:

@@ -1,15 +1,22 @@
-"""The `cluster` commands."""
+"""Commands for the cluster's health, nodes and periodic tasks."""
+
+from __future__ import annotations
 
 import click
 
 from scalable.cli.exit_codes import FAILED
+from scalable.cli.invocation import Invocation, fetch_all, with_admin
 from scalable.cli.output import format_timestamp
-from scalable.cli.session import Session, with_admin
+from scalable.cli.params import (
+    limit_option,
+)
 from scalable.client import Admin
+
+# The `cluster` commands
 
 PIPELINE_COLUMNS = ("query", "lagMs", "batchDurationMs", "malformed", "late", "future", "missing")
 RESTART_COLUMNS = ("kind", "name", "restarts", "last restart", "lastError")
-COLUMNS = ("kind", "name", "status", "detail")
+HEALTH_COLUMNS = ("kind", "name", "status", "detail")
 
 
 @click.group()
@@ -19,18 +26,20 @@ def cluster() -> None:
 
 @cluster.command()
 @with_admin
-def health(session: Session, admin: Admin) -> int:
+def health(invocation: Invocation, admin: Admin) -> int:
     """Show the health of each component, and the processes that were restarted.
 
     Exits with 0 only if the cluster is healthy.
     """
     result = admin.get_health()
-    if session.output.as_json:
-        session.output.document(result)
+    if invocation.output.as_json:
+        invocation.output.document(result)
     else:
-        session.output.rows(result["components"], COLUMNS, empty=f"The cluster is {result['status']}.")
+        invocation.output.rows(
+            result["components"], HEALTH_COLUMNS, empty=f"The cluster is {result['status']}."
+        )
         if result["pipeline"]:
-            session.output.rows(result["pipeline"], PIPELINE_COLUMNS, empty="")
+            invocation.output.rows(result["pipeline"], PIPELINE_COLUMNS, empty="")
         restarts = [
             {
                 **process,
@@ -40,5 +49,97 @@ def health(session: Session, admin: Admin) -> int:
             for process in result["restarts"]
         ]
         if restarts:
-            session.output.rows(restarts, RESTART_COLUMNS, empty="")
+            invocation.output.rows(restarts, RESTART_COLUMNS, empty="")
     return 0 if result["status"] == "healthy" else FAILED
+
+
+# The `nodes` commands
+
+NODE_COLUMNS = ("nodeId", "url", "alive", "heartbeatAgeMs", "topicsLed")
+LED_COLUMNS = ("topic", "term")
+
+
+@click.group()
+def nodes() -> None:
+    """Inspect server nodes (superusers only)."""
+
+
+@nodes.command("list")
+@limit_option
+@with_admin
+def list_nodes(invocation: Invocation, admin: Admin, limit: int | None) -> None:
+    """List nodes, oldest first."""
+    rows = fetch_all(lambda size, offset: admin.list_nodes(limit=size, offset=offset), limit)
+    invocation.output.rows(rows, NODE_COLUMNS, empty="No nodes.")
+
+
+@nodes.command()
+@click.argument("node_id")
+@limit_option
+@with_admin
+def topics(invocation: Invocation, admin: Admin, node_id: str, limit: int | None) -> None:
+    """List the topics that a node leads."""
+    rows = fetch_all(lambda size, offset: admin.list_led_topics(node_id, limit=size, offset=offset), limit)
+    invocation.output.rows(rows, LED_COLUMNS, empty="No topics.")
+
+
+@nodes.command()
+@with_admin
+def metrics(invocation: Invocation, admin: Admin) -> None:
+    """Print the connected node's Prometheus metrics.
+
+    The output is always in the Prometheus text format, even with -o json.
+    """
+    click.echo(admin.get_metrics(), nl=False)
+
+
+# The `schedules` commands
+
+SCHEDULE_COLUMNS = ("name", "intervalSeconds", "paused", "lastRun", "nextRun", "failures")
+
+
+@click.group()
+def schedules() -> None:
+    """Manage periodic tasks (superusers only)."""
+
+
+@schedules.command("list")
+@with_admin
+def list_schedules(invocation: Invocation, admin: Admin) -> None:
+    """List periodic tasks with their last and next runs."""
+    rows = [
+        {
+            **task,
+            "lastRun": format_timestamp(task["lastRunAtMs"]),
+            "nextRun": format_timestamp(task["nextRunAtMs"]),
+        }
+        for task in admin.list_schedules()
+    ]
+    invocation.output.rows(rows, SCHEDULE_COLUMNS, empty="No periodic tasks. Start Celery beat.")
+
+
+@schedules.command("pause")
+@click.argument("name")
+@with_admin
+def pause_schedule(invocation: Invocation, admin: Admin, name: str) -> None:
+    """Pause a periodic task."""
+    admin.pause_schedule(name)
+    invocation.output.done(f"Paused {name}", schedule=name)
+
+
+@schedules.command("resume")
+@click.argument("name")
+@with_admin
+def resume_schedule(invocation: Invocation, admin: Admin, name: str) -> None:
+    """Resume a periodic task."""
+    admin.resume_schedule(name)
+    invocation.output.done(f"Resumed {name}", schedule=name)
+
+
+@schedules.command("run")
+@click.argument("name")
+@with_admin
+def run_schedule(invocation: Invocation, admin: Admin, name: str) -> None:
+    """Queue one run of a periodic task, even if it is paused."""
+    admin.run_schedule(name)
+    invocation.output.done(f"Queued {name}", schedule=name)

@@ -9,8 +9,8 @@ from typing import Any
 
 import click
 
-from scalable.cli.browsing import WHOLE_VALUE_BYTES, MessageReader, format_message
-from scalable.cli.pagination import MAX_PAGE_SIZE
+from scalable.cli.commands.messages import WHOLE_VALUE_BYTES, MessageReader, format_message
+from scalable.cli.invocation import MAX_PAGE_SIZE, Invocation
 from scalable.cli.params import (
     DURATION,
     NAMESPACE,
@@ -19,7 +19,6 @@ from scalable.cli.params import (
     filter_option,
     pairs_to_dict,
 )
-from scalable.cli.session import Session
 from scalable.client import (
     AsyncCheckpointConsumer,
     AsyncKeySharedConsumer,
@@ -35,7 +34,7 @@ from scalable.client import (
     QueueMessage,
 )
 from scalable.client.connection import RETRIABLE_ERRORS
-from scalable.client.consumer.poll_timer import MAX_INTERVAL_SECONDS, MIN_INTERVAL_SECONDS
+from scalable.client.consumer.base import MAX_INTERVAL_SECONDS, MIN_INTERVAL_SECONDS
 from scalable.domain.errors import ScalableError, TopicDeleted, TopicNotFound
 from scalable.domain.names import TopicName
 from scalable.wire.json_messages import value_to_json
@@ -83,7 +82,7 @@ AnyConsumer = (
 @click.option("--ack/--no-ack", default=True, help="Acknowledge printed messages (the default).")
 @click.pass_obj
 def consume(
-    session: Session,
+    invocation: Invocation,
     topic: TopicName | None,
     namespace: str | None,
     properties: tuple[tuple[str, str], ...],
@@ -113,7 +112,9 @@ def consume(
     if subscription is None:
         if topic is None or kind != "stream" or name or isinstance(start, Checkpoint):
             raise click.UsageError("--namespace, --type, --name and checkpoints require --subscription.")
-        session.output.note(f"Messages consumed: {_browse(session, topic, start, count=count, idle=idle)}")
+        invocation.output.note(
+            f"Messages consumed: {_browse(invocation, topic, start, count=count, idle=idle)}"
+        )
         return
     options: dict[str, Any] = {"name": name, **({"replicated": True} if replicated else {})}
     if max_poll_interval is not None:
@@ -121,29 +122,29 @@ def consume(
             raise click.UsageError("--max-poll-interval must be between 0.1s and 7d.")
         options["max_poll_interval_seconds"] = max_poll_interval
     consumer = (
-        _topic_consumer(session, topic, subscription, kind, start, options)
+        _topic_consumer(invocation, topic, subscription, kind, start, options)
         if topic is not None
         else _namespace_consumer(
-            session, str(namespace), pairs_to_dict(properties), subscription, kind, start, options
+            invocation, str(namespace), pairs_to_dict(properties), subscription, kind, start, options
         )
     )
-    read = asyncio.run(_read(session, consumer, count=count, idle=idle, acknowledge=ack))
-    session.output.note(f"Messages consumed: {read}")
+    read = asyncio.run(_read(invocation, consumer, count=count, idle=idle, acknowledge=ack))
+    invocation.output.note(f"Messages consumed: {read}")
 
 
 def _browse(
-    session: Session, topic: TopicName, start: str | int, *, count: int | None, idle: float | None
+    invocation: Invocation, topic: TopicName, start: str | int, *, count: int | None, idle: float | None
 ) -> int:
     read = 0
-    with session.admin() as admin:
+    with invocation.admin() as admin:
         fetch = partial(admin.browse_messages, topic, since_ms=start if isinstance(start, int) else None)
-        for message in MessageReader(fetch, warn=session.output.warn).read(
+        for message in MessageReader(fetch, warn=invocation.output.warn).read(
             cursor=fetch(count=1)["tailCursor"] if start == "latest" else None,
             idle_seconds=inf if idle is None else idle,
             count=min(count or MAX_PAGE_SIZE, MAX_PAGE_SIZE),
             max_value_bytes=WHOLE_VALUE_BYTES,
         ):
-            session.output.event({"topic": str(topic), **message}, format_message(message))
+            invocation.output.event({"topic": str(topic), **message}, format_message(message))
             read += 1
             if read == count:
                 break
@@ -151,26 +152,35 @@ def _browse(
 
 
 def _topic_consumer(
-    session: Session, topic: TopicName, subscription: str, kind: str, start: Any, options: dict[str, Any]
+    invocation: Invocation,
+    topic: TopicName,
+    subscription: str,
+    kind: str,
+    start: Any,
+    options: dict[str, Any],
 ) -> AnyConsumer:
     if kind == "checkpoint":
         return AsyncCheckpointConsumer(
-            session.url,
+            invocation.url,
             topic,
-            session.token,
+            invocation.token,
             group=subscription,
             start=start,
             auto_commit_interval_seconds=AUTO_COMMIT_SECONDS,
             **options,
         )
     if kind == "queue":
-        return AsyncQueueConsumer(session.url, topic, subscription, session.token, start=start, **options)
+        return AsyncQueueConsumer(
+            invocation.url, topic, subscription, invocation.token, start=start, **options
+        )
     consumer_class = AsyncKeySharedConsumer if kind == "key-shared" else AsyncStreamConsumer
-    return consumer_class(session.url, topic, subscription, session.token, initial_position=start, **options)
+    return consumer_class(
+        invocation.url, topic, subscription, invocation.token, initial_position=start, **options
+    )
 
 
 def _namespace_consumer(
-    session: Session,
+    invocation: Invocation,
     namespace: str,
     properties: dict[str, str],
     subscription: str,
@@ -181,7 +191,7 @@ def _namespace_consumer(
     if isinstance(start, Checkpoint):
         raise click.UsageError("A checkpoint applies to one topic. With --namespace, pass a time to --from.")
     common: dict[str, Any] = {"properties": properties, **options}
-    arguments = (session.url, namespace, subscription, session.token)
+    arguments = (invocation.url, namespace, subscription, invocation.token)
     if kind == "queue":
         return AsyncMultiTopicQueueConsumer(*arguments, **common, start=start)
     if kind == "stream":
@@ -190,7 +200,7 @@ def _namespace_consumer(
 
 
 async def _read(
-    session: Session, consumer: AnyConsumer, *, count: int | None, idle: float | None, acknowledge: bool
+    invocation: Invocation, consumer: AnyConsumer, *, count: int | None, idle: float | None, acknowledge: bool
 ) -> int:
     read = 0
     async with consumer:
@@ -205,13 +215,13 @@ async def _read(
                 _raise_topic_error(consumer)
                 break
             except asyncio.CancelledError:  # Ctrl-C. Commit so that printed messages are not repeated.
-                await _commit(consumer, min(session.timeout_seconds, INTERRUPTED_SECONDS))
+                await _commit(consumer, min(invocation.timeout_seconds, INTERRUPTED_SECONDS))
                 raise
-            session.output.event(*_format_message(message))
+            invocation.output.event(*_format_message(message))
             if acknowledge and not isinstance(consumer, AsyncCheckpointConsumer):
                 consumer.acknowledge(message)
             read += 1
-        await _commit(consumer, session.timeout_seconds)
+        await _commit(consumer, invocation.timeout_seconds)
     return read
 
 

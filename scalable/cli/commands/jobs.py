@@ -13,13 +13,13 @@ from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 
 from scalable.cli.exit_codes import FAILED
+from scalable.cli.invocation import Invocation, with_admin
 from scalable.cli.output import format_timestamp
 from scalable.cli.params import (
     DAY,
     NAMESPACE,
     read_json,
 )
-from scalable.cli.session import Session, with_admin
 from scalable.client import Admin
 from scalable.client.admin import results
 from scalable.domain.jobs import UNFINISHED, JobKind, JobState
@@ -44,18 +44,18 @@ def jobs() -> None:
 @click.option("--segment-rate", type=float, help="Capacity of one segment in messages/s.")
 @wait_option
 @with_admin
-def daily_report(session: Session, admin: Admin, /, wait: bool, **options: Any) -> int:
+def daily_report(invocation: Invocation, admin: Admin, /, wait: bool, **options: Any) -> int:
     """Report a day's hot spots, skew and unused capacity."""
-    return _start(session, admin, JobKind.DAILY_REPORT, options, wait)
+    return _start(invocation, admin, JobKind.DAILY_REPORT, options, wait)
 
 
 @jobs.command()
 @click.option("--before", type=DAY, help="Compact days before this date. Defaults to today.")
 @wait_option
 @with_admin
-def compact(session: Session, admin: Admin, /, wait: bool, **options: Any) -> int:
+def compact(invocation: Invocation, admin: Admin, /, wait: bool, **options: Any) -> int:
     """Compact the load history into one file per day."""
-    return _start(session, admin, JobKind.COMPACT, options, wait)
+    return _start(invocation, admin, JobKind.COMPACT, options, wait)
 
 
 @jobs.command("policy-replay")
@@ -78,13 +78,13 @@ def compact(session: Session, admin: Admin, /, wait: bool, **options: Any) -> in
 @wait_option
 @with_admin
 def policy_replay(
-    session: Session, admin: Admin, /, wait: bool, policies: tuple[Path, ...], **options: Any
+    invocation: Invocation, admin: Admin, /, wait: bool, policies: tuple[Path, ...], **options: Any
 ) -> int:
     """Compare autoscaling policies on recorded load."""
     bodies = {path.stem: _read_policy(path) for path in policies}
     if len(bodies) < len(policies):
         raise click.UsageError("Policy files need distinct names because the names label the results.")
-    return _start(session, admin, JobKind.POLICY_REPLAY, {**options, "policies": bodies}, wait)
+    return _start(invocation, admin, JobKind.POLICY_REPLAY, {**options, "policies": bodies}, wait)
 
 
 @jobs.command("list")
@@ -94,37 +94,39 @@ def policy_replay(
     "--limit", type=click.IntRange(1, 1_000), default=50, show_default=True, help="Maximum number of results."
 )
 @with_admin
-def list_jobs(session: Session, admin: Admin, /, kind: str | None, state: str | None, limit: int) -> None:
+def list_jobs(
+    invocation: Invocation, admin: Admin, /, kind: str | None, state: str | None, limit: int
+) -> None:
     """List jobs, newest first."""
     rows = [_row(job) for job in admin.list_jobs(kind=kind or "", state=state or "", limit=limit)]
-    session.output.rows(rows, COLUMNS, empty="No jobs.")
+    invocation.output.rows(rows, COLUMNS, empty="No jobs.")
 
 
 @jobs.command()
 @job_argument
 @with_admin
-def get(session: Session, admin: Admin, /, job_id: str) -> None:
+def get(invocation: Invocation, admin: Admin, /, job_id: str) -> None:
     """Show a job's state, progress and result."""
-    session.output.document(admin.get_job(job_id))
+    invocation.output.document(admin.get_job(job_id))
 
 
 @jobs.command()
 @job_argument
 @with_admin
-def watch(session: Session, admin: Admin, /, job_id: str) -> int:
+def watch(invocation: Invocation, admin: Admin, /, job_id: str) -> int:
     """Show a job's progress until it ends.
 
     Exits with 0 only if the job succeeds. Ctrl-C does not cancel the job.
     """
-    return _follow(session, admin, admin.get_job(job_id))
+    return _follow(invocation, admin, admin.get_job(job_id))
 
 
 @jobs.command()
 @job_argument
 @with_admin
-def cancel(session: Session, admin: Admin, /, job_id: str) -> None:
+def cancel(invocation: Invocation, admin: Admin, /, job_id: str) -> None:
     """Cancel a queued or running job."""
-    session.output.document(admin.cancel_job(job_id))
+    invocation.output.document(admin.cancel_job(job_id))
 
 
 @jobs.command()
@@ -134,7 +136,7 @@ def cancel(session: Session, admin: Admin, /, job_id: str) -> None:
     "-f", "--file", "path", type=click.Path(path_type=Path), help="Destination. Defaults to the file's name."
 )
 @with_admin
-def download(session: Session, admin: Admin, /, job_id: str, file: str, path: Path | None) -> None:
+def download(invocation: Invocation, admin: Admin, /, job_id: str, file: str, path: Path | None) -> None:
     """Download a result file.
 
     FILE defaults to the job's main result, such as report.html.
@@ -144,7 +146,7 @@ def download(session: Session, admin: Admin, /, job_id: str, file: str, path: Pa
         raise click.UsageError("The job has no result files. Check its state with `jobs get`.")
     target = path or Path(name)
     target.write_bytes(admin.get_job_file(job_id, name))
-    session.output.done(f"Wrote {target}", file=name, path=str(target))
+    invocation.output.done(f"Wrote {target}", file=name, path=str(target))
 
 
 def _row(job: results.Job) -> dict[str, Any]:
@@ -163,13 +165,13 @@ def _read_policy(path: Path) -> Any:
         raise click.UsageError(f"Cannot read {path}: {error}") from error
 
 
-def _start(session: Session, admin: Admin, kind: JobKind, options: dict[str, Any], wait: bool) -> int:
+def _start(invocation: Invocation, admin: Admin, kind: JobKind, options: dict[str, Any], wait: bool) -> int:
     provided = {name: value for name, value in options.items() if value not in (None, (), {})}
     body = {_camel_case(name): _to_json(value) for name, value in provided.items()}
     job = admin.start_job(kind.value, body)
     if wait:
-        return _follow(session, admin, job)
-    session.output.document(job)
+        return _follow(invocation, admin, job)
+    invocation.output.document(job)
     return 0
 
 
@@ -184,9 +186,9 @@ def _to_json(value: Any) -> Any:
     return list(value) if isinstance(value, tuple) else value
 
 
-def _follow(session: Session, admin: Admin, job: results.Job) -> int:
+def _follow(invocation: Invocation, admin: Admin, job: results.Job) -> int:
     """Show progress until the job ends and return the exit status."""
-    console = Console(stderr=True, quiet=session.output.as_json)
+    console = Console(stderr=True, quiet=invocation.output.as_json)
     columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeElapsedColumn())
     with Progress(*columns, console=console) as progress:
         bars = {name: progress.add_task(name, total=None) for name in ("stages", "tasks")}
@@ -199,14 +201,16 @@ def _follow(session: Session, admin: Admin, job: results.Job) -> int:
                 break
             time.sleep(POLL_SECONDS)
             job = admin.get_job(job["jobId"])
-    _show_result(session, job)
+    _show_result(invocation, job)
     return 0 if job["state"] == JobState.SUCCEEDED else FAILED
 
 
-def _show_result(session: Session, job: results.Job) -> None:
+def _show_result(invocation: Invocation, job: results.Job) -> None:
     policies = (job["result"] or {}).get("policies")
-    if session.output.as_json or not policies:
-        session.output.document(job)
+    if invocation.output.as_json or not policies:
+        invocation.output.document(job)
     else:
-        session.output.rows(policies, POLICY_COLUMNS, empty="No topics.")
-        session.output.note(f"Download the full results with: scalable-topics jobs download {job['jobId']}")
+        invocation.output.rows(policies, POLICY_COLUMNS, empty="No topics.")
+        invocation.output.note(
+            f"Download the full results with: scalable-topics jobs download {job['jobId']}"
+        )

@@ -1,11 +1,11 @@
-"""The `messages` commands."""
+"""Commands for stored messages and their producers."""
 
 from __future__ import annotations
 
 import json
 import sys
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import nullcontext
 from functools import partial
 from itertools import islice
@@ -14,15 +14,59 @@ from typing import Any
 
 import click
 
-from scalable.cli.browsing import WHOLE_VALUE_BYTES, MessageReader, format_message
 from scalable.cli.commands.produce import flush_option, name_option, produce, resume_option
-from scalable.cli.files import private_file
-from scalable.cli.pagination import MAX_PAGE_SIZE
-from scalable.cli.params import DURATION, TIMESTAMP, topic_argument, yes_option
-from scalable.cli.session import Session, with_admin
+from scalable.cli.invocation import MAX_PAGE_SIZE, Invocation, fetch_all, with_admin
+from scalable.cli.output import private_file
+from scalable.cli.params import DURATION, TIMESTAMP, limit_option, topic_argument, yes_option
 from scalable.client import Admin
-from scalable.client.admin.results import BrowsedMessage
+from scalable.client.admin.results import BrowsedMessage, MessagePage
 from scalable.domain.names import TopicName
+from scalable.wire.records.header import MAX_UNCOMPRESSED_BYTES
+
+# Page through a topic's messages without a subscription
+
+WHOLE_VALUE_BYTES = MAX_UNCOMPRESSED_BYTES
+POLL_INTERVAL_SECONDS = 0.5
+SKIPPED_WARNING = "Messages may be missing, because they are corrupt or were deleted during the scan."
+
+
+class MessageReader:
+    """Reads the pages of `fetch`, which is `Admin.browse_messages` with the topic and filters bound."""
+
+    def __init__(self, fetch: Callable[..., MessagePage], *, warn: Callable[[str], None]) -> None:
+        self._fetch, self._warn = fetch, warn
+        self.tail_cursor: str | None = None
+        """The end of the topic at the time of the first page."""
+
+    def read(
+        self, *, cursor: str | None = None, idle_seconds: float = 0, **options: Any
+    ) -> Iterator[BrowsedMessage]:
+        """Yield messages until the end is reached and none has arrived for `idle_seconds`."""
+        deadline = time.monotonic() + idle_seconds
+        while True:
+            page = self._fetch(cursor=cursor, **options)
+            cursor, self.tail_cursor = page["cursor"], self.tail_cursor or page["tailCursor"]
+            if page["skipped"]:
+                self._warn(SKIPPED_WARNING)
+            yield from page["messages"]
+            if page["messages"]:
+                deadline = time.monotonic() + idle_seconds
+            if not page["hasMore"]:
+                if time.monotonic() >= deadline:
+                    return
+                time.sleep(POLL_INTERVAL_SECONDS)
+
+
+def format_message(message: Mapping[str, Any]) -> str:
+    """Format a message's JSON form as tab-separated position, key and value."""
+    text = message["value"] if "value" in message else f"base64:{message['valueBase64']}"
+    if message.get("truncated"):
+        text += f"... ({message['sizeBytes']:,} bytes)"
+    position = f"{message['segmentId']}:{message['offset']}"
+    return f"{position}\t{message['key'] or '-'}\t{'(null)' if text is None else text}"
+
+
+# The `messages` commands
 
 EXPORTED_FIELDS = frozenset({"key", "value", "valueBase64", "properties", "eventTimeMs", "deliverAtMs"})
 
@@ -68,12 +112,12 @@ def messages() -> None:
 @truncation_option
 @with_admin
 def browse(
-    session: Session, admin: Admin, /, topic: TopicName, newest_first: bool, count: int, **options: Any
+    invocation: Invocation, admin: Admin, /, topic: TopicName, newest_first: bool, count: int, **options: Any
 ) -> None:
     """Print retained messages, oldest first."""
-    reader = MessageReader(partial(admin.browse_messages, topic, **options), warn=session.output.warn)
+    reader = MessageReader(partial(admin.browse_messages, topic, **options), warn=invocation.output.warn)
     found = reader.read(order="newest" if newest_first else "oldest", count=min(count, MAX_PAGE_SIZE))
-    _print(session, islice(found, count))
+    _print(invocation, islice(found, count))
 
 
 @messages.command()
@@ -91,19 +135,19 @@ def browse(
 @truncation_option
 @with_admin
 def tail(
-    session: Session, admin: Admin, /, topic: TopicName, count: int, idle: float | None, **options: Any
+    invocation: Invocation, admin: Admin, /, topic: TopicName, count: int, idle: float | None, **options: Any
 ) -> None:
     """Print the last messages, and then new ones as they arrive."""
-    reader = MessageReader(partial(admin.browse_messages, topic, **options), warn=session.output.warn)
+    reader = MessageReader(partial(admin.browse_messages, topic, **options), warn=invocation.output.warn)
     size = max(count, 1)  # The first page is always needed, for its tail cursor.
-    _print(session, reversed(list(islice(reader.read(order="newest", count=size), size))[:count]))
+    _print(invocation, reversed(list(islice(reader.read(order="newest", count=size), size))[:count]))
     idle_seconds = inf if idle is None else idle
-    _print(session, reader.read(cursor=reader.tail_cursor, idle_seconds=idle_seconds, count=MAX_PAGE_SIZE))
+    _print(invocation, reader.read(cursor=reader.tail_cursor, idle_seconds=idle_seconds, count=MAX_PAGE_SIZE))
 
 
-def _print(session: Session, found: Iterable[BrowsedMessage]) -> None:
+def _print(invocation: Invocation, found: Iterable[BrowsedMessage]) -> None:
     for message in found:
-        session.output.event(message, format_message(message))
+        invocation.output.event(message, format_message(message))
 
 
 @messages.command()
@@ -111,7 +155,9 @@ def _print(session: Session, found: Iterable[BrowsedMessage]) -> None:
 @_filter_options
 @click.option("-f", "--file", "path", help="Write to a new file with mode 0600 instead of stdout.")
 @with_admin
-def export(session: Session, admin: Admin, /, topic: TopicName, path: str | None, **filters: Any) -> None:
+def export(
+    invocation: Invocation, admin: Admin, /, topic: TopicName, path: str | None, **filters: Any
+) -> None:
     """Write the retained messages as JSON Lines for "messages import".
 
     The export keeps keys, values, properties, event times, delivery times and the order of each key. It
@@ -132,7 +178,7 @@ def export(session: Session, admin: Admin, /, topic: TopicName, path: str | None
         file.flush()
     if warnings:
         raise click.ClickException(f"Exported {exported} messages. {warnings.pop()}")
-    session.output.note(f"Messages exported: {exported}")
+    invocation.output.note(f"Messages exported: {exported}")
 
 
 @messages.command("import")
@@ -155,7 +201,7 @@ def import_messages(**options: Any) -> None:
 @yes_option
 @with_admin
 def skip_corrupt(
-    session: Session, admin: Admin, topic: TopicName, segment_id: int, offset: int, yes: bool
+    invocation: Invocation, admin: Admin, topic: TopicName, segment_id: int, offset: int, yes: bool
 ) -> None:
     """Drop a corrupt or lost batch for all readers.
 
@@ -164,4 +210,43 @@ def skip_corrupt(
     if not yes:
         click.confirm(f"Drop the batch at offset {offset} of segment {segment_id}?", abort=True, err=True)
     skipped = admin.skip_corrupt_batch(topic, segment_id, offset)
-    session.output.done(f"Messages dropped: {skipped['count']}. {skipped['problem']}", **skipped)
+    invocation.output.done(f"Messages dropped: {skipped['count']}. {skipped['problem']}", **skipped)
+
+
+# The `producers` commands
+
+COLUMNS = ("producerName", "role", "lastSequence", "expiry", "lastUsedAtMs")
+
+
+@click.group()
+def producers() -> None:
+    """Manage the deduplication state of producers."""
+
+
+@producers.command("list")
+@topic_argument
+@limit_option
+@with_admin
+def list_producers(invocation: Invocation, admin: Admin, topic: TopicName, limit: int | None) -> None:
+    """List the producers that have deduplication state."""
+    rows = fetch_all(lambda size, offset: admin.list_producers(topic, limit=size, offset=offset), limit)
+    invocation.output.rows(rows, COLUMNS, empty="No producers.")
+
+
+@producers.command("delete")
+@topic_argument
+@click.argument("producer")
+@click.option("--role", help="Delete only the state of this role. The default is all roles.")
+@yes_option
+@with_admin
+def delete_producer(
+    invocation: Invocation, admin: Admin, topic: TopicName, producer: str, role: str | None, yes: bool
+) -> None:
+    """Delete a producer's deduplication state.
+
+    Messages that the producer resends afterwards are stored again.
+    """
+    if not yes:
+        click.confirm(f"Delete the deduplication state of {producer}?", abort=True, err=True)
+    admin.delete_producer(topic, producer, role=role)
+    invocation.output.done(f"Deleted the deduplication state of {producer}", producer=producer)

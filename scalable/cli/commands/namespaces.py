@@ -5,13 +5,12 @@ from __future__ import annotations
 import click
 
 from scalable.cli.commands.watch import watch_namespace
-from scalable.cli.pagination import fetch_all
+from scalable.cli.invocation import Invocation, fetch_all, with_admin
 from scalable.cli.params import (
     NAMESPACE,
     limit_option,
     yes_option,
 )
-from scalable.cli.session import Session, with_admin
 from scalable.client import Admin
 
 namespace_argument = click.argument("namespace", type=NAMESPACE)
@@ -26,9 +25,9 @@ def namespaces() -> None:
 @click.argument("tenant")
 @limit_option
 @with_admin
-def list_namespaces(session: Session, admin: Admin, tenant: str, limit: int | None) -> None:
+def list_namespaces(invocation: Invocation, admin: Admin, tenant: str, limit: int | None) -> None:
     """List the namespaces that you can access in a tenant."""
-    session.output.names(
+    invocation.output.names(
         fetch_all(lambda size, offset: admin.list_namespaces(tenant, limit=size, offset=offset), limit)
     )
 
@@ -37,9 +36,9 @@ def list_namespaces(session: Session, admin: Admin, tenant: str, limit: int | No
 @click.option("--search", default="", help="Filter by part of tenant/namespace.")
 @limit_option
 @with_admin
-def find(session: Session, admin: Admin, search: str, limit: int | None) -> None:
+def find(invocation: Invocation, admin: Admin, search: str, limit: int | None) -> None:
     """Search the namespaces that you can access in all tenants."""
-    session.output.names(
+    invocation.output.names(
         fetch_all(lambda size, offset: admin.search_namespaces(search, limit=size, offset=offset), limit)
     )
 
@@ -47,18 +46,18 @@ def find(session: Session, admin: Admin, search: str, limit: int | None) -> None
 @namespaces.command()
 @namespace_argument
 @with_admin
-def get(session: Session, admin: Admin, namespace: str) -> None:
+def get(invocation: Invocation, admin: Admin, namespace: str) -> None:
     """Show a namespace's settings."""
-    session.output.document(admin.get_namespace(namespace))
+    invocation.output.document(admin.get_namespace(namespace))
 
 
 @namespaces.command()
 @namespace_argument
 @with_admin
-def create(session: Session, admin: Admin, namespace: str) -> None:
+def create(invocation: Invocation, admin: Admin, namespace: str) -> None:
     """Create a namespace if it does not exist."""
     admin.create_namespace(namespace)
-    session.output.done(f"Namespace {namespace} is ready", namespace=namespace)
+    invocation.output.done(f"Namespace {namespace} is ready", namespace=namespace)
 
 
 @namespaces.command()
@@ -66,13 +65,13 @@ def create(session: Session, admin: Admin, namespace: str) -> None:
 @click.option("-f", "--force", is_flag=True, help="Also delete its topics.")
 @yes_option
 @with_admin
-def delete(session: Session, admin: Admin, namespace: str, force: bool, yes: bool) -> None:
+def delete(invocation: Invocation, admin: Admin, namespace: str, force: bool, yes: bool) -> None:
     """Delete a namespace."""
     if not yes:
         click.confirm(f"Delete {namespace}?", abort=True, err=True)
     finished = admin.delete_namespace(namespace, force=force)
     message = f"Deleted {namespace}" if finished else f"Deleting {namespace} in the background"
-    session.output.done(message, namespace=namespace, finished=finished)
+    invocation.output.done(message, namespace=namespace, finished=finished)
 
 
 namespaces.add_command(watch_namespace)

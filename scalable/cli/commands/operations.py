@@ -6,15 +6,15 @@ from typing import Any, get_args
 
 import click
 
+from scalable.cli.invocation import Invocation, with_admin
 from scalable.cli.params import (
     NAMESPACE,
     topic_argument,
     wait_option,
 )
-from scalable.cli.session import Session, with_admin
 from scalable.client import Admin
 from scalable.domain.names import NamespaceName, TopicName
-from scalable.domain.topics.operations import OperationStatus
+from scalable.domain.operations import OperationStatus
 
 COLUMNS = ("operationId", "kind", "phase", "outcome", "actor", "reason")
 
@@ -31,10 +31,12 @@ def operations() -> None:
 )
 @click.option("--unfinished", is_flag=True, help="Show only unfinished operations.")
 @with_admin
-def list_operations(session: Session, admin: Admin, topic: TopicName, limit: int, unfinished: bool) -> None:
+def list_operations(
+    invocation: Invocation, admin: Admin, topic: TopicName, limit: int, unfinished: bool
+) -> None:
     """List a topic's operations, newest first."""
     rows = admin.list_operations(topic, limit=limit, unfinished=unfinished)
-    session.output.rows(rows, COLUMNS, empty="No operations.")
+    invocation.output.rows(rows, COLUMNS, empty="No operations.")
 
 
 @operations.command()
@@ -45,28 +47,28 @@ def list_operations(session: Session, admin: Admin, topic: TopicName, limit: int
 )
 @click.option("--status", type=click.Choice(get_args(OperationStatus)), help="Show only this status.")
 @with_admin
-def search(session: Session, admin: Admin, /, namespace: NamespaceName | None, **criteria: Any) -> None:
+def search(invocation: Invocation, admin: Admin, /, namespace: NamespaceName | None, **criteria: Any) -> None:
     """List operations across topics, newest first."""
     rows = admin.search_operations(str(namespace or ""), **criteria)
-    session.output.rows(rows, ("topic", *COLUMNS), empty="No operations.")
+    invocation.output.rows(rows, ("topic", *COLUMNS), empty="No operations.")
 
 
 @operations.command()
 @topic_argument
 @click.argument("operation_id")
 @with_admin
-def get(session: Session, admin: Admin, topic: TopicName, operation_id: str) -> None:
+def get(invocation: Invocation, admin: Admin, topic: TopicName, operation_id: str) -> None:
     """Show an operation's phase, outcome and timings."""
-    session.output.document(admin.get_operation(topic, operation_id))
+    invocation.output.document(admin.get_operation(topic, operation_id))
 
 
 @operations.command()
 @topic_argument
 @click.argument("operation_id")
 @with_admin
-def abort(session: Session, admin: Admin, topic: TopicName, operation_id: str) -> None:
+def abort(invocation: Invocation, admin: Admin, topic: TopicName, operation_id: str) -> None:
     """Abort an operation that has not sealed any segment yet."""
-    session.output.document(admin.abort_operation(topic, operation_id))
+    invocation.output.document(admin.abort_operation(topic, operation_id))
 
 
 @operations.command()
@@ -74,10 +76,10 @@ def abort(session: Session, admin: Admin, topic: TopicName, operation_id: str) -
 @click.argument("operation_id")
 @wait_option
 @with_admin
-def retry(session: Session, admin: Admin, topic: TopicName, operation_id: str, wait: bool) -> None:
+def retry(invocation: Invocation, admin: Admin, topic: TopicName, operation_id: str, wait: bool) -> None:
     """Retry a failed or aborted operation."""
     started = admin.retry_operation(topic, operation_id, wait=wait)
     if started is not None:
-        session.output.document(started)
+        invocation.output.document(started)
     else:
-        session.output.done(f"Retried {operation_id}", topic=str(topic), operationId=operation_id)
+        invocation.output.done(f"Retried {operation_id}", topic=str(topic), operationId=operation_id)

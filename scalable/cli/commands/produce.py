@@ -17,9 +17,9 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 from scalable.cli import input_formats
 from scalable.cli.exit_codes import INTERRUPTED, TERMINATED
 from scalable.cli.input_formats import InputMessage
+from scalable.cli.invocation import Invocation
 from scalable.cli.params import TIMEOUT, pairs_to_dict, property_option, topic_argument
 from scalable.cli.sender import Sender
-from scalable.cli.session import Session
 from scalable.client import AsyncProducer
 from scalable.domain.names import TopicName
 from scalable.wire.records.batch import Record
@@ -93,7 +93,7 @@ def _check_encoding(_context: click.Context, _option: click.Parameter, encoding:
 )
 @click.pass_obj
 def produce(
-    session: Session,
+    invocation: Invocation,
     topic: TopicName,
     values: tuple[str, ...],
     source: IO[bytes] | None,
@@ -129,20 +129,20 @@ def produce(
     _check_format_options(input_format, key_field, key_separator, delimiter)
     common = pairs_to_dict(properties)
     line_count = _count_lines(source) if source else len(values)
-    with _progress(quiet=session.output.as_json or bool(source and source.isatty())) as progress:
+    with _progress(quiet=invocation.output.as_json or bool(source and source.isatty())) as progress:
         task = progress.add_task("sending", total=None if line_count is None else line_count * repeat)
         sender = Sender(
             AsyncProducer(
-                url=session.url,
+                url=invocation.url,
                 topic=topic,
-                token=session.token,
+                token=invocation.token,
                 name=name,
                 compression=compression,
                 send_timeout_seconds=None,
             ),
             repeat=repeat,
             deduplicate=resume,
-            timeout_seconds=session.timeout_seconds,
+            timeout_seconds=invocation.timeout_seconds,
             flush_seconds=flush_seconds,
             on_progress=lambda completed: progress.update(task, completed=completed),
         )
@@ -158,7 +158,7 @@ def produce(
             else (InputMessage(line, Record(None, value.encode())) for line, value in enumerate(values, 1))
         )
         sender.send(_with_defaults(messages, key, common))
-    _report(session, topic, sender)
+    _report(invocation, topic, sender)
 
 
 def _check_format_options(
@@ -203,23 +203,23 @@ def _with_defaults(
         yield InputMessage(line, merged, deliver_at)
 
 
-def _report(session: Session, topic: TopicName, sender: Sender) -> None:
+def _report(invocation: Invocation, topic: TopicName, sender: Sender) -> None:
     """Print the result. If the input ended early, say where, and then fail."""
     fields: dict[str, Any] = {"topic": str(topic), "sent": sender.stored, "duplicates": sender.duplicates}
     text = f"Messages sent to {topic}: {sender.stored}"
     if sender.duplicates:
         text += f" ({sender.duplicates} already stored)"
     if sender.error is None and sender.signal_number is None:
-        session.output.done(text, **fields)
+        invocation.output.done(text, **fields)
         return
     lines = sender.unconfirmed_lines
     if lines:
         text += f"\nMessages that may not be stored: {len(lines)}, from lines {lines[0]} to {lines[-1]}."
     if sender.last_line:
         text += f"\nInput after the message on line {sender.last_line} was not sent."
-    session.output.note(text)
-    if session.output.as_json:
-        session.output.document(
+    invocation.output.note(text)
+    if invocation.output.as_json:
+        invocation.output.document(
             {"done": False, **fields, "lastLine": sender.last_line, "unconfirmedLines": lines}
         )
     status = TERMINATED if sender.signal_number == signal.SIGTERM else INTERRUPTED

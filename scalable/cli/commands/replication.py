@@ -1,15 +1,96 @@
-"""The `replication` commands."""
+"""Commands for peers and replication."""
 
 from __future__ import annotations
 
+from typing import TextIO
+
 import click
 
-from scalable.cli.commands.quotas import SIZE
-from scalable.cli.pagination import fetch_all
+from scalable.cli.commands.settings import SIZE
+from scalable.cli.invocation import Invocation, fetch_all, with_admin
 from scalable.cli.params import TARGET, Target, limit_option, target_argument, target_field, yes_option
-from scalable.cli.session import Session, with_admin
 from scalable.client import Admin
-from scalable.domain.topics.quotas import UNLIMITED
+from scalable.domain.quotas import UNLIMITED
+
+# The `peers` commands
+
+COLUMNS = ("name", "url", "state", "msgRate", "backlogMessages", "lagSeconds", "linksWithGaps")
+MAX_FILE_CHARACTERS = 65_536
+TEXT_FILE = click.File(encoding="utf-8", errors="replace")
+
+
+@click.group()
+def peers() -> None:
+    """Manage the installations that topics are replicated to."""
+
+
+@peers.command("list")
+@with_admin
+def list_peers(invocation: Invocation, admin: Admin) -> None:
+    """List peers with their state, rate and lag."""
+    invocation.output.rows(admin.list_peers(), COLUMNS, empty="No peers.")
+
+
+@peers.command("get")
+@click.argument("name")
+@with_admin
+def get_peer(invocation: Invocation, admin: Admin, name: str) -> None:
+    """Show a peer, without its credentials."""
+    invocation.output.document(admin.get_peer(name))
+
+
+@peers.command("set")
+@click.argument("name")
+@click.argument("peer_url", metavar="URL")
+@click.option(
+    "--peer-token-file",
+    type=TEXT_FILE,
+    help="Read the peer's token from this file (- for stdin) instead of prompting.",
+)
+@click.option("--ca-certificate", type=TEXT_FILE, help="Trust the certificates in this PEM file.")
+@click.option("--client-certificate", type=TEXT_FILE, help="A PEM certificate for mutual TLS.")
+@click.option("--client-key", type=TEXT_FILE, help="The PEM key of the client certificate.")
+@with_admin
+def set_peer(
+    invocation: Invocation,
+    admin: Admin,
+    /,
+    name: str,
+    peer_url: str,
+    peer_token_file: TextIO | None,
+    **files: TextIO | None,
+) -> None:
+    """Verify and register a peer, or replace all its settings."""
+    if peer_token_file is None:
+        token = str(click.prompt("Token of the peer", hide_input=True, err=True))
+    else:
+        token = peer_token_file.read(MAX_FILE_CHARACTERS)
+    tls = {option: file.read(MAX_FILE_CHARACTERS) for option, file in files.items() if file}
+    admin.set_peer(name, url=peer_url, token=token.strip(), **tls)
+    invocation.output.done(f"Saved peer {name}", peer=name)
+
+
+@peers.command("delete")
+@click.argument("name")
+@click.option("--force", is_flag=True, help="Also remove its replication rules and release their backlogs.")
+@yes_option
+@with_admin
+def delete_peer(invocation: Invocation, admin: Admin, name: str, force: bool, yes: bool) -> None:
+    """Delete a peer."""
+    if not yes:
+        click.confirm(f"Delete peer {name}?", abort=True, err=True)
+    admin.delete_peer(name, force=force)
+    invocation.output.done(f"Deleted peer {name}", peer=name)
+
+
+@peers.command()
+@with_admin
+def installation(invocation: Invocation, admin: Admin) -> None:
+    """Show the identity of this installation."""
+    invocation.output.document(admin.get_installation())
+
+
+# The `replication` commands
 
 LINK_COLUMNS = ("topic", "peer", "state", "msgRate", "backlogMessages", "lagSeconds", "reason")
 
@@ -27,28 +108,28 @@ def replication() -> None:
 @filter_argument
 @limit_option
 @with_admin
-def status(session: Session, admin: Admin, target: Target | None, limit: int | None) -> None:
+def status(invocation: Invocation, admin: Admin, target: Target | None, limit: int | None) -> None:
     """Show the state, rate, lag and gaps of replicated topics."""
     links = fetch_all(
         lambda size, offset: admin.get_replication(target, limit=size, offset=offset)["links"], limit
     )
-    session.output.rows(links, LINK_COLUMNS, empty="No replicated topics.")
+    invocation.output.rows(links, LINK_COLUMNS, empty="No replicated topics.")
     for link in links:
         for gap in link["gaps"]:
             extent = f" of up to {gap['messages']:,} messages" if gap["messages"] else ""
-            session.output.warn(f"{link['topic']} has a gap{extent} on {link['peer']}. {gap['detail']}")
+            invocation.output.warn(f"{link['topic']} has a gap{extent} on {link['peer']}. {gap['detail']}")
 
 
 @replication.command()
 @filter_argument
 @limit_option
 @with_admin
-def rules(session: Session, admin: Admin, target: Target | None, limit: int | None) -> None:
+def rules(invocation: Invocation, admin: Admin, target: Target | None, limit: int | None) -> None:
     """List replication rules."""
     found = fetch_all(
         lambda size, offset: admin.get_replication(target, limit=size, offset=offset)["rules"], limit
     )
-    session.output.rows(found, ("scope", "peer", "paused", "backlogQuotaBytes"), empty="No rules.")
+    invocation.output.rows(found, ("scope", "peer", "paused", "backlogQuotaBytes"), empty="No rules.")
 
 
 @replication.command()
@@ -58,23 +139,28 @@ def rules(session: Session, admin: Admin, target: Target | None, limit: int | No
 @click.option("--backlog-quota", type=SIZE, help="The maximum backlog of each topic. A new rule gets 10G.")
 @with_admin
 def enable(
-    session: Session, admin: Admin, target: Target, peer: str, both_ways: bool, backlog_quota: int | None
+    invocation: Invocation,
+    admin: Admin,
+    target: Target,
+    peer: str,
+    both_ways: bool,
+    backlog_quota: int | None,
 ) -> None:
     """Replicate to a peer, or change the backlog quota."""
     if backlog_quota == UNLIMITED:
         raise click.UsageError("A replication backlog needs a limit. Pass a size such as 500G.")
     admin.enable_replication(target, peer, both_ways=both_ways, backlog_quota_bytes=backlog_quota)
-    session.output.done(f"Enabled replication of {target} to {peer}", peer=peer, **target_field(target))
+    invocation.output.done(f"Enabled replication of {target} to {peer}", peer=peer, **target_field(target))
 
 
 @replication.command()
 @target_argument
 @peer_argument
 @with_admin
-def pause(session: Session, admin: Admin, target: Target, peer: str) -> None:
+def pause(invocation: Invocation, admin: Admin, target: Target, peer: str) -> None:
     """Stop sending and keep the backlog."""
     admin.pause_replication(target, peer)
-    session.output.done(f"Paused replication of {target} to {peer}", peer=peer, **target_field(target))
+    invocation.output.done(f"Paused replication of {target} to {peer}", peer=peer, **target_field(target))
 
 
 @replication.command()
@@ -82,10 +168,10 @@ def pause(session: Session, admin: Admin, target: Target, peer: str) -> None:
 @peer_argument
 @click.option("--skip-rejected", is_flag=True, help="Skip the data that the peer rejects, and record a gap.")
 @with_admin
-def resume(session: Session, admin: Admin, target: Target, peer: str, skip_rejected: bool) -> None:
+def resume(invocation: Invocation, admin: Admin, target: Target, peer: str, skip_rejected: bool) -> None:
     """Restart paused or stopped replication."""
     admin.resume_replication(target, peer, skip_rejected=skip_rejected)
-    session.output.done(f"Resumed replication of {target} to {peer}", peer=peer, **target_field(target))
+    invocation.output.done(f"Resumed replication of {target} to {peer}", peer=peer, **target_field(target))
 
 
 @replication.command()
@@ -94,22 +180,24 @@ def resume(session: Session, admin: Admin, target: Target, peer: str, skip_rejec
 @both_ways_option
 @yes_option
 @with_admin
-def remove(session: Session, admin: Admin, target: Target, peer: str, both_ways: bool, yes: bool) -> None:
+def remove(
+    invocation: Invocation, admin: Admin, target: Target, peer: str, both_ways: bool, yes: bool
+) -> None:
     """Remove a rule and release its backlog."""
     if not yes:
         click.confirm(f"Stop replicating {target} to {peer}, including its backlog?", abort=True, err=True)
     admin.remove_replication(target, peer, both_ways=both_ways)
-    session.output.done(f"Removed replication of {target} to {peer}", peer=peer, **target_field(target))
+    invocation.output.done(f"Removed replication of {target} to {peer}", peer=peer, **target_field(target))
 
 
 @replication.command("acknowledge-gaps")
 @target_argument
 @peer_argument
 @with_admin
-def acknowledge_gaps(session: Session, admin: Admin, target: Target, peer: str) -> None:
+def acknowledge_gaps(invocation: Invocation, admin: Admin, target: Target, peer: str) -> None:
     """Clear reported gaps. The audit log keeps their counts."""
     admin.acknowledge_replication_gaps(target, peer)
-    session.output.done(f"Acknowledged the gaps of {target} on {peer}", peer=peer, **target_field(target))
+    invocation.output.done(f"Acknowledged the gaps of {target} on {peer}", peer=peer, **target_field(target))
 
 
 @replication.command()
@@ -117,7 +205,9 @@ def acknowledge_gaps(session: Session, admin: Admin, target: Target, peer: str) 
 @click.argument("lineage_id")
 @click.argument("role")
 @with_admin
-def rebind(session: Session, admin: Admin, target: Target, lineage_id: str, role: str) -> None:
+def rebind(invocation: Invocation, admin: Admin, target: Target, lineage_id: str, role: str) -> None:
     """Accept another installation's messages from a new role."""
     admin.rebind_replication_source(target, lineage_id, role)
-    session.output.done(f"Bound source {lineage_id} of {target} to {role}", role=role, **target_field(target))
+    invocation.output.done(
+        f"Bound source {lineage_id} of {target} to {role}", role=role, **target_field(target)
+    )

@@ -10,8 +10,8 @@ from typing import Any
 import click
 from rich.console import Console
 
+from scalable.cli.invocation import Invocation, fetch_all, with_admin
 from scalable.cli.output import format_range, lineage_row
-from scalable.cli.pagination import fetch_all
 from scalable.cli.params import (
     DURATION,
     TOPIC_OR_SEGMENT,
@@ -21,7 +21,6 @@ from scalable.cli.params import (
     topic_argument,
     wait_option,
 )
-from scalable.cli.session import Session, with_admin
 from scalable.client import Admin
 from scalable.client.admin import results
 from scalable.domain.errors import SegmentNotFound
@@ -57,7 +56,7 @@ def segments() -> None:
 @preview_option
 @with_admin
 def split_segment(
-    session: Session,
+    invocation: Invocation,
     admin: Admin,
     topic: TopicName,
     segment_id: int,
@@ -78,7 +77,7 @@ def split_segment(
         split_points = admin.get_split_points(topic, segment_id, parts=by_load)["boundaries"]
     if preview:
         _show_preview(
-            session,
+            invocation,
             admin.preview_split(topic, segment_id, boundaries=split_points, expected_epoch=expected_epoch),
         )
         return
@@ -88,7 +87,7 @@ def split_segment(
             topic, segment_id, boundaries=split_points, expected_epoch=expected_epoch, wait=wait
         )
 
-    _change_layout(session, f"split of segment {segment_id}", topic, wait, submit)
+    _change_layout(invocation, f"split of segment {segment_id}", topic, wait, submit)
 
 
 @segments.command("merge")
@@ -103,7 +102,7 @@ def split_segment(
 @preview_option
 @with_admin
 def merge_segments(
-    session: Session,
+    invocation: Invocation,
     admin: Admin,
     topic: TopicName,
     segment_id_1: int | None,
@@ -122,13 +121,13 @@ def merge_segments(
     if len(segment_ids) < 2:
         raise click.UsageError("Specify at least two segments, for example -s 0 -s 1.")
     if preview:
-        _show_preview(session, admin.preview_merge(topic, segment_ids, expected_epoch=expected_epoch))
+        _show_preview(invocation, admin.preview_merge(topic, segment_ids, expected_epoch=expected_epoch))
         return
 
     def submit(wait: bool) -> results.Operation | None:
         return admin.merge(topic, segment_ids, expected_epoch=expected_epoch, wait=wait)
 
-    _change_layout(session, f"merge of segments {', '.join(map(str, segment_ids))}", topic, wait, submit)
+    _change_layout(invocation, f"merge of segments {', '.join(map(str, segment_ids))}", topic, wait, submit)
 
 
 @segments.command("rebucket")
@@ -140,7 +139,7 @@ def merge_segments(
 @preview_option
 @with_admin
 def rebucket_segment(
-    session: Session,
+    invocation: Invocation,
     admin: Admin,
     topic: TopicName,
     segment_id: int,
@@ -156,14 +155,14 @@ def rebucket_segment(
     """
     if preview:
         _show_preview(
-            session, admin.preview_rebucket(topic, segment_id, buckets, expected_epoch=expected_epoch)
+            invocation, admin.preview_rebucket(topic, segment_id, buckets, expected_epoch=expected_epoch)
         )
         return
 
     def submit(wait: bool) -> results.Operation | None:
         return admin.rebucket(topic, segment_id, buckets, expected_epoch=expected_epoch, wait=wait)
 
-    _change_layout(session, f"rebucket of segment {segment_id}", topic, wait, submit)
+    _change_layout(invocation, f"rebucket of segment {segment_id}", topic, wait, submit)
 
 
 @segments.command("stats")
@@ -171,7 +170,7 @@ def rebucket_segment(
 @click.option("-s", "--segment-id", type=int, help="Segment id. Required with TOPIC.")
 @with_admin
 def segment_stats(
-    session: Session, admin: Admin, target: TopicName | SegmentName, segment_id: int | None
+    invocation: Invocation, admin: Admin, target: TopicName | SegmentName, segment_id: int | None
 ) -> None:
     """Show a segment's offsets, size, rates and subscriptions.
 
@@ -181,68 +180,70 @@ def segment_stats(
     if isinstance(target, SegmentName) == (segment_id is not None):
         raise click.UsageError("Pass either TOPIC with --segment-id, or a full segment name.")
     if isinstance(target, TopicName):
-        session.output.document(admin.get_segment_stats(target, segment_id or 0))
+        invocation.output.document(admin.get_segment_stats(target, segment_id or 0))
         return
     body = admin.get_segment_stats(target.topic, target.segment_id)
     if body["name"] != str(target):
         raise SegmentNotFound(segment_id=target.segment_id)
-    session.output.document(body)
+    invocation.output.document(body)
 
 
 @segments.command()
 @topic_argument
 @with_admin
-def backlogs(session: Session, admin: Admin, topic: TopicName) -> None:
+def backlogs(invocation: Invocation, admin: Admin, topic: TopicName) -> None:
     """List each segment's largest backlog, size and consumers."""
-    session.output.rows(admin.get_backlogs(topic)["segments"], BACKLOG_COLUMNS, empty="No segments.")
+    invocation.output.rows(admin.get_backlogs(topic)["segments"], BACKLOG_COLUMNS, empty="No segments.")
 
 
 @segments.command()
 @topic_argument
 @click.option("--window", type=DURATION, default="1h", show_default=True, help="How far to look back.")
 @with_admin
-def load_map(session: Session, admin: Admin, topic: TopicName, window: float) -> None:
+def load_map(invocation: Invocation, admin: Admin, topic: TopicName, window: float) -> None:
     """Show each hash range's peak load, as a share of the split threshold."""
     body = admin.get_load_map(topic, window_seconds=ceil(window))
-    if session.output.as_json:
-        session.output.document(body)
+    if invocation.output.as_json:
+        invocation.output.document(body)
         return
     rows = [
         {"range": format_range(row), "peak": f"{max(ratio or 0 for ratio in row['ratios']):.0%}"}
         for row in body["rows"]
     ]
-    session.output.rows(rows, ("range", "peak"), empty="No load reported.")
+    invocation.output.rows(rows, ("range", "peak"), empty="No load reported.")
 
 
 @segments.command("list-pruned")
 @topic_argument
 @limit_option
 @with_admin
-def pruned_segments(session: Session, admin: Admin, topic: TopicName, limit: int | None) -> None:
+def pruned_segments(invocation: Invocation, admin: Admin, topic: TopicName, limit: int | None) -> None:
     """List pruned segments, most recent first."""
     found = fetch_all(
         lambda size, offset: admin.list_pruned_segments(topic, limit=size, offset=offset), limit
     )
-    rows = found if session.output.as_json else [lineage_row(each, []) for each in found]
-    session.output.rows(rows, PRUNED_COLUMNS, empty="No pruned segments.")
+    rows = found if invocation.output.as_json else [lineage_row(each, []) for each in found]
+    invocation.output.rows(rows, PRUNED_COLUMNS, empty="No pruned segments.")
 
 
-def _change_layout(session: Session, description: str, topic: TopicName, wait: bool, submit: Submit) -> None:
+def _change_layout(
+    invocation: Invocation, description: str, topic: TopicName, wait: bool, submit: Submit
+) -> None:
     """Submit a layout change. Show a spinner until it finishes, or print the pending operation."""
     if not wait:
-        session.output.document(submit(False))
+        invocation.output.document(submit(False))
         return
-    with Console(stderr=True, quiet=session.output.as_json).status(f"{description} of {topic}"):
+    with Console(stderr=True, quiet=invocation.output.as_json).status(f"{description} of {topic}"):
         submit(True)
-    session.output.done(f"Finished {description} of {topic}", topic=str(topic))
+    invocation.output.done(f"Finished {description} of {topic}", topic=str(topic))
 
 
-def _show_preview(session: Session, preview: results.LayoutChangePreview) -> None:
+def _show_preview(invocation: Invocation, preview: results.LayoutChangePreview) -> None:
     """Print the segments that would be created and the assignments that would change."""
-    if session.output.as_json:
-        session.output.document(preview)
+    if invocation.output.as_json:
+        invocation.output.document(preview)
         return
-    session.output.rows(
+    invocation.output.rows(
         [_child_row(each) for each in preview["children"]], CHILD_COLUMNS, empty="No segments."
     )
     moves = [
@@ -250,7 +251,7 @@ def _show_preview(session: Session, preview: results.LayoutChangePreview) -> Non
         for name, changes in preview["moves"].items()
         for each in changes
     ]
-    session.output.rows(moves, MOVE_COLUMNS, empty="No consumer assignments would change.")
+    invocation.output.rows(moves, MOVE_COLUMNS, empty="No consumer assignments would change.")
 
 
 def _child_row(child: results.PlannedSegment) -> dict[str, Any]:

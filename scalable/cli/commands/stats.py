@@ -7,10 +7,9 @@ from typing import Any, get_args
 
 import click
 
+from scalable.cli.invocation import Invocation, fetch_all, with_admin
 from scalable.cli.output import format_timestamp
-from scalable.cli.pagination import fetch_all
 from scalable.cli.params import DURATION, NAMESPACE, TARGET, Target, limit_option
-from scalable.cli.session import Session, with_admin
 from scalable.client import Admin
 from scalable.client.admin import results
 from scalable.client.admin.stats import SubscriptionSort
@@ -38,29 +37,29 @@ def stats() -> None:
 @stats.command()
 @optional_target
 @with_admin
-def summary(session: Session, admin: Admin, target: Target | None) -> None:
+def summary(invocation: Invocation, admin: Admin, target: Target | None) -> None:
     """Show the totals of a topic, a namespace or all topics."""
     if isinstance(target, TopicName):
-        session.output.document(admin.get_stats_summary(target))
+        invocation.output.document(admin.get_stats_summary(target))
     else:
-        session.output.document(admin.get_cluster_stats(str(target or "")))
+        invocation.output.document(admin.get_cluster_stats(str(target or "")))
 
 
 @stats.command()
 @optional_target
 @click.option("--window", type=DURATION, default="1h", show_default=True, help="How far to look back.")
 @with_admin
-def history(session: Session, admin: Admin, target: Target | None, window: float) -> None:
+def history(invocation: Invocation, admin: Admin, target: Target | None, window: float) -> None:
     """Show the history of a topic, a namespace or all topics."""
     if isinstance(target, TopicName):
         found = admin.get_stats_history(target, window_seconds=math.ceil(window))
     else:
         found = admin.get_cluster_stats_history(str(target or ""), window_seconds=math.ceil(window))
-    if session.output.as_json:
-        session.output.document(found)
+    if invocation.output.as_json:
+        invocation.output.document(found)
     else:
         rows = [{**point, "time": format_timestamp(point["timeMs"])} for point in found["points"]]
-        session.output.rows(rows, HISTORY_COLUMNS, empty="No history yet.")
+        invocation.output.rows(rows, HISTORY_COLUMNS, empty="No history yet.")
 
 
 @stats.command()
@@ -78,7 +77,12 @@ def history(session: Session, admin: Admin, target: Target | None, window: float
 @limit_option
 @with_admin
 def subscriptions(
-    session: Session, admin: Admin, /, namespace: NamespaceName | None, limit: int | None, **criteria: Any
+    invocation: Invocation,
+    admin: Admin,
+    /,
+    namespace: NamespaceName | None,
+    limit: int | None,
+    **criteria: Any,
 ) -> None:
     """List subscriptions across topics, with their backlog and lag."""
 
@@ -87,4 +91,4 @@ def subscriptions(
         return page["subscriptions"]
 
     rows = fetch_all(fetch_page, limit)
-    session.output.rows(rows, SUBSCRIPTION_COLUMNS, empty="No subscriptions.")
+    invocation.output.rows(rows, SUBSCRIPTION_COLUMNS, empty="No subscriptions.")

@@ -7,6 +7,7 @@ from typing import IO, Any
 
 import click
 
+from scalable.cli.invocation import Invocation, with_admin
 from scalable.cli.params import (
     START,
     TIMESTAMP,
@@ -15,7 +16,6 @@ from scalable.cli.params import (
     topic_argument,
     yes_option,
 )
-from scalable.cli.session import Session, with_admin
 from scalable.client import Admin
 from scalable.client.admin import results
 from scalable.domain.names import TopicName
@@ -33,10 +33,10 @@ def subscriptions() -> None:
 @subscriptions.command("list")
 @topic_argument
 @with_admin
-def list_subscriptions(session: Session, admin: Admin, topic: TopicName) -> None:
+def list_subscriptions(invocation: Invocation, admin: Admin, topic: TopicName) -> None:
     """List a topic's subscriptions."""
     rows = admin.list_subscriptions(topic)
-    session.output.rows(
+    invocation.output.rows(
         rows, ("name", "type", "keyShared", "holdsPruning", "replicated"), empty="No subscriptions."
     )
 
@@ -45,9 +45,9 @@ def list_subscriptions(session: Session, admin: Admin, topic: TopicName) -> None
 @topic_argument
 @subscription_option
 @with_admin
-def get(session: Session, admin: Admin, topic: TopicName, subscription: str) -> None:
+def get(invocation: Invocation, admin: Admin, topic: TopicName, subscription: str) -> None:
     """Show a subscription's backlog and consumers."""
-    session.output.document(admin.get_subscription(topic, subscription))
+    invocation.output.document(admin.get_subscription(topic, subscription))
 
 
 @subscriptions.command()
@@ -64,7 +64,7 @@ def get(session: Session, admin: Admin, topic: TopicName, subscription: str) -> 
 @click.option("--replicated", is_flag=True, help="Share acknowledgements with the topic's peers.")
 @with_admin
 def create(
-    session: Session,
+    invocation: Invocation,
     admin: Admin,
     topic: TopicName,
     subscription: str,
@@ -84,7 +84,9 @@ def create(
         holds_pruning=holds_pruning,
         replicated=replicated,
     )
-    session.output.done(f"Subscription {subscription} is ready", topic=str(topic), subscription=subscription)
+    invocation.output.done(
+        f"Subscription {subscription} is ready", topic=str(topic), subscription=subscription
+    )
 
 
 @subscriptions.command()
@@ -94,22 +96,22 @@ def create(
 @yes_option
 @with_admin
 def delete(
-    session: Session, admin: Admin, topic: TopicName, subscription: str, force: bool, yes: bool
+    invocation: Invocation, admin: Admin, topic: TopicName, subscription: str, force: bool, yes: bool
 ) -> None:
     """Delete a subscription."""
     if not yes:
         click.confirm(f"Delete {subscription} of {topic}?", abort=True, err=True)
     admin.delete_subscription(topic, subscription, force=force)
-    session.output.done(f"Deleted {subscription}", topic=str(topic), subscription=subscription)
+    invocation.output.done(f"Deleted {subscription}", topic=str(topic), subscription=subscription)
 
 
 @subscriptions.command()
 @topic_argument
 @subscription_option
 @with_admin
-def assignments(session: Session, admin: Admin, topic: TopicName, subscription: str) -> None:
+def assignments(invocation: Invocation, admin: Admin, topic: TopicName, subscription: str) -> None:
     """Show the segments assigned to each consumer."""
-    session.output.document(admin.get_assignments(topic, subscription))
+    invocation.output.document(admin.get_assignments(topic, subscription))
 
 
 @subscriptions.command()
@@ -119,10 +121,10 @@ def assignments(session: Session, admin: Admin, topic: TopicName, subscription: 
     "-n", "--count", type=click.IntRange(1, 100), default=10, show_default=True, help="Number of messages."
 )
 @with_admin
-def peek(session: Session, admin: Admin, topic: TopicName, subscription: str, count: int) -> None:
+def peek(invocation: Invocation, admin: Admin, topic: TopicName, subscription: str, count: int) -> None:
     """Show the next messages without consuming them."""
     rows = [{**each, "value": _decode_value(each)} for each in admin.peek(topic, subscription, count=count)]
-    session.output.rows(rows, ("segmentId", "offset", "key", "value"), empty="No messages.")
+    invocation.output.rows(rows, ("segmentId", "offset", "key", "value"), empty="No messages.")
 
 
 def _decode_value(message: results.PeekedMessage) -> str | None:
@@ -141,11 +143,11 @@ def _decode_value(message: results.PeekedMessage) -> str | None:
 @preview_option
 @with_admin
 def skip(
-    session: Session, admin: Admin, topic: TopicName, subscription: str, count: int, preview: bool
+    invocation: Invocation, admin: Admin, topic: TopicName, subscription: str, count: int, preview: bool
 ) -> None:
     """Skip messages, starting with the oldest segments."""
     _show_result(
-        session,
+        invocation,
         f"Skipped up to {count} messages",
         admin.skip(topic, subscription, count, preview=preview),
     )
@@ -161,7 +163,7 @@ def skip(
 @preview_option
 @with_admin
 def seek(
-    session: Session,
+    invocation: Invocation,
     admin: Admin,
     topic: TopicName,
     subscription: str,
@@ -179,7 +181,7 @@ def seek(
     if isinstance(start, str):
         raise click.UsageError("--checkpoint must be a serialized checkpoint.")
     _show_result(
-        session,
+        invocation,
         f"Reset the position of {subscription}",
         admin.seek(topic, subscription, start, preview=preview),
     )
@@ -190,10 +192,12 @@ def seek(
 @subscription_option
 @preview_option
 @with_admin
-def clear_backlog(session: Session, admin: Admin, topic: TopicName, subscription: str, preview: bool) -> None:
+def clear_backlog(
+    invocation: Invocation, admin: Admin, topic: TopicName, subscription: str, preview: bool
+) -> None:
     """Skip all messages in the backlog."""
     _show_result(
-        session,
+        invocation,
         f"Cleared the backlog of {subscription}",
         admin.clear_backlog(topic, subscription, preview=preview),
     )
@@ -206,7 +210,7 @@ def clear_backlog(session: Session, admin: Admin, topic: TopicName, subscription
 @click.option("-n", "--count", type=click.IntRange(1), help="The most messages to publish. Defaults to all.")
 @with_admin
 def redrive(
-    session: Session,
+    invocation: Invocation,
     admin: Admin,
     topic: TopicName,
     subscription: str,
@@ -222,11 +226,11 @@ def redrive(
         subscription,
         dead_letter_topic=dead_letter_topic,
         max_messages=count,
-        on_progress=lambda totals: session.output.note(
+        on_progress=lambda totals: invocation.output.note(
             f"{totals['redriven']:,} redriven, {totals['remaining']:,} remaining"
         ),
     )
-    session.output.document(result)
+    invocation.output.document(result)
 
 
 @subscriptions.group()
@@ -238,29 +242,31 @@ def replication() -> None:
 @topic_argument
 @subscription_option
 @with_admin
-def get_replication(session: Session, admin: Admin, topic: TopicName, subscription: str) -> None:
+def get_replication(invocation: Invocation, admin: Admin, topic: TopicName, subscription: str) -> None:
     """Show a subscription's replication status."""
-    session.output.document(admin.get_subscription_replication(topic, subscription))
+    invocation.output.document(admin.get_subscription_replication(topic, subscription))
 
 
 @replication.command("enable")
 @topic_argument
 @subscription_option
 @with_admin
-def enable_replication(session: Session, admin: Admin, topic: TopicName, subscription: str) -> None:
+def enable_replication(invocation: Invocation, admin: Admin, topic: TopicName, subscription: str) -> None:
     """Share acknowledgements with the topic's peers."""
     admin.enable_subscription_replication(topic, subscription)
-    session.output.done(f"Enabled replication of {subscription}", topic=str(topic), subscription=subscription)
+    invocation.output.done(
+        f"Enabled replication of {subscription}", topic=str(topic), subscription=subscription
+    )
 
 
 @replication.command("disable")
 @topic_argument
 @subscription_option
 @with_admin
-def disable_replication(session: Session, admin: Admin, topic: TopicName, subscription: str) -> None:
+def disable_replication(invocation: Invocation, admin: Admin, topic: TopicName, subscription: str) -> None:
     """Stop sending and applying acknowledgements."""
     admin.disable_subscription_replication(topic, subscription)
-    session.output.done(
+    invocation.output.done(
         f"Disabled replication of {subscription}", topic=str(topic), subscription=subscription
     )
 
@@ -269,7 +275,7 @@ def disable_replication(session: Session, admin: Admin, topic: TopicName, subscr
 @topic_argument
 @click.argument("file", type=click.File(errors="replace"), default="-")
 @with_admin
-def export_checkpoint(session: Session, admin: Admin, topic: TopicName, file: IO[str]) -> None:
+def export_checkpoint(invocation: Invocation, admin: Admin, topic: TopicName, file: IO[str]) -> None:
     """Convert a checkpoint for use on a peer.
 
     Reads a serialized checkpoint from FILE or standard input.
@@ -281,7 +287,7 @@ def export_checkpoint(session: Session, admin: Admin, topic: TopicName, file: IO
 @topic_argument
 @click.argument("file", type=click.File(errors="replace"), default="-")
 @with_admin
-def import_checkpoint(session: Session, admin: Admin, topic: TopicName, file: IO[str]) -> None:
+def import_checkpoint(invocation: Invocation, admin: Admin, topic: TopicName, file: IO[str]) -> None:
     """Convert an exported checkpoint to a local one.
 
     Reads the output of export-checkpoint from FILE or standard input.
@@ -289,8 +295,8 @@ def import_checkpoint(session: Session, admin: Admin, topic: TopicName, file: IO
     click.echo(admin.import_checkpoint(topic, file.read()).to_text())
 
 
-def _show_result(session: Session, message: str, preview: results.SeekPreview | None) -> None:
+def _show_result(invocation: Invocation, message: str, preview: results.SeekPreview | None) -> None:
     if preview is None:
-        session.output.done(message)
+        invocation.output.done(message)
     else:
-        session.output.document(preview)
+        invocation.output.document(preview)

@@ -7,10 +7,10 @@ from typing import Any, get_args
 
 import click
 
-from scalable.cli.commands import migrations
+from scalable.cli.commands import migration
 from scalable.cli.commands.watch import watch
+from scalable.cli.invocation import Invocation, fetch_all, with_admin
 from scalable.cli.output import format_range, format_timestamp, lineage_row
-from scalable.cli.pagination import fetch_all
 from scalable.cli.params import (
     DURATION,
     NAMESPACE,
@@ -24,7 +24,6 @@ from scalable.cli.params import (
     topic_argument,
     yes_option,
 )
-from scalable.cli.session import Session, with_admin
 from scalable.client import Admin
 from scalable.client.admin import results
 from scalable.client.admin.tenants import Sort, TopicState
@@ -49,7 +48,7 @@ def topics() -> None:
 @limit_option
 @with_admin
 def list_topics(
-    session: Session,
+    invocation: Invocation,
     admin: Admin,
     namespace: str,
     properties: tuple[tuple[str, str], ...],
@@ -57,7 +56,7 @@ def list_topics(
 ) -> None:
     """List the topic names in a namespace."""
     values = pairs_to_dict(properties)
-    session.output.names(
+    invocation.output.names(
         fetch_all(
             lambda size, offset: admin.list_topics(namespace, properties=values, limit=size, offset=offset),
             limit,
@@ -78,7 +77,7 @@ def list_topics(
 @property_option
 @with_admin
 def create(
-    session: Session,
+    invocation: Invocation,
     admin: Admin,
     topic: TopicName,
     segments: int,
@@ -86,18 +85,18 @@ def create(
 ) -> None:
     """Create a topic."""
     admin.create_topic(topic, initial_segments=segments, properties=pairs_to_dict(properties))
-    session.output.done(f"Created {topic}", topic=str(topic))
+    invocation.output.done(f"Created {topic}", topic=str(topic))
 
 
 @topics.command("get-metadata")
 @topic_argument
 @with_admin
-def get_metadata(session: Session, admin: Admin, topic: TopicName) -> None:
+def get_metadata(invocation: Invocation, admin: Admin, topic: TopicName) -> None:
     """Show a topic's epoch, segments, properties and policy."""
     body = admin.get_topic(topic)
-    session.output.document(body if session.output.as_json else _without_segments(body))
-    if not session.output.as_json:
-        session.output.rows(_segment_rows(body), SEGMENT_COLUMNS, empty="No segments.")
+    invocation.output.document(body if invocation.output.as_json else _without_segments(body))
+    if not invocation.output.as_json:
+        invocation.output.rows(_segment_rows(body), SEGMENT_COLUMNS, empty="No segments.")
 
 
 def _without_segments(body: results.Topic) -> dict[str, Any]:
@@ -123,36 +122,36 @@ def _segment_rows(body: results.Topic) -> list[dict[str, Any]]:
 @topics.command()
 @topic_argument
 @with_admin
-def stats(session: Session, admin: Admin, topic: TopicName) -> None:
+def stats(invocation: Invocation, admin: Admin, topic: TopicName) -> None:
     """Show a topic's rates, backlogs and consumer counts."""
     body = admin.get_stats(topic)
-    if session.output.as_json:
-        session.output.document(body)
+    if invocation.output.as_json:
+        invocation.output.document(body)
     else:
-        _show_stats(session, body)
+        _show_stats(invocation, body)
 
 
-def _show_stats(session: Session, body: results.TopicStats) -> None:
+def _show_stats(invocation: Invocation, body: results.TopicStats) -> None:
     nested = {"layout", "subscriptions", "producers", "connectedProducers", "autoScale"}
-    session.output.document(
+    invocation.output.document(
         {key: value for key, value in body.items() if key not in nested}
         | {"connectedProducers": len(body["connectedProducers"])}
     )
     segments = [{"segment": segment_id, **each} for segment_id, each in body["layout"]["segments"].items()]
-    session.output.rows(segments, ("segment", "state", "storageSize", "nodeUrl"), empty="No segments.")
+    invocation.output.rows(segments, ("segment", "state", "storageSize", "nodeUrl"), empty="No segments.")
     loads = [
         {"segment": segment_id, **load}
         for segment_id, each in body["layout"]["segments"].items()
         if (load := each["load"])
     ]
     rate_columns = ("segment", "msgRateIn", "byteRateIn", "msgRateOut", "byteRateOut")
-    session.output.rows(loads, rate_columns, empty="No load data.")
+    invocation.output.rows(loads, rate_columns, empty="No load data.")
     rows = [
         {"subscription": name, **each, "consumers": len(each.get("consumers", []))}
         for name, each in body["subscriptions"].items()
     ]
     columns = ("subscription", "type", "msgBacklog", "consumers", "msgRateOut")
-    session.output.rows(rows, columns, empty="No subscriptions.")
+    invocation.output.rows(rows, columns, empty="No subscriptions.")
 
 
 @topics.command()
@@ -162,13 +161,13 @@ def _show_stats(session: Session, body: results.TopicStats) -> None:
 @yes_option
 @with_admin
 def delete(
-    session: Session, admin: Admin, topic: TopicName, force: bool, expected_epoch: int | None, yes: bool
+    invocation: Invocation, admin: Admin, topic: TopicName, force: bool, expected_epoch: int | None, yes: bool
 ) -> None:
     """Delete a topic and all its messages."""
     if not yes:
         click.confirm(f"Delete {topic} with all its messages?", abort=True, err=True)
     admin.delete_topic(topic, force=force, expected_epoch=expected_epoch)
-    session.output.done(f"Deleted {topic}", topic=str(topic))
+    invocation.output.done(f"Deleted {topic}", topic=str(topic))
 
 
 @topics.command()
@@ -188,7 +187,7 @@ def delete(
 @click.option("--offset", type=click.IntRange(0), default=0, help="Number of results to skip.")
 @with_admin
 def find(
-    session: Session,
+    invocation: Invocation,
     admin: Admin,
     namespace: str | None,
     search: str,
@@ -213,12 +212,12 @@ def find(
         limit=limit,
         offset=offset,
     )
-    if session.output.as_json:
-        session.output.document(page)
+    if invocation.output.as_json:
+        invocation.output.document(page)
         return
     columns = SUMMARY_COLUMNS if namespace else ("namespace", *SUMMARY_COLUMNS)
-    session.output.rows(page["topics"], columns, empty="No topics.")
-    session.output.note(f"{len(page['topics'])} of {page['total']}")
+    invocation.output.rows(page["topics"], columns, empty="No topics.")
+    invocation.output.note(f"{len(page['topics'])} of {page['total']}")
 
 
 @topics.group()
@@ -229,9 +228,9 @@ def properties() -> None:
 @properties.command()
 @topic_argument
 @with_admin
-def get(session: Session, admin: Admin, topic: TopicName) -> None:
+def get(invocation: Invocation, admin: Admin, topic: TopicName) -> None:
     """Show a topic's properties."""
-    session.output.document(admin.get_properties(topic))
+    invocation.output.document(admin.get_properties(topic))
 
 
 @properties.command("set")
@@ -241,7 +240,7 @@ def get(session: Session, admin: Admin, topic: TopicName) -> None:
 @epoch_option
 @with_admin
 def set_properties(
-    session: Session,
+    invocation: Invocation,
     admin: Admin,
     topic: TopicName,
     pairs: tuple[tuple[str, str], ...],
@@ -253,7 +252,7 @@ def set_properties(
         raise click.UsageError("Pass either KEY=VALUE pairs or --clear.")
     values = pairs_to_dict(pairs)
     admin.set_properties(topic, values, expected_epoch=expected_epoch)
-    session.output.done(f"Set the properties of {topic}", topic=str(topic), properties=values)
+    invocation.output.done(f"Set the properties of {topic}", topic=str(topic), properties=values)
 
 
 @topics.command()
@@ -261,17 +260,17 @@ def set_properties(
 @click.argument("key")
 @click.option("--at", "at_ms", type=TIMESTAMP, help="Look up a past time: ISO 8601 or an age such as 1h.")
 @with_admin
-def locate(session: Session, admin: Admin, topic: TopicName, key: str, at_ms: int | None) -> None:
+def locate(invocation: Invocation, admin: Admin, topic: TopicName, key: str, at_ms: int | None) -> None:
     """Find the segment that holds a key.
 
     Also shows the segments that held the key earlier and each subscription's position.
     """
     body = admin.locate(topic, key, at_ms=at_ms)
-    if session.output.as_json:
-        session.output.document(body)
+    if invocation.output.as_json:
+        invocation.output.document(body)
         return
     segment = body["segment"]
-    session.output.document(
+    invocation.output.document(
         {
             "segment": None if segment is None else segment["segmentId"],
             "range": None if segment is None else format_range(segment),
@@ -281,7 +280,7 @@ def locate(session: Session, admin: Admin, topic: TopicName, key: str, at_ms: in
         }
     )
     rows = [{"subscription": name, **each} for name, found in body["subscriptions"].items() for each in found]
-    session.output.rows(rows, POSITION_COLUMNS, empty="No subscriptions.")
+    invocation.output.rows(rows, POSITION_COLUMNS, empty="No subscriptions.")
 
 
 @topics.command()
@@ -294,56 +293,56 @@ def locate(session: Session, admin: Admin, topic: TopicName, key: str, at_ms: in
     help="Maximum number of pruned segments to include.",
 )
 @with_admin
-def lineage(session: Session, admin: Admin, topic: TopicName, pruned: int) -> None:
+def lineage(invocation: Invocation, admin: Admin, topic: TopicName, pruned: int) -> None:
     """List segments with their parents."""
     body = admin.get_lineage(topic, pruned=pruned)
-    if session.output.as_json:
-        session.output.document(body)
+    if invocation.output.as_json:
+        invocation.output.document(body)
         return
     parents: dict[int, list[int]] = {}
     for edge in body["edges"]:
         parents.setdefault(edge["childId"], []).append(edge["parentId"])
     rows = [lineage_row(node, parents.get(node["segmentId"], [])) for node in body["nodes"]]
-    session.output.rows(rows, LINEAGE_COLUMNS, empty="No segments.")
+    invocation.output.rows(rows, LINEAGE_COLUMNS, empty="No segments.")
 
 
 @topics.command()
 @topic_argument
 @with_admin
-def positions(session: Session, admin: Admin, topic: TopicName) -> None:
+def positions(invocation: Invocation, admin: Admin, topic: TopicName) -> None:
     """Show the start and end offset of each segment."""
-    session.output.document(admin.get_positions(topic))
+    invocation.output.document(admin.get_positions(topic))
 
 
 @topics.command("verify-checkpoint")
 @topic_argument
 @click.argument("checkpoint")
 @with_admin
-def verify_checkpoint(session: Session, admin: Admin, topic: TopicName, checkpoint: str) -> None:
+def verify_checkpoint(invocation: Invocation, admin: Admin, topic: TopicName, checkpoint: str) -> None:
     """Check a saved checkpoint after a database restore."""
     admin.verify_checkpoint(topic, checkpoint_from_text(checkpoint))
-    session.output.done("No rollback affects the checkpoint", topic=str(topic))
+    invocation.output.done("No rollback affects the checkpoint", topic=str(topic))
 
 
 @topics.command()
 @topic_argument
 @with_admin
-def loads(session: Session, admin: Admin, topic: TopicName) -> None:
+def loads(invocation: Invocation, admin: Admin, topic: TopicName) -> None:
     """Show the latest reported rates of each segment."""
     body = admin.get_loads(topic)
-    if session.output.as_json:
-        session.output.document(body)
+    if invocation.output.as_json:
+        invocation.output.document(body)
         return
-    session.output.document({"known": body["known"], "as of": format_timestamp(body["watermarkMs"])})
+    invocation.output.document({"known": body["known"], "as of": format_timestamp(body["watermarkMs"])})
     rows = [{"segment": number, **rates} for number, rates in body["segments"].items()]
-    session.output.rows(rows, LOAD_COLUMNS, empty="No load reported.")
+    invocation.output.rows(rows, LOAD_COLUMNS, empty="No load reported.")
 
 
 @topics.command()
 @topic_argument
 @click.option("--last", type=DURATION, default="1h", show_default=True, help="Period to show, ending now.")
 @with_admin
-def load_history(session: Session, admin: Admin, topic: TopicName, last: float) -> None:
+def load_history(invocation: Invocation, admin: Admin, topic: TopicName, last: float) -> None:
     """Show each segment's message rate over time.
 
     Recent data has one-minute resolution. Older data is rolled up to ten minutes and then to one hour.
@@ -358,8 +357,8 @@ def load_history(session: Session, admin: Admin, topic: TopicName, last: float) 
         }
         for each in admin.get_load_history(topic, from_ms=now_ms - int(last * 1000), to_ms=now_ms)
     ]
-    session.output.rows(rows, ("from", "minutes", "segmentId", "mean/s"), empty="No load reported.")
+    invocation.output.rows(rows, ("from", "minutes", "segmentId", "mean/s"), empty="No load reported.")
 
 
-topics.add_command(migrations.start, "migrate")
+topics.add_command(migration.start, "migrate")
 topics.add_command(watch)

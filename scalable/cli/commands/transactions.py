@@ -6,9 +6,8 @@ from typing import Any, get_args
 
 import click
 
-from scalable.cli.pagination import fetch_all
+from scalable.cli.invocation import Invocation, fetch_all, with_admin
 from scalable.cli.params import DURATION, limit_option
-from scalable.cli.session import Session, with_admin
 from scalable.client import Admin
 from scalable.client.admin import results
 from scalable.domain.transactions import TransactionState
@@ -30,10 +29,15 @@ def transactions() -> None:
 @click.option("--epoch", type=click.IntRange(0), help="Commit at most once for this label and number.")
 @with_admin
 def begin(
-    session: Session, admin: Admin, /, timeout_seconds: float | None, label: str | None, epoch: int | None
+    invocation: Invocation,
+    admin: Admin,
+    /,
+    timeout_seconds: float | None,
+    label: str | None,
+    epoch: int | None,
 ) -> None:
     """Begin a transaction and show its ID."""
-    session.output.document(
+    invocation.output.document(
         admin.begin_transaction(timeout_seconds=timeout_seconds, label=label, epoch=epoch)
     )
 
@@ -41,25 +45,25 @@ def begin(
 @transactions.command()
 @transaction_argument
 @with_admin
-def commit(session: Session, admin: Admin, /, transaction_id: str) -> None:
+def commit(invocation: Invocation, admin: Admin, /, transaction_id: str) -> None:
     """Make a transaction's messages visible and apply its acknowledgements."""
-    session.output.document(admin.commit_transaction(transaction_id))
+    invocation.output.document(admin.commit_transaction(transaction_id))
 
 
 @transactions.command()
 @transaction_argument
 @with_admin
-def abort(session: Session, admin: Admin, /, transaction_id: str) -> None:
+def abort(invocation: Invocation, admin: Admin, /, transaction_id: str) -> None:
     """Discard a transaction's messages and acknowledgements."""
-    session.output.document(admin.abort_transaction(transaction_id))
+    invocation.output.document(admin.abort_transaction(transaction_id))
 
 
 @transactions.command()
 @transaction_argument
 @with_admin
-def get(session: Session, admin: Admin, /, transaction_id: str) -> None:
+def get(invocation: Invocation, admin: Admin, /, transaction_id: str) -> None:
     """Show a transaction's state, topics and blocked subscriptions."""
-    session.output.document(admin.get_transaction(transaction_id))
+    invocation.output.document(admin.get_transaction(transaction_id))
 
 
 @transactions.command("list")
@@ -72,13 +76,15 @@ def get(session: Session, admin: Admin, /, transaction_id: str) -> None:
 )
 @limit_option
 @with_admin
-def list_transactions(session: Session, admin: Admin, /, state: TransactionState, limit: int | None) -> None:
+def list_transactions(
+    invocation: Invocation, admin: Admin, /, state: TransactionState, limit: int | None
+) -> None:
     """List the oldest open transactions, or the most recently ended ones."""
     found = fetch_all(
         lambda size, offset: admin.list_transactions(state=state, limit=size, offset=offset), limit
     )
     columns = (*COLUMNS, *STATE_COLUMNS.get(state, ()))
-    session.output.rows([_row(each) for each in found], columns, empty=f"No {state.lower()} transactions.")
+    invocation.output.rows([_row(each) for each in found], columns, empty=f"No {state.lower()} transactions.")
 
 
 def _row(transaction: results.TransactionInfo) -> dict[str, Any]:

@@ -11,6 +11,7 @@ import click
 from rich.console import Console
 from rich.live import Live
 
+from scalable.cli.invocation import Invocation
 from scalable.cli.params import (
     DURATION,
     NAMESPACE,
@@ -18,7 +19,6 @@ from scalable.cli.params import (
     pairs_to_dict,
     topic_argument,
 )
-from scalable.cli.session import Session
 from scalable.cli.tree import draw
 from scalable.client import AsyncNamespaceWatch, AsyncTopologyWatch, ServiceAddress, TopicsChange, Topology
 from scalable.client._utils import time_limit
@@ -32,28 +32,30 @@ from scalable.wire.frames.base import encode
 @click.option("--active", "active_only", is_flag=True, help="Hide sealed segments.")
 @click.option("--for", "seconds", type=DURATION, help="Exit after this long, such as 10m.")
 @click.pass_obj
-def watch(session: Session, topic: TopicName, once: bool, active_only: bool, seconds: float | None) -> None:
+def watch(
+    invocation: Invocation, topic: TopicName, once: bool, active_only: bool, seconds: float | None
+) -> None:
     """Show a live tree of a topic's segments."""
-    display = TopologyDisplay(session, topic, active_only=active_only)
+    display = TopologyDisplay(invocation, topic, active_only=active_only)
     asyncio.run(display.show_once() if once else display.follow(seconds))
 
 
 class TopologyDisplay:
     """Displays topology updates: redrawn in place on a terminal, and appended otherwise."""
 
-    def __init__(self, session: Session, topic: TopicName, *, active_only: bool) -> None:
-        self._session, self._topic, self._active_only = session, topic, active_only
+    def __init__(self, invocation: Invocation, topic: TopicName, *, active_only: bool) -> None:
+        self._invocation, self._topic, self._active_only = invocation, topic, active_only
         self._watch = AsyncTopologyWatch(
-            ServiceAddress(session.url, session.token), topic, client="scalable-topics", detail="full"
+            ServiceAddress(invocation.url, invocation.token), topic, client="scalable-topics", detail="full"
         )
 
     async def show_once(self) -> None:
         async with self._watch as watch:
             topology = await watch.wait_for(lambda _: True)
-        if self._session.output.as_json:
-            self._session.output.document(as_json(topology))
+        if self._invocation.output.as_json:
+            self._invocation.output.document(as_json(topology))
         else:
-            self._session.output.render(self._render(topology))
+            self._invocation.output.render(self._render(topology))
 
     async def follow(self, seconds: float | None) -> None:
         """Display updates until `seconds` after the first layout, or until the topic is deleted."""
@@ -64,20 +66,20 @@ class TopologyDisplay:
 
     @property
     def _appends(self) -> bool:
-        return self._session.output.as_json or not self._session.output.console.is_terminal
+        return self._invocation.output.as_json or not self._invocation.output.console.is_terminal
 
     async def _print_each(self, watch: AsyncTopologyWatch) -> None:
         current: Topology | None = None
         while True:
             current = await _next(watch, current)
-            if self._session.output.as_json:
-                self._session.output.event(as_json(current), "")
+            if self._invocation.output.as_json:
+                self._invocation.output.event(as_json(current), "")
             else:
-                self._session.output.render(self._render(current))
+                self._invocation.output.render(self._render(current))
 
     async def _draw_each(self, watch: AsyncTopologyWatch) -> None:
         current: Topology | None = None
-        console: Console = self._session.output.console
+        console: Console = self._invocation.output.console
         with Live(console=console, refresh_per_second=4, vertical_overflow="ellipsis") as live:
             while True:
                 current = await _next(watch, current)
@@ -109,32 +111,32 @@ def as_json(topology: Topology) -> dict[str, Any]:
 @click.option("--for", "seconds", type=DURATION, help="Exit after this long, such as 10m.")
 @click.pass_obj
 def watch_namespace(
-    session: Session, namespace: str, properties: tuple[tuple[str, str], ...], seconds: float | None
+    invocation: Invocation, namespace: str, properties: tuple[tuple[str, str], ...], seconds: float | None
 ) -> None:
     """Print topics as they are added (+) and removed (-).
 
     Starts by listing the existing topics as added.
     """
-    asyncio.run(_follow(session, namespace, pairs_to_dict(properties), seconds))
+    asyncio.run(_follow(invocation, namespace, pairs_to_dict(properties), seconds))
 
 
 async def _follow(
-    session: Session, namespace: str, properties: dict[str, str], seconds: float | None
+    invocation: Invocation, namespace: str, properties: dict[str, str], seconds: float | None
 ) -> None:
     watch = AsyncNamespaceWatch(
-        ServiceAddress(session.url, session.token),
+        ServiceAddress(invocation.url, invocation.token),
         namespace,
         properties=properties,
         client="scalable-topics",
-        on_change=lambda change: _print(session, change),
+        on_change=lambda change: _print(invocation, change),
     )
     async with watch:
         with suppress(TimeoutError):
             await watch.wait_for(lambda _: False, seconds)
 
 
-def _print(session: Session, change: TopicsChange) -> None:
+def _print(invocation: Invocation, change: TopicsChange) -> None:
     removed, added = (sorted(map(str, names)) for names in (change.removed, change.added))
     lines = [*(f"- {name}" for name in removed), *(f"+ {name}" for name in added)]
-    if lines or session.output.as_json:
-        session.output.event({"removed": removed, "added": added}, "\n".join(lines))
+    if lines or invocation.output.as_json:
+        invocation.output.event({"removed": removed, "added": added}, "\n".join(lines))

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from scalable.client.admin import results
 from scalable.client.admin.http import RestClient, join_path, page_items, topic_path
-from scalable.domain.attached.control import Mode
+from scalable.domain.attached import Mode
 from scalable.domain.names import TopicName
 
 ATTACHMENT_ROOT = "/admin/v2/scalable-attachments"

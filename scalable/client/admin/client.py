@@ -10,25 +10,22 @@ from typing import Any
 import msgspec
 
 from scalable.client.admin import results
-from scalable.client.admin.access import AccessAdmin
+from scalable.client.admin.access import AccessAdmin, UserAdmin
 from scalable.client.admin.attached import AttachmentAdmin
+from scalable.client.admin.autoscale import AutoscaleAdmin
 from scalable.client.admin.cluster import ClusterAdmin
 from scalable.client.admin.http import LOAD_ROOT, ROOT, Json, decode_body, join_path, page_items, topic_path
 from scalable.client.admin.jobs import JobAdmin
-from scalable.client.admin.layout import LayoutAdmin
 from scalable.client.admin.messages import MessageAdmin
 from scalable.client.admin.migration import MigrationAdmin
-from scalable.client.admin.peers import PeerAdmin
 from scalable.client.admin.quotas import QuotaAdmin
-from scalable.client.admin.scaling import ScalingAdmin
-from scalable.client.admin.segments import SegmentAdmin
+from scalable.client.admin.replication import ReplicationAdmin
+from scalable.client.admin.segments import LayoutAdmin, SegmentAdmin, TopologyAdmin
 from scalable.client.admin.stats import StatsAdmin
 from scalable.client.admin.storage import StorageAdmin
 from scalable.client.admin.subscriptions import SubscriptionAdmin
 from scalable.client.admin.tenants import TenantAdmin
-from scalable.client.admin.topology import TopologyAdmin
 from scalable.client.admin.transactions import TransactionAdmin
-from scalable.client.admin.users import UserAdmin
 from scalable.domain.errors import OperationWaitLimit
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.checkpoint import Checkpoint, checkpoint_from_json
@@ -74,8 +71,8 @@ class Admin(
     TenantAdmin,
     QuotaAdmin,
     StorageAdmin,
-    PeerAdmin,
-    ScalingAdmin,
+    ReplicationAdmin,
+    AutoscaleAdmin,
     StatsAdmin,
     TopologyAdmin,
     SegmentAdmin,

@@ -18,7 +18,7 @@ from scalable.client.fork import PerProcess
 from scalable.domain.errors import IdempotencyKeyBusy, IdempotencyKeysFull, InvalidName, error_from_json
 from scalable.domain.names import TopicName
 from scalable.domain.strict_json import load_json, load_shallow_json
-from scalable.wire.tcp import MIN_BYTES_PER_SECOND
+from scalable.wire.transport import MIN_BYTES_PER_SECOND
 
 ROOT = "/admin/v2/scalable"
 LOAD_ROOT = "/admin/v2/scalable-load"

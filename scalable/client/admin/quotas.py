@@ -8,7 +8,7 @@ from scalable.client.admin import results
 from scalable.client.admin.http import RestClient, topic_path
 from scalable.client.admin.tenants import namespace_path
 from scalable.domain.names import TopicName
-from scalable.domain.topics.quotas import QuotaAction
+from scalable.domain.quotas import QuotaAction
 
 
 class QuotaAdmin(RestClient):

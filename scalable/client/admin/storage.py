@@ -6,7 +6,7 @@ from scalable.client.admin import results
 from scalable.client.admin.http import RestClient, topic_path
 from scalable.client.admin.tenants import namespace_path
 from scalable.domain.names import TopicName
-from scalable.domain.topics.storage import StorageBackend
+from scalable.domain.storage import StorageBackend
 
 
 class StorageAdmin(RestClient):

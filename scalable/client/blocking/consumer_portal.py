@@ -24,7 +24,7 @@ from scalable.client.consumer.base import BaseConsumer
 from scalable.client.errors import DeserializationError
 from scalable.client.fork import require_process
 from scalable.client.serializers import deserialize_batch
-from scalable.client.transactions.aborts import aborts, acting_for, current_caller
+from scalable.client.transactions.work import aborts, acting_for, current_caller
 
 P = ParamSpec("P")
 T = TypeVar("T")

@@ -12,6 +12,7 @@ from scalable.client.blocking.consumer_portal import ConsumerPortal, start_consu
 from scalable.client.connection import ConnectionLost, Urls
 from scalable.client.consumer.base import (
     DEFAULT_BATCH_MESSAGES,
+    DEFAULT_MAX_POLL_INTERVAL_SECONDS,
     DEFAULT_RECEIVE_BUFFER_BYTES,
     DEFAULT_TIMEOUT_SECONDS,
     BaseConsumer,
@@ -27,7 +28,6 @@ from scalable.client.consumer.multi_topic.stream import (
     MultiTopicMessage,
     PositionVector,
 )
-from scalable.client.consumer.poll_timer import DEFAULT_MAX_POLL_INTERVAL_SECONDS
 from scalable.client.consumer.queue.consumer import (
     DEFAULT_QUEUE_PREFETCH_MESSAGES,
     AsyncQueueConsumer,

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import _thread
+import threading
 from collections.abc import Awaitable, Callable, Mapping
 from concurrent.futures import Future
 from datetime import datetime, timedelta
@@ -10,7 +12,6 @@ from queue import SimpleQueue
 from types import TracebackType
 from typing import Any, Literal, Self, TypeVar
 
-from scalable.client.blocking.future import LightFuture
 from scalable.client.blocking.portal import Portal, start_client
 from scalable.client.connection import ConnectionLost, Urls
 from scalable.client.credentials import Token
@@ -33,13 +34,50 @@ from scalable.client.producer.validation import (
 )
 from scalable.client.serializers import Serializer, validate_serializer
 from scalable.client.transactions.work import BaseTransaction
-from scalable.client.watch.topology import Topology
+from scalable.client.watch import Topology
 from scalable.domain.errors import DiskFull, QuotaExceeded
 from scalable.domain.names import TopicName
 from scalable.domain.producers import DeduplicationExpiry
 from scalable.domain.subscriptions.checkpoint import Checkpoint
 
+# A `concurrent.futures.Future` that is cheap enough to create for every message
+
 T = TypeVar("T")
+
+
+class _OneShotCondition(_thread.RLock):  # type: ignore[misc]
+    """The part of `threading.Condition` that a future uses. It allocates nothing until a thread waits."""
+
+    _event: threading.Event | None = None
+
+    def wait(self, timeout: float | None = None) -> bool:
+        event = self._event = self._event or threading.Event()
+        try:
+            self.release()
+            return event.wait(timeout)
+        finally:
+            self.acquire()
+
+    def notify_all(self) -> None:
+        if self._event is not None:
+            self._event.set()
+
+
+class LightFuture(Future[T]):
+    """A standard future except for its condition, which would cost more than sending the message."""
+
+    _condition: Any
+    _state = "PENDING"
+    _result = None
+    _exception = None
+
+    def __init__(self) -> None:
+        self._condition = _OneShotCondition()
+        self._waiters = []
+        self._done_callbacks: list[Any] = []
+
+
+# Producer
 
 
 class Producer:

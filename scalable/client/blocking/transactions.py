@@ -11,10 +11,12 @@ from scalable.client.blocking.portal import Portal
 from scalable.client.connection import ConnectionLost, Urls
 from scalable.client.credentials import Token
 from scalable.client.fork import PerProcess
-from scalable.client.transactions.aborts import current_caller
-from scalable.client.transactions.client import DEFAULT_RETRY_TIMEOUT_SECONDS, AsyncTransactionClient
-from scalable.client.transactions.transaction import AsyncTransaction
-from scalable.client.transactions.work import BaseTransaction, work_of
+from scalable.client.transactions.client import (
+    DEFAULT_RETRY_TIMEOUT_SECONDS,
+    AsyncTransaction,
+    AsyncTransactionClient,
+)
+from scalable.client.transactions.work import BaseTransaction, current_caller, work_of
 
 
 class Transaction(BaseTransaction):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import uuid
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -16,7 +16,6 @@ from typing import Generic, Literal, Self, TypeVar
 
 from scalable.client._utils import Yielder, require_new, time_limit
 from scalable.client.connection import ConnectionLost
-from scalable.client.consumer.poll_timer import DEFAULT_MAX_POLL_INTERVAL_SECONDS, PollTimer
 from scalable.client.errors import DeserializationError
 from scalable.client.fork import current_process, require_process
 from scalable.client.history import ObservedHistory
@@ -30,9 +29,83 @@ from scalable.domain.errors import (
 )
 from scalable.domain.names import TopicName, validate_part
 from scalable.domain.subscriptions.checkpoint import Checkpoint
-from scalable.wire.frames import PROTOCOL_VERSION, CheckpointBody, Hello, Register
-from scalable.wire.loads import MAX_TIME_MS
+from scalable.wire.frames import MAX_RANGES, PROTOCOL_VERSION, CheckpointBody, Hello, Register
+from scalable.wire.load import MAX_TIME_MS
 from scalable.wire.records.header import peek_uncompressed_bytes
+
+# Track whether the application is still processing messages, like Kafka's `max.poll.interval.ms`
+
+DEFAULT_MAX_POLL_INTERVAL_SECONDS = 300.0
+MIN_INTERVAL_SECONDS = 0.1
+MAX_INTERVAL_SECONDS = 7 * 24 * 3_600.0
+
+
+class PollTimer:
+    """Expires when the application makes no progress for `interval_seconds`.
+
+    The timer is paused inside a `with` block, where the application waits for the consumer.
+    """
+
+    def __init__(self, interval_seconds: float) -> None:
+        if not MIN_INTERVAL_SECONDS <= interval_seconds <= MAX_INTERVAL_SECONDS:
+            raise ValueError("max_poll_interval_seconds must be between 0.1 seconds and 7 days.")
+        self.interval_seconds = interval_seconds
+        self._reset_at = monotonic()
+        self._was_reset = asyncio.Event()
+        self._waiters = 0
+
+    def __enter__(self) -> None:
+        self._waiters += 1
+        self._was_reset.set()
+
+    def __exit__(self, *_: object) -> None:
+        self._waiters -= 1
+        self.reset()
+
+    def reset(self) -> None:
+        self._reset_at = monotonic()
+        self._was_reset.set()
+
+    @property
+    def idle_seconds(self) -> float:
+        """The time since the application last made progress."""
+        return self.interval_seconds - self.remaining_seconds
+
+    async def wait_for_progress(self) -> None:
+        self._was_reset.clear()
+        await self._was_reset.wait()
+
+    @property
+    def remaining_seconds(self) -> float:
+        """The time until the deadline. It is negative afterwards."""
+        return self.interval_seconds - (0.0 if self._waiters else monotonic() - self._reset_at)
+
+    @property
+    def expired(self) -> bool:
+        return self.remaining_seconds <= 0
+
+    async def wait_while_expired(self) -> None:
+        while self.expired:
+            self._was_reset.clear()
+            await self._was_reset.wait()
+
+
+# Pack offsets into frames of a bounded size
+
+FRAME_RANGES = 3
+"""The size of a frame's other fields, measured in ranges."""
+
+
+def group_ranges(offsets: Iterable[int]) -> list[list[tuple[int, int]]]:
+    """Merge offsets into ranges and group these into lists that each fit one frame."""
+    members = set(offsets)
+    firsts = sorted([offset for offset in members if offset - 1 not in members])
+    ends = sorted([offset + 1 for offset in members if offset + 1 not in members])
+    ranges = list(zip(firsts, ends, strict=True))
+    return [ranges[start : start + MAX_RANGES] for start in range(0, len(ranges), MAX_RANGES)]
+
+
+# Base
 
 MessageT = TypeVar("MessageT")
 

@@ -20,8 +20,7 @@ from scalable.client.connection import (
     open_connection,
     run_with_retries,
 )
-from scalable.client.consumer.base import Membership
-from scalable.client.consumer.ranges import FRAME_RANGES, group_ranges
+from scalable.client.consumer.base import FRAME_RANGES, Membership, group_ranges
 from scalable.client.transactions.work import TransactionWork
 from scalable.domain.errors import ScalableError, TopicDeleted, TopicNotFound, TransactionCommitted
 from scalable.domain.transactions import conflict_error

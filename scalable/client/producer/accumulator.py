@@ -11,8 +11,9 @@ Four rules preserve the order of each key:
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
+from heapq import heapreplace
 from itertools import count
 from math import inf
 from typing import Any
@@ -30,10 +31,91 @@ from scalable.client.producer.batches import (
     is_duplicate,
     make_batches,
 )
-from scalable.client.producer.keyless import KeylessRouter
-from scalable.client.watch.topology import Topology
+from scalable.client.watch import Topology
 from scalable.domain.errors import StreamBroken, error_from_json
 from scalable.wire.records.deduplication import SequenceRange
+
+# Spread messages without a key over the active segments
+
+
+class KeylessRouter:
+    """Gives each run of messages to the segment that has received the fewest keyless bytes.
+
+    A run is at most one batch long. The segments therefore differ by at most one batch, whatever the timing.
+    """
+
+    def __init__(self, segment_starts: Sequence[int]) -> None:
+        self._heap = [(0, start) for start in sorted(segment_starts)]
+        self._run_messages = self._run_bytes = 0
+
+    def choose_hash(self, size_bytes: int, limits: BatchLimits) -> int:
+        """Count a message and return its routing hash."""
+        if self._run_messages >= limits.max_records or self._run_bytes + size_bytes > limits.max_bytes:
+            self.end_run()
+        self._run_messages += 1
+        self._run_bytes += size_bytes
+        return self._heap[0][1]
+
+    def end_run(self) -> None:
+        total_bytes, start = self._heap[0]
+        heapreplace(self._heap, (total_bytes + self._run_bytes, start))
+        self._run_messages = self._run_bytes = 0
+
+
+# Decide when a producer sends its next frame. An idle producer sends at once.
+
+RESPONSE_WAIT_SECONDS = 0.02
+"""How long a frame waits for a response to the previous one, whose segments may all be locked."""
+BURST_MESSAGES = 64
+BURST_CHECK_SECONDS = 0.001
+"""A burst lasts while the application submits BURST_MESSAGES between two checks."""
+BURST_WAIT_PER_SEGMENT_SECONDS = 0.002
+MAX_BURST_WAIT_SECONDS = 0.125
+EFFICIENT_BATCH_MESSAGES = 256
+
+
+class Pacer:
+    """Holds back messages while waiting makes their batches larger. Times are monotonic seconds.
+
+    Each batch has a fixed cost, and a frame has a batch for each segment. During a burst, the interval
+    between frames therefore grows with the number of segments.
+    """
+
+    def __init__(self) -> None:
+        self._sent_at = self._response_due_at = self._next_check_at = -inf
+        self._checked_messages = self._sent_messages = 0
+        self._is_flushing = self._is_holding_burst = False
+
+    def hold_until(self, now: float, *, submitted_messages: int, segments: int) -> float | None:
+        """Return when to ask again, or None to send now. `submitted_messages` is a running total."""
+        if now < self._response_due_at:
+            return self._response_due_at
+        if self._is_flushing or not self._is_holding_burst or now >= self._next_check_at:
+            max_wait_seconds = min(segments * BURST_WAIT_PER_SEGMENT_SECONDS, MAX_BURST_WAIT_SECONDS)
+            self._is_holding_burst = (
+                not self._is_flushing
+                and submitted_messages - self._checked_messages >= BURST_MESSAGES
+                and submitted_messages - self._sent_messages < segments * EFFICIENT_BATCH_MESSAGES
+                and now - self._sent_at < max_wait_seconds
+            )
+            self._checked_messages, self._is_flushing = submitted_messages, False
+            self._next_check_at = now + BURST_CHECK_SECONDS
+        return self._next_check_at if self._is_holding_burst else None
+
+    def on_sent(self, now: float) -> None:
+        self._sent_at, self._response_due_at = now, now + RESPONSE_WAIT_SECONDS
+        self._sent_messages = self._checked_messages
+
+    def on_response(self, now: float) -> None:
+        self._response_due_at = -inf
+        # The application could not run while the response was handled, so that time is not a pause.
+        self._next_check_at = now + BURST_CHECK_SECONDS
+
+    def on_flush(self) -> None:
+        self._is_flushing = True
+
+
+# Accumulator
 
 MIN_RETRY_SECONDS = 0.05
 MAX_RETRY_SECONDS = 2.0

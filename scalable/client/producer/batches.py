@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import islice
@@ -14,8 +15,13 @@ import msgspec
 from scalable.client.transactions.work import TransactionWork
 from scalable.domain.errors import StreamBroken
 from scalable.domain.keyspace import HashRange
-from scalable.wire.records.batch import NO_SEQUENCE
+from scalable.wire.frames import PARTS, Publish, SegmentFrame, count_parts, encode_publish
+from scalable.wire.frames.data import MAX_PUBLISH_BATCHES, PUBLISH_OVERHEAD_BYTES
+from scalable.wire.records.batch import NO_SEQUENCE, Codec, encode_batch
 from scalable.wire.records.deduplication import SequenceRange, bounds
+from scalable.wire.records.slices import sub_block_starts
+
+# Batches
 
 LENGTH_BYTES = 2
 """The length prefix of each property name and value."""
@@ -250,3 +256,47 @@ def _can_share_batch(first: Entry, entry: Entry) -> bool:
 
 def _overlaps_stored(first: Entry, span: HashRange, last_sequences: Sequence[SequenceRange]) -> bool:
     return bool(last_sequences) and bounds(last_sequences, span)[1] >= first.sequence
+
+
+# Encode a producer's batches as publish frames
+
+TARGET_FRAME_BYTES = 1024 * 1024
+
+
+def encode_frames(
+    batches: Iterator[Batch], segments: Mapping[int, SegmentFrame], *, codec: Codec, max_frame_bytes: int
+) -> list[bytes]:
+    """Consume batches until a frame is full. If the last one does not fit, it gets a second frame."""
+    now_ms, size_bytes = time.time_ns() // 1_000_000, 0
+    encoded: list[Publish] = []
+    for batch in batches:
+        publish = _encode(batch, segments[batch.segment_id], codec, now_ms)
+        size_bytes += len(publish.batch) + PUBLISH_OVERHEAD_BYTES
+        if encoded and size_bytes > max_frame_bytes:
+            return [encode_publish(*encoded), encode_publish(publish)]
+        encoded.append(publish)
+        if size_bytes >= TARGET_FRAME_BYTES or len(encoded) == MAX_PUBLISH_BATCHES:
+            break
+    return [encode_publish(*encoded)] if encoded else []
+
+
+def _encode(batch: Batch, segment: SegmentFrame, codec: Codec, now_ms: int) -> Publish:
+    entries, keyless_hash = batch.entries, batch.keyless_hash
+    data = encode_batch(
+        entries,
+        published_at_ms=now_ms,
+        codec=codec,
+        bucket_starts=sub_block_starts(segment.entryBucketSplits, len(entries)),
+        keyless_hash=keyless_hash,
+        deliver_at_ms=batch.deliver_at_ms,
+    )
+    if keyless_hash is None:
+        parts = count_parts(HashRange(segment.start, segment.end), [entry.hash16 for entry in entries])
+    else:
+        per_part, remainder = divmod(len(entries), PARTS)
+        parts = (per_part + 1,) * remainder + (per_part,) * (PARTS - remainder)
+    if (work := entries[0].transaction) is not None:
+        return Publish(
+            batch.request_id, batch.segment_id, batch.restart, data, parts, transaction_id=work.id_bytes
+        )
+    return Publish(batch.request_id, batch.segment_id, batch.restart, data, parts)

@@ -32,11 +32,9 @@ from scalable.client.credentials import Token
 from scalable.client.errors import SendTimeout
 from scalable.client.fork import current_process
 from scalable.client.history import ObservedHistory
-from scalable.client.producer.accumulator import NO_SPACE_CODES, MessageAccumulator, SendResult
-from scalable.client.producer.batches import BatchLimits, Entry, MessageId
+from scalable.client.producer.accumulator import NO_SPACE_CODES, MessageAccumulator, Pacer, SendResult
+from scalable.client.producer.batches import BatchLimits, Entry, MessageId, encode_frames
 from scalable.client.producer.buffer import BatchResults, SendBuffer
-from scalable.client.producer.encoding import encode_frames
-from scalable.client.producer.pacing import Pacer
 from scalable.client.producer.shutdown import FLUSH_SECONDS, OpenProducer, describe_unconfirmed, exit_flusher
 from scalable.client.producer.validation import (
     MessageLimits,
@@ -49,7 +47,7 @@ from scalable.client.producer.validation import (
 )
 from scalable.client.serializers import Serializer, validate_serializer
 from scalable.client.transactions.work import BaseTransaction, work_of
-from scalable.client.watch.topology import AsyncTopologyWatch, Topology, with_successors
+from scalable.client.watch import AsyncTopologyWatch, Topology, with_successors
 from scalable.domain.errors import (
     DiskFull,
     PermitsExceeded,

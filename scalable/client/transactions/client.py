@@ -1,22 +1,289 @@
-"""The asyncio transaction client."""
+"""The asyncio transaction client and its transactions."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
+from itertools import count
 from math import inf
 from time import monotonic
+from types import TracebackType
 from typing import Self
 
-from scalable.client.connection import ServiceAddress, Urls
+from scalable.client._utils import time_limit
+from scalable.client.connection import (
+    FAILOVER_ERRORS,
+    RETRIABLE_ERRORS,
+    Backoff,
+    Connection,
+    ConnectionLost,
+    ServiceAddress,
+    Urls,
+    error_from_frame,
+    logger,
+    open_connection,
+    requested_delay_seconds,
+)
 from scalable.client.credentials import Token
+from scalable.client.errors import TransactionOutcomeUnknown
 from scalable.client.fork import PerProcess
-from scalable.client.transactions.channel import TransactionChannel
-from scalable.client.transactions.transaction import AsyncTransaction
-from scalable.client.transactions.work import TransactionWork
-from scalable.domain.errors import InvalidParameter
-from scalable.domain.transactions import validate_label
-from scalable.wire.frames import BeginTransaction
+from scalable.client.transactions.work import BaseTransaction, TransactionWork
+from scalable.domain.errors import (
+    InvalidParameter,
+    TransactionAborted,
+    TransactionCommitted,
+    TransactionConflict,
+    TransactionExpired,
+    TransactionUnknown,
+)
+from scalable.domain.transactions import rejection_error, validate_label
+from scalable.wire.frames import (
+    PROTOCOL_VERSION,
+    BeginTransaction,
+    EndTransaction,
+    ErrorFrame,
+    Frame,
+    Hello,
+    TransactionStatus,
+)
+
+# Send transaction requests over one kept socket, and repeat them on another node after a failure
+
+RESPONSE_TIMEOUT_SECONDS = 10.0
+"""How long a node may stay silent before the next node gets the request."""
+MAX_RETRY_SECONDS = 1.0
+"""Short, because readers wait for as long as a transaction is open."""
+
+
+class _Session:
+    """Matches the responses on one connection to their requests."""
+
+    def __init__(self, connection: Connection, url: str) -> None:
+        self.url, self.is_usable = url, True
+        self._connection = connection
+        self._request_ids = count(1)
+        self._responses: dict[int | None, asyncio.Future[TransactionStatus | Exception]] = {}
+        self._reader = asyncio.create_task(self._read(), name="transaction responses")
+
+    async def request(self, make_frame: Callable[[int], Frame]) -> TransactionStatus:
+        request_id = next(self._request_ids)
+        response = self._responses[request_id] = asyncio.get_running_loop().create_future()
+        try:
+            async with time_limit(RESPONSE_TIMEOUT_SECONDS):
+                await self._connection.send(make_frame(request_id))
+                result: TransactionStatus | Exception = await response
+        finally:
+            del self._responses[request_id]
+        if isinstance(result, Exception):
+            raise result
+        return result
+
+    async def _read(self) -> None:
+        failure: Exception = ConnectionLost(1000, "the connection was closed")
+        try:
+            while True:
+                frame = await self._connection.receive()
+                if isinstance(frame, TransactionStatus):
+                    self._respond(frame.request_id, frame)
+                elif isinstance(frame, ErrorFrame):
+                    if frame.request_id is None:
+                        raise error_from_frame(frame)
+                    self._respond(frame.request_id, error_from_frame(frame))
+        except Exception as error:
+            failure = error
+        finally:
+            self.is_usable = False
+            for request_id in self._responses:
+                self._respond(request_id, failure)
+
+    def _respond(self, request_id: int | None, result: TransactionStatus | Exception) -> None:
+        if (response := self._responses.get(request_id)) is not None and not response.done():
+            response.set_result(result)
+
+    async def close(self) -> None:
+        self.is_usable = False
+        self._reader.cancel()
+        await asyncio.gather(self._reader, return_exceptions=True)
+        await self._connection.close()
+
+
+class TransactionChannel:
+    """Connects on demand. Any number of tasks may send requests at once."""
+
+    def __init__(self, address: ServiceAddress) -> None:
+        self._address = address
+        self._session: _Session | None = None
+        self._connecting = asyncio.Lock()
+        self._is_closed = False
+
+    async def request(self, make_frame: Callable[[int], Frame], timeout_seconds: float) -> TransactionStatus:
+        """Repeat a request until a node answers it. Raises the server's error or ConnectionLost."""
+        backoff = Backoff(limit_seconds=MAX_RETRY_SECONDS)
+        try:
+            async with backoff.within(timeout_seconds):
+                while not self._is_closed:
+                    try:
+                        return await self._request_once(make_frame)
+                    except RETRIABLE_ERRORS as error:
+                        backoff.last_error = error
+                        logger.info("transaction request: %r; retrying", error)
+                        await asyncio.sleep(requested_delay_seconds(error) + backoff.next_seconds())
+        except TimeoutError:
+            raise ConnectionLost(1006, f"no node responded in {timeout_seconds:g} s") from None
+        raise ConnectionLost(1000, "the client was closed")
+
+    async def _request_once(self, make_frame: Callable[[int], Frame]) -> TransactionStatus:
+        session = await self._connect()
+        try:
+            return await session.request(make_frame)
+        except FAILOVER_ERRORS:
+            session.is_usable = False
+            self._address.mark_failed(session.url)
+            raise
+
+    async def _connect(self) -> _Session:
+        async with self._connecting:
+            if self._is_closed:
+                raise ConnectionLost(1000, "the client was closed")
+            if self._session is None or not self._session.is_usable:
+                await self._disconnect()
+                url, hello = self._address.url, Hello(protocol=PROTOCOL_VERSION, client="python")
+                connection = await open_connection(self._address, "transactions", None, hello=hello)
+                self._session = _Session(connection, url)
+            return self._session
+
+    async def _disconnect(self) -> None:
+        if self._session is not None:
+            await self._session.close()
+            self._session = None
+
+    async def close(self) -> None:
+        self._is_closed = True
+        async with self._connecting:
+            await self._disconnect()
+
+
+# The asyncio transaction
+
+ABORT_FLUSH_SECONDS = 1.0
+"""How long an abort waits for work in flight, which the server would otherwise reject batch by batch."""
+CLEANUP_SECONDS = 15.0
+"""How long an abort may delay the exception that caused it. The transaction's timeout is the fallback."""
+
+
+class AsyncTransaction(BaseTransaction):
+    """Sends and acknowledgements that take effect together or not at all.
+
+    This is the asyncio version of `Transaction`. Get one from `AsyncTransactionClient`.
+    """
+
+    def __init__(
+        self,
+        work: TransactionWork,
+        channel: TransactionChannel,
+        *,
+        expires_at: float | None,
+        retry_timeout_seconds: float,
+    ) -> None:
+        self._work, self._channel, self._ending = work, channel, asyncio.Lock()
+        self._expires_at, self._retry_timeout_seconds = expires_at, retry_timeout_seconds
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        if self.state != "OPEN":
+            return
+        if error is None:
+            await self.commit()
+        else:
+            async with self._ending:
+                await self._clean_up()
+
+    async def flush(self) -> None:
+        """Wait until the server has confirmed all sends and acknowledgements. See `Transaction.flush`."""
+        expires_at = self._expires_at or monotonic() + self._retry_timeout_seconds
+        try:
+            async with time_limit(expires_at - monotonic()):
+                await self._work.settle()
+        except TimeoutError:
+            self._work.failure = self._work.failure or TransactionExpired(transaction_id=self.transaction_id)
+        if self._work.failure is not None:
+            raise self._work.failure
+
+    async def commit(self) -> None:
+        """Make all sends and acknowledgements take effect. See `Transaction.commit`."""
+        self._work.stop_accepting()
+        async with self._ending:
+            if self.state == "COMMITTED":
+                return
+            try:
+                await self.flush()
+            except BaseException:
+                await self._clean_up()
+                raise
+            await self._end(commit=True, timeout_seconds=self._retry_timeout_seconds)
+
+    async def abort(self) -> None:
+        """Discard the sends and have the acknowledged messages redelivered. See `Transaction.abort`."""
+        async with self._ending:
+            await self._abort(self._retry_timeout_seconds)
+
+    async def _clean_up(self) -> None:
+        try:
+            await self._abort(min(CLEANUP_SECONDS, self._retry_timeout_seconds))
+        except Exception as error:
+            logger.warning("Could not abort transaction %s: %s", self.transaction_id, error)
+
+    async def _abort(self, timeout_seconds: float) -> None:
+        work = self._work
+        work.stop_accepting()
+        if work.state == "COMMITTED":
+            raise TransactionCommitted(transaction_id=self.transaction_id)
+        if work.state == "ABORTED":
+            return
+        try:
+            with suppress(TimeoutError):
+                async with time_limit(ABORT_FLUSH_SECONDS):
+                    await work.settle()
+        finally:
+            # Even if the request fails, this object must not commit afterwards. After an unanswered commit,
+            # however, only the server knows the outcome.
+            if work.state == "OPEN":
+                work.failure = work.failure or rejection_error(self.transaction_id, "client")
+            await self._end(commit=False, timeout_seconds=timeout_seconds)
+
+    async def _end(self, *, commit: bool, timeout_seconds: float) -> None:
+        work = self._work
+
+        def make_frame(request_id: int) -> EndTransaction:
+            return EndTransaction(request_id=request_id, transaction_id=work.transaction_id, commit=commit)
+
+        work.state = "UNKNOWN"
+        try:
+            work.state = (await self._channel.request(make_frame, timeout_seconds)).state
+        except (TransactionAborted, TransactionConflict, TransactionExpired) as error:
+            work.state, work.failure = "ABORTED", error
+            raise
+        except TransactionCommitted:
+            work.state = "COMMITTED"
+            raise
+        except TransactionUnknown:
+            raise
+        except Exception as error:  # Even a rejected token says nothing about an earlier try.
+            raise TransactionOutcomeUnknown(
+                f"The outcome of transaction {work.transaction_id} is unknown. "
+                f"Call {'commit' if commit else 'abort'}() again to learn it. {error}",
+                work.transaction_id,
+            ) from error
+        finally:
+            work.notify_end()
+
+
+# The asyncio transaction client
 
 DEFAULT_RETRY_TIMEOUT_SECONDS = 60.0
 

@@ -27,8 +27,8 @@ from scalable.domain.autoscale.snapshot import (
     ratio,
     sum_rates,
 )
-from scalable.domain.autoscale.split_points import may_be_isolated, would_be_isolated
-from scalable.domain.topics.layout import Segment
+from scalable.domain.autoscale.split import may_be_isolated, would_be_isolated
+from scalable.domain.topics import Segment
 
 Run = tuple[Segment, ...]
 

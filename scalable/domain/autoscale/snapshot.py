@@ -7,13 +7,11 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 
-from scalable.domain.autoscale.backoff import FailureBackoffs
-from scalable.domain.autoscale.decision import Guard, GuardCode
-from scalable.domain.autoscale.policy import AutoScalePolicy
-from scalable.domain.autoscale.schedules import open_window
-from scalable.domain.load.rates import METRICS, LoadRecord, Peak, Trend
-from scalable.domain.topics import buckets
-from scalable.domain.topics.layout import Layout, Segment
+from scalable.domain import segments
+from scalable.domain.autoscale.decision import FailureBackoffs, Guard, GuardCode
+from scalable.domain.autoscale.policy import AutoScalePolicy, open_window
+from scalable.domain.load import METRICS, LoadRecord, Peak, Trend
+from scalable.domain.topics import Layout, Segment
 
 Rates = tuple[float, ...]
 """One value per metric, in the order of METRICS."""
@@ -54,7 +52,7 @@ class Snapshot:
     trends: Mapping[int, Trend] = field(default_factory=dict)
     peaks: Mapping[int, Sequence[Peak]] = field(default_factory=dict)
     merged_for_ms: Mapping[int, int] = field(default_factory=dict)
-    max_buckets: int = buckets.MAX_PER_SEGMENT
+    max_buckets: int = segments.MAX_PER_SEGMENT
     backoffs: FailureBackoffs = field(default_factory=dict)
     lagging: Mapping[str, float] = field(default_factory=dict)
     suspended_by: GuardCode | None = None

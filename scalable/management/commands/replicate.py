@@ -6,7 +6,7 @@ from typing import Any
 
 from django.core.management.base import BaseCommand, CommandParser
 
-from scalable.replicator.process import Replicator
+from scalable.replicator import Replicator
 
 
 class Command(BaseCommand):

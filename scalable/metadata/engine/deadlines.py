@@ -21,7 +21,7 @@ import psycopg
 from django.conf import settings
 from psycopg.abc import PQGen
 
-from scalable.wire.tcp import SendProgress
+from scalable.wire.transport import SendProgress
 
 T = TypeVar("T")
 

@@ -6,7 +6,7 @@ from typing import NamedTuple
 import msgspec
 
 from scalable.domain.names import TopicName
-from scalable.domain.peers import ReplicationScope
+from scalable.domain.replication import ReplicationScope
 from scalable.models import ReplicationSource
 from scalable.utils import prepared
 from scalable.wire.replication import SourceState

@@ -14,13 +14,13 @@ from django.conf import settings
 
 from scalable.domain.errors import NamespaceNotFound, TooManyRequests
 from scalable.domain.names import NamespaceName
-from scalable.domain.topics.topic_list import Difference, difference, hash_topic_list, matches
+from scalable.domain.topics import Difference, difference, hash_topic_list, matches
 from scalable.node.notifier import Watch, namespace_key, notifier
 from scalable.node.runtime import node
 from scalable.services.topics import watch as watch_service
 from scalable.services.topics.watch import Change, Position, TopicList
 from scalable.wire.frames.base import encode
-from scalable.wire.frames.namespace import TopicsDiff, TopicsSnapshot
+from scalable.wire.frames.watch import TopicsDiff, TopicsSnapshot
 
 T = TypeVar("T")
 

@@ -5,14 +5,16 @@ from collections.abc import Collection
 from django.conf import settings
 from django.db import transaction
 
-from scalable.domain.access import GRANTABLE, Permission, Scope, Subject, validate_role
+from scalable.domain.access import GRANTABLE, Grants, Permission, Scope, Subject, implied, validate_role
 from scalable.domain.errors import AccessQuotaExceeded, InvalidParameter, NamespaceDeleting, TenantProtected
-from scalable.domain.names import validate_part
-from scalable.metadata.access import grants as metadata
-from scalable.metadata.access import tenants
-from scalable.metadata.topics import namespaces
-from scalable.services.access import acl_cache, authorization
-from scalable.services.audit import log as audit_log
+from scalable.domain.names import NamespaceName, validate_part
+from scalable.metadata import access, namespaces, topics
+from scalable.metadata.topics import Page, TopicFilter
+from scalable.services import audit
+from scalable.services.access import authorization
+from scalable.services.access.authorization import rules, visible_scopes
+
+# Grants
 
 ROLES_PER_SCOPE = 1_000
 
@@ -23,7 +25,7 @@ def list_grants(*, scope: Scope) -> dict[str, frozenset[Permission]]:
     Raises TenantNotFound or NamespaceNotFound.
     """
     _check_exists(scope)
-    return metadata.grants_at(scope)
+    return access.grants_at(scope)
 
 
 def effective_grants(*, scope: Scope) -> dict[str, frozenset[Permission]]:
@@ -34,20 +36,20 @@ def effective_grants(*, scope: Scope) -> dict[str, frozenset[Permission]]:
     _check_exists(scope)
     merged: dict[str, frozenset[Permission]] = {}
     for enclosing in scope.enclosing:
-        for role, actions in metadata.grants_at(enclosing).items():
+        for role, actions in access.grants_at(enclosing).items():
             merged[role] = merged.get(role, frozenset()) | actions
     return dict(sorted(merged.items()))
 
 
-def search_grants(*, search: str, limit: int, offset: int = 0) -> tuple[list[metadata.GrantRecord], int]:
+def search_grants(*, search: str, limit: int, offset: int = 0) -> tuple[list[access.GrantRecord], int]:
     """Return a page of the grants whose role or scope contains `search`, and their total."""
-    return metadata.page(search=search, limit=limit, offset=offset)
+    return access.list_grants(search=search, limit=limit, offset=offset)
 
 
 def check_grantor(*, subject: Subject, scope: Scope, role: str, actions: Collection[str]) -> None:
     """Raise Forbidden if the subject lacks `replicate` and would add it to a role's grant."""
     permission = Permission.REPLICATE
-    if permission in actions and permission not in metadata.grants_at(scope).get(role, ()):
+    if permission in actions and permission not in access.grants_at(scope).get(role, ()):
         authorization.require(subject=subject, permission=permission, scope=scope)
 
 
@@ -65,11 +67,11 @@ def grant(*, scope: Scope, role: str, actions: Collection[str], actor: str) -> N
         raise TenantProtected(tenant=scope.tenant)
     with transaction.atomic():
         _lock_scopes(scope)
-        if not metadata.has_grant(scope, role):
+        if not access.has_grant(scope, role):
             _check_quota(scope)
-        before = metadata.grants_at(scope).get(role)
+        before = access.grants_at(scope).get(role)
         _put(scope, role, permissions, before, actor)
-        acl_cache.publish_change()
+        authorization.publish_change()
 
 
 def revoke(*, scope: Scope, role: str, actor: str) -> None:
@@ -79,10 +81,10 @@ def revoke(*, scope: Scope, role: str, actor: str) -> None:
     """
     _check_exists(scope)
     with transaction.atomic():
-        before = metadata.grants_at(scope).get(role)
-        if metadata.delete_grant(scope, role):
-            audit_log.record("grant.remove", _audit_target(scope, role), actor=actor, before=_actions(before))
-            acl_cache.publish_change()
+        before = access.grants_at(scope).get(role)
+        if access.delete_grant(scope, role):
+            audit.record("grant.remove", _audit_target(scope, role), actor=actor, before=_actions(before))
+            authorization.publish_change()
 
 
 def revoke_all(*, chosen: Collection[tuple[Scope, str]], actor: str) -> None:
@@ -90,7 +92,7 @@ def revoke_all(*, chosen: Collection[tuple[Scope, str]], actor: str) -> None:
     with transaction.atomic():
         # Lock all rows first. Any write locks the row that holds the version of the access rules, and locking
         # another row after that can deadlock.
-        for scope, role in metadata.lock_role_grants({role for _, role in chosen}):
+        for scope, role in access.lock_role_grants({role for _, role in chosen}):
             if (scope, role) in chosen:
                 revoke(scope=scope, role=role, actor=actor)
 
@@ -102,7 +104,7 @@ def move(
     with transaction.atomic():
         # Lock all rows before the first write to avoid a deadlock, as in `revoke_all`.
         _lock_scopes(scope, to_scope)
-        metadata.lock_role_grants({role, to_role})
+        access.lock_role_grants({role, to_role})
         revoke(scope=scope, role=role, actor=actor)
         grant(scope=to_scope, role=to_role, actions=actions, actor=actor)
 
@@ -110,23 +112,21 @@ def move(
 def transfer(*, scope: Scope, role: str, to_role: str | None, actor: str) -> None:
     """Remove a role's grant and add its permissions to `to_role`, unless that is None."""
     with transaction.atomic():
-        before = metadata.grants_at(scope)
+        before = access.grants_at(scope)
         if to_role is None or to_role in before:
-            metadata.delete_grant(scope, role)
+            access.delete_grant(scope, role)
         else:
-            metadata.rename_grant(scope, role, to_role)
-        audit_log.record(
-            "grant.remove", _audit_target(scope, role), actor=actor, before=_actions(before[role])
-        )
+            access.rename_grant(scope, role, to_role)
+        audit.record("grant.remove", _audit_target(scope, role), actor=actor, before=_actions(before[role]))
         if to_role is not None:
             _put(scope, to_role, before[role] | before.get(to_role, frozenset()), before.get(to_role), actor)
-        acl_cache.publish_change()
+        authorization.publish_change()
 
 
 def delete_within(*, scope: Scope) -> None:
     """Delete all grants within a deleted scope, so that they do not apply if it is recreated."""
-    if metadata.delete_grants_within(scope):
-        acl_cache.publish_change()
+    if access.delete_grants_within(scope):
+        authorization.publish_change()
 
 
 def _put(
@@ -136,8 +136,8 @@ def _put(
     before: frozenset[Permission] | None,
     actor: str,
 ) -> None:
-    metadata.put_grant(scope, role, permissions)
-    audit_log.record(
+    access.put_grant(scope, role, permissions)
+    audit.record(
         "grant.set",
         _audit_target(scope, role),
         actor=actor,
@@ -165,14 +165,14 @@ def _check_names(scope: Scope, role: str) -> None:
 
 
 def _check_exists(scope: Scope) -> None:
-    tenants.read(scope.tenant)
+    access.read_tenant(scope.tenant)
     if scope.namespace:
         namespaces.read(scope.tenant, scope.namespace)
 
 
 def _lock_scopes(*scopes: Scope) -> None:
     """Lock the tenants and namespaces, so that a concurrent deletion cannot miss a new grant."""
-    tenants.prevent_deletion(*(scope.tenant for scope in scopes))
+    access.prevent_tenant_deletion(*(scope.tenant for scope in scopes))
     for tenant, name in sorted({(scope.tenant, scope.namespace) for scope in scopes if scope.namespace}):
         namespace = namespaces.lock(tenant, name)
         if namespace.deleting:
@@ -180,9 +180,9 @@ def _lock_scopes(*scopes: Scope) -> None:
 
 
 def _check_quota(scope: Scope) -> None:
-    if metadata.count_grants_at(scope) >= ROLES_PER_SCOPE:
+    if access.count_grants_at(scope) >= ROLES_PER_SCOPE:
         raise AccessQuotaExceeded(kind="grants per scope", limit=ROLES_PER_SCOPE)
-    if metadata.count_grants() >= settings.SCALABLE_MAX_GRANTS:
+    if access.count_grants() >= settings.SCALABLE_MAX_GRANTS:
         raise AccessQuotaExceeded(kind="grants", limit=settings.SCALABLE_MAX_GRANTS)
 
 
@@ -193,3 +193,30 @@ def _parse_actions(actions: Collection[str]) -> frozenset[Permission]:
         problem = f"choose from {', '.join(sorted(known))}" if unknown else "specify at least one action"
         raise InvalidParameter(parameter="actions", value=unknown, problem=problem)
     return frozenset(map(Permission, actions))
+
+
+# Report a caller's permissions, and search the namespaces and topics that the caller can see
+
+
+def own_grants(*, subject: Subject) -> Grants:
+    """Return the subject's current grants, including implied permissions."""
+    granted = rules.refresh().grants.get(subject.role, {})
+    return {scope: implied(permissions) for scope, permissions in granted.items()}
+
+
+def search_namespaces(*, subject: Subject, search: str = "", limit: int, offset: int = 0) -> list[str]:
+    """Return a page of the namespaces in which the subject has any permission, as `tenant/namespace`."""
+    return access.list_visible_namespaces(
+        visible_scopes(subject=subject), search=search, limit=limit, offset=offset
+    )
+
+
+def search_topics(
+    *, subject: Subject, namespace: NamespaceName | None, criteria: TopicFilter, limit: int, offset: int = 0
+) -> Page:
+    """Return a page of the topics that the subject can look up.
+
+    A missing namespace and a forbidden one both produce an empty page.
+    """
+    rows = access.visible_topics(visible_scopes(subject=subject), namespace)
+    return topics.summarize(rows, criteria=criteria, limit=limit, offset=offset)

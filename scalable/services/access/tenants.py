@@ -7,65 +7,65 @@ from django.db import transaction
 from scalable.domain.access import SYSTEM_TENANT, Scope, Subject, validate_role
 from scalable.domain.errors import TenantExists, TenantNotEmpty, TenantProtected
 from scalable.domain.names import validate_part
-from scalable.metadata.access import tenants as metadata
-from scalable.metadata.access.tenants import TenantRecord
-from scalable.services.access import acl_cache, authorization, grants
-from scalable.services.audit import log as audit_log
+from scalable.metadata import access
+from scalable.metadata.access import TenantRecord
+from scalable.services import audit
+from scalable.services.access import authorization, grants
 
 
 def create_tenant(*, tenant: str, admin_roles: Sequence[str] = (), actor: str) -> None:
     """Create a tenant. Raises InvalidName or TenantExists."""
     roles = _roles(admin_roles)
     with transaction.atomic():
-        if not metadata.insert(validate_part(tenant, "tenant"), roles):
+        if not access.insert_tenant(validate_part(tenant, "tenant"), roles):
             raise TenantExists(tenant=tenant)
-        audit_log.record("tenant.create", tenant, actor=actor, after={"adminRoles": list(roles)})
-        acl_cache.publish_change()
+        audit.record("tenant.create", tenant, actor=actor, after={"adminRoles": list(roles)})
+        authorization.publish_change()
 
 
 def update_tenant(*, tenant: str, admin_roles: Sequence[str], actor: str) -> None:
     """Replace a tenant's admin roles. Raises InvalidName, TenantNotFound or TenantProtected."""
     with transaction.atomic():
-        before = metadata.lock(tenant).admin_roles
+        before = access.lock_tenant(tenant).admin_roles
         roles = _roles(admin_roles, known=before)
         if tenant == SYSTEM_TENANT:
             raise TenantProtected(tenant=tenant)
-        metadata.set_admin_roles(tenant, roles)
-        audit_log.record(  # This locks the idempotency key, which must be the last lock taken.
+        access.set_admin_roles(tenant, roles)
+        audit.record(  # This locks the idempotency key, which must be the last lock taken.
             "tenant.update",
             tenant,
             actor=actor,
             before={"adminRoles": list(before)},
             after={"adminRoles": list(roles)},
         )
-        acl_cache.publish_change()
+        authorization.publish_change()
 
 
 def delete_tenant(*, tenant: str, actor: str) -> None:
     """Delete a tenant that has no namespaces. Raises TenantNotFound, TenantProtected or TenantNotEmpty."""
     with transaction.atomic():
-        before = metadata.lock(tenant).admin_roles
+        before = access.lock_tenant(tenant).admin_roles
         if tenant == SYSTEM_TENANT:
             raise TenantProtected(tenant=tenant)
-        namespaces = metadata.count_namespaces(tenant)
+        namespaces = access.count_tenant_namespaces(tenant)
         if namespaces:
             raise TenantNotEmpty(tenant=tenant, namespaces=namespaces)
         grants.delete_within(scope=Scope(tenant))
-        metadata.delete(tenant)
-        audit_log.record("tenant.delete", tenant, actor=actor, before={"adminRoles": list(before)})
-        acl_cache.publish_change()
+        access.delete_tenant(tenant)
+        audit.record("tenant.delete", tenant, actor=actor, before={"adminRoles": list(before)})
+        authorization.publish_change()
 
 
 def get_tenant(*, tenant: str) -> TenantRecord:
     """Return a tenant. Raises TenantNotFound."""
-    return metadata.read(tenant)
+    return access.read_tenant(tenant)
 
 
 def list_tenants(*, subject: Subject, limit: int, offset: int = 0) -> tuple[list[TenantRecord], int]:
     """Return a page of the tenants visible to the subject, ordered by name, and their total."""
     scopes = authorization.visible_scopes(subject=subject)
     only = None if scopes is None else {scope.tenant for scope in scopes}
-    return metadata.page(only=only, limit=limit, offset=offset)
+    return access.list_tenants(only=only, limit=limit, offset=offset)
 
 
 def list_namespaces(*, tenant: str, subject: Subject, limit: int, offset: int = 0) -> tuple[list[str], int]:
@@ -78,10 +78,10 @@ def list_namespaces(*, tenant: str, subject: Subject, limit: int, offset: int = 
     inside = None if scopes is None else {scope for scope in scopes if scope.tenant == tenant}
     if inside is not None and not inside:
         return [], 0
-    metadata.read(tenant)
+    access.read_tenant(tenant)
     everything = inside is None or any(not scope.namespace for scope in inside)
     only = None if everything else {scope.namespace for scope in inside or ()}
-    return metadata.namespaces(tenant, only=only, limit=limit, offset=offset)
+    return access.list_tenant_namespaces(tenant, only=only, limit=limit, offset=offset)
 
 
 def _roles(roles: Sequence[str], *, known: Sequence[str] = ()) -> list[str]:

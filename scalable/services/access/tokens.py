@@ -11,11 +11,11 @@ from django.db import transaction
 from scalable.domain.access import Subject, reject_workers_role, validate_role
 from scalable.domain.errors import AccessQuotaExceeded, TokenNotFound, Unauthenticated
 from scalable.domain.names import validate_part
-from scalable.metadata.access import tokens as metadata
-from scalable.metadata.access.tokens import TokenRecord
+from scalable.metadata import access
+from scalable.metadata.access import TokenRecord
 from scalable.metadata.clock import database_now, to_datetime
-from scalable.services.access import acl_cache, authorization
-from scalable.services.audit import log as audit_log
+from scalable.services import audit
+from scalable.services.access import authorization
 
 MAX_TOKEN_ID_LENGTH = 64
 KEPT_AFTER_EXPIRY = timedelta(days=30)
@@ -46,13 +46,13 @@ def issue_token(
     with transaction.atomic():
         if enforce_quota:
             _enforce_quota()
-        metadata.insert(
+        access.insert_token(
             token_id,
             role=role,
             created_by=actor,
             expires_at=None if expires_at is None else to_datetime(expires_at * 1000),
         )
-        audit_log.record(
+        audit.record(
             "token.issue", f"tokens/{token_id}", actor=actor, after={"role": role, "expiresAt": expires_at}
         )
     claims = {"sub": role, "jti": token_id, **({} if expires_at is None else {"exp": expires_at})}
@@ -67,12 +67,12 @@ def find_issued(*, token: str) -> Subject | None:
         subject = authorization.authenticate(token=token)
     except Unauthenticated:
         return None
-    return subject if subject.token_id and metadata.exists(subject.token_id) else None
+    return subject if subject.token_id and access.token_exists(subject.token_id) else None
 
 
 def list_tokens(*, limit: int, offset: int = 0) -> tuple[list[TokenRecord], int]:
     """Return a page of tokens, newest first, and their total."""
-    return metadata.page(limit=limit, offset=offset), metadata.count()
+    return access.list_tokens(limit=limit, offset=offset), access.count_tokens()
 
 
 def revoke_token(*, token_id: str, role: str = "", actor: str) -> TokenRecord:
@@ -85,18 +85,18 @@ def revoke_token(*, token_id: str, role: str = "", actor: str) -> TokenRecord:
     if len(token_id) > MAX_TOKEN_ID_LENGTH or not token_id.isprintable():
         raise TokenNotFound(token_id=token_id[:MAX_TOKEN_ID_LENGTH])
     with transaction.atomic():
-        if role and not metadata.exists(token_id):
+        if role and not access.token_exists(token_id):
             validate_part(role, "role")
-            metadata.insert_external(token_id, role=role, created_by=actor)
-        revoked, is_new = metadata.revoke(token_id)
+            access.insert_external_token(token_id, role=role, created_by=actor)
+        revoked, is_new = access.revoke_token(token_id)
         if is_new:
-            audit_log.record("token.revoke", f"tokens/{token_id}", actor=actor, before={"role": revoked.role})
-            acl_cache.publish_change()
+            audit.record("token.revoke", f"tokens/{token_id}", actor=actor, before={"role": revoked.role})
+            authorization.publish_change()
     return revoked
 
 
 def _enforce_quota() -> None:
-    if metadata.count() >= settings.SCALABLE_MAX_TOKENS:
-        metadata.delete_expired(before=database_now() - KEPT_AFTER_EXPIRY)
-        if metadata.count() >= settings.SCALABLE_MAX_TOKENS:
+    if access.count_tokens() >= settings.SCALABLE_MAX_TOKENS:
+        access.delete_expired_tokens(before=database_now() - KEPT_AFTER_EXPIRY)
+        if access.count_tokens() >= settings.SCALABLE_MAX_TOKENS:
             raise AccessQuotaExceeded(kind="tokens", limit=settings.SCALABLE_MAX_TOKENS)

@@ -1,10 +1,14 @@
-"""Create, update, list and delete the users who log in to the console."""
+"""Manage the users who log in to the console."""
 
+import hashlib
 import re
+import secrets
 import unicodedata
+from collections.abc import Collection, Mapping
 from dataclasses import replace
 
 from django.contrib.auth.hashers import make_password
+from django.contrib.auth.models import User
 from django.contrib.auth.password_validation import validate_password
 from django.core.exceptions import ValidationError
 from django.db import transaction
@@ -12,10 +16,14 @@ from django.db import transaction
 from scalable.domain.access import user_role
 from scalable.domain.errors import AccessQuotaExceeded, InvalidParameter, UserProtected, WeakPassword
 from scalable.domain.names import validate_part
-from scalable.metadata.access import users as metadata
-from scalable.metadata.access.users import UserRecord
-from scalable.services.access import roles
-from scalable.services.audit import log as audit_log
+from scalable.metadata import access
+from scalable.metadata import idempotency as keys
+from scalable.metadata.access import UserRecord
+from scalable.services import audit
+from scalable.services.access import grants, tenants, tokens
+from scalable.storage.registry import get_storage
+
+# Create, update, list and delete the users who log in to the console
 
 MAX_USERS = 10_000
 _USERNAME = re.compile(r"[\w.@+-]{1,150}")
@@ -33,10 +41,10 @@ def create_user(*, username: str, password: str, superuser: bool = False, actor:
         raise InvalidParameter(parameter="username", value=username, problem=problem)
     password_hash = _hash_password(password)
     with transaction.atomic():
-        if metadata.count() >= MAX_USERS:
+        if access.count_users() >= MAX_USERS:
             raise AccessQuotaExceeded(kind="users", limit=MAX_USERS)
-        user = metadata.insert(username, password_hash=password_hash, superuser=superuser)
-        audit_log.record("user.create", f"users/{username}", actor=actor, after=_flags(user))
+        user = access.insert_user(username, password_hash=password_hash, superuser=superuser)
+        audit.record("user.create", f"users/{username}", actor=actor, after=_flags(user))
 
 
 def update_user(
@@ -55,7 +63,7 @@ def update_user(
         _prevent_lockout(username, actor)
     password_hash = None if password is None else _hash_password(password)
     with transaction.atomic():
-        before = metadata.lock(validate_part(username, "username"))
+        before = access.lock_user(validate_part(username, "username"))
         after = replace(
             before,
             superuser=before.superuser if superuser is None else superuser,
@@ -63,8 +71,8 @@ def update_user(
         )
         if after == before and password is None:
             return
-        metadata.update(after, password_hash=password_hash)
-        audit_log.record(
+        access.update_user(after, password_hash=password_hash)
+        audit.record(
             "user.change",
             f"users/{username}",
             actor=actor,
@@ -80,15 +88,15 @@ def delete_user(*, username: str, actor: str) -> None:
     """
     _prevent_lockout(username, actor)
     with transaction.atomic():
-        user = metadata.lock(validate_part(username, "username"))
-        metadata.delete(username)
-        roles.delete(roles=[user_role(username)], actor=actor)
-        audit_log.record("user.delete", f"users/{username}", actor=actor, before=_flags(user))
+        user = access.lock_user(validate_part(username, "username"))
+        access.delete_user(username)
+        delete_role(roles=[user_role(username)], actor=actor)
+        audit.record("user.delete", f"users/{username}", actor=actor, before=_flags(user))
 
 
 def list_users(*, search: str = "", limit: int, offset: int = 0) -> tuple[list[UserRecord], int]:
     """Return a page of the users whose name contains `search`, ordered by name, and their total."""
-    return metadata.page(search=search, limit=limit, offset=offset)
+    return access.list_users(search=search, limit=limit, offset=offset)
 
 
 def _prevent_lockout(username: str, actor: str) -> None:
@@ -106,3 +114,70 @@ def _hash_password(password: str) -> str:
 
 def _flags(user: UserRecord) -> dict[str, bool]:
     return {"active": user.active, "superuser": user.superuser}
+
+
+# Clean up or transfer a role's access when its user is deleted or renamed
+
+
+def delete_role(*, roles: Collection[str], actor: str) -> None:
+    """Remove all access of these roles, so that a new user with the same name inherits nothing."""
+    _replace_roles(dict.fromkeys(roles), actor)
+
+
+def rename_role(*, role: str, to: str, actor: str) -> None:
+    """Transfer a role's grants, tenant administration, producers and idempotency keys to another role.
+
+    Its tokens contain the old name and are revoked.
+
+    Raises InvalidName.
+    """
+    _replace_roles({role: validate_part(to, "role")}, actor)
+
+
+def _replace_roles(replacements: Mapping[str, str | None], actor: str) -> None:
+    with transaction.atomic():
+        # Lock all rows first. Any write locks the row that holds the version of the access rules, and locking
+        # another row after that can deadlock.
+        locked_tenants = access.lock_tenants_for_roles(replacements)
+        rows = access.lock_role_grants({*replacements, *filter(None, replacements.values())})
+        token_ids = access.lock_tokens_for_roles(replacements)
+        for tenant in locked_tenants:
+            if not replacements.keys().isdisjoint(tenant.admin_roles):
+                admin_roles = [
+                    new_role for role in tenant.admin_roles if (new_role := replacements.get(role, role))
+                ]
+                tenants.update_tenant(tenant=tenant.name, admin_roles=admin_roles, actor=actor)
+        for scope, role in rows:
+            if role in replacements:
+                grants.transfer(scope=scope, role=role, to_role=replacements[role], actor=actor)
+        for token_id in token_ids:
+            tokens.revoke_token(token_id=token_id, actor=actor)
+        for role, new_role in sorted(replacements.items()):
+            get_storage().transfer_producers(role, new_role=new_role)
+        # Idempotency keys come last in the lock order.
+        for role, new_role in sorted(replacements.items()):
+            keys.transfer(role, new_role=new_role)
+
+
+# Issue and redeem the tokens of single-use login links
+
+
+def issue_login_link(*, user: User, ttl_seconds: float) -> str:
+    """Return a new token, which replaces the user's previous one."""
+    token = secrets.token_urlsafe(24)
+    access.replace_login_link(user, _digest(token), ttl_seconds=ttl_seconds)
+    return token
+
+
+@transaction.atomic
+def redeem_login_link(*, token: str) -> User | None:
+    """Use up a token and return its user. Return None if the token is invalid or the user is inactive."""
+    user = access.take_login_link(_digest(token))
+    if user is None or not user.is_active:
+        return None
+    audit.record("login.link", f"users/{user.username}", actor=f"user:{user.username}")
+    return user
+
+
+def _digest(token: str) -> str:
+    return hashlib.sha256(token.encode(errors="replace")).hexdigest()

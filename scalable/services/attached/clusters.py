@@ -7,8 +7,7 @@ from typing import Any
 import httpx
 from django.db import transaction
 
-from scalable.domain.attached.control import Attachment, Mode
-from scalable.domain.attached.names import is_attached, validate_cluster
+from scalable.domain.attached import Attachment, Mode, is_attached, validate_cluster
 from scalable.domain.errors import (
     AttachmentConflict,
     InvalidParameter,
@@ -17,28 +16,26 @@ from scalable.domain.errors import (
     TopicNotAttached,
 )
 from scalable.domain.names import NamespaceName, TopicName
-from scalable.metadata.attached import clusters as metadata
-from scalable.metadata.attached import mirrors
-from scalable.metadata.attached.clusters import ClusterRecord
-from scalable.metadata.subscriptions.subscriptions import get_incarnation
-from scalable.metadata.topics import topics
+from scalable.metadata import attached, topics
+from scalable.metadata.attached import ClusterRecord
+from scalable.metadata.subscriptions import get_incarnation
 from scalable.pulsar import scalable_topics
 from scalable.pulsar.admin import PulsarAdmin
-from scalable.pulsar.config import PulsarConfig
+from scalable.pulsar.client import PulsarConfig
+from scalable.services import audit
 from scalable.services.attached.mirror import publish_changes
-from scalable.services.audit import log as audit_log
 
 MAX_CLUSTERS = 8
 MAX_PORT = 65_535
 
 
 def list_clusters() -> list[ClusterRecord]:
-    return metadata.list_all()
+    return attached.list_clusters()
 
 
 def get_cluster(*, name: str) -> ClusterRecord:
     """Return a cluster's settings and state. Raises AttachedClusterNotFound."""
-    return metadata.read(name)
+    return attached.read_cluster(name)
 
 
 def attach_cluster(
@@ -60,15 +57,17 @@ def attach_cluster(
     config = PulsarConfig(admin_url=_parse_url(admin_url), token=token, tls_ca_pem=ca_certificate)
     _check_connection(config, selected)
     with transaction.atomic():
-        metadata.lock_settings()
-        taken = [cluster.name for cluster in metadata.list_all()]
+        attached.lock_settings()
+        taken = [cluster.name for cluster in attached.list_clusters()]
         if name in taken:
             raise AttachmentConflict(cluster=name, problem="the name is in use")
         if len(taken) >= MAX_CLUSTERS:
             raise AttachmentConflict(cluster=name, problem=f"the limit is {MAX_CLUSTERS} clusters")
         _check_url_unused(name, config.admin_url)
-        metadata.insert(name, config, mode=mode, namespaces=selected)
-        audit_log.record("pulsar.attach", _target(name), actor=actor, after=_describe(metadata.read(name)))
+        attached.insert_cluster(name, config, mode=mode, namespaces=selected)
+        audit.record(
+            "pulsar.attach", _target(name), actor=actor, after=_describe(attached.read_cluster(name))
+        )
 
 
 def update_cluster(
@@ -85,7 +84,7 @@ def update_cluster(
 
     Raises AttachedClusterNotFound, CredentialUnreadable or any error of `attach_cluster`.
     """
-    before = metadata.read(name)
+    before = attached.read_cluster(name)
     columns: dict[str, Any] = {} if mode is None else {"mode": mode}
     if namespaces is not None:
         columns["namespaces"] = _parse_namespaces(namespaces)
@@ -94,17 +93,17 @@ def update_cluster(
         # Otherwise a superuser could read the stored token by having it sent to a server of their own.
         raise InvalidParameter(parameter="token", value=None, problem="it is required when the URL changes")
     if url != before.admin_url or token is not None or ca_certificate is not None:
-        config = replace(metadata.read_config(name, token=token), admin_url=url)
+        config = replace(attached.read_config(name, token=token), admin_url=url)
         if ca_certificate is not None:
             config = replace(config, tls_ca_pem=ca_certificate)
         _check_connection(config, columns.get("namespaces", before.namespaces))
-        columns |= metadata.config_columns(config)
+        columns |= attached.config_columns(config)
     with transaction.atomic():
-        metadata.lock_settings()
+        attached.lock_settings()
         _check_url_unused(name, url)
         _write(name, columns)
-        after = _describe(metadata.read(name)) | {"tokenChanged": token is not None}
-        audit_log.record("pulsar.update", _target(name), actor=actor, before=_describe(before), after=after)
+        after = _describe(attached.read_cluster(name)) | {"tokenChanged": token is not None}
+        audit.record("pulsar.update", _target(name), actor=actor, before=_describe(before), after=after)
 
 
 @transaction.atomic
@@ -113,10 +112,10 @@ def detach_cluster(*, name: str, force: bool = False, actor: str) -> None:
 
     With `force`, the poller gives up on an override after one attempt. Raises AttachedClusterNotFound.
     """
-    metadata.lock_settings()
-    before = _describe(metadata.read(name))
+    attached.lock_settings()
+    before = _describe(attached.read_cluster(name))
     _write(name, {"detaching": True, "forced": force})
-    audit_log.record("pulsar.detach", _target(name), actor=actor, before=before, after={"force": force})
+    audit.record("pulsar.detach", _target(name), actor=actor, before=before, after={"force": force})
 
 
 def get_attachment(*, name: TopicName) -> Attachment:
@@ -124,25 +123,25 @@ def get_attachment(*, name: TopicName) -> Attachment:
     incarnation = get_incarnation(name)
     if not is_attached(name.tenant):
         raise TopicNotAttached(topic=str(name))
-    return mirrors.read(incarnation)
+    return attached.read_mirror(incarnation)
 
 
 @transaction.atomic
 def set_topic_mode(*, name: TopicName, mode: Mode | None, actor: str) -> None:
     """Set a topic's mode, or with None inherit the cluster's. Raises TopicNotFound or TopicNotAttached."""
     attachment = get_attachment(name=name)
-    metadata.schedule(attachment.cluster)
+    attached.schedule_poll(attachment.cluster)
     topics.lock_row(attachment.incarnation)
-    mirrors.update(attachment.incarnation, mode=mode)
+    attached.update_mirror(attachment.incarnation, mode=mode)
     publish_changes([attachment])
-    audit_log.record(
+    audit.record(
         "pulsar.mode", name, actor=actor, before={"mode": attachment.topic_mode}, after={"mode": mode}
     )
 
 
 def _write(name: str, columns: dict[str, Any]) -> None:
-    metadata.schedule(name, **columns)
-    publish_changes(mirrors.list_for_cluster(name))
+    attached.schedule_poll(name, **columns)
+    publish_changes(attached.list_mirrors(name))
 
 
 def _parse_namespaces(names: Sequence[str]) -> list[str]:
@@ -163,7 +162,7 @@ def _parse_url(text: str) -> str:
 
 
 def _check_url_unused(name: str, url: str) -> None:
-    for other in metadata.list_all():
+    for other in attached.list_clusters():
         if other.admin_url == url and other.name != name:
             raise AttachmentConflict(cluster=name, problem=f"its URL is already attached as {other.name}")
 

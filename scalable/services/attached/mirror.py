@@ -1,69 +1,71 @@
-"""Create, update and delete the local mirror of a Pulsar topic. This module never contacts Pulsar."""
+"""Keep the local mirror of a Pulsar topic, and make layout changes in Pulsar."""
 
 from collections.abc import Collection, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from typing import Any
 
+from django.conf import settings
 from django.db import transaction
 
 from scalable import events
-from scalable.domain.attached import layouts
-from scalable.domain.attached.control import Attachment
-from scalable.domain.attached.names import local_name, tenant_prefix
-from scalable.domain.errors import TenantNotEmpty
+from scalable.domain import attached as attached_rules
+from scalable.domain.attached import Attachment, find_result, is_disabled, local_name, tenant_prefix
+from scalable.domain.errors import PulsarUnavailable, TenantNotEmpty, TopicDeleted
 from scalable.domain.names import TopicName
-from scalable.domain.topics.layout import Layout
-from scalable.metadata.access import tenants
-from scalable.metadata.attached import clusters, mirrors
-from scalable.metadata.attached.clusters import PollLease
-from scalable.metadata.autoscale import evaluations
+from scalable.domain.topics import Layout
+from scalable.metadata import access, attached, autoscale, load, namespaces, operations, topics
+from scalable.metadata.attached import PollLease
 from scalable.metadata.clock import database_now, to_datetime
-from scalable.metadata.load import ingestion
-from scalable.metadata.subscriptions.subscriptions import read_layout
-from scalable.metadata.topics import namespaces, tombstones, topics
+from scalable.metadata.operations import OperationLease, OperationRecord
+from scalable.metadata.subscriptions import read_layout
+from scalable.pulsar import scalable_topics
+from scalable.pulsar.admin import PulsarAdmin
 from scalable.pulsar.scalable_topics import RemoteTopic
 from scalable.services.access.tenants import delete_tenant
 from scalable.services.topics.lifecycle import delete_topic
 from scalable.services.topics.namespaces import delete_namespace
+
+# Create, update and delete the local mirror of a Pulsar topic. This module never contacts Pulsar.
 
 ACTOR = "pulsar-poller"
 
 
 def is_mirror_of(attachment: Attachment, remote: RemoteTopic) -> bool:
     """Return False if `remote` is another topic with the same name. Raises TopicNotFound."""
-    current = layouts.to_local(remote.layout, attachment.epoch_offset)
-    return layouts.is_same_topic(read_layout(attachment.incarnation), current)
+    current = attached_rules.to_local(remote.layout, attachment.epoch_offset)
+    return attached_rules.is_same_topic(read_layout(attachment.incarnation), current)
 
 
 @transaction.atomic
 def create_mirror(lease: PollLease, remote_name: TopicName, remote: RemoteTopic) -> Attachment:
     """Create a topic without storage, and its tenant and namespace. Raises LeaseLost or InvalidName."""
-    clusters.renew(lease)
-    name, offset = local_name(lease.cluster, remote_name), layouts.find_epoch_offset(remote.layout)
-    layout = layouts.to_local(remote.layout, offset)
-    tenants.insert(name.tenant, admin_roles=())
+    attached.renew_lease(lease)
+    name, offset = local_name(lease.cluster, remote_name), attached_rules.find_epoch_offset(remote.layout)
+    layout = attached_rules.to_local(remote.layout, offset)
+    access.insert_tenant(name.tenant, admin_roles=())
     namespaces.insert(name.tenant, name.namespace)
     topic = topics.insert(name=name, layout=layout, properties=remote.properties, created_at=database_now())
     topics.increment_revision(topic.incarnation, **_cooldown_columns(layout, after_epoch=offset))
-    mirrors.insert(
+    attached.insert_mirror(
         topic.incarnation, cluster_id=lease.cluster_id, remote_name=remote_name, epoch_offset=offset
     )
     events.publish(events.NamespaceChanged(name.tenant, name.namespace))
-    return mirrors.read(topic.incarnation)
+    return attached.read_mirror(topic.incarnation)
 
 
 @transaction.atomic
 def update_mirror(attachment: Attachment, remote: RemoteTopic) -> Layout:
     """Store Pulsar's metadata, unless the mirror is newer. Return the layout, or raise TopicNotFound."""
     topic = topics.lock_incarnation(attachment.incarnation)
-    layout = layouts.to_local(remote.layout, attachment.epoch_offset)
+    layout = attached_rules.to_local(remote.layout, attachment.epoch_offset)
     if remote.properties != topic.properties:
         topics.write_properties(topic.incarnation, remote.properties)
         events.publish(events.NamespaceChanged(topic.name.tenant, topic.name.namespace))
     if layout.epoch <= topic.epoch:
         return topic.layout
     # The database lets only sealed segments be pruned, so this takes two steps.
-    unpruned = layouts.with_missed_seals(topic.layout, layout)
+    unpruned = attached_rules.with_missed_seals(topic.layout, layout)
     topics.write_layout(topic, unpruned, **_cooldown_columns(unpruned, after_epoch=topic.epoch))
     revision = topics.write_layout(topics.read_incarnation(topic.incarnation), layout)
     events.publish(events.TopicChanged(topic.incarnation, str(topic.name), revision))
@@ -71,38 +73,38 @@ def update_mirror(attachment: Attachment, remote: RemoteTopic) -> Layout:
 
 
 def _cooldown_columns(layout: Layout, *, after_epoch: int) -> dict[str, Any]:
-    changes = layouts.last_changes_ms(layout, after_epoch=after_epoch)
+    changes = attached_rules.last_changes_ms(layout, after_epoch=after_epoch)
     return {f"last_{kind.lower()}_at": to_datetime(at_ms) for kind, at_ms in changes.items()}
 
 
 @transaction.atomic
 def mark_stale(lease: PollLease, attachment: Attachment, reason: str) -> None:
     """Record a failed poll, and make the topic's load unknown. Raises LeaseLost or TopicNotFound."""
-    clusters.renew(lease)
+    attached.renew_lease(lease)
     topics.lock_row(attachment.incarnation)
-    mirrors.update(attachment.incarnation, error=reason)
-    if mirrors.delete_loads(attachment.incarnation) or attachment.error is None:
+    attached.update_mirror(attachment.incarnation, error=reason)
+    if attached.delete_loads(attachment.incarnation) or attachment.error is None:
         publish_changes([attachment])
 
 
 @transaction.atomic
 def delete_mirror(lease: PollLease, attachment: Attachment) -> None:
     """Delete a mirror with its history, policy and grants. Raises LeaseLost."""
-    clusters.renew(lease)
+    attached.renew_lease(lease)
     name = local_name(attachment.cluster, attachment.remote_name)
     topics.lock_to_delete(name)
-    mirrors.delete(attachment.incarnation)
+    attached.delete_mirror(attachment.incarnation)
     delete_topic(name=name, force=True, actor=ACTOR)
-    tombstones.delete(name)
+    topics.delete_tombstone(name)
 
 
 def delete_empty_namespaces(lease: PollLease, *, keep: Collection[str]) -> None:
     """Delete a cluster's empty namespaces and tenants. `keep` has names in Pulsar. Raises LeaseLost."""
-    for name in mirrors.list_empty_namespaces(lease.cluster):
+    for name in attached.list_empty_namespaces(lease.cluster):
         if name.path.removeprefix(tenant_prefix(lease.cluster)) not in keep:
             with transaction.atomic():
-                clusters.renew(lease)
-                tenants.lock(name.tenant)
+                attached.renew_lease(lease)
+                access.lock_tenant(name.tenant)
                 delete_namespace(tenant=name.tenant, namespace=name.namespace, actor=ACTOR)
                 with suppress(TenantNotEmpty):
                     delete_tenant(tenant=name.tenant, actor=ACTOR)
@@ -111,6 +113,44 @@ def delete_empty_namespaces(lease: PollLease, *, keep: Collection[str]) -> None:
 def publish_changes(attachments: Sequence[Attachment]) -> None:
     """Lock topics whose state or load has changed, and notify their watchers and the autoscaler."""
     names = {each.incarnation: local_name(each.cluster, each.remote_name) for each in attachments}
-    for incarnation, revision in sorted(ingestion.refresh_topics(ingestion.lock_topics(names)).items()):
-        evaluations.schedule(incarnation)
+    for incarnation, revision in sorted(load.refresh_topics(load.lock_topics(names)).items()):
+        autoscale.schedule(incarnation)
         events.publish(events.TopicChanged(incarnation, str(names[incarnation]), revision))
+
+
+# Make an operation's layout change in Pulsar.
+#
+# Pulsar's change cannot be part of a database transaction, and repeating it fails. Every attempt therefore
+# starts by reading Pulsar's layout.
+
+
+def apply_in_pulsar(operation: OperationRecord, lease: OperationLease) -> OperationRecord:
+    """Ensure that Pulsar and the mirror have the change. Return the operation with its children and epoch.
+
+    Raises LeaseLost, TopicDeleted, TopicNotManaged, SegmentNotFound, SegmentNotActive, PulsarUnavailable or
+    PulsarRefused.
+    """
+    attachment = attached.read_mirror(operation.incarnation)
+    with PulsarAdmin(attached.read_config(attachment.cluster)) as admin:
+        remote = _read(admin, attachment)
+        layout = update_mirror(attachment, remote)
+        if find_result(operation.plan, layout) is None:
+            for parent_id in operation.plan.parent_ids:
+                layout.get_active(parent_id)
+            # Pulsar's response is newer than the last poll.
+            latest = attached.read_mirror(operation.incarnation)
+            replace(latest, stale=False, autoscaler_off=is_disabled(remote.override)).check_managed()
+            operations.renew(lease, seconds=settings.SCALABLE_OPERATION_LEASE_SECONDS)
+            scalable_topics.change_layout(admin, attachment.remote_name, operation.plan)
+            layout = update_mirror(attachment, _read(admin, attachment))
+    result = find_result(operation.plan, layout)
+    if result is None:
+        raise PulsarUnavailable(problem="its layout does not show the accepted change yet")
+    return replace(operation, plan=result, epoch=layout.get(result.child_ids[0]).created_epoch)
+
+
+def _read(admin: PulsarAdmin, attachment: Attachment) -> RemoteTopic:
+    remote = scalable_topics.read_topic(admin, attachment.remote_name)
+    if remote is None or not is_mirror_of(attachment, remote):
+        raise TopicDeleted(topic=str(attachment.remote_name))
+    return remote

@@ -2,26 +2,55 @@
 
 import logging
 import random
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
+from itertools import islice
 from time import monotonic
+from typing import Any
 
+import msgspec
 from django.conf import settings
-from django.db import connections
+from django.db import connections, transaction
 
-from scalable.domain.attached.control import Attachment
-from scalable.domain.errors import LeaseLost, PulsarUnavailable, ScalableError, TopicNotFound
-from scalable.domain.names import TopicName
-from scalable.metadata.attached import clusters, mirrors
-from scalable.metadata.attached.clusters import PollLease
+from scalable.domain.attached import (
+    Attachment,
+    Observation,
+    Override,
+    RemoteStats,
+    disable_autoscaler,
+    is_disabled,
+    local_name,
+    observe,
+    restore_autoscaler,
+)
+from scalable.domain.errors import (
+    AttachmentConflict,
+    LeaseLost,
+    PulsarUnavailable,
+    ScalableError,
+    TopicNotFound,
+)
+from scalable.domain.names import MAX_NAME_LENGTH, TopicName
+from scalable.domain.stats import STEP_MS, Traffic, step_start
+from scalable.metadata import attached, stats_schedule, topics
+from scalable.metadata.attached import PollLease
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.pulsar import scalable_topics
 from scalable.pulsar.admin import PulsarAdmin
-from scalable.services.attached import handover, mirror, sampling
-from scalable.wire.samples import Sample
+from scalable.pulsar.scalable_topics import RemoteTopic
+from scalable.services import audit
+from scalable.services.attached import mirror
+from scalable.services.attached.mirror import publish_changes
+from scalable.services.messages import load_samples
+from scalable.services.messages.load_samples import TopicSampling
+from scalable.services.stats.collector import record_traffic
+from scalable.wire.load import MAX_SAMPLES, POLLER_PREFIX, ROLLUP_PARTS, Sample, SampleMessage, encode_message
 
 logger = logging.getLogger(__name__)
+
+
+# Poller
 
 MAX_TOPICS = 500
 WORK_SECONDS = 20.0
@@ -30,7 +59,7 @@ WORK_SECONDS = 20.0
 
 def poll_due_clusters() -> None:
     """Poll the due clusters concurrently, so that an unreachable one does not make the others stale."""
-    if leases := clusters.lease_due(interval_seconds=settings.SCALABLE_ATTACHED_POLL_SECONDS):
+    if leases := attached.lease_due_cluster(interval_seconds=settings.SCALABLE_ATTACHED_POLL_SECONDS):
         with ThreadPoolExecutor(len(leases), "pulsar-poller") as threads:
             list(threads.map(_poll_in_thread, leases))
 
@@ -55,7 +84,7 @@ class _Poll:
         self.lease = lease
         self.at_ms = milliseconds(database_now())
         self.deadline = monotonic() + WORK_SECONDS
-        self.known = {str(each.remote_name): each for each in mirrors.list_for_cluster(lease.cluster)}
+        self.known = {str(each.remote_name): each for each in attached.list_mirrors(lease.cluster)}
         self.samples: list[Sample] = []
         self.problems: list[str] = []
 
@@ -63,14 +92,14 @@ class _Poll:
         reachable = False
         with (
             self._recording_errors(list(self.known)),
-            PulsarAdmin(clusters.read_config(self.lease.cluster)) as admin,
+            PulsarAdmin(attached.read_config(self.lease.cluster)) as admin,
         ):
             self._poll_topics(admin)
             reachable = not self.lease.detaching
         if self.lease.detaching and self._finish_detaching():
             return
-        sampling.publish_samples(self.lease, self.samples, at_ms=self.at_ms)
-        clusters.release(self.lease, reachable=reachable, error=min(self.problems, default=None))
+        publish_samples(self.lease, self.samples, at_ms=self.at_ms)
+        attached.release_lease(self.lease, reachable=reachable, error=min(self.problems, default=None))
 
     def _poll_topics(self, admin: PulsarAdmin) -> None:
         namespaces = self._list_namespaces(admin)
@@ -123,30 +152,32 @@ class _Poll:
         if attachment is None:
             attachment = self.known[str(name)] = mirror.create_mirror(self.lease, name, remote)
         mirror.update_mirror(attachment, remote)
-        attachment = mirrors.read(attachment.incarnation)  # The mode may have changed during this poll.
-        transfer = handover.take_over if attachment.mode == "manage" else handover.hand_back
+        attachment = attached.read_mirror(
+            attachment.incarnation
+        )  # The mode may have changed during this poll.
+        transfer = take_over if attachment.mode == "manage" else hand_back
         transfer(admin, self.lease, attachment, remote)
         stats = scalable_topics.read_stats(admin, name)
-        self.samples += sampling.record_stats(self.lease, attachment.incarnation, stats, at_ms=self.at_ms)
+        self.samples += record_stats(self.lease, attachment.incarnation, stats, at_ms=self.at_ms)
 
     def _release_topic(self, admin: PulsarAdmin, attachment: Attachment) -> None:
         if attachment.override_saved:
             remote = scalable_topics.read_topic(admin, attachment.remote_name)
             if remote and mirror.is_mirror_of(attachment, remote):
-                handover.hand_back(admin, self.lease, attachment, remote)
+                hand_back(admin, self.lease, attachment, remote)
         mirror.delete_mirror(self.lease, attachment)
 
     def _finish_detaching(self) -> bool:
         """Delete the mirrors that need not wait for Pulsar. Return whether the cluster is now deleted."""
-        for attachment in mirrors.list_for_cluster(self.lease.cluster):
+        for attachment in attached.list_mirrors(self.lease.cluster):
             if not attachment.override_saved:
                 mirror.delete_mirror(self.lease, attachment)
             elif self.lease.forced and attachment.error:
-                handover.abandon(self.lease, attachment)
-        if mirrors.list_for_cluster(self.lease.cluster):
+                abandon(self.lease, attachment)
+        if attached.list_mirrors(self.lease.cluster):
             return False
         mirror.delete_empty_namespaces(self.lease, keep=())
-        clusters.delete(self.lease)
+        attached.delete_cluster(self.lease)
         return True
 
     @contextmanager
@@ -167,3 +198,148 @@ class _Poll:
         for name in self.known.keys() & names:
             with suppress(TopicNotFound):
                 mirror.mark_stale(self.lease, self.known[name], reason)
+
+
+# Turn Pulsar's autoscaler off for a managed topic, and restore its override afterwards.
+#
+# The override is saved before Pulsar is changed, and discarded only after Pulsar has it back. The next poll
+# can therefore repeat any step after a crash or a lost response.
+
+
+def take_over(admin: PulsarAdmin, lease: PollLease, attachment: Attachment, remote: RemoteTopic) -> None:
+    """Ensure that Pulsar's autoscaler is off, even if an operator has turned it on again.
+
+    Raises LeaseLost, AttachmentConflict, PulsarUnavailable or PulsarRefused.
+    """
+    if attachment.autoscaler_off and is_disabled(remote.override):
+        return
+    original = remote.override
+    if attachment.override_saved:
+        original = restore_autoscaler(remote.override, attachment.saved_override)
+    with transaction.atomic():
+        _check_sole_manager(attachment, remote)
+        _write(lease, attachment, override_saved=True, saved_override=original, autoscaler_off=False)
+        if not attachment.override_saved or original != attachment.saved_override:
+            audit.record("pulsar.take_over", **_audit_fields(attachment, original))
+    scalable_topics.write_override(admin, attachment.remote_name, disable_autoscaler(original))
+    _write(lease, attachment, autoscaler_off=True)
+
+
+def hand_back(admin: PulsarAdmin, lease: PollLease, attachment: Attachment, remote: RemoteTopic) -> None:
+    """Restore the saved override, if there is one. Raises LeaseLost, PulsarUnavailable or PulsarRefused."""
+    if not attachment.override_saved:
+        return
+    original = restore_autoscaler(remote.override, attachment.saved_override)
+    _write(lease, attachment, autoscaler_off=False)
+    # Pulsar may never have accepted the takeover, for example from a token that can only read.
+    if attachment.autoscaler_off or original != remote.override:
+        scalable_topics.write_override(admin, attachment.remote_name, original)
+    with transaction.atomic():
+        _write(lease, attachment, override_saved=False, saved_override=None)
+        audit.record("pulsar.hand_back", **_audit_fields(attachment, original))
+
+
+@transaction.atomic
+def abandon(lease: PollLease, attachment: Attachment) -> None:
+    """Delete a mirror, and leave its saved override in the audit log for an operator to restore."""
+    mirror.delete_mirror(lease, attachment)
+    audit.record("pulsar.abandon", **_audit_fields(attachment, attachment.saved_override))
+
+
+def _check_sole_manager(attachment: Attachment, remote: RemoteTopic) -> None:
+    """A cluster can be attached under two URLs. A second manager would save the first one's override."""
+    attached.lock_settings()
+    for other in attached.list_managed_namesakes(attachment.remote_name):
+        if other.cluster != attachment.cluster and mirror.is_mirror_of(other, remote):
+            problem = f"the topic is already managed as part of {other.cluster}"
+            raise AttachmentConflict(cluster=attachment.cluster, problem=problem)
+
+
+@transaction.atomic
+def _write(lease: PollLease, attachment: Attachment, **columns: Any) -> None:
+    attached.renew_lease(lease)
+    topics.lock_row(attachment.incarnation)
+    attached.update_mirror(attachment.incarnation, **columns)
+    mirror.publish_changes([attachment])
+
+
+def _audit_fields(attachment: Attachment, override: Override) -> dict[str, Any]:
+    name = local_name(attachment.cluster, attachment.remote_name)
+    return {"target": name, "actor": mirror.ACTOR, "before": {"pulsarOverride": override}}
+
+
+# Store Pulsar's stats, and turn its rates into samples for the load pipeline and the stats history
+
+MAX_SUBSCRIPTIONS = 1_000
+MAX_PRODUCERS = 1_000
+
+
+def record_stats(lease: PollLease, incarnation: int, stats: RemoteStats, *, at_ms: int) -> list[Sample]:
+    """Store a successful poll, and return samples for the time since the last one. Raises LeaseLost."""
+    with transaction.atomic():
+        attached.renew_lease(lease)
+        layout, attachment = topics.lock_incarnation(incarnation).layout, attached.read_mirror(incarnation)
+        previous = Observation() if attachment.stale else attached.read_observation(incarnation)
+        current = observe(_truncate(stats), layout, previous=previous, at_ms=at_ms)
+        sampled = sorted(current.loads.keys() & previous.loads.keys())
+        attached.write_observation(incarnation, current)
+        consumers_changed = attached.write_subscriptions(incarnation, current.stats.subscriptions)
+        loads_changed = attached.delete_loads(incarnation, keep=sampled)
+        if attachment.stale or consumers_changed or loads_changed:
+            publish_changes([attachment])
+    stats_schedule.mark_active([incarnation])
+    sampling = load_samples.topic_sampling(incarnation=incarnation)
+    if sampling is None or not 0 < previous.at_ms < at_ms:
+        return []
+    for start_ms in range(step_start(previous.at_ms) + STEP_MS, at_ms + 1, STEP_MS):
+        record_traffic(traffic={incarnation: stats.traffic(STEP_MS)}, at_ms=start_ms)
+    interval_ms = at_ms - previous.at_ms
+    return [
+        _sample(sampling, key, current.loads[key].traffic(interval_ms), interval_ms)
+        for key in sampled
+        if key in sampling.ranges
+    ]
+
+
+def _truncate(stats: RemoteStats) -> RemoteStats:
+    names = (name for name in sorted(stats.subscriptions) if len(name) <= MAX_NAME_LENGTH)
+    subscriptions = {name: stats.subscriptions[name] for name in islice(names, MAX_SUBSCRIPTIONS)}
+    return msgspec.structs.replace(
+        stats, subscriptions=subscriptions, producers=stats.producers[:MAX_PRODUCERS]
+    )
+
+
+def _sample(topic: TopicSampling, segment_id: int, traffic: Traffic, interval_ms: int) -> Sample:
+    # Pulsar does not report the load within a segment, so the parts are equal.
+    share, remainder = divmod(traffic.messages_in, ROLLUP_PARTS)
+    return Sample(
+        topic=str(topic.name),
+        incarnation=topic.incarnation,
+        segment_id=segment_id,
+        interval_ms=interval_ms,
+        every_ms=interval_ms,
+        window_ms=topic.window_ms,
+        msg_in=traffic.messages_in,
+        bytes_in=traffic.bytes_in,
+        msg_out=traffic.messages_out,
+        bytes_out=traffic.bytes_out,
+        parts=[share + (part < remainder) for part in range(ROLLUP_PARTS)],
+        hash_start=topic.ranges[segment_id].start,
+        hash_end=topic.ranges[segment_id].end,
+        active_segments=topic.active_segments,
+    )
+
+
+def publish_samples(lease: PollLease, samples: Sequence[Sample], *, at_ms: int) -> None:
+    """Append the samples of one poll to the samples topic. Raises LeaseLost."""
+    for start in range(0, len(samples), MAX_SAMPLES):
+        with transaction.atomic():
+            message = SampleMessage(
+                node=f"{POLLER_PREFIX}{lease.cluster_id}",
+                sequence=attached.take_sample_sequence(lease),
+                at_ms=at_ms,
+                every_ms=round(settings.SCALABLE_ATTACHED_POLL_SECONDS * 1000),
+                complete=True,
+                samples=samples[start : start + MAX_SAMPLES],
+            )
+            load_samples.publish_samples(node_id=message.node, batch=encode_message(message))

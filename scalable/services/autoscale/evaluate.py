@@ -13,27 +13,26 @@ from django.conf import settings
 from django.db import transaction
 
 from scalable import events
-from scalable.domain.autoscale.decision import Action, GuardCode
+from scalable.domain.access import Subject
+from scalable.domain.autoscale.decision import Action, DecisionKind, GuardCode, recent_flaps, undoes
 from scalable.domain.autoscale.evaluate import Decision, Merge, Rebucket, Split, decide
-from scalable.domain.autoscale.flapping import recent, undoes
 from scalable.domain.autoscale.policy import (
     AutoScalePolicy,
     EffectivePolicy,
     bounded_seconds,
+    next_change_ms,
     parse_override,
     validate,
 )
-from scalable.domain.autoscale.schedules import next_change_ms
 from scalable.domain.errors import ScalableError, SegmentsProtected, TopicNotFound
 from scalable.domain.names import TopicName
-from scalable.metadata.autoscale import decisions as metadata
-from scalable.metadata.autoscale import evaluations
-from scalable.metadata.autoscale.decisions import DecisionRecord
-from scalable.metadata.autoscale.evaluations import EvaluationResult, EvaluationStart
+from scalable.domain.operations import OperationStatus
+from scalable.metadata import autoscale, load, operations, segments, topics
+from scalable.metadata.access import TopicSelector
+from scalable.metadata.autoscale import DecisionRecord, EvaluationResult, EvaluationStart
 from scalable.metadata.clock import database_now, milliseconds, to_datetime
-from scalable.metadata.load import reports as load_reports
-from scalable.metadata.topics import pruned_segments, topics
-from scalable.metadata.topics.topics import TopicRecord
+from scalable.metadata.topics import TopicRecord
+from scalable.services.access.authorization import visible_scopes
 from scalable.services.autoscale.snapshot import Inputs, read_inputs, read_inputs_with_policy
 from scalable.services.operations.requests import (
     OperationRecord,
@@ -41,11 +40,14 @@ from scalable.services.operations.requests import (
     request_rebucket,
     request_split,
 )
-from scalable.services.policies.autoscale import resolve, settings_key
+from scalable.services.policies import auto_scale_settings_key, resolve_auto_scale_policy
 
 logger = logging.getLogger(__name__)
 
-ACTOR = metadata.AUTOSCALER
+
+# Evaluate
+
+ACTOR = autoscale.AUTOSCALER
 TOPICS_PER_BATCH = 50
 BATCHES_PER_TICK = 20
 MAX_MARKED_PER_TICK = 1_000
@@ -79,11 +81,11 @@ class _Evaluation:
 def evaluate_due_topics() -> list[int]:
     """Evaluate due topics and return their incarnations. A failing topic does not affect the others."""
     _mark_load_freshness_changes()
-    evaluations.schedule_for_settings(settings_key(), limit=MAX_MARKED_PER_TICK)
+    autoscale.schedule_for_settings(auto_scale_settings_key(), limit=MAX_MARKED_PER_TICK)
     evaluated: list[int] = []
     tried: set[int] = set()
     for _ in range(BATCHES_PER_TICK):
-        due = evaluations.due(limit=TOPICS_PER_BATCH, exclude=tried)
+        due = autoscale.list_due(limit=TOPICS_PER_BATCH, exclude=tried)
         evaluated += _evaluate_batch(due)
         tried.update(due)  # Locked and failing topics must not fill the next batch.
         if len(due) < TOPICS_PER_BATCH:
@@ -96,7 +98,7 @@ def evaluate_if_due(*, incarnation: int) -> bool:
 
     A locked topic is left for the next tick. Changes made during an evaluation cause one more evaluation.
     """
-    return evaluations.is_due(incarnation) and bool(_evaluate_batch([incarnation]))
+    return autoscale.is_due(incarnation) and bool(_evaluate_batch([incarnation]))
 
 
 def evaluate_topic(*, incarnation: int) -> Decision | None:
@@ -129,10 +131,10 @@ def preview_decision(*, name: TopicName, override: object = None) -> tuple[Decis
     """
     parsed = None if override is None else parse_override(override)
     topic = topics.read(name)
-    if name.tenant == metadata.SYSTEM_TENANT:
+    if name.tenant == autoscale.SYSTEM_TENANT:
         raise SegmentsProtected(topic=str(name))
     own = topic.auto_scale_policy if parsed is None else parsed
-    effective = resolve(topic=own, namespace=topic.namespace_policy)
+    effective = resolve_auto_scale_policy(topic=own, namespace=topic.namespace_policy)
     if parsed is not None:
         validate(effective.policy)
     now_ms = milliseconds(database_now())
@@ -143,18 +145,18 @@ def list_decisions(
     *, name: TopicName, limit: int, offset: int = 0, before: int | None = None
 ) -> list[DecisionRecord]:
     """Return a page of a topic's decisions, newest first. Raises TopicNotFound."""
-    found = metadata.newest(name, limit=limit, offset=offset, before=before)
+    found = autoscale.newest_decisions(name, limit=limit, offset=offset, before=before)
     if not found:
         topics.read(name)
     return found
 
 
 def _mark_load_freshness_changes() -> None:
-    watermark_ms = load_reports.newest_watermark_ms()
+    watermark_ms = load.newest_watermark_ms()
     age_seconds = (
         float("inf") if watermark_ms is None else (milliseconds(database_now()) - watermark_ms) / 1000
     )
-    evaluations.schedule_for_staleness(age_seconds, limit=MAX_MARKED_PER_TICK)
+    autoscale.schedule_for_staleness(age_seconds, limit=MAX_MARKED_PER_TICK)
 
 
 def _evaluate_batch(due: Collection[int]) -> list[int]:
@@ -170,7 +172,7 @@ def _evaluate_alone(incarnation: int) -> bool:
         return bool(_evaluate([incarnation], skip_locked=True))
     except Exception:
         logger.exception("Could not evaluate topic %s", incarnation)
-        evaluations.postpone(incarnation)
+        autoscale.postpone_evaluation(incarnation)
         return False
 
 
@@ -182,9 +184,9 @@ def _evaluate(incarnations: Collection[int], *, skip_locked: bool) -> list[_Eval
     The change counters are read before any input, including the namespace policy that the locking query
     returns. A concurrent change therefore leaves the topic due.
     """
-    marks = evaluations.read_input_versions(incarnations)
+    marks = autoscale.read_input_versions(incarnations)
     records = topics.lock_many(incarnations, skip_locked=skip_locked)
-    begun = evaluations.begin(marks)
+    begun = autoscale.begin_evaluation(marks)
     now = database_now()
     now_ms = milliseconds(now)
     scaled = [record for record in records if record.incarnation in begun]
@@ -196,13 +198,13 @@ def _evaluate(incarnations: Collection[int], *, skip_locked: bool) -> list[_Eval
         if not result.inputs.advisory:
             _act(result)
     _record_decisions([result for result in results if result.is_new])
-    evaluations.finish(_final_state(result, now) for result in results)
+    autoscale.finish_evaluation(_final_state(result, now) for result in results)
     return results
 
 
 def _postpone(topic: TopicRecord, error: Exception) -> None:
     logger.error("Could not evaluate topic %s: %s", topic.name, error)
-    evaluations.postpone(topic.incarnation)
+    autoscale.postpone_evaluation(topic.incarnation)
 
 
 def _decide(inputs: Inputs, begun: EvaluationStart, now_ms: int) -> _Evaluation:
@@ -226,10 +228,10 @@ def _act(result: _Evaluation) -> None:
 def _is_flap(result: _Evaluation, action: Action) -> bool:
     layout, now_ms = result.topic.layout, result.decision.at_ms
     window_ms = round(settings.SCALABLE_FLAP_WINDOW_SECONDS * 1000)
-    recent_segments = recent(layout, action, now_ms=now_ms, window_ms=window_ms)
+    recent_segments = recent_flaps(layout, action, now_ms=now_ms, window_ms=window_ms)
     if not recent_segments:  # The common case needs no query.
         return False
-    parents = pruned_segments.all_parents(result.topic.incarnation, recent_segments)
+    parents = segments.all_parents(result.topic.incarnation, recent_segments)
     return undoes(layout, action, parents, now_ms=now_ms, window_ms=window_ms)
 
 
@@ -260,15 +262,15 @@ def _record_decisions(results: Collection[_Evaluation]) -> None:
     """Store the decisions and notify the topics' watchers."""
     if not results:
         return
-    metadata.insert_many([_entry(result) for result in results])
+    autoscale.insert_decisions([_entry(result) for result in results])
     revisions = topics.increment_revisions([result.topic.incarnation for result in results])
     for result in results:
         key = result.topic.incarnation
         events.publish(events.TopicChanged(key, str(result.topic.name), revisions[key]))
 
 
-def _entry(result: _Evaluation) -> metadata.NewDecision:
-    return metadata.NewDecision(
+def _entry(result: _Evaluation) -> autoscale.NewDecision:
+    return autoscale.NewDecision(
         incarnation=result.topic.incarnation,
         decision=result.decision,
         operation_ids=tuple(operation.operation_id for operation in result.operations),
@@ -294,7 +296,7 @@ def _final_state(result: _Evaluation, now: datetime) -> EvaluationResult:
         load_known=result.inputs.snapshot.load_known,
         stale_after_seconds=result.inputs.stale_after_seconds,
         uses_rollups=result.inputs.uses_rollups,
-        settings_key=settings_key(),
+        settings_key=auto_scale_settings_key(),
         is_split_capped=is_split_capped,
         is_merge_capped=is_merge_capped,
         splits_capped=int(is_split_capped),
@@ -321,3 +323,31 @@ def _next_due_at(decision: Decision, policy: AutoScalePolicy) -> datetime:
         instants.append(decision.at_ms + LAG_POLL_MS)
     later = (at_ms for at_ms in instants if at_ms is not None and at_ms > decision.at_ms)
     return to_datetime(min([*later, decision.at_ms + MAX_IDLE_MS]))
+
+
+# Search the decisions and operations of the topics that a caller can look up
+
+
+def search_decisions(
+    *,
+    subject: Subject,
+    selector: TopicSelector,
+    kind: DecisionKind | None,
+    latest: bool,
+    from_ms: int,
+    limit: int,
+    offset: int,
+) -> list[tuple[TopicName, autoscale.DecisionRecord]]:
+    """Return a page of decisions, newest first. `latest` considers only each topic's latest decision."""
+    topics = selector.select(visible_scopes(subject=subject))
+    return autoscale.search_decisions(
+        topics, kind=kind, latest=latest, from_ms=from_ms, limit=limit, offset=offset
+    )
+
+
+def search_operations(
+    *, subject: Subject, selector: TopicSelector, status: OperationStatus | None, limit: int, offset: int
+) -> list[operations.OperationRecord]:
+    """Return a page of operations, newest first."""
+    topics = selector.select(visible_scopes(subject=subject))
+    return operations.search(topics, status=status, limit=limit, offset=offset)

@@ -10,28 +10,25 @@ from itertools import accumulate, groupby
 import numpy as np
 from django.conf import settings
 
-from scalable.domain.attached.control import restrict_policy
-from scalable.domain.attached.names import is_attached
+from scalable.domain.attached import is_attached, restrict_policy
 from scalable.domain.autoscale.policy import MAX_SECONDS, parse_override, validate
 from scalable.domain.errors import InvalidParameter, TooManyRequests
 from scalable.domain.keyspace import HashRange
-from scalable.domain.load.rates import METRICS
-from scalable.domain.load.rollups import MINUTE_MS, layers
+from scalable.domain.load import METRICS, MINUTE_MS, layers
 from scalable.domain.names import TopicName
-from scalable.domain.topics.retention import INFINITE_RETENTION_SECONDS
-from scalable.domain.topics.segment import Segment
+from scalable.domain.retention import INFINITE_RETENTION_SECONDS
+from scalable.domain.segments import Segment
+from scalable.metadata import load, topics
+from scalable.metadata import segments as segment_metadata
 from scalable.metadata.clock import database_now, milliseconds, to_datetime
-from scalable.metadata.load import rollups
-from scalable.metadata.load.reports import RollupRecord
-from scalable.metadata.topics import pruned_segments, topics
-from scalable.metadata.topics.pruned_segments import PrunedSegmentRecord
-from scalable.metadata.topics.topics import TopicRecord
-from scalable.replay import keys
+from scalable.metadata.load import RollupRecord
+from scalable.metadata.segments import PrunedSegmentRecord
+from scalable.metadata.topics import TopicRecord
+from scalable.replay import traces
 from scalable.replay.recorded import Period, PolicyRun, Recording, estimate_peak, replay_policy, resample
 from scalable.replay.traces import Series
-from scalable.services.load.reports import MAX_ROLLUPS_READ
-from scalable.services.policies.autoscale import resolve
-from scalable.services.policies.retention import resolve_retention
+from scalable.services.load import MAX_ROLLUPS_READ
+from scalable.services.policies import resolve_auto_scale_policy, resolve_retention
 
 MAX_CONCURRENT = 2
 MAX_CPU_SECONDS = 10.0
@@ -57,8 +54,10 @@ def simulate_policy(*, name: TopicName, override: object, window_seconds: int) -
     """
     parsed = parse_override(override)
     topic = topics.read(name)
-    current = resolve(topic=topic.auto_scale_policy, namespace=topic.namespace_policy).policy
-    proposed = resolve(topic=parsed, namespace=topic.namespace_policy).policy
+    current = resolve_auto_scale_policy(
+        topic=topic.auto_scale_policy, namespace=topic.namespace_policy
+    ).policy
+    proposed = resolve_auto_scale_policy(topic=parsed, namespace=topic.namespace_policy).policy
     validate(proposed)
     if is_attached(name.tenant):
         current, proposed = restrict_policy(current), restrict_policy(proposed)
@@ -94,7 +93,7 @@ def _cpu_budget(window_seconds: int) -> Iterator[Callable[[], None]]:
 def _read_rollups(incarnation: int, window_seconds: int) -> Sequence[RollupRecord]:
     """Return the rollups of complete intervals, oldest first. A partial one would understate the load."""
     now_ms = milliseconds(database_now())
-    found = rollups.read_layers(
+    found = load.read_layers(
         incarnation,
         layers(now_ms),
         from_ms=now_ms - window_seconds * 1000,
@@ -108,7 +107,7 @@ def _read_rollups(incarnation: int, window_seconds: int) -> Sequence[RollupRecor
 
 def _to_recording(topic: TopicRecord, history: Sequence[RollupRecord], interval_ms: int) -> Recording:
     from_ms = history[0].minute_ms
-    pruned = pruned_segments.sealed_since([topic.incarnation], to_datetime(from_ms))[topic.incarnation]
+    pruned = segment_metadata.sealed_since([topic.incarnation], to_datetime(from_ms))[topic.incarnation]
     segments: list[Segment | PrunedSegmentRecord] = [*topic.layout.segments.values(), *pruned]
     by_id = {segment.segment_id: segment for segment in segments}
     histograms: dict[HashRange, Series] = {}
@@ -124,7 +123,7 @@ def _to_recording(topic: TopicRecord, history: Sequence[RollupRecord], interval_
     return Recording(
         from_ms=from_ms,
         load=resample(periods),
-        keys=keys.from_histograms(histograms.items()),
+        keys=traces.from_histograms(histograms.items()),
         initial_segments=max(1, active_count),
         change_threshold=settings.SCALABLE_LOAD_CHANGE_THRESHOLD,
         retention_seconds=MAX_SECONDS if retention == INFINITE_RETENTION_SECONDS else retention,

@@ -6,27 +6,18 @@ from typing import Any
 
 from django.conf import settings
 
-from scalable.domain.attached.control import Attachment, restrict_policy
-from scalable.domain.attached.names import is_attached
-from scalable.domain.autoscale.backoff import FailureBackoffs
-from scalable.domain.autoscale.decision import GuardCode
+from scalable.domain.attached import Attachment, is_attached, restrict_policy
+from scalable.domain.autoscale.decision import FailureBackoffs, GuardCode, merged_for_ms
 from scalable.domain.autoscale.evaluate import Snapshot
-from scalable.domain.autoscale.flapping import merged_for_ms
 from scalable.domain.autoscale.policy import AutoScalePolicy, bounded_seconds
-from scalable.domain.load.history import RecentLoad
-from scalable.domain.load.rates import stale_after_seconds
-from scalable.domain.topics.segment import Segment
-from scalable.metadata.attached import mirrors
-from scalable.metadata.autoscale import decisions as metadata
-from scalable.metadata.autoscale.decisions import ConsumerCounts
+from scalable.domain.load import RecentLoad, stale_after_seconds
+from scalable.domain.segments import Segment
+from scalable.metadata import attached, autoscale, load, operations, segments, stats
+from scalable.metadata.autoscale import ConsumerCounts
 from scalable.metadata.clock import to_datetime
-from scalable.metadata.load import reports as load_reports
-from scalable.metadata.stats import lists
-from scalable.metadata.topics import operations, pruned_segments
-from scalable.metadata.topics.topics import TopicRecord
-from scalable.services.load.history import recent_loads
-from scalable.services.load.reports import load_known
-from scalable.services.policies.autoscale import MALFORMED_POLICY_ERRORS, resolve
+from scalable.metadata.topics import TopicRecord
+from scalable.services.load import load_known, recent_loads
+from scalable.services.policies import MALFORMED_POLICY_ERRORS, resolve_auto_scale_policy
 from scalable.services.retention import find_settled
 
 ErrorHandler = Callable[[TopicRecord, Exception], None]
@@ -77,7 +68,9 @@ def _policies(topics: Collection[TopicRecord], on_error: ErrorHandler) -> dict[i
     policies = {}
     for topic in topics:
         try:
-            resolved = resolve(topic=topic.auto_scale_policy, namespace=topic.namespace_policy)
+            resolved = resolve_auto_scale_policy(
+                topic=topic.auto_scale_policy, namespace=topic.namespace_policy
+            )
             policies[topic.incarnation] = resolved.policy
         except MALFORMED_POLICY_ERRORS as error:
             on_error(topic, error)
@@ -89,18 +82,20 @@ def _read_batch(
 ) -> _BatchData:
     keys = [topic.incarnation for topic in topics]
     by_topic: dict[int, dict[int, Any]] = {key: {} for key in keys}
-    for (incarnation, segment_id), record in load_reports.load_records(keys).items():
+    for (incarnation, segment_id), record in load.load_records(keys).items():
         by_topic[incarnation][segment_id] = record
     return _BatchData(
-        watermark_ms=load_reports.newest_watermark_ms(),
+        watermark_ms=load.newest_watermark_ms(),
         loads=by_topic,
-        consumers=metadata.count_consumers(keys),
-        in_flight=metadata.operations_in_flight(keys),
+        consumers=autoscale.count_consumers(keys),
+        in_flight=autoscale.operations_in_flight(keys),
         recent=recent_loads(topics, policies, by_topic, now_ms=now_ms),
-        backoffs=operations.backoffs(keys, actor=metadata.AUTOSCALER),
-        lagging=lists.lagging_with_consumers([key for key in keys if policies[key].merge_waits_for_lag]),
+        backoffs=operations.backoffs(keys, actor=autoscale.AUTOSCALER),
+        lagging=stats.lagging_with_consumers([key for key in keys if policies[key].merge_waits_for_lag]),
         merged_for_ms=_reverted_merges(topics, policies, now_ms=now_ms),
-        attachments=mirrors.read_many([each.incarnation for each in topics if is_attached(each.name.tenant)]),
+        attachments=attached.read_mirrors(
+            [each.incarnation for each in topics if is_attached(each.name.tenant)]
+        ),
         settled={
             each.incarnation: find_settled(each)
             for each in topics
@@ -185,7 +180,7 @@ def _reverted_merges(
         return {}
     # The split is at most one window old, and the merge at most one window older.
     since_ms = max(0, now_ms - 2 * max(spans_ms[key] for key in selected))
-    pruned = pruned_segments.sealed_since(selected, to_datetime(since_ms))
+    pruned = segments.sealed_since(selected, to_datetime(since_ms))
     return {
         key: _short_merges(topic, new_segments[key], pruned.get(key, ()), spans_ms[key])
         for key, topic in selected.items()
@@ -204,7 +199,7 @@ def _created_since(topic: TopicRecord, since_ms: int) -> list[Segment]:
 def _short_merges(
     topic: TopicRecord,
     new_segments: Sequence[Segment],
-    pruned: Sequence[pruned_segments.PrunedSegmentRecord],
+    pruned: Sequence[segments.PrunedSegmentRecord],
     span_ms: int,
 ) -> dict[int, int]:
     sealed = [segment for segment in topic.layout.segments.values() if not segment.is_active]

@@ -1,9 +1,11 @@
 """Read consumer assignments and hand over released segments (PIP-468)."""
 
 from collections.abc import Mapping, Sequence
+from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
 from functools import cached_property
 
+from django.conf import settings
 from django.db import transaction
 
 from scalable.domain.errors import (
@@ -15,21 +17,33 @@ from scalable.domain.errors import (
 )
 from scalable.domain.keyspace import FULL_RANGE, HashRange
 from scalable.domain.names import SegmentName
-from scalable.domain.subscriptions.assignment import BucketKey, SubscriptionType
-from scalable.domain.subscriptions.cursors import bucket_ranges, cursor_name
-from scalable.domain.subscriptions.ownership import Ownership
-from scalable.domain.topics.layout import Layout
-from scalable.domain.topics.segment import SegmentState
-from scalable.metadata.subscriptions import assignments as stored
-from scalable.metadata.subscriptions import checkpoints
-from scalable.metadata.subscriptions import subscriptions as metadata
-from scalable.metadata.subscriptions.assignments import AssignedUnit, AssignmentSnapshot
-from scalable.metadata.subscriptions.subscriptions import AssignmentVersion, SubscriptionRecord
+from scalable.domain.segments import SegmentState, place_segments
+from scalable.domain.subscriptions.assignment import (
+    BucketKey,
+    Ownership,
+    SubscriptionType,
+    assignable,
+    bucket_ranges,
+    cursor_name,
+    waits_for,
+)
+from scalable.domain.topics import Layout
+from scalable.metadata import controller, subscriptions
+from scalable.metadata.subscriptions import (
+    AssignedUnit,
+    AssignmentSnapshot,
+    AssignmentVersion,
+    ConsumerRecord,
+    SubscriptionRecord,
+)
+from scalable.metadata.topics import TopicRecord
 from scalable.services.controller.sessions import Leader, require_leader
-from scalable.services.subscriptions.positions import validate_position
+from scalable.services.subscriptions.cursors import validate_position
 from scalable.services.subscriptions.reconcile import AssignmentPlan, apply_plans
 from scalable.storage.base import SegmentKey
 from scalable.storage.registry import get_storage
+
+# Assignment
 
 
 @dataclass(frozen=True, slots=True)
@@ -166,9 +180,9 @@ def release_segments(
     """
     with transaction.atomic():
         require_leader(leader)
-        subscription = metadata.lock(subscription_id)
-        known = metadata.ownerships(subscription_id)
-        layout = metadata.read_layout(subscription.incarnation)
+        subscription = subscriptions.lock(subscription_id)
+        known = subscriptions.ownerships(subscription_id)
+        layout = subscriptions.read_layout(subscription.incarnation)
         after = dict(known.owned)
         errors = [_release(subscription, after, layout, release) for release in releases]
         apply_plans([AssignmentPlan(subscription, layout, known, after, known.drained)])
@@ -201,7 +215,9 @@ def _save_position(subscription: SubscriptionRecord, release: Release) -> None:
     if release.position is None or subscription.type is not SubscriptionType.CHECKPOINT:
         return
     validate_position(SegmentKey(subscription.incarnation, release.segment_id), release.position)
-    checkpoints.write_position(subscription.subscription_id, release.segment_id, release.position)
+    subscriptions.write_checkpoint_position(
+        subscription.subscription_id, release.segment_id, release.position
+    )
 
 
 def assignment_version(*, leader: Leader, subscription_id: int) -> AssignmentVersion:
@@ -209,7 +225,7 @@ def assignment_version(*, leader: Leader, subscription_id: int) -> AssignmentVer
 
     Raises TermSuperseded or SubscriptionNotFound.
     """
-    version = metadata.assignment_version(subscription_id)
+    version = subscriptions.assignment_version(subscription_id)
     _require_term(leader, version)
     return version
 
@@ -223,10 +239,10 @@ def assignments(*, leader: Leader, subscription_id: int) -> Assignments:
 
     Raises TermSuperseded or SubscriptionNotFound.
     """
-    found = stored.read(subscription_id)
+    found = subscriptions.read_assignment(subscription_id)
     _require_term(leader, found)
     positions = _positions(subscription_id, found) if found.units else {}
-    return Assignments(leader, found, positions, stored.registered(subscription_id))
+    return Assignments(leader, found, positions, subscriptions.registered_assignment(subscription_id))
 
 
 def _require_term(leader: Leader, current: AssignmentVersion | AssignmentSnapshot) -> None:
@@ -243,10 +259,125 @@ def _positions(subscription_id: int, found: AssignmentSnapshot) -> dict[tuple[in
     rows = get_storage().backlogs(incarnation=found.incarnation, subscription=found.name)
     if found.type is not SubscriptionType.CHECKPOINT:
         return {(row.segment_id, row.cursor): row.position for row in rows}
-    stopped = checkpoints.positions(subscription_id)
+    stopped = subscriptions.checkpoint_positions(subscription_id)
     return {
         (row.segment_id, row.cursor): max(
             row.position if row.missed_from is None else row.missed_from, stopped.get(row.segment_id, 0)
         )
         for row in rows
     }
+
+
+# Read a subscription's members and assignments for stats. Only the leader knows connection state.
+
+
+@dataclass(frozen=True, slots=True)
+class Unit:
+    """An assigned segment or entry bucket. `next_owner` is set during a handover."""
+
+    key: BucketKey
+    bucket_range: HashRange
+    owner: str
+    next_owner: str | None
+    generation: int
+    release_deadline_ms: int | None
+
+
+@dataclass(frozen=True)
+class Membership:
+    """A subscription's consumers and assignments at (`generation`, `epoch`).
+
+    `leader_url` is None if the topic has no leader. `waits` maps each blocked segment to its undrained
+    ancestors, and is empty for a QUEUE subscription.
+    """
+
+    term: int
+    leader_url: str | None
+    generation: int
+    epoch: int
+    consumers: tuple[ConsumerRecord, ...]
+    units: tuple[Unit, ...]
+    waits: Mapping[int, tuple[int, ...]]
+
+    def owned_by(self, consumer: str) -> Sequence[Unit]:
+        return self._by_owner.get(consumer, ())
+
+    def is_standby(self, consumer: str) -> bool:
+        """Return whether the consumer owns nothing and has no incoming handover."""
+        return consumer not in self._by_owner and consumer not in self._next_owners
+
+    @cached_property
+    def _by_owner(self) -> Mapping[str, list[Unit]]:
+        by_owner: dict[str, list[Unit]] = {}
+        for unit in self.units:
+            by_owner.setdefault(unit.owner, []).append(unit)
+        return by_owner
+
+    @cached_property
+    def _next_owners(self) -> frozenset[str | None]:
+        return frozenset(unit.next_owner for unit in self.units)
+
+
+def membership(*, subscription_id: int) -> Membership:
+    """Return a consistent snapshot of a subscription's membership. Raises SubscriptionNotFound."""
+    with transaction.atomic():
+        subscription = subscriptions.lock(subscription_id)
+        layout = subscriptions.read_layout(subscription.incarnation)
+        lease = controller.read_lease(
+            subscription.incarnation, timeout_seconds=settings.SCALABLE_NODE_TIMEOUT_SECONDS
+        )
+        ownerships = subscriptions.ownerships(subscription_id)
+        return Membership(
+            term=lease.term,
+            leader_url=lease.url if lease.alive else None,
+            generation=subscription.generation,
+            epoch=layout.epoch,
+            consumers=tuple(subscriptions.consumer_records(subscription_id)),
+            units=_units(subscription, layout, ownerships),
+            waits={} if subscription.type is SubscriptionType.QUEUE else _waits(layout, ownerships.drained),
+        )
+
+
+def _waits(layout: Layout, drained: AbstractSet[int]) -> dict[int, tuple[int, ...]]:
+    blocked = layout.segments.keys() - drained - set(assignable(layout, drained))
+    return {key: waits_for(layout, drained, key) for key in sorted(blocked)}
+
+
+def _units(
+    subscription: SubscriptionRecord, layout: Layout, ownerships: subscriptions.Ownerships
+) -> tuple[Unit, ...]:
+    ranges = _ranges_by_segment(layout) if subscription.key_shared else {}
+    return tuple(
+        Unit(
+            key=key,
+            bucket_range=ranges[key.segment_id][key.bucket] if ranges else FULL_RANGE,
+            owner=owned.owner,
+            next_owner=owned.next_owner,
+            generation=owned.generation,
+            release_deadline_ms=owned.release_deadline_ms,
+        )
+        for key, owned in sorted(ownerships.owned.items())
+        if owned.owner is not None and key.segment_id in layout.segments
+    )
+
+
+def _ranges_by_segment(layout: Layout) -> dict[int, tuple[HashRange, ...]]:
+    return {key: bucket_ranges(segment.entry_bucket_splits) for key, segment in layout.segments.items()}
+
+
+# Spread the stream reads of a topic over the live nodes. Every node computes the same placement.
+
+
+def live_node_urls() -> frozenset[str]:
+    return controller.live_urls(timeout_seconds=settings.SCALABLE_NODE_TIMEOUT_SECONDS)
+
+
+def current_placement(topic: TopicRecord) -> Mapping[int, str]:
+    """Return the URL of each segment's node. The result is empty if no node is alive."""
+    return place_segments(topic.layout.segments.values(), live_node_urls(), seed=topic.incarnation)
+
+
+def read_placement(*, incarnation: int, node_urls: frozenset[str]) -> Mapping[int, str]:
+    """Read a topic's layout and place its segments on these nodes."""
+    layout = subscriptions.read_layout(incarnation)
+    return place_segments(layout.segments.values(), node_urls, seed=incarnation)

@@ -19,16 +19,13 @@ from scalable.domain.errors import (
     SubscriptionTypeMismatch,
 )
 from scalable.domain.names import TopicName
-from scalable.domain.subscriptions.assignment import BucketKey, SubscriptionType
+from scalable.domain.subscriptions.assignment import BucketKey, Ownership, SubscriptionType
 from scalable.domain.subscriptions.checkpoint import Checkpoint, Resumption, SegmentExtent, Skipped, resume
-from scalable.domain.subscriptions.ownership import Ownership
-from scalable.domain.topics.layout import Layout
+from scalable.domain.topics import Layout
+from scalable.metadata import subscriptions, topics
 from scalable.metadata.stats_schedule import mark_active_on_commit
-from scalable.metadata.subscriptions import activity, subscriptions
-from scalable.metadata.subscriptions import checkpoints as metadata
-from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
-from scalable.metadata.topics import topics
-from scalable.metadata.topics.topics import TopicRecord
+from scalable.metadata.subscriptions import SubscriptionRecord
+from scalable.metadata.topics import TopicRecord
 from scalable.services import timelines
 from scalable.services.controller.sessions import (
     ConsumerSession,
@@ -37,9 +34,8 @@ from scalable.services.controller.sessions import (
     register_consumer,
     require_leader,
 )
-from scalable.services.subscriptions.cursors import Cursor, Move, move_cursors
+from scalable.services.subscriptions.cursors import Cursor, Move, move_cursors, validate_position
 from scalable.services.subscriptions.lifecycle import create_subscription, verify_session
-from scalable.services.subscriptions.positions import validate_position
 from scalable.services.subscriptions.reconcile import reconcile_after_seek, reconcile_locked
 from scalable.storage.base import SegmentKey
 from scalable.storage.registry import get_storage
@@ -84,7 +80,7 @@ def report_end(
         if not stats.terminated or position < stats.end_offset:
             problem = f"the segment must be sealed and read up to its end offset {stats.end_offset}"
             raise PositionInvalid(segment_id=segment_id, position=position, problem=problem)
-        metadata.write_position(subscription_id, segment_id, stats.end_offset)
+        subscriptions.write_checkpoint_position(subscription_id, segment_id, stats.end_offset)
         reconcile_locked(locked, ended={segment_id})
 
 
@@ -135,9 +131,9 @@ def restore(
     with transaction.atomic():
         locked, resumption = _lock_and_resume(leader, subscription_id, checkpoint, session)
         move_cursors(_moves(locked, resumption.positions))
-        metadata.clear_positions(subscription_id)
+        subscriptions.clear_checkpoint_positions(subscription_id)
         reconcile_after_seek(locked, segment_ids=set(resumption.positions), ended=resumption.ended)
-        generation = metadata.record_restore(subscription_id)
+        generation = subscriptions.record_restore(subscription_id)
         events.publish(events.AssignmentChanged(subscription_id, locked.incarnation))
         result = Checkpoint(locked.incarnation, resumption.positions, generation)
         return CheckpointResult(result, resumption.skipped, generation)
@@ -215,9 +211,9 @@ def hold(*, name: TopicName, subscription: str, checkpoint: Checkpoint) -> list[
     }
     move_cursors(_moves(locked, moves))
     if any(position < floors[key] for key, position in moves.items()):
-        metadata.clear_positions(locked.subscription_id)
+        subscriptions.clear_checkpoint_positions(locked.subscription_id)
         reconcile_after_seek(locked, segment_ids=set(resumption.positions), ended=resumption.ended)
-    activity.mark_active(locked.subscription_id)
+    subscriptions.mark_active(locked.subscription_id)
     if moves:
         mark_active_on_commit(topic.incarnation)
     return [each.segment_id for each in resumption.skipped if each.segment_id in checkpoint.positions]
@@ -243,7 +239,10 @@ def _lock_and_resume(
 
 
 def _resume(topic: TopicRecord, checkpoint: Checkpoint) -> Resumption:
-    extents, pruned = _extents(topic.incarnation, topic.layout), metadata.pruned_extents(topic.incarnation)
+    extents, pruned = (
+        _extents(topic.incarnation, topic.layout),
+        subscriptions.pruned_extents(topic.incarnation),
+    )
     return resume(checkpoint, extents, pruned, next_segment_id=topic.layout.next_segment_id)
 
 

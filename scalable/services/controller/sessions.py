@@ -5,26 +5,25 @@ term fences the writes that it bases on them.
 """
 
 import uuid
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
 from django.conf import settings
 from django.db import transaction
 
 from scalable import events
-from scalable.domain.errors import KeySharingMismatch, NoLeader, SessionSuperseded
+from scalable.domain.errors import KeySharingMismatch, NodeNotFound, NoLeader, SessionSuperseded
 from scalable.domain.names import TopicName
+from scalable.domain.retention import resolve
 from scalable.domain.subscriptions.assignment import SubscriptionType
-from scalable.domain.topics.retention import resolve
-from scalable.metadata.autoscale import evaluations
-from scalable.metadata.controller import leases, nodes
-from scalable.metadata.controller.leases import ControllerLeaseRecord
-from scalable.metadata.subscriptions import subscriptions as metadata
-from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
-from scalable.metadata.topics import topics
+from scalable.metadata import autoscale, controller, subscriptions, topics
+from scalable.metadata.controller import ControllerLeaseRecord, LedTopic, NodeRecord
+from scalable.metadata.subscriptions import SubscriptionRecord
+from scalable.services.subscriptions.cursors import Start
 from scalable.services.subscriptions.lifecycle import create_subscription, find_subscription
-from scalable.services.subscriptions.positions import Start
 from scalable.services.subscriptions.reconcile import reconcile_locked
+
+# Sessions
 
 DEAD_NODE_HEARTBEATS = 10
 """The number of timeout periods for which a dead node stays listed."""
@@ -67,20 +66,20 @@ class ConsumerSession:
 def register_node(*, node_id: uuid.UUID, url: str) -> None:
     """Register a starting node. It replaces any earlier node with the same URL, which must be dead."""
     with transaction.atomic():
-        nodes.delete_by_url(url)
-        nodes.write_heartbeat(node_id, url)
+        controller.delete_nodes_at(url)
+        controller.write_heartbeat(node_id, url)
 
 
 def heartbeat_node(*, node_id: uuid.UUID, url: str) -> None:
     """Record a heartbeat and delete long-dead nodes."""
-    nodes.write_heartbeat(node_id, url)
+    controller.write_heartbeat(node_id, url)
     timeout_seconds = settings.SCALABLE_NODE_TIMEOUT_SECONDS * DEAD_NODE_HEARTBEATS
-    nodes.delete_dead(timeout_seconds=timeout_seconds, limit=DEAD_NODES_LIMIT)
+    controller.delete_dead_nodes(timeout_seconds=timeout_seconds, limit=DEAD_NODES_LIMIT)
 
 
 def remove_node(*, node_id: uuid.UUID) -> None:
     """Unregister a node, which releases its leases immediately."""
-    nodes.delete(node_id)
+    controller.delete_node(node_id)
 
 
 def acquire_leadership(*, name: TopicName, node_id: uuid.UUID) -> Leadership:
@@ -88,8 +87,8 @@ def acquire_leadership(*, name: TopicName, node_id: uuid.UUID) -> Leadership:
 
     Raises TopicNotFound or NoLeader.
     """
-    incarnation = metadata.get_incarnation(name)
-    lease = leases.read(incarnation, timeout_seconds=settings.SCALABLE_NODE_TIMEOUT_SECONDS)
+    incarnation = subscriptions.get_incarnation(name)
+    lease = controller.read_lease(incarnation, timeout_seconds=settings.SCALABLE_NODE_TIMEOUT_SECONDS)
     if not lease.alive:
         lease = _take_over(name, node_id)
     return Leadership(incarnation, lease.term, lease.url or "", lease.node_id == node_id)
@@ -97,7 +96,9 @@ def acquire_leadership(*, name: TopicName, node_id: uuid.UUID) -> Leadership:
 
 def orphaned_topics() -> list[TopicName]:
     """Return a batch of topics that have consumers but no live leader to expire their sessions."""
-    found = leases.orphaned(timeout_seconds=settings.SCALABLE_NODE_TIMEOUT_SECONDS, limit=ORPHANED_LIMIT)
+    found = controller.orphaned_topics(
+        timeout_seconds=settings.SCALABLE_NODE_TIMEOUT_SECONDS, limit=ORPHANED_LIMIT
+    )
     names = (topics.find_name(incarnation) for incarnation in found)
     return [name for name in names if name is not None]
 
@@ -106,13 +107,13 @@ def _take_over(name: TopicName, node_id: uuid.UUID) -> ControllerLeaseRecord:
     timeout_seconds = settings.SCALABLE_NODE_TIMEOUT_SECONDS
     with transaction.atomic():
         incarnation = topics.lock(name).incarnation
-        lease = leases.lock(incarnation, timeout_seconds=timeout_seconds)
-        if not lease.alive and not nodes.is_alive(node_id, timeout_seconds=timeout_seconds):
+        lease = controller.lock_lease(incarnation, timeout_seconds=timeout_seconds)
+        if not lease.alive and not controller.is_node_alive(node_id, timeout_seconds=timeout_seconds):
             # This node's own heartbeat has expired. It can lead again after the next one.
             raise NoLeader(topic=str(name))
         if not lease.alive:
-            leases.take(incarnation, node_id=node_id, term=lease.term + 1)
-            lease = leases.read(incarnation, timeout_seconds=timeout_seconds)
+            controller.take_lease(incarnation, node_id=node_id, term=lease.term + 1)
+            lease = controller.read_lease(incarnation, timeout_seconds=timeout_seconds)
             revision = topics.increment_revision(incarnation)
             events.publish(events.TopicChanged(incarnation, str(name), revision))
         return lease
@@ -123,7 +124,7 @@ def _take_over(name: TopicName, node_id: uuid.UUID) -> ControllerLeaseRecord:
 
 def registrations(*, incarnation: int) -> list[tuple[int, str]]:
     """Return a topic's registered consumers as (subscription id, consumer name)."""
-    return metadata.registrations(incarnation)
+    return subscriptions.registrations(incarnation)
 
 
 def session_graces(*, incarnations: Collection[int]) -> dict[int, float]:
@@ -131,7 +132,7 @@ def session_graces(*, incarnations: Collection[int]) -> dict[int, float]:
     default_seconds = float(settings.SCALABLE_SESSION_GRACE_SECONDS)
     return {
         incarnation: resolve(topic_seconds, namespace_seconds, default_seconds).value
-        for incarnation, topic_seconds, namespace_seconds in metadata.session_graces(incarnations)
+        for incarnation, topic_seconds, namespace_seconds in subscriptions.session_graces(incarnations)
     }
 
 
@@ -175,7 +176,7 @@ def find_or_create(
     if found.key_shared is not key_shared:
         raise KeySharingMismatch(subscription=subscription, key_shared=found.key_shared)
     if multi_topic and not found.multi_topic:
-        metadata.mark_multi_topic(found.subscription_id)
+        subscriptions.mark_multi_topic(found.subscription_id)
     return found
 
 
@@ -197,8 +198,8 @@ def register_consumers(
     """
     with transaction.atomic():
         require_leader(leader)
-        locked = metadata.lock(subscription_id)
-        known = metadata.session_ids(subscription_id, [session.consumer for session in sessions])
+        locked = subscriptions.lock(subscription_id)
+        known = subscriptions.session_ids(subscription_id, [session.consumer for session in sessions])
         changed: dict[str, str] = {}
         errors: list[SessionSuperseded | None] = []
         for session in sessions:
@@ -208,7 +209,7 @@ def register_consumers(
             if not rejected and holder != session.session_id:
                 changed[session.consumer] = session.session_id
         if changed:
-            metadata.write_consumers(subscription_id, changed)
+            subscriptions.write_consumers(subscription_id, changed)
             reconcile_locked(locked, replaced=changed.keys() & known.keys())
             _request_evaluation(locked.incarnation)
         return errors
@@ -221,18 +222,65 @@ def remove_consumers(*, leader: Leader, subscription_id: int, consumers: Collect
     """
     with transaction.atomic():
         require_leader(leader)
-        locked = metadata.lock(subscription_id)
-        if metadata.remove_consumers(subscription_id, consumers):
+        locked = subscriptions.lock(subscription_id)
+        if subscriptions.remove_consumers(subscription_id, consumers):
             reconcile_locked(locked)
             _request_evaluation(locked.incarnation)
 
 
 def _request_evaluation(incarnation: int) -> None:
     """Trigger the autoscaler. If the event is lost, the next tick finds the topic due."""
-    evaluations.schedule(incarnation)
+    autoscale.schedule(incarnation)
     events.publish(events.ConsumersChanged(incarnation))
 
 
 def require_leader(leader: Leader) -> None:
     """Verify the leader's term and lock its lease until the transaction ends. Raises TermSuperseded."""
-    leases.require(leader.incarnation, node_id=leader.node_id, term=leader.term, topic=str(leader.topic))
+    controller.require_lease(
+        leader.incarnation, node_id=leader.node_id, term=leader.term, topic=str(leader.topic)
+    )
+
+
+# List the server nodes and the topics that they lead
+
+
+@dataclass(frozen=True, slots=True)
+class NodePage:
+    """A page of nodes, oldest first. A node is alive if its last heartbeat is within the timeout."""
+
+    nodes: tuple[NodeRecord, ...]
+    total: int
+    timeout_seconds: float
+
+    def is_alive(self, node: NodeRecord) -> bool:
+        return node.heartbeat_age_seconds <= self.timeout_seconds
+
+
+def list_nodes(*, limit: int, offset: int) -> NodePage:
+    """Return a page of nodes. A dead node stays listed for ten timeout periods."""
+    found, total = controller.list_nodes(limit=limit, offset=offset)
+    return NodePage(tuple(found), total, settings.SCALABLE_NODE_TIMEOUT_SECONDS)
+
+
+def list_led_topics(*, node_id: str, limit: int, offset: int) -> list[LedTopic]:
+    """Return a page of the topics that a node leads, oldest lease first. Raises NodeNotFound."""
+    try:
+        key = uuid.UUID(node_id)
+    except ValueError:
+        raise NodeNotFound(node_id=node_id[:100]) from None
+    if not controller.node_exists(key):
+        raise NodeNotFound(node_id=node_id)
+    return controller.topics_led_by(key, limit=limit, offset=offset)
+
+
+def lost_leaderships(*, node_id: uuid.UUID, terms: Mapping[int, int]) -> dict[int, int]:
+    """Return the current term of each topic in `terms` that the node no longer leads at that term.
+
+    Deleted topics are omitted.
+    """
+    holders = controller.lease_holders(terms.keys())
+    return {
+        incarnation: term
+        for incarnation, (holder, term) in holders.items()
+        if (holder, term) != (node_id, terms[incarnation])
+    }

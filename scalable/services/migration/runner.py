@@ -6,31 +6,51 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import chain
 
-from django.db import OperationalError
+from crc32c import crc32c
+from django.conf import settings
+from django.db import OperationalError, transaction
 
 from scalable.domain.errors import (
+    CopyMismatch,
     DiskFull,
     Internal,
+    PositionInvalid,
     PulsarUnavailable,
     QuotaExceeded,
     ScalableError,
     SourceInUse,
     SourceNotFound,
 )
-from scalable.domain.migration import MigrationState
-from scalable.metadata.topics import migration as metadata
-from scalable.metadata.topics.migration import MigrationRecord, Superseded
-from scalable.pulsar.client import shared_client
-from scalable.pulsar.config import PulsarConfig
-from scalable.pulsar.source import EARLIEST, Partition, SourceTopic
-from scalable.pulsar.source_reader import PartitionReader
-from scalable.services.migration import copying
-from scalable.services.migration.completion import complete
-from scalable.services.migration.inspection import observe, open_source, require_no_clients
-from scalable.services.topics.provisioning import delete_stores
+from scalable.domain.keyspace import FULL_RANGE
+from scalable.domain.migration import MigrationState, SubscriptionMode, migrated_layout, source_name
+from scalable.domain.subscriptions.assignment import SubscriptionType, cursor_name
+from scalable.domain.topics import Layout
+from scalable.metadata import migration as migration_metadata
+from scalable.metadata.clock import database_now, milliseconds
+from scalable.metadata.migration import MigrationRecord, Superseded
+from scalable.metadata.topics import namespace_id
+from scalable.pulsar.client import PulsarConfig, shared_client
+from scalable.pulsar.source import EARLIEST, Partition, SourceCursor, SourceTopic
+from scalable.pulsar.source_reader import PAGE_BYTES, Entry, PartitionReader, SourceMessage
+from scalable.services import audit, quotas
+from scalable.services.messages import appends
+from scalable.services.migration.requests import observe, open_source, require_no_clients
+from scalable.services.storage import resolve_namespace
+from scalable.services.subscriptions.lifecycle import create_subscription
+from scalable.services.topics.lifecycle import delete_stores, insert_topic
+from scalable.storage.base import AppendRequest, NewStore, SegmentKey
+from scalable.storage.pulsar import payloads
+from scalable.storage.registry import get_storage
+from scalable.storage.validation import validate_batches
+from scalable.utils import log_context
+from scalable.wire.records.batch import Codec, encode_batch
 
 logger = logging.getLogger(__name__)
+
+
+# Runner
 
 RUN_SECONDS = 10
 STEP_SECONDS = 5
@@ -43,7 +63,7 @@ def advance_migrations() -> None:
     """Run steps of the migrations that are due, for about `RUN_SECONDS`."""
     deadline = time.monotonic() + RUN_SECONDS
     while time.monotonic() < deadline and (
-        migration := metadata.claim_due(lease_seconds=copying.LEASE_SECONDS)
+        migration := migration_metadata.claim_due(lease_seconds=LEASE_SECONDS)
     ):
         run_step(migration)
 
@@ -55,7 +75,7 @@ def run_step(migration: MigrationRecord) -> None:
         _run_and_record(migration)
     except Superseded:
         if not was_finished:  # This worker may have created a subscription after the cleanup.
-            metadata.repeat_cleanup(migration.incarnation)
+            migration_metadata.repeat_cleanup(migration.incarnation)
 
 
 def _run_and_record(migration: MigrationRecord) -> None:
@@ -70,16 +90,16 @@ def _run_and_record(migration: MigrationRecord) -> None:
     except (Superseded, OperationalError):
         raise
     except ScalableError as error:
-        _record_failure(metadata.reload(migration), error)
+        _record_failure(migration_metadata.reload(migration), error)
     except Exception:
         reference = secrets.token_hex(8)
         logger.exception("The migration to %s failed (reference %s)", migration.topic, reference)
-        _record_failure(metadata.reload(migration), Internal(reference=reference))
+        _record_failure(migration_metadata.reload(migration), Internal(reference=reference))
     else:
         # Keep the reason for an abandoned cut-over until the next request.
         if migration.state.is_cutting_over or (migration.details.error or {}).get("code") != SourceInUse.code:
             migration.details.error = None
-        metadata.save(migration, due_in_seconds=pause_seconds)
+        migration_metadata.save(migration, due_in_seconds=pause_seconds)
 
 
 def _record_failure(migration: MigrationRecord, error: ScalableError) -> None:
@@ -89,13 +109,13 @@ def _record_failure(migration: MigrationRecord, error: ScalableError) -> None:
     retries = isinstance(error, TRANSIENT_ERRORS) or migration.state.is_finished
     if migration.state is MigrationState.VERIFYING and (isinstance(error, SourceInUse) or not retries):
         migration.state = MigrationState.COPYING  # The operator must confirm the cut-over again.
-    metadata.save(migration, due_in_seconds=POLL_SECONDS if retries else None)
+    migration_metadata.save(migration, due_in_seconds=POLL_SECONDS if retries else None)
 
 
 def _advance(migration: MigrationRecord, source: SourceTopic) -> None:
     details, partitions = migration.details, source.inspect()
     observe(details, partitions)
-    copying.create_parent_stores(migration)
+    create_parent_stores(migration)
     if migration.state.is_cutting_over:
         require_no_clients(
             migration, allow_consumers=details.force or migration.state is MigrationState.TERMINATING
@@ -128,20 +148,20 @@ def _pending_work(
     if migration.state.is_cutting_over:
         for index in indexes:
             while progress[index].verified_messages < progress[index].copied_messages:
-                yield partial(copying.verify_page, migration, index, partitions[index])
+                yield partial(verify_page, migration, index, partitions[index])
 
 
 def _copy_page(migration: MigrationRecord, source: SourceTopic, index: int, partition: Partition) -> None:
     details, client = migration.details, shared_client(PulsarConfig.from_settings())
     reader = PartitionReader(source, client, partition, probe=details.probe)
     entries = reader.read_page(after=details.partitions[index].last_copied)
-    copying.store_page(migration, index, entries)
+    store_page(migration, index, entries)
     source.seek(partition.name, details.hold, entries[-1].position)
 
 
 def _cut_over(migration: MigrationRecord, source: SourceTopic, partitions: Sequence[Partition]) -> None:
     for index, partition in enumerate(partitions):
-        copying.check_complete(migration, index, partition)
+        check_complete(migration, index, partition)
     migration.details.error = None
     if all(partition.is_terminated for partition in partitions):
         complete(migration, partitions)
@@ -149,15 +169,196 @@ def _cut_over(migration: MigrationRecord, source: SourceTopic, partitions: Seque
     migration.state = MigrationState.TERMINATING
     for partition in partitions:
         if not partition.is_terminated:
-            copying.renew_lease(migration)  # Commit the state first, so that no request can cancel now.
+            renew_lease(migration)  # Commit the state first, so that no request can cancel now.
             source.terminate(partition.name)
 
 
 def _clean_up(migration: MigrationRecord) -> None:
-    metadata.delete_pages(migration.incarnation)
+    migration_metadata.delete_pages(migration.incarnation)
     if migration.state is MigrationState.CANCELLED:
         delete_stores(migration.incarnation, range(len(migration.details.partitions)))
     with open_source(migration.source) as source, suppress(SourceNotFound):
         for partition in source.partition_names():
             source.unsubscribe(partition, migration.details.hold)
             source.unsubscribe(partition, migration.details.probe)
+
+
+# Store the entries of a partition in its future parent segment, and verify them
+
+LEASE_SECONDS = 30
+BATCH_BYTES = 256 * 1024
+BATCH_MESSAGES = 1_000
+BATCH_SPAN_MS = 1_000
+"""A batch has one publish time, so this is how far that of a message can move."""
+VERIFY_BATCHES = 1_000
+
+
+def renew_lease(migration: MigrationRecord) -> None:
+    """Save the migration's progress and fence the current transaction. Raises Superseded."""
+    migration_metadata.save(migration, due_in_seconds=LEASE_SECONDS)
+
+
+def create_parent_stores(migration: MigrationRecord) -> None:
+    stores = [NewStore(index, FULL_RANGE, ()) for index in range(len(migration.details.partitions))]
+    with transaction.atomic():
+        renew_lease(migration)
+        get_storage().create(incarnation=migration.incarnation, stores=stores)
+
+
+def store_page(migration: MigrationRecord, index: int, entries: Sequence[Entry]) -> None:
+    """Commit entries together with the position after them, so that each is stored exactly once."""
+    messages = [message for entry in entries for message in entry.messages]
+    batches = [_encode(group) for group in _group(messages)]
+    request = _prepare_append(migration, index, batches) if batches else None
+
+    progress = migration.details.partitions[index]
+    first_offset = progress.copied_messages
+    progress.last_copied = entries[-1].position
+    progress.copied_entries += len(entries)
+    progress.remaining_entries -= len(entries)
+    progress.copied_messages += len(messages)
+    for batch in batches:
+        progress.copied_bytes += len(batch)
+        progress.copied_checksum = crc32c(batch, progress.copied_checksum)
+    with transaction.atomic():
+        renew_lease(migration)
+        if request is not None:
+            appends.append(migration.topic, request, admitted=True)
+        migration_metadata.insert_page(
+            migration.incarnation,
+            index,
+            first=entries[0].position,
+            first_offset=first_offset,
+            message_counts=[len(entry.messages) for entry in entries],
+        )
+
+
+def _prepare_append(migration: MigrationRecord, index: int, batches: Sequence[bytes]) -> AppendRequest:
+    """Apply the quota and the storage policy of the namespace, because the topic does not exist yet."""
+    name, staged_bytes = migration.topic, sum(each.copied_bytes for each in migration.details.partitions)
+    quotas.admit_staged(name, batches, staged_bytes=staged_bytes)
+    request = AppendRequest(migration.incarnation, validate_batches(index, batches))
+    policy = resolve_namespace(name.tenant, namespace_id(name.tenant, name.namespace))
+    return payloads.upload(request) if policy.backend == "pulsar" else request
+
+
+def verify_page(migration: MigrationRecord, index: int, partition: Partition) -> None:
+    """Read back the next stored batches and add them to the checksum. Raises CopyMismatch."""
+    progress = migration.details.partitions[index]
+    key, offset = SegmentKey(migration.incarnation, index), progress.verified_messages
+    for batch in (
+        get_storage().read(key, offset=offset, max_bytes=PAGE_BYTES, max_batches=VERIFY_BATCHES).batches
+    ):
+        if batch.base_offset == progress.verified_messages:
+            progress.verified_messages += batch.count
+            progress.verified_checksum = crc32c(batch.payload, progress.verified_checksum)
+    if progress.verified_messages == offset:
+        raise CopyMismatch(source=partition.name, problem=f"the copy has no message at offset {offset}")
+    renew_lease(migration)
+
+
+def check_complete(migration: MigrationRecord, index: int, partition: Partition) -> None:
+    """Raise CopyMismatch unless the verified messages cover every entry that Pulsar has."""
+    progress = migration.details.partitions[index]
+    end_offset = get_storage().stats(SegmentKey(migration.incarnation, index)).end_offset
+    if (end_offset, progress.verified_checksum) != (progress.copied_messages, progress.copied_checksum):
+        raise CopyMismatch(
+            source=partition.name, problem="the stored messages differ from those that were read"
+        )
+    counts = migration_metadata.count_entries(migration.incarnation, index)
+    for ledger_id, count in partition.ledgers.items():
+        if (copied := counts.get(ledger_id, 0)) != count:
+            problem = f"ledger {ledger_id} has {count} entries, but {copied} were copied"
+            raise CopyMismatch(source=partition.name, problem=problem)
+
+
+def _group(messages: Sequence[SourceMessage]) -> Iterator[list[SourceMessage]]:
+    group: list[SourceMessage] = []
+    size_bytes = 0
+    for message in messages:
+        is_full = len(group) >= BATCH_MESSAGES or size_bytes + message.size_bytes > BATCH_BYTES
+        if group and (is_full or not _can_share_header(group[0], message)):
+            yield group
+            group, size_bytes = [], 0
+        group.append(message)
+        size_bytes += message.size_bytes
+    if group:
+        yield group
+
+
+def _can_share_header(first: SourceMessage, other: SourceMessage) -> bool:
+    return (
+        (first.record.key is None) == (other.record.key is None)
+        and first.deliver_at_ms == other.deliver_at_ms
+        and abs(first.published_at_ms - other.published_at_ms) < BATCH_SPAN_MS
+    )
+
+
+def _encode(group: Sequence[SourceMessage]) -> bytes:
+    return encode_batch(
+        [message.record for message in group],
+        codec=Codec.ZSTD,
+        published_at_ms=group[0].published_at_ms,
+        deliver_at_ms=group[0].deliver_at_ms,
+    )
+
+
+# Turn a verified copy into a topic with the source's subscriptions
+
+SOURCE_PROPERTY = "migratedFrom"
+MAX_ACKNOWLEDGED_RANGES = 10_000
+"""Per subscription and partition. The messages of further ranges are delivered again."""
+
+
+def complete(migration: MigrationRecord, partitions: Sequence[Partition]) -> None:
+    """Create the topic and finish the migration in one transaction. The source must be terminated."""
+    details, source = migration.details, source_name(migration.source)
+    migration.state = MigrationState.COMPLETED
+    with transaction.atomic(), log_context.bind(actor=details.actor):
+        renew_lease(migration)
+        now = database_now()
+        now_ms = milliseconds(now)
+        initial = Layout.initial(
+            details.segments, now_ms, bucket_budget=settings.SCALABLE_ENTRY_BUCKET_BUDGET
+        )
+        layout = migrated_layout(
+            initial, partitions=len(partitions), started_at_ms=migration.created_at_ms, now_ms=now_ms
+        )
+        insert_topic(
+            name=migration.topic,
+            layout=layout,
+            properties={SOURCE_PROPERTY: source},
+            created_at=now,
+            incarnation=migration.incarnation,
+            actor=details.actor,
+        )
+        modes = details.subscriptions
+        for name, mode in modes.items():
+            kind = SubscriptionType.QUEUE if mode == "QUEUE" else SubscriptionType.STREAM
+            create_subscription(
+                name=migration.topic, subscription=name, kind=kind, key_shared=mode == "KEY_SHARED"
+            )
+        for index, partition in enumerate(partitions):
+            key = SegmentKey(migration.incarnation, index)
+            get_storage().terminate(key)
+            for name, cursor in partition.cursors.items():
+                _copy_cursor(key, name, modes[name], cursor)
+        messages = sum(progress.copied_messages for progress in details.partitions)
+        audit.record("migration.complete", migration.topic, after={"source": source, "messages": messages})
+
+
+def _copy_cursor(key: SegmentKey, subscription: str, mode: SubscriptionMode, cursor: SourceCursor) -> None:
+    """Acknowledge the entries that are completely acknowledged in Pulsar."""
+    storage, name = get_storage(), cursor_name(subscription, FULL_RANGE if mode == "KEY_SHARED" else None)
+    # A plain STREAM cursor is a single offset.
+    ranges = () if mode == "STREAM" else cursor.acknowledged[:MAX_ACKNOWLEDGED_RANGES]
+    offsets = migration_metadata.offsets_after(
+        key.incarnation, key.segment_id, chain([cursor.mark_delete], *ranges)
+    )
+    storage.skip_to(key, subscription=name, position=offsets[cursor.mark_delete])
+    with suppress(PositionInvalid):  # The range is too far ahead, so its messages are delivered again.
+        for after, last in ranges:
+            if offsets[after] < offsets[last]:
+                storage.acknowledge_ranges(
+                    key, subscription=name, generation=None, ranges=[(offsets[after], offsets[last])]
+                )

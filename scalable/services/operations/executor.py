@@ -14,6 +14,8 @@ import logging
 from collections.abc import Callable
 from dataclasses import replace
 from enum import StrEnum
+from itertools import groupby
+from operator import attrgetter
 from time import monotonic, perf_counter
 from typing import Any
 
@@ -21,7 +23,7 @@ from django.conf import settings
 from django.db import transaction
 
 from scalable import events
-from scalable.domain.attached.names import is_attached
+from scalable.domain.attached import is_attached
 from scalable.domain.errors import (
     LayoutCorrupt,
     LeaseLost,
@@ -33,18 +35,21 @@ from scalable.domain.errors import (
     TopicNotFound,
     TopicNotManaged,
 )
-from scalable.domain.topics.operations import WRITE_PAUSE, Phase, may_abort
+from scalable.domain.operations import WRITE_PAUSE, Phase, may_abort
+from scalable.metadata import migration, operations, topics
 from scalable.metadata.clock import database_now, milliseconds
-from scalable.metadata.topics import operations as metadata
-from scalable.metadata.topics import topics
-from scalable.metadata.topics.operations import OperationLease, OperationRecord
-from scalable.services.attached.changes import apply_in_pulsar
+from scalable.metadata.operations import OperationLease, OperationRecord
+from scalable.services.attached.mirror import apply_in_pulsar
 from scalable.services.operations.requests import publish_progress
 from scalable.services.subscriptions.reconcile import reconcile_subscriptions
+from scalable.services.topics.lifecycle import delete_stores
 from scalable.storage.base import NewStore, SegmentKey
 from scalable.storage.registry import get_storage
 
 logger = logging.getLogger(__name__)
+
+
+# Executor
 
 RENEWALS_PER_LEASE = 3
 MAX_ATTEMPTS = 10
@@ -81,13 +86,13 @@ def drive_operation(*, operation_id: str, runner: str, probe: Probe = _no_probe)
     `runner` identifies the lease holder. Errors are stored on the operation instead of raised, and the
     recovery sweep schedules the retry.
     """
-    lease = metadata.take_lease(
+    lease = operations.take_lease(
         operation_id, runner=runner, seconds=settings.SCALABLE_OPERATION_LEASE_SECONDS
     )
     if lease is None:
         return
     try:
-        _Attempt(metadata.read(operation_id), lease, probe).run()
+        _Attempt(operations.read(operation_id), lease, probe).run()
     except SUPERSEDED_ERRORS as error:
         logger.info("Worker %s no longer holds operation %s: %s", runner, operation_id, error)
 
@@ -143,7 +148,7 @@ class _Attempt:
             )
             self.probe(Phase.COMMITTED, ProbePoint.AFTER_EFFECT)
             operation = _with_phase(replace(operation, epoch=layout.epoch), Phase.COMMITTED, started_at)
-            metadata.advance(self.lease, operation, seconds=settings.SCALABLE_OPERATION_LEASE_SECONDS)
+            operations.advance(self.lease, operation, seconds=settings.SCALABLE_OPERATION_LEASE_SECONDS)
             publish_progress(operation, revision)
             # Seal last, because the parents' producers block from here until the commit.
             paused_at = perf_counter()
@@ -158,8 +163,8 @@ class _Attempt:
         operation = _with_phase(apply_in_pulsar(self.operation, self.lease), Phase.COMMITTED, started_at)
         with transaction.atomic():
             revision = topics.increment_revision(operation.incarnation)
-            metadata.write_plan(self.lease, operation.plan)
-            metadata.advance(self.lease, operation, seconds=settings.SCALABLE_OPERATION_LEASE_SECONDS)
+            operations.write_plan(self.lease, operation.plan)
+            operations.advance(self.lease, operation, seconds=settings.SCALABLE_OPERATION_LEASE_SECONDS)
             publish_progress(operation, revision)
         self.operation = operation
 
@@ -172,7 +177,7 @@ class _Attempt:
             self.probe(Phase.NOTIFIED, ProbePoint.AFTER_EFFECT)
             revision = topics.increment_revision(self.operation.incarnation)
             operation = _with_phase(self.operation, Phase.NOTIFIED, started_at)
-            metadata.succeed(self.lease, operation)
+            operations.succeed(self.lease, operation)
             publish_progress(operation, revision)
         self.operation = operation
         self.probe(Phase.NOTIFIED, ProbePoint.AFTER_RECORDING)
@@ -206,7 +211,7 @@ class _Attempt:
         """Renew the lease if due. The write locks the operation, which prevents a takeover until commit."""
         seconds = settings.SCALABLE_OPERATION_LEASE_SECONDS
         if monotonic() - self.renewed_at > seconds / RENEWALS_PER_LEASE:
-            metadata.renew(self.lease, seconds=seconds)
+            operations.renew(self.lease, seconds=seconds)
             self.renewed_at = monotonic()
 
     def _fail_or_postpone(self, error: Exception) -> None:
@@ -216,10 +221,10 @@ class _Attempt:
         if permanent and may_abort(self.operation.phase):
             with transaction.atomic():
                 revision = topics.increment_revision(self.operation.incarnation)
-                metadata.fail(self.lease, _serialize_error(error))
+                operations.fail(self.lease, _serialize_error(error))
                 publish_progress(self.operation, revision)
         else:
-            metadata.postpone(
+            operations.postpone(
                 self.lease, error=_serialize_error(error), seconds=min(2**attempts, MAX_RETRY_SECONDS)
             )
 
@@ -239,3 +244,46 @@ def _serialize_error(error: Exception) -> dict[str, Any]:
         return error.to_json()
     reason = f"{type(error).__name__}: {error}"[:MAX_REASON_CHARACTERS]
     return {"code": "internal", "reason": reason, "fields": {}, "hint": "See the worker log for details."}
+
+
+# Periodic sweeps that requeue stalled operations and delete orphaned segment stores
+
+MAX_REQUEUED = 500
+TOPICS_PER_PAGE = 500
+
+
+def sweep_operations() -> list[str]:
+    """Requeue operations whose lease expired or was never taken, and return their ids.
+
+    This recovers from a lost event, a lost Celery task and a crashed worker.
+    """
+    waiting = operations.list_stalled(
+        idle_seconds=settings.SCALABLE_OPERATION_SWEEP_SECONDS, limit=MAX_REQUEUED
+    )
+    for operation_id in waiting:
+        events.publish(events.OperationRequested(operation_id))
+    return waiting
+
+
+def sweep_stores() -> list[SegmentKey]:
+    """Delete the stores of segments that no longer exist, and return their keys.
+
+    Topic deletion and pruning delete stores after their commit, so a crash can leave some behind. A store is
+    created in the same transaction as its segment. Listing the stores first therefore never mistakes a new
+    store for an orphan.
+    """
+    keys = set(get_storage().keys(incarnation=None))
+    # A migration's stores have no segments yet. Read migrations first, in case one completes meanwhile.
+    staged = {each.incarnation for each in migration.unfinished()}
+    keys = {key for key in keys if key.incarnation not in staged}
+    incarnations = sorted({key.incarnation for key in keys})
+    for start in range(0, len(incarnations), TOPICS_PER_PAGE):
+        page = incarnations[start : start + TOPICS_PER_PAGE]
+        keys -= {SegmentKey(*pair) for pair in topics.segment_ids(page)}
+    orphans = sorted(keys)
+    for incarnation, group in groupby(orphans, key=attrgetter("incarnation")):
+        segment_ids = [key.segment_id for key in group]
+        delete_stores(incarnation, segment_ids)
+        # Not a warning, because the sweep can overlap with a deletion that is still running.
+        logger.info("Deleted %d orphaned stores of topic %s", len(segment_ids), incarnation)
+    return orphans

@@ -3,29 +3,26 @@
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from scalable.domain.attached.control import check_supported
-from scalable.domain.attached.names import is_attached
-from scalable.domain.autoscale.split_points import balanced_cuts
+from scalable.domain.attached import check_supported, is_attached
+from scalable.domain.autoscale.split import balanced_cuts
 from scalable.domain.errors import SegmentsProtected
-from scalable.domain.load.projection import (
+from scalable.domain.load import (
     Reassignment,
+    SegmentRates,
     estimate_share,
     predict_reassignments,
     scale_rates,
     sum_rates,
 )
-from scalable.domain.load.rates import SegmentRates
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import SubscriptionType
-from scalable.domain.topics.layout import Layout, LayoutChange, PlannedSegment, Segment
-from scalable.metadata.autoscale.decisions import SYSTEM_TENANT
+from scalable.domain.topics import Layout, LayoutChange, PlannedSegment, Segment
+from scalable.metadata import load, subscriptions, topics
+from scalable.metadata.autoscale import SYSTEM_TENANT
 from scalable.metadata.clock import database_now, milliseconds, to_datetime
-from scalable.metadata.load import reports as load_reports
-from scalable.metadata.subscriptions import subscriptions
-from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
-from scalable.metadata.topics import topics
-from scalable.metadata.topics.topics import TopicRecord
-from scalable.services.load.reports import loads_for_decision
+from scalable.metadata.subscriptions import SubscriptionRecord
+from scalable.metadata.topics import TopicRecord
+from scalable.services.load import loads_for_decision
 from scalable.services.operations.requests import (
     Planner,
     merge_planner,
@@ -150,9 +147,7 @@ def _measured(topic: TopicRecord, parents: Sequence[Segment], now_ms: int) -> di
     """Return each parent's latest nonzero load distribution from the last 15 minutes."""
     first = to_datetime(max(0, now_ms - HISTORY_MINUTES * 60_000))
     parent_ids = {parent.segment_id for parent in parents}
-    rollups = load_reports.read_rollups(
-        topic.incarnation, first=first, last=to_datetime(now_ms), limit=MAX_ROLLUPS
-    )
+    rollups = load.read_rollups(topic.incarnation, first=first, last=to_datetime(now_ms), limit=MAX_ROLLUPS)
     return {
         rollup.segment_id: rollup.mean
         for rollup in rollups

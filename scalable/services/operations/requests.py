@@ -10,8 +10,8 @@ from django.conf import settings
 from django.db import transaction
 
 from scalable import events
-from scalable.domain.attached.control import check_supported
-from scalable.domain.attached.names import is_attached
+from scalable.domain import segments
+from scalable.domain.attached import check_supported, is_attached
 from scalable.domain.errors import (
     OperationNotAbortable,
     OperationNotRetriable,
@@ -19,17 +19,15 @@ from scalable.domain.errors import (
     SegmentsProtected,
 )
 from scalable.domain.names import TopicName
-from scalable.domain.topics import buckets
-from scalable.domain.topics.layout import Layout, LayoutChange
-from scalable.domain.topics.operations import OperationKind, Outcome, Phase, may_abort
-from scalable.metadata.attached import mirrors
-from scalable.metadata.autoscale.decisions import SYSTEM_TENANT
-from scalable.metadata.topics import operations as metadata
-from scalable.metadata.topics import topics
-from scalable.metadata.topics.operations import OperationRecord
-from scalable.metadata.topics.retention import trim_operations
-from scalable.metadata.topics.topics import TopicRecord
-from scalable.services.audit import log as audit_log
+from scalable.domain.operations import OperationKind, Outcome, Phase, may_abort
+from scalable.domain.topics import Layout, LayoutChange
+from scalable.metadata import attached, topics
+from scalable.metadata import operations as operation_metadata
+from scalable.metadata.autoscale import SYSTEM_TENANT
+from scalable.metadata.operations import OperationRecord
+from scalable.metadata.retention import trim_operations
+from scalable.metadata.topics import TopicRecord
+from scalable.services import audit
 
 __all__ = [
     "OperationRecord",
@@ -134,13 +132,13 @@ def retry_operation(*, name: TopicName, operation_id: str, actor: str) -> Operat
 
     Raises TopicNotFound, OperationNotFound, OperationNotRetriable or any error of the new request.
     """
-    operation = metadata.read_for_topic(name, operation_id)
+    operation = operation_metadata.read_for_topic(name, operation_id)
     if operation.outcome is Outcome.SUCCEEDED:
         raise OperationNotRetriable(operation_id=operation_id, problem="it has already succeeded")
     if operation.outcome is None:
         with transaction.atomic():
-            metadata.make_due(operation_id)
-            audit_log.record("operation.retry", name, actor=actor, after={"operationId": operation_id})
+            operation_metadata.make_due(operation_id)
+            audit.record("operation.retry", name, actor=actor, after={"operationId": operation_id})
             events.publish(events.OperationRequested(operation_id))
         return operation
     return _request(
@@ -157,7 +155,7 @@ def _retry_planner(plan: LayoutChange) -> Planner:
         return merge_planner(plan.parent_ids)
     (parent_id,) = plan.parent_ids
     if plan.kind is OperationKind.REBUCKET:
-        return rebucket_planner(parent_id, buckets.bucket_count(plan.children[0].entry_bucket_splits))
+        return rebucket_planner(parent_id, segments.bucket_count(plan.children[0].entry_bucket_splits))
     return split_planner(parent_id, [child.hash_range.start for child in plan.children[1:]])
 
 
@@ -180,7 +178,7 @@ def _request(
 
 def _running(topic: TopicRecord, plan: LayoutChange) -> OperationRecord | None:
     """Return an identical unfinished operation, if any. Raises SegmentClaimed on a conflict."""
-    claiming = metadata.find_claims(topic.incarnation, plan.parent_ids)
+    claiming = operation_metadata.find_claims(topic.incarnation, plan.parent_ids)
     for segment_id, operation in claiming.items():
         if not operation.plan.same_request_as(plan):
             raise SegmentClaimed(segment_id=segment_id, operation_id=operation.operation_id)
@@ -196,10 +194,10 @@ def _begin(topic: TopicRecord, plan: LayoutChange, *, actor: str, reason: str) -
         revision = topics.increment_revision(topic.incarnation)  # Pulsar allocates the ids.
     else:
         revision = topics.reserve(topic, topic.layout.reserve(plan))
-    operation = metadata.insert(
+    operation = operation_metadata.insert(
         incarnation=topic.incarnation, topic=topic.name, plan=plan, actor=actor, reason=reason
     )
-    audit_log.record(
+    audit.record(
         f"operation.{operation.kind.value.lower()}",
         topic.name,
         actor=actor,
@@ -211,17 +209,17 @@ def _begin(topic: TopicRecord, plan: LayoutChange, *, actor: str, reason: str) -
 
 
 def _check_attached(topic: TopicRecord, plan: LayoutChange) -> None:
-    mirrors.read(topic.incarnation).check_managed()
+    attached.read_mirror(topic.incarnation).check_managed()
     check_supported(plan, topic.layout)
     # Concurrent changes in Pulsar could choose the same child ids.
-    for running in metadata.unfinished([topic.incarnation]):
+    for running in operation_metadata.unfinished([topic.incarnation]):
         raise SegmentClaimed(segment_id=running.plan.parent_ids[0], operation_id=running.operation_id)
     trim_operations(topic.incarnation)  # The retention sweep does this for local topics.
 
 
 def _pending_plans(topic: TopicRecord) -> list[LayoutChange]:
     """Return the plans of the operations that have not committed yet."""
-    claiming = metadata.find_claims(
+    claiming = operation_metadata.find_claims(
         topic.incarnation, [segment.segment_id for segment in topic.layout.active]
     )
     return list({operation.operation_id: operation.plan for operation in claiming.values()}.values())
@@ -236,14 +234,14 @@ def publish_progress(operation: OperationRecord, revision: int) -> None:
 
 def get_operation(*, name: TopicName, operation_id: str) -> OperationRecord:
     """Return an operation. Raises OperationNotFound."""
-    return metadata.read_for_topic(name, operation_id)
+    return operation_metadata.read_for_topic(name, operation_id)
 
 
 def list_operations(
     *, name: TopicName, limit: int, offset: int = 0, unfinished_only: bool = False
 ) -> list[OperationRecord]:
     """Return a topic's operations, newest first. Raises TopicNotFound."""
-    operations = metadata.newest(name, limit=limit, offset=offset, unfinished_only=unfinished_only)
+    operations = operation_metadata.newest(name, limit=limit, offset=offset, unfinished_only=unfinished_only)
     if not operations:
         topics.read(name)
     return operations
@@ -256,11 +254,11 @@ def abort_operation(*, name: TopicName, operation_id: str, actor: str) -> Operat
     """
     with transaction.atomic():
         topic = topics.lock(name)
-        operation = metadata.lock(operation_id, incarnation=topic.incarnation)
+        operation = operation_metadata.lock(operation_id, incarnation=topic.incarnation)
         if operation.outcome is not Outcome.ABORTED:
             if operation.outcome is not None or not may_abort(operation.phase):
                 raise OperationNotAbortable(operation_id=operation_id, phase=operation.phase.value)
-            metadata.abort(operation_id)
-            audit_log.record("operation.abort", name, actor=actor, after={"operationId": operation_id})
+            operation_metadata.abort(operation_id)
+            audit.record("operation.abort", name, actor=actor, after={"operationId": operation_id})
             publish_progress(operation, topics.increment_revision(topic.incarnation))
-    return metadata.read(operation_id)
+    return operation_metadata.read(operation_id)

@@ -1,19 +1,56 @@
-"""Read the next messages that a link must send."""
+"""The sending side of a replication link."""
 
+import hmac
+import logging
 import random
-from collections.abc import Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
+from typing import Any
 
-from scalable.domain.errors import BatchInvalid, ReplicationRejected, StoredBatchLost
-from scalable.domain.origins import StreamProgress, keyless_hash
+import msgspec
+from django.db import transaction
+from django.db.models import F
+
+from scalable.domain.errors import (
+    BatchInvalid,
+    LeaseLost,
+    ReplicationRejected,
+    StoredBatchLost,
+    SubscriptionNotFound,
+)
+from scalable.domain.replication import (
+    GapCause,
+    StreamProgress,
+    keyless_hash,
+    subscription_name,
+    surviving_progress,
+)
+from scalable.domain.segments import Segment
 from scalable.domain.subscriptions.assignment import assignable
-from scalable.domain.topics.segment import Segment
-from scalable.metadata.topics.topics import TopicRecord
-from scalable.storage.base import CursorBacklog, ReadRequest, ReadResult, StoredBatch
+from scalable.metadata import subscriptions, timelines, topics
+from scalable.metadata.replication import links
+from scalable.metadata.replication.links import Lease, record_gap
+from scalable.metadata.replication.peers import get_installation
+from scalable.metadata.topics import TopicRecord
+from scalable.services.replication.peers import renew_installation
+from scalable.services.subscriptions.reconcile import reconcile_after_seek, reconcile_subscriptions
+from scalable.storage.base import (
+    CumulativeAck,
+    CursorBacklog,
+    ReadRequest,
+    ReadResult,
+    SegmentKey,
+    StoredBatch,
+)
 from scalable.storage.registry import get_storage
 from scalable.wire.records.batch import decode_batch, encode_batch
 from scalable.wire.records.header import decode_header, peek_uncompressed_bytes
-from scalable.wire.replication import MAX_SHIPMENT_BATCHES, SourceBatch
+from scalable.wire.replication import MAX_SHIPMENT_BATCHES, ReplicaState, SourceBatch, SourceState
+
+logger = logging.getLogger(__name__)
+
+
+# Read the next messages that a link must send
 
 MAX_SCALE = 8
 """A link that has a backlog multiplies the next three limits by up to this factor."""
@@ -166,3 +203,181 @@ def _slice(payload: bytes, first: int, count: int) -> bytes:
         keyless_hash=None if header.unrouted else header.hash_min,
         deliver_at_ms=header.deliver_at_ms,
     )
+
+
+# Record the progress that a peer has confirmed, and release those messages for retention
+
+
+class Confirmed(msgspec.Struct, frozen=True):
+    """The value of `ReplicationLink.confirmed`. The creation time identifies the peer's topic."""
+
+    replica_created_at_ms: int
+    progress: StreamProgress
+
+    def to_json(self) -> Any:
+        return msgspec.to_builtins(self, str_keys=True)
+
+    @classmethod
+    def from_json(cls, body: Any) -> "Confirmed | None":
+        return None if body is None else msgspec.convert(body, cls, str_keys=True)
+
+
+class LinkCursors:
+    """The cursors of a link's reserved subscription."""
+
+    def __init__(self, lease: Lease) -> None:
+        self._lease = lease
+        self._name = subscription_name(lease.peer)
+        self._generations: dict[int, int] = {}
+
+    def read(self) -> dict[int, CursorBacklog]:
+        """Return the cursors by segment id."""
+        rows = get_storage().backlogs(incarnation=self._lease.incarnation, subscription=self._name)
+        return {row.segment_id: row for row in rows}
+
+    def confirm(self, confirmed: Confirmed, cursors: Mapping[int, CursorBacklog], *, messages: int) -> None:
+        """Move the cursors up to the peer's progress. Raises LeaseLost.
+
+        The lease is checked in the same transaction, so a stale replicator cannot undo a rewind. A locked
+        cursor is left for the next call, which keeps this transaction out of the lock order.
+        """
+        progress, incarnation = confirmed.progress, self._lease.incarnation
+        acks = []
+        for key, cursor in cursors.items():
+            position = cursor.end_offset if progress.is_finished(key) else progress.offsets.get(key, 0)
+            if position > cursor.position:
+                acks.append(CumulativeAck(key, self._name, self._generation(key), position))
+        if not acks:
+            return
+        with transaction.atomic():
+            total = F("replicated_messages") + messages
+            links.write_leased(self._lease, confirmed=confirmed.to_json(), replicated_messages=total)
+            positions = get_storage().try_acknowledge(incarnation=incarnation, acks=acks)
+        has_drained = any(progress.is_finished(ack.segment_id) for ack in acks)
+        if None in positions or len(self._generations) > len(cursors):
+            self._generations.clear()
+        if has_drained:
+            reconcile_subscriptions(topic_id=incarnation)
+
+    def _generation(self, segment_id: int) -> int:
+        if segment_id not in self._generations:
+            key = SegmentKey(self._lease.incarnation, segment_id)
+            cursor = get_storage().cursor(key, subscription=self._name)
+            self._generations[segment_id] = cursor.generation if cursor else 0
+        return self._generations[segment_id]
+
+
+# Decide where a link continues, even if either installation has lost data since the last shipment
+
+FORGED = (
+    "The peer had progress that this installation never sent, and may have forged messages. "
+    "Replication continues from the last confirmed message."
+)
+
+
+def sign(key: bytes, peer_lineage_id: str, state: SourceState) -> str:
+    """Return the signature of a state that one peer stores."""
+    topic = state.installation_id, state.incarnation, state.created_at_ms, state.timeline
+    fields = peer_lineage_id, topic, sorted(state.progress.offsets.items()), state.progress.finished
+    return hmac.new(key, msgspec.json.encode(fields), "sha256").hexdigest()
+
+
+def resume_link(lease: Lease, replica: ReplicaState, sign: Callable[[SourceState], str]) -> SourceState:
+    """Return the state to continue from, after recording any gap and rewinding to what the peer lacks.
+
+    Raises LeaseLost, also after giving a restored installation its new id.
+    """
+    timeline, installation_id = timelines.current_timeline(), get_installation().installation_id
+    link, topic, stored = links.read_leased(lease), topics.read_incarnation(lease.incarnation), replica.source
+    confirmed = Confirmed.from_json(link.confirmed)
+    known = confirmed.progress if confirmed else StreamProgress()
+    progress, surviving, has_replicated = StreamProgress(), None, False
+    cause = GapCause.RESTORED
+    detail = "This installation was restored. The peer keeps the messages that the restore removed here."
+    if stored and stored.signature and not hmac.compare_digest(stored.signature, sign(stored)):
+        progress = surviving = known
+        cause, detail = GapCause.FORGED, FORGED
+    elif stored and (stored.incarnation, stored.created_at_ms) == (topic.incarnation, topic.created_at_ms):
+        progress, has_replicated = stored.progress, True
+        end = timelines.read_common_end(stored.timeline, topic.incarnation)
+        surviving = surviving_progress(progress, end.kept) if end else None
+    elif stored and stored.incarnation >= topic.incarnation:  # A restore has undone that topic's creation.
+        progress = surviving = known
+    elif stored and stored.progress != StreamProgress():
+        detail = "The topic was recreated here. The peer keeps any messages that the deleted topic had sent."
+        record_gap(lease.link_id, GapCause.TOPIC_RECREATED, detail=detail)
+    peer_is_behind = not progress.covers(known)
+
+    if stored and surviving is not None:
+        if stored.installation_id == installation_id:
+            renew_installation(installation_id, evidence=f"Peer {lease.peer} is ahead of {topic.name}.")
+            raise LeaseLost(resource=f"installation id {installation_id}", token=lease.token)
+        record_gap(lease.link_id, cause, detail=detail)
+        progress = surviving if peer_is_behind else surviving.advance({}, known.finished)
+
+    current, pruned = (
+        Confirmed(replica.created_at_ms, progress),
+        subscriptions.pruned_extents(topic.incarnation),
+    )
+    if confirmed and peer_is_behind:
+        is_same_topic = confirmed.replica_created_at_ms == replica.created_at_ms
+        _rewind(
+            lease, current, known, GapCause.PEER_RESTORED if is_same_topic else GapCause.PEER_TOPIC_DELETED
+        )
+    elif confirmed is None and has_replicated:
+        # An earlier link was removed, and nothing has retained the messages since then.
+        _rewind(lease, current, known, GapCause.DROPPED)
+    else:
+        with transaction.atomic():
+            links.write_leased(lease, confirmed=current.to_json())
+            if confirmed is None:
+                _record_kept_jobs(lease)
+    progress = _retire(progress, pruned)  # A later rewind must not count these segments again.
+    return SourceState(installation_id, topic.incarnation, topic.created_at_ms, timeline, progress)
+
+
+def _record_kept_jobs(lease: Lease) -> None:
+    """Report the jobs that a trim had already passed when the link began. Only their queues can read them."""
+    if any(cursor.first_offset < cursor.start_offset for cursor in LinkCursors(lease).read().values()):
+        detail = "Unfinished jobs from before the replication began stay on this installation."
+        record_gap(lease.link_id, GapCause.DROPPED, detail=detail)
+
+
+def _rewind(lease: Lease, current: Confirmed, known: StreamProgress, cause: GapCause) -> None:
+    """Move the cursors back to the peer's progress, and record a gap for messages that no longer exist."""
+    progress, name = current.progress, subscription_name(lease.peer)
+    with transaction.atomic():
+        topic = topics.lock_incarnation(lease.incarnation)  # This excludes retention.
+        record = subscriptions.find(topic.incarnation, name)
+        if record is None:
+            raise SubscriptionNotFound(subscription=name)
+        subscription = subscriptions.lock(record.subscription_id)
+        links.write_leased(lease, confirmed=current.to_json())
+        deleted, moved = 0, []
+        for key, cursor in LinkCursors(lease).read().items():
+            if progress.is_finished(key):
+                continue
+            offset = progress.offsets.get(key, 0)
+            deleted += max(0, cursor.start_offset - offset)
+            if cursor.position > (position := max(offset, cursor.start_offset)):
+                get_storage().seek(SegmentKey(topic.incarnation, key), subscription=name, position=position)
+                moved.append(key)
+        reconcile_after_seek(subscription, segment_ids=moved)
+        pruned = subscriptions.pruned_extents(topic.incarnation)
+        for key, extent in pruned.items():
+            if not progress.is_finished(key):
+                deleted += max(0, extent.end_offset - progress.offsets.get(key, 0))
+        # The history of pruned segments is bounded, so older ones cannot be counted.
+        counted = _retire(progress, [*topic.layout.segments, *pruned])
+        needed = known.advance({}, [(0, min(topic.layout.segments))])
+        lacks_uncounted = bool(counted.offsets) or not counted.covers(needed)
+        if deleted or lacks_uncounted:
+            detail = "The peer lacks messages that retention has deleted here."
+            suffix = " The count may leave out old segments." if lacks_uncounted else ""
+            record_gap(lease.link_id, cause, messages=deleted, detail=detail + suffix)
+    if moved:
+        logger.warning("Sending messages of %s to peer %s again (%s)", topic.name, lease.peer, cause)
+
+
+def _retire(progress: StreamProgress, segment_ids: Iterable[int]) -> StreamProgress:
+    return progress.advance({}, [(key, key + 1) for key in segment_ids])

@@ -1,33 +1,49 @@
-"""Measure topics and write the stats history."""
+"""Measure topics, and keep the history of their stats."""
 
 import time
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import astuple
+from dataclasses import astuple, dataclass, field, replace
+from typing import NamedTuple
 
+from django.conf import settings
 from django.db import transaction
 
-from scalable.domain.errors import SegmentStoreMissing, TopicNotFound
+from scalable.domain.access import Subject
+from scalable.domain.attached import RemoteStats, RemoteSubscription, is_attached
+from scalable.domain.errors import SegmentStoreMissing, SubscriptionNotFound, TopicNotFound
+from scalable.domain.names import NamespaceName, TopicName, validate_part
 from scalable.domain.stats import (
     RATE_WINDOW_MS,
     STEP_MS,
     Levels,
     Measurement,
-    Progress,
+    Rates,
+    SubscriptionLevels,
     Traffic,
+    history_steps,
     reported_until_ms,
 )
-from scalable.domain.subscriptions.assignment import SubscriptionType
-from scalable.metadata import stats_schedule
+from scalable.domain.subscriptions.assignment import BucketKey, SubscriptionType
+from scalable.domain.subscriptions.backlog import blocking_ancestors, drained_segments
+from scalable.domain.topics import Layout
+from scalable.metadata import access, attached, presence, stats, stats_schedule, subscriptions
 from scalable.metadata.clock import database_now, milliseconds
-from scalable.metadata.stats import history, measurements
-from scalable.metadata.subscriptions import subscriptions
-from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
-from scalable.services.stats import attached
-from scalable.services.subscriptions.backlog import read_backlog
-from scalable.storage.base import SegmentLag
+from scalable.metadata.stats import SubscriptionFilter, SubscriptionSummary, Totals
+from scalable.metadata.subscriptions import AssignedConsumer, SubscriptionRecord
+from scalable.services.access.authorization import visible_scopes
+from scalable.services.subscriptions.backlog import (
+    WAITS_LIMIT,
+    Backlog,
+    SegmentBacklog,
+    SegmentUsage,
+    read_backlog,
+)
+from scalable.storage.base import CursorBacklog, SegmentLag
 from scalable.storage.registry import get_storage
+
+# Measure topics and write the stats history
 
 BATCH_SIZE = 200
 WORK_SECONDS = 5.0
@@ -37,18 +53,18 @@ WORK_SECONDS = 5.0
 def record_traffic(*, traffic: Mapping[int, Traffic], at_ms: int) -> None:
     """Add one node's counts, by incarnation, to the step that contains `at_ms`."""
     deltas = {key: astuple(traffic[key]) for key in stats_schedule.mark_active(traffic)}
-    history.add("topic", history.TRAFFIC_COLUMNS, deltas, at_ms=at_ms)
+    stats.add_history("topic", stats.TRAFFIC_COLUMNS, deltas, at_ms=at_ms)
 
 
 def collect_stats(*, seconds: float = WORK_SECONDS) -> int:
     """Expire old history, then measure the due topics for about `seconds`. Return their number."""
     stats_schedule.discover()
     started_at_ms = milliseconds(database_now())
-    history.expire(started_at_ms)
+    stats.expire_history(started_at_ms)
     deadline, count = time.monotonic() + seconds, 0
     while batch := stats_schedule.claim(now_ms=started_at_ms, limit=BATCH_SIZE):
         now_ms = milliseconds(database_now())
-        measurements.store(measure(batch, now_ms=now_ms), at_ms=now_ms)
+        stats.store_measurements(measure(batch, now_ms=now_ms), at_ms=now_ms)
         count += len(batch)
         if time.monotonic() >= deadline:
             break
@@ -58,7 +74,7 @@ def collect_stats(*, seconds: float = WORK_SECONDS) -> int:
 def measure(incarnations: list[int], *, now_ms: int) -> dict[int, Measurement]:
     """Measure the topics that exist. Only key-shared backlogs need queries of their own."""
     until_ms = reported_until_ms(now_ms)
-    traffic = history.sum_traffic(
+    traffic = stats.sum_traffic(
         incarnations, range(until_ms - RATE_WINDOW_MS, until_ms, STEP_MS), by="topic_id"
     )
     sizes = get_storage().topic_sizes(incarnations=incarnations)
@@ -66,12 +82,12 @@ def measure(incarnations: list[int], *, now_ms: int) -> dict[int, Measurement]:
     lags = defaultdict(list)
     for lag in get_storage().lags(incarnations=incarnations):
         lags[lag.incarnation, lag.subscription].append(lag)
-    progress: dict[int, dict[int, Progress]] = defaultdict(dict)
+    progress: dict[int, dict[int, SubscriptionLevels]] = defaultdict(dict)
     for record in records:
         segments = lags[record.incarnation, record.name]
         progress[record.incarnation][record.subscription_id] = _progress(record, segments, now_ms)
-    counts, attached_counts = measurements.count_segments(incarnations)
-    return attached.measure(attached_counts, records) | {
+    counts, attached_counts = stats.count_segments(incarnations)
+    return measure_attached(attached_counts, records) | {
         key: Measurement(
             traffic.get(key, Traffic()).rates(RATE_WINDOW_MS),
             Levels(sum(each.backlog for each in progress[key].values()), sizes.get(key, 0), active_segments),
@@ -81,7 +97,7 @@ def measure(incarnations: list[int], *, now_ms: int) -> dict[int, Measurement]:
     }
 
 
-def _progress(record: SubscriptionRecord, segments: Sequence[SegmentLag], now_ms: int) -> Progress:
+def _progress(record: SubscriptionRecord, segments: Sequence[SegmentLag], now_ms: int) -> SubscriptionLevels:
     pending = {segment.segment_id: segment.backlog for segment in segments}
     if record.key_shared and any(pending.values()):
         # The cursors of entry buckets give only an upper bound, because the buckets share offsets.
@@ -94,4 +110,202 @@ def _progress(record: SubscriptionRecord, segments: Sequence[SegmentLag], now_ms
         if pending[each.segment_id] and (since_ms := each.due_at_ms if is_queue else each.oldest_at_ms)
     ]
     acknowledged = {str(each.segment_id): each.stable_offset - pending[each.segment_id] for each in segments}
-    return Progress(sum(pending.values()), max([0, *ages_ms]), acknowledged)
+    return SubscriptionLevels(sum(pending.values()), max([0, *ages_ms]), acknowledged)
+
+
+# Present Pulsar's stats of an attached topic in the form of local ones.
+#
+# Pulsar reports no offsets or registration times, so those are 0.
+
+_NO_CURSOR = CursorBacklog(
+    segment_id=0,
+    cursor="",
+    position=0,
+    acknowledged=0,
+    start_offset=0,
+    end_offset=0,
+    terminated=False,
+    stable_offset=0,
+    aborted=0,
+    next_offset=0,
+    frontier=0,
+    first_offset=0,
+)
+
+
+def measure_attached(
+    active_segments: Mapping[int, int], records: Sequence[SubscriptionRecord]
+) -> dict[int, Measurement]:
+    """Measure attached topics, given their segment counts by incarnation. A stale topic has no rates."""
+    observations, measured = attached.read_observations(list(active_segments)), {}
+    for key, attachment in attached.read_mirrors(list(observations)).items():
+        stats = observations[key].stats
+        progress = {
+            record.subscription_id: SubscriptionLevels(
+                max(0, find_attached_subscription(stats, record).msg_backlog), 0, {}
+            )
+            for record in records
+            if record.incarnation == key
+        }
+        backlog = sum(each.backlog for each in progress.values())
+        levels = Levels(backlog, max(0, stats.storage_size), active_segments[key])
+        measured[key] = Measurement(Rates() if attachment.stale else stats.rates, levels, progress)
+    return measured
+
+
+def find_attached_subscription(stats: RemoteStats, record: SubscriptionRecord) -> RemoteSubscription:
+    return stats.subscriptions.get(record.name, RemoteSubscription())
+
+
+def to_backlog(remote: RemoteSubscription, layout: Layout) -> Backlog:
+    pending = {key: each.msg_backlog for key, each in remote.segments.items() if key in layout.segments}
+    segments = {key: SegmentBacklog(layout.segments[key], (_NO_CURSOR,), pending[key]) for key in pending}
+    if remote.type is not SubscriptionType.STREAM:
+        return Backlog(segments, {})
+    drained = drained_segments(layout, pending)
+    waits = blocking_ancestors(layout, pending, drained, limit=WAITS_LIMIT)
+    return Backlog(segments, {key: waits[key] for key in waits if key in pending and key not in drained})
+
+
+def to_usage(remote: RemoteSubscription) -> dict[int, SegmentUsage]:
+    return {
+        key: SegmentUsage(each.backlog_size, each.unacked_messages) for key, each in remote.segments.items()
+    }
+
+
+def to_consumers(remote: RemoteSubscription) -> tuple[AssignedConsumer, ...]:
+    return tuple(
+        AssignedConsumer(
+            each.consumer_name, 0, tuple(BucketKey(key, 0) for key in each.segment_ids), not each.segment_ids
+        )
+        for each in remote.consumers
+    )
+
+
+# Read the stats history of one topic, or of all topics that a caller can see
+
+MAX_HISTORY_SUBSCRIPTIONS = 6
+
+
+class Point(NamedTuple):
+    """One point of a chart: the mean rates during a time step, and the topics' size at its end.
+
+    `rates` is None until the nodes have reported their traffic for the step.
+    """
+
+    time_ms: int
+    rates: Rates | None
+    levels: Levels
+
+
+@dataclass(frozen=True, slots=True)
+class History:
+    """Points, oldest first. `subscriptions` has a (backlog, lag in milliseconds) pair for each point."""
+
+    step_ms: int
+    points: Sequence[Point]
+    subscriptions: Mapping[str, Sequence[Sequence[int]]] = field(default_factory=dict)
+
+
+def topic_history(*, name: TopicName, window_ms: int, subscription: str | None = None) -> History:
+    """Return the history of a topic, and of one subscription or those with the largest backlogs.
+
+    Raises TopicNotFound, InvalidName or SubscriptionNotFound.
+    """
+    incarnation = subscriptions.get_incarnation(name)
+    selected = _select_subscriptions(incarnation, subscription)
+    now_ms = milliseconds(database_now())
+    steps = history_steps(now_ms, window_ms)
+    points = _read_points([incarnation], steps, now_ms)
+    steps = steps[len(steps) - len(points) :]
+    return History(
+        steps.step, points, {key: stats.read_subscription_levels(pk, steps) for key, pk in selected.items()}
+    )
+
+
+def cluster_history(*, subject: Subject, namespace: NamespaceName | None, window_ms: int) -> History:
+    """Return the summed history of the topics that the subject can look up."""
+    now_ms = milliseconds(database_now())
+    steps = history_steps(now_ms, window_ms)
+    topics = access.visible_topics(visible_scopes(subject=subject), namespace)
+    return History(steps.step, _read_points(topics, steps, now_ms))
+
+
+def _select_subscriptions(incarnation: int, name: str | None) -> dict[str, int]:
+    if name is None:
+        criteria = stats.SubscriptionFilter(sort="backlog", descending=True)
+        largest = stats.list_subscriptions([incarnation], criteria, limit=MAX_HISTORY_SUBSCRIPTIONS)
+        return dict(sorted((each.name, each.subscription_id) for each in largest))
+    validate_part(name, "subscription")
+    found = subscriptions.find(incarnation, name)
+    if found is None:
+        raise SubscriptionNotFound(subscription=name)
+    return {name: found.subscription_id}
+
+
+def _read_points(topics: stats.Topics, steps: range, now_ms: int) -> list[Point]:
+    traffic = stats.sum_traffic(topics, steps, by="start_ms")
+    points: list[Point] = []
+    for start_ms, levels in zip(steps, stats.read_levels(topics, steps), strict=True):
+        if points or any(levels) or start_ms in traffic:  # Omit the steps before the first data.
+            end_ms = start_ms + steps.step
+            reported_ms = min(end_ms, reported_until_ms(now_ms)) - start_ms
+            rates = traffic.get(start_ms, Traffic()).rates(reported_ms) if reported_ms > 0 else None
+            points.append(Point(min(end_ms, now_ms), rates, levels))
+    return points
+
+
+# Stats whose size does not depend on the number of segments
+
+MAX_SUMMARY_SUBSCRIPTIONS = 1_000
+EXPORTED_PER_TOPIC = 20
+
+
+@dataclass(frozen=True, slots=True)
+class StatsSummary:
+    measurement: Measurement
+    producers: int
+    subscriptions: Sequence[SubscriptionSummary]
+
+
+def topic_summary(*, name: TopicName) -> StatsSummary:
+    """Measure a topic now, without waiting for the collector. Raises TopicNotFound."""
+    incarnation = subscriptions.get_incarnation(name)
+    criteria = SubscriptionFilter(sort="backlog", descending=True)
+    stored = stats.list_subscriptions([incarnation], criteria, limit=MAX_SUMMARY_SUBSCRIPTIONS)
+    measured = measure([incarnation], now_ms=milliseconds(database_now())).get(incarnation)
+    if measured is None:
+        raise TopicNotFound(topic=str(name))
+    current = [
+        replace(each, backlog=progress.backlog, lag_ms=progress.lag_ms)
+        for each in stored
+        if (progress := measured.subscriptions.get(each.subscription_id))
+    ]
+    if is_attached(name.tenant):
+        producers = len(attached.read_observation(incarnation).stats.producers)
+        return StatsSummary(measured, producers, [replace(each, lag_ms=None) for each in current])
+    return StatsSummary(measured, presence.count_clients(incarnation).producers, current)
+
+
+def most_lagging_subscriptions() -> list[SubscriptionSummary]:
+    """Return the subscriptions whose lag the metrics endpoint exports."""
+    return stats.most_lagging(limit=settings.SCALABLE_METRICS_TOPICS * EXPORTED_PER_TOPIC)
+
+
+def cluster_totals(*, subject: Subject, namespace: NamespaceName | None) -> Totals:
+    """Sum the last measurements of the topics that the subject can look up."""
+    return stats.sum_topics(access.visible_topics(visible_scopes(subject=subject), namespace))
+
+
+def search_subscriptions(
+    *,
+    subject: Subject,
+    namespace: NamespaceName | None,
+    criteria: SubscriptionFilter,
+    limit: int,
+    offset: int,
+) -> tuple[list[SubscriptionSummary], int]:
+    """Return a page of the subscriptions that the subject can look up, and the number of matches."""
+    topics = access.visible_topics(visible_scopes(subject=subject), namespace)
+    page = stats.list_subscriptions(topics, criteria, limit=limit, offset=offset)
+    return page, stats.count_subscriptions(topics, criteria)

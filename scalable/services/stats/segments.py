@@ -1,20 +1,36 @@
-"""Offsets, load and subscription backlogs of a single segment."""
+"""Describe a topic's segments: their load, lineage and keys."""
 
-from collections.abc import Mapping
+from bisect import bisect_right
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
-from scalable.domain.load.rates import LoadRecord, SegmentRates
+from scalable.domain.keyspace import bucket_hash, segment_hash
+from scalable.domain.load import (
+    BAND_HASHES,
+    TIERS,
+    Cell,
+    LoadRecord,
+    Row,
+    SegmentHistory,
+    SegmentRates,
+    build_rows,
+)
 from scalable.domain.names import TopicName
-from scalable.domain.topics.layout import Segment
-from scalable.metadata import presence
-from scalable.metadata.subscriptions import assignments, subscriptions
-from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
-from scalable.metadata.topics import topics
-from scalable.services.controller.placement import current_placement
-from scalable.services.load.reports import topic_loads
-from scalable.services.subscriptions.backlog import SegmentBacklog, read_backlogs
+from scalable.domain.topics import Segment
+from scalable.metadata import load, presence, subscriptions, topics
+from scalable.metadata import segments as segment_metadata
+from scalable.metadata.clock import database_now, milliseconds
+from scalable.metadata.load import newest_watermark_ms
+from scalable.metadata.segments import PrunedSegmentRecord
+from scalable.metadata.subscriptions import SubscriptionRecord
+from scalable.services.controller.assignment import current_placement
+from scalable.services.load import find_policies, topic_loads, until_sealed
+from scalable.services.policies import resolve_auto_scale_policy
+from scalable.services.subscriptions.backlog import Backlog, SegmentBacklog, read_backlogs
 from scalable.storage.base import SegmentKey, SegmentStats
 from scalable.storage.registry import get_storage
+
+# Offsets, load and subscription backlogs of a single segment
 
 _NO_LOAD = LoadRecord(SegmentRates(), 0)
 
@@ -51,7 +67,7 @@ def get_segment_details(*, name: TopicName, segment_id: int) -> SegmentDetails:
     segment = topic.layout.get(segment_id)
     store = get_storage().stats(SegmentKey(topic.incarnation, segment_id))
     records = subscriptions.list_for_topic(topic.incarnation)
-    consumers = assignments.list_consumers(topic.incarnation)
+    consumers = subscriptions.list_consumers(topic.incarnation)
     queue_consumers = presence.list_queue_consumers(topic.incarnation)
     subscription_stats = tuple(
         SegmentSubscription(
@@ -81,9 +97,201 @@ def _estimate_bytes(store: SegmentStats, messages: int) -> int:
 
 
 def _readers(
-    consumers: Mapping[int, tuple[assignments.AssignedConsumer, ...]],
+    consumers: Mapping[int, tuple[subscriptions.AssignedConsumer, ...]],
     subscription: SubscriptionRecord,
     segment_id: int,
 ) -> tuple[str, ...]:
     attendants = consumers.get(subscription.subscription_id, ())
     return tuple(consumer.name for consumer in attendants if segment_id in consumer.segment_ids)
+
+
+# Find the segment that holds a key, and read the lineage of a topic's segments
+
+LINEAGE_LIMIT = 1_000
+"""The maximum number of segments returned for a key. The newest are kept."""
+
+AnySegment = Segment | PrunedSegmentRecord
+
+
+@dataclass(frozen=True, slots=True)
+class ReadProgress:
+    """A subscription's progress in one segment, and the consumer that owns the key there."""
+
+    segment_id: int
+    position: int
+    end_offset: int
+    messages: int
+    owner: str | None
+
+
+@dataclass(frozen=True, slots=True)
+class KeyLocation:
+    """The segment that held a key at the requested time, and all segments that have held it.
+
+    `segment` is None for a time before the oldest known segment. `bucket` is the key's entry bucket, or
+    None if the segment was pruned. `lineage` is ordered oldest first.
+    """
+
+    epoch: int
+    hash32: int
+    segment: AnySegment | None
+    bucket: int | None
+    lineage: tuple[AnySegment, ...]
+    readings: tuple[tuple[SubscriptionRecord, tuple[ReadProgress, ...]], ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Lineage:
+    """All retained segments and a page of pruned ones, ordered by id."""
+
+    epoch: int
+    segments: tuple[AnySegment, ...]
+    pruned_total: int
+
+    @property
+    def edges(self) -> list[tuple[int, int]]:
+        """The (parent, child) pairs among the included segments."""
+        included = {segment.segment_id for segment in self.segments}
+        return [
+            (segment.segment_id, child)
+            for segment in self.segments
+            for child in segment.child_ids
+            if child in included
+        ]
+
+
+def locate(*, name: TopicName, hash32: int, at_time_ms: int | None = None) -> KeyLocation:
+    """Find the segment for a key hash, now or at `at_time_ms`. Raises TopicNotFound."""
+    topic, hash16 = topics.read(name), segment_hash(hash32)
+    retained = [segment for segment in topic.layout.segments.values() if segment.hash_range.contains(hash16)]
+    past = segment_metadata.pruned_containing_hash(topic.incarnation, hash16, limit=LINEAGE_LIMIT)
+    candidates: list[AnySegment] = [*past, *retained]
+    segments = sorted(candidates, key=_creation_order)[-LINEAGE_LIMIT:]
+    segment = _active_at(segments, at_time_ms)
+    bucket = _bucket(segment, hash32) if isinstance(segment, Segment) else None
+    found = subscriptions.list_for_topic(topic.incarnation)
+    owners = segment_metadata.owners(topic.incarnation, [segment.segment_id for segment in retained])
+    readings = tuple(
+        (subscription, _readings(subscription, backlog, hash32, segments, owners))
+        for subscription, backlog in zip(found, read_backlogs(topic, found), strict=True)
+    )
+    return KeyLocation(topic.epoch, hash32, segment, bucket, tuple(segments), readings)
+
+
+def lineage(*, name: TopicName, pruned_limit: int, pruned_offset: int = 0) -> Lineage:
+    """Return a topic's segment graph. Raises TopicNotFound."""
+    topic = topics.read(name)
+    past, total = segment_metadata.list_pruned(topic.incarnation, limit=pruned_limit, offset=pruned_offset)
+    retained = topic.layout.segments
+    included: list[AnySegment] = [
+        *retained.values(),
+        *(segment for segment in past if segment.segment_id not in retained),
+    ]
+    segments = sorted(included, key=lambda one: one.segment_id)
+    return Lineage(topic.epoch, tuple(segments), total)
+
+
+def pruned_segments(*, name: TopicName, limit: int, offset: int = 0) -> tuple[list[PrunedSegmentRecord], int]:
+    """Return a page of pruned segments, most recent first, and their total. Raises TopicNotFound."""
+    return segment_metadata.list_pruned(subscriptions.get_incarnation(name), limit=limit, offset=offset)
+
+
+def _creation_order(segment: AnySegment) -> tuple[int, int]:
+    return segment.created_epoch, segment.segment_id
+
+
+def _active_at(segments: Sequence[AnySegment], time_ms: int | None) -> AnySegment | None:
+    """Return the segment that was active at `time_ms`, or the current one for None."""
+    if time_ms is None:
+        return segments[-1]
+    created = [segment for segment in segments if segment.created_at_ms <= time_ms]
+    return created[-1] if created else None
+
+
+def _bucket(segment: Segment, hash32: int) -> int:
+    return bisect_right(segment.entry_bucket_splits, bucket_hash(hash32))
+
+
+def _readings(
+    subscription: SubscriptionRecord,
+    backlog: Backlog,
+    hash32: int,
+    segments: Iterable[AnySegment],
+    owners: dict[tuple[int, int, int], str],
+) -> tuple[ReadProgress, ...]:
+    found = []
+    for segment in segments:
+        one = backlog.segments.get(segment.segment_id)
+        if isinstance(segment, Segment) and one is not None:
+            bucket = _bucket(segment, hash32) if subscription.key_shared else 0
+            owner = owners.get((subscription.subscription_id, segment.segment_id, bucket))
+            found.append(_reading(one, bucket, owner))
+    return tuple(found)
+
+
+def _reading(one: SegmentBacklog, bucket: int, owner: str | None) -> ReadProgress:
+    cursor = one.cursors[bucket]
+    return ReadProgress(one.segment.segment_id, cursor.position, one.end_offset, one.messages, owner)
+
+
+# Compare a topic's load history with its current split thresholds
+
+MAX_PRUNED_SEGMENTS = 1_000
+MAX_ROLLUPS = 200_000
+MAX_RATIO = 1e6
+"""Keeps ratios finite when a threshold is close to zero."""
+
+
+@dataclass(frozen=True, slots=True)
+class LoadMap:
+    """Rows of ratios in steps of `step_ms` from `from_ms`. Load after `watermark_ms` is unknown."""
+
+    from_ms: int
+    to_ms: int
+    step_ms: int
+    watermark_ms: int | None
+    rows: list[Row]
+
+
+def get_load_map(*, name: TopicName, window_seconds: int, within_segments: bool) -> LoadMap:
+    """Return the map of the last `window_seconds`, from the finest tier that covers them.
+
+    Raises TopicNotFound.
+    """
+    topic, now_ms = find_policies(name), milliseconds(database_now())
+    thresholds = resolve_auto_scale_policy(
+        topic=topic.topic, namespace=topic.namespace
+    ).policy.split_thresholds.values()
+    tier = next(tier for tier in TIERS if tier.retention_ms >= window_seconds * 1000)
+    from_ms = tier.block_ms(now_ms - window_seconds * 1000)
+    segments = {
+        each.segment_id: each for each in lineage(name=name, pruned_limit=MAX_PRUNED_SEGMENTS).segments
+    }
+    sealed_at_ms = {key: each.sealed_at_ms for key, each in segments.items() if each.sealed_at_ms >= 0}
+    divided = [
+        key for key, each in segments.items() if within_segments and each.hash_range.size > BAND_HASHES
+    ]
+    cells: dict[int, dict[int, Cell]] = {}
+    for stored in load.read_totals(
+        topic.incarnation, tier, from_ms=from_ms, with_parts=divided, limit=MAX_ROLLUPS
+    ):
+        key = stored.segment_id
+        if key not in segments or stored.minute_ms > sealed_at_ms.get(key, now_ms):
+            continue
+        rollup = (
+            until_sealed(stored, segments[key].created_at_ms, sealed_at_ms[key])
+            if key in sealed_at_ms
+            else stored
+        )
+        ratio = max(rate / threshold for rate, threshold in zip(rollup.rates, thresholds, strict=True))
+        step = (rollup.minute_ms - from_ms) // tier.width_ms
+        cells.setdefault(key, {})[step] = Cell(min(ratio, MAX_RATIO), rollup.mean)
+    histories = (
+        SegmentHistory(segment.hash_range, segment.created_at_ms, sealed_at_ms.get(key, now_ms), cells[key])
+        for key, segment in segments.items()
+        if key in cells
+    )
+    rows = build_rows(
+        histories, steps=(now_ms - from_ms) // tier.width_ms + 1, within_segments=within_segments
+    )
+    return LoadMap(from_ms, now_ms, tier.width_ms, newest_watermark_ms(), rows)

@@ -5,28 +5,21 @@ from dataclasses import dataclass, replace
 
 from django.conf import settings
 
-from scalable.domain.attached.names import is_attached
-from scalable.domain.attached.stats import RemoteStats
+from scalable.domain.attached import RemoteStats, is_attached
 from scalable.domain.autoscale.policy import EffectivePolicy
 from scalable.domain.errors import SubscriptionNotFound
 from scalable.domain.names import TopicName, validate_part
-from scalable.metadata import presence
-from scalable.metadata.attached import mirrors
+from scalable.metadata import attached, controller, presence, topics
+from scalable.metadata import subscriptions as subscription_metadata
 from scalable.metadata.clock import database_now, milliseconds
-from scalable.metadata.controller import leases
-from scalable.metadata.controller.leases import ControllerLeaseRecord
+from scalable.metadata.controller import ControllerLeaseRecord
 from scalable.metadata.presence import ConnectedClient
-from scalable.metadata.subscriptions import assignments as assignment_rows
-from scalable.metadata.subscriptions import subscriptions as metadata
-from scalable.metadata.subscriptions.assignments import AssignedConsumer
-from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
-from scalable.metadata.topics import topics
-from scalable.metadata.topics.topics import TopicRecord
-from scalable.services.controller.membership import Membership, membership
-from scalable.services.controller.placement import current_placement
-from scalable.services.load.reports import TopicLoads, loads_for_decision
-from scalable.services.policies.autoscale import resolve
-from scalable.services.stats import attached
+from scalable.metadata.subscriptions import AssignedConsumer, SubscriptionRecord
+from scalable.metadata.topics import TopicRecord
+from scalable.services.controller.assignment import Membership, current_placement, membership
+from scalable.services.load import TopicLoads, loads_for_decision
+from scalable.services.policies import resolve_auto_scale_policy
+from scalable.services.stats import collector
 from scalable.services.subscriptions.backlog import (
     Backlog,
     SegmentUsage,
@@ -81,13 +74,13 @@ class TopicStats:
 def topic_stats(*, name: TopicName) -> TopicStats:
     """Return a topic's stats, using a constant number of queries. Raises TopicNotFound."""
     topic = topics.read(name)
-    found = metadata.list_for_topic(topic.incarnation)
-    consumers = assignment_rows.list_consumers(topic.incarnation)
+    found = subscription_metadata.list_for_topic(topic.incarnation)
+    consumers = subscription_metadata.list_consumers(topic.incarnation)
     queue_consumers = presence.list_queue_consumers(topic.incarnation)
     lease = _lease(topic)
     storage = get_storage()
     usages = by_cursor(storage.usage(incarnation=topic.incarnation))
-    policy = resolve(topic=topic.auto_scale_policy, namespace=topic.namespace_policy)
+    policy = resolve_auto_scale_policy(topic=topic.auto_scale_policy, namespace=topic.namespace_policy)
     sizes = storage.sizes(incarnation=topic.incarnation)
     stats = TopicStats(
         topic=topic,
@@ -123,7 +116,7 @@ def topic_stats(*, name: TopicName) -> TopicStats:
 
 
 def _with_pulsar_stats(stats: TopicStats) -> TopicStats:
-    remote = mirrors.read_observation(stats.topic.incarnation).stats
+    remote = attached.read_observation(stats.topic.incarnation).stats
     return replace(
         stats,
         storage_bytes=remote.storage_size,
@@ -136,10 +129,10 @@ def _with_pulsar_stats(stats: TopicStats) -> TopicStats:
 
 
 def _from_pulsar(topic: TopicRecord, record: SubscriptionRecord, stats: RemoteStats) -> SubscriptionStats:
-    remote = attached.find_subscription(stats, record)
-    backlog = attached.to_backlog(remote, topic.layout)
+    remote = collector.find_attached_subscription(stats, record)
+    backlog = collector.to_backlog(remote, topic.layout)
     return SubscriptionStats(
-        record, backlog, attached.to_usage(remote), attached.to_consumers(remote), (), None
+        record, backlog, collector.to_usage(remote), collector.to_consumers(remote), (), None
     )
 
 
@@ -147,8 +140,8 @@ def subscription_stats(*, name: TopicName, subscription: str) -> SubscriptionSta
     """Return a subscription's stats. Raises TopicNotFound, InvalidName or SubscriptionNotFound."""
     topic, found = _find(name, subscription)
     if is_attached(name.tenant):
-        return _from_pulsar(topic, found, mirrors.read_observation(topic.incarnation).stats)
-    consumers = assignment_rows.list_consumers(topic.incarnation)
+        return _from_pulsar(topic, found, attached.read_observation(topic.incarnation).stats)
+    consumers = subscription_metadata.list_consumers(topic.incarnation)
     queue_consumers = presence.list_queue_consumers(topic.incarnation, subscription_id=found.subscription_id)
     backlog = read_backlog(found, topic.layout)
     usages = get_storage().usage(incarnation=topic.incarnation, subscription=found.name)
@@ -174,14 +167,14 @@ def assignments(*, name: TopicName, subscription: str) -> Assignments:
 def _find(name: TopicName, subscription: str) -> tuple[TopicRecord, SubscriptionRecord]:
     validate_part(subscription, "subscription")
     topic = topics.read(name)
-    found = metadata.find(topic.incarnation, subscription)
+    found = subscription_metadata.find(topic.incarnation, subscription)
     if found is None:
         raise SubscriptionNotFound(subscription=subscription)
     return topic, found
 
 
 def _lease(topic: TopicRecord) -> ControllerLeaseRecord:
-    return leases.read(topic.incarnation, timeout_seconds=settings.SCALABLE_NODE_TIMEOUT_SECONDS)
+    return controller.read_lease(topic.incarnation, timeout_seconds=settings.SCALABLE_NODE_TIMEOUT_SECONDS)
 
 
 def _url(lease: ControllerLeaseRecord) -> str | None:

@@ -12,18 +12,17 @@ from sys import maxsize
 from typing import NamedTuple
 
 from scalable.domain.errors import BatchInvalid, PulsarUnavailable, StoredBatchLost
-from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.domain.subscriptions.assignment import SubscriptionType, cursor_names
 from scalable.domain.subscriptions.backlog import BlockingAncestor, blocking_ancestors, drained_segments
-from scalable.domain.subscriptions.cursors import cursor_names
-from scalable.domain.topics.layout import Layout, Segment
-from scalable.metadata.subscriptions import checkpoints
-from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
-from scalable.metadata.topics.topics import TopicRecord
+from scalable.domain.topics import Layout, Segment
+from scalable.metadata import subscriptions as subscription_metadata
+from scalable.metadata.subscriptions import SubscriptionRecord
+from scalable.metadata.topics import TopicRecord
 from scalable.storage.base import CursorBacklog, CursorUsage, SegmentKey, StoredBatch
 from scalable.storage.pulsar import payloads
 from scalable.storage.registry import get_storage
 from scalable.wire.records.batch import Record, decode_batch
-from scalable.wire.records.bucket_batch import record_bucket_hashes
+from scalable.wire.records.slices import record_bucket_hashes
 
 MAX_SCAN_BYTES = 16 * 1024 * 1024
 """The maximum number of bytes scanned to count a key-shared backlog."""
@@ -134,7 +133,7 @@ def _ended(subscriptions: Sequence[SubscriptionRecord]) -> Mapping[int, frozense
         for subscription in subscriptions
         if subscription.type is SubscriptionType.CHECKPOINT
     ]
-    return checkpoints.drained_segments(groups) if groups else {}
+    return subscription_metadata.drained_segments(groups) if groups else {}
 
 
 def _index_backlogs(rows: Sequence[CursorBacklog]) -> dict[tuple[int, str], CursorBacklog]:

@@ -1,16 +1,29 @@
-"""Create, move and delete a subscription's cursors in the caller's transaction.
-
-A subscription has one cursor per segment, or one per entry bucket if it is key-shared.
-"""
+"""A subscription's cursors and their start positions."""
 
 from collections.abc import Mapping
-from typing import NamedTuple
+from dataclasses import dataclass, replace
+from typing import Literal, NamedTuple
 
-from scalable.domain.subscriptions.cursors import cursor_names
-from scalable.domain.topics.layout import Layout, Segment
-from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
-from scalable.storage.base import SegmentKey
+from scalable.domain.errors import (
+    InvalidParameter,
+    PositionInvalid,
+    SegmentNotFound,
+    TopicDeleted,
+)
+from scalable.domain.names import TopicName
+from scalable.domain.subscriptions.assignment import cursor_names
+from scalable.domain.subscriptions.checkpoint import Checkpoint
+from scalable.domain.topics import Layout, Segment
+from scalable.metadata import topics
+from scalable.metadata.subscriptions import SubscriptionRecord
+from scalable.metadata.topics import TopicRecord
+from scalable.services import timelines
+from scalable.storage.base import SegmentKey, SegmentStats
 from scalable.storage.registry import get_storage
+
+# Create, move and delete a subscription's cursors in the caller's transaction.
+#
+# A subscription has one cursor per segment, or one per entry bucket if it is key-shared.
 
 
 class Cursor(NamedTuple):
@@ -76,3 +89,128 @@ def move_cursors(moves: Mapping[Cursor, Move]) -> None:
             storage.skip_to(cursor.key, subscription=cursor.name, position=move.position)
         else:
             storage.seek(cursor.key, subscription=cursor.name, position=move.position)
+
+
+# Resolve a start position to an offset in each segment (PIP-468, Admin API, seek)
+
+Edge = Literal["earliest", "latest"]
+
+
+@dataclass(frozen=True, slots=True)
+class AtTime:
+    """Start at the first message stored at or after a timestamp."""
+
+    time_ms: int
+
+
+@dataclass(frozen=True, slots=True)
+class AtPositions:
+    """Start at an offset per segment. Segments without an entry start at their beginning.
+
+    An `incarnation` of None matches any incarnation of the topic.
+    """
+
+    positions: Mapping[int, int]
+    incarnation: int | None = None
+    timeline: int = 0
+
+
+Start = Edge | AtTime | AtPositions
+
+
+class Extent(NamedTuple):
+    """The readable offsets [start_offset, end_offset) of a segment."""
+
+    start_offset: int
+    end_offset: int
+
+
+def resolve_start(topic: TopicRecord, start: Start, extents: Mapping[int, Extent]) -> dict[int, int]:
+    """Return the start offset for each segment in `extents`.
+
+    Raises DatabaseRolledBack, SegmentNotFound, PositionInvalid or InvalidParameter.
+    """
+    match start:
+        case "earliest":
+            return {key: extent.start_offset for key, extent in extents.items()}
+        case "latest":
+            return {key: extent.end_offset for key, extent in extents.items()}
+        case AtTime(time_ms=time_ms):
+            return _at_time(topic, extents, time_ms)
+        case AtPositions():
+            _check(topic, extents, start)
+            return {key: start.positions.get(key, extent.start_offset) for key, extent in extents.items()}
+
+
+def read_extents(topic: TopicRecord, *, kept: bool) -> dict[int, Extent]:
+    """Return each segment's extent. `kept` includes the batches that only queues can read."""
+    stores = get_storage().segment_stats(incarnation=topic.incarnation)
+    return {
+        key: Extent(stores[key].first_offset if kept else stores[key].start_offset, stores[key].stable_offset)
+        for key in sorted(topic.layout.segments)
+        if key in stores  # The segment may have been deleted concurrently.
+    }
+
+
+def validate_position(key: SegmentKey, position: int) -> SegmentStats:
+    """Check that a position is not past the stable offset of a segment, and return the segment's stats.
+
+    A trimmed position is valid, because reading resumes at the first retained message.
+
+    Raises PositionInvalid or SegmentStoreMissing.
+    """
+    stats = get_storage().stats(key)
+    if position > stats.stable_offset:
+        limit = "an open transaction starts" if stats.is_pinned else "the segment ends"
+        problem = f"{limit} at {stats.stable_offset}"
+        raise PositionInvalid(segment_id=key.segment_id, position=position, problem=problem)
+    return stats
+
+
+def align_checkpoint(*, name: TopicName, checkpoint: Checkpoint) -> Checkpoint:
+    """Move positions back to the millisecond in which the oldest unread message was stored.
+
+    Raises TopicNotFound or TopicDeleted.
+    """
+    topic, storage = topics.read(name), get_storage()
+    if topic.incarnation != checkpoint.incarnation:
+        raise TopicDeleted(topic=str(name))
+    positions = {key: checkpoint.positions.get(key, 0) for key in topic.layout.segments}
+    unread = storage.list_batches(incarnation=topic.incarnation, positions=positions, backward=False, limit=1)
+    if not unread:
+        return checkpoint
+    oldest_ms = min(batch.stored_at_us for batch in unread) // 1000
+    limits = storage.offsets_at(incarnation=topic.incarnation, time_ms=oldest_ms + 1)
+    aligned = {key: min(offset, limits.get(key, offset)) for key, offset in checkpoint.positions.items()}
+    return replace(checkpoint, positions=aligned)
+
+
+def _at_time(topic: TopicRecord, extents: Mapping[int, Extent], time_ms: int) -> dict[int, int]:
+    segments = topic.layout.segments
+    positions, searched = {}, set()
+    for key, extent in extents.items():
+        # Search sealed segments too. Their logs accept messages briefly after the recorded seal time.
+        if segments[key].created_at_ms >= time_ms:
+            positions[key] = extent.start_offset
+        else:
+            searched.add(key)
+    if searched:
+        offsets = get_storage().offsets_at(incarnation=topic.incarnation, time_ms=time_ms, kept=True)
+        positions |= {key: max(offsets[key], extents[key].start_offset) for key in searched}
+    return positions
+
+
+def _check(topic: TopicRecord, extents: Mapping[int, Extent], start: AtPositions) -> None:
+    if start.incarnation not in {None, topic.incarnation}:
+        problem = f"the topic's current incarnation is {topic.incarnation}"
+        raise InvalidParameter(parameter="incarnation", value=start.incarnation, problem=problem)
+    timelines.verify_positions(
+        name=topic.name, timeline=start.timeline, incarnation=topic.incarnation, positions=start.positions
+    )
+    for segment_id, position in sorted(start.positions.items()):
+        if segment_id not in extents:
+            raise SegmentNotFound(segment_id=segment_id)
+        low, high = extents[segment_id]
+        if not low <= position <= high:
+            problem = f"it must be between {low} and {high}"
+            raise PositionInvalid(segment_id=segment_id, position=position, problem=problem)

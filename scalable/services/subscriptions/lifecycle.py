@@ -20,25 +20,28 @@ from scalable.domain.errors import (
 )
 from scalable.domain.keyspace import HashRange
 from scalable.domain.names import TopicName, validate_part
-from scalable.domain.peers import reject_reserved
-from scalable.domain.subscriptions.assignment import BucketKey, SubscriptionType
-from scalable.domain.subscriptions.ownership import Ownership
-from scalable.domain.subscriptions.progress import Pairing
-from scalable.metadata.subscriptions import checkpoints, progress
-from scalable.metadata.subscriptions import subscriptions as metadata
-from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
-from scalable.metadata.topics import topics
-from scalable.metadata.topics.topics import TopicRecord
-from scalable.services.audit import log as audit_log
-from scalable.services.clients import describe_clients
-from scalable.services.progress.collect import cover_deleted
-from scalable.services.progress.streams import TopicStreams
-from scalable.services.subscriptions.cursors import create_cursors, delete_cursors
-from scalable.services.subscriptions.positions import Start, read_extents, resolve_start, validate_position
+from scalable.domain.replication import Pairing, reject_reserved
+from scalable.domain.subscriptions.assignment import BucketKey, Ownership, SubscriptionType
+from scalable.metadata import presence, subscriptions, topics
+from scalable.metadata.replication import progress
+from scalable.metadata.subscriptions import SubscriptionRecord
+from scalable.metadata.topics import TopicRecord
+from scalable.services import audit
+from scalable.services.replication.progress import TopicStreams, cover_deleted
+from scalable.services.subscriptions.cursors import (
+    Start,
+    create_cursors,
+    delete_cursors,
+    read_extents,
+    resolve_start,
+    validate_position,
+)
 from scalable.services.subscriptions.reconcile import find_bucket, find_cursor_name
 from scalable.storage.base import SegmentKey
 from scalable.storage.registry import get_storage
-from scalable.wire.progress import MAX_REPLICATED_SUBSCRIPTIONS
+from scalable.wire.replication import MAX_REPLICATED_SUBSCRIPTIONS
+
+# Lifecycle
 
 InitialPosition = Literal["earliest", "latest"]
 MAX_OWNER_LOOKUPS = 4
@@ -99,7 +102,7 @@ def create_subscription(
             value=True,
             problem=f"key sharing requires a STREAM subscription, not {kind.value}",
         )
-    found = metadata.find(_resolve_incarnation(name, incarnation), subscription)
+    found = subscriptions.find(_resolve_incarnation(name, incarnation), subscription)
     if found is None or (replicated and not found.replicated):
         with transaction.atomic():
             topic = topics.lock(name)
@@ -107,7 +110,7 @@ def create_subscription(
             found = _create(topic, subscription, kind, start, key_shared, holds_pruning)
             if replicated and found.type is kind:
                 found = set_replicated(name=name, subscription=subscription, replicated=True)
-    metadata.check_type(found, kind)
+    subscriptions.check_type(found, kind)
     return found
 
 
@@ -120,7 +123,7 @@ def set_replicated(
     Raises TopicNotFound, InvalidName, SubscriptionNotFound, SubscriptionTypeMismatch or InvalidParameter.
     """
     topic = topics.lock(name)
-    found = metadata.lock(_find(name, subscription, topic.incarnation, None).subscription_id)
+    found = subscriptions.lock(_find(name, subscription, topic.incarnation, None).subscription_id)
     if replicated:
         _check_replicable(found)
         progress.enable(found.subscription_id, created_by_peer=created_by_peer)
@@ -128,7 +131,7 @@ def set_replicated(
     else:
         progress.disable(found.subscription_id)
     if replicated != found.replicated:
-        audit_log.record(
+        audit.record(
             "subscription.replication",
             f"{name}/subscriptions/{subscription}",
             before={"replicated": found.replicated},
@@ -144,7 +147,7 @@ def _check_replicable(subscription: SubscriptionRecord) -> None:
             current_type=subscription.type.value,
             requested_type="STREAM or QUEUE",
         )
-    count = sum(each.replicated for each in metadata.list_for_topic(subscription.incarnation))
+    count = sum(each.replicated for each in subscriptions.list_for_topic(subscription.incarnation))
     if not subscription.replicated and count >= MAX_REPLICATED_SUBSCRIPTIONS:
         problem = f"a topic can have at most {MAX_REPLICATED_SUBSCRIPTIONS} replicated subscriptions"
         raise InvalidParameter(parameter="replicated", value=True, problem=problem)
@@ -152,7 +155,7 @@ def _check_replicable(subscription: SubscriptionRecord) -> None:
 
 def _resolve_incarnation(name: TopicName, incarnation: int | None) -> int:
     """Return the topic's incarnation. Raises TopicDeleted if the caller expects another."""
-    found = metadata.get_incarnation(name)
+    found = subscriptions.get_incarnation(name)
     _check_incarnation(found, name, incarnation)
     return found
 
@@ -164,7 +167,7 @@ def _check_incarnation(found: int, name: TopicName, incarnation: int | None) -> 
 
 def list_subscriptions(*, name: TopicName) -> list[SubscriptionRecord]:
     """Return a topic's subscriptions, ordered by name. Raises TopicNotFound."""
-    return metadata.list_for_topic(metadata.get_incarnation(name))
+    return subscriptions.list_for_topic(subscriptions.get_incarnation(name))
 
 
 def find_subscription(
@@ -182,7 +185,7 @@ def find_subscription(
     Raises TopicNotFound, InvalidName, SubscriptionNotFound, SubscriptionTypeMismatch or TopicDeleted.
     """
     found = _find(name, subscription, incarnation, subscription_id)
-    metadata.check_type(found, kind)
+    subscriptions.check_type(found, kind)
     return found
 
 
@@ -196,7 +199,7 @@ def find_assigned(
     """Return a STREAM or CHECKPOINT subscription. Raises the same errors as `find_subscription`."""
     found = _find(name, subscription, incarnation, subscription_id)
     if found.type is not SubscriptionType.CHECKPOINT:
-        metadata.check_type(found, SubscriptionType.STREAM)
+        subscriptions.check_type(found, SubscriptionType.STREAM)
     return found
 
 
@@ -206,7 +209,7 @@ def find_acknowledging(
     """Return a STREAM or QUEUE subscription. Raises the same errors as `find_subscription`."""
     found = _find(name, subscription, incarnation, subscription_id)
     if found.type is not SubscriptionType.QUEUE:
-        metadata.check_type(found, SubscriptionType.STREAM)
+        subscriptions.check_type(found, SubscriptionType.STREAM)
     return found
 
 
@@ -214,7 +217,7 @@ def _find(
     name: TopicName, subscription: str, incarnation: int | None, subscription_id: int | None
 ) -> SubscriptionRecord:
     reject_reserved(validate_part(subscription, "subscription"))
-    found = metadata.find(_resolve_incarnation(name, incarnation), subscription)
+    found = subscriptions.find(_resolve_incarnation(name, incarnation), subscription)
     if found is None or subscription_id not in {None, found.subscription_id}:
         _resolve_incarnation(name, incarnation)  # If the topic has just been deleted, report that instead.
         raise SubscriptionNotFound(subscription=subscription)
@@ -229,14 +232,14 @@ def delete_subscription(*, name: TopicName, subscription: str, force: bool = Fal
     reject_reserved(validate_part(subscription, "subscription"))
     with transaction.atomic():
         topic = topics.lock(name)
-        found = metadata.find(topic.incarnation, subscription)
+        found = subscriptions.find(topic.incarnation, subscription)
         if found is None:
             raise SubscriptionNotFound(subscription=subscription)
         clients = "" if force else describe_clients(topic.incarnation, subscription_id=found.subscription_id)
         if clients:
             raise SubscriptionInUse(subscription=subscription, clients=clients)
-        metadata.delete(found.subscription_id)
-        audit_log.record(
+        subscriptions.delete(found.subscription_id)
+        audit.record(
             "subscription.delete",
             f"{name}/subscriptions/{subscription}",
             before={"type": found.type.value, "keyShared": found.key_shared},
@@ -257,7 +260,7 @@ def verify_ownership(
     # it raises the generation, so this consumer's acknowledgements are still rejected.
     verify_session(subscription.subscription_id, consumer, session_id)
     is_checkpoint = subscription.type is SubscriptionType.CHECKPOINT
-    released = checkpoints.positions(subscription.subscription_id) if is_checkpoint else {}
+    released = subscriptions.checkpoint_positions(subscription.subscription_id) if is_checkpoint else {}
     # Read the holds before the positions, so that a commit in between cannot go unnoticed.
     held = get_storage().inherited_holds(subscription.subscription_id)
     outcomes: list[ReadPosition | ScalableError] = []
@@ -271,8 +274,10 @@ def verify_ownership(
 
 def _read_owners(subscription_id: int, claims: Sequence[OwnershipClaim]) -> Owned:
     if len(claims) > MAX_OWNER_LOOKUPS:
-        return metadata.ownerships(subscription_id).owned
-    return {claim.key: found for claim in claims if (found := metadata.ownership(subscription_id, claim.key))}
+        return subscriptions.ownerships(subscription_id).owned
+    return {
+        claim.key: found for claim in claims if (found := subscriptions.ownership(subscription_id, claim.key))
+    }
 
 
 def _verify_claim(
@@ -306,7 +311,7 @@ def _verify_claim(
 
 def verify_session(subscription_id: int, consumer: str, session_id: str) -> None:
     """Raise SessionSuperseded if another session holds the consumer's name. An empty id is not checked."""
-    if session_id and metadata.session_ids(subscription_id, [consumer]).get(consumer) not in (
+    if session_id and subscriptions.session_ids(subscription_id, [consumer]).get(consumer) not in (
         None,
         session_id,
     ):
@@ -318,7 +323,7 @@ def owned(*, subscription: SubscriptionRecord) -> Owned:
 
     Raises SubscriptionNotFound if the subscription was deleted but its topic still exists.
     """
-    found = metadata.ownerships(subscription.subscription_id).owned
+    found = subscriptions.ownerships(subscription.subscription_id).owned
     if not found:
         _require_existing(subscription)
     return found
@@ -341,7 +346,7 @@ def lost_segments(
 
 
 def _require_existing(subscription: SubscriptionRecord) -> None:
-    found = metadata.find(subscription.incarnation, subscription.name)
+    found = subscriptions.find(subscription.incarnation, subscription.name)
     deleted = found is None or found.subscription_id != subscription.subscription_id
     if deleted and topics.find_name(subscription.incarnation) is not None:
         raise SubscriptionNotFound(subscription=subscription.name)
@@ -356,9 +361,9 @@ def _create(
     holds_pruning: bool,
 ) -> SubscriptionRecord:
     """Create the subscription unless a concurrent request did. The caller holds the topic lock."""
-    found = metadata.find(topic.incarnation, subscription)
+    found = subscriptions.find(topic.incarnation, subscription)
     if found is None:
-        found = metadata.insert(
+        found = subscriptions.insert(
             topic.incarnation, subscription, kind, key_shared=key_shared, holds_pruning=holds_pruning
         )
         extents = read_extents(topic, kept=kind is SubscriptionType.QUEUE)
@@ -366,9 +371,33 @@ def _create(
         create_cursors(found, topic.layout, positions)
         if any(position > extents[key].start_offset for key, position in positions.items()):
             progress.write_pairing(found.subscription_id, Pairing(exclusive=True))
-        audit_log.record(
+        audit.record(
             "subscription.create",
             f"{topic.name}/subscriptions/{subscription}",
             after={"type": kind.value, "keyShared": key_shared, "holdsPruning": holds_pruning},
         )
     return found
+
+
+# Find the clients that a deletion would disconnect
+
+MAX_NAMED_CLIENTS = 3
+
+
+def describe_clients(incarnation: int, *, subscription_id: int | None = None) -> str:
+    """Name the clients of a topic or of one of its subscriptions. Return "" if there are none.
+
+    A consumer in its session grace period counts, because it is expected to return. Watches do not count.
+    """
+    queues = presence.list_queue_consumers(incarnation, subscription_id=subscription_id)
+    consumers = {consumer.name for group in queues.values() for consumer in group}
+    consumers.update(
+        name
+        for joined_id, name in subscriptions.registrations(incarnation)
+        if subscription_id in {None, joined_id}
+    )
+    clients = [f"consumer {name}" for name in sorted(consumers)]
+    if subscription_id is None:
+        clients += [f"producer {producer.name}" for producer in presence.list_producers(incarnation)]
+    named, more = ", ".join(clients[:MAX_NAMED_CLIENTS]), len(clients) - MAX_NAMED_CLIENTS
+    return f"{named} and {more} more" if more > 0 else named

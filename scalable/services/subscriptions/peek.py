@@ -8,9 +8,8 @@ from typing import NamedTuple
 from scalable.domain.errors import SubscriptionNotFound
 from scalable.domain.names import TopicName, validate_part
 from scalable.domain.subscriptions.backlog import next_messages
-from scalable.metadata.subscriptions import subscriptions as metadata
-from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
-from scalable.metadata.topics import topics
+from scalable.metadata import subscriptions, topics
+from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.services.subscriptions.backlog import (
     AckState,
     BatchScanner,
@@ -68,7 +67,7 @@ def peek(*, name: TopicName, subscription: str, count: int) -> PeekResult:
     """
     validate_part(subscription, "subscription")
     topic = topics.read(name)
-    found = metadata.find(topic.incarnation, subscription)
+    found = subscriptions.find(topic.incarnation, subscription)
     if found is None:
         raise SubscriptionNotFound(subscription=subscription)
     backlog = read_backlog(found, topic.layout)

@@ -14,22 +14,29 @@ from django.db import transaction
 from scalable import events
 from scalable.domain.errors import SegmentNotOwned, SegmentStoreMissing
 from scalable.domain.keyspace import HashRange
+from scalable.domain.segments import Segment
 from scalable.domain.subscriptions.assignment import (
     BucketKey,
+    Ownership,
     SubscriptionType,
+    Transfer,
     assignable,
     assignment_units,
+    bucket_ranges,
+    cursor_name,
+    cursor_names,
     parent_owners,
+    plan_transfers,
+    rebalance,
 )
-from scalable.domain.subscriptions.cursors import bucket_ranges, cursor_name, cursor_names
-from scalable.domain.subscriptions.ownership import Ownership, rebalance
-from scalable.domain.topics.layout import Layout
-from scalable.domain.topics.segment import Segment
+from scalable.domain.topics import Layout
+from scalable.metadata import subscriptions as subscription_metadata
 from scalable.metadata.clock import database_now, milliseconds
-from scalable.metadata.subscriptions import subscriptions as metadata
-from scalable.metadata.subscriptions.subscriptions import Ownerships, SubscriptionRecord
+from scalable.metadata.subscriptions import Ownerships, SubscriptionRecord, list_groups
 from scalable.storage.base import SegmentKey
 from scalable.storage.registry import get_storage
+
+# Reconcile
 
 RECONCILE_BATCH_SIZE = 200
 """Subscriptions per transaction. Their consumers cannot join or leave until it commits."""
@@ -44,21 +51,21 @@ GENERATIONS_PER_SUBSCRIPTION = 2**20
 
 def reconcile_subscriptions(*, topic_id: int) -> None:
     """Reconcile a topic's STREAM and CHECKPOINT subscriptions. A deleted topic is ignored."""
-    keys = metadata.list_assignable_ids(topic_id)
+    keys = subscription_metadata.list_assignable_ids(topic_id)
     for start in range(0, len(keys), RECONCILE_BATCH_SIZE):
         with transaction.atomic():
-            _reconcile_all(metadata.lock_many(keys[start : start + RECONCILE_BATCH_SIZE]))
+            _reconcile_all(subscription_metadata.lock_many(keys[start : start + RECONCILE_BATCH_SIZE]))
 
 
 def reconcile_subscription(*, subscription_id: int) -> bool:
     """Reconcile a subscription, if it exists, and return whether anything changed."""
     with transaction.atomic():
-        return _reconcile_all(metadata.lock_many([subscription_id]))
+        return _reconcile_all(subscription_metadata.lock_many([subscription_id]))
 
 
 def reconcile_drained(*, subscription: SubscriptionRecord, segment_id: int, position: int) -> bool:
     """Reconcile if a committed acknowledgement up to `position` drained a sealed segment."""
-    current = metadata.find_segment(subscription.incarnation, segment_id)
+    current = subscription_metadata.find_segment(subscription.incarnation, segment_id)
     if current is None or current.segment.is_active:
         return False
     try:
@@ -105,7 +112,7 @@ def _has_bucket_backlog(subscription: SubscriptionRecord, segment_id: int, end_o
 
 def force_releases() -> None:
     """Reassign segments whose owners missed the release deadline."""
-    for subscription_id in metadata.with_overdue_release(limit=OVERDUE_LIMIT):
+    for subscription_id in subscription_metadata.with_overdue_release(limit=OVERDUE_LIMIT):
         reconcile_subscription(subscription_id=subscription_id)
 
 
@@ -115,7 +122,7 @@ def sweep(*, above: int = 0) -> int:
     This recovers from a crash between a commit and its reconciliation. Returns the `above` value for the
     next page, or 0 after the last page.
     """
-    undrained = metadata.with_undrained_segments(above=above, limit=UNDRAINED_LIMIT)
+    undrained = subscription_metadata.with_undrained_segments(above=above, limit=UNDRAINED_LIMIT)
     for subscription_id in undrained:
         reconcile_subscription(subscription_id=subscription_id)
     return undrained[-1] if len(undrained) == UNDRAINED_LIMIT else 0
@@ -182,11 +189,11 @@ class _TopicState:
     def __init__(self, subscriptions: Sequence[SubscriptionRecord]) -> None:
         keys = [subscription.subscription_id for subscription in subscriptions]
         self.incarnation = subscriptions[0].incarnation
-        self.layout = metadata.read_layout(self.incarnation)
-        self.consumers = metadata.consumers_by_subscription(keys)
+        self.layout = subscription_metadata.read_layout(self.incarnation)
+        self.consumers = subscription_metadata.consumers_by_subscription(keys)
         self.now_ms = milliseconds(database_now())
         self._only = subscriptions[0].name if len(keys) == 1 else None
-        self._rows = metadata.ownerships_by_subscription(keys)
+        self._rows = subscription_metadata.ownerships_by_subscription(keys)
 
     def current(self, subscription: SubscriptionRecord) -> Ownerships:
         """Return the ownership of every segment or bucket, including those never assigned."""
@@ -302,11 +309,11 @@ def apply_plans(plans: Sequence[AssignmentPlan]) -> bool:
     fences = [fence for plan, changed in changes for fence in plan.fences(changed)]
     if fences:
         get_storage().advance_generations(incarnation=incarnation, generations=fences)
-    metadata.write_ownerships(
+    subscription_metadata.write_ownerships(
         {plan.subscription.subscription_id: (changed, plan.drained) for plan, changed in changes}
     )
     keys = [plan.subscription.subscription_id for plan, _ in changes]
-    metadata.increment_generations(keys)
+    subscription_metadata.increment_generations(keys)
     for key in keys:
         events.publish(events.AssignmentChanged(key, incarnation))
     return True
@@ -343,7 +350,7 @@ def clear_bucket_cache() -> None:
 @lru_cache(maxsize=1_024)
 def _bucket_ranges(incarnation: int, segment_id: int) -> tuple[HashRange, ...]:
     """Return a segment's bucket ranges. They never change, and every acknowledgement needs them."""
-    found = metadata.find_segment(incarnation, segment_id)
+    found = subscription_metadata.find_segment(incarnation, segment_id)
     if found is None:
         raise SegmentNotOwned(consumer="", segment_id=segment_id)
     return bucket_ranges(found.segment.entry_bucket_splits)
@@ -367,3 +374,39 @@ def _with_newly_drained(
             break
         drained |= sealed & acknowledged
     return drained
+
+
+# Move segments between multi-topic consumers until each owns about the same number across all topics
+
+MAX_TRANSFERS = 200
+"""The most handovers that one call starts for a group of subscriptions with the same name."""
+
+
+def balance_groups() -> None:
+    """Start the next handovers. Several nodes may call this concurrently."""
+    for group in list_groups():
+        for transfer in plan_transfers(group.counts)[:MAX_TRANSFERS]:
+            if not _start_handover(transfer, group.generations[transfer.subscription_id]):
+                break
+
+
+@transaction.atomic
+def _start_handover(transfer: Transfer, generation: int) -> bool:
+    """Start a transfer. Return False if the subscription has changed since it was planned."""
+    locked = subscription_metadata.lock_many([transfer.subscription_id])
+    consumers = subscription_metadata.consumers(transfer.subscription_id)
+    if not locked or locked[0].generation != generation or transfer.target not in consumers:
+        return False
+    known = subscription_metadata.ownerships(transfer.subscription_id)
+    keys = [key for key, owned in known.owned.items() if (owned.next_owner or owned.owner) == transfer.source]
+    if not keys:  # Retention pruned the segment.
+        return False
+    key = max(keys)
+    moved = known.owned[key].reassigned_to(
+        transfer.target,
+        consumers,
+        now_ms=milliseconds(database_now()),
+        hand_over_ms=round(settings.SCALABLE_HANDOVER_SECONDS * 1000),
+    )
+    layout = subscription_metadata.read_layout(locked[0].incarnation)
+    return apply_plans([AssignmentPlan(locked[0], layout, known, {key: moved}, known.drained)])

@@ -14,16 +14,14 @@ from scalable.domain.errors import SegmentStoreMissing, SubscriptionNotFound, Su
 from scalable.domain.names import TopicName, validate_part
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.backlog import next_messages, position_after
+from scalable.metadata import quotas, subscriptions, topics
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.stats_schedule import mark_active_on_commit
-from scalable.metadata.subscriptions import activity
-from scalable.metadata.subscriptions import subscriptions as metadata
-from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
-from scalable.metadata.topics import quotas, topics
-from scalable.metadata.topics.topics import TopicRecord
-from scalable.pulsar.config import is_configured
-from scalable.services.audit import log as audit_log
-from scalable.services.progress import collect
+from scalable.metadata.subscriptions import SubscriptionRecord
+from scalable.metadata.topics import TopicRecord
+from scalable.pulsar.client import is_configured
+from scalable.services import audit
+from scalable.services.replication import progress
 from scalable.services.subscriptions.backlog import (
     Backlog,
     BatchScanner,
@@ -32,8 +30,16 @@ from scalable.services.subscriptions.backlog import (
     pending_in,
     read_backlog,
 )
-from scalable.services.subscriptions.cursors import Cursor, Move, cursors_in, move_cursors
-from scalable.services.subscriptions.positions import AtTime, Extent, Start, resolve_start
+from scalable.services.subscriptions.cursors import (
+    AtTime,
+    Cursor,
+    Extent,
+    Move,
+    Start,
+    cursors_in,
+    move_cursors,
+    resolve_start,
+)
 from scalable.services.subscriptions.reconcile import reconcile_after_seek
 from scalable.storage.base import Ranges, SegmentKey
 from scalable.storage.pulsar import payloads
@@ -166,24 +172,24 @@ def _plan_and_move(
     validate_part(subscription, "subscription")
     if preview:
         topic = topics.read(name)
-        record = _require_seekable(metadata.find(topic.incarnation, subscription), subscription)
+        record = _require_seekable(subscriptions.find(topic.incarnation, subscription), subscription)
         backlog = read_backlog(record, topic.layout)
         return _build_result(topic, backlog, planner(topic, record, backlog), applied=False)
     with transaction.atomic():
         topic = topics.lock(name)
-        record = _require_seekable(metadata.find(topic.incarnation, subscription), subscription)
-        locked = metadata.lock(record.subscription_id)
+        record = _require_seekable(subscriptions.find(topic.incarnation, subscription), subscription)
+        locked = subscriptions.lock(record.subscription_id)
         backlog = read_backlog(locked, topic.layout)
         plan = planner(topic, locked, backlog)
-        collect.store_locked(locked, replay_ends=_replay_ends(plan, backlog))
+        progress.store_locked(locked, replay_ends=_replay_ends(plan, backlog))
         quotas.add_skipped(locked.subscription_id, _count_skipped(topic, locked, plan, backlog))
         move_cursors(plan.moves)
-        activity.mark_active(locked.subscription_id)
+        subscriptions.mark_active(locked.subscription_id)
         if locked.type is SubscriptionType.STREAM:
             reconcile_after_seek(locked, segment_ids={cursor.key.segment_id for cursor in plan.moves})
         else:
             events.publish(events.AssignmentChanged(locked.subscription_id, locked.incarnation))
-        audit_log.record(
+        audit.record(
             f"subscription.{verb}",
             f"{name}/subscriptions/{subscription}",
             before={str(key): entry.position for key, entry in backlog.segments.items()},

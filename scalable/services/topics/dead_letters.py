@@ -19,9 +19,9 @@ from scalable.domain.errors import (
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions import dead_letters
 from scalable.domain.subscriptions.assignment import SubscriptionType
-from scalable.metadata.access.grants import count_role_grants, grants_at
-from scalable.metadata.subscriptions.subscriptions import get_incarnation
-from scalable.metadata.topics import migration
+from scalable.metadata import migration
+from scalable.metadata.access import count_role_grants, grants_at
+from scalable.metadata.subscriptions import get_incarnation
 from scalable.services.access import authorization, grants
 from scalable.services.subscriptions.lifecycle import find_subscription
 from scalable.services.topics.lifecycle import create_topic

@@ -1,8 +1,8 @@
 """Create, read and delete topics, and change their properties and autoscale policies."""
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime
-from typing import Any
+from typing import Any, TypeVar
 
 from django.conf import settings
 from django.db import transaction
@@ -20,22 +20,20 @@ from scalable.domain.errors import (
 )
 from scalable.domain.names import SAMPLES_TOPIC, TopicName
 from scalable.domain.subscriptions import dead_letters
-from scalable.domain.topics.layout import Layout
-from scalable.metadata.access.grants import list_role_topics
+from scalable.domain.topics import Layout, Segment
+from scalable.metadata import operations, subscriptions, topics
+from scalable.metadata.access import list_role_topics
 from scalable.metadata.clock import database_now, milliseconds
-from scalable.metadata.subscriptions import subscriptions
-from scalable.metadata.topics import operations, summaries, tombstones
-from scalable.metadata.topics import topics as metadata
-from scalable.metadata.topics.summaries import Page, TopicFilter, TopicSummaryRecord
-from scalable.metadata.topics.topics import TopicRecord
+from scalable.metadata.topics import Page, TopicFilter, TopicRecord, TopicSummaryRecord
+from scalable.services import audit
 from scalable.services.access import grants
-from scalable.services.audit import log as audit_log
-from scalable.services.clients import describe_clients
-from scalable.services.peers import links
-from scalable.services.policies.autoscale import resolve
-from scalable.services.policies.retention import extend_default_retention
-from scalable.services.topics.provisioning import create_stores, delete_stores
+from scalable.services.policies import extend_default_retention, resolve_auto_scale_policy
+from scalable.services.replication import links
+from scalable.services.subscriptions.lifecycle import describe_clients
+from scalable.storage.base import STORE_BATCH_SIZE, NewStore
 from scalable.storage.registry import get_storage
+
+# Lifecycle
 
 __all__ = [
     "Page",
@@ -101,11 +99,11 @@ def insert_topic(
 
     The stores of sealed segments must already exist under a reserved `incarnation`.
     """
-    topic = metadata.insert(
+    topic = topics.insert(
         name=name, layout=layout, properties=properties, created_at=created_at, incarnation=incarnation
     )
     # Check after the insert, which succeeds only once a concurrent deletion has committed.
-    if tombstones.delete(name) and not recreate:
+    if topics.delete_tombstone(name) and not recreate:
         raise TopicDeleted(topic=str(name))
     check_dead_letter_names(name)
     create_stores(topic, layout.active)
@@ -113,7 +111,7 @@ def insert_topic(
     has_marker = properties.get(dead_letters.TOPIC_PROPERTY) == "true"
     if has_marker or dead_letters.is_dead_letter_topic(name):
         extend_default_retention(incarnation=topic.incarnation, seconds=dead_letters.RETENTION_SECONDS)
-    audit_log.record(
+    audit.record(
         "topic.create",
         name,
         actor=actor,
@@ -143,12 +141,12 @@ def ensure_topic(*, name: TopicName, actor: str) -> int:
     try:
         return create_topic(name=name, recreate=False, actor=actor).incarnation
     except (TopicExists, TopicDeleted):
-        return metadata.read(name).incarnation
+        return topics.read(name).incarnation
 
 
 def get_topic(*, name: TopicName) -> TopicRecord:
     """Return a topic and its layout. Raises TopicNotFound."""
-    return metadata.read(name)
+    return topics.read(name)
 
 
 def list_topics(
@@ -163,14 +161,14 @@ def list_topics(
 
     Raises NamespaceNotFound.
     """
-    return metadata.page(
-        tenant=tenant, namespace=namespace, filters=filters or {}, limit=limit, offset=offset
-    )
+    return topics.page(tenant=tenant, namespace=namespace, filters=filters or {}, limit=limit, offset=offset)
 
 
 def list_summaries(*, tenant: str, namespace: str, wanted: TopicFilter, limit: int, offset: int = 0) -> Page:
     """Return a page of topic summaries and the number of matches. Raises NamespaceNotFound."""
-    return summaries.page(tenant=tenant, namespace=namespace, criteria=wanted, limit=limit, offset=offset)
+    return topics.list_summaries(
+        tenant=tenant, namespace=namespace, criteria=wanted, limit=limit, offset=offset
+    )
 
 
 def get_incarnation(*, name: TopicName) -> int:
@@ -196,7 +194,7 @@ def delete_topic(
     TopicDeleted.
     """
     with transaction.atomic():
-        topic = metadata.lock_to_delete(name)
+        topic = topics.lock_to_delete(name)
         if name == SAMPLES_TOPIC:  # The load pipeline needs this topic, and only a migration creates it.
             raise SegmentsProtected(topic=str(name))
         if incarnation not in {None, topic.incarnation}:
@@ -210,10 +208,10 @@ def delete_topic(
                 segment_id=running[0].plan.parent_ids[0], operation_id=running[0].operation_id
             )
         links.prepare_deletion(topic, force=force)
-        metadata.delete(topic.incarnation)
-        tombstones.insert(name)
+        topics.delete(topic.incarnation)
+        topics.insert_tombstone(name)
         grants.delete_within(scope=Scope(name.tenant, name.namespace, name.name))
-        audit_log.record(
+        audit.record(
             "topic.delete",
             name,
             actor=actor,
@@ -230,12 +228,10 @@ def set_properties(
 ) -> None:
     """Replace all properties of a topic. Raises TopicNotFound or EpochMismatch."""
     with transaction.atomic():
-        topic = metadata.lock(name)
+        topic = topics.lock(name)
         topic.check_epoch(expected_epoch)
-        revision = metadata.write_properties(topic.incarnation, properties)
-        audit_log.record(
-            "topic.properties", name, actor=actor, before=topic.properties, after=dict(properties)
-        )
+        revision = topics.write_properties(topic.incarnation, properties)
+        audit.record("topic.properties", name, actor=actor, before=topic.properties, after=dict(properties))
         events.publish(events.TopicChanged(topic.incarnation, str(name), revision))
         events.publish(events.NamespaceChanged(name.tenant, name.namespace))
 
@@ -249,34 +245,65 @@ def set_auto_scale_policy(
     """
     parsed = parse_override(override)
     with transaction.atomic():
-        topic = metadata.lock(name)
+        topic = topics.lock(name)
         topic.check_epoch(expected_epoch)
-        validate(resolve(topic=parsed, namespace=topic.namespace_policy).policy)
-        audit_log.record("topic.policy", name, actor=actor, before=topic.auto_scale_policy, after=parsed)
+        validate(resolve_auto_scale_policy(topic=parsed, namespace=topic.namespace_policy).policy)
+        audit.record("topic.policy", name, actor=actor, before=topic.auto_scale_policy, after=parsed)
         _write_policy(topic, parsed)
 
 
 def remove_auto_scale_policy(*, name: TopicName, expected_epoch: int | None = None, actor: str) -> None:
     """Remove a topic's policy override. Raises TopicNotFound or EpochMismatch."""
     with transaction.atomic():
-        topic = metadata.lock(name)
+        topic = topics.lock(name)
         topic.check_epoch(expected_epoch)
-        audit_log.record("topic.policy", name, actor=actor, before=topic.auto_scale_policy)
+        audit.record("topic.policy", name, actor=actor, before=topic.auto_scale_policy)
         _write_policy(topic, None)
 
 
 def _write_policy(topic: TopicRecord, override: dict[str, Any] | None) -> None:
-    metadata.write_auto_scale_policy(topic.incarnation, override)
-    revision = metadata.increment_revision(topic.incarnation)
+    topics.write_auto_scale_policy(topic.incarnation, override)
+    revision = topics.increment_revision(topic.incarnation)
     events.publish(events.TopicChanged(topic.incarnation, str(topic.name), revision))
 
 
 def get_auto_scale_policy(*, name: TopicName) -> dict[str, Any] | None:
     """Return a topic's policy override, or None. Raises TopicNotFound."""
-    return metadata.read(name).auto_scale_policy
+    return topics.read(name).auto_scale_policy
 
 
 def effective_policy(*, name: TopicName) -> EffectivePolicy:
     """Return a topic's effective policy and the source of each field. Raises TopicNotFound."""
-    topic = metadata.read(name)
-    return resolve(topic=topic.auto_scale_policy, namespace=topic.namespace_policy)
+    topic = topics.read(name)
+    return resolve_auto_scale_policy(topic=topic.auto_scale_policy, namespace=topic.namespace_policy)
+
+
+# Create and delete segment stores in batches
+
+Item = TypeVar("Item")
+
+
+def create_stores(topic: TopicRecord, segments: Sequence[Segment]) -> None:
+    """Create any missing stores for these segments, with cursors for every subscription."""
+    subscriptions = topics.list_subscription_modes(topic.incarnation)
+    for chunk in _chunks(segments):
+        stores = [
+            NewStore(
+                segment.segment_id,
+                segment.hash_range,
+                topics.list_cursor_names(subscriptions, segment.entry_bucket_splits),
+            )
+            for segment in chunk
+        ]
+        get_storage().create(incarnation=topic.incarnation, stores=stores)
+
+
+def delete_stores(incarnation: int, segment_ids: Sequence[int]) -> None:
+    """Delete the stores of these segments. Missing stores are ignored."""
+    for chunk in _chunks(segment_ids):
+        get_storage().delete(incarnation=incarnation, segment_ids=chunk)
+
+
+def _chunks(items: Sequence[Item]) -> Iterator[Sequence[Item]]:
+    for start in range(0, len(items), STORE_BATCH_SIZE):
+        yield items[start : start + STORE_BATCH_SIZE]

@@ -19,13 +19,12 @@ from scalable.domain.errors import (
     TopicsDisabled,
 )
 from scalable.domain.names import validate_part
-from scalable.metadata.access import tenants
-from scalable.metadata.autoscale.decisions import SYSTEM_TENANT
-from scalable.metadata.topics import migration
-from scalable.metadata.topics import namespaces as metadata
-from scalable.metadata.topics.namespaces import NamespaceRecord
+from scalable.metadata import access, migration
+from scalable.metadata import namespaces as namespace_metadata
+from scalable.metadata.autoscale import SYSTEM_TENANT
+from scalable.metadata.namespaces import NamespaceRecord
+from scalable.services import audit
 from scalable.services.access import grants
-from scalable.services.audit import log as audit_log
 from scalable.services.topics.lifecycle import delete_topic
 
 logger = logging.getLogger(__name__)
@@ -48,10 +47,10 @@ def create_namespace(*, tenant: str, namespace: str, actor: str) -> None:
     if tenant == SYSTEM_TENANT:
         raise NamespaceProtected(namespace=f"{tenant}/{namespace}")
     with transaction.atomic():
-        tenants.prevent_deletion(tenant)
-        found, is_new = metadata.insert(tenant, namespace)
+        access.prevent_tenant_deletion(tenant)
+        found, is_new = namespace_metadata.insert(tenant, namespace)
         if is_new:
-            audit_log.record("namespace.create", found, actor=actor)
+            audit.record("namespace.create", found, actor=actor)
     if found.deleting:
         raise NamespaceDeleting(namespace=str(found))
 
@@ -65,25 +64,25 @@ def delete_namespace(*, tenant: str, namespace: str, force: bool = False, actor:
     Raises NamespaceNotFound, NamespaceProtected, NamespaceNotEmpty, TopicMigrating or TopicsDisabled.
     """
     with transaction.atomic():
-        found = metadata.lock(tenant, namespace)
+        found = namespace_metadata.lock(tenant, namespace)
         if found.tenant == SYSTEM_TENANT:
             raise NamespaceProtected(namespace=str(found))
         migration.require_none(namespace_id=found.namespace_id)
-        topics = metadata.count_topics(found.namespace_id)
+        topics = namespace_metadata.count_topics(found.namespace_id)
         if topics and not settings.SCALABLE_TOPICS_ENABLED:
             raise TopicsDisabled(namespace=str(found), topics=topics)
         if topics and not force and not found.deleting:
             raise NamespaceNotEmpty(namespace=str(found), topics=topics)
         if not found.deleting:
-            metadata.begin_deleting(found.namespace_id)
-            audit_log.record("namespace.delete", found, actor=actor, before={"topics": topics})
+            namespace_metadata.begin_deleting(found.namespace_id)
+            audit.record("namespace.delete", found, actor=actor, before={"topics": topics})
     return _delete_topics(found, actor)
 
 
 def finish_deletions() -> list[str]:
     """Continue unfinished deletions and return the namespaces that are now deleted."""
     finished = []
-    for namespace in metadata.deleting(limit=NAMESPACES_PER_SWEEP):
+    for namespace in namespace_metadata.deleting(limit=NAMESPACES_PER_SWEEP):
         try:
             if _delete_topics(namespace, SWEEPER):
                 finished.append(str(namespace))
@@ -96,7 +95,7 @@ def _delete_topics(namespace: NamespaceRecord, actor: str) -> bool:
     """Delete topics until a per-call limit is reached. Return True once the namespace is deleted."""
     deadline = monotonic() + SECONDS_PER_CALL
     for _ in range(TOPICS_PER_CALL // TOPICS_PER_PAGE):
-        found = metadata.oldest_topics(namespace, limit=TOPICS_PER_PAGE)
+        found = namespace_metadata.oldest_topics(namespace, limit=TOPICS_PER_PAGE)
         if not found:
             return _delete_row(namespace)
         for name, incarnation in found:
@@ -110,11 +109,11 @@ def _delete_topics(namespace: NamespaceRecord, actor: str) -> bool:
 def _delete_row(namespace: NamespaceRecord) -> bool:
     with transaction.atomic():
         try:
-            found = metadata.lock(namespace.tenant, namespace.name)
+            found = namespace_metadata.lock(namespace.tenant, namespace.name)
         except NamespaceNotFound:
             return True
         if found.namespace_id == namespace.namespace_id:
-            metadata.delete(found.namespace_id)
+            namespace_metadata.delete(found.namespace_id)
             grants.delete_within(scope=Scope(namespace.tenant, namespace.name))
             events.publish(events.NamespaceChanged(namespace.tenant, namespace.name))
         return True

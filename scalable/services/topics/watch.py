@@ -10,20 +10,18 @@ from dataclasses import dataclass, replace
 from django.conf import settings
 from django.utils import timezone
 
-from scalable.domain.attached.names import is_attached
+from scalable.domain.attached import is_attached
 from scalable.domain.errors import NamespaceNotFound, TopicNotFound
 from scalable.domain.names import TopicName
-from scalable.domain.topics.segment import Segment
-from scalable.metadata.attached import mirrors
-from scalable.metadata.autoscale import decisions
+from scalable.domain.segments import Segment
+from scalable.metadata import attached, autoscale, operations
+from scalable.metadata import watch as watch_metadata
 from scalable.metadata.clock import milliseconds
-from scalable.metadata.load.sampling import UNSAMPLED_TENANT
-from scalable.metadata.topics import operations
-from scalable.metadata.topics import watch as metadata
-from scalable.metadata.topics.operations import OperationRecord
-from scalable.metadata.topics.watch import Change, Changes, Position, TopicHead, TopicList
-from scalable.services.load import reports as load_reports
-from scalable.services.policies.autoscale import resolve
+from scalable.metadata.load import UNSAMPLED_TENANT
+from scalable.metadata.operations import OperationRecord
+from scalable.metadata.watch import Change, Changes, Position, TopicHead, TopicList
+from scalable.services import load
+from scalable.services.policies import resolve_auto_scale_policy
 from scalable.services.topics.lifecycle import ensure_topic
 from scalable.wire.frames import Delta, SegmentFrame, Snapshot, TopicDetail
 
@@ -67,7 +65,7 @@ def find_incarnation(*, name: TopicName) -> int:
 
     Raises TopicNotFound.
     """
-    incarnation = metadata.find_incarnation(name)
+    incarnation = watch_metadata.find_incarnation(name)
     if incarnation is not None:
         return incarnation
     may_create = settings.SCALABLE_AUTO_CREATE_TOPICS and not settings.SCALABLE_READ_ONLY
@@ -85,7 +83,7 @@ def topology(*, incarnation: int, detail: bool = False, known: Topology | None =
         head = _read_head(incarnation)
         if head is not None and head.epoch == known.epoch:
             return _state(incarnation, head, known.segments, None)
-    with metadata.consistent_snapshot():
+    with watch_metadata.consistent_snapshot():
         head = _read_head(incarnation)
         if head is None:
             return None
@@ -153,7 +151,7 @@ def segment_frame(segment: Segment, *, node_url: str) -> SegmentFrame:
 
 
 def _read_head(incarnation: int) -> TopicHead | None:
-    return metadata.read_head(incarnation, node_timeout_seconds=settings.SCALABLE_NODE_TIMEOUT_SECONDS)
+    return watch_metadata.read_head(incarnation, node_timeout_seconds=settings.SCALABLE_NODE_TIMEOUT_SECONDS)
 
 
 def _state(
@@ -176,11 +174,11 @@ def _segments(incarnation: int, head: TopicHead, known: Topology | None) -> Mapp
     if known is not None and known.epoch == head.epoch:
         return known.segments
     if known is not None:
-        changed = _frames(metadata.read_segments(incarnation, since_epoch=known.epoch))
+        changed = _frames(watch_metadata.read_segments(incarnation, since_epoch=known.epoch))
         segments = {**known.segments, **changed}
         if len(segments) == head.segment_count:  # Pruning changes the count and needs a full read.
             return segments
-    return _frames(metadata.read_segments(incarnation))
+    return _frames(watch_metadata.read_segments(incarnation))
 
 
 def _frames(segments: Iterable[Segment]) -> dict[int, SegmentFrame]:
@@ -190,22 +188,22 @@ def _frames(segments: Iterable[Segment]) -> dict[int, SegmentFrame]:
 
 
 def _detail(incarnation: int, head: TopicHead) -> TopicDetail:
-    topic_policy, namespace_policy = metadata.read_policies(incarnation)
-    policy = resolve(topic=topic_policy, namespace=namespace_policy)
-    rates = load_reports.loads_for_decision(
+    topic_policy, namespace_policy = watch_metadata.read_policies(incarnation)
+    policy = resolve_auto_scale_policy(topic=topic_policy, namespace=namespace_policy)
+    rates = load.loads_for_decision(
         incarnation=incarnation,
         rate_window_seconds=policy.policy.rate_window_seconds,
         now_ms=milliseconds(timezone.now()),
     ).to_json()
     newest_operations = operations.newest(head.name, limit=RECENT_OPERATIONS, unfinished_only=False)
-    newest_decisions = decisions.newest(head.name, limit=1)
+    newest_decisions = autoscale.newest_decisions(head.name, limit=1)
     return TopicDetail(
         operations=[_summarize(operation) for operation in newest_operations],
         decision=newest_decisions[0].to_json() if newest_decisions else None,
         loads=rates["segments"],
         loadKnown=rates["known"],
         policy=policy.to_json(),
-        attachment=mirrors.read(incarnation).summary() if is_attached(head.name.tenant) else None,
+        attachment=attached.read_mirror(incarnation).summary() if is_attached(head.name.tenant) else None,
     )
 
 
@@ -217,7 +215,7 @@ def _summarize(operation: OperationRecord) -> dict[str, object]:
 
 def topic_list(*, tenant: str, namespace: str, filters: Mapping[str, str]) -> TopicList:
     """Return the namespace's topics whose properties match all filters. Raises NamespaceNotFound."""
-    found = metadata.read_list(tenant=tenant, namespace=namespace, filters=filters)
+    found = watch_metadata.read_list(tenant=tenant, namespace=namespace, filters=filters)
     if found is None:
         raise NamespaceNotFound(namespace=f"{tenant}/{namespace}")
     return found
@@ -225,9 +223,9 @@ def topic_list(*, tenant: str, namespace: str, filters: Mapping[str, str]) -> To
 
 def changes_since(*, position: Position) -> Changes | None:
     """Return a namespace's changes since `position`, or None if the caller must reload the list."""
-    return metadata.read_changes(position)
+    return watch_metadata.read_changes(position)
 
 
 def trim_changes() -> int:
     """Delete one batch of expired change records and return the number deleted."""
-    return metadata.trim_changes()
+    return watch_metadata.trim_changes()

@@ -6,7 +6,7 @@ from dataclasses import replace
 from django.conf import settings
 from django.db import connection
 
-from scalable.domain.disk import DiskSpace
+from scalable.domain.quotas import DiskSpace
 
 TOAST_THRESHOLD_BYTES = 1_900
 """The approximate batch size above which PostgreSQL moves the payload to the TOAST table."""

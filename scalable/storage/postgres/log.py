@@ -30,8 +30,8 @@ from scalable.storage.base import (
 from scalable.storage.postgres import queries
 from scalable.storage.postgres.append_group import group_parameters
 from scalable.storage.postgres.base import PostgresBase, key_parameters, raise_for_error, range_parameters
-from scalable.storage.pulsar import metrics, payloads
-from scalable.storage.pulsar.session import get_session
+from scalable.storage.pulsar import cluster, payloads
+from scalable.storage.pulsar.payloads import get_transfers
 from scalable.storage.validation import outside_range_error, partly_duplicate_error, validate_batches
 from scalable.wire.records.deduplication import SequenceRange, flatten
 
@@ -198,8 +198,8 @@ class PostgresSegmentLog(PostgresBase, SegmentLog):
     ) -> AppendOutcome:
         """Store the payloads themselves, because a sweep may delete the uploaded entries."""
         if error == "wrong_topic":  # The database was restored.
-            get_session().uploader.discard(SegmentKey(request.incarnation, batch.segment_id))
-        metrics.INLINE_BATCHES.labels("stale").inc(len(request.batches))
+            get_transfers().uploader.discard(SegmentKey(request.incarnation, batch.segment_id))
+        cluster.INLINE_BATCHES.labels("stale").inc(len(request.batches))
         batches = [replace(each, location=None) for each in request.batches]
         return self.append_group([replace(request, batches=batches)], wait=wait)[0]
 

@@ -1,19 +1,78 @@
-"""The clients and the cache that a process's uploads and downloads share."""
+"""The clients, cache and metrics that a process's uploads and downloads share."""
 
 import logging
+import threading
 from collections import deque
 from typing import Any
 
+from cachetools import LRUCache
+from crc32c import crc32c
 from django.conf import settings
+from prometheus_client import Counter, Histogram
 
 from scalable.domain.errors import PulsarUnavailable, ScalableError
 from scalable.pulsar.admin import PulsarAdmin
-from scalable.pulsar.client import create_client, import_pulsar
-from scalable.pulsar.config import PulsarConfig
-from scalable.storage.pulsar.cache import EntryCache
+from scalable.pulsar.client import PulsarConfig, create_client, import_pulsar
+from scalable.storage.base import EntryLocation
 from scalable.storage.pulsar.namespace import StorageNamespace
 
 logger = logging.getLogger(__name__)
+
+
+# This process's traffic to Pulsar
+
+WRITTEN_BYTES = Counter("scalable_pulsar_written_bytes", "Bytes that Pulsar confirmed.", registry=None)
+WRITE_SECONDS = Histogram(
+    "scalable_pulsar_write_seconds",
+    "Time until Pulsar confirms a batch.",
+    buckets=(0.002, 0.005, 0.01, 0.025, 0.1, 0.5, 2.5),
+    registry=None,
+)
+INLINE_BATCHES = Counter(
+    "scalable_pulsar_inline_batches",
+    "Batches that stayed in PostgreSQL although their topic uses Pulsar.",
+    ["reason"],
+    registry=None,
+)
+READ_BATCHES = Counter("scalable_pulsar_read_batches", "Batches read, by source.", ["source"], registry=None)
+ERRORS = Counter("scalable_pulsar_errors", "Failed writes and reads.", ["kind"], registry=None)
+ALL = (WRITTEN_BYTES, WRITE_SECONDS, INLINE_BATCHES, READ_BATCHES, ERRORS)
+
+# Prometheus detects the first increase only if the series already exists.
+for _kind in ("write", "read", "lost"):
+    ERRORS.labels(_kind)
+
+
+# The entries that this process has recently written or read
+
+ENTRY_OVERHEAD_BYTES = 500
+
+
+class EntryCache:
+    """A thread-safe cache. A key includes the checksum, so a lookup never returns a corrupt entry."""
+
+    def __init__(self, limit_bytes: int) -> None:
+        self._lock = threading.Lock()
+        self._entries: LRUCache[EntryLocation, bytes] = LRUCache(limit_bytes, getsizeof=_memory_bytes)
+
+    def add(self, topic: str, ledger_id: int, entry_id: int, payload: bytes) -> EntryLocation:
+        """Cache an entry, and return its location with its actual size and checksum."""
+        location = EntryLocation(topic, ledger_id, entry_id, len(payload), crc32c(payload))
+        if _memory_bytes(payload) <= self._entries.maxsize:
+            with self._lock:
+                self._entries[location] = payload
+        return location
+
+    def get(self, location: EntryLocation) -> bytes | None:
+        with self._lock:
+            return self._entries.get(location)
+
+
+def _memory_bytes(payload: bytes) -> int:
+    return len(payload) + ENTRY_OVERHEAD_BYTES
+
+
+# The clients and the cache that a process's uploads and downloads share
 
 
 class Cluster:

@@ -9,7 +9,7 @@ from time import monotonic
 from typing import Any, NamedTuple
 
 from scalable.storage.base import EntryLocation
-from scalable.storage.pulsar import metrics
+from scalable.storage.pulsar import cluster
 from scalable.storage.pulsar.cluster import Cluster, describe
 
 logger = logging.getLogger(__name__)
@@ -75,7 +75,7 @@ class Downloader:
                 missing.setdefault(location.topic, set()).add(location)
             else:
                 known[location] = payload
-        metrics.READ_BATCHES.labels("cache").inc(len(known))
+        cluster.READ_BATCHES.labels("cache").inc(len(known))
         downloads, deadline = [], monotonic() + self._cluster.timeout_seconds
         with self._lock:
             for name, wanted in missing.items():
@@ -117,7 +117,7 @@ class Downloader:
                     entries[location] = cached or self._read(topic, location, len(locations) > 1, deadline)
         except Exception as error:
             logger.warning("Could not read from Pulsar topic %s: %r", locations[0].topic, error)
-            metrics.ERRORS.labels("read").inc()
+            cluster.ERRORS.labels("read").inc()
             failure = Failure(describe(error))
             entries = {location: entries.get(location, failure) for location in locations}
         with self._lock:
@@ -135,7 +135,7 @@ class Downloader:
             reader = self._open_reader(topic, location)
         if reader is not None:
             if payload := self._read_sequentially(reader, location, deadline):
-                metrics.READ_BATCHES.labels("reader").inc()
+                cluster.READ_BATCHES.labels("reader").inc()
                 return payload
             self._retire(topic, reader)
         # A reader silently passes over deleted entries. Only the admin API confirms that one is missing.
@@ -161,12 +161,12 @@ class Downloader:
     def _read_single(self, location: EntryLocation) -> bytes | Failure:
         payload = self._cluster.namespace.read_entry(location)
         if payload and self._cluster.cache.add(location.topic, *location.position, payload) == location:
-            metrics.READ_BATCHES.labels("admin").inc()
+            cluster.READ_BATCHES.labels("admin").inc()
             return payload
         state = "is missing" if payload is None else "has the wrong checksum"
         problem = f"entry {location.ledger_id}:{location.entry_id} of {location.topic} {state}"
         logger.error("A batch is lost: %s", problem)
-        metrics.ERRORS.labels("lost").inc()
+        cluster.ERRORS.labels("lost").inc()
         return Failure(problem, is_lost=True)
 
     def _open_reader(self, topic: _Topic, location: EntryLocation) -> _Reader | None:

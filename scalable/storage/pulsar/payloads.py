@@ -5,6 +5,9 @@ never wait. The event loop uses the coroutines, so that no service thread waits 
 """
 
 import asyncio
+import atexit
+import os
+import threading
 from collections.abc import Iterable, Iterator, Sequence
 from concurrent import futures
 from contextlib import contextmanager
@@ -16,11 +19,74 @@ import msgspec
 from django.conf import settings
 from django.db import connection
 
-from scalable.domain.errors import PulsarUnavailable, ScalableError, StoredBatchLost
+from scalable.domain.errors import PulsarNotConfigured, PulsarUnavailable, ScalableError, StoredBatchLost
 from scalable.storage.base import AppendRequest, ClaimedBatch, EntryLocation, ReadResult, StoredBatch
 from scalable.storage.pulsar.catalog import release_connection
-from scalable.storage.pulsar.downloader import TIMED_OUT, Entries, Failure
-from scalable.storage.pulsar.session import get_session
+from scalable.storage.pulsar.cluster import Cluster
+from scalable.storage.pulsar.downloader import TIMED_OUT, Downloader, Entries, Failure
+from scalable.storage.pulsar.uploader import Uploader
+
+# This process's uploader and downloader, which start on first use
+
+CLEANUP_SECONDS = 1.0
+CLOSE_TIMEOUT_SECONDS = 2.0
+
+
+class Transfers:
+    def __init__(self) -> None:
+        self._cluster = Cluster()
+        self.uploader, self.downloader = Uploader(self._cluster), Downloader(self._cluster)
+        self.slow_until = 0.0
+        """Optional reads do not wait before this monotonic time, because one has timed out."""
+        self._closing = threading.Event()
+        self._thread = threading.Thread(target=self._clean_up, name="pulsar_cleanup", daemon=True)
+        self._thread.start()
+
+    def close(self, timeout_seconds: float) -> None:
+        self._closing.set()
+        self._thread.join(timeout_seconds)
+
+    def _clean_up(self) -> None:
+        while not self._closing.wait(CLEANUP_SECONDS):
+            self.uploader.maintain()
+            self.downloader.close_idle()
+            self._cluster.close_retired()
+        self.uploader.close()
+        self.downloader.close()
+        self._cluster.close()
+
+
+_lock = threading.Lock()
+_sessions: dict[int, Transfers] = {}
+"""The sessions by process id, because threads do not survive a fork."""
+
+
+def get_transfers() -> Transfers:
+    """Raises PulsarUnavailable if this process lacks the settings, so that clients keep their messages."""
+    with _lock:
+        if (pid := os.getpid()) not in _sessions:
+            try:
+                _sessions[pid] = Transfers()
+            except PulsarNotConfigured as error:
+                raise PulsarUnavailable(problem=error.problem) from error
+        return _sessions[pid]
+
+
+def find_recent_problem() -> str | None:
+    """Return why this process has recently failed to write or read a segment, unless that has recovered."""
+    session = _sessions.get(os.getpid())
+    return None if session is None else session.uploader.find_problem() or session.downloader.find_problem()
+
+
+@atexit.register
+def close_transfers(timeout_seconds: float = CLOSE_TIMEOUT_SECONDS) -> None:
+    with _lock:
+        session = _sessions.pop(os.getpid(), None)
+    if session is not None:
+        session.close(timeout_seconds)
+
+
+# Payloads
 
 OPTIONAL_WAIT_SECONDS = 2.0
 OPTIONAL_PAUSE_SECONDS = 30.0
@@ -36,7 +102,7 @@ def upload(request: AppendRequest) -> AppendRequest:
         return request
     release_connection()
     try:
-        return get_session().uploader.start(request).result(settings.SCALABLE_PULSAR_TIMEOUT_SECONDS)
+        return get_transfers().uploader.start(request).result(settings.SCALABLE_PULSAR_TIMEOUT_SECONDS)
     except TimeoutError:
         raise PulsarUnavailable(problem=_UNCONFIRMED) from None
 
@@ -45,7 +111,7 @@ async def upload_async(request: AppendRequest) -> AppendRequest:
     """Like `upload`, for the event loop."""
     try:
         async with asyncio.timeout(settings.SCALABLE_PULSAR_TIMEOUT_SECONDS):
-            return await asyncio.wrap_future(get_session().uploader.start(request))
+            return await asyncio.wrap_future(get_transfers().uploader.start(request))
     except TimeoutError:
         raise PulsarUnavailable(problem=_UNCONFIRMED) from None
 
@@ -132,7 +198,7 @@ def fill_page(segment_id: int, page: ReadResult, entries: Entries) -> ReadResult
 
 def _start(locations: Sequence[EntryLocation]) -> tuple[Entries, list[futures.Future[Entries]]]:
     try:
-        return get_session().downloader.start(locations) if locations else ({}, [])
+        return get_transfers().downloader.start(locations) if locations else ({}, [])
     except PulsarUnavailable as error:
         return dict.fromkeys(locations, Failure(error.problem)), []
 
@@ -140,7 +206,7 @@ def _start(locations: Sequence[EntryLocation]) -> tuple[Entries, list[futures.Fu
 def _wait(downloads: Sequence[futures.Future[Entries]]) -> set[futures.Future[Entries]]:
     if not _is_optional.get():
         return futures.wait(downloads, settings.SCALABLE_PULSAR_TIMEOUT_SECONDS).done
-    session = get_session()
+    session = get_transfers()
     if monotonic() < session.slow_until:
         return set()
     done, late = futures.wait(downloads, OPTIONAL_WAIT_SECONDS)

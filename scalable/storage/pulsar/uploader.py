@@ -14,9 +14,8 @@ from msgspec.structs import replace
 
 from scalable.domain.errors import PulsarUnavailable
 from scalable.storage.base import AppendRequest, NewBatch, SegmentKey
-from scalable.storage.pulsar import catalog, metrics
-from scalable.storage.pulsar.cache import ENTRY_OVERHEAD_BYTES
-from scalable.storage.pulsar.cluster import Cluster, describe
+from scalable.storage.pulsar import catalog, cluster
+from scalable.storage.pulsar.cluster import ENTRY_OVERHEAD_BYTES, Cluster, describe
 
 logger = logging.getLogger(__name__)
 
@@ -55,7 +54,7 @@ class _Upload:
         if self.problem is None:
             self.result.set_result(replace(self.request, batches=self.batches))
         else:
-            metrics.ERRORS.labels("write").inc()
+            cluster.ERRORS.labels("write").inc()
             self.result.set_exception(PulsarUnavailable(problem=self.problem))
 
 
@@ -121,11 +120,11 @@ class Uploader:
         if batch.location is not None:
             return None
         if len(batch.payload) < settings.SCALABLE_PULSAR_INLINE_BYTES:
-            metrics.INLINE_BATCHES.labels("small").inc()
+            cluster.INLINE_BATCHES.labels("small").inc()
             return None
         key = SegmentKey(upload.request.incarnation, batch.segment_id)
         if key not in self._writers and len(self._writers) >= MAX_WRITERS:
-            metrics.INLINE_BATCHES.labels("producer_limit").inc()
+            cluster.INLINE_BATCHES.labels("producer_limit").inc()
             return None
         if (writer := self._writers.get(key)) is None:
             writer = self._writers[key] = _Writer()
@@ -142,7 +141,7 @@ class Uploader:
         if writer.problem:
             upload.problem = writer.problem
         else:
-            metrics.INLINE_BATCHES.labels("opening").inc()
+            cluster.INLINE_BATCHES.labels("opening").inc()
         return None
 
     def _on_response(
@@ -153,10 +152,10 @@ class Uploader:
         if result == results.Ok and sent.entry_id() >= 0:  # A deduplicating broker can return -1.
             location = self._cluster.cache.add(topic, sent.ledger_id(), sent.entry_id(), payload)
             upload.batches[index] = replace(batch, location=location)
-            metrics.WRITTEN_BYTES.inc(len(payload))
-            metrics.WRITE_SECONDS.observe(monotonic() - upload.started_at)
+            cluster.WRITTEN_BYTES.inc(len(payload))
+            cluster.WRITE_SECONDS.observe(monotonic() - upload.started_at)
         elif result == results.MessageTooBig:
-            metrics.INLINE_BATCHES.labels("large").inc()
+            cluster.INLINE_BATCHES.labels("large").inc()
         else:
             problem = f"it did not confirm a write ({result.name})"
         with self._lock:

@@ -4,7 +4,21 @@ A control frame is a JSON text message with a `type` field. A data frame is a bi
 below list the control frames that each socket accepts.
 """
 
-from scalable.wire.frames.base import Frame, Number, decode, decoder, encode
+from scalable.wire.frames.base import (
+    PROTOCOL_VERSION,
+    SUBPROTOCOL,
+    TOKEN_SUBPROTOCOL_PREFIX,
+    Close,
+    ErrorFrame,
+    Frame,
+    Hello,
+    Number,
+    TopicDeletedFrame,
+    Welcome,
+    decode,
+    decoder,
+    encode,
+)
 from scalable.wire.frames.consume import (
     Ack,
     Acked,
@@ -24,9 +38,9 @@ from scalable.wire.frames.controller import (
     CheckpointBody,
     Commit,
     Committed,
+    Heartbeat,
     HeldCheckpoint,
     Leave,
-    Progress,
     Register,
     Released,
     Restore,
@@ -45,9 +59,6 @@ from scalable.wire.frames.data import (
     encode_delivery,
     encode_publish,
 )
-from scalable.wire.frames.holds import Accepted, HeldMessages, Hold, Redeliver
-from scalable.wire.frames.lookup import Delta, SegmentFrame, Snapshot, TopicDetail
-from scalable.wire.frames.namespace import TopicsDiff, TopicsSnapshot, WatchTopics
 from scalable.wire.frames.produce import Receipt, Receipts, SendError
 from scalable.wire.frames.queue import (
     MAX_ATTACHED,
@@ -71,17 +82,24 @@ from scalable.wire.frames.queue import (
     decode_queue_delivery,
     encode_queue_delivery,
 )
-from scalable.wire.frames.session import (
-    PROTOCOL_VERSION,
-    SUBPROTOCOL,
-    TOKEN_SUBPROTOCOL_PREFIX,
-    Close,
-    ErrorFrame,
-    Hello,
-    TopicDeletedFrame,
-    Welcome,
+from scalable.wire.frames.transactions import (
+    Accepted,
+    BeginTransaction,
+    EndTransaction,
+    HeldMessages,
+    Hold,
+    Redeliver,
+    TransactionStatus,
 )
-from scalable.wire.frames.transactions import BeginTransaction, EndTransaction, TransactionStatus
+from scalable.wire.frames.watch import (
+    Delta,
+    SegmentFrame,
+    Snapshot,
+    TopicDetail,
+    TopicsDiff,
+    TopicsSnapshot,
+    WatchTopics,
+)
 
 __all__ = [
     "DELIVERY",
@@ -118,6 +136,7 @@ __all__ = [
     "ErrorFrame",
     "Flow",
     "Frame",
+    "Heartbeat",
     "HeldCheckpoint",
     "HeldMessages",
     "Hello",
@@ -129,7 +148,6 @@ __all__ = [
     "NegativeAck",
     "Number",
     "ProduceClientFrame",
-    "Progress",
     "Publish",
     "QueueAck",
     "QueueAcked",
@@ -182,7 +200,7 @@ __all__ = [
 LookupClientFrame = Hello | Close
 NamespaceClientFrame = Hello | WatchTopics | Close
 ControllerClientFrame = (
-    Hello | Register | Released | SegmentEnded | Commit | Restore | Progress | Leave | Close
+    Hello | Register | Released | SegmentEnded | Commit | Restore | Heartbeat | Leave | Close
 )
 ProduceClientFrame = Hello | Close
 ConsumeClientFrame = Hello | Attach | Detach | Flow | Window | Ack | Requests | Close

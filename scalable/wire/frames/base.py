@@ -1,14 +1,16 @@
-"""Base classes and JSON encoding for control frames.
+"""The base classes of control frames, and the frames that every socket uses."""
 
-The server rejects unknown fields, because ignoring one could change the meaning of a request. Clients
-ignore unknown fields, so that a newer server can add some.
-"""
-
-from typing import Annotated
+from typing import Annotated, Literal
 
 import msgspec
 
 from scalable.domain.errors import FrameInvalid, FrameUnknownType
+from scalable.domain.producers import DeduplicationExpiry
+
+# Base classes and JSON encoding for control frames.
+#
+# The server rejects unknown fields, because ignoring one could change the meaning of a request. Clients
+# ignore unknown fields, so that a newer server can add some.
 
 MAX_BIGINT = 2**63 - 1
 
@@ -46,3 +48,97 @@ def decode(frame_decoder: "msgspec.json.Decoder[Frame]", text: str | bytes) -> F
         raise FrameInvalid(problem=str(error)) from error
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise FrameInvalid(problem=str(error)) from error
+
+
+# Handshake and error frames used on every socket
+
+PROTOCOL_VERSION = 1
+MAX_OBSERVED_COUNTERS = 4_096
+SUBPROTOCOL = "scalable.v1"
+TOKEN_SUBPROTOCOL_PREFIX = "bearer."
+
+
+class Observed(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_only=True):
+    """The highest counters of a topic that a client has seen. See `scalable.domain.timelines`."""
+
+    timeline: Number
+    incarnation: Number
+    counters: Annotated[dict[str, Number], msgspec.Meta(max_length=MAX_OBSERVED_COUNTERS)]
+
+
+class Hello(Frame, frozen=True, tag="hello"):
+    """The client's first frame, which opens the session.
+
+    The client chooses `session_id`, and the server echoes it in watch frames. A reconnecting client sends
+    the topic `incarnation` and, for a consumer, the `subscription_id` from its previous session. The
+    server then rejects the session if that topic or subscription was deleted, even if its name has been
+    reused.
+    """
+
+    protocol: int
+    client: str = ""
+    session_id: Annotated[str, msgspec.Meta(max_length=255)] = ""
+    detail: Literal["layout", "full"] = "layout"
+    producer: str | None = None
+    consumer: str | None = None
+    incarnation: Number | None = None
+    subscription_id: Number | None = None
+    deduplication_expiry: DeduplicationExpiry | None = None
+    observed: Observed | None = None
+    window_bytes: Number | None = None
+    """A consumer's first delivery limit; see `Window`. There is no limit by default."""
+
+    @property
+    def joined_subscription_id(self) -> int | None:
+        """The ID of the previously joined subscription, or None. On the wire, 0 also means none."""
+        return self.subscription_id or None
+
+
+class Close(Frame, frozen=True, tag="close", omit_defaults=True):
+    """Client request to end the session. The server closes the socket with code 1000.
+
+    A producer sets `final` if it is closing for good and has no batches in flight on any connection. The
+    server can then delete deduplication state that is set to expire on close.
+    """
+
+    final: bool = False
+
+
+class Welcome(ServerSent, frozen=True, tag="welcome"):
+    """The server's response to `hello`, with the limits of the session."""
+
+    protocol: int
+    node: str
+    max_frame_bytes: int
+    max_message_bytes: int
+    permits: int = 0
+    ack_timeout_ms: int = 0
+    producer: str | None = None
+    last_sequence: int = -1
+    incarnation: int = 0
+    subscription_id: int = 0
+    timeline: int = 0
+
+
+class ErrorFrame(ServerSent, frozen=True, tag="error"):
+    """An error from the server, which may close the socket afterwards.
+
+    `segment_id`, `bucket` and `generation` limit the error to one ownership of a segment. `request_id`
+    identifies the request that failed.
+    """
+
+    code: str
+    reason: str
+    fields: dict[str, object] = {}
+    hint: str = ""
+    segment_id: int | None = None
+    bucket: int = 0
+    request_id: int | None = None
+    generation: int | None = None
+
+
+class TopicDeletedFrame(ServerSent, frozen=True, tag="topic_deleted"):
+    """Notification that the topic was deleted. The socket closes with 4410; the client must not reconnect."""
+
+    topic: str
+    incarnation: int

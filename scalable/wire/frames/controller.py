@@ -6,7 +6,7 @@ from typing import Annotated, Literal
 import msgspec
 
 from scalable.wire.frames.base import Frame, Number, ServerSent
-from scalable.wire.loads import TimeMs
+from scalable.wire.load import TimeMs
 
 SegmentIdText = Annotated[str, msgspec.Meta(pattern=r"^(0|[1-9][0-9]{0,18})\Z")]
 
@@ -96,7 +96,7 @@ class Committed(ServerSent, frozen=True, tag="committed"):
     skipped: list[tuple[int, list[int]]] = []
 
 
-class Progress(Frame, frozen=True, tag="progress"):
+class Heartbeat(Frame, frozen=True, tag="progress"):
     """Client heartbeat. The server removes the consumer unless another arrives within `timeout_ms`."""
 
     timeout_ms: TimeMs

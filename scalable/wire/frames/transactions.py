@@ -1,7 +1,14 @@
-"""Frames of the transactions socket. Each response or error repeats the `request_id` of its request."""
+"""Frames for transactions and their acknowledgements."""
+
+from typing import Annotated
+
+import msgspec
 
 from scalable.domain.transactions import TransactionState
 from scalable.wire.frames.base import Frame, Number, ServerSent
+from scalable.wire.frames.queue import MAX_RANGES, Ranges
+
+# Frames of the transactions socket. Each response or error repeats the `request_id` of its request.
 
 
 class BeginTransaction(Frame, frozen=True, tag="begin_transaction", omit_defaults=True):
@@ -30,3 +37,56 @@ class TransactionStatus(ServerSent, frozen=True, tag="transaction_status"):
     state: TransactionState
     timeout_seconds: float
     attempt: int | None = None
+
+
+# Frames of the holds socket, on which a consumer acknowledges messages in transactions.
+#
+# The server responds to each request in order, with `accepted` or an error.
+
+
+class HeldMessages(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_only=True, omit_defaults=True):
+    """Delivered messages of one segment or entry bucket, as ascending [first, end) offset ranges."""
+
+    segment_id: Number
+    fence: Number
+    """The generation of a stream delivery, or the cursor incarnation of a queue delivery."""
+    ranges: Ranges
+    bucket: Number = 0
+    position: Number = 0
+    """For a cumulative acknowledgement, the commit also acknowledges everything below this offset."""
+    acknowledged: Number = 0
+    """The position of a stream consumer's ordinary acknowledgements, which an abort must not undo."""
+
+    def __post_init__(self) -> None:
+        previous_end = self.acknowledged
+        for first, end in self.ranges:
+            if not previous_end <= first < end:
+                raise ValueError("ranges must be non-empty, ascending and not below acknowledged")
+            previous_end = end
+        if self.position > previous_end:
+            raise ValueError("position must not be beyond the last range")
+
+
+class Hold(Frame, frozen=True, tag="hold", omit_defaults=True):
+    """Client request to acknowledge messages when a transaction commits. It can be repeated on any node.
+
+    Without `cursors`, it only checks that the transaction is open. A queue consumer sets `max_deliveries`
+    to exclude messages that have since become dead letters.
+    """
+
+    transaction_id: str
+    cursors: Annotated[list[HeldMessages], msgspec.Meta(max_length=MAX_RANGES)] = []
+    max_deliveries: Number | None = None
+    shared: bool = False
+    """True if another message can cause the abort. A last attempt then counts as unreported."""
+
+
+class Redeliver(Frame, frozen=True, tag="redeliver"):
+    """A stream consumer's request to receive its unacknowledged messages again, under a new generation."""
+
+    cursors: Annotated[list[tuple[Number, Number, Number]], msgspec.Meta(max_length=MAX_RANGES)]
+    """Each entry is a segment id, a bucket and a generation. The server ignores outdated entries."""
+
+
+class Accepted(ServerSent, frozen=True, tag="accepted"):
+    """Confirmation that a request has taken effect durably."""

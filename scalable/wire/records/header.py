@@ -127,7 +127,7 @@ def encode_header(
 def decode_header(data: bytes | memoryview, *, sliced: bool = False) -> BatchHeader:
     """Decode and validate a header without reading the body, or raise BatchInvalid.
 
-    A `sliced` batch may omit sub-blocks that its index lists (see `scalable.wire.records.bucket_batch`).
+    A `sliced` batch may omit sub-blocks that its index lists (see `scalable.wire.records.slices`).
     """
     fixed = _fixed_struct(data[2] if len(data) > 2 else VERSION)
     if len(data) < fixed.size:

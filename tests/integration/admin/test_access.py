@@ -21,9 +21,9 @@ from scalable.domain.access import Permission, Scope, Subject
 from scalable.domain.errors import Unauthenticated
 from scalable.models.access import Grant, ServiceToken, Tenant
 from scalable.models.audit import AuditEvent
+from scalable.services import audit
 from scalable.services.access import authorization, grants, tenants, tokens
-from scalable.services.access.acl_cache import rules
-from scalable.services.audit import log as audit_log
+from scalable.services.access.authorization import rules
 
 ROOT = "/manage/"
 PARTS = {"<path:object_id>": "1", "<id>": "1", "<app_label>": "scalable"}
@@ -239,7 +239,7 @@ def test_audit_page_query_count_is_constant(ada: Client) -> None:
     with CaptureQueriesContext(connection) as few:
         assert ada.get(address).status_code == 200
     for number in range(120):
-        audit_log.record("test.event", f"target-{number}", actor=f"role-{number}")
+        audit.record("test.event", f"target-{number}", actor=f"role-{number}")
     with CaptureQueriesContext(connection) as many:
         page = ada.get(address)
     assert b"target-119" in page.content
@@ -248,7 +248,7 @@ def test_audit_page_query_count_is_constant(ada: Client) -> None:
 
 def test_audit_filter_offers_existing_values(ada: Client) -> None:
     for action in ("test.one", "test.other"):
-        audit_log.record(action, f"target of {action}", actor="a")
+        audit.record(action, f"target of {action}", actor="a")
     page = ada.get(f"{ROOT}scalable/auditevent/?action=test.one")
     assert b"target of test.one" in page.content
     assert b"target of test.other" not in page.content

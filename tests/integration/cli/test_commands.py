@@ -15,8 +15,8 @@ from pathlib import Path
 import pytest
 
 from launch.processes.process import ManagedProcess
+from scalable.cli.invocation import find_token
 from scalable.cli.root import command as root
-from scalable.cli.session import find_token
 from tests.integration.cli.conftest import Command
 from tests.support.paths import ROOT
 from tests.support.processes import LiveNode, token

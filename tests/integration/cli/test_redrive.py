@@ -10,10 +10,10 @@ from scalable.client import Admin
 from scalable.domain.errors import BatchInvalid
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import SubscriptionType
-from scalable.metadata.subscriptions.subscriptions import get_incarnation
+from scalable.metadata.subscriptions import get_incarnation
 from scalable.models import AuditEvent
-from scalable.services.messaging.publish import NewMessage, publish
-from scalable.services.messaging.redrive import redrive
+from scalable.services.messages.publish import NewMessage, publish
+from scalable.services.messages.redrive import redrive
 from scalable.services.subscriptions.lifecycle import create_subscription
 from scalable.services.topics.lifecycle import create_topic
 from scalable.utils.prepared import execute
@@ -62,7 +62,7 @@ def test_new_dead_letters_wait_for_the_next_redrive(live_node: LiveNode, command
 def test_failed_redrive_changes_nothing() -> None:
     add_dead_letters(range(3))
     redrive(name=JOBS, subscription="s", dead_letter_topic=DEAD, max_messages=1)
-    with patch("scalable.services.audit.log.record", side_effect=RuntimeError), pytest.raises(RuntimeError):
+    with patch("scalable.services.audit.record", side_effect=RuntimeError), pytest.raises(RuntimeError):
         redrive(name=JOBS, subscription="s", dead_letter_topic=DEAD)
     assert redrive(name=JOBS, subscription="s", dead_letter_topic=DEAD).redriven == 2
     assert Rest().json(PATH)["msgBacklog"] == 3

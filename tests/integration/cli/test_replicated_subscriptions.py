@@ -8,10 +8,10 @@ from django.db import transaction
 from scalable.client import Admin, Checkpoint, KeySharedConsumer, Producer, QueueConsumer, StreamConsumer
 from scalable.domain.keyspace import key_hash, segment_hash
 from scalable.domain.names import TopicName
-from scalable.domain.subscriptions.progress import Coverage
-from scalable.metadata.subscriptions import progress
-from scalable.metadata.subscriptions.subscriptions import get_incarnation, list_for_topic, lock
-from scalable.services.progress.streams import TopicStreams
+from scalable.domain.replication import Coverage
+from scalable.metadata.replication import progress
+from scalable.metadata.subscriptions import get_incarnation, list_for_topic, lock
+from scalable.services.replication.progress import TopicStreams
 from tests.integration.cli.conftest import Command
 from tests.support.processes import LiveNode
 

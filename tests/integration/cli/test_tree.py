@@ -9,7 +9,7 @@ from rich.console import Console
 
 from scalable.cli.tree import MAX_LINES, draw
 from scalable.client import Topology
-from scalable.domain.topics.layout import Layout
+from scalable.domain.topics import Layout
 from scalable.wire.frames import SegmentFrame
 
 

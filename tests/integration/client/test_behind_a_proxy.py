@@ -4,12 +4,12 @@ import asyncio
 
 from uvicorn import Config
 
-from launch.sandbox import ProcessFactory
 from scalable.client import Admin, AsyncTopologyWatch, ServiceAddress
 from scalable.domain.names import TopicName
 from tests.support.client.proxy import TcpProxy
 from tests.support.ws.peers import run_sync
 from tests.support.ws.topic_watcher import create, split
+from tools.sandbox import ProcessFactory
 
 NAME = TopicName("public", "default", "proxied")
 PREFIX = "/pulsar/scalable"

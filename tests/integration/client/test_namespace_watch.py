@@ -10,10 +10,10 @@ import pytest
 from websockets.asyncio.server import ServerConnection, serve
 
 from scalable.client import Admin, AsyncNamespaceWatch, ServiceAddress, TopicsChange
-from scalable.client.watch.namespace import GenerationGap, TopicsFeed
+from scalable.client.watch import GenerationGap, TopicsFeed
 from scalable.domain.errors import Forbidden, InvalidName, NamespaceNotFound
 from scalable.domain.names import TopicName
-from scalable.domain.topics.topic_list import hash_topic_list
+from scalable.domain.topics import hash_topic_list
 from scalable.services.access.authorization import mint_token
 from scalable.wire.frames import (
     PROTOCOL_VERSION,

@@ -6,7 +6,7 @@ import pytest
 
 from scalable.client import Admin, BatchLimits, Producer, QueueConsumer, QuotaExceeded, StreamConsumer
 from scalable.models import Subscription
-from scalable.services.quotas.sweep import sweep_quotas
+from scalable.services.quotas import sweep_quotas
 from tests.support.processes import LiveNode
 
 pytestmark = pytest.mark.django_db(transaction=True)

@@ -8,7 +8,7 @@ import pytest
 
 from launch.processes.process import ManagedProcess
 from scalable.client import Admin, AsyncTopologyWatch, ServiceAddress
-from scalable.client.watch.topology import RevisionGap, Topology, apply_delta, with_successors
+from scalable.client.watch import RevisionGap, Topology, apply_delta, with_successors
 from scalable.domain.errors import TopicDeleted
 from scalable.domain.names import TopicName
 from scalable.wire.frames import Delta, SegmentFrame

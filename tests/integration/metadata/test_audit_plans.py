@@ -4,8 +4,8 @@ import pytest
 from django.db import connection
 from django.test.utils import CaptureQueriesContext
 
-from scalable.metadata.audit import log as audit_log
-from scalable.metadata.audit.log import AuditFilter
+from scalable.metadata import audit
+from scalable.metadata.audit import AuditFilter
 
 pytestmark = pytest.mark.django_db
 FILL = """
@@ -21,9 +21,7 @@ def large_audit_log() -> None:
     """Insert many common events and a few rare ones, then update the planner statistics."""
     with connection.cursor() as cursor:
         cursor.execute(FILL)
-    audit_log.insert(
-        actor="a", action="rare", target="t", before=None, after=None, request_id="", outcome="done"
-    )
+    audit.insert(actor="a", action="rare", target="t", before=None, after=None, request_id="", outcome="done")
     with connection.cursor() as cursor:
         cursor.execute("ANALYZE scalable_auditevent")
 
@@ -44,7 +42,7 @@ def explain(statement: str) -> str:
 )
 def test_filter_uses_index(large_audit_log: None, criteria: AuditFilter, index: str, count: int) -> None:
     with CaptureQueriesContext(connection) as queries:
-        assert len(audit_log.page(criteria, limit=100)) == count
+        assert len(audit.page(criteria, limit=100)) == count
     plan = explain(queries[0]["sql"])
     assert index in plan
     assert "Seq Scan" not in plan
@@ -52,8 +50,8 @@ def test_filter_uses_index(large_audit_log: None, criteria: AuditFilter, index: 
 
 def test_distinct_values_use_index(large_audit_log: None) -> None:
     with CaptureQueriesContext(connection) as queries:
-        assert audit_log.distinct_values("action", limit=9) == ["rare", "topic.create"]
-        assert audit_log.distinct_values("outcome", limit=9) == ["done", "forbidden"]
+        assert audit.distinct_values("action", limit=9) == ["rare", "topic.create"]
+        assert audit.distinct_values("outcome", limit=9) == ["done", "forbidden"]
     for query, index in zip(queries, ("audit_by_action", "audit_by_outcome"), strict=True):
         plan = explain(query["sql"])
         assert index in plan

@@ -9,9 +9,9 @@ from django.db.models import QuerySet
 from django.utils import timezone
 
 from scalable.domain.names import TopicName
-from scalable.domain.topics.layout import Layout
-from scalable.metadata.topics import topics
-from scalable.metadata.topics.topics import TopicRecord
+from scalable.domain.topics import Layout
+from scalable.metadata import topics
+from scalable.metadata.topics import TopicRecord
 from scalable.models import Operation, OperationClaim, PrunedSegment, Segment, Topic
 
 pytestmark = pytest.mark.django_db

@@ -7,10 +7,8 @@ import pytest
 from django.db import connection
 from django.db.models import Model
 
-from scalable.metadata.audit import idempotency
+from scalable.metadata import idempotency, load, retention
 from scalable.metadata.clock import to_datetime
-from scalable.metadata.load import rollups
-from scalable.metadata.topics import retention
 from scalable.models import LoadRollup, Topic
 from scalable.models.audit import IdempotentRequest
 from tests.support.paths import ROOT
@@ -67,7 +65,7 @@ def claim_due_topics() -> None:
             IdempotentRequest,
             2,
         ),
-        (old_rollups, lambda: rollups.trim(now_ms=10**12, limit=2), LoadRollup, 2),
+        (old_rollups, lambda: load.trim_rollups(now_ms=10**12, limit=2), LoadRollup, 2),
     ],
     ids=["topics to sweep", "expired keys", "completed requests", "rollups"],
 )

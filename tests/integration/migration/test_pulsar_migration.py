@@ -17,14 +17,14 @@ from django.db import connection
 from django.test import override_settings
 
 from scalable.domain.errors import PulsarUnavailable
-from scalable.metadata.topics import topics
-from scalable.metadata.topics.migration import Superseded
+from scalable.metadata import topics
+from scalable.metadata.migration import Superseded
 from scalable.pulsar import source_reader
 from scalable.pulsar.admin import PulsarAdmin
 from scalable.pulsar.client import import_pulsar
 from scalable.pulsar.source import SourceTopic
-from scalable.services.migration import copying, runner
-from scalable.services.operations.recovery import sweep_stores
+from scalable.services.migration import runner
+from scalable.services.operations.executor import sweep_stores
 from scalable.services.subscriptions.lifecycle import list_subscriptions
 from scalable.storage.base import SegmentKey
 from scalable.storage.registry import get_storage
@@ -258,11 +258,11 @@ def test_subscriptions_keep_their_unacknowledged_messages(rest: Rest, source: So
 def test_worker_that_lost_its_lease_stores_nothing(rest: Rest, source: Source) -> None:
     source.send(range(10), batch_size=5)
     start(rest, source)
-    with patch.object(copying, "store_page", side_effect=SystemExit) as paused, pytest.raises(SystemExit):
+    with patch.object(runner, "store_page", side_effect=SystemExit) as paused, pytest.raises(SystemExit):
         advance()
     advance()
     with pytest.raises(Superseded):
-        copying.store_page(*paused.call_args.args)
+        runner.store_page(*paused.call_args.args)
     finish(rest, source)
     assert stored_numbers() == list(range(10))
 

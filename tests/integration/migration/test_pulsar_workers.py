@@ -14,7 +14,7 @@ from launch.processes.process import ManagedProcess
 from scalable.cli.root import run
 from scalable.client import Admin, Producer, StreamConsumer
 from scalable.domain.migration import Position, parse_source
-from scalable.metadata.topics import migration as metadata
+from scalable.metadata import migration
 from scalable.pulsar.source import Partition
 from scalable.services.topics.namespaces import create_namespace
 from tests.support.migration import TARGET, Source, advance, expire_leases
@@ -39,8 +39,8 @@ def kill_before_commit(start_worker: Callable[[], ManagedProcess], index: int, p
     with transaction.atomic(), connection.cursor() as cursor:
         cursor.execute("SET LOCAL idle_in_transaction_session_timeout = 0")
         first = Position(min(partition.ledgers), 0)
-        metadata.insert_page(
-            metadata.read(TARGET).incarnation, index, first=first, first_offset=0, message_counts=[]
+        migration.insert_page(
+            migration.read(TARGET).incarnation, index, first=first, first_offset=0, message_counts=[]
         )
         worker = start_worker()
         until(lambda: bool(cursor.execute(WAITERS).fetchone()), what="the worker's append")

@@ -12,8 +12,8 @@ from django.db.transaction import atomic
 from scalable.domain.errors import BatchInvalid, QuotaExceeded, SegmentNotFound, TooManyRequests, Unavailable
 from scalable.node.appender import Appender, Outcome, PendingAppend
 from scalable.node.executor import ServiceExecutor
-from scalable.services.quotas import admission
-from scalable.services.quotas.policies import set_quota
+from scalable.services import quotas
+from scalable.services.quotas import set_quota
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.base import AppendRequest, AppendResult, NewBatch
 from scalable.wire.records.header import check_batch
@@ -40,7 +40,7 @@ def database(topic: TopicRecord) -> Iterator[psycopg.Connection]:
 
 @pytest.fixture
 async def appender(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Appender]:
-    monkeypatch.setattr(admission, "admit_from_memory", lambda *_: True)  # Its cache expires with time.
+    monkeypatch.setattr(quotas, "admit_from_memory", lambda *_: True)  # Its cache expires with time.
     executor = ServiceExecutor(threads=2)
     appender = Appender(executor.call)
     yield appender
@@ -146,7 +146,7 @@ async def test_failed_lookup_in_storage_fails_only_its_request(
 async def test_only_one_request_of_a_group_crosses_a_quota(
     appender: Appender, topic: TopicRecord, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(admission, "admit_from_memory", lambda *_: None)
+    monkeypatch.setattr(quotas, "admit_from_memory", lambda *_: None)
     limit = {"storage_bytes": 2 * len(LOW_BATCH) + 1}
     await run_sync(atomic(set_quota), name=topic.name, changes=limit, actor="admin")
     outcomes = await asyncio.gather(*(submit(appender, topic, name, (0, LOW_BATCH)) for name in "abcde"))
@@ -187,8 +187,8 @@ def test_rest_publish_joins_a_group(live_node: LiveNode, topic: TopicRecord) -> 
 
 
 def test_measured_topic_is_admitted_from_memory(topic: TopicRecord) -> None:
-    admission.invalidate()
-    assert not admission.admit_from_memory(topic.incarnation, [LOW_BATCH])
-    with admission._quotas.timer, admission._allowances.timer:  # Stops the caches' clocks.
-        admission.admit(topic.incarnation, [LOW_BATCH])
-        assert admission.admit_from_memory(topic.incarnation, [LOW_BATCH])
+    quotas.invalidate()
+    assert not quotas.admit_from_memory(topic.incarnation, [LOW_BATCH])
+    with quotas._quotas.timer, quotas._allowances.timer:  # Stops the caches' clocks.
+        quotas.admit(topic.incarnation, [LOW_BATCH])
+        assert quotas.admit_from_memory(topic.incarnation, [LOW_BATCH])

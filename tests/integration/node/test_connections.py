@@ -13,7 +13,6 @@ from django.contrib.sessions.backends.db import SessionStore
 from pytest_django.fixtures import DjangoAssertNumQueries
 from websockets.asyncio.client import connect
 
-from launch.sandbox import LiveNode, ProcessFactory
 from scalable.client import AsyncProducer, AsyncStreamConsumer
 from scalable.domain.access import Permission, Scope, Subject
 from scalable.domain.errors import Forbidden, ScalableError, TooManyRequests
@@ -21,10 +20,11 @@ from scalable.domain.names import TopicName
 from scalable.models.access import Grant
 from scalable.node.connections import ConnectionRegistry, Credentials
 from scalable.services.access import authorization, grants, tenants, tokens
-from scalable.services.access.acl_cache import rules
+from scalable.services.access.authorization import rules
 from scalable.wire.frames import PROTOCOL_VERSION, Delta, ErrorFrame, Hello, Snapshot, Welcome
 from tests.support.ws.peers import ROOT, Peer, raw_socket, run_sync
 from tests.support.ws.topic_watcher import ACTOR, create, lookup_path, split
+from tools.sandbox import LiveNode, ProcessFactory
 
 NAME = TopicName("public", "default", "guarded")
 NAMESPACE = Scope("public", "default")

@@ -9,7 +9,7 @@ import pytest_asyncio
 from pytest_django import Settings
 
 from scalable.domain.errors import NotLeader
-from scalable.metadata.subscriptions import subscriptions as metadata
+from scalable.metadata import subscriptions
 from scalable.models import Namespace, Topic
 from scalable.node.executor import ServiceExecutor
 from scalable.node.leader import SessionState, SessionTracker
@@ -73,7 +73,7 @@ async def group(node: Node) -> Group:
 
 
 async def consumers(node: Node, group: Group) -> list[str]:
-    return await node.executor.call(lambda: metadata.consumers(group.subscription_id))
+    return await node.executor.call(lambda: subscriptions.consumers(group.subscription_id))
 
 
 async def session_key(node: Node, group: Group) -> tuple[int, str]:

@@ -8,9 +8,8 @@ import pytest
 import yaml
 from django.test import override_settings
 
-from scalable.domain.topics.operations import OperationKind, Outcome
-from scalable.metadata import clock
-from scalable.metadata.topics import operations, retention
+from scalable.domain.operations import OperationKind, Outcome
+from scalable.metadata import clock, operations, retention
 from scalable.models import ControllerLease, Evaluation, Node, Operation, PrunedSegment, Segment, Subscription
 from scalable.node import metrics
 from scalable.node.metrics import TOPIC_COUNTERS, ClusterCollector

@@ -7,10 +7,9 @@ import pytest
 from asgiref.sync import async_to_sync, sync_to_async
 
 from scalable.client import Admin, Producer, QueueConsumer
-from scalable.metadata import presence
-from scalable.metadata.controller import nodes
+from scalable.metadata import controller, presence
 from scalable.models import ClientConnection, Node
-from scalable.node.presence import PresenceTracker
+from scalable.node.connections import PresenceTracker
 from tests.integration.client.consumer.test_queue import until
 from tests.support.processes import LiveNode
 from tests.support.rest.client import NAMESPACE, Rest
@@ -49,5 +48,5 @@ def test_rows_are_repaired_and_end_with_their_node() -> None:
 
     Node.objects.update(heartbeat_at=datetime(2000, 1, 1, tzinfo=UTC))
     assert presence.count_clients(1) == (0, 0)
-    nodes.delete_dead(timeout_seconds=60, limit=10)
+    controller.delete_dead_nodes(timeout_seconds=60, limit=10)
     assert not ClientConnection.objects.exists()

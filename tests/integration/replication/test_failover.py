@@ -5,7 +5,6 @@ from typing import Any
 
 import pytest
 
-from launch.sandbox import LiveNode
 from scalable.client import (
     Admin,
     CheckpointConsumer,
@@ -15,6 +14,7 @@ from scalable.client import (
     TransactionClient,
 )
 from tests.support.replication import TOPIC, Link, Message, Site
+from tools.sandbox import LiveNode
 
 CONSUMERS: dict[str, Any] = {"queue": QueueConsumer, "shared": KeySharedConsumer, "stream": StreamConsumer}
 

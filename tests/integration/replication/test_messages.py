@@ -11,17 +11,16 @@ from django.test import override_settings
 
 from scalable.client import Admin
 from scalable.domain.errors import LeaseLost
-from scalable.domain.origins import Origin, StreamProgress
-from scalable.metadata.peers.installation import get_installation
+from scalable.domain.replication import Origin, StreamProgress
 from scalable.metadata.replication import sources
+from scalable.metadata.replication.peers import get_installation
 from scalable.models import AuditEvent
 from scalable.services import retention
 from scalable.services.access.authorization import mint_token
-from scalable.services.messaging.corruption import skip_corrupt_batch
-from scalable.services.messaging.publish import NewMessage, publish
-from scalable.services.peers import rules
-from scalable.services.replication import outbound
-from scalable.services.replication.routing import BatchRouter
+from scalable.services.messages.publish import NewMessage, publish
+from scalable.services.replication import outbound, rules
+from scalable.services.replication.inbound import BatchRouter
+from scalable.services.segments import skip_corrupt_batch
 from scalable.storage.base import SegmentKey
 from scalable.storage.registry import get_storage
 from scalable.wire.frames import Publish
@@ -73,7 +72,7 @@ def test_three_installations_converge_despite_layout_changes_and_lost_responses(
     sites: Sites, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(outbound, "READ_BYTES", 600)  # Parents then still have a backlog when children do.
-    monkeypatch.setattr("scalable.replicator.link.SHIPMENT_SECONDS", 0)
+    monkeypatch.setattr("scalable.replicator.SHIPMENT_SECONDS", 0)
     everywhere, chance, sent = [sites.add(name) for name in "abc"], random.Random(1), []
     for site in everywhere:
         site.create_topic(2)
@@ -114,7 +113,7 @@ def test_shipments_grow_while_the_peer_answers_in_time(
     append(east, *[encode_batch([Record("k", b"v")], published_at_ms=0)] * 20)
     stored = []
     for target_seconds in (3600, 3600, 0, 0):
-        monkeypatch.setattr("scalable.replicator.link.SHIPMENT_SECONDS", target_seconds)
+        monkeypatch.setattr("scalable.replicator.SHIPMENT_SECONDS", target_seconds)
         link.step()
         stored.append(len(west.batches()))
     assert stored == [1, 9, 17, 18]

@@ -5,10 +5,10 @@ from django.db import OperationalError
 
 from scalable.client import Admin
 from scalable.domain.errors import LeaseLost
-from scalable.metadata.peers.installation import get_installation
+from scalable.metadata.replication.peers import get_installation
 from scalable.services import retention
 from scalable.services.access.authorization import mint_token
-from scalable.services.peers import rules
+from scalable.services.replication import rules
 from scalable.services.topics.lifecycle import delete_topic
 from scalable.storage.base import SegmentKey
 from scalable.storage.registry import get_storage
@@ -49,7 +49,7 @@ def test_idle_link_refills_a_restored_peer(
     link.drain()
     trim(east, 10 if is_retained else 17)
     west.restore()
-    monkeypatch.setattr("scalable.replicator.link.CHECK_SECONDS", 1e-9)
+    monkeypatch.setattr("scalable.replicator.CHECK_SECONDS", 1e-9)
     link.drain()
     assert west.messages() == by_key(kept + (oldest if is_retained else []) + newest)
     assert link.gaps == ({} if is_retained else {"peer_restored": 7})

@@ -5,21 +5,19 @@ from typing import Any
 import pytest
 from django.db import connection
 
+from scalable import replicator
 from scalable.client import Admin, Checkpoint
-from scalable.domain.subscriptions.progress import Coverage
-from scalable.metadata.subscriptions import progress, subscriptions
-from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
-from scalable.node.progress_metrics import cluster_metrics
-from scalable.replicator import link as link_module
-from scalable.services import retention
+from scalable.domain.replication import Coverage
+from scalable.metadata import subscriptions as subscription_metadata
+from scalable.metadata.replication import progress as progress_metadata
+from scalable.metadata.subscriptions import SubscriptionRecord
+from scalable.node.cluster_metrics import replicated_subscription_metrics
+from scalable.services import quotas, retention
 from scalable.services.access.authorization import mint_token
-from scalable.services.messaging.corruption import skip_corrupt_batch
-from scalable.services.peers import backlogs, rules
-from scalable.services.progress import streams
-from scalable.services.progress.delivery import filter_pages
-from scalable.services.progress.restores import read_timelines
-from scalable.services.quotas import eviction
-from scalable.services.subscriptions import exchange, replicated, seek
+from scalable.services.replication import progress, rules, subscriptions
+from scalable.services.replication.progress import filter_pages, read_timelines
+from scalable.services.segments import skip_corrupt_batch
+from scalable.services.subscriptions import seek
 from scalable.storage.base import ReadRequest, ReadResult, SegmentKey
 from scalable.storage.registry import get_storage
 from scalable.wire.records.batch import decode_batch
@@ -35,7 +33,7 @@ from tests.support.topology import append
 
 @pytest.fixture(autouse=True)
 def exchange_in_every_step(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(link_module, "EXCHANGE_SECONDS", 0)
+    monkeypatch.setattr(replicator, "EXCHANGE_SECONDS", 0)
 
 
 def admin(site: Site) -> Admin:
@@ -54,7 +52,7 @@ def run(*links: Link, steps: int = 3) -> None:
 
 def record(site: Site) -> SubscriptionRecord:
     with site:
-        found = subscriptions.find(site.topic.incarnation, "s")
+        found = subscription_metadata.find(site.topic.incarnation, "s")
     assert found is not None
     return found
 
@@ -156,7 +154,7 @@ def test_progress_applies_to_later_messages_without_the_peer(east: Site, west: S
     link.step()
     assert (backlog(west), deliverable(west)) == (20, by_key(sent[15:]))
     with west:
-        replicated.sweep(seconds=60)
+        subscriptions.sweep(seconds=60)
     assert backlog(west) == 5
 
 
@@ -185,7 +183,7 @@ def test_lowest_bucket_decides_and_evicted_messages_do_not_count(east: Site, wes
     run(link)
     admin(east).set_quota(TOPIC, storage_bytes=1, action="drop_oldest")
     with east:
-        eviction.enforce_size(east.topic.incarnation)
+        quotas.enforce_size(east.topic.incarnation)
     assert positions(east) == {0: 20}
     run(link)
     assert deliverable(west) == by_key(sent)
@@ -196,10 +194,10 @@ def test_peer_cannot_acknowledge_future_messages(east: Site, west: Site, link: L
     east.produce(3)
     run(link)
     with east:
-        topic = streams.TopicStreams(east.topic.incarnation)
+        topic = progress.TopicStreams(east.topic.incarnation)
         forged = {topic.local_stream(key): Coverage.from_rows([(0, 10**9)]) for key in range(3)}
     with west:
-        progress.merge(record(west).subscription_id, forged)
+        progress_metadata.merge(record(west).subscription_id, forged)
     run(link, steps=1)
     later = east.produce(5)
     east.split(0)
@@ -220,7 +218,7 @@ def test_backward_seek_stays_local(
     sent += east.produce(5)
     consume(east)
     link.step()
-    plan = streams.TopicStreams.pass_covered
+    plan = progress.TopicStreams.pass_covered
 
     def seek_after_planning(*arguments: Any) -> object:
         planned = plan(*arguments)
@@ -229,8 +227,8 @@ def test_backward_seek_stays_local(
         return planned
 
     with west, monkeypatch.context() as patch:
-        patch.setattr(streams.TopicStreams, "pass_covered", seek_after_planning)
-        replicated.sweep(seconds=60)
+        patch.setattr(progress.TopicStreams, "pass_covered", seek_after_planning)
+        subscriptions.sweep(seconds=60)
     run(link)
     assert (backlog(east), deliverable(west)) == (0, by_key(sent))
 
@@ -257,7 +255,7 @@ def test_cursor_respects_owners_and_holds(east: Site, west: Site, link: Link) ->
         assert group.owned("a") == owned
         group.leave("a")
         run(link, steps=1)
-        assert subscriptions.ownerships(group.subscription_id).drained == {0}
+        assert subscription_metadata.ownerships(group.subscription_id).drained == {0}
 
 
 def test_cursor_stops_at_a_claim(east: Site, west: Site, link: Link) -> None:
@@ -297,7 +295,7 @@ def test_peer_reports_a_conflict_until_its_subscription_is_replicated(
     run(link)
     assert "is not replicated" in str(admin(east).get_subscription_replication(TOPIC, "s")["conflict"])
     with east:
-        assert [metric.samples[0].value for metric in cluster_metrics()] == [0, 1]
+        assert [metric.samples[0].value for metric in replicated_subscription_metrics()] == [0, 1]
     assert backlog(west) == 20
 
     for repair in (admin(west).enable_subscription_replication, admin(west).delete_subscription):
@@ -314,8 +312,8 @@ def test_peer_reports_a_conflict_until_its_subscription_is_replicated(
 def test_reports_and_stored_progress_are_bounded(
     east: Site, west: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(exchange, "REPORT_STREAMS", 1)
-    monkeypatch.setattr(progress, "MAX_STREAMS", 3)
+    monkeypatch.setattr(subscriptions, "REPORT_STREAMS", 1)
+    monkeypatch.setattr(progress_metadata, "MAX_STREAMS", 3)
     east.create_topic(segments=2)
     link = east.replicate_to(west)
     subscribe(east)
@@ -359,7 +357,7 @@ def test_peer_does_not_acknowledge_the_messages_of_a_gap(east: Site, west: Site,
     over_quota = east.produce(20)
     with east:
         rules.enable(scope=NAMESPACE, peer="west", backlog_quota_bytes=1)
-        backlogs.sweep_links(seconds=0)
+        rules.sweep_links(seconds=0)
     assert link.gaps == {"dropped": 20}
     east.produce(20)
     run(link, steps=1)
@@ -371,7 +369,7 @@ def test_peer_does_not_acknowledge_the_messages_of_a_gap(east: Site, west: Site,
     run(link, steps=1)
     admin(west).set_quota(TOPIC, storage_bytes=1, action="drop_oldest")
     with west:
-        eviction.enforce_size(west.topic.incarnation)
+        quotas.enforce_size(west.topic.incarnation)
     admin(west).remove_quota(TOPIC)
     east.produce(20)
     run(link, steps=1)
@@ -386,7 +384,7 @@ def test_source_does_not_acknowledge_the_messages_that_it_dropped(east: Site, we
     run(link, steps=1)
     admin(east).set_quota(TOPIC, storage_bytes=1, action="drop_oldest")
     with east:
-        eviction.enforce_size(east.topic.incarnation)
+        quotas.enforce_size(east.topic.incarnation)
     admin(east).remove_quota(TOPIC)
     _, corrupt, _ = east.produce(5), east.produce(5), east.produce(5)
     run(link, steps=1)
@@ -489,7 +487,7 @@ def test_another_role_cannot_acknowledge_messages(east: Site, west: Site, link: 
         Rest().call("POST", f"{REST_NAMESPACE}/orders/permissions/north", ["replicate"])
         path, topic = (
             f"{REST_NAMESPACE}/orders/replication/progress",
-            streams.TopicStreams(west.topic.incarnation),
+            progress.TopicStreams(west.topic.incarnation),
         )
         report = {
             "lineageId": "north",
@@ -512,8 +510,8 @@ def test_another_role_cannot_acknowledge_messages(east: Site, west: Site, link: 
 def test_checkpoint_moves_there_and_back(
     east: Site, west: Site, link: Link, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(streams, "PASS_BATCHES", 1)
-    monkeypatch.setattr(streams, "SCAN_MESSAGES", 20)
+    monkeypatch.setattr(progress, "PASS_BATCHES", 1)
+    monkeypatch.setattr(progress, "SCAN_MESSAGES", 20)
     west.create_topic(segments=3)
     sent = [message for _ in range(10) for message in east.produce(16)]
     run(link)

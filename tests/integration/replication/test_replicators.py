@@ -4,7 +4,7 @@ import signal
 
 import pytest
 
-from scalable.metadata.replication import leases
+from scalable.metadata.replication import links
 from tests.support.replication import Site, by_key
 from tests.support.topology import make_topic
 from tests.system.launch.children import wait_until
@@ -13,8 +13,8 @@ from tests.system.launch.children import wait_until
 def test_links_are_shared_evenly_and_then_stay(east: Site, west: Site) -> None:
     east.replicate_to(west)
 
-    def poll(owners: str) -> list[set[leases.Lease]]:
-        return [set(leases.acquire(owner, lease_seconds=3600)) for owner in owners]
+    def poll(owners: str) -> list[set[links.Lease]]:
+        return [set(links.acquire_leases(owner, lease_seconds=3600)) for owner in owners]
 
     with east:
         for number in range(7):
@@ -23,7 +23,7 @@ def test_links_are_shared_evenly_and_then_stay(east: Site, west: Site) -> None:
         shares = poll("abc")
         assert sorted(map(len, shares)) == [2, 2, 3]
         assert poll("abc") == shares
-        leases.release("a")
+        links.release_lease("a")
         poll("bc")
         assert sorted(map(len, poll("bc"))) == [3, 4]
 

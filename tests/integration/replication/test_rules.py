@@ -16,12 +16,12 @@ from scalable.domain.errors import (
 )
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.models import ConsumerRegistration, Subscription
-from scalable.node.replication_metrics import cluster_metrics
+from scalable.node.cluster_metrics import replication_metrics
 from scalable.services import retention
 from scalable.services.access.authorization import mint_token
-from scalable.services.peers import rules
-from scalable.services.peers.backlogs import sweep_links
-from scalable.services.quotas.sweep import sweep_quotas
+from scalable.services.quotas import sweep_quotas
+from scalable.services.replication import rules
+from scalable.services.replication.rules import sweep_links
 from scalable.services.subscriptions.lifecycle import create_subscription, find_subscription
 from tests.support.replication import NAMESPACE, TOPIC, Link, Site, by_key
 from tests.support.services.peers import connect
@@ -37,7 +37,7 @@ def sweep(site: Site) -> dict[str, float]:
         retention.sweep_topic(incarnation=site.topic.incarnation)
         return {
             sample.labels.get("state") or sample.name.removeprefix("scalable_replication_"): sample.value
-            for metric in cluster_metrics()
+            for metric in replication_metrics()
             for sample in metric.samples
         }
 

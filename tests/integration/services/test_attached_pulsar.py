@@ -12,15 +12,14 @@ from scalable.api.core.attached import ATTACHED_OPERATIONS
 from scalable.api.rest.views.docs import openapi_schema
 from scalable.domain.errors import PulsarUnavailable
 from scalable.domain.names import TopicName
-from scalable.metadata.attached import clusters
+from scalable.metadata import attached, operations
 from scalable.metadata.clock import seconds_from_now
-from scalable.metadata.topics import operations
 from scalable.models import AttachedCluster, AttachedTopic, AuditEvent, Tenant
 from scalable.pulsar import scalable_topics
 from scalable.pulsar.admin import PulsarAdmin
 from scalable.services.attached.poller import poll_cluster
 from scalable.services.autoscale.evaluate import evaluate_topic
-from scalable.services.messaging.load_samples import new_segments
+from scalable.services.messages.load_samples import new_segments
 from scalable.services.retention import sweep_due_topics
 from scalable.services.stats.collector import collect_stats
 from tests.support.attached import poll
@@ -285,7 +284,7 @@ def test_only_a_forced_detach_gives_up_an_override(
 
 
 def test_one_poller_manages_a_topic(rest: Rest, remote: Remote) -> None:
-    (superseded,) = clusters.lease_due(interval_seconds=0)
+    (superseded,) = attached.lease_due_cluster(interval_seconds=0)
     AttachedCluster.objects.update(lease_expires_at=None)
     poll()
     rest.call("POST", CLUSTER, {"mode": "manage"})
@@ -303,7 +302,7 @@ def test_one_poller_manages_a_topic(rest: Rest, remote: Remote) -> None:
 
 
 def test_credentials_and_topics_stay_private(rest: Rest, remote: Remote) -> None:
-    assert clusters.read_config("prod").token == TOKEN
+    assert attached.read_config("prod").token == TOKEN
     seen = [snapshot_rows(), rest.json(CLUSTER)]
     for body in ({"adminUrl": "http://other"}, {"adminUrl": f"http://u:{TOKEN}@h"}, {"token": f"{TOKEN}\n"}):
         response = rest.call("POST", CLUSTER, body)

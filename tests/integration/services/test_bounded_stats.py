@@ -13,7 +13,7 @@ from scalable.domain.names import TopicName
 from scalable.services.operations import requests as operation_requests
 from scalable.services.stats import subscriptions as subscription_stats
 from scalable.services.subscriptions import reconcile, seek
-from scalable.services.subscriptions.positions import AtTime
+from scalable.services.subscriptions.cursors import AtTime
 from scalable.storage.postgres.backend import PostgresStorage
 from scalable.storage.registry import override_storage
 from tests.integration.services.subscriptions.test_lifecycle import create

@@ -22,12 +22,11 @@ from scalable.domain.errors import (
 )
 from scalable.domain.jobs import PUBLISHED_RULES, Counts, JobKind, JobState
 from scalable.events import Event, JobRequested
-from scalable.metadata.audit.log import AuditFilter
+from scalable.metadata.audit import AuditFilter
 from scalable.metadata.jobs import JobRecord
 from scalable.models.jobs import SparkJob
-from scalable.replay.run import RULES
-from scalable.services import jobs
-from scalable.services.audit import log as audit_log
+from scalable.replay.studies import RULES
+from scalable.services import audit, jobs
 from scalable.services.jobs import JobAction
 from tests.support.topology import ACTOR
 
@@ -79,7 +78,7 @@ def test_one_worker_runs_job_and_records_its_result() -> None:
     assert done.started_at_ms is not None
     assert done.ended_at_ms is not None
     assert claim(job) is None
-    (event,) = audit_log.list_events(wanted=AuditFilter(action="job.start"), limit=10)
+    (event,) = audit.list_events(wanted=AuditFilter(action="job.start"), limit=10)
     assert (event.actor, event.target) == (ACTOR, f"job://daily_report/{job.job_id}")
 
 
@@ -123,7 +122,7 @@ def test_cancel_ends_queued_job_and_signals_running_job() -> None:
     for job in (waiting, running):
         with pytest.raises(JobEnded):
             jobs.cancel_job(job_id=job.job_id, actor=ACTOR)
-    assert len(audit_log.list_events(wanted=AuditFilter(action="job.cancel"), limit=10)) == 2
+    assert len(audit.list_events(wanted=AuditFilter(action="job.cancel"), limit=10)) == 2
 
 
 def test_expired_job_is_retried_a_limited_number_of_times() -> None:

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from scalable.storage.postgres.backend import PostgresStorage
-from scalable.storage.pulsar.session import close_session
+from scalable.storage.pulsar.payloads import close_transfers
 from tests.support.pulsar import PulsarCluster
 from tests.support.pulsar_storage import WAIT_SECONDS, UploadingStorage
 
@@ -23,7 +23,7 @@ def pulsar_storage(
     settings.SCALABLE_PULSAR_INLINE_BYTES = 0
     settings.SCALABLE_PULSAR_TIMEOUT_SECONDS = WAIT_SECONDS
     yield UploadingStorage()
-    close_session(WAIT_SECONDS)
+    close_transfers(WAIT_SECONDS)
 
 
 @pytest.fixture(params=["postgres", pytest.param("pulsar", marks=pytest.mark.pulsar)])

@@ -1,6 +1,6 @@
 """Storage stays fast while a long-running transaction blocks vacuum.
 
-The tests count buffer pages, which do not depend on machine load. `python -m bench.hot_tables` measures
+The tests count buffer pages, which do not depend on machine load. `python -m tools.bench.hot_tables` measures
 time.
 """
 
@@ -15,7 +15,7 @@ from django.db import connections, transaction
 
 from scalable.domain.keyspace import FULL_RANGE
 from scalable.metadata.schema import SQL_FILES
-from scalable.services.transactions import sweep
+from scalable.services import transactions
 from scalable.storage.base import AppendRequest, SegmentKey
 from scalable.storage.postgres import queries
 from scalable.storage.postgres.append_group import group_parameters
@@ -210,7 +210,7 @@ def test_stable_offset_lookup_skips_ended_transactions(old_snapshot: None) -> No
         commit(send_open(topic, range(number, number + 1)))
     running = send_open(topic, range(400, 401))
     before = min(_pages(STABLE_OFFSET, values) for _ in range(2))
-    sweep.delete_expired()
+    transactions.delete_expired()
     assert min(_pages(STABLE_OFFSET, values) for _ in range(2)) < before
     assert len(read_all(topic)) == 400
     commit(running)

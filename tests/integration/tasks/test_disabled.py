@@ -9,8 +9,8 @@ import pytest
 from pytest_django import DjangoAssertNumQueries
 from pytest_django.fixtures import Settings
 
-from scalable.domain.topics.operations import OperationKind
-from scalable.metadata.topics import operations
+from scalable.domain.operations import OperationKind
+from scalable.metadata import operations
 from scalable.models import Segment
 from tasks import jobs
 from tasks.app import app

@@ -14,11 +14,11 @@ from launch.embedded import embedded_valkey
 from launch.processes.process import ManagedProcess
 from launch.services import beat_spec
 from scalable import events
-from scalable.domain.topics.operations import OperationKind, Outcome
+from scalable.domain.operations import OperationKind, Outcome
 from scalable.events import ConsumersChanged
-from scalable.metadata.autoscale import evaluations
-from scalable.metadata.topics import topics as metadata
-from scalable.metadata.topics.operations import read
+from scalable.metadata import autoscale
+from scalable.metadata import topics as topic_metadata
+from scalable.metadata.operations import read
 from scalable.models import Namespace
 from scalable.services.autoscale import evaluate as autoscaler
 from scalable.services.operations import requests as operation_requests
@@ -97,7 +97,7 @@ def test_worker_evaluates_topic_after_consumer_change(
     celery_worker_process: ManagedProcess,
 ) -> None:
     topic = make_topic("joined")
-    evaluations.schedule(topic.incarnation)
+    autoscale.schedule(topic.incarnation)
     events.publish(ConsumersChanged(topic.incarnation))
     until(partial(_decided, topic), what="a decision")
 
@@ -136,7 +136,7 @@ def test_worker_survives_broker_crash_during_task(
     worker = processes.worker(REDIS_URL=broker.url)
     operation_id = request(OperationKind.SPLIT, topic).operation_id
     with transaction.atomic():
-        metadata.lock_incarnation(topic.incarnation)
+        topic_metadata.lock_incarnation(topic.incarnation)
         _queue(broker.url, operation_id)
         until(lambda: read(operation_id).attempts > 0, what="the task to start")
         first.kill_group()

@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 
 from scalable.client.producer.batches import Batch
-from scalable.client.watch.topology import Topology
+from scalable.client.watch import Topology
 from scalable.domain.errors import (
     BatchPartlyDuplicate,
     BatchTooLarge,
@@ -17,9 +17,9 @@ from scalable.domain.errors import (
     StreamBroken,
 )
 from scalable.domain.keyspace import HashRange
-from scalable.domain.topics.layout import Layout
-from scalable.domain.topics.operations import OperationKind
-from scalable.domain.topics.segment import Segment, SegmentState
+from scalable.domain.operations import OperationKind
+from scalable.domain.segments import Segment, SegmentState
+from scalable.domain.topics import Layout
 from scalable.wire.frames import SegmentFrame
 from scalable.wire.records.deduplication import SequenceRange, Verdict, classify_batch, clip, flatten
 from tests.support.values import non_null

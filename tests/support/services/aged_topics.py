@@ -4,11 +4,11 @@ from datetime import timedelta
 
 from django.db.models import F
 
+from scalable.domain.operations import OperationKind
 from scalable.domain.subscriptions.assignment import SubscriptionType
-from scalable.domain.topics.operations import OperationKind
 from scalable.models import PrunedSegment, Segment
+from scalable.services import policies
 from scalable.services.operations import requests as operation_requests
-from scalable.services.policies import retention as retention_policies
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.base import SegmentKey
@@ -32,7 +32,7 @@ def split(topic: TopicRecord, segment_id: int) -> None:
 
 
 def set_retention(topic: TopicRecord, seconds: int | None) -> None:
-    retention_policies.set_retention(name=topic.name, seconds=seconds, actor=ACTOR)
+    policies.set_retention(name=topic.name, seconds=seconds, actor=ACTOR)
 
 
 def age(topic: TopicRecord, *, seconds: float, segment_id: int = 0) -> None:

@@ -5,14 +5,13 @@ import uuid
 from django.db import transaction
 
 from scalable.domain.subscriptions.assignment import BucketKey
-from scalable.metadata.subscriptions import subscriptions as metadata
-from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
-from scalable.metadata.topics import topics
+from scalable.metadata import subscriptions, topics
+from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.services.controller import assignment
 from scalable.services.controller import sessions as controller
 from scalable.services.controller.assignment import AssignmentRecord
 from scalable.services.controller.sessions import Leader
-from scalable.services.messaging import streams
+from scalable.services.messages import streams
 from scalable.services.subscriptions import reconcile
 from scalable.services.subscriptions.lifecycle import InitialPosition
 from scalable.services.topics.lifecycle import TopicRecord
@@ -91,7 +90,7 @@ class Group:
         return {BucketKey(segment.name.segment_id, segment.bucket): segment.generation for segment in owned}
 
     def bucket_owners(self) -> dict[BucketKey, str]:
-        owned = metadata.ownerships(self.subscription_id).owned
+        owned = subscriptions.ownerships(self.subscription_id).owned
         return {key: known.owner for key, known in sorted(owned.items()) if known.owner is not None}
 
     def owners(self) -> dict[int, str]:
@@ -146,8 +145,8 @@ class Group:
         """Move the cursors of only these segments, then reconcile."""
         with transaction.atomic():
             topics.lock(self.topic.name)
-            locked = metadata.lock(self.subscription_id)
-            layout = metadata.read_layout(locked.incarnation)
+            locked = subscriptions.lock(self.subscription_id)
+            layout = subscriptions.read_layout(locked.incarnation)
             for segment_id, position in sorted(positions.items()):
                 for bucket in range(layout.segments[segment_id].bucket_count if locked.key_shared else 1):
                     name = reconcile.list_cursor_names(locked, layout.segments[segment_id])[bucket]
@@ -155,7 +154,7 @@ class Group:
             reconcile.reconcile_after_seek(locked, segment_ids=set(positions))
 
     def generation(self, segment_id: int, bucket: int = 0) -> int:
-        known = metadata.ownership(self.subscription_id, BucketKey(segment_id, bucket))
+        known = subscriptions.ownership(self.subscription_id, BucketKey(segment_id, bucket))
         return 0 if known is None else known.generation
 
     def key(self, segment_id: int) -> SegmentKey:

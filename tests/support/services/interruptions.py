@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 
-from scalable.domain.topics.operations import Phase
+from scalable.domain.operations import Phase
 from scalable.models import Operation
 from scalable.services.operations.executor import Probe, ProbePoint, drive_operation
 from scalable.services.operations.requests import OperationRecord

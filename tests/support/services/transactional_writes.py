@@ -2,9 +2,9 @@
 
 from uuid import UUID
 
-from scalable.services.messaging import appends
+from scalable.services import transactions
+from scalable.services.messages import appends
 from scalable.services.topics.lifecycle import TopicRecord
-from scalable.services.transactions import lifecycle, writes
 from scalable.storage.base import AppendRequest, AppendResult
 from scalable.storage.validation import validate_batches
 from tests.support.services.transactions import OWNER, begin
@@ -17,7 +17,7 @@ def build_request(
 ) -> AppendRequest:
     """Build one batch whose values and sequence ids are `numbers`."""
     payload = batch(numbers.start, numbers.stop, within=read_layout(topic).get(segment_id).hash_range)
-    transaction = None if transaction_id is None else writes.reference(OWNER, transaction_id)
+    transaction = None if transaction_id is None else transactions.reference(OWNER, transaction_id)
     return AppendRequest(topic.incarnation, validate_batches(segment_id, [payload]), "p", "idle", transaction)
 
 
@@ -34,8 +34,8 @@ def send_open(topic: TopicRecord, numbers: range) -> UUID:
 
 
 def commit(transaction_id: UUID) -> None:
-    lifecycle.commit(subject=OWNER, transaction_id=transaction_id)
+    transactions.commit(subject=OWNER, transaction_id=transaction_id)
 
 
 def abort(transaction_id: UUID) -> None:
-    lifecycle.abort(subject=OWNER, transaction_id=transaction_id)
+    transactions.abort(subject=OWNER, transaction_id=transaction_id)

@@ -3,9 +3,9 @@
 from uuid import UUID
 
 from scalable.domain.access import Subject
-from scalable.services.messaging import streams
+from scalable.services import transactions as transaction_service
+from scalable.services.messages import streams
 from scalable.services.topics.lifecycle import TopicRecord
-from scalable.services.transactions import lifecycle
 from scalable.storage.base import TransactionRef
 from scalable.utils import prepared
 from scalable.wire.records.batch import Record, encode_batch
@@ -14,7 +14,9 @@ OWNER = Subject("pipeline")
 
 
 def begin(*, label: str | None = None, epoch: int | None = None) -> UUID:
-    return lifecycle.begin(subject=OWNER, timeout_seconds=900, label=label, epoch=epoch).transaction_id
+    return transaction_service.begin(
+        subject=OWNER, timeout_seconds=900, label=label, epoch=epoch
+    ).transaction_id
 
 
 def write(transaction_id: UUID, topic: TopicRecord, segment_id: int = 0) -> None:

@@ -4,8 +4,7 @@ import asyncio
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 
-from launch.sandbox import LiveNode
-from scalable.client.watch.namespace import TopicsFeed
+from scalable.client.watch import TopicsFeed
 from scalable.domain.names import TopicName
 from scalable.services.topics import lifecycle as topics
 from scalable.wire.frames import (
@@ -18,6 +17,7 @@ from scalable.wire.frames import (
     Welcome,
 )
 from tests.support.ws.peers import Peer, raw_socket
+from tools.sandbox import LiveNode
 
 ACTOR = "test"
 WITHIN_SECONDS = 30.0

@@ -12,7 +12,6 @@ from websockets.asyncio.client import ClientConnection, connect
 from websockets.exceptions import ConnectionClosed
 from websockets.typing import Subprotocol
 
-from launch.sandbox import LiveNode
 from scalable.domain.keyspace import FULL_RANGE, HashRange, key_hash, segment_hash
 from scalable.wire.frames import (
     PROTOCOL_VERSION,
@@ -36,6 +35,7 @@ from scalable.wire.frames import (
 )
 from scalable.wire.records.batch import Codec, Record, encode_batch
 from tests.system.faults.waiting import until
+from tools.sandbox import LiveNode
 
 F = TypeVar("F")
 P = ParamSpec("P")

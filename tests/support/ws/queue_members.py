@@ -5,9 +5,8 @@ from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
 from typing import NamedTuple, TypeVar
 
-from launch.sandbox import LiveNode
 from scalable.domain.subscriptions.assignment import SubscriptionType
-from scalable.services.messaging import streams
+from scalable.services.messages import streams
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.wire.frames import (
@@ -23,6 +22,7 @@ from scalable.wire.records.batch import decode_batch
 from tests.support.topology import make_topic
 from tests.support.values import non_null
 from tests.support.ws.peers import Peer, run_sync, socket
+from tools.sandbox import LiveNode
 
 F = TypeVar("F", bound=Frame)
 QUEUE = "queue/public/default/orders/q"

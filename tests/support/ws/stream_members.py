@@ -3,9 +3,9 @@
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-from launch.sandbox import LiveNode
 from scalable.wire.frames import Assignment, Attach, Register, Welcome
 from tests.support.ws.peers import Peer, socket
+from tools.sandbox import LiveNode
 
 PRODUCE = "produce/public/default/orders"
 CONSUME = "consume/public/default/orders/s"

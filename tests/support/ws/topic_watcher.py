@@ -7,19 +7,18 @@ from typing import Literal
 
 from django.db import transaction
 
-from launch.sandbox import LiveNode
-from scalable.client.watch.topology import Topology, apply_delta, from_snapshot
+from scalable.client.watch import Topology, apply_delta, from_snapshot
 from scalable.domain.names import TopicName
-from scalable.domain.topics.layout import Layout
+from scalable.domain.topics import Layout
+from scalable.metadata import topics as topic_metadata
 from scalable.metadata.clock import database_now, milliseconds
-from scalable.metadata.topics import topics as metadata
 from scalable.services.operations import executor
 from scalable.services.operations import requests as operation_requests
 from scalable.services.topics import lifecycle as topics
-from scalable.services.topics.lifecycle import TopicRecord
-from scalable.services.topics.provisioning import create_stores
+from scalable.services.topics.lifecycle import TopicRecord, create_stores
 from scalable.wire.frames import PROTOCOL_VERSION, Delta, Frame, Hello, Snapshot, Welcome
 from tests.support.ws.peers import Peer, raw_socket
+from tools.sandbox import LiveNode
 
 ACTOR = "test"
 
@@ -97,7 +96,7 @@ def create(name: TopicName, *, segments: int = 1) -> TopicRecord:
 def create_with_history(name: TopicName, layout: Layout) -> TopicRecord:
     """Create a topic with this layout and storage for its active segments."""
     with transaction.atomic():
-        topic = metadata.insert(name=name, layout=layout, properties={}, created_at=database_now())
+        topic = topic_metadata.insert(name=name, layout=layout, properties={}, created_at=database_now())
         create_stores(topic, layout.active)
     return topic
 

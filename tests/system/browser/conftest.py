@@ -19,8 +19,8 @@ from django.db import connections
 from django.test import Client, override_settings
 from playwright.async_api import Browser, Page, Request, Response, ViewportSize, async_playwright, expect
 
-from launch.sandbox import SECRET_KEY
 from tests.support.processes import LiveNode, ProcessFactory
+from tools.sandbox import SECRET_KEY
 
 TIMEOUT_MS = 60_000
 DESKTOP = ViewportSize(width=1440, height=1000)

@@ -16,9 +16,8 @@ from launch.processes.logs import DATABASE_OUTAGE, PAUSED_CLIENT
 from scalable.client import AsyncStreamConsumer
 from scalable.domain.jobs import Counts, JobKind, JobState
 from scalable.models import Heartbeat, LoadWatermark, Schedule
-from scalable.services import jobs
-from scalable.services.access import login_links
-from scalable.services.cluster import schedules
+from scalable.services import cluster, jobs
+from scalable.services.access import users
 from tests.support.processes import ProcessFactory
 from tests.support.ws.peers import run_sync
 from tests.system.browser.conftest import Console
@@ -60,7 +59,7 @@ async def test_see_autoscale_schedule_and_stalled_components(
     await click(page, f"Run now: {name}")
     await click(page, "Run now")
     await expect(row.locator("td").nth(3)).not_to_have_text("–")
-    await run_sync(schedules.record_run, name=name, duration_ms=12, error=HOSTILE)
+    await run_sync(cluster.record_run, name=name, duration_ms=12, error=HOSTILE)
     await click(page, "1 failure")
     await expect(page.get_by_role("dialog")).to_contain_text(HOSTILE)
     await page.keyboard.press("Escape")
@@ -98,7 +97,7 @@ async def test_see_autoscale_schedule_and_stalled_components(
 async def test_login_link_led_topics_and_database_outage(console: Console) -> None:
     page, node = console.page, console.node
     token = await run_sync(
-        lambda: login_links.issue(user=User.objects.get(username="admin"), ttl_seconds=600)
+        lambda: users.issue_login_link(user=User.objects.get(username="admin"), ttl_seconds=600)
     )
     await page.context.clear_cookies()
     await console.open(f"/login?next=/cluster#token={token}")

@@ -9,8 +9,8 @@ import pytest
 from django.db import connection, transaction
 from playwright.async_api import expect
 
-from scalable.domain.stats import Levels, Measurement, Progress, Rates, Traffic
-from scalable.metadata.stats import measurements
+from scalable.domain.stats import Levels, Measurement, Rates, SubscriptionLevels, Traffic
+from scalable.metadata import stats
 from scalable.models import Subscription
 from scalable.services.stats.collector import collect_stats, record_traffic
 from tests.system.browser.conftest import Console
@@ -33,8 +33,8 @@ def record_history() -> None:
             record_traffic(
                 traffic={billing.topic_id: Traffic(count, count * 400, count * 2, count * 800)}, at_ms=at_ms
             )
-            progress = {billing.pk: Progress(step**2, step * 10_000, {})}
-            measurements.store(
+            progress = {billing.pk: SubscriptionLevels(step**2, step * 10_000, {})}
+            stats.store_measurements(
                 {billing.topic_id: Measurement(Rates(), Levels(step**2, step * 400, 1), progress)},
                 at_ms=at_ms,
             )

@@ -3,10 +3,10 @@
 import pytest
 from playwright.async_api import Locator, expect
 
-from scalable.domain.peers import GapCause
+from scalable.domain.replication import GapCause
 from scalable.metadata.clock import seconds_from_now
-from scalable.metadata.peers import links
-from scalable.metadata.peers.gaps import record_gap
+from scalable.metadata.replication import links
+from scalable.metadata.replication.links import record_gap
 from tests.support.services.aged_topics import subscribe
 from tests.support.services.peers import add_link
 from tests.support.topology import make_topic

@@ -14,9 +14,9 @@ from django.db import connection, transaction
 from django.utils import timezone
 from playwright.async_api import Locator, expect
 
-from scalable.domain.load.rates import METRICS
+from scalable.domain.load import METRICS
 from scalable.models import LoadWatermark
-from scalable.services.load.rollups import roll_up_history
+from scalable.services.load import roll_up_history
 from tests.support.rest.client import drive
 from tests.support.ws.peers import run_sync
 from tests.system.browser.conftest import Console

@@ -6,12 +6,12 @@ from pathlib import Path
 
 import pytest
 
-from bench import capacity, report
-from bench.results import Comparison, Result
-from bench.scenarios.daily_report import format_stage_times
-from bench.scenarios.pulsar_storage import compare_backends
-from bench.scenarios.replay_scaling import best_ratio, format_speedup_limits
 from tests.system.docs.pages import ROOT, rows
+from tools.bench import report
+from tools.bench.results import Comparison, Result
+from tools.bench.scenarios.daily_report import format_stage_times
+from tools.bench.scenarios.pulsar_storage import compare_backends
+from tools.bench.scenarios.replay_scaling import best_ratio, format_speedup_limits
 
 
 def test_documents_are_generated_from_recorded_results() -> None:
@@ -53,7 +53,7 @@ def test_capacity_limits_divide_budgets_by_measured_costs() -> None:
         for costs in ({"wal_bytes": 1e6, "node_ms": 0.3}, {"wal_bytes": 2e3, "node_ms": 0.0})
     )
     result = Result(scenario="", date="", machine="", comparisons=list(compare_backends(postgres, pulsar)))
-    limits = {row[0]: (row[3], row[5]) for row in capacity.limits(result)}
+    limits = {row[0]: (row[3], row[5]) for row in report.limits(result)}
     assert limits["WAL per MB written"] == ("100 MB/s", "50,000 MB/s")
     assert limits["Node CPU per append"] == ("3,300 appends/s", "not measurable")
 

@@ -11,7 +11,7 @@ from django.conf import settings
 from scalable.api.ws import controller, produce
 from scalable.api.ws.stream import acks
 from scalable.client import connection
-from scalable.services.messaging import segment_errors
+from scalable.services.messages import appends
 from scalable.wire import frames
 from scalable.wire.frames import Frame, consume, queue
 from scalable.wire.frames import controller as controller_frames
@@ -157,7 +157,7 @@ def test_limits_match_code() -> None:
         },
         "Attached segments per queue socket": {frames.MAX_ATTACHED},
         "Ranges per frame": {consume.MAX_ACK_RANGES, frames.MAX_RANGES},
-        "Successors in a send error": {segment_errors.MAX_SUCCESSORS},
+        "Successors in a send error": {appends.MAX_SUCCESSORS},
     }
     documented = limits()
     for item, numbers in expected.items():

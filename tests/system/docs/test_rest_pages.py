@@ -9,6 +9,7 @@ from scalable.api.rest.views.docs import openapi_schema
 from scalable.domain.jobs import MAX_POLICIES, OPTIONS
 from tests.system.docs.pages import ROOT, names, page, rows
 
+RECORDERS = ("audit.record", "audit_service.record")
 REST = page("reference/rest")
 
 
@@ -16,7 +17,7 @@ def recorded_actions() -> Iterator[str]:
     """Yield a regular expression for the action of each `audit_log.record` call."""
     for path in sorted((ROOT / "scalable").rglob("*.py")):
         for node in ast.walk(ast.parse(path.read_text())):
-            if isinstance(node, ast.Call) and ast.unparse(node.func) == "audit_log.record":
+            if isinstance(node, ast.Call) and ast.unparse(node.func) in RECORDERS:
                 action = node.args[0]
                 parts = action.values if isinstance(action, ast.JoinedStr) else [action]
                 assert any(isinstance(part, ast.Constant) for part in parts), f"dynamic action in {path}"

@@ -8,7 +8,7 @@ from enum import StrEnum
 
 import redis
 
-from scalable.domain.topics.operations import Phase
+from scalable.domain.operations import Phase
 from scalable.services.operations.executor import ProbePoint
 
 EVENTS = "faults:events"

@@ -6,10 +6,10 @@ import redis
 from celery import shared_task
 from django.conf import settings
 
-from scalable.domain.topics.operations import Phase
-from scalable.metadata.topics.operations import read
+from scalable.domain.operations import Phase
+from scalable.metadata.operations import read
 from scalable.services.operations.executor import ProbePoint, drive_operation
-from tasks.runner import runner_name
+from tasks.monitoring import runner_name
 from tests.system.faults.injection import Event, Fault, report_event
 
 

@@ -2,9 +2,9 @@
 
 from collections.abc import Iterable
 
-from scalable.domain.topics.operations import OperationKind, Outcome, Phase
-from scalable.metadata.topics.operations import read
-from scalable.services.operations import recovery
+from scalable.domain.operations import OperationKind, Outcome, Phase
+from scalable.metadata.operations import read
+from scalable.services.operations import executor
 from scalable.services.operations.requests import OperationRecord
 from scalable.services.topics.lifecycle import TopicRecord
 from tests.support.topology import (
@@ -54,12 +54,12 @@ class Scenario:
 
 def create_scenarios(faults: Iterable[tuple[OperationKind, Fault]]) -> dict[str, Scenario]:
     """Delete leftover stores, then create a scenario for each fault, keyed by operation id."""
-    recovery.sweep_stores()
+    executor.sweep_stores()
     scenarios = [Scenario(kind, fault) for kind, fault in faults]
     return {scenario.operation.operation_id: scenario for scenario in scenarios}
 
 
 def finished(operation: OperationRecord) -> bool:
     """Requeue stalled operations and return whether this one has finished."""
-    recovery.sweep_operations()
+    executor.sweep_operations()
     return read(operation.operation_id).outcome is not None

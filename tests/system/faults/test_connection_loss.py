@@ -8,10 +8,10 @@ import psycopg
 import pytest
 from django.db import DatabaseError, connection, connections
 
-from scalable.domain.topics.operations import OperationKind, Outcome, Phase
-from scalable.metadata.topics.operations import read
+from scalable.domain.operations import OperationKind, Outcome, Phase
+from scalable.metadata.operations import read
 from scalable.models import Operation
-from scalable.services.operations import recovery
+from scalable.services.operations import executor
 from scalable.services.operations.executor import ProbePoint, drive_operation
 from tests.support.services.interruptions import assert_consistent
 from tests.support.topology import append_everywhere, drive, make_topic, request
@@ -41,7 +41,7 @@ def drive_until_cut(operation_id: str, url: str, phase: Phase, point: ProbePoint
 def test_operation_resumes_after_connection_loss(
     service_environment: dict[str, str], kind: OperationKind
 ) -> None:
-    recovery.sweep_stores()
+    executor.sweep_stores()
     for phase, point in product(PHASES, ProbePoint):
         topic = make_topic(f"{phase} {point}")
         messages = append_everywhere(topic, "before")
@@ -54,4 +54,4 @@ def test_operation_resumes_after_connection_loss(
         Operation.objects.filter(pk=operation.operation_id).update(lease_expires_at="2000-01-01T00:00:00Z")
         assert drive(operation).outcome is Outcome.SUCCEEDED
         assert_consistent(topic, messages)
-    assert recovery.sweep_stores() == []
+    assert executor.sweep_stores() == []

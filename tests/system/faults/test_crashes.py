@@ -10,10 +10,10 @@ from itertools import product
 import pytest
 import redis
 
-from scalable.domain.topics.operations import OperationKind, Phase
-from scalable.metadata.topics.operations import read
+from scalable.domain.operations import OperationKind, Phase
+from scalable.metadata.operations import read
 from scalable.models import Operation
-from scalable.services.operations import recovery
+from scalable.services.operations import executor
 from scalable.services.operations.executor import ProbePoint
 from tests.system.faults.conftest import Workers
 from tests.system.faults.injection import Fault, FaultKind, wait_for_event
@@ -38,7 +38,7 @@ def test_operation_resumes_after_kill_at_any_point(workers: Workers, broker: red
     for scenario in scenarios.values():
         until(partial(finished, scenario.operation), what=scenario.title)
         scenario.check_end()
-    assert recovery.sweep_stores() == []
+    assert executor.sweep_stores() == []
 
 
 @pytest.mark.parametrize("kind", OperationKind)

@@ -11,9 +11,9 @@ import pytest
 import redis
 
 from launch.processes.logs import DATABASE_OUTAGE, PAUSED_CLIENT
-from scalable.domain.topics.operations import OperationKind
-from scalable.metadata.topics.operations import read
-from scalable.services.operations import recovery
+from scalable.domain.operations import OperationKind
+from scalable.metadata.operations import read
+from scalable.services.operations import executor
 from scalable.services.operations.executor import ProbePoint
 from scalable.services.topics import lifecycle as topics
 from tests.system.faults.conftest import Workers
@@ -60,4 +60,4 @@ def test_worker_paused_past_its_lease_changes_nothing(
     for key, scenario in scenarios.items():
         assert (topics.get_topic(name=scenario.topic.name), read(key)) == before[key]
         scenario.check_end()
-    assert recovery.sweep_stores() == []
+    assert executor.sweep_stores() == []

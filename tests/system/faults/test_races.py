@@ -9,10 +9,10 @@ import pytest
 from django.db import connections
 
 from scalable.domain.errors import ScalableError, SegmentTerminated, SubscriptionNotFound, TopicNotFound
+from scalable.domain.operations import Outcome
 from scalable.domain.subscriptions.assignment import SubscriptionType
-from scalable.domain.topics.operations import Outcome
-from scalable.services.load import reports as load_reports
-from scalable.services.operations import recovery
+from scalable.services import load
+from scalable.services.operations import executor
 from scalable.services.operations import requests as operation_requests
 from scalable.services.operations.executor import drive_operation
 from scalable.services.subscriptions import lifecycle as subscriptions
@@ -104,7 +104,7 @@ def concurrently() -> Iterator[Callable[..., Future[object]]]:
 
 
 def test_concurrent_changes_lose_no_messages_or_cursors() -> None:
-    recovery.sweep_stores()
+    executor.sweep_stores()
     topic = make_topic("raced", segments=2)
     with concurrently() as run:
         changes = [run(split_and_merge, topic, 0, 32767), run(split_and_merge, topic, 32768, 65535)]
@@ -121,18 +121,18 @@ def test_concurrent_changes_lose_no_messages_or_cursors() -> None:
     accepted = [value for future in published for value in future.result()]  # type: ignore[attr-defined]
     assert len(accepted) == 3 * 4 * ROUNDS
     assert sorted(read_all(topic)) == sorted(accepted)
-    assert recovery.sweep_stores() == []
+    assert executor.sweep_stores() == []
 
 
 def test_deletion_during_split_leaves_no_stores() -> None:
-    recovery.sweep_stores()
+    executor.sweep_stores()
     for _ in range(ROUNDS):
         topic = make_topic("deleted")
         operation = operation_requests.request_split(name=topic.name, segment_id=0, actor=ACTOR)
         with concurrently() as run:
             run(run_operation, operation.operation_id)
             run(lambda doomed: topics.delete_topic(name=doomed.name, force=True, actor=ACTOR), topic)
-        recovery.sweep_stores()
+        executor.sweep_stores()
         assert store_ids(topic) == set()
 
 
@@ -179,7 +179,7 @@ def report_load_history(topic: TopicRecord) -> None:
     for minute in range(newest - 4 * ROUNDS, newest):
         rollup = {"topic": str(topic.name), "incarnation": topic.incarnation, "segmentId": 0}
         rates = {"minuteMs": minute * 60_000, "mean": [1.0] * 32, "max": [1.0] * 32}
-        load_reports.report_load_history(entries=[{**rollup, **rates}])
+        load.report_load_history(entries=[{**rollup, **rates}])
 
 
 def delete_subscription(topic: TopicRecord) -> None:
@@ -213,4 +213,4 @@ def test_topic_deletion_races_with_consumers_and_load_reports() -> None:
             run(lambda doomed: topics.delete_topic(name=doomed.name, force=True, actor=ACTOR), topic)
         with pytest.raises(TopicNotFound):
             topics.get_topic(name=topic.name)
-    recovery.sweep_stores()
+    executor.sweep_stores()

@@ -3,8 +3,8 @@
 import pytest
 
 from scalable.domain.errors import GenerationSuperseded, PositionInvalid, SegmentNotOwned
-from scalable.domain.topics.operations import Outcome
-from scalable.services.operations import recovery
+from scalable.domain.operations import Outcome
+from scalable.services.operations import executor
 from scalable.services.stats import subscriptions as subscription_stats
 from scalable.services.subscriptions import seek
 from scalable.services.topics.lifecycle import TopicRecord
@@ -37,7 +37,7 @@ def drain_repeatedly(group: Group) -> None:
 
 
 def test_concurrent_seeks_keep_positions_consistent() -> None:
-    recovery.sweep_stores()
+    executor.sweep_stores()
     topic = make_topic("moved", segments=2)
     group = Group(topic)
     group.join("a")

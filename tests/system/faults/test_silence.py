@@ -14,11 +14,11 @@ import pytest
 
 from launch.ports import free_port
 from launch.processes.logs import DATABASE_OUTAGE, VALKEY_OUTAGE
+from scalable import replicator
 from scalable.client import Admin, AsyncProducer, AsyncStreamConsumer, connection
 from scalable.domain.errors import ScalableError
 from scalable.domain.names import TopicName
-from scalable.replicator import peer
-from scalable.services.peers.connection import PeerConnection
+from scalable.services.replication.remote import PeerConnection
 from tests.support.client.proxy import TcpProxy
 from tests.support.paths import ROOT
 from tests.support.processes import ProcessFactory
@@ -112,7 +112,7 @@ async def test_slow_connections_are_kept_and_silent_ones_replaced(
 ) -> None:
     """Each transfer takes longer than the deadlines of both ends."""
     monkeypatch.setattr(connection, "KEEP_ALIVE_SECONDS", 2.0)
-    monkeypatch.setattr(peer, "TIMEOUT_SECONDS", 3.0)
+    monkeypatch.setattr(replicator, "TIMEOUT_SECONDS", 3.0)
     await run_sync(create, NAME)
     value = os.urandom(4_000_000)
     async with TcpProxy() as proxy, asyncio.timeout(WAIT_SECONDS):
@@ -124,7 +124,7 @@ async def test_slow_connections_are_kept_and_silent_ones_replaced(
         )
         proxy.target_url, token = node.url, node.admin_token
         proxy.throttle(len(value) // 6)
-        target = peer.PeerTopic(PeerConnection(proxy.url, token), NAME)
+        target = replicator.PeerTopic(PeerConnection(proxy.url, token), NAME)
         async with (
             AsyncProducer(proxy.url, TOPIC, token, send_timeout_seconds=None) as producer,
             AsyncStreamConsumer(proxy.url, TOPIC, "billing", token) as consumer,

@@ -12,16 +12,20 @@ import pytest
 
 from launch.data_directory import RunningServices, exclusive_lock
 from launch.demo import DEFAULT_EVENTS, main, parse
-from launch.demo.audit import Audit
-from launch.demo.display import pluralize
-from launch.demo.events import Event
-from launch.demo.flights import TOTAL_FLIGHTS, read_flights
 from launch.demo.observer import ScalingStats
 from launch.demo.plan import MIN_SPLITS, SMALL_RUN_EVENTS, Plan, plan_for
-from launch.demo.report import find_problems, summarize
+from launch.demo.report import find_problems, pluralize, summarize
 from launch.demo.runner import Demo
-from launch.demo.streams import STREAMS, Stream
-from launch.demo.weather import TOTAL_OBSERVATIONS, read_weather
+from launch.demo.streams import (
+    STREAMS,
+    TOTAL_FLIGHTS,
+    TOTAL_OBSERVATIONS,
+    Audit,
+    Event,
+    Stream,
+    read_flights,
+    read_weather,
+)
 from launch.processes.process import LaunchError
 from scalable.client import Admin, AsyncAdmin
 from scalable.domain.autoscale.decision import GuardCode
@@ -29,7 +33,7 @@ from scalable.domain.autoscale.policy import parse_override, resolve, violations
 from scalable.domain.errors import TopicNotFound
 from scalable.domain.keyspace import key_hash, segment_hash
 from scalable.domain.names import TopicName
-from scalable.domain.topics.layout import Layout
+from scalable.domain.topics import Layout
 from tests.support.processes import LiveNode
 
 

@@ -6,11 +6,9 @@ from datetime import UTC, datetime, time, timedelta
 import pytest
 from celery.schedules import crontab
 
-from launch.endurance.growth import MIB, Window, judge
-from launch.endurance.plan import Plan
-from launch.endurance.runner import Deliveries
 from scalable.domain.jobs import NIGHTLY_DELAY, history_zone
 from tasks.app import nightly
+from tools.soak.endurance import MIB, Deliveries, Plan, Window, judge
 
 
 def window(*memory: dict[str, int]) -> Window:

@@ -7,9 +7,8 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from launch.geo.tally import StorageTally, Tally
-from launch.geo.workload import Workload
 from launch.processes.process import ROOT
+from launch.replication.workload import StorageTally, Tally, Workload
 from scalable.client import MessageId
 from scalable.domain.errors import Unavailable
 from tests.system.launch.children import user_environment

@@ -2,9 +2,9 @@
 
 import pytest
 
-from launch.soak.journal import Entry, EntryKind
-from launch.soak.ledger import postings, verify_ledger
-from launch.soak.plan import Role
+from tools.soak.journal import Entry, EntryKind
+from tools.soak.ledger import postings, verify_ledger
+from tools.soak.plan import Role
 
 PIPELINE, TRANSFER = Role.QUEUE_PROCESSOR, ("ada", 0)
 

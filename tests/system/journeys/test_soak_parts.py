@@ -8,11 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from launch import soak
-from launch.soak.inspector import build_snapshot
-from launch.soak.invariants import InvariantChecker, Ownership, Snapshot
-from launch.soak.journal import Entry, EntryKind, Journal, JournalReader
-from launch.soak.verification import (
+from tools.soak import command
+from tools.soak.invariants import InvariantChecker, Ownership, Snapshot, build_snapshot
+from tools.soak.journal import Entry, EntryKind, Journal, JournalReader
+from tools.soak.verification import (
     DeliveryReport,
     checkpointed,
     received,
@@ -232,5 +231,5 @@ def test_snapshot_is_built_from_rest_responses() -> None:
 @pytest.mark.parametrize("minutes", ["0", "-1", "x", "1441", "nan"])
 def test_invalid_duration_is_rejected(minutes: str, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit, match="2"):
-        soak.parse([f"--minutes={minutes}"])
+        command.parse([f"--minutes={minutes}"])
     assert "is not a number of minutes" in capsys.readouterr().err

@@ -20,7 +20,7 @@ from launch.processes.process import LaunchError
 from launch.services import reporter_spec
 from launch.tls import Tls
 from scalable import settings
-from spark.env import WITHHELD
+from spark.master import WITHHELD
 from tests.support.processes import Sandbox
 from tests.system.launch.test_instance import Launched
 from tests.system.launch.test_tls import LOCAL, Authority

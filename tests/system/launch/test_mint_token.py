@@ -8,9 +8,9 @@ import pytest
 from django.conf import settings
 
 from launch.processes.process import ROOT
-from launch.sandbox import TOKEN_SECRET
 from scalable.domain.errors import Unauthenticated
 from scalable.services.access import authorization, tokens
+from tools.sandbox import TOKEN_SECRET
 
 
 def mint(**environment: str) -> subprocess.CompletedProcess[str]:

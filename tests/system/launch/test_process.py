@@ -12,8 +12,8 @@ import pytest
 from launch.processes import watchdog as watchdog_script
 from launch.processes.logs import LogCheck, RotatingLog
 from launch.processes.process import ROOT, LaunchError, ManagedProcess, Watchdog
-from launch.sandbox import Sandbox
 from tests.system.launch.children import alive, child, kill_hard, spec, wait_until
+from tools.sandbox import Sandbox
 
 SLEEPER = "import time; time.sleep(600)"
 WITH_GRANDCHILD = (

@@ -21,18 +21,17 @@ from launch import commands
 from launch.addresses import LOCAL_ONLY
 from launch.ports import free_port
 from launch.processes.process import LaunchError
-from launch.sandbox import ProcessFactory, token
 from launch.services import web_spec
 from launch.tls import Tls
 from scalable.client import Admin, AsyncProducer
 from scalable.client.connection import ConnectionLost
 from scalable.domain.errors import PeerInvalid
 from scalable.domain.names import NamespaceName
-from scalable.services.peers.connection import PeerConnection
-from scalable.services.peers.remote import RemotePeer
-from scalable.wire.tls import client_context
+from scalable.services.replication.remote import PeerConnection, RemotePeer
+from scalable.wire.transport import client_context
 from spark.connector.options import source_options
 from spark.connector.source import TopicReader
+from tools.sandbox import ProcessFactory, token
 
 pytestmark = pytest.mark.slow
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from scalable.client import Admin, Producer, QueueConsumer, StreamConsumer
-from scalable.services.load.reports import report_loads
+from scalable.services.load import report_loads
 from tests.support.processes import ProcessFactory
 from tests.support.pulsar import run_java
 

@@ -11,8 +11,8 @@ import pyspark
 
 from launch.ports import HOST, free_port
 from launch.processes.process import ManagedProcess, ProcessSpec
-from launch.sandbox import ProcessFactory
 from tests.system.spark.waiting import wait_for
+from tools.sandbox import ProcessFactory
 
 SPARK_CLASS = Path(pyspark.__file__).parent / "bin" / "spark-class"
 # The executors inherit these options. The tests that use local Spark verify the same bytecode.

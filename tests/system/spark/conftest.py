@@ -7,9 +7,9 @@ import pytest
 from pyspark.sql import SparkSession
 
 from launch.java import java_environment
-from launch.sandbox import ProcessFactory, Sandbox
 from spark.session import make_session
 from tests.system.spark.cluster import Cluster, start_cluster
+from tools.sandbox import ProcessFactory, Sandbox
 
 
 @pytest.fixture(scope="session")

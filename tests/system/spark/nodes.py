@@ -11,10 +11,9 @@ from scalable.domain.keyspace import HashRange
 from scalable.domain.names import TopicName
 from scalable.node.executor import Call
 from scalable.node.notifier import notifier
-from scalable.node.sampling.publisher import SamplePublisher
-from scalable.node.sampling.sampler import Sampler
-from scalable.services.messaging import load_samples
-from scalable.services.messaging.load_samples import NewSegment, TopicSampling
+from scalable.node.sampling import SamplePublisher, Sampler
+from scalable.services.messages import load_samples
+from scalable.services.messages.load_samples import NewSegment, TopicSampling
 from scalable.wire.frames import Publish
 from scalable.wire.records.batch import Record, decode_batch, decode_header, encode_batch
 from tests.support.values import non_null

@@ -15,9 +15,9 @@ from pyspark.sql.types import StringType, StructType
 from launch.processes.logs import DATABASE_OUTAGE
 from scalable.client import DatabaseRolledBack
 from spark.connector.options import sink_options, source_options
-from spark.connector.receipts import RECEIPTS_FILE
 from spark.connector.sink import EpochPartition, TopicStreamWriter, _send
 from spark.connector.source import TopicStreamReader
+from spark.connector.transactions import RECEIPTS_FILE
 from spark.streaming.load_report import run_queries
 from tests.support.processes import LiveNode, ProcessFactory
 from tests.support.topology import make_topic

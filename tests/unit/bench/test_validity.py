@@ -2,9 +2,9 @@
 
 import pytest
 
-from bench.__main__ import parse
-from bench.messages import DeliveryError, MessageSource, verify
-from bench.results import p99
+from tools.bench.__main__ import parse
+from tools.bench.messages import DeliveryError, MessageSource, verify
+from tools.bench.results import p99
 
 
 @pytest.mark.parametrize(

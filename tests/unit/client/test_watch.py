@@ -9,7 +9,7 @@ import logging
 import pytest
 
 from scalable.client import ServiceAddress
-from scalable.client.watch.base import Watch
+from scalable.client.watch import Watch
 from scalable.domain.errors import TopicDeleted
 
 

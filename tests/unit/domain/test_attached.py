@@ -2,18 +2,19 @@
 
 import pytest
 
-from scalable.domain.attached.control import disable_autoscaler, restore_autoscaler
-from scalable.domain.attached.layouts import is_same_topic
-from scalable.domain.attached.stats import (
+from scalable.domain.attached import (
     ZERO_TRUSTED_AFTER_MS,
     Observation,
     RemoteLayout,
     RemoteRates,
     RemoteSegment,
     RemoteStats,
+    disable_autoscaler,
+    is_same_topic,
     observe,
+    restore_autoscaler,
 )
-from scalable.domain.topics.layout import Layout
+from scalable.domain.topics import Layout
 
 
 def split_and_pruned(created_at_ms: int) -> Layout:

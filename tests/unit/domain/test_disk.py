@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from scalable.domain.disk import MIN_MARGIN_BYTES, DiskSpace
+from scalable.domain.quotas import MIN_MARGIN_BYTES, DiskSpace
 
 MIB = 2**20
 FULL = DiskSpace(free_bytes=96 * MIB, wal_bytes=32 * MIB, max_wal_bytes=32 * MIB)

@@ -8,8 +8,7 @@ from statistics import mean
 import pytest
 
 from scalable.domain.keyspace import HashRange
-from scalable.domain.topics.placement import place_segments
-from scalable.domain.topics.segment import Segment
+from scalable.domain.segments import Segment, place_segments
 
 NODES = [f"https://node-{number}:8443" for number in range(3)]
 SEEDS = range(100)

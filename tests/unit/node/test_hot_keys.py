@@ -3,8 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from scalable.node.sampling.hot_keys import MAX_RECORDS, RECORDS_PER_SECOND, HotKeySampler
-from scalable.node.sampling.sampler import SegmentCounts
+from scalable.node.sampling import MAX_RECORDS, RECORDS_PER_SECOND, HotKeySampler, SegmentCounts
 from scalable.wire.records.batch import Record, decode_header, encode_batch
 
 TEXT = st.text(st.characters(codec="utf-8"), max_size=5)

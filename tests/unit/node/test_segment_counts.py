@@ -4,7 +4,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from scalable.domain.keyspace import FULL_RANGE, HashRange
-from scalable.node.sampling.sampler import MAX_SPANS, SegmentCounts
+from scalable.node.sampling import MAX_SPANS, SegmentCounts
 from scalable.wire.frames import PARTS
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from scalable.domain.errors import PulsarNotConfigured, PulsarRefused, PulsarUnavailable, ScalableError
 from scalable.pulsar.admin import PulsarAdmin
-from scalable.pulsar.config import PulsarConfig
+from scalable.pulsar.client import PulsarConfig
 
 TOKEN = "a-secret-token"
 

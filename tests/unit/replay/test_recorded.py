@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 
 from scalable.domain.autoscale.policy import resolve
-from scalable.domain.load.rollups import HOUR_MS
-from scalable.replay import keys
+from scalable.domain.load import HOUR_MS
+from scalable.replay import traces
 from scalable.replay.recorded import MAX_POINTS, Period, Recording, estimate_peak, replay_policy, resample
 
 
@@ -14,7 +14,7 @@ def test_short_burst_survives_hourly_rollups_and_a_long_window() -> None:
     periods[20] = periods[20]._replace(mean=400, peak=36_100)
     load = resample(periods)
     assert load.mean() == pytest.approx(np.mean([period.mean for period in periods]))
-    recording = Recording(0, load, keys.uniform(), 1, 0.25, 0, {"msgRateIn": 1})
+    recording = Recording(0, load, traces.uniform(), 1, 0.25, 0, {"msgRateIn": 1})
     run = replay_policy(recording, resolve({"maxSegments": 1}).policy, on_step=lambda: None)
     assert len(run.segments) == MAX_POINTS
     assert (max(run.busiest_msg_rate_in), run.overloaded_ms) == (36_100, 30_000)

@@ -8,16 +8,13 @@ import numpy as np
 import pytest
 
 from scalable.domain.keyspace import HashRange, key_hash, segment_hash
-from scalable.replay import command, keys, synthetic, traces
-from scalable.replay.config import ReplayConfig
-from scalable.replay.history import History
-from scalable.replay.keys import KeyDistribution
-from scalable.replay.metrics import measure
+from scalable.replay import command, synthetic, traces
 from scalable.replay.profile import ProfileRules, resolve_policy
-from scalable.replay.run import RULES, load_named
-from scalable.replay.run import replay as run_replay
-from scalable.replay.simulation import simulate
-from scalable.replay.traces import InvalidTrace
+from scalable.replay.simulation import measure, simulate
+from scalable.replay.studies import RULES, load_named
+from scalable.replay.studies import replay as run_replay
+from scalable.replay.topic import History
+from scalable.replay.traces import InvalidTrace, KeyDistribution, ReplayConfig
 
 SHORT = ReplayConfig(points=300, coarse_points=100)
 JSON_KEYS = {
@@ -34,7 +31,7 @@ JSON_KEYS = {
 def test_replay_reproduces_reference_results() -> None:
     load = load_named("Twitter_volume_AMZN", ReplayConfig())
     for rule, violation, segments, actions in (("pip-483", 0.34, 4.07, 77), ("pravega", 1.36, 1.78, 1888)):
-        result, _ = run_replay("AMZN", load, rule, config=ReplayConfig(), keys=keys.uniform())
+        result, _ = run_replay("AMZN", load, rule, config=ReplayConfig(), keys=traces.uniform())
         assert result.violation_percent == pytest.approx(violation, abs=0.01)
         assert result.segments_over_clairvoyant == pytest.approx(segments, abs=0.01)
         assert result.actions == actions
@@ -56,7 +53,7 @@ def test_traces_are_scaled_capped_and_interpolated_by_time(name: str) -> None:
 @pytest.mark.parametrize("rule", RULES)
 def test_a_replay_is_deterministic_and_within_bounds(rule: str) -> None:
     load = load_named("elb_request_count_8c0756", SHORT)
-    results = [run_replay("elb", load, rule, config=SHORT, keys=keys.uniform()) for _ in range(2)]
+    results = [run_replay("elb", load, rule, config=SHORT, keys=traces.uniform()) for _ in range(2)]
     assert results[0][0] == results[1][0]
     outcome = results[0][1]
     outcome.layout.check()
@@ -66,7 +63,7 @@ def test_a_replay_is_deterministic_and_within_bounds(rule: str) -> None:
 
 @pytest.mark.parametrize("profile", ["pip-483", "recommended"])
 @pytest.mark.parametrize(
-    "spread", [keys.uniform(), keys.dominant(0.6), keys.zipf(0.8)], ids=lambda each: each.name
+    "spread", [traces.uniform(), traces.dominant(0.6), traces.zipf(0.8)], ids=lambda each: each.name
 )
 @pytest.mark.slow
 def test_skipping_idle_evaluations_does_not_change_outcome(profile: str, spread: KeyDistribution) -> None:
@@ -86,7 +83,7 @@ def test_skipping_idle_evaluations_does_not_change_outcome(profile: str, spread:
 def test_recommended_releases_segments_soon_after_a_short_burst() -> None:
     load = np.tile(np.r_[np.full(12, 200_000.0), np.full(168, 300.0)], 3)
     config = ReplayConfig(initial_segments=1)
-    _, outcome = run_replay("bursts", load, "recommended", config=config, keys=keys.uniform())
+    _, outcome = run_replay("bursts", load, "recommended", config=config, keys=traces.uniform())
     for cycle in outcome.segments.reshape(3, -1):
         assert cycle.max() >= 16
         assert (cycle[48:] == 1).all()
@@ -96,7 +93,7 @@ def test_schedule_raises_the_minimum_during_its_window() -> None:
     override = {"schedules": [{"cron": "30 9 * * *", "durationSeconds": 1_200, "minSegments": 6}]}
     config = ReplayConfig(initial_segments=1, start_seconds=(48 + 9) * 3_600)
     _, outcome = run_replay(
-        "idle", np.zeros(360), "recommended", config=config, keys=keys.uniform(), override=override
+        "idle", np.zeros(360), "recommended", config=config, keys=traces.uniform(), override=override
     )
     assert outcome.segments.tolist() == [1] * 180 + [6] * 120 + [1] * 60
 
@@ -105,7 +102,7 @@ def test_schedule_raises_the_minimum_during_its_window() -> None:
 def test_retained_segments_count_towards_max_dag_depth(retention_seconds: int, segments: int) -> None:
     config = ReplayConfig(initial_segments=4, retention_seconds=retention_seconds)
     _, outcome = run_replay(
-        "idle", np.zeros(360), "pip-483", config=config, keys=keys.uniform(), override={"maxDagDepth": 1}
+        "idle", np.zeros(360), "pip-483", config=config, keys=traces.uniform(), override={"maxDagDepth": 1}
     )
     assert outcome.segments[-1] == segments
 
@@ -113,12 +110,12 @@ def test_retained_segments_count_towards_max_dag_depth(retention_seconds: int, s
 def test_recommended_converges_faster_than_pip_483_after_load_step() -> None:
     config = ReplayConfig(initial_segments=1)
     load = load_named("step", config)
-    result, outcome = run_replay("step", load, "recommended", config=config, keys=keys.uniform())
+    result, outcome = run_replay("step", load, "recommended", config=config, keys=traces.uniform())
     assert result.converged_after_step_seconds is not None
     assert result.converged_after_step_seconds <= 30
     after = [step for step, _ in outcome.splits if step * config.step_seconds >= 3_600]
     assert len(set(after)) <= 2
-    pip_483, _ = run_replay("step", load, "pip-483", config=config, keys=keys.uniform())
+    pip_483, _ = run_replay("step", load, "pip-483", config=config, keys=traces.uniform())
     assert pip_483.converged_after_step_seconds is not None
     assert pip_483.converged_after_step_seconds >= 14 * 60
 
@@ -134,7 +131,7 @@ def test_sine_wave_around_threshold_does_not_flap(profile: str, segments: int, p
     fits = policy.merge_target_share * policy.split_msg_rate_in_threshold / policy.min_merge_segments
     for threshold in (policy.split_msg_rate_in_threshold, fits or policy.merge_msg_rate_in_threshold):
         load = segments * threshold * swing
-        result, _ = run_replay("about", load, profile, config=config, keys=keys.uniform())
+        result, _ = run_replay("about", load, profile, config=config, keys=traces.uniform())
         assert result.actions <= max(4, segments)
         assert result.splits <= 4 or result.merges == 0
 
@@ -150,7 +147,7 @@ def test_square_wave_around_threshold_does_not_flap(profile: str, minutes: int, 
     for phase in (0.0, 0.1, 0.25, 0.5, 0.75):
         high = (np.arange(720) / (6 * minutes) + phase) % 1 < share
         load = policy.split_msg_rate_in_threshold * np.where(high, 1.2, 0.8)
-        result, _ = run_replay("jumps", load, profile, config=config, keys=keys.uniform())
+        result, _ = run_replay("jumps", load, profile, config=config, keys=traces.uniform())
         assert result.actions <= 4, phase
 
 
@@ -161,7 +158,7 @@ def test_recommended_meets_its_documented_targets(trace: str) -> None:
     config = ReplayConfig(points=400, coarse_points=100)
     load = load_named(trace, config)
     recommended, pip_483, pravega = (
-        run_replay(trace, load, rule, config=config, keys=keys.uniform())[0]
+        run_replay(trace, load, rule, config=config, keys=traces.uniform())[0]
         for rule in ("recommended", "pip-483", "pravega")
     )
     assert recommended.violation_percent <= min(pip_483.violation_percent, pravega.violation_percent)
@@ -174,8 +171,8 @@ def test_dominant_key_is_isolated_within_three_splits(segments: int, rate: float
     """A decision splits a segment at most once, so counting decisions is an upper bound."""
     config = ReplayConfig(initial_segments=segments, warm_up_seconds=0)
     load = np.full(40, float(rate))
-    _, outcome = run_replay("flat", load, "recommended", config=config, keys=keys.dominant(0.6))
-    hash16 = segment_hash(key_hash(keys.DOMINANT_KEY))
+    _, outcome = run_replay("flat", load, "recommended", config=config, keys=traces.dominant(0.6))
+    hash16 = segment_hash(key_hash(traces.DOMINANT_KEY))
     assert outcome.layout.find_active(hash16).hash_range == HashRange(hash16, hash16)
     assert len({step for step, _ in outcome.splits}) <= 3
 
@@ -196,7 +193,7 @@ def test_constant_load_converges(spread: str, segments: int, rate: float) -> Non
     """This includes loads that exceed the capacity of maxSegments."""
     config = ReplayConfig(initial_segments=segments, warm_up_seconds=3_600)
     load = np.full(720, float(rate))
-    result, outcome = run_replay("flat", load, "recommended", config=config, keys=keys.parse(spread))
+    result, outcome = run_replay("flat", load, "recommended", config=config, keys=traces.parse_keys(spread))
     assert outcome.splits, "the load must trigger at least one split"
     assert result.actions == 0
 
@@ -208,7 +205,7 @@ def test_initial_segments_cannot_exceed_max_segments() -> None:
 
 
 def test_zipf_keys_and_heat_add_up() -> None:
-    spread = keys.parse("zipf:1.2")
+    spread = traces.parse_keys("zipf:1.2")
     assert spread.below[-1] == pytest.approx(1)
     full_range = HashRange(0, 65_535)
     assert spread.heat(full_range, 32).sum() == pytest.approx(1)
@@ -218,7 +215,7 @@ def test_zipf_keys_and_heat_add_up() -> None:
 @pytest.mark.parametrize("text", ["zipf", "zipf:0", "zipf:1_0", "zipf:nan", "dominant:1", "even", "zipf:x"])
 def test_invalid_key_distribution_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match=r"."):
-        keys.parse(text)
+        traces.parse_keys(text)
 
 
 @pytest.mark.parametrize(
@@ -348,7 +345,7 @@ def test_peak_window_affects_merges_and_is_limited_to_one_hour(
     for seconds in (1_200, 3_600):
         override = {"mergePeakSeconds": seconds}
         outcome = run_replay(
-            "bursts", load, "recommended", config=ReplayConfig(), keys=keys.uniform(), override=override
+            "bursts", load, "recommended", config=ReplayConfig(), keys=traces.uniform(), override=override
         )
         result[seconds] = outcome[0]
     assert result[1_200] != result[3_600]
@@ -414,6 +411,6 @@ def test_synthetic_loads_are_finite_and_deterministic(shape: str) -> None:
     assert (load == load_named(shape, SHORT)).all()
     assert measure(
         simulate(load[:400], ProfileRules(History(load[:400], SHORT), resolve_policy("pip-483", {}, 64)),
-             History(load[:400], SHORT), keys.uniform()),
+             History(load[:400], SHORT), traces.uniform()),
         profile="pip-483", trace=shape, keys="uniform",
     ).mean_segments >= 1  # fmt: skip

@@ -3,14 +3,14 @@
 import pytest
 
 from scalable.domain.autoscale.policy import RECOMMENDED
-from scalable.replay import keys, studies
-from scalable.replay.config import ReplayConfig
-from scalable.replay.run import load_named, replay
+from scalable.replay import studies, traces
+from scalable.replay.studies import load_named, replay
+from scalable.replay.traces import ReplayConfig
 
 pytestmark = pytest.mark.slow
 
 CONFIG = ReplayConfig(points=24, coarse_points=24, warm_up_seconds=0)
-WORKLOADS = [("nyc_taxi", keys.uniform()), ("nyc_taxi", keys.dominant(0.6))]
+WORKLOADS = [("nyc_taxi", traces.uniform()), ("nyc_taxi", traces.dominant(0.6))]
 VARIANTS = {
     "unchanged": {},
     "without multiple actions per tick": studies.OPTIONS["multiple actions per tick"],

@@ -31,7 +31,7 @@ def test_links_in_top_level_documents_resolve() -> None:
 def test_documents_cited_in_source_code_exist() -> None:
     broken = [
         f"{path.relative_to(ROOT)}: {target}"
-        for package in ("scalable", "spark", "tasks", "launch", "bench", "webui")
+        for package in ("scalable", "spark", "tasks", "launch", "tools", "webui")
         for path in (ROOT / package).rglob("*.py")
         for target in re.findall(r"(?<![\w/])docs/[\w/-]+\.md", path.read_text())
         if not (ROOT / target).exists()

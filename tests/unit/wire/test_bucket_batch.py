@@ -9,11 +9,11 @@ from msgspec.structs import replace
 
 from scalable.domain.errors import BatchInvalid
 from scalable.domain.keyspace import HashRange, bucket_hash, key_hash
-from scalable.domain.subscriptions.cursors import bucket_ranges
-from scalable.domain.topics.buckets import equal_splits
+from scalable.domain.segments import equal_splits
+from scalable.domain.subscriptions.assignment import bucket_ranges
 from scalable.wire.records.batch import Codec, Record, decode_batch, decode_header, encode_batch
-from scalable.wire.records.bucket_batch import decode_slice, record_bucket_hashes, slice_batch
 from scalable.wire.records.header import encode_header
+from scalable.wire.records.slices import decode_slice, record_bucket_hashes, slice_batch
 from tests.unit.wire.test_batch import BUCKET_STARTS, record_lists
 
 KEYS = [f"key {number}" for number in range(200)]

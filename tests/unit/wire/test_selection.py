@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from scalable.domain.errors import BatchInvalid
 from scalable.wire.records.batch import Codec, Record, decode_batch, decode_header, encode_batch
-from scalable.wire.records.selection import select_records
+from scalable.wire.records.slices import select_records
 
 texts = st.text(max_size=4)
 values = st.none() | st.binary(max_size=9)

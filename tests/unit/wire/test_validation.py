@@ -12,9 +12,8 @@ from msgspec.structs import replace
 from scalable.domain.errors import BatchInvalid, BatchTooLarge, MessageTooLarge
 from scalable.domain.keyspace import FULL_RANGE
 from scalable.wire.records.batch import MAX_PROPERTIES, Codec, Record, decode_batch, encode_batch
-from scalable.wire.records.bucket_batch import decode_slice
 from scalable.wire.records.header import BatchHeader, decode_header, encode_header
-from scalable.wire.records.selection import select_records
+from scalable.wire.records.slices import decode_slice, select_records
 from scalable.wire.records.validation import validate_batch
 
 RECORDS = [

@@ -10,9 +10,7 @@ from scalable.api.core.parsing import Body, Query
 from scalable.api.rest.schemas.audit import FilterText
 from scalable.api.rest.schemas.common import MAX_NAMES_PAGE, Page, PageQuery
 from scalable.domain.errors import ClusterNotFound
-from scalable.metadata.access.grants import GrantRecord
-from scalable.metadata.access.tenants import TenantRecord
-from scalable.metadata.access.tokens import TokenRecord
+from scalable.metadata.access import GrantRecord, TenantRecord, TokenRecord
 from scalable.services.access.tokens import IssuedToken
 
 MIN_TTL_SECONDS = 0.001

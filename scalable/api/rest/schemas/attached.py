@@ -6,8 +6,8 @@ import msgspec
 from msgspec import Meta
 
 from scalable.api.core.parsing import Body, Query
-from scalable.domain.attached.control import Attachment, Mode
-from scalable.metadata.attached.clusters import ClusterRecord, ClusterState
+from scalable.domain.attached import Attachment, Mode
+from scalable.metadata.attached import ClusterRecord, ClusterState
 
 AdminUrl = Annotated[str, Meta(max_length=160)]
 Token = Annotated[str, Meta(max_length=8_192, pattern=r"^[!-~]*(?!\n)$")]

@@ -7,7 +7,7 @@ from msgspec.structs import fields
 
 from scalable.api.core.parsing import Body
 from scalable.api.rest.schemas.common import Identifier, Page, PageQuery, TimeMs
-from scalable.metadata.audit.log import AuditFilter, AuditRecord
+from scalable.metadata.audit import AuditFilter, AuditRecord
 
 FilterText = Annotated[str, Meta(max_length=1024, pattern=r"^[^\x00]*$")]
 """A filter value. PostgreSQL text cannot contain NUL."""

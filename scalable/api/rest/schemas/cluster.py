@@ -7,17 +7,17 @@ import msgspec
 
 from scalable.api.core.parsing import Body
 from scalable.api.rest.schemas.common import Page
-from scalable.domain.disk import DiskSpace
-from scalable.metadata.cluster.schedules import ScheduleRecord
-from scalable.services.cluster import processes
-from scalable.services.cluster.health import Health, Kind, Status
-from scalable.wire.loads import Name
+from scalable.domain.quotas import DiskSpace
+from scalable.metadata.cluster import ScheduleRecord
+from scalable.services import cluster as cluster_service
+from scalable.services.cluster import ComponentKind, Health, Status
+from scalable.wire.load import Name
 
 
 class ComponentBody(Body):
     """A component's state. If it is unhealthy, `detail` gives the effect and the remedy."""
 
-    kind: Kind
+    kind: ComponentKind
     name: str
     status: Status
     last_seen_at_ms: int | None
@@ -52,7 +52,7 @@ class PipelineQueryBody(Body):
 class RestartsBody(Body):
     """How often a process was restarted after a failure, and what is known about the last one."""
 
-    kind: processes.Kind
+    kind: cluster_service.ProcessKind
     name: str
     count: int
     last_restart_at_ms: int
@@ -62,7 +62,7 @@ class RestartsBody(Body):
 class RestartReport(Body):
     """A restart of a process that has no access to the database. `error` is the cause, if it is known."""
 
-    kind: processes.Kind
+    kind: cluster_service.ProcessKind
     name: Name
     error: str = ""
 

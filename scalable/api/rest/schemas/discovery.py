@@ -11,7 +11,7 @@ from scalable.api.rest.schemas.common import Page, PageQuery
 from scalable.api.rest.schemas.topics import ListSummariesQuery
 from scalable.domain.access import Grants, Subject
 from scalable.domain.names import NamespaceName, TopicName
-from scalable.metadata.access.visibility import TopicSelector
+from scalable.metadata.access import TopicSelector
 
 NamespaceText = Annotated[str, Meta(max_length=511, pattern=r"^[^\x00]*$")]
 

@@ -6,7 +6,7 @@ from msgspec import UNSET, Meta, UnsetType
 
 from scalable.api.core.parsing import Body, Query
 from scalable.api.rest.schemas.common import Identifier, PageSize, TimeMs
-from scalable.services.messaging.browse import BrowsedMessage, MessagePage
+from scalable.services.messages.browse import BrowsedMessage, MessagePage
 from scalable.wire.json_messages import JsonMessage, value_to_json
 from scalable.wire.records.header import MAX_UNCOMPRESSED_BYTES
 

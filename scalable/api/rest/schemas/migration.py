@@ -7,9 +7,8 @@ from msgspec import Meta
 from scalable.api.core.parsing import Body, Query
 from scalable.api.rest.schemas.common import ErrorBody, Page
 from scalable.domain.migration import MAX_PARTITIONS, SubscriptionMode, source_name
-from scalable.metadata.topics.migration import MigrationRecord
-from scalable.services.migration.inspection import list_warnings
-from scalable.services.migration.requests import Plan
+from scalable.metadata.migration import MigrationRecord
+from scalable.services.migration.requests import Plan, list_warnings
 
 
 class MigrateQuery(Query):

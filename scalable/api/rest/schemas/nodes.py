@@ -4,9 +4,8 @@ from typing import Any
 
 from scalable.api.core.parsing import Body
 from scalable.api.rest.schemas.common import Page, PageQuery
-from scalable.metadata.controller.leases import LedTopic
-from scalable.metadata.controller.nodes import NodeRecord
-from scalable.services.controller.nodes import NodePage
+from scalable.metadata.controller import LedTopic, NodeRecord
+from scalable.services.controller.sessions import NodePage
 
 
 class NodeBody(Body):

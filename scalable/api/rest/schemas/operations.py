@@ -7,7 +7,7 @@ from msgspec import Meta
 from scalable.api.core.parsing import Body
 from scalable.api.rest.schemas.common import MAX_BIGINT, EpochQuery, Identifier, Page, PageQuery
 from scalable.api.rest.schemas.discovery import TopicSelectorQuery
-from scalable.domain.topics.operations import OperationStatus
+from scalable.domain.operations import OperationStatus
 
 Boundary = Annotated[int, Meta(ge=-MAX_BIGINT, le=MAX_BIGINT)]
 

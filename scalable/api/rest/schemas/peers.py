@@ -8,10 +8,10 @@ from msgspec import Meta
 
 from scalable.api.core.parsing import Body, Query
 from scalable.api.rest.schemas.common import MAX_BIGINT, Page
-from scalable.metadata.peers.peers import PeerRecord
-from scalable.metadata.peers.rules import RuleRecord
-from scalable.metadata.peers.status import LinkStatus, PeerStatus
-from scalable.services.peers.connection import PeerConnection
+from scalable.metadata.replication.links import LinkStatus, PeerStatus
+from scalable.metadata.replication.peers import PeerRecord
+from scalable.metadata.replication.rules import RuleRecord
+from scalable.services.replication.remote import PeerConnection
 
 Pem = Annotated[str, Meta(max_length=32_768, pattern=r"^[^\x00]*$")]
 State = Literal["replicating", "unreachable", "stopped", "waiting", "paused", "gap"]

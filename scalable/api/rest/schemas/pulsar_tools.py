@@ -10,7 +10,7 @@ from scalable.api.core.parsing import Body, Query
 from scalable.api.rest.schemas.access import check_clusters
 from scalable.api.rest.schemas.common import MAX_BIGINT
 from scalable.domain.errors import InvalidParameter
-from scalable.services.policies.retention import MAX_SECONDS
+from scalable.services.policies import MAX_SECONDS
 
 UNLIMITED = -1
 NamespacePolicies = dict[str, Any]

@@ -7,9 +7,9 @@ from msgspec import UNSET, Meta, UnsetType, structs
 
 from scalable.api.core.parsing import Body
 from scalable.api.rest.schemas.common import MAX_BIGINT
-from scalable.domain.topics.quotas import UNLIMITED, QuotaAction
-from scalable.services.policies.retention import MAX_SECONDS
-from scalable.services.quotas.policies import NamespaceReport, TopicReport, to_json
+from scalable.domain.quotas import UNLIMITED, QuotaAction
+from scalable.services.policies import MAX_SECONDS
+from scalable.services.quotas import NamespaceReport, TopicReport, to_json
 
 Bytes = Annotated[int, Meta(ge=UNLIMITED, le=MAX_BIGINT)]
 Seconds = Annotated[int, Meta(ge=UNLIMITED, le=MAX_SECONDS)]

@@ -6,7 +6,7 @@ from msgspec import UNSET, Meta, UnsetType
 
 from scalable.api.core.parsing import Body, Query
 from scalable.api.rest.schemas.common import TimeMs
-from scalable.services.messaging.redrive import MAX_MESSAGES
+from scalable.services.messages.redrive import MAX_MESSAGES
 
 
 class RedriveQuery(Query):

@@ -2,7 +2,7 @@
 
 from scalable.api.core.parsing import Body
 from scalable.api.rest.schemas.readers import ReaderCheckpointBody
-from scalable.wire.progress import PortableCheckpoint
+from scalable.wire.replication import PortableCheckpoint
 
 
 class SubscriptionReplicationBody(Body):

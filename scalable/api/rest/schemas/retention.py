@@ -5,7 +5,7 @@ from typing import Annotated, Any, Literal
 from msgspec import Meta
 
 from scalable.api.core.parsing import Body
-from scalable.services.policies.retention import MAX_SECONDS, InheritedSetting
+from scalable.services.policies import MAX_SECONDS, InheritedSetting
 
 
 class RetentionBody(Body):

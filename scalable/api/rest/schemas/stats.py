@@ -5,7 +5,7 @@ from typing import Any, Literal
 from scalable.api.core.parsing import Body
 from scalable.api.rest.schemas.common import HashRangeBody, Identifier
 from scalable.api.rest.schemas.subscriptions import SubscriptionKind
-from scalable.domain.load.rates import LoadRecord
+from scalable.domain.load import LoadRecord
 from scalable.domain.names import SegmentName
 from scalable.services.stats.segments import SegmentDetails, SegmentSubscription
 

@@ -9,9 +9,8 @@ from scalable.api.rest.schemas.common import Page, PageQuery
 from scalable.api.rest.schemas.discovery import NamespaceText
 from scalable.api.rest.schemas.subscriptions import SubscriptionKind
 from scalable.domain.stats import MAX_WINDOW_MS, Levels, Rates
-from scalable.metadata.stats.lists import SubscriptionSummary, Totals
-from scalable.services.stats.history import History
-from scalable.services.stats.summaries import StatsSummary
+from scalable.metadata.stats import SubscriptionSummary, Totals
+from scalable.services.stats.collector import History, StatsSummary
 
 WindowSeconds = Annotated[int, Meta(ge=1, le=MAX_WINDOW_MS // 1000)]
 RATE_FIELDS = ("msgRateIn", "byteRateIn", "msgRateOut", "byteRateOut")

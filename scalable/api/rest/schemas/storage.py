@@ -5,9 +5,9 @@ from typing import Any
 from msgspec import to_builtins
 
 from scalable.api.core.parsing import Body
-from scalable.domain.topics.storage import StorageBackend, StorageSource
-from scalable.pulsar.config import is_configured
-from scalable.services.storage_policy import StorageReport
+from scalable.domain.storage import StorageBackend, StorageSource
+from scalable.pulsar.client import is_configured
+from scalable.services.storage import StorageReport
 
 
 class StorageBackendBody(Body):

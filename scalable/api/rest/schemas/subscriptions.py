@@ -12,14 +12,12 @@ from scalable.api.core.parsing import Body, Query
 from scalable.api.rest.schemas.autoscale import EffectivePolicyBody
 from scalable.api.rest.schemas.common import MAX_BIGINT, Identifier, TimeMs
 from scalable.domain.keyspace import HashRange
-from scalable.domain.load.rates import LoadRecord
+from scalable.domain.load import LoadRecord
 from scalable.domain.names import SegmentName
-from scalable.domain.subscriptions.assignment import SubscriptionType
-from scalable.domain.subscriptions.cursors import bucket_ranges
-from scalable.metadata.subscriptions.assignments import AssignedConsumer
-from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
+from scalable.domain.subscriptions.assignment import SubscriptionType, bucket_ranges
+from scalable.metadata.subscriptions import AssignedConsumer, SubscriptionRecord
 from scalable.node.leader import SessionState
-from scalable.services.controller.membership import Unit
+from scalable.services.controller.assignment import Unit
 from scalable.services.stats.subscriptions import Assignments, SubscriptionStats, TopicStats
 from scalable.services.subscriptions.peek import PeekedMessage, PeekResult
 from scalable.services.subscriptions.seek import SeekResult

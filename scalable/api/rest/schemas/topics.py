@@ -17,10 +17,10 @@ from scalable.api.rest.schemas.common import (
     TimeMs,
 )
 from scalable.domain.keyspace import HashRange, bucket_hash, segment_hash
-from scalable.domain.load.projection import Reassignment
-from scalable.metadata.topics.pruned_segments import PrunedSegmentRecord
+from scalable.domain.load import Reassignment
+from scalable.metadata.segments import PrunedSegmentRecord
 from scalable.services.operations.preview import Child, Preview
-from scalable.services.stats.key_lookup import AnySegment, KeyLocation, Lineage, ReadProgress
+from scalable.services.stats.segments import AnySegment, KeyLocation, Lineage, ReadProgress
 
 MAX_KEY_CHARACTERS = 4_096
 MAX_HASH = 0xFFFF_FFFF

@@ -8,7 +8,7 @@ from msgspec import Meta
 from scalable.api.core.parsing import Body, Query
 from scalable.api.rest.schemas.common import HashRangeBody, Identifier
 from scalable.domain.keyspace import MAX_PARTS
-from scalable.services.stats.load_map import LoadMap
+from scalable.services.stats.segments import LoadMap
 from scalable.services.stats.subscriptions import SubscriptionStats, TopicStats
 
 MAX_WINDOW_SECONDS = 7 * 24 * 3_600

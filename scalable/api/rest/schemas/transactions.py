@@ -6,7 +6,7 @@ from scalable.api.core.parsing import Body
 from scalable.api.rest.schemas.common import Identifier, Page, PageQuery
 from scalable.domain.transactions import AbortReason, TransactionState
 from scalable.metadata.clock import milliseconds
-from scalable.services.transactions.catalog import TransactionDetail
+from scalable.services.transactions import TransactionDetail
 
 
 class TransactionsQuery(PageQuery):

@@ -8,7 +8,7 @@ from scalable.api.core.parsing import Body
 from scalable.api.rest.schemas.audit import FilterText
 from scalable.api.rest.schemas.common import Page, PageQuery
 from scalable.domain.access import user_role
-from scalable.metadata.access.users import UserRecord
+from scalable.metadata.access import UserRecord
 
 Password = Annotated[str, Meta(max_length=1024, pattern=r"^[^\x00]*$")]
 

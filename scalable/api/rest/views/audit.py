@@ -7,7 +7,7 @@ from scalable.api.core.endpoint import Endpoint
 from scalable.api.rest.schemas.audit import AuditEventPage, AuditQuery, serialize_event
 from scalable.api.rest.views.base import EndpointView
 from scalable.domain.access import Permission
-from scalable.services.audit import log as audit_log
+from scalable.services import audit as audit_service
 
 
 class AuditView(EndpointView):
@@ -24,5 +24,7 @@ class AuditView(EndpointView):
 
     def get(self, request: Request) -> Response:
         query = self.query(AuditQuery)
-        events = audit_log.list_events(wanted=query.to_filter(), limit=query.fetch_limit, offset=query.offset)
+        events = audit_service.list_events(
+            wanted=query.to_filter(), limit=query.fetch_limit, offset=query.offset
+        )
         return Response(query.paginate("events", [serialize_event(event) for event in events]))

@@ -29,9 +29,8 @@ from scalable.domain.errors import (
     SegmentsProtected,
     TopicNotFound,
 )
-from scalable.services.autoscale import activity, simulation
-from scalable.services.autoscale import evaluate as autoscaler
-from scalable.services.policies import namespace as namespace_policies
+from scalable.services import policies
+from scalable.services.autoscale import evaluate, simulation
 from scalable.services.topics import lifecycle as topics
 
 _NO_BODY: dict[str, Any] = {}
@@ -53,7 +52,7 @@ class DecisionsView(EndpointView):
 
     def get(self, request: Request, **path: str) -> Response:
         query = self.query(ListDecisionsQuery)
-        decisions = autoscaler.list_decisions(
+        decisions = evaluate.list_decisions(
             name=parse_topic(path), limit=query.fetch_limit, offset=query.offset, before=query.before_id
         )
         return Response(query.paginate("decisions", [decision.to_json() for decision in decisions]))
@@ -73,7 +72,7 @@ class DecisionSearchView(EndpointView):
 
     def get(self, request: Request) -> Response:
         query = self.query(SearchDecisionsQuery)
-        found = activity.search_decisions(
+        found = evaluate.search_decisions(
             subject=get_subject(request),
             selector=query.to_selector(),
             kind=query.kind,
@@ -130,7 +129,7 @@ class DecisionPreviewView(EndpointView):
     def post(self, request: Request, **path: str) -> Response:
         body = parse_body(request, dict[str, Any], default=_NO_BODY)
         override = None if body is _NO_BODY else body
-        decision, effective = autoscaler.preview_decision(name=parse_topic(path), override=override)
+        decision, effective = evaluate.preview_decision(name=parse_topic(path), override=override)
         return Response({"decision": decision.explanation, "policy": effective.to_json()})
 
 
@@ -228,18 +227,16 @@ class NamespacePolicyView(EndpointView):
     }
 
     def get(self, request: Request, **path: str) -> Response:
-        override = namespace_policies.get_settings(**parse_namespace(path)).auto_scale_policy
+        override = policies.get_settings(**parse_namespace(path)).auto_scale_policy
         return Response(status=204) if override is None else Response(override)
 
     def post(self, request: Request, **path: str) -> Response:
         override = parse_body(request, dict[str, Any])
-        namespace_policies.set_auto_scale_policy(
-            **parse_namespace(path), override=override, actor=get_actor(request)
-        )
+        policies.set_auto_scale_policy(**parse_namespace(path), override=override, actor=get_actor(request))
         return Response(status=204)
 
     def delete(self, request: Request, **path: str) -> Response:
-        namespace_policies.remove_auto_scale_policy(**parse_namespace(path), actor=get_actor(request))
+        policies.remove_auto_scale_policy(**parse_namespace(path), actor=get_actor(request))
         return Response(status=204)
 
 
@@ -256,7 +253,7 @@ class EffectiveNamespacePolicyView(EndpointView):
     }
 
     def get(self, request: Request, **path: str) -> Response:
-        return Response(namespace_policies.effective_policy(**parse_namespace(path)).to_json())
+        return Response(policies.effective_policy(**parse_namespace(path)).to_json())
 
 
 class NamespacePolicyPreviewView(EndpointView):
@@ -276,6 +273,4 @@ class NamespacePolicyPreviewView(EndpointView):
 
     def post(self, request: Request, **path: str) -> Response:
         override = parse_body(request, dict[str, Any])
-        return Response(
-            namespace_policies.preview_policy(**parse_namespace(path), override=override).to_json()
-        )
+        return Response(policies.preview_policy(**parse_namespace(path), override=override).to_json())

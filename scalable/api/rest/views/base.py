@@ -22,11 +22,11 @@ from scalable.api.rest.audit_names import audit_action, audit_target
 from scalable.api.rest.openapi import JSON_TYPE, EndpointSchema
 from scalable.api.rest.schemas.common import MAX_BIGINT
 from scalable.api.rest.views import idempotency
-from scalable.domain.attached.names import require_local
+from scalable.domain.attached import require_local
 from scalable.domain.errors import InvalidParameter, MalformedBody, ReadOnly
 from scalable.domain.names import TopicName, validate_part
-from scalable.domain.peers import reject_reserved
-from scalable.services.audit import log as audit_log
+from scalable.domain.replication import reject_reserved
+from scalable.services import audit
 from scalable.utils import log_context
 
 _Shape = TypeVar("_Shape")
@@ -109,7 +109,7 @@ class EndpointView(APIView):
         if endpoint is None or not endpoint.changes(method, self._query) or not log_context.current().actor:
             return
         action = audit_action(endpoint.operation_id)
-        audit_log.record_denied(
+        audit.record_denied(
             action=action,
             target=audit_target(action, self.request.path_info, self.kwargs),
             outcome=str((response.data or {}).get("code", response.status_code)),

@@ -16,8 +16,8 @@ from scalable.api.rest.schemas.common import PageQuery
 from scalable.api.rest.views.base import EndpointView, parse_body
 from scalable.domain.access import Permission
 from scalable.domain.errors import ScheduleNotFound
+from scalable.services import cluster as cluster_service
 from scalable.services.access import authorization
-from scalable.services.cluster import health, processes, schedules
 
 
 class HealthView(EndpointView):
@@ -33,7 +33,7 @@ class HealthView(EndpointView):
 
     def get(self, request: Request) -> Response:
         detailed = authorization.has_permission(subject=get_subject(request), permission=Permission.OBSERVE)
-        return Response(serialize_health(health.check_health(), detailed=detailed))
+        return Response(serialize_health(cluster_service.check_health(), detailed=detailed))
 
 
 class RestartsView(EndpointView):
@@ -51,7 +51,7 @@ class RestartsView(EndpointView):
 
     def post(self, request: Request) -> Response:
         report = parse_body(request, RestartReport)
-        processes.record_restart(report.kind, report.name, error=report.error)
+        cluster_service.record_restart(report.kind, report.name, error=report.error)
         return Response(status=204)
 
 
@@ -69,7 +69,7 @@ class SchedulesView(EndpointView):
 
     def get(self, request: Request) -> Response:
         query = self.query(PageQuery)
-        page = schedules.list_schedules()[query.offset : query.offset + query.fetch_limit]
+        page = cluster_service.list_schedules()[query.offset : query.offset + query.fetch_limit]
         return Response(query.paginate("schedules", [serialize_schedule(task) for task in page]))
 
 
@@ -86,7 +86,7 @@ class PauseScheduleView(EndpointView):
     }
 
     def post(self, request: Request, **path: str) -> Response:
-        schedules.pause(name=path["schedule"], actor=get_actor(request))
+        cluster_service.pause_schedule(name=path["schedule"], actor=get_actor(request))
         return Response(status=204)
 
 
@@ -103,7 +103,7 @@ class ResumeScheduleView(EndpointView):
     }
 
     def post(self, request: Request, **path: str) -> Response:
-        schedules.resume(name=path["schedule"], actor=get_actor(request))
+        cluster_service.resume_schedule(name=path["schedule"], actor=get_actor(request))
         return Response(status=204)
 
 
@@ -120,5 +120,5 @@ class RunScheduleView(EndpointView):
     }
 
     def post(self, request: Request, **path: str) -> Response:
-        schedules.request_run(name=path["schedule"], actor=get_actor(request))
+        cluster_service.request_run(name=path["schedule"], actor=get_actor(request))
         return Response(status=204)

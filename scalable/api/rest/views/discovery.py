@@ -18,7 +18,7 @@ from scalable.api.rest.views.topics import parse_criteria, serialize_summaries
 from scalable.domain.access import Permission
 from scalable.domain.errors import InvalidFilter
 from scalable.domain.names import NamespaceName
-from scalable.services.access import discovery
+from scalable.services.access import grants
 
 
 class IdentityView(EndpointView):
@@ -34,7 +34,7 @@ class IdentityView(EndpointView):
 
     def get(self, request: Request) -> Response:
         subject = get_subject(request)
-        return Response(serialize_identity(subject, discovery.effective_grants(subject=subject)))
+        return Response(serialize_identity(subject, grants.own_grants(subject=subject)))
 
 
 class NamespaceSearchView(EndpointView):
@@ -51,7 +51,7 @@ class NamespaceSearchView(EndpointView):
 
     def get(self, request: Request) -> Response:
         query = self.query(SearchNamespacesQuery)
-        names = discovery.search_namespaces(
+        names = grants.search_namespaces(
             subject=get_subject(request), search=query.search, limit=query.fetch_limit, offset=query.offset
         )
         return Response(query.paginate("namespaces", names))
@@ -72,7 +72,7 @@ class TopicSearchView(EndpointView):
 
     def get(self, request: Request) -> Response:
         query = self.query(SearchTopicsQuery)
-        found = discovery.search_topics(
+        found = grants.search_topics(
             subject=get_subject(request),
             namespace=NamespaceName.parse(query.namespace) if query.namespace else None,
             criteria=parse_criteria(query),

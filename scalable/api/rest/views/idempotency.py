@@ -12,8 +12,8 @@ from rest_framework.utils.encoders import JSONEncoder
 
 from scalable.api.core.authentication import get_subject
 from scalable.domain.errors import InvalidParameter, TooManyRequests
-from scalable.metadata.audit.idempotency import RequestRecord
-from scalable.services.audit import idempotency
+from scalable.metadata.idempotency import RequestRecord
+from scalable.services import idempotency
 
 logger = logging.getLogger(__name__)
 

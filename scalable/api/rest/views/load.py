@@ -15,11 +15,10 @@ from scalable.api.rest.schemas.load import (
 from scalable.api.rest.views.base import EndpointView, parse_body, parse_topic
 from scalable.domain.access import Permission
 from scalable.domain.errors import MalformedLoadReport, TopicNotFound
-from scalable.domain.load.rates import METRICS
-from scalable.metadata.load.reports import RollupRecord
-from scalable.services.load import progress
-from scalable.services.load import reports as load_reports
-from scalable.wire.loads import ReportedProgress
+from scalable.domain.load import METRICS
+from scalable.metadata.load import RollupRecord
+from scalable.services import load as load_service
+from scalable.wire.load import ReportedStatus
 
 
 class LoadsView(EndpointView):
@@ -35,7 +34,7 @@ class LoadsView(EndpointView):
     }
 
     def get(self, request: Request, **path: str) -> Response:
-        return Response(load_reports.topic_loads(name=parse_topic(path)).to_json())
+        return Response(load_service.topic_loads(name=parse_topic(path)).to_json())
 
 
 class LoadHistoryView(EndpointView):
@@ -53,7 +52,7 @@ class LoadHistoryView(EndpointView):
 
     def get(self, request: Request, **path: str) -> Response:
         query = self.query(LoadHistoryQuery)
-        rollups = load_reports.get_load_history(
+        rollups = load_service.get_load_history(
             name=parse_topic(path), from_ms=query.from_ms, to_ms=query.to_ms, segment_id=query.segment_id
         )
         return Response({"rollups": [_serialize_rollup(rollup) for rollup in rollups]})
@@ -75,7 +74,7 @@ class LoadReportView(EndpointView):
 
     def post(self, request: Request) -> Response:
         report = parse_body(request, LoadReportBody)
-        outcome = load_reports.report_loads(
+        outcome = load_service.report_loads(
             reporter=report.reporter, watermark_ms=report.watermark_ms, loads=report.loads
         )
         return Response(outcome.to_json())
@@ -96,7 +95,7 @@ class RollupReportView(EndpointView):
     }
 
     def post(self, request: Request) -> Response:
-        outcome = load_reports.report_load_history(entries=parse_body(request, RollupReportBody).rollups)
+        outcome = load_service.report_load_history(entries=parse_body(request, RollupReportBody).rollups)
         return Response(outcome.to_json())
 
 
@@ -108,13 +107,13 @@ class LoadProgressView(EndpointView):
             summary="Report a completed micro-batch and advance the watermark",
             permission=Permission.SYSTEM,
             from_pipeline=True,
-            body=ReportedProgress,
+            body=ReportedStatus,
             responses={204: None},
         ),
     }
 
     def post(self, request: Request) -> Response:
-        progress.report_progress(batch=parse_body(request, ReportedProgress))
+        load_service.report_status(batch=parse_body(request, ReportedStatus))
         return Response(status=204)
 
 

@@ -48,11 +48,11 @@ from scalable.domain.errors import (
 from scalable.domain.names import TopicName
 from scalable.domain.transactions import parse_transaction_id
 from scalable.node.runtime import node
-from scalable.node.sampling.sampler import sampler
-from scalable.services.messaging.browse import Filters, browse
-from scalable.services.messaging.corruption import skip_corrupt_batch
-from scalable.services.messaging.publish import NewMessage, append_in_transaction, publish
-from scalable.services.transactions import writes
+from scalable.node.sampling import sampler
+from scalable.services import transactions
+from scalable.services.messages.browse import Filters, browse
+from scalable.services.messages.publish import NewMessage, append_in_transaction, publish
+from scalable.services.segments import skip_corrupt_batch
 from scalable.wire.frames import Publish
 from scalable.wire.json_messages import JsonMessage
 from scalable.wire.records.header import decode_header
@@ -121,7 +121,7 @@ class MessagesView(EndpointView):
         require_json(request)
         transaction = None
         if (transaction_id := self.query(PublishQuery).transaction_id) is not UNSET:
-            transaction = writes.reference(get_subject(request), parse_transaction_id(transaction_id))
+            transaction = transactions.reference(get_subject(request), parse_transaction_id(transaction_id))
         # An idempotency key must commit with its messages, so such a request cannot join a group.
         can_join = node.appender.is_started and "Idempotency-Key" not in request.headers
         append = node.appender.append_from_thread if can_join else append_in_transaction

@@ -20,7 +20,7 @@ from scalable.domain.errors import (
     TopicMigrating,
     TopicsDisabled,
 )
-from scalable.services.policies import namespace as namespace_policies
+from scalable.services import policies
 from scalable.services.topics import namespaces
 
 
@@ -62,7 +62,7 @@ class NamespaceView(EndpointView):
     }
 
     def get(self, request: Request, **path: str) -> Response:
-        found = namespace_policies.get_settings(**parse_namespace(path))
+        found = policies.get_settings(**parse_namespace(path))
         body = {
             "scalableTopicAutoScalePolicy": found.auto_scale_policy,
             "retentionSeconds": found.retention_seconds,

@@ -12,7 +12,7 @@ from scalable.api.rest.views.base import EndpointView
 from scalable.domain.access import Permission
 from scalable.domain.errors import NodeNotFound
 from scalable.node import metrics
-from scalable.services.controller import nodes
+from scalable.services.controller import sessions
 
 
 class NodesView(EndpointView):
@@ -29,7 +29,7 @@ class NodesView(EndpointView):
 
     def get(self, request: Request) -> Response:
         query = self.query(PageQuery)
-        page = nodes.list_nodes(limit=query.fetch_limit, offset=query.offset)
+        page = sessions.list_nodes(limit=query.fetch_limit, offset=query.offset)
         return Response(serialize_nodes(page, query))
 
 
@@ -48,7 +48,7 @@ class LedTopicsView(EndpointView):
 
     def get(self, request: Request, **path: str) -> Response:
         query = self.query(PageQuery)
-        led = nodes.list_led_topics(node_id=path["node_id"], limit=query.fetch_limit, offset=query.offset)
+        led = sessions.list_led_topics(node_id=path["node_id"], limit=query.fetch_limit, offset=query.offset)
         return Response(query.paginate("topics", [serialize_led_topic(topic) for topic in led]))
 
 

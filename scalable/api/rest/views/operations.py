@@ -46,7 +46,7 @@ from scalable.domain.errors import (
     TopicNotManaged,
 )
 from scalable.domain.names import TopicName
-from scalable.services.autoscale import activity
+from scalable.services.autoscale import evaluate
 from scalable.services.operations import preview
 from scalable.services.operations import requests as operation_requests
 
@@ -242,7 +242,7 @@ class OperationSearchView(EndpointView):
 
     def get(self, request: Request) -> Response:
         query = self.query(SearchOperationsQuery)
-        found = activity.search_operations(
+        found = evaluate.search_operations(
             subject=get_subject(request),
             selector=query.to_selector(),
             status=query.status,

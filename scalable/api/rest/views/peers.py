@@ -16,9 +16,9 @@ from scalable.api.rest.schemas.peers import (
 from scalable.api.rest.views.base import EndpointView, parse_body
 from scalable.domain.access import Permission
 from scalable.domain.errors import PeerInUse, PeerInvalid, PeerNotFound, SecretKeyRequired
-from scalable.domain.peers import validate_peer_name
-from scalable.metadata.peers.installation import get_installation
-from scalable.services.peers import registry, status
+from scalable.domain.replication import validate_peer_name
+from scalable.metadata.replication.peers import get_installation
+from scalable.services.replication import peers as replication_peers
 
 
 class InstallationView(EndpointView):
@@ -49,7 +49,7 @@ class PeersView(EndpointView):
     }
 
     def get(self, request: Request) -> Response:
-        found = status.list_peers(subject=get_subject(request))
+        found = replication_peers.list_peers(subject=get_subject(request))
         return Response({"peers": [serialize_peer(*each) for each in found]})
 
 
@@ -82,12 +82,12 @@ class PeerView(EndpointView):
     }
 
     def get(self, request: Request, peer: str) -> Response:
-        return Response(serialize_peer(*status.get_peer(name=validate_peer_name(peer))))
+        return Response(serialize_peer(*replication_peers.get_peer(name=validate_peer_name(peer))))
 
     def put(self, request: Request, peer: str) -> Response:
-        registry.set_peer(name=peer, connection=parse_body(request, SetPeerBody).to_connection())
+        replication_peers.set_peer(name=peer, connection=parse_body(request, SetPeerBody).to_connection())
         return Response(status=204)
 
     def delete(self, request: Request, peer: str) -> Response:
-        registry.delete_peer(name=validate_peer_name(peer), force=self.query(DeletePeerQuery).force)
+        replication_peers.delete_peer(name=validate_peer_name(peer), force=self.query(DeletePeerQuery).force)
         return Response(status=204)

@@ -10,7 +10,7 @@ from scalable.api.rest.views.base import EndpointView, parse_topic
 from scalable.domain.access import Permission
 from scalable.domain.errors import TopicNotFound
 from scalable.domain.names import validate_part
-from scalable.services.messaging import producers
+from scalable.services.messages import appends
 
 
 class ProducersView(EndpointView):
@@ -28,7 +28,7 @@ class ProducersView(EndpointView):
 
     def get(self, request: Request, **path: str) -> Response:
         query = self.query(PageQuery)
-        found = producers.list_producers(name=parse_topic(path), limit=query.fetch_limit, offset=query.offset)
+        found = appends.list_producers(name=parse_topic(path), limit=query.fetch_limit, offset=query.offset)
         return Response(query.paginate("producers", [serialize_producer(producer) for producer in found]))
 
 
@@ -47,7 +47,7 @@ class ProducerView(EndpointView):
 
     def delete(self, request: Request, **path: str) -> Response:
         role = self.query(ProducerQuery).role
-        producers.delete_producer(
+        appends.delete_producer(
             name=parse_topic(path),
             producer=validate_part(path["producer"], "producer"),
             role=None if role is None else validate_part(role, "role"),

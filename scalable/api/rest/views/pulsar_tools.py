@@ -19,7 +19,7 @@ from scalable.api.rest.views.base import EndpointView, parse_body, parse_namespa
 from scalable.domain.access import Permission
 from scalable.domain.errors import NamespaceNotFound
 from scalable.metadata.clock import database_now
-from scalable.services.policies import retention as retention_policies
+from scalable.services import policies
 
 TAG = "Pulsar tools"
 
@@ -114,7 +114,7 @@ class PulsarRetentionView(EndpointView):
     }
 
     def get(self, request: Request, **path: str) -> Response:
-        seconds = retention_policies.get_namespace_retention(**parse_namespace(path)).override
+        seconds = policies.get_namespace_retention(**parse_namespace(path)).override
         return Response(status=204) if seconds is None else Response(serialize_retention(seconds))
 
     def post(self, request: Request, **path: str) -> Response:
@@ -127,7 +127,5 @@ class PulsarRetentionView(EndpointView):
 
 
 def _set_retention(request: Request, path: dict[str, str], seconds: int | None) -> Response:
-    retention_policies.set_namespace_retention(
-        **parse_namespace(path), seconds=seconds, actor=get_actor(request)
-    )
+    policies.set_namespace_retention(**parse_namespace(path), seconds=seconds, actor=get_actor(request))
     return Response(status=204)

@@ -16,7 +16,7 @@ from scalable.api.rest.schemas.quotas import (
 from scalable.api.rest.views.base import EndpointView, parse_body, parse_namespace, parse_topic
 from scalable.domain.access import Permission
 from scalable.domain.errors import NamespaceNotFound, TopicNotFound
-from scalable.services.quotas import policies
+from scalable.services import quotas as quota_service
 
 
 class TopicQuotaView(EndpointView):
@@ -47,15 +47,15 @@ class TopicQuotaView(EndpointView):
     }
 
     def get(self, request: Request, **path: str) -> Response:
-        return Response(serialize_topic_report(policies.get_quota(name=parse_topic(path))))
+        return Response(serialize_topic_report(quota_service.get_quota(name=parse_topic(path))))
 
     def post(self, request: Request, **path: str) -> Response:
         changes = parse_body(request, QuotaBody).changes
-        policies.set_quota(name=parse_topic(path), changes=changes, actor=get_actor(request))
+        quota_service.set_quota(name=parse_topic(path), changes=changes, actor=get_actor(request))
         return Response(status=204)
 
     def delete(self, request: Request, **path: str) -> Response:
-        policies.set_quota(name=parse_topic(path), changes=None, actor=get_actor(request))
+        quota_service.set_quota(name=parse_topic(path), changes=None, actor=get_actor(request))
         return Response(status=204)
 
 
@@ -87,17 +87,19 @@ class NamespaceQuotaView(EndpointView):
     }
 
     def get(self, request: Request, **path: str) -> Response:
-        return Response(serialize_namespace_report(policies.get_namespace_quota(**parse_namespace(path))))
+        return Response(
+            serialize_namespace_report(quota_service.get_namespace_quota(**parse_namespace(path)))
+        )
 
     def post(self, request: Request, **path: str) -> Response:
         changes = parse_body(request, NamespaceQuotaBody).changes
-        policies.set_namespace_quota(
+        quota_service.set_namespace_quota(
             **parse_namespace(path), changes=changes, subject=get_subject(request), actor=get_actor(request)
         )
         return Response(status=204)
 
     def delete(self, request: Request, **path: str) -> Response:
-        policies.set_namespace_quota(
+        quota_service.set_namespace_quota(
             **parse_namespace(path), changes=None, subject=get_subject(request), actor=get_actor(request)
         )
         return Response(status=204)

@@ -14,7 +14,7 @@ from scalable.domain.errors import (
     TopicNotFound,
 )
 from scalable.services.controller import checkpoints
-from scalable.services.subscriptions.positions import align_checkpoint
+from scalable.services.subscriptions.cursors import align_checkpoint
 
 
 class HoldCheckpointView(EndpointView):

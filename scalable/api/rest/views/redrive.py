@@ -9,7 +9,7 @@ from scalable.api.core.endpoint import Endpoint
 from scalable.api.rest.schemas.redrive import RedriveBody, RedriveQuery
 from scalable.api.rest.views.base import EndpointView, parse_topic
 from scalable.domain.access import Permission, Scope
-from scalable.domain.attached.names import require_local
+from scalable.domain.attached import require_local
 from scalable.domain.errors import (
     AccessQuotaExceeded,
     BatchInvalid,
@@ -33,7 +33,7 @@ from scalable.domain.names import TopicName, validate_part
 from scalable.domain.subscriptions.dead_letters import default_topic
 from scalable.node import metrics
 from scalable.services.access import authorization
-from scalable.services.messaging.redrive import redrive
+from scalable.services.messages.redrive import redrive
 from scalable.services.topics.dead_letters import create_default_topic
 
 

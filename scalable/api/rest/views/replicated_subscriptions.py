@@ -26,9 +26,9 @@ from scalable.domain.errors import (
     TopicDeleted,
     TopicNotFound,
 )
-from scalable.services.progress import checkpoints
-from scalable.services.subscriptions import exchange, lifecycle, replicated
-from scalable.wire.progress import PortableCheckpoint, ProgressReport, ProgressRequest
+from scalable.services.replication import progress, subscriptions
+from scalable.services.subscriptions import lifecycle
+from scalable.wire.replication import PortableCheckpoint, ProgressReport, ProgressRequest
 
 CHECKPOINT_ERRORS = (TopicNotFound, TopicDeleted, DatabaseRolledBack, SegmentStoreMissing)
 
@@ -60,7 +60,7 @@ class SubscriptionReplicationView(EndpointView):
     }
 
     def get(self, request: Request, **path: str) -> Response:
-        status = replicated.read_status(name=parse_topic(path), subscription=path["subscription"])
+        status = subscriptions.read_status(name=parse_topic(path), subscription=path["subscription"])
         return Response(msgspec.to_builtins(SubscriptionReplicationBody(**status._asdict())))
 
     def put(self, request: Request, **path: str) -> Response:
@@ -93,7 +93,7 @@ class ExchangeProgressView(EndpointView):
 
     def post(self, request: Request, **path: str) -> Response:
         name, body = parse_topic(path), parse_body(request, ProgressRequest)
-        report = exchange.respond(name=name, request=body, role=get_subject(request).role)
+        report = subscriptions.respond(name=name, request=body, role=get_subject(request).role)
         return Response(msgspec.to_builtins(report))
 
 
@@ -113,7 +113,7 @@ class ExportCheckpointView(EndpointView):
 
     def post(self, request: Request, **path: str) -> Response:
         name, checkpoint = parse_topic(path), parse_body(request, ReaderCheckpointBody).to_checkpoint()
-        return Response(msgspec.to_builtins(checkpoints.export_checkpoint(name=name, checkpoint=checkpoint)))
+        return Response(msgspec.to_builtins(progress.export_checkpoint(name=name, checkpoint=checkpoint)))
 
 
 class ImportCheckpointView(EndpointView):
@@ -133,5 +133,5 @@ class ImportCheckpointView(EndpointView):
     def post(self, request: Request, **path: str) -> Response:
         name, body = parse_topic(path), parse_body(request, ImportCheckpointBody)
         start = None if body.start is None else body.start.to_checkpoint()
-        checkpoint, complete = checkpoints.import_checkpoint(name=name, portable=body.portable, start=start)
+        checkpoint, complete = progress.import_checkpoint(name=name, portable=body.portable, start=start)
         return Response({"checkpoint": checkpoint.to_json(), "complete": complete})

@@ -28,7 +28,7 @@ from scalable.domain.errors import (
     TopicDeleted,
     TopicNotFound,
 )
-from scalable.services.replication.receive import open_replica, receive
+from scalable.services.replication.inbound import open_replica, receive
 from scalable.wire.replication import Identifier, ReplicaState, Shipment, ShipmentReceipt
 
 TAG = "Between peers"

@@ -30,9 +30,8 @@ from scalable.domain.errors import (
     TopicNotFound,
 )
 from scalable.domain.names import NamespaceName, validate_part
-from scalable.domain.peers import ReplicationScope, validate_peer_name
-from scalable.services.peers import rules, status
-from scalable.services.progress import sources
+from scalable.domain.replication import ReplicationScope, validate_peer_name
+from scalable.services.replication import inbound, peers, rules
 
 _MISSING = (PeerNotFound, NamespaceNotFound, TopicNotFound)
 _REMOTE = (PeerInvalid, CredentialUnreadable)
@@ -52,7 +51,7 @@ class ReplicationView(EndpointView):
 
     def get(self, request: Request) -> Response:
         query = self.query(TopicSelectorQuery)
-        found, links = status.search(
+        found, links = peers.search_replication(
             subject=get_subject(request),
             selector=query.to_selector(),
             limit=query.fetch_limit,
@@ -170,7 +169,7 @@ class SourceView(EndpointView):
 
     def put(self, request: Request, **path: str) -> Response:
         role = parse_body(request, RebindSourceBody).role
-        sources.rebind(
+        inbound.rebind_source(
             scope=_parse_scope(path), lineage_id=validate_part(path["lineage"], "lineage"), role=role
         )
         return Response(status=204)

@@ -18,7 +18,7 @@ from scalable.domain.errors import (
     NamespaceNotFound,
     TopicNotFound,
 )
-from scalable.services.policies import retention as retention_policies
+from scalable.services import policies
 
 
 class TopicRetentionView(EndpointView):
@@ -49,16 +49,16 @@ class TopicRetentionView(EndpointView):
     }
 
     def get(self, request: Request, **path: str) -> Response:
-        setting = retention_policies.get_retention(name=parse_topic(path))
+        setting = policies.get_retention(name=parse_topic(path))
         return Response(serialize_setting("retentionSeconds", setting))
 
     def post(self, request: Request, **path: str) -> Response:
         seconds = parse_body(request, RetentionBody).retention_seconds
-        retention_policies.set_retention(name=parse_topic(path), seconds=seconds, actor=get_actor(request))
+        policies.set_retention(name=parse_topic(path), seconds=seconds, actor=get_actor(request))
         return Response(status=204)
 
     def delete(self, request: Request, **path: str) -> Response:
-        retention_policies.set_retention(name=parse_topic(path), seconds=None, actor=get_actor(request))
+        policies.set_retention(name=parse_topic(path), seconds=None, actor=get_actor(request))
         return Response(status=204)
 
 
@@ -90,20 +90,16 @@ class NamespaceRetentionView(EndpointView):
     }
 
     def get(self, request: Request, **path: str) -> Response:
-        setting = retention_policies.get_namespace_retention(**parse_namespace(path))
+        setting = policies.get_namespace_retention(**parse_namespace(path))
         return Response(serialize_setting("retentionSeconds", setting))
 
     def post(self, request: Request, **path: str) -> Response:
         seconds = parse_body(request, RetentionBody).retention_seconds
-        retention_policies.set_namespace_retention(
-            **parse_namespace(path), seconds=seconds, actor=get_actor(request)
-        )
+        policies.set_namespace_retention(**parse_namespace(path), seconds=seconds, actor=get_actor(request))
         return Response(status=204)
 
     def delete(self, request: Request, **path: str) -> Response:
-        retention_policies.set_namespace_retention(
-            **parse_namespace(path), seconds=None, actor=get_actor(request)
-        )
+        policies.set_namespace_retention(**parse_namespace(path), seconds=None, actor=get_actor(request))
         return Response(status=204)
 
 
@@ -135,18 +131,16 @@ class TopicSessionGraceView(EndpointView):
     }
 
     def get(self, request: Request, **path: str) -> Response:
-        setting = retention_policies.get_session_grace(name=parse_topic(path))
+        setting = policies.get_session_grace(name=parse_topic(path))
         return Response(serialize_setting("sessionGraceSeconds", setting))
 
     def post(self, request: Request, **path: str) -> Response:
         seconds = parse_body(request, SessionGraceBody).session_grace_seconds
-        retention_policies.set_session_grace(
-            name=parse_topic(path), seconds=seconds, actor=get_actor(request)
-        )
+        policies.set_session_grace(name=parse_topic(path), seconds=seconds, actor=get_actor(request))
         return Response(status=204)
 
     def delete(self, request: Request, **path: str) -> Response:
-        retention_policies.set_session_grace(name=parse_topic(path), seconds=None, actor=get_actor(request))
+        policies.set_session_grace(name=parse_topic(path), seconds=None, actor=get_actor(request))
         return Response(status=204)
 
 
@@ -178,18 +172,16 @@ class NamespaceSessionGraceView(EndpointView):
     }
 
     def get(self, request: Request, **path: str) -> Response:
-        setting = retention_policies.get_namespace_session_grace(**parse_namespace(path))
+        setting = policies.get_namespace_session_grace(**parse_namespace(path))
         return Response(serialize_setting("sessionGraceSeconds", setting))
 
     def post(self, request: Request, **path: str) -> Response:
         seconds = parse_body(request, SessionGraceBody).session_grace_seconds
-        retention_policies.set_namespace_session_grace(
+        policies.set_namespace_session_grace(
             **parse_namespace(path), seconds=seconds, actor=get_actor(request)
         )
         return Response(status=204)
 
     def delete(self, request: Request, **path: str) -> Response:
-        retention_policies.set_namespace_session_grace(
-            **parse_namespace(path), seconds=None, actor=get_actor(request)
-        )
+        policies.set_namespace_session_grace(**parse_namespace(path), seconds=None, actor=get_actor(request))
         return Response(status=204)

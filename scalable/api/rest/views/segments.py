@@ -44,9 +44,9 @@ from scalable.domain.errors import (
 )
 from scalable.domain.names import SegmentName, validate_part
 from scalable.metadata.timelines import current_timeline
-from scalable.services import segment_admin as segments
+from scalable.services import segments as segment_service
 from scalable.services import timelines
-from scalable.services.messaging import streams
+from scalable.services.messages import streams
 from scalable.services.stats import segments as segment_stats
 from scalable.storage.base import StoredBatch
 
@@ -109,12 +109,12 @@ class SegmentView(SystemView):
 
     def put(self, request: Request, **path: str) -> Response:
         subscribed = parse_body(request, SubscriptionNames, default=[])
-        segments.ensure_segment(name=_parse_segment(path), subscribed=subscribed)
+        segment_service.ensure_segment(name=_parse_segment(path), subscribed=subscribed)
         return Response(status=204)
 
     def delete(self, request: Request, **path: str) -> Response:
         force = self.query(DeleteSegmentQuery).force
-        segments.delete_segment(name=_parse_segment(path), force=force)
+        segment_service.delete_segment(name=_parse_segment(path), force=force)
         return Response(status=204)
 
 
@@ -129,7 +129,7 @@ class TerminateSegmentView(SystemView):
     }
 
     def post(self, request: Request, **path: str) -> Response:
-        segments.terminate_segment(name=_parse_segment(path))
+        segment_service.terminate_segment(name=_parse_segment(path))
         return Response(status=204)
 
 
@@ -147,11 +147,11 @@ class SegmentSubscriptionView(SystemView):
     }
 
     def put(self, request: Request, **path: str) -> Response:
-        segments.ensure_cursor(name=_parse_segment(path), subscription=_parse_subscription(path))
+        segment_service.ensure_cursor(name=_parse_segment(path), subscription=_parse_subscription(path))
         return Response(status=204)
 
     def delete(self, request: Request, **path: str) -> Response:
-        segments.delete_cursor(name=_parse_segment(path), subscription=_parse_subscription(path))
+        segment_service.delete_cursor(name=_parse_segment(path), subscription=_parse_subscription(path))
         return Response(status=204)
 
 
@@ -168,7 +168,7 @@ class SegmentBacklogView(SystemView):
 
     def get(self, request: Request, **path: str) -> Response:
         return Response(
-            segments.segment_backlog(name=_parse_segment(path), subscription=_parse_subscription(path))
+            segment_service.segment_backlog(name=_parse_segment(path), subscription=_parse_subscription(path))
         )
 
 
@@ -189,7 +189,7 @@ class SegmentSeekView(SystemView):
         time_ms = self.query(SeekSegmentQuery).timestamp
         if time_ms is None:
             raise InvalidParameter(parameter="timestamp", value=None, problem="it is required")
-        segments.seek_segment(
+        segment_service.seek_segment(
             name=_parse_segment(path), subscription=_parse_subscription(path), time_ms=time_ms
         )
         return Response(status=204)
@@ -207,7 +207,7 @@ class SegmentSkipAllView(SystemView):
     }
 
     def post(self, request: Request, **path: str) -> Response:
-        segments.skip_segment(name=_parse_segment(path), subscription=_parse_subscription(path))
+        segment_service.skip_segment(name=_parse_segment(path), subscription=_parse_subscription(path))
         return Response(status=204)
 
 

@@ -10,8 +10,8 @@ from scalable.api.rest.views.base import EndpointView, parse_topic
 from scalable.domain.access import Permission
 from scalable.domain.errors import SubscriptionNotFound, TopicNotFound
 from scalable.domain.names import NamespaceName
-from scalable.metadata.stats.lists import SubscriptionFilter
-from scalable.services.stats import history, summaries
+from scalable.metadata.stats import SubscriptionFilter
+from scalable.services.stats import collector
 
 
 class StatsSummaryView(EndpointView):
@@ -27,7 +27,7 @@ class StatsSummaryView(EndpointView):
     }
 
     def get(self, request: Request, **path: str) -> Response:
-        return Response(schemas.serialize_stats_summary(summaries.topic_summary(name=parse_topic(path))))
+        return Response(schemas.serialize_stats_summary(collector.topic_summary(name=parse_topic(path))))
 
 
 class StatsHistoryView(EndpointView):
@@ -45,7 +45,7 @@ class StatsHistoryView(EndpointView):
 
     def get(self, request: Request, **path: str) -> Response:
         query = self.query(schemas.StatsHistoryQuery)
-        found = history.topic_history(
+        found = collector.topic_history(
             name=parse_topic(path), window_ms=query.window_seconds * 1000, subscription=query.subscription
         )
         return Response(schemas.serialize_history(found))
@@ -65,7 +65,7 @@ class ClusterStatsView(EndpointView):
 
     def get(self, request: Request) -> Response:
         namespace = _parse_namespace(self.query(schemas.ClusterStatsQuery).namespace)
-        totals = summaries.cluster_totals(subject=get_subject(request), namespace=namespace)
+        totals = collector.cluster_totals(subject=get_subject(request), namespace=namespace)
         return Response(schemas.serialize_totals(totals))
 
 
@@ -83,7 +83,7 @@ class ClusterHistoryView(EndpointView):
 
     def get(self, request: Request) -> Response:
         query = self.query(schemas.ClusterHistoryQuery)
-        found = history.cluster_history(
+        found = collector.cluster_history(
             subject=get_subject(request),
             namespace=_parse_namespace(query.namespace),
             window_ms=query.window_seconds * 1000,
@@ -105,7 +105,7 @@ class SubscriptionSearchView(EndpointView):
 
     def get(self, request: Request) -> Response:
         query = self.query(schemas.SearchSubscriptionsQuery)
-        found, total = summaries.search_subscriptions(
+        found, total = collector.search_subscriptions(
             subject=get_subject(request),
             namespace=_parse_namespace(query.namespace),
             criteria=SubscriptionFilter(query.search, query.lagging, query.sort, query.descending),

@@ -47,14 +47,14 @@ from scalable.domain.errors import (
     TopicNotFound,
 )
 from scalable.domain.subscriptions.assignment import SubscriptionType
-from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
+from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.node.forwarding import forward_to_leader
 from scalable.node.leader import SessionState
 from scalable.node.runtime import node
 from scalable.services.stats import subscriptions as subscription_stats
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.subscriptions import peek, seek
-from scalable.services.subscriptions.positions import AtPositions, AtTime, Start
+from scalable.services.subscriptions.cursors import AtPositions, AtTime, Start
 from scalable.services.subscriptions.seek import SeekResult
 
 POSITION_ERRORS: tuple[type[ScalableError], ...] = (

@@ -51,8 +51,8 @@ from scalable.domain.errors import (
 from scalable.domain.keyspace import key_hash
 from scalable.domain.names import validate_part
 from scalable.domain.stats import LAGGING_MS
-from scalable.metadata.topics.summaries import ListedStats
-from scalable.services.stats import key_lookup
+from scalable.metadata.topics import ListedStats
+from scalable.services.stats import segments
 from scalable.services.topics import lifecycle as topics
 
 TOTAL_HEADER = "X-Scalable-Total"
@@ -304,7 +304,7 @@ class LocateView(EndpointView):
     def get(self, request: Request, **path: str) -> Response:
         query = self.query(LocateQuery)
         at_time_ms = None if query.at_time is UNSET else query.at_time
-        found = key_lookup.locate(name=parse_topic(path), hash32=_parse_hash(query), at_time_ms=at_time_ms)
+        found = segments.locate(name=parse_topic(path), hash32=_parse_hash(query), at_time_ms=at_time_ms)
         return Response(serialize_key_location(found, at_time_ms))
 
 
@@ -323,7 +323,7 @@ class LineageView(EndpointView):
 
     def get(self, request: Request, **path: str) -> Response:
         query = self.query(LineageQuery)
-        found = key_lookup.lineage(
+        found = segments.lineage(
             name=parse_topic(path), pruned_limit=query.pruned, pruned_offset=query.pruned_offset
         )
         return Response(serialize_lineage(found))
@@ -344,7 +344,7 @@ class PrunedSegmentsView(EndpointView):
 
     def get(self, request: Request, **path: str) -> Response:
         query = self.query(PageQuery)
-        found, total = key_lookup.pruned_segments(
+        found, total = segments.pruned_segments(
             name=parse_topic(path), limit=query.fetch_limit, offset=query.offset
         )
         return Response(

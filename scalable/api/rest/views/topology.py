@@ -18,7 +18,7 @@ from scalable.api.rest.views.base import EndpointView, parse_segment_id, parse_t
 from scalable.domain.access import Permission
 from scalable.domain.errors import SegmentNotActive, SegmentNotFound, SegmentTooNarrow, TopicNotFound
 from scalable.services.operations.preview import find_split_points
-from scalable.services.stats.load_map import get_load_map
+from scalable.services.stats.segments import get_load_map
 from scalable.services.stats.subscriptions import topic_stats
 
 

@@ -24,7 +24,7 @@ from scalable.domain.errors import (
     TransactionUnknown,
 )
 from scalable.domain.transactions import parse_transaction_id
-from scalable.services.transactions import catalog, lifecycle
+from scalable.services import transactions as transaction_service
 from scalable.storage.transactions import TransactionRecord
 
 
@@ -51,15 +51,15 @@ class TransactionsView(EndpointView):
 
     def get(self, request: Request) -> Response:
         query, subject = self.query(TransactionsQuery), get_subject(request)
-        records = catalog.list_transactions(
+        records = transaction_service.list_transactions(
             subject=subject, state=query.state, limit=query.fetch_limit, offset=query.offset
         )
-        details = catalog.describe(records, subject=subject)
+        details = transaction_service.describe(records, subject=subject)
         return Response(query.paginate("transactions", [serialize_transaction(each) for each in details]))
 
     def post(self, request: Request) -> Response:
         body = parse_body(request, BeginTransactionBody, default=BeginTransactionBody())
-        record = lifecycle.begin(
+        record = transaction_service.begin(
             subject=get_subject(request),
             timeout_seconds=body.timeout_seconds,
             label=body.label,
@@ -82,7 +82,9 @@ class TransactionView(EndpointView):
 
     def get(self, request: Request, **path: str) -> Response:
         key = parse_transaction_id(path["transaction_id"])
-        return _respond(request, catalog.get_transaction(subject=get_subject(request), transaction_id=key))
+        return _respond(
+            request, transaction_service.get_transaction(subject=get_subject(request), transaction_id=key)
+        )
 
 
 class CommitTransactionView(EndpointView):
@@ -99,7 +101,7 @@ class CommitTransactionView(EndpointView):
 
     def post(self, request: Request, **path: str) -> Response:
         key = parse_transaction_id(path["transaction_id"])
-        return _respond(request, lifecycle.commit(subject=get_subject(request), transaction_id=key))
+        return _respond(request, transaction_service.commit(subject=get_subject(request), transaction_id=key))
 
 
 class AbortTransactionView(EndpointView):
@@ -116,9 +118,9 @@ class AbortTransactionView(EndpointView):
 
     def post(self, request: Request, **path: str) -> Response:
         key = parse_transaction_id(path["transaction_id"])
-        return _respond(request, lifecycle.abort(subject=get_subject(request), transaction_id=key))
+        return _respond(request, transaction_service.abort(subject=get_subject(request), transaction_id=key))
 
 
 def _respond(request: Request, record: TransactionRecord) -> Response:
-    (detail,) = catalog.describe([record], subject=get_subject(request))
+    (detail,) = transaction_service.describe([record], subject=get_subject(request))
     return Response(serialize_transaction(detail))

@@ -23,7 +23,7 @@ from scalable.domain.errors import (
     error_from_json,
 )
 from scalable.domain.names import TopicName
-from scalable.domain.topics.operations import Outcome
+from scalable.domain.operations import Outcome
 from scalable.node.notifier import notifier, operation_key
 from scalable.services.operations import requests as operation_requests
 from scalable.services.operations.requests import OperationRecord

@@ -6,7 +6,7 @@ long work with `spawn`. Send frames with `push` or `push_when_ready`.
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from contextlib import suppress
 from typing import Any, ClassVar, cast
 
@@ -21,7 +21,7 @@ from scalable.api.server.websocket import PROGRESS_EXTENSION, RESET_EXTENSION
 from scalable.api.ws.core.handshake import authenticate, deny, parse_topic, select_subprotocol
 from scalable.api.ws.core.send_queue import CloseRequest, Entry, ExpiringFrame, SendQueue
 from scalable.domain.access import Permission, Subject
-from scalable.domain.attached.names import require_local
+from scalable.domain.attached import require_local
 from scalable.domain.errors import (
     FrameInvalid,
     FrameTooLarge,
@@ -57,6 +57,8 @@ from scalable.wire.frames import (
     decoder,
     encode,
 )
+
+# Consumer
 
 Message = dict[str, Any]
 
@@ -487,3 +489,21 @@ class TopicSocket(DataSocket):
             while await node.coalesced.topic_exists(self.incarnation):
                 await watch.wait(RECHECK_SECONDS)
         self.end_with_topic()
+
+
+# Limit the concurrent service calls of a socket so that one client cannot fill the executor's queue
+
+MAX_CONCURRENT_CALLS = 16
+"""Enough to keep all executor threads busy."""
+
+
+async def run_limited(calls: Iterable[Callable[[], Awaitable[None]]]) -> list[BaseException]:
+    """Run all calls with limited concurrency and return the exceptions they raised."""
+    semaphore = asyncio.Semaphore(MAX_CONCURRENT_CALLS)
+
+    async def run(call: Callable[[], Awaitable[None]]) -> None:
+        async with semaphore:
+            await call()
+
+    outcomes = await asyncio.gather(*map(run, calls), return_exceptions=True)
+    return [outcome for outcome in outcomes if outcome is not None]

@@ -17,10 +17,10 @@ from scalable.domain.access import Permission, Subject
 from scalable.domain.access import Scope as AccessScope
 from scalable.domain.errors import Forbidden, InvalidParameter, ScalableError, Unauthenticated
 from scalable.domain.names import TopicName
-from scalable.node.connections import Credentials, Session
+from scalable.node.connections import Credentials, Login
 from scalable.node.runtime import node
 from scalable.services.access import authorization
-from scalable.services.access.acl_cache import rules
+from scalable.services.access.authorization import rules
 from scalable.wire.frames import SUBPROTOCOL, TOKEN_SUBPROTOCOL_PREFIX
 
 Scope = Mapping[str, Any]
@@ -154,12 +154,12 @@ async def _authenticate_session(
     return Credentials(subject, permission, access_scope, session)
 
 
-def _read_session(*, session_key: str) -> tuple[Subject, Session] | None:
+def _read_session(*, session_key: str) -> tuple[Subject, Login] | None:
     request = HttpRequest()
     request.session = SessionStore(session_key)
     user = get_user(request)
     subject = user_to_subject(user)
     if subject is None or user.is_anonymous:
         return None
-    session = Session(session_key, str(request.session[SESSION_KEY]), user.get_session_auth_hash())
+    session = Login(session_key, str(request.session[SESSION_KEY]), user.get_session_auth_hash())
     return subject, session

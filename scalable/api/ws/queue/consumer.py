@@ -13,8 +13,7 @@ from django.conf import settings
 
 from scalable.api.core.errors import internal_error
 from scalable.api.ws.core.ack_batch import AckBatch, Range, merge_ranges
-from scalable.api.ws.core.concurrency import run_limited
-from scalable.api.ws.core.consumer import TopicSocket
+from scalable.api.ws.core.consumer import TopicSocket, run_limited
 from scalable.api.ws.core.send_queue import HEADROOM_FRAMES, SendQueue
 from scalable.api.ws.queue.dispatcher import QueueDispatcher, queue_dispatchers
 from scalable.api.ws.queue.reader import Attachment, QueueReader
@@ -28,10 +27,10 @@ from scalable.domain.errors import (
 )
 from scalable.domain.names import validate_part
 from scalable.domain.subscriptions.assignment import SubscriptionType
-from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
+from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.node.notifier import notifier, subscription_key
 from scalable.node.runtime import node
-from scalable.services.messaging import queues
+from scalable.services.messages import queues
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.storage.base import ClaimAck
 from scalable.wire.frames import (

@@ -16,9 +16,9 @@ from django.conf import settings
 
 from scalable.api.ws.queue.reader import Attachment, ConsumerSocket, QueueReader
 from scalable.domain.errors import TooManyRequests
-from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
+from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.node.notifier import notifier, queue_key, segment_key, subscription_key
-from scalable.services.messaging.queues import MAX_SEGMENTS
+from scalable.services.messages.queues import MAX_SEGMENTS
 from scalable.storage.base import ClaimResult
 
 WAKE = "wake"

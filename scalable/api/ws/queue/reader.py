@@ -11,19 +11,18 @@ from typing import Any, NamedTuple, Protocol
 
 from django.conf import settings
 
-from scalable.api.ws.core.send_queue import ExpiringFrame, SendQueue
-from scalable.api.ws.core.send_window import SendWindow
+from scalable.api.ws.core.send_queue import ExpiringFrame, SendQueue, SendWindow
 from scalable.domain.errors import BatchInvalid, PulsarUnavailable, ScalableError, StoredBatchLost
 from scalable.domain.names import TopicName
-from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
+from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.node.runtime import node
-from scalable.node.sampling.sampler import sampler
-from scalable.services.messaging import queues
-from scalable.services.progress.delivery import DeliveryFilter
+from scalable.node.sampling import sampler
+from scalable.services.messages import queues
+from scalable.services.replication.progress import DeliveryFilter
 from scalable.storage.base import ClaimedBatch, ClaimRequest, ClaimResult
 from scalable.storage.pulsar import payloads
 from scalable.wire.frames import DeliveredRange, QueueDelivery, encode_queue_delivery
-from scalable.wire.records.selection import select_records
+from scalable.wire.records.slices import select_records
 
 logger = logging.getLogger(__name__)
 

@@ -7,10 +7,8 @@ from django.conf import settings
 
 from scalable.api.ws.core.consumer import TopicSocket, error_frame
 from scalable.api.ws.core.send_queue import HEADROOM_FRAMES, SendQueue
-from scalable.api.ws.stream.acks import Acknowledgements
-from scalable.api.ws.stream.dispatcher import Dispatcher
-from scalable.api.ws.stream.ownership import OwnershipVerifier
-from scalable.api.ws.stream.reader import SegmentReader
+from scalable.api.ws.stream.acks import Acknowledgements, OwnershipVerifier
+from scalable.api.ws.stream.dispatcher import Dispatcher, SegmentReader
 from scalable.domain.access import Permission
 from scalable.domain.errors import (
     GenerationSuperseded,
@@ -22,7 +20,7 @@ from scalable.domain.errors import (
 )
 from scalable.domain.names import validate_part
 from scalable.domain.subscriptions.assignment import BucketKey
-from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
+from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.node.notifier import notifier, subscription_key
 from scalable.node.runtime import node
 from scalable.services.subscriptions import lifecycle as subscriptions

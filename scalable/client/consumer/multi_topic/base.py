@@ -23,6 +23,7 @@ from scalable.client.connection import (
     requested_delay_seconds,
 )
 from scalable.client.consumer.base import (
+    DEFAULT_MAX_POLL_INTERVAL_SECONDS,
     DEFAULT_RECEIVE_BUFFER_BYTES,
     DEFAULT_TIMEOUT_SECONDS,
     BaseConsumer,
@@ -30,13 +31,12 @@ from scalable.client.consumer.base import (
     MessageT,
     SharedPrefetch,
 )
-from scalable.client.consumer.poll_timer import DEFAULT_MAX_POLL_INTERVAL_SECONDS
 from scalable.client.consumer.queue.consumer import AsyncQueueConsumer
 from scalable.client.consumer.stream.consumer import AsyncStreamConsumer
 from scalable.client.credentials import Token
 from scalable.client.fork import current_process
 from scalable.client.serializers import Serializer
-from scalable.client.watch.namespace import AsyncNamespaceWatch, TopicsChange
+from scalable.client.watch import AsyncNamespaceWatch, TopicsChange
 from scalable.domain.errors import (
     DatabaseRolledBack,
     SessionSuperseded,

@@ -11,18 +11,16 @@ from weakref import WeakSet
 import msgspec
 
 from scalable.client.connection import Urls
-from scalable.client.consumer.base import DEFAULT_RECEIVE_BUFFER_BYTES
+from scalable.client.consumer.base import DEFAULT_MAX_POLL_INTERVAL_SECONDS, DEFAULT_RECEIVE_BUFFER_BYTES
 from scalable.client.consumer.hold_sender import report_conflict
 from scalable.client.consumer.message import Message
 from scalable.client.consumer.multi_topic.base import BaseMultiTopicConsumer
-from scalable.client.consumer.poll_timer import DEFAULT_MAX_POLL_INTERVAL_SECONDS
 from scalable.client.consumer.stream.consumer import AsyncStreamConsumer
 from scalable.client.consumer.stream.group_member import DEFAULT_PREFETCH_MESSAGES
 from scalable.client.consumer.stream.holds import StreamHolds
 from scalable.client.credentials import Token
 from scalable.client.serializers import Serializer
-from scalable.client.transactions.aborts import aborts
-from scalable.client.transactions.work import BaseTransaction, work_of
+from scalable.client.transactions.work import BaseTransaction, aborts, work_of
 from scalable.domain.names import NamespaceName, TopicName
 from scalable.wire.frames import Register
 

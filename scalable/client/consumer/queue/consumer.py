@@ -17,10 +17,10 @@ from scalable.client.consumer.base import (
     DEFAULT_TIMEOUT_SECONDS,
     BaseConsumer,
     Membership,
+    PollTimer,
     Prefetch,
 )
 from scalable.client.consumer.hold_sender import HoldSender, PendingHold
-from scalable.client.consumer.poll_timer import PollTimer
 from scalable.client.consumer.queue.dead_letter import DeadLetterPublisher
 from scalable.client.consumer.queue.fetcher import TICK_FRACTION, QueueFetcher
 from scalable.client.consumer.queue.holds import QueueHolds
@@ -31,7 +31,7 @@ from scalable.client.credentials import Token
 from scalable.client.fork import current_process, require_process
 from scalable.client.serializers import Serializer
 from scalable.client.transactions.work import BaseTransaction, work_of
-from scalable.client.watch.topology import AsyncTopologyWatch, Topology
+from scalable.client.watch import AsyncTopologyWatch, Topology
 from scalable.domain.errors import (
     DeadLetterFailed,
     StoredBatchLost,

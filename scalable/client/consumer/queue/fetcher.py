@@ -17,10 +17,9 @@ from scalable.client.connection import (
     race,
     run_with_retries,
 )
-from scalable.client.consumer.base import Membership, Prefetch, ReceiveWindow
+from scalable.client.consumer.base import FRAME_RANGES, Membership, Prefetch, ReceiveWindow
 from scalable.client.consumer.queue.receive_queue import PROCESSING_FRACTION, QueueReceiveQueue
 from scalable.client.consumer.queue.segment import QueueSegment
-from scalable.client.consumer.ranges import FRAME_RANGES
 from scalable.domain.errors import CursorReset, PositionInvalid, SegmentNotFound, StoredBatchLost
 from scalable.wire.frames import (
     Detached,

@@ -8,12 +8,12 @@ from itertools import count
 
 from scalable.client.consumer.base import (
     Membership,
+    group_ranges,
     locate_batch_errors,
     message_bytes,
 )
 from scalable.client.consumer.queue.isolation import SuspectIsolation
 from scalable.client.consumer.queue.segment import UNSEEN, Claimed, QueueMessage, QueueSegment, Range, Renewal
-from scalable.client.consumer.ranges import group_ranges
 from scalable.client.producer.batches import MessageId
 from scalable.wire.frames import (
     MAX_ATTACHED,

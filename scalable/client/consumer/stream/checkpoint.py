@@ -12,6 +12,7 @@ from types import TracebackType
 from scalable.client._utils import time_limit
 from scalable.client.connection import Connection, ConnectionLost, Urls, error_from_frame, race
 from scalable.client.consumer.base import (
+    DEFAULT_MAX_POLL_INTERVAL_SECONDS,
     DEFAULT_RECEIVE_BUFFER_BYTES,
     DEFAULT_TIMEOUT_SECONDS,
     Start,
@@ -20,7 +21,6 @@ from scalable.client.consumer.base import (
     registration,
 )
 from scalable.client.consumer.message import Message
-from scalable.client.consumer.poll_timer import DEFAULT_MAX_POLL_INTERVAL_SECONDS
 from scalable.client.consumer.stream.group_member import DEFAULT_PREFETCH_MESSAGES, GroupMember
 from scalable.client.consumer.stream.receive_queue import OwnedSegment, StreamReceiveQueue
 from scalable.client.credentials import Token

@@ -23,14 +23,13 @@ from scalable.client.connection import (
 from scalable.client.consumer.base import BaseConsumer, Membership, Prefetch
 from scalable.client.consumer.hold_sender import HoldSender
 from scalable.client.consumer.message import Message
-from scalable.client.consumer.stream.fetcher import StreamFetcher
+from scalable.client.consumer.stream.fetcher import NodeRoute, StreamFetcher
 from scalable.client.consumer.stream.holds import StreamHolds
 from scalable.client.consumer.stream.receive_queue import StreamReceiveQueue
-from scalable.client.consumer.stream.route import NodeRoute
 from scalable.client.credentials import Token
 from scalable.client.fork import current_process, require_process
 from scalable.client.serializers import Serializer
-from scalable.client.transactions.aborts import aborts
+from scalable.client.transactions.work import aborts
 from scalable.domain.errors import (
     ConsumerStalled,
     GenerationSuperseded,
@@ -42,14 +41,7 @@ from scalable.domain.errors import (
     TopicNotFound,
 )
 from scalable.domain.names import TopicName
-from scalable.wire.frames import (
-    Assignment,
-    ErrorFrame,
-    Frame,
-    Leave,
-    Progress,
-    Register,
-)
+from scalable.wire.frames import Assignment, ErrorFrame, Frame, Heartbeat, Leave, Register
 
 DEFAULT_PREFETCH_MESSAGES = 10_000
 LEAVE_SECONDS = 5.0
@@ -364,7 +356,7 @@ class GroupMember(BaseConsumer[Message]):
         while True:
             # The added pause covers progress that the application makes before the next report.
             timeout_seconds = max(0.0, self._poll_timer.remaining_seconds + pause_seconds)
-            await connection.send(Progress(timeout_ms=round(timeout_seconds * 1_000)))
+            await connection.send(Heartbeat(timeout_ms=round(timeout_seconds * 1_000)))
             await asyncio.sleep(pause_seconds)
 
     async def _leave_after_flush(self, connection: Connection) -> None:

@@ -13,8 +13,7 @@ from weakref import WeakSet
 from scalable.client.consumer.hold_sender import HeldOffsets, HoldSender, Source, report_conflict
 from scalable.client.consumer.message import Message
 from scalable.client.consumer.stream.receive_queue import OwnedSegment, StreamReceiveQueue
-from scalable.client.transactions.aborts import aborts, current_caller
-from scalable.client.transactions.work import TransactionWork
+from scalable.client.transactions.work import TransactionWork, aborts, current_caller
 
 
 @dataclass(slots=True, eq=False)

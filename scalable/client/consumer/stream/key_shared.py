@@ -8,13 +8,13 @@ import msgspec
 
 from scalable.client.connection import Connection, Urls
 from scalable.client.consumer.base import (
+    DEFAULT_MAX_POLL_INTERVAL_SECONDS,
     DEFAULT_RECEIVE_BUFFER_BYTES,
     DEFAULT_TIMEOUT_SECONDS,
     Start,
     registration,
 )
 from scalable.client.consumer.message import Message
-from scalable.client.consumer.poll_timer import DEFAULT_MAX_POLL_INTERVAL_SECONDS
 from scalable.client.consumer.stream.group_member import DEFAULT_PREFETCH_MESSAGES, GroupMember
 from scalable.client.consumer.stream.receive_queue import OwnedBucket, StreamReceiveQueue
 from scalable.client.credentials import Token

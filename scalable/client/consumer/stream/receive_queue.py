@@ -18,7 +18,7 @@ from scalable.domain.subscriptions.assignment import BucketKey
 from scalable.wire.frames import Ack, Acked, AssignedSegment, Assignment, Delivery
 from scalable.wire.frames.consume import MAX_ACK_RANGES
 from scalable.wire.records.batch import BatchHeader, Record, decode_blocks, decode_header, publish_order
-from scalable.wire.records.bucket_batch import decode_slice
+from scalable.wire.records.slices import decode_slice
 
 Range = tuple[int, int]
 

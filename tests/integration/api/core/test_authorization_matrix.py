@@ -17,8 +17,7 @@ from scalable.api.ws.routing import endpoints as socket_routes
 from scalable.asgi import socket_application
 from scalable.domain.access import GRANTABLE, Permission
 from scalable.node.runtime import node
-from scalable.services.access.acl_cache import rules
-from scalable.services.access.authorization import mint_token
+from scalable.services.access.authorization import mint_token, rules
 from tests.support.rest.callers import AUTHORIZED, INVALID, VALID, authorized_callers, make_callers
 from tests.support.rest.client import NAMESPACE, Orders, Rest
 from tests.support.ws.communicator import Session, socket_scope

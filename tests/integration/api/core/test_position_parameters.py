@@ -10,9 +10,8 @@ from collections.abc import Awaitable, Callable
 import httpx
 import pytest
 
-from launch.sandbox import LiveNode
+from scalable.domain.operations import OperationKind
 from scalable.domain.subscriptions.assignment import SubscriptionType
-from scalable.domain.topics.operations import OperationKind
 from scalable.services import retention
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics.lifecycle import TopicRecord
@@ -47,6 +46,7 @@ from tests.support.storage import get_cursor_incarnation
 from tests.support.topology import append, drive, make_topic, request, topic_name
 from tests.support.ws.peers import Peer, rest, run_sync, socket
 from tests.support.ws.stream_members import CONSUME, CONTROL
+from tools.sandbox import LiveNode
 
 START, END = 4, 10
 BELOW, PAST_END, FAR = START - 2, END + 1, 2**63 - 1

@@ -7,7 +7,6 @@ from typing import Any, get_args
 import msgspec
 import pytest
 
-from launch.sandbox import LiveNode
 from scalable.client.consumer.base import registration
 from scalable.domain.errors import FrameInvalid, InvalidParameter
 from scalable.wire import frames
@@ -22,12 +21,13 @@ from scalable.wire.frames import (
     decoder,
 )
 from scalable.wire.frames.queue import MAX_ACK_TIMEOUT_MS, MAX_DELAY_MS, MIN_ACK_TIMEOUT_MS
-from scalable.wire.loads import MAX_TIME_MS
+from scalable.wire.load import MAX_TIME_MS
 from scalable.wire.records.batch import Record, encode_batch
 from tests.support.topology import make_topic
 from tests.support.ws.peers import raw_socket, rest, run_sync, socket
 from tests.support.ws.queue_members import make_queue, queue_peer
 from tests.support.ws.stream_members import CONTROL, PRODUCE
+from tools.sandbox import LiveNode
 
 QUEUE_PATH = "public/default/orders/subscriptions/q"
 LIMITS = {

@@ -8,10 +8,9 @@ from pathlib import Path
 import httpx
 
 from launch.ports import free_port
-from launch.sandbox import token
 from launch.services import server_argv, web_spec
 from launch.tls import Tls
-from scalable.wire.tls import client_context
+from scalable.wire.transport import client_context
 from tests.support.processes import LiveNode, ProcessFactory
 from tests.support.rest.slow_requests import (
     WAIT_SECONDS,
@@ -24,6 +23,7 @@ from tests.support.rest.slow_requests import (
 from tests.support.ws.peers import socket
 from tests.system.faults.waiting import until
 from tests.system.launch.test_tls import LOCAL, Authority
+from tools.sandbox import token
 
 TOPIC = "/admin/v2/scalable/public/default/slow"
 PUT = f"PUT {TOPIC}"

@@ -5,9 +5,9 @@ import pytest
 from django.contrib.auth.models import User
 from django.test import Client
 
-from launch.sandbox import LiveNode
 from tests.support.rest.client import NAMESPACE, Rest
 from tests.support.ws.peers import raw_socket
+from tools.sandbox import LiveNode
 
 
 @pytest.mark.parametrize("query", ["q=%00", "role__exact=%00", "%00=1", "actor=a&actor=%00", "o=%00"])

@@ -8,11 +8,11 @@ from django.contrib.auth.models import User
 from django.test import Client
 from pytest_django.fixtures import Settings
 
-from launch.sandbox import ProcessFactory
 from scalable.api.core.throttling import MAX_CALLERS, TokenBuckets, address_key, request_buckets
 from scalable.domain.errors import TooManyRequests
 from scalable.models.audit import AuditEvent
 from tests.support.rest.client import NAMESPACE, Rest
+from tools.sandbox import ProcessFactory
 
 PASSWORD = "correct horse battery"
 

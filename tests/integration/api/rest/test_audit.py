@@ -10,9 +10,9 @@ from django.db import DatabaseError, connection, transaction
 from django.test import override_settings
 
 from scalable.domain.access import Permission
-from scalable.metadata.audit.log import AuditFilter
+from scalable.metadata.audit import AuditFilter
 from scalable.models import Namespace
-from scalable.services.audit import log as audit_log
+from scalable.services import audit
 from scalable.services.topics import namespaces
 from scalable.utils import log_context
 from tests.integration.api.core.test_authorization_matrix import ENDPOINTS
@@ -24,7 +24,7 @@ NAMESPACES = "/admin/v2/namespaces/public"
 
 
 def events(**wanted: Any) -> list[Any]:
-    return audit_log.list_events(wanted=AuditFilter(**wanted), limit=100)
+    return audit.list_events(wanted=AuditFilter(**wanted), limit=100)
 
 
 STEPS: list[tuple[str, str, object, str, str]] = [
@@ -142,7 +142,7 @@ def test_split_and_abort_are_audited(db: None) -> None:
 
 def test_rolled_back_change_is_not_audited(db: None) -> None:
     with transaction.atomic():
-        audit_log.record("topic.create", NAME, actor="a")
+        audit.record("topic.create", NAME, actor="a")
         transaction.set_rollback(True)
     assert events() == []
 
@@ -197,7 +197,7 @@ def test_anonymous_malformed_and_read_requests_are_not_audited(db: None) -> None
 def test_audit_pagination_and_filters(db: None) -> None:
     for number in range(5):
         with log_context.bind(actor="a" if number % 2 else "b"):
-            audit_log.record("topic.create", f"topic://public/default/t{number}")
+            audit.record("topic.create", f"topic://public/default/t{number}")
     first = Rest().json("/admin/v2/audit?limit=3")
     assert [each["target"][-2:] for each in first["events"]] == ["t4", "t3", "t2"]
     rest = Rest().json(f"/admin/v2/audit?limit=3&offset={first['nextOffset']}")
@@ -226,7 +226,7 @@ def test_audit_filters_reject_unstorable_text(db: None, field: str) -> None:
     ],
 )
 def test_database_keeps_events_immutable(db: None, statement: str) -> None:
-    audit_log.record("topic.create", NAME, actor="a")
+    audit.record("topic.create", NAME, actor="a")
     with (
         pytest.raises(DatabaseError, match="append-only"),
         transaction.atomic(),
@@ -238,7 +238,7 @@ def test_database_keeps_events_immutable(db: None, statement: str) -> None:
 
 def test_expiry_keeps_at_least_30_days(db: None) -> None:
     for _ in range(3):
-        audit_log.record("topic.create", NAME, actor="a")
+        audit.record("topic.create", NAME, actor="a")
     with connection.cursor() as cursor:
         cursor.execute("ALTER TABLE scalable_auditevent DISABLE TRIGGER audit_append_only")
         for days, event in zip((29, 31, 400), events(), strict=True):
@@ -247,10 +247,10 @@ def test_expiry_keeps_at_least_30_days(db: None) -> None:
                 [f"{days} days", event.event_id],
             )
         cursor.execute("ALTER TABLE scalable_auditevent ENABLE TRIGGER audit_append_only")
-    assert audit_log.delete_expired() == 1
+    assert audit.delete_expired() == 1
     with override_settings(SCALABLE_AUDIT_RETENTION_DAYS=0):
-        assert audit_log.delete_expired() == 1
-        assert audit_log.delete_expired() == 0
+        assert audit.delete_expired() == 1
+        assert audit.delete_expired() == 0
     assert len(events()) == 1
 
 

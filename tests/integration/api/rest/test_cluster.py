@@ -7,13 +7,13 @@ from unittest.mock import Mock
 import pytest
 from django.test import override_settings
 
-from scalable.domain.disk import DiskSpace
+from scalable.domain.quotas import DiskSpace
 from scalable.metadata.clock import database_now
-from scalable.metadata.cluster.schedules import ScheduleEntry
+from scalable.metadata.cluster import ScheduleEntry
 from scalable.models import AuditEvent, Heartbeat, LoadWatermark, Process, Schedule
-from scalable.node.health_metrics import cluster_metrics
+from scalable.node.cluster_metrics import health_metrics
+from scalable.services import cluster
 from scalable.services.autoscale import evaluate
-from scalable.services.cluster import heartbeats, processes, schedules
 from scalable.storage.postgres import disk
 from tasks import jobs
 from tests.support.rest.client import Rest
@@ -37,9 +37,9 @@ def test_silent_components_are_stalled_after_25_seconds(rest: Rest) -> None:
     kinds = ("worker", "beat", "spark", "autoscaler")
     assert statuses(rest).items() >= dict.fromkeys(kinds, "down").items()
     now = database_now()
-    schedules.publish_schedule(ENTRIES)
-    schedules.record_run(name=NAME, duration_ms=1)
-    heartbeats.record("worker", "worker-1")
+    cluster.publish_schedule(ENTRIES)
+    cluster.record_run(name=NAME, duration_ms=1)
+    cluster.record_heartbeat("worker", "worker-1")
     LoadWatermark.objects.create(reporter="spark", watermark=now, updated_at=now)
     assert statuses(rest).items() >= dict.fromkeys(kinds, "healthy").items()
     assert read_schedule(rest)["nextRunAtMs"] is not None
@@ -60,19 +60,19 @@ def restarts(rest: Rest) -> list[tuple[str, int, str]]:
 
 
 def test_only_a_start_after_a_failure_is_a_restart(rest: Rest) -> None:
-    processes.record_start("worker", "one")
-    processes.record_start("worker", "two")
-    processes.record_stop("worker", "one")
-    processes.record_start("worker", "one")
+    cluster.record_start("worker", "one")
+    cluster.record_start("worker", "two")
+    cluster.record_stop("worker", "one")
+    cluster.record_start("worker", "one")
     assert restarts(rest) == []
-    processes.record_start("worker", "one")
-    assert restarts(rest) == [("one", 1, processes.UNKNOWN_ERROR)]
+    cluster.record_start("worker", "one")
+    assert restarts(rest) == [("one", 1, cluster.UNKNOWN_ERROR)]
     with override_settings(SCALABLE_PREVIOUS_FAILURE="Killed by signal 9."):
-        processes.record_start("worker", "one")
+        cluster.record_start("worker", "one")
     assert restarts(rest) == [("one", 2, "Killed by signal 9.")]
     exported = {
         (sample.name, *sample.labels.values()): sample.value
-        for metric in cluster_metrics()
+        for metric in health_metrics()
         for sample in metric.samples
     }
     assert exported["scalable_process_restarts_total", "worker", "one"] == 2
@@ -84,10 +84,10 @@ def test_reported_restarts_are_private_and_bounded(rest: Rest, monkeypatch: pyte
         body = {"kind": "spark", "name": name, "error": "x" * 5_000}
         return int(Rest(role).call("POST", "/admin/v2/scalable-cluster/restarts", body).status_code)
 
-    monkeypatch.setattr(processes, "MAX_PROCESSES", 2)
+    monkeypatch.setattr(cluster, "MAX_PROCESSES", 2)
     assert [report("system", name) for name in "abc"] == [204] * 3
     assert report("vera", "d") == 403
-    assert restarts(rest) == [(name, 1, "x" * processes.MAX_ERROR_CHARACTERS) for name in "cb"]
+    assert restarts(rest) == [(name, 1, "x" * cluster.MAX_ERROR_CHARACTERS) for name in "cb"]
     assert restarts(Rest("vera")) == []
     Process.objects.update(last_restart_at=database_now() - timedelta(days=8))
     assert restarts(rest) == []
@@ -110,7 +110,7 @@ def test_pipeline_progress_counts_each_batch_once(rest: Rest) -> None:
     assert Rest("vera").json(HEALTH)["pipeline"] == []
     exported = {
         (sample.name, *sample.labels.values()): sample.value
-        for metric in cluster_metrics()
+        for metric in health_metrics()
         for sample in metric.samples
     }
     assert exported["scalable_load_pipeline_skipped_total", "rates", "late"] == 6
@@ -137,9 +137,9 @@ def test_ordinary_users_see_only_a_summary_of_outages(rest: Rest, monkeypatch: p
 def test_pause_run_now_resume_and_failures(rest: Rest, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(evaluate, "evaluate_due_topics", work := Mock())
     assert rest.error("POST", f"{SCHEDULES}/{NAME}/pause") == (404, "schedule_not_found")
-    schedules.publish_schedule(ENTRIES)
+    cluster.publish_schedule(ENTRIES)
     rest.call("POST", f"{SCHEDULES}/{NAME}/pause")
-    schedules.publish_schedule(ENTRIES)
+    cluster.publish_schedule(ENTRIES)
     jobs.autoscale_tick.apply()
     assert (work.call_count, statuses(rest)["autoscaler"]) == (0, "paused")
 

@@ -8,7 +8,7 @@ from django.db import connection
 
 from scalable.domain.errors import IdempotencyKeyBusy, IdempotencyKeyReused
 from scalable.models.audit import IdempotentRequest
-from scalable.services.audit import idempotency
+from scalable.services import idempotency
 from tests.support.processes import LiveNode
 from tests.support.rest.client import NAMESPACE, Orders, Rest, snapshot_rows
 

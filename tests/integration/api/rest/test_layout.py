@@ -6,9 +6,8 @@ import pytest
 
 from scalable.domain.keyspace import key_hash, segment_hash
 from scalable.domain.names import TopicName
-from scalable.services import retention
-from scalable.services.load import reports as load_reports
-from scalable.services.load.progress import advance_watermark
+from scalable.services import load, retention
+from scalable.services.load import advance_watermark
 from scalable.services.topics import lifecycle as topics
 from tests.support.rest.client import NAMESPACE, Orders, Rest, complete_operation, drive, snapshot_rows
 
@@ -23,11 +22,11 @@ def report(segment_id: int, parts: list[float]) -> None:
     one = {"topic": str(ORDERS), "incarnation": topic.incarnation, "segmentId": segment_id}
     now_ms = int(time.time() * 1000)
     rates = {"msgRateIn": 100.0, "bytesRateIn": 1000.0, "msgRateOut": 200.0, "bytesRateOut": 2000.0}
-    outcome = load_reports.report_loads(reporter="r", watermark_ms=now_ms, loads=[{**one, **rates}])
+    outcome = load.report_loads(reporter="r", watermark_ms=now_ms, loads=[{**one, **rates}])
     advance_watermark(reporter="r", watermark_ms=now_ms)
     assert outcome.written == 1
     minute_ms = now_ms // 60_000 * 60_000
-    load_reports.report_load_history(entries=[{**one, "minuteMs": minute_ms, "mean": parts, "max": parts}])
+    load.report_load_history(entries=[{**one, "minuteMs": minute_ms, "mean": parts, "max": parts}])
 
 
 def test_locate_key(rest: Rest) -> None:

@@ -10,10 +10,9 @@ import pytest
 from django.db import connection, transaction
 
 from scalable.domain.errors import IdempotencyKeyBusy, IdempotencyResponseLost
-from scalable.metadata.audit import idempotency as metadata
+from scalable.metadata import idempotency as idempotency_metadata
 from scalable.models.audit import AuditEvent, IdempotentRequest
-from scalable.services.audit import idempotency
-from scalable.services.audit import log as audit_log
+from scalable.services import audit, idempotency
 from tests.integration.api.rest.test_idempotency import age_key, expire_keys, key_header
 from tests.support.processes import ProcessFactory
 from tests.support.rest.client import NAMESPACE, Rest
@@ -35,7 +34,7 @@ def reserve(key: str = "k") -> int:
 @pytest.fixture
 def lost(monkeypatch: pytest.MonkeyPatch) -> None:
     """Drop responses, as if the process died right after the commit."""
-    monkeypatch.setattr(metadata, "finish", lambda row_id, **response: None)
+    monkeypatch.setattr(idempotency_metadata, "finish", lambda row_id, **response: None)
 
 
 def test_key_is_busy_then_reports_lost_response(rest: Rest, lost: None) -> None:
@@ -71,7 +70,7 @@ def test_every_change_marks_its_key_as_committed(
     expire_keys()
     before = AuditEvent.objects.count()
     assert rest.error(method, path, body, Prefer="respond-async", **key_header("one")) == LOST
-    done = AuditEvent.objects.filter(outcome=audit_log.DONE).count()
+    done = AuditEvent.objects.filter(outcome=audit.DONE).count()
     assert done == before
 
 
@@ -91,7 +90,7 @@ def test_key_with_lost_response_expires_after_a_day(rest: Rest, lost: None) -> N
 def test_error_after_commit_keeps_key(rest: Rest, status: int, body: str) -> None:
     row_id = reserve()
     with transaction.atomic():
-        audit_log.record("topic.create", "orders")
+        audit.record("topic.create", "orders")
     idempotency.finish(row_id, status=status, body=body, headers={})
     with pytest.raises(IdempotencyResponseLost):
         reserve()
@@ -100,7 +99,7 @@ def test_error_after_commit_keeps_key(rest: Rest, status: int, body: str) -> Non
 def test_rollback_releases_key(rest: Rest) -> None:
     row_id = reserve()
     with transaction.atomic():
-        audit_log.record("topic.create", "orders")
+        audit.record("topic.create", "orders")
         transaction.set_rollback(True)
     idempotency.finish(row_id, status=500, body="{}", headers={})
     assert isinstance(idempotency.begin(role="r", key="k", fingerprint="f"), int)
@@ -111,7 +110,7 @@ def test_timed_out_request_is_fenced_after_takeover(rest: Rest) -> None:
     expire_keys()
     other = idempotency.begin(role="r", key="k", fingerprint="f")
     with pytest.raises(IdempotencyKeyBusy), transaction.atomic():
-        audit_log.record("topic.create", "orders")
+        audit.record("topic.create", "orders")
     assert not AuditEvent.objects.filter(target="orders").exists()
     idempotency.finish(slow, status=409, body="{}", headers={})
     kept = IdempotentRequest.objects.get()
@@ -126,9 +125,9 @@ def test_retry_replaces_only_a_request_that_changed_nothing(
     stalled = copy_context()
     retry = reserve()
     with pytest.raises(IdempotencyKeyBusy), transaction.atomic():
-        stalled.run(audit_log.record, "topic.create", "orders")
+        stalled.run(audit.record, "topic.create", "orders")
     with transaction.atomic():
-        audit_log.record("topic.create", "orders")
+        audit.record("topic.create", "orders")
     with pytest.raises(IdempotencyKeyBusy):
         reserve()
     idempotency.finish(retry, status=204, body="", headers={})
@@ -140,7 +139,7 @@ def test_work_after_response_does_not_mark_key(rest: Rest) -> None:
     background = copy_context()  # Like a thread started during the request.
     idempotency.finish(row_id, status=202, body="{}", headers={})
     with transaction.atomic():
-        background.run(audit_log.record, "segment.delete", "orders")
+        background.run(audit.record, "segment.delete", "orders")
     assert not IdempotentRequest.objects.get().is_done
 
 

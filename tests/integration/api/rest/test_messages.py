@@ -8,9 +8,9 @@ import pytest
 from django.db import connection
 
 from scalable.domain.names import TopicName
-from scalable.metadata.topics import topics
-from scalable.node.sampling.sampler import sampler
-from scalable.services.messaging import browse
+from scalable.metadata import topics
+from scalable.node.sampling import sampler
+from scalable.services.messages import browse
 from scalable.storage.base import SegmentKey
 from scalable.storage.registry import get_storage
 from tests.support.rest.client import NAMESPACE, Rest, complete_operation

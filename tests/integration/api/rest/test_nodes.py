@@ -13,7 +13,7 @@ from django.db import connection, connections
 from django.db.backends.postgresql.base import DatabaseWrapper
 
 from scalable.client.consumer.stream.receive_queue import StreamReceiveQueue
-from scalable.metadata.controller import leases
+from scalable.metadata import controller
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.wire.frames import Assignment, ErrorFrame, Register, Welcome
 from tests.integration.api.ws.test_controller import paused
@@ -61,7 +61,7 @@ async def led_by(url: str, *, via: LiveNode) -> dict[str, int]:
 
 async def leading_url(topic: TopicRecord) -> str | None:
     """Read the live leader's URL from the database."""
-    lease = await run_sync(leases.read, topic.incarnation, timeout_seconds=2)
+    lease = await run_sync(controller.read_lease, topic.incarnation, timeout_seconds=2)
     return lease.url if lease.alive else None
 
 

@@ -6,7 +6,6 @@ from collections.abc import Iterator
 import httpx
 import pytest
 
-from launch.sandbox import LiveNode, ProcessFactory
 from scalable.client import Admin
 from scalable.domain.errors import (
     InvalidParameter,
@@ -18,9 +17,10 @@ from scalable.domain.errors import (
     TopicNotFound,
 )
 from scalable.models import Namespace
-from scalable.services.policies import retention as retention_policies
+from scalable.services import policies
 from tests.support.rest.client import NAMESPACE, Rest
 from tests.support.topology import ACTOR, make_topic, topic_name
+from tools.sandbox import LiveNode, ProcessFactory
 
 NAMESPACES = "/admin/v2/namespaces/public"
 TOPIC = "topic://public/default/kept"
@@ -62,20 +62,18 @@ def test_retention_and_session_grace_are_independent(rest: Rest, path: str) -> N
 def test_services_reject_invalid_retention(db: None, seconds: int) -> None:
     make_topic("kept")
     with pytest.raises(InvalidParameter):
-        retention_policies.set_retention(name=topic_name("kept"), seconds=seconds, actor=ACTOR)
+        policies.set_retention(name=topic_name("kept"), seconds=seconds, actor=ACTOR)
     with pytest.raises(InvalidParameter):
-        retention_policies.set_namespace_retention(
-            tenant="public", namespace="default", seconds=seconds, actor=ACTOR
-        )
+        policies.set_namespace_retention(tenant="public", namespace="default", seconds=seconds, actor=ACTOR)
 
 
 @pytest.mark.parametrize("seconds", [-0.5, float("nan")])
 def test_services_reject_invalid_session_grace(db: None, seconds: float) -> None:
     make_topic("kept")
     with pytest.raises(InvalidParameter):
-        retention_policies.set_session_grace(name=topic_name("kept"), seconds=seconds, actor=ACTOR)
+        policies.set_session_grace(name=topic_name("kept"), seconds=seconds, actor=ACTOR)
     with pytest.raises(InvalidParameter):
-        retention_policies.set_namespace_session_grace(
+        policies.set_namespace_session_grace(
             tenant="public", namespace="default", seconds=seconds, actor=ACTOR
         )
 

@@ -3,7 +3,7 @@
 import pytest
 
 from scalable.domain.names import TopicName
-from scalable.services.messaging import streams
+from scalable.services.messages import streams
 from scalable.services.topics import lifecycle as topics
 from scalable.storage.base import SegmentKey
 from scalable.storage.registry import get_storage

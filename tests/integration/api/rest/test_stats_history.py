@@ -11,8 +11,8 @@ from django.test.utils import CaptureQueriesContext
 from scalable.domain.stats import Traffic
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.models import Subscription, Topic, TopicDelta
-from scalable.node import lag_metrics
-from scalable.services.stats import collector, history
+from scalable.node import cluster_metrics
+from scalable.services.stats import collector
 from scalable.services.stats.collector import collect_stats, record_traffic
 from tests.support.rest.client import NAMESPACE, Rest, complete_operation
 
@@ -24,7 +24,7 @@ Advance = Callable[[int], int]
 def advance(rest: Rest, monkeypatch: pytest.MonkeyPatch) -> Advance:
     """Stop the stats clock at a future hour. The result advances it by seconds and returns Unix ms."""
     times = [database_now().replace(minute=0, second=0, microsecond=0) + timedelta(hours=2)]
-    for module in (collector, history):
+    for module in (collector, collector):
         monkeypatch.setattr(module, "database_now", lambda: times[-1])
 
     def move(seconds: int) -> int:
@@ -89,7 +89,7 @@ def test_lag_and_suggested_consumers_are_exported(
     collect_stats()  # Each consumer handles one message per second, and 2.5 arrive.
     (billing,) = rest.json("/admin/v2/scalable-subscriptions")["subscriptions"]
     assert (billing["suggestedConsumers"], billing["lagSeconds"]) == (suggested, billing["lagMs"] / 1000)
-    exported = [sample.value for metric in lag_metrics.cluster_metrics() for sample in metric.samples]
+    exported = [sample.value for metric in cluster_metrics.lag_metrics() for sample in metric.samples]
     assert exported == [billing["lagSeconds"], suggested]
 
 

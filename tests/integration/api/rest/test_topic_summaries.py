@@ -8,11 +8,10 @@ from django.db import connection
 from django.test.utils import CaptureQueriesContext
 
 from scalable.domain.names import TopicName
-from scalable.metadata.topics import summaries
+from scalable.metadata import topics as topic_metadata
 from scalable.models import Segment, Topic
-from scalable.services import retention
-from scalable.services.load import reports as load_reports
-from scalable.services.load.progress import advance_watermark
+from scalable.services import load, retention
+from scalable.services.load import advance_watermark
 from scalable.services.topics import lifecycle as topics
 from tests.support.rest.client import NAMESPACE, Orders, Rest, complete_operation
 
@@ -121,7 +120,7 @@ def test_name_list_query_count_is_constant(many: Rest) -> None:
 
 
 def test_filtered_total_is_capped(many: Rest, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(summaries, "MAX_EXACT_COUNT", 100)
+    monkeypatch.setattr(topic_metadata, "MAX_EXACT_COUNT", 100)
     page = many.json(f"{COLLECTION}?search=t&offset=150")
     assert (page["total"], page["totalExact"], len(page["topics"])) == (100, False, 50)
     assert many.json(COLLECTION)["total"] == 201
@@ -178,6 +177,6 @@ def test_rate_comes_from_latest_report(rest: Rest) -> None:
             }
             for segment_id in (0, 1)
         ]
-        load_reports.report_loads(reporter="r", watermark_ms=watermark_ms, loads=reported)
+        load.report_loads(reporter="r", watermark_ms=watermark_ms, loads=reported)
         advance_watermark(reporter="r", watermark_ms=watermark_ms)
         assert rest.json(COLLECTION)["topics"][0]["msgRateIn"] == rate * 3

@@ -7,7 +7,7 @@ import pytest
 
 from scalable.domain.names import TopicName
 from scalable.services.autoscale import evaluate as autoscaler
-from scalable.services.messaging import streams
+from scalable.services.messages import streams
 from scalable.services.topics import lifecycle as topics
 from scalable.wire.records.batch import Record, decode_batch, encode_batch
 from tests.support.rest.client import NAMESPACE, Orders, Rest, drive

@@ -7,10 +7,9 @@ from contextlib import contextmanager
 
 import pytest
 
-from launch.sandbox import LiveNode, ProcessFactory
 from scalable.domain.subscriptions.assignment import SubscriptionType
-from scalable.metadata.subscriptions import subscriptions as metadata
-from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
+from scalable.metadata import subscriptions as subscription_metadata
+from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.node.leader import SessionState
 from scalable.node.runtime import node as this_node
 from scalable.services.subscriptions import lifecycle as subscriptions
@@ -30,6 +29,7 @@ from tests.support.topology import make_topic
 from tests.support.ws.peers import eventually, raw_socket, run_sync, socket
 from tests.support.ws.stalled_peer import StalledPeer
 from tests.support.ws.stream_members import CONTROL, Member, member, version
+from tools.sandbox import LiveNode, ProcessFactory
 
 SHORT_GRACE = {"SCALABLE_SESSION_GRACE_SECONDS": "1.5"}
 LONG_GRACE = {"SCALABLE_SESSION_GRACE_SECONDS": "600"}
@@ -61,8 +61,8 @@ async def owners(topic: TopicRecord) -> dict[int, str | None]:
     """Read each segment's owner from the database."""
 
     def read() -> dict[int, str | None]:
-        (subscription,) = metadata.list_for_topic(topic.incarnation)
-        owned = metadata.ownerships(subscription.subscription_id).owned
+        (subscription,) = subscription_metadata.list_for_topic(topic.incarnation)
+        owned = subscription_metadata.ownerships(subscription.subscription_id).owned
         return {key.segment_id: known.owner for key, known in owned.items()}
 
     return await run_sync(read)
@@ -185,7 +185,7 @@ async def test_leave_is_processed_after_immediate_disconnect(
 
 
 async def generation(topic: TopicRecord) -> int:
-    (subscription,) = await run_sync(metadata.list_for_topic, topic.incarnation)
+    (subscription,) = await run_sync(subscription_metadata.list_for_topic, topic.incarnation)
     return subscription.generation
 
 
@@ -274,7 +274,7 @@ async def test_registration_can_be_retried_on_new_connection(
 
 
 async def registered(topic: TopicRecord) -> list[tuple[int, str]]:
-    return await run_sync(metadata.registrations, topic.incarnation)
+    return await run_sync(subscription_metadata.registrations, topic.incarnation)
 
 
 async def test_non_leader_redirects_to_leader(processes: ProcessFactory, topic: TopicRecord) -> None:

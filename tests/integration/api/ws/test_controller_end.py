@@ -10,7 +10,7 @@ from scalable.api.ws.core.send_queue import CloseRequest
 from scalable.domain.errors import ScalableError, SubscriptionNotFound, TermSuperseded, TopicNotFound
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import SubscriptionType
-from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
+from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.node.runtime import node
 from scalable.wire.frames import (
     PROTOCOL_VERSION,

@@ -8,10 +8,9 @@ import pytest
 from django.db import connection, transaction
 from pytest_django.fixtures import Settings
 
-from launch.sandbox import LiveNode, ProcessFactory
 from scalable.domain.access import Scope
 from scalable.domain.errors import ScalableError
-from scalable.domain.topics.topic_list import hash_topic_list
+from scalable.domain.topics import hash_topic_list
 from scalable.services.access import grants
 from scalable.services.access.authorization import mint_token
 from scalable.services.topics import lifecycle as topics
@@ -26,6 +25,7 @@ from scalable.wire.frames import (
 )
 from tests.support.ws.namespace_watcher import ACTOR, ListPeer, create, delete, list_socket, listing, name_in
 from tests.support.ws.peers import raw_socket, run_sync
+from tools.sandbox import LiveNode, ProcessFactory
 
 SPACE = "public/default"
 NEVER = "3600"

@@ -8,10 +8,9 @@ import pytest
 from django.db import connection, transaction
 from msgspec import convert
 
-from launch.sandbox import LiveNode, ProcessFactory
 from scalable.domain.keyspace import FULL_RANGE, HashRange
-from scalable.domain.topics.operations import Outcome
-from scalable.services.messaging import streams
+from scalable.domain.operations import Outcome
+from scalable.services.messages import streams
 from scalable.services.operations import requests as operation_requests
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics.lifecycle import TopicRecord
@@ -35,6 +34,7 @@ from tests.support.services.transactions import begin
 from tests.support.topology import ACTOR, drive, make_topic
 from tests.support.values import non_null
 from tests.support.ws.peers import Peer, batch, eventually, keys_in, run_sync, socket
+from tools.sandbox import LiveNode, ProcessFactory
 
 PATH = "produce/public/default/orders"
 LOW, HIGH = HashRange(0, 0x7FFF), HashRange(0x8000, 0xFFFF)

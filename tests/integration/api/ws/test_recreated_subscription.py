@@ -5,7 +5,7 @@ from typing import NamedTuple
 import pytest
 
 from scalable.domain.subscriptions.assignment import SubscriptionType
-from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
+from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.models import ConsumerRegistration
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.topics.lifecycle import TopicRecord

@@ -10,7 +10,6 @@ import pytest
 from pytest_django import Settings
 from websockets.exceptions import ConnectionClosed
 
-from launch.sandbox import LiveNode, ProcessFactory
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.models import Assignment as AssignmentRow
 from scalable.models import ConsumerRegistration
@@ -47,6 +46,7 @@ from tests.support.topology import ACTOR, make_topic, read_all
 from tests.support.ws.peers import Peer, any_keys, batch, raw_socket, run_sync, socket, wait_until_subscribed
 from tests.support.ws.queue_members import queue_peer
 from tests.support.ws.stream_members import CONSUME, CONTROL, PRODUCE, attach, member, reader
+from tools.sandbox import LiveNode, ProcessFactory
 
 KEYS = any_keys(3)
 GROUP = "controller/public/default/orders/g"

@@ -8,9 +8,8 @@ import redis
 from django.db import transaction
 from pytest_django.fixtures import Settings
 
-from launch.sandbox import LiveNode, ProcessFactory
 from scalable.client import AsyncProducer
-from scalable.client.watch.topology import Topology
+from scalable.client.watch import Topology
 from scalable.domain.names import TopicName
 from scalable.services.controller import sessions as controller
 from scalable.services.operations import requests as operation_requests
@@ -34,6 +33,7 @@ from tests.support.ws.topic_watcher import (
     split,
     watching,
 )
+from tools.sandbox import LiveNode, ProcessFactory
 
 NAME = TopicName("public", "default", "watched")
 HEAL_SECONDS = 20.0

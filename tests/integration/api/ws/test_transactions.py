@@ -1,8 +1,8 @@
 """The transactions socket on a real node."""
 
-from launch.sandbox import LiveNode
 from scalable.wire.frames import BeginTransaction, EndTransaction, ErrorFrame, TransactionStatus
 from tests.support.ws.peers import socket
+from tools.sandbox import LiveNode
 
 
 async def test_transaction_outlives_its_socket(live_node: LiveNode) -> None:

@@ -5,10 +5,10 @@ from dataclasses import replace
 from hypothesis import given
 from hypothesis import strategies as st
 
-from scalable.client.watch.topology import Topology as ClientTopology
-from scalable.client.watch.topology import apply_delta, from_snapshot
+from scalable.client.watch import Topology as ClientTopology
+from scalable.client.watch import apply_delta, from_snapshot
 from scalable.domain.errors import ScalableError
-from scalable.domain.topics.layout import Layout
+from scalable.domain.topics import Layout
 from scalable.node.watch.topics import SharedFrame, session_field
 from scalable.services.topics.watch import Topology, delta, segment_frame, snapshot
 from scalable.wire.frames import Delta, ServerFrame, Snapshot, TopicDetail, decode, decoder

@@ -13,8 +13,8 @@ from scalable import client
 from scalable.client import Admin, AsyncProducer, AsyncTransactionClient, TransactionConflict
 from scalable.domain.names import TopicName
 from scalable.domain.transactions import parse_transaction_id
+from scalable.services import transactions as transaction_service
 from scalable.services.operations.requests import request_split
-from scalable.services.transactions import sweep
 from scalable.wire.frames import Accepted, ErrorFrame, HeldMessages, Hold, Redeliver
 from tests.support.client.proxy import TcpProxy
 from tests.support.processes import LiveNode
@@ -214,7 +214,7 @@ async def test_timeout_redelivers_whether_or_not_the_hold_was_stored(
             consumer.acknowledge_batch(await take(consumer, 2), transaction=transaction)
             await transaction.flush()
             await run_sync(expire, parse_transaction_id(transaction.transaction_id))
-            await run_sync(sweep.abort_failed)
+            await run_sync(transaction_service.abort_failed)
             transaction = await transactions.begin()
             await run_sync(expire, parse_transaction_id(transaction.transaction_id))
             consumer.acknowledge_batch(await take(consumer, 2), transaction=transaction)

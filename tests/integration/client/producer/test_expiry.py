@@ -5,7 +5,7 @@ import asyncio
 from django.db import connection
 
 from scalable.client import Admin, Producer
-from scalable.services.messaging.producers import expire_producers
+from scalable.services.messages.appends import expire_producers
 from tests.support.processes import LiveNode
 from tests.support.ws.peers import eventually
 

@@ -14,7 +14,6 @@ from django.db import connections
 from pytest_django import Settings
 
 from launch.processes.process import ManagedProcess
-from launch.sandbox import ProcessFactory
 from scalable.client import Admin, AsyncProducer, BatchLimits, MessageId
 from scalable.client.connection import ConnectionLost
 from scalable.domain.errors import (
@@ -25,7 +24,7 @@ from scalable.domain.errors import (
     TopicNotFound,
     Unauthenticated,
 )
-from scalable.domain.topics.operations import OperationKind
+from scalable.domain.operations import OperationKind
 from scalable.services.operations import requests as operation_requests
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.wire.records.batch import MAX_PROPERTIES
@@ -34,6 +33,7 @@ from tests.support.client.topic_reader import stored_records, values_by_key
 from tests.support.processes import LiveNode
 from tests.support.topology import ACTOR, drive, make_topic, request
 from tests.support.values import non_null
+from tools.sandbox import ProcessFactory
 
 MIB = 1024 * 1024
 

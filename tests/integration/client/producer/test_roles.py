@@ -2,8 +2,8 @@
 
 from scalable.client import Admin, Producer
 from scalable.domain.names import TopicName
-from scalable.services.access import roles
-from scalable.services.messaging import streams
+from scalable.services.access import users
+from scalable.services.messages import streams
 from tests.support.processes import LiveNode
 from tests.support.storage import batch
 
@@ -26,7 +26,7 @@ def test_role_cannot_change_the_state_of_another(live_node: LiveNode, admin: Adm
             other.send("key", b"", sequence=2**62)
         assert owner.send("key", b"", sequence=1).offset == 2
         assert list_state() == [("other", 2**62), ("owner", 1)]
-        roles.rename(role="other", to="renamed", actor="admin")
+        users.rename_role(role="other", to="renamed", actor="admin")
         assert list_state() == [("owner", 1), ("renamed", 2**62)]
         admin.delete_producer(topic, "till", role="renamed")
         assert list_state() == [("owner", 1)]

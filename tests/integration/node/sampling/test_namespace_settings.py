@@ -7,22 +7,21 @@ from typing import Any, cast
 
 import pytest
 
-from launch.sandbox import LiveNode
 from scalable.domain.names import TopicName
+from scalable.node import sampling
 from scalable.node.executor import Call
 from scalable.node.notifier import notifier
-from scalable.node.sampling import sampler as module
-from scalable.node.sampling.publisher import SamplePublisher
-from scalable.node.sampling.sampler import Sampler
-from scalable.services.messaging import load_samples
-from scalable.services.messaging.load_samples import TopicSampling
-from scalable.services.policies import namespace as namespace_policies
+from scalable.node.sampling import SamplePublisher, Sampler
+from scalable.services import policies
+from scalable.services.messages import load_samples
+from scalable.services.messages.load_samples import TopicSampling
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics import namespaces
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.wire.frames import Publish
 from scalable.wire.records.batch import Record, decode_header, encode_batch
 from tests.support.ws.peers import eventually, run_sync
+from tools.sandbox import LiveNode
 
 SOON_SECONDS = 25.0
 HOUR_SECONDS = 3_600
@@ -88,13 +87,11 @@ def make(namespace: str, count: int) -> list[TopicRecord]:
 
 
 def set_policy(namespace: str, override: dict[str, Any]) -> None:
-    namespace_policies.set_auto_scale_policy(
-        tenant="public", namespace=namespace, override=override, actor="test"
-    )
+    policies.set_auto_scale_policy(tenant="public", namespace=namespace, override=override, actor="test")
 
 
 def remove_policy(namespace: str) -> None:
-    namespace_policies.remove_auto_scale_policy(tenant="public", namespace=namespace, actor="test")
+    policies.remove_auto_scale_policy(tenant="public", namespace=namespace, actor="test")
 
 
 def intervals(found: Collection[TopicRecord], milliseconds: int) -> dict[int, int]:
@@ -104,7 +101,7 @@ def intervals(found: Collection[TopicRecord], milliseconds: int) -> dict[int, in
 async def test_namespace_policy_change_refreshes_its_topics(
     live_node: LiveNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(module, "REFRESH_BATCH_SIZE", 2)
+    monkeypatch.setattr(sampling, "REFRESH_BATCH_SIZE", 2)
     ours, others = await run_sync(make, "ours", 5), await run_sync(make, "others", 1)
     watcher = Watcher()
     watcher.count(*others, *ours)

@@ -1,10 +1,9 @@
 """Load samples are split into messages that fit in a batch."""
 
-from scalable.domain.load.hot_keys import MAX_KEY_LENGTH, abbreviate_key
-from scalable.node.sampling.publisher import SamplePublisher
-from scalable.node.sampling.sampler import MAX_HOT_KEYS, SegmentCounts
+from scalable.domain.load import MAX_KEY_LENGTH, abbreviate_key
+from scalable.node.sampling import MAX_HOT_KEYS, SamplePublisher, SegmentCounts
+from scalable.wire.load import MAX_SAMPLES, KeyCounts, Sample
 from scalable.wire.records.batch import decode_header
-from scalable.wire.samples import MAX_SAMPLES, KeyCounts, Sample
 
 LONGEST_NAME = "\U0001f600" * 255
 COUNT = 10**12

@@ -5,7 +5,7 @@ from itertools import pairwise
 
 import pytest
 
-from scalable.node.sampling.sampler import EVICT_AFTER_MS, IDLE_INTERVAL_MS, MAX_SAMPLE_MS
+from scalable.node.sampling import EVICT_AFTER_MS, IDLE_INTERVAL_MS, MAX_SAMPLE_MS
 from tests.system.spark.nodes import START_MS, FakeDatabase, Node, sampled
 from tests.system.spark.streaming.oracle import Message
 

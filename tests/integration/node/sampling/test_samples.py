@@ -6,17 +6,17 @@ from typing import Any
 
 import pytest
 
-from launch.sandbox import LiveNode
 from scalable.domain.keyspace import HashRange, key_hash, segment_hash
 from scalable.domain.names import TopicName
-from scalable.services.messaging import streams
-from scalable.services.messaging.load_samples import SAMPLES_TOPIC
+from scalable.services.messages import streams
+from scalable.services.messages.load_samples import SAMPLES_TOPIC
 from scalable.services.topics import lifecycle as topics
 from scalable.wire.frames import Publish, Receipt, Welcome, count_parts
 from scalable.wire.records.batch import decode_batch
 from tests.support.services.transactions import begin
 from tests.support.values import non_null
 from tests.support.ws.peers import batch, eventually, keys_in, run_sync, socket
+from tools.sandbox import LiveNode
 
 NAME = TopicName("public", "default", "orders")
 PATH = "produce/public/default/orders"

@@ -9,10 +9,10 @@ import pytest
 from pytest_django.fixtures import Settings
 
 from scalable.asgi import socket_application
-from scalable.client.watch.namespace import TopicsFeed
+from scalable.client.watch import TopicsFeed
 from scalable.domain.errors import TooManyRequests
 from scalable.domain.names import NamespaceName
-from scalable.domain.topics.topic_list import hash_topic_list
+from scalable.domain.topics import hash_topic_list
 from scalable.node.notifier import notifier
 from scalable.node.runtime import node
 from scalable.node.watch import namespaces as module

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from pytest_django.fixtures import Settings
 
-from scalable.client.watch.topology import Topology, apply_delta, from_snapshot
+from scalable.client.watch import Topology, apply_delta, from_snapshot
 from scalable.domain.errors import TopicNotFound
 from scalable.domain.names import TopicName
 from scalable.node.notifier import notifier

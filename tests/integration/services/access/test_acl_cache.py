@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 from django.db import OperationalError
 
-from scalable.metadata.access.grants import AccessRules
-from scalable.services.access.acl_cache import RuleCache
+from scalable.metadata.access import AccessRules
+from scalable.services.access.authorization import RuleCache
 from tests.system.faults.waiting import until
 
 WAIT_SECONDS = 60.0

@@ -10,10 +10,10 @@ from django.test.utils import CaptureQueriesContext
 
 from scalable.domain.access import Scope
 from scalable.domain.names import TopicName
-from scalable.metadata.access import tokens as metadata
+from scalable.metadata import access
 from scalable.metadata.clock import to_datetime
-from scalable.services.access import grants, roles, tenants, tokens
-from scalable.services.audit import idempotency
+from scalable.services import idempotency
+from scalable.services.access import grants, tenants, tokens, users
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics import namespaces
 from tests.support.locks import wait_for_lock_waiters
@@ -81,7 +81,7 @@ def test_idempotency_key_is_locked_last(change: Callable[[], object]) -> None:
 
 
 def rename() -> None:
-    roles.rename(role=ROLE, to=NEW_ROLE, actor=ACTOR)
+    users.rename_role(role=ROLE, to=NEW_ROLE, actor=ACTOR)
 
 
 def delete_grants() -> None:
@@ -173,7 +173,7 @@ def test_expired_tokens_are_locked_in_order(
     second_connection: Callable[[str], None],
 ) -> None:
     for token_id in ("first", "second"):
-        metadata.insert(token_id, role=ROLE, created_by=ACTOR, expires_at=to_datetime(1))
+        access.insert_token(token_id, role=ROLE, created_by=ACTOR, expires_at=to_datetime(1))
     with connection.cursor() as cursor:
         cursor.execute(LATEST_FIRST.format(table="scalable_servicetoken"))
     second_connection(lock_token("first"))
@@ -181,7 +181,7 @@ def test_expired_tokens_are_locked_in_order(
     def forget_expired() -> None:
         try:
             with transaction.atomic():
-                metadata.delete_expired(before=to_datetime(2))
+                access.delete_expired_tokens(before=to_datetime(2))
         finally:
             connections.close_all()
 
@@ -193,4 +193,4 @@ def test_expired_tokens_are_locked_in_order(
         finally:
             second_connection("ROLLBACK")
         deletion.result()
-    assert not metadata.exists("second")
+    assert not access.token_exists("second")

@@ -6,20 +6,20 @@ from threading import Barrier
 from django.contrib.auth.models import User
 from django.db import connection
 
-from scalable.services.access import login_links
+from scalable.services.access import users
 
 CALLERS = 4
 
 
 def test_only_one_concurrent_caller_redeems_a_link(transactional_db: None) -> None:
-    token = login_links.issue(user=User.objects.create_user("ada"), ttl_seconds=600)
+    token = users.issue_login_link(user=User.objects.create_user("ada"), ttl_seconds=600)
     barrier = Barrier(CALLERS)
 
     def redeem(_: int) -> bool:
         try:
             connection.ensure_connection()
             barrier.wait(60)
-            return login_links.redeem(token=token) is not None
+            return users.redeem_login_link(token=token) is not None
         finally:
             connection.close()
 
@@ -29,8 +29,8 @@ def test_only_one_concurrent_caller_redeems_a_link(transactional_db: None) -> No
 
 def test_invalid_links_are_rejected(db: None) -> None:
     user = User.objects.create_user("ada")
-    replaced = login_links.issue(user=user, ttl_seconds=600)
-    expired = login_links.issue(user=user, ttl_seconds=0)
-    inactive = login_links.issue(user=User.objects.create_user("bob", is_active=False), ttl_seconds=600)
+    replaced = users.issue_login_link(user=user, ttl_seconds=600)
+    expired = users.issue_login_link(user=user, ttl_seconds=0)
+    inactive = users.issue_login_link(user=User.objects.create_user("bob", is_active=False), ttl_seconds=600)
     for token in (replaced, expired, inactive, "", "\0\ud800"):
-        assert login_links.redeem(token=token) is None
+        assert users.redeem_login_link(token=token) is None

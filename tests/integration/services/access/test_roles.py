@@ -9,11 +9,11 @@ from django.db import connection, connections
 
 from scalable.domain.access import Permission, Scope, Subject
 from scalable.domain.errors import InvalidName, Unauthenticated
-from scalable.metadata.audit import idempotency as metadata
+from scalable.metadata import idempotency as idempotency_metadata
 from scalable.models.audit import AuditEvent
-from scalable.services.access import authorization, grants, roles, tenants, tokens
-from scalable.services.access.acl_cache import rules
-from scalable.services.audit import idempotency
+from scalable.services import idempotency
+from scalable.services.access import authorization, grants, tenants, tokens, users
+from scalable.services.access.authorization import rules
 from scalable.services.topics import namespaces
 
 pytestmark = pytest.mark.django_db
@@ -81,11 +81,11 @@ def tables_with(role: str) -> set[str]:
 
 
 def delete_roles() -> None:
-    roles.delete(roles=[OLD_ROLE, "user:never-had-any"], actor=ACTOR)
+    users.delete_role(roles=[OLD_ROLE, "user:never-had-any"], actor=ACTOR)
 
 
 def rename() -> None:
-    roles.rename(role=OLD_ROLE, to=NEW_ROLE, actor=ACTOR)
+    users.rename_role(role=OLD_ROLE, to=NEW_ROLE, actor=ACTOR)
 
 
 @pytest.mark.parametrize("change", [delete_roles, rename])
@@ -139,7 +139,7 @@ def test_every_change_is_audited(change: Callable[[], None]) -> None:
 def test_invalid_new_name_changes_nothing() -> None:
     before = read_permissions(OLD_ROLE)
     with pytest.raises(InvalidName):
-        roles.rename(role=OLD_ROLE, to="a/b", actor=ACTOR)
+        users.rename_role(role=OLD_ROLE, to="a/b", actor=ACTOR)
     assert read_permissions(OLD_ROLE) == before
 
 
@@ -150,7 +150,7 @@ def test_stored_responses_follow_a_rename() -> None:
         response_body(NEW_ROLE),
     ]
     assert stored_response(OLD_ROLE, "first") is None
-    roles.delete(roles=[NEW_ROLE], actor=ACTOR)
+    users.delete_role(roles=[NEW_ROLE], actor=ACTOR)
     assert [stored_response(NEW_ROLE, key) for key in ("first", "both")] == [None, None]
     assert stored_response(OTHER, "first") == response_body(OTHER)
 
@@ -179,7 +179,7 @@ def test_key_reserved_during_rename_stays_reserved() -> None:
     with ThreadPoolExecutor(1) as others, connection.execute_wrapper(take_around):
         rename()
     assert len(taken) >= 2
-    assert all(metadata.mark_done(row_id) for row_id in taken)
+    assert all(idempotency_metadata.mark_done(row_id) for row_id in taken)
 
 
 @pytest.mark.parametrize("role", [" reader", "reader ", "\u00a0reader"])

@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 from django.db.models import F
 
-from scalable.domain.autoscale.backoff import FailureBackoff
-from scalable.domain.topics.operations import Outcome
-from scalable.metadata.topics import operations as rows
+from scalable.domain.autoscale.decision import FailureBackoff
+from scalable.domain.operations import Outcome
+from scalable.metadata import operations as rows
 from scalable.models import Evaluation, Operation, Subscription
 from scalable.services.autoscale import evaluate as autoscaler
 from scalable.services.autoscale.evaluate import evaluate_due_topics

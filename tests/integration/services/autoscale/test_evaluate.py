@@ -8,10 +8,10 @@ import pytest
 from django.utils import timezone
 
 from scalable.domain.names import TopicName
-from scalable.domain.topics.operations import Outcome
-from scalable.metadata.autoscale import evaluations
+from scalable.domain.operations import Outcome
+from scalable.metadata import autoscale
 from scalable.metadata.clock import milliseconds
-from scalable.metadata.topics.operations import unfinished
+from scalable.metadata.operations import unfinished
 from scalable.models import (
     ConsumerRegistration,
     Evaluation,
@@ -19,12 +19,12 @@ from scalable.models import (
     SubscriptionStats,
     Topic,
 )
+from scalable.services import load
 from scalable.services.autoscale import evaluate as autoscaler
 from scalable.services.autoscale.evaluate import evaluate_due_topics, evaluate_topic
 from scalable.services.controller import sessions as controller
 from scalable.services.controller.sessions import Leader
-from scalable.services.load import reports as load_reports
-from scalable.services.load.progress import advance_watermark
+from scalable.services.load import advance_watermark
 from scalable.services.operations import requests as operation_requests
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics.lifecycle import TopicRecord
@@ -57,7 +57,7 @@ def report(topic: TopicRecord, rates: Mapping[int, Mapping[str, float]]) -> None
         for segment_id, segment_rates in rates.items()
     ]
     now_ms = milliseconds(timezone.now())
-    load_reports.report_loads(reporter="test", watermark_ms=now_ms, loads=entries)
+    load.report_loads(reporter="test", watermark_ms=now_ms, loads=entries)
     advance_watermark(reporter="test", watermark_ms=now_ms)
 
 
@@ -191,7 +191,7 @@ def test_unchanged_decision_is_not_recorded() -> None:
 
 
 def test_decision_history_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("scalable.metadata.autoscale.decisions.MAX_DECISIONS_PER_TOPIC", 5)
+    monkeypatch.setattr("scalable.metadata.autoscale.MAX_DECISIONS_PER_TOPIC", 5)
     topic = make_topic("flapping")
     for number in range(12):
         override = {"enabled": bool(number % 2)}
@@ -232,8 +232,8 @@ def test_failing_topic_does_not_block_others(broken: object) -> None:
 def test_evaluating_a_deleted_topic_is_not_an_error(caplog: pytest.LogCaptureFixture) -> None:
     """An evaluation task can still be queued when its topic is deleted."""
     topic = make_topic("gone")
-    evaluations.schedule(topic.incarnation)
-    assert evaluations.is_due(topic.incarnation)
+    autoscale.schedule(topic.incarnation)
+    assert autoscale.is_due(topic.incarnation)
     topics.delete_topic(name=topic.name, actor=ACTOR, force=True)
     assert not autoscaler.evaluate_if_due(incarnation=topic.incarnation)
     assert not [record for record in caplog.records if record.levelno >= logging.WARNING]

@@ -11,11 +11,11 @@ import pytest
 from django.db import connections
 from django.utils import timezone
 
-from scalable.metadata.topics import topics as topic_metadata
+from scalable.metadata import topics
 from scalable.models import Evaluation, LoadWatermark, Topic
+from scalable.services import policies
 from scalable.services.autoscale import evaluate as autoscaler
 from scalable.services.autoscale.evaluate import evaluate_due_topics
-from scalable.services.policies import namespace as namespace_policies
 from scalable.services.topics.lifecycle import TopicRecord
 from tests.integration.services.autoscale.test_evaluate import (
     COLD,
@@ -42,7 +42,7 @@ def test_change_during_evaluation_is_not_lost(monkeypatch: pytest.MonkeyPatch) -
     """The evaluation reads the old namespace policy, so it must also use the old change counter."""
     topic = make_topic("watched")
     has_read, has_changed = threading.Event(), threading.Event()
-    lock_many = topic_metadata.lock_many
+    lock_many = topics.lock_many
 
     def lock_and_pause(incarnations: list[int], *, skip_locked: bool) -> list[TopicRecord]:
         records = lock_many(incarnations, skip_locked=skip_locked)
@@ -50,11 +50,11 @@ def test_change_during_evaluation_is_not_lost(monkeypatch: pytest.MonkeyPatch) -
         assert has_changed.wait(60)
         return records
 
-    monkeypatch.setattr(topic_metadata, "lock_many", lock_and_pause)
+    monkeypatch.setattr(topics, "lock_many", lock_and_pause)
     with ThreadPoolExecutor(1) as pool:
         evaluation = pool.submit(evaluate_in_thread, topic)
         assert has_read.wait(60)
-        namespace_policies.set_auto_scale_policy(
+        policies.set_auto_scale_policy(
             tenant="public", namespace="default", override={"enabled": False}, actor=ACTOR
         )
         has_changed.set()

@@ -8,19 +8,19 @@ from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
 
 from scalable.domain.autoscale.evaluate import Decision, Snapshot, decide
-from scalable.metadata.autoscale import evaluations
-from scalable.metadata.topics import operations as operation_rows
+from scalable.metadata import autoscale
+from scalable.metadata import operations as operation_rows
 from scalable.models import (
     Evaluation,
     LoadWatermark,
     SegmentLoad,
     Topic,
 )
+from scalable.services import policies
 from scalable.services.autoscale import evaluate as autoscaler
 from scalable.services.autoscale.evaluate import evaluate_due_topics, evaluate_if_due
 from scalable.services.controller import sessions as controller
 from scalable.services.operations import requests as operation_requests
-from scalable.services.policies import namespace as namespace_policies
 from scalable.services.topics import lifecycle as topics
 from tests.integration.services.autoscale.test_evaluate import (
     COLD,
@@ -60,12 +60,12 @@ def test_policy_change_is_evaluated_immediately() -> None:
 
 def test_namespace_policy_change_evaluates_all_topics() -> None:
     both = [make_topic(name) for name in ("one", "other")]
-    namespace_policies.set_auto_scale_policy(
+    policies.set_auto_scale_policy(
         tenant="public", namespace="default", override={"enabled": False}, actor=ACTOR
     )
     assert set(evaluate_due_topics()) == {topic.incarnation for topic in both}
     assert [rules(topic) for topic in both] == [["DISABLED"], ["DISABLED"]]
-    namespace_policies.remove_auto_scale_policy(tenant="public", namespace="default", actor=ACTOR)
+    policies.remove_auto_scale_policy(tenant="public", namespace="default", actor=ACTOR)
     assert set(evaluate_due_topics()) == {topic.incarnation for topic in both}
 
 
@@ -158,7 +158,7 @@ def test_changes_during_evaluation_trigger_exactly_one_more(monkeypatch: pytest.
 
     def decide_while_others_join(snapshot: Snapshot, now_ms: int) -> Decision:
         for _ in range(3):
-            evaluations.schedule(topic.incarnation)
+            autoscale.schedule(topic.incarnation)
         monkeypatch.undo()
         return decide(snapshot, now_ms)
 

@@ -10,16 +10,14 @@ from django.utils import timezone
 
 from scalable.domain.errors import MalformedPolicy, PolicyInvalid, SegmentsProtected, TopicNotFound
 from scalable.domain.names import TopicName
-from scalable.domain.topics.operations import Outcome
+from scalable.domain.operations import Outcome
 from scalable.metadata.clock import milliseconds
 from scalable.models import Evaluation, Segment, Subscription
-from scalable.services import retention
+from scalable.services import load, policies, retention
 from scalable.services.autoscale import evaluate as autoscaler
 from scalable.services.autoscale import snapshot
 from scalable.services.autoscale.evaluate import evaluate_due_topics, evaluate_topic, preview_decision
-from scalable.services.load import reports as load_reports
 from scalable.services.operations import requests as operation_requests
-from scalable.services.policies import namespace as namespace_policies
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics.lifecycle import TopicRecord
@@ -55,7 +53,7 @@ def report_minutes(topic: TopicRecord, parts: dict[int, list[float]], *, minutes
         for segment_id, rates in parts.items()
         for back in range(minutes)
     ]
-    load_reports.report_load_history(entries=entries)
+    load.report_load_history(entries=entries)
 
 
 def finish(topic: TopicRecord) -> None:
@@ -257,14 +255,14 @@ def test_inherited_conflict_blocks_scaling_until_resolved() -> None:
     topics.set_auto_scale_policy(name=topic.name, override={**EAGER, "minSegments": 8}, actor=ACTOR)
     subscribe(topic, "stream", consumers=9)
     where = {"tenant": "public", "namespace": "default"}
-    namespace_policies.set_auto_scale_policy(**where, override={"maxSegments": 4}, actor=ACTOR)
+    policies.set_auto_scale_policy(**where, override={"maxSegments": 4}, actor=ACTOR)
     assert evaluate_due_topics() == [topic.incarnation]
     assert rules(topic) == ["POLICY_INVALID"]
     (guard,) = autoscaler.list_decisions(name=topic.name, limit=1)[0].explanation["heldBy"]
     assert "4" in guard["detail"]
     assert "8" in guard["detail"]
     assert operations(topic) == []
-    namespace_policies.remove_auto_scale_policy(**where, actor=ACTOR)
+    policies.remove_auto_scale_policy(**where, actor=ACTOR)
     evaluate_due_topics()
     assert operations(topic) == [("autoscaler", "consumer-count", (0,))]
 
@@ -328,9 +326,9 @@ def test_load_change_threshold_is_configurable(settings: Any) -> None:
     topic = make_topic("wobbling", segments=1)
     report(topic, {0: {**COLD, "msgRateIn": 100.0}})
     report(topic, {0: {**COLD, "msgRateIn": 149.0}})
-    assert load_reports.topic_loads(name=topic.name).loads[0].rates.msg_rate_in == 100
+    assert load.topic_loads(name=topic.name).loads[0].rates.msg_rate_in == 100
     report(topic, {0: {**COLD, "msgRateIn": 151.0}})
-    assert load_reports.topic_loads(name=topic.name).loads[0].rates.msg_rate_in == 151
+    assert load.topic_loads(name=topic.name).loads[0].rates.msg_rate_in == 151
 
 
 def test_transient_read_failure_is_retried_immediately(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -9,7 +9,7 @@ from scalable.domain.errors import PolicyInvalid
 from scalable.models import Evaluation, Topic
 from scalable.services.autoscale import evaluate as autoscaler
 from scalable.services.autoscale.evaluate import evaluate_due_topics, preview_decision
-from scalable.services.messaging import load_samples
+from scalable.services.messages import load_samples
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics.lifecycle import TopicRecord
 from tests.integration.services.autoscale.test_evaluate import (

@@ -7,14 +7,13 @@ import pytest
 from django.db import connections, transaction
 
 from scalable.domain.errors import GenerationSuperseded, KeySharingMismatch, SegmentNotOwned
+from scalable.domain.operations import OperationKind
 from scalable.domain.subscriptions.assignment import BucketKey, SubscriptionType
-from scalable.domain.topics.operations import OperationKind
-from scalable.metadata.subscriptions import subscriptions as metadata
+from scalable.metadata import subscriptions as subscription_metadata
 from scalable.models import Topic
 from scalable.services.controller import assignment
 from scalable.services.controller import sessions as controller
-from scalable.services.controller.assignment import AssignmentRecord, Release
-from scalable.services.controller.membership import membership
+from scalable.services.controller.assignment import AssignmentRecord, Release, membership
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.subscriptions import reconcile
 from scalable.services.topics.lifecycle import TopicRecord
@@ -60,7 +59,7 @@ def test_batch_removal_ignores_unknown_consumers() -> None:
     controller.remove_consumers(
         leader=group.leader, subscription_id=group.subscription_id, consumers=["a", "c"]
     )
-    assert metadata.consumers(group.subscription_id) == ["b"]
+    assert subscription_metadata.consumers(group.subscription_id) == ["b"]
     assert set(group.owners().values()) == {"b"}
 
 
@@ -108,7 +107,7 @@ def test_reading_assignments_does_not_wait_for_writers() -> None:
             connections.close_all()
 
     with ThreadPoolExecutor(1) as pool, transaction.atomic():
-        metadata.lock(group.subscription_id)
+        subscription_metadata.lock(group.subscription_id)
         controller.require_leader(group.leader)
         group.join("b")
         seen = pool.submit(view).result(timeout=60)

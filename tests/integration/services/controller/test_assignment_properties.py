@@ -7,9 +7,9 @@ import pytest
 from pytest_django import Settings
 
 from scalable.domain.errors import GenerationSuperseded, SegmentNotOwned
+from scalable.domain.operations import Outcome
 from scalable.domain.subscriptions.assignment import BucketKey, assignable, assignment_units
-from scalable.domain.topics.operations import Outcome
-from scalable.metadata.subscriptions import subscriptions as metadata
+from scalable.metadata import subscriptions
 from scalable.models import Assignment
 from scalable.services.operations import requests as operation_requests
 from scalable.services.subscriptions import reconcile
@@ -74,9 +74,9 @@ class Simulation:
 
     def check(self) -> None:
         subscription_id = self.group.subscription_id
-        layout, known = read_layout(self.topic), metadata.ownerships(subscription_id)
+        layout, known = read_layout(self.topic), subscriptions.ownerships(subscription_id)
         keys = assignment_units(layout, assignable(layout, known.drained), key_shared=self.key_shared)
-        consumers, owners = metadata.consumers(subscription_id), self.group.bucket_owners()
+        consumers, owners = subscriptions.consumers(subscription_id), self.group.bucket_owners()
         assert set(owners) == (set(keys) if consumers else set())
         if consumers:
             goal = Counter(known.owned[key].next_owner or owners[key] for key in keys)
@@ -84,7 +84,7 @@ class Simulation:
         assert sum(len(self.group.view(name).segments) for name in NAMES) == len(owners)
         self.check_acknowledgements(known)
 
-    def check_acknowledgements(self, known: metadata.Ownerships) -> None:
+    def check_acknowledgements(self, known: subscriptions.Ownerships) -> None:
         """Check that each cursor accepts the current generation and rejects the previous one."""
         for key, owned in known.owned.items():
             before = self.former.get(key, owned.generation)

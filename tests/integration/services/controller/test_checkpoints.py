@@ -14,14 +14,13 @@ from scalable.domain.errors import (
     SessionSuperseded,
     TermSuperseded,
 )
+from scalable.domain.operations import OperationKind
 from scalable.domain.subscriptions.assignment import BucketKey, SubscriptionType
 from scalable.domain.subscriptions.checkpoint import Checkpoint, Skipped
-from scalable.domain.topics.operations import OperationKind
-from scalable.metadata.subscriptions import checkpoints as checkpoint_rows
-from scalable.metadata.subscriptions import subscriptions as metadata
-from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
+from scalable.metadata import subscriptions as subscription_metadata
+from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.services import retention
-from scalable.services.controller import checkpoints, membership
+from scalable.services.controller import assignment, checkpoints
 from scalable.services.controller import sessions as controller
 from scalable.services.controller.sessions import ConsumerSession, register_consumer
 from scalable.services.stats import subscriptions as subscription_stats
@@ -103,7 +102,7 @@ def test_children_wait_for_end_report_not_commit() -> None:
         return set(found.backlog.waits)
 
     group.commit(s0=3)
-    assert waiting() == {1, 2} == set(membership.membership(subscription_id=group.subscription_id).waits)
+    assert waiting() == {1, 2} == set(assignment.membership(subscription_id=group.subscription_id).waits)
     group.restore(s0=0)
     group.end("a", 0, 3)
     assert waiting() == set()
@@ -292,9 +291,15 @@ def test_superseded_leader_cannot_write(write: str) -> None:
 
 def _written(group: CheckpointGroup) -> list[object]:
     """Return the group's complete stored state."""
-    owned = metadata.ownerships(group.subscription_id)
-    stopped = checkpoint_rows.positions(group.subscription_id)
-    return [group.subscription, metadata.consumers(group.subscription_id), owned, stopped, group.floor(0)]
+    owned = subscription_metadata.ownerships(group.subscription_id)
+    stopped = subscription_metadata.checkpoint_positions(group.subscription_id)
+    return [
+        group.subscription,
+        subscription_metadata.consumers(group.subscription_id),
+        owned,
+        stopped,
+        group.floor(0),
+    ]
 
 
 def test_commit_from_before_restore_is_rejected() -> None:

@@ -6,11 +6,10 @@ from typing import Any
 import pytest
 
 from scalable.api.rest.schemas.subscriptions import serialize_assignments, serialize_subscription_stats
-from scalable.domain import keyspace
+from scalable.domain import keyspace, segments
 from scalable.domain.errors import TooManyBuckets
 from scalable.domain.keyspace import HashRange
-from scalable.domain.topics import buckets
-from scalable.metadata.subscriptions import assignments as assigned
+from scalable.metadata import subscriptions
 from scalable.node.leader import SessionState
 from scalable.services.operations import requests as operation_requests
 from scalable.services.stats.subscriptions import assignments, subscription_stats
@@ -21,8 +20,8 @@ from tests.support.topology import ACTOR, append, drive, make_topic, read_layout
 
 pytestmark = pytest.mark.django_db
 
-MAX_BUCKETS = buckets.MAX_PER_SEGMENT
-FULL = buckets.MAX_PER_TOPIC // MAX_BUCKETS
+MAX_BUCKETS = segments.MAX_PER_SEGMENT
+FULL = segments.MAX_PER_TOPIC // MAX_BUCKETS
 
 
 class Parts:
@@ -86,9 +85,9 @@ def test_bucket_splits_are_read_once_per_segment() -> None:
     topic = with_buckets(16, segments=2)
     group = Group(topic, key_shared=True)
     group.join("a", "b")
-    found = assigned.read(group.subscription_id)
+    found = subscriptions.read_assignment(group.subscription_id)
     active = [segment.segment_id for segment in read_layout(topic).active]
-    assert found.splits == {key: buckets.equal_splits(16) for key in active}
+    assert found.splits == {key: segments.equal_splits(16) for key in active}
     assert len(found.units) == 32
 
 
@@ -97,11 +96,11 @@ def test_maximum_bucket_count_is_assigned_and_handed_over() -> None:
     topic = with_buckets(MAX_BUCKETS, segments=FULL)
     group = Group(topic, key_shared=True)
     group.join("a")
-    assert len(group.units("a")) == buckets.MAX_PER_TOPIC
+    assert len(group.units("a")) == segments.MAX_PER_TOPIC
     group.join("b")
-    assert len(group.view("a").releasing) == buckets.MAX_PER_TOPIC // 2
+    assert len(group.view("a").releasing) == segments.MAX_PER_TOPIC // 2
     group.leave("a")
-    assert len(group.units("b")) == buckets.MAX_PER_TOPIC
+    assert len(group.units("b")) == segments.MAX_PER_TOPIC
 
 
 def test_topic_bucket_limit_is_enforced() -> None:
@@ -110,7 +109,7 @@ def test_topic_bucket_limit_is_enforced() -> None:
         name=topic.name, segment_id=read_layout(topic).active[0].segment_id, actor=ACTOR
     )
     drive(extra)
-    with pytest.raises(TooManyBuckets, match=f"{buckets.MAX_PER_TOPIC + MAX_BUCKETS // 2}"):
+    with pytest.raises(TooManyBuckets, match=f"{segments.MAX_PER_TOPIC + MAX_BUCKETS // 2}"):
         rebucket(topic, read_layout(topic).active[0].segment_id, MAX_BUCKETS)
     drive(rebucket(topic, read_layout(topic).active[0].segment_id, 1))
 

@@ -10,8 +10,8 @@ from scalable.domain.errors import (
     SegmentNotOwned,
     SubscriptionTypeMismatch,
 )
+from scalable.domain.operations import OperationKind, Outcome
 from scalable.domain.subscriptions.assignment import SubscriptionType
-from scalable.domain.topics.operations import OperationKind, Outcome
 from scalable.models import ConsumerRegistration
 from scalable.services.operations import requests as operation_requests
 from scalable.services.subscriptions import lifecycle as subscriptions

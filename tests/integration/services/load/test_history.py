@@ -13,10 +13,9 @@ from scalable.domain.autoscale.evaluate import Decision, Snapshot
 from scalable.domain.autoscale.policy import MAX_PEAK_SECONDS
 from scalable.metadata.clock import milliseconds, to_datetime
 from scalable.models import LoadRollup
-from scalable.services import retention
+from scalable.services import load, retention
 from scalable.services.autoscale.evaluate import preview_decision
 from scalable.services.autoscale.snapshot import read_inputs
-from scalable.services.load import reports as load_reports
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics.lifecycle import TopicRecord
 from tests.integration.services.autoscale.test_evaluate import COLD, report, topic_with_policy
@@ -60,7 +59,7 @@ def report_minute(
         }
         for segment_id, rate in rates.items()
     ]
-    return load_reports.report_load_history(entries=entries).written
+    return load.report_load_history(entries=entries).written
 
 
 def report_rates(topic: TopicRecord, rates: Mapping[int, float]) -> None:

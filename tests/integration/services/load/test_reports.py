@@ -13,20 +13,18 @@ from django.utils import timezone
 from scalable import events
 from scalable.domain.autoscale.decision import GuardCode
 from scalable.domain.errors import InvalidParameter, MalformedLoadReport, TopicNotFound
-from scalable.domain.load.rates import IDLE_INTERVAL_SECONDS, SegmentRates, Trend
+from scalable.domain.load import IDLE_INTERVAL_SECONDS, SegmentRates, Trend
 from scalable.domain.names import TopicName
-from scalable.domain.topics.operations import OperationKind
+from scalable.domain.operations import OperationKind
 from scalable.metadata.clock import milliseconds, to_datetime
-from scalable.metadata.load.reports import load_records
+from scalable.metadata.load import load_records
 from scalable.models import LoadRollup
+from scalable.services import load as load_service
 from scalable.services.autoscale.evaluate import evaluate_due_topics, evaluate_topic, preview_decision
-from scalable.services.load import reports as load_reports
-from scalable.services.load.progress import advance_watermark
-from scalable.services.load.reports import ReportOutcome
-from scalable.services.load.rollups import roll_up_history
+from scalable.services.load import ReportOutcome, advance_watermark, roll_up_history
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics.lifecycle import TopicRecord
-from scalable.wire.loads import MAX_RATE, MAX_REPORTED_LOADS, MAX_REPORTED_ROLLUPS
+from scalable.wire.load import MAX_RATE, MAX_REPORTED_LOADS, MAX_REPORTED_ROLLUPS
 from tests.support.topology import ACTOR, drive, make_topic, request
 
 pytestmark = pytest.mark.django_db
@@ -72,13 +70,13 @@ def rollup(record: TopicRecord, minute_ms: int, rate: float = 1.0, **fields: Any
 def report(*entries: dict[str, Any], watermark_ms: int | None = None, reporter: str = "r") -> ReportOutcome:
     """Report loads and then the watermark, as the pipeline does."""
     watermark_ms = watermark_ms or now_ms() - 1000
-    outcome = load_reports.report_loads(reporter=reporter, watermark_ms=watermark_ms, loads=list(entries))
+    outcome = load_service.report_loads(reporter=reporter, watermark_ms=watermark_ms, loads=list(entries))
     advance_watermark(reporter=reporter, watermark_ms=watermark_ms)
     return outcome
 
 
 def read_rate(topic: TopicRecord, segment_id: int = 0) -> float | None:
-    record = load_reports.topic_loads(name=topic.name).loads.get(segment_id)
+    record = load_service.topic_loads(name=topic.name).loads.get(segment_id)
     return None if record is None else record.rates.msg_rate_in
 
 
@@ -113,12 +111,12 @@ class TestMaterialChange:
         topic = make_topic()
         before_ms = now_ms()
         report(load(topic, rate=100))
-        first = load_reports.topic_loads(name=topic.name).loads[0].modified_at_ms
+        first = load_service.topic_loads(name=topic.name).loads[0].modified_at_ms
         report(load(topic, rate=101))
         assert before_ms <= first <= now_ms()
-        assert load_reports.topic_loads(name=topic.name).loads[0].modified_at_ms == first
+        assert load_service.topic_loads(name=topic.name).loads[0].modified_at_ms == first
         report(load(topic, rate=500))
-        assert load_reports.topic_loads(name=topic.name).loads[0].modified_at_ms > first
+        assert load_service.topic_loads(name=topic.name).loads[0].modified_at_ms > first
 
     def test_only_written_loads_notify_watchers(
         self, published: list[events.Event], django_capture_on_commit_callbacks: Any
@@ -152,7 +150,7 @@ class TestUnknown:
             load(topic, 2, topic="topic://public/default/another"),
         ]
         assert report(*entries) == ReportOutcome(written=1, unchanged=0, unknown=4)
-        assert set(load_reports.topic_loads(name=topic.name).loads) == {1}
+        assert set(load_service.topic_loads(name=topic.name).loads) == {1}
 
     def test_recreated_topic_ignores_old_loads(self) -> None:
         topic = make_topic()
@@ -172,18 +170,18 @@ class TestWatermark:
     def test_stale_attempt_is_ignored_before_the_watermark_moves(self) -> None:
         topic = make_topic()
         for at_ms, rate in ((2_000, 10), (1_000, 999)):
-            load_reports.report_loads(reporter="r", watermark_ms=at_ms, loads=[load(topic, rate=rate)])
+            load_service.report_loads(reporter="r", watermark_ms=at_ms, loads=[load(topic, rate=rate)])
         assert read_rate(topic) == 10
-        assert load_reports.topic_loads(name=topic.name).watermark_ms is None
+        assert load_service.topic_loads(name=topic.name).watermark_ms is None
 
     @pytest.mark.django_db(transaction=True)
     def test_unfinished_report_does_not_block_other_executors(self) -> None:
         first, second = make_topic("first"), make_topic("second")
 
         def post(topic: TopicRecord, segment_id: int) -> int:
-            loads = load_reports.report_loads(reporter="r", watermark_ms=1, loads=[load(topic)])
+            loads = load_service.report_loads(reporter="r", watermark_ms=1, loads=[load(topic)])
             entries = [rollup(first, this_minute_ms(), segmentId=segment_id)]
-            return loads.written + load_reports.report_load_history(entries=entries).written
+            return loads.written + load_service.report_load_history(entries=entries).written
 
         with ThreadPoolExecutor(1) as other, transaction.atomic():
             assert post(first, 0) == 2
@@ -197,7 +195,7 @@ class TestWatermark:
         report(load(topic, rate=10), watermark_ms=later_ms)
         assert report(load(topic, rate=999), watermark_ms=later_ms - 1) == ReportOutcome(0, 1, 0)
         assert read_rate(topic) == 10
-        assert load_reports.topic_loads(name=topic.name).watermark_ms == later_ms
+        assert load_service.topic_loads(name=topic.name).watermark_ms == later_ms
 
     def test_report_at_same_watermark_is_accepted(self) -> None:
         topic = make_topic()
@@ -208,7 +206,7 @@ class TestWatermark:
     def test_future_watermark_is_clamped(self) -> None:
         topic = make_topic()
         report(watermark_ms=now_ms() + 3_600_000)
-        watermark_ms = load_reports.topic_loads(name=topic.name).watermark_ms
+        watermark_ms = load_service.topic_loads(name=topic.name).watermark_ms
         assert watermark_ms is not None
         assert watermark_ms <= now_ms()
 
@@ -219,11 +217,11 @@ class TestWatermark:
             override={"rateWindowSeconds": 20, "loadReportIntervalSeconds": 5},
             actor=ACTOR,
         )
-        assert not load_reports.topic_loads(name=topic.name).known
+        assert not load_service.topic_loads(name=topic.name).known
         report(watermark_ms=now_ms() - 61_000)
-        assert not load_reports.topic_loads(name=topic.name).known
+        assert not load_service.topic_loads(name=topic.name).known
         report(watermark_ms=now_ms() - 50_000)
-        assert load_reports.topic_loads(name=topic.name).known
+        assert load_service.topic_loads(name=topic.name).known
 
     @pytest.mark.parametrize(
         ("window_seconds", "age_ms", "known"),
@@ -238,7 +236,7 @@ class TestWatermark:
     def test_load_is_fresh_for_three_windows_and_at_least_15_seconds(
         self, window_seconds: float, age_ms: int, known: bool
     ) -> None:
-        result = load_reports.load_known(
+        result = load_service.load_known(
             watermark_ms=100_000 - age_ms, now_ms=100_000, rate_window_seconds=window_seconds
         )
         assert result is known
@@ -249,7 +247,7 @@ class TestWatermark:
         topic = make_topic()
         topics.set_auto_scale_policy(name=topic.name, override=policy, actor=ACTOR)
         report(load(topic), watermark_ms=now_ms() - IDLE_INTERVAL_SECONDS * 1_000)
-        assert load_reports.topic_loads(name=topic.name).known
+        assert load_service.topic_loads(name=topic.name).known
         evaluate_topic(incarnation=topic.incarnation)
         assert evaluate_due_topics() == []  # The tick uses the same staleness limit.
         (result, _) = preview_decision(name=topic.name)
@@ -260,7 +258,7 @@ class TestWatermark:
         report(watermark_ms=1_000, reporter="retired")
         recent_ms = now_ms() - 5
         report(watermark_ms=recent_ms, reporter="serving")
-        assert load_reports.topic_loads(name=topic.name).watermark_ms == recent_ms
+        assert load_service.topic_loads(name=topic.name).watermark_ms == recent_ms
 
 
 class TestValidation:
@@ -287,25 +285,25 @@ class TestValidation:
         topic = make_topic()
         with pytest.raises(MalformedLoadReport):
             report(load(topic, 1), load(topic, 0, **fields))
-        result = load_reports.topic_loads(name=topic.name)
+        result = load_service.topic_loads(name=topic.name)
         assert (result.loads, result.watermark_ms) == ({}, None)
 
     @pytest.mark.parametrize("watermark_ms", [-1, 10**18, 1.5, "1", True])
     def test_invalid_watermark_is_rejected(self, watermark_ms: Any) -> None:
         with pytest.raises(MalformedLoadReport):
-            load_reports.report_loads(reporter="r", watermark_ms=watermark_ms, loads=[])
+            load_service.report_loads(reporter="r", watermark_ms=watermark_ms, loads=[])
 
     @pytest.mark.parametrize("reporter", ["", "x" * 256, "nul\0", 7])
     def test_invalid_reporter_is_rejected(self, reporter: Any) -> None:
         with pytest.raises(MalformedLoadReport):
-            load_reports.report_loads(reporter=reporter, watermark_ms=1, loads=[])
+            load_service.report_loads(reporter=reporter, watermark_ms=1, loads=[])
 
     @pytest.mark.parametrize("body", [None, {}, "text", 3, ["text"], [None]])
     def test_body_must_be_a_list_of_objects(self, body: Any) -> None:
         with pytest.raises(MalformedLoadReport):
-            load_reports.report_loads(reporter="r", watermark_ms=1, loads=body)
+            load_service.report_loads(reporter="r", watermark_ms=1, loads=body)
         with pytest.raises(MalformedLoadReport):
-            load_reports.report_load_history(entries=body)
+            load_service.report_load_history(entries=body)
 
     def test_maximum_rates_do_not_overflow(self) -> None:
         topic = make_topic(segments=4)
@@ -315,7 +313,7 @@ class TestValidation:
         assert report(*[load(topic, key, **max_rates) for key in range(4)]).written == 4
         minutes = [this_minute_ms() - number * MINUTE_MS for number in range(6)]
         parts: dict[str, Any] = dict.fromkeys(("mean", "max"), [MAX_RATE] * 32)
-        load_reports.report_load_history(
+        load_service.report_load_history(
             entries=[rollup(topic, at_ms, segmentId=key, **parts) for at_ms in minutes for key in range(4)]
         )
         decision = evaluate_topic(incarnation=topic.incarnation)
@@ -327,7 +325,7 @@ class TestValidation:
         with pytest.raises(MalformedLoadReport):
             report(*[load(topic)] * (MAX_REPORTED_LOADS + 1))
         with pytest.raises(MalformedLoadReport):
-            load_reports.report_load_history(entries=[rollup(topic, 0)] * (MAX_REPORTED_ROLLUPS + 1))
+            load_service.report_load_history(entries=[rollup(topic, 0)] * (MAX_REPORTED_ROLLUPS + 1))
 
     @pytest.mark.parametrize(
         "fields",
@@ -344,18 +342,18 @@ class TestValidation:
     )
     def test_invalid_rollup_is_rejected(self, fields: dict[str, Any]) -> None:
         with pytest.raises(MalformedLoadReport):
-            load_reports.report_load_history(entries=[rollup(make_topic(), 0, **fields)])
+            load_service.report_load_history(entries=[rollup(make_topic(), 0, **fields)])
 
 
 class TestHistory:
     def test_repeat_replaces_rollup_and_range_is_inclusive(self) -> None:
         topic = make_topic()
         minutes = [this_minute_ms() - number * MINUTE_MS for number in (3, 2, 1)]
-        load_reports.report_load_history(entries=[rollup(topic, minute, rate=1) for minute in minutes])
-        again = load_reports.report_load_history(
+        load_service.report_load_history(entries=[rollup(topic, minute, rate=1) for minute in minutes])
+        again = load_service.report_load_history(
             entries=[rollup(topic, minutes[1], rate=5), rollup(topic, minutes[1], rate=7)]
         )
-        found = load_reports.get_load_history(name=topic.name, from_ms=minutes[0], to_ms=minutes[1])
+        found = load_service.get_load_history(name=topic.name, from_ms=minutes[0], to_ms=minutes[1])
         assert again == ReportOutcome(written=1, unchanged=0, unknown=0)
         assert [(entry.minute_ms, entry.mean[0], entry.peak[31]) for entry in found] == [
             (minutes[0], 1, 2),
@@ -366,7 +364,7 @@ class TestHistory:
         topic = make_topic()
         drive(request(OperationKind.SPLIT, topic))
         entries = [rollup(topic, this_minute_ms()), rollup(topic, this_minute_ms(), segmentId=99)]
-        assert load_reports.report_load_history(entries=entries) == ReportOutcome(
+        assert load_service.report_load_history(entries=entries) == ReportOutcome(
             written=1, unchanged=0, unknown=1
         )
 
@@ -378,29 +376,29 @@ class TestHistory:
         for span, age_hours in ((1, 4), (10, 50), (60, 31 * 24)):
             minute = to_datetime((recent_ms - age_hours * 60 * MINUTE_MS) // 3_600_000 * 3_600_000)
             LoadRollup.objects.create(**fields, span_minutes=span, observed_ms=60_000, minute=minute)
-        outcome = load_reports.report_load_history(
+        outcome = load_service.report_load_history(
             entries=[rollup(topic, old_ms), rollup(topic, recent_ms, observedMs=1)]
         )
         assert outcome == ReportOutcome(written=1, unchanged=1, unknown=0)
         roll_up_history(seconds=60)
         assert set(LoadRollup.objects.values_list("segment_id", flat=True)) == {0}
-        found = load_reports.get_load_history(name=topic.name, from_ms=0, to_ms=recent_ms)
+        found = load_service.get_load_history(name=topic.name, from_ms=0, to_ms=recent_ms)
         assert [entry.minute_ms for entry in found] == [recent_ms]
 
     def test_unknown_topic_and_invalid_range_are_rejected(self) -> None:
         missing = TopicName("public", "default", "missing")
         with pytest.raises(TopicNotFound):
-            load_reports.get_load_history(name=missing, from_ms=0, to_ms=1)
+            load_service.get_load_history(name=missing, from_ms=0, to_ms=1)
         with pytest.raises(TopicNotFound):
-            load_reports.topic_loads(name=missing)
+            load_service.topic_loads(name=missing)
         with pytest.raises(InvalidParameter):
-            load_reports.get_load_history(name=make_topic().name, from_ms=-1, to_ms=10**18)
+            load_service.get_load_history(name=make_topic().name, from_ms=-1, to_ms=10**18)
 
 
 def test_results_serialize_to_json() -> None:
     topic = make_topic()
     outcome = report(load(topic, 1, rate=2))
-    body = load_reports.topic_loads(name=topic.name).to_json()
+    body = load_service.topic_loads(name=topic.name).to_json()
     assert json.loads(json.dumps(outcome.to_json())) == {"written": 1, "unchanged": 0, "unknown": 0}
     assert body["known"] is True
     assert body["segments"]["1"].keys() == {

@@ -5,13 +5,11 @@ from typing import Any
 import numpy as np
 import pytest
 
-from scalable.domain.load.rollups import HOURS, MINUTES, TEN_MINUTES, TIERS, active_duration_ms, layers
-from scalable.domain.topics.operations import OperationKind
+from scalable.domain.load import HOURS, MINUTES, TEN_MINUTES, TIERS, active_duration_ms, layers
+from scalable.domain.operations import OperationKind
 from scalable.metadata.clock import database_now, milliseconds, to_datetime
 from scalable.models import LoadRollup, Segment
-from scalable.services import retention
-from scalable.services.load import reports as load_reports
-from scalable.services.load import rollups
+from scalable.services import load, retention
 from scalable.services.topics.lifecycle import TopicRecord
 from tests.support.services.aged_topics import set_retention
 from tests.support.topology import drive, make_topic, request
@@ -34,8 +32,8 @@ def reported(topic: TopicRecord, minute_ms: int, rate: float, observed_ms: int =
 
 
 def store(entries: list[dict[str, Any]]) -> None:
-    load_reports.report_load_history(entries=entries)
-    rollups.roll_up_history(seconds=60)
+    load.report_load_history(entries=entries)
+    load.roll_up_history(seconds=60)
 
 
 def row(topic: TopicRecord, minutes: int, start_ms: int) -> LoadRollup:
@@ -109,7 +107,7 @@ def test_mean_excludes_time_after_the_seal(burst: float, over_ms: int | None, is
     if is_pruned:
         set_retention(topic, 0)
         assert retention.prune_topic(incarnation=topic.incarnation) == (0,)
-    (rollup,) = load_reports.get_load_history(name=topic.name, from_ms=minute_ms, to_ms=minute_ms)
+    (rollup,) = load.get_load_history(name=topic.name, from_ms=minute_ms, to_ms=minute_ms)
     duration_ms = milliseconds(sealed.sealed_at) - minute_ms
     assert rollup.observed_ms == (max(duration_ms, over_ms) if over_ms else max(duration_ms, 1))
     np.testing.assert_allclose(np.array(rollup.mean) * rollup.observed_ms, 60_000 * np.arange(1, 33))
@@ -164,8 +162,8 @@ class TestRollUp:
                 np.testing.assert_allclose(found.peak, 2 * max(rates[n] for n in inside) * np.arange(1, 33))
 
     def test_large_block_is_rolled_up_in_rounds_after_it_ends(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        monkeypatch.setattr(rollups, "SMALL_BLOCK_ENTRIES", 2)
-        monkeypatch.setattr(rollups, "TOPICS_PER_ROUND", 2)
+        monkeypatch.setattr(load, "SMALL_BLOCK_ENTRIES", 2)
+        monkeypatch.setattr(load, "TOPICS_PER_ROUND", 2)
         running_ms = MINUTES.block_ms(milliseconds(database_now())) + HOUR_MS
         ended_ms = running_ms - 2 * HOUR_MS
         topics = [make_topic(name, segments=1) for name in "abc"]
@@ -207,7 +205,7 @@ class TestRollUp:
                 LoadRollup.objects.create(**fields, span_minutes=span, minute=to_datetime(start_ms))
         hour_ms = (now_ms // HOUR_MS - 1) * HOUR_MS
         store([reported(topic, hour_ms, 1.0)])
-        found = load_reports.get_load_history(name=topic.name, from_ms=0, to_ms=now_ms)
+        found = load.get_load_history(name=topic.name, from_ms=0, to_ms=now_ms)
         assert [(rollup.minute_ms, rollup.span_minutes) for rollup in found] == [
             *((week_ms, 60), (day_ms, 10), (hour_ms, 1)),
         ]

@@ -6,12 +6,12 @@ import pytest
 from crc32c import crc32c
 
 from scalable.domain.errors import BatchInvalid, InvalidParameter, ReplicationRejected
-from scalable.domain.subscriptions.cursors import bucket_ranges, cursor_name
-from scalable.domain.topics.operations import OperationKind
-from scalable.metadata.topics import quotas
+from scalable.domain.operations import OperationKind
+from scalable.domain.subscriptions.assignment import bucket_ranges, cursor_name
+from scalable.metadata import quotas
 from scalable.models import AuditEvent, Topic
-from scalable.services.messaging.corruption import skip_corrupt_batch
-from scalable.services.replication.routing import BatchRouter
+from scalable.services.replication.inbound import BatchRouter
+from scalable.services.segments import skip_corrupt_batch
 from scalable.services.subscriptions import peek, seek
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.base import AppendRequest, NewBatch, SegmentKey, SegmentStorage

@@ -15,16 +15,16 @@ from scalable.domain.errors import (
     SubscriptionNotFound,
     TopicDeleted,
 )
+from scalable.domain.operations import OperationKind
 from scalable.domain.subscriptions.assignment import SubscriptionType
-from scalable.domain.topics.operations import OperationKind
-from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
+from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.services import retention
-from scalable.services.messaging import queues
+from scalable.services.messages import queues
 from scalable.services.operations import requests as operation_requests
 from scalable.services.stats.collector import measure
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.subscriptions import seek
-from scalable.services.subscriptions.positions import AtTime
+from scalable.services.subscriptions.cursors import AtTime
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.base import ClaimedBatch, ClaimRequest, ClaimResult, SegmentKey

@@ -15,10 +15,10 @@ from scalable.domain.errors import (
     TopicNotFound,
 )
 from scalable.domain.keyspace import FULL_RANGE
-from scalable.domain.topics.operations import OperationKind
+from scalable.domain.operations import OperationKind
 from scalable.events import Event, SegmentAppended
-from scalable.services.messaging import streams
-from scalable.services.messaging.segment_errors import MAX_SUCCESSORS
+from scalable.services.messages import streams
+from scalable.services.messages.appends import MAX_SUCCESSORS
 from scalable.services.operations import requests as operation_requests
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics.lifecycle import TopicRecord

@@ -5,10 +5,9 @@ from itertools import product
 import pytest
 
 from scalable.domain.errors import OperationNotAbortable
-from scalable.domain.subscriptions.assignment import SubscriptionType
-from scalable.domain.subscriptions.cursors import bucket_ranges
-from scalable.domain.topics.operations import OperationKind, Outcome, Phase
-from scalable.metadata.topics.operations import read
+from scalable.domain.operations import OperationKind, Outcome, Phase
+from scalable.domain.subscriptions.assignment import SubscriptionType, bucket_ranges
+from scalable.metadata.operations import read
 from scalable.services.operations import requests as operation_requests
 from scalable.services.operations.executor import ProbePoint, drive_operation
 from scalable.services.subscriptions import lifecycle as subscriptions

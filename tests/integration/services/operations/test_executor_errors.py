@@ -6,10 +6,10 @@ from unittest.mock import patch
 import pytest
 from pytest_django import Settings
 
-from scalable.domain.topics.operations import OperationKind, Outcome, Phase
-from scalable.metadata.topics.operations import read
+from scalable.domain.operations import OperationKind, Outcome, Phase
+from scalable.metadata.operations import read
 from scalable.models import Operation, Segment
-from scalable.services.operations import executor, recovery
+from scalable.services.operations import executor
 from scalable.services.operations import requests as operation_requests
 from scalable.services.operations.executor import ProbePoint
 from scalable.services.operations.requests import OperationRecord
@@ -61,9 +61,9 @@ def test_failed_attempt_is_recorded_and_retried_when_due(settings: Settings) -> 
         assert failed.error is not None
         assert "Unreachable" in failed.error["reason"]
         assert drive(operation).attempts == 1, "the retry must not be due yet"
-        assert recovery.sweep_operations() == []
+        assert executor.sweep_operations() == []
         expire_lease(operation)
-        assert recovery.sweep_operations() == [operation.operation_id]
+        assert executor.sweep_operations() == [operation.operation_id]
         storage.broken = False
         done = drive(operation)
         assert (done.outcome, done.error, done.attempts) == (Outcome.SUCCEEDED, None, 2)
@@ -174,7 +174,7 @@ def test_sweep_requeues_only_stalled_operations(settings: Settings) -> None:
             interrupted(operation, Phase.COMMITTED, ProbePoint.BEFORE_EFFECT, crash)
     expire_lease(expired)
     Operation.objects.filter(pk=stalled.operation_id).update(created_at="2000-01-01T00:00:00Z")
-    assert recovery.sweep_operations() == [stalled.operation_id, expired.operation_id]
+    assert executor.sweep_operations() == [stalled.operation_id, expired.operation_id]
     assert finished.outcome is Outcome.SUCCEEDED
     assert read(fresh.operation_id).attempts == 0
 

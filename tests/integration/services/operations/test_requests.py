@@ -23,7 +23,7 @@ from scalable.domain.errors import (
     TopicNotFound,
 )
 from scalable.domain.names import TopicName
-from scalable.domain.topics.operations import OperationKind, Outcome, Phase
+from scalable.domain.operations import OperationKind, Outcome, Phase
 from scalable.events import Event, OperationRequested
 from scalable.services.autoscale import evaluate as autoscaler
 from scalable.services.operations import requests as operation_requests

@@ -3,7 +3,7 @@
 import pytest
 from django.db import connections
 
-from scalable.domain.topics.operations import Outcome
+from scalable.domain.operations import Outcome
 from scalable.services.operations.requests import request_split
 from scalable.storage.base import SegmentKey
 from scalable.storage.registry import get_storage

@@ -6,16 +6,14 @@ import pytest
 from django.db import connection
 
 from scalable.domain.subscriptions.assignment import SubscriptionType
-from scalable.metadata.subscriptions import subscriptions
-from scalable.metadata.topics import topics
-from scalable.metadata.topics.topics import TopicRecord
-from scalable.services import retention
+from scalable.metadata import subscriptions, topics
+from scalable.metadata.topics import TopicRecord
+from scalable.services import quotas, retention
 from scalable.services.autoscale.snapshot import read_inputs
 from scalable.services.controller.assignment import assignments
 from scalable.services.controller.sessions import register_consumer
-from scalable.services.messaging import streams
+from scalable.services.messages import streams
 from scalable.services.operations.requests import request_merge
-from scalable.services.quotas import eviction
 from scalable.services.subscriptions.lifecycle import delete_subscription
 from scalable.services.subscriptions.peek import peek
 from scalable.storage.base import SegmentKey
@@ -162,7 +160,7 @@ def test_namespace_total_and_disk_protection_pass_a_late_job(topic: TopicRecord)
     limit(NAMESPACE_QUOTA, totalStorageBytes=3 * BATCH_BYTES)
     sweep()
     assert size(topic) == late_bytes + 2 * BATCH_BYTES
-    eviction.trim_acknowledged(topic.incarnation, target_bytes=0)
+    quotas.trim_acknowledged(topic.incarnation, target_bytes=0)
     assert (size(topic), counts()) == (late_bytes, (1, 0, 0))
 
 

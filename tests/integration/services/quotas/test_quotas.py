@@ -14,14 +14,14 @@ from scalable.domain.errors import QuotaExceeded
 from scalable.domain.names import SAMPLES_TOPIC, TopicName
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.dead_letters import redrive_subscription
-from scalable.metadata.topics import namespaces
-from scalable.metadata.topics.topics import TopicRecord
+from scalable.metadata import namespaces
+from scalable.metadata.topics import TopicRecord
 from scalable.models import AuditEvent, Subscription
-from scalable.node.storage_metrics import cluster_metrics
+from scalable.node.cluster_metrics import storage_metrics
 from scalable.services import retention
 from scalable.services.access import grants
-from scalable.services.messaging import streams
-from scalable.services.quotas.sweep import sweep_quotas
+from scalable.services.messages import streams
+from scalable.services.quotas import sweep_quotas
 from scalable.services.topics.lifecycle import create_topic
 from scalable.storage.base import SegmentKey
 from scalable.storage.registry import get_storage
@@ -89,7 +89,7 @@ def sweep() -> None:
 def metric(name: str) -> float:
     return next(
         sample.value
-        for family in cluster_metrics()
+        for family in storage_metrics()
         for sample in family.samples
         if sample.name == name and str(SAMPLES_TOPIC) not in sample.labels.values()
     )

@@ -9,15 +9,15 @@ import pytest
 from django.db import connections, transaction
 
 from scalable.domain.errors import SegmentNotFound, SegmentStoreMissing
+from scalable.domain.operations import OperationKind, Phase
 from scalable.domain.subscriptions.assignment import SubscriptionType
-from scalable.domain.topics.operations import OperationKind, Phase
-from scalable.metadata.topics import retention
+from scalable.metadata import retention
 from scalable.models import Assignment, LoadRollup, Namespace, PrunedSegment, SegmentLoad, Subscription
+from scalable.services import load
 from scalable.services import retention as pruning
-from scalable.services.load import reports as load_reports
-from scalable.services.load.progress import advance_watermark
-from scalable.services.messaging import streams
-from scalable.services.operations import recovery
+from scalable.services.load import advance_watermark
+from scalable.services.messages import streams
+from scalable.services.operations import executor
 from scalable.services.operations import requests as operation_requests
 from scalable.services.operations.executor import ProbePoint
 from scalable.services.subscriptions import lifecycle as subscriptions
@@ -263,7 +263,7 @@ def test_sweep_deletes_store_left_by_interrupted_pruning() -> None:
         prune(topic)
     assert retained_ids(topic) == {1, 2}
     assert store_ids(topic) == {0, 1, 2}
-    assert SegmentKey(topic.incarnation, 0) in recovery.sweep_stores()
+    assert SegmentKey(topic.incarnation, 0) in executor.sweep_stores()
     assert store_ids(topic) == {1, 2}
 
 
@@ -316,9 +316,7 @@ def test_load_history_survives_pruning() -> None:
     topic = split_topic()
     minute = topic.created_at_ms // 60_000 * 60_000
     rollup = {"topic": str(topic.name), "incarnation": topic.incarnation, "segmentId": 0}
-    load_reports.report_load_history(
-        entries=[{**rollup, "minuteMs": minute, "mean": [1.0] * 32, "max": [1.0] * 32}]
-    )
+    load.report_load_history(entries=[{**rollup, "minuteMs": minute, "mean": [1.0] * 32, "max": [1.0] * 32}])
     before = set(LoadRollup.objects.filter(topic_id=topic.incarnation).values_list("pk", flat=True))
     assert before
     assert prune(topic) == (0,)

@@ -5,8 +5,8 @@ from django.db import connection
 from django.test.utils import CaptureQueriesContext
 from pytest_django import Settings
 
+from scalable.metadata import retention
 from scalable.metadata.clock import database_now, milliseconds, to_datetime
-from scalable.metadata.topics import retention
 from scalable.models import Topic
 from scalable.services import retention as pruning
 from scalable.services.topics import lifecycle as topics

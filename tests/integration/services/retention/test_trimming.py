@@ -4,12 +4,11 @@ import pytest
 from django.db import connection
 
 from scalable.domain.errors import PositionInvalid
+from scalable.domain.retention import Resolved, SettingSource
 from scalable.domain.subscriptions.assignment import SubscriptionType
-from scalable.domain.topics.retention import Resolved, SettingSource
-from scalable.services import retention
-from scalable.services.messaging import streams
-from scalable.services.messaging.load_samples import SAMPLES_TOPIC
-from scalable.services.policies import retention as retention_policies
+from scalable.services import policies, retention
+from scalable.services.messages import streams
+from scalable.services.messages.load_samples import SAMPLES_TOPIC
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.base import SegmentKey, SegmentStorage
@@ -139,7 +138,7 @@ def test_read_of_trimmed_offset_resumes_at_start() -> None:
 
 def test_load_samples_are_retained_for_one_hour() -> None:
     samples = topics.get_topic(name=SAMPLES_TOPIC)
-    effective = retention_policies.get_retention(name=SAMPLES_TOPIC).effective
+    effective = policies.get_retention(name=SAMPLES_TOPIC).effective
     assert effective == Resolved(HOUR, SettingSource.NAMESPACE)
     for number in range(5):
         append(samples, 1, f"sample {number}")

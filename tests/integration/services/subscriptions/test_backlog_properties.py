@@ -5,19 +5,18 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from scalable.domain.subscriptions.assignment import SubscriptionType
-from scalable.domain.subscriptions.cursors import bucket_ranges, cursor_name
-from scalable.domain.topics.layout import Layout, Segment
-from scalable.domain.topics.operations import Outcome
-from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
+from scalable.domain.operations import Outcome
+from scalable.domain.subscriptions.assignment import SubscriptionType, bucket_ranges, cursor_name
+from scalable.domain.topics import Layout, Segment
+from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.services.operations import requests as operation_requests
 from scalable.services.subscriptions import seek
 from scalable.services.subscriptions.backlog import read_backlog
-from scalable.services.subscriptions.positions import AtPositions
+from scalable.services.subscriptions.cursors import AtPositions
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.base import SegmentKey, SegmentStorage
 from scalable.wire.records.batch import Record, encode_batch
-from scalable.wire.records.bucket_batch import decode_slice, slice_batch
+from scalable.wire.records.slices import decode_slice, slice_batch
 from tests.integration.services.subscriptions.test_lifecycle import create
 from tests.support.storage import keys_within
 from tests.support.topology import ACTOR, drive, make_topic, read_layout

@@ -9,10 +9,10 @@ from scalable.domain.errors import (
     GenerationSuperseded,
     PositionInvalid,
 )
-from scalable.domain.topics.operations import OperationKind
-from scalable.services.audit import log as audit_log
+from scalable.domain.operations import OperationKind
+from scalable.services import audit
 from scalable.services.subscriptions import seek as seeking
-from scalable.services.subscriptions.positions import AtPositions, Start
+from scalable.services.subscriptions.cursors import AtPositions, Start
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.registry import get_storage
 from tests.integration.services.subscriptions.test_lifecycle import backlog
@@ -73,7 +73,7 @@ def state(group: Group) -> list[object]:
 def test_crash_before_commit_changes_nothing(move: str, key_shared: bool) -> None:
     group = read_group("interrupted", key_shared=key_shared)
     before = state(group)
-    with patch.object(audit_log, "record", side_effect=Crash), pytest.raises(Crash):
+    with patch.object(audit, "record", side_effect=Crash), pytest.raises(Crash):
         MOVES[move](group.topic)
     assert state(group) == before
     drain(group)

@@ -11,15 +11,15 @@ from scalable.domain.errors import (
     SubscriptionNotFound,
     SubscriptionTypeMismatch,
 )
+from scalable.domain.operations import OperationKind
 from scalable.domain.subscriptions.assignment import SubscriptionType
-from scalable.domain.topics.operations import OperationKind
-from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
+from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.models import Subscription
-from scalable.services.controller.membership import membership
+from scalable.services.controller.assignment import membership
 from scalable.services.stats import subscriptions as subscription_stats
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.subscriptions import peek
-from scalable.services.subscriptions.positions import AtPositions, Start
+from scalable.services.subscriptions.cursors import AtPositions, Start
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.base import SegmentKey
 from scalable.storage.postgres.backend import PostgresStorage

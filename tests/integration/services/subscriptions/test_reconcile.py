@@ -4,9 +4,9 @@ import pytest
 from django.db import connection
 from django.test.utils import CaptureQueriesContext
 
+from scalable.domain.operations import OperationKind
 from scalable.domain.subscriptions.assignment import BucketKey, SubscriptionType
-from scalable.domain.topics.operations import OperationKind
-from scalable.metadata.subscriptions import subscriptions as metadata
+from scalable.metadata import subscriptions as subscription_metadata
 from scalable.services.controller import sessions as controller
 from scalable.services.controller.sessions import Leader
 from scalable.services.subscriptions import lifecycle as subscriptions
@@ -28,7 +28,7 @@ def subscribe(leader: Leader, name: str, *consumers: str, key_shared: bool = Fal
 
 
 def owners(subscription_id: int) -> dict[BucketKey, str]:
-    owned = metadata.ownerships(subscription_id).owned
+    owned = subscription_metadata.ownerships(subscription_id).owned
     return {key: known.owner for key, known in owned.items() if known.owner is not None}
 
 
@@ -45,18 +45,20 @@ def test_result_is_independent_of_batch_size(monkeypatch: pytest.MonkeyPatch, ba
     subscriptions.create_subscription(name=topic.name, subscription="queue", kind=SubscriptionType.QUEUE)
     for name in ("b", "cd", "e", "shared", "nobody"):
         seek.clear_backlog(name=topic.name, subscription=name)
-    before = {key: metadata.lock(key).generation for key in (behind, *done.values(), shared, empty)}
+    before = {
+        key: subscription_metadata.lock(key).generation for key in (behind, *done.values(), shared, empty)
+    }
     drive(request(OperationKind.SPLIT, topic))
     children = [segment.segment_id for segment in read_layout(topic).active]
     assert owners(behind) == {BucketKey(0): "a"}
-    assert metadata.lock(behind).generation == before[behind]
+    assert subscription_metadata.lock(behind).generation == before[behind]
     for name, key in done.items():
         assert owners(key) == {BucketKey(child): name[at % len(name)] for at, child in enumerate(children)}
-        assert metadata.lock(key).generation == before[key] + 1
+        assert subscription_metadata.lock(key).generation == before[key] + 1
     assert set(owners(shared).values()) == {"f"}
     assert {key.segment_id for key in owners(shared)} == set(children)
     assert not owners(empty)
-    assert set(metadata.ownerships(empty).drained) == {0}
+    assert set(subscription_metadata.ownerships(empty).drained) == {0}
 
 
 @pytest.mark.parametrize("acknowledged", [True, False])

@@ -15,15 +15,15 @@ from scalable.domain.errors import (
     SubscriptionTypeMismatch,
     Unavailable,
 )
+from scalable.domain.operations import OperationKind
 from scalable.domain.subscriptions.assignment import SubscriptionType
-from scalable.domain.topics.operations import OperationKind
 from scalable.metadata import clock
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.models import Segment
 from scalable.services import retention
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.subscriptions import seek as seeking
-from scalable.services.subscriptions.positions import AtPositions, AtTime, Start
+from scalable.services.subscriptions.cursors import AtPositions, AtTime, Start
 from scalable.services.subscriptions.seek import SeekResult
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.base import CursorState, SegmentKey

@@ -6,10 +6,10 @@ import pytest
 
 from scalable.domain.names import SegmentName
 from scalable.domain.subscriptions.assignment import SubscriptionType
-from scalable.services import segment_admin
+from scalable.services import segments
 from scalable.services.subscriptions import seek
 from scalable.services.subscriptions.backlog import Backlog, read_backlog
-from scalable.services.subscriptions.positions import AtTime
+from scalable.services.subscriptions.cursors import AtTime
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.base import SegmentKey
 from scalable.storage.registry import get_storage
@@ -26,7 +26,7 @@ STREAM, QUEUE = SubscriptionType.STREAM, SubscriptionType.QUEUE
 def skip_segment(topic: TopicRecord) -> None:
     segment = read_layout(topic).segments[0]
     name = SegmentName(topic.name, segment.hash_range, segment.segment_id)
-    segment_admin.skip_segment(name=name, subscription="s")
+    segments.skip_segment(name=name, subscription="s")
 
 
 SKIPS: dict[str, Callable[[TopicRecord], object]] = {

@@ -6,7 +6,7 @@ from scalable.domain.access import Subject
 from scalable.domain.errors import DeadLetterFailed, TopicNameReserved
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import SubscriptionType
-from scalable.metadata.topics.migration import MigrationDetails
+from scalable.metadata.migration import MigrationDetails
 from scalable.services.migration.requests import Plan, start_migration
 from scalable.services.subscriptions.lifecycle import create_subscription
 from scalable.services.topics.dead_letters import create_default_topic

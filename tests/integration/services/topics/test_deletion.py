@@ -19,25 +19,20 @@ from scalable.domain.errors import (
     TopicNotFound,
 )
 from scalable.domain.names import TopicName
-from scalable.domain.peers import GapCause
+from scalable.domain.replication import Coverage, GapCause
 from scalable.domain.subscriptions.assignment import SubscriptionType
-from scalable.domain.subscriptions.progress import Coverage
-from scalable.metadata import stats_schedule
-from scalable.metadata.peers.gaps import record_gap
-from scalable.metadata.replication import sources
-from scalable.metadata.stats import measurements
-from scalable.metadata.subscriptions import progress
-from scalable.metadata.topics import retention
+from scalable.metadata import retention, stats, stats_schedule
+from scalable.metadata.replication import progress, sources
+from scalable.metadata.replication.links import record_gap
 from scalable.models import Namespace, Topic
+from scalable.services import load
 from scalable.services import retention as pruning
 from scalable.services.access import grants
 from scalable.services.autoscale import evaluate as autoscaler
 from scalable.services.controller import sessions as controller
-from scalable.services.load import reports as load_reports
-from scalable.services.load.progress import advance_watermark
-from scalable.services.load.rollups import roll_up_history
-from scalable.services.messaging import streams
-from scalable.services.operations import recovery
+from scalable.services.load import advance_watermark, roll_up_history
+from scalable.services.messages import streams
+from scalable.services.operations import executor
 from scalable.services.operations import requests as operation_requests
 from scalable.services.stats.collector import measure
 from scalable.services.subscriptions import lifecycle as subscriptions
@@ -107,7 +102,7 @@ def populate(topic: TopicRecord, node_id: Any) -> None:
     change_layout(topic)
     record_gap(add_link(topic), GapCause.DROPPED, detail="")
     report(topic)
-    measurements.store(measure(stats_schedule.mark_active([topic.incarnation]), now_ms=1), at_ms=1)
+    stats.store_measurements(measure(stats_schedule.mark_active([topic.incarnation]), now_ms=1), at_ms=1)
     autoscaler.evaluate_topic(incarnation=topic.incarnation)
     operation_requests.request_split(
         name=topic.name, segment_id=read_layout(topic).active[-1].segment_id, actor=ACTOR
@@ -156,10 +151,10 @@ def report(topic: TopicRecord) -> None:
     identity = {"topic": str(topic.name), "incarnation": topic.incarnation, "segmentId": first.segment_id}
     rates = {"msgRateIn": 1.0, "bytesRateIn": 1.0, "msgRateOut": 1.0, "bytesRateOut": 1.0}
     now_ms = topic.created_at_ms
-    assert load_reports.report_loads(reporter="r", watermark_ms=now_ms, loads=[{**identity, **rates}]).written
+    assert load.report_loads(reporter="r", watermark_ms=now_ms, loads=[{**identity, **rates}]).written
     advance_watermark(reporter="r", watermark_ms=now_ms)
     minute = {"minuteMs": now_ms // 60_000 * 60_000, "mean": [1.0] * 32, "max": [1.0] * 32}
-    assert load_reports.report_load_history(entries=[{**identity, **minute}]).written
+    assert load.report_load_history(entries=[{**identity, **minute}]).written
 
 
 def test_topic_deletion_leaves_no_rows() -> None:
@@ -369,7 +364,7 @@ def test_namespace_deletion_with_concurrent_writes_and_creates() -> None:
     assert all(isinstance(count, int) and count > 0 for count in done)
     while namespaces.finish_deletions():
         pass
-    recovery.sweep_stores()
+    executor.sweep_stores()
     assert counts() == before
 
 

@@ -22,8 +22,8 @@ from scalable.domain.errors import (
 )
 from scalable.domain.keyspace import HashRange
 from scalable.domain.names import TopicName
-from scalable.domain.topics.operations import OperationKind
-from scalable.services.operations import recovery
+from scalable.domain.operations import OperationKind
+from scalable.services.operations import executor
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics import watch
 from scalable.storage.base import NewStore, SegmentKey
@@ -96,13 +96,13 @@ def test_store_failure_rolls_back_creation() -> None:
 
 
 def test_sweep_deletes_only_orphaned_stores() -> None:
-    recovery.sweep_stores()
+    executor.sweep_stores()
     topic = make_topic("swept")
     operation = drive(request(OperationKind.SPLIT, topic))
     orphans = [SegmentKey(topic.incarnation, 77), SegmentKey(topic.incarnation + 1_000, 0)]
     for key in orphans:
         create_store(get_storage(), key, hash_range=HashRange(0, 1), subscriptions=[])
-    assert recovery.sweep_stores() == orphans
+    assert executor.sweep_stores() == orphans
     assert store_ids(topic) == {0, 1, *operation.plan.child_ids}
 
 

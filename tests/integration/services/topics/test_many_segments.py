@@ -9,7 +9,7 @@ from django.db import connection
 from django.test.utils import CaptureQueriesContext
 
 from scalable.domain.errors import TopicNotFound
-from scalable.services.operations import recovery
+from scalable.services.operations import executor
 from scalable.services.topics import lifecycle as topics
 from scalable.storage.base import STORE_BATCH_SIZE
 from scalable.storage.postgres import queries
@@ -97,7 +97,7 @@ def test_sweep_finishes_interrupted_deletion_and_logs_once(
     failing: FailingStorage, caplog: pytest.LogCaptureFixture
 ) -> None:
     failing.fails = False
-    recovery.sweep_stores()
+    executor.sweep_stores()
     topic, kept = make_topic("half", segments=MANY), make_topic("kept", segments=3)
     failing.fails = True
     with pytest.raises(ConnectionError):
@@ -107,7 +107,7 @@ def test_sweep_finishes_interrupted_deletion_and_logs_once(
     assert store_ids(topic) == set(range(STORE_BATCH_SIZE, MANY))
     failing.fails = False
     with caplog.at_level(logging.INFO):
-        orphans = recovery.sweep_stores()
+        orphans = executor.sweep_stores()
     assert [key.segment_id for key in orphans] == list(range(STORE_BATCH_SIZE, MANY))
     assert (store_ids(topic), store_ids(kept)) == (set(), {0, 1, 2})
     (line,) = log_records(topic, caplog)

@@ -11,7 +11,7 @@ from django.db import connection, transaction
 
 from scalable.domain.errors import NamespaceNotFound
 from scalable.domain.names import TopicName
-from scalable.metadata.topics.watch import CHANGE_RETENTION_SECONDS
+from scalable.metadata.watch import CHANGE_RETENTION_SECONDS
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics import namespaces, watch
 from scalable.services.topics.watch import Changes, Position, TopicList

@@ -8,8 +8,8 @@ from django.db import transaction
 
 from scalable.domain.errors import ScalableError
 from scalable.domain.keyspace import MAX_PARTS
-from scalable.domain.topics.layout import Layout
-from scalable.metadata.topics import topics as metadata
+from scalable.domain.topics import Layout
+from scalable.metadata import topics as topic_metadata
 from scalable.services.operations import requests as operation_requests
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics import watch
@@ -50,9 +50,9 @@ def test_incremental_read_matches_full_read(seed: int) -> None:
     for _ in range(STEPS):
         for _ in range(rng.choice([1, 1, 1, 3])):  # a watcher may miss some states
             with transaction.atomic():
-                locked = metadata.lock(topic.name)
-                metadata.write_layout(locked, random_change(locked.layout, rng))
-                metadata.increment_revision(topic.incarnation)
+                locked = topic_metadata.lock(topic.name)
+                topic_metadata.write_layout(locked, random_change(locked.layout, rng))
+                topic_metadata.increment_revision(topic.incarnation)
         known = read(topic.incarnation, known)
         fresh = read(topic.incarnation)
         assert known == fresh

@@ -11,9 +11,9 @@ from django.db import transaction
 from scalable.domain.access import Subject
 from scalable.domain.errors import TransactionConflict, TransactionExpired, TransactionUnknown
 from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.services import transactions
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.subscriptions import seek
-from scalable.services.transactions import holds, lifecycle, sweep
 from scalable.storage.base import SegmentKey
 from scalable.storage.registry import get_storage
 from scalable.utils import prepared
@@ -70,7 +70,7 @@ class Input:
             for key, offset in offsets.items()
         ]
         request = Hold(transaction_id=str(transaction_id), cursors=cursors, max_deliveries=max_deliveries)
-        holds.add_holds(subject=OWNER, subscription=self.subscription, request=request)
+        transactions.add_holds(subject=OWNER, subscription=self.subscription, request=request)
         return transaction_id
 
     def acknowledge_first(self) -> None:
@@ -91,7 +91,7 @@ def source(request: pytest.FixtureRequest) -> Input:
 
 
 def commit(transaction_id: UUID) -> None:
-    lifecycle.commit(subject=OWNER, transaction_id=transaction_id)
+    transactions.commit(subject=OWNER, transaction_id=transaction_id)
 
 
 def test_rejected_hold_changes_nothing(source: Input) -> None:
@@ -106,7 +106,7 @@ def test_rejected_hold_changes_nothing(source: Input) -> None:
     with pytest.raises(TransactionConflict, match="not been delivered"):
         source.hold(second, {0: 3})
     with pytest.raises(TransactionUnknown):
-        source.hold(lifecycle.begin(subject=Subject("other")).transaction_id, {0: 0})
+        source.hold(transactions.begin(subject=Subject("other")).transaction_id, {0: 0})
     expire(expired)
     with pytest.raises(TransactionExpired):
         source.hold(expired, {0: 0})
@@ -167,7 +167,7 @@ def test_queue_hold_survives_expiry_and_disconnect_until_the_timeout() -> None:
     with pytest.raises(TransactionConflict, match="dead letter"):
         source.hold(transaction_id, {0: 2}, max_deliveries=1)
     expire(transaction_id)
-    sweep.abort_failed()
+    transactions.abort_failed()
     assert source.claim(0) == [0, 1, 2]
 
 
@@ -183,7 +183,7 @@ def test_abort_completes_a_handover_and_fences_the_old_deliveries() -> None:
     source = Input("STREAM")
     transaction_id = source.hold(begin(), {0: 0, 1: 0})
     source.group.join("b")
-    lifecycle.abort(subject=OWNER, transaction_id=transaction_id)
+    transactions.abort(subject=OWNER, transaction_id=transaction_id)
     assert set(source.group.owners().values()) == {"a", "b"}
     for segment_id in (0, 1):
         with pytest.raises(TransactionConflict, match="delivered before"):

@@ -19,11 +19,10 @@ from scalable.domain.errors import (
     TransactionUnknown,
 )
 from scalable.domain.transactions import MAX_PARTICIPANTS
-from scalable.metadata.subscriptions import subscriptions
-from scalable.services import retention
+from scalable.metadata import subscriptions
+from scalable.services import retention, transactions
 from scalable.services.operations.requests import request_merge
 from scalable.services.topics.lifecycle import TopicRecord, delete_topic
-from scalable.services.transactions import catalog, lifecycle, sweep, writes
 from scalable.storage.base import CursorState, SegmentKey
 from scalable.storage.registry import get_storage
 from scalable.utils import prepared
@@ -68,7 +67,7 @@ def transfer(source: TopicRecord, sink: TopicRecord) -> UUID:
 
 
 def commit(key: UUID) -> str:
-    return lifecycle.commit(subject=OWNER, transaction_id=key).state
+    return transactions.commit(subject=OWNER, transaction_id=key).state
 
 
 def use(key: UUID, role: str = OWNER.role, *, wait: bool = True) -> object:
@@ -108,7 +107,7 @@ def race(first: Callable[[], object], second: Callable[[], object]) -> object:
 def test_commit_is_complete_even_if_the_notification_fails(
     transfer: UUID, source: TopicRecord, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(writes, "after_end", lambda _: 1 / 0)
+    monkeypatch.setattr(transactions, "after_end", lambda _: 1 / 0)
     assert commit(transfer) == commit(transfer) == "COMMITTED"
     assert (cursor(source).position, row_counts()) == (1, {"transaction_header": 1})
 
@@ -127,13 +126,13 @@ def test_commit_after_a_split_drains_the_parent(
 def test_sweep_aborts_only_expired_transactions(transfer: UUID, source: TopicRecord) -> None:
     other, before = begin(), cursor(source)
     expire(transfer)
-    assert catalog.read_stats().overdue_seconds > 0
-    sweep.abort_failed()
+    assert transactions.read_stats().overdue_seconds > 0
+    transactions.abort_failed()
     assert row_counts() == {"transaction_header": 2, "segment_aborted": 2}
     assert cursor(source).position == 0
     assert cursor(source).generation > before.generation
     assert commit(other) == "COMMITTED"
-    assert catalog.read_stats() == (0, 0, 0, {"timeout": 1})
+    assert transactions.read_stats() == (0, 0, 0, {"timeout": 1})
 
 
 def test_late_commit_aborts_without_a_sweep(transfer: UUID) -> None:
@@ -149,7 +148,7 @@ def test_late_commit_aborts_without_a_sweep(transfer: UUID) -> None:
 def test_commit_racing_the_timeout_has_one_outcome(
     transfer: UUID, source: TopicRecord, commit_wins: bool
 ) -> None:
-    steps = [lambda: commit(transfer), lambda: lifecycle.force_abort(transfer, reason="timeout").state]
+    steps = [lambda: commit(transfer), lambda: transactions.force_abort(transfer, reason="timeout").state]
     outcome = race(*(steps if commit_wins else reversed(steps)))
     expected = ("COMMITTED", 1, None) if commit_wins else ("transaction_expired", 0, 2)
     assert (outcome, cursor(source).position, row_counts().get("segment_aborted")) == expected
@@ -159,7 +158,7 @@ def test_commit_racing_the_timeout_has_one_outcome(
 
 def test_abort_includes_a_concurrent_write_and_rejects_later_ones(sink: TopicRecord) -> None:
     key = begin()
-    race(lambda: write(key, sink), lambda: lifecycle.abort(subject=OWNER, transaction_id=key))
+    race(lambda: write(key, sink), lambda: transactions.abort(subject=OWNER, transaction_id=key))
     assert row_counts() == {"transaction_header": 1, "segment_aborted": 1}
     assert (use(key), use(key, "other"), use(uuid4(), wait=False)) == ("client", "unknown", "unknown")
 
@@ -181,8 +180,8 @@ def test_losing_a_participant_prevents_the_commit(
 
 
 def test_each_epoch_commits_once() -> None:
-    first, second = (lifecycle.begin(subject=OWNER, label="job", epoch=7) for _ in range(2))
-    lifecycle.begin(subject=Subject("other"), label="job", epoch=7)
+    first, second = (transactions.begin(subject=OWNER, label="job", epoch=7) for _ in range(2))
+    transactions.begin(subject=Subject("other"), label="job", epoch=7)
     assert non_null(second.attempt) > non_null(first.attempt)
     with pytest.raises(TransactionAborted, match="later attempt"):
         commit(first.transaction_id)
@@ -198,9 +197,9 @@ def test_limits(transfer: UUID, settings: Any, monkeypatch: pytest.MonkeyPatch) 
     assert prepared.execute("SELECT transaction_capacity(%s)", [transfer]) == [(MAX_PARTICIPANTS - 3,)]
     settings.SCALABLE_MAX_OPEN_TRANSACTIONS = 2
     assert race(begin, begin) == "transaction_limit_exceeded"
-    lifecycle.begin(subject=Subject("other"))
+    transactions.begin(subject=Subject("other"))
     commit(transfer)
-    monkeypatch.setattr(lifecycle, "MAX_LABELS_PER_ROLE", 1)
+    monkeypatch.setattr(transactions, "MAX_LABELS_PER_ROLE", 1)
     for epoch in range(2):
         commit(begin(label="first", epoch=epoch))
     with pytest.raises(TransactionLimitExceeded, match="labels"):
@@ -212,12 +211,12 @@ def test_trimming_and_deletion_leave_no_rows(sink: TopicRecord, settings: Any) -
     for key in (aborted, aborted, committed, aborted):
         write(key, sink)
     commit(committed)
-    lifecycle.abort(subject=OWNER, transaction_id=aborted)
-    sweep.delete_expired()
+    transactions.abort(subject=OWNER, transaction_id=aborted)
+    transactions.delete_expired()
     assert commit(committed) == "COMMITTED"
 
     settings.SCALABLE_TRANSACTION_RETENTION_SECONDS = 0
-    sweep.delete_expired()
+    transactions.delete_expired()
     with pytest.raises(TransactionUnknown):
         commit(committed)
     assert row_counts() == {"transaction_label": 1, "segment_aborted": 2}
@@ -226,8 +225,8 @@ def test_trimming_and_deletion_leave_no_rows(sink: TopicRecord, settings: Any) -
 
     write(begin(), sink)
     delete_topic(name=sink.name, actor=ACTOR)
-    sweep.abort_failed()
-    sweep.delete_expired()
+    transactions.abort_failed()
+    transactions.delete_expired()
     assert row_counts() == {}
 
 
@@ -241,9 +240,9 @@ def test_rolling_transactions_across_layout_changes_leave_no_state(settings: Any
         write(current, topic, parent)
         split(topic, parent)
         drive(request_merge(name=topic.name, segment_ids=[parent + 1, parent + 2], actor=ACTOR))
-        (lifecycle.abort if number % 2 else lifecycle.commit)(subject=OWNER, transaction_id=previous)
+        (transactions.abort if number % 2 else transactions.commit)(subject=OWNER, transaction_id=previous)
         retention.sweep_topic(incarnation=topic.incarnation)
-        sweep.delete_expired()
+        transactions.delete_expired()
         assert min(read_layout(topic).segments) == parent
         assert row_counts() == {"transaction_header": 1, "transaction_participant": 1}
         previous = current

@@ -7,22 +7,22 @@ from uuid import UUID
 import pytest
 from msgspec.structs import replace
 
-from scalable.api.ws.stream.reader import SegmentReader
+from scalable.api.ws.stream.dispatcher import SegmentReader
 from scalable.domain.errors import (
     PositionInvalid,
     QuotaExceeded,
 )
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.services import retention
-from scalable.services.messaging import appends
-from scalable.services.messaging.browse import Filters, browse
-from scalable.services.messaging.redrive import redrive
-from scalable.services.quotas.sweep import sweep_quotas
+from scalable.services.messages import appends
+from scalable.services.messages.browse import Filters, browse
+from scalable.services.messages.redrive import redrive
+from scalable.services.quotas import sweep_quotas
 from scalable.services.subscriptions import seek
 from scalable.services.subscriptions.backlog import read_backlog
+from scalable.services.subscriptions.cursors import AtPositions, AtTime
 from scalable.services.subscriptions.lifecycle import ReadPosition, create_subscription
 from scalable.services.subscriptions.peek import peek
-from scalable.services.subscriptions.positions import AtPositions, AtTime
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.base import SegmentKey
 from scalable.storage.registry import get_storage

@@ -10,18 +10,18 @@ from django.db import IntegrityError, transaction
 from scalable.domain.errors import PulsarNotConfigured, PulsarUnavailable, SegmentTerminated, StoredBatchLost
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import SubscriptionType
-from scalable.metadata.peers.installation import get_installation, replace_identity
-from scalable.metadata.topics import topics
+from scalable.metadata import topics
+from scalable.metadata.replication.peers import get_installation, replace_identity
 from scalable.pulsar.admin import PulsarAdmin
-from scalable.services.pulsar_storage import find_problem, sweep_storage
+from scalable.services.storage import find_pulsar_problem, sweep_storage
 from scalable.services.subscriptions.backlog import read_backlog
 from scalable.services.subscriptions.lifecycle import create_subscription
 from scalable.services.subscriptions.seek import skip
 from scalable.storage.base import AppendOutcome, AppendRequest, EntryLocation, ReadRequest, SegmentKey
 from scalable.storage.postgres.backend import PostgresStorage
-from scalable.storage.pulsar import catalog, metrics, payloads
+from scalable.storage.pulsar import catalog, cluster, payloads
 from scalable.storage.pulsar.namespace import StorageNamespace
-from scalable.storage.pulsar.session import close_session
+from scalable.storage.pulsar.payloads import close_transfers
 from scalable.storage.validation import validate_batches
 from scalable.utils.prepared import execute
 from scalable.wire.records.batch import Record, encode_batch
@@ -69,7 +69,7 @@ def topic_path(key: SegmentKey) -> str:
 
 
 def read_from_broker(key: SegmentKey) -> list[int]:
-    close_session(WAIT_SECONDS)
+    close_transfers(WAIT_SECONDS)
     return sequences(storage, key)
 
 
@@ -102,7 +102,7 @@ def test_first_small_and_oversized_batches_stay_inline(key: SegmentKey, settings
     assert [location is not None for location in locations(key)] == [False, False, True, False]
     assert execute("SELECT base_offset FROM segment_batch WHERE payload IS NULL") == [(2,)]
     assert catalog.stored_bytes([key.incarnation]) == len(batches[1])
-    close_session(WAIT_SECONDS)
+    close_transfers(WAIT_SECONDS)
     assert [len(record.value or b"") for record in read_all(storage, key)] == [1, *sizes]
     with pytest.raises(IntegrityError):
         execute("UPDATE segment_batch SET payload = NULL")
@@ -117,9 +117,9 @@ def test_namespace_keeps_every_entry(
     assert f"{pulsar_namespace}/{get_installation().lineage_id}-{key.incarnation}-0-" in topic_path(key)
     assert held_entries(admin, topic_path(key)) == 2
     assert admin.get(f"{namespace}/autoTopicCreation")["allowAutoTopicCreation"] is False
-    wait_until(lambda: find_problem() is None)
+    wait_until(lambda: find_pulsar_problem() is None)
     admin.request("POST", f"{namespace}/messageTTL", json=600)
-    wait_until(lambda: "message_ttl" in (find_problem() or ""))
+    wait_until(lambda: "message_ttl" in (find_pulsar_problem() or ""))
     sweep_storage()
     assert admin.get(f"{namespace}/messageTTL") == 0
 
@@ -132,7 +132,7 @@ def test_namespace_keeps_every_entry(
 
 def test_reads_use_the_cache_then_a_reader_or_the_admin_api(key: SegmentKey) -> None:
     def reads() -> list[float]:
-        return [metrics.READ_BATCHES.labels(source)._value.get() for source in ("cache", "reader", "admin")]
+        return [cluster.READ_BATCHES.labels(source)._value.get() for source in ("cache", "reader", "admin")]
 
     overtaken = upload(key, *range(10, 20))
     upload(key, 99)
@@ -144,7 +144,7 @@ def test_reads_use_the_cache_then_a_reader_or_the_admin_api(key: SegmentKey) -> 
     assert read_from_broker(key) == list(range(20))
     assert reads()[1] > reader
     assert reads()[2] == single
-    close_session(WAIT_SECONDS)
+    close_transfers(WAIT_SECONDS)
     assert storage.read(key, offset=5, max_bytes=1, max_batches=1).batches[0].payload == batch(5, 6)
     assert reads()[2] == single + 1
 
@@ -156,7 +156,7 @@ def test_reads_use_the_cache_then_a_reader_or_the_admin_api(key: SegmentKey) -> 
 def test_unreadable_entry_ends_the_page_and_then_raises(key: SegmentKey, damage: str, problem: str) -> None:
     commit(upload(key, 0, 1, 2))
     execute(f"UPDATE segment_batch SET {damage} WHERE base_offset = 1")
-    close_session(WAIT_SECONDS)
+    close_transfers(WAIT_SECONDS)
     page = storage.read(key, offset=0, max_bytes=10_000, max_batches=10)
     assert ([each.payload for each in page.batches], page.next_offset) == ([batch(0, 1)], 1)
     with pytest.raises(StoredBatchLost, match=f"offset 1 .*{problem}"):
@@ -206,7 +206,7 @@ def test_space_is_freed_only_after_the_backup_window(
     namespace = StorageNamespace(admin, settings.SCALABLE_PULSAR_NAMESPACE)
     commit(upload(key, 0))
     path, first = topic_path(key), non_null(locations(key)[0])
-    close_session(WAIT_SECONDS)
+    close_transfers(WAIT_SECONDS)
     admin.request("PUT", f"{path}/unload")  # Start another ledger.
     commit(upload(key, 1))
     storage.trim(key, before_offset=1, max_batches=10)
@@ -308,7 +308,7 @@ def test_key_shared_skip_reads_entries_and_its_backlog_survives_an_outage(settin
     storage.seek(key, subscription=storage.cursors(key)[0].subscription, position=8)
     skip(name=topic.name, subscription="s", count=1)
     assert min(cursor.position for cursor in storage.cursors(key)) > 0
-    close_session(WAIT_SECONDS)
+    close_transfers(WAIT_SECONDS)
     settings.PULSAR_URL = ""
     assert not read_backlog(subscription, topic.layout).exact
 

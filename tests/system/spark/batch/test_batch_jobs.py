@@ -12,9 +12,8 @@ import pyarrow.parquet as pq
 import pytest
 from pyspark.sql import DataFrame, SparkSession
 
-from scalable.replay.config import ReplayConfig
-from scalable.replay.keys import uniform
-from scalable.replay.run import replay
+from scalable.replay.studies import replay
+from scalable.replay.traces import ReplayConfig, uniform
 from spark.batch import compact, daily_report, policy_replay
 from spark.history import SCHEMA, read_history
 from tests.system.spark.recorded import DAY, PARTS, Row, minute, record

@@ -20,7 +20,7 @@ from pyspark.sql import functions as sf
 from pyspark.sql.types import StructType, _parse_datatype_string
 
 from scalable.client import Admin, ConnectionLost
-from scalable.domain.topics.operations import OperationKind
+from scalable.domain.operations import OperationKind
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.registry import get_storage
 from spark.connector.options import sink_options

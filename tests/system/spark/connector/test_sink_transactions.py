@@ -12,7 +12,7 @@ from pyspark import TaskContext
 from pyspark.sql.pandas.types import from_arrow_schema
 
 from scalable.client import Admin, TransactionAborted
-from scalable.domain.topics.operations import OperationKind
+from scalable.domain.operations import OperationKind
 from spark.connector.sink import PART, TopicStreamWriter, WriteResult
 from spark.connector.source import ScalableTopicSource
 from tests.support.client.topic_reader import stored_records

@@ -24,7 +24,7 @@ from scalable.domain.errors import (
     Unauthenticated,
 )
 from scalable.domain.names import TopicName
-from scalable.domain.topics.operations import OperationKind
+from scalable.domain.operations import OperationKind
 from scalable.metadata.timelines import current_timeline
 from scalable.services import retention
 from scalable.services.operations.requests import request_split

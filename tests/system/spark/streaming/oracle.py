@@ -14,7 +14,7 @@ import pandas as pd
 import pyarrow as pa
 from numpy.typing import NDArray
 
-from scalable.domain.load.rates import SegmentRates
+from scalable.domain.load import SegmentRates
 from spark.streaming.rates import SAMPLE_NUMBERS
 from spark.streaming.rollups import summarize, to_reports
 from spark.streaming.shard import RowKind

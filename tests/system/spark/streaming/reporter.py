@@ -14,7 +14,7 @@ from pyspark.sql import SparkSession
 
 from launch.processes.process import ManagedProcess, ProcessSpec
 from scalable.domain.access import SYSTEM_TENANT
-from scalable.domain.load.rates import METRICS, SegmentRates
+from scalable.domain.load import METRICS, SegmentRates
 from scalable.domain.names import TopicName
 from scalable.models import LoadProgress
 from scalable.services.topics import lifecycle as topics

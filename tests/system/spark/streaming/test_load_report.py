@@ -20,8 +20,8 @@ from pyspark.sql import SparkSession
 from launch.processes.process import ManagedProcess
 from launch.services import web_spec
 from scalable.client import Admin
-from scalable.domain.autoscale.broker_settings import CHANGE_THRESHOLD
 from scalable.domain.autoscale.decision import GuardCode
+from scalable.domain.autoscale.policy import CHANGE_THRESHOLD
 from scalable.services.autoscale import evaluate as autoscaler
 from scalable.services.topics.lifecycle import TopicRecord
 from spark.history import read_history

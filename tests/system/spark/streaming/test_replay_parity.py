@@ -15,14 +15,13 @@ from scalable.domain.autoscale.policy import resolve
 from scalable.domain.keyspace import KEYSPACE_SIZE
 from scalable.metadata.clock import to_datetime
 from scalable.models import SegmentLoad
-from scalable.replay import keys
-from scalable.replay.config import ReplayConfig
-from scalable.replay.history import History
+from scalable.replay import traces
 from scalable.replay.profile import ProfileRules
-from scalable.replay.topic import SimulatedTopic
+from scalable.replay.topic import History, SimulatedTopic
+from scalable.replay.traces import ReplayConfig
 from scalable.services.autoscale.evaluate import evaluate_topic
 from scalable.services.autoscale.snapshot import read_inputs_with_policy
-from scalable.services.messaging.load_samples import topic_sampling
+from scalable.services.messages.load_samples import topic_sampling
 from scalable.services.operations.requests import list_operations
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics.lifecycle import TopicRecord
@@ -99,7 +98,7 @@ def replay(start_ms: int) -> Iterator[dict[str, float]]:
         step_seconds=STEP_SECONDS,
         report_delay_seconds=STEP_SECONDS,
     )
-    topic = SimulatedTopic(config, keys.uniform())
+    topic = SimulatedTopic(config, traces.uniform())
     rules = ProfileRules(History(np.array(TRACE, dtype=float), config), POLICY)
     for step in range(len(TRACE)):
         now_ms = start_ms + (step + 1) * STEP_SECONDS * 1000

@@ -10,8 +10,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from scalable.domain.load.hot_keys import HotKeys
-from scalable.wire.loads import parse_rollups
+from scalable.domain.load import HotKeys
+from scalable.wire.load import parse_rollups
 from spark.streaming.rollups import MAX_HOT_KEYS, summarize, to_reports
 from spark.streaming.samples import MAX_COUNT
 from tests.system.spark.streaming.oracle import (

@@ -7,8 +7,8 @@ from typing import Any
 import msgspec
 import pytest
 
-from scalable.domain.load.rates import SegmentRates, is_material
-from scalable.wire.loads import parse_loads
+from scalable.domain.load import SegmentRates, is_material
+from scalable.wire.load import parse_loads
 from spark.streaming.completeness import RETENTION_MS
 from spark.streaming.options import parse_options
 from spark.streaming.shard import STATE_VERSION, Shard, ShardUpdate

@@ -5,12 +5,11 @@ from __future__ import annotations
 from scalable.client.consumer.message import Message
 from scalable.client.consumer.stream.receive_queue import OwnedBucket, StreamReceiveQueue
 from scalable.domain.keyspace import bucket_hash, key_hash
-from scalable.domain.subscriptions.assignment import BucketKey
-from scalable.domain.subscriptions.cursors import bucket_ranges
-from scalable.domain.topics.buckets import equal_splits
+from scalable.domain.segments import equal_splits
+from scalable.domain.subscriptions.assignment import BucketKey, bucket_ranges
 from scalable.wire.frames import Ack, Acked, AssignedSegment, Delivery
 from scalable.wire.records.batch import Record, encode_batch
-from scalable.wire.records.bucket_batch import slice_batch
+from scalable.wire.records.slices import slice_batch
 from tests.unit.client.consumer.test_stream_receive_queue import TOPIC, assigned, assignment, offsets, take
 
 SPLITS = equal_splits(2)

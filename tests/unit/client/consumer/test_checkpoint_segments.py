@@ -10,9 +10,8 @@ import pytest
 from scalable.api.ws.core.consumer import error_frame
 from scalable.client import AsyncCheckpointConsumer
 from scalable.client.consumer.base import Prefetch
-from scalable.client.consumer.stream.fetcher import StreamFetcher
+from scalable.client.consumer.stream.fetcher import NodeRoute, StreamFetcher
 from scalable.client.consumer.stream.receive_queue import StreamReceiveQueue
-from scalable.client.consumer.stream.route import NodeRoute
 from scalable.domain.errors import GenerationSuperseded
 from scalable.domain.subscriptions.assignment import BucketKey
 from scalable.domain.subscriptions.checkpoint import Skipped

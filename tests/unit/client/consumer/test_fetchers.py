@@ -19,9 +19,8 @@ from scalable.client.consumer.base import Membership, Prefetch
 from scalable.client.consumer.queue.fetcher import QueueFetcher
 from scalable.client.consumer.queue.receive_queue import QueueReceiveQueue
 from scalable.client.consumer.stream.consumer import AsyncStreamConsumer
-from scalable.client.consumer.stream.fetcher import StreamFetcher
+from scalable.client.consumer.stream.fetcher import NodeRoute, StreamFetcher
 from scalable.client.consumer.stream.receive_queue import OwnedBucket, OwnedSegment, StreamReceiveQueue
-from scalable.client.consumer.stream.route import NodeRoute
 from scalable.domain.errors import (
     GenerationSuperseded,
     Internal,

@@ -7,7 +7,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from scalable.client.connection import Connection, ConnectionLost, ServiceAddress
-from scalable.client.consumer.stream import route
+from scalable.client.consumer.stream import fetcher
 from scalable.domain.errors import ReadOnly
 
 KNOWN, ADVERTISED = "https://balancer", "https://node-2"
@@ -29,9 +29,9 @@ class Network:
 
 @pytest.mark.parametrize("fault", ["silent", "rejecting"])
 async def test_detour_lasts_until_the_node_is_usable(fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(route, "CONNECT_SECONDS", 0.01)
-    monkeypatch.setattr(route, "MAX_PROBE_INTERVAL_SECONDS", 0.01)
-    network, chosen = Network(fault), route.NodeRoute(ADVERTISED, partial(ServiceAddress, KNOWN, "token"))
+    monkeypatch.setattr(fetcher, "CONNECT_SECONDS", 0.01)
+    monkeypatch.setattr(fetcher, "MAX_PROBE_INTERVAL_SECONDS", 0.01)
+    network, chosen = Network(fault), fetcher.NodeRoute(ADVERTISED, partial(ServiceAddress, KNOWN, "token"))
     await chosen.connect(network.open)
     assert network.contacted == [ADVERTISED, KNOWN]
     network = Network()
@@ -44,5 +44,5 @@ async def test_detour_lasts_until_the_node_is_usable(fault: str, monkeypatch: py
 @pytest.mark.parametrize("url", ["http://node-2", "https://127.0.0.1:8080", "https://a:b@node-2", ""])
 async def test_token_is_not_sent_to_an_unsafe_address(url: str) -> None:
     network = Network()
-    await route.NodeRoute(url, partial(ServiceAddress, KNOWN, "token")).connect(network.open)
+    await fetcher.NodeRoute(url, partial(ServiceAddress, KNOWN, "token")).connect(network.open)
     assert network.contacted == [KNOWN]

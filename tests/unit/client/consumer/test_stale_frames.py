@@ -16,9 +16,8 @@ from scalable.api.ws.core.consumer import error_frame
 from scalable.client.connection import ServiceAddress
 from scalable.client.consumer.base import Membership, Prefetch
 from scalable.client.consumer.stream.checkpoint import CheckpointSegment
-from scalable.client.consumer.stream.fetcher import StreamFetcher
+from scalable.client.consumer.stream.fetcher import NodeRoute, StreamFetcher
 from scalable.client.consumer.stream.receive_queue import OwnedBucket, OwnedSegment, StreamReceiveQueue
-from scalable.client.consumer.stream.route import NodeRoute
 from scalable.domain.errors import GenerationSuperseded, Internal, ScalableError, SegmentNotOwned
 from scalable.domain.subscriptions.assignment import BucketKey
 from scalable.wire.frames import (

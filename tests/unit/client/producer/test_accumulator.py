@@ -14,10 +14,10 @@ from hypothesis import strategies as st
 from scalable.client.producer.accumulator import MessageAccumulator, SendResult
 from scalable.client.producer.batches import Batch, BatchLimits, Entry, MessageId
 from scalable.client.producer.validation import MessageLimits, make_entry
-from scalable.client.watch.topology import Topology, with_successors
+from scalable.client.watch import Topology, with_successors
 from scalable.domain.errors import BatchTooLarge, ScalableError, SegmentTerminated, StreamBroken
 from scalable.domain.keyspace import key_hash, segment_hash
-from scalable.domain.topics.operations import OperationKind
+from scalable.domain.operations import OperationKind
 from scalable.wire.frames import SegmentFrame
 from tests.support.client.server_model import ModelServer
 from tests.support.values import non_null

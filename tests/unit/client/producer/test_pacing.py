@@ -2,7 +2,7 @@
 
 import pytest
 
-from scalable.client.producer.pacing import RESPONSE_WAIT_SECONDS, Pacer
+from scalable.client.producer.accumulator import RESPONSE_WAIT_SECONDS, Pacer
 
 
 def test_frame_waits_briefly_for_the_previous_response() -> None:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from scalable.domain.topics.buckets import equal_splits
-from scalable.wire.records.bucket_batch import sub_block_starts
+from scalable.domain.segments import equal_splits
+from scalable.wire.records.slices import sub_block_starts
 
 FOUR = equal_splits(4)
 

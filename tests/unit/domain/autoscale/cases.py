@@ -5,8 +5,8 @@ from typing import Any
 
 from scalable.domain.autoscale.evaluate import Snapshot
 from scalable.domain.autoscale.policy import resolve
-from scalable.domain.load.rates import LoadRecord, SegmentRates
-from scalable.domain.topics.layout import Layout
+from scalable.domain.load import LoadRecord, SegmentRates
+from scalable.domain.topics import Layout
 
 NOW_MS = 1_700_000_000_000
 MINUTE_MS = 60_000

@@ -2,11 +2,10 @@
 
 import pytest
 
-from scalable.domain.autoscale.backoff import FailureBackoff, FailureBackoffs
-from scalable.domain.autoscale.decision import GuardCode
+from scalable.domain.autoscale.decision import FailureBackoff, FailureBackoffs, GuardCode
 from scalable.domain.autoscale.evaluate import Merge, Rebucket, Snapshot, decide
-from scalable.domain.topics.layout import Layout
-from scalable.domain.topics.operations import Outcome
+from scalable.domain.operations import Outcome
+from scalable.domain.topics import Layout
 from tests.unit.domain.autoscale.cases import NOW_MS, OLD_MS, load, snapshot
 
 SEGMENTS = 4

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from scalable.domain.autoscale.decision import GuardCode
 from scalable.domain.autoscale.evaluate import Decision, Merge, Snapshot, Split, decide
-from scalable.domain.topics.layout import Layout
+from scalable.domain.topics import Layout
 from tests.unit.domain.autoscale.cases import NOW_MS, OLD_MS, load, snapshot
 
 BUCKETS = 16

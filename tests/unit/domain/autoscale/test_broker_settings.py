@@ -4,8 +4,14 @@ from typing import Any
 
 import pytest
 
-from scalable.domain.autoscale.broker_settings import SETTINGS, change_threshold, policy_defaults
-from scalable.domain.autoscale.policy import RECOMMENDED, PolicySource, resolve
+from scalable.domain.autoscale.policy import (
+    RECOMMENDED,
+    SETTINGS,
+    PolicySource,
+    change_threshold,
+    policy_defaults,
+    resolve,
+)
 from scalable.domain.errors import MalformedPolicy, PolicyInvalid
 
 PIP_483 = {

@@ -7,7 +7,7 @@ import pytest
 
 from scalable.domain.autoscale.decision import STEADY, GuardCode
 from scalable.domain.autoscale.evaluate import Decision, Merge, Snapshot, Split, decide
-from scalable.domain.topics.layout import Layout
+from scalable.domain.topics import Layout
 from tests.unit.domain.autoscale.cases import MINUTE_MS, NOW_MS, load, snapshot
 
 

@@ -9,14 +9,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from scalable.domain.autoscale.decision import Action, GuardCode, Merge, Rebucket, Split
+from scalable.domain.autoscale.decision import Action, GuardCode, Merge, Rebucket, Split, merged_for_ms
 from scalable.domain.autoscale.evaluate import decide
-from scalable.domain.autoscale.flapping import merged_for_ms
-from scalable.domain.topics.layout import Layout
-from scalable.domain.topics.segment import Segment
-from scalable.replay import keys
-from scalable.replay.config import ReplayConfig
+from scalable.domain.segments import Segment
+from scalable.domain.topics import Layout
+from scalable.replay import traces
 from scalable.replay.topic import SimulatedTopic
+from scalable.replay.traces import ReplayConfig
 from tests.unit.domain.autoscale.cases import MINUTE_MS, NOW_MS, load, snapshot
 
 HOUR = {"mergeRepeatSeconds": 3_600, "mergeCooldownSeconds": 0, "mergeWindowSeconds": 0}
@@ -121,7 +120,7 @@ def choices(layout: Layout) -> Iterator[Action]:
 @given(st.data())
 def test_simulated_merge_lifetimes_match_production(data: st.DataObject) -> None:
     """The simulation prunes immediately, so it tracks the lifetimes separately."""
-    topic = SimulatedTopic(ReplayConfig(initial_segments=2), keys.uniform())
+    topic = SimulatedTopic(ReplayConfig(initial_segments=2), traces.uniform())
     layout = topic.layout
     for minute in range(1, data.draw(st.integers(1, 12))):
         action = data.draw(st.sampled_from(list(choices(layout))))

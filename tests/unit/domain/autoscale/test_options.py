@@ -9,10 +9,10 @@ from hypothesis import strategies as st
 
 from scalable.domain.autoscale.decision import GuardCode
 from scalable.domain.autoscale.evaluate import Merge, Rebucket, Snapshot, Split, decide
-from scalable.domain.autoscale.split_points import balanced_cuts, hottest_part, isolating_cuts
+from scalable.domain.autoscale.split import balanced_cuts, hottest_part, isolating_cuts
 from scalable.domain.keyspace import HashRange
-from scalable.domain.load.rates import Peak, SegmentRates, Trend
-from scalable.domain.topics.layout import Layout
+from scalable.domain.load import Peak, SegmentRates, Trend
+from scalable.domain.topics import Layout
 from tests.unit.domain.autoscale.cases import MINUTE_MS, NOW_MS, OLD_MS, load, snapshot
 
 FULL = HashRange(0, 65_535)

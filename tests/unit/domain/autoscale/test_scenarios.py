@@ -6,7 +6,7 @@ from random import Random
 import pytest
 
 from scalable.domain.keyspace import FULL_RANGE, HashRange
-from scalable.domain.topics.layout import Layout
+from scalable.domain.topics import Layout
 from tests.unit.domain.autoscale.scenario import Scenario, Traffic, run_scenario
 
 SCENARIOS = sorted((Path(__file__).parent / "scenarios").glob("*.txt"))

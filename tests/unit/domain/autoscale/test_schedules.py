@@ -6,10 +6,16 @@ from typing import Any
 import pytest
 
 from scalable.domain.autoscale.evaluate import Snapshot, Split, decide
-from scalable.domain.autoscale.policy import parse_override, resolve, validate
-from scalable.domain.autoscale.schedules import next_change_ms, open_window, parse_schedules
+from scalable.domain.autoscale.policy import (
+    next_change_ms,
+    open_window,
+    parse_override,
+    parse_schedules,
+    resolve,
+    validate,
+)
 from scalable.domain.errors import MalformedPolicy, PolicyInvalid
-from scalable.domain.topics.layout import Layout
+from scalable.domain.topics import Layout
 
 HOUR_MS = 3_600_000
 ALWAYS = {"cron": "* * * * *", "durationSeconds": 3_600, "minSegments": 4}

@@ -9,8 +9,8 @@ from hypothesis import strategies as st
 
 from scalable.domain.autoscale.decision import GuardCode
 from scalable.domain.autoscale.evaluate import Decision, Merge, Snapshot, decide
-from scalable.domain.load.rates import Peak, SegmentRates, Trend
-from scalable.domain.topics.layout import Layout
+from scalable.domain.load import Peak, SegmentRates, Trend
+from scalable.domain.topics import Layout
 from tests.unit.domain.autoscale.cases import MINUTE_MS, NOW_MS, load, snapshot
 
 MAX_EVALUATIONS = 60

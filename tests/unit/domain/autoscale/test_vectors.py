@@ -7,8 +7,8 @@ import pytest
 
 from scalable.domain.autoscale.decision import Action
 from scalable.domain.autoscale.evaluate import Decision, Merge, Rebucket, Snapshot, Split, decide
-from scalable.domain.load.rates import LoadRecord, SegmentRates, is_material
-from scalable.domain.topics.layout import Layout
+from scalable.domain.load import LoadRecord, SegmentRates, is_material
+from scalable.domain.topics import Layout
 from tests.unit.domain.autoscale.cases import MINUTE_MS, NOW_MS, OLD_MS, load, snapshot
 
 HALF_A_MINUTE_AGO = NOW_MS - MINUTE_MS // 2

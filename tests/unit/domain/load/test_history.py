@@ -9,16 +9,17 @@ from hypothesis import strategies as st
 
 from scalable.domain.autoscale.snapshot import EvaluationContext
 from scalable.domain.keyspace import KEYSPACE_SIZE, HashRange
-from scalable.domain.load.history import (
+from scalable.domain.load import (
     MAX_OUTBOUND_FACTOR,
     MINUTE_MS,
+    LoadRecord,
     MinuteLoad,
     RecentLoad,
+    SegmentRates,
     summarize_recent_load,
 )
-from scalable.domain.load.rates import LoadRecord, SegmentRates
-from scalable.domain.topics.layout import Layout
-from scalable.domain.topics.segment import Segment
+from scalable.domain.segments import Segment
+from scalable.domain.topics import Layout
 from tests.unit.domain.autoscale.cases import NOW_MS, load, snapshot
 
 START_MS = NOW_MS // MINUTE_MS * MINUTE_MS

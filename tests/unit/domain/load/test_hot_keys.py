@@ -5,7 +5,7 @@ from collections import Counter
 from hypothesis import given
 from hypothesis import strategies as st
 
-from scalable.domain.load.hot_keys import MAX_KEY_LENGTH, HotKeys, abbreviate_key
+from scalable.domain.load import MAX_KEY_LENGTH, HotKeys, abbreviate_key
 
 KEYS = st.lists(st.sampled_from([f"k{number}" for number in range(12)]), max_size=200)
 

@@ -5,10 +5,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from scalable.domain.keyspace import FULL_RANGE, HashRange
-from scalable.domain.load.projection import estimate_share, predict_reassignments, scale_rates, sum_rates
-from scalable.domain.load.rates import SegmentRates
+from scalable.domain.load import SegmentRates, estimate_share, predict_reassignments, scale_rates, sum_rates
 from scalable.domain.subscriptions.assignment import BucketKey
-from scalable.domain.topics.layout import Layout
+from scalable.domain.topics import Layout
 
 
 def test_traffic_is_uniform_without_histogram() -> None:

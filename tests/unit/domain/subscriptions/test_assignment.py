@@ -19,7 +19,7 @@ from scalable.domain.subscriptions.assignment import (
     parent_owners,
     waits_for,
 )
-from scalable.domain.topics.layout import Layout
+from scalable.domain.topics import Layout
 from tests.unit.domain.topics.test_layout import initial, merge, split
 from tests.unit.domain.topics.test_layout_properties import random_step
 

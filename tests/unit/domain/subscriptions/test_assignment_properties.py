@@ -6,9 +6,15 @@ from random import Random
 
 import pytest
 
-from scalable.domain.subscriptions.assignment import BucketKey, assignable, assignment_units, parent_owners
-from scalable.domain.subscriptions.ownership import Ownership, rebalance
-from scalable.domain.topics.layout import Layout
+from scalable.domain.subscriptions.assignment import (
+    BucketKey,
+    Ownership,
+    assignable,
+    assignment_units,
+    parent_owners,
+    rebalance,
+)
+from scalable.domain.topics import Layout
 from tests.unit.domain.subscriptions.test_assignment import fewest_moves
 from tests.unit.domain.topics.test_layout_properties import random_merge, random_split
 

@@ -12,7 +12,7 @@ from scalable.domain.subscriptions.backlog import (
     next_messages,
     position_after,
 )
-from scalable.domain.topics.layout import Layout
+from scalable.domain.topics import Layout
 
 
 def build_layout() -> Layout:

@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from scalable.domain.subscriptions.balance import plan_transfers
+from scalable.domain.subscriptions.assignment import plan_transfers
 
 
 @given(st.lists(st.integers(0, 9), min_size=1, max_size=12), st.integers(1, 6))

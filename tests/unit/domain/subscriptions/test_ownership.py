@@ -5,7 +5,7 @@ from collections.abc import Mapping
 import pytest
 
 from scalable.domain.errors import GenerationSuperseded, SegmentNotOwned
-from scalable.domain.subscriptions.ownership import Ownership, rebalance
+from scalable.domain.subscriptions.assignment import Ownership, rebalance
 
 HAND_OVER_MS = 10_000
 Ownerships = dict[int, Ownership]

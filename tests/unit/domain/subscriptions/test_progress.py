@@ -9,7 +9,7 @@ from typing import NamedTuple
 import pytest
 
 from scalable.domain.keyspace import FULL_RANGE, MAX_HASH, HashRange
-from scalable.domain.subscriptions.progress import (
+from scalable.domain.replication import (
     NOTHING,
     Coverage,
     SourceBatch,
@@ -19,7 +19,7 @@ from scalable.domain.subscriptions.progress import (
     find_uncovered,
     unite,
 )
-from scalable.domain.topics.layout import Layout
+from scalable.domain.topics import Layout
 
 
 class Message(NamedTuple):

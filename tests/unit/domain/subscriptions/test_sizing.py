@@ -2,7 +2,7 @@
 
 import pytest
 
-from scalable.domain.subscriptions.sizing import Consumption
+from scalable.domain.subscriptions.backlog import Consumption
 
 
 @pytest.mark.parametrize(

@@ -13,10 +13,10 @@ from scalable.domain.errors import (
     TooManyBuckets,
 )
 from scalable.domain.keyspace import KEYSPACE_SIZE
-from scalable.domain.subscriptions.cursors import bucket_ranges
-from scalable.domain.topics.buckets import MAX_PER_SEGMENT, MAX_PER_TOPIC, equal_splits, initial_splits
-from scalable.domain.topics.layout import Layout, LayoutChange, layout_from_json
-from scalable.domain.topics.operations import OperationKind
+from scalable.domain.operations import OperationKind
+from scalable.domain.segments import MAX_PER_SEGMENT, MAX_PER_TOPIC, equal_splits, initial_splits
+from scalable.domain.subscriptions.assignment import bucket_ranges
+from scalable.domain.topics import Layout, LayoutChange, layout_from_json
 
 NOW_MS = 123
 

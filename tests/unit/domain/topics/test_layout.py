@@ -17,7 +17,8 @@ from scalable.domain.errors import (
     TooManyParts,
 )
 from scalable.domain.keyspace import MAX_PARTS, HashRange, key_hash, segment_hash
-from scalable.domain.topics.layout import (
+from scalable.domain.operations import OperationKind
+from scalable.domain.topics import (
     Layout,
     LayoutChange,
     PlannedSegment,
@@ -25,7 +26,6 @@ from scalable.domain.topics.layout import (
     SegmentState,
     layout_from_json,
 )
-from scalable.domain.topics.operations import OperationKind
 
 NOW_MS = 1_700_000_000_000
 

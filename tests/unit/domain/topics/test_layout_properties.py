@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from scalable.domain.keyspace import KEYSPACE_SIZE
-from scalable.domain.topics.layout import Layout, LayoutChange, Segment
+from scalable.domain.topics import Layout, LayoutChange, Segment
 
 STEPS = 1_000
 

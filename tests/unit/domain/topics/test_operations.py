@@ -1,6 +1,6 @@
 """Operation phases."""
 
-from scalable.domain.topics.operations import Phase, may_abort
+from scalable.domain.operations import Phase, may_abort
 
 
 def test_abort_is_allowed_only_before_the_commit() -> None:

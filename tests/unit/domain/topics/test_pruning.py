@@ -7,9 +7,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from scalable.domain.errors import ScalableError
-from scalable.domain.topics.layout import Layout
-from scalable.domain.topics.pruning import pause_seconds, prune_oldest
-from scalable.domain.topics.segment import Segment
+from scalable.domain.retention import pause_seconds, prune_oldest
+from scalable.domain.segments import Segment
+from scalable.domain.topics import Layout
 
 LIMIT = 10_000
 

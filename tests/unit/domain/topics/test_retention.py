@@ -2,12 +2,7 @@
 
 import pytest
 
-from scalable.domain.topics.retention import (
-    INFINITE_RETENTION_SECONDS,
-    SettingSource,
-    is_past_retention,
-    resolve,
-)
+from scalable.domain.retention import INFINITE_RETENTION_SECONDS, SettingSource, is_past_retention, resolve
 
 
 @pytest.mark.parametrize(

@@ -2,7 +2,7 @@
 
 import pytest
 
-from scalable.domain.topics.topic_list import difference, hash_topic_list, matches
+from scalable.domain.topics import difference, hash_topic_list, matches
 
 
 @pytest.mark.parametrize(

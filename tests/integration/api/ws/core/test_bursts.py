@@ -4,7 +4,6 @@ import asyncio
 
 import pytest
 
-from launch.sandbox import LiveNode
 from scalable.api.ws.controller import MAX_WAITING_FRAMES
 from scalable.api.ws.stream.acks import MAX_WAITING_ACKS
 from scalable.services.topics.lifecycle import TopicRecord
@@ -22,6 +21,7 @@ from scalable.wire.frames import (
 from tests.support.topology import make_topic
 from tests.support.ws.peers import Peer, socket
 from tests.support.ws.stream_members import CONTROL, member, reader
+from tools.sandbox import LiveNode
 
 pytestmark = pytest.mark.slow
 

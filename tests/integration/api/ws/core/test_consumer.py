@@ -9,12 +9,12 @@ from typing import Any
 import pytest
 from pytest_django import Settings
 
-from launch.sandbox import token
 from scalable.api.ws.core import send_queue
 from scalable.api.ws.core.consumer import Socket
 from scalable.api.ws.core.send_queue import CloseRequest, ExpiringFrame, SendQueue
 from scalable.domain.errors import ReaderTooSlow
 from scalable.wire.frames import PROTOCOL_VERSION, Frame, Hello, TopicDeletedFrame, encode
+from tools.sandbox import token
 
 
 class Server:

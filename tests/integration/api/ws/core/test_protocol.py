@@ -11,7 +11,6 @@ from websockets.asyncio.client import connect
 from websockets.exceptions import InvalidStatus
 from websockets.typing import Subprotocol
 
-from launch.sandbox import LiveNode, ProcessFactory, token
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.topics import lifecycle as topics
@@ -37,6 +36,7 @@ from scalable.wire.frames import (
 from tests.support.services.consumer_group import Group
 from tests.support.topology import ACTOR, make_topic
 from tests.support.ws.peers import ROOT, Peer, batch, raw_socket, run_sync, socket
+from tools.sandbox import LiveNode, ProcessFactory, token
 
 PRODUCE = "produce/public/default/orders"
 CONSUME = "consume/public/default/orders/s"

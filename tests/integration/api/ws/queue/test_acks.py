@@ -6,7 +6,6 @@ import threading
 import pytest
 from django.db import connection, transaction
 
-from launch.sandbox import LiveNode
 from scalable.api.ws.queue.consumer import MAX_WAITING_RANGES
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.services.subscriptions import lifecycle as subscriptions
@@ -18,6 +17,7 @@ from scalable.wire.frames import MAX_RANGES, ErrorFrame, QueueAck
 from tests.support.topology import ACTOR
 from tests.support.ws.peers import any_keys, batch, run_sync
 from tests.support.ws.queue_members import make_queue, publish, queue_peer
+from tools.sandbox import LiveNode
 
 NEVER_MS = 3_600_000
 

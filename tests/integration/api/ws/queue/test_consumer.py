@@ -6,9 +6,8 @@ import time
 import psutil
 import pytest
 
-from launch.sandbox import LiveNode, ProcessFactory
+from scalable.domain.operations import Outcome
 from scalable.domain.subscriptions.assignment import SubscriptionType
-from scalable.domain.topics.operations import Outcome
 from scalable.services.operations import requests as operation_requests
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.topics import lifecycle as topics
@@ -32,6 +31,7 @@ from scalable.wire.records.batch import Record, encode_batch
 from tests.support.topology import ACTOR, drive
 from tests.support.ws.peers import any_keys, batch, run_sync, socket
 from tests.support.ws.queue_members import QUEUE, make_queue, offsets, publish, queue_peer
+from tools.sandbox import LiveNode, ProcessFactory
 
 PRODUCE = "produce/public/default/orders"
 MIB = 1024 * 1024

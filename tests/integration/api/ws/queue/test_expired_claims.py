@@ -8,11 +8,10 @@ from typing import Any
 
 import pytest
 
-from launch.sandbox import LiveNode
 from scalable.api.ws.core import send_queue
 from scalable.api.ws.queue import reader
 from scalable.node.runtime import node
-from scalable.services.messaging import queues
+from scalable.services.messages import queues
 from scalable.storage.base import ClaimResult
 from scalable.wire.frames import QueueAttach, Renew, decode_queue_delivery
 from tests.support.ws.communicator import Message
@@ -28,6 +27,7 @@ from tests.support.ws.queue_members import (
     unpack_delivery,
 )
 from tests.support.ws.stalled_peer import StalledPeer
+from tools.sandbox import LiveNode
 
 LEASE_MS = 1_000
 LONG_MS = 3_600_000

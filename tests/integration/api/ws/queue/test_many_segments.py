@@ -8,12 +8,11 @@ import pytest
 from django.conf import settings
 from django.db import connection, transaction
 
-from launch.sandbox import LiveNode, ProcessFactory
-from scalable.api.ws.core.concurrency import MAX_CONCURRENT_CALLS
+from scalable.api.ws.core.consumer import MAX_CONCURRENT_CALLS
 from scalable.api.ws.queue.dispatcher import RECHECKS_PER_SECOND, QueueDispatchers
 from scalable.api.ws.queue.reader import Attachment
 from scalable.domain.subscriptions.assignment import SubscriptionType
-from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
+from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.node.executor import WAITING_PER_THREAD
 from scalable.wire.frames import (
     Detached,
@@ -35,6 +34,7 @@ from tests.support.ws.queue_members import (
     queue_peer,
     unpack_delivery,
 )
+from tools.sandbox import LiveNode, ProcessFactory
 
 SEGMENTS = 40
 MANY_SEGMENTS = WAITING_PER_THREAD + 100

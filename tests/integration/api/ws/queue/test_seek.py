@@ -1,10 +1,10 @@
 """A seek immediately notifies queue consumers on every node."""
 
-from launch.sandbox import ProcessFactory
 from scalable.wire.frames import SegmentDone, SegmentReopened
 from tests.integration.api.ws.queue.test_consumer import some, split
 from tests.support.ws.peers import rest, run_sync
 from tests.support.ws.queue_members import make_queue, offsets, publish, queue_peer
+from tools.sandbox import ProcessFactory
 
 SUBSCRIPTION = "public/default/orders/subscriptions/q"
 

@@ -5,10 +5,9 @@ import asyncio
 import psutil
 import pytest
 
-from launch.sandbox import LiveNode, ProcessFactory
 from scalable.domain.keyspace import HashRange
-from scalable.domain.topics.operations import Outcome
-from scalable.services.messaging import streams
+from scalable.domain.operations import Outcome
+from scalable.services.messages import streams
 from scalable.services.operations import requests as operation_requests
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.base import SegmentKey
@@ -33,6 +32,7 @@ from tests.support.storage import get_backlog
 from tests.support.topology import ACTOR, drive, make_topic
 from tests.support.ws.peers import Peer, any_keys, batch, keys_in, run_sync, socket
 from tests.support.ws.stream_members import PRODUCE, attach, member, reader
+from tools.sandbox import LiveNode, ProcessFactory
 
 LOW, HIGH = HashRange(0, 0x7FFF), HashRange(0x8000, 0xFFFF)
 MIB = 1024 * 1024

@@ -6,11 +6,9 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from launch.sandbox import LiveNode
 from scalable.domain.keyspace import bucket_hash, key_hash
-from scalable.domain.subscriptions.assignment import BucketKey
-from scalable.domain.subscriptions.cursors import bucket_ranges
-from scalable.domain.topics.buckets import equal_splits
+from scalable.domain.segments import equal_splits
+from scalable.domain.subscriptions.assignment import BucketKey, bucket_ranges
 from scalable.services.operations import requests as operation_requests
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.base import SegmentKey
@@ -30,11 +28,12 @@ from scalable.wire.frames import (
     Welcome,
 )
 from scalable.wire.records.batch import Record, encode_batch
-from scalable.wire.records.bucket_batch import decode_slice
+from scalable.wire.records.slices import decode_slice
 from tests.integration.api.ws.stream.test_consumer import assert_no_delivery, publish
 from tests.support.topology import ACTOR, drive, make_topic
 from tests.support.ws.peers import Peer, rest, run_sync, socket
 from tests.support.ws.stream_members import CONTROL, reader
+from tools.sandbox import LiveNode
 
 FOUR = equal_splits(4)
 RANGES = bucket_ranges(FOUR)

@@ -5,9 +5,9 @@ from typing import Any
 
 import pytest
 
+from scalable.api.ws.stream.acks import OwnershipVerifier
 from scalable.api.ws.stream.consumer import ConsumeSocket
 from scalable.api.ws.stream.dispatcher import Dispatcher
-from scalable.api.ws.stream.ownership import OwnershipVerifier
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import BucketKey
 from scalable.node.runtime import node

@@ -2,13 +2,13 @@
 
 import httpx
 
-from launch.sandbox import LiveNode, ProcessFactory
 from scalable.storage.base import SegmentKey
 from scalable.storage.registry import get_storage
 from scalable.wire.frames import Delivery, Flow, Publish, Receipt, Welcome
 from tests.support.topology import make_topic
 from tests.support.ws.peers import batch, run_sync, socket
 from tests.support.ws.stream_members import PRODUCE, attach, member, reader
+from tools.sandbox import LiveNode, ProcessFactory
 
 CACHE_BYTES = 2_000
 

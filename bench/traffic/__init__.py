@@ -1,1 +1,0 @@
-"""Concurrent producers and consumers that use the SDK with its default settings."""

@@ -1,0 +1,376 @@
+"""Commands for tenants, permissions, tokens and users."""
+
+from __future__ import annotations
+
+from base64 import urlsafe_b64decode
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, TextIO, get_args
+
+import click
+
+from scalable.cli.invocation import Invocation, fetch_all, with_admin
+from scalable.cli.output import format_timestamp, private_file, replace_private_file
+from scalable.cli.params import (
+    DURATION,
+    SCOPE,
+    limit_option,
+    yes_option,
+)
+from scalable.client import Admin
+from scalable.client.admin import results
+from scalable.client.admin.access import Action, Permissions
+from scalable.domain.errors import TokenNotFound
+from scalable.domain.names import NamespaceName, TopicName
+from scalable.domain.strict_json import load_json
+
+# The `tenants` commands
+
+tenant_argument = click.argument("tenant")
+roles_option = click.option(
+    "-r", "--admin-role", "roles", multiple=True, help="Role that administers the tenant. Repeatable."
+)
+
+
+@click.group()
+def tenants() -> None:
+    """Manage tenants."""
+
+
+@tenants.command("list")
+@limit_option
+@with_admin
+def list_tenants(invocation: Invocation, admin: Admin, limit: int | None) -> None:
+    """List the tenants that you can access."""
+    invocation.output.names(
+        fetch_all(lambda size, offset: admin.list_tenants(limit=size, offset=offset), limit)
+    )
+
+
+@tenants.command("get")
+@tenant_argument
+@with_admin
+def get_tenant(invocation: Invocation, admin: Admin, tenant: str) -> None:
+    """Show a tenant's admin roles."""
+    invocation.output.document(admin.get_tenant(tenant))
+
+
+@tenants.command("create")
+@tenant_argument
+@roles_option
+@with_admin
+def create_tenant(invocation: Invocation, admin: Admin, tenant: str, roles: tuple[str, ...]) -> None:
+    """Create a tenant."""
+    admin.create_tenant(tenant, admin_roles=roles)
+    invocation.output.done(f"Created {tenant}", tenant=tenant)
+
+
+@tenants.command("update")
+@tenant_argument
+@roles_option
+@click.option("--no-admin-roles", "none", is_flag=True, help="Remove all admin roles.")
+@with_admin
+def update_tenant(
+    invocation: Invocation, admin: Admin, tenant: str, roles: tuple[str, ...], none: bool
+) -> None:
+    """Replace a tenant's admin roles."""
+    if bool(roles) == none:
+        raise click.UsageError("Pass either --admin-role or --no-admin-roles.")
+    admin.update_tenant(tenant, admin_roles=roles)
+    invocation.output.done(f"Updated {tenant}", tenant=tenant)
+
+
+@tenants.command("delete")
+@tenant_argument
+@yes_option
+@with_admin
+def delete_tenant(invocation: Invocation, admin: Admin, tenant: str, yes: bool) -> None:
+    """Delete a tenant that has no namespaces."""
+    if not yes:
+        click.confirm(f"Delete {tenant}?", abort=True, err=True)
+    admin.delete_tenant(tenant)
+    invocation.output.done(f"Deleted {tenant}", tenant=tenant)
+
+
+# The `permissions` commands
+
+Scope = TopicName | NamespaceName | str
+ACTIONS: tuple[Action, ...] = get_args(Action)
+scope_argument = click.argument("scope", type=SCOPE)
+
+
+@click.group()
+def permissions() -> None:
+    """Grant and revoke permissions.
+
+    SCOPE is tenant, tenant/namespace or tenant/namespace/topic. ROLE is a token's subject or user:NAME.
+    """
+
+
+@permissions.command()
+@with_admin
+def whoami(invocation: Invocation, admin: Admin) -> None:
+    """Show your role and permissions."""
+    invocation.output.document(admin.get_identity())
+
+
+@permissions.command("find")
+@click.option("--search", default="", help="Filter by part of the role or the scope.")
+@limit_option
+@with_admin
+def find_permissions(invocation: Invocation, admin: Admin, search: str, limit: int | None) -> None:
+    """Search the grants in all tenants (superusers only)."""
+    rows = fetch_all(lambda size, offset: admin.search_grants(search, limit=size, offset=offset), limit)
+    invocation.output.rows(rows, ("role", "scope", "actions"), empty="No grants.")
+
+
+@permissions.command("list")
+@scope_argument
+@with_admin
+def list_permissions(invocation: Invocation, admin: Admin, scope: Scope) -> None:
+    """List the actions granted to each role.
+
+    For a topic, this includes grants inherited from its namespace and tenant.
+    """
+    granted = _granted(admin, scope)
+    if invocation.output.as_json:
+        invocation.output.document(granted)
+        return
+    rows = [{"role": role, "actions": actions} for role, actions in granted.items()]
+    invocation.output.rows(rows, ("role", "actions"), empty="No permissions.")
+
+
+def _granted(admin: Admin, scope: Scope) -> Permissions:
+    if isinstance(scope, TopicName):
+        return admin.get_topic_permissions(scope)
+    if isinstance(scope, NamespaceName):
+        return admin.get_namespace_permissions(str(scope))
+    return admin.get_tenant_permissions(scope)
+
+
+@permissions.command("grant")
+@scope_argument
+@click.argument("role")
+@click.argument("actions", type=click.Choice(ACTIONS), nargs=-1, required=True)
+@with_admin
+def grant_permissions(
+    invocation: Invocation, admin: Admin, scope: Scope, role: str, actions: tuple[Action, ...]
+) -> None:
+    """Grant actions to a role.
+
+    Replaces the role's previous grant on SCOPE and applies to everything within SCOPE.
+    """
+    if isinstance(scope, TopicName):
+        admin.grant_on_topic(scope, role, actions)
+    elif isinstance(scope, NamespaceName):
+        admin.grant_on_namespace(str(scope), role, actions)
+    else:
+        admin.grant_on_tenant(scope, role, actions)
+    message = f"Granted {', '.join(actions)} on {scope} to {role}"
+    invocation.output.done(message, scope=str(scope), role=role, actions=list(actions))
+
+
+@permissions.command("revoke")
+@scope_argument
+@click.argument("role")
+@with_admin
+def revoke_permissions(invocation: Invocation, admin: Admin, scope: Scope, role: str) -> None:
+    """Revoke a role's grant on a scope.
+
+    Grants on enclosing or nested scopes are not affected.
+    """
+    if isinstance(scope, TopicName):
+        admin.revoke_on_topic(scope, role)
+    elif isinstance(scope, NamespaceName):
+        admin.revoke_on_namespace(str(scope), role)
+    else:
+        admin.revoke_on_tenant(scope, role)
+    invocation.output.done(f"Revoked the grant of {role} on {scope}", scope=str(scope), role=role)
+
+
+# The `tokens` commands
+
+TOKEN_COLUMNS = ("id", "role", "created by", "created", "expires", "revoked")
+
+
+@click.group()
+def tokens() -> None:
+    """Manage service tokens (superusers only)."""
+
+
+@tokens.command("issue")
+@click.argument("role")
+@click.option("--ttl", type=DURATION, help="Lifetime, such as 30d. By default the token does not expire.")
+@click.option("-f", "--file", "path", help="Write to a new file with mode 0600 instead of stdout.")
+@with_admin
+def issue_token(invocation: Invocation, admin: Admin, role: str, ttl: float | None, path: str | None) -> None:
+    """Issue a token for a role.
+
+    The token cannot be retrieved later.
+    """
+    if path is None:
+        _show(invocation, admin.mint_token(role, ttl_seconds=ttl))
+        return
+    with private_file(path) as file:
+        issued = admin.mint_token(role, ttl_seconds=ttl)
+        file.write(issued["token"] + "\n")
+    invocation.output.done(
+        f"Wrote token {issued['id']} for {role} to {path}", **_without_secret(issued), file=path
+    )
+
+
+def _without_secret(issued: results.IssuedToken) -> dict[str, object]:
+    return {key: value for key, value in issued.items() if key != "token"}
+
+
+def _show(invocation: Invocation, issued: results.IssuedToken) -> None:
+    """Print only the token to stdout, so that a shell can capture it."""
+    if invocation.output.as_json:
+        invocation.output.document(issued)
+        return
+    invocation.output.document(issued["token"])
+    invocation.output.note(f"Issued token {issued['id']} for {issued['role']}")
+
+
+@tokens.command("list")
+@limit_option
+@with_admin
+def list_tokens(invocation: Invocation, admin: Admin, limit: int | None) -> None:
+    """List issued tokens without their secrets, newest first."""
+    rows = fetch_all(lambda size, offset: admin.list_tokens(limit=size, offset=offset), limit)
+    invocation.output.rows([_row(each) for each in rows], TOKEN_COLUMNS, empty="No tokens.")
+
+
+def _row(token: results.TokenInfo) -> dict[str, Any]:
+    return {
+        **token,
+        "created by": token["createdBy"],
+        "created": format_timestamp(token["createdAtMs"]),
+        "expires": format_timestamp(token["expiresAtMs"]),
+        "revoked": format_timestamp(token["revokedAtMs"]),
+    }
+
+
+@tokens.command("rotate")
+@click.argument("path", type=click.Path(exists=True, dir_okay=False), metavar="FILE")
+@click.option("--ttl", type=DURATION, help="Lifetime, such as 30d. By default the new token does not expire.")
+@with_admin
+def rotate_token(invocation: Invocation, admin: Admin, path: str, ttl: float | None) -> None:
+    """Replace the token in a file and revoke the old one."""
+    old_claims = _read_claims(path)
+    issued = admin.mint_token(old_claims["sub"], ttl_seconds=ttl)
+    replace_private_file(path, issued["token"] + "\n")
+    if "jti" in old_claims:
+        with suppress(TokenNotFound):  # An external token's id may be too long to store.
+            admin.revoke_token(old_claims["jti"], role=old_claims["sub"])
+    invocation.output.done(
+        f"Rotated {path} to token {issued['id']} for {issued['role']}", **_without_secret(issued), file=path
+    )
+
+
+def _read_claims(path: str) -> dict[str, str]:
+    """Read `sub` and `jti` from a token file without verifying the signature."""
+    try:
+        payload = Path(path).read_text().strip().split(".")[1]
+        claims = load_json(urlsafe_b64decode(payload + "=" * (-len(payload) % 4)))
+        return {name: str(claims[name]) for name in ("sub", "jti") if name in claims or name == "sub"}
+    except (OSError, ValueError, LookupError, TypeError) as error:
+        raise click.UsageError(f"{path} does not contain a valid token.") from error
+
+
+@tokens.command("revoke")
+@click.argument("token_id")
+@click.option("--role", help="Role of an externally issued token. TOKEN_ID is then its jti claim.")
+@with_admin
+def revoke_token(invocation: Invocation, admin: Admin, token_id: str, role: str | None) -> None:
+    """Revoke a token and close its connections."""
+    admin.revoke_token(token_id, role=role)
+    invocation.output.done(f"Revoked {token_id}", id=token_id)
+
+
+# The `users` commands
+
+USER_COLUMNS = ("username", "role", "superuser", "active", "last login")
+MAX_LINE_LENGTH = 4096
+
+username_argument = click.argument("username")
+password_option = click.option(
+    "--password-file",
+    type=click.File(encoding="utf-8"),
+    help="Read the password from this file (- for stdin) instead of prompting.",
+)
+
+
+@click.group()
+def users() -> None:
+    """Manage console users (superusers only)."""
+
+
+@users.command("list")
+@click.option("--search", default="", help="Filter by part of the username.")
+@limit_option
+@with_admin
+def list_users(invocation: Invocation, admin: Admin, search: str, limit: int | None) -> None:
+    """List users."""
+    found = fetch_all(lambda size, offset: admin.list_users(search, limit=size, offset=offset), limit)
+    rows = [{**user, "last login": format_timestamp(user["lastLoginAtMs"])} for user in found]
+    invocation.output.rows(rows, USER_COLUMNS, empty="No users.")
+
+
+@users.command("create")
+@username_argument
+@password_option
+@click.option("--superuser", is_flag=True, help="Give the user all permissions.")
+@with_admin
+def create_user(
+    invocation: Invocation, admin: Admin, username: str, password_file: TextIO | None, superuser: bool
+) -> None:
+    """Create a user with the role user:USERNAME."""
+    admin.create_user(username, _read_password(password_file), superuser=superuser)
+    invocation.output.done(f"Created {username}", username=username)
+
+
+@users.command("update")
+@username_argument
+@click.option("--superuser/--no-superuser", default=None, help="Give or remove superuser status.")
+@click.option("--active/--inactive", default=None, help="Allow or block logins.")
+@with_admin
+def update_user(
+    invocation: Invocation, admin: Admin, username: str, superuser: bool | None, active: bool | None
+) -> None:
+    """Change a user's status."""
+    if superuser is None and active is None:
+        raise click.UsageError("Pass --superuser, --no-superuser, --active or --inactive.")
+    admin.update_user(username, superuser=superuser, active=active)
+    invocation.output.done(f"Updated {username}", username=username)
+
+
+@users.command("set-password")
+@username_argument
+@password_option
+@with_admin
+def set_password(invocation: Invocation, admin: Admin, username: str, password_file: TextIO | None) -> None:
+    """Set a user's password and log the user out."""
+    admin.update_user(username, password=_read_password(password_file))
+    invocation.output.done(f"Set the password of {username}", username=username)
+
+
+@users.command("delete")
+@username_argument
+@yes_option
+@with_admin
+def delete_user(invocation: Invocation, admin: Admin, username: str, yes: bool) -> None:
+    """Delete a user and revoke the user's grants and tokens."""
+    if not yes:
+        click.confirm(f"Delete {username}?", abort=True, err=True)
+    admin.delete_user(username)
+    invocation.output.done(f"Deleted {username}", username=username)
+
+
+def _read_password(file: TextIO | None) -> str:
+    if file is None:
+        return str(click.prompt("Password", hide_input=True, confirmation_prompt=True, err=True))
+    try:
+        return file.readline(MAX_LINE_LENGTH).rstrip("\r\n")
+    except UnicodeDecodeError as error:
+        raise click.UsageError("The password file must contain UTF-8 text.") from error

@@ -1,0 +1,166 @@
+"""The `pulsar` commands."""
+
+from __future__ import annotations
+
+from typing import Literal, TextIO, get_args
+
+import click
+
+from scalable.cli.invocation import Invocation, with_admin
+from scalable.cli.params import topic_argument, yes_option
+from scalable.client import Admin
+from scalable.domain.attached import Mode, tenant_prefix
+from scalable.domain.names import TopicName
+
+COLUMNS = ("name", "adminUrl", "mode", "state", "topics", "managedTopics", "error")
+MODES = get_args(Mode)
+MAX_FILE_CHARACTERS = 65_536
+
+
+def _read_file(context: click.Context, parameter: click.Parameter, file: TextIO | None) -> str | None:
+    try:
+        return None if file is None else file.read(MAX_FILE_CHARACTERS).strip()
+    except UnicodeDecodeError:
+        raise click.BadParameter("The file must contain UTF-8 text.") from None
+
+
+name_argument = click.argument("name")
+token_option = click.option(
+    "--pulsar-token-file",
+    "pulsar_token",
+    type=click.File(encoding="utf-8"),
+    callback=_read_file,
+    help="Read Pulsar's token from this file (- for stdin).",
+)
+ca_option = click.option(
+    "--pulsar-ca-file",
+    "pulsar_ca",
+    type=click.File(encoding="utf-8"),
+    callback=_read_file,
+    help="Trust the CA certificates in this PEM file.",
+)
+namespace_option = click.option(
+    "--namespace", "namespaces", multiple=True, help="Include only this TENANT/NAMESPACE. Repeatable."
+)
+
+
+@click.group()
+def pulsar() -> None:
+    """Observe and scale the topics of Pulsar 5 clusters."""
+
+
+@pulsar.command()
+@name_argument
+@click.argument("admin_url")
+@click.option("--mode", type=click.Choice(MODES), default="observe", help="The topics' mode.")
+@namespace_option
+@token_option
+@ca_option
+@with_admin
+def attach(
+    invocation: Invocation,
+    admin: Admin,
+    *,
+    name: str,
+    admin_url: str,
+    mode: Mode,
+    namespaces: tuple[str, ...],
+    pulsar_token: str | None,
+    pulsar_ca: str | None,
+) -> None:
+    """Attach a cluster by its admin URL."""
+    admin.attach_cluster(
+        name,
+        admin_url,
+        token=pulsar_token or "",
+        ca_certificate=pulsar_ca or "",
+        namespaces=namespaces,
+        mode=mode,
+    )
+    invocation.output.done(
+        f"Attached {name}. Its tenants appear as {tenant_prefix(name)}TENANT", cluster=name
+    )
+
+
+@pulsar.command()
+@name_argument
+@click.option("--admin-url", help="A new address of the same cluster.")
+@click.option("--mode", type=click.Choice(MODES), help="The mode of topics without their own.")
+@namespace_option
+@click.option("--all-namespaces", is_flag=True, help="Include every namespace.")
+@token_option
+@ca_option
+@with_admin
+def update(
+    invocation: Invocation,
+    admin: Admin,
+    *,
+    name: str,
+    admin_url: str | None,
+    mode: Mode | None,
+    namespaces: tuple[str, ...],
+    all_namespaces: bool,
+    pulsar_token: str | None,
+    pulsar_ca: str | None,
+) -> None:
+    """Change a cluster's mode, namespaces or credentials."""
+    if namespaces and all_namespaces:
+        raise click.UsageError("Pass either --namespace or --all-namespaces.")
+    selected = namespaces if namespaces or all_namespaces else None
+    if {admin_url, mode, selected, pulsar_token, pulsar_ca} == {None}:
+        raise click.UsageError("Pass at least one option to change.")
+    admin.update_attached_cluster(
+        name,
+        admin_url=admin_url,
+        token=pulsar_token,
+        ca_certificate=pulsar_ca,
+        namespaces=selected,
+        mode=mode,
+    )
+    invocation.output.done(f"Updated {name}", cluster=name)
+
+
+@pulsar.command()
+@name_argument
+@click.option("--force", is_flag=True, help="Finish even if Pulsar's autoscaler cannot be restored.")
+@yes_option
+@with_admin
+def detach(invocation: Invocation, admin: Admin, name: str, force: bool, yes: bool) -> None:
+    """Detach a cluster and restore its autoscaler."""
+    if not yes:
+        click.confirm(f"Detach {name} and delete its history on this server?", abort=True, err=True)
+    admin.detach_cluster(name, force=force)
+    invocation.output.done(f"Detaching {name}. It stays listed until a worker has finished", cluster=name)
+
+
+@pulsar.command("list")
+@with_admin
+def list_clusters(invocation: Invocation, admin: Admin) -> None:
+    """List the attached clusters."""
+    invocation.output.rows(admin.list_attached_clusters(), COLUMNS, empty="No attached clusters.")
+
+
+@pulsar.command()
+@name_argument
+@with_admin
+def get(invocation: Invocation, admin: Admin, name: str) -> None:
+    """Show a cluster's settings and state."""
+    invocation.output.document(admin.get_attached_cluster(name))
+
+
+@pulsar.command("get-mode")
+@topic_argument
+@with_admin
+def get_mode(invocation: Invocation, admin: Admin, topic: TopicName) -> None:
+    """Show an attached topic's mode and freshness."""
+    invocation.output.document(admin.get_attachment(topic))
+
+
+@pulsar.command("set-mode")
+@topic_argument
+@click.argument("mode", type=click.Choice([*MODES, "inherit"]))
+@with_admin
+def set_mode(invocation: Invocation, admin: Admin, topic: TopicName, mode: Mode | Literal["inherit"]) -> None:
+    """Set an attached topic's own mode."""
+    admin.set_attachment_mode(topic, None if mode == "inherit" else mode)
+    invocation.output.done(f"Set the mode of {topic} to {mode}", topic=str(topic), mode=mode)

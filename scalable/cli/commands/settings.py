@@ -1,0 +1,258 @@
+"""Commands for the settings of topics and namespaces."""
+
+from __future__ import annotations
+
+import re
+from math import ceil
+from typing import Any, get_args
+
+import click
+
+from scalable.cli.invocation import Invocation, with_admin
+from scalable.cli.params import (
+    DURATION,
+    Target,
+    target_argument,
+    target_field,
+)
+from scalable.client import Admin
+from scalable.domain.names import TopicName
+from scalable.domain.quotas import UNLIMITED
+from scalable.domain.storage import StorageBackend
+
+# Retention and session grace
+
+FOREVER = -1
+
+
+@click.group("retention")
+def retention() -> None:
+    """Manage how long consumed messages are kept."""
+
+
+@retention.command("get")
+@target_argument
+@with_admin
+def get_retention(invocation: Invocation, admin: Admin, target: Target) -> None:
+    """Show the retention of a topic or namespace and the level that sets it."""
+    if isinstance(target, TopicName):
+        invocation.output.document(admin.get_retention(target))
+    else:
+        invocation.output.document(admin.get_namespace_retention(str(target)))
+
+
+@retention.command("set")
+@target_argument
+@click.option("--time", "duration", type=DURATION, help="How long to keep consumed messages, such as 7d.")
+@click.option("--forever", is_flag=True, help="Never delete messages.")
+@with_admin
+def set_retention(
+    invocation: Invocation, admin: Admin, target: Target, duration: float | None, forever: bool
+) -> None:
+    """Set the retention of a topic or namespace."""
+    if forever == (duration is not None):
+        raise click.UsageError("Pass either --time or --forever.")
+    seconds = FOREVER if duration is None else int(duration)
+    if isinstance(target, TopicName):
+        admin.set_retention(target, seconds)
+    else:
+        admin.set_namespace_retention(str(target), seconds)
+    invocation.output.done(f"Set the retention of {target}", **target_field(target))
+
+
+@retention.command("remove")
+@target_argument
+@with_admin
+def remove_retention(invocation: Invocation, admin: Admin, target: Target) -> None:
+    """Make a topic or namespace inherit its retention."""
+    if isinstance(target, TopicName):
+        admin.remove_retention(target)
+    else:
+        admin.remove_namespace_retention(str(target))
+    invocation.output.done(f"Removed the retention of {target}", **target_field(target))
+
+
+@click.group("session-grace")
+def session_grace() -> None:
+    """Manage how long a disconnected consumer keeps its segments."""
+
+
+@session_grace.command("get")
+@target_argument
+@with_admin
+def get_session_grace(invocation: Invocation, admin: Admin, target: Target) -> None:
+    """Show the session grace of a topic or namespace and the level that sets it."""
+    if isinstance(target, TopicName):
+        invocation.output.document(admin.get_session_grace(target))
+    else:
+        invocation.output.document(admin.get_namespace_session_grace(str(target)))
+
+
+@session_grace.command("set")
+@target_argument
+@click.option("--time", "seconds", type=DURATION, required=True, help="The grace period, such as 30s.")
+@with_admin
+def set_session_grace(invocation: Invocation, admin: Admin, target: Target, seconds: float) -> None:
+    """Set the session grace of a topic or namespace."""
+    if isinstance(target, TopicName):
+        admin.set_session_grace(target, seconds)
+    else:
+        admin.set_namespace_session_grace(str(target), seconds)
+    invocation.output.done(f"Set the session grace of {target}", **target_field(target))
+
+
+@session_grace.command("remove")
+@target_argument
+@with_admin
+def remove_session_grace(invocation: Invocation, admin: Admin, target: Target) -> None:
+    """Make a topic or namespace inherit its session grace."""
+    if isinstance(target, TopicName):
+        admin.remove_session_grace(target)
+    else:
+        admin.remove_namespace_session_grace(str(target))
+    invocation.output.done(f"Removed the session grace of {target}", **target_field(target))
+
+
+# Quotas, message TTL and subscription expiry
+
+_SIZE = re.compile(r"(?P<number>\d{1,19}(\.\d+)?)((?P<unit>[KMGT])I?)?B?", re.ASCII)
+_UNIT_BYTES = {"K": 2**10, "M": 2**20, "G": 2**30, "T": 2**40}
+
+
+class SizeLimitType(click.ParamType[int]):
+    """A size such as `500M`, converted to bytes, or `unlimited`."""
+
+    name = "size"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
+        if value == "unlimited":
+            return UNLIMITED
+        found = _SIZE.fullmatch(str(value).upper())
+        if found is None:
+            self.fail(f"Expected a size such as 500M or 10G, or unlimited, got {value!r}.", param, ctx)
+        return ceil(float(found["number"]) * _UNIT_BYTES.get(found["unit"], 1))
+
+
+class AgeLimitType(click.ParamType[int]):
+    """A duration, converted to whole seconds, or `unlimited`."""
+
+    name = "duration"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
+        return UNLIMITED if value == "unlimited" else ceil(DURATION.convert(value, param, ctx))
+
+
+SIZE, AGE = SizeLimitType(), AgeLimitType()
+
+
+@click.group("quotas")
+def quotas() -> None:
+    """Manage size limits, message TTL and subscription expiry."""
+
+
+@quotas.command("get")
+@target_argument
+@with_admin
+def get_quota(invocation: Invocation, admin: Admin, target: Target) -> None:
+    """Show the limits and usage of a topic or namespace."""
+    if isinstance(target, TopicName):
+        invocation.output.document(admin.get_quota(target))
+    else:
+        invocation.output.document(admin.get_namespace_quota(str(target)))
+
+
+@quotas.command("set")
+@target_argument
+@click.option("--storage", "storage_bytes", type=SIZE, help="The maximum size of each topic, such as 10G.")
+@click.option("--backlog", "backlog_bytes", type=SIZE, help="The maximum backlog of each subscription.")
+@click.option("--action", type=click.Choice(["reject", "drop_oldest"]), help="The action at either limit.")
+@click.option("--total-storage", type=SIZE, help="The size of a namespace at which producers are rejected.")
+@click.option("--message-ttl", "message_ttl_seconds", type=AGE, help="Delete messages of this age.")
+@click.option(
+    "--subscription-expiry",
+    "subscription_expiry_seconds",
+    type=AGE,
+    help="Delete subscriptions that have had no consumer for this long.",
+)
+@with_admin
+def set_quota(
+    invocation: Invocation, admin: Admin, /, target: Target, total_storage: int | None, **limits: Any
+) -> None:
+    """Change limits of a topic or namespace.
+
+    Omitted limits are unchanged, and the value "unlimited" disables one. Size units are powers of 1024.
+    """
+    if total_storage is None and all(value is None for value in limits.values()):
+        raise click.UsageError("Pass at least one limit, such as --storage 10G.")
+    if not isinstance(target, TopicName):
+        admin.set_namespace_quota(str(target), total_storage_bytes=total_storage, **limits)
+    elif total_storage is None:
+        admin.set_quota(target, **limits)
+    else:
+        raise click.UsageError("--total-storage applies to a namespace. Use --storage for a topic.")
+    invocation.output.done(f"Set the quota of {target}", **target_field(target))
+
+
+@quotas.command("remove")
+@target_argument
+@click.option("--only", multiple=True, help="Remove only this limit, such as storageBytes. Repeatable.")
+@with_admin
+def remove_quota(invocation: Invocation, admin: Admin, target: Target, only: tuple[str, ...]) -> None:
+    """Remove the limits that a topic or namespace sets."""
+    if isinstance(target, TopicName):
+        admin.remove_quota(target, only=only or None)
+    else:
+        admin.remove_namespace_quota(str(target), only=only or None)
+    invocation.output.done(f"Removed {', '.join(only) or 'the quota'} of {target}", **target_field(target))
+
+
+# Storage policies
+
+
+@click.group("storage")
+def storage() -> None:
+    """Store messages in PostgreSQL or Apache Pulsar."""
+
+
+@storage.command("get")
+@target_argument
+@with_admin
+def get_storage(invocation: Invocation, admin: Admin, target: Target) -> None:
+    """Show the backend and size of a topic or namespace."""
+    if isinstance(target, TopicName):
+        invocation.output.document(admin.get_storage_policy(target))
+    else:
+        invocation.output.document(admin.get_namespace_storage_policy(str(target)))
+
+
+@storage.command("set")
+@target_argument
+@click.option(
+    "--backend",
+    required=True,
+    type=click.Choice(get_args(StorageBackend)),
+    help="Where to store new messages.",
+)
+@with_admin
+def set_storage(invocation: Invocation, admin: Admin, target: Target, backend: StorageBackend) -> None:
+    """Select the backend of a topic or namespace.
+
+    Stored messages stay where they are. Producers and consumers keep running.
+    """
+    if isinstance(target, TopicName):
+        admin.set_storage_policy(target, backend)
+    else:
+        admin.set_namespace_storage_policy(str(target), backend)
+    invocation.output.done(f"Set the storage backend of {target} to {backend}", **target_field(target))
+
+
+@storage.command("remove")
+@target_argument
+@with_admin
+def remove_storage(invocation: Invocation, admin: Admin, target: Target) -> None:
+    """Make a topic or namespace inherit its backend."""
+    if isinstance(target, TopicName):
+        admin.remove_storage_policy(target)
+    else:
+        admin.remove_namespace_storage_policy(str(target))
+    invocation.output.done(f"Removed the storage policy of {target}", **target_field(target))

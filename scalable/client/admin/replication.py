@@ -1,0 +1,185 @@
+"""Admin operations for peers and replication."""
+
+from __future__ import annotations
+
+from scalable.client.admin import results
+from scalable.client.admin.http import RestClient, join_path, page_items, topic_path
+from scalable.client.admin.tenants import namespace_path
+from scalable.domain.names import NamespaceName, TopicName
+from scalable.domain.replication import ReplicationScope
+
+INSTALLATION_PATH = "/admin/v2/installation"
+PEERS_PATH = "/admin/v2/peers"
+
+
+class ReplicationAdmin(RestClient):
+    """Replication methods of `Admin`."""
+
+    def get_installation(self) -> results.Installation:
+        """Return the identity of this installation."""
+        return self._result(results.Installation, "GET", INSTALLATION_PATH)
+
+    def set_peer(
+        self,
+        name: str,
+        *,
+        url: str,
+        token: str,
+        ca_certificate: str = "",
+        client_certificate: str = "",
+        client_key: str = "",
+    ) -> None:
+        """Register another installation, or replace all its settings. Requires a superuser.
+
+        Args:
+            name: The local name of the peer: up to 64 letters, digits, hyphens and underscores.
+            url: The URL at which this installation's servers reach the peer.
+            token: A token that the peer issued for a role with the `replicate` permission.
+            ca_certificate: PEM certificates to trust instead of the system trust store.
+            client_certificate: A PEM certificate for mutual TLS.
+            client_key: The PEM key of that certificate.
+
+        Raises:
+            PeerInvalid: The peer is unreachable, rejects the token, or is this installation.
+        """
+        body = {
+            "url": url,
+            "token": token,
+            "caCertificate": ca_certificate,
+            "clientCertificate": client_certificate,
+            "clientKey": client_key,
+        }
+        self._call("PUT", f"{PEERS_PATH}/{join_path(name)}", json=body)
+
+    def list_peers(self) -> list[results.Peer]:
+        """Return all peers with their state, rate and lag, if the caller can replicate anything."""
+        return page_items(self._json("GET", PEERS_PATH), "peers")
+
+    def get_peer(self, name: str) -> results.Peer:
+        """Return a peer, without its credentials. Requires a superuser.
+
+        Raises:
+            PeerNotFound: The peer does not exist.
+        """
+        return self._result(results.Peer, "GET", f"{PEERS_PATH}/{join_path(name)}")
+
+    def delete_peer(self, name: str, *, force: bool = False) -> None:
+        """Delete a peer. Requires a superuser.
+
+        Args:
+            name: The name of the peer.
+            force: Also remove its replication rules, which releases their backlogs.
+
+        Raises:
+            PeerInUse: The peer has rules and `force` is not set.
+        """
+        self._call("DELETE", f"{PEERS_PATH}/{join_path(name)}", params={"force": force})
+
+    def enable_replication(
+        self,
+        scope: ReplicationScope | str,
+        peer: str,
+        *,
+        both_ways: bool = False,
+        backlog_quota_bytes: int | None = None,
+    ) -> None:
+        """Replicate all retained and future messages to a peer, or change the quota of an existing rule.
+
+        Args:
+            scope: A topic, or `tenant/namespace` for all its current and future topics.
+            peer: The name of the peer.
+            both_ways: Also add the opposite rule. The peer must have registered this installation.
+            backlog_quota_bytes: The backlog of a topic above which its oldest messages are not replicated.
+                The default for a new rule is 10 GiB.
+
+        Raises:
+            PeerInvalid: The peer is unreachable, lacks the namespace, or does not permit the replication.
+        """
+        body = {"bothWays": both_ways, "backlogQuotaBytes": backlog_quota_bytes}
+        self._call("PUT", rule_path(scope, peer), json=body)
+
+    def pause_replication(self, scope: ReplicationScope | str, peer: str) -> None:
+        """Stop sending a topic or `tenant/namespace` to a peer. The backlog grows up to its quota.
+
+        Raises:
+            ReplicationNotFound: Nothing in the scope is replicated to the peer.
+        """
+        self._call("POST", rule_path(scope, peer, "pause"))
+
+    def resume_replication(
+        self, scope: ReplicationScope | str, peer: str, *, skip_rejected: bool = False
+    ) -> None:
+        """Restart paused or stopped replication.
+
+        Args:
+            scope: A topic or `tenant/namespace`.
+            peer: The name of the peer.
+            skip_rejected: Let each stopped topic skip the data that the peer rejects. This records a gap.
+
+        Raises:
+            ReplicationNotFound: Nothing in the scope is replicated to the peer.
+        """
+        self._call("POST", rule_path(scope, peer, "resume"), params={"skipRejected": skip_rejected})
+
+    def remove_replication(
+        self, scope: ReplicationScope | str, peer: str, *, both_ways: bool = False
+    ) -> None:
+        """Remove a rule and release its backlog. The peer keeps the messages that it has.
+
+        Args:
+            scope: A topic or `tenant/namespace`.
+            peer: The name of the peer.
+            both_ways: Also remove the opposite rule on the peer.
+
+        Raises:
+            ReplicationNotFound: The scope has no rule of its own.
+        """
+        self._call("DELETE", rule_path(scope, peer), params={"bothWays": both_ways})
+
+    def acknowledge_replication_gaps(self, scope: ReplicationScope | str, peer: str) -> None:
+        """Clear the reported gaps of a topic or `tenant/namespace`. The audit log keeps their counts."""
+        self._call("DELETE", rule_path(scope, peer, "gaps"))
+
+    def rebind_replication_source(self, scope: ReplicationScope | str, lineage_id: str, role: str) -> None:
+        """Let another role write in the name of an installation that replicates to this one.
+
+        Args:
+            scope: A topic or `tenant/namespace`.
+            lineage_id: The lineage id of the other installation. See `get_installation`.
+            role: The role of the token that the other installation now uses.
+
+        Raises:
+            InvalidParameter: No topic in the scope receives messages from that installation.
+        """
+        self._call("PUT", _scope_path(scope, "replication", "sources", lineage_id), json={"role": role})
+
+    def get_replication(
+        self, scope: ReplicationScope | str | None = None, *, limit: int = 100, offset: int = 0
+    ) -> results.Replication:
+        """Return the rules, and the state, rate, lag and gaps of each topic and peer.
+
+        Args:
+            scope: A topic or `tenant/namespace`. The default is everything that the caller can see.
+            limit: The maximum length of each list, up to 1,000.
+            offset: The number of entries to skip in each list.
+        """
+        params: dict[str, int | str] = {"limit": limit, "offset": offset}
+        if scope is not None:
+            name = _resolve(scope)
+            params["topic" if isinstance(name, TopicName) else "namespace"] = name.path
+        return self._result(results.Replication, "GET", "/admin/v2/scalable-replication", params=params)
+
+
+def rule_path(scope: ReplicationScope | str, peer: str, *suffix: str) -> str:
+    return _scope_path(scope, "replication", "peers", peer, *suffix)
+
+
+def _scope_path(scope: ReplicationScope | str, *parts: str) -> str:
+    name = _resolve(scope)
+    return topic_path(name, *parts) if isinstance(name, TopicName) else namespace_path(name.path, *parts)
+
+
+def _resolve(scope: ReplicationScope | str) -> ReplicationScope:
+    if not isinstance(scope, str):
+        return scope
+    return NamespaceName.parse(scope) if scope.count("/") == 1 else TopicName.resolve(scope)

@@ -1,1 +1,0 @@
-"""Watches for topic layouts and namespaces."""

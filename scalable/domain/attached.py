@@ -1,0 +1,313 @@
+"""The rules for topics of attached Pulsar clusters."""
+
+import re
+from dataclasses import dataclass, replace
+from typing import Annotated, Any, Literal
+
+import msgspec
+
+from scalable.domain.autoscale.policy import AutoScalePolicy
+from scalable.domain.errors import ChangeUnsupported, InvalidParameter, OwnedByPulsar, TopicNotManaged
+from scalable.domain.names import TopicName
+from scalable.domain.operations import OperationKind
+from scalable.domain.segments import NOT_SEALED_EPOCH
+from scalable.domain.stats import Rates, Traffic
+from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.domain.topics import Layout, LayoutChange, PlannedSegment, Segment
+
+# Local names of attached topics. Tenant `acme` of cluster `prod` is called `pulsar.prod.acme` here.
+
+TENANT_PREFIX = "pulsar."
+CLUSTER_PATTERN = "[a-z0-9][a-z0-9_-]{0,39}"
+"""A cluster name has no dot, so that two clusters never produce the same tenant name."""
+
+
+def validate_cluster(name: str) -> str:
+    """Return a valid cluster name, or raise InvalidParameter."""
+    if not re.fullmatch(CLUSTER_PATTERN, name):
+        problem = "use up to 40 lowercase letters, digits, '-' and '_', starting with a letter or digit"
+        raise InvalidParameter(parameter="cluster", value=name, problem=problem)
+    return name
+
+
+def is_attached(tenant: str) -> bool:
+    return tenant.startswith(TENANT_PREFIX)
+
+
+def require_local(tenant: str) -> None:
+    """Raise OwnedByPulsar if the tenant is reserved for an attached cluster."""
+    if is_attached(tenant):
+        raise OwnedByPulsar(tenant=tenant)
+
+
+def tenant_prefix(cluster: str) -> str:
+    return f"{TENANT_PREFIX}{cluster}."
+
+
+def local_name(cluster: str, remote: TopicName) -> TopicName:
+    """Return the name of a topic's mirror. Raises InvalidName if the tenant becomes too long."""
+    return replace(remote, tenant=tenant_prefix(cluster) + remote.tenant)
+
+
+# Convert Pulsar's layouts, and compare two of them that may be many epochs apart
+
+
+def find_epoch_offset(remote: Layout) -> int:
+    """Return 1 for a migrated topic. Pulsar seals its partitions at epoch 0, which means "active" here."""
+    return int(any(map(_is_partition, remote.segments.values())))
+
+
+def to_local(remote: Layout, epoch_offset: int) -> Layout:
+    """Renumber the epochs of one of Pulsar's layouts."""
+    segments = {
+        key: replace(
+            segment,
+            created_epoch=0 if _is_partition(segment) else segment.created_epoch + epoch_offset,
+            sealed_epoch=NOT_SEALED_EPOCH if segment.is_active else segment.sealed_epoch + epoch_offset,
+        )
+        for key, segment in remote.segments.items()
+    }
+    return Layout(remote.epoch + epoch_offset, remote.next_segment_id, segments)
+
+
+def _is_partition(segment: Segment) -> bool:
+    return not segment.is_active and segment.sealed_epoch == 0
+
+
+def is_same_topic(first: Layout, second: Layout) -> bool:
+    """Return whether two layouts, in either order, can belong to one incarnation of a topic.
+
+    Pulsar has no topic ids, but a segment keeps its creation time, and newer segments have higher ids.
+    """
+    if shared := first.segments.keys() & second.segments.keys():
+        return all(first.segments[key].created_at_ms == second.segments[key].created_at_ms for key in shared)
+    older, newer = sorted((first, second), key=lambda each: each.segments[max(each.segments)].created_at_ms)
+    return newer.epoch > older.epoch and min(newer.segments) >= older.next_segment_id
+
+
+def with_missed_seals(known: Layout, current: Layout) -> Layout:
+    """Add to `current` the segments that were pruned since `known`, sealing those last seen active.
+
+    The time of a missed seal is estimated from the oldest surviving descendant.
+    """
+    added = [segment for key, segment in sorted(current.segments.items()) if key not in known.segments]
+    segments = {**known.segments, **current.segments}
+    for segment in known.active:
+        if segment.segment_id not in current.segments:
+            heirs = [each for each in added if each.hash_range.overlaps(segment.hash_range)]
+            heir_ids = {each.segment_id for each in heirs}
+            segments[segment.segment_id] = segment.sealed(
+                child_ids=tuple(each.segment_id for each in heirs if heir_ids.isdisjoint(each.parent_ids)),
+                epoch=heirs[0].created_epoch,
+                now_ms=heirs[0].created_at_ms,
+            )
+    return replace(current, segments=segments)
+
+
+def last_changes_ms(layout: Layout, *, after_epoch: int) -> dict[OperationKind, int]:
+    """Return the time of the last split, merge and rebucket after an epoch, which start the cooldowns."""
+    times_ms = {}
+    for parent in sorted(layout.segments.values(), key=lambda segment: segment.sealed_epoch):
+        if parent.sealed_epoch > after_epoch and parent.child_ids:
+            growth = layout.segments[parent.child_ids[0]].hash_range.size - parent.hash_range.size
+            resized = OperationKind.MERGE if growth > 0 else OperationKind.SPLIT
+            times_ms[resized if growth else OperationKind.REBUCKET] = parent.sealed_at_ms
+    return times_ms
+
+
+def find_result(plan: LayoutChange, layout: Layout) -> LayoutChange | None:
+    """Return the plan with the children that Pulsar created for it, or None if it has not been applied.
+
+    Children are matched by range, because Pulsar chooses their ids and may have pruned the parents.
+    """
+    oldest_by_range = {
+        segment.hash_range: PlannedSegment(key, segment.hash_range, segment.entry_bucket_splits)
+        for key, segment in sorted(layout.segments.items(), reverse=True)
+        if key >= min(plan.child_ids)
+    }
+    if any(child.hash_range not in oldest_by_range for child in plan.children):
+        return None
+    result = replace(plan, children=tuple(oldest_by_range[child.hash_range] for child in plan.children))
+    bucket_counts = {len(each.children[0].entry_bucket_splits) for each in (plan, result)}
+    return None if plan.kind is OperationKind.REBUCKET and len(bucket_counts) > 1 else result
+
+
+# The parts of Pulsar's topic stats that a poll keeps, and the rule for trusting their rates
+
+ZERO_TRUSTED_AFTER_MS = 90_000
+"""A broker refreshes rates every 60 seconds, and reports zero for a new or moved segment until then."""
+
+Rate = Annotated[float, msgspec.Meta(ge=0, le=1e13)]
+
+
+class _Struct(msgspec.Struct, frozen=True, rename="camel"):
+    pass
+
+
+class RemoteRates(_Struct, frozen=True):
+    msg_rate_in: Rate = 0
+    byte_rate_in: Rate = 0
+    msg_rate_out: Rate = 0
+    byte_rate_out: Rate = 0
+
+    @property
+    def rates(self) -> Rates:
+        return Rates(self.msg_rate_in, self.byte_rate_in, self.msg_rate_out, self.byte_rate_out)
+
+    def traffic(self, duration_ms: int) -> Traffic:
+        return Traffic(*(round(rate * duration_ms / 1000) for rate in self.rates))
+
+
+class RemoteBacklog(_Struct, frozen=True):
+    """`msg_backlog` counts entries, each of which can be a batch of messages."""
+
+    msg_backlog: int = 0
+    backlog_size: int = 0
+    unacked_messages: int = 0
+
+
+class RemoteConsumer(_Struct, frozen=True):
+    consumer_name: str = ""
+    segment_ids: tuple[int, ...] = ()
+
+
+class RemoteSubscription(RemoteBacklog, frozen=True):
+    type: SubscriptionType = SubscriptionType.QUEUE
+    segments: dict[int, RemoteBacklog] = {}
+    consumers: tuple[RemoteConsumer, ...] = ()
+
+
+class RemoteProducer(_Struct, frozen=True):
+    producer_name: str = ""
+
+
+class RemoteSegment(_Struct, frozen=True):
+    """`owner_broker` is None if Pulsar could not collect the segment's stats."""
+
+    load: RemoteRates | None = None
+    owner_broker: str | None = None
+
+
+class RemoteLayout(_Struct, frozen=True):
+    segments: dict[int, RemoteSegment] = {}
+
+
+class RemoteStats(RemoteRates, frozen=True):
+    layout: RemoteLayout = RemoteLayout()
+    storage_size: int = 0
+    producers: tuple[RemoteProducer, ...] = ()
+    subscriptions: dict[str, RemoteSubscription] = {}
+
+
+class Observation(_Struct, frozen=True):
+    """The result of one poll. `loads` has the active segments whose rates are known."""
+
+    at_ms: int = 0
+    stats: RemoteStats = RemoteStats()
+    loads: dict[int, RemoteRates] = {}
+    zero_since_ms: dict[int, int] = {}
+
+
+def observe(stats: RemoteStats, layout: Layout, *, previous: Observation, at_ms: int) -> Observation:
+    """Select the rates that can be trusted. Pass an empty `previous` after an interruption."""
+    loads, zero_since_ms = {}, {}
+    for segment in layout.active:
+        key = segment.segment_id
+        reported = stats.layout.segments.get(key, RemoteSegment())
+        if reported.load is None or reported.owner_broker is None:
+            continue
+        if not any(reported.load.rates):
+            zero_since_ms[key] = previous.zero_since_ms.get(key, at_ms)
+            if at_ms - zero_since_ms[key] < ZERO_TRUSTED_AFTER_MS:
+                continue
+        loads[key] = reported.load
+    return Observation(at_ms, stats, loads, zero_since_ms)
+
+
+# Decide which changes this server may make to an attached topic
+
+Mode = Literal["observe", "advise", "manage"]
+Override = dict[str, Any] | None
+"""A topic's autoscale policy override in Pulsar. None differs from an empty override."""
+
+STALE_AFTER_SECONDS = 60
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Attachment:
+    """The state of an attached topic.
+
+    Attributes:
+        mode: The effective mode. `topic_mode` is the topic's own setting.
+        stale: Whether the last poll failed or is too old.
+        autoscaler_off: Whether Pulsar has confirmed that this server turned its autoscaler off.
+        override_saved: Whether `saved_override` must eventually be restored in Pulsar.
+        epoch_offset: The local epoch minus Pulsar's.
+    """
+
+    incarnation: int
+    cluster: str
+    remote_name: TopicName
+    mode: Mode
+    topic_mode: Mode | None
+    stale: bool
+    error: str | None
+    polled_at_ms: int | None
+    autoscaler_off: bool
+    override_saved: bool
+    saved_override: Override
+    epoch_offset: int
+
+    @property
+    def managed(self) -> bool:
+        """Whether this server may change the layout now."""
+        return self.mode == "manage" and self.autoscaler_off and not self.stale
+
+    def check_managed(self) -> None:
+        """Raise TopicNotManaged unless this server may change the layout now."""
+        if not self.managed:
+            obstacle = "its data is stale" if self.stale else "Pulsar's autoscaler is not off yet"
+            problem = obstacle if self.mode == "manage" else f"its mode is {self.mode}"
+            raise TopicNotManaged(topic=str(self.remote_name), problem=problem)
+
+    def summary(self) -> dict[str, object]:
+        """Return the fields that watchers receive. An ordinary poll changes none of them."""
+        return {"cluster": self.cluster, "mode": self.mode, "managed": self.managed, "stale": self.stale}
+
+
+def restrict_policy(policy: AutoScalePolicy) -> AutoScalePolicy:
+    """Limit a policy to what Pulsar's admin API can do: halves and pairs, one at a time."""
+    return replace(
+        policy,
+        max_actions_per_tick=1,
+        max_split_children=2,
+        min_merge_segments=2,
+        max_merge_segments=2,
+        load_balanced_split=False,
+        isolate_dominant_key=False,
+    )
+
+
+def check_supported(plan: LayoutChange, layout: Layout) -> None:
+    """Raise ChangeUnsupported for a split other than in half, or a merge of more than two segments."""
+    is_uneven = plan.kind is OperationKind.SPLIT and plan != layout.plan_split(plan.parent_ids[0])
+    if is_uneven or len(plan.parent_ids) > 2:
+        raise ChangeUnsupported(kind=plan.kind.lower())
+
+
+def disable_autoscaler(override: Override) -> Override:
+    return {**(override or {}), "enabled": False}
+
+
+def is_disabled(override: Override) -> bool:
+    return override is not None and override.get("enabled") is False
+
+
+def restore_autoscaler(current: Override, saved: Override) -> Override:
+    """Undo `disable_autoscaler(saved)`, keeping any edits that an operator has made in Pulsar since."""
+    if current == disable_autoscaler(saved):
+        return saved
+    if current is None or not is_disabled(current):
+        return current
+    edited = {field: value for field, value in current.items() if field != "enabled"}
+    return edited | {field: value for field, value in (saved or {}).items() if field == "enabled"}

@@ -1,1 +1,0 @@
-"""Rules for the scalable topics of attached Pulsar clusters. See docs/design/attached-clusters.md."""

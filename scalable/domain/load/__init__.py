@@ -1,1 +1,0 @@
-"""Segment load: rates, history, rollups and hot keys."""

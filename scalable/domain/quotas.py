@@ -1,0 +1,119 @@
+"""Limits on topics and on the database's disk."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any, Literal
+
+# Limits on a topic's size and on the age of its messages and subscriptions
+
+UNLIMITED = -1
+"""Disables a limit, even if the namespace sets one."""
+
+RECLAIM_TO_FRACTION = 0.9
+"""Deletion continues to this fraction of a quota, so that the next write does not trigger it again."""
+
+QuotaAction = Literal["reject", "drop_oldest"]
+
+
+@dataclass(frozen=True, slots=True)
+class Quota:
+    """The limits in effect. None means unlimited.
+
+    `total_storage_bytes` applies to a whole namespace. The other limits apply to each topic.
+    """
+
+    storage_bytes: int | None = None
+    backlog_bytes: int | None = None
+    action: QuotaAction = "reject"
+    message_ttl_seconds: int | None = None
+    subscription_expiry_seconds: int | None = None
+    total_storage_bytes: int | None = None
+
+    @classmethod
+    def resolve(cls, topic: Mapping[str, Any] | None, namespace: Mapping[str, Any] | None) -> Quota:
+        """Combine the overrides field by field. The topic takes precedence."""
+        merged = {**(namespace or {}), **(topic or {})}
+        return cls(**{name: value for name, value in merged.items() if value != UNLIMITED})
+
+    @property
+    def limits_topic_size(self) -> bool:
+        return self.storage_bytes is not None or self.backlog_bytes is not None
+
+
+@dataclass(frozen=True, slots=True)
+class QuotaUsage:
+    """The usage of one byte limit."""
+
+    quota: Literal["storage", "backlog", "total_storage"]
+    used_bytes: int
+    limit_bytes: int
+
+    @property
+    def remaining_bytes(self) -> int:
+        return self.limit_bytes - self.used_bytes
+
+    @property
+    def is_reached(self) -> bool:
+        return self.remaining_bytes <= 0
+
+    @property
+    def reclaim_bytes(self) -> int:
+        """The bytes to delete in order to return to `RECLAIM_TO_FRACTION` of the limit."""
+        return max(0, self.used_bytes - int(self.limit_bytes * RECLAIM_TO_FRACTION))
+
+
+# Decide how much of the database's disk is available for messages
+
+MIN_MARGIN_BYTES = 64 * 1024 * 1024
+
+
+@dataclass(frozen=True, slots=True)
+class DiskSpace:
+    """A measurement of the database's volume.
+
+    Deleting messages leaves reusable space inside PostgreSQL's files. Small batches are stored in the heap
+    and large ones in the TOAST table, and neither can use the other's space.
+    """
+
+    free_bytes: int
+    wal_bytes: int
+    max_wal_bytes: int
+    reusable_heap_bytes: int = 0
+    reusable_toast_bytes: int = 0
+    is_vacuuming: bool = False
+    """Whether a vacuum is freeing pages. They count as reusable before inserts can find them."""
+
+    @property
+    def margin_bytes(self) -> int:
+        """The space kept for acknowledgements, metadata, log files and appends in progress."""
+        return max(MIN_MARGIN_BYTES, self.max_wal_bytes // 2)
+
+    @property
+    def spare_bytes(self) -> int:
+        """The free space beyond the reserves. `max_wal_size` is a soft limit, so it counts twice."""
+        return self.free_bytes - max(0, 2 * self.max_wal_bytes - self.wal_bytes) - self.margin_bytes
+
+    @property
+    def reclaim_bytes(self) -> int:
+        """The bytes to delete so that producers can write another `margin_bytes` before they are rejected."""
+        available = self.spare_bytes + self.reusable_heap_bytes + self.reusable_toast_bytes
+        return max(0, self.margin_bytes - available) if self.available_bytes() else self.margin_bytes
+
+    def available_bytes(self, *, heap: bool = True, toast: bool = True) -> int:
+        """Return the space for appends that write to the heap, to the TOAST table or to both."""
+        if self.spare_bytes < -self.margin_bytes * 3 // 4:  # Reusable space cannot hold the WAL.
+            return 0
+        # Inserts extend the table until the vacuum ends. Files do not shrink, so stop well before the limit
+        # above, which would otherwise reject writes permanently.
+        if self.is_vacuuming and self.spare_bytes < -self.margin_bytes // 4:
+            return 0
+        # A table may grow into half of the margin while the other has space. Otherwise, deleting large
+        # messages would not make space for small ones.
+        limits = [self.reusable_heap_bytes + self.reusable_toast_bytes]
+        if heap:
+            limits.append(self.reusable_heap_bytes + self.margin_bytes // 2)
+        if toast:
+            limits.append(self.reusable_toast_bytes + self.margin_bytes // 2)
+        return max(0, self.spare_bytes + min(limits))

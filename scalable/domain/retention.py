@@ -1,0 +1,101 @@
+"""Decide when messages and sealed segments may be deleted."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass
+from enum import StrEnum
+from typing import Generic, TypeVar
+
+from scalable.domain.segments import Segment
+from scalable.domain.topics import Layout
+
+# Retention expiry, and the inheritance of settings from instance to namespace to topic
+
+Value = TypeVar("Value")
+
+INFINITE_RETENTION_SECONDS = -1
+"""The retention value that disables deletion."""
+
+
+class SettingSource(StrEnum):
+    """The level that provides a setting."""
+
+    TOPIC = "topic"
+    NAMESPACE = "namespace"
+    DEFAULT = "default"
+
+
+@dataclass(frozen=True, slots=True)
+class Resolved(Generic[Value]):
+    """The effective value of a setting and its source."""
+
+    value: Value
+    source: SettingSource
+
+
+def resolve(topic: Value | None, namespace: Value | None, default: Value) -> Resolved[Value]:
+    """Return the first of `topic`, `namespace` and `default` that is not None."""
+    if topic is not None:
+        return Resolved(topic, SettingSource.TOPIC)
+    if namespace is not None:
+        return Resolved(namespace, SettingSource.NAMESPACE)
+    return Resolved(default, SettingSource.DEFAULT)
+
+
+def is_past_retention(retention_seconds: float, *, since_ms: int, now_ms: int) -> bool:
+    """Return whether at least `retention_seconds` have passed since `since_ms`.
+
+    A retention of 0 expires immediately, and -1 never expires.
+    """
+    if retention_seconds < 0:
+        return False
+    return now_ms - since_ms >= retention_seconds * 1000
+
+
+# Select sealed segments for pruning and schedule retention sweeps
+
+MAX_PAUSE_INTERVALS = 16
+"""The maximum number of intervals between two sweeps of an idle topic."""
+SHARE_OF_RETENTION = 0.1
+"""Limits the pause between two sweeps of a topic to this fraction of its retention period."""
+
+
+@dataclass(frozen=True, slots=True)
+class Pruning:
+    """The pruned layout and the removed segments, oldest first."""
+
+    layout: Layout
+    segments: tuple[Segment, ...]
+
+
+def prune_oldest(layout: Layout, can_prune: Callable[[Segment], bool], *, limit: int) -> Pruning:
+    """Prune up to `limit` sealed segments that satisfy `can_prune`, parents first.
+
+    One call can remove a whole chain. Each removed segment increments the epoch.
+    """
+    candidates = deque(
+        sorted(segment.segment_id for segment in layout.segments.values() if _is_sealed_root(segment))
+    )
+    pruned: list[Segment] = []
+    while candidates and len(pruned) < limit:
+        segment = layout.segments[candidates.popleft()]
+        if not can_prune(segment):
+            continue
+        layout = layout.prune(segment.segment_id)
+        pruned.append(segment)
+        candidates.extend(key for key in segment.child_ids if _is_sealed_root(layout.segments[key]))
+    return Pruning(layout, tuple(pruned))
+
+
+def pause_seconds(*, idle_sweeps: int, interval_seconds: float, retention_seconds: int) -> float:
+    """Return the delay before the next sweep. It doubles with each consecutive sweep that found no work."""
+    max_seconds = interval_seconds * MAX_PAUSE_INTERVALS
+    if retention_seconds > 0:
+        max_seconds = min(max_seconds, max(interval_seconds, retention_seconds * SHARE_OF_RETENTION))
+    return min(interval_seconds * 2.0 ** min(idle_sweeps, MAX_PAUSE_INTERVALS), max_seconds)
+
+
+def _is_sealed_root(segment: Segment) -> bool:
+    return not segment.is_active and not segment.parent_ids

@@ -1,1 +1,0 @@
-"""The segment DAG and the operations that change it."""

@@ -1,0 +1,526 @@
+"""Queries for tenants, grants, service tokens and console users."""
+
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from datetime import datetime
+from uuid import UUID
+
+from django.contrib.auth import get_user_model
+from django.contrib.auth.models import User
+from django.contrib.sessions.models import Session
+from django.db.models import Q, QuerySet, Value
+from django.db.models.functions import Concat
+
+from scalable.domain.access import SYSTEM_TENANT, Grants, Permission, Scope, user_role
+from scalable.domain.errors import TenantNotFound, TokenNotFound, UserExists, UserNotFound
+from scalable.domain.names import NamespaceName, TopicName
+from scalable.metadata.clock import ClockTimestamp, milliseconds, optional_milliseconds, seconds_from_now
+from scalable.models import LoginLink, Namespace, Topic
+from scalable.models.access import AccessStamp, Grant, ServiceToken, Tenant
+
+# Tenants
+
+
+@dataclass(frozen=True, slots=True)
+class TenantRecord:
+    """A tenant and its admin roles."""
+
+    name: str
+    admin_roles: tuple[str, ...]
+    created_at_ms: int
+
+
+def insert_tenant(name: str, admin_roles: Sequence[str]) -> bool:
+    """Create a tenant unless it exists. Return whether it was created."""
+    _, created = Tenant.objects.get_or_create(
+        name=name, defaults={"admin_roles": list(admin_roles), "created_at": ClockTimestamp()}
+    )
+    return created
+
+
+def read_tenant(name: str) -> TenantRecord:
+    """Return a tenant or raise TenantNotFound."""
+    row = Tenant.objects.filter(name=name).first()
+    if row is None:
+        raise TenantNotFound(tenant=name)
+    return _tenant_record(row)
+
+
+def lock_tenant(name: str) -> TenantRecord:
+    """Lock and return a tenant, or raise TenantNotFound.
+
+    The lock blocks the creation of namespaces and grants in the tenant.
+    """
+    row = Tenant.objects.select_for_update().filter(name=name).first()
+    if row is None:
+        raise TenantNotFound(tenant=name)
+    return _tenant_record(row)
+
+
+def lock_tenants_for_roles(roles: Collection[str]) -> list[TenantRecord]:
+    """Lock, in name order, the tenants in which any of these roles is an admin or has a grant."""
+    granted = Grant.objects.filter(role__in=list(roles)).values("tenant")
+    affected = Q(admin_roles__overlap=list(roles)) | Q(name__in=granted)
+    return [
+        _tenant_record(row) for row in Tenant.objects.select_for_update().filter(affected).order_by("name")
+    ]
+
+
+def prevent_tenant_deletion(*names: str) -> None:
+    """Prevent these tenants from being deleted until the transaction ends, or raise TenantNotFound."""
+    rows = Tenant.objects.select_for_update(no_key=True).filter(name__in=names).order_by("name")
+    found = set(rows.values_list("name", flat=True))
+    for name in names:
+        if name not in found:
+            raise TenantNotFound(tenant=name)
+
+
+def set_admin_roles(name: str, admin_roles: Sequence[str]) -> None:
+    Tenant.objects.filter(name=name).update(admin_roles=list(admin_roles))
+
+
+def delete_tenant(name: str) -> None:
+    """Delete a tenant that has no namespaces or grants. The caller must hold its lock."""
+    Tenant.objects.filter(name=name).delete()
+
+
+def count_tenant_namespaces(name: str) -> int:
+    return Namespace.objects.filter(tenant=name).count()
+
+
+def list_tenants(*, only: Collection[str] | None, limit: int, offset: int) -> tuple[list[TenantRecord], int]:
+    """Return a page of tenants in name order, and the total count. `only` filters by name."""
+    rows = Tenant.objects.order_by("name")
+    if only is not None:
+        rows = rows.filter(name__in=list(only))
+    return [_tenant_record(row) for row in rows[offset : offset + limit]], rows.count()
+
+
+def list_tenant_namespaces(
+    name: str, *, only: Collection[str] | None, limit: int, offset: int
+) -> tuple[list[str], int]:
+    """Return a page of a tenant's namespace names, and the total count. `only` filters by name."""
+    rows = Namespace.objects.filter(tenant=name).order_by("name")
+    if only is not None:
+        rows = rows.filter(name__in=list(only))
+    return list(rows.values_list("name", flat=True)[offset : offset + limit]), rows.count()
+
+
+def _tenant_record(row: Tenant) -> TenantRecord:
+    return TenantRecord(row.name, tuple(row.admin_roles), milliseconds(row.created_at))
+
+
+# Grants and for the access rules that nodes cache
+
+
+@dataclass(frozen=True, slots=True)
+class AccessRules:
+    """A snapshot of the grants and revoked tokens, with the stamp that identifies its version."""
+
+    stamp: UUID | None = None
+    grants: dict[str, Grants] = field(default_factory=dict)
+    """Grants by role. A tenant's admin roles have the admin permission on that tenant."""
+    revoked: frozenset[str] = frozenset()
+    """The ids of revoked tokens that have not expired."""
+
+
+@dataclass(frozen=True, slots=True)
+class GrantRecord:
+    """A role's direct grant on a scope."""
+
+    scope: Scope
+    role: str
+    actions: frozenset[Permission]
+
+
+def read_rules_stamp() -> UUID | None:
+    """Return the current version of the access rules."""
+    return AccessStamp.objects.values_list("stamp", flat=True).first()
+
+
+def read_rules() -> AccessRules:
+    """Read all access rules.
+
+    The stamp is read first, so a concurrent change makes the result look stale and it is reloaded.
+    """
+    stamp = read_rules_stamp()
+    granted: defaultdict[str, dict[Scope, frozenset[Permission]]] = defaultdict(dict)
+    for tenant, namespace, topic, role, actions in Grant.objects.values_list(
+        "tenant", "namespace", "topic", "role", "actions"
+    ).iterator():
+        granted[role][Scope(tenant, namespace, topic)] = frozenset(map(Permission, actions))
+    for tenant, roles in Tenant.objects.exclude(admin_roles=[]).values_list("name", "admin_roles"):
+        for role in roles:
+            scopes = granted[role]
+            scopes[Scope(tenant)] = scopes.get(Scope(tenant), frozenset()) | {Permission.ADMIN}
+    return AccessRules(stamp, dict(granted), _revoked_token_ids())
+
+
+def _revoked_token_ids() -> frozenset[str]:
+    unexpired = Q(expires_at=None) | Q(expires_at__gt=ClockTimestamp())
+    tokens = ServiceToken.objects.filter(unexpired, revoked_at__isnull=False)
+    return frozenset(tokens.values_list("token_id", flat=True))
+
+
+def grants_at(scope: Scope) -> dict[str, frozenset[Permission]]:
+    """Return each role's permissions on this scope, excluding inherited ones."""
+    rows = _filter_scope(scope).order_by("role").values_list("role", "actions")
+    return {role: frozenset(map(Permission, actions)) for role, actions in rows}
+
+
+def list_grants(*, search: str, limit: int, offset: int) -> tuple[list[GrantRecord], int]:
+    """Return a page of the grants whose role or scope contains `search`, and their total."""
+    rows = (
+        Grant.objects.annotate(path=Concat("tenant", Value("/"), "namespace", Value("/"), "topic"))
+        .filter(Q(role__icontains=search) | Q(path__icontains=search))
+        .order_by("role", "tenant", "namespace", "topic")
+    )
+    records = [
+        GrantRecord(
+            Scope(row.tenant, row.namespace, row.topic), row.role, frozenset(map(Permission, row.actions))
+        )
+        for row in rows[offset : offset + limit]
+    ]
+    return records, rows.count()
+
+
+def count_grants() -> int:
+    return Grant.objects.count()
+
+
+def count_role_grants(role: str, *, tenant: str, namespace: str) -> int:
+    return Grant.objects.filter(role=role, tenant=tenant, namespace=namespace).count()
+
+
+def list_role_topics(roles: Collection[str], *, tenant: str, namespace: str) -> list[tuple[str, str]]:
+    """Return (role, topic) for each grant of these roles on a topic of the namespace."""
+    rows = Grant.objects.filter(role__in=roles, tenant=tenant, namespace=namespace).exclude(topic="")
+    return list(rows.order_by("topic", "role").values_list("role", "topic"))
+
+
+def count_grants_at(scope: Scope) -> int:
+    return _filter_scope(scope).count()
+
+
+def has_grant(scope: Scope, role: str) -> bool:
+    return _filter_scope(scope).filter(role=role).exists()
+
+
+def put_grant(scope: Scope, role: str, actions: Iterable[Permission]) -> None:
+    """Create or replace a role's grant on a scope."""
+    values = sorted(action.value for action in actions)
+    if not _filter_scope(scope).filter(role=role).update(actions=values):
+        Grant.objects.create(
+            tenant=scope.tenant,
+            namespace=scope.namespace,
+            topic=scope.topic,
+            role=role,
+            actions=values,
+            created_at=ClockTimestamp(),
+        )
+
+
+def delete_grant(scope: Scope, role: str) -> bool:
+    """Delete a role's grant on a scope. Return whether it existed."""
+    return bool(_filter_scope(scope).filter(role=role).delete()[0])
+
+
+def rename_grant(scope: Scope, role: str, new_role: str) -> None:
+    """Transfer a grant to a role that has no grant on this scope.
+
+    The row is updated in place so that a concurrent deletion of the scope still removes it.
+    """
+    _filter_scope(scope).filter(role=role).update(role=new_role)
+
+
+def lock_role_grants(roles: Collection[str]) -> list[tuple[Scope, str]]:
+    """Lock all grants of these roles and return them as (scope, role) pairs."""
+    rows = Grant.objects.select_for_update().filter(role__in=list(roles)).order_by("pk")
+    return [(Scope(row.tenant, row.namespace, row.topic), row.role) for row in rows]
+
+
+def delete_grants_within(scope: Scope) -> bool:
+    """Delete the grants on a scope and on everything inside it. Return whether there were any."""
+    within = Q(tenant=scope.tenant)
+    if scope.namespace:
+        within &= Q(namespace=scope.namespace)
+    if scope.topic:
+        within &= Q(topic=scope.topic)
+    # DELETE locks rows in an arbitrary order. Lock them by primary key first to avoid deadlocks.
+    rows = Grant.objects.filter(within)
+    return bool(list(rows.select_for_update().order_by("pk").values_list("pk"))) and bool(rows.delete()[0])
+
+
+def _filter_scope(scope: Scope) -> QuerySet[Grant]:
+    return Grant.objects.filter(tenant=scope.tenant, namespace=scope.namespace, topic=scope.topic)
+
+
+# Service token metadata. The tokens themselves are never stored.
+
+
+@dataclass(frozen=True, slots=True)
+class TokenRecord:
+    """Metadata of a token. `token_id` is its `jti` claim."""
+
+    token_id: str
+    role: str
+    created_by: str
+    created_at_ms: int
+    expires_at_ms: int | None
+    revoked_at_ms: int | None
+
+
+def insert_token(token_id: str, *, role: str, created_by: str, expires_at: datetime | None) -> None:
+    ServiceToken.objects.create(
+        token_id=token_id,
+        role=role,
+        created_by=created_by,
+        created_at=ClockTimestamp(),
+        expires_at=expires_at,
+    )
+
+
+def insert_external_token(token_id: str, *, role: str, created_by: str) -> None:
+    """Record a token that was signed outside this server, unless it is already recorded."""
+    row = ServiceToken(token_id=token_id, role=role, created_by=created_by, created_at=ClockTimestamp())
+    ServiceToken.objects.bulk_create([row], ignore_conflicts=True)
+
+
+def token_exists(token_id: str) -> bool:
+    return ServiceToken.objects.filter(token_id=token_id).exists()
+
+
+def count_tokens() -> int:
+    return ServiceToken.objects.count()
+
+
+def list_tokens(*, limit: int, offset: int) -> list[TokenRecord]:
+    """Return a page of tokens, newest first."""
+    return [_token_record(row) for row in ServiceToken.objects.order_by("-pk")[offset : offset + limit]]
+
+
+def revoke_token(token_id: str) -> tuple[TokenRecord, bool]:
+    """Revoke a token permanently, or raise TokenNotFound.
+
+    Return the token and whether this call revoked it.
+    """
+    revoked = ServiceToken.objects.filter(token_id=token_id, revoked_at=None).update(
+        revoked_at=ClockTimestamp()
+    )
+    row = ServiceToken.objects.filter(token_id=token_id).first()
+    if row is None:
+        raise TokenNotFound(token_id=token_id)
+    return _token_record(row), bool(revoked)
+
+
+def lock_tokens_for_roles(roles: Collection[str]) -> list[str]:
+    """Lock the unrevoked tokens of these roles and return their ids."""
+    rows = ServiceToken.objects.select_for_update().filter(role__in=list(roles), revoked_at=None)
+    return list(rows.order_by("pk").values_list("token_id", flat=True))
+
+
+def delete_expired_tokens(*, before: datetime) -> int:
+    """Delete tokens that expired before `before` and return the count. Must run in a transaction."""
+    rows = ServiceToken.objects.filter(expires_at__lt=before)
+    list(rows.select_for_update().order_by("pk").values_list("pk"))  # Lock in a consistent order.
+    return rows.delete()[0]
+
+
+def _token_record(row: ServiceToken) -> TokenRecord:
+    return TokenRecord(
+        row.token_id,
+        row.role,
+        row.created_by,
+        milliseconds(row.created_at),
+        optional_milliseconds(row.expires_at),
+        optional_milliseconds(row.revoked_at),
+    )
+
+
+# Users who log in to the console
+
+
+@dataclass(frozen=True, slots=True)
+class UserRecord:
+    """A user without the password hash. Only an active user can log in."""
+
+    username: str
+    superuser: bool
+    active: bool
+    created_at_ms: int
+    last_login_at_ms: int | None
+
+
+def insert_user(username: str, *, password_hash: str, superuser: bool) -> UserRecord:
+    """Create an active user, or raise UserExists."""
+    fields = {"password": password_hash, "is_superuser": superuser, "is_staff": superuser}
+    row, created = User.objects.get_or_create(username=username, defaults=fields)
+    if not created:
+        raise UserExists(username=username)
+    return _user_record(row)
+
+
+def lock_user(username: str) -> UserRecord:
+    """Lock a user, or raise UserNotFound."""
+    row = User.objects.select_for_update().filter(username=username).first()
+    if row is None:
+        raise UserNotFound(username=username)
+    return _user_record(row)
+
+
+def update_user(user: UserRecord, *, password_hash: str | None) -> None:
+    """Store the user's flags, and the password hash unless it is None."""
+    password = {} if password_hash is None else {"password": password_hash}
+    User.objects.filter(username=user.username).update(
+        is_superuser=user.superuser, is_staff=user.superuser, is_active=user.active, **password
+    )
+
+
+def delete_user(username: str) -> None:
+    User.objects.filter(username=username).delete()
+
+
+def count_users() -> int:
+    return User.objects.count()
+
+
+def list_users(*, search: str, limit: int, offset: int) -> tuple[list[UserRecord], int]:
+    """Return a page of the users whose name contains `search`, and their total."""
+    rows = User.objects.filter(username__icontains=search).order_by("username")
+    return [_user_record(row) for row in rows[offset : offset + limit]], rows.count()
+
+
+def _user_record(row: User) -> UserRecord:
+    return UserRecord(
+        row.username,
+        row.is_superuser,
+        row.is_active,
+        milliseconds(row.date_joined),
+        optional_milliseconds(row.last_login),
+    )
+
+
+# Login links
+
+
+def replace_login_link(user: User, digest: str, *, ttl_seconds: float) -> None:
+    LoginLink.objects.update_or_create(
+        user=user, defaults={"digest": digest, "expires_at": seconds_from_now(ttl_seconds)}
+    )
+
+
+def take_login_link(digest: str) -> User | None:
+    """Delete a valid link and return its user. The row lock lets only one concurrent transaction succeed."""
+    link = (
+        LoginLink.objects.select_for_update().filter(digest=digest, expires_at__gt=ClockTimestamp()).first()
+    )
+    if link is None:
+        return None
+    user = link.user
+    link.delete()
+    return user
+
+
+# Bulk validation of dashboard login sessions
+
+
+@dataclass(frozen=True, slots=True)
+class SessionState:
+    """The user behind a valid login session."""
+
+    role: str
+    superuser: bool
+    auth_hash: str
+
+
+def find_valid_sessions(users: Mapping[str, str]) -> dict[str, SessionState]:
+    """Return the unexpired sessions of active users. `users` maps session keys to user ids."""
+    keys = Session.objects.filter(session_key__in=list(users), expire_date__gt=ClockTimestamp())
+    unexpired = set(keys.values_list("session_key", flat=True))
+    active = get_user_model()._default_manager.filter(pk__in=set(users.values()), is_active=True)
+    states = {
+        str(user.pk): SessionState(
+            user_role(user.get_username()), user.is_superuser, user.get_session_auth_hash()
+        )
+        for user in active
+    }
+    return {key: states[user] for key, user in users.items() if key in unexpired and user in states}
+
+
+# Select the namespaces and topics that lie in a set of scopes. A set of None stands for all scopes.
+
+
+@dataclass(frozen=True, slots=True)
+class TopicSelector:
+    """Selects one topic or else a namespace, and narrows the result to names that contain `search`."""
+
+    topic: TopicName | None
+    namespace: NamespaceName | None
+    search: str
+
+    def select(self, scopes: Collection[Scope] | None) -> QuerySet[Topic]:
+        if self.topic is None:
+            rows = visible_topics(scopes, self.namespace)
+        else:
+            namespace = NamespaceName(self.topic.tenant, self.topic.namespace)
+            rows = visible_topics(scopes, namespace).filter(name=self.topic.name)
+        return rows.filter(name__icontains=self.search) if self.search else rows
+
+
+def list_visible_namespaces(
+    scopes: Collection[Scope] | None, *, search: str, limit: int, offset: int
+) -> list[str]:
+    """Return a page of the namespaces that overlap a scope, as `tenant/namespace`."""
+    rows = visible_namespaces(scopes)
+    matches = rows.annotate(path=_path()).filter(path__icontains=search).order_by("tenant", "name")
+    return [str(row) for row in matches[offset : offset + limit]]
+
+
+def visible_namespaces(scopes: Collection[Scope] | None) -> QuerySet[Namespace]:
+    """Return the namespaces that overlap a scope."""
+    return Namespace.objects.all() if scopes is None else _overlapping(scopes)
+
+
+def visible_topics(
+    scopes: Collection[Scope] | None, namespace: NamespaceName | None = None
+) -> QuerySet[Topic]:
+    """Return the topics in the scopes. System topics are included only if `namespace` selects them."""
+    if namespace is None:
+        rows = Topic.objects.exclude(namespace__tenant=SYSTEM_TENANT)
+    else:
+        # With a single id, PostgreSQL can read a sorted page from the per-namespace indexes.
+        selected = Namespace.objects.filter(tenant=namespace.tenant, name=namespace.namespace)
+        rows = Topic.objects.filter(namespace=selected.values("pk")[:1])
+    if scopes is None:
+        return rows
+    names = defaultdict(list)
+    for scope in scopes:
+        if scope.topic and not scope.is_system:
+            names[scope.tenant, scope.namespace].append(scope.topic)
+    by_topic = (
+        Q(namespace__tenant=tenant, namespace__name=name, name__in=granted)
+        for (tenant, name), granted in names.items()
+    )
+    by_namespace = Q(namespace__in=_overlapping([scope for scope in scopes if not scope.topic]))
+    return rows.filter(Q(by_namespace, *by_topic, _connector=Q.OR))
+
+
+def visible_topic_names(
+    scopes: Collection[Scope] | None, incarnations: Collection[int]
+) -> dict[int, TopicName]:
+    """Return the names of the topics that exist and lie in the scopes, by incarnation."""
+    rows = visible_topics(scopes).filter(pk__in=incarnations)
+    parts = rows.values_list("pk", "namespace__tenant", "namespace__name", "name")
+    return {key: TopicName(tenant, namespace, name) for key, tenant, namespace, name in parts}
+
+
+def _overlapping(scopes: Collection[Scope]) -> QuerySet[Namespace]:
+    tenants = {scope.tenant for scope in scopes if not scope.namespace}
+    paths = {f"{scope.tenant}/{scope.namespace}" for scope in scopes if scope.namespace}
+    rows = Namespace.objects.exclude(tenant=SYSTEM_TENANT).alias(full_name=_path())
+    return rows.filter(Q(tenant__in=tenants) | Q(full_name__in=paths))
+
+
+def _path() -> Concat:
+    return Concat("tenant", Value("/"), "name")

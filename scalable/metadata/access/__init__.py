@@ -1,1 +1,0 @@
-"""Queries for tenants, grants, tokens and login sessions."""

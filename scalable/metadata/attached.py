@@ -1,0 +1,296 @@
+"""Queries for attached Pulsar clusters and the mirrors of their topics."""
+
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+from typing import Any, Literal, cast
+
+import msgspec
+from django.db import transaction
+from django.db.models import Count, F, Q
+
+from scalable.domain.attached import (
+    STALE_AFTER_SECONDS,
+    Attachment,
+    Mode,
+    Observation,
+    RemoteSubscription,
+    tenant_prefix,
+)
+from scalable.domain.errors import AttachedClusterNotFound, LeaseLost, TopicNotFound
+from scalable.domain.names import NamespaceName, TopicName
+from scalable.metadata.clock import ClockTimestamp, optional_milliseconds, seconds_from_now, to_datetime
+from scalable.models import AttachedCluster, AttachedTopic, Namespace, SegmentLoad, Subscription
+from scalable.models.credentials import Credential
+from scalable.pulsar.client import PulsarConfig
+from scalable.utils import prepared
+
+# Attached clusters and their poll leases. A cluster is locked before any of its topics.
+
+ClusterState = Literal["CONNECTING", "CONNECTED", "STALE", "DETACHING"]
+
+LEASE_SECONDS = 45
+"""Much longer than a request to Pulsar, whose writes the database cannot fence."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ClusterRecord:
+    """A cluster without its credentials. `managed_topics` counts the overrides that must be restored."""
+
+    name: str
+    admin_url: str
+    has_token: bool
+    namespaces: list[str]
+    mode: Mode
+    state: ClusterState
+    polled_at_ms: int | None
+    error: str | None
+    topics: int
+    stale_topics: int
+    managed_topics: int
+
+
+@dataclass(frozen=True, slots=True)
+class PollLease:
+    """A worker's exclusive right to poll a cluster, and the cluster's settings when it was granted."""
+
+    cluster_id: int
+    token: int
+    cluster: str
+    namespaces: list[str]
+    detaching: bool
+    forced: bool
+
+
+def list_clusters() -> list[ClusterRecord]:
+    """Return all clusters in name order."""
+    oldest = seconds_from_now(-STALE_AFTER_SECONDS)
+    rows = AttachedCluster.objects.order_by("name").annotate(
+        total=Count("topics"),
+        fresh=Count("topics", filter=Q(topics__error=None, topics__polled_at__gt=oldest)),
+        managed=Count("topics", filter=Q(topics__override_saved=True)),
+        recent=Count("pk", filter=Q(polled_at__gt=oldest)),
+    )
+    return [
+        ClusterRecord(
+            name=row.name,
+            admin_url=row.admin_url,
+            has_token=row.token is not None,
+            namespaces=row.namespaces,
+            mode=cast(Mode, row.mode),
+            state=_state(row, is_recent=bool(row.recent)),
+            polled_at_ms=optional_milliseconds(row.polled_at),
+            error=row.error,
+            topics=row.total,
+            stale_topics=row.total - row.fresh,
+            managed_topics=row.managed,
+        )
+        for row in rows
+    ]
+
+
+def _state(row: AttachedCluster, *, is_recent: bool) -> ClusterState:
+    if row.detaching:
+        return "DETACHING"
+    if row.reachable and row.polled_at is None:
+        return "CONNECTING"
+    return "CONNECTED" if row.reachable and is_recent else "STALE"
+
+
+def read_cluster(name: str) -> ClusterRecord:
+    """Return a cluster, or raise AttachedClusterNotFound."""
+    for cluster in list_clusters():
+        if cluster.name == name:
+            return cluster
+    raise AttachedClusterNotFound(cluster=name)
+
+
+def read_config(name: str, *, token: str | None = None) -> PulsarConfig:
+    """Return a cluster's address and credentials. `token` replaces the stored one.
+
+    Raises AttachedClusterNotFound or CredentialUnreadable.
+    """
+    row = AttachedCluster.objects.filter(name=name).first()
+    if row is None:
+        raise AttachedClusterNotFound(cluster=name)
+    if token is None:
+        token = row.token.reveal() if row.token else ""
+    return PulsarConfig(admin_url=row.admin_url, token=token, tls_ca_pem=row.ca_certificate)
+
+
+def lock_settings() -> None:
+    """Serialize attaching, updating and detaching until the transaction ends."""
+    prepared.execute("SELECT pg_advisory_xact_lock('scalable_attachedcluster'::regclass::bigint)")
+
+
+def insert_cluster(name: str, config: PulsarConfig, *, mode: Mode, namespaces: list[str]) -> None:
+    AttachedCluster.objects.create(name=name, mode=mode, namespaces=namespaces, **config_columns(config))
+
+
+def config_columns(config: PulsarConfig) -> dict[str, Any]:
+    """Return the column values for an address and its credentials. Raises SecretKeyRequired."""
+    token = Credential.encrypt(config.token) if config.token else None
+    return {"admin_url": config.admin_url, "token": token, "ca_certificate": config.tls_ca_pem}
+
+
+def schedule_poll(name: str, **columns: Any) -> None:
+    """Lock a cluster, make its next poll due now, and update `columns`."""
+    AttachedCluster.objects.filter(name=name).update(next_poll_at=None, **columns)
+
+
+@transaction.atomic
+def lease_due_cluster(*, interval_seconds: float) -> list[PollLease]:
+    """Lease the clusters that are due, and schedule their next poll."""
+    due = AttachedCluster.objects.filter(
+        Q(next_poll_at=None) | Q(next_poll_at__lte=ClockTimestamp()),
+        Q(lease_expires_at=None) | Q(lease_expires_at__lte=ClockTimestamp()),
+    )
+    leases = [
+        PollLease(row.pk, row.lease_token + 1, row.name, row.namespaces, row.detaching, row.forced)
+        for row in due.select_for_update(no_key=True, skip_locked=True)
+    ]
+    AttachedCluster.objects.filter(pk__in=[lease.cluster_id for lease in leases]).update(
+        lease_token=F("lease_token") + 1,
+        lease_expires_at=seconds_from_now(LEASE_SECONDS),
+        next_poll_at=seconds_from_now(interval_seconds),
+    )
+    return leases
+
+
+def renew_lease(lease: PollLease) -> None:
+    """Extend a lease, or raise LeaseLost. This fences the rest of the caller's transaction."""
+    _fenced_update(lease, lease_expires_at=seconds_from_now(LEASE_SECONDS))
+
+
+def release_lease(lease: PollLease, *, reachable: bool, error: str | None) -> None:
+    """Record the result of a poll, or raise LeaseLost."""
+    polled_at = ClockTimestamp() if reachable else F("polled_at")
+    _fenced_update(lease, lease_expires_at=None, reachable=reachable, error=error, polled_at=polled_at)
+
+
+def take_sample_sequence(lease: PollLease) -> int:
+    """Number the sample message that the caller's transaction stores, or raise LeaseLost."""
+    _fenced_update(lease, next_sample_sequence=F("next_sample_sequence") + 1)
+    return AttachedCluster.objects.get(pk=lease.cluster_id).next_sample_sequence - 1
+
+
+def delete_cluster(lease: PollLease) -> None:
+    """Delete a cluster that has no topics, unless the lease was lost."""
+    AttachedCluster.objects.filter(pk=lease.cluster_id, lease_token=lease.token).delete()
+
+
+def _fenced_update(lease: PollLease, **columns: Any) -> None:
+    if not AttachedCluster.objects.filter(pk=lease.cluster_id, lease_token=lease.token).update(**columns):
+        raise LeaseLost(resource=f"Pulsar cluster {lease.cluster}", token=lease.token)
+
+
+# Mirrors of attached topics. Writers must hold the topic lock.
+
+
+def read_mirror(incarnation: int) -> Attachment:
+    """Return the state of an attached topic, or raise TopicNotFound."""
+    for attachment in _select(pk=incarnation):
+        return attachment
+    raise TopicNotFound(topic=f"#{incarnation}")
+
+
+def read_mirrors(incarnations: Collection[int]) -> dict[int, Attachment]:
+    """Return attachments by incarnation. An empty collection needs no query."""
+    return {each.incarnation: each for each in _select(pk__in=incarnations)} if incarnations else {}
+
+
+def list_mirrors(cluster: str) -> list[Attachment]:
+    return _select(cluster__name=cluster)
+
+
+def list_managed_namesakes(remote_name: TopicName) -> list[Attachment]:
+    """Return the topics of all clusters that have this name in Pulsar and a saved override."""
+    return _select(remote_name=str(remote_name), override_saved=True)
+
+
+def _select(**conditions: Any) -> list[Attachment]:
+    rows = AttachedTopic.objects.filter(**conditions).select_related("cluster").order_by("pk")
+    is_fresh = Q(error=None, polled_at__gt=seconds_from_now(-STALE_AFTER_SECONDS))
+    return [
+        Attachment(
+            incarnation=row.pk,
+            cluster=row.cluster.name,
+            remote_name=TopicName.parse(row.remote_name),
+            mode="observe" if row.cluster.detaching else cast(Mode, row.mode or row.cluster.mode),
+            topic_mode=cast(Mode | None, row.mode),
+            stale=not row.is_fresh,
+            error=row.error,
+            polled_at_ms=optional_milliseconds(row.polled_at),
+            autoscaler_off=row.autoscaler_off,
+            override_saved=row.override_saved,
+            saved_override=row.saved_override,
+            epoch_offset=row.epoch_offset,
+        )
+        for row in rows.defer("observation", "cluster__ca_certificate").annotate(is_fresh=is_fresh)
+    ]
+
+
+def read_observation(incarnation: int) -> Observation:
+    """Return the last successful poll of a topic, or an empty one."""
+    return read_observations([incarnation]).get(incarnation, Observation())
+
+
+def read_observations(incarnations: Collection[int]) -> dict[int, Observation]:
+    rows = AttachedTopic.objects.filter(pk__in=incarnations).values_list("pk", "observation")
+    return {key: msgspec.convert(body, Observation, str_keys=True) for key, body in rows}
+
+
+def list_empty_namespaces(cluster: str) -> list[NamespaceName]:
+    rows = Namespace.objects.filter(tenant__startswith=tenant_prefix(cluster), topics=None)
+    return [NamespaceName(row.tenant, row.name) for row in rows]
+
+
+def insert_mirror(incarnation: int, *, cluster_id: int, remote_name: TopicName, epoch_offset: int) -> None:
+    AttachedTopic.objects.create(
+        topic_id=incarnation, cluster_id=cluster_id, remote_name=str(remote_name), epoch_offset=epoch_offset
+    )
+
+
+def update_mirror(incarnation: int, **columns: Any) -> None:
+    AttachedTopic.objects.filter(pk=incarnation).update(**columns)
+
+
+def write_observation(incarnation: int, observation: Observation) -> None:
+    body = msgspec.to_builtins(observation, str_keys=True)
+    update_mirror(incarnation, observation=body, polled_at=to_datetime(observation.at_ms), error=None)
+
+
+def write_subscriptions(incarnation: int, remote: Mapping[str, RemoteSubscription]) -> bool:
+    """Make a mirror's subscriptions and consumer counts match Pulsar's. Return whether they changed."""
+    rows = Subscription.objects.filter(topic_id=incarnation)
+    stored = set(rows.values_list("name", "type", "remote_consumers"))
+    wanted = {(name, each.type.value, len(each.consumers)) for name, each in remote.items()}
+    if stored == wanted:
+        return False
+    # The lock makes the cascade see the rows that the stats collector is adding.
+    rows.filter(pk__in=[row.pk for row in rows.exclude(name__in=list(remote)).select_for_update()]).delete()
+    Subscription.objects.bulk_create(
+        (
+            Subscription(
+                topic_id=incarnation,
+                name=name,
+                type=kind,
+                remote_consumers=count,
+                created_at=ClockTimestamp(),
+            )
+            for name, kind, count in wanted - stored
+        ),
+        update_conflicts=True,
+        unique_fields=["topic", "name"],
+        update_fields=["type", "remote_consumers"],
+    )
+    return True
+
+
+def delete_loads(incarnation: int, *, keep: Collection[int] = ()) -> bool:
+    """Make the load unknown for all segments but those in `keep`. Return whether any load was known."""
+    deleted, _ = SegmentLoad.objects.filter(topic_id=incarnation).exclude(segment_id__in=keep).delete()
+    return bool(deleted)
+
+
+def delete_mirror(incarnation: int) -> None:
+    AttachedTopic.objects.filter(pk=incarnation).delete()

@@ -1,1 +1,0 @@
-"""Queries for attached Pulsar clusters and their mirrored topics."""

@@ -1,1 +1,0 @@
-"""Queries for the audit log and idempotency keys."""

@@ -1,1 +1,0 @@
-"""Queries for autoscaler decisions and scheduling."""

@@ -1,0 +1,193 @@
+"""Queries for the state of processes and periodic tasks."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Literal
+
+from django.db.models import F
+
+from scalable.domain.errors import ScheduleNotFound
+from scalable.metadata.clock import ClockTimestamp, milliseconds, optional_milliseconds, seconds_from_now
+from scalable.models import Heartbeat, LoadWatermark, Process, Schedule
+
+# Heartbeats of workers, beat and the load reporter
+
+HeartbeatKind = Literal["worker", "beat"]
+
+
+def write_heartbeat(kind: HeartbeatKind, name: str) -> None:
+    row = Heartbeat(kind=kind, name=name, seen_at=ClockTimestamp())
+    Heartbeat.objects.bulk_create(
+        [row], update_conflicts=True, unique_fields=["kind", "name"], update_fields=["seen_at"]
+    )
+
+
+def delete_heartbeat(kind: HeartbeatKind, name: str) -> None:
+    Heartbeat.objects.filter(kind=kind, name=name).delete()
+
+
+def delete_old_heartbeats(kind: HeartbeatKind, *, age_seconds: float) -> None:
+    Heartbeat.objects.filter(kind=kind, seen_at__lt=seconds_from_now(-age_seconds)).delete()
+
+
+def read_heartbeats(kind: HeartbeatKind) -> dict[str, int]:
+    """Return the time of each process's last heartbeat in Unix milliseconds, ordered by name."""
+    rows = Heartbeat.objects.filter(kind=kind).order_by("name")
+    return {row.name: milliseconds(row.seen_at) for row in rows}
+
+
+def read_last_load_report() -> tuple[int, int] | None:
+    """Return the time and the watermark of the latest load report in Unix milliseconds."""
+    row = LoadWatermark.objects.order_by("-updated_at").first()
+    return None if row is None else (milliseconds(row.updated_at), milliseconds(row.watermark))
+
+
+# Starts, stops and restarts of processes
+
+
+@dataclass(frozen=True, slots=True)
+class Restarts:
+    """How often a process was restarted after a failure, and what is known about the last one."""
+
+    kind: str
+    name: str
+    count: int
+    last_restart_at_ms: int
+    last_error: str
+
+
+def lock_process(kind: str, name: str) -> bool:
+    """Lock a process's row, creating it if necessary. Return whether it is marked as running."""
+    row = Process(kind=kind, name=name, started_at=ClockTimestamp())
+    Process.objects.bulk_create(
+        [row], update_conflicts=True, unique_fields=["kind", "name"], update_fields=["started_at"]
+    )
+    return Process.objects.filter(kind=kind, name=name, is_running=True).exists()
+
+
+def set_running(kind: str, name: str, *, is_running: bool) -> None:
+    Process.objects.filter(kind=kind, name=name).update(is_running=is_running)
+
+
+def add_restart(kind: str, name: str, *, error: str) -> None:
+    Process.objects.filter(kind=kind, name=name).update(
+        restarts=F("restarts") + 1, last_restart_at=ClockTimestamp(), last_error=error
+    )
+
+
+def trim_processes(*, keep: int) -> None:
+    """Delete all but the `keep` processes that started last."""
+    for row in Process.objects.order_by("-started_at")[keep:]:
+        row.delete()
+
+
+def read_restarts(*, within_seconds: float, limit: int) -> list[Restarts]:
+    """Return the processes that were restarted recently, latest first."""
+    rows = Process.objects.filter(last_restart_at__gte=seconds_from_now(-within_seconds))
+    return [
+        Restarts(row.kind, row.name, row.restarts, milliseconds(row.last_restart_at), row.last_error)
+        for row in rows.order_by("-last_restart_at")[:limit]
+        if row.last_restart_at is not None
+    ]
+
+
+# Periodic tasks
+
+
+@dataclass(frozen=True, slots=True)
+class ScheduleEntry:
+    """An entry of beat's schedule."""
+
+    name: str
+    description: str
+    interval_seconds: float
+    due_in_seconds: float
+
+
+@dataclass(frozen=True, slots=True)
+class ScheduleRecord:
+    """A periodic task. `last_run_at_ms` is the end of its last run."""
+
+    name: str
+    description: str
+    interval_seconds: float
+    next_run_at_ms: int | None
+    paused: bool
+    run_requested: bool
+    last_run_at_ms: int | None
+    last_duration_ms: int | None
+    runs: int
+    failures: int
+    consecutive_failures: int
+    last_failure_at_ms: int | None
+    last_error: str
+
+
+def replace_schedules(entries: Sequence[ScheduleEntry]) -> None:
+    """Replace the schedule. The tasks that remain keep their state."""
+    rows = [
+        Schedule(
+            name=entry.name,
+            description=entry.description,
+            interval_seconds=entry.interval_seconds,
+            next_run_at=seconds_from_now(entry.due_in_seconds),
+        )
+        for entry in sorted(entries, key=lambda entry: entry.name)
+    ]
+    fields = ["description", "interval_seconds", "next_run_at"]
+    Schedule.objects.bulk_create(rows, update_conflicts=True, unique_fields=["name"], update_fields=fields)
+    Schedule.objects.exclude(name__in=[entry.name for entry in entries]).delete()
+
+
+def read_schedules() -> list[ScheduleRecord]:
+    return [_to_record(row) for row in Schedule.objects.order_by("name")]
+
+
+def lock_schedule(name: str) -> ScheduleRecord:
+    """Lock and return a task. Raises ScheduleNotFound."""
+    row = Schedule.objects.select_for_update().filter(name=name).first()
+    if row is None:
+        raise ScheduleNotFound(schedule=name)
+    return _to_record(row)
+
+
+def is_paused(name: str) -> bool:
+    return Schedule.objects.filter(name=name, paused=True).exists()
+
+
+def set_paused(name: str, *, paused: bool) -> None:
+    Schedule.objects.filter(name=name).update(paused=paused)
+
+
+def set_run_requested(name: str, *, requested: bool) -> bool:
+    """Return whether the flag changed."""
+    return Schedule.objects.filter(name=name, run_requested=not requested).update(run_requested=requested) > 0
+
+
+def record_run(name: str, *, duration_ms: int, error: str) -> None:
+    failure = {"failures": F("failures") + 1, "last_failure_at": ClockTimestamp(), "last_error": error}
+    Schedule.objects.filter(name=name).update(
+        runs=F("runs") + 1,
+        last_run_at=ClockTimestamp(),
+        last_duration_ms=duration_ms,
+        consecutive_failures=F("consecutive_failures") + 1 if error else 0,
+        **(failure if error else {}),
+    )
+
+
+def _to_record(row: Schedule) -> ScheduleRecord:
+    return ScheduleRecord(
+        name=row.name,
+        description=row.description,
+        interval_seconds=row.interval_seconds,
+        next_run_at_ms=milliseconds(row.next_run_at),
+        paused=row.paused,
+        run_requested=row.run_requested,
+        last_run_at_ms=optional_milliseconds(row.last_run_at),
+        last_duration_ms=row.last_duration_ms,
+        runs=row.runs,
+        failures=row.failures,
+        consecutive_failures=row.consecutive_failures,
+        last_failure_at_ms=optional_milliseconds(row.last_failure_at),
+        last_error=row.last_error,
+    )

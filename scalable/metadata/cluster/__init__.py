@@ -1,1 +1,0 @@
-"""Queries for heartbeats and periodic tasks."""

@@ -1,0 +1,193 @@
+"""Queries for web nodes and the leases that make them topic leaders."""
+
+import uuid
+from collections.abc import Collection
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import Any
+
+from django.db.models import (
+    BooleanField,
+    Case,
+    Count,
+    DateTimeField,
+    DurationField,
+    ExpressionWrapper,
+    F,
+    OuterRef,
+    Subquery,
+    Value,
+    When,
+)
+from django.db.models.functions import Coalesce
+
+from scalable.domain.errors import TermSuperseded
+from scalable.domain.names import TopicName
+from scalable.metadata.clock import ClockTimestamp, milliseconds, optional_milliseconds
+from scalable.models import ControllerLease, Node
+from scalable.utils import prepared
+
+# Web nodes and their heartbeats
+
+_LIVE_URLS = (
+    "SELECT url FROM scalable_node WHERE heartbeat_at >= clock_timestamp() - make_interval(secs => %s)"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class NodeRecord:
+    """A web node. The heartbeat age is measured on the database clock."""
+
+    node_id: uuid.UUID
+    url: str
+    started_at_ms: int
+    heartbeat_age_seconds: float
+    topics_led: int
+
+
+def heartbeat_cutoff(timeout_seconds: float) -> "ExpressionWrapper[Any]":
+    """Return an expression for the oldest heartbeat time at which a node still counts as alive."""
+    oldest = ClockTimestamp() - Value(timedelta(seconds=timeout_seconds))
+    return ExpressionWrapper(oldest, output_field=DateTimeField())
+
+
+def write_heartbeat(node_id: uuid.UUID, url: str) -> None:
+    """Record a heartbeat, registering the node if it is new."""
+    row = Node(id=node_id, url=url, started_at=ClockTimestamp(), heartbeat_at=ClockTimestamp())
+    Node.objects.bulk_create(
+        [row], update_conflicts=True, unique_fields=["id"], update_fields=["url", "heartbeat_at"]
+    )
+
+
+def delete_node(node_id: uuid.UUID) -> None:
+    """Delete a node and release its controller leases."""
+    Node.objects.filter(pk=node_id).delete()
+
+
+def node_exists(node_id: uuid.UUID) -> bool:
+    return Node.objects.filter(pk=node_id).exists()
+
+
+def is_node_alive(node_id: uuid.UUID, *, timeout_seconds: float) -> bool:
+    return Node.objects.filter(pk=node_id, heartbeat_at__gte=heartbeat_cutoff(timeout_seconds)).exists()
+
+
+def live_urls(*, timeout_seconds: float) -> frozenset[str]:
+    return frozenset(url for (url,) in prepared.execute(_LIVE_URLS, [timeout_seconds]))
+
+
+def list_nodes(*, limit: int, offset: int) -> tuple[list[NodeRecord], int]:
+    """Return a page of nodes, oldest first, and the total count."""
+    age = ExpressionWrapper(ClockTimestamp() - F("heartbeat_at"), output_field=DurationField())
+    # Count in a subquery. A join would also group by the volatile age and return one row per lease.
+    leases = ControllerLease.objects.filter(node_id=OuterRef("pk")).order_by().values("node_id")
+    led = Coalesce(Subquery(leases.values(number=Count("*"))), 0)
+    rows = Node.objects.annotate(age=age, led=led).order_by("started_at", "pk")
+    records = [
+        NodeRecord(row.pk, row.url, milliseconds(row.started_at), row.age.total_seconds(), row.led)
+        for row in rows[offset : offset + limit]
+    ]
+    return records, Node.objects.count()
+
+
+def delete_nodes_at(url: str) -> None:
+    """Delete the nodes registered with this URL and release their controller leases."""
+    Node.objects.filter(url=url).delete()
+
+
+def delete_dead_nodes(*, timeout_seconds: float, limit: int) -> int:
+    """Delete up to `limit` nodes whose heartbeat is older than the timeout. Return the count."""
+    dead = Node.objects.filter(heartbeat_at__lt=heartbeat_cutoff(timeout_seconds))
+    _, by_model = Node.objects.filter(pk__in=list(dead.values_list("pk", flat=True)[:limit])).delete()
+    return by_model.get("scalable.Node", 0)
+
+
+# Controller leases, which make one live node the leader of a topic
+
+_READ = """
+SELECT lease.term, lease.node_id, node.url,
+       coalesce(node.heartbeat_at >= clock_timestamp() - make_interval(secs => %s), false)
+  FROM scalable_controllerlease AS lease LEFT JOIN scalable_node AS node ON node.id = lease.node_id
+ WHERE lease.topic_id = %s
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class ControllerLeaseRecord:
+    """A topic's controller lease. If its holder is not `alive`, another node may take over."""
+
+    term: int
+    node_id: uuid.UUID | None
+    url: str | None
+    alive: bool
+
+
+@dataclass(frozen=True, slots=True)
+class LedTopic:
+    """A topic that a node leads, with the term and start time of the lease."""
+
+    name: TopicName
+    term: int
+    since_ms: int | None
+
+
+NO_LEASE = ControllerLeaseRecord(term=0, node_id=None, url=None, alive=False)
+
+
+def read_lease(incarnation: int, *, timeout_seconds: float) -> ControllerLeaseRecord:
+    """Return a topic's lease, or `NO_LEASE` if it has never had a leader."""
+    rows = prepared.execute(_READ, [timeout_seconds, incarnation])
+    return ControllerLeaseRecord(*rows[0]) if rows else NO_LEASE
+
+
+def lock_lease(incarnation: int, *, timeout_seconds: float) -> ControllerLeaseRecord:
+    """Lock and return a topic's lease, creating it if needed. The caller must hold the topic lock."""
+    ControllerLease.objects.bulk_create([ControllerLease(topic_id=incarnation)], ignore_conflicts=True)
+    ControllerLease.objects.select_for_update(no_key=True).get(topic_id=incarnation)
+    return read_lease(incarnation, timeout_seconds=timeout_seconds)
+
+
+def take_lease(incarnation: int, *, node_id: uuid.UUID, term: int) -> None:
+    """Make a node the leader for a new term. The caller must hold the lock on the lease."""
+    ControllerLease.objects.filter(topic_id=incarnation).update(
+        node_id=node_id, term=term, acquired_at=ClockTimestamp()
+    )
+
+
+def require_lease(incarnation: int, *, node_id: uuid.UUID, term: int, topic: str) -> None:
+    """Lock the lease if the node still holds it in this term, or raise TermSuperseded."""
+    rows = ControllerLease.objects.select_for_update(no_key=True)
+    if not rows.filter(topic_id=incarnation, node_id=node_id, term=term).exists():
+        current = ControllerLease.objects.filter(topic_id=incarnation).values_list("term", flat=True).first()
+        raise TermSuperseded(topic=topic, term=term, current_term=current or 0)
+
+
+def orphaned_topics(*, timeout_seconds: float, limit: int) -> list[int]:
+    """Return topics that have registered consumers but no live leader to expire their sessions."""
+    rows = ControllerLease.objects.filter(topic__subscriptions__consumers__isnull=False)
+    rows = rows.annotate(alive=_alive(timeout_seconds)).filter(alive=False)
+    return list(rows.order_by("topic_id").values_list("topic_id", flat=True).distinct()[:limit])
+
+
+def topics_led_by(node_id: uuid.UUID, *, limit: int, offset: int) -> list[LedTopic]:
+    """Return a page of the topics that a node leads, oldest lease first."""
+    rows = ControllerLease.objects.filter(node_id=node_id).select_related("topic__namespace")
+    return [
+        LedTopic(
+            TopicName(row.topic.namespace.tenant, row.topic.namespace.name, row.topic.name),
+            row.term,
+            optional_milliseconds(row.acquired_at),
+        )
+        for row in rows.order_by("acquired_at", "topic_id")[offset : offset + limit]
+    ]
+
+
+def lease_holders(incarnations: Collection[int]) -> dict[int, tuple[uuid.UUID | None, int]]:
+    """Return (node id, term) for each topic that has a lease, whether or not the node is alive."""
+    rows = ControllerLease.objects.filter(topic_id__in=incarnations)
+    return {key: (node_id, term) for key, node_id, term in rows.values_list("topic_id", "node_id", "term")}
+
+
+def _alive(timeout_seconds: float) -> Case:
+    recent = When(node__heartbeat_at__gte=heartbeat_cutoff(timeout_seconds), then=Value(True))
+    return Case(recent, default=Value(False), output_field=BooleanField())

@@ -1,1 +1,0 @@
-"""Queries for nodes and controller leases."""

@@ -1,1 +1,0 @@
-"""Queries for segment load and its history."""

@@ -1,0 +1,110 @@
+"""Queries for namespaces."""
+
+from dataclasses import dataclass
+from typing import Any
+
+from scalable.domain.errors import NamespaceNotFound
+from scalable.domain.names import TopicName
+from scalable.metadata import autoscale
+from scalable.metadata.clock import ClockTimestamp, milliseconds
+from scalable.models import Namespace, Topic
+
+
+@dataclass(frozen=True, slots=True)
+class NamespaceRecord:
+    """A namespace. It rejects new topics while `deleting` is set."""
+
+    namespace_id: int
+    tenant: str
+    name: str
+    deleting: bool
+
+    def __str__(self) -> str:
+        return f"{self.tenant}/{self.name}"
+
+
+@dataclass(frozen=True, slots=True)
+class NamespaceSettingsRecord:
+    """The defaults that a namespace sets for its topics. None means not set."""
+
+    auto_scale_policy: dict[str, Any] | None
+    retention_seconds: int | None
+    session_grace_seconds: float | None
+    deleting: bool
+    created_at_ms: int
+
+
+def read_settings(tenant: str, name: str) -> NamespaceSettingsRecord:
+    """Return a namespace's settings or raise NamespaceNotFound."""
+    row = Namespace.objects.filter(tenant=tenant, name=name).first()
+    if row is None:
+        raise NamespaceNotFound(namespace=f"{tenant}/{name}")
+    return NamespaceSettingsRecord(
+        row.auto_scale_policy,
+        row.retention_seconds,
+        row.session_grace_seconds,
+        row.deleting,
+        milliseconds(row.created_at),
+    )
+
+
+def write_auto_scale_policy(namespace_id: int, override: dict[str, Any] | None) -> None:
+    """Replace the policy override and schedule evaluations. The caller must hold the namespace lock."""
+    Namespace.objects.filter(pk=namespace_id).update(auto_scale_policy=override)
+    autoscale.schedule_namespace(namespace_id)
+
+
+def insert(tenant: str, name: str) -> tuple[NamespaceRecord, bool]:
+    """Create a namespace unless it exists. Return it and whether it was created."""
+    row, is_new = Namespace.objects.get_or_create(
+        tenant=tenant, name=name, defaults={"created_at": ClockTimestamp()}
+    )
+    return _to_record(row), is_new
+
+
+def lock(tenant: str, name: str) -> NamespaceRecord:
+    """Lock and return a namespace, or raise NamespaceNotFound. The lock blocks topic creation."""
+    row = Namespace.objects.select_for_update(no_key=True).filter(tenant=tenant, name=name).first()
+    if row is None:
+        raise NamespaceNotFound(namespace=f"{tenant}/{name}")
+    return _to_record(row)
+
+
+def read(tenant: str, name: str) -> NamespaceRecord:
+    """Return a namespace or raise NamespaceNotFound."""
+    row = Namespace.objects.filter(tenant=tenant, name=name).first()
+    if row is None:
+        raise NamespaceNotFound(namespace=f"{tenant}/{name}")
+    return _to_record(row)
+
+
+def deleting(*, limit: int) -> list[NamespaceRecord]:
+    """Return namespaces that are being deleted, oldest first."""
+    return [_to_record(row) for row in Namespace.objects.filter(deleting=True).order_by("pk")[:limit]]
+
+
+def begin_deleting(namespace_id: int) -> None:
+    """Make the namespace reject new topics. The caller must hold its lock."""
+    Namespace.objects.filter(pk=namespace_id).update(deleting=True)
+
+
+def count_topics(namespace_id: int) -> int:
+    return Topic.objects.filter(namespace_id=namespace_id).count()
+
+
+def oldest_topics(namespace: NamespaceRecord, *, limit: int) -> list[tuple[TopicName, int]]:
+    """Return (name, incarnation) for the `limit` oldest topics of a namespace."""
+    rows = Topic.objects.filter(namespace_id=namespace.namespace_id).order_by("pk")
+    return [
+        (TopicName(namespace.tenant, namespace.name, name), incarnation)
+        for name, incarnation in rows.values_list("name", "pk")[:limit]
+    ]
+
+
+def delete(namespace_id: int) -> None:
+    """Delete an empty namespace. The caller must hold its lock."""
+    Namespace.objects.filter(pk=namespace_id).delete()
+
+
+def _to_record(row: Namespace) -> NamespaceRecord:
+    return NamespaceRecord(row.pk, row.tenant, row.name, row.deleting)

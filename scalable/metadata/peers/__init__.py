@@ -1,1 +1,0 @@
-"""Queries for peers and for the configuration and status of replication."""

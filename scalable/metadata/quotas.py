@@ -1,0 +1,153 @@
+"""Queries for quota settings and for the counts of what they deleted."""
+
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from django.conf import settings
+from django.db import connection
+from django.db.models import F, Q, QuerySet
+
+from scalable.domain.errors import TopicNotFound
+from scalable.domain.names import TopicName
+from scalable.domain.quotas import Quota
+from scalable.domain.storage import StoragePolicy, resolve_storage
+from scalable.domain.subscriptions import dead_letters
+from scalable.metadata.clock import optional_milliseconds
+from scalable.models import Namespace, RetiredCount, Subscription, Topic
+
+COUNTERS = ("dropped_messages", "expired_messages", "trimmed_messages", "expired_subscriptions")
+
+_ADD_TO_TOTAL = """
+INSERT INTO scalable_retiredcount AS total (name, count) VALUES (%s, %s)
+ON CONFLICT (name) DO UPDATE SET count = total.count + excluded.count
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class QuotaRecord:
+    """A topic's own settings, its effective quota and its `COUNTERS`."""
+
+    incarnation: int
+    namespace_id: int
+    name: TopicName
+    override: Mapping[str, Any]
+    quota: Quota
+    counters: Mapping[str, int]
+    unsubscribed_at_ms: int | None
+    storage: StoragePolicy
+    """Part of this record so that an append needs no second query."""
+
+    @property
+    def namespace_limit_bytes(self) -> int | None:
+        """The size of the namespace at which this topic rejects producers."""
+        total_bytes = self.quota.total_storage_bytes
+        if total_bytes is not None and dead_letters.is_dead_letter_topic(self.name):
+            return total_bytes + dead_letters.RESERVE_BYTES
+        return total_bytes
+
+
+def read(incarnation: int) -> QuotaRecord:
+    """Return a topic's quota, or raise TopicNotFound."""
+    for record in read_many([incarnation]):
+        return record
+    raise TopicNotFound(topic=f"#{incarnation}")
+
+
+def read_many(incarnations: Collection[int]) -> list[QuotaRecord]:
+    return _to_records(Topic.objects.filter(pk__in=incarnations))
+
+
+def limited_topic_ids() -> list[int]:
+    """Return the topics that set or inherit a limit."""
+    rows = Topic.objects.filter(Q(quota__isnull=False) | Q(namespace__quota__isnull=False))
+    return list(rows.values_list("pk", flat=True))
+
+
+def limited_namespaces() -> list[tuple[int, str, int]]:
+    """Return (id, name, limit in bytes) for each namespace that limits its total storage."""
+    rows = Namespace.objects.filter(quota__total_storage_bytes__gt=0)
+    return [(row.pk, str(row), (row.quota or {})["total_storage_bytes"]) for row in rows]
+
+
+def topic_ids(namespace_id: int) -> list[int]:
+    return list(Topic.objects.filter(namespace_id=namespace_id).values_list("pk", flat=True))
+
+
+def read_namespace_override(namespace_id: int) -> dict[str, Any]:
+    return Namespace.objects.filter(pk=namespace_id).values_list("quota", flat=True).first() or {}
+
+
+def write_override(incarnation: int, override: Mapping[str, Any]) -> None:
+    Topic.objects.filter(pk=incarnation).update(quota=override or None)
+
+
+def write_namespace_override(namespace_id: int, override: Mapping[str, Any]) -> None:
+    Namespace.objects.filter(pk=namespace_id).update(quota=override or None)
+
+
+def increment(incarnation: int, counts: Mapping[str, int]) -> None:
+    """Add to the `COUNTERS` of a locked topic and of the cluster. Call this last in a transaction."""
+    for name, count in sorted(counts.items()):
+        if count:
+            Topic.objects.filter(pk=incarnation).update(**{name: F(name) + count})
+            with connection.cursor() as cursor:
+                cursor.execute(_ADD_TO_TOTAL, [name, count])
+
+
+def read_totals() -> dict[str, int]:
+    """Return the cluster's `COUNTERS`, which include deleted topics."""
+    rows = RetiredCount.objects.filter(name__in=COUNTERS).values_list("name", "count")
+    return dict.fromkeys(COUNTERS, 0) | dict(rows)
+
+
+def add_missed(incarnation: int, counts: Mapping[str, int]) -> None:
+    """Count messages that were deleted before a subscription acknowledged them.
+
+    `counts` is keyed by subscription name. The caller must hold the subscription locks.
+    """
+    for name, count in counts.items():
+        rows = Subscription.objects.filter(topic_id=incarnation, name=name)
+        rows.update(missed_messages=F("missed_messages") + count)
+
+
+def add_skipped(subscription_id: int, count: int) -> None:
+    """Count the unacknowledged messages that a locked subscription has passed with a skip or seek."""
+    if count:
+        Subscription.objects.filter(pk=subscription_id).update(skipped_messages=F("skipped_messages") + count)
+
+
+def list_losses(limit: int) -> list[tuple[str, str, int, int]]:
+    """Return (topic, subscription, missed, skipped) for the subscriptions that lost the most messages."""
+    rows = Subscription.objects.alias(lost=F("missed_messages") + F("skipped_messages")).filter(lost__gt=0)
+    names = "topic__namespace__tenant", "topic__namespace__name", "topic__name", "name"
+    return [
+        (str(TopicName(*row[:3])), row[3], row[4], row[5])
+        for row in rows.order_by("-lost").values_list(*names, "missed_messages", "skipped_messages")[:limit]
+    ]
+
+
+def read_missed(incarnation: int) -> dict[str, int]:
+    rows = Subscription.objects.filter(topic_id=incarnation).order_by("name")
+    return dict(rows.values_list("name", "missed_messages"))
+
+
+def _to_records(rows: QuerySet[Topic]) -> list[QuotaRecord]:
+    return [
+        QuotaRecord(
+            incarnation=row.pk,
+            namespace_id=row.namespace_id,
+            name=TopicName(row.namespace.tenant, row.namespace.name, row.name),
+            override=row.quota or {},
+            quota=Quota.resolve(row.quota, row.namespace.quota),
+            counters={name: getattr(row, name) for name in COUNTERS},
+            unsubscribed_at_ms=optional_milliseconds(row.unsubscribed_at),
+            storage=resolve_storage(
+                row.namespace.tenant,
+                topic=row.storage_backend,
+                namespace=row.namespace.storage_backend,
+                server=settings.SCALABLE_STORAGE_BACKEND,
+            ),
+        )
+        for row in rows.select_related("namespace")
+    ]

@@ -1,0 +1,150 @@
+"""Queries for retention settings, the sweep schedule and the cleanup after pruning."""
+
+from collections.abc import Collection, Mapping
+
+from django.db import connection
+
+from scalable.domain.errors import TopicNotFound
+from scalable.domain.segments import Segment
+from scalable.metadata.clock import ClockTimestamp, seconds_from_now, to_datetime
+from scalable.metadata.segments import all_parents
+from scalable.models import Assignment, Namespace, Operation, PrunedSegment, SegmentLoad, Subscription, Topic
+
+MAX_PRUNED_SEGMENTS = 10_000
+"""The number of pruned segments retained in each topic's history."""
+
+MAX_FINISHED_OPERATIONS = 1_000
+"""The number of finished operations retained per topic."""
+_DELETE_BATCH_SIZE = 500
+
+# ARRAY(...) is evaluated once. An IN subquery may be re-evaluated per row, and with SKIP LOCKED it would then
+# return different rows each time and exceed its LIMIT.
+_TAKE_DUE = """
+UPDATE scalable_topic SET next_sweep_at = clock_timestamp() + make_interval(secs => %(seconds)s)
+WHERE id = ANY(ARRAY(
+    SELECT id FROM scalable_topic
+    WHERE (next_sweep_at IS NULL OR next_sweep_at <= clock_timestamp())
+      AND NOT EXISTS (SELECT FROM scalable_attachedtopic WHERE topic_id = scalable_topic.id)
+    ORDER BY next_sweep_at NULLS FIRST LIMIT %(limit)s
+    FOR NO KEY UPDATE SKIP LOCKED
+))
+RETURNING id, idle_sweeps
+"""
+_TRIM_HISTORY = """
+DELETE FROM scalable_prunedsegment WHERE topic_id = %(topic)s AND id <= (
+    SELECT id FROM scalable_prunedsegment WHERE topic_id = %(topic)s ORDER BY id DESC OFFSET %(keep)s LIMIT 1
+)
+"""
+
+
+RetentionAndGrace = tuple[int | None, float | None]
+"""(retention, session grace period) in seconds. None means not set."""
+
+
+def take_due(*, limit: int, interval_seconds: float) -> dict[int, int]:
+    """Claim topics that are due for a sweep by rescheduling them `interval_seconds` from now.
+
+    Return each topic's number of consecutive idle sweeps. Locked and attached topics are skipped.
+    """
+    with connection.cursor() as cursor:
+        cursor.execute(_TAKE_DUE, {"seconds": interval_seconds, "limit": limit})
+        return dict(cursor.fetchall())
+
+
+def sweep_soon(incarnation: int) -> None:
+    """Make a topic due for the next sweep."""
+    Topic.objects.filter(pk=incarnation).update(next_sweep_at=None)
+
+
+def write_idle_sweeps(incarnation: int, count: int, *, pause_seconds: float) -> None:
+    """Record the number of consecutive idle sweeps and schedule the next sweep.
+
+    Do nothing if an immediate sweep was requested in the meantime.
+    """
+    rows = Topic.objects.filter(pk=incarnation).exclude(next_sweep_at=None)
+    rows.update(idle_sweeps=count, next_sweep_at=seconds_from_now(pause_seconds))
+
+
+def read_overrides(incarnation: int) -> tuple[RetentionAndGrace, RetentionAndGrace]:
+    """Return the overrides of a topic and of its namespace, or raise TopicNotFound."""
+    row = Topic.objects.select_related("namespace").filter(pk=incarnation).first()
+    if row is None:
+        raise TopicNotFound(topic=f"#{incarnation}")
+    namespace = row.namespace
+    topic_overrides = (row.retention_seconds, row.session_grace_seconds)
+    return topic_overrides, (namespace.retention_seconds, namespace.session_grace_seconds)
+
+
+def read_namespace_overrides(namespace_id: int) -> RetentionAndGrace:
+    rows = Namespace.objects.filter(pk=namespace_id)
+    return rows.values_list("retention_seconds", "session_grace_seconds").get()
+
+
+def write_topic_retention(incarnation: int, seconds: int | None) -> None:
+    """Set a topic's retention and make it due for a sweep. The caller holds the topic lock."""
+    Topic.objects.filter(pk=incarnation).update(retention_seconds=seconds, next_sweep_at=None)
+
+
+def write_topic_session_grace(incarnation: int, seconds: float | None) -> None:
+    Topic.objects.filter(pk=incarnation).update(session_grace_seconds=seconds)
+
+
+def write_namespace_retention(namespace_id: int, seconds: int | None) -> None:
+    Namespace.objects.filter(pk=namespace_id).update(retention_seconds=seconds)
+
+
+def write_namespace_session_grace(namespace_id: int, seconds: float | None) -> None:
+    Namespace.objects.filter(pk=namespace_id).update(session_grace_seconds=seconds)
+
+
+def delete_segment_state(incarnation: int, segment_ids: Collection[int]) -> list[int]:
+    """Delete the assignments and loads of these segments. Return the affected subscription ids.
+
+    Load rollups remain as history until they expire. The caller must hold the topic lock.
+    """
+    rows = Subscription.objects.select_for_update(no_key=True).filter(topic_id=incarnation).order_by("pk")
+    subscriptions = list(rows.values_list("pk", flat=True))
+    assigned = Assignment.objects.filter(subscription_id__in=subscriptions, segment_id__in=segment_ids)
+    affected = sorted(set(assigned.values_list("subscription_id", flat=True)))
+    assigned.delete()
+    SegmentLoad.objects.filter(topic_id=incarnation, segment_id__in=segment_ids).delete()
+    return affected
+
+
+def trim_operations(incarnation: int) -> int:
+    """Delete one batch of finished operations beyond the retention limit and return the count."""
+    finished = (
+        Operation.objects.filter(topic_id=incarnation).exclude(outcome=None).order_by("-created_at", "-pk")
+    )
+    old = list(
+        finished.values_list("pk", flat=True)[
+            MAX_FINISHED_OPERATIONS : MAX_FINISHED_OPERATIONS + _DELETE_BATCH_SIZE
+        ]
+    )
+    if old:
+        Operation.objects.filter(pk__in=old).delete()
+    return len(old)
+
+
+def write_history(incarnation: int, segments: Collection[Segment], end_offsets: Mapping[int, int]) -> None:
+    """Add segments to the pruned history and trim it. The caller must hold the topic lock."""
+    parents = all_parents(incarnation, segments)
+    PrunedSegment.objects.bulk_create(
+        PrunedSegment(
+            topic_id=incarnation,
+            segment_id=segment.segment_id,
+            hash_start=segment.hash_range.start,
+            hash_end=segment.hash_range.end,
+            parent_ids=sorted(parents[segment.segment_id]),
+            child_ids=list(segment.child_ids),
+            created_epoch=segment.created_epoch,
+            sealed_epoch=segment.sealed_epoch,
+            created_at=to_datetime(segment.created_at_ms),
+            sealed_at=to_datetime(segment.sealed_at_ms),
+            pruned_at=ClockTimestamp(),
+            end_offset=end_offsets.get(segment.segment_id, 0),
+        )
+        for segment in sorted(segments, key=lambda segment: segment.segment_id)
+    )
+    with connection.cursor() as cursor:
+        cursor.execute(_TRIM_HISTORY, {"topic": incarnation, "keep": MAX_PRUNED_SEGMENTS})

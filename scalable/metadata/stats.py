@@ -1,0 +1,349 @@
+"""Queries for the measured stats of topics and subscriptions, and their history."""
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, fields
+from operator import attrgetter
+from typing import Any
+
+from django.db import connection, transaction
+from django.db.models import BigIntegerField, Count, F, Max, QuerySet, Sum, Value
+
+from scalable.domain.access import SYSTEM_TENANT
+from scalable.domain.attached import is_attached
+from scalable.domain.stats import (
+    LAGGING_MS,
+    RETENTION_BY_STEP_MS,
+    Levels,
+    Measurement,
+    Rates,
+    SubscriptionLevels,
+    Traffic,
+    rewind,
+)
+from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.domain.subscriptions.backlog import Consumption
+from scalable.metadata import presence
+from scalable.models import (
+    ConsumerRegistration,
+    Subscription,
+    SubscriptionDelta,
+    SubscriptionStats,
+    Topic,
+    TopicDelta,
+    TopicStats,
+)
+
+# Add to, read and expire the stats history
+
+Topics = QuerySet[Topic] | list[int]
+"""A query for topics, or their incarnations."""
+
+TRAFFIC_COLUMNS = tuple(field.name for field in fields(Traffic))
+PROGRESS_COLUMNS = ("backlog", "lag_ms")
+MAX_EXPIRED_ROWS = 50_000
+_CURRENT = -1
+
+_ADD = """
+INSERT INTO scalable_{owner}delta AS delta (step_ms, start_ms, {owner}_id, {columns})
+SELECT step_ms, %s::bigint / step_ms * step_ms, added.*
+FROM unnest(%s::integer[]) AS step_ms, unnest({arrays}) AS added
+ON CONFLICT ({owner}_id, step_ms, start_ms) DO UPDATE SET {sums}
+"""
+_EXPIRE = """
+DELETE FROM {table} WHERE ctid = ANY(ARRAY(
+    SELECT ctid FROM {table} WHERE step_ms = %s AND start_ms < %s LIMIT %s FOR UPDATE SKIP LOCKED))
+"""
+
+
+def add_history(
+    owner: str, columns: Sequence[str], deltas: Mapping[int, Sequence[int]], *, at_ms: int
+) -> None:
+    """Add `deltas` to the history rows that cover `at_ms`, one row for each time resolution.
+
+    `owner` is "topic" or "subscription". `deltas` maps the owner's id to one value for each column. The
+    caller must hold the locks on the topics' stats rows.
+    """
+    rows = [(key, *values) for key, values in deltas.items() if any(values)]
+    if not rows:
+        return
+    statement = _ADD.format(
+        owner=owner,
+        columns=", ".join(columns),
+        arrays=", ".join("%s::bigint[]" for _ in rows[0]),
+        sums=", ".join(f"{column} = delta.{column} + excluded.{column}" for column in columns),
+    )
+    arrays = [list(column) for column in zip(*rows, strict=True)]
+    with connection.cursor() as cursor:
+        cursor.execute(statement, [at_ms, list(RETENTION_BY_STEP_MS), *arrays])
+
+
+def expire_history(now_ms: int) -> None:
+    """Delete steps that ended before the retention of their resolution."""
+    with connection.cursor() as cursor:
+        for model in (TopicDelta, SubscriptionDelta):
+            statement = _EXPIRE.format(table=model._meta.db_table)
+            for step_ms, retention_ms in RETENTION_BY_STEP_MS.items():
+                cursor.execute(statement, [step_ms, now_ms - retention_ms - step_ms, MAX_EXPIRED_ROWS])
+
+
+def sum_traffic(topics: Topics, steps: range, *, by: str) -> dict[int, Traffic]:
+    """Return the traffic of topics during the steps, grouped by "topic_id" or "start_ms"."""
+    rows = TopicDelta.objects.filter(
+        topic__in=topics, step_ms=steps.step, start_ms__gte=steps.start, start_ms__lt=steps.stop
+    )
+    sums = rows.values_list(by).annotate(*map(Sum, TRAFFIC_COLUMNS))
+    return {row[0]: Traffic(*row[1:]) for row in sums}
+
+
+def read_levels(topics: Topics, steps: range) -> list[Levels]:
+    """Return the topics' total backlog, storage and segment count at the end of each time step."""
+    current, deltas = TopicStats.objects.filter(topic__in=topics), TopicDelta.objects.filter(topic__in=topics)
+    return [Levels(*values) for values in _rewind(current, deltas, Levels._fields, steps)]
+
+
+def read_subscription_levels(subscription_id: int, steps: range) -> list[Sequence[int]]:
+    """Return a subscription's backlog and lag at the end of each step."""
+    current = SubscriptionStats.objects.filter(pk=subscription_id)
+    deltas = SubscriptionDelta.objects.filter(subscription_id=subscription_id)
+    return _rewind(current, deltas, PROGRESS_COLUMNS, steps)
+
+
+def _rewind(
+    current: QuerySet[Any], deltas: QuerySet[Any], columns: Sequence[str], steps: range
+) -> list[Sequence[int]]:
+    current = current.annotate(start_ms=Value(_CURRENT, BigIntegerField()))
+    deltas = deltas.filter(step_ms=steps.step, start_ms__gte=steps.start)
+    first, second = (rows.values_list("start_ms").annotate(*map(Sum, columns)) for rows in (deltas, current))
+    # Read both tables in one statement, so that the last measurement and the deltas are consistent.
+    sums = {row[0]: [value or 0 for value in row[1:]] for row in first.union(second, all=True)}
+    return rewind(sums.pop(_CURRENT, [0] * len(columns)), sums, steps)
+
+
+# Build subscription lists and topic totals from the stats collector's last measurements
+
+_COLUMNS = {"name": "name", "rate": "stats__ack_rate", "backlog": "stats__backlog", "lag": "stats__lag_ms"}
+
+
+@dataclass(frozen=True, slots=True)
+class SubscriptionFilter:
+    """Filters and sort order. `search` is a case-insensitive substring of the subscription's name."""
+
+    search: str = ""
+    lagging: bool = False
+    sort: str = "name"
+    descending: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class SubscriptionSummary:
+    """One entry in a subscription list. The stats are None until the first measurement."""
+
+    subscription_id: int
+    name: str
+    topic: str
+    type: str
+    key_shared: bool
+    consumers: int
+    backlog: int | None
+    lag_ms: int | None
+    ack_rate: float | None
+    consumer_capacity: float
+    msg_rate_in: float
+    active_segments: int
+
+    @property
+    def lag_seconds(self) -> float | None:
+        return None if self.lag_ms is None else self.lag_ms / 1000
+
+    @property
+    def suggested_consumers(self) -> int:
+        consumption = Consumption(
+            consumers=self.consumers,
+            backlog=self.backlog or 0,
+            lag_ms=self.lag_ms or 0,
+            ack_rate=self.ack_rate or 0,
+        )
+        shares_segments = self.key_shared or self.type == SubscriptionType.QUEUE
+        return consumption.suggest_consumers(
+            msg_rate_in=self.msg_rate_in,
+            capacity=self.consumer_capacity,
+            limit=None if shares_segments else self.active_segments,
+        )
+
+    @property
+    def is_lagging(self) -> bool:
+        return (self.lag_ms or 0) >= LAGGING_MS
+
+
+@dataclass(frozen=True, slots=True)
+class Totals:
+    """Sums over a set of topics. `measured_at_ms` is the time of the newest measurement."""
+
+    topics: int
+    subscriptions: int
+    lagging_subscriptions: int
+    rates: Rates
+    levels: Levels
+    measured_at_ms: int | None
+
+
+def list_subscriptions(
+    topics: Topics, criteria: SubscriptionFilter, *, limit: int, offset: int = 0
+) -> list[SubscriptionSummary]:
+    """Return a page of the topics' subscriptions, with a constant number of queries."""
+    column = F(_COLUMNS[criteria.sort])
+    order = column.desc(nulls_last=True) if criteria.descending else column.asc(nulls_first=True)
+    rows = _matching(topics, criteria).select_related("topic__namespace", "topic__stats", "stats")
+    rows = rows.order_by(order, "name", "pk")
+    page = list(rows.defer("stats__acknowledged")[offset : offset + limit])
+    consumers = count_consumers([row.pk for row in page], {row.topic_id for row in page})
+    return [_to_summary(row, consumers.get(row.pk, row.remote_consumers)) for row in page]
+
+
+def most_lagging(*, limit: int) -> list[SubscriptionSummary]:
+    """Return the subscriptions with the highest lag, excluding those of system topics."""
+    topics = Topic.objects.exclude(namespace__tenant=SYSTEM_TENANT)
+    return list_subscriptions(topics, SubscriptionFilter(sort="lag", descending=True), limit=limit)
+
+
+def lagging_with_consumers(incarnations: list[int]) -> dict[int, dict[str, float]]:
+    """Return the lag in seconds of the lagging subscriptions that have consumers, by topic and name."""
+    lagging = _matching(incarnations, SubscriptionFilter(lagging=True))
+    rows = list(lagging.values_list("pk", "topic_id", "name", "stats__lag_ms"))
+    consumers = count_consumers([row[0] for row in rows], {row[1] for row in rows})
+    found: dict[int, dict[str, float]] = {}
+    for key, incarnation, name, lag_ms in rows:
+        if key in consumers:
+            found.setdefault(incarnation, {})[name] = lag_ms / 1000
+    return found
+
+
+def count_subscriptions(topics: Topics, criteria: SubscriptionFilter) -> int:
+    return _matching(topics, criteria).count()
+
+
+def sum_topics(topics: QuerySet[Topic]) -> Totals:
+    sums = topics.aggregate(
+        count=Count("pk"),
+        newest=Max("stats__measured_at_ms"),
+        **{f"total_{name}": Sum(f"stats__{name}") for name in (*Rates._fields, *Levels._fields)},
+    )
+    return Totals(
+        topics=sums["count"],
+        subscriptions=count_subscriptions(topics, SubscriptionFilter()),
+        lagging_subscriptions=count_subscriptions(topics, SubscriptionFilter(lagging=True)),
+        rates=Rates(*(round(sums[f"total_{name}"] or 0, 3) for name in Rates._fields)),
+        levels=Levels(*(sums[f"total_{name}"] or 0 for name in Levels._fields)),
+        measured_at_ms=sums["newest"],
+    )
+
+
+def _matching(topics: Topics, criteria: SubscriptionFilter) -> QuerySet[Subscription]:
+    rows = Subscription.objects.filter(topic__in=topics)
+    if criteria.search:
+        rows = rows.filter(name__icontains=criteria.search)
+    return rows.filter(stats__lag_ms__gte=LAGGING_MS) if criteria.lagging else rows
+
+
+def count_consumers(
+    subscription_ids: Collection[int], incarnations: Collection[int]
+) -> dict[int | None, int]:
+    """Count the consumers of subscriptions of these topics, including those in their grace period."""
+    registered = ConsumerRegistration.objects.filter(subscription__in=subscription_ids)
+    connected = presence.live_connections().filter(incarnation__in=incarnations)
+    counts: dict[int | None, int] = {}
+    for rows in (registered, connected):
+        counts.update(rows.values_list("subscription_id").annotate(count=Count("name", distinct=True)))
+    return counts
+
+
+def _to_summary(row: Subscription, consumers: int) -> SubscriptionSummary:
+    stats: SubscriptionStats | None = getattr(row, "stats", None)
+    local = None if is_attached(row.topic.namespace.tenant) else stats  # Pulsar reports only the backlog.
+    return SubscriptionSummary(
+        subscription_id=row.pk,
+        name=row.name,
+        topic=str(row.topic),
+        type=row.type,
+        key_shared=row.key_shared,
+        consumers=consumers,
+        backlog=stats.backlog if stats else None,
+        lag_ms=local.lag_ms if local else None,
+        ack_rate=local.ack_rate if local else None,
+        consumer_capacity=stats.consumer_capacity if stats else 0,
+        msg_rate_in=row.topic.stats.msg_rate_in if hasattr(row.topic, "stats") else 0,
+        active_segments=row.topic.active_segments,
+    )
+
+
+# Store measurements, and record how they differ from the previous ones
+
+_PROTECT = "SELECT id FROM {table} WHERE id = ANY(%s::bigint[]) FOR KEY SHARE SKIP LOCKED"
+
+
+def count_segments(incarnations: Collection[int]) -> tuple[dict[int, int], dict[int, int]]:
+    """Return the number of active segments of each local topic, and of each attached one."""
+    rows = list(
+        Topic.objects.filter(pk__in=incarnations).values_list("pk", "active_segments", "namespace__tenant")
+    )
+    local = {key: count for key, count, tenant in rows if not is_attached(tenant)}
+    return local, {key: count for key, count, _ in rows if key not in local}
+
+
+@transaction.atomic
+def store_measurements(measurements: Mapping[int, Measurement], *, at_ms: int) -> None:
+    """Store measurements by incarnation, unless a topic was deleted or has a newer measurement."""
+    locked = TopicStats.objects.select_for_update().filter(pk__in=_protect(Topic, measurements))
+    rows = [row for row in locked.order_by("pk") if (row.measured_at_ms or 0) < at_ms]
+    deltas, progress = {}, {}
+    for row in rows:
+        measured = measurements[row.pk]
+        previous, elapsed_ms = attrgetter(*Levels._fields)(row), at_ms - (row.measured_at_ms or 0)
+        deltas[row.pk] = [new - old for new, old in zip(measured.levels, previous, strict=True)]
+        progress.update({key: (each, elapsed_ms) for key, each in measured.subscriptions.items()})
+        row.msg_rate_in, row.byte_rate_in, row.msg_rate_out, row.byte_rate_out = measured.rates
+        row.backlog, row.storage_bytes, row.active_segments = measured.levels
+        row.lag_ms, row.measured_at_ms = measured.lag_ms, at_ms
+        if any(deltas[row.pk]):
+            row.active_at_ms, row.due_at_ms = at_ms, min(row.due_at_ms, at_ms + 1)
+    columns = [*Rates._fields, *Levels._fields, "lag_ms", "measured_at_ms", "active_at_ms", "due_at_ms"]
+    TopicStats.objects.bulk_create(rows, update_conflicts=True, unique_fields=["pk"], update_fields=columns)
+    add_history("topic", Levels._fields, deltas, at_ms=at_ms)
+    _store_subscriptions(progress, count_consumers(list(progress), list(measurements)), at_ms)
+
+
+def _store_subscriptions(
+    progress: Mapping[int, tuple[SubscriptionLevels, int]], consumers: Mapping[int | None, int], at_ms: int
+) -> None:
+    keys = _protect(Subscription, progress)
+    previous = SubscriptionStats.objects.in_bulk(keys)
+    rows, deltas = [], {}
+    for key in keys:
+        new, elapsed_ms = progress[key]
+        old = previous.get(key) or SubscriptionStats(acknowledged=new.acknowledged)
+        ack_rate = round(new.acknowledged_since(old.acknowledged) * 1000 / elapsed_ms, 3)
+        consumption = Consumption(
+            consumers=consumers.get(key, 0), backlog=new.backlog, lag_ms=new.lag_ms, ack_rate=ack_rate
+        )
+        capacity = consumption.update_capacity(old.consumer_capacity)
+        rows.append(
+            SubscriptionStats(
+                subscription_id=key, ack_rate=ack_rate, consumer_capacity=capacity, **new._asdict()
+            )
+        )
+        deltas[key] = (new.backlog - old.backlog, new.lag_ms - old.lag_ms)
+    SubscriptionStats.objects.bulk_create(
+        rows,
+        update_conflicts=True,
+        unique_fields=["pk"],
+        update_fields=[*SubscriptionLevels._fields, "ack_rate", "consumer_capacity"],
+        batch_size=1_000,
+    )
+    add_history("subscription", PROGRESS_COLUMNS, deltas, at_ms=at_ms)
+
+
+def _protect(model: type[Topic | Subscription], keys: Collection[int]) -> list[int]:
+    """Block the deletion of rows until the commit, and return their ids. Skip rows being deleted."""
+    with connection.cursor() as cursor:
+        cursor.execute(_PROTECT.format(table=model._meta.db_table), [list(keys)])
+        return [key for (key,) in cursor.fetchall()]

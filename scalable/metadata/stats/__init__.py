@@ -1,1 +1,0 @@
-"""Stored topic and subscription stats, and their history."""

@@ -1,0 +1,641 @@
+"""Queries for subscriptions, their consumers and their assignments."""
+
+import uuid
+from collections import defaultdict
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
+from datetime import datetime
+from typing import Any, NamedTuple
+
+from django.db import connection
+from django.db.models import Exists, F, OuterRef
+
+from scalable.domain.errors import SubscriptionNotFound, SubscriptionTypeMismatch, TopicNotFound
+from scalable.domain.keyspace import HashRange
+from scalable.domain.names import TopicName
+from scalable.domain.replication import is_reserved
+from scalable.domain.segments import Segment as SegmentValue
+from scalable.domain.segments import SegmentState
+from scalable.domain.subscriptions.assignment import BucketKey, Ownership, SubscriptionType
+from scalable.domain.subscriptions.checkpoint import PrunedExtent
+from scalable.domain.topics import Layout
+from scalable.metadata import autoscale
+from scalable.metadata.clock import ClockTimestamp, milliseconds, optional_milliseconds, to_datetime
+from scalable.metadata.segments import LAYOUT_SEGMENTS, parse_segments, read_segments
+from scalable.metadata.stats_schedule import mark_active_on_commit
+from scalable.models import Assignment, ConsumerRegistration, PrunedSegment, Segment, Subscription, Topic
+from scalable.utils import prepared
+
+# Subscriptions, consumer registrations and segment ownership.
+#
+# Code that changes ownership must hold the subscription lock for both its reads and its writes.
+
+# A wide split changes hundreds of rows. Passing arrays avoids the cost of building model instances.
+_WRITE_OWNERSHIPS = """
+INSERT INTO scalable_assignment (
+    subscription_id, segment_id, bucket, owner, next_owner, generation, release_deadline, drained
+)
+SELECT * FROM unnest(
+    %s::bigint[], %s::bigint[], %s::integer[], %s::text[], %s::text[], %s::bigint[], %s::timestamptz[],
+    %s::boolean[]
+)
+ON CONFLICT (subscription_id, segment_id, bucket) DO UPDATE SET
+    owner = excluded.owner, next_owner = excluded.next_owner, generation = excluded.generation,
+    release_deadline = excluded.release_deadline, drained = excluded.drained
+"""
+_KEY_COLUMNS = ("subscription_id", "segment_id", "bucket", "drained")
+_OWNER_COLUMNS = ("owner", "next_owner", "generation", "release_deadline")
+
+_SUBSCRIPTIONS = """
+SELECT id, topic_id, name, type, assignment_generation, created_at, key_shared, holds_pruning,
+       restored_generation, multi_topic, replicated, missed_messages, skipped_messages
+  FROM scalable_subscription
+"""
+_OWNERSHIPS = f"""
+SELECT {", ".join(_KEY_COLUMNS + _OWNER_COLUMNS)} FROM scalable_assignment
+ WHERE subscription_id = ANY(%s::bigint[])
+"""
+_CONSUMERS = """
+SELECT subscription_id, name FROM scalable_consumerregistration WHERE subscription_id = ANY(%s::bigint[])
+"""
+_INCREMENT_GENERATIONS = """
+UPDATE scalable_subscription SET assignment_generation = assignment_generation + 1
+ WHERE id = ANY(%s::bigint[])
+"""
+_INCARNATION = """
+SELECT id FROM scalable_topic
+ WHERE namespace_id = (SELECT id FROM scalable_namespace WHERE tenant = %s AND name = %s) AND name = %s
+"""
+_LAYOUT = f"SELECT epoch, next_segment_id, {LAYOUT_SEGMENTS} FROM scalable_topic AS topic WHERE id = %s"
+
+
+@dataclass(frozen=True, slots=True)
+class SubscriptionRecord:
+    """A subscription. `generation` increases whenever its assignments change."""
+
+    subscription_id: int
+    incarnation: int
+    name: str
+    type: SubscriptionType
+    generation: int
+    created_at_ms: int
+    key_shared: bool = False
+    holds_pruning: bool = True
+    restored_generation: int = 0
+    multi_topic: bool = False
+    replicated: bool = False
+    missed_messages: int = 0
+    skipped_messages: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Ownerships:
+    """The owners of a subscription's segments or entry buckets, and which segments it has drained."""
+
+    owned: Mapping[BucketKey, Ownership]
+    drained: frozenset[int]
+
+
+class ConsumerRecord(NamedTuple):
+    """A registered consumer, either connected or in its grace period."""
+
+    name: str
+    registered_at_ms: int
+
+
+class AssignmentVersion(NamedTuple):
+    """The version of a subscription's assignments, and the node that leads its topic."""
+
+    term: int
+    node_id: uuid.UUID | None
+    generation: int
+    epoch: int
+
+
+class SegmentInTopic(NamedTuple):
+    """A segment and the current epoch of its topic."""
+
+    segment: SegmentValue
+    topic_epoch: int
+
+
+# Topics
+
+
+def get_incarnation(name: TopicName) -> int:
+    """Return a topic's incarnation or raise TopicNotFound."""
+    for (incarnation,) in prepared.execute(_INCARNATION, [name.tenant, name.namespace, name.name]):
+        return int(incarnation)
+    raise TopicNotFound(topic=str(name))
+
+
+def session_graces(incarnations: Collection[int]) -> list[tuple[int, float | None, float | None]]:
+    """Return (incarnation, topic setting, namespace setting) for the session grace period in seconds."""
+    rows = Topic.objects.filter(pk__in=incarnations)
+    return list(rows.values_list("pk", "session_grace_seconds", "namespace__session_grace_seconds"))
+
+
+def read_layout(incarnation: int) -> Layout:
+    """Return a topic's layout without locking, or raise TopicNotFound."""
+    for epoch, next_segment_id, segments in prepared.execute(_LAYOUT, [incarnation]):
+        return Layout(epoch, next_segment_id, parse_segments(segments))
+    raise TopicNotFound(topic=f"#{incarnation}")
+
+
+def find_segment(incarnation: int, segment_id: int) -> SegmentInTopic | None:
+    rows = Segment.objects.filter(topic_id=incarnation, segment_id=segment_id)
+    for segment, (topic_epoch,) in read_segments(rows, "topic__epoch"):
+        return SegmentInTopic(segment, topic_epoch)
+    return None
+
+
+# Subscriptions
+
+
+def find(incarnation: int, name: str) -> SubscriptionRecord | None:
+    return next(iter(_select("topic_id = %s AND name = %s", incarnation, name)), None)
+
+
+def check_type(subscription: SubscriptionRecord, expected: SubscriptionType) -> None:
+    """Raise SubscriptionTypeMismatch unless the subscription has the expected type."""
+    if subscription.type is not expected:
+        raise SubscriptionTypeMismatch(
+            subscription=subscription.name,
+            current_type=subscription.type.value,
+            requested_type=expected.value,
+        )
+
+
+def lock(subscription_id: int) -> SubscriptionRecord:
+    """Lock and return a subscription, or raise SubscriptionNotFound."""
+    for subscription in lock_many([subscription_id]):
+        return subscription
+    raise SubscriptionNotFound(subscription=f"#{subscription_id}")
+
+
+def lock_many(subscription_ids: Collection[int]) -> list[SubscriptionRecord]:
+    """Lock and return subscriptions in id order, skipping deleted ones."""
+    return _select("id = ANY(%s::bigint[]) ORDER BY id FOR NO KEY UPDATE", list(subscription_ids))
+
+
+def list_assignable_ids(incarnation: int) -> list[int]:
+    """Return the sorted ids of a topic's subscriptions that assign segments (all types except QUEUE)."""
+    statement = "SELECT id FROM scalable_subscription WHERE topic_id = %s AND type <> 'QUEUE' ORDER BY id"
+    return [key for (key,) in prepared.execute(statement, [incarnation])]
+
+
+def list_for_topic(incarnation: int) -> list[SubscriptionRecord]:
+    """Return a topic's subscriptions in name order."""
+    return _select("topic_id = %s ORDER BY name", incarnation)
+
+
+def list_for_topics(incarnations: Collection[int]) -> list[SubscriptionRecord]:
+    return _select("topic_id = ANY(%s::bigint[])", list(incarnations))
+
+
+def insert(
+    incarnation: int,
+    name: str,
+    kind: SubscriptionType,
+    *,
+    key_shared: bool = False,
+    holds_pruning: bool = True,
+) -> SubscriptionRecord:
+    """Create a subscription. The caller must hold the topic lock and have checked that the name is free."""
+    row = Subscription.objects.create(
+        topic_id=incarnation,
+        name=name,
+        type=kind.value,
+        key_shared=key_shared,
+        holds_pruning=holds_pruning,
+        created_at=ClockTimestamp(),
+    )
+    mark_active_on_commit(incarnation)
+    return _select("id = %s", row.pk)[0]
+
+
+def delete(subscription_id: int) -> None:
+    """Delete a subscription with its consumers and assignments. The caller must hold the topic lock.
+
+    The subscription is locked first, so that the cascade sees rows added by a concurrent transaction.
+    """
+    rows = Subscription.objects.filter(pk=subscription_id)
+    row = rows.select_for_update().first()
+    rows.delete()
+    if row is not None:
+        if row.holds_pruning and not is_reserved(row.name):
+            Topic.objects.filter(pk=row.topic_id).update(unsubscribed_at=ClockTimestamp())
+        mark_active_on_commit(row.topic_id)
+        autoscale.schedule(row.topic_id)  # The topic's consumer count changed.
+
+
+def increment_generations(subscription_ids: Collection[int]) -> None:
+    """Record that assignments changed. The caller must hold the subscription locks."""
+    prepared.execute(_INCREMENT_GENERATIONS, [list(subscription_ids)])
+
+
+def mark_multi_topic(subscription_id: int) -> None:
+    Subscription.objects.filter(pk=subscription_id).update(multi_topic=True)
+
+
+# Consumers
+
+
+def consumers(subscription_id: int) -> list[str]:
+    """Return the sorted names of registered consumers, including those in their grace period."""
+    rows = ConsumerRegistration.objects.filter(subscription_id=subscription_id).order_by("name")
+    return list(rows.values_list("name", flat=True))
+
+
+def consumers_by_subscription(subscription_ids: Collection[int]) -> dict[int, list[str]]:
+    """Return consumer names by subscription id, omitting subscriptions without consumers."""
+    found: dict[int, list[str]] = {}
+    for subscription_id, name in prepared.execute(_CONSUMERS, [list(subscription_ids)]):
+        found.setdefault(subscription_id, []).append(name)
+    return found
+
+
+def consumer_records(subscription_id: int) -> list[ConsumerRecord]:
+    """Return the registered consumers in name order."""
+    rows = ConsumerRegistration.objects.filter(subscription_id=subscription_id).order_by("name")
+    found = rows.values_list("name", "created_at")
+    return [ConsumerRecord(name, milliseconds(created_at)) for name, created_at in found]
+
+
+def registrations(incarnation: int) -> list[tuple[int, str]]:
+    """Return (subscription id, consumer name) for every consumer of a topic."""
+    rows = ConsumerRegistration.objects.filter(subscription__topic_id=incarnation)
+    return list(rows.order_by("subscription_id", "name").values_list("subscription_id", "name"))
+
+
+def session_ids(subscription_id: int, names: Collection[str]) -> dict[str, str]:
+    """Return the session id of each of these consumers that is registered."""
+    rows = ConsumerRegistration.objects.filter(subscription_id=subscription_id, name__in=names)
+    return dict(rows.values_list("name", "session_id"))
+
+
+def write_consumers(subscription_id: int, sessions: Mapping[str, str]) -> None:
+    """Register consumers, given their session ids by name. The caller must hold the subscription lock."""
+    mark_active(subscription_id)
+    ConsumerRegistration.objects.bulk_create(
+        (
+            ConsumerRegistration(
+                subscription_id=subscription_id, name=name, session_id=session_id, created_at=ClockTimestamp()
+            )
+            for name, session_id in sorted(sessions.items())
+        ),
+        update_conflicts=True,
+        unique_fields=["subscription", "name"],
+        update_fields=["session_id"],
+    )
+
+
+def remove_consumers(subscription_id: int, names: Collection[str]) -> bool:
+    """Unregister consumers and return whether any existed. The caller must hold the subscription lock."""
+    rows = ConsumerRegistration.objects.filter(subscription_id=subscription_id, name__in=names)
+    deleted, _ = rows.delete()
+    return bool(deleted)
+
+
+# Ownership
+
+
+def ownerships(subscription_id: int) -> Ownerships:
+    return ownerships_by_subscription([subscription_id])[subscription_id]
+
+
+def ownerships_by_subscription(subscription_ids: Collection[int]) -> dict[int, Ownerships]:
+    owned: dict[int, dict[BucketKey, Ownership]] = {key: {} for key in subscription_ids}
+    drained: dict[int, set[int]] = {key: set() for key in subscription_ids}
+    rows = prepared.execute(_OWNERSHIPS, [list(subscription_ids)])
+    for key, segment_id, bucket, is_drained, *columns in rows:
+        owned[key][BucketKey(segment_id, bucket)] = _ownership(*columns)
+        if is_drained:
+            drained[key].add(segment_id)
+    return {key: Ownerships(owned[key], frozenset(drained[key])) for key in owned}
+
+
+def ownership(subscription_id: int, key: BucketKey) -> Ownership | None:
+    """Return the ownership of a segment or entry bucket, or None if it was never assigned."""
+    rows = Assignment.objects.filter(
+        subscription_id=subscription_id, segment_id=key.segment_id, bucket=key.bucket
+    )
+    row = rows.values_list(*_OWNER_COLUMNS).first()
+    return None if row is None else _ownership(*row)
+
+
+def write_ownerships(
+    changes: Mapping[int, tuple[Mapping[BucketKey, Ownership], Collection[int]]],
+) -> None:
+    """Insert or update assignments. The caller must hold the subscription locks.
+
+    `changes` maps each subscription id to its changed ownerships and its drained segment ids.
+    """
+    rows = [
+        _row(subscription_id, key, owned[key], key.segment_id in drained)
+        for subscription_id, (owned, drained) in sorted(changes.items())
+        for key in sorted(owned)
+    ]
+    prepared.execute(_WRITE_OWNERSHIPS, [list(column) for column in zip(*rows, strict=True)])
+
+
+def with_overdue_release(*, limit: int) -> list[int]:
+    """Return the ids of subscriptions in which a consumer missed its deadline to release a segment."""
+    rows = Assignment.objects.filter(release_deadline__lte=ClockTimestamp())
+    return list(rows.order_by("subscription_id").values_list("subscription_id", flat=True).distinct()[:limit])
+
+
+def with_undrained_segments(*, above: int, limit: int) -> list[int]:
+    """Return the sorted ids of STREAM subscriptions that have consumers and an undrained sealed segment."""
+    drained = Assignment.objects.filter(
+        subscription_id=OuterRef(OuterRef("pk")), segment_id=OuterRef("segment_id"), drained=True
+    )
+    sealed = Segment.objects.filter(topic_id=OuterRef("topic_id"), state=SegmentState.SEALED)
+    rows = Subscription.objects.filter(
+        Exists(sealed.exclude(Exists(drained))),
+        Exists(ConsumerRegistration.objects.filter(subscription_id=OuterRef("pk"))),
+        type=SubscriptionType.STREAM,
+        pk__gt=above,
+    )
+    return list(rows.order_by("pk").values_list("pk", flat=True)[:limit])
+
+
+def assignment_version(subscription_id: int) -> AssignmentVersion:
+    """Return the current version of a subscription's assignments, or raise SubscriptionNotFound."""
+    rows = Subscription.objects.filter(pk=subscription_id).values_list(
+        "topic__lease__term", "topic__lease__node_id", "assignment_generation", "topic__epoch"
+    )
+    row = rows.first()
+    if row is None:
+        raise SubscriptionNotFound(subscription=f"#{subscription_id}")
+    term, node_id, generation, epoch = row
+    return AssignmentVersion(term or 0, node_id, generation, epoch)
+
+
+def _select(condition: str, *values: object) -> list[SubscriptionRecord]:
+    rows = prepared.execute(f"{_SUBSCRIPTIONS} WHERE {condition}", values)
+    return [
+        SubscriptionRecord(
+            key, incarnation, name, SubscriptionType(kind), generation, milliseconds(at), *rest
+        )
+        for key, incarnation, name, kind, generation, at, *rest in rows
+    ]
+
+
+def _ownership(
+    owner: str | None, next_owner: str | None, generation: int, deadline: datetime | None
+) -> Ownership:
+    return Ownership(owner, next_owner, generation, optional_milliseconds(deadline))
+
+
+def _row(subscription_id: int, key: BucketKey, owned: Ownership, drained: bool) -> tuple[object, ...]:
+    deadline = None if owned.release_deadline_ms is None else to_datetime(owned.release_deadline_ms)
+    owners = owned.owner, owned.next_owner, owned.generation, deadline
+    return (subscription_id, key.segment_id, key.bucket, *owners, drained)
+
+
+# Track since when a subscription has had no consumer.
+#
+# The expiry sweep starts the clock. Every consumer that connects resets it, however briefly it stays. So does
+# a seek or skip, because REST clients can consume that way without connecting.
+
+
+def mark_active(subscription_id: int) -> None:
+    Subscription.objects.filter(pk=subscription_id, idle_since__isnull=False).update(idle_since=None)
+
+
+def mark_idle(subscription_id: int) -> None:
+    Subscription.objects.filter(pk=subscription_id, idle_since=None).update(idle_since=ClockTimestamp())
+
+
+def idle_since_ms(subscription_id: int) -> int | None:
+    rows = Subscription.objects.filter(pk=subscription_id)
+    return optional_milliseconds(rows.values_list("idle_since", flat=True).first())
+
+
+# Lock-free reads of segment assignments, for consumer notifications and statistics
+
+# One statement gives a consistent snapshot. It returns one row even if nothing is assigned. Only a segment's
+# first row carries the bucket splits, or the result would be quadratic in the bucket count.
+_ASSIGNED = """
+SELECT coalesce(lease.term, 0), lease.node_id, topic.id, topic.epoch,
+       subscription.name, subscription.type, subscription.key_shared, subscription.assignment_generation,
+       subscription.restored_generation, owned.*
+  FROM scalable_subscription AS subscription
+  JOIN scalable_topic AS topic ON topic.id = subscription.topic_id
+  LEFT JOIN scalable_controllerlease AS lease ON lease.topic_id = topic.id
+  LEFT JOIN LATERAL (
+       SELECT unit.segment_id, unit.bucket, unit.owner, unit.next_owner, unit.generation,
+              segment.hash_start, segment.hash_end, segment.state,
+              CASE WHEN subscription.key_shared
+                    AND lag(unit.segment_id) OVER (ORDER BY unit.segment_id, unit.bucket)
+                        IS DISTINCT FROM unit.segment_id
+                   THEN segment.entry_bucket_splits END
+         FROM scalable_assignment AS unit
+         JOIN scalable_segment AS segment
+           ON segment.topic_id = subscription.topic_id AND segment.segment_id = unit.segment_id
+        WHERE unit.subscription_id = subscription.id AND unit.owner IS NOT NULL
+  ) AS owned (segment_id, bucket) ON true
+ WHERE subscription.id = %s
+ ORDER BY owned.segment_id, owned.bucket
+"""
+
+_IN_TOPIC = "subscription_id = ANY(ARRAY(SELECT id FROM scalable_subscription WHERE topic_id = %s))"
+_REGISTRATIONS = f"""
+SELECT subscription_id, name, created_at FROM scalable_consumerregistration WHERE {_IN_TOPIC} ORDER BY name
+"""
+_OWNERS = f"""
+SELECT subscription_id, segment_id, bucket, owner, next_owner FROM scalable_assignment
+ WHERE {_IN_TOPIC} AND (owner IS NOT NULL OR next_owner IS NOT NULL)
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class AssignedUnit:
+    """An assigned segment or entry bucket. `next_owner` is set during a handover."""
+
+    key: BucketKey
+    owner: str
+    next_owner: str | None
+    generation: int
+    hash_range: HashRange
+    state: SegmentState
+
+
+@dataclass(frozen=True, slots=True)
+class AssignmentSnapshot:
+    """A subscription's assignments, sorted by segment and bucket, and its topic's leader.
+
+    For a key-shared subscription, `splits` maps segment ids to their entry bucket boundaries.
+    """
+
+    term: int
+    node_id: uuid.UUID | None
+    incarnation: int
+    epoch: int
+    name: str
+    type: SubscriptionType
+    key_shared: bool
+    generation: int
+    restored_generation: int
+    units: tuple[AssignedUnit, ...]
+    splits: Mapping[int, tuple[int, ...]]
+
+
+def read_assignment(subscription_id: int) -> AssignmentSnapshot:
+    """Return a consistent snapshot of the assignments, or raise SubscriptionNotFound."""
+    with connection.cursor() as cursor:
+        cursor.execute(_ASSIGNED, [subscription_id])
+        rows: list[tuple[Any, ...]] = cursor.fetchall()
+    if not rows:
+        raise SubscriptionNotFound(subscription=f"#{subscription_id}")
+    term, node_id, incarnation, epoch, name, kind, key_shared, generation, restored = rows[0][:9]
+    return AssignmentSnapshot(
+        term=term,
+        node_id=node_id,
+        incarnation=incarnation,
+        epoch=epoch,
+        name=name,
+        type=SubscriptionType(kind),
+        key_shared=key_shared,
+        generation=generation,
+        restored_generation=restored,
+        units=tuple(_unit(row[9:-1]) for row in rows if row[9] is not None),
+        splits={row[9]: tuple(row[-1]) for row in rows if row[-1] is not None},
+    )
+
+
+def registered_assignment(subscription_id: int) -> frozenset[str]:
+    """Return the names of registered consumers, including those in their grace period."""
+    rows = ConsumerRegistration.objects.filter(subscription_id=subscription_id)
+    return frozenset(rows.values_list("name", flat=True))
+
+
+def _unit(row: tuple[Any, ...]) -> AssignedUnit:
+    segment_id, bucket, owner, next_owner, generation, start, end, state = row
+    return AssignedUnit(
+        key=BucketKey(segment_id, bucket),
+        owner=owner,
+        next_owner=next_owner,
+        generation=generation,
+        hash_range=HashRange(start, end),
+        state=SegmentState(state),
+    )
+
+
+class AssignedConsumer(NamedTuple):
+    """A consumer and its segments or entry buckets. A standby consumer owns none and awaits none."""
+
+    name: str
+    registered_at_ms: int
+    units: tuple[BucketKey, ...]
+    standby: bool
+
+    @property
+    def segment_ids(self) -> tuple[int, ...]:
+        return tuple(sorted({unit.segment_id for unit in self.units}))
+
+
+def list_consumers(incarnation: int) -> Mapping[int, tuple[AssignedConsumer, ...]]:
+    """Return a topic's consumers in name order, grouped by subscription id."""
+    owned: dict[tuple[int, str | None], set[BucketKey]] = {}
+    next_owners: set[tuple[int, str | None]] = set()
+    for key, segment_id, bucket, owner, next_owner in prepared.execute(_OWNERS, [incarnation]):
+        owned.setdefault((key, owner), set()).add(BucketKey(segment_id, bucket))
+        next_owners.add((key, next_owner))
+    by_subscription: dict[int, list[AssignedConsumer]] = {}
+    for key, name, created_at in prepared.execute(_REGISTRATIONS, [incarnation]):
+        consumer_key = (key, name)
+        consumer = AssignedConsumer(
+            name,
+            milliseconds(created_at),
+            tuple(sorted(owned.get(consumer_key, ()))),
+            standby=consumer_key not in owned and consumer_key not in next_owners,
+        )
+        by_subscription.setdefault(key, []).append(consumer)
+    return {key: tuple(consumers) for key, consumers in by_subscription.items()}
+
+
+# Read positions of CHECKPOINT groups
+
+
+def checkpoint_positions(subscription_id: int) -> dict[int, int]:
+    """Return the offset at which each segment's last owner stopped, where one was recorded."""
+    rows = Assignment.objects.filter(subscription_id=subscription_id, position__isnull=False)
+    return {segment_id: position or 0 for segment_id, position in rows.values_list("segment_id", "position")}
+
+
+def drained_segments(subscription_ids: Collection[int]) -> Mapping[int, frozenset[int]]:
+    """Return the segments that each group has read to the end."""
+    found: dict[int, set[int]] = {}
+    rows = Assignment.objects.filter(subscription_id__in=subscription_ids, drained=True)
+    for subscription_id, segment_id in rows.values_list("subscription_id", "segment_id"):
+        found.setdefault(subscription_id, set()).add(segment_id)
+    return {subscription_id: frozenset(segment_ids) for subscription_id, segment_ids in found.items()}
+
+
+def write_checkpoint_position(subscription_id: int, segment_id: int, position: int) -> None:
+    """Record where a segment's owner stopped. The caller must hold the subscription lock."""
+    rows = Assignment.objects.filter(subscription_id=subscription_id, segment_id=segment_id)
+    rows.update(position=position)
+
+
+def clear_checkpoint_positions(subscription_id: int) -> None:
+    """Clear a group's recorded positions. The caller must hold the subscription lock."""
+    Assignment.objects.filter(subscription_id=subscription_id).update(position=None)
+
+
+def record_restore(subscription_id: int) -> int:
+    """Start and return a new generation, and record that a checkpoint restore caused it.
+
+    The caller must hold the subscription lock.
+    """
+    rows = Subscription.objects.filter(pk=subscription_id)
+    rows.update(
+        assignment_generation=F("assignment_generation") + 1,
+        restored_generation=F("assignment_generation") + 1,
+    )
+    return rows.values_list("restored_generation", flat=True).get()
+
+
+def pruned_extents(incarnation: int) -> Mapping[int, PrunedExtent]:
+    """Return the end offset and the children of each pruned segment."""
+    rows = PrunedSegment.objects.filter(topic_id=incarnation)
+    found = rows.values_list("segment_id", "end_offset", "child_ids")
+    return {segment_id: PrunedExtent(end, tuple(child_ids)) for segment_id, end, child_ids in found}
+
+
+# Read the multi-topic subscriptions that share a name within a namespace
+
+# A segment in handover counts for its next owner. Otherwise it would be moved twice.
+_COUNTS = """
+SELECT topic.namespace_id, subscription.name, subscription.id, subscription.assignment_generation,
+       member.name, count(unit.segment_id)
+  FROM scalable_subscription AS subscription
+  JOIN scalable_topic AS topic ON topic.id = subscription.topic_id
+  JOIN scalable_consumerregistration AS member ON member.subscription_id = subscription.id
+  LEFT JOIN scalable_assignment AS unit
+    ON unit.subscription_id = subscription.id AND coalesce(unit.next_owner, unit.owner) = member.name
+ WHERE subscription.multi_topic
+ GROUP BY topic.namespace_id, subscription.id, member.name
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class SubscriptionGroup:
+    """The assignment generation and each member's number of segments, both by subscription id."""
+
+    generations: dict[int, int] = field(default_factory=dict)
+    counts: dict[int, dict[str, int]] = field(default_factory=dict)
+
+
+def list_groups() -> list[SubscriptionGroup]:
+    """Return a consistent snapshot of the groups that have consumers."""
+    groups: dict[tuple[int, str], SubscriptionGroup] = defaultdict(SubscriptionGroup)
+    with connection.cursor() as cursor:
+        cursor.execute(_COUNTS)
+        for namespace_id, name, subscription_id, generation, consumer, count in cursor.fetchall():
+            group = groups[namespace_id, name]
+            group.generations[subscription_id] = generation
+            group.counts.setdefault(subscription_id, {})[consumer] = count
+    return list(groups.values())

@@ -1,0 +1,544 @@
+"""Queries for topics and their layouts."""
+
+import functools
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from datetime import datetime, timedelta
+from typing import Any, NamedTuple
+
+from django.db import IntegrityError, connection, transaction
+from django.db.models import CASCADE, Exists, F, ManyToOneRel, Model, OuterRef, QuerySet
+
+from scalable.domain.errors import (
+    EpochMismatch,
+    NamespaceDeleting,
+    NamespaceNotFound,
+    TopicExists,
+    TopicMigrating,
+    TopicNotFound,
+)
+from scalable.domain.names import TopicName
+from scalable.domain.operations import OperationKind
+from scalable.domain.subscriptions.assignment import cursor_names
+from scalable.domain.topics import Layout
+from scalable.metadata import autoscale
+from scalable.metadata.autoscale import DecisionRecord
+from scalable.metadata.clock import ClockTimestamp, milliseconds, optional_milliseconds, to_datetime
+from scalable.metadata.retention import write_history
+from scalable.metadata.segments import LAYOUT_SEGMENTS, insert_segments, parse_segments, update_segment
+from scalable.models import Namespace, Operation, Topic, TopicStats, TopicTombstone
+from scalable.models import Segment as SegmentRow
+from scalable.models import Topic as TopicRow
+from scalable.utils import prepared
+
+# Read and write topics and their layouts
+
+_LOCK_NAMESPACE = "SELECT id, deleting FROM scalable_namespace WHERE tenant = %s AND name = %s FOR SHARE"
+
+_TOPICS = "scalable_topic AS topic JOIN scalable_namespace AS namespace ON namespace.id = topic.namespace_id"
+_HAS_NAME = "namespace.tenant = %s AND namespace.name = %s AND topic.name = %s"
+_FIND = f"SELECT topic.id FROM {_TOPICS} WHERE {_HAS_NAME}"
+_NAME_USES = f"""
+SELECT EXISTS ({_FIND}), (SELECT source FROM scalable_topicmigration WHERE topic = %s AND ended_at IS NULL)
+"""
+_READ = f"""
+SELECT namespace.tenant, namespace.name, topic.name, topic.id, topic.revision,
+       topic.epoch, topic.next_segment_id, {LAYOUT_SEGMENTS},
+       topic.properties, topic.auto_scale_policy, namespace.auto_scale_policy,
+       topic.created_at, topic.last_split_at, topic.last_merge_at, topic.last_rebucket_at
+  FROM {_TOPICS}
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class TopicRecord:
+    """A snapshot of a topic. `incarnation` is its primary key, which is never reused."""
+
+    name: TopicName
+    incarnation: int
+    revision: int
+    layout: Layout
+    properties: Mapping[str, str]
+    auto_scale_policy: dict[str, Any] | None
+    namespace_policy: dict[str, Any] | None
+    created_at_ms: int
+    last_split_at_ms: int | None
+    last_merge_at_ms: int | None
+    last_rebucket_at_ms: int | None = None
+
+    @property
+    def epoch(self) -> int:
+        """The version of the layout."""
+        return self.layout.epoch
+
+    def check_epoch(self, expected: int | None) -> None:
+        """Raise EpochMismatch if `expected` is set and differs from the current epoch."""
+        if expected not in (None, self.epoch):
+            raise EpochMismatch(expected_epoch=expected, current_epoch=self.epoch)
+
+
+def read(name: TopicName) -> TopicRecord:
+    """Return a topic with a consistent layout, epoch and revision, or raise TopicNotFound."""
+    for row in prepared.execute(f"{_READ} WHERE {_HAS_NAME}", [name.tenant, name.namespace, name.name]):
+        return _to_record(row)
+    raise TopicNotFound(topic=str(name))
+
+
+def read_incarnation(incarnation: int) -> TopicRecord:
+    """Return the topic with this incarnation, or raise TopicNotFound."""
+    for row in prepared.execute(f"{_READ} WHERE topic.id = %s", [incarnation]):
+        return _to_record(row)
+    raise TopicNotFound(topic=f"#{incarnation}")
+
+
+def find_name(incarnation: int) -> TopicName | None:
+    topic = TopicRow.objects.select_related("namespace").filter(pk=incarnation).first()
+    return None if topic is None else _name(topic)
+
+
+def has_allocated(incarnation: int, segment_id: int) -> bool:
+    """Return whether the topic has ever allocated this segment id."""
+    return TopicRow.objects.filter(pk=incarnation, next_segment_id__gt=segment_id).exists()
+
+
+def lock(name: TopicName) -> TopicRecord:
+    """Lock and return a topic, or raise TopicNotFound."""
+    return _lock(name, "NO KEY UPDATE")
+
+
+def lock_incarnation(incarnation: int) -> TopicRecord:
+    """Lock and return the topic with this incarnation, or raise TopicNotFound."""
+    lock_row(incarnation)
+    return read_incarnation(incarnation)
+
+
+def lock_many(incarnations: Collection[int], *, skip_locked: bool) -> list[TopicRecord]:
+    """Lock and return topics in incarnation order, skipping deleted ones."""
+    rows = TopicRow.objects.filter(pk__in=incarnations).select_for_update(
+        no_key=True, skip_locked=skip_locked
+    )
+    return read_many(list(rows.order_by("pk").values_list("pk", flat=True)))
+
+
+def read_many(incarnations: Collection[int]) -> list[TopicRecord]:
+    """Return topics in incarnation order without locking, skipping deleted ones."""
+    if not incarnations:
+        return []
+    rows = prepared.execute(
+        f"{_READ} WHERE topic.id = ANY(%s::bigint[]) ORDER BY topic.id", [list(incarnations)]
+    )
+    return [_to_record(row) for row in rows]
+
+
+def lock_row(incarnation: int) -> None:
+    """Lock a topic without loading its layout, or raise TopicNotFound."""
+    if not prepared.execute("SELECT id FROM scalable_topic WHERE id = %s FOR NO KEY UPDATE", [incarnation]):
+        raise TopicNotFound(topic=f"#{incarnation}")
+
+
+def lock_to_delete(name: TopicName) -> TopicRecord:
+    """Lock a topic, its controller lease and its subscriptions. Return the topic or raise TopicNotFound.
+
+    A cascading delete ignores the lock order. Without these locks it could deadlock, or miss rows that
+    concurrent transactions add.
+    """
+    topic = _lock(name, "UPDATE")
+    for statement in (
+        "SELECT 1 FROM scalable_controllerlease WHERE topic_id = %s FOR UPDATE",
+        "SELECT 1 FROM scalable_subscription WHERE topic_id = %s ORDER BY id FOR UPDATE",
+    ):
+        prepared.execute(statement, [topic.incarnation])
+    return topic
+
+
+def page(
+    *, tenant: str, namespace: str, filters: Mapping[str, str], limit: int, offset: int
+) -> tuple[list[TopicName], int]:
+    """Return a page of sorted topic names and the total count, or raise NamespaceNotFound.
+
+    Only topics whose properties include `filters` are listed.
+    """
+    topics = TopicRow.objects.filter(namespace_id=namespace_id(tenant, namespace))
+    if filters:
+        topics = topics.filter(properties__contains=dict(filters))
+    names = topics.order_by("name").values_list("name", flat=True)[offset : offset + limit]
+    return [TopicName(tenant, namespace, name) for name in names], topics.count()
+
+
+def list_subscription_modes(incarnation: int) -> list[tuple[str, bool]]:
+    """Return (name, key_shared) for each subscription. The list is stable while the topic is locked."""
+    return prepared.execute(
+        "SELECT name, key_shared FROM scalable_subscription WHERE topic_id = %s ORDER BY name", [incarnation]
+    )
+
+
+def list_cursor_names(
+    subscriptions: Iterable[tuple[str, bool]], entry_bucket_splits: Sequence[int]
+) -> list[str]:
+    """Return the cursor names that these subscriptions need in a segment with these entry buckets."""
+    return [
+        cursor
+        for name, key_shared in subscriptions
+        for cursor in cursor_names(name, key_shared, entry_bucket_splits)
+    ]
+
+
+def segment_ids(incarnations: Collection[int]) -> set[tuple[int, int]]:
+    """Return (incarnation, segment id) for the active and sealed segments of these topics."""
+    rows = SegmentRow.objects.filter(topic_id__in=incarnations)
+    return set(rows.values_list("topic_id", "segment_id"))
+
+
+# Except for `insert`, the write functions below require the caller to hold the topic lock.
+
+
+def insert(
+    *,
+    name: TopicName,
+    layout: Layout,
+    properties: Mapping[str, str],
+    created_at: datetime,
+    incarnation: int | None = None,
+) -> TopicRecord:
+    """Create a topic with its initial segments. A migration passes the `incarnation` that it has reserved.
+
+    Raises NamespaceNotFound, NamespaceDeleting, TopicExists or TopicMigrating.
+    """
+    row = TopicRow(
+        id=incarnation,
+        namespace_id=_lock_namespace(name.tenant, name.namespace),
+        name=name.name,
+        epoch=layout.epoch,
+        next_segment_id=layout.next_segment_id,
+        properties=dict(properties),
+        created_at=created_at,
+        active_segments=len(layout.active),
+        sealed_segments=len(layout.segments) - len(layout.active),
+    )
+    ((exists, source),) = prepared.execute(_NAME_USES, [name.tenant, name.namespace, name.name, str(name)])
+    if exists:
+        raise TopicExists(topic=str(name))
+    if source is not None:
+        raise TopicMigrating(topic=str(name), source=source)
+    try:
+        with transaction.atomic():
+            row.save(force_insert=True)
+    except IntegrityError as error:
+        # A concurrent request created the topic after the check above.
+        raise TopicExists(topic=str(name)) from error
+    topic = read_incarnation(row.pk)  # Read first, so that a large layout is not loaded again.
+    insert_segments(row.pk, layout.segments.values())
+    return replace(topic, layout=layout)
+
+
+def reserve(topic: TopicRecord, layout: Layout) -> int:
+    """Reserve the segment ids that `layout` has allocated and return the new revision."""
+    return increment_revision(topic.incarnation, next_segment_id=layout.next_segment_id)
+
+
+def write_layout(
+    topic: TopicRecord, layout: Layout, *, end_offsets: Mapping[int, int] | None = None, **columns: Any
+) -> int:
+    """Store a new layout, writing only the segments that changed, and return the new revision.
+
+    Removed segments move to the pruned history with their `end_offsets`. `columns` are extra updates to
+    the topic row.
+    """
+    before = topic.layout.segments
+    changed = [segment for key, segment in layout.segments.items() if before.get(key) not in (None, segment)]
+    # Seal first, because the constraint against overlapping active ranges is not deferred.
+    for segment in sorted(changed, key=lambda segment: segment.is_active):
+        update_segment(topic.incarnation, segment)
+    added = layout.segments.keys() - before.keys()
+    insert_segments(topic.incarnation, (layout.segments[key] for key in added))
+    removed = [segment for key, segment in before.items() if key not in layout.segments]
+    if removed:
+        write_history(topic.incarnation, removed, end_offsets or {})
+        ids = [segment.segment_id for segment in removed]
+        SegmentRow.objects.filter(topic_id=topic.incarnation, segment_id__in=ids).delete()
+    counters: dict[str, Any] = {
+        "epoch": layout.epoch,
+        "next_segment_id": layout.next_segment_id,
+        "active_segments": len(layout.active),
+        "sealed_segments": len(layout.segments) - len(layout.active),
+    }
+    if any(not segment.is_active for segment in changed):
+        # An idle topic is swept rarely, but now it has a segment to prune.
+        counters["next_sweep_at"] = None
+    autoscale.schedule(topic.incarnation)
+    return increment_revision(topic.incarnation, **counters, **columns)
+
+
+def write_layout_change(
+    topic: TopicRecord, layout: Layout, *, kind: OperationKind, started_at_ms: int
+) -> int:
+    """Store the layout that an operation produced, and record its start time for the cooldown."""
+    columns: dict[str, Any] = {f"last_{kind.value.lower()}_at": to_datetime(started_at_ms)}
+    return write_layout(topic, layout, **columns)
+
+
+def increment_revision(incarnation: int, **columns: Any) -> int:
+    """Increment and return a topic's revision, also updating `columns`, or raise TopicNotFound."""
+    assignments = ", ".join(["revision = revision + 1", *(f"{column} = %({column})s" for column in columns)])
+    statement = f"UPDATE scalable_topic SET {assignments} WHERE id = %(key)s RETURNING revision"
+    for (revision,) in prepared.execute(statement, {**columns, "key": incarnation}):
+        return int(revision)
+    raise TopicNotFound(topic=f"#{incarnation}")
+
+
+def increment_revisions(incarnations: Collection[int]) -> dict[int, int]:
+    """Increment the revisions of several topics and return them by incarnation."""
+    with connection.cursor() as cursor:
+        cursor.execute(
+            "UPDATE scalable_topic SET revision = revision + 1 WHERE id = ANY(%s) RETURNING id, revision",
+            [list(incarnations)],
+        )
+        return dict(cursor.fetchall())
+
+
+def write_properties(incarnation: int, properties: Mapping[str, str]) -> int:
+    """Replace a topic's properties and return the new revision."""
+    TopicRow.objects.filter(pk=incarnation).update(properties=dict(properties))
+    return increment_revision(incarnation)
+
+
+def write_auto_scale_policy(incarnation: int, override: dict[str, Any] | None) -> None:
+    """Replace a topic's policy override and schedule an evaluation."""
+    TopicRow.objects.filter(pk=incarnation).update(auto_scale_policy=override)
+    autoscale.schedule(incarnation)
+
+
+def delete(incarnation: int) -> None:
+    """Delete a topic and all its metadata. Call `lock_to_delete` first."""
+    _delete_cascading(TopicRow, incarnation)
+
+
+def namespace_id(tenant: str, namespace: str) -> int:
+    """Return a namespace's primary key or raise NamespaceNotFound."""
+    key = Namespace.objects.filter(tenant=tenant, name=namespace).values_list("pk", flat=True).first()
+    if key is None:
+        raise NamespaceNotFound(namespace=f"{tenant}/{namespace}")
+    return key
+
+
+def _lock_namespace(tenant: str, namespace: str) -> int:
+    """Return the id of a namespace that accepts topics, and block its deletion until commit."""
+    for key, deleting in prepared.execute(_LOCK_NAMESPACE, [tenant, namespace]):
+        if deleting:
+            raise NamespaceDeleting(namespace=f"{tenant}/{namespace}")
+        return int(key)
+    raise NamespaceNotFound(namespace=f"{tenant}/{namespace}")
+
+
+def _lock(name: TopicName, strength: str) -> TopicRecord:
+    rows = prepared.execute(f"{_FIND} FOR {strength} OF topic", [name.tenant, name.namespace, name.name])
+    if not rows:
+        raise TopicNotFound(topic=str(name))
+    # Use a second query. The snapshot of the first one predates any wait for the lock.
+    return read_incarnation(rows[0][0])
+
+
+def _name(topic: TopicRow) -> TopicName:
+    return TopicName(topic.namespace.tenant, topic.namespace.name, topic.name)
+
+
+def _to_record(row: prepared.Row) -> TopicRecord:
+    tenant, namespace, name, incarnation, revision, epoch, next_segment_id, segments, *rest = row
+    properties, policy, namespace_policy, created_at, split_at, merge_at, rebucket_at = rest
+    return TopicRecord(
+        name=TopicName(tenant, namespace, name),
+        incarnation=incarnation,
+        revision=revision,
+        layout=Layout(epoch, next_segment_id, parse_segments(segments)),
+        properties=properties,
+        auto_scale_policy=policy,
+        namespace_policy=namespace_policy,
+        created_at_ms=milliseconds(created_at),
+        last_split_at_ms=optional_milliseconds(split_at),
+        last_merge_at_ms=optional_milliseconds(merge_at),
+        last_rebucket_at_ms=optional_milliseconds(rebucket_at),
+    )
+
+
+# List topic summaries with a constant number of queries per page
+
+MAX_EXACT_COUNT = 10_000
+"""Filtered lists stop counting matches at this number."""
+_COLUMNS = {"name": "name", "created": "created_at", "segments": "active_segments", "rate": "msg_rate_in"}
+_STATS_COLUMNS = {
+    "published": "msg_rate_in",
+    "delivered": "msg_rate_out",
+    "backlog": "backlog",
+    "lag": "lag_ms",
+    "storage": "storage_bytes",
+}
+SORTS = frozenset(_COLUMNS | _STATS_COLUMNS)
+
+
+class ListedStats(NamedTuple):
+    """The stats collector's last measurement of a topic."""
+
+    measured_at_ms: int
+    msg_rate_in: float
+    msg_rate_out: float
+    backlog: int
+    lag_ms: int
+    storage_bytes: int
+
+
+@dataclass(frozen=True, slots=True)
+class TopicSummaryRecord:
+    """One entry in a topic list. `msg_rate_in` comes from the latest load report."""
+
+    name: str
+    namespace: str
+    epoch: int
+    active_segments: int
+    sealed_segments: int
+    created_at_ms: int
+    last_decision: DecisionRecord | None
+    changing_layout: bool
+    msg_rate_in: float
+    properties: Mapping[str, str]
+    stats: ListedStats | None
+
+
+@dataclass(frozen=True, slots=True)
+class TopicFilter:
+    """Filters and sort order of a topic list. `search` is a case-insensitive substring of the name."""
+
+    search: str = ""
+    properties: Mapping[str, str] = field(default_factory=dict)
+    changing_layout: bool | None = None
+    sort: str = "name"
+    descending: bool = False
+
+    @property
+    def is_filtered(self) -> bool:
+        return bool(self.search or self.properties or self.changing_layout is not None)
+
+
+@dataclass(frozen=True, slots=True)
+class Page:
+    """A page of topics. If `exact` is false, `total` is a lower bound."""
+
+    topics: list[TopicSummaryRecord]
+    total: int
+    exact: bool
+
+
+def list_summaries(*, tenant: str, namespace: str, criteria: TopicFilter, limit: int, offset: int) -> Page:
+    """Return a page of topics, breaking ties by name, or raise NamespaceNotFound."""
+    rows = Topic.objects.filter(namespace_id=namespace_id(tenant, namespace))
+    return summarize(rows, criteria=criteria, limit=limit, offset=offset)
+
+
+def summarize(rows: QuerySet[Topic], *, criteria: TopicFilter, limit: int, offset: int) -> Page:
+    """Return a page of the rows that match the criteria."""
+    rows = _matching(rows, criteria)
+    ordered = (
+        _sorted(rows, criteria).select_related("namespace", "stats").annotate(changing_layout=_unfinished())
+    )
+    page_rows = list(ordered[offset : offset + limit])
+    last_decisions = autoscale.latest_decision_by_topic([row.pk for row in page_rows])
+    summaries = [_summary_record(row, last_decisions.get(row.pk)) for row in page_rows]
+    if not criteria.is_filtered:
+        return Page(summaries, rows.count(), exact=True)
+    total = rows.order_by()[: MAX_EXACT_COUNT + 1].count()
+    return Page(summaries, min(total, MAX_EXACT_COUNT), exact=total <= MAX_EXACT_COUNT)
+
+
+def _matching(rows: QuerySet[Topic], criteria: TopicFilter) -> QuerySet[Topic]:
+    if criteria.search:
+        rows = rows.filter(name__icontains=criteria.search)
+    if criteria.properties:
+        rows = rows.filter(properties__contains=dict(criteria.properties))
+    if criteria.changing_layout is not None:
+        rows = rows.filter(_unfinished() if criteria.changing_layout else ~_unfinished())
+    return rows
+
+
+def _unfinished() -> Exists:
+    return Exists(Operation.objects.filter(topic_id=OuterRef("pk"), outcome=None))
+
+
+def _sorted(rows: QuerySet[Topic], criteria: TopicFilter) -> QuerySet[Topic]:
+    if criteria.sort in _STATS_COLUMNS:
+        value = F(f"stats__{_STATS_COLUMNS[criteria.sort]}")
+        order = value.desc(nulls_last=True) if criteria.descending else value.asc(nulls_first=True)
+        return rows.order_by(order, "name", "namespace_id")
+    columns = dict.fromkeys((_COLUMNS[criteria.sort], "name", "namespace_id"))
+    sign = "-" if criteria.descending else ""
+    return rows.order_by(*(f"{sign}{column}" for column in columns))
+
+
+def _summary_record(row: Topic, decision: DecisionRecord | None) -> TopicSummaryRecord:
+    return TopicSummaryRecord(
+        name=row.name,
+        namespace=str(row.namespace),
+        epoch=row.epoch,
+        active_segments=row.active_segments,
+        sealed_segments=row.sealed_segments,
+        created_at_ms=milliseconds(row.created_at),
+        last_decision=decision,
+        changing_layout=row.changing_layout,  # type: ignore[attr-defined]
+        msg_rate_in=row.msg_rate_in,
+        properties=row.properties,
+        stats=_to_stats(getattr(row, "stats", None)),
+    )
+
+
+def _to_stats(row: TopicStats | None) -> ListedStats | None:
+    if row is None or row.measured_at_ms is None:
+        return None
+    return ListedStats(*(getattr(row, name) for name in ListedStats._fields))
+
+
+# Names of deleted topics
+
+MAX_TOMBSTONES = 1_000_000
+
+
+def insert_tombstone(name: TopicName) -> None:
+    """Record a deletion, and drop the records that precede the last `MAX_TOMBSTONES` deletions."""
+    tombstone = TopicTombstone.objects.create(topic=str(name))
+    TopicTombstone.objects.filter(pk__lte=tombstone.pk - MAX_TOMBSTONES).delete()
+
+
+def has_recent_tombstone(name: TopicName, *, seconds: float) -> bool:
+    """Return whether a topic with this name was deleted within the last `seconds`."""
+    since = ClockTimestamp() - timedelta(seconds=seconds)
+    return TopicTombstone.objects.filter(topic=str(name), deleted_at__gt=since).exists()
+
+
+def delete_tombstone(name: TopicName) -> bool:
+    """Remove the record of a deletion, and return whether there was one."""
+    deleted, _ = TopicTombstone.objects.filter(topic=str(name)).delete()
+    return deleted > 0
+
+
+# Delete a row and its dependent rows in one statement. The ORM needs one or two statements per table.
+
+
+def _delete_cascading(model: type[Model], key: int) -> None:
+    """Delete the row with this `id`, and all rows that refer to it through `on_delete=CASCADE`.
+
+    No signals are sent. If any other reference to a deleted row remains, the commit fails.
+    """
+    prepared.execute(_build_statement(model), {"key": key})
+
+
+@functools.cache
+def _build_statement(model: type[Model]) -> str:
+    steps = (f"step_{number} AS ({each})" for number, each in enumerate(_delete_dependents(model, "%(key)s")))
+    return f"WITH {', '.join(steps)} DELETE FROM {model._meta.db_table} WHERE id = %(key)s"
+
+
+def _delete_dependents(model: type[Model], keys: str) -> Iterator[str]:
+    """Yield a DELETE for each dependent table. They share a snapshot, so their order does not matter."""
+    for relation in model._meta.get_fields(include_hidden=True):
+        if isinstance(relation, ManyToOneRel) and relation.on_delete is CASCADE:
+            child = relation.field.model
+            rows = f"FROM {child._meta.db_table} WHERE {relation.field.column} = {keys}"
+            yield f"DELETE {rows}"
+            yield from _delete_dependents(child, f"ANY(ARRAY(SELECT {child._meta.pk.column} {rows}))")

@@ -1,1 +1,0 @@
-"""Queries for namespaces, topics, segments and operations."""

@@ -1,0 +1,307 @@
+"""Prometheus metrics for the cluster's health and for each of its features."""
+
+from collections.abc import Callable, Iterator
+from typing import get_args
+
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
+
+from scalable.domain.names import TOPIC_SCHEME
+from scalable.domain.replication import LinkState
+from scalable.domain.transactions import AbortReason
+from scalable.metadata.attached import ClusterRecord
+from scalable.metadata.replication import links as link_metadata
+from scalable.metadata.replication import peers
+from scalable.metadata.replication.progress import list_stalest
+from scalable.services import cluster, quotas, transactions
+from scalable.services.attached.clusters import list_clusters
+from scalable.services.migration.requests import list_unfinished
+from scalable.services.stats.collector import most_lagging_subscriptions
+from scalable.services.stats.metrics import StorageMetrics, read_storage_metrics
+from scalable.storage.pulsar import cluster as pulsar_cluster
+from scalable.storage.pulsar.catalog import stored_bytes
+
+# Component health, restarts, the load pipeline and periodic tasks
+
+MAX_LABEL_CHARACTERS = 200
+
+
+def health_metrics() -> Iterator[Metric]:
+    checked = cluster.check_health()
+    yield from _pipeline_metrics(checked)
+    yield from _restart_metrics(checked)
+    kinds = [component.kind for component in checked.components if component.status != "healthy"]
+    unhealthy = GaugeMetricFamily("scalable_unhealthy_components", "Unhealthy components.", labels=["kind"])
+    for kind in get_args(cluster.ComponentKind):
+        unhealthy.add_metric([kind], kinds.count(kind))
+    failures = CounterMetricFamily(
+        "scalable_schedule_failures", "Failed runs of a periodic task.", labels=["schedule"]
+    )
+    paused = GaugeMetricFamily("scalable_schedule_paused", "1 if the task is paused.", labels=["schedule"])
+    for task in cluster.list_schedules():
+        failures.add_metric([task.name], task.failures)
+        paused.add_metric([task.name], task.paused)
+    yield from (unhealthy, failures, paused)
+
+
+def _restart_metrics(checked: cluster.Health) -> Iterator[Metric]:
+    count = CounterMetricFamily(
+        "scalable_process_restarts", "Restarts of a process after a failure.", labels=["kind", "name"]
+    )
+    last = GaugeMetricFamily(
+        "scalable_process_last_restart_timestamp_seconds",
+        "Time and cause of a process's last restart.",
+        labels=["kind", "name", "error"],
+    )
+    for process in checked.restarts:
+        count.add_metric([process.kind, process.name], process.count)
+        error = process.last_error[:MAX_LABEL_CHARACTERS]
+        last.add_metric([process.kind, process.name, error], process.last_restart_at_ms / 1000)
+    yield from (count, last)
+
+
+def _pipeline_metrics(checked: cluster.Health) -> Iterator[Metric]:
+    lag = GaugeMetricFamily(
+        "scalable_load_pipeline_lag_seconds", "Age of a query's watermark.", labels=["query"]
+    )
+    duration = GaugeMetricFamily(
+        "scalable_load_pipeline_batch_seconds", "Duration of the last micro-batch.", labels=["query"]
+    )
+    skipped = CounterMetricFamily(
+        "scalable_load_pipeline_skipped", "Unusable samples and missing messages.", labels=["query", "reason"]
+    )
+    for query in checked.pipeline:
+        if query.lag_ms is not None:
+            lag.add_metric([query.query], query.lag_ms / 1000)
+        duration.add_metric([query.query], query.batch_duration_ms / 1000)
+        for reason in ("malformed", "late", "future", "missing"):
+            skipped.add_metric([query.query, reason], getattr(query, reason))
+    yield from (lag, duration, skipped)
+
+
+# Scaling consumers
+
+LAG_LABELS = ["topic", "subscription", "type"]
+
+
+def lag_metrics() -> Iterator[Metric]:
+    lag = GaugeMetricFamily(
+        "scalable_subscription_lag_seconds", "Age of the oldest unacknowledged message.", labels=LAG_LABELS
+    )
+    suggested = GaugeMetricFamily(
+        "scalable_subscription_suggested_consumers", "Consumers needed to keep up.", labels=LAG_LABELS
+    )
+    for summary in most_lagging_subscriptions():
+        if summary.lag_seconds is not None:
+            labels = [TOPIC_SCHEME + summary.topic, summary.name, summary.type]
+            lag.add_metric(labels, summary.lag_seconds)
+            suggested.add_metric(labels, summary.suggested_consumers)
+    yield from (lag, suggested)
+
+
+# Storage, quotas and the disk
+
+COUNTERS = {
+    "dropped_messages": "Unacknowledged messages deleted to make space, and skipped corrupt ones.",
+    "expired_messages": "Unacknowledged messages deleted by a TTL.",
+    "trimmed_messages": "Acknowledged messages deleted ahead of retention.",
+    "expired_subscriptions": "Subscriptions deleted because they had no consumer.",
+}
+
+
+def storage_metrics() -> Iterator[Metric]:
+    stats = read_storage_metrics()
+    yield GaugeMetricFamily("scalable_storage_bytes", "Size of all messages.", value=stats.storage_bytes)
+    yield GaugeMetricFamily(
+        "scalable_pulsar_storage_bytes", "Size of the messages in Pulsar.", value=stored_bytes()
+    )
+    for name, text in COUNTERS.items():
+        yield CounterMetricFamily(f"scalable_{name}", text, value=stats.counters[name])
+    available = GaugeMetricFamily("scalable_disk_available_bytes", "Disk space left for messages.")
+    if stats.disk is not None:
+        available.add_metric([], stats.disk.available_bytes())
+    yield available
+    dead_rows = GaugeMetricFamily("scalable_dead_rows", "Rows that await vacuum.", labels=["table"])
+    for table, count in stats.dead_rows.items():
+        dead_rows.add_metric([table], count)
+    yield dead_rows
+    yield from _usage_metrics(stats)
+    yield from _loss_metrics(stats)
+
+
+def node_storage_metrics() -> Iterator[Metric]:
+    rejected = CounterMetricFamily(
+        "scalable_rejected_appends", "Appends rejected for lack of space.", labels=["quota"]
+    )
+    for quota, count in quotas.rejections.items():
+        rejected.add_metric([quota], count)
+    yield rejected
+    for metric in pulsar_cluster.ALL:
+        yield from metric.collect()
+
+
+def _usage_metrics(stats: StorageMetrics) -> Iterator[Metric]:
+    storage = GaugeMetricFamily("scalable_topic_storage_bytes", "Size of a topic.", labels=["topic"])
+    backlog = GaugeMetricFamily(
+        "scalable_topic_backlog_bytes", "A topic's largest backlog.", labels=["topic"]
+    )
+    ratio = GaugeMetricFamily(
+        "scalable_quota_usage_ratio", "Used fraction of a quota.", labels=["resource", "quota", "action"]
+    )
+    for topic, usage in stats.topics:
+        name = str(topic.name)
+        storage.add_metric([name], usage.storage_bytes)
+        backlog.add_metric([name], usage.largest_backlog.size_bytes)
+        for limit in usage.compare(topic.quota):
+            ratio.add_metric([name, limit.quota, topic.quota.action], limit.used_bytes / limit.limit_bytes)
+    for name, limit in stats.namespaces.items():
+        ratio.add_metric([name, limit.quota, "reject"], limit.used_bytes / limit.limit_bytes)
+    yield from (storage, backlog, ratio)
+
+
+def _loss_metrics(stats: StorageMetrics) -> Iterator[Metric]:
+    labels = ["topic", "subscription"]
+    missed = CounterMetricFamily(
+        "scalable_subscription_missed_messages", "Unacknowledged messages that were deleted.", labels=labels
+    )
+    skipped = CounterMetricFamily(
+        "scalable_subscription_skipped_messages", "Unacknowledged messages that were skipped.", labels=labels
+    )
+    for topic, subscription, missed_count, skipped_count in stats.losses:
+        missed.add_metric([topic, subscription], missed_count)
+        skipped.add_metric([topic, subscription], skipped_count)
+    yield from (missed, skipped)
+
+
+# Transactions
+
+
+def transaction_metrics() -> Iterator[Metric]:
+    stats = transactions.read_stats()
+    yield GaugeMetricFamily("scalable_transactions_open", "Open transactions.", value=stats.open)
+    yield GaugeMetricFamily(
+        "scalable_transaction_oldest_open_seconds",
+        "Age of the oldest open transaction.",
+        value=stats.oldest_age_seconds,
+    )
+    yield GaugeMetricFamily(
+        "scalable_transaction_overdue_seconds",
+        "Longest time that an open transaction is past its deadline.",
+        value=stats.overdue_seconds,
+    )
+    aborted = GaugeMetricFamily(
+        "scalable_transactions_recently_aborted",
+        "Aborted transactions that are still retained.",
+        labels=["reason"],
+    )
+    for reason in get_args(AbortReason):
+        aborted.add_metric([reason], stats.aborted.get(reason, 0))
+    yield aborted
+
+
+def node_transaction_metrics() -> Iterator[Metric]:
+    ended = CounterMetricFamily(
+        "scalable_transactions_ended", "Transactions that this node ended.", labels=["outcome"]
+    )
+    for state, count in transactions.outcomes.items():
+        ended.add_metric([state.lower()], count)
+    yield ended
+
+
+# Replication, by peer
+
+_GAUGES = {
+    "links_with_gaps": ("scalable_replication_links_with_gaps", "Topics with an unacknowledged gap."),
+    "msg_rate": ("scalable_replication_messages_per_second", "Messages sent to the peer per second."),
+    "byte_rate": ("scalable_replication_bytes_per_second", "Bytes sent to the peer per second."),
+    "backlog_messages": ("scalable_replication_backlog_messages", "Messages that wait for the peer."),
+    "backlog_bytes": ("scalable_replication_backlog_bytes", "Size of the messages that wait for the peer."),
+    "lag_seconds": ("scalable_replication_lag_seconds", "Age of the oldest message that waits for the peer."),
+    "quota_ratio": ("scalable_replication_quota_ratio", "Highest share of a backlog quota in use."),
+}
+
+
+def replication_metrics() -> Iterator[Metric]:
+    by_id = link_metadata.summarize_peers(None)
+    totals = {peer.name: by_id[peer.peer_id] for peer in peers.read_all()}
+    links = GaugeMetricFamily("scalable_replication_links", "Replicated topics.", labels=["peer", "state"])
+    for peer, total in totals.items():
+        for state in LinkState:
+            links.add_metric([peer, state.value], total.links.get(state, 0))
+    yield links
+    for attribute, (name, description) in _GAUGES.items():
+        gauge = GaugeMetricFamily(name, description, labels=["peer"])
+        for peer, total in totals.items():
+            gauge.add_metric([peer], getattr(total, attribute))
+        yield gauge
+
+
+# Replicated subscriptions
+
+SUBSCRIPTION_LABELS = ["topic", "subscription"]
+MAX_SUBSCRIPTIONS = 200
+
+
+def replicated_subscription_metrics() -> Iterator[Metric]:
+    exchanged = GaugeMetricFamily(
+        "scalable_replicated_subscription_exchange_timestamp_seconds",
+        "Unix time of the last exchange of progress with a peer, or 0.",
+        labels=SUBSCRIPTION_LABELS,
+    )
+    conflict = GaugeMetricFamily(
+        "scalable_replicated_subscription_conflict",
+        "1 if a peer ignores the subscription.",
+        labels=SUBSCRIPTION_LABELS,
+    )
+    for topic, name, exchanged_at_ms, has_conflict in list_stalest(limit=MAX_SUBSCRIPTIONS):
+        exchanged.add_metric([str(topic), name], (exchanged_at_ms or 0) / 1000)
+        conflict.add_metric([str(topic), name], has_conflict)
+    yield from (exchanged, conflict)
+
+
+# Unfinished migrations of Pulsar topics
+
+
+def migration_metrics() -> Iterator[Metric]:
+    copied = GaugeMetricFamily(
+        "scalable_migration_copied_messages", "Messages copied from Pulsar.", labels=["topic"]
+    )
+    remaining = GaugeMetricFamily(
+        "scalable_migration_remaining_entries", "Pulsar entries still to copy.", labels=["topic"]
+    )
+    failing = GaugeMetricFamily(
+        "scalable_migration_failing", "1 if the migration reports an error.", labels=["topic"]
+    )
+    for migration in list_unfinished():
+        labels, partitions = [str(migration.topic)], migration.details.partitions
+        copied.add_metric(labels, sum(progress.copied_messages for progress in partitions))
+        remaining.add_metric(labels, sum(progress.remaining_entries for progress in partitions))
+        failing.add_metric(labels, int(migration.details.error is not None))
+    yield from (copied, remaining, failing)
+
+
+# Attached Pulsar clusters
+
+
+def attached_metrics() -> Iterator[Metric]:
+    clusters = list_clusters()
+
+    def gauge(name: str, description: str, value: Callable[[ClusterRecord], float]) -> Metric:
+        family = GaugeMetricFamily(name, description, labels=["pulsar_cluster"])
+        for each in clusters:
+            family.add_metric([each.name], value(each))
+        return family
+
+    yield gauge(
+        "scalable_attached_cluster_up",
+        "1 if the cluster is connected.",
+        lambda each: each.state == "CONNECTED",
+    )
+    yield gauge("scalable_attached_topics", "Mirrored topics.", lambda each: each.topics)
+    yield gauge(
+        "scalable_attached_stale_topics", "Topics without a current poll.", lambda each: each.stale_topics
+    )
+    yield gauge(
+        "scalable_attached_managed_topics",
+        "Topics taken over from Pulsar's autoscaler.",
+        lambda each: each.managed_topics,
+    )

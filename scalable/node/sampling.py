@@ -1,0 +1,532 @@
+"""Sample this node's traffic for the load pipeline and the stats history."""
+
+import asyncio
+import logging
+import time
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from itertools import islice
+from operator import add
+
+from scalable.domain.errors import BatchInvalid
+from scalable.domain.keyspace import HashRange
+from scalable.domain.load import IDLE_INTERVAL_SECONDS, HotKeys, abbreviate_key
+from scalable.domain.names import TopicName
+from scalable.domain.stats import STEP_MS, Traffic
+from scalable.node.executor import Call
+from scalable.node.notifier import Watch, notifier, policy_key, topic_key
+from scalable.services.messages import load_samples
+from scalable.services.messages.load_samples import UNSAMPLED_TENANT, NewSegment, TopicSampling
+from scalable.services.stats.collector import record_traffic
+from scalable.wire.frames import PARTS, Publish
+from scalable.wire.load import MAX_SAMPLES, KeyCounts, Sample, SampleMessage, encode_message
+from scalable.wire.records.batch import decode_keys
+from scalable.wire.records.header import BatchHeader, Mode
+
+logger = logging.getLogger(__name__)
+
+
+# Sample the keys of stored batches to find hot keys, within a CPU budget.
+#
+# Batches are selected by time alone, so the sample is not biased by their contents.
+
+RECORDS_PER_SECOND = 10_000
+"""Decoding a key takes 0.2 to 0.3 microseconds, so this uses under 1% of a core."""
+MAX_RECORDS = 4_000
+"""The most records sampled from one batch, and the capacity of the token bucket."""
+MAX_BYTES = 1024 * 1024
+BATCH_COST_RECORDS = 20
+"""The fixed cost of sampling a batch, in records."""
+
+
+class HotKeySampler:
+    """Decodes batch keys at a rate limited by a token bucket."""
+
+    def __init__(self, *, clock: Callable[[], float] = time.monotonic) -> None:
+        self._clock = clock
+        self._refilled_at = clock()
+        self._budget = float(MAX_RECORDS)
+        self._rotation = 0
+
+    def keys(self, batch: bytes, header: BatchHeader) -> list[str]:
+        """Return the sampled keys of a batch, or an empty list if it is skipped."""
+        if header.mode is not Mode.KEYED or header.uncompressed_bytes > MAX_BYTES or not self._has_budget():
+            return []
+        keys: list[str] = []
+        try:
+            for index in self._blocks(header):
+                keys += map(abbreviate_key, decode_keys(header, index, batch))
+        except BatchInvalid:  # Consumers report the error. The attempt still uses up budget.
+            keys.clear()
+            self._budget -= min(header.count, MAX_RECORDS)
+        self._budget -= len(keys) + BATCH_COST_RECORDS
+        return keys
+
+    def _has_budget(self) -> bool:
+        now = self._clock()
+        self._budget = min(MAX_RECORDS, self._budget + (now - self._refilled_at) * RECORDS_PER_SECOND)
+        self._refilled_at = now
+        return self._budget > 0
+
+    def _blocks(self, header: BatchHeader) -> Iterator[int]:
+        """Yield the sub-blocks to decode: all of a small batch, or one in rotation of a large batch."""
+        if header.count <= MAX_RECORDS:
+            yield from range(len(header.buckets))
+            return
+        self._rotation += 1
+        index = self._rotation % len(header.buckets)
+        if header.buckets[index].count <= MAX_RECORDS:
+            yield index
+
+
+# Count this node's traffic per topic for the stats history
+
+
+class TrafficReporter:
+    """Holds the counts since the last report, by incarnation. Not thread-safe."""
+
+    def __init__(self, clock_ms: Callable[[], int]) -> None:
+        self.counts: defaultdict[int, Traffic] = defaultdict(Traffic)
+        self._clock_ms = clock_ms
+
+    async def run(self, call: Call) -> None:
+        """Report at the end of every step, until cancelled."""
+        while True:
+            now_ms = self._clock_ms()
+            await asyncio.sleep((STEP_MS - now_ms % STEP_MS) / 1000)
+            await self.report(call, at_ms=now_ms)
+
+    async def report(self, call: Call, *, at_ms: int | None = None) -> None:
+        """Store the counts. A failed report is not retried, because it may have been committed."""
+        counts, self.counts = self.counts, defaultdict(Traffic)
+        if counts:
+            await call(record_traffic, traffic=counts, at_ms=at_ms or self._clock_ms())
+
+
+# Publish load samples with sequence numbers, so that readers can detect gaps and duplicates
+
+MAX_BACKLOG = 1_000
+
+
+class SamplePublisher:
+    """Numbers a node's sample messages from 0 and buffers them until they are stored."""
+
+    def __init__(self, *, node_id: str) -> None:
+        self.node_id = node_id
+        self._sequence = 0
+        self._backlog: deque[tuple[int, bytes]] = deque()
+        self._publishing = asyncio.Lock()
+        self._failing = False
+
+    def add(self, samples: Sequence[Sample], *, at_ms: int, every_ms: int) -> None:
+        """Queue the samples of an interval. An empty interval also produces a message."""
+        for start in range(0, max(1, len(samples)), MAX_SAMPLES):
+            message = SampleMessage(
+                node=self.node_id,
+                sequence=self._sequence,
+                at_ms=at_ms,
+                every_ms=every_ms,
+                complete=start + MAX_SAMPLES >= len(samples),
+                samples=samples[start : start + MAX_SAMPLES],
+            )
+            self._backlog.append((self._sequence, encode_message(message)))
+            self._sequence += 1
+        while len(self._backlog) > MAX_BACKLOG:
+            # Readers detect the gap in the sequence.
+            logger.error(
+                "Dropping load sample message %d because the backlog is full", self._backlog.popleft()[0]
+            )
+
+    async def publish(self, call: Call) -> None:
+        """Store the queued messages in order. After a failure, the rest wait for the next call."""
+        async with self._publishing:
+            while self._backlog:
+                if not await self._store(call, self._backlog[0][1]):
+                    return
+                self._backlog.popleft()
+
+    async def _store(self, call: Call, batch: bytes) -> bool:
+        try:
+            await call(load_samples.publish_samples, node_id=self.node_id, batch=batch)
+        except Exception:
+            if not self._failing:
+                logger.warning("Could not store load samples. Retrying with the next interval", exc_info=True)
+            self._failing = True
+            return False
+        self._failing = False
+        return True
+
+
+# Count this node's traffic per segment and turn it into load samples.
+#
+# Each node publishes to `topic://system/load/samples` once per interval. It does so even when idle, so that
+# the pipeline's watermark advances. Topics are sampled at multiples of their interval.
+#
+# A segment gets one zero sample when it becomes idle and when the node first sees it. Otherwise its last
+# reported load, possibly from before a restart, would never be replaced.
+
+MAX_SPANS = 64
+IDLE_INTERVAL_MS = IDLE_INTERVAL_SECONDS * 1_000
+POLL_INTERVAL_SECONDS = 1.0
+"""The longest delay before the sampler loads the settings of a newly active topic."""
+NEW_SEGMENTS_MS = 5_000
+NEW_SEGMENTS_OVERLAP = 200
+"""How many row ids each poll for new segments rereads, because a lower id can commit after a higher one."""
+EVICT_AFTER_MS = 600_000
+MAX_SAMPLE_MS = 3_600_000
+"""Readers reject samples that cover more time than this."""
+REFRESH_BATCH_SIZE = 200
+"""Topics refreshed per iteration, so that a namespace policy change does not delay sampling."""
+MIN_SAMPLE_MS = 1
+"""The duration of a new segment's first sample, which must not cover time before the segment existed."""
+FINISH_SECONDS = 2.0
+MAX_HOT_KEYS = 8
+"""Hot keys per sample, limited so that a full message fits in a batch."""
+
+
+Span = tuple[int, int]
+"""The minimum and maximum segment hash in a batch."""
+SegmentRef = tuple[int, int]
+
+
+@dataclass(slots=True)
+class SegmentCounts:
+    """A segment's traffic since its last sample.
+
+    `parts` holds the producers' exact counts for each 1/32 of the hash range. Batches without such counts
+    are recorded in `spans` and spread evenly over their hash span when the sample is taken.
+    """
+
+    since_ms: int = 0
+    """The time of the first count."""
+    messages_in: int = 0
+    bytes_in: int = 0
+    messages_out: int = 0
+    bytes_out: int = 0
+    parts: list[int] = field(default_factory=lambda: [0] * PARTS)
+    spans: dict[Span, int] = field(default_factory=dict)
+    keys: HotKeys | None = None
+    """Keys sampled from incoming messages."""
+
+    def add_in(self, messages: int, size: int, *, parts: Sequence[int] | None, span: Span) -> None:
+        """Count a stored batch."""
+        self.messages_in += messages
+        self.bytes_in += size
+        if parts is not None:
+            self.parts = list(map(add, self.parts, parts))
+        else:
+            self._add_span(span, messages)
+
+    def add_keys(self, keys: Sequence[str]) -> None:
+        if keys:
+            self.keys = self.keys or HotKeys()
+            self.keys.add(keys)
+
+    def add_out(self, messages: int, size: int) -> None:
+        """Count a delivered batch."""
+        self.messages_out += messages
+        self.bytes_out += size
+
+    def placed(self, hash_range: HashRange) -> list[int]:
+        """Return the incoming messages for each 1/32 of the range. They add up to `messages_in`."""
+        total = list(self.parts)
+        for span, messages in self.spans.items():
+            for part, count in spread(span, messages, hash_range).items():
+                total[part] += count
+        return total
+
+    def _add_span(self, span: Span, messages: int) -> None:
+        if span not in self.spans and len(self.spans) >= MAX_SPANS:
+            start, end = min(key[0] for key in self.spans), max(key[1] for key in self.spans)
+            self.spans = {(start, end): sum(self.spans.values())}
+        self.spans[span] = self.spans.get(span, 0) + messages
+
+
+def spread(span: Span, messages: int, hash_range: HashRange) -> Mapping[int, int]:
+    """Spread messages evenly over the parts of a range that a span of hashes touches."""
+    first, last = (
+        hash_range.part_index(min(max(bound, hash_range.start), hash_range.end), PARTS) for bound in span
+    )
+    width = last - first + 1
+    return {
+        first + index: messages * (index + 1) // width - messages * index // width for index in range(width)
+    }
+
+
+NO_COUNTS = SegmentCounts()
+
+
+@dataclass(slots=True)
+class SampledTopic:
+    """A topic's sampling schedule. `busy` holds the segments with traffic in the sample at `taken_ms`."""
+
+    sampling: TopicSampling
+    due_ms: int
+    used_ms: int
+    taken_ms: int
+    busy: set[int] = field(default_factory=set)
+
+    def covered_ms(self, segment_id: int, counts: SegmentCounts, now_ms: int) -> int:
+        """Return the length of the period that a sample taken now would cover.
+
+        If the segment had traffic in the previous sample, the period starts there. Otherwise it starts
+        when its first batch was counted, because the segment may not have existed earlier.
+        """
+        since_ms = self.taken_ms if segment_id in self.busy else counts.since_ms
+        return min(max(now_ms - since_ms, MIN_SAMPLE_MS), MAX_SAMPLE_MS)
+
+
+class Sampler:
+    """Collects the traffic counts of this process. Not thread-safe."""
+
+    def __init__(self, *, clock_ms: Callable[[], int] = lambda: time.time_ns() // 1_000_000) -> None:
+        self.totals = Traffic()
+        """Traffic since the process started."""
+        self._clock_ms = clock_ms
+        self.traffic = TrafficReporter(clock_ms)
+        self._key_sampler = HotKeySampler()
+        self.reset()
+
+    def reset(self) -> None:
+        """Discard everything known about topics and segments."""
+        self.traffic.counts.clear()
+        self._counts: dict[int, dict[int, SegmentCounts]] = {}
+        self._topics: dict[int, SampledTopic] = {}
+        self._topics_by_policy: dict[str, set[int]] = {}
+        self._changed: set[int] = set()
+        self._new: dict[SegmentRef, TopicSampling] = {}
+        self._seen_rows: set[int] = set()
+        self._above_row = 0
+        self._new_due_ms = 0
+        self._idle_due_ms = 0
+
+    def count_in(self, topic: TopicName, incarnation: int, publish: Publish, header: BatchHeader) -> None:
+        """Count a batch that was stored."""
+        for traffic in (self.totals, self.traffic.counts[incarnation]):
+            traffic.messages_in += header.count
+            traffic.bytes_in += len(publish.batch)
+        if topic.tenant != UNSAMPLED_TENANT:
+            counts = self._get_counts(incarnation, publish.segment_id)
+            span = (header.hash_min, header.hash_max)
+            counts.add_in(header.count, len(publish.batch), parts=publish.parts, span=span)
+            if publish.transaction_id is None:  # Hot keys are shown to users, and these may be aborted.
+                counts.add_keys(self._key_sampler.keys(publish.batch, header))
+
+    def count_out(
+        self, topic: TopicName, incarnation: int, segment_id: int, *, messages: int, size: int
+    ) -> None:
+        """Count a batch that was delivered."""
+        for traffic in (self.totals, self.traffic.counts[incarnation]):
+            traffic.messages_out += messages
+            traffic.bytes_out += size
+        if topic.tenant != UNSAMPLED_TENANT:
+            self._get_counts(incarnation, segment_id).add_out(messages, size)
+
+    async def run(self, publisher: SamplePublisher, call: Call) -> None:
+        """Sample until cancelled. Restarting after an error loses no counts."""
+        topics = (topic_key(incarnation) for incarnation in self._topics)
+        with notifier.watch(*topics, *self._topics_by_policy) as watch:
+            self._changed.update(self._topics)  # Changes may have been missed before a restart.
+            while True:
+                await self._sync_topics(call, watch)
+                await self._poll_new_segments(call)
+                if self.take(publisher):
+                    await publisher.publish(call)
+                self._mark_changed(await watch.wait(self._seconds_to_wait()))
+                await self._refresh_changed(call, watch)
+
+    async def finish(self, publisher: SamplePublisher, call: Call) -> None:
+        """Publish the remaining counts at shutdown, and then a zero sample for each busy segment."""
+        while True:
+            for tracked in self._topics.values():
+                tracked.due_ms = 0
+            self.take(publisher)
+            if not any(tracked.busy for tracked in self._topics.values()):
+                break
+        async with asyncio.timeout(FINISH_SECONDS):
+            await publisher.publish(call)
+
+    def take(self, publisher: SamplePublisher) -> bool:
+        """Queue the samples that are due. Return whether a message was queued."""
+        now_ms = self._clock_ms()
+        due = [tracked for tracked in self._topics.values() if tracked.due_ms <= now_ms]
+        if not due and not self._new and now_ms < self._idle_due_ms:
+            return False
+        samples = [sample for tracked in due for sample in self._take_topic(tracked, now_ms)]
+        every_ms = self._idle_interval_ms
+        publisher.add([*samples, *self._first_samples()], at_ms=now_ms, every_ms=every_ms)
+        self._idle_due_ms = _next_multiple(now_ms, every_ms)
+        return True
+
+    def _get_counts(self, incarnation: int, segment_id: int) -> SegmentCounts:
+        segments = self._counts.setdefault(incarnation, {})
+        found = segments.get(segment_id)
+        if found is None:
+            found = segments[segment_id] = SegmentCounts(since_ms=self._clock_ms())
+        return found
+
+    def _take_topic(self, tracked: SampledTopic, now_ms: int) -> Iterator[Sample]:
+        counts = self._counts.pop(tracked.sampling.incarnation, {})
+        tracked.due_ms = _next_multiple(now_ms, tracked.sampling.interval_ms)
+        if counts:
+            tracked.used_ms = now_ms
+        for segment_id in sorted(counts.keys() | tracked.busy):
+            counted = counts.get(segment_id, NO_COUNTS)
+            covered_ms = tracked.covered_ms(segment_id, counted, now_ms)
+            yield _sample(tracked.sampling, segment_id, counted, covered_ms=covered_ms)
+        tracked.busy, tracked.taken_ms = set(counts), now_ms
+
+    def _first_samples(self) -> Iterator[Sample]:
+        new, self._new = self._new, {}
+        for (_, segment_id), topic in new.items():
+            yield _sample(topic, segment_id, NO_COUNTS, covered_ms=MIN_SAMPLE_MS)
+
+    async def _sync_topics(self, call: Call, watch: Watch) -> None:
+        for incarnation in [tracked for tracked in self._counts if tracked not in self._topics]:
+            await self._refresh_topic(call, watch, incarnation)
+        cutoff_ms = self._clock_ms() - EVICT_AFTER_MS
+        for incarnation in [key for key in self._topics if self._is_unused(key, cutoff_ms)]:
+            self._untrack(watch, incarnation)
+
+    def _is_unused(self, incarnation: int, before_ms: int) -> bool:
+        """Return whether a topic has been idle since `before_ms` and has nothing left to report."""
+        tracked = self._topics[incarnation]
+        return tracked.used_ms < before_ms and not tracked.busy and incarnation not in self._counts
+
+    def _mark_changed(self, keys: frozenset[str]) -> None:
+        for key in keys:
+            self._changed |= (
+                self._topics_by_policy[key] if key in self._topics_by_policy else {_incarnation(key)}
+            )
+
+    async def _refresh_changed(self, call: Call, watch: Watch) -> None:
+        for incarnation in list(islice(self._changed, REFRESH_BATCH_SIZE)):
+            await self._refresh_topic(call, watch, incarnation)
+            self._changed.discard(incarnation)
+
+    async def _refresh_topic(self, call: Call, watch: Watch, incarnation: int) -> None:
+        watch.add(topic_key(incarnation))  # Subscribe before reading so that no change is missed.
+        topic = await call(load_samples.topic_sampling, incarnation=incarnation)
+        if topic is not None and self._watch_policy(watch, topic):
+            # Read again, because the policy may have changed before it was watched.
+            self._track(topic)
+            topic = await call(load_samples.topic_sampling, incarnation=incarnation)
+        if topic is None:
+            self._untrack(watch, incarnation)
+        else:
+            self._track(topic)
+
+    def _watch_policy(self, watch: Watch, topic: TopicSampling) -> bool:
+        """Watch the policy of a topic's namespace. Return True if it was not already watched."""
+        key = policy_key(topic.name.tenant, topic.name.namespace)
+        is_new = key not in self._topics_by_policy
+        watch.add(key)
+        self._topics_by_policy.setdefault(key, set()).add(topic.incarnation)
+        return is_new
+
+    def _track(self, topic: TopicSampling) -> None:
+        tracked, now_ms = self._topics.get(topic.incarnation), self._clock_ms()
+        if tracked is None:
+            # Earlier counts may belong to an interval that has already ended.
+            waiting = self._counts.get(topic.incarnation, {}).values()
+            since_ms = min((counts.since_ms for counts in waiting), default=now_ms)
+            due_ms = _next_multiple(since_ms, topic.interval_ms)
+            self._topics[topic.incarnation] = SampledTopic(topic, due_ms, used_ms=now_ms, taken_ms=now_ms)
+        else:
+            due_ms = _next_multiple(now_ms, topic.interval_ms)
+            tracked.sampling, tracked.due_ms = topic, min(tracked.due_ms, due_ms)
+
+    def _untrack(self, watch: Watch, incarnation: int) -> None:
+        watch.discard(topic_key(incarnation))
+        self._changed.discard(incarnation)
+        self._counts.pop(incarnation, None)
+        tracked = self._topics.pop(incarnation, None)
+        if tracked is not None:
+            self._unwatch_policy(watch, tracked.sampling)
+
+    def _unwatch_policy(self, watch: Watch, topic: TopicSampling) -> None:
+        """Stop watching a namespace's policy once none of its topics is sampled."""
+        key = policy_key(topic.name.tenant, topic.name.namespace)
+        self._topics_by_policy[key].discard(topic.incarnation)
+        if not self._topics_by_policy[key]:
+            del self._topics_by_policy[key]
+            watch.discard(key)
+
+    async def _poll_new_segments(self, call: Call) -> None:
+        if self._clock_ms() < self._new_due_ms:
+            return
+        above = max(0, self._above_row - NEW_SEGMENTS_OVERLAP)
+        found = [
+            new
+            for new in await call(load_samples.new_segments, above=above)
+            if new.row_id not in self._seen_rows
+        ]
+        for new in found:
+            self._add_segment(new)
+        self._seen_rows = {
+            row_id for row_id in self._seen_rows if row_id > self._above_row - NEW_SEGMENTS_OVERLAP
+        }
+        # If there may be more rows, read them in the next iteration.
+        self._new_due_ms = 0 if found else self._clock_ms() + NEW_SEGMENTS_MS
+
+    def _add_segment(self, new: NewSegment) -> None:
+        self._seen_rows.add(new.row_id)
+        self._above_row = max(self._above_row, new.row_id)
+        incarnation = new.topic.incarnation
+        if new.segment_id not in self._counts.get(incarnation, {}):
+            self._new[incarnation, new.segment_id] = new.topic
+        tracked = self._topics.get(incarnation)
+        if tracked is not None and new.segment_id not in tracked.sampling.ranges:
+            self._changed.add(incarnation)  # The notification of the layout change may have been lost.
+
+    @property
+    def _idle_interval_ms(self) -> int:
+        intervals = (tracked.sampling.interval_ms for tracked in self._topics.values())
+        return min([IDLE_INTERVAL_MS, *intervals])
+
+    def _seconds_to_wait(self) -> float:
+        if self._changed:
+            return 0.0
+        due_ms = min([self._idle_due_ms, *(tracked.due_ms for tracked in self._topics.values())])
+        return min(POLL_INTERVAL_SECONDS, max(0.0, (due_ms - self._clock_ms()) / 1000))
+
+
+def _sample(topic: TopicSampling, segment_id: int, counts: SegmentCounts, *, covered_ms: int) -> Sample:
+    hash_range = topic.ranges.get(segment_id)
+    return Sample(
+        topic=str(topic.name),
+        incarnation=topic.incarnation,
+        segment_id=segment_id,
+        interval_ms=covered_ms,
+        every_ms=topic.interval_ms,
+        window_ms=topic.window_ms,
+        msg_in=counts.messages_in,
+        bytes_in=counts.bytes_in,
+        msg_out=counts.messages_out,
+        bytes_out=counts.bytes_out,
+        parts=counts.parts if hash_range is None else counts.placed(hash_range),
+        hash_start=None if hash_range is None else hash_range.start,
+        hash_end=None if hash_range is None else hash_range.end,
+        created_at_ms=topic.created_at_ms.get(segment_id),
+        active_segments=topic.active_segments,
+        hot_keys=_key_counts(counts),
+    )
+
+
+def _key_counts(counts: SegmentCounts) -> KeyCounts | None:
+    if counts.keys is None:
+        return None
+    top = counts.keys.top(MAX_HOT_KEYS)
+    return KeyCounts(seen=top.seen, error=top.error, counts=top.counts)
+
+
+def _incarnation(key: str) -> int:
+    return int(key.partition(":")[2])
+
+
+def _next_multiple(now_ms: int, interval_ms: int) -> int:
+    return (now_ms // interval_ms + 1) * interval_ms
+
+
+sampler = Sampler()

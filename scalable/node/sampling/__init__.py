@@ -1,1 +1,0 @@
-"""Load sampling for the autoscaler."""

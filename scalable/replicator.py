@@ -1,0 +1,502 @@
+"""The process that replicates topics to peers. See docs/design/replication.md."""
+
+import functools
+import logging
+import os
+import secrets
+import socket
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from queue import Empty, SimpleQueue
+from typing import Any, TypeVar
+
+import httpx
+import msgspec
+from django.conf import settings
+from django.db import Error as DatabaseError
+from django.db import connection, connections
+from msgspec.structs import replace
+
+from scalable.client.admin.http import topic_path
+from scalable.domain.errors import (
+    LeaseLost,
+    QuotaExceeded,
+    ReplicationConflict,
+    ReplicationRejected,
+    ReplicationSourceTaken,
+    ScalableError,
+    TopicDeleted,
+    error_from_json,
+)
+from scalable.domain.names import TopicName
+from scalable.domain.replication import LinkState, StreamProgress, subscription_name
+from scalable.metadata import topics
+from scalable.metadata.replication import links, peers, progress
+from scalable.metadata.replication.links import Lease
+from scalable.metadata.replication.peers import get_installation, read_signing_key
+from scalable.metadata.timelines import current_timeline
+from scalable.node.executor import drop
+from scalable.services import cluster
+from scalable.services.replication import outbound
+from scalable.services.replication.outbound import MAX_SCALE, Confirmed, LinkCursors, Outbound, read_outbound
+from scalable.services.replication.remote import PeerConnection, describe_replica
+from scalable.services.replication.subscriptions import ProgressExchange
+from scalable.services.timelines import run_on_timeline
+from scalable.storage.base import CursorBacklog
+from scalable.storage.registry import get_storage
+from scalable.wire.replication import ReplicaState, Shipment, ShipmentReceipt, SourceBatch, SourceState
+from scalable.wire.transport import MIN_BYTES_PER_SECOND
+
+logger = logging.getLogger(__name__)
+
+
+# Call the replication endpoints of a peer
+
+T = TypeVar("T")
+
+TIMEOUT_SECONDS = 30.0
+"""The longest silence. It applies to each write and each read, not to the whole request."""
+MAX_UNSENT_BYTES = 64 * 1024
+"""The kernel would otherwise accept megabytes at once, and their transfer would look like silence."""
+CONNECT_TIMEOUT_SECONDS = 5.0
+MAX_RESPONSE_BYTES = 16 * 1024 * 1024
+TRANSIENT_STATUSES = frozenset({408, 429, 500, 502, 503, 504})
+
+
+class PeerUnreachable(Exception):
+    """The peer did not answer, or asked for a retry. The request may have taken effect."""
+
+
+class ErrorBody(msgspec.Struct):
+    code: str
+    reason: str
+    hint: str
+    fields: dict[str, Any]
+
+
+class PeerTopic:
+    """A topic on a peer. Every method raises PeerUnreachable, or the ScalableError that the peer returned."""
+
+    def __init__(self, peer: PeerConnection, name: TopicName) -> None:
+        self._peer = peer
+        self.name = name
+
+    def open(self, body: dict[str, Any]) -> ReplicaState:
+        return self._request("open", msgspec.json.encode(body), "application/json", ReplicaState)
+
+    def ship(self, shipment: Shipment) -> str:
+        """Send a shipment and return the new version."""
+        content = msgspec.msgpack.encode(shipment)
+        return self._request("messages", content, "application/octet-stream", ShipmentReceipt).version
+
+    def post(self, suffix: str, body: dict[str, Any]) -> dict[str, Any]:
+        return self._request(suffix, msgspec.json.encode(body), "application/json", dict[str, Any])
+
+    def _request(self, suffix: str, content: bytes, content_type: str, shape: type[T]) -> T:
+        connection.close()  # A slow peer must not keep a database connection from the other links.
+        path = topic_path(self.name, "replication", suffix)
+        # An iterator, because httpx keeps a request in a reference cycle, and with it a body of bytes.
+        headers = {"Content-Type": content_type, "Content-Length": str(len(content))}
+        try:
+            with _client(self._peer).stream(
+                "POST", path, content=_split(content), headers=headers
+            ) as response:
+                body = _read_body(response)
+            if response.is_success:
+                return msgspec.json.decode(body, type=shape)
+            rejection = msgspec.json.decode(body, type=ErrorBody)
+        except httpx.HTTPError as error:
+            raise PeerUnreachable(f"The request to {self._peer.url} failed: {error!r}.") from error
+        except msgspec.DecodeError as error:
+            problem = f"{self._peer.url} returned HTTP {response.status_code} with an unexpected body."
+            raise PeerUnreachable(problem) from error
+        if response.status_code in TRANSIENT_STATUSES:
+            raise PeerUnreachable(f"The peer returned HTTP {response.status_code}. {rejection.reason}")
+        raise error_from_json(msgspec.structs.asdict(rejection))
+
+
+@functools.lru_cache(maxsize=128)
+def _client(peer: PeerConnection) -> httpx.Client:
+    """Return the connection pool that all links to a peer share."""
+    return httpx.Client(
+        base_url=peer.url,
+        headers={"Authorization": f"Bearer {peer.token}"},
+        transport=httpx.HTTPTransport(
+            verify=peer.ssl_context(),
+            limits=httpx.Limits(keepalive_expiry=2),  # A node closes an idle connection after five seconds.
+            socket_options=[(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, MAX_UNSENT_BYTES)],
+            trust_env=False,
+        ),
+        timeout=httpx.Timeout(TIMEOUT_SECONDS, connect=CONNECT_TIMEOUT_SECONDS),
+        trust_env=False,
+    )
+
+
+def _split(content: bytes) -> Iterator[bytes]:
+    for start in range(0, len(content), MAX_UNSENT_BYTES):
+        yield content[start : start + MAX_UNSENT_BYTES]
+
+
+def _read_body(response: httpx.Response) -> bytearray:
+    body, deadline = bytearray(), time.monotonic() + TIMEOUT_SECONDS
+    for chunk in response.iter_bytes():
+        body += chunk
+        if len(body) > MAX_RESPONSE_BYTES or time.monotonic() > deadline + len(body) / MIN_BYTES_PER_SECOND:
+            raise httpx.ReadError("the response is too large or too slow")
+    return body
+
+
+# Write the state and the rates of a link to its row
+
+RATE_WINDOW_SECONDS = 2.0
+MAX_REASON_LENGTH = 2_000
+
+
+class LinkStatus:
+    """Writes only changes, so an idle link updates nothing."""
+
+    def __init__(self, lease: Lease) -> None:
+        self._lease = lease
+        self._written: dict[str, Any] = {}
+        self._window_started_at = time.monotonic()
+        self._messages = self._size_bytes = 0
+        self._rates = {"msg_rate": 0.0, "byte_rate": 0.0}
+
+    @property
+    def has_traffic(self) -> bool:
+        """Whether further reports are needed to bring the rates back to zero."""
+        return bool(self._messages or self._rates["msg_rate"])
+
+    def count(self, *, messages: int, size_bytes: int) -> None:
+        if not self.has_traffic:
+            self._window_started_at = time.monotonic()
+        self._messages += messages
+        self._size_bytes += size_bytes
+
+    def report(
+        self, state: LinkState, reason: str = "", rejected: Sequence[ReplicationRejected] = ()
+    ) -> None:
+        """Store the status if it has changed. Raises LeaseLost."""
+        if (seconds := time.monotonic() - self._window_started_at) >= RATE_WINDOW_SECONDS:
+            self._rates = {"msg_rate": self._messages / seconds, "byte_rate": self._size_bytes / seconds}
+            self._window_started_at += seconds
+            self._messages = self._size_bytes = 0
+        reason = reason[:MAX_REASON_LENGTH]
+        status = {
+            "state": state,
+            "reason": reason,
+            "rejected": [each.fields for each in rejected],
+            **self._rates,
+        }
+        if status == self._written:
+            return
+        lease = self._lease
+        links.write_leased(lease, **status)
+        if state != self._written.get("state"):
+            level = logging.WARNING if reason else logging.INFO
+            logger.log(
+                level, "Link of topic #%d to peer %s: %s. %s", lease.incarnation, lease.peer, state, reason
+            )
+        self._written = status
+
+
+# Replicate one topic to one peer, one shipment at a time
+
+MIN_DELAY_SECONDS = 0.05
+ACTIVE_DELAY_SECONDS = 1.0
+CHECK_SECONDS = 15.0
+"""How often an idle link checks that the peer is reachable and has lost nothing."""
+EXCHANGE_SECONDS = 1.0
+"""How often a link exchanges the progress of replicated subscriptions."""
+SHIPMENT_SECONDS = 2.0
+"""The target duration of a shipment. A longer one hides more latency, but delays the exchange of progress."""
+MAX_CONFLICTS = 5
+"""A conflict is normal after a takeover or a split on the peer. More in a row are reported."""
+MAX_RETRY_SECONDS = {LinkState.UNREACHABLE: 5.0, LinkState.STOPPED: 30.0}
+PEER_FULL = (
+    "Consume its backlog or raise its quota. If both sides are full of unsent messages, raise one quota."
+)
+TOPIC_DELETED = "The topic was deleted on the peer. Create it there again, or remove the replication."
+
+
+@dataclass(slots=True)
+class PeerState:
+    """The peer's state as of its last response. Any error ends the session."""
+
+    peer: PeerTopic
+    lineage_id: str
+    replica: ReplicaState
+    source: SourceState
+    sign: Callable[[SourceState], str]
+    answered_at: float
+    scale: int = 1
+
+    def ship(self, progress: StreamProgress, batches: list[SourceBatch], starts: dict[int, int]) -> None:
+        source = replace(self.source, progress=progress)
+        source = replace(source, signature=self.sign(source))
+        version = self.peer.ship(Shipment(self.lineage_id, self.replica.version, source, batches, starts))
+        self.replica = replace(self.replica, version=version, source=source)
+        self.source, self.answered_at = source, time.monotonic()
+
+    def resize(self, shipped: Outbound, seconds: float) -> None:
+        """Choose the size of the next shipment. Only a full one proves that a larger one can fit."""
+        fitting = self.scale * SHIPMENT_SECONDS / seconds
+        self.scale = int(max(1, min(fitting, MAX_SCALE if shipped.has_more else self.scale)))
+
+
+class LinkReplicator:
+    """Runs a link for the duration of one lease. Only one thread may use it at a time."""
+
+    def __init__(self, lease: Lease) -> None:
+        self.lease = lease
+        self._cursors = LinkCursors(lease)
+        self._status = LinkStatus(lease)
+        self._exchange = ProgressExchange(lease.incarnation)
+        self._exchange_at = 0.0
+        self._session: PeerState | None = None
+        self._rejected: dict[int, ReplicationRejected] = {}
+        self._delay_seconds = 0.0
+        self._conflicts = 0
+
+    @property
+    def is_connected(self) -> bool:
+        return self._session is not None
+
+    def step(self) -> float:
+        """Send at most one shipment and record the link's state. Return the seconds until the next step.
+
+        Raises LeaseLost or a database error.
+        """
+        session, self._session = self._session, None
+        try:
+            session = session or self._open()
+            if time.monotonic() >= self._exchange_at:
+                self._exchange_progress(session)
+            delay_seconds = self._send(session)
+        except (LeaseLost, DatabaseError):
+            raise
+        except PeerUnreachable as error:
+            return self._fail(LinkState.UNREACHABLE, str(error))
+        except ScalableError as error:
+            return self._handle_rejection(error)
+        except Exception:
+            logger.exception("Replication of topic #%d failed", self.lease.incarnation)
+            return self._fail(LinkState.STOPPED, "The replicator failed. See its log for the cause.")
+        self._session, self._conflicts = session, 0
+        if self._exchange.has_subscriptions:
+            return min(delay_seconds, max(MIN_DELAY_SECONDS, self._exchange_at - time.monotonic()))
+        return delay_seconds
+
+    def _open(self) -> PeerState:
+        link, topic = links.read_leased(self.lease), topics.read_incarnation(self.lease.incarnation)
+        lineage_id, registered = get_installation().lineage_id, peers.read(self.lease.peer)
+        peer = PeerTopic(PeerConnection.from_peer(registered), topic.name)
+        is_new, age_seconds = link.confirmed is None, links.read_lease_age_seconds(self.lease)
+        replica = peer.open(
+            describe_replica(topic, registered, recreate=is_new, link_age_seconds=age_seconds)
+        )
+        sign = partial(outbound.sign, read_signing_key(), registered.lineage_id)
+        source = run_on_timeline(current_timeline(), lambda: outbound.resume_link(self.lease, replica, sign))
+        session = PeerState(peer, lineage_id, replica, source, sign, time.monotonic())
+        # The peer creates its subscriptions, and drops progress from before a restore, ahead of any shipment.
+        self._exchange_progress(session)
+        # This changes the version, which fences every request that an earlier session still has in flight.
+        session.ship(source.progress, [], {})
+        self._rejected.clear()
+        return session
+
+    def _exchange_progress(self, session: PeerState) -> None:
+        self._exchange.run(session.peer.name, partial(session.peer.post, "progress"))
+        self._exchange_at = time.monotonic() + EXCHANGE_SECONDS
+
+    def _send(self, session: PeerState) -> float:
+        timeline, started_at = session.source.timeline, time.monotonic()
+        try:
+            cursors, outbound = run_on_timeline(timeline, lambda: self._read(session))
+            has_advanced = outbound.progress != session.source.progress
+            if has_advanced or time.monotonic() - session.answered_at >= CHECK_SECONDS:
+                session.ship(outbound.progress, outbound.batches, outbound.starts)
+        except ReplicationRejected as error:
+            # Nothing was stored. The next shipment ends this stream just before the rejected message.
+            self._rejected[error.segment_id] = error
+            return 0.0
+        confirmed = Confirmed(session.replica.created_at_ms, outbound.progress)
+        run_on_timeline(
+            timeline, lambda: self._cursors.confirm(confirmed, cursors, messages=outbound.messages)
+        )
+        self._report(outbound)
+        session.resize(outbound, time.monotonic() - started_at)
+        if has_advanced:
+            self._delay_seconds = 0.0 if outbound.has_more else MIN_DELAY_SECONDS
+            return self._delay_seconds
+        return self._back_off(ACTIVE_DELAY_SECONDS if self._status.has_traffic else CHECK_SECONDS)
+
+    def _read(self, session: PeerState) -> tuple[dict[int, CursorBacklog], Outbound]:
+        # Read the layout first. The end offset of a segment that it shows as sealed is then final.
+        topic = topics.read_incarnation(self.lease.incarnation)
+        cursors = self._cursors.read()
+        self._rejected = {
+            key: error
+            for key, error in self._rejected.items()
+            if key in cursors and cursors[key].next_offset <= error.offset
+        }
+        return cursors, read_outbound(
+            topic,
+            session.source.progress,
+            cursors,
+            stops={key: error.offset for key, error in self._rejected.items()},
+            max_request_bytes=session.replica.max_request_bytes,
+            scale=session.scale,
+        )
+
+    def _report(self, outbound: Outbound) -> None:
+        self._status.count(messages=outbound.messages, size_bytes=outbound.size_bytes)
+        offsets = outbound.progress.offsets
+        if reached := [error for key, error in self._rejected.items() if offsets.get(key, 0) >= error.offset]:
+            self._status.report(LinkState.STOPPED, f"{reached[0].reason} {reached[0].hint}", reached)
+        else:
+            self._status.report(LinkState.REPLICATING)
+
+    def _handle_rejection(self, error: ScalableError) -> float:
+        reason = f"{error.reason} {error.hint}"
+        if isinstance(error, ReplicationConflict) and self._conflicts < MAX_CONFLICTS:
+            self._conflicts += 1
+            return 0.0
+        if isinstance(error, TopicDeleted):
+            reason = TOPIC_DELETED
+        elif isinstance(error, QuotaExceeded):
+            reason = f"The peer is full. {error.reason} {PEER_FULL}"
+        elif isinstance(error, ReplicationSourceTaken):  # A rebind makes the peer forget our progress.
+            self._exchange = ProgressExchange(self.lease.incarnation)
+        return self._fail(LinkState.STOPPED, reason)
+
+    def _fail(self, state: LinkState, reason: str) -> float:
+        self._status.report(state, reason)
+        return self._back_off(MAX_RETRY_SECONDS[state])
+
+    def _back_off(self, max_seconds: float) -> float:
+        self._delay_seconds = min(max(2 * self._delay_seconds, MIN_DELAY_SECONDS), max_seconds)
+        return self._delay_seconds
+
+
+# The replicator's main loop, which holds the leases and schedules the links
+
+POLL_SECONDS = 1.0
+STEPS_PER_PEER = 8
+"""Bounds threads and memory. The limit is per peer, so an unreachable peer does not delay the others."""
+
+
+class Replicator:
+    """Runs each step of a link on its own thread. All other state belongs to the thread that calls `run`."""
+
+    def __init__(self, *, process_name: str = "") -> None:
+        self._process_name = process_name or socket.gethostname()
+        self._is_start_recorded = False
+        self._name = f"{socket.gethostname()}-{os.getpid()}-{secrets.token_hex(3)}"
+        self._links: dict[Lease, LinkReplicator] = {}
+        self._due_at: dict[Lease, float] = {}
+        """The time of the next step of each link that is not running."""
+        self._running: Counter[str] = Counter()
+        self._finished: SimpleQueue[tuple[LinkReplicator, float] | None] = SimpleQueue()
+        self._is_failing = False
+
+    def stop(self) -> None:
+        """Make `run` return. This is safe in a signal handler."""
+        self._finished.put(None)
+
+    def run(self) -> None:
+        """Replicate until stopped. Requests in flight are abandoned, because the next owner fences them."""
+        logger.info("Replicator %s started", self._name)
+        poll_at = 0.0
+        while True:
+            if time.monotonic() >= poll_at:
+                self._poll()
+                poll_at = time.monotonic() + min(
+                    POLL_SECONDS, settings.SCALABLE_REPLICATION_LEASE_SECONDS / 4
+                )
+            wake_at = min(poll_at, self._start_due_steps())
+            try:
+                result = self._finished.get(timeout=max(0.0, wake_at - time.monotonic()))
+            except Empty:
+                continue
+            if result is None:
+                break
+            link, delay_seconds = result
+            self._running[link.lease.peer] -= 1
+            if self._links.get(link.lease) is link:
+                self._due_at[link.lease] = time.monotonic() + delay_seconds
+        if self._is_start_recorded and not self._is_failing:
+            with suppress(DatabaseError):
+                links.release_lease(self._name)
+                cluster.record_stop("replicator", self._process_name)
+
+    def _poll(self) -> None:
+        """Update the leases, and wake the links that have new work."""
+        if not settings.SCALABLE_TOPICS_ENABLED:
+            return
+        try:
+            if not self._is_start_recorded:
+                cluster.record_start("replicator", self._process_name)
+                self._is_start_recorded = True
+            owned = links.acquire_leases(
+                self._name, lease_seconds=settings.SCALABLE_REPLICATION_LEASE_SECONDS
+            )
+            busy = find_busy(owned) if owned else set()
+        except DatabaseError as error:
+            if not self._is_failing:
+                logger.warning("Cannot renew the replication leases (%s). Retrying", error)
+            self._is_failing = True
+            drop(connections["default"])
+            return
+        self._is_failing, now = False, time.monotonic()
+        for lease in self._links.keys() - owned:
+            del self._links[lease]
+            self._due_at.pop(lease, None)
+        for lease in owned:
+            if lease not in self._links:
+                self._links[lease], self._due_at[lease] = LinkReplicator(lease), now
+            elif lease in busy and lease in self._due_at and self._links[lease].is_connected:
+                self._due_at[lease] = min(now, self._due_at[lease])
+
+    def _start_due_steps(self) -> float:
+        """Start the longest-waiting links first. Return the time at which the next one becomes due."""
+        now = time.monotonic()
+        for lease in sorted(self._due_at, key=self._due_at.__getitem__):
+            if self._due_at[lease] > now:
+                return self._due_at[lease]
+            if self._running[lease.peer] < STEPS_PER_PEER:
+                del self._due_at[lease]
+                self._running[lease.peer] += 1
+                threading.Thread(target=self._step, args=[self._links[lease]], daemon=True).start()
+        return now + POLL_SECONDS
+
+    def _step(self, link: LinkReplicator) -> None:
+        delay_seconds = POLL_SECONDS
+        try:
+            delay_seconds = link.step()
+        except LeaseLost:
+            pass  # The next poll removes the link.
+        except DatabaseError as error:
+            if not self._is_failing:
+                logger.warning("Cannot replicate topic #%d (%s). Retrying", link.lease.incarnation, error)
+            drop(connections["default"])
+        finally:
+            self._finished.put((link, delay_seconds))
+            connections.close_all()
+
+
+def find_busy(owned: Collection[Lease]) -> set[Lease]:
+    """Return the links that have messages to send or replicated subscriptions."""
+    incarnations = list({lease.incarnation for lease in owned})
+    lags, subscribed = get_storage().lags(incarnations=incarnations), progress.filter_topics(incarnations)
+    behind = {(lag.incarnation, lag.subscription) for lag in lags if lag.backlog}
+    return {
+        lease
+        for lease in owned
+        if (lease.incarnation, subscription_name(lease.peer)) in behind or lease.incarnation in subscribed
+    }

@@ -1,1 +1,0 @@
-"""The replicator process, which sends the messages of replicated topics to the peers."""

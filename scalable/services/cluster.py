@@ -1,0 +1,330 @@
+"""The health of the cluster's components, processes and periodic tasks."""
+
+import time
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from typing import Literal
+
+import redis
+from django.conf import settings
+from django.db import transaction
+from redis.backoff import NoBackoff
+from redis.retry import Retry
+
+from scalable import events
+from scalable.domain.names import validate_part
+from scalable.domain.quotas import DiskSpace
+from scalable.metadata import cluster as cluster_metadata
+from scalable.metadata.clock import database_now, milliseconds
+from scalable.metadata.cluster import HeartbeatKind, Restarts, ScheduleEntry, ScheduleRecord
+from scalable.metadata.load import QueryStatus, read_queries
+from scalable.services import audit, storage
+from scalable.services.controller import sessions
+from scalable.storage.postgres import disk
+
+# Record that Celery's workers and beat are alive
+
+INTERVAL_SECONDS = 5.0
+TIMEOUT_MS = 20_000
+KEPT_SECONDS = 900
+"""How long a dead worker stays listed. Its replacement may have another name."""
+
+
+def record_heartbeat(kind: HeartbeatKind, name: str) -> None:
+    cluster_metadata.write_heartbeat(kind, name)
+    cluster_metadata.delete_old_heartbeats(kind, age_seconds=KEPT_SECONDS)
+
+
+def deregister(kind: HeartbeatKind, name: str) -> None:
+    """Remove a process that shuts down cleanly."""
+    cluster_metadata.delete_heartbeat(kind, name)
+
+
+def is_alive(kind: HeartbeatKind, *, now_ms: int) -> bool:
+    """Return whether any process of this kind has a recent heartbeat."""
+    return any(now_ms - seen_ms <= TIMEOUT_MS for seen_ms in cluster_metadata.read_heartbeats(kind).values())
+
+
+# Count the restarts of processes.
+#
+# A process marks itself as running until it stops cleanly. If its successor finds that mark, it has failed.
+# This works under any supervisor. A supervisor that knows the cause passes it in SCALABLE_PREVIOUS_FAILURE.
+
+ProcessKind = Literal["node", "worker", "beat", "replicator", "spark", "postgres", "valkey", "pulsar"]
+
+MAX_PROCESSES = 1_000
+MAX_LISTED = 100
+LISTED_SECONDS = 7 * 86_400
+MAX_ERROR_CHARACTERS = 1_000
+UNKNOWN_ERROR = "The process did not stop cleanly. Check its log, and whether it ran out of memory."
+
+
+@transaction.atomic
+def record_start(kind: ProcessKind, name: str) -> None:
+    """Mark this process as running. Count a restart if its predecessor failed."""
+    was_running = cluster_metadata.lock_process(kind, name)
+    cluster_metadata.set_running(kind, name, is_running=True)
+    if was_running or settings.SCALABLE_PREVIOUS_FAILURE:
+        record_restart(kind, name, error=settings.SCALABLE_PREVIOUS_FAILURE)
+    else:
+        cluster_metadata.trim_processes(keep=MAX_PROCESSES)
+
+
+def record_stop(kind: ProcessKind, name: str) -> None:
+    """Record that this process was asked to stop, so that its next start is not counted."""
+    cluster_metadata.set_running(kind, name, is_running=False)
+
+
+@transaction.atomic
+def record_restart(kind: ProcessKind, name: str, *, error: str) -> None:
+    """Count a restart. An empty `error` means that the cause is unknown."""
+    cluster_metadata.lock_process(kind, name)
+    cluster_metadata.add_restart(
+        kind, name, error=error[:MAX_ERROR_CHARACTERS].replace("\0", "") or UNKNOWN_ERROR
+    )
+    cluster_metadata.trim_processes(keep=MAX_PROCESSES)
+
+
+def list_restarts() -> list[Restarts]:
+    """Return the processes that were restarted in the last week, latest first."""
+    return cluster_metadata.read_restarts(within_seconds=LISTED_SECONDS, limit=MAX_LISTED)
+
+
+# Track, pause and trigger periodic tasks
+
+
+def publish_schedule(entries: Sequence[ScheduleEntry]) -> None:
+    """Store beat's schedule and its heartbeat."""
+    cluster_metadata.replace_schedules(entries)
+    record_heartbeat("beat", "beat")
+
+
+def enqueue_requested_runs() -> None:
+    """Enqueue the requested runs again, in case the broker lost them."""
+    if not is_alive("worker", now_ms=milliseconds(database_now())):
+        return  # Without a worker, the tasks would pile up in the broker.
+    for task in cluster_metadata.read_schedules():
+        if task.run_requested:
+            events.publish(events.ScheduleRunRequested(task.name))
+
+
+def list_schedules() -> list[ScheduleRecord]:
+    """Return all periodic tasks by name. A task has no next run while it is paused or beat is down."""
+    now_ms = milliseconds(database_now())
+    has_beat = is_alive("beat", now_ms=now_ms)
+    return [
+        replace(task, next_run_at_ms=_next_run_ms(task, now_ms) if has_beat else None)
+        for task in cluster_metadata.read_schedules()
+    ]
+
+
+def _next_run_ms(task: ScheduleRecord, now_ms: int) -> int | None:
+    if task.paused or task.next_run_at_ms is None:
+        return None
+    # Beat stores its schedule only periodically, so the stored time may be several runs out of date.
+    return now_ms + round((task.next_run_at_ms - now_ms) % (task.interval_seconds * 1000))
+
+
+@transaction.atomic
+def pause_schedule(*, name: str, actor: str) -> None:
+    """Pause a task. A run in progress continues. Raises ScheduleNotFound."""
+    cluster_metadata.lock_schedule(validate_part(name, "schedule"))
+    cluster_metadata.set_paused(name, paused=True)
+    audit.record("schedule.pause", f"schedule://{name}", actor=actor)
+
+
+@transaction.atomic
+def resume_schedule(*, name: str, actor: str) -> None:
+    """Resume a task. Raises ScheduleNotFound."""
+    cluster_metadata.lock_schedule(validate_part(name, "schedule"))
+    cluster_metadata.set_paused(name, paused=False)
+    audit.record("schedule.resume", f"schedule://{name}", actor=actor)
+
+
+@transaction.atomic
+def request_run(*, name: str, actor: str) -> None:
+    """Run a task once, even if it is paused. Pending requests share one run. Raises ScheduleNotFound."""
+    cluster_metadata.lock_schedule(validate_part(name, "schedule"))
+    cluster_metadata.set_run_requested(name, requested=True)
+    audit.record("schedule.run", f"schedule://{name}", actor=actor)
+    events.publish(events.ScheduleRunRequested(name))
+
+
+def claim_requested_run(*, name: str) -> bool:
+    """Return True to exactly one caller after a run was requested."""
+    return cluster_metadata.set_run_requested(name, requested=False)
+
+
+def is_paused(*, name: str) -> bool:
+    return cluster_metadata.is_paused(name)
+
+
+def record_run(*, name: str, duration_ms: int, error: str = "") -> None:
+    """Record a finished run. An empty `error` means success."""
+    cluster_metadata.record_run(
+        name, duration_ms=duration_ms, error=error[:MAX_ERROR_CHARACTERS].replace("\0", "")
+    )
+
+
+# Check the health of every component. Ages are measured on the database clock.
+
+ComponentKind = Literal[
+    "node", "worker", "beat", "autoscaler", "task", "spark", "postgres", "valkey", "pulsar", "disk"
+]
+Status = Literal["healthy", "stalled", "down", "paused", "failing", "full"]
+
+AUTOSCALE_TASK = "autoscale-tick"
+FAILING_AFTER_RUNS = 3
+MAX_NODES = 1_000
+REDIS_TIMEOUT_SECONDS = 1.0
+SPARK_TIMEOUT_MS = 24_000
+"""Allows one missed report. An idle cluster reports every ten seconds."""
+MAX_LOAD_LAG_MS = 60_000
+OUTAGES: dict[ComponentKind, str] = {
+    "node": "Other nodes take over its topics. Check the node's log and restart it.",
+    "worker": "Splits, merges and periodic tasks need a worker. Check the worker's log and restart it.",
+    "beat": "Autoscaling and retention are not being scheduled. Check Celery beat's log and restart it.",
+    "autoscaler": "Topics are not being evaluated. Check that beat is running and that a worker is free.",
+    "spark": "Topics do not scale by load. Check the load reporter, which takes about a minute to start.",
+    "valkey": "Tasks cannot be queued, and notifications are delayed. Check the server at REDIS_URL.",
+    "pulsar": "Topics that store messages in Pulsar may fail. Check the cluster and the PULSAR_* settings.",
+    "disk": "Producers are rejected. Consume backlogs, delete unused topics or enlarge the disk.",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Component:
+    """A component's state. If it is unhealthy, `detail` gives the effect and the remedy."""
+
+    kind: ComponentKind
+    name: str
+    status: Status
+    last_seen_at_ms: int | None
+    detail: str
+
+
+@dataclass(frozen=True, slots=True)
+class Health:
+    """`disk` is None unless the database's volume is monitored."""
+
+    components: list[Component]
+    autoscaler_last_run_ms: int | None
+    disk: DiskSpace | None
+    pipeline: list[QueryStatus]
+    restarts: list[Restarts]
+
+    @property
+    def is_healthy(self) -> bool:
+        return all(component.status == "healthy" for component in self.components)
+
+
+def check_health() -> Health:
+    """Check the components that the settings enable. Raises a database error if PostgreSQL is down."""
+    tasks = {task.name: task for task in cluster_metadata.read_schedules()}
+    autoscale = tasks.pop(AUTOSCALE_TASK, None)
+    started_at = time.perf_counter()
+    now_ms = milliseconds(database_now())
+    components = [
+        Component("postgres", "PostgreSQL", "healthy", now_ms, _response_time(started_at)),
+        _check_valkey(now_ms),
+        *_check_nodes(now_ms),
+        *_check_processes("worker", now_ms, "Runs splits, merges and periodic tasks."),
+        *_check_processes("beat", now_ms, "Schedules the periodic tasks."),
+    ]
+    if settings.SCALABLE_TOPICS_ENABLED:
+        components.append(_check_spark(now_ms))
+        if not settings.SCALABLE_READ_ONLY:
+            components.append(_check_autoscaler(autoscale, now_ms))
+    components += [
+        Component("task", task.name, "failing", task.last_run_at_ms, task.last_error)
+        for task in tasks.values()
+        if task.consecutive_failures >= FAILING_AFTER_RUNS
+    ]
+    if storage.is_pulsar_used():
+        components.append(_check_pulsar(now_ms))
+    space = disk.measure() if disk.is_monitored() else None
+    if space is not None and not space.available_bytes():
+        components.append(Component("disk", "Disk", "full", now_ms, OUTAGES["disk"]))
+    return Health(
+        components,
+        autoscale.last_run_at_ms if autoscale else None,
+        space,
+        read_queries(now_ms=now_ms),
+        list_restarts(),
+    )
+
+
+def _check_age(
+    kind: ComponentKind, name: str, seen_ms: int | None, *, cutoff_ms: float, detail: str
+) -> Component:
+    if seen_ms is not None and seen_ms >= cutoff_ms:
+        return Component(kind, name, "healthy", seen_ms, detail)
+    return Component(kind, name, "down" if seen_ms is None else "stalled", seen_ms, OUTAGES[kind])
+
+
+def _check_nodes(now_ms: int) -> Iterator[Component]:
+    page = sessions.list_nodes(limit=MAX_NODES, offset=0)
+    cutoff_ms = now_ms - page.timeout_seconds * 1000
+    for node in page.nodes:
+        seen_ms = now_ms - round(node.heartbeat_age_seconds * 1000)
+        yield _check_age(
+            "node", node.url, seen_ms, cutoff_ms=cutoff_ms, detail="Serves clients and the console."
+        )
+
+
+def _check_processes(kind: HeartbeatKind, now_ms: int, detail: str) -> Iterator[Component]:
+    seen = cluster_metadata.read_heartbeats(kind)
+    for name in list(seen) or [kind]:
+        yield _check_age(kind, name, seen.get(name), cutoff_ms=now_ms - TIMEOUT_MS, detail=detail)
+
+
+def _check_autoscaler(task: ScheduleRecord | None, now_ms: int) -> Component:
+    """Check the runs themselves, because a worker whose threads are all blocked still sends heartbeats."""
+    if task is None:
+        return Component("autoscaler", "Autoscaler", "down", None, OUTAGES["autoscaler"])
+    seen_ms = task.last_run_at_ms
+    if task.paused:
+        detail = f"Topics do not scale with their load. Resume the periodic task {task.name}."
+        return Component("autoscaler", "Autoscaler", "paused", seen_ms, detail)
+    if task.consecutive_failures >= FAILING_AFTER_RUNS:
+        return Component("autoscaler", "Autoscaler", "failing", seen_ms, task.last_error)
+    cutoff_ms = now_ms - task.interval_seconds * 1000 - TIMEOUT_MS
+    detail = f"Checks for due topics every {task.interval_seconds:g} s."
+    return _check_age("autoscaler", "Autoscaler", seen_ms, cutoff_ms=cutoff_ms, detail=detail)
+
+
+def _check_spark(now_ms: int) -> Component:
+    report = cluster_metadata.read_last_load_report()
+    if report is None:
+        return Component("spark", "Spark", "down", None, OUTAGES["spark"])
+    seen_ms, watermark_ms = report
+    detail = f"Load data is {max(0, now_ms - watermark_ms) // 1000:,} s old."
+    if seen_ms - watermark_ms > MAX_LOAD_LAG_MS:
+        return Component("spark", "Spark", "stalled", seen_ms, f"{detail} Check the load reporter's log.")
+    return _check_age("spark", "Spark", seen_ms, cutoff_ms=now_ms - SPARK_TIMEOUT_MS, detail=detail)
+
+
+def _check_valkey(now_ms: int) -> Component:
+    started_at = time.perf_counter()
+    try:
+        with redis.Redis.from_url(
+            settings.SCALABLE_REDIS_URL,
+            socket_timeout=REDIS_TIMEOUT_SECONDS,
+            socket_connect_timeout=REDIS_TIMEOUT_SECONDS,
+            retry=Retry(NoBackoff(), 0),
+        ) as client:
+            client.ping()
+    except (redis.RedisError, OSError):
+        return Component("valkey", "Valkey", "down", None, OUTAGES["valkey"])
+    return Component("valkey", "Valkey", "healthy", now_ms, _response_time(started_at))
+
+
+def _check_pulsar(now_ms: int) -> Component:
+    started_at = time.perf_counter()
+    if problem := storage.find_pulsar_problem():
+        return Component("pulsar", "Pulsar", "down", None, f"{problem} {OUTAGES['pulsar']}")
+    return Component("pulsar", "Pulsar", "healthy", now_ms, _response_time(started_at))
+
+
+def _response_time(started_at: float) -> str:
+    return f"Responded in {(time.perf_counter() - started_at) * 1000:.1f} ms."

@@ -1,0 +1,153 @@
+"""Execute a request at most once per role and Idempotency-Key.
+
+The response is stored for a day and replayed for an identical request. A different request with the same
+key is rejected.
+
+`audit.log.record` marks the key in the transaction that makes the change, so a lost response never causes
+a second execution. A request that changed nothing releases its key on a server error. After a crash,
+a retry takes the key over.
+"""
+
+import json
+from collections.abc import Mapping
+from contextvars import ContextVar
+from dataclasses import dataclass
+
+from scalable.domain.errors import (
+    IdempotencyKeyBusy,
+    IdempotencyKeyReused,
+    IdempotencyKeysFull,
+    IdempotencyResponseLost,
+    InvalidParameter,
+)
+from scalable.metadata import idempotency as idempotency_metadata
+from scalable.metadata.idempotency import RequestRecord
+
+MAX_KEY_CHARACTERS = 255
+MAX_KEYS = 10_000
+"""The maximum number of keys per role."""
+MAX_BODY_CHARACTERS = 256 * 1024
+RESERVATION_SECONDS = 180
+TAKEOVER_SECONDS = 15
+"""The age at which a retry replaces a request that has changed nothing. Clients wait longer than this."""
+RETENTION_SECONDS = 24 * 3600
+MIN_RETENTION_SECONDS = 3600
+"""The minimum retention of a response, even if its role has reached the key limit."""
+DELETE_BATCH_SIZE = 10_000
+EVICT_BATCH_SIZE = 1_000
+SERVER_ERROR = 500
+
+
+@dataclass(slots=True)
+class _ActiveRequest:
+    """The current request. It is mutable so that copies of the context see when it finishes."""
+
+    row_id: int
+    key: str
+    finished: bool = False
+
+
+_active_request: ContextVar[_ActiveRequest | None] = ContextVar("scalable_idempotency", default=None)
+
+
+def begin(*, role: str, key: str, fingerprint: str) -> int | RequestRecord:
+    """Reserve a key and return its row id, or return the stored response to the same request.
+
+    Raises InvalidParameter, IdempotencyKeyReused, IdempotencyKeyBusy, IdempotencyResponseLost or
+    IdempotencyKeysFull.
+    """
+    if not (1 <= len(key) <= MAX_KEY_CHARACTERS and key.isascii() and key.isprintable()):
+        problem = f"it must contain 1 to {MAX_KEY_CHARACTERS} printable ASCII characters"
+        raise InvalidParameter(parameter="Idempotency-Key", value=key[:MAX_KEY_CHARACTERS], problem=problem)
+    stored = idempotency_metadata.read(role, key, retention_seconds=RETENTION_SECONDS)
+    if stored is None or stored.is_reusable or _take_over(role=role, key=key, fingerprint=fingerprint):
+        if stored is None:
+            _enforce_quota(role)
+        row_id = idempotency_metadata.begin(
+            role=role,
+            key=key,
+            fingerprint=fingerprint,
+            seconds=RESERVATION_SECONDS,
+            retention_seconds=RETENTION_SECONDS,
+        )
+        if row_id is not None:
+            return row_id
+        stored = idempotency_metadata.read(role, key, retention_seconds=RETENTION_SECONDS)
+    return _stored_response(stored, key=key, fingerprint=fingerprint)
+
+
+def activate(row_id: int, *, key: str) -> None:
+    """Associate changes made in the current context with this key, until `finish` is called."""
+    _active_request.set(_ActiveRequest(row_id, key))
+
+
+def mark_done() -> None:
+    """Mark the current request's key, if any, as used. Call this in the transaction of the change.
+
+    Raises IdempotencyKeyBusy if the reservation expired and another request took the key.
+    """
+    request = _active_request.get()
+    if request is None or request.finished:
+        return
+    if not idempotency_metadata.mark_done(request.row_id):
+        raise IdempotencyKeyBusy(key=request.key)
+
+
+def finish(row_id: int, *, status: int, body: str, headers: Mapping[str, str]) -> None:
+    """Store the response to a request.
+
+    Server errors and oversized responses are not stored. The key is then released, unless the request
+    already made a change.
+    """
+    request = _active_request.get()
+    if request is not None and request.row_id == row_id:
+        request.finished = True
+        _active_request.set(None)
+    if status >= SERVER_ERROR or len(body) > MAX_BODY_CHARACTERS:
+        idempotency_metadata.release(row_id)
+        return
+    idempotency_metadata.finish(
+        row_id, status=status, body=body, headers=json.dumps(dict(headers)), seconds=RETENTION_SECONDS
+    )
+
+
+def delete_expired_keys() -> int:
+    """Delete one batch of expired keys and return the number deleted."""
+    return idempotency_metadata.trim(limit=DELETE_BATCH_SIZE, retention_seconds=RETENTION_SECONDS)
+
+
+def _take_over(*, role: str, key: str, fingerprint: str) -> bool:
+    """Free the key of a stalled request. If that request is still running, `mark_done` rejects it."""
+    remaining_seconds = RESERVATION_SECONDS - TAKEOVER_SECONDS
+    return idempotency_metadata.revoke(
+        role=role, key=key, fingerprint=fingerprint, expiring_within_seconds=remaining_seconds
+    )
+
+
+def _enforce_quota(role: str) -> None:
+    """At the key limit, delete expired keys and then the role's oldest responses.
+
+    Raises IdempotencyKeysFull.
+    """
+    if idempotency_metadata.count(role) < MAX_KEYS:
+        return
+    delete_expired_keys()
+    if idempotency_metadata.count(role) < MAX_KEYS:
+        return
+    expiring_within_seconds = RETENTION_SECONDS - MIN_RETENTION_SECONDS
+    if not idempotency_metadata.evict_completed(
+        role, expiring_within_seconds=expiring_within_seconds, limit=EVICT_BATCH_SIZE
+    ):
+        raise IdempotencyKeysFull(limit=MAX_KEYS)
+
+
+def _stored_response(stored: RequestRecord | None, *, key: str, fingerprint: str) -> RequestRecord:
+    if stored is None:  # Another request has just released the key.
+        raise IdempotencyKeyBusy(key=key)
+    if stored.fingerprint != fingerprint:
+        raise IdempotencyKeyReused(key=key)
+    if stored.status is not None:
+        return stored
+    if stored.is_done and stored.is_expired:
+        raise IdempotencyResponseLost(key=key)
+    raise IdempotencyKeyBusy(key=key)

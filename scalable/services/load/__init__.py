@@ -1,1 +1,0 @@
-"""Segment load reports and load history."""

@@ -1,0 +1,328 @@
+"""Read a topic's messages without a subscription (see docs/design/rest-api.md)."""
+
+import base64
+import heapq
+import zlib
+from collections import deque
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from graphlib import TopologicalSorter
+from typing import Annotated, NamedTuple, Self
+
+import msgspec
+
+from scalable.domain.errors import BatchInvalid, InvalidParameter, SegmentStoreMissing, TopicDeleted
+from scalable.domain.keyspace import key_hash, segment_hash
+from scalable.domain.names import TopicName
+from scalable.domain.timelines import offset_counters
+from scalable.metadata import topics
+from scalable.metadata.timelines import current_timeline
+from scalable.metadata.topics import TopicRecord
+from scalable.services.timelines import verify_counters
+from scalable.storage.base import BatchSummary, SegmentKey
+from scalable.storage.registry import get_storage
+from scalable.wire.records.batch import BatchHeader, Record, decode_batch, decode_header
+
+# The continuation cursor for browsing. The client holds it, so the server keeps no state.
+
+MAX_DECODED_BYTES = 1024 * 1024
+
+
+class BrowseCursor(msgspec.Struct, frozen=True, array_like=True):
+    """A position in every segment that may have more messages.
+
+    A segment without a position is finished if it existed at `epoch`, and unread otherwise. `filters` is a
+    checksum of the filters, because the positions are meaningless with different ones.
+    """
+
+    timeline: Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
+    incarnation: int
+    epoch: int
+    filters: int
+    backward: bool
+    positions: dict[int, Annotated[int, msgspec.Meta(ge=0)]]
+
+    def encode(self) -> str:
+        return base64.urlsafe_b64encode(zlib.compress(msgspec.msgpack.encode(self))).decode().rstrip("=")
+
+    @classmethod
+    def decode(cls, text: str) -> Self:
+        """Raises InvalidParameter."""
+        try:
+            packed = zlib.decompressobj().decompress(base64.urlsafe_b64decode(f"{text}=="), MAX_DECODED_BYTES)
+            return msgspec.msgpack.decode(packed, type=cls)
+        except (ValueError, RecursionError, zlib.error, msgspec.DecodeError) as error:
+            raise invalid_cursor(text, "it is not a cursor from an earlier response") from error
+
+
+def invalid_cursor(text: str, problem: str) -> InvalidParameter:
+    return InvalidParameter(parameter="cursor", value=text[:100], problem=problem)
+
+
+# Browse
+
+# A page ends when it reaches any of these limits.
+MAX_SCAN_BYTES = 16 * 1024 * 1024
+MAX_SCAN_BATCHES = 2_000
+MAX_SCAN_MESSAGES = 200_000
+SUMMARIES_PER_QUERY = 100
+
+
+@dataclass(frozen=True, slots=True)
+class Filters:
+    """Selects messages. The times bound the storage time [since, until). `offset` is a lower bound."""
+
+    segment_id: int | None = None
+    offset: int = 0
+    key: str | None = None
+    since_ms: int | None = None
+    until_ms: int | None = None
+
+    @property
+    def checksum(self) -> int:
+        return zlib.crc32(msgspec.json.encode(self))
+
+    def may_match(self, hash_start: int, hash_end: int) -> bool:
+        return self.key is None or hash_start <= segment_hash(key_hash(self.key)) <= hash_end
+
+
+class BrowsedMessage(NamedTuple):
+    segment_id: int
+    offset: int
+    record: Record
+    header: BatchHeader
+    stored_at_ms: int
+
+
+@dataclass(frozen=True, slots=True)
+class MessagePage:
+    """`cursor` continues after this page, and `tail_cursor` after the topic's newest message.
+
+    `skipped` is true if the scan passed over corrupt messages, or over messages that were deleted first.
+    """
+
+    messages: list[BrowsedMessage]
+    cursor: str
+    tail_cursor: str
+    has_more: bool
+    skipped: bool
+
+
+def browse(
+    *, name: TopicName, filters: Filters, count: int, backward: bool = False, cursor: str | None = None
+) -> MessagePage:
+    """Return up to `count` messages in storage order. A cursor overrides `backward`.
+
+    Raises TopicNotFound, TopicDeleted, SegmentNotFound, DatabaseRolledBack or InvalidParameter.
+    """
+    # Read the layout first, so that the end offset of every sealed segment is final.
+    topic = topics.read(name)
+    retained, growing = _read_visible(topic, filters)
+    scan = _Scan(topic, filters, growing, _select(topic, filters, retained), backward)
+    ends = {segment_id: range(span.stop, span.stop) for segment_id, span in scan.unread.items()}
+    if cursor is not None:
+        scan.resume(cursor, retained)
+    scan.run(count)
+    return MessagePage(
+        messages=scan.messages,
+        cursor=scan.cursor(),
+        tail_cursor=_Scan(topic, filters, growing, ends, backward=False).cursor(),
+        has_more=any(scan.unread.values()),
+        skipped=scan.skipped,
+    )
+
+
+def _read_visible(topic: TopicRecord, filters: Filters) -> tuple[dict[int, range], set[int]]:
+    """Return the readable offsets by segment id, and the segments in which more can become readable.
+
+    To keep each key in order, an open transaction in a sealed segment holds back its descendants.
+    """
+    layout, stores = topic.layout, get_storage().segment_stats(incarnation=topic.incarnation)
+    pinned = {key for key, stats in stores.items() if stats.is_pinned and key in layout.segments}
+    held_back = {child for key in pinned if filters.segment_id is None for child in layout.descendants(key)}
+    readable = {
+        key: range(stats.first_offset, stats.first_offset if key in held_back else stats.stable_offset)
+        for key, stats in stores.items()
+    }
+    return readable, pinned | held_back | {segment.segment_id for segment in layout.active}
+
+
+def _select(topic: TopicRecord, filters: Filters, retained: Mapping[int, range]) -> dict[int, range]:
+    """Return the offsets that can match the filters, by segment id."""
+    since, until = (
+        {}
+        if time_ms is None
+        else get_storage().offsets_at(incarnation=topic.incarnation, time_ms=time_ms, kept=True)
+        for time_ms in (filters.since_ms, filters.until_ms)
+    )
+    selected = {}
+    for segment_id in topic.layout.segments if filters.segment_id is None else [filters.segment_id]:
+        hashes, span = topic.layout.get(segment_id).hash_range, retained.get(segment_id)
+        if span is not None and filters.may_match(hashes.start, hashes.end):
+            stop = min(span.stop, until.get(segment_id, span.stop))
+            start = max(span.start, filters.offset, since.get(segment_id, 0))
+            selected[segment_id] = range(min(start, stop), stop)
+    return selected
+
+
+@dataclass(slots=True)
+class _Scan:
+    """The state of one request. Each range in `unread` shrinks from the side that is being read."""
+
+    topic: TopicRecord
+    filters: Filters
+    growing: set[int]
+    unread: dict[int, range]
+    backward: bool
+    messages: list[BrowsedMessage] = field(default_factory=list)
+    skipped: bool = False
+    scanned_bytes: int = 0
+    scanned_messages: int = 0
+
+    def cursor(self) -> str:
+        topic = self.topic
+        positions = {
+            segment_id: self._position(segment_id)
+            for segment_id, span in self.unread.items()
+            if span or (not self.backward and segment_id in self.growing)
+        }
+        checksum = self.filters.checksum
+        return BrowseCursor(
+            current_timeline(), topic.incarnation, topic.epoch, checksum, self.backward, positions
+        ).encode()
+
+    def resume(self, text: str, retained: Mapping[int, range]) -> None:
+        cursor = BrowseCursor.decode(text)
+        if cursor.incarnation != self.topic.incarnation:
+            raise TopicDeleted(topic=str(self.topic.name))
+        if cursor.filters != self.filters.checksum:
+            raise invalid_cursor(text, "repeat the filters of the request that returned it")
+        verify_counters(
+            name=self.topic.name,
+            timeline=cursor.timeline,
+            incarnation=cursor.incarnation,
+            counters={**offset_counters(cursor.positions), "epoch": cursor.epoch},
+        )
+        if cursor.epoch > self.topic.epoch or any(
+            cursor.positions.get(segment_id, 0) > span.stop for segment_id, span in retained.items()
+        ):
+            raise invalid_cursor(text, "it is ahead of the topic, so start again without it")
+        self.backward = cursor.backward
+        self.skipped = not cursor.positions.keys() <= retained.keys()
+        for segment_id in list(self.unread):
+            if (
+                segment_id in cursor.positions
+                or self.topic.layout.get(segment_id).created_epoch > cursor.epoch
+            ):
+                position = cursor.positions.get(segment_id, 0)
+                self.skipped |= not self.backward and position < retained[segment_id].start
+                self._advance(segment_id, position)
+            else:
+                del self.unread[segment_id]
+
+    def run(self, count: int) -> None:
+        for number, batch in enumerate(self._merge(), start=1):
+            span = self.unread[batch.segment_id]
+            offsets = range(max(span.start, batch.base_offset), min(span.stop, batch.end_offset))
+            self.skipped |= not self.backward and offsets.start > span.start
+            for message in self._read(batch, offsets):
+                self.messages.append(message)
+                if len(self.messages) == count:
+                    self._advance(batch.segment_id, message.offset if self.backward else message.offset + 1)
+                    return
+            self._advance(batch.segment_id, offsets.start if self.backward else offsets.stop)
+            if (
+                number >= MAX_SCAN_BATCHES
+                or self.scanned_bytes >= MAX_SCAN_BYTES
+                or self.scanned_messages >= MAX_SCAN_MESSAGES
+            ):
+                return
+
+    def _position(self, segment_id: int) -> int:
+        span = self.unread[segment_id]
+        return span.stop if self.backward else span.start
+
+    def _advance(self, segment_id: int, position: int) -> None:
+        span = self.unread[segment_id]
+        position = min(max(position, span.start), span.stop)
+        self.unread[segment_id] = range(span.start, position) if self.backward else range(position, span.stop)
+
+    def _merge(self) -> Iterator[BatchSummary]:
+        """Yield the batches of all segments in order of storage time.
+
+        A parent's batches always count as older than its children's, even if the clock went back.
+        """
+        lineage = TopologicalSorter(
+            {
+                segment_id: segment.child_ids if self.backward else segment.parent_ids
+                for segment_id, segment in self.topic.layout.segments.items()
+            }
+        )
+        lineage.prepare()
+        queues = self._list_batches([segment_id for segment_id, span in self.unread.items() if span], limit=1)
+        heads: list[tuple[int, BatchSummary]] = []
+
+        def push_next(segment_id: int) -> None:
+            if self.unread.get(segment_id) and not queues[segment_id]:
+                queues.update(self._list_batches([segment_id], limit=SUMMARIES_PER_QUERY))
+            if self.unread.get(segment_id) and queues[segment_id]:
+                batch = queues[segment_id].popleft()
+                heapq.heappush(heads, (-batch.stored_at_us if self.backward else batch.stored_at_us, batch))
+            else:
+                if span := self.unread.get(segment_id):  # The remaining messages were deleted.
+                    self.skipped |= not self.backward
+                    self._advance(segment_id, span.start if self.backward else span.stop)
+                lineage.done(segment_id)
+
+        while lineage.is_active():
+            ready = lineage.get_ready()
+            for segment_id in ready:
+                push_next(segment_id)
+            if not ready:
+                _, batch = heapq.heappop(heads)
+                yield batch
+                push_next(batch.segment_id)
+
+    def _list_batches(self, segment_ids: list[int], *, limit: int) -> dict[int, deque[BatchSummary]]:
+        queues: dict[int, deque[BatchSummary]] = {segment_id: deque() for segment_id in segment_ids}
+        for batch in get_storage().list_batches(
+            incarnation=self.topic.incarnation,
+            positions={segment_id: self._position(segment_id) for segment_id in segment_ids},
+            backward=self.backward,
+            limit=limit,
+        ):
+            queues[batch.segment_id].append(batch)
+        return queues
+
+    def _read(self, batch: BatchSummary, offsets: range) -> Iterator[BrowsedMessage]:
+        if batch.aborted or not self.filters.may_match(batch.hash_min, batch.hash_max):
+            return
+        decoded = self._decode(batch)
+        if decoded is None:
+            self.skipped = True
+            return
+        header, records = decoded
+        for offset in reversed(offsets) if self.backward else offsets:
+            record = records[offset - batch.base_offset]
+            if self.filters.key in (None, record.key):
+                yield BrowsedMessage(batch.segment_id, offset, record, header, batch.stored_at_us // 1_000)
+
+    def _decode(self, batch: BatchSummary) -> tuple[BatchHeader, list[Record]] | None:
+        """Return None if the batch is corrupt or was deleted after it was listed."""
+        key = SegmentKey(self.topic.incarnation, batch.segment_id)
+        try:
+            stored = (
+                get_storage()
+                .read(key, offset=batch.base_offset, max_bytes=1, max_batches=1, kept=True)
+                .batches
+            )
+            if not stored or stored[0].base_offset != batch.base_offset:
+                return None
+            payload = stored[0].payload
+            self.scanned_bytes += len(payload)
+            header = decode_header(payload)
+            self.scanned_bytes += max(0, header.uncompressed_bytes - len(payload))
+            self.scanned_messages += header.count
+            return header, decode_batch(payload)
+        except (BatchInvalid, SegmentStoreMissing):
+            return None

@@ -1,0 +1,156 @@
+"""Route and store messages on behalf of a client that does not know the topic's layout."""
+
+import secrets
+import time
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from typing import NamedTuple
+
+from django.conf import settings
+from django.db.transaction import atomic
+
+from scalable.domain.errors import MessageTooLarge, SegmentNotFound, SegmentTerminated
+from scalable.domain.keyspace import KEYSPACE_SIZE, key_hash, segment_hash
+from scalable.domain.names import TopicName
+from scalable.domain.segments import Segment
+from scalable.metadata import topics
+from scalable.metadata.topics import TopicRecord
+from scalable.services import idempotency, quotas
+from scalable.services.messages import appends
+from scalable.storage.base import AppendRequest, AppendResult, NewBatch, TransactionRef
+from scalable.wire.frames import Publish, count_parts
+from scalable.wire.records.batch import Record, encode_batch
+from scalable.wire.records.header import check_batch
+
+MAX_ATTEMPTS = 10
+BATCH_BYTES = 256 * 1024
+"""The target size of a batch. A larger message gets its own batch."""
+
+
+class NewMessage(NamedTuple):
+    record: Record
+    deliver_at_ms: int = 0
+
+    @property
+    def size_bytes(self) -> int:
+        """The size of the value and the properties, which is what the message size limit covers."""
+        texts = (text for pair in self.record.properties.items() for text in pair)
+        return len(self.record.value or b"") + sum(len(text.encode()) for text in texts)
+
+
+class Published(NamedTuple):
+    """`message_ids` has a (segment id, offset) pair for each message, in request order."""
+
+    incarnation: int
+    message_ids: list[tuple[int, int]]
+    batches: list[Publish]
+
+
+Append = Callable[[TopicName, AppendRequest], list[AppendResult]]
+
+
+def append_in_transaction(name: TopicName, request: AppendRequest) -> list[AppendResult]:
+    """Append on this thread's connection, and mark the request's idempotency key in the same commit."""
+    # Admission comes first, because it cannot evict messages inside a transaction.
+    quotas.admit(request.incarnation, [batch.payload for batch in request.batches])
+    request = appends.upload(request)
+    with atomic():
+        results = appends.append(name, request, admitted=True)
+        idempotency.mark_done()
+    return results
+
+
+def publish(
+    *,
+    name: TopicName,
+    messages: Sequence[NewMessage],
+    append: Append = append_in_transaction,
+    transaction: TransactionRef | None = None,
+) -> Published:
+    """Store all messages or none, preserving the order of each key.
+
+    The batches have no producer name, so they create no deduplication state. Raises TopicNotFound,
+    MessageTooLarge, or any error of `appends.append`.
+    """
+    largest = max(message.size_bytes for message in messages)
+    if largest > settings.SCALABLE_MAX_MESSAGE_BYTES:
+        raise MessageTooLarge(size_bytes=largest, limit_bytes=settings.SCALABLE_MAX_MESSAGE_BYTES)
+    topic = topics.read(name)
+    for _ in range(MAX_ATTEMPTS - 1):
+        try:
+            return _store(topic, messages, append, transaction)
+        except (SegmentTerminated, SegmentNotFound):
+            # A segment is sealed in the transaction that creates its children, so they are visible now.
+            stale, topic = topic, topics.read(name)
+            if topic.epoch == stale.epoch:
+                raise
+    return _store(topic, messages, append, transaction)
+
+
+def _store(
+    topic: TopicRecord, messages: Sequence[NewMessage], append: Append, transaction: TransactionRef | None
+) -> Published:
+    routes = _route(topic, messages)
+    encoded = [
+        _encode(topic.layout.get(segment_id), group, transaction)
+        for segment_id, indexes in routes.items()
+        for group in _group([messages[index] for index in indexes])
+    ]
+    batches = [NewBatch(each.segment_id, each.batch, check_batch(each.batch)) for each in encoded]
+    results = append(topic.name, AppendRequest(topic.incarnation, batches, transaction=transaction))
+    stored = [
+        (batch.segment_id, result.base_offset + position)
+        for batch, result in zip(batches, results, strict=True)
+        for position in range(batch.header.count)
+    ]
+    message_ids = dict(zip((index for indexes in routes.values() for index in indexes), stored, strict=True))
+    return Published(topic.incarnation, [message_ids[index] for index in range(len(messages))], encoded)
+
+
+def _route(topic: TopicRecord, messages: Sequence[NewMessage]) -> dict[int, list[int]]:
+    """Return the message indexes for each segment. All keyless messages go to one random segment."""
+    keyless_hash = secrets.randbelow(KEYSPACE_SIZE)
+    routes = defaultdict(list)
+    for index, (record, _) in enumerate(messages):
+        hash16 = keyless_hash if record.key is None else segment_hash(key_hash(record.key))
+        routes[topic.layout.find_active(hash16).segment_id].append(index)
+    return routes
+
+
+def _group(messages: Sequence[NewMessage]) -> Iterator[list[NewMessage]]:
+    """Yield runs of consecutive messages that can share a batch."""
+    group: list[NewMessage] = []
+    group_bytes = 0
+    for message in messages:
+        size_bytes = message.size_bytes + len((message.record.key or "").encode())
+        if group and (group_bytes + size_bytes > BATCH_BYTES or _kind(message) != _kind(group[0])):
+            yield group
+            group, group_bytes = [], 0
+        group.append(message)
+        group_bytes += size_bytes
+    yield group
+
+
+def _kind(message: NewMessage) -> tuple[bool, int]:
+    return message.record.key is None, message.deliver_at_ms
+
+
+def _encode(segment: Segment, group: Sequence[NewMessage], transaction: TransactionRef | None) -> Publish:
+    records = [message.record for message in group]
+    batch = encode_batch(
+        records,
+        published_at_ms=time.time_ns() // 1_000_000,
+        bucket_starts=segment.entry_bucket_splits,
+        deliver_at_ms=group[0].deliver_at_ms,
+    )
+    hashes = [segment_hash(key_hash(record.key)) for record in records if record.key is not None]
+    parts = count_parts(segment.hash_range, hashes) if hashes else None
+    transaction_id = transaction.transaction_id.bytes if transaction else None
+    return Publish(
+        request_id=0,
+        segment_id=segment.segment_id,
+        restart=False,
+        batch=batch,
+        parts=parts,
+        transaction_id=transaction_id,
+    )

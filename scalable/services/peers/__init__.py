@@ -1,1 +1,0 @@
-"""Register peers, choose the topics to replicate, and watch their backlogs."""

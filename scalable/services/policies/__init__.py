@@ -1,1 +1,0 @@
-"""Settings that topics inherit from their namespace and the server."""

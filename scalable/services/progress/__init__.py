@@ -1,1 +1,0 @@
-"""Translate between the offsets of this installation and progress, which is valid on its peers too."""

@@ -1,0 +1,601 @@
+"""Quotas, message TTL and subscription expiry: their settings, usage and enforcement."""
+
+import logging
+import math
+import random
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import partial
+from sys import maxsize
+from typing import Any
+
+from cachetools import TTLCache, cached
+from django.db import connection, transaction
+
+from scalable import events
+from scalable.domain.access import Permission, Subject
+from scalable.domain.errors import DiskFull, InvalidParameter, QuotaExceeded, TopicNotFound
+from scalable.domain.names import TopicName
+from scalable.domain.quotas import Quota, QuotaUsage
+from scalable.domain.replication import is_reserved
+from scalable.domain.storage import StorageBackend
+from scalable.domain.subscriptions.dead_letters import REDRIVE_PREFIX
+from scalable.metadata import namespaces, presence, subscriptions, topics
+from scalable.metadata import quotas as quota_metadata
+from scalable.metadata.clock import database_now, milliseconds
+from scalable.metadata.engine.deadlines import limit_statements
+from scalable.metadata.quotas import QuotaRecord
+from scalable.metadata.subscriptions import SubscriptionRecord, get_incarnation
+from scalable.metadata.topics import namespace_id
+from scalable.pulsar.client import is_configured
+from scalable.services import audit
+from scalable.services.access import authorization
+from scalable.services.retention import (
+    Batches,
+    count_key_shared_losses,
+    delete_batches,
+    queue_names,
+    read_constraints,
+)
+from scalable.services.subscriptions.backlog import read_backlog
+from scalable.services.subscriptions.cursors import delete_cursors
+from scalable.services.subscriptions.reconcile import reconcile_subscriptions
+from scalable.storage.base import MAX_TRIM_BYTES, SPARE_NOTHING, Spare
+from scalable.storage.postgres import disk
+from scalable.storage.pulsar import payloads
+from scalable.storage.registry import get_storage
+
+logger = logging.getLogger(__name__)
+
+
+# Measure storage and backlogs in stored (compressed) bytes, without reading any message
+
+
+@dataclass(frozen=True, slots=True)
+class ByteBacklog:
+    """A subscription's backlog size, and its first unacknowledged offset in each segment."""
+
+    size_bytes: int
+    positions: Mapping[int, int]
+
+
+@dataclass(frozen=True, slots=True)
+class TopicUsage:
+    """A topic's size, and the backlog of each subscription that retains messages."""
+
+    storage_bytes: int
+    backlogs: Mapping[str, ByteBacklog]
+
+    @property
+    def largest_backlog(self) -> ByteBacklog:
+        return max(self.backlogs.values(), key=lambda backlog: backlog.size_bytes, default=ByteBacklog(0, {}))
+
+    def compare(self, quota: Quota) -> list[QuotaUsage]:
+        """Return the usage of each byte limit that applies to the topic alone."""
+        limits = []
+        if quota.storage_bytes is not None:
+            limits.append(QuotaUsage("storage", self.storage_bytes, quota.storage_bytes))
+        if quota.backlog_bytes is not None:
+            limits.append(QuotaUsage("backlog", self.largest_backlog.size_bytes, quota.backlog_bytes))
+        return limits
+
+
+def measure_topic(incarnation: int, *, local_only: bool = False) -> TopicUsage:
+    """Measure a topic. A key-shared backlog starts at the subscription's slowest entry bucket.
+
+    `local_only` leaves out the backlogs that wait for a peer or for its consumers.
+    """
+    storage = get_storage()
+    holders = [
+        record.name
+        for record in subscriptions.list_for_topic(incarnation)
+        if record.holds_pruning and not (local_only and (record.replicated or is_reserved(record.name)))
+    ]
+    sizes: dict[str, dict[int, int]] = {name: {} for name in holders}
+    positions: dict[str, dict[int, int]] = {name: {} for name in holders}
+    ahead = {(row.segment_id, row.cursor): row for row in storage.usage(incarnation=incarnation)}
+    for cursor in storage.backlogs(incarnation=incarnation):
+        name, segment_id = cursor.cursor.partition("/")[0], cursor.segment_id
+        row = ahead.get((segment_id, cursor.cursor))
+        if row is None or name not in sizes:
+            continue
+        # Count the messages behind an open transaction too, or it would suspend the quota.
+        messages = cursor.backlog + cursor.end_offset - cursor.stable_offset
+        size_bytes = row.estimate_bytes(messages, end_offset=cursor.end_offset)
+        sizes[name][segment_id] = max(size_bytes, sizes[name].get(segment_id, 0))
+        positions[name][segment_id] = min(cursor.position, positions[name].get(segment_id, cursor.position))
+    return TopicUsage(
+        sum(storage.sizes(incarnation=incarnation).values()),
+        {name: ByteBacklog(sum(sizes[name].values()), positions[name]) for name in holders},
+    )
+
+
+def measure_namespace(namespace_id: int) -> Mapping[int, int]:
+    """Return the stored bytes of each topic in a namespace, by incarnation."""
+    return get_storage().topic_sizes(incarnations=quota_metadata.topic_ids(namespace_id))
+
+
+# Read and change quota settings, and report usage
+
+LARGEST_TOPICS = 20
+
+Changes = Mapping[str, Any] | None
+"""New values by `Quota` field. A None value removes that setting. None instead of a mapping removes all."""
+
+
+@dataclass(frozen=True, slots=True)
+class TopicReport:
+    """A topic's quota and usage. `blocked_by` names the limits that reject producers."""
+
+    topic: QuotaRecord
+    usage: TopicUsage
+    missed_messages: Mapping[str, int]
+    blocked_by: list[str]
+
+
+@dataclass(frozen=True, slots=True)
+class NamespaceReport:
+    """A namespace's settings and usage. `largest_topics` maps names to bytes, largest first."""
+
+    override: Mapping[str, Any]
+    storage_bytes: int
+    largest_topics: Mapping[str, int]
+    blocked_by: list[str]
+
+
+def get_quota(*, name: TopicName) -> TopicReport:
+    """Raises TopicNotFound."""
+    topic = quota_metadata.read(get_incarnation(name))
+    usage = measure_topic(topic.incarnation)
+    limits = usage.compare(topic.quota) if topic.quota.action == "reject" else []
+    if (total_bytes := topic.namespace_limit_bytes) is not None:
+        used_bytes = sum(measure_namespace(topic.namespace_id).values())
+        limits.append(QuotaUsage("total_storage", used_bytes, total_bytes))
+    return TopicReport(topic, usage, quota_metadata.read_missed(topic.incarnation), _blocked_by(limits))
+
+
+def get_namespace_quota(*, tenant: str, namespace: str) -> NamespaceReport:
+    """Raises NamespaceNotFound."""
+    namespace_id = topics.namespace_id(tenant, namespace)
+    override, sizes = quota_metadata.read_namespace_override(namespace_id), measure_namespace(namespace_id)
+    used_bytes, total_bytes = sum(sizes.values()), Quota.resolve(None, override).total_storage_bytes
+    limits = [] if total_bytes is None else [QuotaUsage("total_storage", used_bytes, total_bytes)]
+    largest = quota_metadata.read_many(list(sizes)[:LARGEST_TOPICS])
+    largest.sort(key=lambda topic: -sizes[topic.incarnation])
+    by_name = {str(topic.name): sizes[topic.incarnation] for topic in largest}
+    return NamespaceReport(override, used_bytes, by_name, _blocked_by(limits))
+
+
+@transaction.atomic
+def set_quota(*, name: TopicName, changes: Changes, actor: str) -> None:
+    """Raises TopicNotFound or InvalidParameter."""
+    incarnation = topics.lock(name).incarnation
+    before = quota_metadata.read(incarnation).override
+    quota_metadata.write_override(incarnation, _apply(before, changes, "topic", str(name), actor))
+
+
+@transaction.atomic
+def set_namespace_quota(
+    *, tenant: str, namespace: str, changes: Changes, subject: Subject, actor: str
+) -> None:
+    """Raises NamespaceNotFound, InvalidParameter or Forbidden."""
+    locked = namespaces.lock(tenant, namespace)
+    before = quota_metadata.read_namespace_override(locked.namespace_id)
+    after = _apply(before, changes, "namespace", str(locked), actor)
+    if after.get("total_storage_bytes") != before.get("total_storage_bytes"):
+        # This limit protects the other tenants, so the namespace's own administrators must not lift it.
+        authorization.require(subject=subject, permission=Permission.SUPERUSER)
+    quota_metadata.write_namespace_override(locked.namespace_id, after)
+
+
+def to_json(values: Mapping[str, Any]) -> dict[str, Any]:
+    """Rename quota fields or counters to camel case."""
+    return {name[0] + name.title().replace("_", "")[1:]: value for name, value in values.items()}
+
+
+def _apply(
+    before: Mapping[str, Any], changes: Changes, level: str, target: str, actor: str
+) -> dict[str, Any]:
+    merged = {} if changes is None else {**before, **changes}
+    after = {name: value for name, value in merged.items() if value is not None}
+    for name, value in to_json(after).items():
+        if value == 0:  # Other systems read 0 as unlimited. Here it would delete every message.
+            raise InvalidParameter(parameter=name, value=0, problem="it must be positive, or -1 for no limit")
+    audit.record(f"{level}.quota", target, actor=actor, before=to_json(before), after=to_json(after))
+    transaction.on_commit(invalidate)
+    return after
+
+
+def _blocked_by(limits: list[QuotaUsage]) -> list[str]:
+    reached: list[str] = [limit.quota for limit in limits if limit.is_reached]
+    if disk.is_monitored() and not disk.measure().available_bytes():
+        reached.append("disk")
+    return reached
+
+
+# Decide whether an append fits its quotas and the disk.
+#
+# Measuring on every append would be slow. After a measurement, a node may write a share of the remaining
+# space for a short time. Measurements therefore become more frequent as a limit gets closer.
+
+CACHE_SECONDS = 1.0
+MAX_CACHE_ENTRIES = 10_000
+SHARES = 8
+"""After measuring, a node may write 1/SHARES of the remaining space, so this many can write at once."""
+EVICTION_ROUNDS = 2
+
+rejections = Counter(storage=0, backlog=0, total_storage=0, disk=0)
+"""The number of appends that this process rejected, keyed by the limit that was reached."""
+
+
+@dataclass(slots=True)
+class _Allowance:
+    remaining_bytes: int
+
+
+_lock = threading.Lock()
+_allowances: TTLCache[Hashable, _Allowance] = TTLCache(MAX_CACHE_ENTRIES, CACHE_SECONDS)
+_quotas: TTLCache[Hashable, QuotaRecord] = TTLCache(MAX_CACHE_ENTRIES, CACHE_SECONDS)
+_read_quota = cached(_quotas, lock=_lock)(quota_metadata.read)
+
+
+def admit(incarnation: int, batches: Sequence[bytes], *, from_peer: bool = False) -> int:
+    """Return how many of the bytes fit within the limits. Raises QuotaExceeded, DiskFull or TopicNotFound.
+
+    The append that crosses a limit is accepted, so a batch that is larger than a quota can still be sent.
+    Only local backlogs reject batches `from_peer`. Otherwise two full installations would block each other.
+    """
+    size_bytes = sum(map(len, batches))
+    limits = _limits(_read_quota(incarnation), batches, from_peer=from_peer)
+    return min([_spend(key, size_bytes, measure) for key, measure in limits], default=size_bytes)
+
+
+def admit_staged(name: TopicName, batches: Sequence[bytes], *, staged_bytes: int) -> None:
+    """Like `admit`, for a topic that a migration has filled with `staged_bytes` but not yet created."""
+    key = namespace_id(name.tenant, name.namespace)
+    total_bytes = Quota.resolve(None, quota_metadata.read_namespace_override(key)).total_storage_bytes
+    if total_bytes is not None:
+        used_bytes = staged_bytes + sum(measure_namespace(key).values())
+        _require_space(
+            f"{name.tenant}/{name.namespace}", QuotaUsage("total_storage", used_bytes, total_bytes)
+        )
+    if disk.is_monitored():
+        for is_large in {len(batch) > disk.TOAST_THRESHOLD_BYTES for batch in batches}:
+            _disk_space(is_large=is_large)
+
+
+def admit_from_memory(incarnation: int, batches: Sequence[bytes]) -> StorageBackend | None:
+    """Admit the batches if recent measurements allow it, and return the topic's storage backend.
+
+    Otherwise return None, and `admit` must decide.
+    """
+    size_bytes = sum(map(len, batches))
+    with _lock:
+        topic = _quotas.get((incarnation,))
+        if topic is None:
+            return None
+        allowances = [_allowances.get(key) or _Allowance(-1) for key, _ in _limits(topic, batches)]
+        if any(allowance.remaining_bytes < size_bytes for allowance in allowances):
+            return None
+        for allowance in allowances:
+            allowance.remaining_bytes -= size_bytes
+    return topic.storage.backend
+
+
+def get_backend(incarnation: int) -> StorageBackend:
+    """Return the storage backend that a topic had at most `CACHE_SECONDS` ago. Raises TopicNotFound."""
+    return _read_quota(incarnation).storage.backend
+
+
+def _limits(
+    topic: QuotaRecord, batches: Sequence[bytes], *, from_peer: bool = False
+) -> Iterator[tuple[Hashable, Callable[[], int]]]:
+    """Yield the allowance key of each limit that applies, and a function that measures its free bytes."""
+    if topic.quota.limits_topic_size:
+        local_only = from_peer and topic.quota.action == "reject"
+        yield ("topic", topic.incarnation, local_only), partial(_topic_space, topic, local_only=local_only)
+    if (total_bytes := topic.namespace_limit_bytes) is not None:
+        yield ("namespace", topic.namespace_id, total_bytes), partial(_namespace_space, topic, total_bytes)
+    if disk.is_monitored():
+        for is_large in {len(batch) > disk.TOAST_THRESHOLD_BYTES for batch in batches}:
+            yield ("disk", is_large), partial(_disk_space, is_large=is_large)
+
+
+def invalidate() -> None:
+    """Make this process read quotas and usage again."""
+    with _lock:
+        _quotas.clear()
+        _allowances.clear()
+
+
+def _spend(key: Hashable, size_bytes: int, measure: Callable[[], int]) -> int:
+    with _lock:
+        if allowance := _allowances.get(key):
+            allowance.remaining_bytes -= size_bytes
+            if allowance.remaining_bytes >= 0:
+                return size_bytes
+    free_bytes = measure()
+    with _lock:
+        _allowances[key] = _Allowance(free_bytes // SHARES - size_bytes)
+    return min(free_bytes, size_bytes)
+
+
+def _topic_space(topic: QuotaRecord, *, local_only: bool) -> int:
+    limit = _tightest_limit(topic, local_only=local_only)
+    # Eviction locks the topic, which would break the lock order inside a caller's transaction.
+    if limit.is_reached and not connection.in_atomic_block:
+        enforce_size(topic.incarnation, max_rounds=EVICTION_ROUNDS)
+        limit = _tightest_limit(topic, local_only=local_only)
+    if topic.quota.action == "reject":
+        _require_space(str(topic.name), limit)
+    return limit.remaining_bytes
+
+
+def _tightest_limit(topic: QuotaRecord, *, local_only: bool) -> QuotaUsage:
+    usage = measure_topic(topic.incarnation, local_only=local_only)
+    return min(usage.compare(topic.quota), key=lambda limit: limit.remaining_bytes)
+
+
+def _namespace_space(topic: QuotaRecord, limit_bytes: int) -> int:
+    limit = QuotaUsage("total_storage", sum(measure_namespace(topic.namespace_id).values()), limit_bytes)
+    _require_space(f"{topic.name.tenant}/{topic.name.namespace}", limit)
+    return limit.remaining_bytes
+
+
+def _require_space(resource: str, limit: QuotaUsage) -> None:
+    if limit.is_reached:
+        rejections[limit.quota] += 1
+        raise QuotaExceeded(
+            resource=resource, quota=limit.quota, used_bytes=limit.used_bytes, limit_bytes=limit.limit_bytes
+        )
+
+
+def _disk_space(*, is_large: bool) -> int:
+    disk.limit_wal()
+    space = disk.measure()
+    available_bytes = space.available_bytes(heap=not is_large, toast=is_large)
+    if not available_bytes:
+        rejections["disk"] += 1
+        raise DiskFull
+    return min(available_bytes, 2 * space.max_wal_bytes)  # Check again before the WAL can fill its reserve.
+
+
+# Delete messages ahead of retention, and count them.
+#
+# Each function plans without a lock, which usually finds no work. It plans again under the topic lock, so
+# that it cannot race with a seek, a new subscription, a quota change or another eviction. All of them raise
+# TopicNotFound.
+
+MAX_ROUNDS = 50
+BATCHES_PER_ROUND = 1_000
+
+
+def expire_messages(incarnation: int) -> None:
+    """Delete the messages that have been deliverable for longer than the topic's TTL."""
+    _evict(incarnation, _plan_expiry, counter="expired_messages")
+
+
+def enforce_size(incarnation: int, *, max_rounds: int = MAX_ROUNDS) -> None:
+    """Delete a topic's oldest messages to meet its storage and backlog quotas, if its settings allow that."""
+    _evict(incarnation, _plan_size, counter="dropped_messages", max_rounds=max_rounds)
+
+
+def trim_acknowledged(incarnation: int, *, target_bytes: int) -> None:
+    """Shrink a topic towards a size, deleting only messages that no subscription needs."""
+    _evict(incarnation, partial(_plan_shrink, target_bytes=target_bytes), counter="dropped_messages")
+
+
+def _plan_expiry(topic: QuotaRecord) -> Batches:
+    if topic.quota.message_ttl_seconds is None:
+        return {}
+    cutoff_ms = milliseconds(database_now()) - topic.quota.message_ttl_seconds * 1000
+    ends = get_storage().offsets_at(incarnation=topic.incarnation, time_ms=cutoff_ms, kept=True)
+    queues = queue_names(subscriptions.list_for_topic(topic.incarnation))
+    return _oldest(topic, _below(ends), spare=Spare(queues=queues, due_after_ms=cutoff_ms))
+
+
+def _plan_size(topic: QuotaRecord) -> Batches:
+    usage, may_drop = measure_topic(topic.incarnation), topic.quota.action == "drop_oldest"
+    for limit in usage.compare(topic.quota):
+        if limit.is_reached and limit.quota == "storage":
+            if acknowledged := _oldest_acknowledged(topic, limit.reclaim_bytes, despite_forever=may_drop):
+                return acknowledged
+            if may_drop:
+                ends = dict.fromkeys(subscriptions.read_layout(topic.incarnation).segments, maxsize)
+                return _oldest(topic, _below(ends), limit.reclaim_bytes)
+        elif limit.is_reached and may_drop:
+            return _oldest_in_backlog(topic, usage.largest_backlog.positions, limit.reclaim_bytes)
+    return {}
+
+
+def _plan_shrink(topic: QuotaRecord, *, target_bytes: int) -> Batches:
+    size_bytes = sum(get_storage().sizes(incarnation=topic.incarnation).values())
+    return _oldest_acknowledged(topic, size_bytes - target_bytes)
+
+
+def _oldest_in_backlog(topic: QuotaRecord, positions: Mapping[int, int], size_bytes: int) -> Batches:
+    """Select the start of a backlog, or first the messages before it that no other queue needs."""
+    batches = _oldest(topic, {key: (start, maxsize) for key, start in positions.items()}, size_bytes)
+    earlier = _below({key: positions[key] for key in batches})
+    return _oldest(topic, earlier, spare=read_constraints(topic.incarnation).spare) or batches
+
+
+def _oldest_acknowledged(topic: QuotaRecord, size_bytes: int, *, despite_forever: bool = False) -> Batches:
+    constraints = read_constraints(topic.incarnation)
+    if constraints.retention_seconds < 0 and not despite_forever:
+        return {}
+    if constraints.holders:
+        unretained = replace(constraints, retention_seconds=0)
+        segments = subscriptions.read_layout(topic.incarnation).segments
+        ends = {segment_id: unretained.trim_point(segment) for segment_id, segment in segments.items()}
+        return _oldest(topic, _below(ends), size_bytes, Spare(holders=constraints.spare.holders))
+    if topic.unsubscribed_at_ms is None:
+        return _oldest(topic, _below(constraints.expired_offsets), size_bytes, constraints.spare)
+    # The topic has no subscriptions. Messages stored before the last one was deleted are no longer needed.
+    # Later messages are kept for a future subscriber.
+    unneeded = get_storage().offsets_at(incarnation=topic.incarnation, time_ms=topic.unsubscribed_at_ms)
+    return _oldest(topic, _below(unneeded), size_bytes)
+
+
+def _below(ends: Mapping[int, int]) -> dict[int, tuple[int, int]]:
+    return {segment_id: (0, end) for segment_id, end in ends.items()}
+
+
+def _oldest(
+    topic: QuotaRecord,
+    ranges: Mapping[int, tuple[int, int]],
+    size_bytes: int = MAX_TRIM_BYTES,
+    spare: Spare = SPARE_NOTHING,
+) -> Batches:
+    return get_storage().find_deletable(
+        incarnation=topic.incarnation,
+        ranges=ranges,
+        size_bytes=min(size_bytes, MAX_TRIM_BYTES),
+        max_batches=BATCHES_PER_ROUND,
+        spare=spare,
+    )
+
+
+def _evict(
+    incarnation: int, plan: Callable[[QuotaRecord], Batches], *, counter: str, max_rounds: int = MAX_ROUNDS
+) -> None:
+    for _ in range(max_rounds):
+        if not (expected := plan(quota_metadata.read(incarnation))):
+            return
+        with payloads.retain():
+            if is_configured():  # Counting reads messages. The transaction cannot wait for Pulsar.
+                count_key_shared_losses(incarnation, subscriptions.list_for_topic(incarnation), expected)
+            with transaction.atomic():
+                topics.lock_row(incarnation)
+                topic = quota_metadata.read(incarnation)
+                deleted, unacknowledged = delete_batches(incarnation, plan(topic))
+                quota_metadata.increment(
+                    incarnation, {counter: unacknowledged, "trimmed_messages": deleted - unacknowledged}
+                )
+        if unacknowledged:
+            logger.warning(
+                "Deleted %d unacknowledged messages of %s (%s)", unacknowledged, topic.name, counter
+            )
+            reconcile_subscriptions(topic_id=incarnation)  # A sealed segment may now be drained.
+
+
+# Delete subscriptions that have had no consumer for the topic's expiry period
+
+ACTOR = "subscription-expiry"
+
+
+def expire_subscriptions(topic: QuotaRecord) -> None:
+    """Start or reset each subscription's idle clock, and delete the expired ones. Raises TopicNotFound."""
+    if topic.quota.subscription_expiry_seconds is None:
+        return
+    for subscription in subscriptions.list_for_topic(topic.incarnation):
+        if is_reserved(subscription.name):
+            continue
+        if subscription.name.startswith(REDRIVE_PREFIX) and not subscription.holds_pruning:
+            continue  # This subscription keeps the next redrive from publishing duplicates.
+        if subscription.replicated or _has_consumers(subscription):  # The consumers may be on a peer.
+            subscriptions.mark_active(subscription.subscription_id)
+        elif _is_overdue(subscription, topic):
+            _expire(subscription)
+        else:
+            subscriptions.mark_idle(subscription.subscription_id)
+
+
+def _has_consumers(subscription: SubscriptionRecord) -> bool:
+    connected = presence.count_clients(subscription.incarnation, subscription_id=subscription.subscription_id)
+    return bool(connected.queue_consumers or subscriptions.consumers(subscription.subscription_id))
+
+
+def _is_overdue(subscription: SubscriptionRecord, topic: QuotaRecord) -> bool:
+    since_ms = subscriptions.idle_since_ms(subscription.subscription_id)
+    expiry_seconds = topic.quota.subscription_expiry_seconds
+    if since_ms is None or expiry_seconds is None:
+        return False
+    return milliseconds(database_now()) - since_ms >= expiry_seconds * 1000
+
+
+@transaction.atomic
+def _expire(subscription: SubscriptionRecord) -> None:
+    topic = topics.lock_incarnation(subscription.incarnation)
+    subscriptions.lock_many([subscription.subscription_id])
+    if not _is_overdue(
+        subscription, quota_metadata.read(topic.incarnation)
+    ):  # A consumer has just connected.
+        return
+    target = f"{topic.name}/subscriptions/{subscription.name}"
+    backlog = read_backlog(subscription, topic.layout).messages
+    subscriptions.delete(subscription.subscription_id)
+    delete_cursors(subscription, topic.layout)
+    before = {"type": subscription.type.value, "backlogMessages": backlog}
+    audit.record("subscription.expire", target, actor=ACTOR, before=before)
+    quota_metadata.increment(topic.incarnation, {"expired_subscriptions": 1})
+    events.publish(events.AssignmentChanged(subscription.subscription_id, topic.incarnation))
+    logger.warning("Expired %s with a backlog of %d messages", target, backlog)
+
+
+# Periodic enforcement of quotas, message TTL, subscription expiry and free disk space
+
+MAX_TRIMMED_TOPICS = 100
+
+
+def sweep_quotas(*, seconds: float) -> None:
+    """Enforce the limits of topics and namespaces for about `seconds`.
+
+    The order is random, so a slow or failing topic cannot starve the others.
+    """
+    deadline = time.monotonic() + seconds
+    steps: list[Callable[[], None]] = [
+        partial(_sweep_topic, key) for key in quota_metadata.limited_topic_ids()
+    ]
+    steps += [partial(_sweep_namespace, key, limit) for key, _, limit in quota_metadata.limited_namespaces()]
+    random.shuffle(steps)
+    for step in steps:
+        try:
+            with suppress(TopicNotFound):
+                step()
+        except Exception:
+            logger.exception("Quota sweep failed in %r", step)
+        if time.monotonic() >= deadline:
+            return
+
+
+@limit_statements(math.inf)  # A vacuum takes as long as the table is large.
+def reclaim_disk_space() -> None:
+    """If the disk is nearly full, recover the space of deleted messages, then trim acknowledged ones."""
+    if not disk.is_tight():
+        return
+    disk.vacuum()
+    if size_bytes := disk.measure().reclaim_bytes:
+        _trim_topics(get_storage().topic_sizes(), size_bytes)
+        disk.vacuum()
+
+
+def _sweep_topic(incarnation: int) -> None:
+    topic = quota_metadata.read(incarnation)
+    expire_subscriptions(topic)
+    if topic.quota.message_ttl_seconds is not None:
+        expire_messages(incarnation)
+    if topic.quota.limits_topic_size:
+        enforce_size(incarnation)
+
+
+def _sweep_namespace(namespace_id: int, limit_bytes: int) -> None:
+    sizes = measure_namespace(namespace_id)
+    _trim_topics(sizes, QuotaUsage("total_storage", sum(sizes.values()), limit_bytes).reclaim_bytes)
+
+
+def _trim_topics(sizes: Mapping[int, int], size_bytes: int) -> None:
+    """Delete about `size_bytes` of acknowledged messages, starting with the largest topics."""
+    candidates = [incarnation for incarnation, size in sizes.items() if size]
+    # Sample the smaller topics too, because the largest may have nothing acknowledged.
+    largest, others = candidates[:MAX_TRIMMED_TOPICS], candidates[MAX_TRIMMED_TOPICS:]
+    for incarnation in largest + random.sample(others, min(len(others), MAX_TRIMMED_TOPICS)):
+        if size_bytes <= 0:
+            return
+        with suppress(TopicNotFound):
+            trim_acknowledged(incarnation, target_bytes=sizes[incarnation] - size_bytes)
+        size_bytes -= max(0, sizes[incarnation] - sum(get_storage().sizes(incarnation=incarnation).values()))

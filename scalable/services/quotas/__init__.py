@@ -1,1 +1,0 @@
-"""Quotas, message TTL, subscription expiry and disk protection."""

@@ -1,0 +1,327 @@
+"""The receiving side of a replication link."""
+
+from bisect import bisect_right
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from sys import maxsize
+from typing import NamedTuple
+
+from django.conf import settings
+from django.db import transaction
+
+from scalable.domain.access import validate_role
+from scalable.domain.errors import (
+    BatchInvalid,
+    BatchTooLarge,
+    InvalidParameter,
+    MessageTooLarge,
+    ReplicationConflict,
+    ReplicationRejected,
+    ReplicationSourceTaken,
+    SegmentNotFound,
+    SegmentTerminated,
+    TopicExists,
+    TopicNotFound,
+)
+from scalable.domain.keyspace import key_hash, segment_hash
+from scalable.domain.names import TopicName
+from scalable.domain.replication import Origin, ReplicationScope, StreamProgress
+from scalable.domain.topics import Layout
+from scalable.metadata import subscriptions, topics
+from scalable.metadata.replication import progress, sources
+from scalable.metadata.replication.peers import get_installation
+from scalable.metadata.replication.sources import OriginStarts, SourceRecord
+from scalable.metadata.topics import TopicRecord
+from scalable.services import audit, quotas
+from scalable.services.messages import appends
+from scalable.services.messages.publish import NewMessage
+from scalable.services.topics.lifecycle import create_topic
+from scalable.storage.base import AppendRequest, NewBatch
+from scalable.wire.frames import Publish, count_parts
+from scalable.wire.records.batch import Record, decode_columns, encode_batch
+from scalable.wire.records.header import MAX_UNCOMPRESSED_BYTES, BatchHeader, Mode, decode_header
+from scalable.wire.records.slices import sub_block_starts
+from scalable.wire.records.validation import validate_batch
+from scalable.wire.replication import ReplicaState, Shipment, SourceBatch
+
+# Decide which role may write to a topic in the name of another installation
+
+MAX_SOURCES = 100
+MAX_INSTALLATION_IDS = 64
+
+
+def authorize_source(
+    name: TopicName, incarnation: int, lineage_id: str, *, role: str, installation_id: str | None = None
+) -> SourceRecord:
+    """Return a topic's source. Its first use binds it to the role, and an installation id to the source.
+
+    Raises ReplicationSourceTaken, ReplicationConflict, InvalidParameter or TopicNotFound.
+    """
+    record = sources.read_all(incarnation).get(lineage_id)
+    if record and record.role == role and installation_id in (None, *record.installation_ids):
+        return record
+    with transaction.atomic():
+        topics.lock_row(incarnation)
+        others = sources.read_all(incarnation)
+        record, own = others.pop(lineage_id, None), get_installation()
+        if record and record.role not in ("", role):
+            command = f"scalable-topics replication rebind {name.path} {lineage_id} {role}"
+            remedy = f"Check the peer's audit log. To accept this role there, run `{command}`."
+            raise ReplicationSourceTaken(source=lineage_id, topic=str(name), remedy=remedy)
+        if installation_id and any(installation_id in each.installation_ids for each in others.values()):
+            remedy = "Find the role in the peer's audit log, revoke it, and recreate the topic there."
+            raise ReplicationSourceTaken(source=installation_id, topic=str(name), remedy=remedy)
+        if installation_id == own.installation_id or lineage_id == own.lineage_id:
+            # Replicated subscriptions would mistake these messages for local ones with the same offsets.
+            raise ReplicationConflict(problem="their origin is the receiving installation")
+        if len(others) >= MAX_SOURCES:
+            problem = f"the topic already receives messages from {MAX_SOURCES} installations"
+            raise InvalidParameter(parameter="lineageId", value=lineage_id, problem=problem)
+        ids = record.installation_ids if record else []
+        if installation_id and installation_id not in ids:
+            ids = [*ids, installation_id][-MAX_INSTALLATION_IDS:]
+        sources.bind(incarnation, lineage_id, role=role, installation_ids=ids)
+        after = {"lineageId": lineage_id, "installationId": installation_id, "role": role}
+        audit.record("replication.receive", name, after=after)
+        return sources.read_all(incarnation)[lineage_id]
+
+
+def rebind_source(*, scope: ReplicationScope, lineage_id: str, role: str) -> None:
+    """Give a source to another role, in each topic of the scope. Raises InvalidName or InvalidParameter."""
+    validate_role(role)
+    incarnations = sources.list_topics(scope, lineage_id)
+    if not incarnations:
+        problem = f"{scope} receives no messages from this installation"
+        raise InvalidParameter(parameter="lineageId", value=lineage_id, problem=problem)
+    for incarnation in incarnations:
+        with suppress(TopicNotFound):
+            _rebind(incarnation, lineage_id, role)
+
+
+@transaction.atomic
+def _rebind(incarnation: int, lineage_id: str, role: str) -> None:
+    topic = topics.lock_incarnation(incarnation)
+    record = sources.read_all(incarnation)[lineage_id]
+    if record.role == role:
+        return
+    # The previous role may have forged acknowledgements. The new one reports again whatever is true.
+    replicated = [
+        each.subscription_id for each in subscriptions.list_for_topic(incarnation) if each.replicated
+    ]
+    for subscription in subscriptions.lock_many(replicated):
+        progress.forget(subscription.subscription_id, record.installation_ids)
+    sources.bind(incarnation, lineage_id, role=role, installation_ids=record.installation_ids)
+    after = {"lineageId": lineage_id, "role": role}
+    audit.record("replication.rebind", topic.name, before={"role": record.role}, after=after)
+
+
+# Cut a peer's batches to fit the local layout.
+#
+# Sub-blocks follow the low 16 bits of the key hash and segments the high 16, so the records must be decoded.
+
+
+class BatchRouter:
+    def __init__(self, layout: Layout) -> None:
+        self._segments = layout.active
+        self._boundaries = [segment.hash_range.start for segment in layout.active[1:]]
+
+    def route(self, batch: SourceBatch, header: BatchHeader) -> list[Publish]:
+        """Return a batch per local segment, with the source offsets as sequence ids.
+
+        Raises ReplicationRejected if the batch is corrupt or has an oversized message.
+        """
+        try:
+            return list(self._encode(batch, header, _decode(batch, header)))
+        except (BatchInvalid, BatchTooLarge) as error:
+            raise ReplicationRejected(
+                segment_id=batch.segment_id,
+                offset=batch.base_offset,
+                count=header.count,
+                problem=error.reason,
+            ) from error
+
+    def _encode(
+        self, batch: SourceBatch, header: BatchHeader, records: Sequence[Record]
+    ) -> Iterator[Publish]:
+        keyless_hash = batch.keyless_hash if header.unrouted else header.hash_min
+        hashes = [keyless_hash if each.key is None else segment_hash(key_hash(each.key)) for each in records]
+        groups = defaultdict(list)
+        for position, hash16 in enumerate(hashes):
+            groups[bisect_right(self._boundaries, hash16)].append(position)
+        for index, positions in groups.items():
+            segment = self._segments[index]
+            payload = encode_batch(
+                [records[position] for position in positions],
+                published_at_ms=header.published_at_ms,
+                codec=header.codec,
+                bucket_starts=sub_block_starts(segment.entry_bucket_splits, len(positions)),
+                keyless_hash=keyless_hash,
+                deliver_at_ms=header.deliver_at_ms,
+            )
+            parts = None
+            if header.mode is Mode.KEYED:
+                parts = count_parts(segment.hash_range, map(hashes.__getitem__, positions))
+            yield Publish(
+                request_id=0, segment_id=segment.segment_id, restart=False, batch=payload, parts=parts
+            )
+
+
+def _decode(batch: SourceBatch, header: BatchHeader) -> list[Record]:
+    validate_batch(batch.payload)  # Unlike decoding, this is bounded.
+    columns = decode_columns(header, batch.payload)
+    offsets = range(batch.base_offset, batch.base_offset + header.count)
+    records = list(
+        map(Record, columns.keys, columns.values, offsets, columns.event_times_ms, columns.properties)
+    )
+    limit_bytes = settings.SCALABLE_MAX_MESSAGE_BYTES
+    if header.uncompressed_bytes > limit_bytes:
+        for record in records:
+            if (size_bytes := NewMessage(record).size_bytes) > limit_bytes:
+                problem = MessageTooLarge(size_bytes=size_bytes, limit_bytes=limit_bytes).reason
+                raise ReplicationRejected(
+                    segment_id=batch.segment_id, offset=record.sequence, count=1, problem=problem
+                )
+    return records
+
+
+# Store the messages that a peer replicates to this installation
+
+MAX_INITIAL_SEGMENTS = 64
+
+
+class Received(NamedTuple):
+    incarnation: int
+    version: str
+    batches: list[Publish]
+
+
+def open_replica(
+    *,
+    name: TopicName,
+    lineage_id: str,
+    peer_lineage_id: str,
+    segments: int,
+    properties: Mapping[str, str],
+    recreate: bool,
+    link_age_seconds: float,
+    role: str,
+) -> ReplicaState:
+    """Return what a topic has received from the installation `lineage_id`. Create the topic if it is missing.
+
+    Raises InvalidParameter unless `peer_lineage_id` names this installation, and any error of `create_topic`
+    or `authorize`.
+    """
+    own_lineage_id = get_installation().lineage_id
+    if peer_lineage_id != own_lineage_id or lineage_id == own_lineage_id:
+        problem = "the peer's URL leads to a different installation than the one that was registered"
+        raise InvalidParameter(parameter="peerLineageId", value=peer_lineage_id, problem=problem)
+    try:
+        topic = topics.read(name)
+    except TopicNotFound:
+        with suppress(TopicExists):
+            recreate = recreate and not topics.has_recent_tombstone(name, seconds=link_age_seconds)
+            count = min(segments, MAX_INITIAL_SEGMENTS)
+            create_topic(
+                name=name, initial_segments=count, properties=properties, recreate=recreate, actor=role
+            )
+        topic = topics.read(name)
+    record = authorize_source(name, topic.incarnation, lineage_id, role=role)
+    return ReplicaState(record.version, topic.created_at_ms, settings.SCALABLE_MAX_FRAME_BYTES, record.state)
+
+
+def receive(*, name: TopicName, shipment: Shipment, role: str) -> Received:
+    """Store all of a shipment or none of it.
+
+    Raises ReplicationRejected, BatchInvalid, MessageTooLarge, QuotaExceeded, DiskFull or an error of
+    `authorize`.
+    """
+    topic, source = topics.read(name), shipment.source
+    record = authorize_source(
+        name, topic.incarnation, shipment.lineage_id, role=role, installation_id=source.installation_id
+    )
+    if record.version != shipment.version:
+        raise _outdated()
+    if not source.signature:
+        raise InvalidParameter(parameter="signature", value="", problem="the source must sign its progress")
+    headers = [decode_header(batch.payload) for batch in shipment.batches]
+    if (size_bytes := sum(header.uncompressed_bytes for header in headers)) > MAX_UNCOMPRESSED_BYTES:
+        raise MessageTooLarge(size_bytes=size_bytes, limit_bytes=MAX_UNCOMPRESSED_BYTES)
+    stored, before, known_starts = record.state, StreamProgress(), {}
+    if stored and (stored.installation_id, stored.incarnation) == (
+        source.installation_id,
+        source.incarnation,
+    ):
+        before, known_starts = stored.progress, record.origin_starts
+    _check_offsets(before, shipment, headers)
+    try:
+        return _store(topic, shipment, headers, _continue_starts(topic, known_starts, before, shipment))
+    except (SegmentTerminated, SegmentNotFound) as error:
+        raise ReplicationConflict(problem="a segment was sealed during the request") from error
+
+
+def _check_offsets(before: StreamProgress, shipment: Shipment, headers: Sequence[BatchHeader]) -> None:
+    """Require every batch to lie between the stored progress and the new one."""
+    offsets = dict(before.offsets)
+    for batch, header in zip(shipment.batches, headers, strict=True):
+        key = batch.segment_id
+        if before.is_finished(key) or batch.base_offset < offsets.get(key, 0):
+            raise ReplicationConflict(
+                problem=f"segment {key} has finished or passed offset {batch.base_offset}"
+            )
+        offsets[key] = batch.base_offset + header.count
+    if not shipment.source.progress.covers(before.advance(offsets)):
+        raise ReplicationConflict(problem="the new progress leaves out stored messages")
+
+
+def _continue_starts(
+    topic: TopicRecord, known: OriginStarts, before: StreamProgress, shipment: Shipment
+) -> OriginStarts:
+    """Return the origin starts that are still valid, which are those of the streams without a new gap."""
+    after, active = shipment.source.progress, {segment.segment_id for segment in topic.layout.active}
+    return {
+        key: {segment_id: start for segment_id, start in starts.items() if segment_id in active}
+        for key, starts in known.items()
+        if before.offsets.get(key) == shipment.starts.get(key, after.offsets.get(key))
+    }
+
+
+def _store(
+    topic: TopicRecord, shipment: Shipment, headers: Sequence[BatchHeader], origin_starts: OriginStarts
+) -> Received:
+    source, router = shipment.source, BatchRouter(topic.layout)
+    routed, batches = [], []
+    for batch, header in zip(shipment.batches, headers, strict=True):
+        origin = str(Origin(source.installation_id, source.incarnation, batch.segment_id))
+        first = shipment.starts.get(batch.segment_id, maxsize)
+        if batch.base_offset >= first:
+            starts = origin_starts.setdefault(batch.segment_id, {})
+        else:  # A gap may follow, so the batch stands only for itself.
+            starts, first = {}, batch.base_offset
+        for part in router.route(batch, header):
+            routed.append(part)
+            part_header, start = decode_header(part.batch), starts.get(part.segment_id, first)
+            batches.append(NewBatch(part.segment_id, part.batch, part_header, origin, start))
+            starts[part.segment_id] = part_header.last_sequence + 1
+    origin_starts = {key: each for key, each in origin_starts.items() if key in source.progress.offsets}
+    request = AppendRequest(topic.incarnation, batches)
+    if batches:
+        quotas.admit(topic.incarnation, [batch.payload for batch in batches], from_peer=True)
+        request = appends.upload(request)
+    with transaction.atomic():
+        version = sources.replace(
+            topic.incarnation,
+            shipment.lineage_id,
+            version=shipment.version,
+            state=source,
+            origin_starts=origin_starts,
+        )
+        if version is None:
+            raise _outdated()
+        if batches:
+            appends.append(topic.name, request, admitted=True)
+    return Received(topic.incarnation, version, routed)
+
+
+def _outdated() -> ReplicationConflict:
+    return ReplicationConflict(problem="the version is not the current one")

@@ -1,0 +1,621 @@
+"""Track progress: what a replicated subscription has acknowledged, in terms that all replicas share."""
+
+from bisect import bisect_right
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from functools import cached_property
+from operator import attrgetter
+from sys import maxsize
+from typing import NamedTuple
+
+from scalable.domain.errors import (
+    BatchInvalid,
+    CursorReset,
+    ScalableError,
+    SegmentStoreMissing,
+    SubscriptionNotFound,
+    TopicDeleted,
+)
+from scalable.domain.keyspace import FULL_RANGE, bucket_hash, key_hash, segment_hash
+from scalable.domain.names import TopicName
+from scalable.domain.replication import (
+    NOTHING,
+    Coverage,
+    Identify,
+    Origin,
+    Progress,
+    Ranges,
+    SegmentScan,
+    SourceBatch,
+    clip,
+    find_sources,
+    find_uncovered,
+    keyless_hash,
+    pass_covered,
+    subtract,
+    unite,
+)
+from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.domain.subscriptions.checkpoint import Checkpoint, Resumption, SegmentExtent, resume
+from scalable.domain.timelines import counter_offsets
+from scalable.domain.topics import Layout
+from scalable.metadata import quotas, subscriptions
+from scalable.metadata.replication import progress as progress_metadata
+from scalable.metadata.replication import sources
+from scalable.metadata.replication.peers import InstallationRecord, get_installation
+from scalable.metadata.replication.progress import ReplicationState
+from scalable.metadata.subscriptions import SubscriptionRecord
+from scalable.metadata.timelines import current_timeline, read_end
+from scalable.services import timelines
+from scalable.storage.base import (
+    ClaimedBatch,
+    ClaimedRange,
+    CursorBacklog,
+    ReadRequest,
+    ReadResult,
+    SegmentKey,
+    StoredBatch,
+)
+from scalable.storage.registry import get_storage
+from scalable.storage.replication import BatchOrigin, Span
+from scalable.wire.records.batch import decode_batch, decode_columns, encode_batch
+from scalable.wire.records.header import decode_header
+from scalable.wire.records.slices import record_bucket_hashes
+from scalable.wire.replication import PortableCheckpoint, SourceState, decode_progress, encode_progress
+
+# Read a topic's batches as parts of origin streams
+
+SCAN_MESSAGES = 500_000
+"""The most messages that one statement summarizes."""
+PASS_BATCHES = 20_000
+PASS_PAYLOADS = 1_000
+PASS_PAYLOAD_BYTES = 32 * 1024 * 1024
+"""`pass_covered` and `find_covered` return early once they have listed or decoded this much."""
+LOOKAHEAD_BATCHES = 256
+"""`find_covered` gives up after about this many batches in a row that are newer than all progress."""
+
+
+class TopicStreams:
+    """A short-lived view of one topic. Its methods raise TopicNotFound."""
+
+    def __init__(self, incarnation: int) -> None:
+        self.incarnation = incarnation
+        self._payloads = self._payload_bytes = 0
+
+    @cached_property
+    def installation(self) -> InstallationRecord:
+        return get_installation()
+
+    @property
+    def installation_id(self) -> str:
+        return self.installation.installation_id
+
+    @cached_property
+    def layout(self) -> Layout:
+        return subscriptions.read_layout(self.incarnation)
+
+    def local_stream(self, segment_id: int) -> str:
+        return str(Origin(self.installation_id, self.incarnation, segment_id))
+
+    def cover_local(self, offsets: Mapping[int, Ranges]) -> dict[str, Coverage]:
+        """Cover the local messages at some offsets of each segment, whether or not they are still stored."""
+        return {self.local_stream(key): Coverage.within(FULL_RANGE, each) for key, each in offsets.items()}
+
+    def list_batches(self, spans: Sequence[Span], *, limit: int) -> dict[int, list[SourceBatch]]:
+        """Return up to `limit` batches per span, by segment id."""
+        return self._group(get_storage().list_origins(incarnation=self.incarnation, spans=spans, limit=limit))
+
+    def identify(self, batch: SourceBatch, payload: bytes) -> list[tuple[int, int]]:
+        """Return the (hash, source offset) of each message, or nothing if the batch is corrupt."""
+        try:
+            header = decode_header(payload)
+            columns = decode_columns(header, payload)
+        except BatchInvalid:
+            return []
+        routing_hash = header.hash_min
+        if header.unrouted:
+            if batch.segment_id not in self.layout.segments:
+                return []
+            routing_hash = keyless_hash(self.layout.get(batch.segment_id).hash_range, batch.base_offset)
+        is_local = batch.stream == self.local_stream(batch.segment_id)
+        deltas = range(header.count) if is_local else columns.sequence_deltas
+        return [
+            (routing_hash if key is None else segment_hash(key_hash(key)), batch.first_source + delta)
+            for key, delta in zip(columns.keys, deltas, strict=True)
+        ]
+
+    def read_and_identify(self, batch: SourceBatch) -> list[tuple[int, int]]:
+        """Like `identify`, but read the payload. That can wait for Pulsar, so hold no lock."""
+        key = SegmentKey(self.incarnation, batch.segment_id)
+        page = get_storage().read(key, offset=batch.base_offset, max_bytes=1, max_batches=1, kept=True)
+        if not page.batches or page.batches[0].base_offset != batch.base_offset:  # It has just been trimmed.
+            return []
+        self._payloads += 1
+        self._payload_bytes += len(page.batches[0].payload)
+        return self.identify(batch, page.batches[0].payload)
+
+    def scan(
+        self, acknowledged: Mapping[int, Ranges], done: Mapping[int, Ranges], identify: Identify
+    ) -> tuple[dict[str, Coverage], dict[int, Ranges]]:
+        """Return the progress that the retained batches prove, and the offsets that need no further scan.
+
+        Both arguments have offsets by segment id. Those in `done` are left out.
+        """
+        found: dict[tuple[int, str], list[tuple[int, int]]] = defaultdict(list)
+        scanned = dict(acknowledged)
+        todo = [
+            (key, range(*each))
+            for key, ranges in acknowledged.items()
+            for each in subtract(ranges, done.get(key, ()))
+        ]
+        while todo:
+            size = max(1, SCAN_MESSAGES // len(todo))
+            spans = [(key, span[:size]) for key, span in todo]
+            todo = [(key, span[size:]) for key, span in todo if span[size:]]
+            for run in get_storage().summarize_origins(incarnation=self.incarnation, spans=spans):
+                stream = run.origin or self.local_stream(run.segment_id)
+                found[run.segment_id, stream].append((run.first, run.end))
+            for batch in self._list_edges(spans):
+                key, offsets = batch.segment_id, (batch.base_offset, batch.end_offset)
+                # The local stream also takes the offsets of other batches, so that its ranges join.
+                found[key, self.local_stream(key)] += clip(acknowledged[key], *offsets)
+                sources = () if batch.aborted else find_sources(batch, acknowledged[key], identify)
+                if sources is None:
+                    scanned[key] = subtract(scanned[key], (offsets,))
+                else:
+                    found[key, batch.stream] += sources
+        progress: dict[str, Coverage] = {}
+        for (key, stream), ranges in found.items():
+            hashes = FULL_RANGE if stream == self.local_stream(key) else self.layout.get(key).hash_range
+            progress[stream] = progress.get(stream, NOTHING).merge(Coverage.within(hashes, ranges))
+        return progress, scanned
+
+    def _list_edges(self, spans: Sequence[Span]) -> set[SourceBatch]:
+        """Return the first and last batch of each span, which may reach beyond it."""
+        edges = [(key, edge) for key, span in spans for edge in {span[:1], span[-1:]}]
+        rows = get_storage().list_origins(incarnation=self.incarnation, spans=edges, limit=1)
+        return {
+            batch for page in self._group(row for row in rows if not row.hidden).values() for batch in page
+        }
+
+    def pass_covered(
+        self, unread: Mapping[int, range], load: Callable[[Collection[str]], Progress]
+    ) -> tuple[dict[int, int], bool]:
+        """Find the first uncovered offset in each segment's range. `load` returns the progress of streams.
+
+        Return the offsets, and whether they are final. If not, another call continues from them.
+        """
+        positions = {key: span.start for key, span in unread.items()}
+        todo, limit, listed = [key for key in unread if unread[key]], 4, 0
+        self._payloads = self._payload_bytes = 0
+        while todo and listed < PASS_BATCHES and not self._has_decoded_enough:
+            pages = self.list_batches(
+                [(key, range(positions[key], unread[key].stop)) for key in todo], limit=limit
+            )
+            progress, todo = load({batch.stream for page in pages.values() for batch in page}), []
+            for key, page in pages.items():
+                listed += len(page)
+                for batch in page:
+                    positions[key] = pass_covered(progress, positions[key], [batch], self.read_and_identify)
+                    if positions[key] < batch.end_offset or self._has_decoded_enough:
+                        break
+                if batch.end_offset <= positions[key] < unread[key].stop:
+                    todo.append(key)
+            limit = min(8 * limit, PASS_BATCHES // max(1, len(todo)) + 1)
+        return positions, not todo
+
+    def find_covered(
+        self, unread: Mapping[int, Ranges], load: Callable[[Collection[str]], Progress]
+    ) -> dict[int, Ranges]:
+        """Like `pass_covered`, but look beyond uncovered messages. Return the covered offsets it finds."""
+        covered: dict[int, list[tuple[int, int]]] = defaultdict(list)
+        todo = [(key, range(*each)) for key, ranges in unread.items() for each in ranges]
+        self._payloads = self._payload_bytes = listed = 0
+        while todo and listed < PASS_BATCHES and not self._has_decoded_enough:
+            spans, todo = todo, []
+            pages = self.list_batches(spans, limit=min(LOOKAHEAD_BATCHES, PASS_BATCHES // len(spans) + 1))
+            progress = load({batch.stream for page in pages.values() for batch in page})
+            ends = {stream: coverage.end for stream, coverage in progress.items()}
+            for key, span in reversed(spans):  # Newest first, because the old ones rarely change.
+                page = list(_overlapping(pages.get(key, []), span))
+                listed += len(page)
+                for batch in page:
+                    runs = find_uncovered(progress, batch, self._identify_within_limit)
+                    offsets = max(batch.base_offset, span.start), min(batch.end_offset, span.stop)
+                    covered[key] += subtract([offsets], tuple((run.start, run.stop) for run in runs))
+                if any(batch.first_source < ends.get(batch.stream, 0) for batch in page):
+                    todo += [(key, rest)] if (rest := range(page[-1].end_offset, span.stop)) else []
+        return {key: unite(ranges) for key, ranges in covered.items() if ranges}
+
+    def _identify_within_limit(self, batch: SourceBatch) -> list[tuple[int, int]]:
+        return [] if self._has_decoded_enough else self.read_and_identify(batch)
+
+    @property
+    def _has_decoded_enough(self) -> bool:
+        return self._payloads >= PASS_PAYLOADS or self._payload_bytes >= PASS_PAYLOAD_BYTES
+
+    def _group(self, rows: Iterable[BatchOrigin]) -> dict[int, list[SourceBatch]]:
+        batches: dict[int, list[SourceBatch]] = {}
+        for row in rows:
+            if row.origin is None:
+                source = (
+                    self.local_stream(row.segment_id),
+                    row.base_offset,
+                    row.base_offset,
+                    row.end_offset - 1,
+                )
+            else:
+                source = row.origin, row.origin_start, row.first_sequence, row.last_sequence
+            batches.setdefault(row.segment_id, []).append(
+                SourceBatch(
+                    row.segment_id,
+                    row.base_offset,
+                    row.end_offset,
+                    *source,
+                    row.hash_min,
+                    row.hash_max,
+                    row.aborted,
+                )
+            )
+        return batches
+
+
+def _overlapping(batches: Sequence[SourceBatch], span: range) -> Iterator[SourceBatch]:
+    """Yield the sorted batches that overlap a span without an interruption, each of them once."""
+    end = None
+    for index in range(bisect_right(batches, span.start, key=attrgetter("end_offset")), len(batches)):
+        batch = batches[index]
+        if batch.base_offset >= span.stop or (end is not None and batch.base_offset > end):
+            return
+        if batch.end_offset != end:
+            yield batch
+        end = batch.end_offset
+
+
+# Turn the cursors of replicated subscriptions into stored progress.
+#
+# Only retained batches count. A cursor also passes messages that were deleted before a consumer saw them, and
+# a peer may still have those.
+
+
+class Collected(NamedTuple):
+    """New progress, and each segment's updated scan, slowest cursor and acknowledged offsets."""
+
+    progress: Progress
+    scans: dict[int, SegmentScan]
+    cursors: Mapping[int, CursorBacklog]
+    acknowledged: Mapping[int, Ranges]
+
+
+def collect(
+    topic: TopicStreams,
+    subscription: SubscriptionRecord,
+    scans: Mapping[int, SegmentScan],
+    identify: Identify,
+) -> Collected:
+    """Compute the progress since the last scans, without storing it. Raises TopicNotFound."""
+    cursors, acknowledged = _read_cursors(topic, subscription)
+    before = {key: scans.get(key) or SegmentScan(((0, row.first_offset),)) for key, row in cursors.items()}
+    done = {key: scan.done for key, scan in before.items()}
+    if subscription.type is not SubscriptionType.QUEUE:
+        # Eviction moves these cursors past batches that the log keeps for a queue.
+        done = {key: unite([*done[key], (0, row.start_offset)]) for key, row in cursors.items()}
+    progress, done = topic.scan(acknowledged, done, identify)
+    after = {key: replace(scan, done=done[key]) for key, scan in before.items()}
+    return Collected(progress, after, cursors, acknowledged)
+
+
+def cover_deleted(topic: TopicStreams, subscription: SubscriptionRecord) -> None:
+    """Let copies start where their original is, even if a peer retains messages that were deleted here.
+
+    Do nothing if the subscription has missed messages, or has a partner that is not its copy. The caller
+    holds the subscription lock.
+    """
+    pairing = progress_metadata.read_pairing(subscription.subscription_id)
+    if pairing.inherited or set(pairing.partners.values()) != {pairing.id}:
+        return
+    cursors, acknowledged = _read_cursors(topic, subscription)
+    pruned = subscriptions.pruned_extents(topic.incarnation)
+    deleted: dict[int, Ranges] = {key: ((0, each.end_offset),) for key, each in pruned.items()}
+    deleted |= {key: clip(acknowledged[key], 0, row.start_offset) for key, row in cursors.items()}
+    # Read the count last, so that it includes every deletion that the offsets show.
+    if quotas.read_missed(topic.incarnation).get(subscription.name):
+        return
+    if progress_metadata.merge(subscription.subscription_id, topic.cover_local(deleted)):
+        progress_metadata.write_pairing(subscription.subscription_id, replace(pairing, exclusive=True))
+
+
+def _read_cursors(
+    topic: TopicStreams, subscription: SubscriptionRecord
+) -> tuple[dict[int, CursorBacklog], dict[int, Ranges]]:
+    """Return each segment's slowest cursor, and the offsets that all its cursors have passed."""
+    layout = topic.layout
+    cursors: dict[int, CursorBacklog] = {}
+    unread: dict[int, Ranges] = {}
+    rows = get_storage().backlogs(incarnation=topic.incarnation, subscription=subscription.name)
+    for row in sorted(rows, key=lambda row: -row.next_offset):
+        if (key := row.segment_id) in layout.segments:
+            cursors[key] = row
+            unread[key] = unite(unread.get(key, ()) + _read_unacknowledged(topic, row))
+    return cursors, {key: subtract([(0, maxsize)], ranges) for key, ranges in unread.items()}
+
+
+def _read_unacknowledged(topic: TopicStreams, row: CursorBacklog) -> Ranges:
+    key, state = SegmentKey(topic.incarnation, row.segment_id), None
+    if row.acknowledged:
+        with suppress(SegmentStoreMissing):  # It has just been pruned.
+            state = get_storage().cursor(key, subscription=row.cursor)
+    return subtract([(row.next_offset, maxsize)], state.acknowledged if state else ())
+
+
+def preserve(candidates: Iterable[SubscriptionRecord]) -> None:
+    """Store the progress of replicated subscriptions before the caller deletes the batches that prove it.
+
+    The caller holds the topic lock.
+    """
+    if keys := [each.subscription_id for each in candidates if each.replicated]:
+        for subscription in subscriptions.lock_many(keys):
+            store_locked(subscription, replay_ends={})
+
+
+def store_locked(subscription: SubscriptionRecord, *, replay_ends: Mapping[int, int]) -> None:
+    """Store a locked subscription's progress, and exempt the offsets below `replay_ends` from progress."""
+    state = progress_metadata.find_state(subscription.subscription_id) if subscription.replicated else None
+    if state is None:
+        return
+    # Read no payloads under the locks. A batch needs one only while it is partly acknowledged.
+    progress, scans, *_ = collect(
+        TopicStreams(subscription.incarnation), subscription, state.scans, lambda _: ()
+    )
+    scans |= {key: replace(scans[key], replay_end=end) for key, end in replay_ends.items()}
+    progress_metadata.merge(subscription.subscription_id, progress)
+    if replay_ends or scans != state.scans:
+        progress_metadata.write_scans(subscription.subscription_id, scans)
+
+
+# Keep progress from covering the new messages of a restored database, which reuses offsets
+
+
+def read_timelines(topic: TopicStreams) -> dict[str, int]:
+    """Return this installation's timeline and those of the topic's sources, by installation id."""
+    timelines = {key: source.timeline for key, source in _read_sources(topic).items()}
+    return timelines | {topic.installation_id: current_timeline()}
+
+
+def limit_to_kept(topic: TopicStreams, progress: Progress, timelines: Mapping[str, int]) -> Progress:
+    """Limit the local streams to the offsets that survive from the timeline that the reporter knows."""
+    end = read_end(timelines.get(topic.installation_id, 0), topic.incarnation)
+    if end is not None and not end.recorded:
+        return progress
+    kept = counter_offsets(end.kept) if end else {}
+
+    def find_limit(origin: Origin) -> int:
+        return kept.get(origin.segment_id, 0) if origin.installation_id == topic.installation_id else maxsize
+
+    return _limit(progress, find_limit)
+
+
+def limit_to_written(topic: TopicStreams, progress: Progress) -> Progress:
+    """Limit the local streams to their current ends, so that a peer cannot acknowledge future messages."""
+    stats = get_storage().segment_stats(incarnation=topic.incarnation) if progress else {}
+
+    def find_limit(origin: Origin) -> int:
+        if (origin.installation_id, origin.incarnation) != (topic.installation_id, topic.incarnation):
+            return maxsize
+        if origin.segment_id in stats:
+            return stats[origin.segment_id].end_offset
+        return maxsize if origin.segment_id < topic.layout.next_segment_id else 0
+
+    return _limit(progress, find_limit)
+
+
+def limit_to_received(topic: TopicStreams, progress: Progress, applies_to: Callable[[str], bool]) -> Progress:
+    """Limit the streams of the selected installation ids to the messages that have arrived here."""
+    known = _read_sources(topic)
+
+    def find_limit(origin: Origin) -> int:
+        if not applies_to(origin.installation_id):
+            return maxsize
+        source = known.get(origin.installation_id)
+        if source is None or origin.incarnation > source.incarnation:
+            return 0
+        if origin.incarnation < source.incarnation or source.progress.is_finished(origin.segment_id):
+            return maxsize
+        return source.progress.offsets.get(origin.segment_id, 0)
+
+    return _limit(progress, find_limit)
+
+
+def follow_timeline(
+    topic: TopicStreams, subscription_id: int, state: ReplicationState, *, peer: str, timeline: int
+) -> None:
+    """If a peer's database has restarted, drop the progress that is ahead of its messages.
+
+    The peer reports again whatever is still true. The caller holds the subscription lock.
+    """
+    if state.peer_timelines.get(peer) != timeline:
+        stored = progress_metadata.read(subscription_id)
+        limited = limit_to_received(topic, stored, lambda each: each == peer)
+        progress_metadata.overwrite(
+            subscription_id, {key: each for key, each in limited.items() if each != stored[key]}
+        )
+        progress_metadata.write_peer_timelines(subscription_id, {**state.peer_timelines, peer: timeline})
+
+
+def _limit(progress: Progress, find_limit: Callable[[Origin], int]) -> Progress:
+    return {stream: each.limit(find_limit(Origin.parse(stream))) for stream, each in progress.items()}
+
+
+def _read_sources(topic: TopicStreams) -> dict[str, SourceState]:
+    records = sources.read_all(topic.incarnation).values()
+    return {record.state.installation_id: record.state for record in records if record.state}
+
+
+# Leave out of deliveries the messages that were acknowledged on another installation.
+#
+# A cursor stops at the first uncovered message. Without this filter, one slow origin stream would make a
+# consumer repeat the later messages of all the other streams in the segment.
+
+MAX_PAGE_BATCHES = 1_024
+
+
+class DeliveryFilter:
+    """Filters one read or claim, given its batches as (segment id, base offset). Raises TopicNotFound."""
+
+    def __init__(self, subscription: SubscriptionRecord, batches: Sequence[tuple[int, int]]) -> None:
+        self._subscription, self._topic = subscription, TopicStreams(subscription.incarnation)
+        spans = [(key, range(offset, offset + 1)) for key, offset in set(batches)]
+        state = progress_metadata.find_state(subscription.subscription_id) if spans else None
+        self._sources = {
+            (key, batch.base_offset): batch
+            for key, page in (self._topic.list_batches(spans, limit=1) if state else {}).items()
+            for batch in page
+            if state and (key not in state.scans or batch.base_offset >= state.scans[key].replay_end)
+        }
+        streams = {batch.stream for batch in self._sources.values()}
+        self._progress = progress_metadata.read(subscription.subscription_id, streams)
+
+    def filter_page(self, request: ReadRequest, page: ReadResult) -> ReadResult:
+        """Remove the covered messages. Readers pass the resulting gaps like those of aborted transactions."""
+        kept: list[StoredBatch] = []
+        for batch in page.batches:
+            runs = [
+                run for run in self._find_uncovered(request.segment_id, batch) if run.stop > request.offset
+            ]
+            kept += self._cut(batch, runs[:MAX_PAGE_BATCHES])
+            if len(kept) >= MAX_PAGE_BATCHES:
+                return replace(page, batches=tuple(kept), next_offset=kept[-1].base_offset + kept[-1].count)
+        return replace(page, batches=tuple(kept))
+
+    def filter_claim(self, segment_id: int, cursor_incarnation: int, batch: ClaimedBatch) -> ClaimedBatch:
+        """Acknowledge the covered messages, and return the batch with its remaining ranges, if any."""
+        runs = self._find_uncovered(segment_id, batch)
+        parts = [part for claimed in batch.ranges for part in _divide(claimed, runs)]
+        if covered := [(part.first, part.end) for part, is_covered in parts if is_covered]:
+            with suppress(CursorReset, SegmentStoreMissing, SubscriptionNotFound):  # The claims are gone too.
+                get_storage().acknowledge_ranges(
+                    SegmentKey(self._topic.incarnation, segment_id),
+                    subscription=self._subscription.name,
+                    generation=None,
+                    ranges=covered,
+                    incarnation=cursor_incarnation,
+                )
+        return replace(batch, ranges=tuple(part for part, is_covered in parts if not is_covered))
+
+    def _find_uncovered(self, segment_id: int, batch: StoredBatch | ClaimedBatch) -> list[range]:
+        source = self._sources.get((segment_id, batch.base_offset))
+        if source is None:
+            return [range(batch.base_offset, batch.base_offset + batch.count)]
+        return find_uncovered(self._progress, source, lambda each: self._topic.identify(each, batch.payload))
+
+    def _cut(self, batch: StoredBatch, runs: Sequence[range]) -> list[StoredBatch]:
+        """Return one batch per run, or the whole batch if it cannot be cut."""
+        if not runs or len(runs[0]) == batch.count:
+            return [batch] if runs else []
+        base, header, records = batch.base_offset, decode_header(batch.payload), decode_batch(batch.payload)
+        if self._subscription.key_shared:
+            # A keyless message's entry bucket depends on its batch. All owners must agree on the bucket.
+            by_key = [None if each.key_hash is None else bucket_hash(each.key_hash) for each in records]
+            if by_key != record_bucket_hashes(batch.payload, base_offset=base):
+                return [batch]
+        parts = []
+        for run in runs:
+            selected = records[run.start - base : run.stop - base]
+            try:
+                payload = encode_batch(selected, published_at_ms=header.published_at_ms, codec=header.codec)
+            except BatchInvalid:
+                return [batch]
+            parts.append(StoredBatch(run.start, len(run), payload, batch.origin))
+        return parts
+
+
+def _divide(claimed: ClaimedRange, uncovered: Sequence[range]) -> Iterator[tuple[ClaimedRange, bool]]:
+    """Yield the consecutive parts of a claim, and whether each is covered."""
+    position = claimed.first
+    for run in uncovered:
+        first, end = max(run.start, claimed.first), min(run.stop, claimed.end)
+        if first < end:
+            if position < first:
+                yield claimed._replace(first=position, end=first), True
+            yield claimed._replace(first=first, end=end), False
+            position = end
+    if position < claimed.end:
+        yield claimed._replace(first=position), True
+
+
+def filter_pages(
+    subscription: SubscriptionRecord,
+    requests: Sequence[ReadRequest],
+    pages: Sequence[ReadResult | ScalableError],
+) -> list[ReadResult | ScalableError]:
+    """Filter the result of a stream read."""
+    pairs = list(zip(requests, pages, strict=False))
+    batches = [
+        (request.segment_id, batch.base_offset)
+        for request, page in pairs
+        if isinstance(page, ReadResult)
+        for batch in page.batches
+    ]
+    apply = DeliveryFilter(subscription, batches).filter_page
+    return [apply(request, page) if isinstance(page, ReadResult) else page for request, page in pairs]
+
+
+# Convert checkpoints to and from a form that is valid on every replica of a topic
+
+
+class Imported(NamedTuple):
+    """A local checkpoint. If it is not `complete`, another import can continue from it."""
+
+    checkpoint: Checkpoint
+    complete: bool
+
+
+def export_checkpoint(*, name: TopicName, checkpoint: Checkpoint) -> PortableCheckpoint:
+    """Raises TopicNotFound, TopicDeleted, DatabaseRolledBack or InvalidParameter."""
+    topic = TopicStreams(subscriptions.get_incarnation(name))
+    extents, resumption = _resume(name, topic, checkpoint)
+    read = {key: unite([(extents[key].start_offset, end)]) for key, end in resumption.positions.items()}
+    progress, _ = topic.scan(read, {}, topic.read_and_identify)
+    if not resumption.skipped:  # The reader has also seen the local messages that have been deleted.
+        ends = {key: each.end_offset for key, each in subscriptions.pruned_extents(topic.incarnation).items()}
+        ends |= resumption.positions
+        progress |= topic.cover_local({key: ((0, end),) for key, end in ends.items() if end})
+    return PortableCheckpoint(timelines=read_timelines(topic), streams=encode_progress(progress))
+
+
+def import_checkpoint(*, name: TopicName, portable: PortableCheckpoint, start: Checkpoint | None) -> Imported:
+    """Find the first message of each segment that `portable` does not cover, searching from `start`.
+
+    Raises the same errors as `export_checkpoint`.
+    """
+    timeline, topic = current_timeline(), TopicStreams(subscriptions.get_incarnation(name))
+    extents, resumption = _resume(name, topic, start or Checkpoint.earliest(topic.incarnation))
+    progress = limit_to_kept(topic, decode_progress(portable.streams), portable.timelines)
+    unread = {key: range(first, extents[key].end_offset) for key, first in resumption.positions.items()}
+    positions, complete = topic.pass_covered(unread, lambda _: progress)
+    return Imported(Checkpoint(topic.incarnation, positions, timeline=timeline), complete)
+
+
+def _resume(
+    name: TopicName, topic: TopicStreams, checkpoint: Checkpoint
+) -> tuple[dict[int, SegmentExtent], Resumption]:
+    if checkpoint.incarnation != topic.incarnation:
+        raise TopicDeleted(topic=str(name))
+    timelines.verify_positions(
+        name=name, timeline=checkpoint.timeline, incarnation=topic.incarnation, positions=checkpoint.positions
+    )
+    layout = topic.layout
+    extents = {
+        key: SegmentExtent(
+            stats.start_offset,
+            stats.stable_offset,
+            stats.terminated and not stats.is_pinned,
+            layout.get(key).parent_ids,
+        )
+        for key, stats in get_storage().segment_stats(incarnation=topic.incarnation).items()
+        if key in layout.segments
+    }
+    pruned = subscriptions.pruned_extents(topic.incarnation)
+    return extents, resume(checkpoint, extents, pruned, next_segment_id=layout.next_segment_id)

@@ -1,0 +1,243 @@
+"""Check and configure a peer through its REST API. Call it outside database transactions."""
+
+from __future__ import annotations
+
+import ssl
+import time
+from dataclasses import dataclass, field
+from tempfile import NamedTemporaryFile
+from typing import TypeVar
+from urllib.parse import urlsplit
+
+import httpx
+import msgspec
+from django import db
+
+from scalable.client.admin.http import topic_path
+from scalable.client.admin.replication import INSTALLATION_PATH, PEERS_PATH, rule_path
+from scalable.client.admin.tenants import namespace_path
+from scalable.client.credentials import validate_token
+from scalable.domain.access import Permission
+from scalable.domain.errors import PeerInvalid, ReplicationNotFound, TopicNotFound
+from scalable.domain.names import TopicName
+from scalable.domain.replication import ReplicationScope
+from scalable.metadata import topics
+from scalable.metadata.replication import peers
+from scalable.metadata.replication.peers import PeerRecord, get_installation
+from scalable.metadata.topics import TopicRecord
+
+# The address and decrypted credentials of a peer
+
+
+@dataclass(frozen=True, slots=True)
+class PeerConnection:
+    """Certificates and the key are in PEM format. `ca_certificate` replaces the system trust store."""
+
+    url: str
+    token: str = field(repr=False)
+    ca_certificate: str = field(default="", repr=False)
+    client_certificate: str = field(default="", repr=False)
+    client_key: str = field(default="", repr=False)
+
+    @classmethod
+    def from_peer(cls, peer: PeerRecord) -> PeerConnection:
+        """Decrypt a peer's credentials, or raise CredentialUnreadable."""
+        return cls(
+            peer.url,
+            peer.token.reveal(),
+            peer.ca_certificate,
+            peer.client_certificate,
+            peer.client_key.reveal(),
+        )
+
+    def ssl_context(self) -> ssl.SSLContext:
+        """Create the TLS context. Raises SSLError if a certificate or the key is invalid."""
+        context = ssl.create_default_context(cadata=self.ca_certificate or None)
+        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+        if self.client_certificate or self.client_key:
+            # The ssl module loads a key only from a file. Only this user can read the temporary one.
+            with NamedTemporaryFile("w") as file:
+                file.write(f"{self.client_certificate}\n{self.client_key}\n")
+                file.flush()
+                context.load_cert_chain(file.name, password="")  # Without a password, OpenSSL would prompt.
+        return context
+
+
+# Remote
+
+T = TypeVar("T")
+
+TIMEOUT_SECONDS = 12
+MAX_RESPONSE_BYTES = 4 * 2**20
+_CHECK_URL = "Use the URL of the peer's nodes, such as https://topics.example.com."
+_GRANT = "On the peer, grant the replicate permission to the token's role."
+
+
+class _Installation(msgspec.Struct, rename="camel"):
+    lineage_id: str
+    name: str = ""
+
+
+class _Peers(msgspec.Struct):
+    peers: list[_Installation]
+
+
+class _Grant(msgspec.Struct):
+    scope: str
+    permissions: list[str]
+
+
+class _Identity(msgspec.Struct):
+    superuser: bool
+    grants: list[_Grant]
+
+    @property
+    def replicated_scopes(self) -> list[str]:
+        return [grant.scope for grant in self.grants if Permission.REPLICATE in grant.permissions]
+
+
+class _Error(msgspec.Struct):
+    code: str
+    reason: str
+    hint: str
+
+
+@dataclass(frozen=True, slots=True)
+class RemotePeer:
+    """All methods raise PeerInvalid, which names the setting at fault and never contains a credential."""
+
+    name: str
+    connection: PeerConnection
+
+    def identify(self) -> str:
+        """Verify the URL, the TLS settings and the token. Return the peer's lineage id."""
+        self._validate()
+        lineage_id = self._get(INSTALLATION_PATH, _Installation).lineage_id
+        if lineage_id == get_installation().lineage_id:
+            remedy = "Use the URL of another installation. If it is a copy, run detach_installation there."
+            raise self._invalid("url", "it is this installation", remedy)
+        identity = self._get("/admin/v2/identity", _Identity)
+        if not (identity.superuser or identity.replicated_scopes):
+            raise self._invalid("token", "the token lacks the replicate permission", _GRANT)
+        return lineage_id
+
+    def check_scope(self, scope: ReplicationScope) -> None:
+        """Verify that the peer has the namespace and lets the token replicate into the scope."""
+        identity = self._get("/admin/v2/identity", _Identity)
+        granted = [each for each in identity.replicated_scopes if f"{scope.path}/".startswith(f"{each}/")]
+        if not (identity.superuser or granted):
+            raise self._invalid("peer", f"its token lacks the replicate permission on {scope.path}", _GRANT)
+        if not any("/" in each for each in granted):  # A grant inside a namespace proves that it exists.
+            self._request("GET", namespace_path(f"{scope.tenant}/{scope.namespace}"))
+
+    def enable_reverse(self, scope: ReplicationScope, *, backlog_quota_bytes: int | None) -> None:
+        """Make the peer replicate the scope to this installation."""
+        path = rule_path(scope, self._find_own_name())
+        if isinstance(scope, TopicName):  # The rule needs its topic before a replicator has created it.
+            body = describe_replica(topics.read(scope), peers.read(self.name), recreate=True)
+            self._request("POST", topic_path(scope, "replication", "open"), body=body)
+        self._request("PUT", path, body={"backlogQuotaBytes": backlog_quota_bytes})
+
+    def remove_reverse(self, scope: ReplicationScope) -> None:
+        """Remove the peer's rule for this installation, if it has one."""
+        path = rule_path(scope, self._find_own_name())
+        self._request("DELETE", path, ignore=(ReplicationNotFound.code, TopicNotFound.code))
+
+    def _find_own_name(self) -> str:
+        lineage_id = get_installation().lineage_id
+        for peer in self._get(PEERS_PATH, _Peers).peers:
+            if peer.lineage_id == lineage_id:
+                return peer.name
+        problem = "it has not registered this installation as a peer"
+        raise self._invalid("bothWays", problem, "Register this installation there, or use one direction.")
+
+    def _validate(self) -> None:
+        connection = self.connection
+        if not _is_plain_url(connection.url):
+            problem = "the URL must use http or https, and have no credentials, query or fragment"
+            raise self._invalid("url", problem, _CHECK_URL)
+        if (connection.ca_certificate or connection.client_certificate) and connection.url[:5] != "https":
+            raise self._invalid("url", "certificates require an https URL", _CHECK_URL)
+        try:
+            validate_token(connection.token)
+        except ValueError as error:
+            raise self._invalid("token", "the token is malformed", str(error)) from None
+        if "PRIVATE KEY" in connection.ca_certificate + connection.client_certificate:
+            problem = "a certificate contains a private key"
+            raise self._invalid("clientKey", problem, "Pass the key separately, so that it is encrypted.")
+        trust_only = PeerConnection(connection.url, "", connection.ca_certificate)
+        for name, checked in (("caCertificate", trust_only), ("clientCertificate", connection)):
+            try:
+                checked.ssl_context()
+            except (ssl.SSLError, TypeError, ValueError):
+                remedy = "Use the PEM format. A client certificate needs its key, without a passphrase."
+                raise self._invalid(name, f"{name} cannot be loaded", remedy) from None
+
+    def _get(self, path: str, shape: type[T]) -> T:
+        return self._decode(self._request("GET", path), shape, status=200)
+
+    def _request(self, method: str, path: str, *, body: object = None, ignore: tuple[str, ...] = ()) -> bytes:
+        try:
+            status, content = self._exchange(method, path, body)
+        except (httpx.HTTPError, httpx.InvalidURL, OSError, UnicodeError) as failure:
+            remedy = "Check the URL, the network and the certificates."
+            raise self._invalid("url", f"the request failed ({failure})", remedy) from None
+        if status == httpx.codes.UNAUTHORIZED:
+            raise self._invalid("token", "it rejected the token", "Use a valid token that the peer issued.")
+        if status >= 300 and (error := self._decode(content, _Error, status=status)).code not in ignore:
+            raise self._invalid("url", f'it responded "{error.reason}"', f"On the peer: {error.hint}")
+        return content
+
+    def _exchange(self, method: str, path: str, body: object) -> tuple[int, bytes]:
+        if not db.connection.in_atomic_block:
+            db.connection.close()  # The peer may call back, and that request needs a connection too.
+        deadline, content = time.monotonic() + TIMEOUT_SECONDS, bytearray()
+        with httpx.stream(
+            method,
+            self.connection.url + path,
+            json=body,
+            headers={"Authorization": f"Bearer {self.connection.token}", "Accept-Encoding": "identity"},
+            verify=self.connection.ssl_context(),
+            timeout=TIMEOUT_SECONDS,
+            trust_env=False,
+        ) as response:
+            for chunk in response.iter_bytes():
+                content += chunk
+                if len(content) > MAX_RESPONSE_BYTES or time.monotonic() > deadline:
+                    raise httpx.ReadError("the response is too large or too slow")
+        return response.status_code, bytes(content)
+
+    def _decode(self, content: bytes, shape: type[T], *, status: int) -> T:
+        try:
+            return msgspec.json.decode(content, type=shape)
+        except (msgspec.DecodeError, UnicodeError, RecursionError):
+            problem = f"its response (HTTP {status}) is not from a Scalable Topics server"
+            raise self._invalid("url", problem, _CHECK_URL) from None
+
+    def _invalid(self, field: str, problem: str, remedy: str) -> PeerInvalid:
+        if field == "url":  # The text can quote the other server, which may echo the request.
+            problem, remedy = (text.replace(self.connection.token, "***") for text in (problem, remedy))
+        return PeerInvalid(peer=self.name, field=field, problem=problem, remedy=remedy)
+
+
+def describe_replica(
+    topic: TopicRecord, peer: PeerRecord, *, recreate: bool, link_age_seconds: float = 0
+) -> dict[str, object]:
+    """Return the request body that opens a topic on a peer, or creates it there."""
+    return {
+        "lineageId": get_installation().lineage_id,
+        "peerLineageId": peer.lineage_id,
+        "segments": len(topic.layout.active),
+        "properties": topic.properties,
+        "recreate": recreate,
+        "linkAgeSeconds": link_age_seconds,
+    }
+
+
+def _is_plain_url(url: str) -> bool:
+    try:
+        parts = urlsplit(url)
+        has_address = bool(parts.hostname) and parts.port != 0
+    except ValueError:
+        return False
+    return has_address and url.startswith(("http://", "https://")) and not set(url) & set("@?#, ")

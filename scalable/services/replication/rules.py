@@ -1,0 +1,227 @@
+"""Enable, pause, resume and remove the replication of a namespace or topic.
+
+All functions raise PeerNotFound, NamespaceNotFound or TopicNotFound.
+"""
+
+import logging
+import time
+from contextlib import suppress
+from sys import maxsize
+
+from django.db import transaction
+
+from scalable.domain.access import SYSTEM_TENANT
+from scalable.domain.errors import ReplicationNotFound, ReplicationRejected, TenantProtected, TopicNotFound
+from scalable.domain.names import TopicName
+from scalable.domain.replication import (
+    DEFAULT_BACKLOG_QUOTA_BYTES,
+    GapCause,
+    ReplicationScope,
+    subscription_name,
+)
+from scalable.metadata import namespaces, topics
+from scalable.metadata.clock import database_now, milliseconds
+from scalable.metadata.replication import links, peers
+from scalable.metadata.replication import rules as rule_metadata
+from scalable.metadata.replication.links import LinkRecord, record_gap
+from scalable.metadata.replication.rules import RuleKey, RuleRecord
+from scalable.services import audit
+from scalable.services.replication.links import apply_rules
+from scalable.services.replication.remote import PeerConnection, RemotePeer
+from scalable.storage.base import SegmentKey
+from scalable.storage.registry import get_storage
+
+logger = logging.getLogger(__name__)
+
+
+# Rules
+
+APPLY_SECONDS = 5
+"""How long a request updates links. The periodic sweep finishes a larger namespace."""
+
+
+def enable(
+    *, scope: ReplicationScope, peer: str, both_ways: bool = False, backlog_quota_bytes: int | None = None
+) -> None:
+    """Replicate a scope from its earliest retained messages, or change the quota of its rule.
+
+    The peer must be reachable to add a rule, and for `both_ways`.
+
+    Raises PeerInvalid, CredentialUnreadable or TenantProtected.
+    """
+    if scope.tenant == SYSTEM_TENANT:
+        raise TenantProtected(tenant=scope.tenant)
+    if _find_rule(scope, peer) is None:
+        _connect(peer).check_scope(scope)
+    if both_ways:
+        _connect(peer).enable_reverse(scope, backlog_quota_bytes=backlog_quota_bytes)
+    with transaction.atomic():
+        key = _lock(scope, peer)
+        before = rule_metadata.find(key)
+        quota = backlog_quota_bytes or (before.backlog_quota_bytes if before else DEFAULT_BACKLOG_QUOTA_BYTES)
+        rule_metadata.write(key, backlog_quota_bytes=quota)
+        after = {"peer": peer, "backlogQuotaBytes": quota, "bothWays": both_ways}
+        audit.record("replication.enable", scope, before=_describe(before), after=after)
+    apply_rules(seconds=APPLY_SECONDS)
+
+
+def remove(*, scope: ReplicationScope, peer: str, both_ways: bool = False) -> None:
+    """Remove a rule, and release the backlog of the topics that no other rule covers.
+
+    Raises ReplicationNotFound. With `both_ways`, also raises PeerInvalid or CredentialUnreadable.
+    """
+    if both_ways and _find_rule(scope, peer):
+        _connect(peer).remove_reverse(scope)
+    with transaction.atomic():
+        key = _lock(scope, peer)
+        if (before := rule_metadata.find(key)) is None:
+            raise ReplicationNotFound(resource=str(scope), peer=peer)
+        rule_metadata.delete(key)
+        audit.record("replication.remove", scope, before=_describe(before))
+    apply_rules(seconds=APPLY_SECONDS)
+
+
+@transaction.atomic
+def pause(*, scope: ReplicationScope, peer: str) -> None:
+    """Stop sending all topics in a scope. Their backlogs grow. Raises ReplicationNotFound."""
+    links.restart(_write_paused(scope, peer, paused=True), paused=True)
+    audit.record("replication.pause", scope, after={"peer": peer})
+
+
+@transaction.atomic
+def resume(*, scope: ReplicationScope, peer: str, skip_rejected: bool = False) -> None:
+    """Restart the paused and stopped links in a scope. Raises ReplicationNotFound."""
+    if skip_rejected:
+        for link_id in links.list_stopped(_lock(scope, peer)):
+            skip_rejected_messages(link_id)
+    links.restart(_write_paused(scope, peer, paused=False), paused=False)
+    audit.record("replication.resume", scope, after={"peer": peer, "skipRejected": skip_rejected})
+
+
+@transaction.atomic
+def acknowledge_gaps(*, scope: ReplicationScope, peer: str) -> None:
+    """Move the gaps of a scope from its status to the audit log."""
+    missed = links.delete_gaps(links.lock_in_scope(_lock(scope, peer)))
+    audit.record("replication.acknowledge_gaps", scope, before={"peer": peer, "messages": missed})
+
+
+def _write_paused(scope: ReplicationScope, peer: str, *, paused: bool) -> list[int]:
+    """Change the rules in a scope. Lock its links and return their ids."""
+    key = _lock(scope, peer)
+    link_ids = links.lock_in_scope(key)
+    if not rule_metadata.write_paused(key, paused) and not link_ids:
+        raise ReplicationNotFound(resource=str(scope), peer=peer)
+    return link_ids
+
+
+@transaction.atomic
+def _find_rule(scope: ReplicationScope, peer: str) -> RuleRecord | None:
+    return rule_metadata.find(_lock(scope, peer))
+
+
+def _lock(scope: ReplicationScope, peer: str) -> RuleKey:
+    """Lock a scope. The namespace lock ensures that a concurrently created topic does not miss a rule."""
+    peers.lock_all()
+    namespace = namespaces.lock(scope.tenant, scope.namespace)
+    incarnation = topics.lock(scope).incarnation if isinstance(scope, TopicName) else None
+    return RuleKey(peers.read(peer).peer_id, namespace.namespace_id, incarnation)
+
+
+def _connect(peer: str) -> RemotePeer:
+    return RemotePeer(peer, PeerConnection.from_peer(peers.read(peer)))
+
+
+def _describe(rule: RuleRecord | None) -> dict[str, object] | None:
+    return None if rule is None else {"peer": rule.peer, "backlogQuotaBytes": rule.backlog_quota_bytes}
+
+
+# Let an operator skip the messages that a peer has rejected
+
+
+def skip_rejected_messages(link_id: int) -> None:
+    """Move a link past the messages at which its streams have stopped, and record a gap."""
+    link = links.find_link(link_id)
+    if link is None or not link.rejected:
+        return
+    storage, name = get_storage(), subscription_name(link.peer.name)
+    rejections = {fields["segment_id"]: ReplicationRejected(**fields) for fields in link.rejected}
+    with transaction.atomic():
+        topics.lock_row(link.topic_id)
+        for cursor in storage.backlogs(incarnation=link.topic_id, subscription=name):
+            error = rejections.get(cursor.segment_id)
+            if error and cursor.next_offset == error.offset:
+                key = SegmentKey(link.topic_id, cursor.segment_id)
+                storage.skip_to(key, subscription=name, position=error.offset + error.count)
+                record_gap(link_id, GapCause.SKIPPED, messages=error.count, detail=error.reason)
+
+
+# Measure the backlog of each link and enforce its quota.
+#
+# Workers do this, so that it also happens while a link is paused or no replicator is running.
+
+MAX_LINKS = 1_000
+MAX_DROPPED_BATCHES = 100_000
+
+
+def sweep_links(*, seconds: float) -> None:
+    """Finish applying changed rules, then check the links in turn. Each step takes about `seconds`."""
+    apply_rules(seconds=seconds)
+    deadline = time.monotonic() + seconds
+    for link in links.list_unmeasured(limit=MAX_LINKS):
+        # Measure first, so that a link that fails below moves to the end of the line.
+        if _measure(link) > link.backlog_quota_bytes:
+            with suppress(TopicNotFound):
+                _enforce_quotas(link.incarnation)
+        if time.monotonic() >= deadline:
+            return
+
+
+def _measure(link: LinkRecord) -> int:
+    """Store a link's backlog and lag, and return the backlog in bytes."""
+    storage = get_storage()
+    lags = [
+        lag for lag in storage.lags(incarnations=[link.incarnation]) if lag.subscription == link.subscription
+    ]
+    now_ms = milliseconds(database_now())
+    oldest_ms = min([now_ms, *(lag.oldest_at_ms for lag in lags if lag.oldest_at_ms is not None)])
+    usage = storage.usage(incarnation=link.incarnation, subscription=link.subscription)
+    pending = {lag.segment_id for lag in lags if lag.backlog}  # `usage` counts a drained log's last batch.
+    size_bytes = sum(cursor.bytes_ahead for cursor in usage if cursor.segment_id in pending)
+    links.write_backlog(
+        link.link_id,
+        messages=sum(lag.backlog for lag in lags),
+        size_bytes=size_bytes,
+        lag_seconds=(now_ms - oldest_ms) / 1000,
+    )
+    return size_bytes
+
+
+@transaction.atomic
+def _enforce_quotas(incarnation: int) -> None:
+    topic = topics.lock_incarnation(incarnation)
+    for link in links.lock_for_topic(incarnation):
+        excess_bytes = _measure(link) - link.backlog_quota_bytes
+        if excess_bytes > 0 and (dropped := _skip_oldest(link, excess_bytes)):
+            detail = f"The backlog exceeded its quota of {link.backlog_quota_bytes} bytes."
+            record_gap(link.link_id, GapCause.DROPPED, messages=dropped, detail=detail)
+            logger.warning("%d messages of %s will not reach %s. %s", dropped, topic.name, link.peer, detail)
+            _measure(link)
+
+
+def _skip_oldest(link: LinkRecord, size_bytes: int) -> int:
+    """Move a link past its oldest messages and return their number. Other subscriptions keep them."""
+    storage = get_storage()
+    cursors = storage.backlogs(incarnation=link.incarnation, subscription=link.subscription)
+    starts = {cursor.segment_id: max(cursor.position, cursor.start_offset) for cursor in cursors}
+    oldest = storage.find_deletable(
+        incarnation=link.incarnation,
+        ranges={segment_id: (start, maxsize) for segment_id, start in starts.items()},
+        size_bytes=size_bytes,
+        max_batches=MAX_DROPPED_BATCHES,
+    )
+    skipped = 0
+    for segment_id, ranges in sorted(oldest.items()):
+        key, end = SegmentKey(link.incarnation, segment_id), ranges[-1][1]
+        skipped += storage.count_visible(key, first=starts[segment_id], end=end)
+        storage.skip_to(key, subscription=link.subscription, position=end)
+    return skipped

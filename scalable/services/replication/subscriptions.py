@@ -1,0 +1,373 @@
+"""Keep replicated subscriptions in step across installations."""
+
+import logging
+import time
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from typing import Any, NamedTuple
+
+import msgspec
+from django.db import transaction
+
+from scalable import events
+from scalable.domain.errors import (
+    InvalidParameter,
+    MalformedBody,
+    ScalableError,
+    SegmentStoreMissing,
+    SubscriptionNotFound,
+    TopicNotFound,
+)
+from scalable.domain.names import TopicName, validate_part
+from scalable.domain.replication import Origin, Pairing, Progress, Ranges, reject_reserved, subtract
+from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.metadata import subscriptions as subscription_metadata
+from scalable.metadata import topics
+from scalable.metadata.replication import progress as progress_metadata
+from scalable.metadata.stats_schedule import mark_active_on_commit
+from scalable.metadata.subscriptions import SubscriptionRecord
+from scalable.services.replication import progress as replication_progress
+from scalable.services.replication.inbound import authorize_source
+from scalable.services.replication.progress import TopicStreams, collect, cover_deleted
+from scalable.services.subscriptions import lifecycle
+from scalable.services.subscriptions.reconcile import reconcile_subscription
+from scalable.storage.base import CursorBacklog
+from scalable.storage.registry import get_storage
+from scalable.wire.replication import (
+    ProgressReport,
+    ProgressRequest,
+    SubscriptionProgress,
+    decode_progress,
+    encode_progress,
+)
+
+logger = logging.getLogger(__name__)
+
+
+# Keep the cursors of replicated subscriptions in step with their progress
+
+SWEEP_SUBSCRIPTIONS = 1_000
+
+
+class ReplicationStatus(NamedTuple):
+    replicated: bool = False
+    created_by_peer: bool = False
+    exchanged_at_ms: int | None = None
+    conflict: str | None = None
+    origin_streams: int = 0
+
+
+def read_status(*, name: TopicName, subscription: str) -> ReplicationStatus:
+    """Raises TopicNotFound, InvalidName or SubscriptionNotFound."""
+    found = subscription_metadata.find(
+        subscription_metadata.get_incarnation(name), validate_part(subscription, "subscription")
+    )
+    if found is None:
+        raise SubscriptionNotFound(subscription=subscription)
+    state = progress_metadata.find_state(found.subscription_id)
+    if state is None:
+        return ReplicationStatus()
+    streams = progress_metadata.count_streams(found.subscription_id)
+    return ReplicationStatus(
+        True, state.created_by_peer, state.exchanged_at_ms, state.conflict or None, streams
+    )
+
+
+def sweep(*, seconds: float) -> None:
+    """Synchronize subscriptions for about `seconds`. This finishes the work after a link has failed."""
+    deadline = time.monotonic() + seconds
+    for incarnation, name in progress_metadata.list_unswept(limit=SWEEP_SUBSCRIPTIONS):
+        if subscription := subscription_metadata.find(incarnation, name):
+            progress_metadata.record_sweep(subscription.subscription_id)
+            synchronize(subscription)
+        if time.monotonic() >= deadline:
+            break
+
+
+def synchronize(subscription: SubscriptionRecord) -> None:
+    """Store what was acknowledged here, and move the cursors past what was acknowledged elsewhere."""
+    try:
+        with suppress(TopicNotFound, SubscriptionNotFound, SegmentStoreMissing):  # It has just been deleted.
+            _synchronize(subscription)
+    except ScalableError as error:  # An unreadable payload must not stop the other subscriptions.
+        logger.warning("Could not synchronize replicated subscription %s: %s", subscription.name, error)
+
+
+def _synchronize(subscription: SubscriptionRecord) -> None:
+    """Plan without a lock. Drop the plan if a seek or another process has changed the state meanwhile."""
+    subscription_id, topic = subscription.subscription_id, TopicStreams(subscription.incarnation)
+    state = progress_metadata.find_state(subscription_id)
+    if state is None:
+        return
+    progress, scans, cursors, acknowledged = collect(
+        topic, subscription, state.scans, topic.read_and_identify
+    )
+    load, is_queue = (
+        partial(progress_metadata.read, subscription_id),
+        subscription.type is SubscriptionType.QUEUE,
+    )
+    covered: dict[int, Ranges] = {}
+    targets: dict[int, int] = {}
+    if is_queue:
+        waiting = {
+            key: subtract([(scans[key].replay_end, cursor.stable_offset)], acknowledged[key])
+            for key, cursor in cursors.items()
+        }
+        covered = topic.find_covered(waiting, load)
+    else:
+        unread = {
+            key: range(cursor.next_offset, cursor.stable_offset)
+            for key, cursor in cursors.items()
+            if cursor.next_offset >= scans[key].replay_end
+        }
+        positions, _ = topic.pass_covered(unread, load)
+        targets = {key: position for key, position in positions.items() if position > unread[key].start}
+    if not targets and not covered and scans == state.scans:
+        return
+    with transaction.atomic():
+        subscription_metadata.lock(subscription_id)
+        current = progress_metadata.find_state(subscription_id)
+        if current is None or (current.state_id, current.revision) != (state.state_id, state.revision):
+            return
+        reached = _move_cursors(subscription, targets, cursors) if targets else {}
+        if covered:
+            reached = get_storage().follow_ranges(
+                incarnation=subscription.incarnation, subscription=subscription.name, ranges=covered
+            )
+        progress_metadata.merge(subscription_id, progress)
+        progress_metadata.write_scans(subscription_id, scans)
+    if reached:
+        mark_active_on_commit(subscription.incarnation)
+        _report_drained(subscription, reached)
+
+
+def _move_cursors(
+    subscription: SubscriptionRecord, targets: Mapping[int, int], cursors: Mapping[int, CursorBacklog]
+) -> dict[int, int]:
+    # An owner finishes a sealed segment itself. The children must not start while it still has messages.
+    owned = subscription_metadata.ownerships(subscription.subscription_id).owned
+    busy = {key.segment_id for key, ownership in owned.items() if ownership.owner is not None}
+    positions = {key: each for key, each in targets.items() if not (key in busy and cursors[key].terminated)}
+    return get_storage().follow(
+        incarnation=subscription.incarnation, subscription=subscription.name, positions=positions
+    )
+
+
+def _report_drained(subscription: SubscriptionRecord, positions: Mapping[int, int]) -> None:
+    ended = get_storage().find_ended(incarnation=subscription.incarnation, positions=positions)
+    if subscription.type is SubscriptionType.QUEUE:
+        for segment_id in ended:
+            events.publish(events.QueueChanged(subscription.subscription_id, segment_id))
+    elif ended:
+        reconcile_subscription(subscription_id=subscription.subscription_id)
+
+
+# Exchange the progress of a topic's replicated subscriptions with a peer.
+#
+# The response carries the peer's progress, so one link serves both failover and failback.
+
+REPORT_STREAMS = 4_096
+REPORT_RANGES = 32_768
+"""The subscriptions of a report share these limits. The next report continues with the remaining changes."""
+
+
+class ProgressExchange:
+    """The replicator's side of the exchange, for one topic and peer.
+
+    It remembers in memory which versions both sides have. A new instance sends everything again.
+    """
+
+    def __init__(self, incarnation: int) -> None:
+        self._incarnation = incarnation
+        self.has_subscriptions = False
+        self._versions: dict[str, int] = {}
+        self._conflicts: dict[str, str] = {}
+
+    def run(self, name: TopicName, send: Callable[[dict[str, Any]], object]) -> None:
+        """Send the changes since the last call, and apply the peer's.
+
+        `send` posts a JSON body and returns the response. Raises its errors or a ScalableError.
+        """
+        topic = TopicStreams(self._incarnation)
+        ours = _build_report(topic, self._versions, self._conflicts)
+        response = send(msgspec.to_builtins(ProgressRequest(report=ours, since=self._versions)))
+        try:
+            theirs = msgspec.convert(response, ProgressReport)
+        except msgspec.ValidationError as error:
+            raise MalformedBody(problem=f"the peer's progress report is invalid: {error}") from error
+        self._conflicts = _receive(name, topic, theirs, is_trusted=True)
+        self._remember(ours, theirs)
+        self.has_subscriptions = bool(ours.subscriptions) or any(each.create for each in theirs.subscriptions)
+
+    def _remember(self, ours: ProgressReport, theirs: ProgressReport) -> None:
+        versions: dict[str, int] = {}
+        by_name = {each.name: each for each in theirs.subscriptions if each.name not in theirs.conflicts}
+        for local in ours.subscriptions:
+            remote = by_name.get(local.name)
+            # If only one side is new, it has missed the other's earlier changes. Both then start again.
+            if remote and (local.state_id in self._versions) == (remote.state_id in self._versions):
+                versions |= {local.state_id: local.version, remote.state_id: remote.version}
+        self._versions = versions
+
+
+def respond(*, name: TopicName, request: ProgressRequest, role: str) -> ProgressReport:
+    """Apply a peer's progress and return ours.
+
+    Raises TopicNotFound, TopicDeleted, InvalidName, SubscriptionReserved or an error of `authorize`.
+    """
+    topic, report = TopicStreams(subscription_metadata.get_incarnation(name)), request.report
+    authorize_source(
+        name, topic.incarnation, report.lineage_id, role=role, installation_id=report.installation_id
+    )
+    conflicts = _receive(name, topic, report, is_trusted=False)
+    return _build_report(topic, request.since, conflicts)
+
+
+def _build_report(topic: TopicStreams, since: Mapping[str, int], conflicts: dict[str, str]) -> ProgressReport:
+    timelines, entries = replication_progress.read_timelines(topic), []
+    replicated = [each for each in subscription_metadata.list_for_topic(topic.incarnation) if each.replicated]
+    for subscription in replicated:
+        synchronize(subscription)
+        state = progress_metadata.find_state(subscription.subscription_id)
+        if state is None:
+            continue
+        # A restored database reuses versions and row ids, but not its timeline.
+        state_id = f"{topic.installation_id}:{timelines[topic.installation_id]}:{state.state_id}"
+        changes, version = progress_metadata.read_changes(
+            subscription.subscription_id,
+            since=since.get(state_id, 0),
+            max_streams=REPORT_STREAMS // len(replicated),
+            max_ranges=REPORT_RANGES // len(replicated),
+        )
+        pairing = progress_metadata.read_pairing(
+            subscription.subscription_id
+        )  # It must be as new as the changes.
+        entries.append(
+            SubscriptionProgress(
+                name=subscription.name,
+                type="QUEUE" if subscription.type is SubscriptionType.QUEUE else "STREAM",
+                key_shared=subscription.key_shared,
+                create=not state.created_by_peer,
+                state_id=state_id,
+                version=version,
+                pairing_id=pairing.id,
+                exclusive=pairing.exclusive,
+                partners=dict(pairing.partners),
+                streams=encode_progress(changes),
+            )
+        )
+    return ProgressReport(
+        lineage_id=topic.installation.lineage_id,
+        installation_id=topic.installation_id,
+        timelines=timelines,
+        subscriptions=entries,
+        conflicts=conflicts,
+    )
+
+
+def _receive(
+    name: TopicName, topic: TopicStreams, report: ProgressReport, *, is_trusted: bool
+) -> dict[str, str]:
+    """Store a report. Return the reason for each subscription that it cannot be applied to.
+
+    A registered peer's response is trusted. A request can acknowledge only the messages of its sender.
+    """
+    conflicts = {}
+    local = {each.name: each for each in subscription_metadata.list_for_topic(topic.incarnation)}
+    entries = {entry.name: entry for entry in report.subscriptions}
+    for entry in report.subscriptions:
+        reject_reserved(validate_part(entry.name, "subscription"))
+        if entry.create and entry.name not in local:
+            try:
+                local[entry.name] = _create(name, topic, entry)
+            except InvalidParameter as error:
+                conflicts[entry.name] = f"The peer cannot create the subscription. {error}"
+        if entry.name in local and (conflict := _pair(topic, local[entry.name], report.lineage_id, entry)):
+            conflicts[entry.name] = conflict
+    for key, subscription in local.items():
+        if subscription.replicated:
+            _store(topic, subscription, report, None if key in conflicts else entries.get(key), is_trusted)
+    return conflicts
+
+
+@transaction.atomic
+def _create(name: TopicName, topic: TopicStreams, entry: SubscriptionProgress) -> SubscriptionRecord:
+    topics.lock_row(topic.incarnation)
+    if found := subscription_metadata.find(topic.incarnation, entry.name):
+        return found
+    created = lifecycle.create_subscription(
+        name=name,
+        subscription=entry.name,
+        kind=SubscriptionType(entry.type),
+        key_shared=entry.key_shared,
+        incarnation=topic.incarnation,
+    )
+    progress_metadata.write_pairing(created.subscription_id, Pairing(entry.pairing_id, inherited=True))
+    return lifecycle.set_replicated(name=name, subscription=entry.name, replicated=True, created_by_peer=True)
+
+
+def _pair(
+    topic: TopicStreams, subscription: SubscriptionRecord, lineage_id: str, entry: SubscriptionProgress
+) -> str | None:
+    """Record a peer's subscription as a partner, or describe the conflict from the peer's point of view."""
+    if subscription.type.value != entry.type:
+        return f"The peer has a {subscription.type.value} subscription with this name. Delete one of the two."
+    if not subscription.replicated:
+        return (
+            "The peer's subscription with this name is not replicated. Enable its replication or delete it."
+        )
+    subscription_id, theirs = subscription.subscription_id, entry.pairing
+    ours = progress_metadata.read_pairing(subscription_id)
+    if ours.has_replaced(theirs, topic.installation.lineage_id) or theirs.has_replaced(ours, lineage_id):
+        return "One of the two subscriptions was recreated. Delete the other, which has the old progress."
+    if ours.id != theirs.id and (ours.exclusive or theirs.exclusive):
+        return (
+            "The two subscriptions were created separately, and one started after the earliest message. "
+            "Delete one of the two."
+        )
+    if ours.partners.get(lineage_id) == theirs.id and ours.exclusive >= theirs.exclusive:
+        return None
+    with transaction.atomic():
+        subscription_metadata.lock_many([subscription_id])
+        ours = progress_metadata.read_pairing(subscription_id)
+        partners, exclusive = {**ours.partners, lineage_id: theirs.id}, ours.exclusive or theirs.exclusive
+        progress_metadata.write_pairing(
+            subscription_id, replace(ours, partners=partners, exclusive=exclusive)
+        )
+        cover_deleted(topic, subscription)
+    return None
+
+
+def _store(
+    topic: TopicStreams,
+    subscription: SubscriptionRecord,
+    report: ProgressReport,
+    entry: SubscriptionProgress | None,
+    is_trusted: bool,
+) -> None:
+    subscription_id, peer = subscription.subscription_id, report.installation_id
+    state, timeline = progress_metadata.find_state(subscription_id), report.timelines.get(peer, 0)
+    if state is None:
+        return
+    if (conflict := report.conflicts.get(subscription.name, "")) != state.conflict:
+        progress_metadata.record_conflict(subscription_id, peer, conflict)
+    progress: Progress = decode_progress(entry.streams) if entry else {}
+    if not is_trusted:
+        progress = {key: each for key, each in progress.items() if Origin.parse(key).installation_id == peer}
+    if progress or state.peer_timelines.get(peer) != timeline:
+        progress = replication_progress.limit_to_kept(topic, progress, report.timelines)
+        progress = replication_progress.limit_to_written(topic, progress)
+        progress = replication_progress.limit_to_received(
+            topic, progress, lambda each: each not in (peer, topic.installation_id)
+        )
+        with transaction.atomic():
+            subscription_metadata.lock_many([subscription_id])
+            if state := progress_metadata.find_state(subscription_id):
+                replication_progress.follow_timeline(
+                    topic, subscription_id, state, peer=peer, timeline=timeline
+                )
+                progress_metadata.merge(subscription_id, progress)
+    if entry:
+        progress_metadata.record_exchange(subscription_id)

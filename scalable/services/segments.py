@@ -1,0 +1,271 @@
+"""Administer single segments."""
+
+from collections.abc import Collection
+from dataclasses import dataclass
+
+from django.db import transaction
+
+from scalable import events
+from scalable.domain.errors import (
+    BatchInvalid,
+    BatchTooLarge,
+    CursorInUse,
+    InvalidParameter,
+    SegmentClaimed,
+    SegmentNotFound,
+    SegmentNotLoaded,
+    SegmentsProtected,
+    SegmentStoreMissing,
+    StoredBatchLost,
+    SubscriptionNotFound,
+    TopicNotFound,
+)
+from scalable.domain.names import SAMPLES_TOPIC, SegmentName, TopicName
+from scalable.domain.replication import GapCause
+from scalable.domain.topics import Segment
+from scalable.metadata import operations, quotas, subscriptions, topics
+from scalable.metadata.replication import links
+from scalable.metadata.subscriptions import SubscriptionRecord
+from scalable.metadata.topics import TopicRecord
+from scalable.services import audit, retention
+from scalable.services.subscriptions import seek
+from scalable.services.subscriptions.backlog import read_backlog
+from scalable.services.subscriptions.cursors import AtTime, Start, cursors_in
+from scalable.services.subscriptions.reconcile import reconcile_subscriptions
+from scalable.services.topics.lifecycle import create_stores
+from scalable.storage.base import SegmentKey, StoredBatch
+from scalable.storage.pulsar import payloads
+from scalable.storage.registry import get_storage
+from scalable.wire.records.validation import validate_batch
+
+# Per-segment administration for the system role (PIP-468, Segments API).
+#
+# These calls inspect and repair existing segments and cursors. They cannot add a segment or subscription to a
+# topic. Every write takes the topic lock first.
+
+
+def ensure_segment(*, name: SegmentName, subscribed: Collection[str] = ()) -> None:
+    """Create an active segment's store and cursors if they are missing.
+
+    A sealed segment's store is never recreated, because its messages cannot be recovered.
+
+    Raises TopicNotFound, SegmentNotFound, SubscriptionNotFound or SegmentStoreMissing.
+    """
+    with transaction.atomic():
+        topic, segment = _lock(name)
+        for subscription in subscribed:
+            _subscription(topic, subscription)
+        if not segment.is_active:
+            get_storage().stats(_key(topic, segment))
+        create_stores(topic, [segment])
+        audit.record("segment.create", _target(name))
+
+
+def terminate_segment(*, name: SegmentName) -> None:
+    """Stop a segment from accepting messages. Idempotent.
+
+    If the segment is active, its producers wait until a split or merge replaces it.
+
+    Raises TopicNotFound, SegmentsProtected, SegmentNotFound or SegmentNotLoaded.
+    """
+    with transaction.atomic():
+        topic, segment = _lock(name)
+        if name.topic == SAMPLES_TOPIC:  # The load pipeline needs these segments.
+            raise SegmentsProtected(topic=str(name.topic))
+        try:
+            get_storage().terminate(_key(topic, segment))
+        except SegmentStoreMissing as error:
+            raise SegmentNotLoaded(segment_id=segment.segment_id) from error
+        audit.record("segment.terminate", _target(name))
+
+
+def delete_segment(*, name: SegmentName, force: bool = False) -> None:
+    """Prune a sealed segment. `force` ignores subscriptions and the retention period.
+
+    If the segment is no longer in the layout, any leftover store is deleted.
+
+    Raises SegmentNotPrunable or SegmentClaimed.
+    """
+    try:
+        topic = topics.read(name.topic)
+    except TopicNotFound:
+        return
+    if name.segment_id in topic.layout.segments:
+        _check_range(topic.layout.segments[name.segment_id], name)
+        retention.prune_segment(incarnation=topic.incarnation, segment_id=name.segment_id, force=force)
+    else:
+        _delete_leftover(topic.incarnation, name)
+
+
+def _delete_leftover(incarnation: int, name: SegmentName) -> None:
+    segment_id = name.segment_id
+    with transaction.atomic():
+        topic = topics.lock_incarnation(incarnation)
+        for operation in operations.unfinished([incarnation]):
+            if segment_id in operation.plan.child_ids:
+                raise SegmentClaimed(segment_id=segment_id, operation_id=operation.operation_id)
+        if segment_id not in topic.layout.segments:
+            get_storage().delete(incarnation=incarnation, segment_ids=[segment_id])
+            audit.record("segment.delete", _target(name))
+
+
+def ensure_cursor(*, name: SegmentName, subscription: str) -> None:
+    """Create a subscription's missing cursors at the start of a segment.
+
+    Raises TopicNotFound, SegmentNotFound, SubscriptionNotFound or SegmentNotLoaded.
+    """
+    with transaction.atomic():
+        topic, segment = _lock(name)
+        for cursor in cursors_in(_subscription(topic, subscription), segment):
+            try:
+                get_storage().create_cursor(cursor.key, subscription=cursor.name, position=None)
+            except SegmentStoreMissing as error:
+                raise SegmentNotLoaded(segment_id=segment.segment_id) from error
+        audit.record("segment.cursor.create", _target(name, subscription))
+
+
+def delete_cursor(*, name: SegmentName, subscription: str) -> None:
+    """Delete any cursors that a deleted subscription left in a segment.
+
+    Raises CursorInUse if the subscription still exists.
+    """
+    with transaction.atomic():
+        try:
+            topic, segment = _lock(name)
+        except (TopicNotFound, SegmentNotFound):
+            return
+        if subscriptions.find(topic.incarnation, subscription) is not None:
+            raise CursorInUse(subscription=subscription, segment_id=segment.segment_id)
+        key, storage = _key(topic, segment), get_storage()
+        for cursor in storage.cursors(key):
+            if cursor.subscription.partition("/")[0] == subscription:
+                storage.delete_cursor(key, subscription=cursor.subscription)
+        audit.record("segment.cursor.delete", _target(name, subscription))
+
+
+def segment_backlog(*, name: SegmentName, subscription: str) -> int:
+    """Return the number of unacknowledged messages in a segment.
+
+    Raises TopicNotFound, SegmentNotFound, SubscriptionNotFound or SegmentStoreMissing.
+    """
+    topic = topics.read(name.topic)
+    segment = _find(topic, name)
+    found = read_backlog(_subscription(topic, subscription), topic.layout).segments.get(segment.segment_id)
+    if found is None:
+        raise SegmentStoreMissing(segment_id=segment.segment_id)
+    return found.messages
+
+
+def seek_segment(*, name: SegmentName, subscription: str, time_ms: int) -> None:
+    """Seek to a timestamp in one segment. Raises the same errors as `skip_segment`."""
+    _move(name, subscription, AtTime(time_ms))
+
+
+def skip_segment(*, name: SegmentName, subscription: str) -> None:
+    """Skip the backlog of one segment.
+
+    Raises TopicNotFound, SegmentNotFound, SubscriptionNotFound, SubscriptionTypeMismatch or
+    SegmentNotLoaded.
+    """
+    _move(name, subscription, "latest")
+
+
+def _move(name: SegmentName, subscription: str, start: Start) -> None:
+    _find(topics.read(name.topic), name)
+    try:
+        seek.move_segment(name=name.topic, subscription=subscription, segment_id=name.segment_id, start=start)
+    except SegmentStoreMissing as error:
+        raise SegmentNotLoaded(segment_id=name.segment_id) from error
+
+
+def _target(name: SegmentName, subscription: str = "") -> str:
+    """Return the audit target. The topic prefix lets searches by topic find it."""
+    segment = f"{name.topic}/segments/{name.descriptor}"
+    return f"{segment}/subscriptions/{subscription}" if subscription else segment
+
+
+def _lock(name: SegmentName) -> tuple[TopicRecord, Segment]:
+    topic = topics.lock(name.topic)
+    return topic, _find(topic, name)
+
+
+def _find(topic: TopicRecord, name: SegmentName) -> Segment:
+    segment = topic.layout.get(name.segment_id)
+    _check_range(segment, name)
+    return segment
+
+
+def _check_range(segment: Segment, name: SegmentName) -> None:
+    if segment.hash_range != name.hash_range:
+        raise SegmentNotFound(segment_id=name.segment_id)
+
+
+def _subscription(topic: TopicRecord, name: str) -> SubscriptionRecord:
+    found = subscriptions.find(topic.incarnation, name)
+    if found is None:
+        raise SubscriptionNotFound(subscription=name)
+    return found
+
+
+def _key(topic: TopicRecord, segment: Segment) -> SegmentKey:
+    return SegmentKey(topic.incarnation, segment.segment_id)
+
+
+# Let an operator hide an unreadable batch from all readers of a topic
+
+
+@dataclass(frozen=True, slots=True)
+class SkippedBatch:
+    """`offset` is that of the batch's first message."""
+
+    segment_id: int
+    offset: int
+    count: int
+    problem: str
+
+
+def skip_corrupt_batch(*, name: TopicName, segment_id: int, offset: int) -> SkippedBatch:
+    """Hide the batch that contains an offset, and count its messages as dropped. A repetition does nothing.
+
+    Raises InvalidParameter unless the batch is corrupt or lost. Also raises TopicNotFound, SegmentNotFound
+    and PulsarUnavailable.
+    """
+    key = SegmentKey(subscriptions.get_incarnation(name), segment_id)
+    if subscriptions.find_segment(key.incarnation, segment_id) is None:
+        raise SegmentNotFound(segment_id=segment_id)
+    batch = get_storage().find_batch(key, offset=offset)
+    if batch is None:
+        problem = f"segment {segment_id} has no committed message at this offset"
+        raise InvalidParameter(parameter="offset", value=offset, problem=problem)
+    skipped = SkippedBatch(segment_id, batch.base_offset, batch.count, _diagnose(segment_id, batch, offset))
+    with transaction.atomic():
+        _hide(name, key, batch, skipped.problem)
+    reconcile_subscriptions(topic_id=key.incarnation)  # A sealed segment may now be drained.
+    return skipped
+
+
+def _diagnose(segment_id: int, batch: StoredBatch, offset: int) -> str:
+    entries = payloads.download([batch.location]) if batch.location else {}
+    try:
+        validate_batch(payloads.get_payload(segment_id, batch, entries))
+    except (BatchInvalid, BatchTooLarge, StoredBatchLost) as error:
+        return error.reason
+    problem = f"the batch at this offset of segment {segment_id} is intact, so no messages were dropped"
+    raise InvalidParameter(parameter="offset", value=offset, problem=problem)
+
+
+def _hide(name: TopicName, key: SegmentKey, batch: StoredBatch, problem: str) -> None:
+    topics.lock_row(key.incarnation)
+    subscriptions.lock_many([each.subscription_id for each in subscriptions.list_for_topic(key.incarnation)])
+    replicated = links.lock_for_topic(key.incarnation)
+    missed = get_storage().hide_batch(key, base_offset=batch.base_offset)
+    if missed is None:
+        return
+    quotas.add_missed(key.incarnation, missed)
+    quotas.increment(key.incarnation, {"dropped_messages": batch.count})
+    for link in replicated:
+        if batch.origin is None and (count := missed.get(link.subscription)):
+            links.record_gap(link.link_id, GapCause.SKIPPED, messages=count, detail=problem)
+    details = {"segmentId": key.segment_id, "offset": batch.base_offset, "count": batch.count}
+    audit.record("topic.skip_corrupt_batch", name, before={**details, "problem": problem})
+    events.publish(events.SegmentTrimmed(key.incarnation, key.segment_id))

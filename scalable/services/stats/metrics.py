@@ -1,0 +1,154 @@
+"""Read the values of the cluster-wide Prometheus metrics."""
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+
+from django.conf import settings
+
+from scalable.domain.quotas import DiskSpace, QuotaUsage
+from scalable.domain.subscriptions.assignment import SubscriptionType, assignable
+from scalable.metadata import metrics as metric_metadata
+from scalable.metadata import quotas, subscriptions, topics
+from scalable.metadata.metrics import ClusterCounters, Totals
+from scalable.metadata.quotas import QuotaRecord
+from scalable.metadata.subscriptions import SubscriptionRecord
+from scalable.metadata.topics import TopicRecord
+from scalable.services.quotas import TopicUsage, measure_topic
+from scalable.services.subscriptions.backlog import read_backlogs
+from scalable.storage.postgres import disk
+from scalable.storage.registry import get_storage
+
+# Cluster-wide Prometheus metrics. Every node reports the same values.
+
+__all__ = [
+    "ClusterCounters",
+    "ClusterMetrics",
+    "SubscriptionMetrics",
+    "TopicMetrics",
+    "Totals",
+    "read_metrics",
+]
+
+SUBSCRIPTIONS_PER_TOPIC = 20
+MAX_LAYOUT_SEGMENTS = 4_096
+
+
+@dataclass(frozen=True, slots=True)
+class SubscriptionMetrics:
+    """A subscription's metrics. `backlog_messages` is None if it is key-shared."""
+
+    name: str
+    type: str
+    consumers: int
+    assignable_segments: int
+    backlog_messages: int | None
+
+
+@dataclass(frozen=True, slots=True)
+class TopicMetrics:
+    name: str
+    active_segments: int
+    evaluated_seconds_ago: float | None
+    counted: Mapping[str, int]
+    is_split_capped: bool
+    is_merge_capped: bool
+    rates: Mapping[int, tuple[float, ...]]
+    subscriptions: Sequence[SubscriptionMetrics]
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterMetrics:
+    totals: Totals
+    counted: ClusterCounters
+    running_operations: Mapping[str, int]
+    topics: Sequence[TopicMetrics]
+
+
+def read_metrics() -> ClusterMetrics:
+    """Read the cluster totals and the metrics of the busiest SCALABLE_METRICS_TOPICS topics."""
+    selected = metric_metadata.topics(limit=settings.SCALABLE_METRICS_TOPICS)
+    rates: dict[int, dict[int, tuple[float, ...]]] = {record.incarnation: {} for record in selected}
+    for incarnation, segment_id, values in metric_metadata.segment_rates(
+        list(rates), limit=settings.SCALABLE_METRICS_SEGMENTS
+    ):
+        rates[incarnation][segment_id] = values
+    records = {record.incarnation: record for record in topics.read_many(list(rates))}
+    return ClusterMetrics(
+        totals=metric_metadata.read_totals(),
+        counted=metric_metadata.read_counters(),
+        running_operations=metric_metadata.running_operations(),
+        topics=[
+            TopicMetrics(
+                record.name,
+                record.active_segments,
+                record.evaluated_seconds_ago,
+                record.counters,
+                record.is_split_capped,
+                record.is_merge_capped,
+                rates[record.incarnation],
+                tuple(_subscriptions(records[record.incarnation])) if record.incarnation in records else (),
+            )
+            for record in selected
+        ],
+    )
+
+
+def _subscriptions(topic: TopicRecord) -> Iterator[SubscriptionMetrics]:
+    if len(topic.layout.segments) > MAX_LAYOUT_SEGMENTS:
+        return
+    selected = subscriptions.list_for_topic(topic.incarnation)[:SUBSCRIPTIONS_PER_TOPIC]
+    # A key-shared backlog can require scanning messages, which is too slow for every scrape.
+    counted = [record for record in selected if not record.key_shared]
+    backlogs = dict(zip(counted, read_backlogs(topic, counted), strict=True))
+    for record in selected:
+        yield SubscriptionMetrics(
+            record.name,
+            record.type.value,
+            len(subscriptions.consumers(record.subscription_id)),
+            _assignable(topic, record),
+            backlogs[record].messages if record in backlogs else None,
+        )
+
+
+def _assignable(topic: TopicRecord, subscription: SubscriptionRecord) -> int:
+    """Count the readable segments. A QUEUE subscription does not wait for ancestors."""
+    if subscription.type is SubscriptionType.QUEUE:
+        return len(topic.layout.active)
+    drained = subscriptions.ownerships(subscription.subscription_id).drained
+    return len(assignable(topic.layout, drained))
+
+
+# Cluster-wide storage and quota metrics
+
+
+@dataclass(frozen=True, slots=True)
+class StorageMetrics:
+    """`disk` is None unless the database's volume is monitored."""
+
+    storage_bytes: int
+    counters: Mapping[str, int]
+    topics: Sequence[tuple[QuotaRecord, TopicUsage]]
+    namespaces: Mapping[str, QuotaUsage]
+    disk: DiskSpace | None
+    dead_rows: Mapping[str, int]
+    losses: Sequence[tuple[str, str, int, int]]
+
+
+def read_storage_metrics() -> StorageMetrics:
+    """Read the totals, the largest topics, and the largest topics that have a quota."""
+    sizes, count = get_storage().topic_sizes(), settings.SCALABLE_METRICS_TOPICS
+    limited = set(quotas.limited_topic_ids())
+    largest = [key for key, size_bytes in sizes.items() if size_bytes][:count]
+    selected = quotas.read_many(largest + [key for key in sizes if key in limited][:count])
+    return StorageMetrics(
+        storage_bytes=sum(sizes.values()),
+        counters=quotas.read_totals(),
+        topics=[(topic, measure_topic(topic.incarnation)) for topic in selected],
+        namespaces={
+            name: QuotaUsage("total_storage", sum(sizes.get(key, 0) for key in quotas.topic_ids(pk)), limit)
+            for pk, name, limit in quotas.limited_namespaces()
+        },
+        disk=disk.measure() if disk.is_monitored() else None,
+        dead_rows=disk.count_dead_rows(),
+        losses=quotas.list_losses(SUBSCRIPTIONS_PER_TOPIC * count),
+    )

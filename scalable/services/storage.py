@@ -1,0 +1,142 @@
+"""Choose where topics store their payloads, and maintain the storage in Pulsar."""
+
+from typing import NamedTuple
+
+from django.conf import settings
+from django.db import transaction
+
+from scalable.domain.access import SYSTEM_TENANT
+from scalable.domain.errors import InvalidParameter, ScalableError
+from scalable.domain.names import TopicName
+from scalable.domain.storage import StorageBackend, StoragePolicy, resolve_storage
+from scalable.metadata import namespaces, topics
+from scalable.metadata import quotas as quota_metadata
+from scalable.metadata import storage as policies
+from scalable.metadata.subscriptions import get_incarnation
+from scalable.pulsar.admin import PulsarAdmin
+from scalable.pulsar.client import PulsarConfig, import_pulsar, is_configured
+from scalable.services import audit, quotas
+from scalable.storage.postgres import disk
+from scalable.storage.pulsar import catalog
+from scalable.storage.pulsar.namespace import StorageNamespace
+from scalable.storage.pulsar.payloads import find_recent_problem
+from scalable.storage.pulsar.sweep import sweep
+from scalable.storage.registry import get_storage
+
+# Read and change storage policies. A change affects only new batches.
+
+
+class StorageReport(NamedTuple):
+    """The effective policy, and the size of the retained batches in each backend."""
+
+    policy: StoragePolicy
+    postgres_bytes: int
+    pulsar_bytes: int
+
+
+def get_policy(*, name: TopicName) -> StorageReport:
+    """Raises TopicNotFound."""
+    incarnation = get_incarnation(name)
+    return _report(quota_metadata.read(incarnation).storage, [incarnation])
+
+
+def get_namespace_policy(*, tenant: str, namespace: str) -> StorageReport:
+    """Raises NamespaceNotFound."""
+    namespace_id = topics.namespace_id(tenant, namespace)
+    return _report(resolve_namespace(tenant, namespace_id), quota_metadata.topic_ids(namespace_id))
+
+
+def resolve_namespace(tenant: str, namespace_id: int) -> StoragePolicy:
+    return resolve_storage(
+        tenant, namespace=policies.read_namespace(namespace_id), server=settings.SCALABLE_STORAGE_BACKEND
+    )
+
+
+@transaction.atomic
+def set_policy(*, name: TopicName, backend: StorageBackend | None) -> None:
+    """None inherits. Raises TopicNotFound, InvalidParameter or PulsarNotConfigured."""
+    incarnation = topics.lock(name).incarnation
+    _validate(name.tenant, backend)
+    _record("topic", name, policies.read_topic(incarnation), backend)
+    policies.write_topic(incarnation, backend or "")
+
+
+@transaction.atomic
+def set_namespace_policy(*, tenant: str, namespace: str, backend: StorageBackend | None) -> None:
+    """None inherits. Raises NamespaceNotFound, InvalidParameter or PulsarNotConfigured."""
+    locked = namespaces.lock(tenant, namespace)
+    _validate(tenant, backend)
+    _record("namespace", locked, policies.read_namespace(locked.namespace_id), backend)
+    policies.write_namespace(locked.namespace_id, backend or "")
+
+
+def _validate(tenant: str, backend: StorageBackend | None) -> None:
+    if backend == "pulsar":
+        if tenant == SYSTEM_TENANT:
+            raise InvalidParameter(
+                parameter="backend", value=backend, problem="system topics stay in PostgreSQL"
+            )
+        PulsarConfig.from_settings()
+        import_pulsar()
+
+
+def _record(level: str, target: object, before: str, after: StorageBackend | None) -> None:
+    audit.record(f"{level}.storage", target, before={"backend": before or None}, after={"backend": after})
+    transaction.on_commit(quotas.invalidate)
+
+
+def _report(policy: StoragePolicy, incarnations: list[int]) -> StorageReport:
+    total_bytes = sum(get_storage().topic_sizes(incarnations=incarnations).values())
+    pulsar_bytes = catalog.stored_bytes(incarnations)
+    return StorageReport(policy, max(0, total_bytes - pulsar_bytes), pulsar_bytes)
+
+
+# Check and maintain the Pulsar namespace that stores payloads
+
+HEALTH_TIMEOUT_SECONDS = 3.0
+SWEEP_STEP_SECONDS = 5.0
+
+
+def is_pulsar_used() -> bool:
+    """Return whether a policy selects Pulsar, or Pulsar still has topics of segments."""
+    return (
+        settings.SCALABLE_STORAGE_BACKEND == "pulsar"
+        or catalog.has_topics()
+        or (is_configured() and policies.is_selected("pulsar"))
+    )
+
+
+def find_pulsar_problem() -> str | None:
+    """Return a sentence that says why this process cannot use Pulsar safely, or None."""
+    catalog.release_connection()
+    try:
+        import_pulsar()
+        with PulsarAdmin(PulsarConfig.from_settings(), timeout_seconds=HEALTH_TIMEOUT_SECONDS) as admin:
+            unsafe = StorageNamespace(admin, settings.SCALABLE_PULSAR_NAMESPACE).find_unsafe_policies()
+    except ScalableError as error:
+        return error.reason
+    # The admin API also responds while the bookies or the binary protocol fail.
+    if problem := find_recent_problem():
+        return f"Apache Pulsar is unavailable: {problem}."
+    if unsafe:
+        fields = ", ".join(policy.field for policy in unsafe)
+        return f"Pulsar namespace {settings.SCALABLE_PULSAR_NAMESPACE} has unsafe policies: {fields}."
+    return None
+
+
+def sweep_storage() -> None:
+    """Restore the namespace's policies, and free the space that no backup needs. Raises Pulsar's errors."""
+    if not is_pulsar_used():
+        return
+    catalog.release_connection()
+    with PulsarAdmin(
+        PulsarConfig.from_settings(), timeout_seconds=settings.SCALABLE_PULSAR_TIMEOUT_SECONDS
+    ) as admin:
+        namespace = StorageNamespace(admin, settings.SCALABLE_PULSAR_NAMESPACE)
+        namespace.prepare()
+        sweep(
+            namespace,
+            window_seconds=settings.SCALABLE_PULSAR_BACKUP_WINDOW_SECONDS,
+            step_seconds=SWEEP_STEP_SECONDS,
+            move_kept=not disk.is_tight(),
+        )

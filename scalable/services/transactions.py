@@ -1,0 +1,404 @@
+"""Transactions (PIP-473). See docs/design/transactions.md."""
+
+import logging
+import time
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from uuid import UUID
+
+from django.conf import settings
+from django.db import OperationalError, transaction
+
+from scalable import events
+from scalable.domain.access import Permission, Subject
+from scalable.domain.errors import (
+    FrameInvalid,
+    InvalidParameter,
+    TransactionCommitted,
+    TransactionEpochCommitted,
+    TransactionLimitExceeded,
+    TransactionUnknown,
+)
+from scalable.domain.subscriptions.assignment import BucketKey, SubscriptionType
+from scalable.domain.transactions import (
+    DEFAULT_TIMEOUT_SECONDS,
+    AbortReason,
+    TransactionState,
+    parse_transaction_id,
+    rejection_error,
+    validate_label,
+)
+from scalable.metadata import access, subscriptions
+from scalable.metadata.clock import database_now
+from scalable.metadata.subscriptions import SubscriptionRecord
+from scalable.services import audit
+from scalable.services.access.authorization import rules, visible_scopes
+from scalable.services.subscriptions.reconcile import (
+    find_cursor_name,
+    reconcile_after_abort,
+    reconcile_subscription,
+)
+from scalable.storage.base import TransactionRef
+from scalable.storage.holds import HoldRequest
+from scalable.storage.registry import get_storage
+from scalable.storage.transactions import (
+    ResolvedHold,
+    TopicUse,
+    TransactionEnd,
+    TransactionRecord,
+    TransactionStats,
+)
+from scalable.wire.frames import HeldMessages, Hold
+
+logger = logging.getLogger(__name__)
+
+
+# Begin, commit and abort transactions
+
+MAX_LABELS_PER_ROLE = 10_000
+
+outcomes: Counter[str] = Counter(COMMITTED=0, ABORTED=0)
+"""The number of transactions that this process has ended, by state."""
+
+
+def begin(
+    *,
+    subject: Subject,
+    timeout_seconds: float | None = None,
+    label: str | None = None,
+    epoch: int | None = None,
+    attempt_key: str | None = None,
+) -> TransactionRecord:
+    """Begin a transaction. With an epoch, first abort the open attempt of the same role and label.
+
+    If that attempt has the same epoch and `attempt_key`, return it instead.
+
+    Raises InvalidParameter, TransactionLimitExceeded or TransactionEpochCommitted.
+    """
+    timeout_seconds = _resolve_timeout(timeout_seconds)
+    validate_label(label, "label")
+    validate_label(attempt_key, "attempt_key")
+    if epoch is None and attempt_key is not None:
+        raise InvalidParameter(parameter="attempt_key", value=attempt_key, problem="it requires an epoch")
+    if epoch is None:
+        return _insert(subject.role, timeout_seconds, label, epoch)
+    if label is None:
+        raise InvalidParameter(parameter="epoch", value=epoch, problem="it requires a label")
+    with transaction.atomic():
+        joined = _join_or_fence(subject.role, label, epoch, attempt_key)
+        return joined or _insert(subject.role, timeout_seconds, label, epoch, attempt_key)
+
+
+def commit(*, subject: Subject, transaction_id: UUID) -> TransactionRecord:
+    """Commit a transaction. A retry has the same result.
+
+    Raises TransactionUnknown, TransactionExpired, TransactionAborted or TransactionConflict.
+    """
+    try:
+        end = get_storage().commit_transaction(transaction_id, owner=subject.role)
+    except TransactionUnknown:
+        end = _commit_as_admin(subject, transaction_id)
+    if end.changed:
+        _schedule_follow_up(end)
+    record = force_abort(transaction_id, reason="conflict") if end.record.state == "OPEN" else end.record
+    if record.abort_reason is not None:
+        raise rejection_error(transaction_id, record.abort_reason)
+    return record
+
+
+def abort(*, subject: Subject, transaction_id: UUID) -> TransactionRecord:
+    """Abort a transaction unless it is already aborted. Raises TransactionUnknown or TransactionCommitted."""
+    owner = get_transaction(subject=subject, transaction_id=transaction_id).owner
+    record = force_abort(transaction_id, reason="client" if owner == subject.role else "admin")
+    if record.state == "COMMITTED":
+        raise TransactionCommitted(transaction_id=str(transaction_id))
+    return record
+
+
+def force_abort(transaction_id: UUID, *, reason: AbortReason) -> TransactionRecord:
+    """Abort any owner's transaction if it is open, and return its outcome. Raises TransactionUnknown.
+
+    The caller must not hold a lock on a subscription, log or cursor.
+    """
+    storage = get_storage()
+    with transaction.atomic():
+        record = storage.lock_transaction(transaction_id)
+        if record.state != "OPEN":
+            return record
+        locked = subscriptions.lock_many(storage.held_subscriptions(transaction_id))
+        end = storage.abort_transaction(transaction_id, reason=reason)
+        for subscription in locked:
+            if released := [
+                hold for hold in end.holds if hold.subscription_id == subscription.subscription_id
+            ]:
+                redeliver(subscription, released)
+        if reason == "admin":
+            _audit("abort", record)
+        _schedule_follow_up(end)
+    return end.record
+
+
+def _resolve_timeout(timeout_seconds: float | None) -> float:
+    limit: float = settings.SCALABLE_TRANSACTION_MAX_TIMEOUT_SECONDS
+    if timeout_seconds is None:
+        return min(DEFAULT_TIMEOUT_SECONDS, limit)
+    if not 0 < timeout_seconds <= limit:
+        problem = f"it must be more than 0 and at most {limit:g} seconds"
+        raise InvalidParameter(parameter="timeout", value=timeout_seconds, problem=problem)
+    return timeout_seconds
+
+
+def _insert(
+    owner: str, timeout_seconds: float, label: str | None, epoch: int | None, attempt_key: str | None = None
+) -> TransactionRecord:
+    limit = settings.SCALABLE_MAX_OPEN_TRANSACTIONS
+    record = get_storage().begin_transaction(
+        owner=owner,
+        timeout_seconds=timeout_seconds,
+        label=label,
+        epoch=epoch,
+        attempt_key=attempt_key,
+        max_open=limit,
+    )
+    if record is None:
+        raise TransactionLimitExceeded(role=owner, limit=limit, resource="open transactions")
+    return record
+
+
+def _join_or_fence(owner: str, label: str, epoch: int, attempt_key: str | None) -> TransactionRecord | None:
+    state = get_storage().lock_label(owner=owner, label=label)
+    if state.committed_epoch is not None and epoch <= state.committed_epoch:
+        raise TransactionEpochCommitted(label=label, committed_epoch=state.committed_epoch)
+    if state.other_labels >= MAX_LABELS_PER_ROLE:
+        raise TransactionLimitExceeded(role=owner, limit=MAX_LABELS_PER_ROLE, resource="labels with epochs")
+    if state.open_id is not None:
+        attempt = get_storage().lock_transaction(state.open_id)
+        if attempt_key is not None and (attempt.epoch, attempt.attempt_key) == (epoch, attempt_key):
+            return attempt
+        force_abort(state.open_id, reason="fenced")
+    return None
+
+
+def _commit_as_admin(subject: Subject, transaction_id: UUID) -> TransactionEnd:
+    with transaction.atomic():
+        # Lock first, so that the owner cannot add a topic after the permission check.
+        get_storage().lock_transaction(transaction_id)
+        get_transaction(subject=subject, transaction_id=transaction_id)
+        end = get_storage().commit_transaction(transaction_id, owner=None)
+        if end.changed:
+            _audit("commit", end.record)
+    return end
+
+
+def _audit(action: str, record: TransactionRecord) -> None:
+    before = {"owner": record.owner, "label": record.label}
+    audit.record(f"transaction.{action}", f"transactions/{record.transaction_id}", before=before)
+
+
+def _schedule_follow_up(end: TransactionEnd) -> None:
+    def follow_up() -> None:
+        outcomes[end.record.state] += 1
+        after_end(end)
+        if end.record.state == "COMMITTED":
+            after_commit(end.holds)
+
+    # A failure here must not hide the outcome from the client. Polls and sweeps repeat the work.
+    transaction.on_commit(follow_up, robust=True)
+
+
+# Write messages in a transaction, and let readers continue after it has ended
+
+
+def reference(subject: Subject, transaction_id: UUID) -> TransactionRef:
+    """Name a transaction for an append, which succeeds only for its owner or a superuser."""
+    return TransactionRef(transaction_id, None if subject.superuser else subject.role)
+
+
+def after_end(end: TransactionEnd) -> None:
+    """Notify the readers of the written segments. The outcome is already durable."""
+    for incarnation, segment_ids in end.segments.items():
+        events.publish(events.StableOffsetsAdvanced(incarnation, tuple(segment_ids)))
+
+
+# Acknowledge messages in a transaction, and update their subscriptions when it ends
+
+
+def add_holds(*, subject: Subject, subscription: SubscriptionRecord, request: Hold) -> None:
+    """Hold all the messages or none. The caller has verified the permission and a stream's ownership.
+
+    Raises FrameInvalid, TransactionConflict, or the error that explains why the transaction is unusable.
+    """
+    requests = [_build_request(subscription, each) for each in request.cursors]
+    if len({(each.segment_id, each.cursor) for each in requests}) < len(requests):
+        raise FrameInvalid(problem="a hold must list each segment or bucket only once")
+    get_storage().add_holds(
+        requests,
+        transaction_id=parse_transaction_id(request.transaction_id),
+        owner=None if subject.superuser else subject.role,
+        incarnation=subscription.incarnation,
+        subscription_id=subscription.subscription_id,
+        is_queue=subscription.type is SubscriptionType.QUEUE,
+        max_deliveries=request.max_deliveries,
+        shared=request.shared,
+    )
+
+
+def _build_request(subscription: SubscriptionRecord, held: HeldMessages) -> HoldRequest:
+    if subscription.type is SubscriptionType.QUEUE:
+        if held.position or held.acknowledged:
+            raise FrameInvalid(problem="a queue only supports individual acknowledgements")
+    elif not subscription.key_shared and held.position != held.ranges[-1][1]:
+        raise FrameInvalid(problem="this subscription only supports cumulative acknowledgements")
+    cursor = find_cursor_name(subscription, held.segment_id, held.bucket)
+    return HoldRequest(held.segment_id, cursor, held.fence, held.ranges, held.position, held.acknowledged)
+
+
+def redeliver_owned(
+    *, subscription: SubscriptionRecord, consumer: str, generations: Mapping[BucketKey, int]
+) -> None:
+    """Restart delivery wherever the consumer still owns the generation. Raises SubscriptionNotFound."""
+    with transaction.atomic():
+        locked = subscriptions.lock(subscription.subscription_id)
+        cursors = {
+            (key.segment_id, find_cursor_name(locked, *key))
+            for key, ownership in subscriptions.ownerships(locked.subscription_id).owned.items()
+            if (ownership.owner, ownership.generation) == (consumer, generations.get(key))
+        }
+        if cursors:
+            reconcile_after_abort(locked, cursors=cursors)
+
+
+def redeliver(subscription: SubscriptionRecord, released: Sequence[ResolvedHold]) -> None:
+    """Deliver released messages again. This is part of the abort, which has locked the subscription."""
+    if subscription.type is SubscriptionType.QUEUE:
+        for each in released:
+            events.publish(events.QueueChanged(subscription.subscription_id, each.segment_id))
+    else:
+        reconcile_after_abort(subscription, cursors={(each.segment_id, each.cursor) for each in released})
+
+
+def after_commit(applied: Sequence[ResolvedHold]) -> None:
+    """Wake the new owners that waited for a durable commit, and unblock the children of drained segments."""
+    for waiting in {(each.subscription_id, each.incarnation) for each in applied if each.reassigned}:
+        events.publish(events.AssignmentChanged(*waiting))
+    reached: dict[tuple[int, int], dict[int, int]] = {}
+    for hold in applied:
+        positions = reached.setdefault((hold.incarnation, hold.subscription_id), {})
+        positions[hold.segment_id] = max(hold.position, positions.get(hold.segment_id, 0))
+    for (incarnation, subscription_id), positions in reached.items():
+        drained = get_storage().find_ended(incarnation=incarnation, positions=positions)
+        if drained and subscription_id in subscriptions.list_assignable_ids(incarnation):
+            reconcile_subscription(subscription_id=subscription_id)
+        else:
+            for segment_id in drained:
+                events.publish(events.QueueChanged(subscription_id, segment_id))
+
+
+# Find and describe the transactions that a caller may see.
+#
+# A transaction is visible to its owner, to superusers and to roles that administer every topic that it uses.
+
+
+@dataclass(frozen=True, slots=True)
+class TransactionDetail:
+    """A transaction and its use of each topic, by topic name."""
+
+    record: TransactionRecord
+    topics: dict[str, TopicUse]
+    read_at: datetime
+
+    @property
+    def age_seconds(self) -> float:
+        return ((self.record.ended_at or self.read_at) - self.record.started_at).total_seconds()
+
+
+def get_transaction(*, subject: Subject, transaction_id: UUID) -> TransactionRecord:
+    """Return a visible transaction, or raise TransactionUnknown."""
+    storage, owner = get_storage(), _owner_filter(subject)
+    found = storage.transactions(owner=owner, administered=(), transaction_id=transaction_id)
+    if not found and (administered := _administered_topics(subject)):
+        found = storage.transactions(owner=owner, administered=administered, transaction_id=transaction_id)
+    if not found:
+        raise TransactionUnknown(transaction_id=str(transaction_id))
+    return found[0]
+
+
+def list_transactions(
+    *, subject: Subject, state: TransactionState, limit: int, offset: int
+) -> list[TransactionRecord]:
+    """Return a page of visible transactions: the oldest open ones, or the most recently ended ones."""
+    return get_storage().transactions(
+        owner=_owner_filter(subject),
+        administered=_administered_topics(subject),
+        state=state,
+        limit=limit,
+        offset=offset,
+    )
+
+
+def describe(records: Sequence[TransactionRecord], *, subject: Subject) -> list[TransactionDetail]:
+    """Add the topics of each transaction, except those that are deleted or hidden from the subject."""
+    uses = get_storage().topic_uses([record.transaction_id for record in records if record.state == "OPEN"])
+    for record in records:
+        uses += [TopicUse(record.transaction_id, key, [], [], []) for key in record.incarnations or ()]
+    names = access.visible_topic_names(visible_scopes(subject=subject), {use.incarnation for use in uses})
+    now = database_now()
+    details = {record.transaction_id: TransactionDetail(record, {}, now) for record in records}
+    for use in uses:
+        if use.incarnation in names:
+            details[use.transaction_id].topics[str(names[use.incarnation])] = use
+    return list(details.values())
+
+
+def read_stats() -> TransactionStats:
+    return get_storage().transaction_stats()
+
+
+def _owner_filter(subject: Subject) -> str | None:
+    return None if subject.superuser else subject.role
+
+
+def _administered_topics(subject: Subject) -> list[int]:
+    grants = {} if subject.superuser else rules.current().grants.get(subject.role, {})
+    scopes = [scope for scope, permissions in grants.items() if Permission.ADMIN in permissions]
+    return list(access.visible_topics(scopes).values_list("pk", flat=True)) if scopes else []
+
+
+# Abort transactions that can no longer commit, and delete expired records
+
+ABORTS_PER_SWEEP = 1_000
+ABORT_WORK_SECONDS = 10.0
+ROWS_PER_DELETE = 2_000
+MAX_DELETES_PER_SWEEP = 100
+LOGS_PER_SWEEP = 1_000
+LABEL_RETENTION_SECONDS = 90 * 86_400
+
+
+def abort_failed() -> None:
+    """Abort transactions that have timed out, or that use a deleted segment or a reset cursor."""
+    deadline = time.monotonic() + ABORT_WORK_SECONDS
+    for transaction_id in get_storage().failed_transactions(limit=ABORTS_PER_SWEEP):
+        try:
+            record = force_abort(transaction_id, reason="conflict")  # Storage recognizes a timeout itself.
+        except OperationalError as error:  # One locked subscription must not delay the other transactions.
+            logger.warning("Could not abort transaction %s: %s", transaction_id, error)
+        else:
+            outcome = record.abort_reason or "committed"
+            logger.info("Transaction %s of role %s ended: %s", transaction_id, record.owner, outcome)
+        if time.monotonic() > deadline:
+            return
+
+
+def delete_expired() -> None:
+    """Delete old outcomes and unused labels, and let readers skip deleted participants."""
+    storage, age_seconds = get_storage(), settings.SCALABLE_TRANSACTION_RETENTION_SECONDS
+    storage.advance_pin_floors(limit=LOGS_PER_SWEEP)
+    storage.delete_unused_labels(age_seconds=LABEL_RETENTION_SECONDS, limit=ROWS_PER_DELETE)
+    for _ in range(MAX_DELETES_PER_SWEEP):
+        if (
+            storage.delete_ended_transactions(age_seconds=age_seconds, limit=ROWS_PER_DELETE)
+            < ROWS_PER_DELETE
+        ):
+            return

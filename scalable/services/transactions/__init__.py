@@ -1,1 +1,0 @@
-"""Transactions across segments and topics (PIP-473)."""

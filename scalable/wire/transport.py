@@ -1,0 +1,87 @@
+"""TCP and TLS helpers for connections to a node."""
+
+import socket
+import ssl
+import struct
+import sys
+from collections.abc import Mapping
+from pathlib import Path
+
+# Tell a slow TCP connection from a silent one while it is sending
+
+MIN_BYTES_PER_SECOND = 8 * 1024
+"""A body or message that arrives at least this fast never times out."""
+MIN_PROGRESS_BYTES = 1_024
+"""More than a few pings, which the kernel of a silent proxy still acknowledges."""
+
+# tcpi_unacked, tcpi_bytes_acked and tcpi_notsent_bytes of Linux's `struct tcp_info`.
+_TCP_INFO = struct.Struct("24xI92xQ16xI")
+
+
+class SendProgress:
+    """Watches a socket's send buffer. It holds megabytes, so a write ends long before its data arrives."""
+
+    def __init__(self, descriptor: int) -> None:
+        self._descriptor = descriptor
+        self._acknowledged_bytes = 0
+        self._had_backlog = False
+
+    def has_advanced(self) -> bool:
+        """Return whether the other end has accepted data that was waiting at the previous call.
+
+        The result is always false for a Unix socket and on systems other than Linux.
+        """
+        if sys.platform != "linux":
+            return False
+        try:
+            with socket.fromfd(self._descriptor, socket.AF_INET, socket.SOCK_STREAM) as duplicate:
+                info = duplicate.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+            in_flight, acknowledged_bytes, unsent_bytes = _TCP_INFO.unpack(info)
+        except (OSError, struct.error):
+            return False
+        is_enough = acknowledged_bytes - self._acknowledged_bytes >= MIN_PROGRESS_BYTES
+        has_advanced = self._had_backlog and is_enough
+        self._acknowledged_bytes, self._had_backlog = acknowledged_bytes, bool(in_flight or unsent_bytes)
+        return has_advanced
+
+
+# TLS contexts for connections to a node, from clients or from other nodes
+
+SETTINGS = {"ca_file": "SCALABLE_TLS_CA", "cert_file": "SCALABLE_TLS_CERT", "key_file": "SCALABLE_TLS_KEY"}
+
+
+def client_context(*, ca_file: str = "", cert_file: str = "", key_file: str = "") -> ssl.SSLContext:
+    """Create a TLS context that trusts `ca_file`, or the system trust store by default.
+
+    `ca_file` can contain CA certificates or the node's own certificate. `cert_file` enables mutual TLS.
+    Raises OSError if a file cannot be read.
+    """
+    context = ssl.create_default_context(cafile=ca_file or None)
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+    if cert_file:
+        context.load_cert_chain(cert_file, key_file or None)
+    return context
+
+
+def environment_context(environment: Mapping[str, str]) -> ssl.SSLContext:
+    """Create a TLS context from the SCALABLE_TLS_* variables.
+
+    Raises OSError, naming the variable, if a file is unreadable or invalid.
+    """
+    files = {part: environment.get(name, "") for part, name in SETTINGS.items()}
+    for part, path in files.items():
+        if path:
+            _check_readable(SETTINGS[part], path)
+    try:
+        return client_context(**files)
+    except ssl.SSLError as error:
+        configured = ", ".join(f"{SETTINGS[part]}={path}" for part, path in files.items() if path)
+        raise OSError(f"{configured} cannot be used: {error}") from error
+
+
+def _check_readable(name: str, path: str) -> None:
+    try:
+        with Path(path).open("rb"):
+            pass
+    except OSError as error:
+        raise type(error)(error.errno, f"{name}: {error.strerror}", path) from error

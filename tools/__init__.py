@@ -1,0 +1,1 @@
+"""Benchmarks and soak tests. The server does not depend on them."""

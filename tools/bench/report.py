@@ -1,0 +1,221 @@
+"""Present results in the terminal, the documentation and the README."""
+
+import re
+import statistics
+import textwrap
+import tomllib
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from pathlib import Path
+
+import matplotlib
+from matplotlib.figure import Figure
+
+from tools.bench import catalog
+from tools.bench.results import Comparison, Result, format_value, load, to_json
+
+# Draw a scenario's results as an SVG bar chart
+
+BASELINE_COLOR, PRODUCT_COLOR, MISSED_COLOR = "#b0b7c3", "#3f51b5", "#d9730d"
+ROW_INCHES = 0.52
+
+
+def draw(result: Result, path: Path) -> None:
+    """Draw a pair of bars per measure. Each pair has its own scale, which starts at zero."""
+    rows = result.comparisons
+    figure = Figure(figsize=(9, ROW_INCHES * (len(rows) + 0.4)))
+    axes = figure.add_axes((0, 0, 1, 1), xlim=(-1.1, 1.95), ylim=(len(rows) - 0.3, -0.7))
+    axes.set_axis_off()
+    for position, row in enumerate(rows):
+        axes.text(-0.03, position, textwrap.fill(row.label, 46), ha="right", va="center", size=9)
+        scale = max(*row.baseline, *row.product) or 1
+        for y, name, values, color in (
+            (position - 0.19, row.sides[0], row.baseline, BASELINE_COLOR),
+            (
+                position + 0.19,
+                row.sides[1],
+                row.product,
+                MISSED_COLOR if row.misses(row.required) else PRODUCT_COLOR,
+            ),
+        ):
+            median, lowest, highest = statistics.median(values), min(values) / scale, max(values) / scale
+            axes.barh(y, median / scale, height=0.34, color=color)
+            axes.hlines(y, lowest, highest, color="black", linewidth=0.8)
+            axes.text(highest + 0.02, y, f"{name}: {format_value(median, row.unit)}", va="center", size=8.5)
+    # With a fixed salt and no date, the same results give the same file.
+    with matplotlib.rc_context({"svg.fonttype": "none", "svg.hashsalt": "bench"}):
+        figure.savefig(path, metadata={"Date": None})
+
+
+# Derive the limits in the capacity guide from the costs that the `pulsar-storage` scenario measured
+
+CORE_MS = 1_000
+DATABASE_CORES = 8
+WAL_BYTES_PER_SECOND = 100e6
+POLL_INTERVAL_MS = 10_000
+
+# The resource, how much of it each second provides, the cost that uses it up, and the unit of the limit.
+_NODE, _DATABASE = "One node", f"PostgreSQL with {DATABASE_CORES} cores"
+_WAL = f"{WAL_BYTES_PER_SECOND / 1e6:.0f} MB/s of WAL"
+_BUDGETS = (
+    (_NODE, CORE_MS, "Node CPU per append", "appends/s"),
+    (_NODE, CORE_MS, "Node CPU per MB written", "MB/s"),
+    (_NODE, CORE_MS, "Node CPU per MB read", "MB/s"),
+    (_DATABASE, DATABASE_CORES * CORE_MS, "PostgreSQL CPU per append", "appends/s"),
+    (_DATABASE, DATABASE_CORES * CORE_MS, "PostgreSQL CPU per MB written", "MB/s"),
+    (_DATABASE, DATABASE_CORES * CORE_MS, "PostgreSQL CPU per MB read", "MB/s"),
+    (_WAL, WAL_BYTES_PER_SECOND, "WAL per append", "appends/s"),
+    (_WAL, WAL_BYTES_PER_SECOND, "WAL per MB written", "MB/s"),
+)
+HEADER = ("Cost", "Budget", "PostgreSQL storage", "Limit", "Pulsar storage", "Limit")
+
+
+def limits(result: Result) -> Iterator[Sequence[str]]:
+    """Yield a table row for each cost."""
+    costs = {row.label: row for row in result.comparisons}
+    for resource, budget, label, unit in _BUDGETS:
+        row, cells = costs[label], [label, resource]
+        for cost in (row.baseline_median, row.product_median):
+            cells += [format_value(cost, row.unit), _limit(budget, cost, unit)]
+        yield cells
+
+
+def polling_limit(result: Result) -> str:
+    (row,) = (each for each in result.comparisons if each.label == "Poll of an attached topic")
+    return (
+        f"Polling an attached topic took {format_value(row.baseline_median, row.unit)}, including"
+        f" {format_value(row.product_median, row.unit)} of PostgreSQL CPU. {row.note}\n"
+        f"An interval of {POLL_INTERVAL_MS // 1000} seconds therefore has time for"
+        f" {_limit(POLL_INTERVAL_MS, row.baseline_median, 'topics')} per cluster."
+    )
+
+
+def _limit(budget: float, cost: float, unit: str) -> str:
+    """Round to two significant digits, because a limit is an extrapolation."""
+    return format_value(float(f"{budget / cost:.2g}"), unit) if cost > 0 else "not measurable"
+
+
+# Report
+
+ROOT = Path(__file__).resolve().parents[2]
+RESULTS = Path("docs/benchmarks")
+PAGE = Path("docs/reference/benchmarks.md")
+README = Path("README.md")
+CAPACITY_GUIDE = Path("docs/how-to/capacity.md")
+UNKNOWN_CAUSE = "The cause has not been analyzed."
+GENERATED = re.compile(
+    r"(?<=<!-- begin benchmark results -->\n).*(?=<!-- end benchmark results -->)", re.DOTALL
+)
+
+
+def publish(results: Sequence[Result], root: Path = ROOT) -> None:
+    """Store the results, then regenerate the charts and documents from everything that is stored."""
+    for result in results:
+        (root / RESULTS / f"{result.scenario}.json").write_text(to_json(result))
+    for name, result in _stored_results(root).items():
+        draw(result, root / RESULTS / f"{name}.svg")
+    for path, text in documents(root).items():
+        path.write_text(text)
+
+
+def documents(root: Path = ROOT) -> dict[Path, str]:
+    """Return the text that the benchmarks page, the README and the capacity guide should have."""
+    results = _stored_results(root)
+    causes = tomllib.loads((root / RESULTS / "causes.toml").read_text())
+    generated = {
+        PAGE: [block for name, result in results.items() for block in _section(result, causes.get(name, {}))],
+        README: _pulsar_summary(results["pulsar"]) if "pulsar" in results else [],
+    }
+    if "pulsar-storage" in results:
+        generated[CAPACITY_GUIDE] = _capacity_limits(results["pulsar-storage"])
+    return {root / path: _insert(blocks, (root / path).read_text()) for path, blocks in generated.items()}
+
+
+def plain_text(result: Result) -> str:
+    lines = [f"\n{result.scenario}" + (" (quick run: the values are not reliable)" if result.quick else "")]
+    for row in result.comparisons:
+        baseline, product = _values(row)
+        verdict = f" (required {row.required}: {_status(row)})" if row.required and not result.quick else ""
+        lines.append(f"  {row.label}: {format_value(row.ratio)}x{verdict}")
+        lines.append(f"      {row.sides[0]}: {baseline}; {row.sides[1]}: {product}. {row.note}".rstrip())
+    return "\n".join(lines) + "\n"
+
+
+def _stored_results(root: Path) -> dict[str, Result]:
+    paths = {name: root / RESULTS / f"{name}.json" for name in catalog.names()}
+    return {name: load(path) for name, path in paths.items() if path.exists()}
+
+
+def _insert(blocks: Iterable[str], document: str) -> str:
+    return GENERATED.sub(lambda _: "\n" + "".join(f"{block}\n\n" for block in blocks if block), document)
+
+
+def _section(result: Result, causes: Mapping[str, str]) -> Iterable[str]:
+    name = result.scenario
+    yield f"## {name}"
+    yield catalog.description(name)
+    yield f"![Bar chart of the results below](../benchmarks/{name}.svg)"
+    for sides in dict.fromkeys(row.sides for row in result.comparisons):
+        rows = (row for row in result.comparisons if row.sides == sides)
+        yield _table(("Measure", *sides, "Ratio", "Required", "Goal", "Status"), map(_cells, rows))
+    yield "\n".join(f"* {row.label}: {row.note}" for row in result.comparisons if row.note)
+    yield "\n".join(_explanations(result.comparisons, causes))
+    yield f"Measured on {result.date} ({result.machine}). [All rounds](../benchmarks/{name}.json)."
+
+
+def _explanations(rows: Sequence[Comparison], causes: Mapping[str, str]) -> Iterable[str]:
+    """State each cause once, after the labels of all measures that it explains."""
+    labels: dict[str, list[str]] = {}
+    for row in rows:
+        cause = next((text for prefix, text in causes.items() if row.label.startswith(prefix)), "")
+        if row.misses(row.required):
+            labels.setdefault(cause or UNKNOWN_CAUSE, []).append(f"**Missed: {row.label}.**")
+        elif cause and row.misses(row.goal):
+            labels.setdefault(cause, []).append(f"Short of the goal: {row.label}.")
+    return (f"* {' '.join(explained)} {cause}" for cause, explained in labels.items())
+
+
+def _cells(row: Comparison) -> Sequence[str]:
+    limits = (each.replace("<=", "≤").replace(">=", "≥") for each in (row.required, row.goal))
+    return row.label, *_values(row), f"{format_value(row.ratio)}x", *limits, _status(row)
+
+
+def _values(row: Comparison) -> tuple[str, str]:
+    return format_value(row.baseline_median, row.unit), format_value(row.product_median, row.unit)
+
+
+def _status(row: Comparison) -> str:
+    if row.misses(row.required):
+        return "missed"
+    if row.goal and not row.misses(row.goal):
+        return "goal met"
+    if row.required:
+        return "met"
+    return "short of the goal" if row.goal else ""
+
+
+def _pulsar_summary(result: Result) -> list[str]:
+    """Show the blocking client's medians and REST, and every other measure in which Pulsar is faster."""
+    rows = []
+    for row in result.comparisons:
+        speedup = row.ratio if row.higher_is_better else 1 / row.ratio
+        if speedup < 1:
+            rows.append((row.label, *_values(row), f"**{1 / speedup:.2f}x slower**"))
+        elif not re.search("asyncio|p99", row.label):
+            rows.append((row.label, *_values(row), f"{speedup:.2f}x faster"))
+    return [
+        _table(("Measure", *result.comparisons[0].sides, "Difference"), rows),
+        f"Measured on {result.date} ({result.machine}). The table includes every measure that Pulsar wins.",
+    ]
+
+
+def _capacity_limits(result: Result) -> list[str]:
+    return [
+        _table(HEADER, limits(result)),
+        polling_limit(result),
+        f"Measured on {result.date} ({result.machine}).",
+    ]
+
+
+def _table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    lines = [header, ["---", *["--:"] * (len(header) - 1)], *rows]
+    return "\n".join("| " + " | ".join(cell.replace("|", r"\|") for cell in line) + " |" for line in lines)

@@ -1,0 +1,47 @@
+"""Run a scenario in its own process and on its own servers, so that no scenario affects the next."""
+
+import gc
+import importlib
+import logging
+import multiprocessing
+import os
+import sys
+from concurrent.futures import ProcessPoolExecutor
+from datetime import date
+
+import django
+from django.core.management import call_command
+
+from tools.bench import catalog
+from tools.bench.harness import Bench
+from tools.bench.results import Result, machine
+from tools.sandbox import Sandbox
+
+
+def log(line: str) -> None:
+    print(line, file=sys.stderr, flush=True)
+
+
+def run_scenario(name: str, *, quick: bool) -> Result:
+    with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as process:
+        return process.submit(_run, name, quick).result()
+
+
+def _run(name: str, quick: bool) -> Result:
+    os.dup2(sys.stderr.fileno(), sys.stdout.fileno())  # Standard output is reserved for the results.
+    sandbox = Sandbox(durable=True)
+    try:
+        bench = Bench(sandbox, quick=quick, report=log)
+        os.environ.update(bench.environment)
+        sandbox.start()
+        django.setup()
+        logging.disable(logging.INFO)  # A line per request or split would bury the progress.
+        call_command("migrate", verbosity=0)
+        scenario = importlib.import_module(f"tools.bench.scenarios.{catalog.module_name(name)}")
+        gc.freeze()  # The measured clients should not pay for scanning Django's objects.
+        comparisons = list(scenario.run(bench))
+    finally:
+        sandbox.stop()
+    return Result(
+        scenario=name, date=date.today().isoformat(), machine=machine(), quick=quick, comparisons=comparisons
+    )

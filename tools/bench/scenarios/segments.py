@@ -1,0 +1,65 @@
+"""Latency and throughput of a topic with 64 segments, compared with one segment.
+
+One producer sends keyed 100-byte messages to one stream consumer in another process. Latency runs from the
+time at which a message is due until the application has it. Throughput counts delivered messages.
+"""
+
+from collections.abc import Iterator
+from dataclasses import replace
+from statistics import median
+
+from tools.bench.harness import Bench
+from tools.bench.results import Comparison, p99
+from tools.bench.traffic import CLIENTS, Client, Driver, Workload
+
+SEGMENTS = 64
+SIDES = ("1 segment", f"{SEGMENTS} segments")
+RATE_PER_SECOND = 2_000
+
+
+def run(bench: Bench) -> Iterator[Comparison]:
+    with Driver(bench) as driver:
+        for client in CLIENTS:
+            yield from latency(driver, client)
+        for client in CLIENTS:
+            yield throughput(driver, Workload(client=client, chunk_messages=1_000))
+        yield throughput(driver, Workload(client="blocking", method="submit_batch", chunk_messages=1_000))
+
+
+def latency(driver: Driver, client: Client) -> Iterator[Comparison]:
+    label = f"latency at {RATE_PER_SECOND:,} msg/s ({client})"
+    workload = Workload(
+        client=client, rate_per_second=RATE_PER_SECOND, max_messages=RATE_PER_SECOND, duration_seconds=60
+    )
+    one, many = driver.interleave(label, workload, replace(workload, segments=SEGMENTS))
+    yield Comparison(
+        label=f"Median {label}",
+        unit="ms",
+        sides=SIDES,
+        required="<= 2",
+        goal="<= 1.2",
+        baseline=[median(each.latencies_ms) for each in one],
+        product=[median(each.latencies_ms) for each in many],
+    )
+    yield Comparison(
+        label=f"p99 {label}",
+        unit="ms",
+        sides=SIDES,
+        baseline=[p99(each.latencies_ms) for each in one],
+        product=[p99(each.latencies_ms) for each in many],
+    )
+
+
+def throughput(driver: Driver, workload: Workload) -> Comparison:
+    label = f"Saturated throughput with {workload.method} ({workload.client})"
+    # The latency rounds have warmed up the node.
+    one, many = driver.interleave(label, workload, replace(workload, segments=SEGMENTS), warm_up_rounds=0)
+    return Comparison(
+        label=label,
+        unit="msg/s",
+        sides=SIDES,
+        required=">= 0.8",
+        goal=">= 1",
+        baseline=[each.rate_per_second for each in one],
+        product=[each.rate_per_second for each in many],
+    )

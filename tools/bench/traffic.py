@@ -1,0 +1,301 @@
+"""Run producers and consumers on a topic, and verify the delivery."""
+
+import asyncio
+import multiprocessing
+import os
+import socket
+import struct
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Future, ProcessPoolExecutor, ThreadPoolExecutor, wait
+from contextlib import AsyncExitStack, ExitStack, contextmanager
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Literal, NamedTuple, Self
+from urllib.parse import urlsplit
+from uuid import uuid4
+
+import psutil
+
+from scalable.client import (
+    Admin,
+    AsyncProducer,
+    AsyncQueueConsumer,
+    AsyncStreamConsumer,
+    Producer,
+    QueueConsumer,
+    StreamConsumer,
+)
+from tools.bench.harness import Bench
+from tools.bench.messages import STAMP, MessageSource, Pair, verify
+from tools.sandbox import LiveNode
+
+# The description of one round of traffic
+
+Client = Literal["blocking", "asyncio"]
+CLIENTS: tuple[Client, ...] = ("blocking", "asyncio")
+
+
+class Target(NamedTuple):
+    url: str
+    topic: str
+    token: str
+
+
+@dataclass(frozen=True, kw_only=True)
+class Workload:
+    """The settings of the producers and consumers.
+
+    Attributes:
+        method: The producer method. With `submit_batch`, the consumers call `receive_batch`.
+        rate_per_second: The messages that each producer offers. `None` sends as fast as possible.
+        chunk_messages: How many messages a producer creates at once, and the size of a submitted batch.
+        max_messages: Stops a producer before `duration_seconds` is over.
+    """
+
+    client: Client = "asyncio"
+    method: Literal["send", "submit", "submit_batch"] = "submit"
+    segments: int = 1
+    producers: int = 1
+    consumers: int = 1
+    kind: Literal["STREAM", "QUEUE"] = "STREAM"
+    size_bytes: int = 100
+    rate_per_second: float | None = None
+    chunk_messages: int = 1
+    duration_seconds: float = 1.0
+    max_messages: int = 2_000_000
+
+
+# The producers of a workload: threads with the blocking client, tasks with the asyncio client
+
+
+def produce(target: Target, workload: Workload) -> list[int]:
+    """Connect all producers, run them and return how many messages each one sent."""
+    sources = [MessageSource(producer=n, size_bytes=workload.size_bytes) for n in range(workload.producers)]
+    if workload.client == "asyncio":
+        asyncio.run(_run_tasks(target, workload, sources))
+    else:
+        with ExitStack() as stack, ThreadPoolExecutor(len(sources)) as threads:
+            producers = [stack.enter_context(Producer(*target)) for _ in sources]
+            list(threads.map(partial(_send_blocking, workload), producers, sources))
+    return [source.count for source in sources]
+
+
+async def _run_tasks(target: Target, workload: Workload, sources: list[MessageSource]) -> None:
+    async with AsyncExitStack() as stack:
+        producers = [await stack.enter_async_context(AsyncProducer(*target)) for _ in sources]
+        await asyncio.gather(*map(partial(_send_async, workload), producers, sources))
+
+
+def _schedule(workload: Workload, source: MessageSource) -> Iterator[tuple[float, list[Pair]]]:
+    """Yield the seconds to wait and the messages to send after that.
+
+    Messages carry the time at which they are due, so a producer that falls behind adds to their latency.
+    """
+    started = time.monotonic()
+    while (
+        now := time.monotonic()
+    ) < started + workload.duration_seconds and source.count < workload.max_messages:
+        due = started + source.count / workload.rate_per_second if workload.rate_per_second else now
+        yield due - now, source.take(workload.chunk_messages, due)
+
+
+def _send_blocking(workload: Workload, producer: Producer, source: MessageSource) -> None:
+    send = getattr(producer, workload.method)
+    for delay_seconds, messages in _schedule(workload, source):
+        if delay_seconds > 0:
+            time.sleep(delay_seconds)
+        if workload.method == "submit_batch":
+            send(messages)
+        else:
+            for key, value in messages:
+                send(key, value)
+    producer.flush()
+
+
+async def _send_async(workload: Workload, producer: AsyncProducer, source: MessageSource) -> None:
+    send = getattr(producer, workload.method)
+    for delay_seconds, messages in _schedule(workload, source):
+        if delay_seconds > 0:
+            await asyncio.sleep(delay_seconds)
+        if workload.method == "submit_batch":
+            await send(messages)
+        else:
+            for key, value in messages:
+                await send(key, value)
+    await producer.flush()
+
+
+# A consumer of a workload, which records what arrives and when
+
+SUBSCRIPTION = "bench"
+POLL_SECONDS = 0.1
+
+
+class Recorder:
+    """Receives and acknowledges messages until `stop` is set.
+
+    Attributes:
+        idle: Set once the consumer has connected and timed out waiting for a message.
+        stamps: The stamp of each message.
+        arrivals: The `time.monotonic()` at which each message arrived.
+    """
+
+    def __init__(self, target: Target, workload: Workload, stop: threading.Event) -> None:
+        self._arguments = target.url, target.topic, SUBSCRIPTION, target.token
+        self._client = workload.client
+        self._stream = workload.kind == "STREAM"
+        self._batched = workload.method == "submit_batch"
+        self._stop = stop
+        self.idle = threading.Event()
+        self.stamps: list[bytes] = []
+        self.arrivals: list[float] = []
+
+    def run(self) -> None:
+        if self._client == "asyncio":
+            asyncio.run(self._run_async())
+            return
+        with (StreamConsumer if self._stream else QueueConsumer)(*self._arguments) as consumer:
+            while not self._stop.is_set():
+                try:
+                    if self._batched:
+                        self._record(consumer, consumer.receive_batch(timeout_seconds=POLL_SECONDS))
+                    else:
+                        self._record(consumer, [consumer.receive(POLL_SECONDS)])
+                except TimeoutError:
+                    self.idle.set()
+
+    async def _run_async(self) -> None:
+        async with (AsyncStreamConsumer if self._stream else AsyncQueueConsumer)(
+            *self._arguments
+        ) as consumer:
+            while not self._stop.is_set():
+                try:
+                    if self._batched:
+                        self._record(consumer, await consumer.receive_batch(timeout_seconds=POLL_SECONDS))
+                    else:
+                        self._record(consumer, [await consumer.receive(POLL_SECONDS)])
+                except TimeoutError:
+                    self.idle.set()
+
+    def _record(self, consumer: Any, messages: Sequence[Any]) -> None:
+        now = time.monotonic()
+        for message in messages:
+            self.arrivals.append(now)
+            self.stamps.append(message.value[: STAMP.size])
+        if self._stream and self._batched:
+            consumer.acknowledge_all()
+        else:
+            for message in messages:
+                consumer.acknowledge(message)
+
+
+# Run a workload on a new topic and verify its delivery
+
+WAIT_SECONDS = 120
+TCP_BYTES_RECEIVED = struct.Struct("128xQ")
+"""The field `tcpi_bytes_received` of Linux's `struct tcp_info`."""
+
+
+@dataclass(frozen=True)
+class Outcome:
+    """The measurements of one round.
+
+    Attributes:
+        rate_per_second: The messages, divided by the time from the first send to the last delivery.
+        latencies_ms: The time from send to delivery of each message.
+        bytes_by_node: What the consumers' TCP connections received from each node.
+    """
+
+    rate_per_second: float
+    latencies_ms: list[float]
+    bytes_by_node: list[int]
+
+
+@contextmanager
+def temporary_topic(
+    node: LiveNode,
+    *,
+    segments: int = 1,
+    subscriptions: Sequence[str] = (SUBSCRIPTION,),
+    kind: Literal["STREAM", "QUEUE"] = "STREAM",
+) -> Iterator[Target]:
+    """Create a topic that the autoscaler leaves alone, and delete it afterwards."""
+    target = Target(node.url, f"bench-{uuid4().hex[:12]}", node.admin_token)
+    with Admin(target.url, target.token) as admin:
+        admin.create_topic(target.topic, initial_segments=segments)
+        admin.set_policy(target.topic, {"enabled": False})
+        for subscription in subscriptions:
+            admin.create_subscription(target.topic, subscription, kind=kind)
+    yield target
+    with Admin(target.url, target.token) as admin:
+        admin.delete_topic(target.topic, force=True)
+
+
+class Driver:
+    """Starts nodes, then runs consumers in this process and producers in another."""
+
+    def __init__(self, bench: Bench, *, nodes: int = 1) -> None:
+        self._bench = bench
+        self.nodes = [bench.node() for _ in range(nodes)]
+        self._producers = ProcessPoolExecutor(1, multiprocessing.get_context("spawn"))
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._producers.shutdown()
+
+    def interleave(self, label: str, *workloads: Workload, warm_up_rounds: int = 1) -> list[list[Outcome]]:
+        sides = (partial(self.run, workload) for workload in workloads)
+        return self._bench.interleave(label, *sides, warm_up_rounds=warm_up_rounds)
+
+    def run(self, workload: Workload) -> Outcome:
+        stop = threading.Event()
+        with (
+            temporary_topic(self.nodes[0], segments=workload.segments, kind=workload.kind) as target,
+            ThreadPoolExecutor(workload.consumers) as threads,
+        ):
+            recorders = [Recorder(target, workload, stop) for _ in range(workload.consumers)]
+            running = [threads.submit(recorder.run) for recorder in recorders]
+            try:
+                _wait_until(lambda: all(each.idle.is_set() for each in recorders), running, "connect")
+                sent = self._producers.submit(produce, target, workload).result()
+                _wait_until(
+                    lambda: sum(len(each.stamps) for each in recorders) >= sum(sent),
+                    running,
+                    "receive every message",
+                )
+                bytes_by_node = self._received_bytes()
+            finally:
+                stop.set()
+            for consumer in running:
+                consumer.result()
+        stamps = [stamp for recorder in recorders for stamp in recorder.stamps]
+        verify(stamps, sent, ordered=workload.kind == "STREAM")
+        sends = [STAMP.unpack(stamp)[-1] for stamp in stamps]
+        arrivals = [arrival for recorder in recorders for arrival in recorder.arrivals]
+        latencies_ms = [(arrival - send) * 1000 for send, arrival in zip(sends, arrivals, strict=True)]
+        return Outcome(len(stamps) / (max(arrivals) - min(sends)), latencies_ms, bytes_by_node)
+
+    def _received_bytes(self) -> list[int]:
+        """Ask the kernel, so that the result does not depend on what the nodes choose to count."""
+        ports = [urlsplit(node.url).port for node in self.nodes]
+        received: Counter[int | None] = Counter()
+        for connection in psutil.Process().net_connections("tcp"):
+            if connection.raddr and connection.raddr.port in ports:
+                with socket.socket(fileno=os.dup(connection.fd)) as duplicate:
+                    info = duplicate.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, TCP_BYTES_RECEIVED.size)
+                received[connection.raddr.port] += TCP_BYTES_RECEIVED.unpack(info)[0]
+        return [received[port] for port in ports]
+
+
+def _wait_until(condition: Callable[[], bool], consumers: Sequence[Future[None]], action: str) -> None:
+    deadline = time.monotonic() + WAIT_SECONDS
+    while not condition():
+        for failed in wait(consumers, timeout=0.02).done:
+            failed.result()
+        if time.monotonic() > deadline:
+            raise TimeoutError(f"The consumers did not {action} within {WAIT_SECONDS} s.")

@@ -1,0 +1,1 @@
+"""Long runs that check the delivery guarantees under faults, and that nothing wears out."""

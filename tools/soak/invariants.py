@@ -1,0 +1,196 @@
+"""Check the subscriptions' assignments while the soak test runs."""
+
+import asyncio
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+import httpx
+
+from scalable.client import Admin, ConnectionLost
+from scalable.domain.errors import ScalableError
+from tools.soak.plan import Role, SoakPlan
+
+# Invariants that a subscription's assignment must satisfy at all times
+
+Unit = tuple[int, int]
+"""Segment and entry bucket."""
+
+
+@dataclass(frozen=True)
+class Ownership:
+    """A unit assigned to a consumer. `next_owner` is set during a handover."""
+
+    unit: Unit
+    owner: str
+    next_owner: str | None
+    generation: int
+
+
+@dataclass(frozen=True)
+class Snapshot:
+    """An assignment, together with segment backlogs that were read after it.
+
+    A sealed segment's backlog only shrinks. An ancestor with a backlog therefore also had one when the
+    assignment was read.
+    """
+
+    incarnation: int
+    term: int
+    generation: int
+    consumers: tuple[str, ...]
+    owned: tuple[Ownership, ...]
+    parents: Mapping[int, tuple[int, ...]]
+    backlogs: Mapping[int, int]
+    waits: Mapping[int, tuple[int, ...]] = field(default_factory=dict)
+    """Maps each blocked segment to the ancestors that it waits for."""
+
+
+@dataclass
+class InvariantChecker:
+    """Checks successive snapshots and collects a message for each violation."""
+
+    violations: list[str] = field(default_factory=list)
+    snapshots: int = 0
+    _term: int = 0
+    _generation: int = 0
+    _units: dict[Unit, int] = field(default_factory=dict)
+    _last: Snapshot | None = None
+
+    def check(self, snapshot: Snapshot) -> None:
+        self.snapshots += 1
+        self.violations += [
+            *_check_single_owner(snapshot),
+            *_check_ancestors_drained(snapshot),
+            *self._check_monotonic(snapshot),
+            *self._check_balance(snapshot),
+        ]
+        self._last = snapshot
+
+    def _check_monotonic(self, snapshot: Snapshot) -> Iterator[str]:
+        if snapshot.term < self._term:
+            yield f"the term went from {self._term} back to {snapshot.term}"
+        if snapshot.generation < self._generation:
+            yield f"the generation went from {self._generation} back to {snapshot.generation}"
+        for owned in snapshot.owned:
+            known = self._units.get(owned.unit, 0)
+            if owned.generation < known:
+                yield f"{owned.unit}: the generation went from {known} back to {owned.generation}"
+            self._units[owned.unit] = max(known, owned.generation)
+        self._term, self._generation = snapshot.term, snapshot.generation
+
+    def _check_balance(self, snapshot: Snapshot) -> Iterator[str]:
+        """Check the balance only if the assignment is unchanged and no handover is in progress."""
+        last = self._last
+        if last is None or (last.generation, last.consumers) != (snapshot.generation, snapshot.consumers):
+            return
+        if any(owned.next_owner is not None for owned in snapshot.owned) or not snapshot.consumers:
+            return
+        counts = Counter(dict.fromkeys(snapshot.consumers, 0))
+        counts.update(owned.owner for owned in snapshot.owned)
+        if max(counts.values()) - min(counts.values()) > 1:
+            yield f"the units are spread unevenly: {dict(counts)}"
+
+
+def _check_single_owner(snapshot: Snapshot) -> Iterator[str]:
+    counts = Counter(owned.unit for owned in snapshot.owned)
+    for unit, count in counts.items():
+        if count > 1:
+            owners = sorted(owned.owner for owned in snapshot.owned if owned.unit == unit)
+            yield f"{unit} has {count} owners: {', '.join(owners)}"
+
+
+def _check_ancestors_drained(snapshot: Snapshot) -> Iterator[str]:
+    for segment_id in sorted({owned.unit[0] for owned in snapshot.owned}):
+        for ancestor in sorted(_ancestors(segment_id, snapshot.parents)):
+            backlog = snapshot.backlogs.get(ancestor, 0)
+            if backlog:
+                yield f"{segment_id} has an owner while its ancestor {ancestor} has {backlog} messages left"
+        if segment_id in snapshot.waits:
+            yield f"{segment_id} has an owner while it waits for {snapshot.waits[segment_id]}"
+
+
+def _ancestors(segment_id: int, parents: Mapping[int, tuple[int, ...]]) -> set[int]:
+    found: set[int] = set()
+    pending = list(parents.get(segment_id, ()))
+    while pending:
+        ancestor = pending.pop()
+        if ancestor not in found:
+            found.add(ancestor)
+            pending += parents.get(ancestor, ())
+    return found
+
+
+# Poll the subscriptions' assignments and check their invariants
+
+GROUPS = (Role.STREAM, Role.CHECKPOINT, Role.STREAM_PROCESSOR)
+
+
+class Inspector:
+    def __init__(self, plan: SoakPlan, admin: Admin) -> None:
+        self._admin, self._topics = admin, plan.subscriptions
+        self._interval_seconds = plan.inspection_interval_seconds
+        self.checkers = {group: InvariantChecker() for group in GROUPS if group in self._topics}
+
+    @property
+    def violations(self) -> list[str]:
+        return [
+            f"{group}: {violation}"
+            for group, checker in self.checkers.items()
+            for violation in checker.violations
+        ]
+
+    @property
+    def snapshots(self) -> int:
+        """The number of assignments checked."""
+        return sum(checker.snapshots for checker in self.checkers.values())
+
+    async def run(self) -> None:
+        while True:
+            await asyncio.sleep(self._interval_seconds)
+            for group, checker in self.checkers.items():
+                snapshot = await asyncio.to_thread(self._fetch, group)
+                if snapshot is not None:
+                    checker.check(snapshot)
+
+    def _fetch(self, group: Role) -> Snapshot | None:
+        """Fetch a snapshot. Return None if no node responds or the group does not exist yet."""
+        try:
+            topic = self._admin.get_topic(self._topics[group])
+            assignments = self._admin.get_assignments(self._topics[group], group)
+            subscription = self._admin.get_subscription(self._topics[group], group)
+        except (ScalableError, ConnectionLost, httpx.HTTPError):
+            return None
+        return build_snapshot(topic, assignments, subscription)
+
+
+def build_snapshot(
+    topic: Mapping[str, Any], assignments: Mapping[str, Any], subscription: Mapping[str, Any]
+) -> Snapshot:
+    """Combine three REST responses, which must have been fetched in argument order."""
+    return Snapshot(
+        incarnation=topic["incarnation"],
+        term=assignments["leader"]["term"],
+        generation=assignments["generation"],
+        consumers=tuple(sorted(consumer["consumerName"] for consumer in assignments["consumers"])),
+        owned=tuple(
+            Ownership(
+                unit=(unit["segmentId"], unit["bucket"]),
+                owner=consumer["consumerName"],
+                next_owner=unit["nextOwner"],
+                generation=unit["generation"],
+            )
+            for consumer in assignments["consumers"]
+            for unit in consumer["units"]
+        ),
+        parents={int(key): tuple(each["parentIds"]) for key, each in topic["segments"].items()},
+        # A CHECKPOINT group drains a segment when a member reports its end. The backlog follows the last
+        # commit and can lag behind, so it is not checked.
+        backlogs={
+            int(key): each["msgBacklog"]
+            for key, each in subscription["segments"].items()
+            if subscription["type"] != "CHECKPOINT"
+        },
+        waits={int(key): tuple(ancestors) for key, ancestors in assignments["waitsFor"].items()},
+    )
