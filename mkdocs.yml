@@ -22,6 +22,8 @@ markdown_extensions:
   - toc:
       permalink: true
 
+hooks: [tools/docs.py]
+
 plugins:
   - search
   - mkdocstrings:

@@ -20,11 +20,11 @@ MAX_SEGMENTS = 65_536
 MAX_RATE = 1e12
 MAX_WARM_UP_SECONDS = 86_400.0
 FIRST_DAY = date(1970, 1, 1)
+"""The earliest valid day, because load history uses Unix time."""
 UTC_OFFSET = "SCALABLE_UTC_OFFSET"
 MAX_UTC_OFFSET = timedelta(hours=14)
 NIGHTLY_DELAY = timedelta(minutes=20)
 """The nightly jobs start this long after midnight, so that the history has the day's last minutes."""
-"""The earliest valid day, because load history uses Unix time."""
 DAY_OPTIONS = ("day", "lastDay", "before")
 _DAY = re.compile(r"\d{4}-\d{2}-\d{2}", re.ASCII)
 _POLICY_NAME = re.compile(r"[a-z0-9][a-z0-9._-]{0,63}")

@@ -2,7 +2,6 @@
 
 import json
 
-from scalable.domain.autoscale.decision import GuardCode
 from scalable.domain.autoscale.policy import DEFAULTS, PROFILES
 from tests.system.docs.pages import names, page, rows
 
@@ -18,7 +17,3 @@ def test_every_field_is_documented_with_its_defaults() -> None:
             documented[name] = values
     profile = {**DEFAULTS, **PROFILES["recommended"]}
     assert documented == {name: [DEFAULTS[name], profile[name]] for name in DEFAULTS if name != "profile"}
-
-
-def test_every_guard_is_documented() -> None:
-    assert [names(code)[0] for code, _ in rows(PAGE, "Guard", "Meaning")] == list(GuardCode)

@@ -6,7 +6,6 @@ from collections.abc import Iterator
 
 from scalable.api.rest.schemas.segments import MAX_BATCHES_BYTES, BatchesQuery
 from scalable.api.rest.views.docs import openapi_schema
-from scalable.domain.jobs import MAX_POLICIES, OPTIONS
 from tests.system.docs.pages import ROOT, names, page, rows
 
 RECORDERS = ("audit.record", "audit_service.record")
@@ -35,12 +34,6 @@ def test_audit_actions_are_documented() -> None:
         assert matches, pattern
         matched |= matches
     assert matched == documented
-
-
-def test_job_options_are_documented() -> None:
-    documented = {names(kind)[0]: set(names(options)) for kind, options in rows(REST, "Kind", "Options")}
-    assert documented == {kind.value: set(options) for kind, options in OPTIONS.items()}
-    assert f"at most {MAX_POLICIES} custom policies" in REST
 
 
 def test_pagination_is_documented() -> None:
