@@ -5,12 +5,23 @@ import { codeBlock, facts, format, h, openDialog, pill } from "../kit/index.js";
 export const outcomePill = ({ outcome }) => pill(outcome, outcome === "done" ? "success" : "danger");
 
 export function openDetails(event) {
-  const state = (title, value) => value !== null && h("div", { class: "stack" }, h("h3", {}, title), codeBlock(JSON.stringify(value, null, 2), title));
+  const state = (title, value) =>
+    value !== null &&
+    h("div", { class: "stack" }, h("h3", {}, title), codeBlock(JSON.stringify(value, null, 2), title));
   openDialog({
     title: event.action,
-    content: h("div", { class: "form" },
-      facts({ Time: format.dateTime(event.atMs), Actor: event.actor, Target: event.target, Outcome: outcomePill(event), "Request ID": event.requestId || "–" }),
+    content: h(
+      "div",
+      { class: "form" },
+      facts({
+        Time: format.dateTime(event.atMs),
+        Actor: event.actor,
+        Target: event.target,
+        Outcome: outcomePill(event),
+        "Request ID": event.requestId || "–",
+      }),
       state("Before", event.before),
-      state("After", event.after)),
+      state("After", event.after),
+    ),
   });
 }

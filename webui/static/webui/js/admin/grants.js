@@ -1,39 +1,88 @@
 /** Show and change grants. A grant is `{role, scope, actions}`. */
 
-import { actionDialog, api, button, byId, can, emptyState, h, localTable, parseName, pill, poll, render } from "../kit/index.js";
+import {
+  actionDialog,
+  api,
+  button,
+  byId,
+  can,
+  emptyState,
+  h,
+  localTable,
+  parseName,
+  pill,
+  poll,
+  render,
+} from "../kit/index.js";
 import { parseScope, scopeLevel, scopePath } from "./scopes.js";
 
 export const ROLE_FIELD = {
-  name: "role", label: "Role", required: true, parse: parseName, placeholder: "orders-app",
+  name: "role",
+  label: "Role",
+  required: true,
+  parse: parseName,
+  placeholder: "orders-app",
   help: "Any name that identifies an application, or user:NAME for a console user.",
 };
 
-export const actionPills = (actions = []) => h("div", { class: "row" }, actions.map((action) => pill(action, action === "admin" ? "warning" : "accent")));
+export const actionPills = (actions = []) =>
+  h(
+    "div",
+    { class: "row" },
+    actions.map((action) => pill(action, action === "admin" ? "warning" : "accent")),
+  );
 
 export const grantButtons = (grant) => [
-  button("Edit", { permission: "admin", scope: grant.scope, onclick: () => openGrant(grant) }), " ",
-  button("Revoke", { variant: "danger", permission: "admin", scope: grant.scope, onclick: () => openRevoke(grant) }),
+  button("Edit", { permission: "admin", scope: grant.scope, onclick: () => openGrant(grant) }),
+  " ",
+  button("Revoke", {
+    variant: "danger",
+    permission: "admin",
+    scope: grant.scope,
+    onclick: () => openRevoke(grant),
+  }),
 ];
 
 /** Open the grant dialog. A role or scope that is passed cannot be changed. */
 export function openGrant({ role, scope, actions = [] } = {}) {
   const dialog = actionDialog({
     title: "Grant permissions",
-    description: "A grant applies to everything in its scope. It replaces the role's previous grant on that scope.",
+    description:
+      "A grant applies to everything in its scope. It replaces the role's previous grant on that scope.",
     fields: [
       { ...ROLE_FIELD, value: role, readonly: Boolean(role) },
       {
-        name: "scope", label: "Scope", required: true, value: scope, readonly: Boolean(scope), parse: parseScope,
-        placeholder: "public/default", help: "A tenant, tenant/namespace or tenant/namespace/topic.",
+        name: "scope",
+        label: "Scope",
+        required: true,
+        value: scope,
+        readonly: Boolean(scope),
+        parse: parseScope,
+        placeholder: "public/default",
+        help: "A tenant, tenant/namespace or tenant/namespace/topic.",
         errorCodes: ["tenant_not_found", "namespace_not_found", "namespace_deleting", "forbidden"],
       },
       {
-        name: "actions", label: "Permissions", type: "checkboxes", value: actions, parse: parseActions,
-        options: { lookup: "lookup", produce: "produce", consume: "consume", admin: "admin", replicate: "replicate" },
+        name: "actions",
+        label: "Permissions",
+        type: "checkboxes",
+        value: actions,
+        parse: parseActions,
+        options: {
+          lookup: "lookup",
+          produce: "produce",
+          consume: "consume",
+          admin: "admin",
+          replicate: "replicate",
+        },
         help: "Lookup shows topics and their stats, but no messages. Produce and consume include lookup. Admin allows everything except replication.",
       },
     ],
-    request: (grant) => ({ method: "POST", path: scopePath(grant.scope, "permissions", grant.role), body: grant.actions }),
+    request: (grant) => ({
+      method: "POST",
+      path: scopePath(grant.scope, "permissions", grant.role),
+      body: grant.actions,
+    }),
     cli: (grant) => ["permissions", "grant", grant.scope, grant.role, ...grant.actions],
     successMessage: "Granted the permissions.",
   });
@@ -59,26 +108,47 @@ function openRevoke({ role, scope }) {
 /** Fill the card in admin/permissions.html with the grants on a scope. A topic also shows inherited grants. */
 export function showPermissions(scope) {
   const element = byId("permissions");
-  if (!can("admin", scope)) return render(element, h("p", { class: "muted" }, `Requires the admin permission on ${scope}.`));
+  if (!can("admin", scope))
+    return render(element, h("p", { class: "muted" }, `Requires the admin permission on ${scope}.`));
   const isTopic = scopeLevel(scope) === "topic";
   const table = localTable(element, {
-    label: "Permissions", prefix: "grants-", pageSize: 10, key: (grant) => grant.role,
+    label: "Permissions",
+    prefix: "grants-",
+    pageSize: 10,
+    key: (grant) => grant.role,
     columns: [
       { label: "Role", cell: (grant) => grant.role },
       { label: "Granted here", cell: (grant) => (grant.actions ? actionPills(grant.actions) : "–") },
       isTopic && { label: "With inherited grants", cell: (grant) => actionPills(grant.effective) },
-      { label: "Actions", numeric: true, cell: (grant) => (grant.actions ? grantButtons(grant) : pill("Inherited")) },
+      {
+        label: "Actions",
+        numeric: true,
+        cell: (grant) => (grant.actions ? grantButtons(grant) : pill("Inherited")),
+      },
     ].filter(Boolean),
-    empty: () => emptyState({ icon: "key-round", title: `No grants on this ${scopeLevel(scope)}`, text: "Add a grant to give a user or an application access." }),
+    empty: () =>
+      emptyState({
+        icon: "key-round",
+        title: `No grants on this ${scopeLevel(scope)}`,
+        text: "Add a grant to give a user or an application access.",
+      }),
   });
 
   async function load() {
     const path = scopePath(scope, "permissions");
     const all = await api.get(path);
     const direct = new Map(Object.entries(isTopic ? await api.get(path, { inherited: false }) : all));
-    return Object.entries(all).map(([role, effective]) => ({ role, scope, effective, actions: direct.get(role) }));
+    return Object.entries(all).map(([role, effective]) => ({
+      role,
+      scope,
+      effective,
+      actions: direct.get(role),
+    }));
   }
 
-  render(byId("permissions-tools"), button("Add grant", { icon: "plus", permission: "admin", scope, onclick: () => openGrant({ scope }) }));
+  render(
+    byId("permissions-tools"),
+    button("Add grant", { icon: "plus", permission: "admin", scope, onclick: () => openGrant({ scope }) }),
+  );
   poll({ element, load, show: table.update, intervalMs: 30_000 });
 }

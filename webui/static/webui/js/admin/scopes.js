@@ -12,11 +12,14 @@ export const scopePath = (scope, ...parts) => api.path(API_ROOTS[scopeLevel(scop
 /** Return the URL of the page with a scope's settings. */
 export function scopeUrl(scope) {
   if (scopeLevel(scope) === "tenant") return pageUrl("tenants", { tenant: scope });
-  return scopeLevel(scope) === "topic" ? topicUrl(scope, "settings") : pageUrl(`namespaces/${encodeName(scope)}`);
+  return scopeLevel(scope) === "topic"
+    ? topicUrl(scope, "settings")
+    : pageUrl(`namespaces/${encodeName(scope)}`);
 }
 
 export function parseScope(text) {
   const scope = text.replace(/^topic:\/\//, "");
-  if (!/^[^/]+(\/[^/]+){0,2}$/.test(scope)) throw new Error("Expected tenant, tenant/namespace or tenant/namespace/topic.");
+  if (!/^[^/]+(\/[^/]+){0,2}$/.test(scope))
+    throw new Error("Expected tenant, tenant/namespace or tenant/namespace/topic.");
   return scope;
 }

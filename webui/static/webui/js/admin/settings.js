@@ -25,36 +25,87 @@ const QUOTA = { resource: "quota", command: "quotas" };
 
 const TIME_SETTINGS = [
   {
-    name: "retentionSeconds", label: "Retention", resource: "retentionPolicy", command: "retention", option: "--time",
-    unit: DURATION, unlimited: "Forever", help: "How long to keep messages that every subscription has acknowledged.",
+    name: "retentionSeconds",
+    label: "Retention",
+    resource: "retentionPolicy",
+    command: "retention",
+    option: "--time",
+    unit: DURATION,
+    unlimited: "Forever",
+    help: "How long to keep messages that every subscription has acknowledged.",
   },
   {
-    ...QUOTA, name: "messageTtlSeconds", label: "Message TTL", option: "--message-ttl", unit: DURATION, unlimited: "No limit",
+    ...QUOTA,
+    name: "messageTtlSeconds",
+    label: "Message TTL",
+    option: "--message-ttl",
+    unit: DURATION,
+    unlimited: "No limit",
     help: "Deletes messages of this age, even if they are unacknowledged.",
   },
   {
-    ...QUOTA, name: "subscriptionExpirySeconds", label: "Subscription expiry", option: "--subscription-expiry", unit: DURATION, unlimited: "Never",
+    ...QUOTA,
+    name: "subscriptionExpirySeconds",
+    label: "Subscription expiry",
+    option: "--subscription-expiry",
+    unit: DURATION,
+    unlimited: "Never",
     help: "Deletes a subscription that has had no consumer for this long.",
   },
   {
-    name: "sessionGraceSeconds", label: "Reconnect grace period", resource: "sessionGrace", command: "session-grace", option: "--time",
-    unit: DURATION, help: "How long a disconnected consumer keeps its segments.",
+    name: "sessionGraceSeconds",
+    label: "Reconnect grace period",
+    resource: "sessionGrace",
+    command: "session-grace",
+    option: "--time",
+    unit: DURATION,
+    help: "How long a disconnected consumer keeps its segments.",
   },
 ];
 const TOPIC_QUOTAS = [
-  { ...QUOTA, name: "storageBytes", label: "Topic storage", option: "--storage", unit: SIZE, unlimited: "No limit", help: "The maximum stored size of a topic." },
-  { ...QUOTA, name: "backlogBytes", label: "Backlog", option: "--backlog", unit: SIZE, unlimited: "No limit", help: "The maximum backlog of each subscription." },
   {
-    ...QUOTA, name: "action", label: "Action at a limit", option: "--action", choices: { reject: "Reject producers", drop_oldest: "Drop oldest" },
+    ...QUOTA,
+    name: "storageBytes",
+    label: "Topic storage",
+    option: "--storage",
+    unit: SIZE,
+    unlimited: "No limit",
+    help: "The maximum stored size of a topic.",
+  },
+  {
+    ...QUOTA,
+    name: "backlogBytes",
+    label: "Backlog",
+    option: "--backlog",
+    unit: SIZE,
+    unlimited: "No limit",
+    help: "The maximum backlog of each subscription.",
+  },
+  {
+    ...QUOTA,
+    name: "action",
+    label: "Action at a limit",
+    option: "--action",
+    choices: { reject: "Reject producers", drop_oldest: "Drop oldest" },
     help: "Applies to topic storage and backlog. Dropping deletes unacknowledged messages.",
   },
 ];
 const TOTAL_STORAGE = {
-  ...QUOTA, name: "totalStorageBytes", label: "Namespace storage", option: "--total-storage", unit: SIZE, unlimited: "No limit",
-  permission: "superuser", help: "Rejects producers when all topics together reach this size.",
+  ...QUOTA,
+  name: "totalStorageBytes",
+  label: "Namespace storage",
+  option: "--total-storage",
+  unit: SIZE,
+  unlimited: "No limit",
+  permission: "superuser",
+  help: "Rejects producers when all topics together reach this size.",
 };
 const BACKEND = {
-  name: "backend", label: "Storage backend", resource: "storagePolicy", command: "storage", option: "--backend",
+  name: "backend",
+  label: "Storage backend",
+  resource: "storagePolicy",
+  command: "storage",
+  option: "--backend",
   choices: { postgres: "PostgreSQL", pulsar: "Apache Pulsar" },
 };
 
@@ -78,16 +129,22 @@ export function showSettings(scope) {
 
 /** Return the scope's own value (null if inherited), the value in effect, and whether that is the server's default. */
 function readSetting({ name, resource, choices }, response) {
-  if (resource !== "quota") return { own: response[name], value: response.effective.value, isDefault: response.effective.source === "default" };
+  if (resource !== "quota")
+    return {
+      own: response[name],
+      value: response.effective.value,
+      isDefault: response.effective.source === "default",
+    };
   const defaultValue = choices ? Object.keys(choices)[0] : UNLIMITED;
   const value = (response.effective ?? response.quota)[name] ?? defaultValue;
   return { own: response.quota[name] ?? null, value, isDefault: value === defaultValue };
 }
 
 function backendRow(scope, { backend, source, pulsarConfigured, postgresBytes, pulsarBytes }) {
-  const help = pulsarConfigured || pulsarBytes > 0
-    ? `Applies to new messages. PostgreSQL holds ${format.bytes(postgresBytes)} and Pulsar holds ${format.bytes(pulsarBytes)}.`
-    : "To store messages in Apache Pulsar, set PULSAR_URL and PULSAR_ADMIN_URL on the server.";
+  const help =
+    pulsarConfigured || pulsarBytes > 0
+      ? `Applies to new messages. PostgreSQL holds ${format.bytes(postgresBytes)} and Pulsar holds ${format.bytes(pulsarBytes)}.`
+      : "To store messages in Apache Pulsar, set PULSAR_URL and PULSAR_ADMIN_URL on the server.";
   const own = source === scopeLevel(scope) ? backend : null;
   return settingRow(scope, { ...BACKEND, help }, { own, value: backend, isDefault: source !== "namespace" });
 }
@@ -95,11 +152,18 @@ function backendRow(scope, { backend, source, pulsarConfigured, postgresBytes, p
 function settingRow(scope, setting, current) {
   const { label, help, unit, choices, unlimited, permission = "admin" } = setting;
   const { own, value, isDefault } = current;
-  return h("div", { class: "setting", key: setting.name },
+  return h(
+    "div",
+    { class: "setting", key: setting.name },
     h("div", { class: "grow" }, h("h3", {}, label), h("p", { class: "muted small" }, help)),
     h("b", {}, choices?.[value] ?? (value === UNLIMITED ? unlimited : unit.format(value))),
     own === null ? pill(isDefault ? "Default" : "From namespace") : pill("Set here", "accent"),
-    button("Edit", { "aria-label": `Edit ${label}`, permission, onclick: () => openEditor(scope, setting, current) }));
+    button("Edit", {
+      "aria-label": `Edit ${label}`,
+      permission,
+      onclick: () => openEditor(scope, setting, current),
+    }),
+  );
 }
 
 function openEditor(scope, setting, { own, value }) {
@@ -109,7 +173,7 @@ function openEditor(scope, setting, { own, value }) {
 
   function chosen({ mode, [name]: typed }) {
     if (mode === "inherit") return null;
-    return mode === "unlimited" ? UNLIMITED : typed ?? mode;
+    return mode === "unlimited" ? UNLIMITED : (typed ?? mode);
   }
 
   actionDialog({
@@ -117,10 +181,21 @@ function openEditor(scope, setting, { own, value }) {
     submitLabel: "Save",
     description: help,
     fields: [
-      { name: "mode", label: "Setting", type: "select", options: modes, value: own === UNLIMITED ? "unlimited" : value },
+      {
+        name: "mode",
+        label: "Setting",
+        type: "select",
+        options: modes,
+        value: own === UNLIMITED ? "unlimited" : value,
+      },
       unit && {
-        name, label: "Value", required: true, when: ({ mode }) => mode === "custom", value: value === UNLIMITED ? "" : unit.format(value),
-        help: `For example, ${unit.example}.`, errorCodes: ["invalid_parameter"],
+        name,
+        label: "Value",
+        required: true,
+        when: ({ mode }) => mode === "custom",
+        value: value === UNLIMITED ? "" : unit.format(value),
+        help: `For example, ${unit.example}.`,
+        errorCodes: ["invalid_parameter"],
         parse: (text) => (name === "sessionGraceSeconds" ? unit.parse(text) : Math.ceil(unit.parse(text))),
       },
     ].filter(Boolean),
@@ -133,12 +208,15 @@ function openEditor(scope, setting, { own, value }) {
 function toRequest(scope, { name, resource }, value) {
   const path = scopePath(scope, resource);
   // Deleting the quota would remove all its limits.
-  return value === null && resource !== "quota" ? { method: "DELETE", path } : { method: "POST", path, body: { [name]: value } };
+  return value === null && resource !== "quota"
+    ? { method: "DELETE", path }
+    : { method: "POST", path, body: { [name]: value } };
 }
 
 function toCommand(scope, { name, resource, command, option }, value) {
   const isQuota = resource === "quota";
   if (value === null) return [command, "remove", scope, ...(isQuota ? ["--only", name] : [])];
-  if (value === UNLIMITED) return [command, "set", scope, ...(isQuota ? [option, "unlimited"] : ["--forever"])];
+  if (value === UNLIMITED)
+    return [command, "set", scope, ...(isQuota ? [option, "unlimited"] : ["--forever"])];
   return [command, "set", scope, option, value];
 }

@@ -4,9 +4,16 @@ import { actionDialog, api, pageUrl, parseName } from "../kit/index.js";
 import { scopePath, scopeUrl } from "./scopes.js";
 
 const ADMIN_ROLES_FIELD = {
-  name: "adminRoles", label: "Admin roles", type: "textarea", placeholder: "user:ada",
+  name: "adminRoles",
+  label: "Admin roles",
+  type: "textarea",
+  placeholder: "user:ada",
   help: "Optional. Enter one role per line. These roles manage everything in the tenant.",
-  parse: (text) => text.split("\n").map((line) => parseName(line.trim())).filter(Boolean),
+  parse: (text) =>
+    text
+      .split("\n")
+      .map((line) => parseName(line.trim()))
+      .filter(Boolean),
 };
 
 const roleOptions = (roles) => roles.flatMap((role) => ["--admin-role", role]);
@@ -16,7 +23,17 @@ export function openCreateTenant() {
     title: "Create tenant",
     permission: "superuser",
     description: "A tenant holds the namespaces of one team or customer.",
-    fields: [{ name: "tenant", label: "Name", required: true, placeholder: "acme", parse: parseName, errorCodes: ["tenant_exists"] }, ADMIN_ROLES_FIELD],
+    fields: [
+      {
+        name: "tenant",
+        label: "Name",
+        required: true,
+        placeholder: "acme",
+        parse: parseName,
+        errorCodes: ["tenant_exists"],
+      },
+      ADMIN_ROLES_FIELD,
+    ],
     request: ({ tenant, adminRoles }) => ({ method: "PUT", path: scopePath(tenant), body: { adminRoles } }),
     cli: ({ tenant, adminRoles }) => ["tenants", "create", tenant, ...roleOptions(adminRoles)],
     onSuccess: (_, { tenant }) => location.assign(scopeUrl(tenant)),
@@ -29,7 +46,12 @@ export function openAdminRoles(tenant, roles) {
     submitLabel: "Save",
     fields: [{ ...ADMIN_ROLES_FIELD, value: roles.join("\n"), errorCodes: ["invalid_name"] }],
     request: (body) => ({ method: "POST", path: scopePath(tenant), body }),
-    cli: ({ adminRoles }) => ["tenants", "update", tenant, ...(adminRoles.length ? roleOptions(adminRoles) : ["--no-admin-roles"])],
+    cli: ({ adminRoles }) => [
+      "tenants",
+      "update",
+      tenant,
+      ...(adminRoles.length ? roleOptions(adminRoles) : ["--no-admin-roles"]),
+    ],
     successMessage: "Saved the admin roles.",
   });
 }
@@ -49,7 +71,16 @@ export function openCreateNamespace(tenant) {
   actionDialog({
     title: "Create namespace",
     description: `A namespace groups topics of ${tenant} that share policies, quotas and grants.`,
-    fields: [{ name: "namespace", label: "Name", required: true, placeholder: "shop", parse: parseName, errorCodes: ["namespace_deleting"] }],
+    fields: [
+      {
+        name: "namespace",
+        label: "Name",
+        required: true,
+        placeholder: "shop",
+        parse: parseName,
+        errorCodes: ["namespace_deleting"],
+      },
+    ],
     request: ({ namespace }) => ({ method: "PUT", path: api.path("namespaces", tenant, namespace) }),
     cli: ({ namespace }) => ["namespaces", "create", `${tenant}/${namespace}`],
     successMessage: "The namespace is ready.",
@@ -60,10 +91,15 @@ export function openDeleteNamespace(namespace) {
   actionDialog({
     title: "Delete namespace",
     description: `This deletes ${namespace} with its settings and grants. You cannot undo this.`,
-    fields: [{
-      name: "force", label: "Force: also delete its topics", type: "checkbox", errorCodes: ["namespace_not_empty"],
-      help: "Deletes all messages and disconnects all clients. Without this, the namespace must be empty.",
-    }],
+    fields: [
+      {
+        name: "force",
+        label: "Force: also delete its topics",
+        type: "checkbox",
+        errorCodes: ["namespace_not_empty"],
+        help: "Deletes all messages and disconnects all clients. Without this, the namespace must be empty.",
+      },
+    ],
     confirmText: namespace,
     request: ({ force }) => ({ method: "DELETE", path: scopePath(namespace), query: { force } }),
     cli: ({ force }) => ["namespaces", "delete", namespace, ...(force ? ["--force"] : [])],

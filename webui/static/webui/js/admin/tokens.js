@@ -1,6 +1,22 @@
 /** The list of tokens and its dialogs. */
 
-import { actionDialog, api, banner, button, codeBlock, download, emptyState, facts, format, h, openDialog, pageUrl, pill, remoteTable, timestamp } from "../kit/index.js";
+import {
+  actionDialog,
+  api,
+  banner,
+  button,
+  codeBlock,
+  download,
+  emptyState,
+  facts,
+  format,
+  h,
+  openDialog,
+  pageUrl,
+  pill,
+  remoteTable,
+  timestamp,
+} from "../kit/index.js";
 import { ROLE_FIELD } from "./grants.js";
 import { DURATION } from "./units.js";
 
@@ -8,24 +24,36 @@ const hasExpired = (token) => token.expiresAtMs !== null && token.expiresAtMs <=
 
 export function showTokens(element) {
   remoteTable(element, {
-    label: "Tokens", key: (token) => token.id,
+    label: "Tokens",
+    key: (token) => token.id,
     columns: [
-      { label: "Role", cell: ({ role }) => h("a", { href: pageUrl("access", { tab: "grants", search: role }) }, role) },
+      {
+        label: "Role",
+        cell: ({ role }) => h("a", { href: pageUrl("access", { tab: "grants", search: role }) }, role),
+      },
       { label: "ID", cell: (token) => h("code", { class: "nowrap" }, token.id) },
       { label: "Status", cell: statusPill },
       { label: "Created by", cell: (token) => token.createdBy },
       { label: "Created", cell: (token) => timestamp(token.createdAtMs) },
       { label: "Expires", cell: (token) => (token.expiresAtMs ? timestamp(token.expiresAtMs) : "Never") },
       {
-        label: "Actions", numeric: true,
-        cell: (token) => !token.revokedAtMs && button("Revoke", { variant: "danger", permission: "superuser", onclick: () => openRevoke(token) }),
+        label: "Actions",
+        numeric: true,
+        cell: (token) =>
+          !token.revokedAtMs &&
+          button("Revoke", { variant: "danger", permission: "superuser", onclick: () => openRevoke(token) }),
       },
     ],
     async load(query) {
       const page = await api.get("tokens", query);
       return { ...page, rows: page.tokens };
     },
-    empty: () => emptyState({ icon: "key-round", title: "No tokens yet", text: "Create a token for each application that connects." }),
+    empty: () =>
+      emptyState({
+        icon: "key-round",
+        title: "No tokens yet",
+        text: "Create a token for each application that connects.",
+      }),
   });
 }
 
@@ -41,12 +69,20 @@ export function openCreateToken() {
     fields: [
       ROLE_FIELD,
       {
-        name: "ttlSeconds", label: "Lifetime", value: "30 d", parse: (text) => (text.trim() ? DURATION.parse(text) : null),
+        name: "ttlSeconds",
+        label: "Lifetime",
+        value: "30 d",
+        parse: (text) => (text.trim() ? DURATION.parse(text) : null),
         help: "Leave this empty for a token that never expires.",
       },
     ],
     request: (body) => ({ method: "POST", path: "tokens", body }),
-    cli: ({ role, ttlSeconds }) => ["tokens", "issue", role, ...(ttlSeconds === null ? [] : ["--ttl", ttlSeconds])],
+    cli: ({ role, ttlSeconds }) => [
+      "tokens",
+      "issue",
+      role,
+      ...(ttlSeconds === null ? [] : ["--ttl", ttlSeconds]),
+    ],
     onSuccess: showSecret,
   });
 }
@@ -54,14 +90,27 @@ export function openCreateToken() {
 function showSecret({ token, role, expiresAtMs }) {
   const dialog = openDialog({
     title: "Token created",
-    content: h("div", { class: "form" },
-      banner({ tone: "warning", title: "Copy the token now.", text: "The server does not store it and cannot show it again." }),
+    content: h(
+      "div",
+      { class: "form" },
+      banner({
+        tone: "warning",
+        title: "Copy the token now.",
+        text: "The server does not store it and cannot show it again.",
+      }),
       codeBlock(token, "token"),
       facts({ Role: role, Expires: expiresAtMs ? format.dateTime(expiresAtMs) : "Never" }),
       h("p", { class: "muted" }, "The SDK and the CLI read the token from SCALABLE_TOKEN."),
-      h("div", { class: "row form-buttons" },
-        button("Download", { icon: "download", onclick: () => download(`${role}.token`, `${token}\n`, "application/octet-stream") }),
-        button("Done", { variant: "primary", onclick: () => dialog.close() }))),
+      h(
+        "div",
+        { class: "row form-buttons" },
+        button("Download", {
+          icon: "download",
+          onclick: () => download(`${role}.token`, `${token}\n`, "application/octet-stream"),
+        }),
+        button("Done", { variant: "primary", onclick: () => dialog.close() }),
+      ),
+    ),
   });
 }
 

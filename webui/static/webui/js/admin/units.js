@@ -5,8 +5,15 @@ function quantity(units, example) {
   return {
     example,
     parse(text) {
-      const [, amount, unit] = text.trim().toLowerCase().match(/^(\d+(?:\.\d+)?)\s*([a-z]+)$/) ?? [];
-      if (!sizes.has(unit)) throw new Error(`Enter a number and a unit, such as ${example}. Units: ${Object.keys(units).reverse().join(", ")}.`);
+      const [, amount, unit] =
+        text
+          .trim()
+          .toLowerCase()
+          .match(/^(\d+(?:\.\d+)?)\s*([a-z]+)$/) ?? [];
+      if (!sizes.has(unit))
+        throw new Error(
+          `Enter a number and a unit, such as ${example}. Units: ${Object.keys(units).reverse().join(", ")}.`,
+        );
       const value = Number((amount * sizes.get(unit)).toFixed(3));
       if (value > Number.MAX_SAFE_INTEGER) throw new Error("This value is too large.");
       return value;
@@ -22,4 +29,7 @@ function quantity(units, example) {
 /** In seconds. */
 export const DURATION = quantity({ w: 604_800, d: 86_400, h: 3600, min: 60, m: 60, s: 1 }, "30 min or 7 d");
 /** In bytes. */
-export const SIZE = quantity({ TiB: 2 ** 40, TB: 1e12, GiB: 2 ** 30, GB: 1e9, MiB: 2 ** 20, MB: 1e6, KiB: 1024, kB: 1000, B: 1 }, "500 MB or 10 GiB");
+export const SIZE = quantity(
+  { TiB: 2 ** 40, TB: 1e12, GiB: 2 ** 30, GB: 1e9, MiB: 2 ** 20, MB: 1e6, KiB: 1024, kB: 1000, B: 1 },
+  "500 MB or 10 GiB",
+);

@@ -17,15 +17,26 @@ export function usageMeter(usedBytes, limitBytes) {
   const used = h("b", {}, format.bytes(usedBytes));
   if (!(limitBytes > 0)) return h("p", {}, used, h("span", { class: "muted" }, " (no limit)"));
   const ratio = usedBytes / limitBytes;
-  return h("div", { class: "usage" },
-    h("p", {}, used, h("span", { class: "muted" }, ` of ${format.bytes(limitBytes)} (${format.percent(ratio)})`)),
-    meter(ratio, ratio >= 1 ? "danger" : ratio >= WARNING_RATIO ? "warning" : ""));
+  return h(
+    "div",
+    { class: "usage" },
+    h(
+      "p",
+      {},
+      used,
+      h("span", { class: "muted" }, ` of ${format.bytes(limitBytes)} (${format.percent(ratio)})`),
+    ),
+    meter(ratio, ratio >= 1 ? "danger" : ratio >= WARNING_RATIO ? "warning" : ""),
+  );
 }
 
 /** Show the response of a scope's quota endpoint. */
 export function showUsage(scope, status) {
   const text = status.blockedBy.map((limit) => BLOCK_REASONS[limit]).join(" ");
-  render(byId("blocked"), text && banner({ tone: "danger", title: "The server is rejecting producers.", text }));
+  render(
+    byId("blocked"),
+    text && banner({ tone: "danger", title: "The server is rejecting producers.", text }),
+  );
   render(byId("usage"), scopeLevel(scope) === "topic" ? topicUsage(status) : namespaceUsage(status));
 }
 
@@ -35,19 +46,27 @@ function topicUsage({ usage, effective }) {
   return [
     section("Storage", usageMeter(usage.storageBytes, effective.storageBytes)),
     section("Largest backlog", usageMeter(usage.backlogBytes, effective.backlogBytes)),
-    section("Deleted by limits", facts({
-      "Messages dropped at a quota": format.number(usage.droppedMessages),
-      "Messages expired by the TTL": format.number(usage.expiredMessages),
-      "Messages trimmed early": format.number(usage.trimmedMessages),
-      "Expired subscriptions": format.number(usage.expiredSubscriptions),
-    })),
+    section(
+      "Deleted by limits",
+      facts({
+        "Messages dropped at a quota": format.number(usage.droppedMessages),
+        "Messages expired by the TTL": format.number(usage.expiredMessages),
+        "Messages trimmed early": format.number(usage.trimmedMessages),
+        "Expired subscriptions": format.number(usage.expiredSubscriptions),
+      }),
+    ),
   ];
 }
 
 function namespaceUsage({ usage, quota }) {
   const largest = Object.entries(usage.largestTopics).slice(0, MAX_TOPICS);
-  const row = ([name, sizeBytes]) => h("div", { class: "row nowrap" },
-    h("a", { class: "grow truncate", href: topicUrl(name, "settings") }, name.split("/").at(-1)), format.bytes(sizeBytes));
+  const row = ([name, sizeBytes]) =>
+    h(
+      "div",
+      { class: "row nowrap" },
+      h("a", { class: "grow truncate", href: topicUrl(name, "settings") }, name.split("/").at(-1)),
+      format.bytes(sizeBytes),
+    );
   return [
     section("Storage", usageMeter(usage.storageBytes, quota.totalStorageBytes)),
     largest.length > 0 && section("Largest topics", largest.map(row)),

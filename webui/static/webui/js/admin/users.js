@@ -1,13 +1,37 @@
 /** The list of console users and its dialogs. */
 
-import { actionDialog, api, button, config, emptyState, h, menu, pageUrl, params, parseName, pill, remoteTable, timestamp } from "../kit/index.js";
+import {
+  actionDialog,
+  api,
+  button,
+  config,
+  emptyState,
+  h,
+  menu,
+  pageUrl,
+  params,
+  parseName,
+  pill,
+  remoteTable,
+  timestamp,
+} from "../kit/index.js";
 import { openGrant } from "./grants.js";
 
 const PASSWORD_FIELD = {
-  name: "password", label: "Password", type: "password", required: true, autocomplete: "new-password",
-  help: "At least 12 characters.", errorCodes: ["weak_password"],
+  name: "password",
+  label: "Password",
+  type: "password",
+  required: true,
+  autocomplete: "new-password",
+  help: "At least 12 characters.",
+  errorCodes: ["weak_password"],
 };
-const SUPERUSER_FIELD = { name: "superuser", label: "Superuser", type: "checkbox", help: "Has all permissions and manages tenants, users and tokens." };
+const SUPERUSER_FIELD = {
+  name: "superuser",
+  label: "Superuser",
+  type: "checkbox",
+  help: "Has all permissions and manages tenants, users and tokens.",
+};
 
 const userRequest = (method, username, body) => ({ method, path: api.path("users", username), body });
 
@@ -19,9 +43,14 @@ const withHiddenPassword = (request) => ({
 
 export function showUsers(element) {
   remoteTable(element, {
-    label: "Users", key: (user) => user.username, dependsOn: ["search"],
+    label: "Users",
+    key: (user) => user.username,
+    dependsOn: ["search"],
     columns: [
-      { label: "User", cell: (user) => [h("b", {}, user.username), " ", user.role === config.identity.role && pill("You")] },
+      {
+        label: "User",
+        cell: (user) => [h("b", {}, user.username), " ", user.role === config.identity.role && pill("You")],
+      },
       { label: "Role", cell: (user) => h("code", {}, user.role) },
       { label: "Access", cell: accessCell },
       { label: "Status", cell: (user) => (user.active ? pill("Active", "success") : pill("Inactive")) },
@@ -32,23 +61,42 @@ export function showUsers(element) {
       const page = await api.get("users", { search: params.get("search"), ...query });
       return { ...page, rows: page.users };
     },
-    empty: () => emptyState({ icon: "search", title: "No users match this filter", text: "Change the filter or add a user." }),
+    empty: () =>
+      emptyState({
+        icon: "search",
+        title: "No users match this filter",
+        text: "Change the filter or add a user.",
+      }),
   });
 }
 
 function accessCell({ superuser, role }) {
-  return superuser ? pill("Superuser", "warning") : h("a", { href: pageUrl("access", { tab: "grants", search: role }) }, "View grants");
+  return superuser
+    ? pill("Superuser", "warning")
+    : h("a", { href: pageUrl("access", { tab: "grants", search: role }) }, "View grants");
 }
 
 function userMenu(user) {
   const permission = "superuser";
-  const disabledReason = user.role === config.identity.role && "Ask another superuser to change your own account.";
+  const disabledReason =
+    user.role === config.identity.role && "Ask another superuser to change your own account.";
   return menu("Manage", [
     button("Add grant", { icon: "plus", permission, onclick: () => openGrant({ role: user.role }) }),
     button("Set password", { icon: "key-round", permission, onclick: () => openSetPassword(user) }),
-    button("Change status", { icon: "shield", permission, disabledReason, onclick: () => openChangeStatus(user) }),
+    button("Change status", {
+      icon: "shield",
+      permission,
+      disabledReason,
+      onclick: () => openChangeStatus(user),
+    }),
     button("View activity", { icon: "scroll-text", href: pageUrl("audit", { actor: user.role }) }),
-    button("Delete user", { icon: "trash-2", variant: "danger", permission, disabledReason, onclick: () => openDeleteUser(user) }),
+    button("Delete user", {
+      icon: "trash-2",
+      variant: "danger",
+      permission,
+      disabledReason,
+      onclick: () => openDeleteUser(user),
+    }),
   ]);
 }
 
@@ -56,7 +104,11 @@ export function openAddUser() {
   actionDialog({
     title: "Add user",
     description: "Unless the user is a superuser, you grant permissions in the next step.",
-    fields: [{ name: "username", label: "Username", required: true, parse: parseName, errorCodes: ["user_exists"] }, PASSWORD_FIELD, SUPERUSER_FIELD],
+    fields: [
+      { name: "username", label: "Username", required: true, parse: parseName, errorCodes: ["user_exists"] },
+      PASSWORD_FIELD,
+      SUPERUSER_FIELD,
+    ],
     ...withHiddenPassword(({ username, ...body }) => userRequest("PUT", username, body)),
     cli: ({ username, superuser }) => ["users", "create", username, ...(superuser ? ["--superuser"] : [])],
     successMessage: "Added the user.",
@@ -82,11 +134,23 @@ function openChangeStatus(user) {
     title: `Status of ${user.username}`,
     submitLabel: "Save",
     fields: [
-      { name: "active", label: "Active", type: "checkbox", value: user.active, help: "An inactive user cannot log in. Grants and tokens remain valid." },
+      {
+        name: "active",
+        label: "Active",
+        type: "checkbox",
+        value: user.active,
+        help: "An inactive user cannot log in. Grants and tokens remain valid.",
+      },
       { ...SUPERUSER_FIELD, value: user.superuser },
     ],
     request: (body) => userRequest("POST", user.username, body),
-    cli: ({ active, superuser }) => ["users", "update", user.username, active ? "--active" : "--inactive", superuser ? "--superuser" : "--no-superuser"],
+    cli: ({ active, superuser }) => [
+      "users",
+      "update",
+      user.username,
+      active ? "--active" : "--inactive",
+      superuser ? "--superuser" : "--no-superuser",
+    ],
     successMessage: "Saved the status.",
   });
 }

@@ -11,29 +11,51 @@ export const bodySchema = (body) => Object.values(body?.content ?? {})[0]?.schem
 
 export function requestForm({ method, path, parameters = [], requestBody }, schemas) {
   const output = h("div", { id: "response", class: "stack" });
-  const fields = Object.keys(GROUPS).flatMap((location) => parameters
-    .filter((parameter) => parameter.in === location)
-    .sort((a, b) => path.indexOf(`{${a.name}}`) - path.indexOf(`{${b.name}}`))
-    .map((parameter) => parameterField(parameter, schemas)));
+  const fields = Object.keys(GROUPS).flatMap((location) =>
+    parameters
+      .filter((parameter) => parameter.in === location)
+      .sort((a, b) => path.indexOf(`{${a.name}}`) - path.indexOf(`{${b.name}}`))
+      .map((parameter) => parameterField(parameter, schemas)),
+  );
   if (requestBody) {
     fields.push({
-      name: "bodyText", label: "Body", type: "textarea", rows: 5, required: Boolean(requestBody.required), errorCodes: ["malformed_body"],
-      value: JSON.stringify(example(bodySchema(requestBody), schemas), null, 2), parse: (text) => (text ? requireJson(text) : undefined),
+      name: "bodyText",
+      label: "Body",
+      type: "textarea",
+      rows: 5,
+      required: Boolean(requestBody.required),
+      errorCodes: ["malformed_body"],
+      value: JSON.stringify(example(bodySchema(requestBody), schemas), null, 2),
+      parse: (text) => (text ? requireJson(text) : undefined),
     });
   }
 
   function request(values) {
-    const valuesIn = (location) => Object.fromEntries(
-      parameters.filter((parameter) => parameter.in === location && values[parameter.name]).map(({ name }) => [name, values[name]]));
+    const valuesIn = (location) =>
+      Object.fromEntries(
+        parameters
+          .filter((parameter) => parameter.in === location && values[parameter.name])
+          .map(({ name }) => [name, values[name]]),
+      );
     const filledPath = path.slice(1).replace(/\{(\w+)\}/g, (_, name) => encodeURIComponent(values[name]));
-    return { method, base: "", path: filledPath, query: valuesIn("query"), headers: valuesIn("header"), bodyText: values.bodyText };
+    return {
+      method,
+      base: "",
+      path: filledPath,
+      query: valuesIn("query"),
+      headers: valuesIn("header"),
+      bodyText: values.bodyText,
+    };
   }
 
   function showResponse(status, text) {
-    render(output,
+    render(
+      output,
       h("p", { role: "status" }, pill(`Status ${status}`, status < 400 ? "success" : "danger")),
       text && h("div", { class: "output" }, codeBlock(text.slice(0, MAX_RESPONSE_CHARACTERS), "response")),
-      text.length > MAX_RESPONSE_CHARACTERS && h("p", { class: "muted" }, "The response is truncated. Use curl to get all of it."));
+      text.length > MAX_RESPONSE_CHARACTERS &&
+        h("p", { class: "muted" }, "The response is truncated. Use curl to get all of it."),
+    );
   }
 
   async function send(values) {
@@ -41,24 +63,55 @@ export function requestForm({ method, path, parameters = [], requestBody }, sche
     try {
       const { status, headers, text } = await api.exchange(request(values));
       const isBinary = text && !/json|^text\//.test(headers.get("Content-Type"));
-      showResponse(status, isBinary ? "The response is binary. Use curl to save it." : indentJson(text) ?? text);
+      showResponse(
+        status,
+        isBinary ? "The response is binary. Use curl to save it." : (indentJson(text) ?? text),
+      );
     } catch (error) {
       if (error.status) showResponse(error.status, JSON.stringify({ ...error, status: undefined }, null, 2));
       throw error;
     }
   }
 
-  return [actionForm({ submitLabel: "Send request", fields, request, send, confirmText: method === "DELETE" ? "delete" : undefined }), output];
+  return [
+    actionForm({
+      submitLabel: "Send request",
+      fields,
+      request,
+      send,
+      confirmText: method === "DELETE" ? "delete" : undefined,
+    }),
+    output,
+  ];
 }
 
 function parameterField({ name, in: location, description, schema: reference }, schemas) {
   const schema = resolve(reference, schemas);
-  const field = { name, label: name, group: GROUPS[location], help: inlineCode(description ?? typeName(schema)) };
+  const field = {
+    name,
+    label: name,
+    group: GROUPS[location],
+    help: inlineCode(description ?? typeName(schema)),
+  };
   if (location === "path") {
     const [tenant, namespace] = (config.namespace ?? "public/default").split("/");
     return { ...field, required: true, value: { tenant, namespace }[name], parse: parseName };
   }
-  if (schema.type === "array") return { ...field, type: "textarea", rows: 1, placeholder: "One per line", parse: (text) => text.split("\n") };
+  if (schema.type === "array")
+    return {
+      ...field,
+      type: "textarea",
+      rows: 1,
+      placeholder: "One per line",
+      parse: (text) => text.split("\n"),
+    };
   const choices = schema.type === "boolean" ? ["true", "false"] : schema.enum;
-  return choices ? { ...field, type: "select", value: "", options: Object.fromEntries([["", "Default"], ...choices.map((value) => [value, value])]) } : field;
+  return choices
+    ? {
+        ...field,
+        type: "select",
+        value: "",
+        options: Object.fromEntries([["", "Default"], ...choices.map((value) => [value, value])]),
+      }
+    : field;
 }

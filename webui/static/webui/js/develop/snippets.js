@@ -10,7 +10,8 @@ const INSTALL = `pip install /path/to/scalable-topics    # a checkout; the proje
 const quote = JSON.stringify;
 
 /** Show an object of titles and code. */
-export const snippetBlocks = (snippets) => Object.entries(snippets).map(([title, code]) => [h("h3", {}, title), codeBlock(code, title)]);
+export const snippetBlocks = (snippets) =>
+  Object.entries(snippets).map(([title, code]) => [h("h3", {}, title), codeBlock(code, title)]);
 
 export const watchCommand = (topic) => api.cliCommand(["topics", "watch", topic]);
 
@@ -32,12 +33,12 @@ export function connectSnippets(topic) {
   return {
     python: {
       "Set up": INSTALL,
-      "Produce": `\
+      Produce: `\
 from scalable.client import Producer
 
 with Producer(topic=${quote(topic)}) as producer:
     producer.send("customer-1", "Hello from Python")`,
-      "Consume": `\
+      Consume: `\
 from scalable.client import StreamConsumer
 
 with StreamConsumer(topic=${quote(topic)}, subscription="my-app") as consumer:
@@ -47,13 +48,17 @@ with StreamConsumer(topic=${quote(topic)}, subscription="my-app") as consumer:
     },
     cli: {
       "Set up": INSTALL,
-      "Produce": api.cliCommand(["produce", topic, "--key", "customer-1", "--message", "Hello from the CLI"]),
-      "Consume": api.cliCommand(["consume", topic, "-s", "my-shell", "-n", 1]),
+      Produce: api.cliCommand(["produce", topic, "--key", "customer-1", "--message", "Hello from the CLI"]),
+      Consume: api.cliCommand(["consume", topic, "-s", "my-shell", "-n", 1]),
       "Read without a subscription": api.cliCommand(["messages", "browse", topic, "--newest", "-n", 10]),
     },
     curl: {
       "Set up": SETUP,
-      "Produce": api.curlCommand({ method: "POST", path, body: { key: "customer-1", value: "Hello from curl" } }),
+      Produce: api.curlCommand({
+        method: "POST",
+        path,
+        body: { key: "customer-1", value: "Hello from curl" },
+      }),
       "Read without a subscription": api.curlCommand({ path, query: { order: "newest", count: 10 } }),
     },
     javascript: {

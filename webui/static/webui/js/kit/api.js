@@ -11,7 +11,10 @@ const WRITE_TIMEOUT_MS = 90_000;
 
 /** An error response. `status` is 0 if none arrived. `message` holds the reason and the remedy. */
 export class ApiError extends Error {
-  constructor(status, { reason = `The server responded with status ${status}.`, hint = "", code = "", fields = {} }) {
+  constructor(
+    status,
+    { reason = `The server responded with status ${status}.`, hint = "", code = "", fields = {} },
+  ) {
     super(`${reason} ${hint}`.trim());
     Object.assign(this, { status, reason, hint, code, fields });
   }
@@ -32,7 +35,16 @@ export const get = (path, query) => send({ path, query });
 export const send = async (request) => (await exchange(request)).body;
 
 /** Like `send`, but return `{status, headers, body, text}`. An expired session redirects to the login page. */
-export async function exchange({ method = "GET", base, path, query, body, bodyText = JSON.stringify(body), headers, timeoutMs }) {
+export async function exchange({
+  method = "GET",
+  base,
+  path,
+  query,
+  body,
+  bodyText = JSON.stringify(body),
+  headers,
+  timeoutMs,
+}) {
   if (path.split("/").some((part) => /^\.{0,2}$/.test(part))) {
     // The browser would resolve these and send the request to a different resource.
     throw new ApiError(400, { code: "invalid_name", reason: "A name cannot be empty, '.' or '..'." });
@@ -41,23 +53,37 @@ export async function exchange({ method = "GET", base, path, query, body, bodyTe
   try {
     response = await fetch(url(path, query, base), {
       method,
-      headers: { Accept: "application/json", "Content-Type": "application/json", "X-CSRFToken": csrfToken(), ...headers },
+      headers: {
+        Accept: "application/json",
+        "Content-Type": "application/json",
+        "X-CSRFToken": csrfToken(),
+        ...headers,
+      },
       body: bodyText,
       signal: AbortSignal.timeout(timeoutMs ?? (method === "GET" ? READ_TIMEOUT_MS : WRITE_TIMEOUT_MS)),
     });
     text = await response.text();
     content = text && response.headers.get("Content-Type")?.includes("json") ? JSON.parse(text) : null;
   } catch {
-    const hint = method === "GET" ? "Check your connection." : "Check whether the change was applied before you try again.";
+    const hint =
+      method === "GET"
+        ? "Check your connection."
+        : "Check whether the change was applied before you try again.";
     throw new ApiError(0, { reason: "The server did not respond.", hint });
   }
-  if (response.status === 401) location.assign(pageUrl("login", { next: location.pathname + location.search }));
+  if (response.status === 401)
+    location.assign(pageUrl("login", { next: location.pathname + location.search }));
   if (!response.ok) throw new ApiError(response.status, content ?? {});
   return { status: response.status, headers: response.headers, body: content, text };
 }
 
 function csrfToken() {
-  return document.cookie.split("; ").find((cookie) => cookie.startsWith(`${config.csrfCookie}=`))?.split("=")[1] ?? "";
+  return (
+    document.cookie
+      .split("; ")
+      .find((cookie) => cookie.startsWith(`${config.csrfCookie}=`))
+      ?.split("=")[1] ?? ""
+  );
 }
 
 function shellQuote(value) {
@@ -65,10 +91,21 @@ function shellQuote(value) {
 }
 
 /** Return the CLI command with these arguments, quoted for the shell. An argument `{stdin}` supplies its input. */
-export const cliCommand = (args) => ["scalable-topics", ...args].map((arg) => (arg?.stdin ? `<<< ${shellQuote(arg.stdin)}` : shellQuote(arg))).join(" ");
+export const cliCommand = (args) =>
+  ["scalable-topics", ...args]
+    .map((arg) => (arg?.stdin ? `<<< ${shellQuote(arg.stdin)}` : shellQuote(arg)))
+    .join(" ");
 
 /** Return the curl command that sends a request. @param {Request} request */
-export function curlCommand({ method = "GET", base, path, query, body, bodyText = JSON.stringify(body), headers = {} }) {
+export function curlCommand({
+  method = "GET",
+  base,
+  path,
+  query,
+  body,
+  bodyText = JSON.stringify(body),
+  headers = {},
+}) {
   return [
     `curl -X ${method} ${shellQuote(url(path, query, base))}`,
     '-H "Authorization: Bearer $SCALABLE_TOKEN"',

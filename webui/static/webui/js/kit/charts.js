@@ -6,14 +6,18 @@ import { config } from "./session.js";
 
 const SERIES_COLORS = ["accent", "success", "load-high", "danger", "load-normal", "muted"];
 const DAY_MS = 86_400_000;
-const TICK_STEPS_MS = [1, 2, 5, 10, 15, 30, 60, 120, 360, 720, 1440, 2880, 10_080].map((minutes) => minutes * 60_000);
+const TICK_STEPS_MS = [1, 2, 5, 10, 15, 30, 60, 120, 360, 720, 1440, 2880, 10_080].map(
+  (minutes) => minutes * 60_000,
+);
 const TICK_SPACING_PX = 80;
 let library;
 
 /** Resolve a token such as "accent" to `rgba(…)` for a canvas. Resolve it again on the document's "themechange" event. */
 export function color(token, opacity = 1) {
   const probe = document.body.appendChild(h("span", { hidden: true, style: { color: `var(--${token})` } }));
-  const channels = getComputedStyle(probe).color.match(/[\d.]+/g).slice(0, 3);
+  const channels = getComputedStyle(probe)
+    .color.match(/[\d.]+/g)
+    .slice(0, 3);
   probe.remove();
   return `rgba(${channels.join(", ")}, ${opacity})`;
 }
@@ -23,18 +27,32 @@ export function sparkline(values, tone = "") {
   const known = values.filter(Number.isFinite);
   if (known.length < 2) return null;
   const max = Math.max(...known) || 1;
-  const points = known.map((value, index) => `${(index / (known.length - 1)) * 78},${31 - (value / max) * 29}`).join(" ");
-  return svg("svg", { class: `sparkline ${tone}`, viewBox: "0 0 78 32", preserveAspectRatio: "none", "aria-hidden": true },
+  const points = known
+    .map((value, index) => `${(index / (known.length - 1)) * 78},${31 - (value / max) * 29}`)
+    .join(" ");
+  return svg(
+    "svg",
+    { class: `sparkline ${tone}`, viewBox: "0 0 78 32", preserveAspectRatio: "none", "aria-hidden": true },
     svg("polygon", { points: `0,32 ${points} 78,32`, fill: "currentColor", opacity: 0.1 }),
-    svg("polyline", { points, fill: "none", stroke: "currentColor", "stroke-width": 1.6, "stroke-linejoin": "round" }));
+    svg("polyline", {
+      points,
+      fill: "none",
+      stroke: "currentColor",
+      "stroke-width": 1.6,
+      "stroke-linejoin": "round",
+    }),
+  );
 }
 
 /** A tile for a `.kpis` container. `trend` holds the values of its sparkline. */
 export function kpi({ label, value, note, trend = [], tone }) {
-  return h("div", { class: "card kpi", key: label },
+  return h(
+    "div",
+    { class: "card kpi", key: label },
     h("p", { class: "muted small" }, label),
     h("div", { class: "row nowrap" }, h("strong", {}, value), sparkline(trend, tone)),
-    h("p", { class: "muted small" }, note));
+    h("p", { class: "muted small" }, note),
+  );
 }
 
 /**
@@ -85,8 +103,12 @@ export function timeChart(element, { label, formatValue = format.compact, height
 }
 
 function loadLibrary() {
-  library ??= new Promise((onload, onerror) => document.head.append(h("script", { src: config.chartLibrary, onload, onerror })))
-    .then(() => Object.assign(Chart.defaults.font, { family: getComputedStyle(document.body).fontFamily, size: 11 }))
+  library ??= new Promise((onload, onerror) =>
+    document.head.append(h("script", { src: config.chartLibrary, onload, onerror })),
+  )
+    .then(() =>
+      Object.assign(Chart.defaults.font, { family: getComputedStyle(document.body).fontFamily, size: 11 }),
+    )
     .catch(() => {
       library = null;
       throw new Error("Could not load the chart library.");
@@ -112,20 +134,42 @@ function toDataset({ label, points, color: token, dashed = false, stepped = fals
 
 function chartOptions({ series, range, formatValue, legend }) {
   const text = color("muted");
-  const axis = { type: "linear", border: { display: false }, grid: { color: color("border", 0.7), drawTicks: false } };
+  const axis = {
+    type: "linear",
+    border: { display: false },
+    grid: { color: color("border", 0.7), drawTicks: false },
+  };
   const ticks = { color: text, padding: 8, maxRotation: 0 };
-  const formatTick = (timeMs) => (format.time(timeMs) === "00:00" ? format.date(timeMs) : format.time(timeMs));
-  const precision = series.every((line) => line.points.every(([, value]) => Number.isInteger(value ?? 0))) ? 0 : undefined;
+  const formatTick = (timeMs) =>
+    format.time(timeMs) === "00:00" ? format.date(timeMs) : format.time(timeMs);
+  const precision = series.every((line) => line.points.every(([, value]) => Number.isInteger(value ?? 0)))
+    ? 0
+    : undefined;
   return {
     animation: false,
     maintainAspectRatio: false,
     interaction: { mode: "nearest", axis: "x", intersect: false },
     scales: {
-      x: { ...axis, bounds: "data", min: range?.fromMs, max: range?.toMs, afterBuildTicks: alignTicks, ticks: { ...ticks, callback: formatTick } },
-      y: { ...axis, beginAtZero: true, ticks: { ...ticks, precision, maxTicksLimit: 5, callback: (value) => formatValue(value) } },
+      x: {
+        ...axis,
+        bounds: "data",
+        min: range?.fromMs,
+        max: range?.toMs,
+        afterBuildTicks: alignTicks,
+        ticks: { ...ticks, callback: formatTick },
+      },
+      y: {
+        ...axis,
+        beginAtZero: true,
+        ticks: { ...ticks, precision, maxTicksLimit: 5, callback: (value) => formatValue(value) },
+      },
     },
     plugins: {
-      legend: { display: legend && series.length > 1, position: "bottom", labels: { color: text, boxWidth: 14, boxHeight: 0 } },
+      legend: {
+        display: legend && series.length > 1,
+        position: "bottom",
+        labels: { color: text, boxWidth: 14, boxHeight: 0 },
+      },
       tooltip: {
         callbacks: {
           title: ([item]) => format.dateTime(item?.parsed.x),
@@ -142,7 +186,11 @@ function alignTicks(scale) {
   const stepMs = TICK_STEPS_MS.find((step) => step >= minStepMs) ?? Math.ceil(minStepMs / DAY_MS) * DAY_MS;
   const zoneMs = new Date(scale.max).getTimezoneOffset() * 60_000;
   scale.ticks = [];
-  for (let value = Math.ceil((scale.min - zoneMs) / stepMs) * stepMs + zoneMs; value <= scale.max; value += stepMs) {
+  for (
+    let value = Math.ceil((scale.min - zoneMs) / stepMs) * stepMs + zoneMs;
+    value <= scale.max;
+    value += stepMs
+  ) {
     scale.ticks.push({ value });
   }
 }

@@ -8,25 +8,41 @@ import { pageUrl } from "./url.js";
 const TOAST_DURATION_MS = 6000;
 const MAX_TOASTS = 4;
 const MENU_MARGIN_PX = 6;
-const TONE_ICONS = { accent: "info", success: "circle-check", warning: "triangle-alert", danger: "circle-alert" };
+const TONE_ICONS = {
+  accent: "info",
+  success: "circle-check",
+  warning: "triangle-alert",
+  danger: "circle-alert",
+};
 
-export const icon = (name) => h("span", { class: "icon", style: { "mask-image": `url("${pageUrl(`icons/${name}.svg`)}")` } });
+export const icon = (name) =>
+  h("span", { class: "icon", style: { "mask-image": `url("${pageUrl(`icons/${name}.svg`)}")` } });
 export const badge = (iconName, tone = "") => h("span", { class: `badge ${tone}` }, icon(iconName));
 export const pill = (text, tone = "") => h("span", { class: `pill ${tone}` }, text);
 
 /** A relative time, with the exact time as its tooltip. */
-export const timestamp = (timeMs) => h("span", { class: "nowrap", title: format.dateTime(timeMs) }, format.relative(timeMs));
+export const timestamp = (timeMs) =>
+  h("span", { class: "nowrap", title: format.dateTime(timeMs) }, format.relative(timeMs));
 
 /** A bar that is full at a ratio of 1. Show the value as text beside it. */
-export const meter = (ratio, tone = "") => h("span", { class: `meter ${tone}` }, h("span", { style: { width: `${Math.min(ratio, 1) * 100}%` } }));
+export const meter = (ratio, tone = "") =>
+  h("span", { class: `meter ${tone}` }, h("span", { style: { width: `${Math.min(ratio, 1) * 100}%` } }));
 
 /** A description list from an object of labels and values. */
-export const facts = (values) => h("dl", { class: "facts" }, Object.entries(values).map(([label, value]) => [h("dt", {}, label), h("dd", {}, value)]));
+export const facts = (values) =>
+  h(
+    "dl",
+    { class: "facts" },
+    Object.entries(values).map(([label, value]) => [h("dt", {}, label), h("dd", {}, value)]),
+  );
 
 /** The first few of a topic's properties as pills. */
 export function propertyPills(properties, limit = 3) {
   const pairs = Object.entries(properties).map((pair) => pair.join("="));
-  return [pairs.slice(0, limit).map((pair) => pill(pair)), pairs.length > limit && pill(`+${pairs.length - limit}`)];
+  return [
+    pairs.slice(0, limit).map((pair) => pill(pair)),
+    pairs.length > limit && pill(`+${pairs.length - limit}`),
+  ];
 }
 
 /**
@@ -34,10 +50,19 @@ export function propertyPills(properties, limit = 3) {
  * A button that makes a change names its `permission`, and its `scope` if that differs from the page's.
  * If the change is denied or `disabledReason` is set, the button stays focusable and shows the reason.
  */
-export function button(label, { icon: iconName, variant = "", permission, scope, disabledReason, ...attributes } = {}) {
+export function button(
+  label,
+  { icon: iconName, variant = "", permission, scope, disabledReason, ...attributes } = {},
+) {
   const reason = (permission && deniedReason(permission, scope)) || disabledReason;
   if (reason) {
-    Object.assign(attributes, { "aria-disabled": true, title: reason, href: null, type: "button", onclick: () => toast(reason, "warning") });
+    Object.assign(attributes, {
+      "aria-disabled": true,
+      title: reason,
+      href: null,
+      type: "button",
+      onclick: () => toast(reason, "warning"),
+    });
   }
   const [tag, type] = attributes.href ? ["a", null] : ["button", "button"];
   return h(tag, { type, class: `button ${variant}`, ...attributes }, iconName && icon(iconName), label);
@@ -55,19 +80,34 @@ export function menu(label, buttons) {
     list.style.left = `${Math.max(MENU_MARGIN_PX, right - list.offsetWidth)}px`;
     list.style.top = `${Math.min(bottom + MENU_MARGIN_PX, innerHeight - list.offsetHeight - MENU_MARGIN_PX)}px`;
   }
-  return h("div", {},
+  return h(
+    "div",
+    {},
     button([label, icon("chevron-down")], { onclick: open }),
-    h("div", { class: "menu", popover: "auto", onclick: (event) => event.currentTarget.hidePopover() }, buttons));
+    h(
+      "div",
+      { class: "menu", popover: "auto", onclick: (event) => event.currentTarget.hidePopover() },
+      buttons,
+    ),
+  );
 }
 
 /** A choice between a few `options`, given as an object of values and labels. */
 export function segmented({ label, options, value, onchange }) {
-  const select = (option) => ({ currentTarget }) => {
-    for (const sibling of currentTarget.parentElement.children) sibling.ariaPressed = sibling === currentTarget;
-    onchange(option);
-  };
-  return h("div", { class: "segmented", role: "group", "aria-label": label },
-    Object.entries(options).map(([option, text]) => h("button", { type: "button", "aria-pressed": option === value, onclick: select(option) }, text)));
+  const select =
+    (option) =>
+    ({ currentTarget }) => {
+      for (const sibling of currentTarget.parentElement.children)
+        sibling.ariaPressed = sibling === currentTarget;
+      onchange(option);
+    };
+  return h(
+    "div",
+    { class: "segmented", role: "group", "aria-label": label },
+    Object.entries(options).map(([option, text]) =>
+      h("button", { type: "button", "aria-pressed": option === value, onclick: select(option) }, text),
+    ),
+  );
 }
 
 /** Preformatted text with a copy button. */
@@ -82,21 +122,38 @@ export function codeBlock(text, label = "code") {
       toast("Press Ctrl+C to copy the selected text.", "accent");
     }
   }
-  return h("div", { class: "code" }, h("pre", {}, text), button("", { icon: "copy", variant: "quiet", "aria-label": `Copy ${label}`, onclick: copy }));
+  return h(
+    "div",
+    { class: "code" },
+    h("pre", {}, text),
+    button("", { icon: "copy", variant: "quiet", "aria-label": `Copy ${label}`, onclick: copy }),
+  );
 }
 
 export function banner({ tone = "accent", title, text, actions }) {
-  return h("div", { class: `alert ${tone}` },
-    icon(TONE_ICONS[tone]), h("div", { class: "grow" }, title && h("b", {}, title), h("p", {}, text)), actions);
+  return h(
+    "div",
+    { class: `alert ${tone}` },
+    icon(TONE_ICONS[tone]),
+    h("div", { class: "grow" }, title && h("b", {}, title), h("p", {}, text)),
+    actions,
+  );
 }
 
 /** Explain why there is nothing to show and what to do next. */
 export function emptyState({ icon: iconName = "inbox", tone, title, text, actions }) {
-  return h("div", { class: "state" },
-    badge(iconName, tone), h("strong", {}, title), text && h("p", {}, text), actions && h("div", { class: "row" }, actions));
+  return h(
+    "div",
+    { class: "state" },
+    badge(iconName, tone),
+    h("strong", {}, title),
+    text && h("p", {}, text),
+    actions && h("div", { class: "row" }, actions),
+  );
 }
 
-export const loadingState = () => h("div", { class: "state" }, h("span", { class: "spinner" }), h("p", {}, "Loading…"));
+export const loadingState = () =>
+  h("div", { class: "state" }, h("span", { class: "spinner" }), h("p", {}, "Loading…"));
 
 /** Explain a failed or forbidden request. */
 export function errorState(error, retry) {
@@ -105,7 +162,13 @@ export function errorState(error, retry) {
     return emptyState({ icon: "lock", title: "Access denied", text });
   }
   const actions = retry && button("Retry", { onclick: retry });
-  return emptyState({ icon: TONE_ICONS.danger, tone: "danger", title: "Could not load data", text: error.message, actions });
+  return emptyState({
+    icon: TONE_ICONS.danger,
+    tone: "danger",
+    title: "Could not load data",
+    text: error.message,
+    actions,
+  });
 }
 
 export function toast(text, tone = "success") {
@@ -118,9 +181,18 @@ export function toast(text, tone = "success") {
 /** Open a modal dialog and return its element. Closing the dialog removes it. */
 export function openDialog({ title, content, wide = false }) {
   const id = uniqueId();
-  const close = button("", { icon: "x", variant: "quiet", "aria-label": "Close", onclick: () => dialog.close() });
-  const dialog = h("dialog", { class: wide && "wide", "aria-labelledby": id, onclose: () => dialog.remove() },
-    h("div", { class: "card-header" }, h("h2", { id, class: "grow" }, title), close), content);
+  const close = button("", {
+    icon: "x",
+    variant: "quiet",
+    "aria-label": "Close",
+    onclick: () => dialog.close(),
+  });
+  const dialog = h(
+    "dialog",
+    { class: wide && "wide", "aria-labelledby": id, onclose: () => dialog.remove() },
+    h("div", { class: "card-header" }, h("h2", { id, class: "grow" }, title), close),
+    content,
+  );
   document.body.append(dialog);
   dialog.showModal();
   dialog.querySelector("input, select, textarea")?.focus();

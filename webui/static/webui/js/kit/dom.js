@@ -14,13 +14,15 @@ export const uniqueId = () => `id-${++lastId}`;
 export const h = (tag, attributes, ...children) => build(document.createElement(tag), attributes, children);
 
 /** Like `h`, for SVG elements. */
-export const svg = (tag, attributes, ...children) => build(document.createElementNS("http://www.w3.org/2000/svg", tag), attributes, children);
+export const svg = (tag, attributes, ...children) =>
+  build(document.createElementNS("http://www.w3.org/2000/svg", tag), attributes, children);
 
 function build(element, attributes, children) {
   for (const [name, value] of Object.entries(attributes ?? {})) {
     if (value === null || value === undefined) continue;
     if (name.startsWith("on")) handlers.set(element, { ...handlers.get(element), [name]: value });
-    else if (name === "style") Object.entries(value).forEach((property) => element.style.setProperty(...property));
+    else if (name === "style")
+      Object.entries(value).forEach((property) => element.style.setProperty(...property));
     else if (name === "key") element.dataset.key = value;
     else if (typeof value === "boolean" && !name.startsWith("aria-")) element.toggleAttribute(name, value);
     else element.setAttribute(name, value);
@@ -74,7 +76,8 @@ function patch(node, wanted) {
   }
   for (const { name, value } of wanted.attributes) {
     if (node.getAttribute(name) === value) continue;
-    if (name === "style") node.style.cssText = value; // The CSP forbids setting the attribute.
+    if (name === "style")
+      node.style.cssText = value; // The CSP forbids setting the attribute.
     else node.setAttribute(name, value);
   }
   if (node instanceof HTMLInputElement) node.checked = wanted.checked;

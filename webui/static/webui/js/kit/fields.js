@@ -18,7 +18,17 @@
 import { h, uniqueId } from "./dom.js";
 
 /** @param {Field} field */
-export function createField({ name, label, help, group, suggestions, parse = (value) => value, when = () => true, errorCodes = [], ...options }) {
+export function createField({
+  name,
+  label,
+  help,
+  group,
+  suggestions,
+  parse = (value) => value,
+  when = () => true,
+  errorCodes = [],
+  ...options
+}) {
   const id = uniqueId();
   const { control, read } = createControl({
     id,
@@ -29,12 +39,20 @@ export function createField({ name, label, help, group, suggestions, parse = (va
     ...options,
   });
   const message = h("p", { id: `${id}-error`, class: "field-error" });
-  const element = h("div", { class: "field", oninput: () => setError("") },
+  const element = h(
+    "div",
+    { class: "field", oninput: () => setError("") },
     h("label", { id: `${id}-label`, for: id }, label),
     control,
-    suggestions && h("datalist", { id: `${id}-list` }, suggestions.map((value) => h("option", { value }))),
+    suggestions &&
+      h(
+        "datalist",
+        { id: `${id}-list` },
+        suggestions.map((value) => h("option", { value })),
+      ),
     message,
-    h("p", { id: `${id}-help`, class: "muted", hidden: !help }, help));
+    h("p", { id: `${id}-help`, class: "muted", hidden: !help }, help),
+  );
 
   function setError(text) {
     message.textContent = text;
@@ -61,14 +79,31 @@ function createControl({ type = "text", value, options = {}, ...attributes }) {
   let control;
   switch (type) {
     case "select":
-      control = h("select", attributes, choices.map(([option, text]) => h("option", { value: option, selected: option === String(value) }, text)));
+      control = h(
+        "select",
+        attributes,
+        choices.map(([option, text]) =>
+          h("option", { value: option, selected: option === String(value) }, text),
+        ),
+      );
       break;
     case "textarea":
       control = h("textarea", { rows: 3, spellcheck: "false", ...attributes }, value);
       break;
     case "checkboxes":
-      control = h("div", { class: "row", role: "group", tabindex: -1, ...attributes }, choices.map(([option, text]) =>
-        h("label", {}, h("input", { type: "checkbox", value: option, checked: value?.includes(option) }), " ", text)));
+      control = h(
+        "div",
+        { class: "row", role: "group", tabindex: -1, ...attributes },
+        choices.map(([option, text]) =>
+          h(
+            "label",
+            {},
+            h("input", { type: "checkbox", value: option, checked: value?.includes(option) }),
+            " ",
+            text,
+          ),
+        ),
+      );
       return { control, read: () => [...control.querySelectorAll(":checked")].map((input) => input.value) };
     case "checkbox":
       control = h("input", { type, checked: Boolean(value), ...attributes });
@@ -87,7 +122,8 @@ function createControl({ type = "text", value, options = {}, ...attributes }) {
 
 /** Accept a name that is safe to use as one part of a path. */
 export function parseName(text) {
-  if (text.includes("/") || /^\.\.?$/.test(text)) throw new Error("A name cannot contain '/' or be '.' or '..'.");
+  if (text.includes("/") || /^\.\.?$/.test(text))
+    throw new Error("A name cannot contain '/' or be '.' or '..'.");
   return text;
 }
 

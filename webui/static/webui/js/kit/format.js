@@ -1,7 +1,8 @@
 /** Format values for display. A missing value becomes a dash, so that it is not mistaken for zero. */
 
 const optional = (formatter) => (value) => (Number.isFinite(value) ? formatter(value) : "–");
-const dateFormat = (options) => optional(new Intl.DateTimeFormat("en", { hourCycle: "h23", ...options }).format);
+const dateFormat = (options) =>
+  optional(new Intl.DateTimeFormat("en", { hourCycle: "h23", ...options }).format);
 const threeDigits = new Intl.NumberFormat("en", { maximumSignificantDigits: 3 }).format;
 
 function scaled(value, units) {
@@ -31,7 +32,12 @@ export const hashRange = ({ start, end }) => `${hash(start)}–${hash(end)}`;
 
 /** "5 min" for 300,000 milliseconds */
 export const duration = optional((durationMs) => {
-  const units = [["d", 86_400_000], ["h", 3_600_000], ["min", 60_000], ["s", 1000]];
+  const units = [
+    ["d", 86_400_000],
+    ["h", 3_600_000],
+    ["min", 60_000],
+    ["s", 1000],
+  ];
   const [unit, unitMs] = units.find(([, sizeMs]) => durationMs >= sizeMs) ?? [durationMs ? "ms" : "s", 1];
   const value = durationMs / unitMs;
   return `${number(value < 10 ? value : Math.round(value))} ${unit}`;

@@ -51,14 +51,17 @@ export function actionForm(action) {
   const commands = h("div", { class: "stack" });
   const variant = action.danger || confirmText ? "primary danger" : "primary";
   const submitButton = button(action.submitLabel, { type: "submit", variant, permission, scope });
-  const form = h("form", { class: "form", novalidate: true, onsubmit: submit },
+  const form = h(
+    "form",
+    { class: "form", novalidate: true, onsubmit: submit },
     action.description && h("div", { class: "muted" }, action.description),
     h("div", { class: "contents", oninput: update }, layOut(fields)),
     preview,
     confirmations.map((field) => field.element),
     problem,
     h("details", {}, h("summary", {}, action.cli ? "CLI and curl" : "curl"), commands),
-    h("div", { class: "row form-buttons" }, action.buttons, submitButton));
+    h("div", { class: "row form-buttons" }, action.buttons, submitButton),
+  );
   const schedulePreview = debounce(loadPreview);
   const pending = { preview: false, request: false };
   let latestEdit = 0;
@@ -83,7 +86,12 @@ export function actionForm(action) {
   function update() {
     const values = readValues(fields);
     latestEdit++;
-    render(commands, values ? equivalents(action.request(values), action.cli?.(values)) : "Complete the form to see the commands.");
+    render(
+      commands,
+      values
+        ? equivalents(action.request(values), action.cli?.(values))
+        : "Complete the form to see the commands.",
+    );
     if (!action.preview) return;
     setPending({ preview: Boolean(values) });
     preview.classList.add("stale");
@@ -138,7 +146,10 @@ export function actionForm(action) {
 
 /** Return code blocks with the CLI and curl commands for a request. */
 export function equivalents(request, cliArguments) {
-  return [cliArguments && codeBlock(api.cliCommand(cliArguments), "CLI command"), codeBlock(api.curlCommand(request), "curl command")];
+  return [
+    cliArguments && codeBlock(api.cliCommand(cliArguments), "CLI command"),
+    codeBlock(api.curlCommand(request), "curl command"),
+  ];
 }
 
 /** Show the fields that apply and return their values, or null if any is invalid. */

@@ -70,7 +70,10 @@ export function poll({ load, show, element, dependsOn = [], intervalMs = 5000, o
     if (!error.isTransient) loadedAtMs = null;
     if (loadedAtMs === null) return setStatus(error.isTransient ? "stale" : null, errorState(error, refresh));
     const title = `This data may be out of date. Last updated ${format.relative(loadedAtMs)}.`;
-    setStatus("stale", banner({ tone: "warning", title, text: error.message, actions: button("Retry", { onclick: refresh }) }));
+    setStatus(
+      "stale",
+      banner({ tone: "warning", title, text: error.message, actions: button("Retry", { onclick: refresh }) }),
+    );
   }
 
   function schedule() {

@@ -65,7 +65,21 @@ function compare(a, b) {
   return (a ?? -Infinity) - (b ?? -Infinity) || 0;
 }
 
-function createTable(element, { label, columns, key, empty, sort: defaultSort = "", pageSize = 25, paged = true, dependsOn = [], prefix = "" }, reload) {
+function createTable(
+  element,
+  {
+    label,
+    columns,
+    key,
+    empty,
+    sort: defaultSort = "",
+    pageSize = 25,
+    paged = true,
+    dependsOn = [],
+    prefix = "",
+  },
+  reload,
+) {
   const sortParam = `${prefix}sort`;
   const offsetParam = `${prefix}offset`;
   const goTo = (offset) => params.set({ [offsetParam]: offset > 0 ? offset : null });
@@ -74,7 +88,9 @@ function createTable(element, { label, columns, key, empty, sort: defaultSort = 
 
   function query() {
     const requested = params.get(sortParam, "");
-    const order = columns.some((column) => column.sort === requested.replace(/^-/, "")) ? requested : defaultSort;
+    const order = columns.some((column) => column.sort === requested.replace(/^-/, ""))
+      ? requested
+      : defaultSort;
     const page = { limit: pageSize, offset: params.integer(offsetParam, 0) };
     return order ? { ...page, sort: order.replace(/^-/, ""), descending: order.startsWith("-") } : page;
   }
@@ -83,9 +99,13 @@ function createTable(element, { label, columns, key, empty, sort: defaultSort = 
     const { sort, descending } = query();
     const isSorted = column.sort && column.sort === sort;
     const direction = descending ? "descending" : "ascending";
-    const onclick = () => params.set({ [sortParam]: ((isSorted ? !descending : column.numeric) ? "-" : "") + column.sort });
-    return h("th", { scope: "col", class: column.numeric && "numeric", "aria-sort": isSorted ? direction : null },
-      column.sort ? h("button", { type: "button", onclick }, column.label) : column.label);
+    const onclick = () =>
+      params.set({ [sortParam]: ((isSorted ? !descending : column.numeric) ? "-" : "") + column.sort });
+    return h(
+      "th",
+      { scope: "col", class: column.numeric && "numeric", "aria-sort": isSorted ? direction : null },
+      column.sort ? h("button", { type: "button", onclick }, column.label) : column.label,
+    );
   }
 
   function pager({ rows, nextOffset, total, totalExact = true }) {
@@ -93,23 +113,46 @@ function createTable(element, { label, columns, key, empty, sort: defaultSort = 
     const end = offset + rows.length;
     const hasNext = nextOffset === undefined ? end < total : nextOffset !== null;
     const ofTotal = total === undefined ? "" : ` of ${format.number(total)}${totalExact ? "" : "+"}`;
-    return h("div", { class: "row pager" },
-      h("span", { class: "muted small grow" }, `${format.number(offset + 1)}–${format.number(end)}${ofTotal}`),
+    return h(
+      "div",
+      { class: "row pager" },
+      h(
+        "span",
+        { class: "muted small grow" },
+        `${format.number(offset + 1)}–${format.number(end)}${ofTotal}`,
+      ),
       (offset > 0 || hasNext) && [
-        button("Previous", { disabledReason: !offset && "This is the first page.", onclick: () => goTo(offset - pageSize) }),
+        button("Previous", {
+          disabledReason: !offset && "This is the first page.",
+          onclick: () => goTo(offset - pageSize),
+        }),
         button("Next", { disabledReason: !hasNext && "This is the last page.", onclick: () => goTo(end) }),
-      ]);
+      ],
+    );
   }
 
   function show(page) {
     if (page.rows.length === 0) return query().offset > 0 ? goTo(0) : render(element, empty());
-    const cells = (row) => columns.map((column) => h("td", { class: column.numeric && "numeric" }, column.cell(row)));
-    render(element,
-      h("div", { class: "table-scroll", tabindex: 0, role: "group", "aria-label": label },
-        h("table", { "aria-label": label },
+    const cells = (row) =>
+      columns.map((column) => h("td", { class: column.numeric && "numeric" }, column.cell(row)));
+    render(
+      element,
+      h(
+        "div",
+        { class: "table-scroll", tabindex: 0, role: "group", "aria-label": label },
+        h(
+          "table",
+          { "aria-label": label },
           h("thead", {}, h("tr", {}, columns.map(heading))),
-          h("tbody", {}, page.rows.map((row) => h("tr", { key: key(row) }, cells(row)))))),
-      paged && pager(page));
+          h(
+            "tbody",
+            {},
+            page.rows.map((row) => h("tr", { key: key(row) }, cells(row))),
+          ),
+        ),
+      ),
+      paged && pager(page),
+    );
   }
 
   return { query, show };

@@ -17,18 +17,27 @@ export function pageUrl(path, query = {}) {
 }
 
 /** Escape a tenant, namespace or topic name for a path. A "topic://" prefix is removed. */
-export const encodeName = (name) => name.replace(/^topic:\/\//, "").split("/").map(encodeURIComponent).join("/");
+export const encodeName = (name) =>
+  name
+    .replace(/^topic:\/\//, "")
+    .split("/")
+    .map(encodeURIComponent)
+    .join("/");
 
 /** Return the URL of a topic's tab, with the current time range. */
 export function topicUrl(topic, tab = "overview", query = {}) {
-  return pageUrl(`topics/${encodeName(topic)}${tab === "overview" ? "" : `/${tab}`}`, { range: params.get("range"), ...query });
+  return pageUrl(`topics/${encodeName(topic)}${tab === "overview" ? "" : `/${tab}`}`, {
+    range: params.get("range"),
+    ...query,
+  });
 }
 
 export const params = {
   get: (name, fallback = null) => new URLSearchParams(location.search).get(name) ?? fallback,
 
   /** Return a non-negative integer, or `fallback` if the parameter is missing or malformed. */
-  integer: (name, fallback = null) => (/^\d{1,15}$/.test(params.get(name, "")) ? Number(params.get(name)) : fallback),
+  integer: (name, fallback = null) =>
+    /^\d{1,15}$/.test(params.get(name, "")) ? Number(params.get(name)) : fallback,
 
   /** Change parameters without adding a history entry. Null or "" removes a parameter. */
   set(changes) {
@@ -68,7 +77,10 @@ export function bindFilters(form) {
     const show = () => (control.value = params.get(control.name, ""));
     show();
     params.subscribe([control.name], show);
-    control.addEventListener("input", debounce(() => control.validity.valid && params.set({ [control.name]: control.value })));
+    control.addEventListener(
+      "input",
+      debounce(() => control.validity.valid && params.set({ [control.name]: control.value })),
+    );
   }
   form.addEventListener("submit", (event) => event.preventDefault());
   return controls.map((control) => control.name);

@@ -28,7 +28,9 @@ export async function* readMessages({ file, fileFormat, keyField }) {
 export async function readKeyFields(file, fileFormat) {
   const paths = (value, path) => {
     if (!isObject(value)) return Array.isArray(value) ? [] : [path.join(".")];
-    return path.length < MAX_KEY_DEPTH ? Object.entries(value).flatMap(([name, child]) => paths(child, [...path, name])) : [];
+    return path.length < MAX_KEY_DEPTH
+      ? Object.entries(value).flatMap(([name, child]) => paths(child, [...path, name]))
+      : [];
   };
   const { value: first } = await readRecords(file, fileFormat).next();
   return paths(first?.fields, []).filter(Boolean).slice(0, MAX_KEY_FIELDS);
@@ -45,7 +47,8 @@ function findKey(line, fields, keyField) {
   return key === null ? null : String(key);
 }
 
-const readRecords = (file, fileFormat) => (fileFormat === "jsonl" ? readJsonLines(file) : readCsv(file, DELIMITERS[fileFormat]));
+const readRecords = (file, fileFormat) =>
+  fileFormat === "jsonl" ? readJsonLines(file) : readCsv(file, DELIMITERS[fileFormat]);
 
 async function* readJsonLines(file) {
   for await (const { line, text } of readLines(file)) {
@@ -66,7 +69,8 @@ async function* readCsv(file, delimiter) {
       if (new Set(columns).size < columns.length) throw badLine(line, "repeats a column name");
       continue;
     }
-    if (cells.length !== columns.length) throw badLine(line, `has ${cells.length} fields, but the header has ${columns.length}`);
+    if (cells.length !== columns.length)
+      throw badLine(line, `has ${cells.length} fields, but the header has ${columns.length}`);
     const fields = Object.fromEntries(columns.map((name, index) => [name, cells[index]]));
     yield { line, fields, value: JSON.stringify(fields, columns) };
   }

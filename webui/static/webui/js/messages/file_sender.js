@@ -9,7 +9,10 @@ const MAX_BATCH_CHARACTERS = 1_000_000;
 const INVALID_STATUSES = new Set([400, 413]);
 
 // `crypto.randomUUID` is unavailable over plain HTTP.
-const newBatch = (messages) => ({ messages, idempotencyKey: crypto.getRandomValues(new Uint32Array(4)).join("-") });
+const newBatch = (messages) => ({
+  messages,
+  idempotencyKey: crypto.getRandomValues(new Uint32Array(4)).join("-"),
+});
 
 export class FileSender {
   #batches = null;
@@ -56,7 +59,12 @@ export class FileSender {
     const { messages, idempotencyKey } = this.#pending[0];
     const body = messages.map(({ key, value }) => ({ key, value }));
     try {
-      await api.send({ method: "POST", path: topic.path("messages"), body, headers: { "Idempotency-Key": idempotencyKey } });
+      await api.send({
+        method: "POST",
+        path: topic.path("messages"),
+        body,
+        headers: { "Idempotency-Key": idempotencyKey },
+      });
     } catch (error) {
       // This code means that an earlier attempt stored the batch.
       if (error.code !== "idempotency_response_lost") return this.#recover(error, messages);

@@ -18,12 +18,15 @@ export function indentJson(text) {
   }
   let depth = 0;
   const newline = (change) => `\n${"  ".repeat(Math.min((depth += change), MAX_INDENT_LEVELS))}`;
-  return text.match(TOKEN).map((token) => {
-    if (token === "{" || token === "[") return token + newline(1);
-    if (token === "}" || token === "]") return newline(-1) + token;
-    if (token === ",") return token + newline(0);
-    return token === ":" ? ": " : token;
-  }).join("");
+  return text
+    .match(TOKEN)
+    .map((token) => {
+      if (token === "{" || token === "[") return token + newline(1);
+      if (token === "}" || token === "]") return newline(-1) + token;
+      if (token === ",") return token + newline(0);
+      return token === ":" ? ": " : token;
+    })
+    .join("");
 }
 
 /** Return a form field's text unchanged, or throw if it is not JSON. */

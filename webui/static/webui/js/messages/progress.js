@@ -6,5 +6,6 @@ import { h, render } from "../kit/index.js";
 export function addProgress(dialog) {
   const element = h("div", { class: "notice transfer", role: "status" });
   dialog.querySelector(".form-buttons").before(element);
-  return (text, ratio) => render(element, text && [h("progress", { value: ratio, "aria-label": "Progress" }), h("p", {}, text)]);
+  return (text, ratio) =>
+    render(element, text && [h("progress", { value: ratio, "aria-label": "Progress" }), h("p", {}, text)]);
 }

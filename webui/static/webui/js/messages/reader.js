@@ -13,9 +13,18 @@ const read = (query) => api.get(topic.path("messages"), { ...query, maxValueByte
 /** Try to fill a page. The server bounds each scan, so a search for a rare key returns short pages. */
 export async function readPage(query, count = PAGE_SIZE) {
   let page = await read({ ...query, count });
-  for (let requests = 1; requests < MAX_REQUESTS_PER_PAGE && page.hasMore && page.messages.length < count; requests++) {
+  for (
+    let requests = 1;
+    requests < MAX_REQUESTS_PER_PAGE && page.hasMore && page.messages.length < count;
+    requests++
+  ) {
     const next = await read({ ...query, cursor: page.cursor, count: count - page.messages.length });
-    page = { ...next, messages: [...page.messages, ...next.messages], skipped: page.skipped || next.skipped, tailCursor: page.tailCursor };
+    page = {
+      ...next,
+      messages: [...page.messages, ...next.messages],
+      skipped: page.skipped || next.skipped,
+      tailCursor: page.tailCursor,
+    };
   }
   return page;
 }

@@ -15,22 +15,45 @@ export async function openRedrive(onSent) {
     title: "Redrive dead letters",
     submitLabel: "Redrive",
     permission: "produce",
-    description: "Publish a queue's dead letters to this topic again. Every subscription receives them. It is safe to cancel and repeat a redrive.",
+    description:
+      "Publish a queue's dead letters to this topic again. Every subscription receives them. It is safe to cancel and repeat a redrive.",
     fields: [
       {
-        name: "subscription", label: "Queue subscription", required: true, suggestions, value: params.get("subscription", suggestions[0]),
-        parse: parseName, errorCodes: ["subscription_not_found", "subscription_type_mismatch"],
+        name: "subscription",
+        label: "Queue subscription",
+        required: true,
+        suggestions,
+        value: params.get("subscription", suggestions[0]),
+        parse: parseName,
+        errorCodes: ["subscription_not_found", "subscription_type_mismatch"],
       },
       {
-        name: "deadLetterTopic", label: "Dead-letter topic", value: params.get("deadLetterTopic"), parse: parseSource,
-        help: `Defaults to ${topic.shortName}-SUBSCRIPTION-DLQ.`, errorCodes: ["topic_not_found", "forbidden"],
+        name: "deadLetterTopic",
+        label: "Dead-letter topic",
+        value: params.get("deadLetterTopic"),
+        parse: parseSource,
+        help: `Defaults to ${topic.shortName}-SUBSCRIPTION-DLQ.`,
+        errorCodes: ["topic_not_found", "forbidden"],
       },
       { name: "count", label: "Maximum messages", type: "number", min: 1, placeholder: "All" },
     ],
-    preview: async ({ deadLetterTopic }) => h("p", {}, "Reads from ", h("a", { href: topicUrl(deadLetterTopic, "messages") }, deadLetterTopic), "."),
+    preview: async ({ deadLetterTopic }) =>
+      h(
+        "p",
+        {},
+        "Reads from ",
+        h("a", { href: topicUrl(deadLetterTopic, "messages") }, deadLetterTopic),
+        ".",
+      ),
     request,
     cli: ({ subscription, deadLetterTopic, count }) => [
-      "subscriptions", "redrive", topic.name, subscription, "--dead-letter-topic", deadLetterTopic, ...(count ? ["--count", count] : []),
+      "subscriptions",
+      "redrive",
+      topic.name,
+      subscription,
+      "--dead-letter-topic",
+      deadLetterTopic,
+      ...(count ? ["--count", count] : []),
     ],
     send,
     onSuccess(summary) {
@@ -62,5 +85,9 @@ function parseSource(text, { subscription }) {
 
 function request({ subscription, deadLetterTopic, count }, beforeMs) {
   const maxMessages = Math.min(count ?? Infinity, MAX_MESSAGES_PER_REQUEST);
-  return { method: "POST", path: topic.path("subscriptions", subscription, "redrive"), query: { deadLetterTopic, maxMessages, beforeMs } };
+  return {
+    method: "POST",
+    path: topic.path("subscriptions", subscription, "redrive"),
+    query: { deadLetterTopic, maxMessages, beforeMs },
+  };
 }

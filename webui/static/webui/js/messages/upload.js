@@ -8,7 +8,12 @@ import { addProgress } from "./progress.js";
 import { visible } from "./values.js";
 
 const FORMATS = { csv: "CSV", semicolon: "CSV with semicolons", tsv: "Tab-separated", jsonl: "JSON Lines" };
-const FORMATS_BY_SUFFIX = new Map([["tsv", "tsv"], ["jsonl", "jsonl"], ["ndjson", "jsonl"], ["json", "jsonl"]]);
+const FORMATS_BY_SUFFIX = new Map([
+  ["tsv", "tsv"],
+  ["jsonl", "jsonl"],
+  ["ndjson", "jsonl"],
+  ["json", "jsonl"],
+]);
 
 export function openUpload(onSent) {
   let sender = null;
@@ -16,17 +21,49 @@ export function openUpload(onSent) {
     title: "Upload file",
     submitLabel: "Upload",
     permission: "produce",
-    description: "Each CSV row after the header becomes a JSON object. Each JSON line is sent unchanged. The whole file is checked first.",
+    description:
+      "Each CSV row after the header becomes a JSON object. Each JSON line is sent unchanged. The whole file is checked first.",
     fields: [
-      { name: "file", label: "File", type: "file", required: true, errorCodes: ["invalid_file"], onchange: detectFormat },
+      {
+        name: "file",
+        label: "File",
+        type: "file",
+        required: true,
+        errorCodes: ["invalid_file"],
+        onchange: detectFormat,
+      },
       { name: "fileFormat", label: "Format", type: "select", options: FORMATS, onchange: offerKeyFields },
-      { name: "keyField", label: "Key column", type: "select", options: { "": "No key" }, help: "Messages with the same key are delivered in order." },
-      { name: "firstLine", label: "Start at line", type: "number", min: 1, value: 1, required: true, help: "Skips the lines that an earlier upload stored." },
+      {
+        name: "keyField",
+        label: "Key column",
+        type: "select",
+        options: { "": "No key" },
+        help: "Messages with the same key are delivered in order.",
+      },
+      {
+        name: "firstLine",
+        label: "Start at line",
+        type: "number",
+        min: 1,
+        value: 1,
+        required: true,
+        help: "Skips the lines that an earlier upload stored.",
+      },
     ],
-    request: ({ keyField }) => ({ method: "POST", path: topic.path("messages"), body: [{ key: keyField ? "KEY" : null, value: "RECORD" }] }),
+    request: ({ keyField }) => ({
+      method: "POST",
+      path: topic.path("messages"),
+      body: [{ key: keyField ? "KEY" : null, value: "RECORD" }],
+    }),
     cli: ({ file, fileFormat, keyField }) => [
-      "produce", topic.name, "--file", file.name, ...(keyField ? ["--key-field", keyField] : []),
-      ...(fileFormat === "jsonl" ? ["--format", "jsonl"] : ["--format", "csv", "--delimiter", DELIMITERS[fileFormat]]),
+      "produce",
+      topic.name,
+      "--file",
+      file.name,
+      ...(keyField ? ["--key-field", keyField] : []),
+      ...(fileFormat === "jsonl"
+        ? ["--format", "jsonl"]
+        : ["--format", "csv", "--delimiter", DELIMITERS[fileFormat]]),
     ],
     send,
     onSuccess(isComplete) {
@@ -49,22 +86,32 @@ export function openUpload(onSent) {
     const { file, fileFormat, keyField } = controls;
     // Submitting the form reports why the file cannot be read.
     const names = await readKeyFields(file.files[0], fileFormat.value).catch(() => []);
-    render(keyField, ["", ...names].map((name) => h("option", { key: name, value: name }, visible(name) || "No key")));
+    render(
+      keyField,
+      ["", ...names].map((name) => h("option", { key: name, value: name }, visible(name) || "No key")),
+    );
     keyField.dispatchEvent(new Event("input", { bubbles: true }));
   }
 
   async function send(values) {
-    if (Object.keys(values).some((name) => values[name] !== sender?.options[name])) sender = new FileSender(values);
+    if (Object.keys(values).some((name) => values[name] !== sender?.options[name]))
+      sender = new FileSender(values);
     const confirmLeaving = (event) => event.preventDefault();
     addEventListener("beforeunload", confirmLeaving);
     try {
       return await sender.send({ onProgress, isCancelled: () => !dialog.open });
     } catch (error) {
       if (error instanceof FileError) {
-        throw new api.ApiError(400, { code: "invalid_file", reason: error.message, hint: sender.sent > 0 ? resumeHint() : "Nothing was sent." });
+        throw new api.ApiError(400, {
+          code: "invalid_file",
+          reason: error.message,
+          hint: sender.sent > 0 ? resumeHint() : "Nothing was sent.",
+        });
       }
       const hint = `${sender.summary} Select Upload to continue from line ${sender.nextLine} without duplicates.`;
-      throw error instanceof api.ApiError ? new api.ApiError(error.status, { reason: error.status ? error.message : error.reason, hint }) : error;
+      throw error instanceof api.ApiError
+        ? new api.ApiError(error.status, { reason: error.status ? error.message : error.reason, hint })
+        : error;
     } finally {
       removeEventListener("beforeunload", confirmLeaving);
       onProgress(null);

@@ -13,27 +13,44 @@ const hexBytes = (bytes) => Array.from(bytes, (byte) => hex(byte, 2)).join(" ");
 export const isBinary = (message) => "valueBase64" in message;
 
 /** Replace invisible characters with their JSON escapes. */
-export const visible = (text) => text.replace(INVISIBLE, (match) => match.split("").map((unit) => `\\u${hex(unit.charCodeAt(0), 4)}`).join(""));
+export const visible = (text) =>
+  text.replace(INVISIBLE, (match) =>
+    match
+      .split("")
+      .map((unit) => `\\u${hex(unit.charCodeAt(0), 4)}`)
+      .join(""),
+  );
 
 export function valueBytes(message) {
-  return isBinary(message) ? Uint8Array.from(atob(message.valueBase64), (byte) => byte.charCodeAt(0)) : new TextEncoder().encode(message.value ?? "");
+  return isBinary(message)
+    ? Uint8Array.from(atob(message.valueBase64), (byte) => byte.charCodeAt(0))
+    : new TextEncoder().encode(message.value ?? "");
 }
 
 /** One line of text. Null and empty text get a label, which no content can imitate. */
 export function textPreview(text, nullLabel = "null") {
   if (!text) return pill(text === null ? nullLabel : "empty");
-  return h("bdi", { class: "mono" }, visible(text.slice(0, PREVIEW_CHARACTERS)), text.length > PREVIEW_CHARACTERS && "…");
+  return h(
+    "bdi",
+    { class: "mono" },
+    visible(text.slice(0, PREVIEW_CHARACTERS)),
+    text.length > PREVIEW_CHARACTERS && "…",
+  );
 }
 
 export function valuePreview(message) {
-  return isBinary(message) ? [pill("binary", "accent"), " ", textPreview(hexBytes(valueBytes(message)))] : textPreview(message.value);
+  return isBinary(message)
+    ? [pill("binary", "accent"), " ", textPreview(hexBytes(valueBytes(message)))]
+    : textPreview(message.value);
 }
 
 export function hexDump(bytes) {
   const lines = [];
   for (let start = 0; start < bytes.length; start += BYTES_PER_ROW) {
     const row = bytes.subarray(start, start + BYTES_PER_ROW);
-    lines.push(`${hex(start, 8)}  ${hexBytes(row).padEnd(3 * BYTES_PER_ROW)} ${String.fromCharCode(...row).replace(/[^ -~]/g, ".")}`);
+    lines.push(
+      `${hex(start, 8)}  ${hexBytes(row).padEnd(3 * BYTES_PER_ROW)} ${String.fromCharCode(...row).replace(/[^ -~]/g, ".")}`,
+    );
   }
   return lines.join("\n");
 }

@@ -4,17 +4,52 @@ import { actionPills, grantButtons, openGrant } from "../admin/grants.js";
 import { scopeLevel, scopeUrl } from "../admin/scopes.js";
 import { openCreateToken, showTokens } from "../admin/tokens.js";
 import { openAddUser, showUsers } from "../admin/users.js";
-import { api, bindFilters, button, byId, config, emptyState, h, pageUrl, params, remoteTable, render } from "../kit/index.js";
+import {
+  api,
+  bindFilters,
+  button,
+  byId,
+  config,
+  emptyState,
+  h,
+  pageUrl,
+  params,
+  remoteTable,
+  render,
+} from "../kit/index.js";
 
 const TABS = [
-  { slug: "users", title: "Users", show: showUsers, action: "Add user", open: openAddUser, note: "Users log in to this console. Applications use tokens." },
-  { slug: "grants", title: "Grants", show: showGrants, action: "Add grant", open: openGrant, note: "Superusers and a tenant's admin roles need no grants." },
-  { slug: "tokens", title: "Tokens", show: showTokens, action: "Create token", open: openCreateToken, note: "A token is shown only once, when you create it." },
+  {
+    slug: "users",
+    title: "Users",
+    show: showUsers,
+    action: "Add user",
+    open: openAddUser,
+    note: "Users log in to this console. Applications use tokens.",
+  },
+  {
+    slug: "grants",
+    title: "Grants",
+    show: showGrants,
+    action: "Add grant",
+    open: openGrant,
+    note: "Superusers and a tenant's admin roles need no grants.",
+  },
+  {
+    slug: "tokens",
+    title: "Tokens",
+    show: showTokens,
+    action: "Create token",
+    open: openCreateToken,
+    note: "A token is shown only once, when you create it.",
+  },
 ];
 
 function showGrants(element) {
   remoteTable(element, {
-    label: "Grants", key: ({ role, scope }) => `${role}/${scope}`, dependsOn: ["search"],
+    label: "Grants",
+    key: ({ role, scope }) => `${role}/${scope}`,
+    dependsOn: ["search"],
     columns: [
       { label: "Role", cell: ({ role }) => h("b", {}, role) },
       { label: "Scope", cell: ({ scope }) => h("a", { href: scopeUrl(scope) }, scope) },
@@ -26,19 +61,39 @@ function showGrants(element) {
       const page = await api.get("grants", { search: params.get("search"), ...query });
       return { ...page, rows: page.grants };
     },
-    empty: () => emptyState({
-      icon: "key-round",
-      title: params.get("search") ? "No grants match this filter" : "No grants yet",
-      text: "Add a grant to give a user or an application access.",
-    }),
+    empty: () =>
+      emptyState({
+        icon: "key-round",
+        title: params.get("search") ? "No grants match this filter" : "No grants yet",
+        text: "Add a grant to give a user or an application access.",
+      }),
   });
 }
 
 const current = TABS.find((tab) => tab.slug === params.get("tab")) ?? TABS[0];
-render(byId("access-tabs"), TABS.map((tab) => h("a", {
-  href: pageUrl("access", { tab: tab.slug, namespace: config.namespace }), "data-page": tab.title, "aria-current": tab === current ? "page" : null,
-}, tab.title)));
-render(byId("actions"), button(current.action, { icon: "plus", variant: "primary", permission: "superuser", onclick: () => current.open() }));
+render(
+  byId("access-tabs"),
+  TABS.map((tab) =>
+    h(
+      "a",
+      {
+        href: pageUrl("access", { tab: tab.slug, namespace: config.namespace }),
+        "data-page": tab.title,
+        "aria-current": tab === current ? "page" : null,
+      },
+      tab.title,
+    ),
+  ),
+);
+render(
+  byId("actions"),
+  button(current.action, {
+    icon: "plus",
+    variant: "primary",
+    permission: "superuser",
+    onclick: () => current.open(),
+  }),
+);
 render(byId("note"), current.note);
 byId("filters").hidden = current.slug === "tokens";
 bindFilters(byId("filters"));

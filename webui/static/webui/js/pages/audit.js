@@ -2,21 +2,43 @@
 
 import { openDetails, outcomePill } from "../admin/audit_event.js";
 import {
-  api, bindFilters, button, byId, emptyState, equivalents, format, h, openDialog, params, remoteTable, render,
+  api,
+  bindFilters,
+  button,
+  byId,
+  emptyState,
+  equivalents,
+  format,
+  h,
+  openDialog,
+  params,
+  remoteTable,
+  render,
 } from "../kit/index.js";
 
 const TEXT_FILTERS = ["actor", "action", "target", "outcome"];
 const TIME_FILTERS = { from: "fromMs", to: "toMs" };
 const filters = [...bindFilters(byId("filters")), ...Object.values(TIME_FILTERS)];
 
-const criteria = () => Object.fromEntries([
-  ...TEXT_FILTERS.map((name) => [name, params.get(name)]),
-  ...Object.values(TIME_FILTERS).map((name) => [name, params.integer(name)]),
-]);
+const criteria = () =>
+  Object.fromEntries([
+    ...TEXT_FILTERS.map((name) => [name, params.get(name)]),
+    ...Object.values(TIME_FILTERS).map((name) => [name, params.integer(name)]),
+  ]);
 
 const filterColumn = (label, name, content = (event) => event[name]) => ({
   label,
-  cell: (event) => h("button", { type: "button", class: "filter-value", title: `Filter by this ${name}`, onclick: () => params.set({ [name]: event[name] }) }, content(event)),
+  cell: (event) =>
+    h(
+      "button",
+      {
+        type: "button",
+        class: "filter-value",
+        title: `Filter by this ${name}`,
+        onclick: () => params.set({ [name]: event[name] }),
+      },
+      content(event),
+    ),
 });
 
 const columns = [
@@ -25,25 +47,35 @@ const columns = [
   filterColumn("Action", "action", (event) => h("b", {}, event.action)),
   filterColumn("Target", "target"),
   filterColumn("Outcome", "outcome", outcomePill),
-  { label: "Change", numeric: true, cell: (event) => button("Details", { onclick: () => openDetails(event) }) },
+  {
+    label: "Change",
+    numeric: true,
+    cell: (event) => button("Details", { onclick: () => openDetails(event) }),
+  },
 ];
 
 /** The input shows local time. The URL holds Unix time, so that a link means the same in every time zone. */
 function bindTime(input, name) {
   function show() {
     const timeMs = params.integer(name, NaN);
-    if (input !== document.activeElement) input.valueAsNumber = timeMs - new Date(timeMs).getTimezoneOffset() * 60_000;
+    if (input !== document.activeElement)
+      input.valueAsNumber = timeMs - new Date(timeMs).getTimezoneOffset() * 60_000;
   }
   show();
   params.subscribe([name], show);
-  input.addEventListener("change", () => params.set({ [name]: input.value && Math.max(0, Date.parse(input.value)) }));
+  input.addEventListener("change", () =>
+    params.set({ [name]: input.value && Math.max(0, Date.parse(input.value)) }),
+  );
 }
 
 async function load(query) {
   const { events, nextOffset } = await api.get("audit", { ...criteria(), ...query });
   for (const name of events.length ? TEXT_FILTERS : []) {
     const values = new Set(events.map((event) => event[name]));
-    render(byId(`${name}-values`), [...values].sort().map((value) => h("option", { value })));
+    render(
+      byId(`${name}-values`),
+      [...values].sort().map((value) => h("option", { value })),
+    );
   }
   return { rows: events, nextOffset };
 }
@@ -52,21 +84,44 @@ function openExport() {
   const query = criteria();
   const options = [
     ...TEXT_FILTERS.map((name) => [`--${name}`, query[name]]),
-    ...Object.entries(TIME_FILTERS).map(([option, name]) => [`--${option}`, query[name] && new Date(query[name]).toISOString()]),
+    ...Object.entries(TIME_FILTERS).map(([option, name]) => [
+      `--${option}`,
+      query[name] && new Date(query[name]).toISOString(),
+    ]),
   ].filter(([, value]) => value);
   openDialog({
     title: "Export events",
-    content: h("div", { class: "form" },
-      h("p", { class: "muted" }, "The CLI exports all matching events as JSON Lines. The REST API returns them in pages."),
-      equivalents({ path: "audit", query }, ["audit", "export", ...options.flat()])),
+    content: h(
+      "div",
+      { class: "form" },
+      h(
+        "p",
+        { class: "muted" },
+        "The CLI exports all matching events as JSON Lines. The REST API returns them in pages.",
+      ),
+      equivalents({ path: "audit", query }, ["audit", "export", ...options.flat()]),
+    ),
   });
 }
 
 for (const [id, name] of Object.entries(TIME_FILTERS)) bindTime(byId(id), name);
-render(byId("actions"),
-  button("Clear filters", { onclick: () => params.set(Object.fromEntries(filters.map((name) => [name, null]))) }),
-  button("CLI and curl", { icon: "terminal", onclick: openExport }));
+render(
+  byId("actions"),
+  button("Clear filters", {
+    onclick: () => params.set(Object.fromEntries(filters.map((name) => [name, null]))),
+  }),
+  button("CLI and curl", { icon: "terminal", onclick: openExport }),
+);
 remoteTable(byId("events"), {
-  label: "Audit events", columns, key: (event) => event.eventId, dependsOn: filters, load,
-  empty: () => emptyState({ icon: "search", title: "No matching events", text: "Actor, action and outcome must match exactly. The target matches by prefix." }),
+  label: "Audit events",
+  columns,
+  key: (event) => event.eventId,
+  dependsOn: filters,
+  load,
+  empty: () =>
+    emptyState({
+      icon: "search",
+      title: "No matching events",
+      text: "Actor, action and outcome must match exactly. The target matches by prefix.",
+    }),
 });

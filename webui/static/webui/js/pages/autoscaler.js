@@ -18,11 +18,12 @@ decisionTable(byId("decisions"), {
   pageSize: 10,
   dependsOn: [...bindFilters(byId("decision-filters")), "range"],
   criteria: () => ({ kind: params.get("kind"), search: params.get("search"), fromMs: timeRange().fromMs }),
-  empty: () => emptyState({
-    icon: "gauge",
-    title: "No matching decisions in this time range",
-    text: "The autoscaler records a decision only if it differs from the previous one. Try a longer time range.",
-  }),
+  empty: () =>
+    emptyState({
+      icon: "gauge",
+      title: "No matching decisions in this time range",
+      text: "The autoscaler records a decision only if it differs from the previous one. Try a longer time range.",
+    }),
 });
 
 if (config.namespace) mountNamespacePolicy(byId("policy"), config.namespace).focus(params.get("field"));

@@ -1,8 +1,27 @@
 /** The cluster page: component health, restarts, the load pipeline, the database's disk, and nodes with the topics that they lead. */
 
 import {
-  api, badge, banner, button, byId, emptyState, equivalents, facts, format, h, kpi, localTable, openDialog, pageUrl, params, pill, poll,
-  remoteTable, render, timestamp, topicUrl,
+  api,
+  badge,
+  banner,
+  button,
+  byId,
+  emptyState,
+  equivalents,
+  facts,
+  format,
+  h,
+  kpi,
+  localTable,
+  openDialog,
+  pageUrl,
+  params,
+  pill,
+  poll,
+  remoteTable,
+  render,
+  timestamp,
+  topicUrl,
 } from "../kit/index.js";
 import { loadHealth } from "../shell/health.js";
 
@@ -23,13 +42,17 @@ const KINDS = {
 const RECENT_RESTART_MS = 3_600_000;
 
 const isHealthy = (component) => component.status === "healthy";
-const tone = (status) => ({ healthy: "success", paused: "warning", restarted: "warning" })[status] ?? "danger";
+const tone = (status) =>
+  ({ healthy: "success", paused: "warning", restarted: "warning" })[status] ?? "danger";
 const statusPill = (status) => pill(status[0].toUpperCase() + status.slice(1), tone(status));
 
 function componentName({ kind, name, status }) {
-  return h("div", { class: "row nowrap" },
+  return h(
+    "div",
+    { class: "row nowrap" },
     badge(KINDS[kind].icon, status === "healthy" ? "accent" : tone(status)),
-    h("div", {}, h("b", {}, name), h("p", { class: "muted small" }, KINDS[kind].label)));
+    h("div", {}, h("b", {}, name), h("p", { class: "muted small" }, KINDS[kind].label)),
+  );
 }
 
 function diagnosis([first, ...others], [restarted]) {
@@ -38,10 +61,19 @@ function diagnosis([first, ...others], [restarted]) {
     return banner({ tone: "warning", title, text: restarted.lastError });
   }
   if (!first) return banner({ tone: "success", title: "All services are healthy." });
-  const subject = { node: `Node ${first.name}`, worker: "A Celery worker", beat: "Celery beat" }[first.kind] ?? first.name;
-  const more = others.length ? `, and ${format.count(others.length, "other component needs", "other components need")} attention` : "";
-  const actions = ["autoscaler", "task"].includes(first.kind) && button("View schedules", { href: pageUrl("schedules") });
-  return banner({ tone: tone(first.status), title: `${subject} is ${first.status}${more}.`, text: first.detail, actions });
+  const subject =
+    { node: `Node ${first.name}`, worker: "A Celery worker", beat: "Celery beat" }[first.kind] ?? first.name;
+  const more = others.length
+    ? `, and ${format.count(others.length, "other component needs", "other components need")} attention`
+    : "";
+  const actions =
+    ["autoscaler", "task"].includes(first.kind) && button("View schedules", { href: pageUrl("schedules") });
+  return banner({
+    tone: tone(first.status),
+    title: `${subject} is ${first.status}${more}.`,
+    text: first.detail,
+    actions,
+  });
 }
 
 function tiles({ components, autoscalerLastRunMs }) {
@@ -50,15 +82,23 @@ function tiles({ components, autoscalerLastRunMs }) {
     return known.length ? `${known.filter(isHealthy).length} of ${known.length}` : "–";
   }
   const spark = components.find((component) => component.kind === "spark");
-  return h("div", { class: "kpis" },
+  return h(
+    "div",
+    { class: "kpis" },
     kpi({ label: "Nodes", value: healthyCount("node"), note: "Sending heartbeats" }),
     kpi({ label: "Workers", value: healthyCount("worker"), note: "Sending heartbeats" }),
     kpi({ label: "Autoscaler", value: format.relative(autoscalerLastRunMs), note: "Last run" }),
-    kpi({ label: "Spark", value: format.relative(spark?.lastSeenAtMs), note: "Last load report" }));
+    kpi({ label: "Spark", value: format.relative(spark?.lastSeenAtMs), note: "Last load report" }),
+  );
 }
 
 function diskState(disk) {
-  if (!disk) return emptyState({ icon: "hard-drive", title: "No measurement", text: "The server measures only the embedded PostgreSQL's disk. Monitor an external database with its own tools." });
+  if (!disk)
+    return emptyState({
+      icon: "hard-drive",
+      title: "No measurement",
+      text: "The server measures only the embedded PostgreSQL's disk. Monitor an external database with its own tools.",
+    });
   return [
     facts({
       State: disk.availableBytes ? pill("Accepting messages", "success") : pill("Full", "danger"),
@@ -67,7 +107,11 @@ function diskState(disk) {
       "Reusable in tables": format.bytes(disk.reusableBytes),
       "Write-ahead log": format.bytes(disk.walBytes),
     }),
-    h("p", { class: "muted small" }, "When no space is left for messages, the server rejects producers. It keeps a reserve so that consumers can continue."),
+    h(
+      "p",
+      { class: "muted small" },
+      "When no space is left for messages, the server rejects producers. It keeps a reserve so that consumers can continue.",
+    ),
   ];
 }
 
@@ -79,7 +123,10 @@ const componentTable = localTable(byId("components"), {
     { label: "Component", cell: componentName },
     { label: "Status", cell: ({ status }) => statusPill(status) },
     { label: "Last seen", cell: ({ lastSeenAtMs }) => timestamp(lastSeenAtMs) },
-    { label: "Detail", cell: ({ detail }) => h("p", { class: "muted", style: { "min-width": "240px" } }, detail) },
+    {
+      label: "Detail",
+      cell: ({ detail }) => h("p", { class: "muted", style: { "min-width": "240px" } }, detail),
+    },
   ],
   empty: () => emptyState({ icon: "lock", title: "Only superusers can see the components" }),
 });
@@ -92,7 +139,11 @@ const restartTable = localTable(byId("restarts"), {
     { label: "Process", cell: (process) => componentName({ ...process, status: "restarted" }) },
     { label: "Restarts", numeric: true, cell: ({ count }) => format.number(count) },
     { label: "Last restart", cell: ({ lastRestartAtMs }) => timestamp(lastRestartAtMs) },
-    { label: "Last error", cell: ({ lastError }) => h("p", { class: "muted", style: { "min-width": "240px", "overflow-wrap": "anywhere" } }, lastError) },
+    {
+      label: "Last error",
+      cell: ({ lastError }) =>
+        h("p", { class: "muted", style: { "min-width": "240px", "overflow-wrap": "anywhere" } }, lastError),
+    },
   ],
   empty: () => emptyState({ title: "No restarts" }),
 });
@@ -108,10 +159,23 @@ const pipelineTable = localTable(byId("pipeline"), {
     { label: "Query", cell: ({ query }) => h("b", { class: "nowrap" }, QUERIES[query]) },
     { label: "Last batch", cell: ({ reportedAtMs }) => timestamp(reportedAtMs) },
     { label: "Lag", numeric: true, cell: ({ lagMs }) => format.duration(lagMs) },
-    { label: "Batch duration", numeric: true, cell: ({ batchDurationMs }) => format.duration(batchDurationMs) },
-    ...Object.entries(SKIPPED).map(([name, label]) => ({ label, numeric: true, cell: (row) => format.number(row[name]) })),
+    {
+      label: "Batch duration",
+      numeric: true,
+      cell: ({ batchDurationMs }) => format.duration(batchDurationMs),
+    },
+    ...Object.entries(SKIPPED).map(([name, label]) => ({
+      label,
+      numeric: true,
+      cell: (row) => format.number(row[name]),
+    })),
   ],
-  empty: () => emptyState({ icon: "activity", title: "No batches reported", text: "The load reporter takes about a minute to start." }),
+  empty: () =>
+    emptyState({
+      icon: "activity",
+      title: "No batches reported",
+      text: "The load reporter takes about a minute to start.",
+    }),
 });
 
 poll({
@@ -132,7 +196,12 @@ poll({
 function nodeButton({ nodeId, url }) {
   const isSelected = params.get("node") === nodeId;
   const onclick = () => params.set({ node: isSelected ? null : nodeId });
-  return button(url, { icon: isSelected ? "chevron-down" : "chevron-right", variant: "quiet", "aria-expanded": isSelected, onclick });
+  return button(url, {
+    icon: isSelected ? "chevron-down" : "chevron-right",
+    variant: "quiet",
+    "aria-expanded": isSelected,
+    onclick,
+  });
 }
 
 const nodeTable = remoteTable(byId("nodes"), {
@@ -148,7 +217,8 @@ const nodeTable = remoteTable(byId("nodes"), {
     { label: "Started", cell: (node) => timestamp(node.startedAtMs) },
     { label: "Led topics", numeric: true, cell: (node) => format.number(node.topicsLed) },
   ],
-  empty: () => emptyState({ icon: "server", title: "No nodes", text: "A node appears after its first heartbeat." }),
+  empty: () =>
+    emptyState({ icon: "server", title: "No nodes", text: "A node appears after its first heartbeat." }),
 });
 params.subscribe(["node"], nodeTable.refresh);
 
@@ -169,11 +239,19 @@ remoteTable(byId("led-topics"), {
     { label: "Elected", cell: (led) => timestamp(led.sinceMs) },
     { label: "Term", numeric: true, cell: (led) => format.number(led.term) },
   ],
-  empty: () => emptyState({ title: "This node leads no topics", text: "A topic gets a leader when a consumer connects." }),
+  empty: () =>
+    emptyState({
+      title: "This node leads no topics",
+      text: "A topic gets a leader when a consumer connects.",
+    }),
 });
 
 function showCommands() {
-  const content = h("div", { class: "stack" }, equivalents({ path: "scalable-cluster/health" }, ["cluster", "health"]));
+  const content = h(
+    "div",
+    { class: "stack" },
+    equivalents({ path: "scalable-cluster/health" }, ["cluster", "health"]),
+  );
   openDialog({ title: "Check health from a script", content });
 }
 

@@ -1,8 +1,20 @@
 /** The Create topic dialog. */
 
-import { actionDialog, api, button, can, config, isAttached, parseName, parsePairs, topicUrl } from "../kit/index.js";
+import {
+  actionDialog,
+  api,
+  button,
+  can,
+  config,
+  isAttached,
+  parseName,
+  parsePairs,
+  topicUrl,
+} from "../kit/index.js";
 
-export const createTopicButton = () => !config.attached && button("Create topic", { icon: "plus", variant: "primary", permission: "admin", onclick: openCreateTopic });
+export const createTopicButton = () =>
+  !config.attached &&
+  button("Create topic", { icon: "plus", variant: "primary", permission: "admin", onclick: openCreateTopic });
 
 export async function openCreateTopic() {
   // The form also works without suggestions.
@@ -13,25 +25,55 @@ export async function openCreateTopic() {
     title: "Create topic",
     permission: "admin",
     fields: [
-      { name: "topic", label: "Name", required: true, placeholder: "orders", parse: parseName, errorCodes: ["topic_exists"] },
       {
-        name: "namespace", label: "Namespace", required: true, value: config.namespace ?? suggestions[0], suggestions,
-        parse: parseNamespace, errorCodes: ["namespace_not_found", "namespace_deleting", "forbidden"],
+        name: "topic",
+        label: "Name",
+        required: true,
+        placeholder: "orders",
+        parse: parseName,
+        errorCodes: ["topic_exists"],
       },
       {
-        name: "numInitialSegments", label: "Initial segments", type: "number", required: true, min: 1, value: 1,
-        help: "The autoscaler adds and removes segments as the load changes.", errorCodes: ["invalid_initial_segments"],
+        name: "namespace",
+        label: "Namespace",
+        required: true,
+        value: config.namespace ?? suggestions[0],
+        suggestions,
+        parse: parseNamespace,
+        errorCodes: ["namespace_not_found", "namespace_deleting", "forbidden"],
       },
       {
-        name: "properties", label: "Properties", type: "textarea", placeholder: "team=sales",
-        help: "Optional. Enter one key=value pair per line.", parse: parsePairs, errorCodes: ["malformed_body"],
+        name: "numInitialSegments",
+        label: "Initial segments",
+        type: "number",
+        required: true,
+        min: 1,
+        value: 1,
+        help: "The autoscaler adds and removes segments as the load changes.",
+        errorCodes: ["invalid_initial_segments"],
+      },
+      {
+        name: "properties",
+        label: "Properties",
+        type: "textarea",
+        placeholder: "team=sales",
+        help: "Optional. Enter one key=value pair per line.",
+        parse: parsePairs,
+        errorCodes: ["malformed_body"],
       },
     ],
     request: ({ namespace, topic, numInitialSegments, properties }) => ({
-      method: "PUT", path: api.path("scalable", namespace, topic), query: { numInitialSegments }, body: properties,
+      method: "PUT",
+      path: api.path("scalable", namespace, topic),
+      query: { numInitialSegments },
+      body: properties,
     }),
     cli: ({ namespace, topic, numInitialSegments, properties }) => [
-      "topics", "create", `${namespace}/${topic}`, "--segments", numInitialSegments,
+      "topics",
+      "create",
+      `${namespace}/${topic}`,
+      "--segments",
+      numInitialSegments,
       ...Object.entries(properties).flatMap((pair) => ["--property", pair.join("=")]),
     ],
     onSuccess: (_, { namespace, topic }) => location.assign(topicUrl(`${namespace}/${topic}`)),

@@ -2,7 +2,21 @@
 
 import { bodySchema, requestForm } from "../develop/request_form.js";
 import { inlineCode, schemaTree } from "../develop/schemas.js";
-import { api, bindFilters, button, byId, codeBlock, config, emptyState, h, pageUrl, params, pill, poll, render } from "../kit/index.js";
+import {
+  api,
+  bindFilters,
+  button,
+  byId,
+  codeBlock,
+  config,
+  emptyState,
+  h,
+  pageUrl,
+  params,
+  pill,
+  poll,
+  render,
+} from "../kit/index.js";
 
 const METHOD_TONES = { GET: "accent", POST: "success", PUT: "warning", PATCH: "warning", DELETE: "danger" };
 
@@ -12,7 +26,13 @@ const card = (title, ...content) => h("section", { class: "card stack" }, h("h2"
 function listOperations({ paths, tags }) {
   const rank = (operation) => tags.findIndex(({ name }) => name === operation.tags[0]);
   return Object.entries(paths)
-    .flatMap(([path, methods]) => Object.entries(methods).map(([method, operation]) => ({ ...operation, path, method: method.toUpperCase() })))
+    .flatMap(([path, methods]) =>
+      Object.entries(methods).map(([method, operation]) => ({
+        ...operation,
+        path,
+        method: method.toUpperCase(),
+      })),
+    )
     .sort((a, b) => rank(a) - rank(b));
 }
 
@@ -24,21 +44,43 @@ function link({ operationId: operation, method, summary }) {
     byId("endpoint").focus();
   }
   const href = pageUrl("docs", { namespace: config.namespace, operation });
-  return h("a", { key: operation, href, onclick, "aria-current": operation === params.get("operation") || null }, methodPill(method), h("span", {}, inlineCode(summary)));
+  return h(
+    "a",
+    { key: operation, href, onclick, "aria-current": operation === params.get("operation") || null },
+    methodPill(method),
+    h("span", {}, inlineCode(summary)),
+  );
 }
 
 function index(operations) {
   const words = params.get("search", "").toLowerCase().split(/\s+/);
   const matches = operations.filter(({ method, path, summary, tags, operationId }) =>
-    words.every((word) => `${method} ${path} ${summary} ${tags} ${operationId}`.toLowerCase().includes(word)));
-  if (matches.length === 0) return emptyState({ icon: "search", title: "No endpoints match", text: "Search by summary, method or path." });
-  return [...Map.groupBy(matches, ({ tags }) => tags[0])].map(([tag, members]) => [h("h2", {}, tag), members.map(link)]);
+    words.every((word) => `${method} ${path} ${summary} ${tags} ${operationId}`.toLowerCase().includes(word)),
+  );
+  if (matches.length === 0)
+    return emptyState({
+      icon: "search",
+      title: "No endpoints match",
+      text: "Search by summary, method or path.",
+    });
+  return [...Map.groupBy(matches, ({ tags }) => tags[0])].map(([tag, members]) => [
+    h("h2", {}, tag),
+    members.map(link),
+  ]);
 }
 
 function introduction({ info, components: { schemas } }, operations) {
   return [
-    card(`${operations.length} endpoints`, h("p", {}, info.description), h("p", {}, "Select an endpoint to see its fields and errors, and to try it.")),
-    card("Authentication", h("p", {}, "Applications send a bearer token. This request shows what a token may do:"), codeBlock(api.curlCommand({ path: "identity" }))),
+    card(
+      `${operations.length} endpoints`,
+      h("p", {}, info.description),
+      h("p", {}, "Select an endpoint to see its fields and errors, and to try it."),
+    ),
+    card(
+      "Authentication",
+      h("p", {}, "Applications send a bearer token. This request shows what a token may do:"),
+      codeBlock(api.curlCommand({ path: "identity" })),
+    ),
     card("Errors", schemaTree("Every error has the type", { $ref: "ErrorBody" }, schemas, { open: true })),
   ];
 }
@@ -46,23 +88,41 @@ function introduction({ info, components: { schemas } }, operations) {
 function describeResponse([status, response], schemas) {
   if (status < 400) {
     const schema = bodySchema(response);
-    return schema ? schemaTree(pill(status, "success"), schema, schemas, { open: true }) : h("p", {}, pill(status, "success"), " No content");
+    return schema
+      ? schemaTree(pill(status, "success"), schema, schemas, { open: true })
+      : h("p", {}, pill(status, "success"), " No content");
   }
   const errors = response.description.split("\n").map((line) => line.replace(/^\* /, ""));
-  return h("details", {},
+  return h(
+    "details",
+    {},
     h("summary", {}, pill(status, "danger"), " ", errors.map((line) => line.split("`")[1]).join(", ")),
-    h("ul", { class: "schema" }, errors.map((line) => h("li", {}, inlineCode(line)))));
+    h(
+      "ul",
+      { class: "schema" },
+      errors.map((line) => h("li", {}, inlineCode(line))),
+    ),
+  );
 }
 
 function describe(operation, schemas) {
   const { method, path, summary, description, requestBody, responses } = operation;
   return [
-    card(inlineCode(summary),
+    card(
+      inlineCode(summary),
       h("p", {}, methodPill(method), " ", h("code", {}, path)),
       h("p", { class: "muted" }, inlineCode(description)),
-      requestBody && schemaTree("Request body:", bodySchema(requestBody), schemas, { open: true })),
-    card("Try it", h("p", { class: "muted" }, `Sends a real request as ${config.identity.role}.`), requestForm(operation, schemas)),
-    card("Responses", Object.entries(responses).map((entry) => describeResponse(entry, schemas))),
+      requestBody && schemaTree("Request body:", bodySchema(requestBody), schemas, { open: true }),
+    ),
+    card(
+      "Try it",
+      h("p", { class: "muted" }, `Sends a real request as ${config.identity.role}.`),
+      requestForm(operation, schemas),
+    ),
+    card(
+      "Responses",
+      Object.entries(responses).map((entry) => describeResponse(entry, schemas)),
+    ),
   ];
 }
 
@@ -72,7 +132,11 @@ function show(specification) {
   const showIndex = () => render(byId("endpoints"), index(operations));
   function showEndpoint() {
     const operation = operations.find(({ operationId }) => operationId === params.get("operation"));
-    byId("endpoint").replaceChildren(...(operation ? describe(operation, specification.components.schemas) : introduction(specification, operations)));
+    byId("endpoint").replaceChildren(
+      ...(operation
+        ? describe(operation, specification.components.schemas)
+        : introduction(specification, operations)),
+    );
   }
   params.subscribe(["search", "operation"], showIndex);
   params.subscribe(["operation"], showEndpoint);
@@ -82,5 +146,12 @@ function show(specification) {
 }
 
 bindFilters(byId("filters"));
-render(byId("actions"), button("OpenAPI schema", { icon: "download", href: pageUrl("openapi.json"), download: "openapi.json" }));
-const loading = poll({ element: byId("reference"), load: () => api.send({ base: "", path: "openapi.json" }), show });
+render(
+  byId("actions"),
+  button("OpenAPI schema", { icon: "download", href: pageUrl("openapi.json"), download: "openapi.json" }),
+);
+const loading = poll({
+  element: byId("reference"),
+  load: () => api.send({ base: "", path: "openapi.json" }),
+  show,
+});

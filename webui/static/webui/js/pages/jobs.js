@@ -1,6 +1,20 @@
 /** The table of Spark jobs, with their progress and results. */
 
-import { actionDialog, api, button, codeBlock, emptyState, format, h, localTable, meter, openDialog, pill, remoteTable, timestamp } from "../kit/index.js";
+import {
+  actionDialog,
+  api,
+  button,
+  codeBlock,
+  emptyState,
+  format,
+  h,
+  localTable,
+  meter,
+  openDialog,
+  pill,
+  remoteTable,
+  timestamp,
+} from "../kit/index.js";
 import { CUSTOM_POLICY, JOB_NAMES, startJobButton } from "./start_job.js";
 
 const STATES = {
@@ -14,14 +28,23 @@ const STATES = {
 const note = (text) => h("p", { class: "muted small" }, text);
 
 function describeOptions({ day, lastDay, before, namespace }) {
-  return [lastDay ? `${day} to ${lastDay}` : day, before && `Before ${before}`, namespace].filter(Boolean).join(" · ");
+  return [lastDay ? `${day} to ${lastDay}` : day, before && `Before ${before}`, namespace]
+    .filter(Boolean)
+    .join(" · ");
 }
 
 function progress({ state, tasks, stages, startedAtMs, endedAtMs }) {
   if (state === "QUEUED") return note("Waiting for a worker");
-  if (endedAtMs) return startedAtMs && note(`${format.count(tasks.done, "task")} in ${format.duration(endedAtMs - startedAtMs)}`);
+  if (endedAtMs)
+    return (
+      startedAtMs &&
+      note(`${format.count(tasks.done, "task")} in ${format.duration(endedAtMs - startedAtMs)}`)
+    );
   if (!tasks.total) return note("Starting Spark");
-  return [note(`${tasks.done} of ${tasks.total} tasks, ${stages.done} of ${stages.total} stages`), meter(tasks.done / tasks.total, "accent")];
+  return [
+    note(`${tasks.done} of ${tasks.total} tasks, ${stages.done} of ${stages.total} stages`),
+    meter(tasks.done / tasks.total, "accent"),
+  ];
 }
 
 function cancel({ jobId }) {
@@ -42,30 +65,55 @@ function comparePolicies(policies) {
     prefix: "policies-",
     key: (row) => row.policy,
     columns: [
-      { label: "Policy", cell: ({ policy }) => (policy === CUSTOM_POLICY ? h("b", {}, "Your policy") : policy) },
+      {
+        label: "Policy",
+        cell: ({ policy }) => (policy === CUSTOM_POLICY ? h("b", {}, "Your policy") : policy),
+      },
       { label: "Time over capacity", numeric: true, cell: (row) => decimal(row.violation_percent, "%") },
-      { label: "Segments relative to ideal", numeric: true, cell: (row) => decimal(row.segments_over_clairvoyant, "×") },
+      {
+        label: "Segments relative to ideal",
+        numeric: true,
+        cell: (row) => decimal(row.segments_over_clairvoyant, "×"),
+      },
       { label: "Splits and merges", numeric: true, cell: (row) => format.number(row.actions) },
     ],
-    empty: () => emptyState({ title: "No recorded load", text: "Replay a day on which the topics had traffic." }),
+    empty: () =>
+      emptyState({ title: "No recorded load", text: "Replay a day on which the topics had traffic." }),
   }).update(policies);
   openDialog({ title: "Policy comparison", content, wide: true });
 }
 
 function fileLink(jobId, name) {
   const href = api.url(api.path("jobs", jobId, "files", name));
-  return name.endsWith(".html") ? button("Open report", { icon: "external-link", href, target: "_blank" }) : button(name, { icon: "download", href });
+  return name.endsWith(".html")
+    ? button("Open report", { icon: "external-link", href, target: "_blank" })
+    : button(name, { icon: "download", href });
 }
 
 function outcome(job) {
-  if (!job.endedAtMs) return !job.cancelRequested && button("Cancel…", { permission: "superuser", onclick: () => cancel(job) });
-  if (job.error) return button("Show error", { icon: "circle-alert", onclick: () => openDialog({ title: "Job error", content: codeBlock(job.error, "error"), wide: true }) });
+  if (!job.endedAtMs)
+    return !job.cancelRequested && button("Cancel…", { permission: "superuser", onclick: () => cancel(job) });
+  if (job.error)
+    return button("Show error", {
+      icon: "circle-alert",
+      onclick: () => openDialog({ title: "Job error", content: codeBlock(job.error, "error"), wide: true }),
+    });
   const { files = [], days, policies, unreadable = [] } = job.result ?? {};
-  return h("div", { class: "row" },
+  return h(
+    "div",
+    { class: "row" },
     policies && button("Compare policies", { icon: "table", onclick: () => comparePolicies(policies) }),
     // A compaction counts its input files instead of listing output files.
-    Array.isArray(files) ? files.map((name) => fileLink(job.jobId, name)) : `${format.count(days, "day")}, ${format.count(files, "file")}`,
-    unreadable.length > 0 && h("span", { title: unreadable.join("\n") }, pill(`${format.count(unreadable.length, "file")} could not be read`, "warning")));
+    Array.isArray(files)
+      ? files.map((name) => fileLink(job.jobId, name))
+      : `${format.count(days, "day")}, ${format.count(files, "file")}`,
+    unreadable.length > 0 &&
+      h(
+        "span",
+        { title: unreadable.join("\n") },
+        pill(`${format.count(unreadable.length, "file")} could not be read`, "warning"),
+      ),
+  );
 }
 
 export function showJobs(element) {
@@ -76,12 +124,28 @@ export function showJobs(element) {
     key: (job) => job.jobId,
     load: (page) => api.get("jobs", page).then((body) => ({ ...body, rows: body.jobs })),
     columns: [
-      { label: "Job", cell: (job) => [h("b", { class: "nowrap", title: job.jobId }, JOB_NAMES[job.kind]), note(describeOptions(job.options))] },
-      { label: "State", cell: (job) => (job.cancelRequested && !job.endedAtMs ? pill("Cancelling", "warning") : pill(...STATES[job.state])) },
+      {
+        label: "Job",
+        cell: (job) => [
+          h("b", { class: "nowrap", title: job.jobId }, JOB_NAMES[job.kind]),
+          note(describeOptions(job.options)),
+        ],
+      },
+      {
+        label: "State",
+        cell: (job) =>
+          job.cancelRequested && !job.endedAtMs ? pill("Cancelling", "warning") : pill(...STATES[job.state]),
+      },
       { label: "Progress", cell: (job) => h("div", { class: "nowrap" }, progress(job)) },
       { label: "Requested", cell: (job) => [timestamp(job.createdAtMs), note(job.actor)] },
       { label: "Result", cell: outcome },
     ],
-    empty: () => emptyState({ icon: "file-chart-column", title: "No jobs yet", text: "A load report runs every night. You can also start one for today.", actions: startJobButton() }),
+    empty: () =>
+      emptyState({
+        icon: "file-chart-column",
+        title: "No jobs yet",
+        text: "A load report runs every night. You can also start one for today.",
+        actions: startJobButton(),
+      }),
   });
 }

@@ -1,6 +1,22 @@
 /** Migrations of Pulsar topics: the dry run, the progress and the cut-over. */
 
-import { actionDialog, api, banner, button, byId, emptyState, facts, format, h, meter, openDialog, pill, remoteTable, timestamp, topicUrl } from "../kit/index.js";
+import {
+  actionDialog,
+  api,
+  banner,
+  button,
+  byId,
+  emptyState,
+  facts,
+  format,
+  h,
+  meter,
+  openDialog,
+  pill,
+  remoteTable,
+  timestamp,
+  topicUrl,
+} from "../kit/index.js";
 
 const STATES = {
   COPYING: ["Copying", "accent"],
@@ -14,15 +30,24 @@ const TYPES = { STREAM: "Stream", KEY_SHARED: "Key-shared stream", QUEUE: "Queue
 
 const note = (text) => h("p", { class: "muted small" }, text);
 const shortName = (name) => name.replace(/^(topic|persistent):\/\//, "");
-const total = (migration, field) => migration.partitions.reduce((sum, partition) => sum + partition[field], 0);
-const clients = ({ producers, consumers }) => `${format.count(producers, "producer")}, ${format.count(consumers, "consumer")}`;
+const total = (migration, field) =>
+  migration.partitions.reduce((sum, partition) => sum + partition[field], 0);
+const clients = ({ producers, consumers }) =>
+  `${format.count(producers, "producer")}, ${format.count(consumers, "consumer")}`;
 const warnings = (migration) => migration.warnings.map((text) => banner({ tone: "warning", text }));
-const post = ({ topic }, action, body) => ({ method: "POST", path: api.path("scalable", shortName(topic), "migration", action), body });
+const post = ({ topic }, action, body) => ({
+  method: "POST",
+  path: api.path("scalable", shortName(topic), "migration", action),
+  body,
+});
 
 function summary(migration) {
   return {
     "Active segments": format.number(migration.segments),
-    Subscriptions: Object.entries(migration.subscriptions).map(([name, type]) => `${name} (${TYPES[type]})`).join(", ") || "None",
+    Subscriptions:
+      Object.entries(migration.subscriptions)
+        .map(([name, type]) => `${name} (${TYPES[type]})`)
+        .join(", ") || "None",
     "Connected to the source": clients(migration),
   };
 }
@@ -33,29 +58,56 @@ function parseTopic(text) {
 }
 
 function start() {
-  const request = ({ topic, source, segments }) => ({ method: "POST", path: api.path("scalable", topic, "migrate"), body: { source, segments } });
+  const request = ({ topic, source, segments }) => ({
+    method: "POST",
+    path: api.path("scalable", topic, "migrate"),
+    body: { source, segments },
+  });
   actionDialog({
     title: "Migrate a Pulsar topic",
     submitLabel: "Start copying",
     description: "The source keeps working, and you can cancel until the cut-over.",
     fields: [
       {
-        name: "source", label: "Pulsar topic", required: true, placeholder: "persistent://public/default/orders",
-        parse: parseTopic, errorCodes: ["source_not_found", "source_not_migratable"],
+        name: "source",
+        label: "Pulsar topic",
+        required: true,
+        placeholder: "persistent://public/default/orders",
+        parse: parseTopic,
+        errorCodes: ["source_not_found", "source_not_migratable"],
       },
       {
-        name: "topic", label: "New topic", help: "Optional. Defaults to the same name.",
-        parse: (text, { source }) => (text ? parseTopic(text) : source), errorCodes: ["topic_exists", "namespace_not_found"],
+        name: "topic",
+        label: "New topic",
+        help: "Optional. Defaults to the same name.",
+        parse: (text, { source }) => (text ? parseTopic(text) : source),
+        errorCodes: ["topic_exists", "namespace_not_found"],
       },
-      { name: "segments", label: "Active segments", type: "number", min: 1, help: "Optional. Defaults to the number of partitions." },
+      {
+        name: "segments",
+        label: "Active segments",
+        type: "number",
+        min: 1,
+        help: "Optional. Defaults to the number of partitions.",
+      },
     ],
     async preview(values) {
       const plan = await api.send({ ...request(values), query: { preview: true } });
-      const size = { Partitions: format.number(plan.partitions), "Entries to copy": `${format.number(plan.entries)} (${format.bytes(plan.sizeBytes)})` };
+      const size = {
+        Partitions: format.number(plan.partitions),
+        "Entries to copy": `${format.number(plan.entries)} (${format.bytes(plan.sizeBytes)})`,
+      };
       return [facts({ ...size, ...summary(plan) }), warnings(plan)];
     },
     request,
-    cli: ({ topic, source, segments }) => ["migrations", "start", topic, "--source", source, ...(segments ? ["--segments", segments] : [])],
+    cli: ({ topic, source, segments }) => [
+      "migrations",
+      "start",
+      topic,
+      "--source",
+      source,
+      ...(segments ? ["--segments", segments] : []),
+    ],
   });
 }
 
@@ -65,74 +117,143 @@ function cutOver(migration) {
   actionDialog({
     title: "Cut over",
     submitLabel: "Terminate source and cut over",
-    description: h("div", { class: "stack" },
-      banner({ tone: "danger", title: "This cannot be undone", text: `${migration.source} will never accept messages again. It is not deleted.` }),
-      h("p", {}, "Stop its producers and consumers first. A worker verifies the copy, terminates the source and creates the new topic."),
-      warnings(migration)),
+    description: h(
+      "div",
+      { class: "stack" },
+      banner({
+        tone: "danger",
+        title: "This cannot be undone",
+        text: `${migration.source} will never accept messages again. It is not deleted.`,
+      }),
+      h(
+        "p",
+        {},
+        "Stop its producers and consumers first. A worker verifies the copy, terminates the source and creates the new topic.",
+      ),
+      warnings(migration),
+    ),
     fields: [
-      ...subscriptions.map(([name, value], index) => ({ name: `type${index}`, label: name, group: "Subscription types", type: "select", options: TYPES, value })),
-      { name: "force", label: "Allow connected consumers", type: "checkbox", help: "The new topic redelivers the messages that they acknowledge after the cut-over." },
+      ...subscriptions.map(([name, value], index) => ({
+        name: `type${index}`,
+        label: name,
+        group: "Subscription types",
+        type: "select",
+        options: TYPES,
+        value,
+      })),
+      {
+        name: "force",
+        label: "Allow connected consumers",
+        type: "checkbox",
+        help: "The new topic redelivers the messages that they acknowledge after the cut-over.",
+      },
     ],
     confirmText: migration.source.split("/").at(-1),
-    request: (values) => post(migration, "cutOver", { terminateSource: migration.source, force: values.force, subscriptionTypes: Object.fromEntries(types(values)) }),
+    request: (values) =>
+      post(migration, "cutOver", {
+        terminateSource: migration.source,
+        force: values.force,
+        subscriptionTypes: Object.fromEntries(types(values)),
+      }),
     cli: (values) => [
-      "migrations", "cut-over", shortName(migration.topic), ...(values.force ? ["--force"] : []),
+      "migrations",
+      "cut-over",
+      shortName(migration.topic),
+      ...(values.force ? ["--force"] : []),
       ...types(values).flatMap((pair) => ["--subscription-type", pair.join("=")]),
     ],
   });
 }
 
 function confirm(migration, action, options) {
-  actionDialog({ ...options, request: () => post(migration, action), cli: () => ["migrations", action, shortName(migration.topic)] });
+  actionDialog({
+    ...options,
+    request: () => post(migration, action),
+    cli: () => ["migrations", action, shortName(migration.topic)],
+  });
 }
 
 function showDetails(migration) {
   const { error } = migration;
   const partitions = migration.partitions.map(({ partition, copiedMessages, remainingEntries }) => [
-    `Partition ${partition}`, `${format.count(copiedMessages, "message")} copied. Entries left: ${format.number(remainingEntries)}`,
+    `Partition ${partition}`,
+    `${format.count(copiedMessages, "message")} copied. Entries left: ${format.number(remainingEntries)}`,
   ]);
   openDialog({
     title: shortName(migration.topic),
-    content: h("div", { class: "stack" },
+    content: h(
+      "div",
+      { class: "stack" },
       error && banner({ tone: "danger", text: `${error.reason} ${error.hint}` }),
       warnings(migration),
-      facts({ ...summary(migration), ...Object.fromEntries(partitions) })),
+      facts({ ...summary(migration), ...Object.fromEntries(partitions) }),
+    ),
   });
 }
 
 function progress(migration) {
   if (migration.state === "CANCELLED") return "–";
-  const [messages, verified, copied, remaining] = ["copiedMessages", "verifiedMessages", "copiedEntries", "remainingEntries"].map((field) => total(migration, field));
+  const [messages, verified, copied, remaining] = [
+    "copiedMessages",
+    "verifiedMessages",
+    "copiedEntries",
+    "remainingEntries",
+  ].map((field) => total(migration, field));
   const size = `${format.count(messages, "message")}, ${format.bytes(total(migration, "copiedBytes"))}`;
   if (migration.endedAtMs) return size;
   const isVerifying = migration.state === "VERIFYING" && remaining === 0;
   const [done, all] = isVerifying ? [verified, messages] : [copied, copied + remaining];
   const ratio = all ? done / all : 1;
-  return [note(`${format.percent(ratio)} ${isVerifying ? "verified" : "copied"} · ${size}`), meter(ratio, "accent")];
+  return [
+    note(`${format.percent(ratio)} ${isVerifying ? "verified" : "copied"} · ${size}`),
+    meter(ratio, "accent"),
+  ];
 }
 
 function status(migration) {
   const detail = migration.error?.reason ?? (!migration.endedAtMs && clients(migration));
-  return [migration.blocked ? pill("Blocked", "danger") : pill(...STATES[migration.state]), detail && note(detail)];
+  return [
+    migration.blocked ? pill("Blocked", "danger") : pill(...STATES[migration.state]),
+    detail && note(detail),
+  ];
 }
 
 function actions(migration) {
   const { state, blocked, endedAtMs } = migration;
   const change = (label, onclick) => button(label, { permission: "superuser", onclick });
-  return h("div", { class: "row" },
+  return h(
+    "div",
+    { class: "row" },
     button("Details", { onclick: () => showDetails(migration) }),
     !blocked && ["COPYING", "READY"].includes(state) && change("Cut over…", () => cutOver(migration)),
-    blocked && change("Resume…", () => confirm(migration, "resume", { title: "Resume migration", description: migration.error.hint })),
-    !endedAtMs && (blocked || state !== "TERMINATING") && change("Cancel…", () => confirm(migration, "cancel", {
-      title: "Discard migration", danger: true, description: "The copy is deleted. The source keeps its messages.",
-    })));
+    blocked &&
+      change("Resume…", () =>
+        confirm(migration, "resume", { title: "Resume migration", description: migration.error.hint }),
+      ),
+    !endedAtMs &&
+      (blocked || state !== "TERMINATING") &&
+      change("Cancel…", () =>
+        confirm(migration, "cancel", {
+          title: "Discard migration",
+          danger: true,
+          description: "The copy is deleted. The source keeps its messages.",
+        }),
+      ),
+  );
 }
 
 function names({ topic, source, state }) {
-  return [state === "COMPLETED" ? h("a", { href: topicUrl(topic) }, shortName(topic)) : h("b", {}, shortName(topic)), note(`From ${source}`)];
+  return [
+    state === "COMPLETED"
+      ? h("a", { href: topicUrl(topic) }, shortName(topic))
+      : h("b", {}, shortName(topic)),
+    note(`From ${source}`),
+  ];
 }
 
-byId("start").append(button("Migrate a topic", { icon: "plus", variant: "primary", permission: "superuser", onclick: start }));
+byId("start").append(
+  button("Migrate a topic", { icon: "plus", variant: "primary", permission: "superuser", onclick: start }),
+);
 remoteTable(byId("migrations"), {
   label: "Migrations",
   intervalMs: 2000,
@@ -145,5 +266,10 @@ remoteTable(byId("migrations"), {
     { label: "Started", cell: (migration) => timestamp(migration.createdAtMs) },
     { label: "Actions", cell: actions },
   ],
-  empty: () => emptyState({ icon: "import", title: "No migrations yet", text: "Copy a partitioned or plain Pulsar topic into a new scalable topic." }),
+  empty: () =>
+    emptyState({
+      icon: "import",
+      title: "No migrations yet",
+      text: "Copy a partitioned or plain Pulsar topic into a new scalable topic.",
+    }),
 });

@@ -8,12 +8,25 @@ import { button, byId, config, pageUrl, render } from "../kit/index.js";
 const { namespace } = config;
 const [tenant] = namespace.split("/");
 
-render(byId("actions"),
-  button("Autoscaling policy", { icon: "gauge", href: pageUrl("autoscaler", { namespace, field: "profile" }) }),
-  button("View topics", { icon: "layers", href: pageUrl("topics", { namespace }) }));
+render(
+  byId("actions"),
+  button("Autoscaling policy", {
+    icon: "gauge",
+    href: pageUrl("autoscaler", { namespace, field: "profile" }),
+  }),
+  button("View topics", { icon: "layers", href: pageUrl("topics", { namespace }) }),
+);
 if (!config.attached) {
-  render(byId("delete"),
-    button("Delete namespace", { icon: "trash-2", variant: "danger", permission: "admin", scope: tenant, onclick: () => openDeleteNamespace(namespace) }));
+  render(
+    byId("delete"),
+    button("Delete namespace", {
+      icon: "trash-2",
+      variant: "danger",
+      permission: "admin",
+      scope: tenant,
+      onclick: () => openDeleteNamespace(namespace),
+    }),
+  );
   showSettings(namespace);
 }
 showPermissions(namespace);

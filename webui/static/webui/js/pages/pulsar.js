@@ -1,9 +1,30 @@
 /** The attached Pulsar clusters. */
 
-import { actionDialog, api, banner, button, byId, emptyState, format, h, localTable, menu, pageUrl, pill, poll, render, timestamp } from "../kit/index.js";
+import {
+  actionDialog,
+  api,
+  banner,
+  button,
+  byId,
+  emptyState,
+  format,
+  h,
+  localTable,
+  menu,
+  pageUrl,
+  pill,
+  poll,
+  render,
+  timestamp,
+} from "../kit/index.js";
 import { MODE_FIELD, MODES } from "../scaling/modes.js";
 
-const STATES = { CONNECTING: ["Connecting", "accent"], CONNECTED: ["Connected", "success"], STALE: ["Stale", "warning"], DETACHING: ["Detaching", "accent"] };
+const STATES = {
+  CONNECTING: ["Connecting", "accent"],
+  CONNECTED: ["Connected", "success"],
+  STALE: ["Stale", "warning"],
+  DETACHING: ["Detaching", "accent"],
+};
 const MAX_LINKS = 3;
 const permission = "superuser";
 
@@ -11,23 +32,52 @@ const clusterPath = (name) => api.path("scalable-attachments", name);
 const tenantPrefix = (name) => `pulsar.${name}.`;
 
 function settingsFields(cluster) {
-  const optional = { parse: (text) => text.trim() || undefined, help: cluster ? "Leave empty to keep the current one." : "Optional." };
+  const optional = {
+    parse: (text) => text.trim() || undefined,
+    help: cluster ? "Leave empty to keep the current one." : "Optional.",
+  };
   return [
-    { name: "adminUrl", label: "Admin URL", required: true, placeholder: "http://pulsar:8080", value: cluster?.adminUrl },
+    {
+      name: "adminUrl",
+      label: "Admin URL",
+      required: true,
+      placeholder: "http://pulsar:8080",
+      value: cluster?.adminUrl,
+    },
     { ...MODE_FIELD, value: cluster?.mode ?? "observe" },
     {
-      name: "namespaces", label: "Namespaces", value: cluster?.namespaces.join(", "), placeholder: "All namespaces",
+      name: "namespaces",
+      label: "Namespaces",
+      value: cluster?.namespaces.join(", "),
+      placeholder: "All namespaces",
       help: "Names such as public/default, separated by commas. Removing one deletes its history on this server.",
-      parse: (text) => text.split(/[\s,]+/).filter(Boolean), errorCodes: ["invalid_name"],
+      parse: (text) => text.split(/[\s,]+/).filter(Boolean),
+      errorCodes: ["invalid_name"],
     },
-    { name: "token", label: "Token", type: "password", autocomplete: "new-password", errorCodes: ["pulsar_refused"], ...optional },
-    { name: "caCertificate", label: "CA certificate", type: "textarea", placeholder: "-----BEGIN CERTIFICATE-----", ...optional },
+    {
+      name: "token",
+      label: "Token",
+      type: "password",
+      autocomplete: "new-password",
+      errorCodes: ["pulsar_refused"],
+      ...optional,
+    },
+    {
+      name: "caCertificate",
+      label: "CA certificate",
+      type: "textarea",
+      placeholder: "-----BEGIN CERTIFICATE-----",
+      ...optional,
+    },
   ];
 }
 
 const cliOptions = ({ mode, namespaces, token, caCertificate }) => [
-  "--mode", mode, ...namespaces.flatMap((name) => ["--namespace", name]),
-  ...(token ? ["--pulsar-token-file", "token.txt"] : []), ...(caCertificate ? ["--pulsar-ca-file", "ca.pem"] : []),
+  "--mode",
+  mode,
+  ...namespaces.flatMap((name) => ["--namespace", name]),
+  ...(token ? ["--pulsar-token-file", "token.txt"] : []),
+  ...(caCertificate ? ["--pulsar-ca-file", "ca.pem"] : []),
 ];
 
 /** Send the real token, but keep it out of the displayed curl command. */
@@ -39,7 +89,16 @@ const withHiddenToken = (request) => ({
 function openAttach() {
   actionDialog({
     title: "Attach cluster",
-    fields: [{ name: "cluster", label: "Name", required: true, placeholder: "prod", help: "Its tenants appear here as pulsar.NAME.TENANT." }, ...settingsFields()],
+    fields: [
+      {
+        name: "cluster",
+        label: "Name",
+        required: true,
+        placeholder: "prod",
+        help: "Its tenants appear here as pulsar.NAME.TENANT.",
+      },
+      ...settingsFields(),
+    ],
     ...withHiddenToken(({ cluster, ...body }) => ({ method: "PUT", path: clusterPath(cluster), body })),
     cli: (values) => ["pulsar", "attach", values.cluster, values.adminUrl, ...cliOptions(values)],
     successMessage: "Attached the cluster.",
@@ -52,7 +111,15 @@ function openEdit(cluster) {
     submitLabel: "Save",
     fields: settingsFields(cluster),
     ...withHiddenToken((body) => ({ method: "POST", path: clusterPath(cluster.name), body })),
-    cli: (values) => ["pulsar", "update", cluster.name, "--admin-url", values.adminUrl, ...cliOptions(values), ...(values.namespaces.length ? [] : ["--all-namespaces"])],
+    cli: (values) => [
+      "pulsar",
+      "update",
+      cluster.name,
+      "--admin-url",
+      values.adminUrl,
+      ...cliOptions(values),
+      ...(values.namespaces.length ? [] : ["--all-namespaces"]),
+    ],
     successMessage: "Saved the settings.",
   });
 }
@@ -60,11 +127,16 @@ function openEdit(cluster) {
 function openDetach({ name }) {
   actionDialog({
     title: "Detach cluster",
-    description: "This restores Pulsar's autoscaler, and deletes the topics' history, policies and grants on this server. It deletes nothing in Pulsar.",
-    fields: [{
-      name: "force", label: "Force: finish even if Pulsar is unreachable", type: "checkbox",
-      help: "Pulsar's autoscaler may then stay off. The audit log records the overrides to restore.",
-    }],
+    description:
+      "This restores Pulsar's autoscaler, and deletes the topics' history, policies and grants on this server. It deletes nothing in Pulsar.",
+    fields: [
+      {
+        name: "force",
+        label: "Force: finish even if Pulsar is unreachable",
+        type: "checkbox",
+        help: "Pulsar's autoscaler may then stay off. The audit log records the overrides to restore.",
+      },
+    ],
     confirmText: name,
     request: (query) => ({ method: "DELETE", path: clusterPath(name), query }),
     cli: ({ force }) => ["pulsar", "detach", name, ...(force ? ["--force"] : [])],
@@ -74,29 +146,45 @@ function openDetach({ name }) {
 
 async function load() {
   const { clusters } = await api.get("scalable-attachments");
-  return Promise.all(clusters.map(async (cluster) => {
-    const search = tenantPrefix(cluster.name);
-    const { namespaces } = await api.get("namespaces", { search });
-    return { ...cluster, mirrored: namespaces.filter((name) => name.startsWith(search)) };
-  }));
+  return Promise.all(
+    clusters.map(async (cluster) => {
+      const search = tenantPrefix(cluster.name);
+      const { namespaces } = await api.get("namespaces", { search });
+      return { ...cluster, mirrored: namespaces.filter((name) => name.startsWith(search)) };
+    }),
+  );
 }
 
 function namespaceLinks({ name, mirrored }) {
-  const link = (namespace) => h("a", { href: pageUrl("topics", { namespace }) }, namespace.slice(tenantPrefix(name).length));
-  return h("div", { class: "row" }, mirrored.slice(0, MAX_LINKS).map(link), mirrored.length > MAX_LINKS && h("a", { href: pageUrl("tenants") }, "More"));
+  const link = (namespace) =>
+    h("a", { href: pageUrl("topics", { namespace }) }, namespace.slice(tenantPrefix(name).length));
+  return h(
+    "div",
+    { class: "row" },
+    mirrored.slice(0, MAX_LINKS).map(link),
+    mirrored.length > MAX_LINKS && h("a", { href: pageUrl("tenants") }, "More"),
+  );
 }
 
 function problem({ name, state, error }) {
-  const title = { STALE: `Cluster ${name} is stale.`, DETACHING: `Cluster ${name} stays attached until its autoscaler is restored.` }[state];
-  return (error || state === "STALE") && banner({
-    tone: "warning",
-    title: title ?? `Some topics of ${name} could not be polled.`,
-    text: error ?? "The poll-attached-clusters task has not run. It needs a running worker and beat.",
-  });
+  const title = {
+    STALE: `Cluster ${name} is stale.`,
+    DETACHING: `Cluster ${name} stays attached until its autoscaler is restored.`,
+  }[state];
+  return (
+    (error || state === "STALE") &&
+    banner({
+      tone: "warning",
+      title: title ?? `Some topics of ${name} could not be polled.`,
+      text: error ?? "The poll-attached-clusters task has not run. It needs a running worker and beat.",
+    })
+  );
 }
 
 const table = localTable(byId("clusters"), {
-  label: "Attached clusters", sort: "name", key: ({ name }) => name,
+  label: "Attached clusters",
+  sort: "name",
+  key: ({ name }) => name,
   columns: [
     { label: "Cluster", sort: "name", cell: ({ name }) => h("b", {}, name) },
     { label: "Admin URL", cell: ({ adminUrl }) => h("code", {}, adminUrl) },
@@ -105,19 +193,37 @@ const table = localTable(byId("clusters"), {
     { label: "Namespaces", cell: namespaceLinks },
     { label: "Topics", numeric: true, cell: ({ topics }) => format.number(topics) },
     { label: "Managed", numeric: true, cell: ({ managedTopics }) => format.number(managedTopics) },
-    { label: "Last poll", cell: ({ polledAtMs }) => (polledAtMs ? timestamp(polledAtMs) : "Waiting for a worker") },
     {
-      label: "Actions", numeric: true,
-      cell: (cluster) => menu("Change", [
-        button("Edit", { icon: "pencil", permission, onclick: () => openEdit(cluster) }),
-        button("Detach", { icon: "unplug", variant: "danger", permission, onclick: () => openDetach(cluster) }),
-      ]),
+      label: "Last poll",
+      cell: ({ polledAtMs }) => (polledAtMs ? timestamp(polledAtMs) : "Waiting for a worker"),
+    },
+    {
+      label: "Actions",
+      numeric: true,
+      cell: (cluster) =>
+        menu("Change", [
+          button("Edit", { icon: "pencil", permission, onclick: () => openEdit(cluster) }),
+          button("Detach", {
+            icon: "unplug",
+            variant: "danger",
+            permission,
+            onclick: () => openDetach(cluster),
+          }),
+        ]),
     },
   ],
-  empty: () => emptyState({ icon: "plug", title: "No attached clusters", text: "Attach a Pulsar 5 cluster to see the graph, load and history of its scalable topics." }),
+  empty: () =>
+    emptyState({
+      icon: "plug",
+      title: "No attached clusters",
+      text: "Attach a Pulsar 5 cluster to see the graph, load and history of its scalable topics.",
+    }),
 });
 
-render(byId("actions"), button("Attach cluster", { icon: "plus", variant: "primary", permission, onclick: openAttach }));
+render(
+  byId("actions"),
+  button("Attach cluster", { icon: "plus", variant: "primary", permission, onclick: openAttach }),
+);
 poll({
   element: byId("clusters"),
   load,

@@ -1,6 +1,21 @@
 /** Peers, replication rules and the state of each replicated topic. */
 
-import { api, button, byId, can, config, emptyState, format, h, menu, pill, remoteTable, render, timestamp, topicUrl } from "../kit/index.js";
+import {
+  api,
+  button,
+  byId,
+  can,
+  config,
+  emptyState,
+  format,
+  h,
+  menu,
+  pill,
+  remoteTable,
+  render,
+  timestamp,
+  topicUrl,
+} from "../kit/index.js";
 import { scopeLevel, scopeUrl } from "../admin/scopes.js";
 import { SIZE } from "../admin/units.js";
 import { openDeletePeer, openSetPeer } from "../replication/peers.js";
@@ -17,81 +32,148 @@ const STATES = {
 };
 
 const note = (...content) => h("p", { class: "muted small" }, content);
-const action = (label, icon, target, open) => button(label, { icon, permission: "replicate", scope: target.scope, onclick: () => open(target) });
+const action = (label, icon, target, open) =>
+  button(label, { icon, permission: "replicate", scope: target.scope, onclick: () => open(target) });
 const trafficColumns = [
-  { label: "Rate", numeric: true, cell: (row) => [format.rate(row.msgRate), note(format.byteRate(row.byteRate))] },
-  { label: "Backlog", numeric: true, cell: (row) => [format.number(row.backlogMessages), note(format.bytes(row.backlogBytes))] },
-  { label: "Quota used", numeric: true, cell: (row) => format.percent(row.quotaRatio ?? row.backlogBytes / row.backlogQuotaBytes) },
+  {
+    label: "Rate",
+    numeric: true,
+    cell: (row) => [format.rate(row.msgRate), note(format.byteRate(row.byteRate))],
+  },
+  {
+    label: "Backlog",
+    numeric: true,
+    cell: (row) => [format.number(row.backlogMessages), note(format.bytes(row.backlogBytes))],
+  },
+  {
+    label: "Quota used",
+    numeric: true,
+    cell: (row) => format.percent(row.quotaRatio ?? row.backlogBytes / row.backlogQuotaBytes),
+  },
   { label: "Lag", numeric: true, cell: (row) => format.duration(row.lagSeconds * 1000) },
 ];
 
 function peerState({ state, links, linksWithGaps }) {
   if (!state) return pill("No topics");
   const total = Object.values(links).reduce((sum, count) => sum + count);
-  return [pill(...STATES[state]), note(`${format.number(links[state])} of ${format.count(total, "topic")}`, linksWithGaps > 0 && `, ${linksWithGaps} with gaps`)];
+  return [
+    pill(...STATES[state]),
+    note(
+      `${format.number(links[state])} of ${format.count(total, "topic")}`,
+      linksWithGaps > 0 && `, ${linksWithGaps} with gaps`,
+    ),
+  ];
 }
 
 function linkState({ state, reason, gaps }) {
   const describe = ({ messages, detail, lastAtMs }) =>
-    h("p", { class: "small" }, h("b", {}, messages ? `Gap of up to ${format.count(messages, "message")}` : "Gap"), ", ", timestamp(lastAtMs), `. ${detail}`);
+    h(
+      "p",
+      { class: "small" },
+      h("b", {}, messages ? `Gap of up to ${format.count(messages, "message")}` : "Gap"),
+      ", ",
+      timestamp(lastAtMs),
+      `. ${detail}`,
+    );
   return [pill(...STATES[state]), reason && note(reason), gaps.map(describe)];
 }
 
-const peerMenu = (peer) => menu("Manage", [
-  button("Edit peer", { icon: "pencil", permission: "superuser", onclick: () => openSetPeer(peer) }),
-  button("Delete peer", { icon: "trash-2", variant: "danger", permission: "superuser", onclick: () => openDeletePeer(peer) }),
-]);
+const peerMenu = (peer) =>
+  menu("Manage", [
+    button("Edit peer", { icon: "pencil", permission: "superuser", onclick: () => openSetPeer(peer) }),
+    button("Delete peer", {
+      icon: "trash-2",
+      variant: "danger",
+      permission: "superuser",
+      onclick: () => openDeletePeer(peer),
+    }),
+  ]);
 
-const ruleMenu = (rule) => menu("Manage", [
-  action("Edit rule", "pencil", rule, () => openEnable([rule.peer], rule)),
-  action("Pause", "pause", rule, openPause),
-  action("Resume", "play", rule, openResume),
-  action("Acknowledge gaps", "check", rule, openAcknowledgeGaps),
-  action("Remove rule", "trash-2", rule, openRemove),
-]);
+const ruleMenu = (rule) =>
+  menu("Manage", [
+    action("Edit rule", "pencil", rule, () => openEnable([rule.peer], rule)),
+    action("Pause", "pause", rule, openPause),
+    action("Resume", "play", rule, openResume),
+    action("Acknowledge gaps", "check", rule, openAcknowledgeGaps),
+    action("Remove rule", "trash-2", rule, openRemove),
+  ]);
 
-const linkMenu = (link) => menu("Manage", [
-  link.state !== "paused" && action("Pause", "pause", link, openPause),
-  ["paused", "stopped"].includes(link.state) && action("Resume", "play", link, openResume),
-  link.gaps.length > 0 && action("Acknowledge gaps", "check", link, openAcknowledgeGaps),
-]);
+const linkMenu = (link) =>
+  menu("Manage", [
+    link.state !== "paused" && action("Pause", "pause", link, openPause),
+    ["paused", "stopped"].includes(link.state) && action("Resume", "play", link, openResume),
+    link.gaps.length > 0 && action("Acknowledge gaps", "check", link, openAcknowledgeGaps),
+  ]);
 
 async function loadPeers() {
   const { peers } = await api.get("peers");
-  render(byId("actions"),
+  render(
+    byId("actions"),
     button("Add peer", { icon: "plus", permission: "superuser", onclick: () => openSetPeer() }),
     button("Enable replication", {
-      variant: "primary", permission: "replicate", scope: null, disabledReason: can("replicate", null) && !peers.length && "Add a peer first.",
+      variant: "primary",
+      permission: "replicate",
+      scope: null,
+      disabledReason: can("replicate", null) && !peers.length && "Add a peer first.",
       onclick: () => openEnable(peers.map((peer) => peer.name)),
-    }));
+    }),
+  );
   return { rows: peers };
 }
 
 /** The response has one `nextOffset` for both lists, so request an extra row to see whether this list continues. */
-const loadList = (name) => async ({ limit, offset }) => {
-  const page = await api.get("scalable-replication", { namespace: config.namespace, limit: limit + 1, offset });
-  const rows = page[name].map((row) => ({ scope: row.topic?.replace("topic://", ""), ...row }));
-  return { rows: rows.slice(0, limit), nextOffset: rows.length > limit ? offset + limit : null };
-};
+const loadList =
+  (name) =>
+  async ({ limit, offset }) => {
+    const page = await api.get("scalable-replication", {
+      namespace: config.namespace,
+      limit: limit + 1,
+      offset,
+    });
+    const rows = page[name].map((row) => ({ scope: row.topic?.replace("topic://", ""), ...row }));
+    return { rows: rows.slice(0, limit), nextOffset: rows.length > limit ? offset + limit : null };
+  };
 
 remoteTable(byId("peers"), {
-  label: "Peers", key: (peer) => peer.name, paged: false, prefix: "peers-", intervalMs: INTERVAL_MS, load: loadPeers,
+  label: "Peers",
+  key: (peer) => peer.name,
+  paged: false,
+  prefix: "peers-",
+  intervalMs: INTERVAL_MS,
+  load: loadPeers,
   columns: [
-    { label: "Peer", cell: (peer) => [h("b", {}, peer.name), h("p", { class: "muted small nowrap" }, peer.url)] },
+    {
+      label: "Peer",
+      cell: (peer) => [h("b", {}, peer.name), h("p", { class: "muted small nowrap" }, peer.url)],
+    },
     { label: "State", cell: peerState },
     ...trafficColumns,
     { label: "Actions", numeric: true, cell: peerMenu },
   ],
-  empty: () => emptyState({
-    icon: "globe", title: "No peers",
-    text: can("replicate", null) ? "Add another installation to replicate topics to it." : "You need the replicate permission to see peers.",
-  }),
+  empty: () =>
+    emptyState({
+      icon: "globe",
+      title: "No peers",
+      text: can("replicate", null)
+        ? "Add another installation to replicate topics to it."
+        : "You need the replicate permission to see peers.",
+    }),
 });
 remoteTable(byId("rules"), {
-  label: "Rules", key: (rule) => `${rule.peer} ${rule.scope}`, prefix: "rules-", pageSize: 10, load: loadList("rules"),
+  label: "Rules",
+  key: (rule) => `${rule.peer} ${rule.scope}`,
+  prefix: "rules-",
+  pageSize: 10,
+  load: loadList("rules"),
   columns: [
-    { label: "Scope", cell: ({ scope, paused }) => [h("a", { href: scopeUrl(scope) }, scope), " ", paused && pill("Paused")] },
-    { label: "Covers", cell: ({ scope }) => (scopeLevel(scope) === "topic" ? "One topic" : "All current and future topics") },
+    {
+      label: "Scope",
+      cell: ({ scope, paused }) => [h("a", { href: scopeUrl(scope) }, scope), " ", paused && pill("Paused")],
+    },
+    {
+      label: "Covers",
+      cell: ({ scope }) => (scopeLevel(scope) === "topic" ? "One topic" : "All current and future topics"),
+    },
     { label: "Peer", cell: (rule) => rule.peer },
     { label: "Backlog quota", numeric: true, cell: (rule) => SIZE.format(rule.backlogQuotaBytes) },
     { label: "Actions", numeric: true, cell: ruleMenu },
@@ -99,7 +181,10 @@ remoteTable(byId("rules"), {
   empty: () => emptyState({ title: "No rules", text: "Enable replication for a namespace or topic." }),
 });
 remoteTable(byId("links"), {
-  label: "Replicated topics", key: (link) => `${link.peer} ${link.scope}`, intervalMs: INTERVAL_MS, load: loadList("links"),
+  label: "Replicated topics",
+  key: (link) => `${link.peer} ${link.scope}`,
+  intervalMs: INTERVAL_MS,
+  load: loadList("links"),
   columns: [
     { label: "Topic", cell: ({ scope }) => h("a", { href: topicUrl(scope) }, scope) },
     { label: "Peer", cell: (link) => link.peer },

@@ -1,8 +1,26 @@
 /** The schedules page: periodic tasks and Spark jobs. */
 
 import {
-  actionDialog, api, banner, button, byId, codeBlock, emptyState, facts, format, h, kpi, localTable, openDialog, pageUrl, params, pill, poll,
-  render, segmented, timestamp,
+  actionDialog,
+  api,
+  banner,
+  button,
+  byId,
+  codeBlock,
+  emptyState,
+  facts,
+  format,
+  h,
+  kpi,
+  localTable,
+  openDialog,
+  pageUrl,
+  params,
+  pill,
+  poll,
+  render,
+  segmented,
+  timestamp,
 } from "../kit/index.js";
 import { showJobs } from "./jobs.js";
 import { startJobButton } from "./start_job.js";
@@ -10,14 +28,31 @@ import { startJobButton } from "./start_job.js";
 const AUTOSCALE_TASK = "autoscale-tick";
 const OVERDUE_MS = 20_000;
 const ACTIONS = {
-  run: { label: "Run now", icon: "play", done: "Queued", effect: "A worker runs the task once, even if it is paused." },
-  pause: { label: "Pause", icon: "pause", done: "Paused", effect: "The task stops for the whole cluster until you resume it. A run in progress finishes." },
-  resume: { label: "Resume", icon: "calendar-check", done: "Resumed", effect: "The task continues at its next scheduled time." },
+  run: {
+    label: "Run now",
+    icon: "play",
+    done: "Queued",
+    effect: "A worker runs the task once, even if it is paused.",
+  },
+  pause: {
+    label: "Pause",
+    icon: "pause",
+    done: "Paused",
+    effect: "The task stops for the whole cluster until you resume it. A run in progress finishes.",
+  },
+  resume: {
+    label: "Resume",
+    icon: "calendar-check",
+    done: "Resumed",
+    effect: "The task continues at its next scheduled time.",
+  },
 };
 
 const isUnscheduled = (task) => !task.paused && task.nextRunAtMs === null;
 /** Compares two server times, because the browser's clock may be wrong. */
-const isOverdue = (task) => task.lastRunAtMs !== null && task.nextRunAtMs - task.lastRunAtMs > 2 * task.intervalSeconds * 1000 + OVERDUE_MS;
+const isOverdue = (task) =>
+  task.lastRunAtMs !== null &&
+  task.nextRunAtMs - task.lastRunAtMs > 2 * task.intervalSeconds * 1000 + OVERDUE_MS;
 const interval = (task) => format.duration(task.intervalSeconds * 1000);
 
 function nextRun({ nextRunAtMs }) {
@@ -35,48 +70,98 @@ function status(task) {
 function actionButton(task, action) {
   const { label, icon, done, effect } = ACTIONS[action];
   const title = `${label}: ${task.name}`;
-  const onclick = () => actionDialog({
-    title,
-    submitLabel: label,
-    description: effect,
-    danger: action === "pause",
-    request: () => ({ method: "POST", path: api.path("schedules", task.name, action) }),
-    cli: () => ["schedules", action, task.name],
-    successMessage: `${done} ${task.name}.`,
-  });
+  const onclick = () =>
+    actionDialog({
+      title,
+      submitLabel: label,
+      description: effect,
+      danger: action === "pause",
+      request: () => ({ method: "POST", path: api.path("schedules", task.name, action) }),
+      cli: () => ["schedules", action, task.name],
+      successMessage: `${done} ${task.name}.`,
+    });
   return button(label, { icon, permission: "superuser", "aria-label": title, onclick });
 }
 
 function failures(task) {
   if (!task.failures) return "0";
-  const onclick = () => openDialog({
-    title: `Failures of ${task.name}`,
-    content: h("div", { class: "stack" },
-      facts({ "Failed runs": `${format.number(task.failures)} of ${format.number(task.runs)}`, "Last failure": format.dateTime(task.lastFailureAtMs) }),
-      codeBlock(task.lastError, "error"),
-      h("p", { class: "muted" }, "The worker's log has the traceback.")),
+  const onclick = () =>
+    openDialog({
+      title: `Failures of ${task.name}`,
+      content: h(
+        "div",
+        { class: "stack" },
+        facts({
+          "Failed runs": `${format.number(task.failures)} of ${format.number(task.runs)}`,
+          "Last failure": format.dateTime(task.lastFailureAtMs),
+        }),
+        codeBlock(task.lastError, "error"),
+        h("p", { class: "muted" }, "The worker's log has the traceback."),
+      ),
+    });
+  return button(format.number(task.failures), {
+    icon: "circle-alert",
+    variant: "danger",
+    "aria-label": format.count(task.failures, "failure"),
+    onclick,
   });
-  return button(format.number(task.failures), { icon: "circle-alert", variant: "danger", "aria-label": format.count(task.failures, "failure"), onclick });
 }
 
 function diagnosis(tasks, autoscale) {
   const actions = button("View cluster", { href: pageUrl("cluster") });
-  if (tasks.some(isUnscheduled)) return banner({ tone: "danger", title: "Celery beat is not responding.", text: "No task is scheduled until you restart it.", actions });
-  if (autoscale.paused) return banner({ tone: "warning", title: "The autoscaler is paused.", text: "Topics do not scale with their load.", actions: actionButton(autoscale, "resume") });
-  return isOverdue(autoscale) && banner({ tone: "warning", title: "The autoscaler is overdue.", text: "Check that a worker is running. Workers skip it in read-only mode and while topics are disabled.", actions });
+  if (tasks.some(isUnscheduled))
+    return banner({
+      tone: "danger",
+      title: "Celery beat is not responding.",
+      text: "No task is scheduled until you restart it.",
+      actions,
+    });
+  if (autoscale.paused)
+    return banner({
+      tone: "warning",
+      title: "The autoscaler is paused.",
+      text: "Topics do not scale with their load.",
+      actions: actionButton(autoscale, "resume"),
+    });
+  return (
+    isOverdue(autoscale) &&
+    banner({
+      tone: "warning",
+      title: "The autoscaler is overdue.",
+      text: "Check that a worker is running. Workers skip it in read-only mode and while topics are disabled.",
+      actions,
+    })
+  );
 }
 
 function summary(tasks) {
   const autoscale = tasks.find((task) => task.name === AUTOSCALE_TASK);
   const count = (field) => tasks.filter((task) => task[field]).length;
-  return autoscale && [
-    diagnosis(tasks, autoscale),
-    h("div", { class: "kpis", key: "tiles" },
-      kpi({ label: "Last autoscaler run", value: timestamp(autoscale.lastRunAtMs), note: `${format.count(autoscale.runs, "run")} in total` }),
-      kpi({ label: "Next autoscaler run", value: nextRun(autoscale), note: `Checks for due topics every ${interval(autoscale)}` }),
-      kpi({ label: "Periodic tasks", value: tasks.length, note: `${count("paused")} paused` }),
-      kpi({ label: "Failing tasks", value: count("consecutiveFailures"), note: "Failed in their last run" })),
-  ];
+  return (
+    autoscale && [
+      diagnosis(tasks, autoscale),
+      h(
+        "div",
+        { class: "kpis", key: "tiles" },
+        kpi({
+          label: "Last autoscaler run",
+          value: timestamp(autoscale.lastRunAtMs),
+          note: `${format.count(autoscale.runs, "run")} in total`,
+        }),
+        kpi({
+          label: "Next autoscaler run",
+          value: nextRun(autoscale),
+          note: `Checks for due topics every ${interval(autoscale)}`,
+        }),
+        kpi({ label: "Periodic tasks", value: tasks.length, note: `${count("paused")} paused` }),
+        kpi({
+          label: "Failing tasks",
+          value: count("consecutiveFailures"),
+          note: "Failed in their last run",
+        }),
+      ),
+    ]
+  );
 }
 
 const table = localTable(byId("schedules"), {
@@ -84,16 +169,42 @@ const table = localTable(byId("schedules"), {
   sort: "name",
   key: (task) => task.name,
   columns: [
-    { label: "Task", sort: "name", cell: (task) => [h("b", { class: "nowrap" }, task.name), h("p", { class: "muted small" }, task.description)] },
+    {
+      label: "Task",
+      sort: "name",
+      cell: (task) => [
+        h("b", { class: "nowrap" }, task.name),
+        h("p", { class: "muted small" }, task.description),
+      ],
+    },
     { label: "Status", cell: status },
     { label: "Every", sort: "intervalSeconds", numeric: true, cell: interval },
     { label: "Last run", sort: "lastRunAtMs", cell: (task) => timestamp(task.lastRunAtMs) },
-    { label: "Duration", sort: "lastDurationMs", numeric: true, cell: (task) => format.duration(task.lastDurationMs) },
+    {
+      label: "Duration",
+      sort: "lastDurationMs",
+      numeric: true,
+      cell: (task) => format.duration(task.lastDurationMs),
+    },
     { label: "Next run", sort: "nextRunAtMs", cell: (task) => h("span", { class: "nowrap" }, nextRun(task)) },
     { label: "Failures", sort: "failures", numeric: true, cell: failures },
-    { label: "Actions", cell: (task) => h("div", { class: "row nowrap" }, actionButton(task, "run"), actionButton(task, task.paused ? "resume" : "pause")) },
+    {
+      label: "Actions",
+      cell: (task) =>
+        h(
+          "div",
+          { class: "row nowrap" },
+          actionButton(task, "run"),
+          actionButton(task, task.paused ? "resume" : "pause"),
+        ),
+    },
   ],
-  empty: () => emptyState({ icon: "calendar-clock", title: "No periodic tasks", text: "Start Celery beat, which registers them." }),
+  empty: () =>
+    emptyState({
+      icon: "calendar-clock",
+      title: "No periodic tasks",
+      text: "Start Celery beat, which registers them.",
+    }),
 });
 
 poll({
@@ -109,7 +220,10 @@ poll({
 function showView() {
   const options = { tasks: "Periodic tasks", jobs: "Spark jobs" };
   const value = params.get("view") === "jobs" ? "jobs" : "tasks";
-  render(byId("views"), segmented({ label: "View", options, value, onchange: (view) => params.set({ view }) }));
+  render(
+    byId("views"),
+    segmented({ label: "View", options, value, onchange: (view) => params.set({ view }) }),
+  );
   for (const view of Object.keys(options)) byId(`${view}-card`).hidden = view !== value;
 }
 

@@ -1,12 +1,26 @@
 /** The subscription list across topics. */
 
-import { api, bindFilters, button, byId, config, emptyState, pageUrl, params, remoteTable } from "../kit/index.js";
+import {
+  api,
+  bindFilters,
+  button,
+  byId,
+  config,
+  emptyState,
+  pageUrl,
+  params,
+  remoteTable,
+} from "../kit/index.js";
 import { subscriptionColumns, subscriptionKey } from "../stats/subscriptions.js";
 
 const filters = bindFilters(byId("filters"));
 
 async function load(query) {
-  const criteria = { namespace: config.namespace, search: params.get("search"), lagging: params.get("lagging") === "true" };
+  const criteria = {
+    namespace: config.namespace,
+    search: params.get("search"),
+    lagging: params.get("lagging") === "true",
+  };
   const page = await api.get("scalable-subscriptions", { ...criteria, ...query });
   return { ...page, rows: page.subscriptions };
 }
@@ -17,9 +31,20 @@ function empty() {
     return emptyState({ icon: "search", title: "No subscriptions match these filters", actions });
   }
   const actions = button("View topics", { href: pageUrl("topics", { namespace: config.namespace }) });
-  return emptyState({ icon: "users", title: "No subscriptions yet", text: "Start a consumer, or create one on a topic's Subscriptions tab.", actions });
+  return emptyState({
+    icon: "users",
+    title: "No subscriptions yet",
+    text: "Start a consumer, or create one on a topic's Subscriptions tab.",
+    actions,
+  });
 }
 
 remoteTable(byId("subscriptions"), {
-  label: "Subscriptions", columns: Object.values(subscriptionColumns), key: subscriptionKey, sort: "-lag", dependsOn: filters, load, empty,
+  label: "Subscriptions",
+  columns: Object.values(subscriptionColumns),
+  key: subscriptionKey,
+  sort: "-lag",
+  dependsOn: filters,
+  load,
+  empty,
 });

@@ -5,7 +5,23 @@ import { scopePath, scopeUrl } from "../admin/scopes.js";
 import { openAdminRoles, openCreateNamespace, openCreateTenant, openDeleteTenant } from "../admin/tenants.js";
 import { DURATION } from "../admin/units.js";
 import { usageMeter } from "../admin/usage.js";
-import { api, button, byId, can, config, emptyState, h, isAttached, onAction, pageUrl, params, pill, poll, remoteTable, render } from "../kit/index.js";
+import {
+  api,
+  button,
+  byId,
+  can,
+  config,
+  emptyState,
+  h,
+  isAttached,
+  onAction,
+  pageUrl,
+  params,
+  pill,
+  poll,
+  remoteTable,
+  render,
+} from "../kit/index.js";
 
 const REFRESH_INTERVAL_MS = 30_000;
 let selected = (params.get("tenant") ?? config.namespace)?.split("/")[0];
@@ -27,7 +43,9 @@ async function loadTenants(query) {
 /** A namespace stays in the list if its details are unavailable, for example to a user with only a topic grant. */
 async function loadNamespace(name) {
   const read = (...parts) => api.get(scopePath(name, ...parts)).catch(() => null);
-  const [settings, status] = can("lookup", name) ? await Promise.all([read(), isAttached(name) ? null : read("quota")]) : [];
+  const [settings, status] = can("lookup", name)
+    ? await Promise.all([read(), isAttached(name) ? null : read("quota")])
+    : [];
   return { name, settings, status };
 }
 
@@ -37,10 +55,13 @@ function tenantLink(tenant) {
 }
 
 function namespaceCell({ name, settings, status }) {
-  return h("div", { class: "row" },
+  return h(
+    "div",
+    { class: "row" },
     settings ? h("a", { href: scopeUrl(name) }, name) : name,
     settings?.deleted && pill("Deleting", "warning"),
-    status?.blockedBy.length > 0 && pill("Rejecting producers", "danger"));
+    status?.blockedBy.length > 0 && pill("Rejecting producers", "danger"),
+  );
 }
 
 function retentionText({ retentionSeconds }) {
@@ -50,49 +71,116 @@ function retentionText({ retentionSeconds }) {
 
 function showNamespaces(tenant) {
   remoteTable(byId("namespaces"), {
-    label: "Namespaces", prefix: "namespaces-", pageSize: 10, intervalMs: REFRESH_INTERVAL_MS, key: ({ name }) => name,
+    label: "Namespaces",
+    prefix: "namespaces-",
+    pageSize: 10,
+    intervalMs: REFRESH_INTERVAL_MS,
+    key: ({ name }) => name,
     columns: [
       { label: "Namespace", cell: namespaceCell },
-      { label: "Storage", cell: ({ status }) => (status ? usageMeter(status.usage.storageBytes, status.quota.totalStorageBytes) : "–") },
-      { label: "Retention", cell: ({ name, settings }) => (settings && !isAttached(name) ? retentionText(settings) : "–") },
       {
-        label: "Open", numeric: true,
-        cell: ({ name, settings }) => [button("Topics", { href: pageUrl("topics", { namespace: name }) }), " ", settings && button("Settings", { href: scopeUrl(name) })],
+        label: "Storage",
+        cell: ({ status }) =>
+          status ? usageMeter(status.usage.storageBytes, status.quota.totalStorageBytes) : "–",
+      },
+      {
+        label: "Retention",
+        cell: ({ name, settings }) => (settings && !isAttached(name) ? retentionText(settings) : "–"),
+      },
+      {
+        label: "Open",
+        numeric: true,
+        cell: ({ name, settings }) => [
+          button("Topics", { href: pageUrl("topics", { namespace: name }) }),
+          " ",
+          settings && button("Settings", { href: scopeUrl(name) }),
+        ],
       },
     ],
     async load(query) {
       const { rows, total } = await loadNames(api.path("namespaces", tenant), query);
       return { rows: await Promise.all(rows.map(loadNamespace)), total };
     },
-    empty: () => emptyState({ icon: "folder", title: "No namespaces yet", text: "Create a namespace, and then create topics in it." }),
+    empty: () =>
+      emptyState({
+        icon: "folder",
+        title: "No namespaces yet",
+        text: "Create a namespace, and then create topics in it.",
+      }),
   });
 }
 
 function showAdminRoles(tenant) {
   const element = byId("admin-roles");
-  const show = ({ adminRoles }) => render(element,
-    h("span", { class: "muted" }, "Admin roles"),
-    adminRoles.length ? adminRoles.map((role) => pill(role, "accent")) : "None",
-    button("", { icon: "pencil", variant: "quiet", "aria-label": "Edit admin roles", permission: "superuser", onclick: () => openAdminRoles(tenant, adminRoles) }));
-  poll({ load: () => api.get(scopePath(tenant)), show, onError: () => render(element), intervalMs: REFRESH_INTERVAL_MS });
+  const show = ({ adminRoles }) =>
+    render(
+      element,
+      h("span", { class: "muted" }, "Admin roles"),
+      adminRoles.length ? adminRoles.map((role) => pill(role, "accent")) : "None",
+      button("", {
+        icon: "pencil",
+        variant: "quiet",
+        "aria-label": "Edit admin roles",
+        permission: "superuser",
+        onclick: () => openAdminRoles(tenant, adminRoles),
+      }),
+    );
+  poll({
+    load: () => api.get(scopePath(tenant)),
+    show,
+    onError: () => render(element),
+    intervalMs: REFRESH_INTERVAL_MS,
+  });
 }
 
 function showTenant(tenant) {
   const disabledReason = tenant === "system" && "The server manages the system tenant.";
   byId("tenant").hidden = false;
-  render(byId("tenant-header"),
+  render(
+    byId("tenant-header"),
     h("h2", { class: "grow" }, tenant),
-    !isAttached(tenant) && button("Create namespace", { icon: "plus", permission: "admin", scope: tenant, onclick: () => openCreateNamespace(tenant) }),
-    isAttached(tenant) ? pill("Attached from Pulsar") : button("Delete tenant", { variant: "danger", permission: "superuser", disabledReason, onclick: () => openDeleteTenant(tenant) }));
+    !isAttached(tenant) &&
+      button("Create namespace", {
+        icon: "plus",
+        permission: "admin",
+        scope: tenant,
+        onclick: () => openCreateNamespace(tenant),
+      }),
+    isAttached(tenant)
+      ? pill("Attached from Pulsar")
+      : button("Delete tenant", {
+          variant: "danger",
+          permission: "superuser",
+          disabledReason,
+          onclick: () => openDeleteTenant(tenant),
+        }),
+  );
   if (can("admin", tenant)) showAdminRoles(tenant);
   showNamespaces(tenant);
   showPermissions(tenant);
 }
 
-render(byId("actions"), button("Create tenant", { icon: "plus", variant: "primary", permission: "superuser", onclick: openCreateTenant }));
+render(
+  byId("actions"),
+  button("Create tenant", {
+    icon: "plus",
+    variant: "primary",
+    permission: "superuser",
+    onclick: openCreateTenant,
+  }),
+);
 if (selected) showTenant(selected);
 remoteTable(byId("tenants"), {
-  label: "Tenants", columns: [{ label: "Tenant", cell: tenantLink }], key: String, load: loadTenants, intervalMs: REFRESH_INTERVAL_MS,
-  empty: () => emptyState({ icon: "lock", title: "No tenants that you can access", text: `Ask an administrator to grant access to ${config.identity.role}.` }),
+  label: "Tenants",
+  columns: [{ label: "Tenant", cell: tenantLink }],
+  key: String,
+  load: loadTenants,
+  intervalMs: REFRESH_INTERVAL_MS,
+  empty: () =>
+    emptyState({
+      icon: "lock",
+      title: "No tenants that you can access",
+      text: `Ask an administrator to grant access to ${config.identity.role}.`,
+    }),
 });
 onAction("create", openCreateTenant);

@@ -1,8 +1,26 @@
 /** The topic list. */
 
 import {
-  api, bindFilters, button, byId, can, config, emptyState, encodeName, format, h, isAttached, onAction, pageUrl, params, pill, propertyPills,
-  remoteTable, render, timestamp, topicUrl,
+  api,
+  bindFilters,
+  button,
+  byId,
+  can,
+  config,
+  emptyState,
+  encodeName,
+  format,
+  h,
+  isAttached,
+  onAction,
+  pageUrl,
+  params,
+  pill,
+  propertyPills,
+  remoteTable,
+  render,
+  timestamp,
+  topicUrl,
 } from "../kit/index.js";
 import { lagLabel } from "../stats/subscriptions.js";
 import { createTopicButton, openCreateTopic } from "./create_topic.js";
@@ -18,14 +36,42 @@ function stateCell({ state, namespace, lastDecision }) {
 
 const columns = [
   { label: "Topic", sort: "name", cell: (topic) => h("a", { href: topicUrl(fullName(topic)) }, topic.name) },
-  { label: "Namespace", cell: ({ namespace }) => h("a", { class: "muted", href: pageUrl("topics", { namespace }) }, namespace) },
+  {
+    label: "Namespace",
+    cell: ({ namespace }) => h("a", { class: "muted", href: pageUrl("topics", { namespace }) }, namespace),
+  },
   { label: "State", cell: stateCell },
   { label: "Properties", cell: (topic) => h("div", { class: "row" }, propertyPills(topic.properties, 2)) },
-  { label: "Active segments", sort: "segments", numeric: true, cell: (topic) => format.number(topic.activeSegments) },
-  { label: "Messages in", sort: "published", numeric: true, cell: ({ stats }) => format.rate(stats?.msgRateIn) },
-  { label: "Messages out", sort: "delivered", numeric: true, cell: ({ stats }) => format.rate(stats?.msgRateOut) },
-  { label: "Backlog", sort: "backlog", numeric: true, cell: ({ stats }) => format.compact(stats?.msgBacklog) },
-  { label: "Lag", sort: "lag", numeric: true, cell: ({ namespace, stats }) => (isAttached(namespace) ? "–" : lagLabel(stats ?? {})) },
+  {
+    label: "Active segments",
+    sort: "segments",
+    numeric: true,
+    cell: (topic) => format.number(topic.activeSegments),
+  },
+  {
+    label: "Messages in",
+    sort: "published",
+    numeric: true,
+    cell: ({ stats }) => format.rate(stats?.msgRateIn),
+  },
+  {
+    label: "Messages out",
+    sort: "delivered",
+    numeric: true,
+    cell: ({ stats }) => format.rate(stats?.msgRateOut),
+  },
+  {
+    label: "Backlog",
+    sort: "backlog",
+    numeric: true,
+    cell: ({ stats }) => format.compact(stats?.msgBacklog),
+  },
+  {
+    label: "Lag",
+    sort: "lag",
+    numeric: true,
+    cell: ({ namespace, stats }) => (isAttached(namespace) ? "–" : lagLabel(stats ?? {})),
+  },
   { label: "Storage", sort: "storage", numeric: true, cell: ({ stats }) => format.bytes(stats?.storageSize) },
   { label: "Created", sort: "created", numeric: true, cell: (topic) => timestamp(topic.createdAtMs) },
 ];
@@ -39,7 +85,11 @@ async function load(query) {
 function empty() {
   if (filters.some((name) => params.get(name))) {
     const onclick = () => params.set(Object.fromEntries(filters.map((name) => [name, null])));
-    return emptyState({ icon: "search", title: "No topics match these filters", actions: button("Clear filters", { onclick }) });
+    return emptyState({
+      icon: "search",
+      title: "No topics match these filters",
+      actions: button("Clear filters", { onclick }),
+    });
   }
   if (!can("lookup")) {
     const text = `Switch to another namespace, or ask an administrator to grant access to ${config.identity.role}.`;
@@ -49,8 +99,23 @@ function empty() {
   return emptyState({ icon: "layers", title: "No topics yet", text, actions: createTopicButton() });
 }
 
-render(byId("actions"),
-  config.namespace && can("lookup") && button("Namespace settings", { icon: "settings", href: pageUrl(`namespaces/${encodeName(config.namespace)}`) }),
-  createTopicButton());
-remoteTable(byId("topics"), { label: "Topics", columns, key: fullName, sort: "name", dependsOn: filters, load, empty });
+render(
+  byId("actions"),
+  config.namespace &&
+    can("lookup") &&
+    button("Namespace settings", {
+      icon: "settings",
+      href: pageUrl(`namespaces/${encodeName(config.namespace)}`),
+    }),
+  createTopicButton(),
+);
+remoteTable(byId("topics"), {
+  label: "Topics",
+  columns,
+  key: fullName,
+  sort: "name",
+  dependsOn: filters,
+  load,
+  empty,
+});
 onAction("create", openCreateTopic);

@@ -1,6 +1,21 @@
 /** Open and recently ended transactions. */
 
-import { actionDialog, api, button, byId, config, emptyState, format, h, params, pill, remoteTable, render, segmented, topicUrl } from "../kit/index.js";
+import {
+  actionDialog,
+  api,
+  button,
+  byId,
+  config,
+  emptyState,
+  format,
+  h,
+  params,
+  pill,
+  remoteTable,
+  render,
+  segmented,
+  topicUrl,
+} from "../kit/index.js";
 import { subscriptionUrl } from "../stats/subscriptions.js";
 
 const STATES = { OPEN: "Open", COMMITTED: "Committed", ABORTED: "Aborted" };
@@ -17,7 +32,10 @@ const selectedState = () => (Object.hasOwn(STATES, params.get("state")) ? params
 const shortName = (topic) => topic.replace("topic://", "");
 
 function identity({ transactionId, label, epoch }) {
-  return [label && h("b", {}, epoch === null ? label : `${label}, epoch ${epoch}`), h("p", { class: "muted small nowrap" }, transactionId)];
+  return [
+    label && h("b", {}, epoch === null ? label : `${label}, epoch ${epoch}`),
+    h("p", { class: "muted small nowrap" }, transactionId),
+  ];
 }
 
 /** Uses the server's times only, because the browser's clock may be wrong. */
@@ -25,37 +43,57 @@ function status({ state, abortReason, startedAtMs, expiresAtMs, ageMs }) {
   if (state === "COMMITTED") return pill("Committed", "success");
   if (state === "ABORTED") return pill(...ABORT_REASONS[abortReason]);
   const remainingMs = expiresAtMs - startedAtMs - ageMs;
-  return remainingMs > 0 ? pill(`Times out in ${format.duration(remainingMs)}`, "accent") : pill("Overdue", "danger");
+  return remainingMs > 0
+    ? pill(`Times out in ${format.duration(remainingMs)}`, "accent")
+    : pill("Overdue", "danger");
 }
 
 function shortList(items) {
   if (!items.length) return h("span", { class: "muted" }, "None");
   const hidden = items.length - MAX_LINKS;
-  return [...items.slice(0, MAX_LINKS), hidden > 0 && h("p", { class: "muted small" }, `and ${format.number(hidden)} more`)];
+  return [
+    ...items.slice(0, MAX_LINKS),
+    hidden > 0 && h("p", { class: "muted small" }, `and ${format.number(hidden)} more`),
+  ];
 }
 
 function topicLinks({ topics }) {
-  return shortList(topics.map(({ topic }) => h("p", { class: "nowrap" }, h("a", { href: topicUrl(topic) }, shortName(topic)))));
+  return shortList(
+    topics.map(({ topic }) =>
+      h("p", { class: "nowrap" }, h("a", { href: topicUrl(topic) }, shortName(topic))),
+    ),
+  );
 }
 
 function blockedLinks({ topics }) {
-  return shortList(topics.flatMap(({ topic, blockedSubscriptions }) => blockedSubscriptions.map((name) => (
-    h("p", { class: "nowrap" }, h("a", { href: subscriptionUrl({ topic, name }) }, `${name} on ${topic.split("/").at(-1)}`))
-  ))));
+  return shortList(
+    topics.flatMap(({ topic, blockedSubscriptions }) =>
+      blockedSubscriptions.map((name) =>
+        h(
+          "p",
+          { class: "nowrap" },
+          h("a", { href: subscriptionUrl({ topic, name }) }, `${name} on ${topic.split("/").at(-1)}`),
+        ),
+      ),
+    ),
+  );
 }
 
 function abortButton({ transactionId, owner, state }) {
-  const onclick = () => actionDialog({
-    title: "Abort transaction",
-    submitLabel: "Abort",
-    description: `Its messages are discarded, and the messages that it acknowledged are delivered again. Role ${owner} can no longer commit it.`,
-    danger: true,
-    request: () => ({ method: "POST", path: api.path("transactions", transactionId, "abort") }),
-    cli: () => ["transactions", "abort", transactionId],
-    successMessage: "Aborted the transaction.",
-  });
+  const onclick = () =>
+    actionDialog({
+      title: "Abort transaction",
+      submitLabel: "Abort",
+      description: `Its messages are discarded, and the messages that it acknowledged are delivered again. Role ${owner} can no longer commit it.`,
+      danger: true,
+      request: () => ({ method: "POST", path: api.path("transactions", transactionId, "abort") }),
+      cli: () => ["transactions", "abort", transactionId],
+      successMessage: "Aborted the transaction.",
+    });
   const disabledReason = config.identity.readOnly && "The server is in read-only mode.";
-  return state === "OPEN" && button("Abort…", { disabledReason, "aria-label": `Abort ${transactionId}`, onclick });
+  return (
+    state === "OPEN" && button("Abort…", { disabledReason, "aria-label": `Abort ${transactionId}`, onclick })
+  );
 }
 
 async function load({ limit, offset }) {
@@ -65,14 +103,23 @@ async function load({ limit, offset }) {
 
 function empty() {
   const state = selectedState();
-  const text = state === "OPEN"
-    ? "You see your own transactions, and those that use only topics that you administer."
-    : "By default, the server keeps an outcome for 15 minutes.";
+  const text =
+    state === "OPEN"
+      ? "You see your own transactions, and those that use only topics that you administer."
+      : "By default, the server keeps an outcome for 15 minutes.";
   return emptyState({ icon: "git-commit-horizontal", title: `No ${state.toLowerCase()} transactions`, text });
 }
 
 function showStates() {
-  render(byId("states"), segmented({ label: "State", options: STATES, value: selectedState(), onchange: (state) => params.set({ state }) }));
+  render(
+    byId("states"),
+    segmented({
+      label: "State",
+      options: STATES,
+      value: selectedState(),
+      onchange: (state) => params.set({ state }),
+    }),
+  );
 }
 
 params.subscribe(["state"], showStates);

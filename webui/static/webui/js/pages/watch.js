@@ -3,7 +3,23 @@
 import { snippetBlocks, watchCommand, watchScript } from "../develop/snippets.js";
 import { createField } from "../kit/fields.js";
 import {
-  api, button, byId, codeBlock, config, debounce, download, emptyState, facts, format, h, live, params, pill, render, segmented, topicUrl,
+  api,
+  button,
+  byId,
+  codeBlock,
+  config,
+  debounce,
+  download,
+  emptyState,
+  facts,
+  format,
+  h,
+  live,
+  params,
+  pill,
+  render,
+  segmented,
+  topicUrl,
 } from "../kit/index.js";
 import { watchTopic } from "../topic/watch.js";
 
@@ -14,8 +30,15 @@ const TONES = { snapshot: "accent", delta: "success", error: "danger", topic_del
 
 const form = byId("choose-topic");
 const field = createField({
-  name: "topic", label: "Topic", required: true, value: params.get("topic"), placeholder: "tenant/namespace/topic", suggestions: [], parse: parseTopic,
-  help: "The server sends a snapshot of the layout, and then a delta for each change.", oninput: debounce(suggest),
+  name: "topic",
+  label: "Topic",
+  required: true,
+  value: params.get("topic"),
+  placeholder: "tenant/namespace/topic",
+  suggestions: [],
+  parse: parseTopic,
+  help: "The server sends a snapshot of the layout, and then a delta for each change.",
+  oninput: debounce(suggest),
 });
 const opened = new WeakSet();
 let logs, state, stopWatching;
@@ -30,24 +53,40 @@ function parseTopic(text) {
 
 async function suggest() {
   const input = form.elements.topic;
-  const query = { namespace: config.namespace, search: input.value.split("/").at(-1), limit: MAX_SUGGESTIONS };
+  const query = {
+    namespace: config.namespace,
+    search: input.value.split("/").at(-1),
+    limit: MAX_SUGGESTIONS,
+  };
   // The field also works without suggestions.
   const { topics } = await api.get("scalable-topics", query).catch(() => ({ topics: [] }));
   const names = topics.map(({ namespace, name }) => `${namespace}/${name}`);
-  render(input.list, names.map((value) => h("option", { value })));
+  render(
+    input.list,
+    names.map((value) => h("option", { value })),
+  );
   return names;
 }
 
 const changesLayout = (frame) => Boolean(frame.segments?.length || frame.removed?.length);
 
 function summarize(frame) {
-  if (frame.type === "snapshot") return `Epoch ${frame.epoch}: ${format.count(frame.segments.length, "segment")}`;
+  if (frame.type === "snapshot")
+    return `Epoch ${frame.epoch}: ${format.count(frame.segments.length, "segment")}`;
   if (frame.type !== "delta") return frame.reason;
   if (!changesLayout(frame)) return "Status update, same layout";
-  const withState = (wanted) => frame.segments.filter((segment) => segment.state === wanted).map((segment) => segment.segmentId);
-  const changes = Object.entries({ sealed: withState("SEALED"), active: withState("ACTIVE"), removed: frame.removed })
+  const withState = (wanted) =>
+    frame.segments.filter((segment) => segment.state === wanted).map((segment) => segment.segmentId);
+  const changes = Object.entries({
+    sealed: withState("SEALED"),
+    active: withState("ACTIVE"),
+    removed: frame.removed,
+  })
     .filter(([, ids]) => ids.length > 0)
-    .map(([change, ids]) => `${ids.length > MAX_NAMED_SEGMENTS ? format.count(ids.length, "segment") : `#${ids.join(", #")}`} ${change}`);
+    .map(
+      ([change, ids]) =>
+        `${ids.length > MAX_NAMED_SEGMENTS ? format.count(ids.length, "segment") : `#${ids.join(", #")}`} ${change}`,
+    );
   return `Epoch ${frame.epoch}: ${changes.join("; ")}`;
 }
 
@@ -58,24 +97,62 @@ function frameRow({ id, receivedAtMs, frame }) {
     opened.add(frame);
     render(currentTarget.lastElementChild, json());
   }
-  return h("details", { key: id, class: "frame", ontoggle },
-    h("summary", {}, h("time", { title: format.dateTime(receivedAtMs) }, format.time(receivedAtMs)), pill(frame.type, TONES[frame.type]), " ", summarize(frame)),
-    h("div", { class: "output" }, json()));
+  return h(
+    "details",
+    { key: id, class: "frame", ontoggle },
+    h(
+      "summary",
+      {},
+      h("time", { title: format.dateTime(receivedAtMs) }, format.time(receivedAtMs)),
+      pill(frame.type, TONES[frame.type]),
+      " ",
+      summarize(frame),
+    ),
+    h("div", { class: "output" }, json()),
+  );
 }
 
 function show() {
   const kind = params.get("frames") === "all" ? "all" : "layout";
   const entries = logs[kind];
-  const save = () => download("frames.jsonl", entries.toReversed().map(({ frame }) => `${JSON.stringify(frame)}\n`).join(""), "application/jsonl");
-  render(byId("frame-tools"),
-    segmented({ label: "Frames", options: { layout: "Layout changes", all: "All frames" }, value: kind, onchange: (frames) => params.set({ frames }) }),
-    button("", { icon: "download", "aria-label": "Download frames", onclick: save }));
-  render(byId("frames"), entries.length > 0 ? entries.map(frameRow) : emptyState({ icon: "radio", title: "No frames yet", text: "Enter a topic and select Watch." }));
+  const save = () =>
+    download(
+      "frames.jsonl",
+      entries
+        .toReversed()
+        .map(({ frame }) => `${JSON.stringify(frame)}\n`)
+        .join(""),
+      "application/jsonl",
+    );
+  render(
+    byId("frame-tools"),
+    segmented({
+      label: "Frames",
+      options: { layout: "Layout changes", all: "All frames" },
+      value: kind,
+      onchange: (frames) => params.set({ frames }),
+    }),
+    button("", { icon: "download", "aria-label": "Download frames", onclick: save }),
+  );
+  render(
+    byId("frames"),
+    entries.length > 0
+      ? entries.map(frameRow)
+      : emptyState({ icon: "radio", title: "No frames yet", text: "Enter a topic and select Watch." }),
+  );
   byId("layout-card").hidden = !state;
-  render(byId("layout"), state && [
-    facts({ Epoch: state.epoch, Revision: state.revision, "Active segments": state.active.length, "Sealed segments": state.segments.size - state.active.length }),
-    button("Open the segment graph", { icon: "git-fork", href: topicUrl(params.get("topic"), "topology") }),
-  ]);
+  render(
+    byId("layout"),
+    state && [
+      facts({
+        Epoch: state.epoch,
+        Revision: state.revision,
+        "Active segments": state.active.length,
+        "Sealed segments": state.segments.size - state.active.length,
+      }),
+      button("Open the segment graph", { icon: "git-fork", href: topicUrl(params.get("topic"), "topology") }),
+    ],
+  );
 }
 
 function reset(name) {
@@ -93,7 +170,8 @@ function watch(name) {
     onFrame(frame) {
       const entry = { id: ++lastId, receivedAtMs: Date.now(), frame };
       // Separate logs keep frequent status updates from pushing out the layout changes.
-      for (const kind of changesLayout(frame) ? ["layout", "all"] : ["all"]) logs[kind] = [entry, ...logs[kind]].slice(0, MAX_FRAMES);
+      for (const kind of changesLayout(frame) ? ["layout", "all"] : ["all"])
+        logs[kind] = [entry, ...logs[kind]].slice(0, MAX_FRAMES);
     },
     onState: (latest) => (state = latest),
     onStatus(status, reason) {

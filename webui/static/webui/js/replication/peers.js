@@ -2,20 +2,58 @@
 
 import { actionDialog, api, parseName } from "../kit/index.js";
 
-const PEM_FILES = { caCertificate: ["--ca-certificate", "ca.pem"], clientCertificate: ["--client-certificate", "client.pem"], clientKey: ["--client-key", "client.key"] };
+const PEM_FILES = {
+  caCertificate: ["--ca-certificate", "ca.pem"],
+  clientCertificate: ["--client-certificate", "client.pem"],
+  clientKey: ["--client-key", "client.key"],
+};
 
 export function openSetPeer(peer = {}) {
-  const request = ({ name, ...body }) => ({ method: "PUT", path: api.path("peers", name), body, timeoutMs: 60_000 });
-  const pem = (name, label, help) => ({ name, label, help, type: "textarea", value: peer[name], when: ({ url }) => url?.startsWith("https:") });
+  const request = ({ name, ...body }) => ({
+    method: "PUT",
+    path: api.path("peers", name),
+    body,
+    timeoutMs: 60_000,
+  });
+  const pem = (name, label, help) => ({
+    name,
+    label,
+    help,
+    type: "textarea",
+    value: peer[name],
+    when: ({ url }) => url?.startsWith("https:"),
+  });
   actionDialog({
     title: peer.name ? `Edit ${peer.name}` : "Add peer",
     submitLabel: "Verify and save",
-    description: "The server stores the token and the key encrypted and never shows them. Enter them again whenever you change a peer.",
+    description:
+      "The server stores the token and the key encrypted and never shows them. Enter them again whenever you change a peer.",
     fields: [
-      { name: "name", label: "Name", required: true, value: peer.name, readonly: Boolean(peer.name), placeholder: "west", parse: parseName, errorCodes: ["invalid_name"] },
-      { name: "url", label: "URL", type: "url", required: true, value: peer.url, placeholder: "https://west.example.com" },
       {
-        name: "token", label: "Token", type: "password", required: true, autocomplete: "new-password", parse: (text) => text.trim(),
+        name: "name",
+        label: "Name",
+        required: true,
+        value: peer.name,
+        readonly: Boolean(peer.name),
+        placeholder: "west",
+        parse: parseName,
+        errorCodes: ["invalid_name"],
+      },
+      {
+        name: "url",
+        label: "URL",
+        type: "url",
+        required: true,
+        value: peer.url,
+        placeholder: "https://west.example.com",
+      },
+      {
+        name: "token",
+        label: "Token",
+        type: "password",
+        required: true,
+        autocomplete: "new-password",
+        parse: (text) => text.trim(),
         help: "Issued by the peer, for a role with the replicate permission.",
       },
       pem("caCertificate", "CA certificate", "Optional, in PEM format. Replaces the system trust store."),
@@ -24,7 +62,13 @@ export function openSetPeer(peer = {}) {
     ],
     request: (values) => request({ ...values, token: "TOKEN", clientKey: values.clientKey && "KEY" }),
     send: (values) => api.send(request(values)),
-    cli: (values) => ["peers", "set", values.name, values.url, ...Object.entries(PEM_FILES).flatMap(([name, option]) => (values[name] ? option : []))],
+    cli: (values) => [
+      "peers",
+      "set",
+      values.name,
+      values.url,
+      ...Object.entries(PEM_FILES).flatMap(([name, option]) => (values[name] ? option : [])),
+    ],
     successMessage: "Saved the peer.",
   });
 }
@@ -34,7 +78,14 @@ export function openDeletePeer({ name }) {
     title: "Delete peer",
     description: `${name} keeps its messages. It can still replicate to this installation until you revoke its token.`,
     confirmText: name,
-    fields: [{ name: "force", label: "Also remove its rules and release their backlogs", type: "checkbox", errorCodes: ["peer_in_use"] }],
+    fields: [
+      {
+        name: "force",
+        label: "Also remove its rules and release their backlogs",
+        type: "checkbox",
+        errorCodes: ["peer_in_use"],
+      },
+    ],
     request: (query) => ({ method: "DELETE", path: api.path("peers", name), query }),
     cli: ({ force }) => ["peers", "delete", name, ...(force ? ["--force"] : [])],
     successMessage: `Deleted ${name}.`,

@@ -5,7 +5,13 @@ import { parseScope, scopeLevel, scopePath } from "../admin/scopes.js";
 import { SIZE } from "../admin/units.js";
 
 const rulePath = ({ scope, peer }, ...parts) => scopePath(scope, "replication", "peers", peer, ...parts);
-const command = (verb, { scope, peer }, ...options) => ["replication", verb, scope, peer, ...options.filter(Boolean)];
+const command = (verb, { scope, peer }, ...options) => [
+  "replication",
+  verb,
+  scope,
+  peer,
+  ...options.filter(Boolean),
+];
 
 function parseTarget(text) {
   const scope = parseScope(text);
@@ -17,22 +23,55 @@ export function openEnable(peerNames, rule) {
   actionDialog({
     title: rule ? "Edit rule" : "Enable replication",
     submitLabel: "Save",
-    description: "The peer receives all retained and future messages. It needs a namespace of the same name, and creates missing topics.",
+    description:
+      "The peer receives all retained and future messages. It needs a namespace of the same name, and creates missing topics.",
     fields: [
       {
-        name: "scope", label: "Namespace or topic", required: true, value: rule?.scope ?? config.namespace, readonly: Boolean(rule),
-        placeholder: "public/default", parse: parseTarget, errorCodes: ["namespace_not_found", "topic_not_found", "forbidden"],
+        name: "scope",
+        label: "Namespace or topic",
+        required: true,
+        value: rule?.scope ?? config.namespace,
+        readonly: Boolean(rule),
+        placeholder: "public/default",
+        parse: parseTarget,
+        errorCodes: ["namespace_not_found", "topic_not_found", "forbidden"],
         help: "A namespace includes the topics that are created later.",
       },
-      { name: "peer", label: "Peer", type: "select", options: Object.fromEntries(peerNames.map((name) => [name, name])) },
-      { name: "bothWays", label: "Both ways", type: "checkbox", help: "Also save the opposite rule. The peer must have registered this installation." },
       {
-        name: "backlogQuotaBytes", label: "Backlog quota per topic", required: true, value: SIZE.format(rule?.backlogQuotaBytes ?? 10 * 2 ** 30),
-        parse: (text) => Math.ceil(SIZE.parse(text)), help: "Above this size, the oldest messages are not replicated and the topic reports a gap.",
+        name: "peer",
+        label: "Peer",
+        type: "select",
+        options: Object.fromEntries(peerNames.map((name) => [name, name])),
+      },
+      {
+        name: "bothWays",
+        label: "Both ways",
+        type: "checkbox",
+        help: "Also save the opposite rule. The peer must have registered this installation.",
+      },
+      {
+        name: "backlogQuotaBytes",
+        label: "Backlog quota per topic",
+        required: true,
+        value: SIZE.format(rule?.backlogQuotaBytes ?? 10 * 2 ** 30),
+        parse: (text) => Math.ceil(SIZE.parse(text)),
+        help: "Above this size, the oldest messages are not replicated and the topic reports a gap.",
       },
     ],
-    request: ({ scope, peer, ...body }) => ({ method: "PUT", path: rulePath({ scope, peer }), body, timeoutMs: 60_000 }),
-    cli: (values) => command("enable", values, "--backlog-quota", values.backlogQuotaBytes, values.bothWays && "--both-ways"),
+    request: ({ scope, peer, ...body }) => ({
+      method: "PUT",
+      path: rulePath({ scope, peer }),
+      body,
+      timeoutMs: 60_000,
+    }),
+    cli: (values) =>
+      command(
+        "enable",
+        values,
+        "--backlog-quota",
+        values.backlogQuotaBytes,
+        values.bothWays && "--both-ways",
+      ),
     successMessage: "Saved the rule.",
   });
 }
@@ -51,10 +90,15 @@ export function openResume(target) {
   actionDialog({
     title: "Resume replication",
     description: `${target.peer} receives the backlog of ${target.scope}.`,
-    fields: [{
-      name: "skipRejected", label: "Skip rejected messages", type: "checkbox", when: () => target.state === "stopped",
-      help: "The peer will never receive them, and the topic reports a gap.",
-    }],
+    fields: [
+      {
+        name: "skipRejected",
+        label: "Skip rejected messages",
+        type: "checkbox",
+        when: () => target.state === "stopped",
+        help: "The peer will never receive them, and the topic reports a gap.",
+      },
+    ],
     request: (query) => ({ method: "POST", path: rulePath(target, "resume"), query }),
     cli: ({ skipRejected }) => command("resume", target, skipRejected && "--skip-rejected"),
     successMessage: "Resumed replication.",
@@ -64,7 +108,8 @@ export function openResume(target) {
 export function openAcknowledgeGaps(target) {
   actionDialog({
     title: "Acknowledge gaps",
-    description: "This clears the warning and does not send the missing messages. The audit log keeps their number.",
+    description:
+      "This clears the warning and does not send the missing messages. The audit log keeps their number.",
     request: () => ({ method: "DELETE", path: rulePath(target, "gaps") }),
     cli: () => command("acknowledge-gaps", target),
     successMessage: "Acknowledged the gaps.",

@@ -9,7 +9,10 @@ export const topicName = (row) => row.topic.replace("topic://", "");
 export function topicColumn(tab) {
   function cell(row) {
     const [tenant, namespace, name] = topicName(row).split("/");
-    return [h("a", { href: topicUrl(row.topic, tab) }, name), h("p", { class: "muted small" }, `${tenant}/${namespace}`)];
+    return [
+      h("a", { href: topicUrl(row.topic, tab) }, name),
+      h("p", { class: "muted small" }, `${tenant}/${namespace}`),
+    ];
   }
   return { label: "Topic", cell };
 }

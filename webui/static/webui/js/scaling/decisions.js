@@ -1,23 +1,57 @@
 /** Lists of autoscale decisions. */
 
-import { api, badge, button, codeBlock, config, format, h, openDialog, remoteTable, timestamp, topicUrl } from "../kit/index.js";
+import {
+  api,
+  badge,
+  button,
+  codeBlock,
+  config,
+  format,
+  h,
+  openDialog,
+  remoteTable,
+  timestamp,
+  topicUrl,
+} from "../kit/index.js";
 import { topicColumn } from "./columns.js";
 import { describeDecision } from "./sentences.js";
 
 /** Lay out the result of `describeDecision`, with optional content on the right. */
 export function eventRow({ icon, tone, title, text }, aside) {
-  return h("div", { class: "event" }, badge(icon, tone), h("div", {}, h("b", {}, title), h("p", { class: "muted" }, text)), aside);
+  return h(
+    "div",
+    { class: "event" },
+    badge(icon, tone),
+    h("div", {}, h("b", {}, title), h("p", { class: "muted" }, text)),
+    aside,
+  );
 }
 
 /** A decision with all of its guards and measurements. */
 export function decisionDetails(explanation) {
   const summary = describeDecision(explanation);
-  return [eventRow(summary), summary.notes.length > 0 && h("ul", { class: "decision-notes muted small" }, summary.notes.map((note) => h("li", {}, note)))];
+  return [
+    eventRow(summary),
+    summary.notes.length > 0 &&
+      h(
+        "ul",
+        { class: "decision-notes muted small" },
+        summary.notes.map((note) => h("li", {}, note)),
+      ),
+  ];
 }
 
 function openDecision({ atMs, explanation }) {
-  const json = h("details", {}, h("summary", {}, "JSON"), codeBlock(JSON.stringify(explanation, null, 2), "decision"));
-  openDialog({ title: `Decision on ${format.dateTime(atMs)}`, content: h("div", { class: "stack" }, decisionDetails(explanation), json) });
+  const json = h(
+    "details",
+    {},
+    h("summary", {}, "JSON"),
+    codeBlock(JSON.stringify(explanation, null, 2), "decision"),
+  );
+  openDialog({
+    title: `Decision on ${format.dateTime(atMs)}`,
+    content: h("div", { class: "stack" }, decisionDetails(explanation), json),
+  });
 }
 
 /**
@@ -27,15 +61,28 @@ function openDecision({ atMs, explanation }) {
 export function decisionTable(element, { criteria, editField, timeLabel = "Time", ...options }) {
   function actions(decision) {
     const { field } = describeDecision(decision.explanation);
-    const target = editField ? { onclick: () => editField(field) } : { href: topicUrl(decision.topic, "autoscaling", { field }) };
-    return h("div", { class: "row nowrap form-buttons" },
+    const target = editField
+      ? { onclick: () => editField(field) }
+      : { href: topicUrl(decision.topic, "autoscaling", { field }) };
+    return h(
+      "div",
+      { class: "row nowrap form-buttons" },
       field && button("Edit policy", target),
-      decision.operationId && button("Operation", { href: topicUrl(decision.topic, "activity", { operation: decision.operationId }) }),
-      button("Details", { variant: "quiet", onclick: () => openDecision(decision) }));
+      decision.operationId &&
+        button("Operation", {
+          href: topicUrl(decision.topic, "activity", { operation: decision.operationId }),
+        }),
+      button("Details", { variant: "quiet", onclick: () => openDecision(decision) }),
+    );
   }
 
   async function load(query) {
-    const page = await api.get("scalable-decisions", { topic: config.topic, namespace: config.namespace, ...criteria(), ...query });
+    const page = await api.get("scalable-decisions", {
+      topic: config.topic,
+      namespace: config.namespace,
+      ...criteria(),
+      ...query,
+    });
     return { ...page, rows: page.decisions };
   }
 

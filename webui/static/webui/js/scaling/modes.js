@@ -3,6 +3,9 @@
 export const MODES = { observe: "Observe", advise: "Advise", manage: "Manage" };
 
 export const MODE_FIELD = {
-  name: "mode", label: "Mode", type: "select", options: MODES,
+  name: "mode",
+  label: "Mode",
+  type: "select",
+  options: MODES,
   help: "Observe only reads. Advise also shows what this server's policy would do. Manage turns Pulsar's autoscaler off, and splits and merges from here.",
 };

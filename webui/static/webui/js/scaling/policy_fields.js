@@ -7,7 +7,8 @@ const seconds = (label, help) => number(label, help, "seconds");
 const toggle = (label, help) => ({ label, help, options: { true: "On", false: "Off" } });
 
 function thresholds(action, verb, comparison) {
-  const field = (metric, direction, unit) => number(`${verb} at ${metric}`, `The rate ${direction} ${comparison}.`, unit);
+  const field = (metric, direction, unit) =>
+    number(`${verb} at ${metric}`, `The rate ${direction} ${comparison}.`, unit);
   return {
     [`${action}MsgRateInThreshold`]: field("messages in", "from producers", "msg/s"),
     [`${action}MsgRateOutThreshold`]: field("messages out", "to consumers", "msg/s"),
@@ -30,20 +31,29 @@ export const GROUPS = {
   "Split thresholds": thresholds("split", "Split", "above which a segment splits"),
   "Merge thresholds": thresholds("merge", "Merge", "that a segment must be below to merge"),
   "Scheduled scaling": {
-    schedules: { label: "Schedules", help: "The topic splits when a window opens, even if it is idle. Start a few minutes before the peak." },
+    schedules: {
+      label: "Schedules",
+      help: "The topic splits when a window opens, even if it is idle. Start a few minutes before the peak.",
+    },
   },
   Timing: {
     splitCooldownSeconds: seconds("Split cooldown", "The minimum time between splits."),
     mergeCooldownSeconds: seconds("Merge cooldown", "The minimum time between merges."),
     mergeWindowSeconds: seconds("Merge window", "How long a segment must stay below all merge thresholds."),
-    autoScaleIntervalSeconds: seconds("Evaluation interval", "The minimum time between evaluations after load changes."),
+    autoScaleIntervalSeconds: seconds(
+      "Evaluation interval",
+      "The minimum time between evaluations after load changes.",
+    ),
     loadReportIntervalSeconds: seconds("Load report interval", "How often nodes sample the load."),
     rateWindowSeconds: seconds("Rate window", "Rates are averaged over this time."),
     maxActionsPerTick: number("Operations per decision", "The most splits or merges that start together."),
   },
   "Split options": {
     maxSplitChildren: number("Children per split", "The most segments that one split creates."),
-    splitTargetShare: number("Load after a split", "The target for each child, as a fraction of the split threshold."),
+    splitTargetShare: number(
+      "Load after a split",
+      "The target for each child, as a fraction of the split threshold.",
+    ),
     loadBalancedSplit: toggle("Split by load", "Divide the load evenly instead of the hash range."),
     lookAheadSeconds: seconds("Look-ahead", "Extrapolate rising load this far. 0 turns it off."),
     isolateDominantKey: toggle("Isolate a dominant key", "Move a very busy key into its own segment."),
@@ -52,19 +62,47 @@ export const GROUPS = {
   "Merge options": {
     minMergeSegments: number("Smallest merge", "The fewest adjacent segments in one merge."),
     maxMergeSegments: number("Largest merge", "The most adjacent segments in one merge."),
-    mergeTargetShare: number("Load after a merge", "A fraction of the split thresholds. If above 0, it replaces the merge thresholds."),
+    mergeTargetShare: number(
+      "Load after a merge",
+      "A fraction of the split thresholds. If above 0, it replaces the merge thresholds.",
+    ),
     mergePeakSeconds: seconds("Peak window", "Base merges on the peak load in this period."),
-    mergeIdleShare: number("Idle share", "Ignore a peak once the load is below this fraction of it. 0 turns it off."),
+    mergeIdleShare: number(
+      "Idle share",
+      "Ignore a peak once the load is below this fraction of it. 0 turns it off.",
+    ),
     mergeMinAgeSeconds: seconds("Minimum segment age", "Younger segments do not merge."),
-    mergeRepeatSeconds: seconds("Wait after a reverted merge", "Stops a small topic from merging and splitting in cycles."),
-    maxDagDepth: number("Merges per lineage", "Merging stops at this depth until retention prunes the ancestors."),
-    mergeKeepsConsumers: toggle("Keep a segment per consumer", "Never leave a stream consumer without a segment."),
-    mergeAtMaxSegments: toggle("Merge to allow a split", "At the segment limit, merge a quiet pair so that a hot segment can split."),
-    mergeWaitsForLag: toggle("Wait for lagging consumers", "Do not merge while a subscription with consumers is 30 seconds or more behind."),
+    mergeRepeatSeconds: seconds(
+      "Wait after a reverted merge",
+      "Stops a small topic from merging and splitting in cycles.",
+    ),
+    maxDagDepth: number(
+      "Merges per lineage",
+      "Merging stops at this depth until retention prunes the ancestors.",
+    ),
+    mergeKeepsConsumers: toggle(
+      "Keep a segment per consumer",
+      "Never leave a stream consumer without a segment.",
+    ),
+    mergeAtMaxSegments: toggle(
+      "Merge to allow a split",
+      "At the segment limit, merge a quiet pair so that a hot segment can split.",
+    ),
+    mergeWaitsForLag: toggle(
+      "Wait for lagging consumers",
+      "Do not merge while a subscription with consumers is 30 seconds or more behind.",
+    ),
   },
   "Entry buckets": {
-    entryBucketLane: toggle("Add entry buckets", "Let extra key-shared consumers share segments if the topic is quiet or at its limit."),
-    splitVsRebucketMinMsgRateInThreshold: number("Quiet topic rate", "The topic is quiet if its busiest segment is below this rate.", "msg/s"),
+    entryBucketLane: toggle(
+      "Add entry buckets",
+      "Let extra key-shared consumers share segments if the topic is quiet or at its limit.",
+    ),
+    splitVsRebucketMinMsgRateInThreshold: number(
+      "Quiet topic rate",
+      "The topic is quiet if its busiest segment is below this rate.",
+      "msg/s",
+    ),
     rebucketCooldownSeconds: seconds("Rebucket cooldown", "The minimum time between rebuckets."),
   },
 };
@@ -74,7 +112,8 @@ export const FIELDS = new Map(Object.values(GROUPS).flatMap(Object.entries));
 const SCHEDULE_KEYS = ["name", "cron", "timeZone", "durationSeconds", "minSegments"];
 
 /** Return a field's value as text. Equal values have equal text, and an inherited value has none. */
-export const toText = (value) => (Array.isArray(value) ? JSON.stringify(value, SCHEDULE_KEYS) : String(value ?? ""));
+export const toText = (value) =>
+  Array.isArray(value) ? JSON.stringify(value, SCHEDULE_KEYS) : String(value ?? "");
 
 function describeSchedule({ name, cron, timeZone = "UTC", durationSeconds, minSegments }) {
   return `${name ? `${name}: ` : ""}${format.count(minSegments, "segment")} for ${format.duration(durationSeconds * 1000)} from ${cron} in ${timeZone}`;
@@ -94,13 +133,22 @@ export function labelWithUnit(name) {
 }
 
 /** Replace the API's field names in a server message with their labels. */
-export const withLabels = (message) => message.replace(/\b[a-z]+[A-Z]\w+/g, (name) => FIELDS.get(name)?.label ?? name);
+export const withLabels = (message) =>
+  message.replace(/\b[a-z]+[A-Z]\w+/g, (name) => FIELDS.get(name)?.label ?? name);
 
 /** Return an override as the NAME=VALUE arguments of the CLI. */
-export const cliPairs = (override) => Object.entries(override).map(([name, value]) => `${name}=${toText(value)}`);
+export const cliPairs = (override) =>
+  Object.entries(override).map(([name, value]) => `${name}=${toText(value)}`);
 
 /** The fields that have no effect on an attached Pulsar topic. */
 export const LOCAL_FIELDS = [
-  "maxActionsPerTick", "maxSplitChildren", "splitTargetShare", "minMergeSegments", "maxMergeSegments",
-  "loadBalancedSplit", "isolateDominantKey", "dominantKeyShare", "mergeWaitsForLag",
+  "maxActionsPerTick",
+  "maxSplitChildren",
+  "splitTargetShare",
+  "minMergeSegments",
+  "maxMergeSegments",
+  "loadBalancedSplit",
+  "isolateDominantKey",
+  "dominantKeyShare",
+  "mergeWaitsForLag",
 ];

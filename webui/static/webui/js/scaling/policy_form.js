@@ -9,7 +9,15 @@
 
 import { createField } from "../kit/fields.js";
 import { api, banner, button, config, debounce, format, h, pill, poll, render, toast } from "../kit/index.js";
-import { describeValue, FIELDS, GROUPS, labelWithUnit, LOCAL_FIELDS, toText, withLabels } from "./policy_fields.js";
+import {
+  describeValue,
+  FIELDS,
+  GROUPS,
+  labelWithUnit,
+  LOCAL_FIELDS,
+  toText,
+  withLabels,
+} from "./policy_fields.js";
 import { changedFields, reviewPolicy } from "./policy_review.js";
 import { schedulesField } from "./schedules_field.js";
 
@@ -22,21 +30,47 @@ const REFRESH_INTERVAL_MS = 10_000;
  * @returns {{focus: (name: string) => Promise<void>}}
  */
 export function mountPolicyForm(element, target, onPreview = () => {}) {
-  const fields = new Map([...FIELDS.keys()].map((name) => [name, name === "schedules" ? schedulesField() : policyField(name)]));
+  const fields = new Map(
+    [...FIELDS.keys()].map((name) => [name, name === "schedules" ? schedulesField() : policyField(name)]),
+  );
   for (const name of LOCAL_FIELDS) fields.get(name).element.hidden = config.attached;
-  const groups = Object.entries(GROUPS).map(([title, members]) => ({ title, names: Object.keys(members), count: pill("", "accent") }));
+  const groups = Object.entries(GROUPS).map(([title, members]) => ({
+    title,
+    names: Object.keys(members),
+    count: pill("", "accent"),
+  }));
   const problem = h("div", { class: "notice", role: "alert" });
   const status = h("span", { class: "muted grow nowrap", role: "status" });
-  const form = h("form", { class: "policy-form", novalidate: true, oninput: debounce(validate), onsubmit: review },
-    groups.map(({ title, names, count }) => h("details", { open: OPEN_GROUPS.includes(title) },
-      h("summary", {}, title, " ", count),
-      h("div", { class: "policy-fields" }, names.map((name) => fields.get(name).element)))),
+  const form = h(
+    "form",
+    { class: "policy-form", novalidate: true, oninput: debounce(validate), onsubmit: review },
+    groups.map(({ title, names, count }) =>
+      h(
+        "details",
+        { open: OPEN_GROUPS.includes(title) },
+        h("summary", {}, title, " ", count),
+        h(
+          "div",
+          { class: "policy-fields" },
+          names.map((name) => fields.get(name).element),
+        ),
+      ),
+    ),
     problem,
-    h("div", { class: "row policy-buttons" },
+    h(
+      "div",
+      { class: "row policy-buttons" },
       status,
       button("Inherit all", { variant: "quiet", onclick: () => reset({}) }),
       button("Discard", { onclick: () => reset(saved) }),
-      button("Review and save", { type: "submit", variant: "primary", permission: "admin", scope: target.name })));
+      button("Review and save", {
+        type: "submit",
+        variant: "primary",
+        permission: "admin",
+        scope: target.name,
+      }),
+    ),
+  );
   const loaded = Promise.withResolvers();
   const load = async () => (await api.get(target.path)) ?? {};
   let saved = {};
@@ -58,12 +92,15 @@ export function mountPolicyForm(element, target, onPreview = () => {}) {
 
   function read() {
     const filled = [...fields].filter(([, { control }]) => control.value.trim() !== "");
-    return Object.fromEntries(filled.map(([name, { control, parse = parseValue }]) => [name, parse(control.value.trim())]));
+    return Object.fromEntries(
+      filled.map(([name, { control, parse = parseValue }]) => [name, parse(control.value.trim())]),
+    );
   }
 
   function showError(error) {
     const matching = [...fields.values()].filter((field) => error && field.matches(error));
-    for (const field of fields.values()) field.setError(matching.includes(field) ? fieldMessage(field.name, error) : "");
+    for (const field of fields.values())
+      field.setError(matching.includes(field) ? fieldMessage(field.name, error) : "");
     for (const field of matching) field.element.closest("details").open = true;
     render(problem, error && matching.length === 0 && banner({ tone: "danger", text: error.message }));
   }
@@ -96,7 +133,8 @@ export function mountPolicyForm(element, target, onPreview = () => {}) {
       rebase(latest);
       const draft = await validate();
       if (!draft) form.querySelector("[aria-invalid=true]")?.focus();
-      else if (changedFields(draft.saved, draft.override).length === 0) toast("There are no changes to save.", "accent");
+      else if (changedFields(draft.saved, draft.override).length === 0)
+        toast("There are no changes to save.", "accent");
       else if (!document.querySelector("dialog[open]")) reviewPolicy(target, draft, current);
     } catch (error) {
       showError(error);
@@ -129,10 +167,13 @@ export function mountPolicyForm(element, target, onPreview = () => {}) {
 
 function policyField(name) {
   const { help, options } = FIELDS.get(name);
-  const kind = options ? { type: "select", options: { "": "Inherit", ...options } } : { inputmode: "decimal" };
+  const kind = options
+    ? { type: "select", options: { "": "Inherit", ...options } }
+    : { inputmode: "decimal" };
   const field = createField({ name, label: labelWithUnit(name), help, title: name, ...kind });
   const control = field.element.querySelector("input, select");
-  const showInherited = (text) => (options ? render(control.options[0], text) : control.setAttribute("placeholder", text));
+  const showInherited = (text) =>
+    options ? render(control.options[0], text) : control.setAttribute("placeholder", text);
   return { ...field, control, showInherited };
 }
 
@@ -145,5 +186,7 @@ function parseValue(text) {
 
 function fieldMessage(name, { reason, fields: { violations, problem } }) {
   if (name === "schedules" && !violations) return `Check ${problem}.`;
-  return withLabels(violations ? `${violations.filter((violation) => violation.includes(name)).join(". ")}.` : reason);
+  return withLabels(
+    violations ? `${violations.filter((violation) => violation.includes(name)).join(". ")}.` : reason,
+  );
 }

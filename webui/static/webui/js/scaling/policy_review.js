@@ -3,11 +3,15 @@
 import { actionDialog, api, h } from "../kit/index.js";
 import { cliPairs, describeValue, FIELDS, labelWithUnit, toText } from "./policy_fields.js";
 
-export const changedFields = (before, after) => [...FIELDS.keys()].filter((name) => toText(before[name]) !== toText(after[name]));
+export const changedFields = (before, after) =>
+  [...FIELDS.keys()].filter((name) => toText(before[name]) !== toText(after[name]));
 
 /** Compare the draft with the `current` effective policy, including the fields that change through the profile. */
 export function reviewPolicy({ name, path }, { saved, override, policy: proposed }, current) {
-  const changed = new Set([...changedFields(saved, override), ...changedFields(current.policy, proposed.policy)]);
+  const changed = new Set([
+    ...changedFields(saved, override),
+    ...changedFields(current.policy, proposed.policy),
+  ]);
   const inheritsAll = Object.keys(override).length === 0;
   const request = inheritsAll ? { method: "DELETE", path } : { method: "POST", path, body: override };
   actionDialog({
@@ -15,17 +19,40 @@ export function reviewPolicy({ name, path }, { saved, override, policy: proposed
     submitLabel: "Save policy",
     permission: "admin",
     scope: name,
-    description: h("table", { class: "policy-diff", "aria-label": "Changes" },
-      h("thead", {}, h("tr", {}, ["Setting", "Current policy", "Your policy"].map((label) => h("th", { scope: "col" }, label)))),
-      h("tbody", {}, [...changed].map((field) => h("tr", {},
-        h("td", {}, labelWithUnit(field)),
-        h("td", {}, h("del", {}, describeValue(field, current))),
-        h("td", {}, h("ins", {}, describeValue(field, proposed))))))),
+    description: h(
+      "table",
+      { class: "policy-diff", "aria-label": "Changes" },
+      h(
+        "thead",
+        {},
+        h(
+          "tr",
+          {},
+          ["Setting", "Current policy", "Your policy"].map((label) => h("th", { scope: "col" }, label)),
+        ),
+      ),
+      h(
+        "tbody",
+        {},
+        [...changed].map((field) =>
+          h(
+            "tr",
+            {},
+            h("td", {}, labelWithUnit(field)),
+            h("td", {}, h("del", {}, describeValue(field, current))),
+            h("td", {}, h("ins", {}, describeValue(field, proposed))),
+          ),
+        ),
+      ),
+    ),
     request: () => request,
     cli: () => ["autoscale", inheritsAll ? "remove-policy" : "set-policy", name, ...cliPairs(override)],
     async send() {
       if (changedFields(saved, (await api.get(path)) ?? {}).length > 0) {
-        throw new api.ApiError(409, { reason: "The policy changed during your review.", hint: "Cancel and review again. Your edits are kept." });
+        throw new api.ApiError(409, {
+          reason: "The policy changed during your review.",
+          hint: "Cancel and review again. Your edits are kept.",
+        });
       }
       return api.send(request);
     },

@@ -11,12 +11,21 @@ const INPUTS = {
   durationSeconds: { label: "Duration (seconds)", inputmode: "numeric" },
   minSegments: { label: "Segments in the window", inputmode: "numeric" },
 };
-const EXAMPLE = { cron: "45 7 * * MON-FRI", timeZone: Intl.DateTimeFormat().resolvedOptions().timeZone, durationSeconds: 7200, minSegments: 4 };
+const EXAMPLE = {
+  cron: "45 7 * * MON-FRI",
+  timeZone: Intl.DateTimeFormat().resolvedOptions().timeZone,
+  durationSeconds: 7200,
+  minSegments: 4,
+};
 
 function readRow(row) {
   const filled = [...row.querySelectorAll("input")].filter((input) => input.value.trim());
-  return Object.fromEntries(filled.map(({ dataset, inputMode, value }) =>
-    [dataset.property, inputMode === "numeric" && Number.isFinite(Number(value)) ? Number(value) : value.trim()]));
+  return Object.fromEntries(
+    filled.map(({ dataset, inputMode, value }) => [
+      dataset.property,
+      inputMode === "numeric" && Number.isFinite(Number(value)) ? Number(value) : value.trim(),
+    ]),
+  );
 }
 
 export function schedulesField() {
@@ -24,16 +33,37 @@ export function schedulesField() {
   const rows = h("div", { class: "stack" });
   const inherited = h("p", { class: "muted" });
   const ignore = h("input", { type: "checkbox" });
-  const whenEmpty = h("div", { class: "stack" }, inherited, h("label", {}, ignore, " Ignore inherited schedules"));
+  const whenEmpty = h(
+    "div",
+    { class: "stack" },
+    inherited,
+    h("label", {}, ignore, " Ignore inherited schedules"),
+  );
   const message = h("p", { class: "field-error", role: "alert" });
   const addButton = button("Add schedule", { icon: "plus", onclick: add });
-  const control = h("fieldset", { name: "schedules", class: "schedules stack", "aria-label": label, tabindex: -1 },
-    h("p", { class: "muted" }, help), whenEmpty, rows, message, h("div", {}, addButton));
+  const control = h(
+    "fieldset",
+    { name: "schedules", class: "schedules stack", "aria-label": label, tabindex: -1 },
+    h("p", { class: "muted" }, help),
+    whenEmpty,
+    rows,
+    message,
+    h("div", {}, addButton),
+  );
 
   function createRow(schedule) {
-    const row = h("div", { class: "policy-fields schedule" },
-      Object.entries(INPUTS).map(([key, options]) => createField({ ...options, value: schedule[key], "data-property": key }).element),
-      button("Remove schedule", { variant: "quiet", icon: "trash-2", onclick: () => edit(() => row.remove(), addButton) }));
+    const row = h(
+      "div",
+      { class: "policy-fields schedule" },
+      Object.entries(INPUTS).map(
+        ([key, options]) => createField({ ...options, value: schedule[key], "data-property": key }).element,
+      ),
+      button("Remove schedule", {
+        variant: "quiet",
+        icon: "trash-2",
+        onclick: () => edit(() => row.remove(), addButton),
+      }),
+    );
     return row;
   }
 
@@ -63,7 +93,8 @@ export function schedulesField() {
     element: control,
     control,
     parse: JSON.parse,
-    matches: ({ fields = {} }) => fields.field === "schedules" || fields.violations?.some((text) => text.startsWith("schedules")),
+    matches: ({ fields = {} }) =>
+      fields.field === "schedules" || fields.violations?.some((text) => text.startsWith("schedules")),
     showInherited: (text) => render(inherited, control.value === "" && `Inherited: ${text}`),
     setError(text) {
       render(message, text);

@@ -14,16 +14,38 @@ const MAX_SHORTCUTS = 5;
 export function openPicker({ title, placeholder, shortcuts, search }) {
   const list = h("div", { id: uniqueId(), role: "listbox", "aria-label": "Results" });
   const status = h("p", { class: "muted small", role: "status" });
-  const input = h("input", { role: "combobox", "aria-label": title, "aria-controls": list.id, placeholder, maxlength: 255, oninput, onkeydown });
+  const input = h("input", {
+    role: "combobox",
+    "aria-label": title,
+    "aria-controls": list.id,
+    placeholder,
+    maxlength: 255,
+    oninput,
+    onkeydown,
+  });
   const scheduleSearch = debounce(runSearch);
   let results = [];
   let selected = 0;
   let latestEdit = 0;
 
   function show() {
-    render(list, results.map((result, index) =>
-      h("div", { id: `${list.id}-${index}`, role: "option", "aria-selected": index === selected, onclick: () => location.assign(result.href) },
-        icon(result.icon), h("span", { class: "grow truncate" }, result.label), h("span", { class: "muted small truncate" }, result.note))));
+    render(
+      list,
+      results.map((result, index) =>
+        h(
+          "div",
+          {
+            id: `${list.id}-${index}`,
+            role: "option",
+            "aria-selected": index === selected,
+            onclick: () => location.assign(result.href),
+          },
+          icon(result.icon),
+          h("span", { class: "grow truncate" }, result.label),
+          h("span", { class: "muted small truncate" }, result.note),
+        ),
+      ),
+    );
     input.ariaExpanded = results.length > 0;
     input.setAttribute("aria-activedescendant", list.children[selected]?.id ?? "");
     list.children[selected]?.scrollIntoView({ block: "nearest" });
@@ -31,7 +53,9 @@ export function openPicker({ title, placeholder, shortcuts, search }) {
 
   function oninput() {
     const text = input.value.trim();
-    results = shortcuts.filter(({ label }) => label.toLowerCase().includes(text.toLowerCase())).slice(0, MAX_SHORTCUTS);
+    results = shortcuts
+      .filter(({ label }) => label.toLowerCase().includes(text.toLowerCase()))
+      .slice(0, MAX_SHORTCUTS);
     selected = 0;
     status.textContent = "Searching…";
     show();
@@ -44,7 +68,10 @@ export function openPicker({ title, placeholder, shortcuts, search }) {
       if (edit !== latestEdit) return;
       results.push(...found.results);
       if (found.hasMore) status.textContent = "There are more results. Keep typing to narrow them down.";
-      else status.textContent = results.length ? "Use the arrow keys to select and Enter to open." : "No results. Try part of a name.";
+      else
+        status.textContent = results.length
+          ? "Use the arrow keys to select and Enter to open."
+          : "No results. Try part of a name.";
       show();
     } catch (error) {
       if (!(error instanceof api.ApiError)) throw error;

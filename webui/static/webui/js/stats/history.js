@@ -1,14 +1,27 @@
 /** The KPI tiles and the four charts that the cluster and topic overviews share. */
 
-import { api, byId, format, kpi, params, poll, render, segmented, timeChart, timeRange } from "../kit/index.js";
+import {
+  api,
+  byId,
+  format,
+  kpi,
+  params,
+  poll,
+  render,
+  segmented,
+  timeChart,
+  timeRange,
+} from "../kit/index.js";
 
 export const HISTORY_INTERVAL_MS = 10_000;
 const MIN_AXIS_MS = 300_000;
 
-export const loadHistory = (path, query) => api.get(path, { windowSeconds: timeRange().durationMs / 1000, ...query });
+export const loadHistory = (path, query) =>
+  api.get(path, { windowSeconds: timeRange().durationMs / 1000, ...query });
 
 /** Pair values with the times of a history's points. */
-export const withTimes = (history, values) => history.points.map((point, index) => [point.timeMs, values[index]]);
+export const withTimes = (history, values) =>
+  history.points.map((point, index) => [point.timeMs, values[index]]);
 
 export const column = (history, field) => history?.points.map((point) => point[field]) ?? [];
 
@@ -22,18 +35,33 @@ export function timeAxis({ points }) {
 /** Keep the charts of stats_charts.html up to date, and pass each response to `onHistory`. Returns the `poll` handle. */
 export function mountHistoryCharts(path, query, onHistory) {
   const inBytes = () => params.get("unit") === "bytes";
-  const throughput = timeChart(byId("throughput-chart"), { label: "Throughput", formatValue: (value) => (inBytes() ? format.byteRate : format.rate)(value) });
+  const throughput = timeChart(byId("throughput-chart"), {
+    label: "Throughput",
+    formatValue: (value) => (inBytes() ? format.byteRate : format.rate)(value),
+  });
   const backlog = timeChart(byId("backlog-chart"), { label: "Backlog" });
-  const storage = timeChart(byId("storage-chart"), { label: "Storage", formatValue: format.bytes, heightPx: 150 });
+  const storage = timeChart(byId("storage-chart"), {
+    label: "Storage",
+    formatValue: format.bytes,
+    heightPx: 150,
+  });
   const segments = timeChart(byId("segments-chart"), { label: "Active segments", heightPx: 150 });
-  render(byId("throughput-unit"), segmented({
-    label: "Throughput unit", options: { messages: "Messages", bytes: "Bytes" }, value: inBytes() ? "bytes" : "messages",
-    onchange: (unit) => params.set({ unit }),
-  }));
+  render(
+    byId("throughput-unit"),
+    segmented({
+      label: "Throughput unit",
+      options: { messages: "Messages", bytes: "Bytes" },
+      value: inBytes() ? "bytes" : "messages",
+      onchange: (unit) => params.set({ unit }),
+    }),
+  );
 
   function show(history) {
     const line = (label, field) => ({ label, points: withTimes(history, column(history, field)) });
-    const bySubscription = Object.entries(history.subscriptions).map(([label, each]) => ({ label, points: withTimes(history, each.msgBacklog) }));
+    const bySubscription = Object.entries(history.subscriptions).map(([label, each]) => ({
+      label,
+      points: withTimes(history, each.msgBacklog),
+    }));
     const [axis, rate] = [timeAxis(history), inBytes() ? "byteRate" : "msgRate"];
     throughput.update([line("In", `${rate}In`), line("Out", `${rate}Out`)], axis);
     backlog.update(bySubscription.length > 0 ? bySubscription : [line("Total", "msgBacklog")], axis);
@@ -41,12 +69,19 @@ export function mountHistoryCharts(path, query, onHistory) {
     segments.update([{ ...line("Segments", "activeSegments"), stepped: true }], axis);
     onHistory(history);
   }
-  return poll({ element: byId("history"), load: () => loadHistory(path, query), show, dependsOn: ["range", "unit"], intervalMs: HISTORY_INTERVAL_MS });
+  return poll({
+    element: byId("history"),
+    load: () => loadHistory(path, query),
+    show,
+    dependsOn: ["range", "unit"],
+    intervalMs: HISTORY_INTERVAL_MS,
+  });
 }
 
 /** Return the five tiles. `details` holds each tile's note and any other overrides, by field. */
 export function statsTiles(stats, history, details) {
-  const tile = (field, label, formatValue) => kpi({ label, value: formatValue(stats[field]), trend: column(history, field), ...details[field] });
+  const tile = (field, label, formatValue) =>
+    kpi({ label, value: formatValue(stats[field]), trend: column(history, field), ...details[field] });
   return [
     tile("msgRateIn", "Messages in", format.rate),
     tile("msgRateOut", "Messages out", format.rate),

@@ -7,7 +7,8 @@ const TYPES = { STREAM: "Stream", QUEUE: "Queue", CHECKPOINT: "Checkpoint" };
 export const subscriptionUrl = ({ topic, name }) => topicUrl(topic, "subscriptions", { subscription: name });
 export const subscriptionKey = ({ topic, name }) => `${topic}/${name}`;
 export const typeLabel = ({ type, keyShared }) => (keyShared ? "Key-shared" : TYPES[type]);
-export const lagLabel = ({ lagMs, lagging }) => (lagging ? pill(format.duration(lagMs), "warning") : format.duration(lagMs));
+export const lagLabel = ({ lagMs, lagging }) =>
+  lagging ? pill(format.duration(lagMs), "warning") : format.duration(lagMs);
 
 function status({ lagging, lagMs, msgBacklog, consumerCount }) {
   if (msgBacklog === null) return pill("Not measured yet");
@@ -17,13 +18,33 @@ function status({ lagging, lagMs, msgBacklog, consumerCount }) {
 }
 
 export const subscriptionColumns = {
-  name: { label: "Subscription", sort: "name", cell: (row) => h("a", { href: subscriptionUrl(row) }, row.name) },
+  name: {
+    label: "Subscription",
+    sort: "name",
+    cell: (row) => h("a", { href: subscriptionUrl(row) }, row.name),
+  },
   topic: { label: "Topic", cell: (row) => h("a", { class: "muted", href: topicUrl(row.topic) }, row.topic) },
   type: { label: "Type", cell: typeLabel },
   status: { label: "Status", cell: status },
   consumers: { label: "Consumers", numeric: true, cell: (row) => format.number(row.consumerCount) },
-  suggested: { label: "Suggested", numeric: true, cell: (row) => h("span", { title: "Consumers needed to keep up" }, format.number(row.suggestedConsumers)) },
-  rate: { label: "Acknowledged", sort: "rate", numeric: true, value: (row) => row.msgAckRate, cell: (row) => format.rate(row.msgAckRate) },
-  backlog: { label: "Backlog", sort: "backlog", numeric: true, value: (row) => row.msgBacklog, cell: (row) => format.number(row.msgBacklog) },
+  suggested: {
+    label: "Suggested",
+    numeric: true,
+    cell: (row) => h("span", { title: "Consumers needed to keep up" }, format.number(row.suggestedConsumers)),
+  },
+  rate: {
+    label: "Acknowledged",
+    sort: "rate",
+    numeric: true,
+    value: (row) => row.msgAckRate,
+    cell: (row) => format.rate(row.msgAckRate),
+  },
+  backlog: {
+    label: "Backlog",
+    sort: "backlog",
+    numeric: true,
+    value: (row) => row.msgBacklog,
+    cell: (row) => format.number(row.msgBacklog),
+  },
   lag: { label: "Lag", sort: "lag", numeric: true, value: (row) => row.lagMs, cell: lagLabel },
 };

@@ -1,7 +1,18 @@
 /** A topic's activity tab: its operations and audit events. */
 
 import { openDetails, outcomePill } from "../admin/audit_event.js";
-import { api, button, byId, can, emptyState, h, params, remoteTable, render, timestamp } from "../kit/index.js";
+import {
+  api,
+  button,
+  byId,
+  can,
+  emptyState,
+  h,
+  params,
+  remoteTable,
+  render,
+  timestamp,
+} from "../kit/index.js";
 import { mountOperations, openOperation } from "../scaling/operations.js";
 import { topic } from "./store.js";
 
@@ -13,7 +24,11 @@ const columns = [
   { label: "Actor", cell: (event) => event.actor },
   { label: "Outcome", cell: outcomePill },
   { label: "Time", numeric: true, cell: (event) => timestamp(event.atMs) },
-  { label: "Actions", numeric: true, cell: (event) => button("Details", { variant: "quiet", onclick: () => openDetails(event) }) },
+  {
+    label: "Actions",
+    numeric: true,
+    cell: (event) => button("Details", { variant: "quiet", onclick: () => openDetails(event) }),
+  },
 ];
 
 async function load(query) {
@@ -27,7 +42,15 @@ if (params.get("operation")) openOperation(params.get("operation"));
 
 if (can("superuser")) {
   const empty = () => emptyState({ icon: "scroll-text", title: "No audit events for this topic" });
-  remoteTable(byId("audit"), { label: "Audit events", prefix: "audit-", pageSize: PAGE_SIZE, columns, key: (event) => event.eventId, load, empty });
+  remoteTable(byId("audit"), {
+    label: "Audit events",
+    prefix: "audit-",
+    pageSize: PAGE_SIZE,
+    columns,
+    key: (event) => event.eventId,
+    load,
+    empty,
+  });
 } else {
   render(byId("audit"), emptyState({ icon: "lock", title: "Only superusers can read the audit log" }));
 }

@@ -13,26 +13,55 @@ function row({ atMs, explanation }, operations) {
   const summary = describeDecision(explanation);
   const [operationId, ...others] = explanation.operationIds;
   const operation = others.length === 0 && operations.find((each) => each.operationId === operationId);
-  const outcome = ["FAILED", "ABORTED"].includes(operation?.outcome) ? ` (${operation.outcome.toLowerCase()})` : "";
-  const time = h("span", { class: "muted", title: format.dateTime(atMs) }, (Date.now() - atMs < DAY_MS ? format.time : format.date)(atMs));
-  return eventRow({ ...summary, title: operation ? describeOperation(operation) + outcome : summary.title, text: summary.brief }, time);
+  const outcome = ["FAILED", "ABORTED"].includes(operation?.outcome)
+    ? ` (${operation.outcome.toLowerCase()})`
+    : "";
+  const time = h(
+    "span",
+    { class: "muted", title: format.dateTime(atMs) },
+    (Date.now() - atMs < DAY_MS ? format.time : format.date)(atMs),
+  );
+  return eventRow(
+    {
+      ...summary,
+      title: operation ? describeOperation(operation) + outcome : summary.title,
+      text: summary.brief,
+    },
+    time,
+  );
 }
 
 export function mountActivityCard(card) {
   const element = h("div", { class: "stack" });
   card.replaceChildren(
-    h("div", { class: "card-header" }, h("h2", { class: "grow" }, "Autoscaler activity"), h("a", { href: topic.url("autoscaling") }, "View all")),
-    element);
+    h(
+      "div",
+      { class: "card-header" },
+      h("h2", { class: "grow" }, "Autoscaler activity"),
+      h("a", { href: topic.url("autoscaling") }, "View all"),
+    ),
+    element,
+  );
 
   function show([{ decisions }, { operations }]) {
     // Several waits follow each action and would push the actions off the card.
     const shown = decisions.filter((decision, index) => index === 0 || decision.action).slice(0, MAX_SHOWN);
-    render(element, shown.length > 0
-      ? shown.map((decision) => row(decision, operations))
-      : emptyState({ icon: "gauge", title: "No decisions yet", text: "The first one appears when a worker evaluates this topic." }));
+    render(
+      element,
+      shown.length > 0
+        ? shown.map((decision) => row(decision, operations))
+        : emptyState({
+            icon: "gauge",
+            title: "No decisions yet",
+            text: "The first one appears when a worker evaluates this topic.",
+          }),
+    );
   }
 
-  const load = () => Promise.all(["decisions", "operations"].map((resource) => api.get(topic.path(resource), { limit: MAX_LOADED })));
+  const load = () =>
+    Promise.all(
+      ["decisions", "operations"].map((resource) => api.get(topic.path(resource), { limit: MAX_LOADED })),
+    );
   const { refresh, stop } = poll({ element, load, show, intervalMs: 30_000 });
   let previous;
   topic.subscribe((state) => {

@@ -13,18 +13,32 @@ const EFFECTS = {
 function describe({ cluster, remoteName, mode, managed, stale, polledAtMs, error }) {
   if (stale) {
     const age = polledAtMs ? `was last read ${format.relative(polledAtMs)}` : "has not been read yet";
-    return { tone: "warning", title: `The data from Pulsar cluster ${cluster} is stale.`, text: `The topic ${age}. This server does not scale it until a poll succeeds. ${error ?? ""}` };
+    return {
+      tone: "warning",
+      title: `The data from Pulsar cluster ${cluster} is stale.`,
+      text: `The topic ${age}. This server does not scale it until a poll succeeds. ${error ?? ""}`,
+    };
   }
-  const effect = mode === "manage" && !managed ? "The next poll turns Pulsar's autoscaler off." : EFFECTS[mode];
-  return { title: `${remoteName} in Pulsar cluster ${cluster}`, text: `${effect} Backlogs count entries, which can be batches of messages.` };
+  const effect =
+    mode === "manage" && !managed ? "The next poll turns Pulsar's autoscaler off." : EFFECTS[mode];
+  return {
+    title: `${remoteName} in Pulsar cluster ${cluster}`,
+    text: `${effect} Backlogs count entries, which can be batches of messages.`,
+  };
 }
 
 function openMode({ topicMode }) {
   actionDialog({
     title: "Change mode",
     submitLabel: "Save",
-    fields: [{ ...MODE_FIELD, options: { inherit: "Same as the cluster", ...MODES }, value: topicMode ?? "inherit" }],
-    request: ({ mode }) => ({ method: "PUT", path: topic.path("attachment"), body: { mode: mode === "inherit" ? null : mode } }),
+    fields: [
+      { ...MODE_FIELD, options: { inherit: "Same as the cluster", ...MODES }, value: topicMode ?? "inherit" },
+    ],
+    request: ({ mode }) => ({
+      method: "PUT",
+      path: topic.path("attachment"),
+      body: { mode: mode === "inherit" ? null : mode },
+    }),
     cli: ({ mode }) => ["pulsar", "set-mode", topic.name, mode],
     successMessage: "Saved the mode.",
   });
@@ -35,7 +49,9 @@ export function mountAttachment() {
   const { stop } = poll({
     load: () => api.get(topic.path("attachment")),
     show(attachment) {
-      const actions = can("superuser") && button("Change mode…", { permission: "superuser", onclick: () => openMode(attachment) });
+      const actions =
+        can("superuser") &&
+        button("Change mode…", { permission: "superuser", onclick: () => openMode(attachment) });
       render(byId("attachment"), banner({ ...describe(attachment), actions }));
     },
   });

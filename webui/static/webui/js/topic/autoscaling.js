@@ -8,21 +8,42 @@ import { topic } from "./store.js";
 
 function empty() {
   if (params.get("kind")) return emptyState({ icon: "search", title: "No decisions of this kind" });
-  return h("p", { class: "muted" }, "No decisions yet. The first one appears when a worker evaluates this topic.");
+  return h(
+    "p",
+    { class: "muted" },
+    "No decisions yet. The first one appears when a worker evaluates this topic.",
+  );
 }
 
 function mount() {
   const simulate = mountSimulation();
   const preview = (body) => api.send({ method: "POST", path: topic.path("decisions", "preview"), body });
-  const form = mountPolicyForm(byId("policy"), { name: topic.name, path: topic.path("autoScalePolicy"), preview }, (draft) => {
-    render(byId("policy-preview"), draft ? decisionDetails(draft.decision) : h("p", { class: "muted" }, "Correct the policy to see its decision."));
-    simulate(draft);
-  });
+  const form = mountPolicyForm(
+    byId("policy"),
+    { name: topic.name, path: topic.path("autoScalePolicy"), preview },
+    (draft) => {
+      render(
+        byId("policy-preview"),
+        draft
+          ? decisionDetails(draft.decision)
+          : h("p", { class: "muted" }, "Correct the policy to see its decision."),
+      );
+      simulate(draft);
+    },
+  );
   const criteria = () => ({ kind: params.get("kind") });
-  decisionTable(byId("decisions"), { label: "Decisions", pageSize: 5, dependsOn: bindFilters(byId("decision-filters")), criteria, editField: form.focus, empty });
+  decisionTable(byId("decisions"), {
+    label: "Decisions",
+    pageSize: 5,
+    dependsOn: bindFilters(byId("decision-filters")),
+    criteria,
+    editField: form.focus,
+    empty,
+  });
   form.focus(params.get("field"));
   onAction("simulate", () => form.focus("maxSegments"));
 }
 
-if (topic.name.startsWith("system/")) byId("content").replaceChildren(emptyState({ icon: "lock", title: "System topics do not scale" }));
+if (topic.name.startsWith("system/"))
+  byId("content").replaceChildren(emptyState({ icon: "lock", title: "System topics do not scale" }));
 else mount();

@@ -1,34 +1,79 @@
 /** The Connect tab. */
 
 import { LANGUAGES, connectSnippets, serverUrl, snippetBlocks } from "../develop/snippets.js";
-import { api, button, byId, can, codeBlock, emptyState, h, localTable, pageUrl, params, poll, render, segmented, timestamp } from "../kit/index.js";
+import {
+  api,
+  button,
+  byId,
+  can,
+  codeBlock,
+  emptyState,
+  h,
+  localTable,
+  pageUrl,
+  params,
+  poll,
+  render,
+  segmented,
+  timestamp,
+} from "../kit/index.js";
 import { topic } from "./store.js";
 
 function showSnippets() {
   const value = Object.keys(LANGUAGES).find((name) => name === params.get("language")) ?? "python";
-  render(byId("languages"), segmented({ label: "Language", options: LANGUAGES, value, onchange: (language) => params.set({ language }) }));
+  render(
+    byId("languages"),
+    segmented({
+      label: "Language",
+      options: LANGUAGES,
+      value,
+      onchange: (language) => params.set({ language }),
+    }),
+  );
   render(byId("snippets"), snippetBlocks(connectSnippets(topic.name)[value]));
 }
 
 showSnippets();
 params.subscribe(["language"], showSnippets);
-render(byId("connection"),
+render(
+  byId("connection"),
   codeBlock(serverUrl, "server URL"),
   codeBlock(`topic://${topic.name}`, "topic name"),
-  h("p", { class: "muted" }, "Your application needs a token whose role has the produce or consume permission on this topic."),
-  can("superuser") ? button("Manage access", { icon: "key-round", href: pageUrl("access") }) : h("p", {}, "Ask an administrator for a token."));
+  h(
+    "p",
+    { class: "muted" },
+    "Your application needs a token whose role has the produce or consume permission on this topic.",
+  ),
+  can("superuser")
+    ? button("Manage access", { icon: "key-round", href: pageUrl("access") })
+    : h("p", {}, "Ask an administrator for a token."),
+);
 
 const element = byId("producers");
 const table = localTable(element, {
   label: "Connected producers",
   columns: [
     { label: "Name", sort: "producerName", cell: (producer) => producer.producerName },
-    { label: "Connected", sort: "connectedAtMs", numeric: true, cell: (producer) => timestamp(producer.connectedAtMs) },
+    {
+      label: "Connected",
+      sort: "connectedAtMs",
+      numeric: true,
+      cell: (producer) => timestamp(producer.connectedAtMs),
+    },
   ],
   key: (producer) => producer.producerName,
   sort: "producerName",
   pageSize: 10,
-  empty: () => emptyState({ icon: "plug", title: "No connected producers", text: "SDK and CLI producers appear here while they run. REST requests do not." }),
+  empty: () =>
+    emptyState({
+      icon: "plug",
+      title: "No connected producers",
+      text: "SDK and CLI producers appear here while they run. REST requests do not.",
+    }),
 });
-const { stop } = poll({ element, load: () => api.get(topic.path("stats")), show: (stats) => table.update(stats.connectedProducers) });
+const { stop } = poll({
+  element,
+  load: () => api.get(topic.path("stats")),
+  show: (stats) => table.update(stats.connectedProducers),
+});
 topic.gone.then(stop);

@@ -1,6 +1,20 @@
 /** The header above a topic's tabs. Its actions link to the tabs, which handle the `action` parameter. */
 
-import { api, button, byId, config, emptyState, format, menu, pageUrl, params, pill, poll, propertyPills, render } from "../kit/index.js";
+import {
+  api,
+  button,
+  byId,
+  config,
+  emptyState,
+  format,
+  menu,
+  pageUrl,
+  params,
+  pill,
+  poll,
+  propertyPills,
+  render,
+} from "../kit/index.js";
 import { MODES } from "../scaling/modes.js";
 import { mountAttachment } from "./attachment.js";
 import { topic } from "./store.js";
@@ -8,21 +22,43 @@ import { topic } from "./store.js";
 const REFRESH_INTERVAL_MS = 30_000;
 
 function showActions() {
-  render(byId("actions"),
+  render(
+    byId("actions"),
     button("Locate key", { icon: "crosshair", href: topic.url("topology", { action: "locate" }) }),
-    !config.attached && button("Produce message", { icon: "send", permission: "produce", href: topic.url("messages", { action: "produce" }) }),
-    !config.attached && menu("Actions", [
-      button("Split or merge", { icon: "split", permission: "admin", href: topic.url("topology") }),
-      button("Create subscription", { icon: "plus", permission: "consume", href: topic.url("subscriptions", { action: "create" }) }),
-      button("Edit autoscaling policy", { icon: "gauge", permission: "admin", href: topic.url("autoscaling") }),
-      button("Delete topic", { icon: "trash-2", variant: "danger", permission: "admin", href: topic.url("settings", { action: "delete" }) }),
-    ]));
+    !config.attached &&
+      button("Produce message", {
+        icon: "send",
+        permission: "produce",
+        href: topic.url("messages", { action: "produce" }),
+      }),
+    !config.attached &&
+      menu("Actions", [
+        button("Split or merge", { icon: "split", permission: "admin", href: topic.url("topology") }),
+        button("Create subscription", {
+          icon: "plus",
+          permission: "consume",
+          href: topic.url("subscriptions", { action: "create" }),
+        }),
+        button("Edit autoscaling policy", {
+          icon: "gauge",
+          permission: "admin",
+          href: topic.url("autoscaling"),
+        }),
+        button("Delete topic", {
+          icon: "trash-2",
+          variant: "danger",
+          permission: "admin",
+          href: topic.url("settings", { action: "delete" }),
+        }),
+      ]),
+  );
 }
 
 function statusPill({ active, detail }) {
   const policy = detail.policy?.policy;
   const { attachment } = detail;
-  if (attachment) return attachment.stale ? pill("Stale", "warning") : pill(`Pulsar · ${MODES[attachment.mode]}`, "accent");
+  if (attachment)
+    return attachment.stale ? pill("Stale", "warning") : pill(`Pulsar · ${MODES[attachment.mode]}`, "accent");
   if (detail.operations.some((operation) => !operation.outcome)) return pill("Scaling", "accent");
   if (!policy?.enabled) return pill("Autoscaling off");
   return active.length >= policy.maxSegments && pill("At segment limit", "warning");
@@ -43,7 +79,11 @@ showActions();
 if (config.attached) mountAttachment();
 params.subscribe(["range"], showActions);
 decorate(byId("topic-properties"), "properties", propertyPills);
-decorate(byId("subscriptions-count"), "subscriptions", (page) => `${page.subscriptions.length}${page.nextOffset ? "+" : ""}`);
+decorate(
+  byId("subscriptions-count"),
+  "subscriptions",
+  (page) => `${page.subscriptions.length}${page.nextOffset ? "+" : ""}`,
+);
 
 const currentTab = document.querySelector(".tabs [aria-current]");
 currentTab.parentElement.scrollLeft = currentTab.offsetLeft - innerWidth / 2;

@@ -1,7 +1,20 @@
 /** The Messages tab. */
 
 import {
-  banner, bindFilters, button, byId, emptyState, equivalents, format, h, localTable, onAction, params, poll, render, segmented,
+  banner,
+  bindFilters,
+  button,
+  byId,
+  emptyState,
+  equivalents,
+  format,
+  h,
+  localTable,
+  onAction,
+  params,
+  poll,
+  render,
+  segmented,
 } from "../kit/index.js";
 import { messageId, openSelectedMessage } from "../messages/details.js";
 import { openProduce } from "../messages/produce.js";
@@ -22,18 +35,37 @@ const filterNames = [...bindFilters(form), ...["from", "to"].map(bindTime)];
 const noFilters = Object.fromEntries(filterNames.map((name) => [name, null]));
 const mode = () => Object.keys(MODES).find((name) => name === params.get("mode")) ?? "newest";
 const showNewest = () => params.set({ ...noFilters, cursor: null, mode: mode() === "tail" ? "tail" : null });
-const produceButton = () => button("Send a test message", { variant: "primary", permission: "produce", onclick: () => openProduce(showNewest) });
+const produceButton = () =>
+  button("Send a test message", {
+    variant: "primary",
+    permission: "produce",
+    onclick: () => openProduce(showNewest),
+  });
 let polling, page;
 let earlierCursors = [];
 
 const columns = [
   { label: "Segment:offset", cell: (message) => messageLink(messageId(message)) },
-  { label: "Stored", cell: (message) => h("span", { class: "nowrap muted" }, format.dateTime(message.storedAtMs)) },
-  { label: "Key", cell: (message) => h("div", { class: "truncate message-key" }, textPreview(message.key, "no key")) },
+  {
+    label: "Stored",
+    cell: (message) => h("span", { class: "nowrap muted" }, format.dateTime(message.storedAtMs)),
+  },
+  {
+    label: "Key",
+    cell: (message) => h("div", { class: "truncate message-key" }, textPreview(message.key, "no key")),
+  },
   { label: "Value", cell: (message) => h("div", { class: "truncate message-value" }, valuePreview(message)) },
   { label: "Size", numeric: true, cell: (message) => format.bytes(message.sizeBytes) },
 ];
-const table = localTable(byId("messages"), { label: "Messages", columns, key: messageId, empty, pageSize: TAIL_SIZE, paged: false, prefix: "table-" });
+const table = localTable(byId("messages"), {
+  label: "Messages",
+  columns,
+  key: messageId,
+  empty,
+  pageSize: TAIL_SIZE,
+  paged: false,
+  prefix: "table-",
+});
 
 /** Show a parameter in local time. The URL holds milliseconds, so that a shared link works in any time zone. */
 function bindTime(name) {
@@ -45,14 +77,22 @@ function bindTime(name) {
   }
   show();
   params.subscribe([name], show);
-  input.addEventListener("change", () => input.validity.valid && params.set({ [name]: input.value && Date.parse(input.value) }));
+  input.addEventListener(
+    "change",
+    () => input.validity.valid && params.set({ [name]: input.value && Date.parse(input.value) }),
+  );
   return name;
 }
 
 function showFilterError() {
   const invalid = form.querySelector("input:invalid");
   const isReversed = params.integer("from", 0) >= params.integer("to", Infinity);
-  render(byId("filter-error"), invalid ? `${invalid.labels[0].textContent}: ${invalid.validationMessage}` : isReversed && "The start time must be before the end time.");
+  render(
+    byId("filter-error"),
+    invalid
+      ? `${invalid.labels[0].textContent}: ${invalid.validationMessage}`
+      : isReversed && "The start time must be before the end time.",
+  );
 }
 
 function messageLink(message) {
@@ -65,19 +105,34 @@ function messageLink(message) {
 }
 
 function empty() {
-  if (mode() === "tail") return emptyState({ icon: "radio", title: "Waiting for messages", actions: produceButton() });
-  if (page.hasMore) return emptyState({ icon: "search", title: "No match so far", text: "Select Next to search further, or narrow the time range." });
+  if (mode() === "tail")
+    return emptyState({ icon: "radio", title: "Waiting for messages", actions: produceButton() });
+  if (page.hasMore)
+    return emptyState({
+      icon: "search",
+      title: "No match so far",
+      text: "Select Next to search further, or narrow the time range.",
+    });
   if (params.get("cursor")) return emptyState({ title: "No more messages" });
   if (filterNames.some((name) => params.get(name))) {
-    return emptyState({ icon: "search", title: "No messages match these filters", actions: button("Clear filters", { onclick: () => params.set(noFilters) }) });
+    return emptyState({
+      icon: "search",
+      title: "No messages match these filters",
+      actions: button("Clear filters", { onclick: () => params.set(noFilters) }),
+    });
   }
   const actions = [produceButton(), button("Connect an application", { href: topic.url("connect") })];
-  return emptyState({ title: "No messages", text: "Nothing has been published yet, or the retention of all messages has ended.", actions });
+  return emptyState({
+    title: "No messages",
+    text: "Nothing has been published yet, or the retention of all messages has ended.",
+    actions,
+  });
 }
 
 function pager() {
   const note = (text) => h("span", { class: "muted small grow" }, text);
-  if (mode() === "tail") return note(`The tail keeps the newest ${TAIL_SIZE} messages. Pause live updates to hold it still.`);
+  if (mode() === "tail")
+    return note(`The tail keeps the newest ${TAIL_SIZE} messages. Pause live updates to hold it still.`);
   const cursor = params.get("cursor");
   function next() {
     earlierCursors.push(cursor);
@@ -85,7 +140,10 @@ function pager() {
   }
   return [
     note(format.count(page.messages.length, "message")),
-    cursor && button(earlierCursors.length > 0 ? "Previous" : "First page", { onclick: () => params.set({ cursor: earlierCursors.pop() }) }),
+    cursor &&
+      button(earlierCursors.length > 0 ? "Previous" : "First page", {
+        onclick: () => params.set({ cursor: earlierCursors.pop() }),
+      }),
     page.hasMore && button("Next", { key: "next", onclick: next }),
   ];
 }
@@ -94,35 +152,75 @@ function show(result) {
   page = result;
   table.update(page.messages);
   render(byId("pager"), pager());
-  render(byId("scan-notice"),
-    page.jumped && banner({ text: "Messages arrived faster than the tail can show them, so it skipped ahead. Filter by key or segment to see fewer." }),
-    page.skipped && banner({ tone: "warning", text: "Some messages may be missing, because they are corrupt or were deleted during the scan." }));
+  render(
+    byId("scan-notice"),
+    page.jumped &&
+      banner({
+        text: "Messages arrived faster than the tail can show them, so it skipped ahead. Filter by key or segment to see fewer.",
+      }),
+    page.skipped &&
+      banner({
+        tone: "warning",
+        text: "Some messages may be missing, because they are corrupt or were deleted during the scan.",
+      }),
+  );
 }
 
 function cli({ key, segmentId, offset, sinceMs, untilMs }) {
   const isoTime = (timeMs) => (timeMs === null ? null : new Date(timeMs).toISOString());
-  const options = { "--key": key, "--segment-id": segmentId, "--offset": offset, "--from": isoTime(sinceMs), "--to": isoTime(untilMs) };
+  const options = {
+    "--key": key,
+    "--segment-id": segmentId,
+    "--offset": offset,
+    "--from": isoTime(sinceMs),
+    "--to": isoTime(untilMs),
+  };
   return [
-    "messages", mode() === "tail" ? "tail" : "browse", topic.name, ...(mode() === "newest" ? ["--newest"] : []),
-    ...Object.entries(options).filter(([, value]) => value !== null).flat(),
+    "messages",
+    mode() === "tail" ? "tail" : "browse",
+    topic.name,
+    ...(mode() === "newest" ? ["--newest"] : []),
+    ...Object.entries(options)
+      .filter(([, value]) => value !== null)
+      .flat(),
   ];
 }
 
 function start() {
   const segmentId = params.integer("segment");
   const offset = segmentId === null ? null : params.integer("offset");
-  const filters = { key: params.get("key"), segmentId, offset, sinceMs: params.integer("from"), untilMs: params.integer("to") };
+  const filters = {
+    key: params.get("key"),
+    segmentId,
+    offset,
+    sinceMs: params.integer("from"),
+    untilMs: params.integer("to"),
+  };
   const query = { ...filters, order: mode() === "oldest" ? "oldest" : "newest", count: PAGE_SIZE };
   const isTail = mode() === "tail";
-  Object.assign(form.elements.offset, { disabled: segmentId === null, title: segmentId === null ? "Enter a segment first." : "" });
+  Object.assign(form.elements.offset, {
+    disabled: segmentId === null,
+    title: segmentId === null ? "Enter a segment first." : "",
+  });
   showFilterError();
   render(byId("commands"), equivalents({ path: topic.path("messages"), query }, cli(filters)));
-  render(byId("message-tools"),
-    segmented({ label: "Order", options: MODES, value: mode(), onchange: (value) => params.set({ mode: value }) }),
+  render(
+    byId("message-tools"),
+    segmented({
+      label: "Order",
+      options: MODES,
+      value: mode(),
+      onchange: (value) => params.set({ mode: value }),
+    }),
     button("Refresh", { icon: "refresh-cw", onclick: restart }),
     button("Upload file", { icon: "upload", permission: "produce", onclick: () => openUpload(showNewest) }),
-    button("Redrive dead letters", { icon: "rotate-ccw", permission: "produce", onclick: () => openRedrive(showNewest) }),
-    button("Skip a corrupt batch", { permission: "admin", onclick: () => openSkipCorrupt(restart) }));
+    button("Redrive dead letters", {
+      icon: "rotate-ccw",
+      permission: "produce",
+      onclick: () => openRedrive(showNewest),
+    }),
+    button("Skip a corrupt batch", { permission: "admin", onclick: () => openSkipCorrupt(restart) }),
+  );
   polling?.stop();
   page = null;
   polling = poll({

@@ -1,6 +1,19 @@
 /** A topic's segments tab. */
 
-import { bindFilters, byId, config, emptyState, format, h, localTable, menu, meter, params, pill, poll } from "../kit/index.js";
+import {
+  bindFilters,
+  byId,
+  config,
+  emptyState,
+  format,
+  h,
+  localTable,
+  menu,
+  meter,
+  params,
+  pill,
+  poll,
+} from "../kit/index.js";
 import { bucketCount, canChangeLayout, layoutButtons } from "./dag/actions.js";
 import { isActive } from "./dag/lineage.js";
 import { METRICS, currentLoads, loadTone } from "./dag/load.js";
@@ -12,13 +25,24 @@ let loads, backlogs;
 
 const load = (segment) => loads.get(segment.segmentId);
 const stored = (segment) => backlogs?.segments.get(segment.segmentId);
-const numeric = (label, sort, value, formatValue) => ({ label, sort, value, numeric: true, cell: (segment) => formatValue(value(segment)) });
+const numeric = (label, sort, value, formatValue) => ({
+  label,
+  sort,
+  value,
+  numeric: true,
+  cell: (segment) => formatValue(value(segment)),
+});
 
 function loadCell(segment) {
   if (!load(segment)) return h("span", { class: "muted" }, isActive(segment) ? "Unknown" : "–");
   const { ratio, metric } = load(segment);
   const title = `${metric.label} as a share of the split threshold`;
-  return h("div", { class: "row nowrap", title }, meter(ratio, loadTone(ratio)), h("span", { class: "grow" }, format.percent(ratio)));
+  return h(
+    "div",
+    { class: "row nowrap", title },
+    meter(ratio, loadTone(ratio)),
+    h("span", { class: "grow" }, format.percent(ratio)),
+  );
 }
 
 function stateCell(segment) {
@@ -34,7 +58,10 @@ function consumersCell(segment) {
 function matches({ segmentId, start, end, state }) {
   const search = params.get("search", "").trim();
   const hash = /^[\da-f]{4}$/i.test(search) ? parseInt(search, 16) : NaN;
-  return params.get("state", state) === state && (["", `${segmentId}`, `#${segmentId}`].includes(search) || (start <= hash && hash <= end));
+  return (
+    params.get("state", state) === state &&
+    (["", `${segmentId}`, `#${segmentId}`].includes(search) || (start <= hash && hash <= end))
+  );
 }
 
 const table = localTable(element, {
@@ -43,20 +70,56 @@ const table = localTable(element, {
   key: (segment) => segment.segmentId,
   dependsOn: bindFilters(byId("filters")),
   filter: matches,
-  empty: () => emptyState({ icon: "search", title: "No matching segments", text: "Search for a segment id, or a hash such as 8fff." }),
+  empty: () =>
+    emptyState({
+      icon: "search",
+      title: "No matching segments",
+      text: "Search for a segment id, or a hash such as 8fff.",
+    }),
   columns: [
-    { label: "Segment", sort: "segmentId", cell: ({ segmentId }) => h("a", { href: topic.url("topology", { segment: segmentId }) }, `#${segmentId}`) },
-    { label: "Hash range", sort: "start", cell: (segment) => h("span", { class: "mono nowrap" }, format.hashRange(segment)) },
+    {
+      label: "Segment",
+      sort: "segmentId",
+      cell: ({ segmentId }) =>
+        h("a", { href: topic.url("topology", { segment: segmentId }) }, `#${segmentId}`),
+    },
+    {
+      label: "Hash range",
+      sort: "start",
+      cell: (segment) => h("span", { class: "mono nowrap" }, format.hashRange(segment)),
+    },
     { label: "State", sort: "state", cell: stateCell },
-    { label: "Load", sort: "load", numeric: true, value: (segment) => load(segment)?.ratio ?? (isActive(segment) ? 0 : null), cell: loadCell },
-    ...METRICS.map((metric) => numeric(metric.label, metric.name,
-      (segment) => load(segment) && (load(segment).rates[metric.name] ?? 0),
-      (rate) => (rate === undefined ? "–" : `${metric.format(rate)}/s`))),
+    {
+      label: "Load",
+      sort: "load",
+      numeric: true,
+      value: (segment) => load(segment)?.ratio ?? (isActive(segment) ? 0 : null),
+      cell: loadCell,
+    },
+    ...METRICS.map((metric) =>
+      numeric(
+        metric.label,
+        metric.name,
+        (segment) => load(segment) && (load(segment).rates[metric.name] ?? 0),
+        (rate) => (rate === undefined ? "–" : `${metric.format(rate)}/s`),
+      ),
+    ),
     numeric("Backlog", "backlog", (segment) => stored(segment)?.msgBacklog, format.compact),
-    ...(config.attached ? [] : [numeric("Storage", "storage", (segment) => stored(segment)?.storageSize, format.bytes)]),
+    ...(config.attached
+      ? []
+      : [numeric("Storage", "storage", (segment) => stored(segment)?.storageSize, format.bytes)]),
     numeric("Buckets", "buckets", bucketCount, format.number),
     { label: "Consumers", cell: consumersCell },
-    { label: "Actions", cell: (segment) => isActive(segment) && canChangeLayout() && menu(h("span", { class: "visually-hidden" }, `Change segment ${segment.segmentId}`), layoutButtons(segment)) },
+    {
+      label: "Actions",
+      cell: (segment) =>
+        isActive(segment) &&
+        canChangeLayout() &&
+        menu(
+          h("span", { class: "visually-hidden" }, `Change segment ${segment.segmentId}`),
+          layoutButtons(segment),
+        ),
+    },
   ],
 });
 

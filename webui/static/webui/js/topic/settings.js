@@ -3,27 +3,75 @@
 import { showPermissions } from "../admin/grants.js";
 import { scopeUrl } from "../admin/scopes.js";
 import { showSettings } from "../admin/settings.js";
-import { actionDialog, api, button, byId, can, config, facts, format, h, onAction, pageUrl, parsePairs, poll, render } from "../kit/index.js";
+import {
+  actionDialog,
+  api,
+  button,
+  byId,
+  can,
+  config,
+  facts,
+  format,
+  h,
+  onAction,
+  pageUrl,
+  parsePairs,
+  poll,
+  render,
+} from "../kit/index.js";
 import { topic } from "./store.js";
 
 function showProperties(properties) {
-  render(byId("properties-tools"), button("Edit", { "aria-label": "Edit properties", permission: "admin", onclick: () => openProperties(properties) }));
-  render(byId("properties"), Object.keys(properties).length ? facts(properties) : h("p", { class: "muted" }, "Add properties, such as team=sales, to filter topics by them."));
+  render(
+    byId("properties-tools"),
+    button("Edit", {
+      "aria-label": "Edit properties",
+      permission: "admin",
+      onclick: () => openProperties(properties),
+    }),
+  );
+  render(
+    byId("properties"),
+    Object.keys(properties).length
+      ? facts(properties)
+      : h("p", { class: "muted" }, "Add properties, such as team=sales, to filter topics by them."),
+  );
 }
 
 function openProperties(current) {
   const toPairs = (properties) => Object.entries(properties).map((pair) => pair.join("="));
   // Lines of key=value cannot represent every property, and saving must not alter the ones that the user left alone.
   const fitsLine = (text) => text === text.trim() && /^.*$/.test(text);
-  const editor = Object.entries(current).every(([key, value]) => /^[^=]+$/.test(key) && fitsLine(key) && fitsLine(value))
+  const editor = Object.entries(current).every(
+    ([key, value]) => /^[^=]+$/.test(key) && fitsLine(key) && fitsLine(value),
+  )
     ? { value: toPairs(current).join("\n"), parse: parsePairs, help: "Enter one key=value pair per line." }
-    : { value: JSON.stringify(current, null, 2), parse: parseObject, help: "Enter a JSON object with string values." };
+    : {
+        value: JSON.stringify(current, null, 2),
+        parse: parseObject,
+        help: "Enter a JSON object with string values.",
+      };
   actionDialog({
     title: "Edit properties",
     submitLabel: "Save",
-    fields: [{ name: "properties", label: "Properties", type: "textarea", rows: 8, errorCodes: ["malformed_body"], ...editor }],
+    fields: [
+      {
+        name: "properties",
+        label: "Properties",
+        type: "textarea",
+        rows: 8,
+        errorCodes: ["malformed_body"],
+        ...editor,
+      },
+    ],
     request: ({ properties }) => ({ method: "PUT", path: topic.path("properties"), body: properties }),
-    cli: ({ properties }) => ["topics", "properties", "set", topic.name, ...(Object.keys(properties).length ? toPairs(properties) : ["--clear"])],
+    cli: ({ properties }) => [
+      "topics",
+      "properties",
+      "set",
+      topic.name,
+      ...(Object.keys(properties).length ? toPairs(properties) : ["--clear"]),
+    ],
     successMessage: "Saved the properties.",
   });
 }
@@ -37,24 +85,45 @@ function describeContents(stats) {
   return facts({
     Storage: `${format.bytes(stats.storageSize)} in ${format.count(stats.activeSegments, "active segment")}`,
     Backlog: `${format.count(stats.msgBacklog, "message")} in ${format.count(stats.subscriptions.length, "subscription")}`,
-    Clients: `${format.count(stats.producerCount, "producer")}, ${format.count(stats.subscriptions.reduce((sum, each) => sum + each.consumerCount, 0), "consumer")}`,
+    Clients: `${format.count(stats.producerCount, "producer")}, ${format.count(
+      stats.subscriptions.reduce((sum, each) => sum + each.consumerCount, 0),
+      "consumer",
+    )}`,
   });
 }
 
 function openDelete() {
   // A form preview would block the deletion of a topic whose stats cannot be read.
   const contents = h("div", { class: "preview", role: "status" });
-  api.get(topic.path("stats", "summary")).then(describeContents, (error) => error.message).then((content) => render(contents, content));
+  api
+    .get(topic.path("stats", "summary"))
+    .then(describeContents, (error) => error.message)
+    .then((content) => render(contents, content));
   actionDialog({
     title: "Delete topic",
     permission: "admin",
-    description: h("div", { class: "stack" }, `This deletes ${topic.name} with all its messages, subscriptions and grants. You cannot undo this.`, contents),
-    fields: [{
-      name: "force", label: "Force: delete the topic even if it is in use", type: "checkbox", errorCodes: ["topic_in_use", "segment_claimed", "replication_pending"],
-      help: "Disconnects producers and consumers, and abandons unfinished splits and merges. Without this, they prevent the deletion.",
-    }],
+    description: h(
+      "div",
+      { class: "stack" },
+      `This deletes ${topic.name} with all its messages, subscriptions and grants. You cannot undo this.`,
+      contents,
+    ),
+    fields: [
+      {
+        name: "force",
+        label: "Force: delete the topic even if it is in use",
+        type: "checkbox",
+        errorCodes: ["topic_in_use", "segment_claimed", "replication_pending"],
+        help: "Disconnects producers and consumers, and abandons unfinished splits and merges. Without this, they prevent the deletion.",
+      },
+    ],
     confirmText: topic.shortName,
-    request: ({ force }) => ({ method: "DELETE", path: topic.path(), query: { force }, headers: { Prefer: "respond-async" } }),
+    request: ({ force }) => ({
+      method: "DELETE",
+      path: topic.path(),
+      query: { force },
+      headers: { Prefer: "respond-async" },
+    }),
     cli: ({ force }) => ["topics", "delete", topic.name, ...(force ? ["--force"] : [])],
     onSuccess: () => location.assign(pageUrl("topics", { namespace: config.namespace })),
   });
@@ -63,8 +132,19 @@ function openDelete() {
 showPermissions(topic.name);
 if (!config.attached) {
   showSettings(topic.name);
-  poll({ element: byId("properties"), load: () => api.get(topic.path("properties")), show: showProperties, intervalMs: 15_000 });
-  render(byId("settings-tools"), can("lookup", config.namespace) && h("a", { href: scopeUrl(config.namespace) }, "Namespace settings"));
-  render(byId("delete"), button("Delete topic", { icon: "trash-2", variant: "danger", permission: "admin", onclick: openDelete }));
+  poll({
+    element: byId("properties"),
+    load: () => api.get(topic.path("properties")),
+    show: showProperties,
+    intervalMs: 15_000,
+  });
+  render(
+    byId("settings-tools"),
+    can("lookup", config.namespace) && h("a", { href: scopeUrl(config.namespace) }, "Namespace settings"),
+  );
+  render(
+    byId("delete"),
+    button("Delete topic", { icon: "trash-2", variant: "danger", permission: "admin", onclick: openDelete }),
+  );
   topic.ready.then(() => onAction("delete", openDelete));
 }

@@ -1,6 +1,19 @@
 /** Compare the saved policy with the edited one on the topic's recorded load. */
 
-import { api, byId, emptyState, equivalents, errorState, format, h, loadingState, params, render, timeChart, timeRange } from "../kit/index.js";
+import {
+  api,
+  byId,
+  emptyState,
+  equivalents,
+  errorState,
+  format,
+  h,
+  loadingState,
+  params,
+  render,
+  timeChart,
+  timeRange,
+} from "../kit/index.js";
 import { cliPairs } from "../scaling/policy_fields.js";
 import { topic } from "./store.js";
 
@@ -16,7 +29,11 @@ const MEASURES = {
 export function mountSimulation() {
   const [status, results] = [byId("simulation-status"), byId("simulation-results")];
   const segments = timeChart(byId("simulated-segments"), { label: "Simulated segments", heightPx: 140 });
-  const busiest = timeChart(byId("simulated-load"), { label: "Simulated load of the busiest segment", formatValue: format.rate, heightPx: 160 });
+  const busiest = timeChart(byId("simulated-load"), {
+    label: "Simulated load of the busiest segment",
+    formatValue: format.rate,
+    heightPx: 160,
+  });
   const inputs = () => JSON.stringify([draft?.saved, draft?.override, timeRange().key]);
   let draft, shownInputs;
   let isRunning = false;
@@ -34,21 +51,50 @@ export function mountSimulation() {
     ];
     // A distant threshold would flatten the other lines.
     const isNear = proposed.splitThreshold < 4 * Math.max(...proposed.busiestMsgRateIn);
-    const threshold = { label: "Your split threshold", points: points(proposed.segments.map(() => proposed.splitThreshold)), dashed: true };
+    const threshold = {
+      label: "Your split threshold",
+      points: points(proposed.segments.map(() => proposed.splitThreshold)),
+      dashed: true,
+    };
     showStatus(null);
     segments.update(lines("segments"));
     busiest.update([...lines("busiestMsgRateIn"), ...(isNear ? [threshold] : [])]);
-    render(byId("simulation-rows"), Object.entries(MEASURES).map(([label, measure]) =>
-      h("tr", {}, h("td", {}, label), [current, proposed].map((run) => h("td", { class: "numeric" }, measure(run))))));
+    render(
+      byId("simulation-rows"),
+      Object.entries(MEASURES).map(([label, measure]) =>
+        h(
+          "tr",
+          {},
+          h("td", {}, label),
+          [current, proposed].map((run) => h("td", { class: "numeric" }, measure(run))),
+        ),
+      ),
+    );
   }
 
   async function simulate({ override }) {
     const windowSeconds = timeRange().durationMs / 1000;
-    const request = { method: "POST", path: topic.path("autoScalePolicy", "simulate"), query: { windowSeconds }, body: override };
+    const request = {
+      method: "POST",
+      path: topic.path("autoScalePolicy", "simulate"),
+      query: { windowSeconds },
+      body: override,
+    };
     const result = await api.send(request);
-    render(byId("simulation-commands"), equivalents(request, ["autoscale", "simulate", topic.name, ...cliPairs(override), "--window", `${windowSeconds}s`]));
+    render(
+      byId("simulation-commands"),
+      equivalents(request, [
+        "autoscale",
+        "simulate",
+        topic.name,
+        ...cliPairs(override),
+        "--window",
+        `${windowSeconds}s`,
+      ]),
+    );
     if (result) return show(result);
-    const text = "Choose a longer time range, or send messages for a few minutes and run the simulation again.";
+    const text =
+      "Choose a longer time range, or send messages for a few minutes and run the simulation again.";
     showStatus(emptyState({ icon: "chart-line", title: "No recorded load in this time range", text }));
   }
 

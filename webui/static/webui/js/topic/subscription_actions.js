@@ -1,14 +1,40 @@
 /** Dialogs that create, move and delete a subscription. */
 
-import { actionDialog, api, button, facts, format, h, pageUrl, params, parseName, pill } from "../kit/index.js";
+import {
+  actionDialog,
+  api,
+  button,
+  facts,
+  format,
+  h,
+  pageUrl,
+  params,
+  parseName,
+  pill,
+} from "../kit/index.js";
 import { topic } from "./store.js";
 
 const MAX_PREVIEWED_SEGMENTS = 8;
-const command = (verb, name, ...options) => ["subscriptions", verb, topic.name, "--subscription", name, ...options];
+const command = (verb, name, ...options) => [
+  "subscriptions",
+  verb,
+  topic.name,
+  "--subscription",
+  name,
+  ...options,
+];
 const isoTime = (timeMs) => new Date(timeMs).toISOString();
 const timeField = {
-  name: "timestamp", label: "Time", type: "datetime-local", step: 1, min: "1970-01-02T00:00", max: "9999-01-01T00:00", required: true,
-  help: "In your browser's time zone.", when: ({ start }) => start === "time", parse: (text) => new Date(text).getTime(),
+  name: "timestamp",
+  label: "Time",
+  type: "datetime-local",
+  step: 1,
+  min: "1970-01-02T00:00",
+  max: "9999-01-01T00:00",
+  required: true,
+  help: "In your browser's time zone.",
+  when: ({ start }) => start === "time",
+  parse: (text) => new Date(text).getTime(),
 };
 
 /** `exists(name)` detects duplicates, which the server would accept without applying the start position. */
@@ -21,21 +47,66 @@ export function openCreateSubscription(exists) {
     title: "Create subscription",
     permission: "consume",
     fields: [
-      { name: "name", label: "Name", required: true, placeholder: "billing", parse: parseNewName, errorCodes: ["invalid_name", "subscription_type_mismatch"] },
       {
-        name: "type", label: "Type", type: "select",
-        options: { STREAM: "Stream: in key order", QUEUE: "Queue: unordered, with redelivery", CHECKPOINT: "Checkpoint: the application stores its position" },
+        name: "name",
+        label: "Name",
+        required: true,
+        placeholder: "billing",
+        parse: parseNewName,
+        errorCodes: ["invalid_name", "subscription_type_mismatch"],
       },
-      { name: "keyShared", label: "Key-shared", type: "checkbox", help: "Let several consumers share a segment by key.", when: ({ type }) => type === "STREAM" },
-      { name: "replicated", label: "Replicated", type: "checkbox", help: "Share its progress with the topic's peers.", when: ({ type }) => type !== "CHECKPOINT" },
-      { name: "start", label: "Start from", type: "select", options: { earliest: "The oldest retained message", latest: "The next new message", time: "A date and time" } },
+      {
+        name: "type",
+        label: "Type",
+        type: "select",
+        options: {
+          STREAM: "Stream: in key order",
+          QUEUE: "Queue: unordered, with redelivery",
+          CHECKPOINT: "Checkpoint: the application stores its position",
+        },
+      },
+      {
+        name: "keyShared",
+        label: "Key-shared",
+        type: "checkbox",
+        help: "Let several consumers share a segment by key.",
+        when: ({ type }) => type === "STREAM",
+      },
+      {
+        name: "replicated",
+        label: "Replicated",
+        type: "checkbox",
+        help: "Share its progress with the topic's peers.",
+        when: ({ type }) => type !== "CHECKPOINT",
+      },
+      {
+        name: "start",
+        label: "Start from",
+        type: "select",
+        options: {
+          earliest: "The oldest retained message",
+          latest: "The next new message",
+          time: "A date and time",
+        },
+      },
       timeField,
     ],
     request: ({ name, type, keyShared, replicated, start, timestamp }) => ({
-      method: "PUT", path: topic.path("subscriptions", name), query: { type, keyShared, replicated, timestamp, initialPosition: timestamp ? null : start },
+      method: "PUT",
+      path: topic.path("subscriptions", name),
+      query: { type, keyShared, replicated, timestamp, initialPosition: timestamp ? null : start },
     }),
     cli: ({ name, type, keyShared, replicated, start, timestamp }) =>
-      command("create", name, "--type", type, "--from", timestamp ? isoTime(timestamp) : start, ...(keyShared ? ["--key-shared"] : []), ...(replicated ? ["--replicated"] : [])),
+      command(
+        "create",
+        name,
+        "--type",
+        type,
+        "--from",
+        timestamp ? isoTime(timestamp) : start,
+        ...(keyShared ? ["--key-shared"] : []),
+        ...(replicated ? ["--replicated"] : []),
+      ),
     successMessage: "Created the subscription.",
     onSuccess: (_, { name }) => params.set({ subscription: name }),
   });
@@ -46,17 +117,30 @@ export const isReserved = (name) => name.startsWith("__replication.");
 
 export function subscriptionButtons({ name, type }, replication) {
   if (isReserved(name)) return button("Manage replication", { icon: "globe", href: pageUrl("replication") });
-  const move = { permission: "consume", disabledReason: type === "CHECKPOINT" && "The application sets the position of a checkpoint group." };
+  const move = {
+    permission: "consume",
+    disabledReason: type === "CHECKPOINT" && "The application sets the position of a checkpoint group.",
+  };
   return [
     // These load later. Their own element keeps `render` from reusing the other buttons for them.
-    h("span", { class: "row" },
+    h(
+      "span",
+      { class: "row" },
       replication?.replicated && pill("Replicated", "accent"),
       replication?.conflict && pill("Replication conflict", "danger"),
-      replication && type !== "CHECKPOINT" && button("Replication…", { icon: "globe", onclick: () => openReplication(name, replication) })),
+      replication &&
+        type !== "CHECKPOINT" &&
+        button("Replication…", { icon: "globe", onclick: () => openReplication(name, replication) }),
+    ),
     button("Reset…", { ...move, icon: "rotate-ccw", onclick: () => openReset(name) }),
     button("Skip…", { ...move, icon: "skip-forward", onclick: () => openSkip(name) }),
     button("Clear backlog…", { ...move, icon: "eraser", onclick: () => openClear(name) }),
-    button("Delete…", { permission: "consume", icon: "trash-2", variant: "danger", onclick: () => openDelete(name) }),
+    button("Delete…", {
+      permission: "consume",
+      icon: "trash-2",
+      variant: "danger",
+      onclick: () => openDelete(name),
+    }),
   ];
 }
 
@@ -70,25 +154,58 @@ function openReplication(name, { replicated, createdByPeer, exchangedAtMs, confl
       "Last exchange": exchangedAtMs ? format.relative(exchangedAtMs) : "Never",
       ...(conflict && { Conflict: conflict }),
     }),
-    fields: [{
-      name: "enabled", label: "Replicated", type: "checkbox", value: replicated,
-      help: "Share its progress with the topic's peers, so that consumers can move between the installations.",
-    }],
-    request: ({ enabled }) => ({ method: enabled ? "PUT" : "DELETE", path: topic.path("subscriptions", name, "replication") }),
-    cli: ({ enabled }) => ["subscriptions", "replication", enabled ? "enable" : "disable", topic.name, "--subscription", name],
+    fields: [
+      {
+        name: "enabled",
+        label: "Replicated",
+        type: "checkbox",
+        value: replicated,
+        help: "Share its progress with the topic's peers, so that consumers can move between the installations.",
+      },
+    ],
+    request: ({ enabled }) => ({
+      method: enabled ? "PUT" : "DELETE",
+      path: topic.path("subscriptions", name, "replication"),
+    }),
+    cli: ({ enabled }) => [
+      "subscriptions",
+      "replication",
+      enabled ? "enable" : "disable",
+      topic.name,
+      "--subscription",
+      name,
+    ],
     successMessage: `Saved ${name}.`,
   });
 }
 
 function openReset(name) {
   const openedAtMs = Date.now(); // The preview and the reset must use the same time.
-  const target = ({ start, timestamp = 0, minutes }) => (start === "age" ? Math.max(0, openedAtMs - minutes * 60_000) : timestamp);
+  const target = ({ start, timestamp = 0, minutes }) =>
+    start === "age" ? Math.max(0, openedAtMs - minutes * 60_000) : timestamp;
   openMove(name, "seek", {
     title: "Reset subscription",
     description: `Subscription ${name} will receive all messages from this point on. Earlier messages count as acknowledged.`,
     fields: [
-      { name: "start", label: "Reset to", type: "select", options: { earliest: "The oldest retained message", age: "Some minutes ago", time: "A date and time" } },
-      { name: "minutes", label: "Minutes ago", type: "number", required: true, min: 1, value: 15, when: ({ start }) => start === "age" },
+      {
+        name: "start",
+        label: "Reset to",
+        type: "select",
+        options: {
+          earliest: "The oldest retained message",
+          age: "Some minutes ago",
+          time: "A date and time",
+        },
+      },
+      {
+        name: "minutes",
+        label: "Minutes ago",
+        type: "number",
+        required: true,
+        min: 1,
+        value: 15,
+        when: ({ start }) => start === "age",
+      },
       timeField,
     ],
     query: (values) => ({ timestamp: target(values) }),
@@ -102,7 +219,17 @@ function openSkip(name) {
     title: "Skip messages",
     description: `Subscription ${name} will not receive the skipped messages. Skipping starts with the oldest segments.`,
     danger: true,
-    fields: [{ name: "count", label: "Number of messages", type: "number", required: true, min: 1, max: Number.MAX_SAFE_INTEGER, value: 1 }],
+    fields: [
+      {
+        name: "count",
+        label: "Number of messages",
+        type: "number",
+        required: true,
+        min: 1,
+        max: Number.MAX_SAFE_INTEGER,
+        value: 1,
+      },
+    ],
     query: (values) => values,
     cli: ({ count }) => command("skip", name, "--count", count),
     successMessage: "Skipped the messages.",
@@ -120,19 +247,38 @@ function openClear(name) {
 }
 
 function openMove(name, endpoint, { query, ...action }) {
-  const request = (values, preview) => ({ method: "POST", path: topic.path("subscriptions", name, endpoint), query: { ...query?.(values), preview } });
-  actionDialog({ ...action, permission: "consume", request, preview: async (values) => describeMove(await api.send(request(values, true))) });
+  const request = (values, preview) => ({
+    method: "POST",
+    path: topic.path("subscriptions", name, endpoint),
+    query: { ...query?.(values), preview },
+  });
+  actionDialog({
+    ...action,
+    permission: "consume",
+    request,
+    preview: async (values) => describeMove(await api.send(request(values, true))),
+  });
 }
 
 function describeMove({ backlogBefore, backlogAfter, segments }) {
   const changed = segments.filter((each) => each.backlogBefore !== each.backlogAfter);
-  if (changed.length === 0) return h("b", {}, `The backlog stays at ${format.count(backlogBefore, "message")}.`);
-  const rows = changed.slice(0, MAX_PREVIEWED_SEGMENTS).map((each) =>
-    [`Segment ${each.segmentId}`, `${format.number(each.backlogBefore)} → ${format.number(each.backlogAfter)}`]);
+  if (changed.length === 0)
+    return h("b", {}, `The backlog stays at ${format.count(backlogBefore, "message")}.`);
+  const rows = changed
+    .slice(0, MAX_PREVIEWED_SEGMENTS)
+    .map((each) => [
+      `Segment ${each.segmentId}`,
+      `${format.number(each.backlogBefore)} → ${format.number(each.backlogAfter)}`,
+    ]);
   return [
-    h("b", {}, `The backlog goes from ${format.number(backlogBefore)} to ${format.count(backlogAfter, "message")}.`),
+    h(
+      "b",
+      {},
+      `The backlog goes from ${format.number(backlogBefore)} to ${format.count(backlogAfter, "message")}.`,
+    ),
     facts(Object.fromEntries(rows)),
-    changed.length > rows.length && h("p", {}, `And ${format.count(changed.length - rows.length, "more segment")}.`),
+    changed.length > rows.length &&
+      h("p", {}, `And ${format.count(changed.length - rows.length, "more segment")}.`),
   ];
 }
 
@@ -140,12 +286,18 @@ function openDelete(name) {
   actionDialog({
     title: "Delete subscription",
     permission: "consume",
-    description: "The subscription loses its position, and retention may then delete its backlog. You cannot undo this.",
+    description:
+      "The subscription loses its position, and retention may then delete its backlog. You cannot undo this.",
     confirmText: name,
-    fields: [{
-      name: "force", label: "Disconnect its consumers", type: "checkbox", errorCodes: ["subscription_in_use"],
-      help: "Forces the deletion. Without this, the server does not delete a subscription that is in use.",
-    }],
+    fields: [
+      {
+        name: "force",
+        label: "Disconnect its consumers",
+        type: "checkbox",
+        errorCodes: ["subscription_in_use"],
+        help: "Forces the deletion. Without this, the server does not delete a subscription that is in use.",
+      },
+    ],
     request: (query) => ({ method: "DELETE", path: topic.path("subscriptions", name), query }),
     cli: ({ force }) => command("delete", name, ...(force ? ["--force"] : [])),
     successMessage: `Deleted ${name}.`,

@@ -1,6 +1,19 @@
 /** The selected subscription's history, consumers and drain state. */
 
-import { api, button, byId, config, emptyState, format, h, localTable, pill, poll, render, timeChart } from "../kit/index.js";
+import {
+  api,
+  button,
+  byId,
+  config,
+  emptyState,
+  format,
+  h,
+  localTable,
+  pill,
+  poll,
+  render,
+  timeChart,
+} from "../kit/index.js";
 import { HISTORY_INTERVAL_MS, loadHistory, timeAxis, withTimes } from "../stats/history.js";
 import { typeLabel } from "../stats/subscriptions.js";
 import { topic } from "./store.js";
@@ -8,25 +21,48 @@ import { isReserved, subscriptionButtons } from "./subscription_actions.js";
 
 const PAGE_SIZE = 10;
 const MAX_LISTED = 6;
-const SESSIONS = { CONNECTED: ["Connected", "success"], GRACE: ["Reconnecting", "warning"], UNKNOWN: ["Unknown"] };
+const SESSIONS = {
+  CONNECTED: ["Connected", "success"],
+  GRACE: ["Reconnecting", "warning"],
+  UNKNOWN: ["Unknown"],
+};
 
-const shortList = (items) => items.slice(0, MAX_LISTED).join(", ") + (items.length > MAX_LISTED ? ` and ${items.length - MAX_LISTED} more` : "");
+const shortList = (items) =>
+  items.slice(0, MAX_LISTED).join(", ") +
+  (items.length > MAX_LISTED ? ` and ${items.length - MAX_LISTED} more` : "");
 const lagChart = timeChart(byId("lag-chart"), { label: "Lag", formatValue: format.duration, heightPx: 170 });
 const backlogChart = timeChart(byId("backlog-chart"), { label: "Backlog", heightPx: 170 });
 const consumers = localTable(byId("consumers"), {
-  label: "Consumers", prefix: "consumers-", pageSize: PAGE_SIZE, sort: "-backlog", key: (row) => row.consumerName,
+  label: "Consumers",
+  prefix: "consumers-",
+  pageSize: PAGE_SIZE,
+  sort: "-backlog",
+  key: (row) => row.consumerName,
   columns: [
     { label: "Consumer", sort: "consumerName", cell: (row) => row.consumerName },
     ...(config.attached ? [] : [{ label: "Status", cell: (row) => pill(...SESSIONS[row.session]) }]),
     { label: "Segments", cell: (row) => row.assignment },
     { label: "Segment backlog", sort: "backlog", numeric: true, cell: (row) => format.number(row.backlog) },
   ],
-  empty: () => emptyState({ icon: "unplug", title: "No consumers connected", actions: !config.attached && button("View code samples", { href: topic.url("connect") }) }),
+  empty: () =>
+    emptyState({
+      icon: "unplug",
+      title: "No consumers connected",
+      actions: !config.attached && button("View code samples", { href: topic.url("connect") }),
+    }),
 });
 const segments = localTable(byId("drain-state"), {
-  label: "Drain state", prefix: "segments-", pageSize: PAGE_SIZE, sort: "-msgBacklog", key: (row) => row.id,
+  label: "Drain state",
+  prefix: "segments-",
+  pageSize: PAGE_SIZE,
+  sort: "-msgBacklog",
+  key: (row) => row.id,
   columns: [
-    { label: "Segment", sort: "id", cell: ({ id }) => h("a", { href: topic.url("topology", { segment: id }) }, `#${id}`) },
+    {
+      label: "Segment",
+      sort: "id",
+      cell: ({ id }) => h("a", { href: topic.url("topology", { segment: id }) }, `#${id}`),
+    },
     { label: "State", cell: drainState },
     { label: "Backlog", sort: "msgBacklog", numeric: true, cell: (row) => format.number(row.msgBacklog) },
   ],
@@ -38,19 +74,30 @@ let polls = [];
 function drainState({ id, msgBacklog, waitsFor, consumerCount }) {
   if (waitsFor.length > 0) {
     const ids = shortList(waitsFor.map((each) => each.segmentId));
-    const messages = format.count(waitsFor.reduce((sum, each) => sum + each.unackedMessages, 0), "message");
-    return [pill("Blocked", "warning"), ` until ${waitsFor.length > 1 ? `segments ${ids} drain` : `segment ${ids} drains`} (${messages})`];
+    const messages = format.count(
+      waitsFor.reduce((sum, each) => sum + each.unackedMessages, 0),
+      "message",
+    );
+    return [
+      pill("Blocked", "warning"),
+      ` until ${waitsFor.length > 1 ? `segments ${ids} drain` : `segment ${ids} drains`} (${messages})`,
+    ];
   }
   const isSealed = topic.state?.segments.get(id)?.state === "SEALED";
   if (msgBacklog === 0) return isSealed ? pill("Drained") : pill("Caught up", "success");
-  return consumerCount > 0 ? pill(isSealed ? "Draining" : "Reading", "accent") : pill("Waiting for a consumer");
+  return consumerCount > 0
+    ? pill(isSealed ? "Draining" : "Reading", "accent")
+    : pill("Waiting for a consumer");
 }
 
 function describeConsumer({ standby, segmentIds, entryBuckets }, stats) {
   if (stats.type === "QUEUE") return { assignment: "All, shared" };
   if (segmentIds.length === 0) return { assignment: standby ? "Standing by" : "Waiting for a handover" };
   const label = (id) => (entryBuckets?.[id] ? `#${id} (buckets ${shortList(entryBuckets[id])})` : `#${id}`);
-  return { assignment: shortList(segmentIds.map(label)), backlog: segmentIds.reduce((sum, id) => sum + (stats.segments[id]?.msgBacklog ?? 0), 0) };
+  return {
+    assignment: shortList(segmentIds.map(label)),
+    backlog: segmentIds.reduce((sum, id) => sum + (stats.segments[id]?.msgBacklog ?? 0), 0),
+  };
 }
 
 function describeLeader(stats) {
@@ -87,15 +134,31 @@ export function showSubscription(summary) {
   byId("selection").hidden = !summary;
   if (!summary) return;
   const { name } = summary;
-  const showHeader = (replication) => render(byId("subscription-header"),
-    h("h2", { class: "truncate" }, name), pill(typeLabel(summary)), h("span", { class: "grow" }), h("div", { class: "row" }, !config.attached && subscriptionButtons(summary, replication)));
+  const showHeader = (replication) =>
+    render(
+      byId("subscription-header"),
+      h("h2", { class: "truncate" }, name),
+      pill(typeLabel(summary)),
+      h("span", { class: "grow" }),
+      h("div", { class: "row" }, !config.attached && subscriptionButtons(summary, replication)),
+    );
   showHeader();
   polls = [
-    poll({ element: byId("subscription-detail"), load: () => api.get(topic.path("subscriptions", name)), show: showStats }),
     poll({
-      element: byId("subscription-charts"), load: () => loadHistory(topic.path("stats", "history"), { subscription: name }),
-      show: showHistory, dependsOn: ["range"], intervalMs: HISTORY_INTERVAL_MS,
+      element: byId("subscription-detail"),
+      load: () => api.get(topic.path("subscriptions", name)),
+      show: showStats,
+    }),
+    poll({
+      element: byId("subscription-charts"),
+      load: () => loadHistory(topic.path("stats", "history"), { subscription: name }),
+      show: showHistory,
+      dependsOn: ["range"],
+      intervalMs: HISTORY_INTERVAL_MS,
     }),
   ];
-  if (!isReserved(name) && !config.attached) polls.push(poll({ load: () => api.get(topic.path("subscriptions", name, "replication")), show: showHeader }));
+  if (!isReserved(name) && !config.attached)
+    polls.push(
+      poll({ load: () => api.get(topic.path("subscriptions", name, "replication")), show: showHeader }),
+    );
 }

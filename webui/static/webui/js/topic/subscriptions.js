@@ -1,6 +1,18 @@
 /** A topic's subscriptions tab. The `subscription` parameter selects one. */
 
-import { api, button, byId, config, emptyState, h, localTable, onAction, params, poll, render } from "../kit/index.js";
+import {
+  api,
+  button,
+  byId,
+  config,
+  emptyState,
+  h,
+  localTable,
+  onAction,
+  params,
+  poll,
+  render,
+} from "../kit/index.js";
 import { subscriptionColumns, subscriptionUrl } from "../stats/subscriptions.js";
 import { topic } from "./store.js";
 import { openCreateSubscription } from "./subscription_actions.js";
@@ -16,16 +28,31 @@ function selectionLink(row) {
     event.preventDefault();
     params.set({ subscription: row.name });
   }
-  return h("a", { href: subscriptionUrl(row), "aria-current": row.name === params.get("subscription"), onclick }, row.name);
+  return h(
+    "a",
+    { href: subscriptionUrl(row), "aria-current": row.name === params.get("subscription"), onclick },
+    row.name,
+  );
 }
 
 const table = localTable(byId("subscriptions"), {
-  label: "Subscriptions", sort: "name", pageSize: 10, key: (row) => row.name,
+  label: "Subscriptions",
+  sort: "name",
+  pageSize: 10,
+  key: (row) => row.name,
   columns: [
     { ...subscriptionColumns.name, cell: selectionLink },
-    ...(config.attached ? ["type", "consumers", "backlog"] : ["type", "status", "consumers", "suggested", "rate", "backlog", "lag"]).map((name) => subscriptionColumns[name]),
+    ...(config.attached
+      ? ["type", "consumers", "backlog"]
+      : ["type", "status", "consumers", "suggested", "rate", "backlog", "lag"]
+    ).map((name) => subscriptionColumns[name]),
   ],
-  empty: () => emptyState({ icon: "users", title: "No subscriptions yet", text: !config.attached && "Create one to keep messages until a consumer has read them." }),
+  empty: () =>
+    emptyState({
+      icon: "users",
+      title: "No subscriptions yet",
+      text: !config.attached && "Create one to keep messages until a consumer has read them.",
+    }),
 });
 
 function show() {
@@ -49,6 +76,14 @@ topic.gone.then(() => {
   showSubscription();
 });
 if (!config.attached) {
-  render(byId("create-subscription"), button("Create subscription", { icon: "plus", variant: "primary", permission: "consume", onclick: create }));
+  render(
+    byId("create-subscription"),
+    button("Create subscription", {
+      icon: "plus",
+      variant: "primary",
+      permission: "consume",
+      onclick: create,
+    }),
+  );
   onAction("create", create);
 }

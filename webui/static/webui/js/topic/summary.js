@@ -16,11 +16,19 @@ export function mountSummary() {
     render(byId("diagnosis"), problem && banner(problem));
     render(byId("totals"), tiles(data));
   };
-  const pollSetting = (name) => poll({
-    load: () => api.get(topic.path(name)), show: update(name), onError: () => update(name)(undefined), intervalMs: SETTINGS_INTERVAL_MS,
-  });
+  const pollSetting = (name) =>
+    poll({
+      load: () => api.get(topic.path(name)),
+      show: update(name),
+      onError: () => update(name)(undefined),
+      intervalMs: SETTINGS_INTERVAL_MS,
+    });
   const polls = [
-    poll({ element: byId("totals"), load: () => api.get(topic.path("stats", "summary")), show: update("stats") }),
+    poll({
+      element: byId("totals"),
+      load: () => api.get(topic.path("stats", "summary")),
+      show: update("stats"),
+    }),
     mountHistoryCharts(topic.path("stats", "history"), {}, update("history")),
     ...(config.attached ? [] : ["quota", "retentionPolicy"]).map(pollSetting),
   ];
@@ -31,11 +39,17 @@ export function mountSummary() {
 function tiles({ state, stats, history, retentionPolicy }) {
   const consumers = stats.subscriptions.reduce((sum, each) => sum + each.consumerCount, 0);
   return statsTiles(stats, history, {
-    msgRateIn: { note: `${format.byteRate(stats.byteRateIn)} · ${format.count(stats.producerCount, "producer")}` },
-    msgRateOut: { note: `${format.count(stats.subscriptions.length, "subscription")} · ${format.count(consumers, "consumer")}` },
+    msgRateIn: {
+      note: `${format.byteRate(stats.byteRateIn)} · ${format.count(stats.producerCount, "producer")}`,
+    },
+    msgRateOut: {
+      note: `${format.count(stats.subscriptions.length, "subscription")} · ${format.count(consumers, "consumer")}`,
+    },
     msgBacklog: { label: "Largest backlog", ...largestBacklog(stats, history) },
     activeSegments: state && segmentCount(state),
-    storageSize: { note: retentionPolicy && `Retention: ${describeRetention(retentionPolicy.effective.value)}` },
+    storageSize: {
+      note: retentionPolicy && `Retention: ${describeRetention(retentionPolicy.effective.value)}`,
+    },
   });
 }
 
@@ -44,14 +58,20 @@ function largestBacklog({ subscriptions }, history) {
   if (!largest?.msgBacklog) return { note: largest ? "All subscriptions caught up" : "No subscriptions" };
   const trend = history?.subscriptions[largest.name]?.msgBacklog ?? [];
   const growing = largest.lagging && largest.msgBacklog > trend.at(-3) ? ", growing" : "";
-  const note = largest.lagMs === null ? largest.name : `${largest.name} · ${format.duration(largest.lagMs)} behind${growing}`;
+  const note =
+    largest.lagMs === null
+      ? largest.name
+      : `${largest.name} · ${format.duration(largest.lagMs)} behind${growing}`;
   return { value: format.compact(largest.msgBacklog), note, trend, tone: largest.lagging ? "danger" : "" };
 }
 
 function segmentCount({ active, segments, epoch, detail }) {
   const policy = detail.policy?.policy;
   const limit = policy?.enabled ? ` of ${format.compact(policy.maxSegments)}` : "";
-  return { value: format.number(active.length) + limit, note: `${format.number(segments.size - active.length)} sealed · ${format.count(epoch, "layout change")}` };
+  return {
+    value: format.number(active.length) + limit,
+    note: `${format.number(segments.size - active.length)} sealed · ${format.count(epoch, "layout change")}`,
+  };
 }
 
 function describeRetention(seconds) {

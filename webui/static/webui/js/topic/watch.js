@@ -22,16 +22,28 @@ const FINAL_CLOSE_CODES = new Set([4400, 4403, 4404, 4410]);
 /** Return the state after a snapshot or delta, or null if a delta was missed. */
 export function reduce(state, frame) {
   const isDelta = frame.type === "delta";
-  if (isDelta && frame.base_revision !== state?.revision) return frame.revision <= state?.revision ? state : null;
+  if (isDelta && frame.base_revision !== state?.revision)
+    return frame.revision <= state?.revision ? state : null;
   let { segments, active } = isDelta ? state : {};
   if (!isDelta || frame.segments.length > 0 || frame.removed.length > 0) {
     segments = new Map(segments);
     for (const id of frame.removed ?? []) segments.delete(id);
     for (const segment of frame.segments) segments.set(segment.segmentId, segment);
-    active = [...segments.values()].filter((segment) => segment.state === "ACTIVE").sort((a, b) => a.start - b.start);
+    active = [...segments.values()]
+      .filter((segment) => segment.state === "ACTIVE")
+      .sort((a, b) => a.start - b.start);
   }
   const { incarnation, epoch, revision, term, controller_url: leaderUrl } = frame;
-  return { incarnation, epoch, revision, term, leaderUrl, segments, active, detail: frame.detail ?? state?.detail };
+  return {
+    incarnation,
+    epoch,
+    revision,
+    term,
+    leaderUrl,
+    segments,
+    active,
+    detail: frame.detail ?? state?.detail,
+  };
 }
 
 /**
@@ -49,8 +61,11 @@ export function watchTopic(name, { onStatus, onState, onFrame }) {
   let backoffMs = MIN_BACKOFF_MS;
 
   function connect() {
-    socket = new WebSocket(pageUrl(`ws/v2/scalable/lookup/${encodeName(name)}`).replace(/^http/, "ws"), ["scalable.v1"]);
-    socket.onopen = () => socket.send(JSON.stringify({ type: "hello", protocol: 1, client: "console", detail: "full" }));
+    socket = new WebSocket(pageUrl(`ws/v2/scalable/lookup/${encodeName(name)}`).replace(/^http/, "ws"), [
+      "scalable.v1",
+    ]);
+    socket.onopen = () =>
+      socket.send(JSON.stringify({ type: "hello", protocol: 1, client: "console", detail: "full" }));
     socket.onmessage = ({ data }) => receive(JSON.parse(data));
     socket.onclose = ({ code }) => (FINAL_CLOSE_CODES.has(code) ? end(lastError) : reconnect());
     timer = setTimeout(reconnect, SNAPSHOT_TIMEOUT_MS);
@@ -67,7 +82,8 @@ export function watchTopic(name, { onStatus, onState, onFrame }) {
     if (frame.type === "error") lastError = frame.reason;
     if (frame.type === "topic_deleted") end("This topic was deleted.");
     if (frame.type !== "snapshot" && frame.type !== "delta") return;
-    if (state && frame.incarnation !== state.incarnation) return end("This topic was deleted and created again.");
+    if (state && frame.incarnation !== state.incarnation)
+      return end("This topic was deleted and created again.");
     const next = reduce(state, frame);
     if (!next) return reconnect();
     clearTimeout(timer);
@@ -81,7 +97,10 @@ export function watchTopic(name, { onStatus, onState, onFrame }) {
     disconnect();
     onStatus("reconnecting");
     // Browsers hide why a handshake failed. A REST request reveals an expired session or a revoked permission.
-    const error = await api.get(api.path("scalable", name, "properties")).then(() => null, (failure) => failure);
+    const error = await api.get(api.path("scalable", name, "properties")).then(
+      () => null,
+      (failure) => failure,
+    );
     if (stopped) return;
     if (error?.code && !error.isTransient) return end(error.reason);
     timer = setTimeout(connect, backoffMs * (0.5 + Math.random()));

@@ -20,12 +20,13 @@ export const canChangeLayout = () => topic.state.detail.attachment?.managed ?? t
 
 /** Return the buttons for an active segment. */
 export function layoutButtons(segment) {
-  const action = (label, open, disabledReason) => button(`${label}…`, {
-    permission: "admin",
-    disabledReason,
-    "aria-label": `${label} segment ${segment.segmentId}`,
-    onclick: () => open(segment),
-  });
+  const action = (label, open, disabledReason) =>
+    button(`${label}…`, {
+      permission: "admin",
+      disabledReason,
+      "aria-label": `${label} segment ${segment.segmentId}`,
+      onclick: () => open(segment),
+    });
   return [
     action("Split", split, segment.start === segment.end && "This segment covers a single hash."),
     action("Merge", merge, topic.state.active.length === 1 && "This is the only active segment."),
@@ -38,12 +39,28 @@ export function describePreview({ kind, children, moves }) {
   const describeChild = (child) => {
     const load = child.estimatedRates && compareRates(child.estimatedRates, topic.state.detail.policy.policy);
     const buckets = kind === "REBUCKET" ? ` in ${format.count(bucketCount(child), "entry bucket")}` : "";
-    return format.hashRange(child.hashRange) + buckets + (load ? `: about ${formatRate(load)} (${format.percent(load.ratio)})` : "");
+    return (
+      format.hashRange(child.hashRange) +
+      buckets +
+      (load ? `: about ${formatRate(load)} (${format.percent(load.ratio)})` : "")
+    );
   };
   const moved = Object.entries(moves).flatMap(([subscription, changes]) =>
-    changes.map(({ segmentId, toConsumer }) => `${subscription}: segment ${segmentId} would go to ${toConsumer}.`));
-  const list = (lines) => [lines.slice(0, MAX_LISTED).map((line) => h("p", {}, line)), lines.length > MAX_LISTED && h("p", {}, `and ${lines.length - MAX_LISTED} more`)];
-  return h("div", {}, list(children.map(describeChild)), !config.attached && list(moved.length > 0 ? [...new Set(moved)] : ["No consumer assignments would change."]));
+    changes.map(
+      ({ segmentId, toConsumer }) => `${subscription}: segment ${segmentId} would go to ${toConsumer}.`,
+    ),
+  );
+  const list = (lines) => [
+    lines.slice(0, MAX_LISTED).map((line) => h("p", {}, line)),
+    lines.length > MAX_LISTED && h("p", {}, `and ${lines.length - MAX_LISTED} more`),
+  ];
+  return h(
+    "div",
+    {},
+    list(children.map(describeChild)),
+    !config.attached &&
+      list(moved.length > 0 ? [...new Set(moved)] : ["No consumer assignments would change."]),
+  );
 }
 
 function split(segment) {
@@ -53,37 +70,62 @@ function split(segment) {
   changeLayout("Split", {
     segment,
     description: `The children take over ${format.hashRange(segment)}. Consumers finish this segment first, so each key stays in order.`,
-    fields: config.attached ? [] : [
-      { name: "method", label: "Method", type: "select", options: { halves: "In halves", load: "By load", boundaries: "At given boundaries" } },
-      {
-        name: "parts", label: "Parts", type: "number", value: 2, min: 2, max: MAX_PARTS, required: true,
-        help: "Each part gets an equal share of the recent incoming messages.",
-        when: ({ method }) => method === "load",
-      },
-      {
-        name: "boundaries", label: "Boundaries", required: true,
-        help: "The first hash of each child after the first, in hexadecimal and separated by commas.",
-        parse: (text) => parseBoundaries(text, segment),
-        errorCodes: ["invalid_boundaries", "too_many_parts"],
-        when: ({ method }) => method === "boundaries",
-      },
-    ],
+    fields: config.attached
+      ? []
+      : [
+          {
+            name: "method",
+            label: "Method",
+            type: "select",
+            options: { halves: "In halves", load: "By load", boundaries: "At given boundaries" },
+          },
+          {
+            name: "parts",
+            label: "Parts",
+            type: "number",
+            value: 2,
+            min: 2,
+            max: MAX_PARTS,
+            required: true,
+            help: "Each part gets an equal share of the recent incoming messages.",
+            when: ({ method }) => method === "load",
+          },
+          {
+            name: "boundaries",
+            label: "Boundaries",
+            required: true,
+            help: "The first hash of each child after the first, in hexadecimal and separated by commas.",
+            parse: (text) => parseBoundaries(text, segment),
+            errorCodes: ["invalid_boundaries", "too_many_parts"],
+            when: ({ method }) => method === "boundaries",
+          },
+        ],
     async prepare({ parts }) {
       if (parts && !pointsByParts.has(parts)) {
-        pointsByParts.set(parts, (await api.get(topic.path("segments", segmentId, "splitPoints"), { parts })).boundaries);
+        pointsByParts.set(
+          parts,
+          (await api.get(topic.path("segments", segmentId, "splitPoints"), { parts })).boundaries,
+        );
       }
     },
     change: (values) => ({ path: topic.path("split", segmentId), body: { boundaries: boundaries(values) } }),
-    options: (values) => ["-s", segmentId, ...(boundaries(values) ?? []).flatMap((hash) => ["--boundary", hash])],
+    options: (values) => [
+      "-s",
+      segmentId,
+      ...(boundaries(values) ?? []).flatMap((hash) => ["--boundary", hash]),
+    ],
   });
 }
 
 function parseBoundaries(text, { start, end }) {
-  const hashes = text.trim().split(/[\s,]+/).map((word) => {
-    const hash = /^(0x)?[\da-f]{1,4}$/i.test(word) ? parseInt(word, 16) : NaN;
-    if (hash > start && hash <= end) return hash;
-    throw new Error(`"${word}" is not a hash from ${format.hash(start + 1)} to ${format.hash(end)}.`);
-  });
+  const hashes = text
+    .trim()
+    .split(/[\s,]+/)
+    .map((word) => {
+      const hash = /^(0x)?[\da-f]{1,4}$/i.test(word) ? parseInt(word, 16) : NaN;
+      if (hash > start && hash <= end) return hash;
+      throw new Error(`"${word}" is not a hash from ${format.hash(start + 1)} to ${format.hash(end)}.`);
+    });
   return [...new Set(hashes)].sort((a, b) => a - b);
 }
 
@@ -91,19 +133,29 @@ function merge(segment) {
   const { active } = topic.state;
   const own = active.findIndex((other) => other.segmentId === segment.segmentId);
   const run = (index) => active.slice(Math.min(own, index), Math.max(own, index) + 1);
-  const choices = [...active.keys()].filter((index) => index !== own && Math.abs(index - own) <= MERGE_NEIGHBOURS).map((index) => {
-    const between = Math.abs(index - own) - 1;
-    return [index, `#${active[index].segmentId} (${format.hashRange(active[index])})${between ? ` and ${format.count(between, "segment")} in between` : ""}`];
-  });
+  const choices = [...active.keys()]
+    .filter((index) => index !== own && Math.abs(index - own) <= MERGE_NEIGHBOURS)
+    .map((index) => {
+      const between = Math.abs(index - own) - 1;
+      return [
+        index,
+        `#${active[index].segmentId} (${format.hashRange(active[index])})${between ? ` and ${format.count(between, "segment")} in between` : ""}`,
+      ];
+    });
   const segmentIds = ({ neighbour }) => run(neighbour).map((member) => member.segmentId);
   changeLayout("Merge", {
     segment,
     description: "One new segment takes over the combined range. Consumers finish the merged segments first.",
-    fields: [{
-      name: "neighbour", label: "Merge with", type: "select", parse: Number,
-      options: Object.fromEntries(choices),
-      value: own + 1 < active.length ? own + 1 : own - 1,
-    }],
+    fields: [
+      {
+        name: "neighbour",
+        label: "Merge with",
+        type: "select",
+        parse: Number,
+        options: Object.fromEntries(choices),
+        value: own + 1 < active.length ? own + 1 : own - 1,
+      },
+    ],
     change: (values) => ({ path: topic.path("merge"), body: { segmentIds: segmentIds(values) } }),
     options: (values) => segmentIds(values).flatMap((id) => ["-s", id]),
   });
@@ -112,13 +164,20 @@ function merge(segment) {
 function rebucket(segment) {
   changeLayout("Rebucket", {
     segment,
-    description: "A new segment takes over the same range. Key-shared consumers divide its entry buckets among themselves.",
-    fields: [{
-      name: "bucketCount", label: "Entry buckets", type: "number", min: 1, required: true,
-      value: 2 * bucketCount(segment),
-      help: `The segment has ${bucketCount(segment)} now.`,
-      errorCodes: ["invalid_bucket_count", "bucket_count_unchanged", "too_many_buckets"],
-    }],
+    description:
+      "A new segment takes over the same range. Key-shared consumers divide its entry buckets among themselves.",
+    fields: [
+      {
+        name: "bucketCount",
+        label: "Entry buckets",
+        type: "number",
+        min: 1,
+        required: true,
+        value: 2 * bucketCount(segment),
+        help: `The segment has ${bucketCount(segment)} now.`,
+        errorCodes: ["invalid_bucket_count", "bucket_count_unchanged", "too_many_buckets"],
+      },
+    ],
     change: (query) => ({ path: topic.path("rebucket", segment.segmentId), query }),
     options: (values) => ["-s", segment.segmentId, "--buckets", values.bucketCount],
   });
@@ -128,26 +187,47 @@ function rebucket(segment) {
 function changeLayout(verb, { segment, prepare, change, options, ...action }) {
   let { epoch } = topic.state;
   let wasRejected = false;
-  const request = (values, query = { expectedEpoch: epoch }) => ({ method: "POST", ...change(values), query: { ...change(values).query, ...query } });
+  const request = (values, query = { expectedEpoch: epoch }) => ({
+    method: "POST",
+    ...change(values),
+    query: { ...change(values).query, ...query },
+  });
   const dialog = actionDialog({
     ...action,
     title: `${verb} segment ${segment.segmentId}`,
     submitLabel: verb,
     permission: "admin",
     request,
-    cli: (values) => ["segments", verb.toLowerCase(), topic.name, ...options(values), "--expected-epoch", epoch],
+    cli: (values) => [
+      "segments",
+      verb.toLowerCase(),
+      topic.name,
+      ...options(values),
+      "--expected-epoch",
+      epoch,
+    ],
     async preview(values) {
       await prepare?.(values);
       const preview = await api.send(request(values, { preview: true }));
       epoch = preview.epoch;
-      const heading = wasRejected ? "The layout changed, so nothing was applied. Review the new preview." : "Preview";
-      return [h("b", {}, heading), describePreview(preview), h("p", { class: "small" }, BASIS_NOTES[preview.ratesBy])];
+      const heading = wasRejected
+        ? "The layout changed, so nothing was applied. Review the new preview."
+        : "Preview";
+      return [
+        h("b", {}, heading),
+        describePreview(preview),
+        h("p", { class: "small" }, BASIS_NOTES[preview.ratesBy]),
+      ];
     },
-    send: (values) => api.send(request(values)).catch((error) => {
-      wasRejected = error.code === "epoch_mismatch";
-      if (wasRejected) dialog.querySelector(".field").dispatchEvent(new Event("input", { bubbles: true })); // Reloads the preview.
-      throw error;
-    }),
-    onSuccess: (unfinished) => (unfinished ? toast(`${verb} is still running. See the Activity tab.`, "warning") : toast(`${verb} finished.`)),
+    send: (values) =>
+      api.send(request(values)).catch((error) => {
+        wasRejected = error.code === "epoch_mismatch";
+        if (wasRejected) dialog.querySelector(".field").dispatchEvent(new Event("input", { bubbles: true })); // Reloads the preview.
+        throw error;
+      }),
+    onSuccess: (unfinished) =>
+      unfinished
+        ? toast(`${verb} is still running. See the Activity tab.`, "warning")
+        : toast(`${verb} finished.`),
   });
 }

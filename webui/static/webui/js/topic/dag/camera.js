@@ -18,7 +18,15 @@ export class Camera {
   #scene;
   /** Null while the camera fits the content. */
   #chosen = null;
-  #save = debounce(() => params.set({ camera: this.#chosen && Object.values(this.#chosen).map((value) => Number(value.toFixed(2))).join() }));
+  #save = debounce(() =>
+    params.set({
+      camera:
+        this.#chosen &&
+        Object.values(this.#chosen)
+          .map((value) => Number(value.toFixed(2)))
+          .join(),
+    }),
+  );
 
   constructor(element, scene, onResize) {
     this.#scene = scene;
@@ -30,7 +38,10 @@ export class Camera {
       requestAnimationFrame(onResize);
     }).observe(element);
     this.#followPointer(element);
-    element.addEventListener("focusin", ({ target }) => target.matches(":focus-visible") && this.#reveal(target, element));
+    element.addEventListener(
+      "focusin",
+      ({ target }) => target.matches(":focus-visible") && this.#reveal(target, element),
+    );
   }
 
   /** Set the size of the content. */
@@ -51,14 +62,22 @@ export class Camera {
     if (this.#chosen) return this.#chosen;
     const { width, height } = this.#content;
     const availablePx = this.viewport.width - 2 * MARGIN_PX;
-    const zoom = clamp(Math.min(availablePx / width, this.viewport.height / height), MIN_READABLE_ZOOM, MAX_FITTED_ZOOM);
+    const zoom = clamp(
+      Math.min(availablePx / width, this.viewport.height / height),
+      MIN_READABLE_ZOOM,
+      MAX_FITTED_ZOOM,
+    );
     // If the graph is too wide, show its right side, where the active segments are.
     return { x: Math.max(width / 2, width - availablePx / 2 / zoom), y: height / 2, zoom };
   }
 
   #panBy(rightPx, downPx) {
     const { x, y, zoom } = this.#position;
-    this.#moveTo({ x: clamp(x - rightPx / zoom, 0, this.#content.width), y: clamp(y - downPx / zoom, 0, this.#content.height), zoom });
+    this.#moveTo({
+      x: clamp(x - rightPx / zoom, 0, this.#content.width),
+      y: clamp(y - downPx / zoom, 0, this.#content.height),
+      zoom,
+    });
   }
 
   #moveTo(position) {
@@ -69,7 +88,10 @@ export class Camera {
 
   #apply() {
     const { x, y, zoom } = this.#position;
-    this.#scene.setAttribute("transform", `translate(${this.viewport.width / 2 - x * zoom} ${this.viewport.height / 2 - y * zoom}) scale(${zoom})`);
+    this.#scene.setAttribute(
+      "transform",
+      `translate(${this.viewport.width / 2 - x * zoom} ${this.viewport.height / 2 - y * zoom}) scale(${zoom})`,
+    );
   }
 
   #reveal(node, element) {
@@ -91,10 +113,14 @@ export class Camera {
       this.#panBy(...offset);
       last = event;
     };
-    element.addEventListener("wheel", (event) => {
-      if (!event.ctrlKey && !event.metaKey) return;
-      event.preventDefault();
-      this.zoomBy(2 ** (-event.deltaY / WHEEL_DOUBLING_PX));
-    }, { passive: false });
+    element.addEventListener(
+      "wheel",
+      (event) => {
+        if (!event.ctrlKey && !event.metaKey) return;
+        event.preventDefault();
+        this.zoomBy(2 ** (-event.deltaY / WHEEL_DOUBLING_PX));
+      },
+      { passive: false },
+    );
   }
 }

@@ -21,6 +21,6 @@ export class DrainEstimator {
     if (elapsedMs === 0) return "Estimating the drain time…";
     const drained = find(first)[field] - subscription[field];
     if (drained <= 0) return "The backlog is not shrinking.";
-    return `Drains in about ${format.duration(Math.ceil((subscription[field] / drained) * elapsedMs / 1000) * 1000)}.`;
+    return `Drains in about ${format.duration(Math.ceil(((subscription[field] / drained) * elapsedMs) / 1000) * 1000)}.`;
   }
 }

@@ -1,6 +1,19 @@
 /** The Segment DAG card. */
 
-import { button, codeBlock, color, download, format, h, icon, openDialog, params, render, segmented, svg } from "../../kit/index.js";
+import {
+  button,
+  codeBlock,
+  color,
+  download,
+  format,
+  h,
+  icon,
+  openDialog,
+  params,
+  render,
+  segmented,
+  svg,
+} from "../../kit/index.js";
 import { topic } from "../store.js";
 import { Camera } from "./camera.js";
 import { layOut } from "./layout.js";
@@ -13,14 +26,19 @@ const ZOOM_STEP = 1.3;
 const GENERATIONS_STEP = 4;
 const MAX_GENERATIONS = 60;
 
-const tool = (label, iconName, options) => button("", { icon: iconName, "aria-label": label, title: label, ...options });
+const tool = (label, iconName, options) =>
+  button("", { icon: iconName, "aria-label": label, title: label, ...options });
 const overlayName = () => (OVERLAYS.has(params.get("overlay")) ? params.get("overlay") : "load");
 
 /** @param {import("./view.js").TopologyView} view */
 export function mountGraph(card, view, { fullSize }) {
   const header = h("div", { class: "card-header" });
   const scene = svg("g");
-  const viewport = h("div", { class: `dag ${fullSize ? "full-size" : ""}` }, svg("svg", { role: "group", "aria-label": "Segment DAG" }, scene));
+  const viewport = h(
+    "div",
+    { class: `dag ${fullSize ? "full-size" : ""}` },
+    svg("svg", { role: "group", "aria-label": "Segment DAG" }, scene),
+  );
   const camera = new Camera(viewport, scene, draw);
   const epochLabel = h("span", { class: "epoch muted nowrap" });
   const slider = h("input", {
@@ -29,16 +47,29 @@ export function mountGraph(card, view, { fullSize }) {
     "aria-label": "Epoch",
     oninput: () => params.set({ epoch: slider.value === slider.max ? null : slider.value }),
   });
-  const generations = () => Math.min(params.integer("generations", generationsThatFit(camera.viewport.width)), MAX_GENERATIONS);
+  const generations = () =>
+    Math.min(params.integer("generations", generationsThatFit(camera.viewport.width)), MAX_GENERATIONS);
   let layout;
 
   card.classList.add("stack");
-  card.replaceChildren(header, viewport, h("div", { class: "row nowrap" },
-    h("span", { class: "muted" }, icon("history"), " Epoch"), slider, epochLabel,
-    h("div", {},
-      tool("Zoom out", "zoom-out", { variant: "quiet", onclick: () => camera.zoomBy(1 / ZOOM_STEP) }),
-      tool("Zoom in", "zoom-in", { variant: "quiet", onclick: () => camera.zoomBy(ZOOM_STEP) }),
-      tool("Reset zoom", "rotate-ccw", { variant: "quiet", onclick: () => camera.reset() }))));
+  card.replaceChildren(
+    header,
+    viewport,
+    h(
+      "div",
+      { class: "row nowrap" },
+      h("span", { class: "muted" }, icon("history"), " Epoch"),
+      slider,
+      epochLabel,
+      h(
+        "div",
+        {},
+        tool("Zoom out", "zoom-out", { variant: "quiet", onclick: () => camera.zoomBy(1 / ZOOM_STEP) }),
+        tool("Zoom in", "zoom-in", { variant: "quiet", onclick: () => camera.zoomBy(ZOOM_STEP) }),
+        tool("Reset zoom", "rotate-ccw", { variant: "quiet", onclick: () => camera.reset() }),
+      ),
+    ),
+  );
   view.subscribe(draw);
   params.subscribe(["overlay", "generations", "range"], draw);
   params.subscribe(["focus", "generations"], () => camera.reset());
@@ -46,10 +77,21 @@ export function mountGraph(card, view, { fullSize }) {
   function draw() {
     if (camera.viewport.width === 0) return;
     const { lineage, epoch, focus, selected } = view;
-    layout = layOut(lineage, { epoch, focus, selected, maxLeaves: fullSize ? 12 : 8, generations: generations() });
+    layout = layOut(lineage, {
+      epoch,
+      focus,
+      selected,
+      maxLeaves: fullSize ? 12 : 8,
+      generations: generations(),
+    });
     drawHeader();
     drawScene();
-    Object.assign(slider, { min: lineage.segments[0].createdAtEpoch, max: topic.state.epoch, value: epoch, disabled: topic.state.epoch === 0 });
+    Object.assign(slider, {
+      min: lineage.segments[0].createdAtEpoch,
+      max: topic.state.epoch,
+      value: epoch,
+      disabled: topic.state.epoch === 0,
+    });
     render(epochLabel, view.isPast ? `${epoch} of ${topic.state.epoch}` : `${epoch} (now)`);
     const size = layoutSize(layout);
     // A change of height would move the slider from under the pointer.
@@ -60,47 +102,82 @@ export function mountGraph(card, view, { fullSize }) {
   function drawHeader() {
     const { lineage, epoch, focus } = view;
     const existing = lineage.segments.filter((segment) => segment.createdAtEpoch <= epoch);
-    const byState = Object.groupBy(existing, (segment) => (wasActive(segment, epoch) ? "active" : segment.state.toLowerCase()));
-    const counts = ["active", "sealed", "pruned"].filter((state) => byState[state]).map((state) => `${format.number(byState[state].length)} ${state}`);
+    const byState = Object.groupBy(existing, (segment) =>
+      wasActive(segment, epoch) ? "active" : segment.state.toLowerCase(),
+    );
+    const counts = ["active", "sealed", "pruned"]
+      .filter((state) => byState[state])
+      .map((state) => `${format.number(byState[state].length)} ${state}`);
     const options = { load: "Load", backlog: "Backlog", consumers: "Consumers" };
-    render(header,
+    render(
+      header,
       h("h2", {}, "Segment DAG"),
       h("span", { class: "muted dag-note" }, counts.join(", ")),
       (focus !== FULL_RANGE || params.get("generations")) &&
-        button("Collapse", { key: "collapse", icon: "undo-2", onclick: () => params.set({ focus: null, generations: null }) }),
-      segmented({ label: "Overlay", options, value: overlayName(), onchange: (overlay) => params.set({ overlay }) }),
+        button("Collapse", {
+          key: "collapse",
+          icon: "undo-2",
+          onclick: () => params.set({ focus: null, generations: null }),
+        }),
+      segmented({
+        label: "Overlay",
+        options,
+        value: overlayName(),
+        onchange: (overlay) => params.set({ overlay }),
+      }),
       fullSize
         ? tool("Share this view", "link", { onclick: share })
-        : tool("Open full size", "maximize", { href: topic.url("topology", { ...Object.fromEntries(new URLSearchParams(location.search)), camera: null }) }),
-      tool("Export SVG", "download", { onclick: save }));
+        : tool("Open full size", "maximize", {
+            href: topic.url("topology", {
+              ...Object.fromEntries(new URLSearchParams(location.search)),
+              camera: null,
+            }),
+          }),
+      tool("Export SVG", "download", { onclick: save }),
+    );
   }
 
   function drawScene() {
     const { lineage, selected } = view;
     const read = (view.isPast ? pastOverlay : OVERLAYS.get(overlayName()))(view);
     const relatives = lineage.relatives(selected);
-    const related = new Set(layout.nodes.filter((node) => node.members.some((segment) => relatives.has(segment))));
+    const related = new Set(
+      layout.nodes.filter((node) => node.members.some((segment) => relatives.has(segment))),
+    );
     const segmentAttributes = (segment) => ({
       "aria-pressed": segment === selected,
       "data-segment": segment.segmentId,
       "data-state": segment.state,
       "data-origin": lineage.origin(segment),
     });
-    render(scene,
-      svg("g", {}, layout.edges.map((edge) => drawEdge(edge, related.has(edge.from) && related.has(edge.to)))),
-      svg("g", {}, layout.nodes.map((node) => drawNode(node, read(node.members), {
-        highlighted: related.has(node),
-        onclick: () => activate(node),
-        onkeydown: (event) => navigate(event, node),
-        ...(["leaf", "ancestor"].includes(node.kind) && segmentAttributes(node.members[0])),
-      }))));
+    render(
+      scene,
+      svg(
+        "g",
+        {},
+        layout.edges.map((edge) => drawEdge(edge, related.has(edge.from) && related.has(edge.to))),
+      ),
+      svg(
+        "g",
+        {},
+        layout.nodes.map((node) =>
+          drawNode(node, read(node.members), {
+            highlighted: related.has(node),
+            onclick: () => activate(node),
+            onkeydown: (event) => navigate(event, node),
+            ...(["leaf", "ancestor"].includes(node.kind) && segmentAttributes(node.members[0])),
+          }),
+        ),
+      ),
+    );
   }
 
   function activate(node) {
     if (node.kind === "group") params.set({ focus: formatFocus(node) });
     else if (node.kind === "folded") params.set({ generations: generations() + GENERATIONS_STEP });
     else view.select(node.members[0]);
-    if (!scene.contains(document.activeElement)) scene.querySelector(".dag-node.leaf, .dag-node.group")?.focus({ preventScroll: true });
+    if (!scene.contains(document.activeElement))
+      scene.querySelector(".dag-node.leaf, .dag-node.group")?.focus({ preventScroll: true });
   }
 
   function navigate(event, node) {
@@ -121,11 +198,22 @@ export function mountGraph(card, view, { fullSize }) {
 
   function share() {
     params.set({ segment: view.selected.segmentId });
-    const help = h("p", { class: "muted" }, "The link restores the selection, overlay, epoch and zoom for anyone with access to the topic.");
-    openDialog({ title: "Share this view", content: h("div", { class: "stack" }, help, codeBlock(location.href, "link")) });
+    const help = h(
+      "p",
+      { class: "muted" },
+      "The link restores the selection, overlay, epoch and zoom for anyone with access to the topic.",
+    );
+    openDialog({
+      title: "Share this view",
+      content: h("div", { class: "stack" }, help, codeBlock(location.href, "link")),
+    });
   }
 
   function save() {
-    download(`${topic.shortName}-epoch-${view.epoch}.svg`, exportSvg(scene, layoutSize(layout), color("surface")), "image/svg+xml");
+    download(
+      `${topic.shortName}-epoch-${view.epoch}.svg`,
+      exportSvg(scene, layoutSize(layout), color("surface")),
+      "image/svg+xml",
+    );
   }
 }

@@ -20,26 +20,40 @@ const MAX_PARTITIONS = 8;
 
 /** @returns {{nodes: GraphNode[], edges: {from: GraphNode, to: GraphNode}[], columns: number, rows: number}} */
 export function layOut(lineage, { epoch, focus, selected, maxLeaves, generations }) {
-  const inView = lineage.segments.filter((segment) => segment.createdAtEpoch <= epoch && overlaps(segment, focus));
-  const { active = [], sealed = [] } = Object.groupBy(inView, (segment) => (wasActive(segment, epoch) ? "active" : "sealed"));
-  const leaves = groupLeaves(active.sort((a, b) => a.start - b.start), selected, maxLeaves);
+  const inView = lineage.segments.filter(
+    (segment) => segment.createdAtEpoch <= epoch && overlaps(segment, focus),
+  );
+  const { active = [], sealed = [] } = Object.groupBy(inView, (segment) =>
+    wasActive(segment, epoch) ? "active" : "sealed",
+  );
+  const leaves = groupLeaves(
+    active.sort((a, b) => a.start - b.start),
+    selected,
+    maxLeaves,
+  );
   const pinned = selected ? lineage.relatives(selected, PINNED_RELATIVES) : new Set();
   const bounds = (range) => [Math.max(range.start, focus.start), Math.min(range.end, focus.end) + 1];
   const cuts = new Set(leaves.flatMap(bounds));
   const maxCuts = Math.max(cuts.size, maxLeaves) + generations;
   const nodeBySegment = new Map(leaves.flatMap((node) => node.members.map((member) => [member, node])));
-  const targets = (segment) => [...new Set(lineage.children(segment).map((child) => nodeBySegment.get(child)))].filter(Boolean);
+  const targets = (segment) =>
+    [...new Set(lineage.children(segment).map((child) => nodeBySegment.get(child)))].filter(Boolean);
   const ancestors = [];
   const folded = [];
-  const partitions = inView.filter((segment) => segment.createdAtEpoch === 0 && contains(segment, FULL_RANGE));
-  const isPartition = (node) => partitions.length > 1 && node.members.every((member) => partitions.includes(member));
+  const partitions = inView.filter(
+    (segment) => segment.createdAtEpoch === 0 && contains(segment, FULL_RANGE),
+  );
+  const isPartition = (node) =>
+    partitions.length > 1 && node.members.every((member) => partitions.includes(member));
   const inSequence = (a, b) => overlaps(a, b) && !(isPartition(a) && isPartition(b));
 
   for (const segment of sealed.toReversed()) {
     const ancestor = toNode("ancestor", [segment]);
     const group = leaves.find((node) => node.kind === "group" && contains(node, segment));
-    const age = 1 + Math.max(0, ...ancestors.filter((node) => inSequence(node, ancestor)).map((node) => node.age));
-    const fits = age <= generations && cuts.size + bounds(segment).filter((cut) => !cuts.has(cut)).length <= maxCuts;
+    const age =
+      1 + Math.max(0, ...ancestors.filter((node) => inSequence(node, ancestor)).map((node) => node.age));
+    const fits =
+      age <= generations && cuts.size + bounds(segment).filter((cut) => !cuts.has(cut)).length <= maxCuts;
     const wouldFoldAlone = segment === sealed[0] && folded.length === 0; // Folding one segment saves no space.
     if (partitions.length > MAX_PARTITIONS && isPartition(ancestor) && segment !== selected) {
       folded.push(segment);
@@ -59,7 +73,15 @@ export function layOut(lineage, { epoch, focus, selected, maxLeaves, generations
     bounds(focus).forEach((cut) => cuts.add(cut));
   }
   ancestors.forEach((node, index) => {
-    node.column = 1 + Math.max(-1, ...ancestors.slice(0, index).filter((other) => inSequence(other, node)).map((other) => other.column));
+    node.column =
+      1 +
+      Math.max(
+        -1,
+        ...ancestors
+          .slice(0, index)
+          .filter((other) => inSequence(other, node))
+          .map((other) => other.column),
+      );
   });
   const lastColumn = 1 + Math.max(-1, ...ancestors.map((node) => node.column));
   const ranks = [...cuts].sort((a, b) => a - b);
@@ -69,10 +91,14 @@ export function layOut(lineage, { epoch, focus, selected, maxLeaves, generations
   const rows = Math.max(ranges, stacked.length);
   for (const node of nodes) {
     const [first, last] = bounds(node).map((cut) => ranks.indexOf(cut));
-    node.row = stacked.includes(node) ? stacked.indexOf(node) + (1 + rows - stacked.length) / 2 : (first + last + rows - ranges) / 2;
+    node.row = stacked.includes(node)
+      ? stacked.indexOf(node) + (1 + rows - stacked.length) / 2
+      : (first + last + rows - ranges) / 2;
     node.column ??= lastColumn;
   }
-  const edges = ancestors.flatMap((from) => [...new Set(from.members.flatMap(targets))].map((to) => ({ from, to })));
+  const edges = ancestors.flatMap((from) =>
+    [...new Set(from.members.flatMap(targets))].map((to) => ({ from, to })),
+  );
   return { nodes, edges, columns: lastColumn + 1, rows };
 }
 

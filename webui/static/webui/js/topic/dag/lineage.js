@@ -4,7 +4,8 @@ export const FULL_RANGE = { start: 0, end: 0xffff };
 export const overlaps = (a, b) => a.start <= b.end && b.start <= a.end;
 export const contains = (outer, inner) => outer.start <= inner.start && inner.end <= outer.end;
 export const isActive = (segment) => segment.state === "ACTIVE";
-export const wasActive = (segment, epoch) => segment.createdAtEpoch <= epoch && (isActive(segment) || epoch < segment.sealedAtEpoch);
+export const wasActive = (segment, epoch) =>
+  segment.createdAtEpoch <= epoch && (isActive(segment) || epoch < segment.sealedAtEpoch);
 
 export class Lineage {
   #byCreation;
@@ -16,7 +17,10 @@ export class Lineage {
     /** Parents come before their children. */
     this.segments = [...byId.values()].sort((a, b) => a.segmentId - b.segmentId);
     this.#byCreation = Map.groupBy(this.segments, (segment) => segment.createdAtEpoch);
-    this.#bySeal = Map.groupBy(this.segments.filter((segment) => !isActive(segment)), (segment) => segment.sealedAtEpoch);
+    this.#bySeal = Map.groupBy(
+      this.segments.filter((segment) => !isActive(segment)),
+      (segment) => segment.sealedAtEpoch,
+    );
   }
 
   parents(segment) {
@@ -32,7 +36,8 @@ export class Lineage {
   relatives(segment, limit = Infinity) {
     const walk = (neighbours) => {
       const found = new Set([segment]);
-      for (const member of found) neighbours(member).forEach((other) => found.size <= limit && found.add(other));
+      for (const member of found)
+        neighbours(member).forEach((other) => found.size <= limit && found.add(other));
       return found;
     };
     return new Set([...walk((member) => this.parents(member)), ...walk((member) => this.children(member))]);

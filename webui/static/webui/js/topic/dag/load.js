@@ -7,10 +7,34 @@ export const MAX_RATIO = 1.5;
 const HIGH_RATIO = 0.75;
 
 export const METRICS = [
-  { name: "msgRateIn", label: "Messages in", threshold: "splitMsgRateInThreshold", format: format.compact, unit: " msg/s" },
-  { name: "bytesRateIn", label: "Bytes in", threshold: "splitBytesRateInThreshold", format: format.bytes, unit: "/s" },
-  { name: "msgRateOut", label: "Messages out", threshold: "splitMsgRateOutThreshold", format: format.compact, unit: "/s out" },
-  { name: "bytesRateOut", label: "Bytes out", threshold: "splitBytesRateOutThreshold", format: format.bytes, unit: "/s out" },
+  {
+    name: "msgRateIn",
+    label: "Messages in",
+    threshold: "splitMsgRateInThreshold",
+    format: format.compact,
+    unit: " msg/s",
+  },
+  {
+    name: "bytesRateIn",
+    label: "Bytes in",
+    threshold: "splitBytesRateInThreshold",
+    format: format.bytes,
+    unit: "/s",
+  },
+  {
+    name: "msgRateOut",
+    label: "Messages out",
+    threshold: "splitMsgRateOutThreshold",
+    format: format.compact,
+    unit: "/s out",
+  },
+  {
+    name: "bytesRateOut",
+    label: "Bytes out",
+    threshold: "splitBytesRateOutThreshold",
+    format: format.bytes,
+    unit: "/s out",
+  },
 ];
 
 /** @returns {{ratio: number, rate: number, metric: object, rates: object}} */
@@ -29,7 +53,12 @@ export function currentLoads({ active, detail }) {
   if (!detail.loadKnown) return new Map();
   // An attached segment has no load while it is new or its cluster is stale, however busy it is.
   const known = detail.attachment ? active.filter(({ segmentId }) => detail.loads[segmentId]) : active;
-  return new Map(known.map(({ segmentId }) => [segmentId, compareRates(detail.loads[segmentId] ?? {}, detail.policy.policy)]));
+  return new Map(
+    known.map(({ segmentId }) => [
+      segmentId,
+      compareRates(detail.loads[segmentId] ?? {}, detail.policy.policy),
+    ]),
+  );
 }
 
 export const formatRate = ({ metric, rate }) => metric.format(rate) + metric.unit;

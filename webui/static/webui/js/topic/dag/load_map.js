@@ -33,23 +33,55 @@ export function mountLoadMap(card, view) {
   });
   const tooltip = h("div", { class: "map-tooltip" });
   const timeAxis = h("div", { class: "map-times" });
-  const hashAxis = h("div", { class: "map-hashes" }, [0, 0x4000, 0x8000, 0xc000, 0xffff].map((hash) => h("span", {}, format.hash(hash))));
-  const figure = h("div", { class: "map muted" }, hashAxis, h("div", { class: "map-plot" }, canvas, tooltip), timeAxis);
+  const hashAxis = h(
+    "div",
+    { class: "map-hashes" },
+    [0, 0x4000, 0x8000, 0xc000, 0xffff].map((hash) => h("span", {}, format.hash(hash))),
+  );
+  const figure = h(
+    "div",
+    { class: "map muted" },
+    hashAxis,
+    h("div", { class: "map-plot" }, canvas, tooltip),
+    timeAxis,
+  );
   const withinSegments = () => params.get("heat") === "within";
   const onchange = ({ target }) => params.set({ heat: target.checked ? "within" : null });
   const note = h("span", { class: "muted dag-note" });
   card.classList.add("stack");
-  card.replaceChildren(h("div", { class: "card-header" },
-    h("h2", {}, "Load map"), note,
-    h("label", { class: "row muted small", hidden: config.attached }, h("input", { type: "checkbox", checked: withinSegments(), onchange }), "Heat within segments"),
-    h("span", { class: "row muted small" }, "0%", h("span", { class: "heat-scale" }), format.percent(MAX_RATIO))), figure);
+  card.replaceChildren(
+    h(
+      "div",
+      { class: "card-header" },
+      h("h2", {}, "Load map"),
+      note,
+      h(
+        "label",
+        { class: "row muted small", hidden: config.attached },
+        h("input", { type: "checkbox", checked: withinSegments(), onchange }),
+        "Heat within segments",
+      ),
+      h(
+        "span",
+        { class: "row muted small" },
+        "0%",
+        h("span", { class: "heat-scale" }),
+        format.percent(MAX_RATIO),
+      ),
+    ),
+    figure,
+  );
 
   let history, size, scale, palette, drawn;
   const polling = poll({
     element: figure,
     intervalMs: INTERVAL_MS,
     dependsOn: ["range", "heat"],
-    load: () => api.get(topic.path("loadMap"), { windowSeconds: timeRange().durationMs / 1000, withinSegments: withinSegments() }),
+    load: () =>
+      api.get(topic.path("loadMap"), {
+        windowSeconds: timeRange().durationMs / 1000,
+        withinSegments: withinSegments(),
+      }),
     show(loaded) {
       history = loaded;
       draw();
@@ -85,8 +117,13 @@ export function mountLoadMap(card, view) {
     paintBorders(context);
     const formatTick = scale.spanMs > 2 * DAY_MS ? format.date : format.time;
     const ticks = [0, 0.25, 0.5, 0.75].map((fraction) => formatTick(scale.timeMs(fraction * size.width)));
-    render(timeAxis, [...ticks, "now"].map((text, index) => h("span", {}, text !== ticks[index - 1] && text)));
-    const meaning = withinSegments() ? "The busiest part shows its segment's load" : "Highest rate as a share of its split threshold";
+    render(
+      timeAxis,
+      [...ticks, "now"].map((text, index) => h("span", {}, text !== ticks[index - 1] && text)),
+    );
+    const meaning = withinSegments()
+      ? "The busiest part shows its segment's load"
+      : "Highest rate as a share of its split threshold";
     render(note, loadKnown ? meaning : "Hatched: waiting for load data");
   }
 
@@ -108,7 +145,12 @@ export function mountLoadMap(card, view) {
         const startMs = history.fromMs + step * history.stepMs;
         const left = scale.x(Math.max(startMs, fromMs));
         context.fillStyle = palette.heat(ratio);
-        context.fillRect(left, top, Math.max(0, scale.x(Math.min(startMs + history.stepMs, toMs)) - left), height);
+        context.fillRect(
+          left,
+          top,
+          Math.max(0, scale.x(Math.min(startMs + history.stepMs, toMs)) - left),
+          height,
+        );
       });
     }
   }
@@ -131,17 +173,25 @@ export function mountLoadMap(card, view) {
       const left = scale.x(segment.createdAtMs);
       return [left, top, (isActive(segment) ? size.width : scale.x(segment.sealedAtMs)) - left, height];
     }
-    Object.assign(context, { strokeStyle: palette.surface, fillStyle: palette.text, lineWidth: 2, font: palette.font, textBaseline: "middle" });
+    Object.assign(context, {
+      strokeStyle: palette.surface,
+      fillStyle: palette.text,
+      lineWidth: 2,
+      font: palette.font,
+      textBaseline: "middle",
+    });
     for (const segment of view.lineage.segments) {
       const [left, top, width, height] = box(segment);
       if (Math.min(width, height) < MIN_BORDERED_PX) continue;
       context.strokeRect(left, top, width, height);
-      const fits = height >= MIN_LABELLED_PX && width > context.measureText(segment.segmentId).width + MIN_BORDERED_PX;
+      const fits =
+        height >= MIN_LABELLED_PX && width > context.measureText(segment.segmentId).width + MIN_BORDERED_PX;
       if (fits) context.fillText(segment.segmentId, left + 5, top + height / 2);
     }
     const [left, top, width, height] = box(view.selected);
     Object.assign(context, { strokeStyle: palette.accent, lineWidth: 1 });
-    if (Math.min(width, height) >= MIN_BORDERED_PX) context.strokeRect(left + 0.5, top + 0.5, width - 1, height - 1);
+    if (Math.min(width, height) >= MIN_BORDERED_PX)
+      context.strokeRect(left + 0.5, top + 0.5, width - 1, height - 1);
   }
 
   /** Return the segment, time and load under the pointer. */
@@ -153,14 +203,23 @@ export function mountLoadMap(card, view) {
     const covers = ({ start, end }) => start <= hash && hash <= end;
     const segment = view.lineage.segments.findLast((each) => covers(each) && each.createdAtMs <= timeMs);
     if (isNow) return { segment, time: "now", ratio: view.loads.get(segment?.segmentId)?.ratio };
-    const row = history.rows.find((each) => covers(each.hashRange) && each.fromMs <= timeMs && timeMs <= each.toMs);
+    const row = history.rows.find(
+      (each) => covers(each.hashRange) && each.fromMs <= timeMs && timeMs <= each.toMs,
+    );
     const isShared = row && segment && row.hashRange.end - row.hashRange.start > segment.end - segment.start;
-    return { segment, isShared, time: format.time(timeMs), ratio: row?.ratios[Math.floor((timeMs - history.fromMs) / history.stepMs)] };
+    return {
+      segment,
+      isShared,
+      time: format.time(timeMs),
+      ratio: row?.ratios[Math.floor((timeMs - history.fromMs) / history.stepMs)],
+    };
   }
 
   function showTooltip(event) {
     const { segment, time, ratio, isShared } = inspect(event);
-    const load = Number.isFinite(ratio) ? `${format.percent(ratio)} of threshold${isShared ? " (hottest nearby segment)" : ""}` : "No load recorded";
+    const load = Number.isFinite(ratio)
+      ? `${format.percent(ratio)} of threshold${isShared ? " (hottest nearby segment)" : ""}`
+      : "No load recorded";
     render(tooltip, segment && [h("b", {}, `Segment ${segment.segmentId}`), ` · ${time}`, h("p", {}, load)]);
     tooltip.style.left = `${Math.max(0, event.offsetX - tooltip.offsetWidth)}px`;
     tooltip.style.top = `${event.offsetY - tooltip.offsetHeight}px`;
@@ -177,12 +236,20 @@ function createScale(history, segments, { width, height }) {
     spanMs,
     x: (timeMs) => Math.round(Math.max(0, 1 - (toMs - timeMs) / spanMs) * pastWidth),
     timeMs: (x) => toMs - (1 - x / pastWidth) * spanMs,
-    rows: ({ start, end }) => [Math.min(y(start), height - MIN_ROW_PX), Math.max(MIN_ROW_PX, y(end + 1) - y(start))],
+    rows: ({ start, end }) => [
+      Math.min(y(start), height - MIN_ROW_PX),
+      Math.max(MIN_ROW_PX, y(end + 1) - y(start)),
+    ],
   };
 }
 
 function readPalette() {
-  const stops = Array.from({ length: HEAT_STOPS }, (_, index) => color(`heat-${index}`).match(/[\d.]+/g).slice(0, 3).map(Number));
+  const stops = Array.from({ length: HEAT_STOPS }, (_, index) =>
+    color(`heat-${index}`)
+      .match(/[\d.]+/g)
+      .slice(0, 3)
+      .map(Number),
+  );
   const lastShade = (HEAT_STOPS - 1) * SHADES_PER_STOP;
   const shades = Array.from({ length: lastShade + 1 }, (_, index) => {
     const position = index / SHADES_PER_STOP;

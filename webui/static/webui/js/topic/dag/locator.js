@@ -18,8 +18,15 @@ export function mountLocator(element, view) {
   const result = h("div", { class: "dag-note", role: "status" });
   const commands = h("div", { class: "notice" });
   element.replaceChildren(
-    h("form", { class: "row", onsubmit: submit }, h("label", { class: "search" }, icon("crosshair"), input), button("Locate", { type: "submit" }), result),
-    commands);
+    h(
+      "form",
+      { class: "row", onsubmit: submit },
+      h("label", { class: "search" }, icon("crosshair"), input),
+      button("Locate", { type: "submit" }),
+      result,
+    ),
+    commands,
+  );
   let location = null;
   view.subscribe(describe);
   onAction("locate", () => input.focus());
@@ -42,7 +49,15 @@ export function mountLocator(element, view) {
     location = response;
     if (select) params.set({ segment: location.segment.segmentId, epoch: null, focus: null });
     const cli = ["topics", "locate", topic.name, "--", key];
-    render(commands, h("details", {}, h("summary", {}, "CLI and curl"), h("div", { class: "stack" }, equivalents(request, cli))));
+    render(
+      commands,
+      h(
+        "details",
+        {},
+        h("summary", {}, "CLI and curl"),
+        h("div", { class: "stack" }, equivalents(request, cli)),
+      ),
+    );
     describe();
   }
 
@@ -50,9 +65,17 @@ export function mountLocator(element, view) {
   function describe() {
     if (!location) return;
     const hash = location.segmentHash;
-    const holders = view.lineage.segments.filter(({ start, end }) => start <= hash && hash <= end).map(({ segmentId }) => segmentId);
+    const holders = view.lineage.segments
+      .filter(({ start, end }) => start <= hash && hash <= end)
+      .map(({ segmentId }) => segmentId);
     const current = holders.pop();
-    render(result, `Hash ${format.hash(hash)} is in `, h("b", {}, `segment ${current}`), ".",
-      holders.length > 0 && ` Earlier segments: ${holders.length > MAX_ANCESTORS ? "…, " : ""}${holders.slice(-MAX_ANCESTORS).join(", ")}.`);
+    render(
+      result,
+      `Hash ${format.hash(hash)} is in `,
+      h("b", {}, `segment ${current}`),
+      ".",
+      holders.length > 0 &&
+        ` Earlier segments: ${holders.length > MAX_ANCESTORS ? "…, " : ""}${holders.slice(-MAX_ANCESTORS).join(", ")}.`,
+    );
   }
 }

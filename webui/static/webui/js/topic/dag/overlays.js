@@ -16,7 +16,13 @@ const load = (view) => (members) => {
   if (loads.length === 0) return { value: "", note: "Waiting for load data" };
   const hottest = loads.reduce((a, b) => (b.ratio > a.ratio ? b : a));
   const { ratio } = hottest;
-  return { value: formatRate(hottest), note: format.percent(ratio), fill: ratio / MAX_RATIO, tick: 1 / MAX_RATIO, tone: loadTone(ratio) };
+  return {
+    value: formatRate(hottest),
+    note: format.percent(ratio),
+    fill: ratio / MAX_RATIO,
+    tick: 1 / MAX_RATIO,
+    tone: loadTone(ratio),
+  };
 };
 
 function backlog({ backlogs }) {
@@ -37,12 +43,19 @@ function backlog({ backlogs }) {
   };
 }
 
-const consumers = ({ backlogs }) => (members) => {
-  const rows = lookUp(backlogs?.segments, members);
-  if (rows.length === 0) return { value: "–" };
-  if (members.length > 1) return { value: "", note: `${rows.filter((row) => row.consumerCount > 0).length} with a consumer` };
-  return { value: rows[0].blocked ? "blocked" : "", note: formatConsumers(rows[0]), brief: rows[0].consumers[0] };
-};
+const consumers =
+  ({ backlogs }) =>
+  (members) => {
+    const rows = lookUp(backlogs?.segments, members);
+    if (rows.length === 0) return { value: "–" };
+    if (members.length > 1)
+      return { value: "", note: `${rows.filter((row) => row.consumerCount > 0).length} with a consumer` };
+    return {
+      value: rows[0].blocked ? "blocked" : "",
+      note: formatConsumers(rows[0]),
+      brief: rows[0].consumers[0],
+    };
+  };
 
 /** Current load and backlog do not apply to an earlier epoch. */
 export const pastOverlay = () => () => ({ value: "", note: "Active at this epoch" });

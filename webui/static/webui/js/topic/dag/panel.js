@@ -1,6 +1,18 @@
 /** The card that describes the selected segment. */
 
-import { api, can, config, facts, format, h, pill, poll, render, timeChart, timeRange } from "../../kit/index.js";
+import {
+  api,
+  can,
+  config,
+  facts,
+  format,
+  h,
+  pill,
+  poll,
+  render,
+  timeChart,
+  timeRange,
+} from "../../kit/index.js";
 import { topic } from "../store.js";
 import { canChangeLayout, describePreview, layoutButtons } from "./actions.js";
 import { DrainEstimator } from "./drain.js";
@@ -24,7 +36,12 @@ export function mountPanel(card, view) {
   card.replaceChildren(header, caption, figure, body);
   const drain = new DrainEstimator();
   let metric = METRICS[0];
-  const chart = timeChart(figure, { label: "Segment load", heightPx: 125, legend: false, formatValue: (value) => metric.format(value) });
+  const chart = timeChart(figure, {
+    label: "Segment load",
+    heightPx: 125,
+    legend: false,
+    formatValue: (value) => metric.format(value),
+  });
   const subject = () => `${view.selected.segmentId} ${view.selected.state}`;
   let requested = subject();
   let details = null;
@@ -55,48 +72,108 @@ export function mountPanel(card, view) {
     const status = { ACTIVE: "Waiting for load data", SEALED: "Sealed", PRUNED: "Pruned" }[segment.state];
     const origin = lineage.origin(segment);
     const stored = view.backlogs?.segments.get(segmentId);
-    render(header,
+    render(
+      header,
       h("h2", { class: "grow" }, `Segment ${segmentId}`),
-      load ? pill(`${format.percent(load.ratio)} of threshold`, loadTone(load.ratio)) : pill(status));
-    render(body,
+      load ? pill(`${format.percent(load.ratio)} of threshold`, loadTone(load.ratio)) : pill(status),
+    );
+    render(
+      body,
       facts({
         "Hash range": `${format.hashRange(segment)} (${formatShare((segment.end - segment.start + 1) / (FULL_RANGE.end + 1))})`,
-        Created: [formatTime(segment.createdAtMs), origin && [`, ${origin} of `, links(lineage.parents(segment))]],
-        ...(!isActive(segment) && { Sealed: [formatTime(segment.sealedAtMs), ", continued in ", links(lineage.children(segment))] }),
-        ...(stored && !config.attached && { Storage: [format.bytes(stored.storageSize), " · ", h("a", { href: topic.url("messages", { segment: segmentId }) }, "Messages")] }),
-        ...(stored?.nodeUrl && { Node: h("span", { title: `${stored.nodeUrl} serves the stream reads` }, new URL(stored.nodeUrl).host) }),
+        Created: [
+          formatTime(segment.createdAtMs),
+          origin && [`, ${origin} of `, links(lineage.parents(segment))],
+        ],
+        ...(!isActive(segment) && {
+          Sealed: [formatTime(segment.sealedAtMs), ", continued in ", links(lineage.children(segment))],
+        }),
+        ...(stored &&
+          !config.attached && {
+            Storage: [
+              format.bytes(stored.storageSize),
+              " · ",
+              h("a", { href: topic.url("messages", { segment: segmentId }) }, "Messages"),
+            ],
+          }),
+        ...(stored?.nodeUrl && {
+          Node: h(
+            "span",
+            { title: `${stored.nodeUrl} serves the stream reads` },
+            new URL(stored.nodeUrl).host,
+          ),
+        }),
       }),
-      h("div", { class: "stack" }, view.backlogs?.segmentId === segmentId && subscriptions(view.backlogs.subscriptions)),
-      h("div", { class: "preview" }, details?.preview && [h("b", {}, "Split preview"), describePreview(details.preview)]),
-      isActive(segment) && canChangeLayout() && h("div", { class: "row panel-actions" }, layoutButtons(segment)));
+      h(
+        "div",
+        { class: "stack" },
+        view.backlogs?.segmentId === segmentId && subscriptions(view.backlogs.subscriptions),
+      ),
+      h(
+        "div",
+        { class: "preview" },
+        details?.preview && [h("b", {}, "Split preview"), describePreview(details.preview)],
+      ),
+      isActive(segment) &&
+        canChangeLayout() &&
+        h("div", { class: "row panel-actions" }, layoutButtons(segment)),
+    );
     drawChart(segment, load);
   }
 
   function links(segments) {
-    const link = (segment) => h("button", { type: "button", class: "segment-link", onclick: () => view.select(segment) }, `#${segment.segmentId}`);
-    return [segments.slice(0, MAX_LINKS).map((segment, index) => [index > 0 && ", ", link(segment)]), segments.length > MAX_LINKS && ", …"];
+    const link = (segment) =>
+      h(
+        "button",
+        { type: "button", class: "segment-link", onclick: () => view.select(segment) },
+        `#${segment.segmentId}`,
+      );
+    return [
+      segments.slice(0, MAX_LINKS).map((segment, index) => [index > 0 && ", ", link(segment)]),
+      segments.length > MAX_LINKS && ", …",
+    ];
   }
 
   function subscriptions(all) {
     const total = (each) => each.msgBacklog + each.ancestorBacklog;
     return [
-      all.toSorted((a, b) => total(b) - total(a)).slice(0, MAX_SUBSCRIPTIONS).map(describeSubscription),
-      all.length > MAX_SUBSCRIPTIONS && h("a", { href: topic.url("subscriptions") }, `All ${all.length} subscriptions`),
+      all
+        .toSorted((a, b) => total(b) - total(a))
+        .slice(0, MAX_SUBSCRIPTIONS)
+        .map(describeSubscription),
+      all.length > MAX_SUBSCRIPTIONS &&
+        h("a", { href: topic.url("subscriptions") }, `All ${all.length} subscriptions`),
     ];
   }
 
   function describeSubscription(subscription) {
     const { name, consumers, msgBacklog, waitsFor, ancestorBacklog } = subscription;
-    const names = formatConsumers({ consumers: consumers.slice(0, MAX_CONSUMERS), consumerCount: consumers.length });
+    const names = formatConsumers({
+      consumers: consumers.slice(0, MAX_CONSUMERS),
+      consumerCount: consumers.length,
+    });
     const owners = consumers.length > 0 ? `Read by ${names}` : names;
     const blockers = waitsFor.map((id) => view.lineage.byId.get(id)).filter(Boolean);
-    const progress = blockers.length > 0
-      ? ["Blocked until ", links(blockers), ` ${blockers.length > 1 ? "drain" : "drains"} (${format.count(ancestorBacklog, "message")}). `,
-        drain.describe(subscription, "ancestorBacklog")]
-      : [`${owners}. `, msgBacklog > 0 && drain.describe(subscription, "msgBacklog")];
-    return h("div", { key: name, class: "segment-subscription" },
-      h("div", { class: "row nowrap" }, h("b", { class: "grow truncate", title: name }, name), `${format.compact(msgBacklog)} in backlog`),
-      h("p", { class: "muted small" }, progress));
+    const progress =
+      blockers.length > 0
+        ? [
+            "Blocked until ",
+            links(blockers),
+            ` ${blockers.length > 1 ? "drain" : "drains"} (${format.count(ancestorBacklog, "message")}). `,
+            drain.describe(subscription, "ancestorBacklog"),
+          ]
+        : [`${owners}. `, msgBacklog > 0 && drain.describe(subscription, "msgBacklog")];
+    return h(
+      "div",
+      { key: name, class: "segment-subscription" },
+      h(
+        "div",
+        { class: "row nowrap" },
+        h("b", { class: "grow truncate", title: name }, name),
+        `${format.compact(msgBacklog)} in backlog`,
+      ),
+      h("p", { class: "muted small" }, progress),
+    );
   }
 
   /** Chart the rate that is closest to its threshold now, or else the one that came closest. */
@@ -117,10 +194,23 @@ export function mountPanel(card, view) {
     if (load) points.push([toMs, load.rate]);
     const threshold = policy[metric.threshold];
     render(caption, `${metric.label} per second`);
-    chart.update([
-      { label: metric.label, points, color: load?.ratio > 1 ? "danger" : "accent" },
-      { label: "Split threshold", dashed: true, points: points.length > 0 ? [[fromMs, threshold], [toMs, threshold]] : [] },
-    ], { fromMs, toMs });
+    chart.update(
+      [
+        { label: metric.label, points, color: load?.ratio > 1 ? "danger" : "accent" },
+        {
+          label: "Split threshold",
+          dashed: true,
+          points:
+            points.length > 0
+              ? [
+                  [fromMs, threshold],
+                  [toMs, threshold],
+                ]
+              : [],
+        },
+      ],
+      { fromMs, toMs },
+    );
   }
 }
 
@@ -135,7 +225,10 @@ async function loadDetails(segment) {
   const [{ rollups }, preview] = await Promise.all([
     api.get(topic.path("loadHistory"), { segmentId, fromMs: timeRange().fromMs }),
     // The preview is optional, and fails if the segment has just been sealed.
-    canSplit && api.send({ method: "POST", path: topic.path("split", segmentId), query: { preview: true }, body: {} }).catch(() => null),
+    canSplit &&
+      api
+        .send({ method: "POST", path: topic.path("split", segmentId), query: { preview: true }, body: {} })
+        .catch(() => null),
   ]);
   return { rollups, preview };
 }

@@ -68,7 +68,12 @@ export class TopologyView {
 
   /** The hash range that the graph shows. */
   get focus() {
-    const [start, end] = params.get("focus", "").match(/^([\da-f]{4})-([\da-f]{4})$/)?.slice(1).map((hex) => parseInt(hex, 16)) ?? [];
+    const [start, end] =
+      params
+        .get("focus", "")
+        .match(/^([\da-f]{4})-([\da-f]{4})$/)
+        ?.slice(1)
+        .map((hex) => parseInt(hex, 16)) ?? [];
     return start <= end ? { start, end } : FULL_RANGE;
   }
 
@@ -89,7 +94,9 @@ export class TopologyView {
 
   #rebuild(pruned) {
     for (const segment of pruned) this.#pruned.set(segment.segmentId, { ...segment, state: "PRUNED" });
-    this.#pruned = new Map([...this.#pruned].sort(([, a], [, b]) => b.sealedAtEpoch - a.sealedAtEpoch).slice(0, MAX_PRUNED));
+    this.#pruned = new Map(
+      [...this.#pruned].sort(([, a], [, b]) => b.sealedAtEpoch - a.sealedAtEpoch).slice(0, MAX_PRUNED),
+    );
     this.lineage = new Lineage(new Map([...this.#pruned, ...this.#layout]));
   }
 
@@ -102,15 +109,26 @@ export class TopologyView {
 
   #hottest(previousId) {
     const { epoch, focus } = this;
-    const candidates = this.lineage.segments.filter((segment) => wasActive(segment, epoch) && overlaps(segment, focus));
-    const score = ({ segmentId }) => (this.loads.get(segmentId)?.ratio ?? 0) * (segmentId === previousId ? TAKEOVER_FACTOR : 1);
-    return candidates.reduce((best, segment) => (score(segment) > score(best) ? segment : best), candidates[0]) ?? topic.state.active[0];
+    const candidates = this.lineage.segments.filter(
+      (segment) => wasActive(segment, epoch) && overlaps(segment, focus),
+    );
+    const score = ({ segmentId }) =>
+      (this.loads.get(segmentId)?.ratio ?? 0) * (segmentId === previousId ? TAKEOVER_FACTOR : 1);
+    return (
+      candidates.reduce((best, segment) => (score(segment) > score(best) ? segment : best), candidates[0]) ??
+      topic.state.active[0]
+    );
   }
 }
 
 export async function loadBacklogs(segmentId) {
   const { segments, subscriptions } = await api.get(topic.path("backlogs"), { segmentId });
-  return { segmentId, subscriptions, atMs: Date.now(), segments: new Map(segments.map((segment) => [segment.segmentId, segment])) };
+  return {
+    segmentId,
+    subscriptions,
+    atMs: Date.now(),
+    segments: new Map(segments.map((segment) => [segment.segmentId, segment])),
+  };
 }
 
 /** "worker-1, worker-2 +3" */
