@@ -128,5 +128,4 @@ nav:
       - design/testing.md
   - Development:
       - development/soak.md
-      - development/known-faults.md
       - development/hot-tables.md

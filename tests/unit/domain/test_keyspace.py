@@ -1,4 +1,4 @@
-"""Hash ranges and key hashing. Numbered cases are Pulsar 5.0 test vectors."""
+"""Hash ranges and key hashing."""
 
 from itertools import pairwise
 
@@ -21,7 +21,7 @@ hashes = st.integers(0, KEYSPACE_SIZE - 1)
 ranges = st.tuples(hashes, hashes).map(lambda ends: HashRange(min(ends), max(ends)))
 
 
-def test_vector_1_full_range() -> None:
+def test_full_range_covers_every_hash() -> None:
     assert (FULL_RANGE.start, FULL_RANGE.end, FULL_RANGE.size) == (0, 65535, 65536)
     assert str(FULL_RANGE) == "[0000, ffff]"
 
@@ -29,38 +29,38 @@ def test_vector_1_full_range() -> None:
 @pytest.mark.parametrize(
     ("value", "inside"), [(0x1000, True), (0x2000, True), (0x0FFF, False), (0x2001, False)]
 )
-def test_vector_2_contains(value: int, inside: bool) -> None:
+def test_range_contains_both_ends(value: int, inside: bool) -> None:
     assert HashRange(0x1000, 0x2000).contains(value) is inside
 
 
 @pytest.mark.parametrize(
     ("hash_range", "low", "high"),
     [
-        pytest.param(FULL_RANGE, (0x0000, 0x7FFF), (0x8000, 0xFFFF), id="vector 3"),
-        pytest.param(HashRange(100, 101), (100, 100), (101, 101), id="vector 4"),
-        pytest.param(HashRange(100, 102), (100, 101), (102, 102), id="vector 6"),
+        (FULL_RANGE, (0x0000, 0x7FFF), (0x8000, 0xFFFF)),
+        (HashRange(100, 101), (100, 100), (101, 101)),
+        (HashRange(100, 102), (100, 101), (102, 102)),
     ],
 )
 def test_midpoint_split(hash_range: HashRange, low: tuple[int, int], high: tuple[int, int]) -> None:
     assert hash_range.midpoint_split() == (HashRange(*low), HashRange(*high))
 
 
-def test_vector_5_one_hash_cannot_be_split() -> None:
+def test_one_hash_cannot_be_split() -> None:
     with pytest.raises(InvalidBoundaries):
         HashRange(42, 42).midpoint_split()
 
 
-def test_vector_7_union_of_neighbours_in_any_order() -> None:
+def test_union_of_neighbours_in_any_order() -> None:
     low, high = FULL_RANGE.midpoint_split()
     assert high.union(low) == low.union(high) == FULL_RANGE
 
 
-def test_vector_8_union_across_a_gap_is_rejected() -> None:
+def test_union_across_a_gap_is_rejected() -> None:
     with pytest.raises(InvalidRange):
         HashRange(0, 0x3FFF).union(HashRange(0x8000, 0xFFFF))
 
 
-def test_vector_9_a_gap_is_not_adjacent() -> None:
+def test_a_gap_is_not_adjacent() -> None:
     assert not HashRange(0, 0x7FFF).adjacent_to(HashRange(0x9000, 0xFFFF))
 
 
@@ -68,13 +68,13 @@ def test_the_space_does_not_wrap_around() -> None:
     assert not HashRange(0x8000, 0xFFFF).adjacent_to(HashRange(0, 0x0FFF))
 
 
-def test_vector_10_hex_form() -> None:
+def test_range_has_a_hex_form() -> None:
     assert HashRange(0x0A0B, 0xF0F0).hex == "0a0b-f0f0"
     assert HashRange.parse_hex("0a0b-f0f0") == HashRange(0x0A0B, 0xF0F0)
 
 
 @pytest.mark.parametrize("ends", [(-1, 100), (0, 65536), (100, 50)])
-def test_vector_11_invalid_ranges(ends: tuple[int, int]) -> None:
+def test_invalid_range_is_rejected(ends: tuple[int, int]) -> None:
     with pytest.raises(InvalidRange):
         HashRange(*ends)
 
@@ -90,9 +90,9 @@ def test_malformed_hex_range_is_rejected(text: str) -> None:
 @pytest.mark.parametrize(
     ("key", "raw", "segment", "bucket"),
     [
-        pytest.param("k1", 0xFDC6602A, 0xFDC6, 0x602A, id="vector 43"),
-        pytest.param("key1", 0x9B970125, 0x9B97, 0x0125, id="vector 44a"),
-        pytest.param("key2", 0x737139B4, 0x7371, 0x39B4, id="vector 44b"),
+        ("k1", 0xFDC6602A, 0xFDC6, 0x602A),
+        ("key1", 0x9B970125, 0x9B97, 0x0125),
+        ("key2", 0x737139B4, 0x7371, 0x39B4),
     ],
 )
 def test_key_hash(key: str, raw: int, segment: int, bucket: int) -> None:

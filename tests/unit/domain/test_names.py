@@ -1,4 +1,4 @@
-"""Topic and segment names. Numbered cases are Pulsar 5.0 test vectors."""
+"""Topic and segment names."""
 
 import pytest
 from hypothesis import given
@@ -11,13 +11,13 @@ from scalable.domain.names import SegmentName, TopicName, validate_part
 TOPIC = TopicName("tenant", "ns", "my-topic")
 
 
-def test_vector_35_segment_name_of_a_topic() -> None:
+def test_segment_name_of_a_topic() -> None:
     name = SegmentName(TopicName.parse("topic://tenant/ns/my-topic"), HashRange(0, 0x7FFF), 1)
     assert str(name) == "segment://tenant/ns/my-topic/0000-7fff-1"
     assert name.descriptor == "0000-7fff-1"
 
 
-def test_vector_36_parent_and_id_of_a_segment_name() -> None:
+def test_parent_and_id_of_a_segment_name() -> None:
     name = SegmentName.parse("segment://tenant/ns/my-topic/0000-7fff-42")
     assert str(name.topic) == "topic://tenant/ns/my-topic"
     assert name.segment_id == 42
@@ -26,9 +26,9 @@ def test_vector_36_parent_and_id_of_a_segment_name() -> None:
 @pytest.mark.parametrize(
     "text",
     [
-        pytest.param("persistent://tenant/ns/my-topic", id="vector 37"),
-        pytest.param("topic://tenant", id="vector 38c"),
-        pytest.param("topic://tenant/namespace/", id="vector 38d"),
+        "persistent://tenant/ns/my-topic",
+        "topic://tenant",
+        "topic://tenant/namespace/",
         "topic://a/b/c/d",
         "tenant/ns/x",
         "topic:///ns/x",
@@ -43,8 +43,8 @@ def test_invalid_topic_names(text: str) -> None:
 @pytest.mark.parametrize(
     "text",
     [
-        pytest.param("segment://tenant/namespace/my-topic", id="vector 38a"),
-        pytest.param("segment://tenant/namespace/my-topic/bad-descriptor", id="vector 38b"),
+        "segment://tenant/namespace/my-topic",
+        "segment://tenant/namespace/my-topic/bad-descriptor",
         "segment://tenant/ns/x/0000-7fff-01",
         "segment://tenant/ns/x/0000-7fff--1",
         "segment://tenant/ns/x/8000-7fff-1",

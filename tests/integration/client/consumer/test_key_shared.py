@@ -99,7 +99,7 @@ async def test_consumers_share_segment_by_entry_bucket(live_node: LiveNode, topi
 
 
 async def test_surplus_consumers_stand_by(live_node: LiveNode, admin: Admin, topic: str) -> None:
-    """Vector 77: with four buckets, the fifth consumer is idle."""
+    """With four buckets, the fifth consumer is idle."""
     async with make_consumer(live_node, topic, "c0") as first:
         assert first.owned_buckets == tuple(BucketKey(0, bucket) for bucket in range(4))
         others = [make_consumer(live_node, topic, f"c{number}") for number in range(1, 5)]

@@ -205,7 +205,6 @@ def test_member_rejoining_after_crash_resumes_at_its_checkpoint() -> None:
 
 
 def test_join_at_pruned_checkpoint_resumes_at_children() -> None:
-    """Regression test for known fault B45."""
     group = split_group()
     subscriptions.delete_subscription(name=group.topic.name, subscription="s", force=True)
     assert retention.prune_topic(incarnation=group.topic.incarnation) == (0,)

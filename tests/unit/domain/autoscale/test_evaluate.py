@@ -1,4 +1,4 @@
-"""PIP-483 decisions. Numbered cases are the Pulsar test vectors that agree with the PIP."""
+"""PIP-483 decisions."""
 
 from dataclasses import replace
 from typing import Any
@@ -31,24 +31,24 @@ def assert_blocked(case: Snapshot, *codes: GuardCode) -> Decision:
 HUGE = load(1e9, 1e12, 1e9, 1e12)
 
 
-def test_vector_50_disabled_policy_blocks_all_rules() -> None:
+def test_disabled_policy_blocks_all_rules() -> None:
     case = snapshot(2, {0: HUGE, 1: HUGE}, {"enabled": False}, stream_consumers={"s": 100})
     assert_blocked(case, GuardCode.DISABLED)
 
 
-def test_vector_51_more_consumers_than_segments_split_the_busiest() -> None:
+def test_more_consumers_than_segments_split_the_busiest() -> None:
     case = snapshot(2, {0: load(1500), 1: load(2000)}, stream_consumers={"s": 3})
     assert_fires(case, Split(1), "consumer-count")
 
 
-def test_vector_52_consumers_are_counted_per_subscription() -> None:
+def test_consumers_are_counted_per_subscription() -> None:
     fresh = load(at_ms=NOW_MS)
     assert_blocked(
         snapshot(2, {0: fresh, 1: fresh}, stream_consumers={"a": 2, "b": 2}), GuardCode.MERGE_WINDOW
     )
 
 
-def test_vector_53_split_cooldown_blocks_consumer_rule() -> None:
+def test_split_cooldown_blocks_consumer_rule() -> None:
     loads = {0: load(1500, at_ms=NOW_MS), 1: load(2000, at_ms=NOW_MS)}
     case = snapshot(2, loads, stream_consumers={"s": 3}, last_split_at_ms=NOW_MS - 30_000)
     decision = assert_blocked(case, GuardCode.SPLIT_COOLDOWN)
@@ -57,11 +57,11 @@ def test_vector_53_split_cooldown_blocks_consumer_rule() -> None:
     assert (guard.rule, guard.current, guard.threshold) == ("consumer-count", 30, 60)
 
 
-def test_vector_54_cold_segments_split_for_consumers() -> None:
+def test_cold_segments_split_for_consumers() -> None:
     assert_fires(snapshot(2, stream_consumers={"s": 4}), Split(0), "consumer-count")
 
 
-def test_vector_59_split_threshold_is_exclusive() -> None:
+def test_split_threshold_is_exclusive() -> None:
     assert_fires(snapshot(1, {0: load(10_001)}), Split(0), "msgRateIn")
     assert_blocked(snapshot(1, {0: load(10_000)}))
 
@@ -72,7 +72,7 @@ def test_vector_59_split_threshold_is_exclusive() -> None:
         ({"msg_in": 10_001}, "msgRateIn"),
         ({"bytes_in": 50_000_001}, "bytesRateIn"),
         ({"msg_out": 50_001}, "msgRateOut"),
-        pytest.param({"bytes_out": 250_000_001}, "bytesRateOut", id="vector 60"),
+        ({"bytes_out": 250_000_001}, "bytesRateOut"),
     ],
 )
 def test_split_rule_is_named_after_its_metric(rates: dict[str, float], metric: str) -> None:
@@ -83,36 +83,36 @@ def test_split_rule_is_named_after_its_metric(rates: dict[str, float], metric: s
     assert (fired.metric, fired.current, fired.segment_ids) == (metric, *rates.values(), (0,))
 
 
-def test_vector_62_cold_neighbours_merge() -> None:
+def test_cold_neighbours_merge() -> None:
     assert_fires(snapshot(2), Merge((0, 1)), "cold")
 
 
-def test_vector_63a_merge_window_blocks_merge() -> None:
+def test_merge_window_blocks_merge() -> None:
     decision = assert_blocked(
         snapshot(2, {0: load(), 1: load(at_ms=NOW_MS - MINUTE_MS)}), GuardCode.MERGE_WINDOW
     )
     assert decision.next_eligible_at_ms == NOW_MS + 4 * MINUTE_MS
 
 
-def test_vector_63b_missing_load_blocks_merge() -> None:
+def test_missing_load_blocks_merge() -> None:
     assert_blocked(snapshot(2, {}), GuardCode.SEGMENT_LOAD_UNKNOWN)
 
 
-def test_vector_63c_min_segments_blocks_merge() -> None:
+def test_min_segments_blocks_merge() -> None:
     decision = assert_blocked(snapshot(2, policy={"minSegments": 2}), GuardCode.MIN_SEGMENTS)
     assert decision.next_eligible_at_ms is None
 
 
-def test_vector_63d_merge_cooldown_blocks_merge() -> None:
+def test_merge_cooldown_blocks_merge() -> None:
     decision = assert_blocked(snapshot(2, last_merge_at_ms=NOW_MS - MINUTE_MS), GuardCode.MERGE_COOLDOWN)
     assert decision.next_eligible_at_ms == NOW_MS + 4 * MINUTE_MS
 
 
-def test_vector_64_the_dead_band_neither_splits_nor_merges() -> None:
+def test_the_dead_band_neither_splits_nor_merges() -> None:
     assert_blocked(snapshot(2, {0: load(1001), 1: load()}))
 
 
-def test_vector_65_a_split_wins_over_a_merge() -> None:
+def test_a_split_wins_over_a_merge() -> None:
     assert_fires(snapshot(3, {0: load(10_001), 1: load(), 2: load()}), Split(0), "msgRateIn")
 
 
@@ -330,7 +330,7 @@ def test_invalid_policy_blocks_all_rules(policy: dict[str, int]) -> None:
     assert next(iter(policy)) in decision.held_by[0].detail
 
 
-def test_vector_83_contradictory_policy_is_explained() -> None:
+def test_contradictory_policy_is_explained() -> None:
     case = snapshot(1, {0: load(3_000)}, {"splitMsgRateInThreshold": 2_000, "mergeMsgRateInThreshold": 5_000})
     assert assert_blocked(case, GuardCode.POLICY_INVALID).explanation["heldBy"][0]["detail"]
 

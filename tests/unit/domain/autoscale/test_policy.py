@@ -1,4 +1,4 @@
-"""Policy parsing, resolution and validation. Numbered cases are Pulsar test vectors."""
+"""Policy parsing, resolution and validation."""
 
 from typing import Any
 
@@ -124,7 +124,7 @@ def test_pulsar_override_is_accepted() -> None:
     assert resolve(parse_override(upstream)).policy == AutoScalePolicy()
 
 
-def test_vector_83_valid_overrides_can_conflict() -> None:
+def test_valid_overrides_can_conflict() -> None:
     namespace, topic = {"mergeMsgRateInThreshold": 5_000}, {"splitMsgRateInThreshold": 2_000}
     validate(resolve(namespace=namespace).policy)
     validate(resolve(topic).policy)
@@ -137,9 +137,9 @@ def test_vector_83_valid_overrides_can_conflict() -> None:
 @pytest.mark.parametrize(
     "override",
     [
-        pytest.param({"minSegments": 1_000_000}, id="vector 84a"),
-        pytest.param({"splitMsgRateInThreshold": 0}, id="vector 84b"),
-        pytest.param({"splitCooldownSeconds": -1}, id="vector 84c"),
+        {"minSegments": 1_000_000},
+        {"splitMsgRateInThreshold": 0},
+        {"splitCooldownSeconds": -1},
         {"mergeCooldownSeconds": -1},
         {"mergeWindowSeconds": -0.5},
         {"minSegments": 0},
@@ -194,7 +194,7 @@ def test_merge_peak_seconds_is_limited_to_one_hour() -> None:
             parse_override({"profile": "recommended", "mergePeakSeconds": seconds})
 
 
-def test_vector_84d_all_merge_thresholds_may_be_zero() -> None:
+def test_all_merge_thresholds_may_be_zero() -> None:
     validate(resolve(parse_override(dict.fromkeys(MERGE_THRESHOLDS, 0))).policy)
 
 

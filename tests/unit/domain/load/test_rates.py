@@ -1,4 +1,4 @@
-"""Rate validation and material changes. Numbered cases are Pulsar test vectors."""
+"""Rate validation and material changes."""
 
 import pytest
 from hypothesis import given
@@ -13,13 +13,13 @@ rates = st.builds(SegmentRates, *[st.floats(0, 1e12)] * 4)
 @pytest.mark.parametrize(
     ("before", "after", "written"),
     [
-        pytest.param(1000, 1300, True, id="vector 70a"),
-        pytest.param(1000, 1100, False, id="vector 70b"),
-        pytest.param(1000, 700, True, id="vector 70c"),
-        pytest.param(0, 1, True, id="vector 71a"),
-        pytest.param(1, 0, True, id="vector 71b"),
-        pytest.param(0, 0, False, id="vector 71c"),
-        pytest.param(1000, 1250, False, id="vector 71d"),
+        pytest.param(1000, 1300, True, id="large rise"),
+        pytest.param(1000, 1100, False, id="small rise"),
+        pytest.param(1000, 700, True, id="large fall"),
+        pytest.param(0, 1, True, id="from zero"),
+        pytest.param(1, 0, True, id="to zero"),
+        pytest.param(0, 0, False, id="stays zero"),
+        pytest.param(1000, 1250, False, id="exactly the threshold upwards"),
         pytest.param(1000, 750, False, id="exactly the threshold downwards"),
     ],
 )

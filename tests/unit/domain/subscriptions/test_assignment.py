@@ -1,4 +1,4 @@
-"""Segment readability and consumer assignment. Numbered cases are Pulsar test vectors."""
+"""Segment readability and consumer assignment."""
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -49,7 +49,7 @@ def fewest_moves(segment_ids: Sequence[KeyT], consumers: Sequence[str], before: 
 # Assignable segments.
 
 
-def test_vector_76_children_wait_until_their_parent_is_drained() -> None:
+def test_children_wait_until_their_parent_is_drained() -> None:
     layout = split(initial(4), 0)
     assert set(assignable(layout, [])) == {0, 1, 2, 3}
     assert set(assignable(layout, [0])) == {1, 2, 3, 4, 5}
@@ -131,11 +131,11 @@ def test_segment_is_assignable_only_when_ancestors_are_drained(
 # Assignment.
 
 
-def test_vector_72_one_consumer_reads_everything() -> None:
+def test_one_consumer_reads_everything() -> None:
     assert assign([0, 1, 2, 3], ["consumer-1"], {}) == dict.fromkeys(range(4), "consumer-1")
 
 
-def test_vector_73_two_consumers_take_turns() -> None:
+def test_two_consumers_take_turns() -> None:
     owners = assign([0, 1, 2, 3], ["consumer-2", "consumer-1"], {})
     assert owners == {0: "consumer-1", 1: "consumer-2", 2: "consumer-1", 3: "consumer-2"}
 

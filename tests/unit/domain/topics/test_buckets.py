@@ -1,4 +1,4 @@
-"""Entry buckets across layout changes. Numbered cases are Pulsar 5.0 test vectors."""
+"""Entry buckets across layout changes."""
 
 from dataclasses import replace
 
@@ -39,7 +39,6 @@ def counts(layout: Layout) -> list[int]:
     ],
 )
 def test_buckets_are_equally_wide(count: int, splits: tuple[int, ...]) -> None:
-    """Vector 30."""
     assert equal_splits(count) == splits
 
 
@@ -49,7 +48,6 @@ def test_there_are_no_more_buckets_than_hashes() -> None:
 
 @pytest.mark.parametrize(("segments", "buckets"), [(1, 4), (2, 2), (3, 1), (4, 1), (8, 1)])
 def test_initial_segments_share_bucket_budget(segments: int, buckets: int) -> None:
-    """Vector 31."""
     assert len(initial_splits(4, segments)) + 1 == buckets
     assert counts(layout(segments, 4)) == [buckets] * segments
 
@@ -61,7 +59,6 @@ def test_initial_segments_share_bucket_budget(segments: int, buckets: int) -> No
 def test_split_divides_buckets_among_children(
     buckets: int, boundaries: list[int] | None, expected: int
 ) -> None:
-    """Vector 32."""
     base = layout(1, buckets)
     after = base.apply(base.plan_split(0, boundaries), NOW_MS)
     assert set(counts(after)) == {expected}
@@ -70,20 +67,17 @@ def test_split_divides_buckets_among_children(
 
 @pytest.mark.parametrize(("segments", "budget", "limit", "expected"), [(4, 4, 1024, 2), (2, 8, 6, 6)])
 def test_merge_sums_buckets_up_to_limit(segments: int, budget: int, limit: int, expected: int) -> None:
-    """Vector 33."""
     before = layout(segments, budget)
     after = before.apply(before.plan_merge([0, 1], max_buckets=limit), NOW_MS)
     assert after.get(segments).bucket_count == expected
 
 
 def test_bucket_ranges() -> None:
-    """Vector 34."""
     ranges = [hash_range.hex for hash_range in bucket_ranges([16384, 32768, 49152])]
     assert ranges == ["0000-3fff", "4000-7fff", "8000-bfff", "c000-ffff"]
 
 
 def test_rebucket_creates_child_with_same_range() -> None:
-    """Vector 27."""
     before = layout(1, 4)
     plan = before.plan_rebucket(0, 8)
     after = before.apply(plan, 123)
@@ -98,7 +92,6 @@ def test_rebucket_creates_child_with_same_range() -> None:
 
 
 def test_invalid_rebucket_is_rejected() -> None:
-    """Vector 28."""
     before = layout(1, 4)
     with pytest.raises(SegmentNotFound):
         before.plan_rebucket(7, 8)

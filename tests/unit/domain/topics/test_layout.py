@@ -1,4 +1,4 @@
-"""Layout operations and invariants. Numbered cases are Pulsar 5.0 test vectors."""
+"""Layout operations and invariants."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -49,10 +49,10 @@ def ranges(layout: Layout) -> list[str]:
 @pytest.mark.parametrize(
     ("count", "expected"),
     [
-        pytest.param(1, ["0000-ffff"], id="vector 12a"),
-        pytest.param(2, ["0000-7fff", "8000-ffff"], id="vector 12b"),
-        pytest.param(3, ["0000-5554", "5555-aaa9", "aaaa-ffff"], id="vector 13"),
-        pytest.param(4, ["0000-3fff", "4000-7fff", "8000-bfff", "c000-ffff"], id="vector 14"),
+        (1, ["0000-ffff"]),
+        (2, ["0000-7fff", "8000-ffff"]),
+        (3, ["0000-5554", "5555-aaa9", "aaaa-ffff"]),
+        (4, ["0000-3fff", "4000-7fff", "8000-bfff", "c000-ffff"]),
     ],
 )
 def test_initial_layout(count: int, expected: list[str]) -> None:
@@ -63,7 +63,7 @@ def test_initial_layout(count: int, expected: list[str]) -> None:
     layout.check()
 
 
-@pytest.mark.parametrize("count", [pytest.param(0, id="vector 17"), -1, 65537])
+@pytest.mark.parametrize("count", [0, -1, 65537])
 def test_invalid_initial_count_is_rejected(count: int) -> None:
     with pytest.raises(InvalidInitialSegments):
         initial(count)
@@ -75,19 +75,19 @@ def test_largest_layout_has_one_hash_per_segment() -> None:
     assert layout.find_active(0x1234).segment_id == 0x1234
 
 
-def test_vector_18_routing_by_hash() -> None:
+def test_routing_by_hash() -> None:
     layout = initial(2)
     assert layout.find_active(0x1000).segment_id == 0
     assert layout.find_active(0x9000).segment_id == 1
 
 
-def test_vector_46_routing_by_key() -> None:
+def test_routing_by_key() -> None:
     layout = initial(2)
     assert layout.find_active(segment_hash(key_hash("k1"))).segment_id == 1
     assert layout.find_active(segment_hash(key_hash("key2"))).segment_id == 0
 
 
-def test_vector_19_split() -> None:
+def test_split_seals_the_parent_and_halves_its_range() -> None:
     layout = split(initial(2), 0)
     assert (layout.epoch, layout.next_segment_id) == (1, 4)
     assert (len(layout.active), len(layout.segments)) == (3, 4)
@@ -100,17 +100,17 @@ def test_vector_19_split() -> None:
     layout.check()
 
 
-def test_vector_20_splits_allocate_increasing_ids() -> None:
+def test_splits_allocate_increasing_ids() -> None:
     assert split(split(initial(2), 0), 1).next_segment_id == 6
 
 
-def test_vector_21_a_sealed_segment_is_not_split_again() -> None:
+def test_a_sealed_segment_is_not_split_again() -> None:
     with pytest.raises(SegmentNotActive) as caught:
         split(split(initial(2), 0), 0)
     assert caught.value.child_ids == [2, 3]
 
 
-def test_vector_22_merge() -> None:
+def test_merge_seals_the_parents_and_joins_their_ranges() -> None:
     layout = merge(split(initial(2), 0), 2, 3)
     child = layout.get(4)
     assert layout.epoch == 2
@@ -119,15 +119,13 @@ def test_vector_22_merge() -> None:
     layout.check()
 
 
-@pytest.mark.parametrize(
-    "segment_ids", [pytest.param((0, 2), id="vector 23"), (0, 0), (1,), (), (0, 1, 3), (0, 1, 1), (3, 0)]
-)
+@pytest.mark.parametrize("segment_ids", [(0, 2), (0, 0), (1,), (), (0, 1, 3), (0, 1, 1), (3, 0)])
 def test_non_adjacent_segments_cannot_merge(segment_ids: tuple[int, ...]) -> None:
     with pytest.raises(SegmentsNotAdjacent):
         initial(4).plan_merge(segment_ids)
 
 
-def test_vector_24_parent_and_children_share_a_timestamp() -> None:
+def test_parent_and_children_share_a_timestamp() -> None:
     layout = Layout.initial(1, 5)
     layout = layout.apply(layout.plan_split(0), NOW_MS)
     assert layout.get(0).sealed_at_ms == layout.get(1).created_at_ms == layout.get(2).created_at_ms == NOW_MS
@@ -140,7 +138,7 @@ def test_zero_timestamp_is_valid() -> None:
     layout.apply(layout.plan_split(0), 0).check()
 
 
-def test_vector_26_an_active_segment_is_not_pruned() -> None:
+def test_an_active_segment_is_not_pruned() -> None:
     with pytest.raises(SegmentNotPrunable):
         initial(1).prune(0)
 

@@ -1,4 +1,4 @@
-"""Pulsar 5.0 evaluator test vectors, run with the `pulsar-5.0` profile."""
+"""The `pulsar-5.0` profile makes the same decisions as Apache Pulsar 5.0."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -7,7 +7,7 @@ import pytest
 
 from scalable.domain.autoscale.decision import Action
 from scalable.domain.autoscale.evaluate import Decision, Merge, Rebucket, Snapshot, Split, decide
-from scalable.domain.load import LoadRecord, SegmentRates, is_material
+from scalable.domain.load import LoadRecord
 from scalable.domain.topics import Layout
 from tests.unit.domain.autoscale.cases import MINUTE_MS, NOW_MS, OLD_MS, load, snapshot
 
@@ -37,11 +37,16 @@ TWO_BUSY = {0: load(1_500), 1: load(2_000)}
 ANCIENT_COLD = {0: load(), 1: load()}
 FRESH_COLD = {0: load(at_ms=NOW_MS), 1: load(at_ms=NOW_MS)}
 CASES: list[tuple[str, Snapshot, Action | None, str | None]] = [
-    ("50", pulsar(1, {0: load(1e9)}, {"enabled": False}, stream_consumers=consumers(100)), None, None),
-    ("51", pulsar(2, TWO_BUSY, stream_consumers=consumers(3)), Split(1), "consumer-count"),
-    ("52", pulsar(2, FRESH_COLD, stream_consumers=consumers(2, 2)), None, None),
+    ("disabled", pulsar(1, {0: load(1e9)}, {"enabled": False}, stream_consumers=consumers(100)), None, None),
     (
-        "53",
+        "more consumers than segments",
+        pulsar(2, TWO_BUSY, stream_consumers=consumers(3)),
+        Split(1),
+        "consumer-count",
+    ),
+    ("consumers count per subscription", pulsar(2, FRESH_COLD, stream_consumers=consumers(2, 2)), None, None),
+    (
+        "split cooldown",
         pulsar(
             2,
             {0: load(1_500, at_ms=NOW_MS), 1: load(2_000, at_ms=NOW_MS)},
@@ -51,36 +56,66 @@ CASES: list[tuple[str, Snapshot, Action | None, str | None]] = [
         None,
         None,
     ),
-    ("54", pulsar(2, FRESH_COLD, stream_consumers=consumers(4)), None, None),
-    ("55", pulsar(1, stream_consumers=consumers(5)), Rebucket((0,), 8), "below-split-rate-floor"),
-    ("55b", pulsar(1, stream_consumers=consumers(5), last_rebucket_at_ms=HALF_A_MINUTE_AGO), None, None),
+    ("enough buckets", pulsar(2, FRESH_COLD, stream_consumers=consumers(4)), None, None),
     (
-        "56",
+        "cold topic rebuckets",
+        pulsar(1, stream_consumers=consumers(5)),
+        Rebucket((0,), 8),
+        "below-split-rate-floor",
+    ),
+    (
+        "rebucket cooldown",
+        pulsar(1, stream_consumers=consumers(5), last_rebucket_at_ms=HALF_A_MINUTE_AGO),
+        None,
+        None,
+    ),
+    (
+        "rebucket at max segments",
         pulsar(2, ANCIENT_COLD, {"maxSegments": 2}, stream_consumers=consumers(5)),
         Rebucket((0, 1), 4),
         "at-max-segments",
     ),
     (
-        "57",
+        "rebucket up to the limit",
         pulsar(1, stream_consumers=consumers(5_000), max_buckets=8),
         Rebucket((0,), 8),
         "below-split-rate-floor",
     ),
-    ("57b", pulsar(1, budget=8, stream_consumers=consumers(5_000), max_buckets=8), None, None),
-    ("59", pulsar(1, {0: load(10_001)}), Split(0), "msgRateIn"),
-    ("59b", pulsar(1, {0: load(10_000)}), None, None),
-    ("60", pulsar(1, {0: load(bytes_out=250_000_001)}), Split(0), "bytesRateOut"),
-    ("62", pulsar(2, ANCIENT_COLD), Merge((0, 1)), "cold"),
-    ("63a", pulsar(2, {0: load(at_ms=NOW_MS - MINUTE_MS), 1: load(at_ms=NOW_MS - MINUTE_MS)}), None, None),
-    ("63b", pulsar(2, {}), None, None),
-    ("63c", pulsar(2, ANCIENT_COLD, {"minSegments": 2}), None, None),
-    ("63d", pulsar(2, ANCIENT_COLD, last_merge_at_ms=NOW_MS - MINUTE_MS), None, None),
-    ("64", pulsar(2, {0: load(1_001), 1: load()}), None, None),
-    ("65", pulsar(2, {0: load(10_001), 1: load()}), Split(0), "msgRateIn"),
-    ("68a", pulsar(2, budget=16, stream_consumers=consumers(12), max_buckets=8), None, None),
-    ("68b", pulsar(2, budget=16, stream_consumers=consumers(8), max_buckets=8), Merge((0, 1)), "cold"),
     (
-        "69",
+        "at the bucket limit",
+        pulsar(1, budget=8, stream_consumers=consumers(5_000), max_buckets=8),
+        None,
+        None,
+    ),
+    ("above the split threshold", pulsar(1, {0: load(10_001)}), Split(0), "msgRateIn"),
+    ("at the split threshold", pulsar(1, {0: load(10_000)}), None, None),
+    ("outbound bytes split", pulsar(1, {0: load(bytes_out=250_000_001)}), Split(0), "bytesRateOut"),
+    ("cold neighbours merge", pulsar(2, ANCIENT_COLD), Merge((0, 1)), "cold"),
+    (
+        "merge window",
+        pulsar(2, {0: load(at_ms=NOW_MS - MINUTE_MS), 1: load(at_ms=NOW_MS - MINUTE_MS)}),
+        None,
+        None,
+    ),
+    ("unknown load", pulsar(2, {}), None, None),
+    ("min segments", pulsar(2, ANCIENT_COLD, {"minSegments": 2}), None, None),
+    ("merge cooldown", pulsar(2, ANCIENT_COLD, last_merge_at_ms=NOW_MS - MINUTE_MS), None, None),
+    ("neither hot nor cold", pulsar(2, {0: load(1_001), 1: load()}), None, None),
+    ("split wins over merge", pulsar(2, {0: load(10_001), 1: load()}), Split(0), "msgRateIn"),
+    (
+        "merge would lose needed buckets",
+        pulsar(2, budget=16, stream_consumers=consumers(12), max_buckets=8),
+        None,
+        None,
+    ),
+    (
+        "merge keeps enough buckets",
+        pulsar(2, budget=16, stream_consumers=consumers(8), max_buckets=8),
+        Merge((0, 1)),
+        "cold",
+    ),
+    (
+        "merge loses no buckets",
         pulsar(
             2,
             budget=8,
@@ -94,30 +129,12 @@ CASES: list[tuple[str, Snapshot, Action | None, str | None]] = [
 ]
 
 
-@pytest.mark.parametrize(
-    ("case", "action", "rule"), [pytest.param(*case, id=f"vector {n}") for n, *case in CASES]
-)
-def test_evaluator_vector(case: Snapshot, action: Action | None, rule: str | None) -> None:
+@pytest.mark.parametrize(("case", "action", "rule"), [pytest.param(*case, id=name) for name, *case in CASES])
+def test_decision_matches_pulsar(case: Snapshot, action: Action | None, rule: str | None) -> None:
     decision = decide(case, NOW_MS)
     assert decision.action == action
     if rule:
         assert decision.rule == rule
-
-
-@pytest.mark.parametrize(
-    ("number", "before", "after", "written"),
-    [
-        (70, 1_000, 1_300, True),
-        (70, 1_000, 1_100, False),
-        (70, 1_000, 700, True),
-        (71, 0, 1, True),
-        (71, 1, 0, True),
-        (71, 0, 0, False),
-        (71, 1_000, 1_250, False),
-    ],
-)
-def test_reporter_vector(number: int, before: float, after: float, written: bool) -> None:
-    assert is_material(SegmentRates(before), SegmentRates(after)) is written, number
 
 
 def test_non_key_shared_consumers_trigger_splits_but_not_rebuckets() -> None:
