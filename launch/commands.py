@@ -194,7 +194,7 @@ def _print_banner(
         else ""
     )
     print(
-        f"\n  Dashboard   {url}/\n{others}{link}"
+        f"\n  Console     {url}/\n{others}{link}"
         f"  Login       {SUPERUSER}   password {password}\n"
         f"  REST        {url}/docs   token in {directory / 'admin-token'}\n"
         f"  Logs        {directory / 'logs'}\n"

@@ -24,7 +24,7 @@ PACE_SECONDS = 0.02
 MAX_CATCH_UP_SECONDS = 0.2
 DELIVERY_STALL_SECONDS = 180.0
 RETENTION_SECONDS = 3600
-"""Keeps sealed segments visible on the dashboard's map."""
+"""Keeps sealed segments visible on the console's map."""
 
 
 class Demo:

@@ -78,7 +78,7 @@ class SuperuserSite(AdminSite):
         return bool(request.user.is_active and request.user.is_superuser)
 
     def login(self, request: HttpRequest, extra_context: Any = None) -> HttpResponse:
-        """Redirect to the dashboard's login page, which is throttled."""
+        """Redirect to the console's login page, which is throttled."""
         return redirect_to_login(reverse("admin:index"))
 
     def admin_view(self, view: Any, cacheable: bool = False) -> Any:

@@ -18,7 +18,7 @@ SYSTEM_TENANT = "system"
 
 
 def user_role(name: str) -> str:
-    """Return the role that represents a dashboard user in grants."""
+    """Return the role that represents a console user in grants."""
     return f"user:{name}"
 
 

@@ -422,7 +422,7 @@ def take_login_link(digest: str) -> User | None:
     return user
 
 
-# Bulk validation of dashboard login sessions
+# Bulk validation of console login sessions
 
 
 @dataclass(frozen=True, slots=True)

@@ -26,7 +26,7 @@ logger = logging.getLogger(__name__)
 
 # Track open WebSockets and close those that are no longer authorized.
 #
-# Permissions are rechecked whenever the ACLs change. Dashboard sessions are polled with a single query.
+# Permissions are rechecked whenever the ACLs change. Console sessions are polled with a single query.
 
 CHECKS_PER_YIELD = 500
 RETRY_AFTER_SECONDS = 1.0
@@ -34,7 +34,7 @@ RETRY_AFTER_SECONDS = 1.0
 
 @dataclass(frozen=True, slots=True)
 class Login:
-    """A dashboard login. `auth_hash` changes when the user's password changes."""
+    """A console login. `auth_hash` changes when the user's password changes."""
 
     key: str
     user_id: str

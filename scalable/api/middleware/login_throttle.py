@@ -1,4 +1,4 @@
-"""Throttle dashboard logins across all nodes, and audit failed attempts."""
+"""Throttle console logins across all nodes, and audit failed attempts."""
 
 import hashlib
 import logging

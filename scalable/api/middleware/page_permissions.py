@@ -21,7 +21,7 @@ from scalable.domain.errors import Forbidden, ScalableError
 from scalable.services.access import authorization
 from scalable.services.access import grants as access_grants
 
-DASHBOARD_APP = "webui"
+CONSOLE_APP = "webui"
 ADMIN_APP = "admin"
 """The Django admin site authorizes its own pages."""
 
@@ -73,7 +73,7 @@ class PagePermissionMiddleware:
         match = request.resolver_match
         if match is not None and match.app_name == ADMIN_APP:
             _reject_nul(request)
-        if match is None or match.app_name != DASHBOARD_APP or match.url_name in PUBLIC_PAGES:
+        if match is None or match.app_name != CONSOLE_APP or match.url_name in PUBLIC_PAGES:
             return
         subject = user_to_subject(request.user)
         if subject is None:

@@ -33,7 +33,7 @@ PATH_PARAMETERS = {
     "other_segment_id": "The id of the adjacent segment.",
     "operation_id": "The operation id.",
     "node_id": "The node id.",
-    "role": "A token's subject, or `user:<username>` for a dashboard user.",
+    "role": "A token's subject, or `user:<username>` for a console user.",
     "username": "The name of a console user.",
     "token_id": "The token id (its `jti` claim).",
     "cluster": "The name of an attached Pulsar cluster.",

@@ -30,7 +30,7 @@ class SegmentFrame(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class TopicDetail(msgspec.Struct, frozen=True, kw_only=True):
-    """Additional topic state for dashboards, sent if the client requested `detail: full`."""
+    """Additional topic state for the console, sent if the client requested `detail: full`."""
 
     operations: list[dict[str, object]] = []
     decision: dict[str, object] | None = None

@@ -155,7 +155,7 @@ async def test_sdk_raises_forbidden_after_revocation(live_node: LiveNode) -> Non
     assert [type(error) for error in ended] == [Forbidden, Forbidden]
 
 
-# The dashboard's sessions.
+# The console's sessions.
 
 
 def log_in(name: str) -> tuple[User, SessionStore]:
@@ -171,7 +171,7 @@ def log_in(name: str) -> tuple[User, SessionStore]:
 
 @asynccontextmanager
 async def page_socket(node: LiveNode, session: SessionStore) -> AsyncIterator[Peer]:
-    """Open a watch with a session cookie, as the dashboard does."""
+    """Open a watch with a session cookie, as the console does."""
     async with connect(
         f"{node.socket_url}{ROOT}/{lookup_path(NAME)}",
         additional_headers={"Cookie": f"{settings.SESSION_COOKIE_NAME}={session.session_key}"},

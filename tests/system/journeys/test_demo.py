@@ -59,7 +59,7 @@ def wait_for_result(run: subprocess.Popen[str], directory: Path) -> dict[str, An
     return result
 
 
-def test_demo_scales_topic_and_updates_dashboard(tmp_path: Path) -> None:
+def test_demo_scales_topic_and_updates_console(tmp_path: Path) -> None:
     port = free_port()
     with (tmp_path / "progress").open("w+") as progress:
         run = start_demo(tmp_path, progress, "--port", str(port), events=EVENTS)

@@ -62,7 +62,7 @@ class Launched:
 
     def _started_or_exited(self) -> bool:
         assert self.process is not None
-        return self.process.poll() is not None or "Dashboard" in self.output.read_text()
+        return self.process.poll() is not None or "Console" in self.output.read_text()
 
     @property
     def url(self) -> str:

@@ -25,7 +25,7 @@ from scalable.domain.jobs import JobKind, JobState
 from scalable.services import jobs
 
 PAGE_TYPE, OTHER_TYPE = "text/html; charset=utf-8", "application/octet-stream"
-# The sandbox stops a report from using the dashboard's origin and session.
+# The sandbox stops a report from using the console's origin and session.
 REPORT_CSP = {
     "script-src": None,
     "connect-src": None,

@@ -1,4 +1,4 @@
-"""Authenticate a WebSocket handshake by bearer token or dashboard session."""
+"""Authenticate a WebSocket handshake by bearer token or console session."""
 
 import json
 from collections.abc import Awaitable, Callable, Mapping

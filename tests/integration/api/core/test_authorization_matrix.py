@@ -211,7 +211,7 @@ def test_probes_allow_only_get_and_head(path: str, method: str) -> None:
     assert response.json()["code"] == "method_not_allowed"
 
 
-# The dashboard's session.
+# The console's session.
 
 
 @pytest.fixture

@@ -1,4 +1,4 @@
-"""Authorization of dashboard pages."""
+"""Authorization of console pages."""
 
 import re
 

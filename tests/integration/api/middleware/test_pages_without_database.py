@@ -1,4 +1,4 @@
-"""Dashboard pages during a database outage."""
+"""Console pages during a database outage."""
 
 from collections.abc import Iterator
 

@@ -1,4 +1,4 @@
-"""Rate limits for REST requests and dashboard logins."""
+"""Rate limits for REST requests and console logins."""
 
 from collections.abc import Iterator
 
