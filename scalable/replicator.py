@@ -47,8 +47,8 @@ from scalable.services.replication.outbound import MAX_SCALE, Confirmed, LinkCur
 from scalable.services.replication.remote import PeerConnection, describe_replica
 from scalable.services.replication.subscriptions import ProgressExchange
 from scalable.services.timelines import run_on_timeline
-from scalable.storage.base import CursorBacklog
 from scalable.storage.registry import get_storage
+from scalable.storage.types import CursorBacklog
 from scalable.wire.replication import ReplicaState, Shipment, ShipmentReceipt, SourceBatch, SourceState
 from scalable.wire.transport import MIN_BYTES_PER_SECOND
 

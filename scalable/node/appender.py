@@ -30,8 +30,8 @@ from scalable.node.notifier import notifier, segment_key
 from scalable.node.tail_cache import tail_cache
 from scalable.services import quotas
 from scalable.services.messages import appends
-from scalable.storage.base import AppendRequest, AppendResult, LockWait, LogLocked, StoredBatch
 from scalable.storage.pulsar.payloads import upload_async
+from scalable.storage.types import AppendRequest, AppendResult, LockWait, LogLocked, StoredBatch
 
 logger = logging.getLogger(__name__)
 

@@ -11,7 +11,7 @@ from typing import Protocol
 from django.conf import settings
 
 from scalable.node.notifier import notifier, segment_key
-from scalable.storage.base import StoredBatch
+from scalable.storage.types import StoredBatch
 
 ENTRY_OVERHEAD_BYTES = 400
 """The memory of a cached batch in addition to its payload. It dominates for small batches."""

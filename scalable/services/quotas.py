@@ -44,10 +44,10 @@ from scalable.services.retention import (
 from scalable.services.subscriptions.backlog import read_backlog
 from scalable.services.subscriptions.cursors import delete_cursors
 from scalable.services.subscriptions.reconcile import reconcile_subscriptions
-from scalable.storage.base import MAX_TRIM_BYTES, SPARE_NOTHING, Spare
 from scalable.storage.postgres import disk
 from scalable.storage.pulsar import payloads
 from scalable.storage.registry import get_storage
+from scalable.storage.types import MAX_TRIM_BYTES, SPARE_NOTHING, Spare
 
 logger = logging.getLogger(__name__)
 

@@ -46,8 +46,8 @@ from scalable.services.subscriptions.backlog import count_key_shared, read_backl
 from scalable.services.subscriptions.cursors import cursors_in
 from scalable.services.subscriptions.reconcile import reconcile_subscriptions
 from scalable.services.topics.lifecycle import delete_stores
-from scalable.storage.base import CursorBacklog, Ranges, SegmentKey, SegmentStats, Spare
 from scalable.storage.registry import get_storage
+from scalable.storage.types import CursorBacklog, Ranges, SegmentKey, SegmentStats, Spare
 
 logger = logging.getLogger(__name__)
 

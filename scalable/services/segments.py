@@ -33,9 +33,9 @@ from scalable.services.subscriptions.backlog import read_backlog
 from scalable.services.subscriptions.cursors import AtTime, Start, cursors_in
 from scalable.services.subscriptions.reconcile import reconcile_subscriptions
 from scalable.services.topics.lifecycle import create_stores
-from scalable.storage.base import SegmentKey, StoredBatch
 from scalable.storage.pulsar import payloads
 from scalable.storage.registry import get_storage
+from scalable.storage.types import SegmentKey, StoredBatch
 from scalable.wire.records.validation import validate_batch
 
 # Per-segment administration for the system role (PIP-468, Segments API).

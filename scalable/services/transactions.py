@@ -40,14 +40,14 @@ from scalable.services.subscriptions.reconcile import (
     reconcile_after_abort,
     reconcile_subscription,
 )
-from scalable.storage.base import TransactionRef
-from scalable.storage.holds import HoldRequest
 from scalable.storage.registry import get_storage
-from scalable.storage.transactions import (
+from scalable.storage.types import (
+    HoldRequest,
     ResolvedHold,
     TopicUse,
     TransactionEnd,
     TransactionRecord,
+    TransactionRef,
     TransactionStats,
 )
 from scalable.wire.frames import HeldMessages, Hold

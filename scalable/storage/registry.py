@@ -1,12 +1,43 @@
-"""Access to the process-wide segment storage."""
+"""The segment storage, and the instance that a process uses."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from scalable.storage.base import SegmentStorage
-from scalable.storage.postgres.backend import PostgresStorage
+from scalable.storage.postgres.appends import Appends, ProducerStore
+from scalable.storage.postgres.cursors import CursorStore
+from scalable.storage.postgres.lifecycle import SegmentLifecycle
+from scalable.storage.postgres.log import SegmentLog
+from scalable.storage.postgres.queue import QueueDispatch
+from scalable.storage.postgres.replication import ProgressStore
+from scalable.storage.postgres.stats import StorageStats
+from scalable.storage.postgres.transactions import HoldStore, TransactionCatalog, TransactionStore
 
-_stack: list[SegmentStorage] = [PostgresStorage()]
+
+class SegmentStorage(
+    Appends,
+    ProducerStore,
+    SegmentLifecycle,
+    SegmentLog,
+    CursorStore,
+    QueueDispatch,
+    StorageStats,
+    TransactionStore,
+    HoldStore,
+    TransactionCatalog,
+    ProgressStore,
+):
+    """The stores of all segments, in the default Django database. It is stateless and thread-safe.
+
+    A store holds one segment's messages and cursors. Every method joins the caller's database transaction,
+    so storage and metadata changes commit together.
+
+    Unless documented otherwise, a method that takes a `SegmentKey` raises SegmentStoreMissing if the store
+    does not exist, and SubscriptionNotFound if it needs a cursor that does not exist. These errors leave the
+    transaction usable.
+    """
+
+
+_stack: list[SegmentStorage] = [SegmentStorage()]
 
 
 def get_storage() -> SegmentStorage:

@@ -5,10 +5,10 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any, TypeVar
 
-from scalable.storage.base import AppendOutcome, AppendRequest, ClaimResult, LockWait, SegmentKey
-from scalable.storage.postgres.backend import PostgresStorage
 from scalable.storage.pulsar import payloads
 from scalable.storage.pulsar.payloads import get_transfers
+from scalable.storage.registry import SegmentStorage
+from scalable.storage.types import AppendOutcome, AppendRequest, ClaimResult, LockWait, SegmentKey
 
 T = TypeVar("T")
 WAIT_SECONDS = 90
@@ -22,7 +22,7 @@ def wait_until(poll: Callable[[], T]) -> T:
     return result
 
 
-class UploadingStorage(PostgresStorage):
+class UploadingStorage(SegmentStorage):
     """Adds the uploads and downloads that a node makes around appends and claims. No batch stays inline."""
 
     def upload(self, request: AppendRequest) -> AppendRequest:

@@ -34,8 +34,8 @@ from scalable.services.operations.requests import request_merge, request_split
 from scalable.services.replication import peers, rules
 from scalable.services.replication.remote import PeerConnection
 from scalable.services.subscriptions.reconcile import clear_bucket_cache
-from scalable.storage.base import SegmentKey, StoredBatch
 from scalable.storage.registry import get_storage
+from scalable.storage.types import SegmentKey, StoredBatch
 from scalable.wire.records.batch import Record, decode_batch
 from tests.support.processes import ProcessFactory, Sandbox
 from tests.support.topology import ACTOR, drive, make_topic, topic_name

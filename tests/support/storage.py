@@ -9,7 +9,8 @@ from typing import TypeVar
 from django.db import connections
 
 from scalable.domain.keyspace import FULL_RANGE, HashRange, key_hash, segment_hash
-from scalable.storage.base import NewStore, SegmentKey, SegmentStorage
+from scalable.storage.registry import SegmentStorage
+from scalable.storage.types import NewStore, SegmentKey
 from scalable.wire.records.batch import Record, decode_batch, encode_batch
 
 Result = TypeVar("Result")

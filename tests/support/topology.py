@@ -11,8 +11,8 @@ from scalable.services.operations import requests as operation_requests
 from scalable.services.operations.requests import OperationRecord
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics.lifecycle import TopicRecord
-from scalable.storage.base import SegmentKey, SegmentStorage
-from scalable.storage.registry import get_storage
+from scalable.storage.registry import SegmentStorage, get_storage
+from scalable.storage.types import SegmentKey
 from scalable.wire.records.batch import Record, decode_batch, encode_batch
 from tests.support.values import non_null
 

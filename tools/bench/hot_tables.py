@@ -19,8 +19,8 @@ import psycopg
 from django.core.management import call_command
 
 from scalable.domain.keyspace import FULL_RANGE
-from scalable.storage.base import NewStore, SegmentKey, SegmentStorage
-from scalable.storage.registry import get_storage
+from scalable.storage.registry import SegmentStorage, get_storage
+from scalable.storage.types import NewStore, SegmentKey
 from scalable.wire.records.batch import Record, encode_batch
 from tools.bench.results import machine
 from tools.sandbox import Sandbox

@@ -18,8 +18,8 @@ from launch.ports import free_port
 from launch.processes.process import ManagedProcess, ProcessSpec
 from scalable.domain.names import TopicName
 from scalable.services.topics import lifecycle as topics
-from scalable.storage.base import SegmentKey
 from scalable.storage.registry import get_storage
+from scalable.storage.types import SegmentKey
 from scalable.wire.load import MAX_SAMPLES
 from scalable.wire.records.batch import Record, encode_batch
 from tools.sandbox import ProcessFactory

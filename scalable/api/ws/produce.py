@@ -35,7 +35,7 @@ from scalable.node.runtime import node
 from scalable.node.sampling import sampler
 from scalable.services import transactions
 from scalable.services.messages import appends, streams
-from scalable.storage.base import AppendRequest, AppendResult, NewBatch
+from scalable.storage.types import AppendRequest, AppendResult, NewBatch
 from scalable.wire.frames import (
     Close,
     Hello,

@@ -14,7 +14,7 @@ from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.node.runtime import node
 from scalable.services import transactions as transaction_service
 from scalable.services.subscriptions.lifecycle import OwnershipClaim, find_acknowledging
-from scalable.storage.transactions import TransactionRecord
+from scalable.storage.types import TransactionRecord
 from scalable.wire.frames import (
     Accepted,
     BeginTransaction,

@@ -40,8 +40,8 @@ from scalable.metadata.topics import TopicRecord
 from scalable.services.controller.sessions import Leader, require_leader
 from scalable.services.subscriptions.cursors import validate_position
 from scalable.services.subscriptions.reconcile import AssignmentPlan, apply_plans
-from scalable.storage.base import SegmentKey
 from scalable.storage.registry import get_storage
+from scalable.storage.types import SegmentKey
 
 # Assignment
 

@@ -37,8 +37,8 @@ from scalable.services.controller.sessions import (
 from scalable.services.subscriptions.cursors import Cursor, Move, move_cursors, validate_position
 from scalable.services.subscriptions.lifecycle import create_subscription, verify_session
 from scalable.services.subscriptions.reconcile import reconcile_after_seek, reconcile_locked
-from scalable.storage.base import SegmentKey
 from scalable.storage.registry import get_storage
+from scalable.storage.types import SegmentKey
 
 
 @dataclass(frozen=True, slots=True)

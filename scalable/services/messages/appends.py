@@ -28,7 +28,9 @@ from scalable.metadata import subscriptions, topics, watch
 from scalable.metadata.subscriptions import get_incarnation
 from scalable.services import audit, quotas
 from scalable.services.topics.watch import segment_frame
-from scalable.storage.base import (
+from scalable.storage.pulsar import payloads
+from scalable.storage.registry import get_storage
+from scalable.storage.types import (
     AppendOutcome,
     AppendRequest,
     AppendResult,
@@ -36,8 +38,6 @@ from scalable.storage.base import (
     ProducerRecord,
     SegmentKey,
 )
-from scalable.storage.pulsar import payloads
-from scalable.storage.registry import get_storage
 
 # Appends
 

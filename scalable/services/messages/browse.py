@@ -19,8 +19,8 @@ from scalable.metadata import topics
 from scalable.metadata.timelines import current_timeline
 from scalable.metadata.topics import TopicRecord
 from scalable.services.timelines import verify_counters
-from scalable.storage.base import BatchSummary, SegmentKey
 from scalable.storage.registry import get_storage
+from scalable.storage.types import BatchSummary, SegmentKey
 from scalable.wire.records.batch import BatchHeader, Record, decode_batch, decode_header
 
 # The continuation cursor for browsing. The client holds it, so the server keeps no state.

@@ -17,7 +17,7 @@ from scalable.metadata import topics
 from scalable.metadata.topics import TopicRecord
 from scalable.services import idempotency, quotas
 from scalable.services.messages import appends
-from scalable.storage.base import AppendRequest, AppendResult, NewBatch, TransactionRef
+from scalable.storage.types import AppendRequest, AppendResult, NewBatch, TransactionRef
 from scalable.wire.frames import Publish, count_parts
 from scalable.wire.records.batch import Record, encode_batch
 from scalable.wire.records.header import check_batch

@@ -19,8 +19,8 @@ from scalable.domain.errors import (
 from scalable.domain.names import TopicName
 from scalable.metadata import subscriptions, topics
 from scalable.metadata.subscriptions import SubscriptionRecord
-from scalable.storage.base import ClaimAck, ClaimRequest, ClaimResult, SegmentKey
 from scalable.storage.registry import get_storage
+from scalable.storage.types import ClaimAck, ClaimRequest, ClaimResult, SegmentKey
 
 NO_SEGMENT = -1
 MAX_SEGMENTS = 128

@@ -23,8 +23,8 @@ from scalable.services.messages import appends
 from scalable.services.messages.publish import NewMessage, publish
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.topics.dead_letters import find_other_writer
-from scalable.storage.base import AppendRequest, AppendResult, SegmentKey
 from scalable.storage.registry import get_storage
+from scalable.storage.types import AppendRequest, AppendResult, SegmentKey
 from scalable.wire.records.batch import Record, decode_batch
 
 MAX_MESSAGES = 1_000

@@ -18,7 +18,9 @@ from scalable.metadata.timelines import current_timeline
 from scalable.services.messages import appends
 from scalable.services.messages.appends import not_found_error
 from scalable.services.subscriptions.reconcile import find_cursor_name, reconcile_drained
-from scalable.storage.base import (
+from scalable.storage.postgres.appends import validate_batches
+from scalable.storage.registry import get_storage
+from scalable.storage.types import (
     AppendRequest,
     AppendResult,
     CumulativeAck,
@@ -28,8 +30,6 @@ from scalable.storage.base import (
     SegmentStats,
     TransactionRef,
 )
-from scalable.storage.registry import get_storage
-from scalable.storage.validation import validate_batches
 from scalable.wire.frames import Ack
 
 NO_SEQUENCE = -1

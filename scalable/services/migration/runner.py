@@ -40,10 +40,10 @@ from scalable.services.migration.requests import observe, open_source, require_n
 from scalable.services.storage import resolve_namespace
 from scalable.services.subscriptions.lifecycle import create_subscription
 from scalable.services.topics.lifecycle import delete_stores, insert_topic
-from scalable.storage.base import AppendRequest, NewStore, SegmentKey
+from scalable.storage.postgres.appends import validate_batches
 from scalable.storage.pulsar import payloads
 from scalable.storage.registry import get_storage
-from scalable.storage.validation import validate_batches
+from scalable.storage.types import AppendRequest, NewStore, SegmentKey
 from scalable.utils import log_context
 from scalable.wire.records.batch import Codec, encode_batch
 

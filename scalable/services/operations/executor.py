@@ -43,8 +43,8 @@ from scalable.services.attached.mirror import apply_in_pulsar
 from scalable.services.operations.requests import publish_progress
 from scalable.services.subscriptions.reconcile import reconcile_subscriptions
 from scalable.services.topics.lifecycle import delete_stores
-from scalable.storage.base import NewStore, SegmentKey
 from scalable.storage.registry import get_storage
+from scalable.storage.types import NewStore, SegmentKey
 
 logger = logging.getLogger(__name__)
 

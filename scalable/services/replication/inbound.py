@@ -37,7 +37,7 @@ from scalable.services import audit, quotas
 from scalable.services.messages import appends
 from scalable.services.messages.publish import NewMessage
 from scalable.services.topics.lifecycle import create_topic
-from scalable.storage.base import AppendRequest, NewBatch
+from scalable.storage.types import AppendRequest, NewBatch
 from scalable.wire.frames import Publish, count_parts
 from scalable.wire.records.batch import Record, decode_columns, encode_batch
 from scalable.wire.records.header import MAX_UNCOMPRESSED_BYTES, BatchHeader, Mode, decode_header

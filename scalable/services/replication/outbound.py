@@ -34,7 +34,8 @@ from scalable.metadata.replication.peers import get_installation
 from scalable.metadata.topics import TopicRecord
 from scalable.services.replication.peers import renew_installation
 from scalable.services.subscriptions.reconcile import reconcile_after_seek, reconcile_subscriptions
-from scalable.storage.base import (
+from scalable.storage.registry import get_storage
+from scalable.storage.types import (
     CumulativeAck,
     CursorBacklog,
     ReadRequest,
@@ -42,7 +43,6 @@ from scalable.storage.base import (
     SegmentKey,
     StoredBatch,
 )
-from scalable.storage.registry import get_storage
 from scalable.wire.records.batch import decode_batch, encode_batch
 from scalable.wire.records.header import decode_header, peek_uncompressed_bytes
 from scalable.wire.replication import MAX_SHIPMENT_BATCHES, ReplicaState, SourceBatch, SourceState

@@ -49,17 +49,18 @@ from scalable.metadata.replication.progress import ReplicationState
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.metadata.timelines import current_timeline, read_end
 from scalable.services import timelines
-from scalable.storage.base import (
+from scalable.storage.registry import get_storage
+from scalable.storage.types import (
+    BatchOrigin,
     ClaimedBatch,
     ClaimedRange,
     CursorBacklog,
     ReadRequest,
     ReadResult,
     SegmentKey,
+    Span,
     StoredBatch,
 )
-from scalable.storage.registry import get_storage
-from scalable.storage.replication import BatchOrigin, Span
 from scalable.wire.records.batch import decode_batch, decode_columns, encode_batch
 from scalable.wire.records.header import decode_header
 from scalable.wire.records.slices import record_bucket_hashes

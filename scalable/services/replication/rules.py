@@ -28,8 +28,8 @@ from scalable.metadata.replication.rules import RuleKey, RuleRecord
 from scalable.services import audit
 from scalable.services.replication.links import apply_rules
 from scalable.services.replication.remote import PeerConnection, RemotePeer
-from scalable.storage.base import SegmentKey
 from scalable.storage.registry import get_storage
+from scalable.storage.types import SegmentKey
 
 logger = logging.getLogger(__name__)
 

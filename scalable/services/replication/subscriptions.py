@@ -33,8 +33,8 @@ from scalable.services.replication.inbound import authorize_source
 from scalable.services.replication.progress import TopicStreams, collect, cover_deleted
 from scalable.services.subscriptions import lifecycle
 from scalable.services.subscriptions.reconcile import reconcile_subscription
-from scalable.storage.base import CursorBacklog
 from scalable.storage.registry import get_storage
+from scalable.storage.types import CursorBacklog
 from scalable.wire.replication import (
     ProgressReport,
     ProgressRequest,

@@ -40,8 +40,8 @@ from scalable.services.subscriptions.backlog import (
     SegmentUsage,
     read_backlog,
 )
-from scalable.storage.base import CursorBacklog, SegmentLag
 from scalable.storage.registry import get_storage
+from scalable.storage.types import CursorBacklog, SegmentLag
 
 # Measure topics and write the stats history
 

@@ -27,8 +27,8 @@ from scalable.services.controller.assignment import current_placement
 from scalable.services.load import find_policies, topic_loads, until_sealed
 from scalable.services.policies import resolve_auto_scale_policy
 from scalable.services.subscriptions.backlog import Backlog, SegmentBacklog, read_backlogs
-from scalable.storage.base import SegmentKey, SegmentStats
 from scalable.storage.registry import get_storage
+from scalable.storage.types import SegmentKey, SegmentStats
 
 # Offsets, load and subscription backlogs of a single segment
 

@@ -18,9 +18,9 @@ from scalable.domain.topics import Layout, Segment
 from scalable.metadata import subscriptions as subscription_metadata
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.metadata.topics import TopicRecord
-from scalable.storage.base import CursorBacklog, CursorUsage, SegmentKey, StoredBatch
 from scalable.storage.pulsar import payloads
 from scalable.storage.registry import get_storage
+from scalable.storage.types import CursorBacklog, CursorUsage, SegmentKey, StoredBatch
 from scalable.wire.records.batch import Record, decode_batch
 from scalable.wire.records.slices import record_bucket_hashes
 

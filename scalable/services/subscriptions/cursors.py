@@ -18,8 +18,8 @@ from scalable.metadata import topics
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.metadata.topics import TopicRecord
 from scalable.services import timelines
-from scalable.storage.base import SegmentKey, SegmentStats
 from scalable.storage.registry import get_storage
+from scalable.storage.types import SegmentKey, SegmentStats
 
 # Create, move and delete a subscription's cursors in the caller's transaction.
 #

@@ -37,8 +37,8 @@ from scalable.services.subscriptions.cursors import (
     validate_position,
 )
 from scalable.services.subscriptions.reconcile import find_bucket, find_cursor_name
-from scalable.storage.base import SegmentKey
 from scalable.storage.registry import get_storage
+from scalable.storage.types import SegmentKey
 from scalable.wire.replication import MAX_REPLICATED_SUBSCRIPTIONS
 
 # Lifecycle

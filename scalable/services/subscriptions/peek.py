@@ -17,8 +17,8 @@ from scalable.services.subscriptions.backlog import (
     pending_in,
     read_backlog,
 )
-from scalable.storage.base import SegmentKey
 from scalable.storage.registry import get_storage
+from scalable.storage.types import SegmentKey
 from scalable.wire.records.batch import Record, decode_header
 
 MAX_SCAN_BYTES = 32 * 1024 * 1024

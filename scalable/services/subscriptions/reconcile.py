@@ -33,8 +33,8 @@ from scalable.domain.topics import Layout
 from scalable.metadata import subscriptions as subscription_metadata
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.subscriptions import Ownerships, SubscriptionRecord, list_groups
-from scalable.storage.base import SegmentKey
 from scalable.storage.registry import get_storage
+from scalable.storage.types import SegmentKey
 
 # Reconcile
 

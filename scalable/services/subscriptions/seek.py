@@ -41,9 +41,9 @@ from scalable.services.subscriptions.cursors import (
     resolve_start,
 )
 from scalable.services.subscriptions.reconcile import reconcile_after_seek
-from scalable.storage.base import Ranges, SegmentKey
 from scalable.storage.pulsar import payloads
 from scalable.storage.registry import get_storage
+from scalable.storage.types import Ranges, SegmentKey
 
 SKIP_BYTES = 64 * 1024 * 1024
 """The maximum number of bytes scanned to find the target of a skip in a key-shared segment."""

@@ -30,8 +30,8 @@ from scalable.services.access import grants
 from scalable.services.policies import extend_default_retention, resolve_auto_scale_policy
 from scalable.services.replication import links
 from scalable.services.subscriptions.lifecycle import describe_clients
-from scalable.storage.base import STORE_BATCH_SIZE, NewStore
 from scalable.storage.registry import get_storage
+from scalable.storage.types import STORE_BATCH_SIZE, NewStore
 
 # Lifecycle
 

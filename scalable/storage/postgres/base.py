@@ -1,40 +1,41 @@
-"""Query helpers shared by the PostgreSQL storage roles."""
+"""Run the statements of the storage. The functions that they call are defined in `sql/`."""
 
-import functools
-import re
 from collections.abc import Mapping
-from typing import Any
 
 import psycopg
 from django.db import DEFAULT_DB_ALIAS, connections
 
 from scalable.domain.errors import SegmentStoreMissing, SegmentTerminated, SubscriptionNotFound
-from scalable.storage.base import MAX_ACKNOWLEDGED_RANGES, CursorState, Ranges, SegmentKey
-from scalable.storage.postgres import queries
-from scalable.utils.prepared import PreparedCursor
+from scalable.storage.types import MAX_ACKNOWLEDGED_RANGES, CursorState, Ranges, SegmentKey
+from scalable.utils.prepared import PreparedCursor, Row
 
-Row = tuple[Any, ...]
-_DEPENDS_ON_TABLE_SIZE = re.compile(
-    r"JOIN segment_(log|cursor)\b|\bsegment_(batch|pending|position|producer|sequence|aborted)\b"
-    r"|\btransaction_(header|participant|hold|label)\b"
-)
+CURSORS = """
+SELECT * FROM segment_cursors(
+    %(incarnation)s::bigint, %(segment_id)s::bigint, %(subscription)s::text, %(max_ranges)s::integer)
+"""
 
 
 class PostgresBase:
     """Runs queries on the Django connection of the current thread."""
 
-    def _execute(self, statement: str, values: Mapping[str, object]) -> psycopg.Cursor[Row]:
+    def _execute(self, statement: str, values: Mapping[str, object], *, prepare: bool) -> psycopg.Cursor[Row]:
+        """Run a statement. `prepare` says whether PostgreSQL may keep its plan.
+
+        A plan that was made for an empty table scans the whole table until the next ANALYZE. So do not
+        prepare a statement that joins tables, or that reads a table that grows with traffic. The SQL
+        functions forbid such plans, so calls of them are safe.
+        """
         # Bypass Django's cursor to get prepared statements, server-side binding and binary results.
         connection = connections[DEFAULT_DB_ALIAS]
         connection.ensure_connection()
         connection.validate_no_broken_transaction()
         with connection.wrap_database_errors:
             cursor = PreparedCursor(connection.connection)
-            return cursor.execute(statement, values, prepare=_has_stable_plan(statement))
+            return cursor.execute(statement, values, prepare=prepare)
 
     def _call(self, statement: str, key: SegmentKey, **values: object) -> Row:
         """Call a SQL function on one store and return its result row."""
-        (row,) = self._execute(statement, {**key_parameters(key), **values}).fetchall()
+        (row,) = self._execute(statement, {**key_parameters(key), **values}, prepare=True).fetchall()
         return row
 
     def _read_cursors(self, key: SegmentKey, subscription: str | None) -> tuple[list[CursorState], int, int]:
@@ -44,7 +45,7 @@ class PostgresBase:
             "subscription": subscription,
             "max_ranges": MAX_ACKNOWLEDGED_RANGES,
         }
-        rows = self._execute(queries.CURSORS, parameters).fetchall()
+        rows = self._execute(CURSORS, parameters, prepare=True).fetchall()
         if not rows:
             raise SegmentStoreMissing(segment_id=key.segment_id)
         end_offset, start_offset = rows[0][5:]
@@ -59,16 +60,6 @@ class PostgresBase:
     def _raise_missing(self, key: SegmentKey, subscription: str) -> None:
         self._require_cursor(key, subscription)
         raise SubscriptionNotFound(subscription=subscription)
-
-
-@functools.lru_cache(maxsize=256)
-def _has_stable_plan(statement: str) -> bool:
-    """Return whether PostgreSQL can safely keep the statement's plan.
-
-    A plan that was made for an empty table scans the whole table until the next ANALYZE. That is too slow in
-    a join, and for a table that grows with traffic. The SQL functions forbid such plans, so calls are safe.
-    """
-    return _DEPENDS_ON_TABLE_SIZE.search(statement) is None
 
 
 def key_parameters(key: SegmentKey) -> dict[str, object]:
@@ -90,11 +81,6 @@ def raise_for_error(error: str | None, key: SegmentKey) -> None:
         raise SegmentStoreMissing(segment_id=key.segment_id)
     if error == "terminated":
         raise SegmentTerminated(segment_id=key.segment_id, epoch=0)
-
-
-def concurrent_change_error(key: SegmentKey, subscription: str) -> RuntimeError:
-    """Build the error for a rejected request whose cause disappeared before it could be identified."""
-    return RuntimeError(f"Cursor {subscription} of {key} changed concurrently. Retry the request.")
 
 
 def _cursor_state(row: Row) -> CursorState:

@@ -1,42 +1,98 @@
-"""The PostgreSQL implementation of `CursorStore`."""
+"""Track which messages each subscription has acknowledged."""
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
-from scalable.domain.errors import SegmentStoreMissing
-from scalable.storage.base import CumulativeAck, CursorState, CursorStore, Ranges, SegmentKey
-from scalable.storage.postgres import queries
+from scalable.domain.errors import (
+    CursorReset,
+    GenerationSuperseded,
+    PositionInvalid,
+    ScalableError,
+    SegmentStoreMissing,
+)
 from scalable.storage.postgres.base import (
     PostgresBase,
-    concurrent_change_error,
     key_parameters,
     range_parameters,
 )
-from scalable.storage.validation import (
-    MAX_BATCHES_AHEAD,
-    find_ack_error,
-    find_fencing_error,
-    find_position_error,
-    find_range_error,
-    too_far_ahead_error,
+from scalable.storage.types import MAX_BATCHES_AHEAD, CumulativeAck, CursorState, Ranges, SegmentKey
+
+# FOR KEY SHARE blocks deletion of the log but not appends.
+_CREATE_CURSOR = """
+WITH log AS MATERIALIZED (
+    SELECT l FROM segment_log l
+    WHERE l.incarnation = %(incarnation)s AND l.segment_id = %(segment_id)s FOR KEY SHARE
 )
+SELECT segment_add_cursors(log.l, ARRAY[%(subscription)s::text], %(position)s::bigint) FROM log
+"""
+_DELETE_CURSOR = """
+SELECT segment_delete_cursors(log_id, %(subscription)s::text) FROM segment_log
+WHERE incarnation = %(incarnation)s AND segment_id = %(segment_id)s
+"""
+ADVANCE_GENERATIONS = """
+SELECT segment_advance_generations(
+    %(incarnation)s::bigint, %(segment_ids)s::bigint[], %(cursors)s::text[], %(generations)s::bigint[])
+"""
+ACKNOWLEDGE = """
+SELECT rejected, cursor_position, cursor_incarnation FROM segment_acknowledge(
+    %(incarnation)s::bigint, %(segment_id)s::bigint, %(subscription)s::text, %(generation)s::bigint,
+    %(cursor_incarnation)s::bigint, %(position)s::bigint)
+"""
+_TRY_ACKNOWLEDGE = """
+SELECT * FROM segment_try_acknowledge(
+    %(incarnation)s::bigint, %(segment_ids)s::bigint[], %(cursors)s::text[], %(generations)s::bigint[],
+    %(positions)s::bigint[])
+"""
+ACKNOWLEDGE_RANGES = """
+SELECT rejected, too_far_offset, cursor_position, cursor_incarnation, cursor_generation
+FROM segment_acknowledge_ranges(
+    %(incarnation)s::bigint, %(segment_id)s::bigint, %(subscription)s::text, %(generation)s::bigint,
+    %(cursor_incarnation)s::bigint, %(firsts)s::bigint[], %(ends)s::bigint[], %(max_ahead)s::integer)
+"""
+_COUNT_UNACKNOWLEDGED = """
+SELECT segment_count_unacknowledged(
+    %(incarnation)s::bigint, %(segment_id)s::bigint, %(subscription)s::text, %(before)s::bigint)
+"""
+_SEEK = """
+SELECT rejected, cursor_incarnation, cursor_generation FROM segment_seek(
+    %(incarnation)s::bigint, %(segment_id)s::bigint, %(subscription)s::text, %(position)s::bigint)
+"""
+_SKIP = """
+SELECT rejected, cursor_position, cursor_incarnation, cursor_generation FROM segment_skip(
+    %(incarnation)s::bigint, %(segment_id)s::bigint, %(subscription)s::text, %(count)s::bigint)
+"""
+_SKIP_TO = """
+SELECT rejected, cursor_position, cursor_incarnation, cursor_generation FROM segment_skip_to(
+    %(incarnation)s::bigint, %(segment_id)s::bigint, %(subscription)s::text, %(position)s::bigint)
+"""
 
 
-class PostgresCursorStore(PostgresBase, CursorStore):
+class CursorStore(PostgresBase):
     def create_cursor(self, key: SegmentKey, *, subscription: str, position: int | None) -> None:
+        """Create a cursor unless it exists. A `position` of None means the earliest retained offset."""
         parameters = {**key_parameters(key), "subscription": subscription, "position": position}
-        if self._execute(queries.CREATE_CURSOR, parameters).fetchone() is None:
+        if self._execute(_CREATE_CURSOR, parameters, prepare=True).fetchone() is None:
             raise SegmentStoreMissing(segment_id=key.segment_id)
 
     def delete_cursor(self, key: SegmentKey, *, subscription: str) -> None:
-        self._execute(queries.DELETE_CURSOR, {**key_parameters(key), "subscription": subscription})
+        """Delete a cursor. Do nothing if the cursor or the store is missing."""
+        self._execute(_DELETE_CURSOR, {**key_parameters(key), "subscription": subscription}, prepare=True)
 
     def cursors(self, key: SegmentKey, *, subscription: str | None = None) -> Sequence[CursorState]:
+        """Return a store's cursors in name order, or only the one named `subscription`."""
         return self._read_cursors(key, subscription)[0]
 
+    def cursor(self, key: SegmentKey, *, subscription: str) -> CursorState | None:
+        """Return one cursor, or None if it does not exist. A shorthand for `cursors`."""
+        return next(iter(self.cursors(key, subscription=subscription)), None)
+
     def advance_generations(self, *, incarnation: int, generations: Sequence[tuple[int, str, int]]) -> None:
+        """Fence off the previous owners of cursors, given (segment id, cursor name, generation) triples.
+
+        A generation never decreases. Missing cursors are ignored.
+        """
         segment_ids, cursors, values = zip(*generations, strict=True) if generations else ((), (), ())
         parameters = {"segment_ids": list(segment_ids), "cursors": list(cursors), "generations": list(values)}
-        self._execute(queries.ADVANCE_GENERATIONS, {"incarnation": incarnation, **parameters})
+        self._execute(ADVANCE_GENERATIONS, {"incarnation": incarnation, **parameters}, prepare=True)
 
     def acknowledge(
         self,
@@ -47,8 +103,13 @@ class PostgresCursorStore(PostgresBase, CursorStore):
         position: int,
         incarnation: int | None = None,
     ) -> CursorState:
+        """Acknowledge all messages below `position`. The cursor never moves back.
+
+        Raises GenerationSuperseded if the cursor has another generation, CursorReset if `incarnation` is
+        set and differs from the cursor's, and PositionInvalid if the position is negative or past the end.
+        """
         rejected, new_position, cursor_incarnation = self._call(
-            queries.ACKNOWLEDGE,
+            ACKNOWLEDGE,
             key,
             subscription=subscription,
             generation=generation,
@@ -57,17 +118,21 @@ class PostgresCursorStore(PostgresBase, CursorStore):
         )
         if rejected:
             cursor, _, end_offset = self._require_cursor(key, subscription)
-            raise find_ack_error(
+            raise _find_ack_error(
                 key,
                 cursor,
                 generation=generation,
                 position=position,
                 incarnation=incarnation,
                 end_offset=end_offset,
-            ) or concurrent_change_error(key, subscription)
+            ) or _concurrent_change_error(key, subscription)
         return CursorState(subscription, new_position, cursor_incarnation, generation)
 
     def try_acknowledge(self, *, incarnation: int, acks: Sequence[CumulativeAck]) -> list[int | None]:
+        """Acknowledge on several cursors without waiting for locks, and return their new positions.
+
+        None means that the cursor was locked or rejected the request. Pass that request to `acknowledge`.
+        """
         parameters = {
             "incarnation": incarnation,
             "segment_ids": [ack.segment_id for ack in acks],
@@ -75,7 +140,9 @@ class PostgresCursorStore(PostgresBase, CursorStore):
             "generations": [ack.generation for ack in acks],
             "positions": [ack.position for ack in acks],
         }
-        return [position for (position,) in self._execute(queries.TRY_ACKNOWLEDGE, parameters).fetchall()]
+        return [
+            position for (position,) in self._execute(_TRY_ACKNOWLEDGE, parameters, prepare=True).fetchall()
+        ]
 
     def acknowledge_ranges(
         self,
@@ -86,8 +153,14 @@ class PostgresCursorStore(PostgresBase, CursorStore):
         ranges: Ranges,
         incarnation: int | None = None,
     ) -> CursorState:
+        """Atomically acknowledge ranges [first, end), regardless of which session claimed them.
+
+        `generation` and `incarnation` are checked as in `acknowledge` unless they are None. Raises
+        PositionInvalid if a range is empty, ends past the log, or starts more than 1,000 batches after the
+        last claimed or acknowledged message.
+        """
         rejected, too_far_offset, *state = self._call(
-            queries.ACKNOWLEDGE_RANGES,
+            ACKNOWLEDGE_RANGES,
             key,
             subscription=subscription,
             generation=generation,
@@ -97,37 +170,108 @@ class PostgresCursorStore(PostgresBase, CursorStore):
         )
         if rejected:
             cursor, _, end_offset = self._require_cursor(key, subscription)
-            error = find_fencing_error(key, cursor, generation=generation, incarnation=incarnation)
-            error = error or find_range_error(key, ranges, end_offset=end_offset)
-            raise error or concurrent_change_error(key, subscription)
+            error = _find_fencing_error(key, cursor, generation=generation, incarnation=incarnation)
+            error = error or _find_range_error(key, ranges, end_offset=end_offset)
+            raise error or _concurrent_change_error(key, subscription)
         if too_far_offset is not None:
-            raise too_far_ahead_error(key, too_far_offset)
+            raise _too_far_ahead_error(key, too_far_offset)
         return CursorState(subscription, *state)
 
     def count_unacknowledged(self, key: SegmentKey, *, subscription: str, before: int) -> int:
-        return int(self._call(queries.COUNT_UNACKNOWLEDGED, key, subscription=subscription, before=before)[0])
+        """Lock a cursor and count its backlog below a stable offset. A missing cursor has none."""
+        return int(self._call(_COUNT_UNACKNOWLEDGED, key, subscription=subscription, before=before)[0])
 
     def seek(self, key: SegmentKey, *, subscription: str, position: int) -> CursorState:
+        """Move a cursor in either direction and increment its incarnation.
+
+        Only a queue may move below the start offset, to the kept batches. Raises PositionInvalid if the
+        position is outside the retained offsets.
+        """
         rejected, cursor_incarnation, cursor_generation = self._call(
-            queries.SEEK, key, subscription=subscription, position=position
+            _SEEK, key, subscription=subscription, position=position
         )
         if rejected:
             _, low, high = self._require_cursor(key, subscription)
-            raise find_position_error(key, position=position, low=low, high=high) or concurrent_change_error(
-                key, subscription
-            )
+            raise _find_position_error(
+                key, position=position, low=low, high=high
+            ) or _concurrent_change_error(key, subscription)
         return CursorState(subscription, position, cursor_incarnation, cursor_generation)
 
     def skip(self, key: SegmentKey, *, subscription: str, count: int) -> CursorState:
+        """Acknowledge up to `count` of the oldest unacknowledged messages.
+
+        This increments the cursor's incarnation and revokes all claims. An unexpired claim does not count
+        as a delivery. Raises ValueError if `count` is negative.
+        """
         if count < 0:
             raise ValueError(f"cannot skip {count} messages")
-        return self._skip(queries.SKIP, key, subscription, count=count)
+        return self._skip(_SKIP, key, subscription, count=count)
 
     def skip_to(self, key: SegmentKey, *, subscription: str, position: int) -> CursorState:
-        return self._skip(queries.SKIP_TO, key, subscription, position=position)
+        """Like `skip`, but acknowledge all messages below `position`. The cursor never moves back."""
+        return self._skip(_SKIP_TO, key, subscription, position=position)
 
     def _skip(self, statement: str, key: SegmentKey, subscription: str, **target: int) -> CursorState:
         rejected, *state = self._call(statement, key, subscription=subscription, **target)
         if rejected:
             self._raise_missing(key, subscription)
         return CursorState(subscription, *state)
+
+
+def _find_ack_error(
+    key: SegmentKey,
+    cursor: CursorState,
+    *,
+    generation: int,
+    position: int,
+    incarnation: int | None,
+    end_offset: int,
+) -> ScalableError | None:
+    error = _find_fencing_error(key, cursor, generation=generation, incarnation=incarnation)
+    return error or _find_position_error(key, position=position, low=0, high=end_offset)
+
+
+def _find_fencing_error(
+    key: SegmentKey, cursor: CursorState, *, generation: int | None, incarnation: int | None
+) -> ScalableError | None:
+    """Return the error for a stale generation or incarnation. A value of None is not checked."""
+    if generation is not None and generation != cursor.generation:
+        return GenerationSuperseded(
+            segment_id=key.segment_id, generation=generation, current_generation=cursor.generation
+        )
+    if incarnation is not None and incarnation != cursor.incarnation:
+        return CursorReset(
+            segment_id=key.segment_id,
+            subscription=cursor.subscription,
+            incarnation=incarnation,
+            current=cursor.incarnation,
+        )
+    return None
+
+
+def _find_range_error(
+    key: SegmentKey, ranges: Iterable[tuple[int, int]], *, end_offset: int
+) -> PositionInvalid | None:
+    """Return the error for the first range that is empty or outside the log, if any."""
+    for first, end in ranges:
+        error = _find_position_error(key, position=end, low=max(0, first) + 1, high=end_offset)
+        if error or first < 0:
+            return error or _find_position_error(key, position=first, low=0, high=end_offset)
+    return None
+
+
+def _find_position_error(key: SegmentKey, *, position: int, low: int, high: int) -> PositionInvalid | None:
+    if low <= position <= high:
+        return None
+    problem = f"it must be between {low} and {high}"
+    return PositionInvalid(segment_id=key.segment_id, position=position, problem=problem)
+
+
+def _too_far_ahead_error(key: SegmentKey, position: int) -> PositionInvalid:
+    problem = f"it is more than {MAX_BATCHES_AHEAD} batches past the last delivered message"
+    return PositionInvalid(segment_id=key.segment_id, position=position, problem=problem)
+
+
+def _concurrent_change_error(key: SegmentKey, subscription: str) -> RuntimeError:
+    """Build the error for a rejected request whose cause disappeared before it could be identified."""
+    return RuntimeError(f"Cursor {subscription} of {key} changed concurrently. Retry the request.")

@@ -1,24 +1,62 @@
-"""The PostgreSQL implementation of `SegmentLifecycle`."""
+"""Create, terminate, trim and delete stores."""
 
 from collections.abc import Mapping, Sequence
 from sys import maxsize
 
-from scalable.storage.base import (
+from scalable.storage.postgres import disk
+from scalable.storage.postgres.base import multirange, raise_for_error, range_parameters
+from scalable.storage.postgres.stats import StorageStats
+from scalable.storage.types import (
     MAX_TRIM_BYTES,
     SPARE_NOTHING,
     NewStore,
     Ranges,
     SegmentKey,
-    SegmentLifecycle,
     Spare,
     Trimmed,
 )
-from scalable.storage.postgres import disk, queries
-from scalable.storage.postgres.base import PostgresBase, multirange, raise_for_error, range_parameters
+
+CREATE = """
+SELECT segment_create(
+    %(incarnation)s::bigint, %(segment_ids)s::bigint[], %(hash_starts)s::integer[], %(hash_ends)s::integer[],
+    %(cursor_segment_ids)s::bigint[], %(cursors)s::text[])
+"""
+_TERMINATE = """
+SELECT error, final_offset FROM segment_terminate(
+    %(incarnation)s::bigint, %(segment_id)s::bigint)
+"""
+_DELETABLE = """
+SELECT segment_id, lower(part), upper(part) FROM (
+    SELECT segment_id, range_agg(offsets) AS offsets FROM (
+        SELECT l.segment_id, b.offsets, sum(b.size_bytes) OVER oldest - b.size_bytes AS older_bytes,
+               sum(b.inline_bytes) OVER oldest - b.inline_bytes AS older_inline_bytes
+        FROM unnest(%(segment_ids)s::bigint[], %(firsts)s::bigint[], %(ends)s::bigint[])
+             AS requested (segment_id, low, high)
+        JOIN segment_log l ON l.incarnation = %(incarnation)s AND l.segment_id = requested.segment_id
+        CROSS JOIN LATERAL segment_deletable(
+            l, low, high, %(holders)s::text[], %(queues)s::text[], %(due_after_ms)s::bigint,
+            %(max_batches)s::integer) b
+        WINDOW oldest AS (ORDER BY b.appended_at, l.segment_id, b.offsets)
+        ORDER BY b.appended_at, l.segment_id, b.offsets LIMIT %(max_batches)s
+    ) AS batches
+    WHERE older_bytes < %(size_bytes)s::bigint AND older_inline_bytes < %(max_inline_bytes)s::bigint
+    GROUP BY segment_id
+) AS segments, unnest(offsets) AS part ORDER BY 1, 2
+"""
+_TRIM = """
+SELECT segment, deleted, visible, missed FROM segment_trim(
+    %(incarnation)s::bigint, %(segment_ids)s::bigint[], %(offsets)s::int8multirange[], %(queues)s::text[])
+"""
+DELETE = "SELECT segment_delete(%(incarnation)s::bigint, %(segment_ids)s::bigint[])"
+KEYS = """
+SELECT incarnation, segment_id FROM segment_log
+WHERE incarnation = coalesce(%(incarnation)s::bigint, incarnation) ORDER BY incarnation, segment_id
+"""
 
 
-class PostgresSegmentLifecycle(PostgresBase, SegmentLifecycle):
+class SegmentLifecycle(StorageStats):
     def create(self, *, incarnation: int, stores: Sequence[NewStore]) -> None:
+        """Create the stores and cursors that do not exist yet. New cursors start at the earliest offset."""
         cursors = [(store.segment_id, cursor) for store in stores for cursor in store.cursors]
         parameters = {
             "incarnation": incarnation,
@@ -28,10 +66,11 @@ class PostgresSegmentLifecycle(PostgresBase, SegmentLifecycle):
             "cursor_segment_ids": [segment_id for segment_id, _ in cursors],
             "cursors": [cursor for _, cursor in cursors],
         }
-        self._execute(queries.CREATE, parameters)
+        self._execute(CREATE, parameters, prepare=True)
 
     def terminate(self, key: SegmentKey) -> int:
-        error, end_offset = self._call(queries.TERMINATE, key)
+        """Reject all further appends and return the final end offset."""
+        error, end_offset = self._call(_TERMINATE, key)
         raise_for_error(error, key)
         return int(end_offset)
 
@@ -44,6 +83,11 @@ class PostgresSegmentLifecycle(PostgresBase, SegmentLifecycle):
         size_bytes: int = maxsize,
         spare: Spare = SPARE_NOTHING,
     ) -> Mapping[int, Ranges]:
+        """Select a topic's oldest batches until they total `size_bytes` or reach `MAX_TRIM_BYTES`.
+
+        Return their offsets by segment id. A batch qualifies only if its last message is within the offsets
+        [first, end) that `ranges` lists for its segment, and is stable.
+        """
         parameters = {
             "incarnation": incarnation,
             "segment_ids": list(ranges),
@@ -56,13 +100,18 @@ class PostgresSegmentLifecycle(PostgresBase, SegmentLifecycle):
             "max_inline_bytes": MAX_TRIM_BYTES,
         }
         found: dict[int, list[tuple[int, int]]] = {}
-        for segment_id, first, end in self._execute(queries.DELETABLE, parameters).fetchall():
+        for segment_id, first, end in self._execute(_DELETABLE, parameters, prepare=False).fetchall():
             found.setdefault(segment_id, []).append((first, end))
         return found
 
     def delete_batches(
         self, *, incarnation: int, batches: Mapping[int, Ranges], queues: Sequence[str] = ()
     ) -> Mapping[int, Trimmed]:
+        """Delete the result of `find_deletable`, and move the start offsets and cursors past it.
+
+        Earlier batches are kept for the cursors named in `queues`. Deduplication state is preserved, and
+        consumers are not interrupted. The caller holds the topic lock. Missing stores are ignored.
+        """
         if not batches:
             return {}
         disk.limit_wal()
@@ -72,21 +121,32 @@ class PostgresSegmentLifecycle(PostgresBase, SegmentLifecycle):
             "offsets": [multirange(ranges) for ranges in batches.values()],
             "queues": list(queues),
         }
-        return {row[0]: Trimmed(*row[1:]) for row in self._execute(queries.TRIM, parameters).fetchall()}
+        return {
+            row[0]: Trimmed(*row[1:]) for row in self._execute(_TRIM, parameters, prepare=True).fetchall()
+        }
 
     def trim(self, key: SegmentKey, *, before_offset: int, max_batches: int) -> int:
+        """Find and delete up to `max_batches` batches below an offset. Return the new start offset."""
         self._trim(key, before_offset, max_batches)
         return self._read_cursors(key, "")[1]
 
     def delete(self, *, incarnation: int, segment_ids: Sequence[int]) -> None:
+        """Delete stores and all their contents, ignoring missing ones."""
         if segment_ids and disk.is_monitored():
             self._shrink(incarnation, segment_ids)
         parameters = {"incarnation": incarnation, "segment_ids": list(segment_ids)}
-        self._execute(queries.DELETE, parameters)
+        self._execute(DELETE, parameters, prepare=True)
+
+    def keys(self, *, incarnation: int | None = None) -> Sequence[SegmentKey]:
+        """Return the sorted keys of all stores, or of one topic's stores."""
+        return [
+            SegmentKey(*row)
+            for row in self._execute(KEYS, {"incarnation": incarnation}, prepare=True).fetchall()
+        ]
 
     def _shrink(self, incarnation: int, segment_ids: Sequence[int]) -> None:
         """Delete messages in steps, because one large deletion could fill the disk with WAL."""
-        sizes: dict[int, int] = dict(self._execute(queries.SIZES, {"incarnation": incarnation}).fetchall())
+        sizes = self.sizes(incarnation=incarnation)
         for segment_id in sorted(filter(sizes.get, segment_ids)):
             while self._trim(SegmentKey(incarnation, segment_id), maxsize, max_batches=10_000):
                 pass
@@ -95,8 +155,3 @@ class PostgresSegmentLifecycle(PostgresBase, SegmentLifecycle):
         ranges = {key.segment_id: (0, before_offset)}
         batches = self.find_deletable(incarnation=key.incarnation, ranges=ranges, max_batches=max_batches)
         return bool(self.delete_batches(incarnation=key.incarnation, batches=batches))
-
-    def keys(self, *, incarnation: int | None = None) -> Sequence[SegmentKey]:
-        return [
-            SegmentKey(*row) for row in self._execute(queries.KEYS, {"incarnation": incarnation}).fetchall()
-        ]

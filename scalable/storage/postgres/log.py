@@ -1,79 +1,105 @@
-"""The PostgreSQL implementation of `SegmentLog`."""
+"""Read and inspect the batches of a segment."""
 
 import dataclasses
 from collections.abc import Mapping, Sequence
 
-from django.db import Error
 from msgspec.structs import replace
 
-from scalable.domain.errors import ScalableError, SegmentStoreMissing, TransactionSequenceUsed
-from scalable.domain.keyspace import HashRange
-from scalable.domain.producers import NO_ROLE, DeduplicationExpiry
-from scalable.domain.transactions import rejection_error
-from scalable.storage.base import (
-    AppendOutcome,
-    AppendRequest,
-    AppendResult,
+from scalable.domain.errors import SegmentStoreMissing
+from scalable.storage.postgres.base import PostgresBase, key_parameters, range_parameters
+from scalable.storage.pulsar import payloads
+from scalable.storage.types import (
     BatchSummary,
     EntryLocation,
-    LockWait,
-    LogLocked,
-    NewBatch,
-    ProducerSequence,
     Ranges,
     ReadRequest,
     ReadResult,
     SegmentKey,
-    SegmentLog,
     StoredBatch,
 )
-from scalable.storage.postgres import queries
-from scalable.storage.postgres.append_group import group_parameters
-from scalable.storage.postgres.base import PostgresBase, key_parameters, raise_for_error, range_parameters
-from scalable.storage.pulsar import cluster, payloads
-from scalable.storage.pulsar.payloads import get_transfers
-from scalable.storage.validation import outside_range_error, partly_duplicate_error, validate_batches
-from scalable.wire.records.deduplication import SequenceRange, flatten
 
-_LOCATION_ERRORS = frozenset({"below_floor", "wrong_topic"})
-_LOG_ERRORS = frozenset({"missing", "terminated", "outside_range", "partly_duplicate"})
+READ = """
+SELECT payload, at_offset, end_offset, terminated, start_offset, stable_offset, origin, location
+FROM segment_read(
+    %(incarnation)s::bigint, %(segment_ids)s::bigint[], %(offsets)s::bigint[], %(max_messages)s::bigint[],
+    %(max_bytes)s::bigint, %(max_batches)s::integer)
+"""
+_FIND_BATCH = """
+SELECT b.base_offset, b.count, coalesce(b.payload, ''), b.origin,
+       segment_location(b.log_id, b.ledger_id, b.entry_id, b.entry_bytes, b.checksum)
+FROM segment_log l CROSS JOIN LATERAL (
+    SELECT * FROM segment_batch WHERE log_id = l.log_id AND base_offset <= %(offset)s::bigint
+    ORDER BY base_offset DESC LIMIT 1) b
+WHERE l.incarnation = %(incarnation)s AND l.segment_id = %(segment_id)s
+  AND b.base_offset + b.count > %(offset)s::bigint
+  AND segment_batch_outcome(b.log_id, b.base_offset, b.transaction_id) IS DISTINCT FROM 'open'
+"""
+_HIDE_BATCH = "SELECT segment_hide_batch(%(incarnation)s::bigint, %(segment_id)s::bigint, %(offset)s::bigint)"
+_READ_KEPT = """
+SELECT b.base_offset, b.count, coalesce(b.payload, ''), b.origin,
+       segment_location(b.log_id, b.ledger_id, b.entry_id, b.entry_bytes, b.checksum)
+FROM segment_log l CROSS JOIN LATERAL (
+    SELECT * FROM segment_batch
+    WHERE log_id = l.log_id AND base_offset >= (SELECT segment_batch_at(l.log_id, %(offset)s::bigint))
+      AND base_offset < l.start_offset AND base_offset + count > %(offset)s::bigint
+      AND segment_batch_outcome(log_id, base_offset, transaction_id) IS DISTINCT FROM 'aborted'
+    ORDER BY base_offset LIMIT 1) b
+WHERE l.incarnation = %(incarnation)s AND l.segment_id = %(segment_id)s
+"""
+_FINAL_OFFSETS = """
+SELECT segment_id, end_offset FROM segment_log
+WHERE incarnation = %(incarnation)s AND segment_id = ANY (%(segment_ids)s::bigint[])
+  AND end_offset IS NOT NULL
+"""
+_ABORTED_RANGES = """
+SELECT lower(part), upper(part)
+FROM segment_log l, unnest(segment_aborted_offsets(l.log_id, %(first)s::bigint, %(end)s::bigint)) AS part
+WHERE l.incarnation = %(incarnation)s AND l.segment_id = %(segment_id)s
+"""
+# Counts the aborted offsets, and the deleted ones between kept batches.
+_COUNT_INVISIBLE = """
+SELECT l.segment_id, segment_count_offsets(
+    segment_aborted_offsets(l.log_id, low, high) + CASE WHEN l.kept_bytes > 0 AND low < l.start_offset THEN
+        multirange(int8range(low, greatest(low, least(high, l.start_offset)))) - (
+            SELECT range_agg(int8range(b.base_offset, b.base_offset + b.count)) FROM segment_batch b
+            WHERE b.log_id = l.log_id AND b.base_offset < l.start_offset) ELSE '{}' END)
+FROM unnest(%(segment_ids)s::bigint[], %(firsts)s::bigint[], %(ends)s::bigint[])
+     AS requested (segment_id, low, high)
+JOIN segment_log l ON l.incarnation = %(incarnation)s AND l.segment_id = requested.segment_id
+"""
+_LIST_BATCHES = """
+SELECT l.segment_id, b.base_offset, b.end_offset, b.hash_min, b.hash_max,
+       (extract(epoch FROM b.appended_at) * 1000000)::bigint, b.outcome IS NOT DISTINCT FROM 'aborted',
+       b.origin
+FROM unnest(%(segment_ids)s::bigint[], %(positions)s::bigint[]) AS requested (segment_id, position)
+JOIN segment_log l ON l.incarnation = %(incarnation)s AND l.segment_id = requested.segment_id
+CROSS JOIN segment_list_batches(l.log_id, requested.position, %(backward)s, %(limit)s::integer) b
+"""
+_OFFSETS_AT = """
+SELECT l.segment_id, segment_offset_at(
+    l, to_timestamp(%(time_ms)s::bigint / 1000.0),
+    CASE WHEN %(kept)s THEN segment_first_offset(l) ELSE l.start_offset END)
+FROM segment_log l
+WHERE l.incarnation = %(incarnation)s
+"""
+_DELAYED_SEGMENTS = """
+SELECT l.segment_id FROM segment_log l
+WHERE l.incarnation = %(incarnation)s AND %(due_after_ms)s::bigint <= (
+    SELECT b.deliver_at_ms FROM segment_batch b
+    WHERE b.log_id = l.log_id AND b.deliver_at_ms IS NOT NULL
+      AND segment_batch_outcome(b.log_id, b.base_offset, b.transaction_id) IS DISTINCT FROM 'aborted'
+    ORDER BY b.deliver_at_ms DESC LIMIT 1)
+"""
 
 
-class PostgresSegmentLog(PostgresBase, SegmentLog):
-    def append(
-        self,
-        key: SegmentKey,
-        batches: Sequence[bytes],
-        *,
-        producer: str | None,
-        expiry: DeduplicationExpiry = "idle",
-    ) -> list[AppendResult]:
-        request = AppendRequest(key.incarnation, validate_batches(key.segment_id, batches), producer, expiry)
-        (outcome,) = self.append_group([request], wait="fully")
-        if isinstance(outcome, Exception):
-            raise outcome
-        return outcome
-
-    def append_group(self, requests: Sequence[AppendRequest], *, wait: LockWait) -> list[AppendOutcome]:
-        ordered = sorted(enumerate(requests), key=lambda item: _lock_order(item[1]))
-        parameters = group_parameters([request for _, request in ordered], awaited=requests[0])
-        ((errors, offsets, duplicates),) = self._execute(
-            queries.APPEND, {**parameters, "wait": wait}
-        ).fetchall()
-        results = list(map(AppendResult, offsets, duplicates))
-        outcomes: dict[int, AppendOutcome] = {}
-        end = 0
-        for index, request in ordered:
-            start, end = end, end + len(request.batches)
-            outcomes[index] = results[start:end]
-            for batch, error in zip(request.batches, errors[start:end], strict=True):
-                if error:
-                    outcomes[index] = self._resolve(error, request, batch, "never" if index else wait)
-        return [outcomes[index] for index in range(len(requests))]
-
+class SegmentLog(PostgresBase):
     def read(
         self, key: SegmentKey, *, offset: int, max_bytes: int, max_batches: int, kept: bool = False
     ) -> ReadResult:
+        """Read batches, starting with the one that contains `offset`. The first may exceed the limits.
+
+        `kept` includes the batches below the start offset, one per page.
+        """
         requests = [ReadRequest(key.segment_id, offset)]
         (page,) = self.read_many(
             incarnation=key.incarnation, requests=requests, max_bytes=max_bytes, max_batches=max_batches
@@ -84,17 +110,16 @@ class PostgresSegmentLog(PostgresBase, SegmentLog):
             return dataclasses.replace(page, batches=(batch,), next_offset=batch.base_offset + batch.count)
         return page
 
-    def _read_kept(self, key: SegmentKey, offset: int) -> StoredBatch | None:
-        row = self._execute(queries.READ_KEPT, {**key_parameters(key), "offset": offset}).fetchone()
-        if row is None:
-            return None
-        batch = StoredBatch(row[0], row[1], row[2], row[3], row[4] and EntryLocation(*row[4]))
-        entries = payloads.download([batch.location]) if batch.location else {}
-        return replace(batch, payload=payloads.get_payload(key.segment_id, batch, entries), location=None)
-
     def read_many(
         self, *, incarnation: int, requests: Sequence[ReadRequest], max_bytes: int, max_batches: int
     ) -> list[ReadResult | None]:
+        """Read a page per request from one snapshot. A missing store gives None.
+
+        The limits apply to all pages together, and only the very first batch may exceed them. The result
+        ends early once they are reached.
+
+        Raises PulsarUnavailable or StoredBatchLost. See `scalable.storage.pulsar.payloads` for how it waits.
+        """
         pages = self.read_index(
             incarnation=incarnation, requests=requests, max_bytes=max_bytes, max_batches=max_batches
         )
@@ -109,6 +134,7 @@ class PostgresSegmentLog(PostgresBase, SegmentLog):
     def read_index(
         self, *, incarnation: int, requests: Sequence[ReadRequest], max_bytes: int, max_batches: int
     ) -> list[ReadResult | None]:
+        """Like `read_many`, but return the location of a batch in Pulsar instead of its payload."""
         parameters = {
             "incarnation": incarnation,
             "segment_ids": [request.segment_id for request in requests],
@@ -119,7 +145,7 @@ class PostgresSegmentLog(PostgresBase, SegmentLog):
         }
         pages: list[ReadResult | None] = []
         batches = []
-        for row in self._execute(queries.READ, parameters).fetchall():
+        for row in self._execute(READ, parameters, prepare=True).fetchall():
             payload, offset, end_offset = row[:3]
             if payload is not None:
                 location = row[7] and EntryLocation(*row[7])
@@ -130,34 +156,57 @@ class PostgresSegmentLog(PostgresBase, SegmentLog):
         return pages
 
     def find_batch(self, key: SegmentKey, *, offset: int) -> StoredBatch | None:
-        row = self._execute(queries.FIND_BATCH, {**key_parameters(key), "offset": offset}).fetchone()
+        """Return the batch with an offset, even a hidden one, or None if it is missing or still uncommitted.
+
+        A batch in Pulsar has a location instead of its payload.
+        """
+        row = self._execute(_FIND_BATCH, {**key_parameters(key), "offset": offset}, prepare=False).fetchone()
         if row is None:
             return None
         base_offset, count, payload, origin, location = row
         return StoredBatch(base_offset, count, payload, origin, location and EntryLocation(*location))
 
     def hide_batch(self, key: SegmentKey, *, base_offset: int) -> Mapping[str, int] | None:
-        missed: Mapping[str, int] | None = self._call(queries.HIDE_BATCH, key, offset=base_offset)[0]
+        """Make all readers and cursors treat a committed batch as aborted. Return None if there is none.
+
+        Otherwise return how many of its messages each subscription had not acknowledged. A key-shared
+        subscription reports the count of its slowest entry bucket.
+        """
+        missed: Mapping[str, int] | None = self._call(_HIDE_BATCH, key, offset=base_offset)[0]
         return missed
 
     def find_ended(self, *, incarnation: int, positions: Mapping[int, int]) -> Sequence[int]:
+        """Return the ids of the terminated segments whose given position is at their end."""
         parameters = {"incarnation": incarnation, "segment_ids": list(positions)}
-        rows = self._execute(queries.FINAL_OFFSETS, parameters).fetchall()
+        rows = self._execute(_FINAL_OFFSETS, parameters, prepare=True).fetchall()
         return [segment_id for segment_id, end_offset in rows if positions[segment_id] >= end_offset]
 
     def aborted_ranges(self, key: SegmentKey, *, first: int, end: int) -> Ranges:
+        """Return the aborted parts of the retained offsets [first, end). A missing store has none."""
         parameters = {**key_parameters(key), "first": first, "end": end}
-        return self._execute(queries.ABORTED_RANGES, parameters).fetchall()
+        return self._execute(_ABORTED_RANGES, parameters, prepare=True).fetchall()
 
     def count_visible_many(self, *, incarnation: int, spans: Mapping[int, range]) -> Mapping[int, int]:
+        """Count the stored offsets that are not aborted, by segment id. Spans must be stable."""
         bounds = range_parameters([(span.start, span.stop) for span in spans.values()])
         parameters = {"incarnation": incarnation, "segment_ids": list(spans), **bounds}
-        hidden: dict[int, int] = dict(self._execute(queries.COUNT_INVISIBLE, parameters).fetchall())
+        hidden: dict[int, int] = dict(self._execute(_COUNT_INVISIBLE, parameters, prepare=False).fetchall())
         return {segment_id: len(span) - hidden.get(segment_id, 0) for segment_id, span in spans.items()}
+
+    def count_visible(self, key: SegmentKey, *, first: int, end: int) -> int:
+        """Like `count_visible_many`, for the offsets [first, end) of one store."""
+        if first >= end:
+            return 0
+        spans = {key.segment_id: range(first, end)}
+        return self.count_visible_many(incarnation=key.incarnation, spans=spans)[key.segment_id]
 
     def list_batches(
         self, *, incarnation: int, positions: Mapping[int, int], backward: bool, limit: int
     ) -> Sequence[BatchSummary]:
+        """List up to `limit` batches per segment, in reading order. Missing stores are ignored.
+
+        The batches hold the messages from the segment's position onward, or those before it if `backward`.
+        """
         parameters = {
             "incarnation": incarnation,
             "segment_ids": list(positions),
@@ -165,75 +214,28 @@ class PostgresSegmentLog(PostgresBase, SegmentLog):
             "backward": backward,
             "limit": limit,
         }
-        rows = self._execute(queries.LIST_BATCHES, parameters).fetchall()
+        rows = self._execute(_LIST_BATCHES, parameters, prepare=False).fetchall()
         return sorted((BatchSummary(*row) for row in rows), reverse=backward)
 
     def offsets_at(self, *, incarnation: int, time_ms: int, kept: bool = False) -> Mapping[int, int]:
+        """Map each segment id to the first offset appended at or after `time_ms`, up to its stable offset.
+
+        `time_ms` is Unix time on the database clock. `kept` allows results below the start offset.
+        """
         parameters = {"incarnation": incarnation, "time_ms": time_ms, "kept": kept}
-        return dict(self._execute(queries.OFFSETS_AT, parameters).fetchall())
+        return dict(self._execute(_OFFSETS_AT, parameters, prepare=True).fetchall())
 
     def find_delayed(self, *, incarnation: int, due_after_ms: int) -> frozenset[int]:
+        """Return the ids of the segments with a batch that is delayed until `due_after_ms` or later."""
         parameters = {"incarnation": incarnation, "due_after_ms": due_after_ms}
-        return frozenset(key for (key,) in self._execute(queries.DELAYED_SEGMENTS, parameters).fetchall())
+        return frozenset(
+            key for (key,) in self._execute(_DELAYED_SEGMENTS, parameters, prepare=False).fetchall()
+        )
 
-    def producer_sequences(
-        self, key: SegmentKey, *, producer: str, role: str = NO_ROLE
-    ) -> Sequence[ProducerSequence]:
-        sequences = flatten(self._read_sequences(self._find_log(key)[0], producer, role))
-        return [
-            ProducerSequence(producer, HashRange(entry.hash_start, entry.hash_end), entry.last_sequence)
-            for entry in sequences
-        ]
-
-    def _resolve(self, error: str, request: AppendRequest, batch: NewBatch, wait: LockWait) -> AppendOutcome:
-        try:
-            if error in _LOCATION_ERRORS:
-                return self._append_inline(error, request, batch, wait)
-            return self._batch_error(error, request, batch)
-        except Error as failure:  # The rest of the group is already stored.
-            return failure
-
-    def _append_inline(
-        self, error: str, request: AppendRequest, batch: NewBatch, wait: LockWait
-    ) -> AppendOutcome:
-        """Store the payloads themselves, because a sweep may delete the uploaded entries."""
-        if error == "wrong_topic":  # The database was restored.
-            get_transfers().uploader.discard(SegmentKey(request.incarnation, batch.segment_id))
-        cluster.INLINE_BATCHES.labels("stale").inc(len(request.batches))
-        batches = [replace(each, location=None) for each in request.batches]
-        return self.append_group([replace(request, batches=batches)], wait=wait)[0]
-
-    def _batch_error(self, error: str, request: AppendRequest, batch: NewBatch) -> ScalableError | LogLocked:
-        if error == "locked":
-            return LogLocked()
-        if error == "sequence_used":
-            return TransactionSequenceUsed(
-                producer=request.producer or "", sequence=batch.header.first_sequence
-            )
-        if request.transaction is not None and error not in _LOG_ERRORS:
-            return rejection_error(request.transaction.transaction_id, error)
-        key = SegmentKey(request.incarnation, batch.segment_id)
-        try:
-            raise_for_error(error, key)
-            log_id, hash_range, _ = self._find_log(key)
-        except ScalableError as log_error:
-            return log_error
-        if error == "outside_range":
-            return outside_range_error(batch.header, hash_range)
-        sequences = self._read_sequences(log_id, request.producer, request.role)
-        return partly_duplicate_error(key, batch.header, sequences)
-
-    def _find_log(self, key: SegmentKey) -> tuple[int, HashRange, bool]:
-        row = self._execute(queries.LOG, key_parameters(key)).fetchone()
+    def _read_kept(self, key: SegmentKey, offset: int) -> StoredBatch | None:
+        row = self._execute(_READ_KEPT, {**key_parameters(key), "offset": offset}, prepare=False).fetchone()
         if row is None:
-            raise SegmentStoreMissing(segment_id=key.segment_id)
-        log_id, start, end, terminated = row
-        return log_id, HashRange(start, end), terminated
-
-    def _read_sequences(self, log_id: int, producer: str | None, role: str) -> list[SequenceRange]:
-        parameters = {"log_id": log_id, "producer": producer, "role": role}
-        return [SequenceRange(*row) for row in self._execute(queries.PRODUCER_SEQUENCES, parameters)]
-
-
-def _lock_order(request: AppendRequest) -> tuple[int, str, str]:
-    return request.incarnation, request.producer or "", request.role
+            return None
+        batch = StoredBatch(row[0], row[1], row[2], row[3], row[4] and EntryLocation(*row[4]))
+        entries = payloads.download([batch.location]) if batch.location else {}
+        return replace(batch, payload=payloads.get_payload(key.segment_id, batch, entries), location=None)

@@ -1,8 +1,10 @@
-"""The PostgreSQL implementation of `QueueDispatch`."""
+"""Distribute messages among consumers that share a cursor."""
 
 from collections.abc import Mapping, Sequence
 
-from scalable.storage.base import (
+from scalable.storage.postgres.base import PostgresBase, multirange, range_parameters
+from scalable.storage.types import (
+    MAX_BATCHES_AHEAD,
     MAX_PENDING_RANGES,
     ClaimAck,
     ClaimedBatch,
@@ -10,16 +12,58 @@ from scalable.storage.base import (
     ClaimRequest,
     ClaimResult,
     EntryLocation,
-    QueueDispatch,
     Ranges,
     SegmentKey,
 )
-from scalable.storage.postgres import queries
-from scalable.storage.postgres.base import PostgresBase, multirange, range_parameters
-from scalable.storage.validation import MAX_BATCHES_AHEAD
+
+CLAIM = """
+SELECT * FROM segment_claim(
+    %(incarnation)s::bigint, %(subscription)s::text, %(consumer)s::text, %(segment_ids)s::bigint[],
+    %(sessions)s::text[], %(permits)s::bigint[], %(lease_seconds)s::float8[],
+    %(max_messages)s::bigint, %(max_bytes)s::bigint, %(max_ranges)s::integer, %(max_ahead)s::integer)
+"""
+_ACKNOWLEDGE_CLAIMS = """
+SELECT segment_acknowledge_claims(
+    %(incarnation)s::bigint, %(subscription)s::text, %(segment_ids)s::bigint[],
+    %(cursor_incarnations)s::bigint[], %(offsets)s::int8multirange[])
+"""
+_UPDATE_CLAIMS = """
+SELECT rejected, messages FROM segment_update_claims(
+    %(incarnation)s::bigint, %(segment_id)s::bigint, %(subscription)s::text, %(session)s::text,
+    %(firsts)s::bigint[], %(ends)s::bigint[], %(due_in_seconds)s::float8,
+    %(keep_claims)s::boolean, %(delivery_decrement)s::integer, %(reported)s::boolean)
+"""
 
 
-class PostgresQueueDispatch(PostgresBase, QueueDispatch):
+class QueueDispatch(PostgresBase):
+    def claim(
+        self,
+        key: SegmentKey,
+        *,
+        subscription: str,
+        consumer: str,
+        session: str,
+        max_messages: int,
+        max_bytes: int,
+        lease_seconds: float,
+    ) -> ClaimResult:
+        """Lease messages exclusively to a session until they are acknowledged or the lease expires.
+
+        Redeliveries and delayed messages come first, in the order they became due, followed by new
+        messages. If any message is due, at least one is claimed despite the limits. No new messages are
+        claimed while the cursor has `MAX_PENDING_RANGES` delivered but unacknowledged ranges.
+
+        A batch in Pulsar has a location instead of its payload.
+        """
+        return self.claim_segments(
+            [ClaimRequest(key.segment_id, session, max_messages, lease_seconds)],
+            incarnation=key.incarnation,
+            subscription=subscription,
+            consumer=consumer,
+            max_messages=max_messages,
+            max_bytes=max_bytes,
+        )[key.segment_id]
+
     def claim_segments(
         self,
         requests: Sequence[ClaimRequest],
@@ -30,6 +74,11 @@ class PostgresQueueDispatch(PostgresBase, QueueDispatch):
         max_messages: int,
         max_bytes: int,
     ) -> Mapping[int, ClaimResult]:
+        """Like `claim`, for distinct segments in one commit. Return the results by segment id.
+
+        The first request is always served, or raises its error. A later one is left out if its cursor is
+        busy or missing, or once the total reaches `max_messages` or `max_bytes`.
+        """
         parameters = {
             "incarnation": incarnation,
             "subscription": subscription,
@@ -45,7 +94,7 @@ class PostgresQueueDispatch(PostgresBase, QueueDispatch):
         }
         results: dict[int, ClaimResult] = {}
         batches: dict[int, tuple[int, bytes, EntryLocation | None, list[ClaimedRange]]] = {}
-        for row in self._execute(queries.CLAIM, parameters).fetchall():
+        for row in self._execute(CLAIM, parameters, prepare=True).fetchall():
             segment_id, base_offset, count, payload, location = row[:5]
             claimed_range, cursor = row[5:9], row[9:]
             if base_offset is not None:
@@ -66,6 +115,11 @@ class PostgresQueueDispatch(PostgresBase, QueueDispatch):
     def acknowledge_claims(
         self, acks: Sequence[ClaimAck], *, incarnation: int, subscription: str
     ) -> Sequence[int]:
+        """Acknowledge messages of distinct segments in one commit. Return the ids of the written segments.
+
+        A segment is left out if its cursor is missing or reset, or if a message was never dispatched. Use
+        `acknowledge_ranges` for it. Any segment but the first can also be left out because of contention.
+        """
         parameters = {
             "incarnation": incarnation,
             "subscription": subscription,
@@ -73,7 +127,7 @@ class PostgresQueueDispatch(PostgresBase, QueueDispatch):
             "cursor_incarnations": [ack.incarnation for ack in acks],
             "offsets": [multirange(ack.ranges) for ack in acks],
         }
-        ((written,),) = self._execute(queries.ACKNOWLEDGE_CLAIMS, parameters).fetchall()
+        ((written,),) = self._execute(_ACKNOWLEDGE_CLAIMS, parameters, prepare=True).fetchall()
         return list(written)
 
     def renew(
@@ -86,6 +140,10 @@ class PostgresQueueDispatch(PostgresBase, QueueDispatch):
         ranges: Ranges | None = None,
         attempt: bool = False,
     ) -> int:
+        """Restart the lease on a session's claims in `ranges` (default: all). Return the message count.
+
+        `attempt` reports that the application is about to process the messages.
+        """
         return self._update_claims(
             key, subscription, session, ranges, lease_seconds, keep_claims=True, reported=attempt
         )
@@ -101,6 +159,12 @@ class PostgresQueueDispatch(PostgresBase, QueueDispatch):
         count_delivery: bool = True,
         suspect: bool = False,
     ) -> int:
+        """Release a session's claims in `ranges` (None: all) and return the message count.
+
+        The messages can be claimed again after `delay_seconds`. If `count_delivery` is false, this
+        delivery does not add to their delivery count. Otherwise, with `suspect` or without `ranges`, it
+        counts as unreported, like an expired claim, unless `renew` has reported an attempt.
+        """
         delivery_decrement = 0 if count_delivery else 1
         return self._update_claims(
             key,
@@ -126,7 +190,7 @@ class PostgresQueueDispatch(PostgresBase, QueueDispatch):
         delivery_decrement: int = 0,
     ) -> int:
         rejected, messages = self._call(
-            queries.UPDATE_CLAIMS,
+            _UPDATE_CLAIMS,
             key,
             subscription=subscription,
             session=session,

@@ -1,10 +1,15 @@
-"""The PostgreSQL implementation of `ProgressStore`."""
+"""The storage operations of replicated subscriptions."""
 
 from collections.abc import Mapping, Sequence
 
-from scalable.storage.base import MAX_PENDING_RANGES, Ranges
 from scalable.storage.postgres.base import PostgresBase, multirange, range_parameters
-from scalable.storage.replication import BatchOrigin, OriginRun, ProgressStore, Span
+from scalable.storage.types import (
+    MAX_PENDING_RANGES,
+    BatchOrigin,
+    OriginRun,
+    Ranges,
+    Span,
+)
 
 _ORIGINS = """
 segment_list_origins(
@@ -39,31 +44,42 @@ GROUP BY segment
 """
 
 
-class PostgresProgressStore(PostgresBase, ProgressStore):
+class ProgressStore(PostgresBase):
+    """Find where batches come from, and follow a peer's acknowledgements. Missing stores are ignored."""
+
     def list_origins(self, *, incarnation: int, spans: Sequence[Span], limit: int) -> list[BatchOrigin]:
+        """Return the first `limit` batches that overlap each span, by segment id and offset."""
         parameters = {**_span_parameters(incarnation, spans), "limit": limit}
-        return [BatchOrigin(*row) for row in self._execute(_LIST, parameters).fetchall()]
+        return [BatchOrigin(*row) for row in self._execute(_LIST, parameters, prepare=True).fetchall()]
 
     def summarize_origins(self, *, incarnation: int, spans: Sequence[Span]) -> list[OriginRun]:
-        rows = self._execute(_SUMMARIZE, _span_parameters(incarnation, spans)).fetchall()
+        """Summarize the batches that lie completely within a span. Local offsets omit only hidden ones."""
+        rows = self._execute(_SUMMARIZE, _span_parameters(incarnation, spans), prepare=True).fetchall()
         return [OriginRun(*row) for row in rows]
 
     def find_hidden_end(self, *, incarnation: int, span: Span) -> int:
+        """Return the end of the last hidden batch that overlaps the span, or 0."""
         parameters = {**_span_parameters(incarnation, [span]), "limit": None}
-        return int(self._execute(_HIDDEN_END, parameters).fetchall()[0][0])
+        return int(self._execute(_HIDDEN_END, parameters, prepare=True).fetchall()[0][0])
 
     def follow(self, *, incarnation: int, subscription: str, positions: Mapping[int, int]) -> dict[int, int]:
+        """Move a subscription's cursors forward. Return the lowest resulting position, by segment id.
+
+        Unlike `skip_to`, this revokes nothing. A cursor stops at the first message that a consumer has
+        claimed or a transaction holds, and a locked cursor stays where it is.
+        """
         parameters = {
             "incarnation": incarnation,
             "subscription": subscription,
             "segment_ids": list(positions),
             "positions": list(positions.values()),
         }
-        return dict(self._execute(_FOLLOW, parameters).fetchall())
+        return dict(self._execute(_FOLLOW, parameters, prepare=True).fetchall())
 
     def follow_ranges(
         self, *, incarnation: int, subscription: str, ranges: Mapping[int, Ranges]
     ) -> dict[int, int]:
+        """Like `follow`, but acknowledge stable offsets of a queue. Claimed and held ones are left out."""
         parameters = {
             "incarnation": incarnation,
             "subscription": subscription,
@@ -71,7 +87,7 @@ class PostgresProgressStore(PostgresBase, ProgressStore):
             "ranges": [multirange(each) for each in ranges.values()],
             "max_ranges": MAX_PENDING_RANGES // 2,  # A cursor at the limit would dispatch no new messages.
         }
-        rows = self._execute(_FOLLOW_RANGES, parameters).fetchall()
+        rows = self._execute(_FOLLOW_RANGES, parameters, prepare=True).fetchall()
         return {segment_id: position for segment_id, position in rows if position is not None}
 
 

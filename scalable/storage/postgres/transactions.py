@@ -1,17 +1,25 @@
-"""The PostgreSQL implementation of `TransactionStore`."""
+"""Transactions, and the acknowledgements that they hold. See docs/design/transactions.md."""
 
+from collections.abc import Sequence
 from uuid import UUID
 
+import msgspec
+
 from scalable.domain.errors import TransactionUnknown
-from scalable.domain.transactions import AbortReason
-from scalable.storage.postgres.base import PostgresBase, Row
-from scalable.storage.transactions import (
+from scalable.domain.transactions import AbortReason, TransactionState, conflict_error, rejection_error
+from scalable.storage.postgres.base import PostgresBase, multirange
+from scalable.storage.types import (
+    MAX_BATCHES_AHEAD,
+    MAX_HELD_RANGES,
+    HoldRequest,
     LabelState,
     ResolvedHold,
+    TopicUse,
     TransactionEnd,
     TransactionRecord,
-    TransactionStore,
+    TransactionStats,
 )
+from scalable.utils.prepared import Row
 
 _BEGIN = (
     "SELECT * FROM transaction_begin(%(owner)s, %(timeout)s, %(label)s, %(epoch)s, %(key)s, %(max_open)s)"
@@ -22,8 +30,82 @@ _HELD = "SELECT DISTINCT subscription_id FROM transaction_hold WHERE transaction
 _COMMIT = "SELECT (header).*, segments, holds FROM transaction_commit(%(id)s, %(owner)s)"
 _ABORT = "SELECT (header).*, segments, holds FROM transaction_abort(%(id)s, %(reason)s)"
 
+_ADD_HOLDS = """
+SELECT cause, rejected_segment_id FROM transaction_add_holds(
+    %(id)s, %(owner)s::text, %(incarnation)s::bigint, %(subscription_id)s::bigint, %(is_queue)s,
+    %(requests)s::jsonb, %(max_deliveries)s::bigint, %(shared)s,
+    %(max_ranges)s::integer, %(max_ahead)s::integer)
+"""
+_INHERITED_HOLDS = """
+SELECT l.segment_id, c.subscription
+FROM transaction_hold h JOIN segment_cursor c USING (cursor_id) JOIN segment_log l USING (log_id)
+WHERE h.subscription_id = %(id)s AND h.cursor_incarnation = c.incarnation AND h.generation < c.generation
+"""
 
-class PostgresTransactionStore(PostgresBase, TransactionStore):
+_VISIBLE = """
+SELECT * FROM transaction_header
+WHERE (%(id)s::uuid IS NULL OR transaction_id = %(id)s)
+  AND (%(owner)s::text IS NULL OR owner = %(owner)s OR cardinality(%(administered)s::bigint[]) > 0
+       AND nullif(coalesce(incarnations, transaction_topics(transaction_id)), '{}')
+           <@ %(administered)s::bigint[])
+"""
+_OPEN = "AND ended_at IS NULL ORDER BY started_at, transaction_id"
+_ENDED = "AND ended_at IS NOT NULL AND state = %(state)s ORDER BY ended_at DESC, transaction_id"
+_TOPIC_USES = """
+SELECT used.transaction_id, l.incarnation,
+       coalesce(array_agg(DISTINCT l.segment_id) FILTER (WHERE written), '{}'),
+       coalesce(array_agg(DISTINCT name) FILTER (WHERE written AND name IS NOT NULL), '{}'),
+       coalesce(array_agg(DISTINCT name) FILTER (WHERE NOT written), '{}')
+FROM (
+    SELECT p.transaction_id, p.log_id, c.subscription, true AS written
+    FROM transaction_participant p LEFT JOIN segment_cursor c USING (log_id)
+    UNION ALL
+    SELECT h.transaction_id, c.log_id, c.subscription, false
+    FROM transaction_hold h JOIN segment_cursor c USING (cursor_id)
+) used JOIN segment_log l USING (log_id), split_part(used.subscription, '/', 1) AS name
+WHERE used.transaction_id = ANY (%(ids)s::uuid[]) GROUP BY 1, 2
+"""
+_STATS = """
+SELECT count(*), greatest(0, extract(epoch FROM clock_timestamp() - min(started_at)))::float8,
+       greatest(0, extract(epoch FROM clock_timestamp() - min(expires_at)))::float8,
+       (SELECT coalesce(jsonb_object_agg(abort_reason, count), '{}') FROM (
+            SELECT abort_reason, count(*) FROM transaction_header
+            WHERE state = 'ABORTED' AND ended_at IS NOT NULL GROUP BY 1) reasons)
+FROM transaction_header WHERE ended_at IS NULL
+"""
+_FAILED = """
+SELECT transaction_id FROM transaction_header
+WHERE ended_at IS NULL AND (expires_at <= statement_timestamp()
+                            OR array_position(transaction_topics(transaction_id), NULL) IS NOT NULL)
+ORDER BY expires_at LIMIT %(limit)s FOR NO KEY UPDATE SKIP LOCKED
+"""
+_ADVANCE_PIN_FLOORS = """
+UPDATE segment_log SET pin_floor = pinned.pin FROM (
+    SELECT log_id, pin
+    FROM (SELECT log_id, min(first_offset) AS pin FROM transaction_participant GROUP BY log_id) pins
+    JOIN segment_log l USING (log_id) WHERE pin > l.pin_floor
+    ORDER BY pin - l.pin_floor DESC LIMIT %(limit)s FOR NO KEY UPDATE OF l SKIP LOCKED
+) pinned WHERE segment_log.log_id = pinned.log_id
+"""
+_DELETE_ENDED = """
+DELETE FROM transaction_header WHERE transaction_id = ANY (ARRAY(
+    SELECT transaction_id FROM transaction_header
+    WHERE state IN ('COMMITTED', 'ABORTED')
+      AND ended_at <= statement_timestamp() - make_interval(secs => %(age)s)
+    LIMIT %(limit)s FOR UPDATE SKIP LOCKED))
+"""
+_DELETE_LABELS = """
+DELETE FROM transaction_label WHERE ctid = ANY (ARRAY(
+    SELECT ctid FROM transaction_label
+    WHERE committed_at <= statement_timestamp() - make_interval(secs => %(age)s)
+       OR incarnations <> '{}' AND NOT EXISTS (SELECT FROM segment_log WHERE incarnation = ANY (incarnations))
+    LIMIT %(limit)s FOR UPDATE SKIP LOCKED))
+"""
+
+
+class TransactionStore(PostgresBase):
+    """Begin and end transactions. An `owner` of None matches every owner."""
+
     def begin_transaction(
         self,
         *,
@@ -34,6 +116,10 @@ class PostgresTransactionStore(PostgresBase, TransactionStore):
         attempt_key: str | None,
         max_open: int,
     ) -> TransactionRecord | None:
+        """Return a new transaction, or None if the owner has `max_open` of them.
+
+        Without an epoch, the caller's database transaction commits without waiting for the disk.
+        """
         parameters = {
             "owner": owner,
             "timeout": timeout_seconds,
@@ -42,31 +128,140 @@ class PostgresTransactionStore(PostgresBase, TransactionStore):
             "key": attempt_key,
             "max_open": max_open,
         }
-        row = self._execute(_BEGIN, parameters).fetchone()
+        row = self._execute(_BEGIN, parameters, prepare=True).fetchone()
         return None if row is None else TransactionRecord(*row)
 
     def lock_label(self, *, owner: str, label: str) -> LabelState:
-        (row,) = self._execute(_LOCK_LABEL, {"owner": owner, "label": label})
+        """Lock a label and its open attempt."""
+        (row,) = self._execute(_LOCK_LABEL, {"owner": owner, "label": label}, prepare=True)
         return LabelState(*row)
 
     def lock_transaction(self, transaction_id: UUID) -> TransactionRecord:
-        row = self._execute(_LOCK, {"id": transaction_id}).fetchone()
+        """Wait for the transaction's writers and exclude new ones. Raises TransactionUnknown."""
+        row = self._execute(_LOCK, {"id": transaction_id}, prepare=False).fetchone()
         if row is None:
             raise TransactionUnknown(transaction_id=str(transaction_id))
         return TransactionRecord(*row)
 
     def held_subscriptions(self, transaction_id: UUID) -> list[int]:
-        return [key for (key,) in self._execute(_HELD, {"id": transaction_id})]
+        """Return the ids of the subscriptions on which the transaction has acknowledged messages."""
+        return [key for (key,) in self._execute(_HELD, {"id": transaction_id}, prepare=False)]
 
     def commit_transaction(self, transaction_id: UUID, *, owner: str | None) -> TransactionEnd:
-        (row,) = self._execute(_COMMIT, {"id": transaction_id, "owner": owner})
+        """Commit and apply a transaction. Abort it if it stays open. Raises TransactionUnknown."""
+        (row,) = self._execute(_COMMIT, {"id": transaction_id, "owner": owner}, prepare=True)
         if row[0] is None:
             raise TransactionUnknown(transaction_id=str(transaction_id))
         return _parse_end(row)
 
     def abort_transaction(self, transaction_id: UUID, *, reason: AbortReason) -> TransactionEnd:
-        (row,) = self._execute(_ABORT, {"id": transaction_id, "reason": reason})
+        """Abort an open transaction that the caller has locked."""
+        (row,) = self._execute(_ABORT, {"id": transaction_id, "reason": reason}, prepare=True)
         return _parse_end(row)
+
+
+class HoldStore(PostgresBase):
+    """Create and find holds. The end of their transaction removes them."""
+
+    def add_holds(
+        self,
+        requests: Sequence[HoldRequest],
+        *,
+        transaction_id: UUID,
+        owner: str | None,
+        incarnation: int,
+        subscription_id: int,
+        is_queue: bool,
+        max_deliveries: int | None,
+        shared: bool,
+    ) -> None:
+        """Hold messages on distinct cursors, atomically and idempotently.
+
+        Raises TransactionConflict, or the error that explains why the transaction is unusable.
+        """
+        rows = [each._asdict() | {"ranges": multirange(each.ranges)} for each in requests]
+        parameters = {
+            "id": transaction_id,
+            "owner": owner,
+            "incarnation": incarnation,
+            "subscription_id": subscription_id,
+            "is_queue": is_queue,
+            "requests": msgspec.json.encode(rows).decode(),
+            "max_deliveries": max_deliveries,
+            "shared": shared,
+            "max_ranges": MAX_HELD_RANGES,
+            "max_ahead": MAX_BATCHES_AHEAD,
+        }
+        ((cause, segment_id),) = self._execute(_ADD_HOLDS, parameters, prepare=True).fetchall()
+        if cause is None:
+            return
+        if segment_id is None:
+            raise rejection_error(transaction_id, cause)
+        raise conflict_error(transaction_id, segment_id, cause)
+
+    def inherited_holds(self, subscription_id: int) -> set[tuple[int, str]]:
+        """Return the segment id and name of each cursor with a hold from an earlier generation."""
+        return set(self._execute(_INHERITED_HOLDS, {"id": subscription_id}, prepare=False).fetchall())
+
+
+class TransactionCatalog(PostgresBase):
+    """Inspect transactions and delete their expired records."""
+
+    def transactions(
+        self,
+        *,
+        owner: str | None,
+        administered: Sequence[int],
+        transaction_id: UUID | None = None,
+        state: TransactionState | None = None,
+        limit: int = 1,
+        offset: int = 0,
+    ) -> list[TransactionRecord]:
+        """Return the owner's transactions and those that use only the `administered` incarnations.
+
+        Open transactions are sorted oldest first, and others by their end, newest first.
+        """
+        selection = {None: "", "OPEN": _OPEN}.get(state, _ENDED)
+        parameters = {
+            "owner": owner,
+            "administered": list(administered),
+            "id": transaction_id,
+            "state": state,
+            "limit": limit,
+            "offset": offset,
+        }
+        rows = self._execute(
+            f"{_VISIBLE} {selection} LIMIT %(limit)s OFFSET %(offset)s", parameters, prepare=False
+        )
+        return [TransactionRecord(*row) for row in rows]
+
+    def topic_uses(self, transaction_ids: Sequence[UUID]) -> list[TopicUse]:
+        """Return one entry per open transaction and topic."""
+        return [
+            TopicUse(*row)
+            for row in self._execute(_TOPIC_USES, {"ids": list(transaction_ids)}, prepare=False)
+        ]
+
+    def transaction_stats(self) -> TransactionStats:
+        """Count the open and recently aborted transactions."""
+        (row,) = self._execute(_STATS, {}, prepare=False)
+        return TransactionStats(*row)
+
+    def failed_transactions(self, *, limit: int) -> list[UUID]:
+        """Return open transactions that have timed out or lost a log or cursor, earliest deadline first."""
+        return [key for (key,) in self._execute(_FAILED, {"limit": limit}, prepare=False)]
+
+    def advance_pin_floors(self, *, limit: int) -> None:
+        """Record the stable offset of up to `limit` pinned logs, so that readers search from there."""
+        self._execute(_ADVANCE_PIN_FLOORS, {"limit": limit}, prepare=False)
+
+    def delete_ended_transactions(self, *, age_seconds: float, limit: int) -> int:
+        """Delete up to `limit` headers that ended at least `age_seconds` ago. Return the count."""
+        return self._execute(_DELETE_ENDED, {"age": age_seconds, "limit": limit}, prepare=False).rowcount
+
+    def delete_unused_labels(self, *, age_seconds: float, limit: int) -> int:
+        """Delete up to `limit` labels that are idle or whose topics are deleted. Return the count."""
+        return self._execute(_DELETE_LABELS, {"age": age_seconds, "limit": limit}, prepare=False).rowcount
 
 
 def _parse_end(row: Row) -> TransactionEnd:

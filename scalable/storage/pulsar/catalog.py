@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 
 from django.db import connection
 
-from scalable.storage.base import MAX_TRIM_BYTES, EntryLocation, SegmentKey
+from scalable.storage.types import MAX_TRIM_BYTES, EntryLocation, SegmentKey
 
 FLOORS_PER_WINDOW = 24
 """How often a topic's floor may rise within one backup window."""

@@ -13,8 +13,8 @@ from prometheus_client import Counter, Histogram
 from scalable.domain.errors import PulsarUnavailable, ScalableError
 from scalable.pulsar.admin import PulsarAdmin
 from scalable.pulsar.client import PulsarConfig, create_client, import_pulsar
-from scalable.storage.base import EntryLocation
 from scalable.storage.pulsar.namespace import StorageNamespace
+from scalable.storage.types import EntryLocation
 
 logger = logging.getLogger(__name__)
 

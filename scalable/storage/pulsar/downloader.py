@@ -8,9 +8,9 @@ from dataclasses import dataclass, field
 from time import monotonic
 from typing import Any, NamedTuple
 
-from scalable.storage.base import EntryLocation
 from scalable.storage.pulsar import cluster
 from scalable.storage.pulsar.cluster import Cluster, describe
+from scalable.storage.types import EntryLocation
 
 logger = logging.getLogger(__name__)
 

@@ -5,7 +5,7 @@ from typing import Any, NamedTuple
 
 from scalable.domain.errors import PulsarNotConfigured
 from scalable.pulsar.admin import PulsarAdmin
-from scalable.storage.base import EntryLocation
+from scalable.storage.types import EntryLocation
 
 HOLD = "hold"
 """The subscription that keeps Pulsar from deleting entries. It never has a consumer."""

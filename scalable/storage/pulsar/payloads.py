@@ -20,11 +20,11 @@ from django.conf import settings
 from django.db import connection
 
 from scalable.domain.errors import PulsarNotConfigured, PulsarUnavailable, ScalableError, StoredBatchLost
-from scalable.storage.base import AppendRequest, ClaimedBatch, EntryLocation, ReadResult, StoredBatch
 from scalable.storage.pulsar.catalog import release_connection
 from scalable.storage.pulsar.cluster import Cluster
 from scalable.storage.pulsar.downloader import TIMED_OUT, Downloader, Entries, Failure
 from scalable.storage.pulsar.uploader import Uploader
+from scalable.storage.types import AppendRequest, ClaimedBatch, EntryLocation, ReadResult, StoredBatch
 
 # This process's uploader and downloader, which start on first use
 

@@ -13,9 +13,9 @@ from django.conf import settings
 from msgspec.structs import replace
 
 from scalable.domain.errors import PulsarUnavailable
-from scalable.storage.base import AppendRequest, NewBatch, SegmentKey
 from scalable.storage.pulsar import catalog, cluster
 from scalable.storage.pulsar.cluster import ENTRY_OVERHEAD_BYTES, Cluster, describe
+from scalable.storage.types import AppendRequest, NewBatch, SegmentKey
 
 logger = logging.getLogger(__name__)
 

@@ -26,8 +26,8 @@ from scalable.pulsar.source import SourceTopic
 from scalable.services.migration import runner
 from scalable.services.operations.executor import sweep_stores
 from scalable.services.subscriptions.lifecycle import list_subscriptions
-from scalable.storage.base import SegmentKey
 from scalable.storage.registry import get_storage
+from scalable.storage.types import SegmentKey
 from scalable.wire.records.batch import Record, decode_batch, decode_header
 from tests.support.migration import TARGET, Source, advance, claim
 from tests.support.rest.client import NAMESPACE, Rest

@@ -15,7 +15,7 @@ from scalable.node.executor import ServiceExecutor
 from scalable.services import quotas
 from scalable.services.quotas import set_quota
 from scalable.services.topics.lifecycle import TopicRecord
-from scalable.storage.base import AppendRequest, AppendResult, NewBatch
+from scalable.storage.types import AppendRequest, AppendResult, NewBatch
 from scalable.wire.records.header import check_batch
 from tests.support.processes import LiveNode
 from tests.support.storage import HIGH, LOW, batch
@@ -136,7 +136,9 @@ async def test_lookup_for_a_rejection_affects_no_other_request(
 async def test_failed_lookup_in_storage_fails_only_its_request(
     appender: Appender, topic: TopicRecord, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("scalable.storage.postgres.queries.LOG", "SELECT pg_cancel_backend(pg_backend_pid())")
+    monkeypatch.setattr(
+        "scalable.storage.postgres.appends._LOG", "SELECT pg_cancel_backend(pg_backend_pid())"
+    )
     outside, stored = await asyncio.gather(
         submit(appender, topic, "a", (1, LOW_BATCH)), submit(appender, topic, "b", (0, LOW_BATCH))
     )

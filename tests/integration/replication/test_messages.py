@@ -21,8 +21,8 @@ from scalable.services.messages.publish import NewMessage, publish
 from scalable.services.replication import outbound, rules
 from scalable.services.replication.inbound import BatchRouter
 from scalable.services.segments import skip_corrupt_batch
-from scalable.storage.base import SegmentKey
 from scalable.storage.registry import get_storage
+from scalable.storage.types import SegmentKey
 from scalable.wire.frames import Publish
 from scalable.wire.records.batch import BatchHeader, Codec, Record, decode_batch, decode_header, encode_batch
 from scalable.wire.replication import MAX_PROGRESS_ENTRIES, Shipment, SourceBatch

@@ -10,8 +10,8 @@ from scalable.services import retention
 from scalable.services.access.authorization import mint_token
 from scalable.services.replication import rules
 from scalable.services.topics.lifecycle import delete_topic
-from scalable.storage.base import SegmentKey
 from scalable.storage.registry import get_storage
+from scalable.storage.types import SegmentKey
 from tests.support.replication import NAMESPACE, TOPIC, Link, Site, by_key
 from tests.support.topology import ACTOR
 

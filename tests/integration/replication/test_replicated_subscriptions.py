@@ -18,8 +18,8 @@ from scalable.services.replication import progress, rules, subscriptions
 from scalable.services.replication.progress import filter_pages, read_timelines
 from scalable.services.segments import skip_corrupt_batch
 from scalable.services.subscriptions import seek
-from scalable.storage.base import ReadRequest, ReadResult, SegmentKey
 from scalable.storage.registry import get_storage
+from scalable.storage.types import ReadRequest, ReadResult, SegmentKey
 from scalable.wire.records.batch import decode_batch
 from tests.support.replication import NAMESPACE, TOPIC, Link, Message, Site, by_key
 from tests.support.rest.client import NAMESPACE as REST_NAMESPACE

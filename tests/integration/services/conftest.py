@@ -5,8 +5,7 @@ from collections.abc import Callable, Iterator
 import pytest
 from django.db import connection
 
-from scalable.storage.base import SegmentStorage
-from scalable.storage.registry import get_storage
+from scalable.storage.registry import SegmentStorage, get_storage
 
 
 @pytest.fixture

@@ -14,8 +14,7 @@ from scalable.services.operations import requests as operation_requests
 from scalable.services.stats import subscriptions as subscription_stats
 from scalable.services.subscriptions import reconcile, seek
 from scalable.services.subscriptions.cursors import AtTime
-from scalable.storage.postgres.backend import PostgresStorage
-from scalable.storage.registry import override_storage
+from scalable.storage.registry import SegmentStorage, override_storage
 from tests.integration.services.subscriptions.test_lifecycle import create
 from tests.support.services.consumer_group import Group
 from tests.support.topology import ACTOR, append_everywhere, drive, make_topic
@@ -23,14 +22,16 @@ from tests.support.topology import ACTOR, append_everywhere, drive, make_topic
 pytestmark = pytest.mark.django_db
 
 
-class _Counted(PostgresStorage):
+class _Counted(SegmentStorage):
     """Counts storage queries, which bypass Django's query log."""
 
     statements = 0
 
-    def _execute(self, statement: str, values: Mapping[str, object]) -> psycopg.Cursor[tuple[Any, ...]]:
+    def _execute(
+        self, statement: str, values: Mapping[str, object], *, prepare: bool
+    ) -> psycopg.Cursor[tuple[Any, ...]]:
         self.statements += 1
-        return super()._execute(statement, values)
+        return super()._execute(statement, values, prepare=prepare)
 
 
 def _preview_seek(name: TopicName) -> object:

@@ -9,7 +9,8 @@ from dataclasses import dataclass, field
 from hypothesis import strategies as st
 
 from scalable.domain.errors import CursorReset
-from scalable.storage.base import ClaimAck, SegmentKey, SegmentStorage
+from scalable.storage.registry import SegmentStorage
+from scalable.storage.types import ClaimAck, SegmentKey
 from scalable.wire.records.batch import decode_header
 from tests.support.storage import batch, delayed, get_backlog, get_cursor_incarnation, new_store
 

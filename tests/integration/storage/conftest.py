@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from scalable.storage.postgres.backend import PostgresStorage
 from scalable.storage.pulsar.payloads import close_transfers
+from scalable.storage.registry import SegmentStorage
 from tests.support.pulsar import PulsarCluster
 from tests.support.pulsar_storage import WAIT_SECONDS, UploadingStorage
 
@@ -27,9 +27,9 @@ def pulsar_storage(
 
 
 @pytest.fixture(params=["postgres", pytest.param("pulsar", marks=pytest.mark.pulsar)])
-def storage(request: pytest.FixtureRequest, transactional_db: None, settings: Any) -> PostgresStorage:
+def storage(request: pytest.FixtureRequest, transactional_db: None, settings: Any) -> SegmentStorage:
     if request.param == "postgres":
-        return PostgresStorage()
+        return SegmentStorage()
     settings.SCALABLE_PULSAR_CACHE_BYTES = 4_096  # Make all but the newest batches come from the broker.
     backend: UploadingStorage = request.getfixturevalue("pulsar_storage")
     return backend

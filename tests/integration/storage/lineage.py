@@ -11,7 +11,8 @@ from hypothesis import strategies as st
 
 from scalable.domain.errors import BatchPartlyDuplicate, SegmentTerminated
 from scalable.domain.keyspace import FULL_RANGE, HashRange, segment_hash
-from scalable.storage.base import SegmentKey, SegmentStorage
+from scalable.storage.registry import SegmentStorage
+from scalable.storage.types import SegmentKey
 from scalable.wire.records.batch import Record, encode_batch
 from scalable.wire.records.deduplication import rebatch_unstored
 from tests.support.storage import create_store, fresh_key, read_all, remove_store

@@ -7,7 +7,8 @@ from django.db import transaction
 
 from scalable.domain.errors import CursorReset, GenerationSuperseded, PositionInvalid, SubscriptionNotFound
 from scalable.domain.keyspace import FULL_RANGE
-from scalable.storage.base import CumulativeAck, CursorState, NewStore, SegmentKey, SegmentStorage
+from scalable.storage.registry import SegmentStorage
+from scalable.storage.types import CumulativeAck, CursorState, NewStore, SegmentKey
 from tests.support.storage import (
     batch,
     create_store,

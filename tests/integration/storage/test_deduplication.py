@@ -7,7 +7,8 @@ from hypothesis import strategies as st
 
 from scalable.domain.errors import BatchPartlyDuplicate
 from scalable.domain.keyspace import FULL_RANGE
-from scalable.storage.base import AppendResult, SegmentKey, SegmentStorage
+from scalable.storage.registry import SegmentStorage
+from scalable.storage.types import AppendResult, SegmentKey
 from scalable.wire.records.batch import Record, encode_batch
 from tests.integration.storage.lineage import check_history
 from tests.support.pulsar_storage import example_count

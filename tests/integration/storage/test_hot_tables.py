@@ -16,11 +16,13 @@ from django.db import connections, transaction
 from scalable.domain.keyspace import FULL_RANGE
 from scalable.metadata.schema import SQL_FILES
 from scalable.services import transactions
-from scalable.storage.base import AppendRequest, SegmentKey
-from scalable.storage.postgres import queries
-from scalable.storage.postgres.append_group import group_parameters
-from scalable.storage.postgres.backend import PostgresStorage
-from scalable.storage.validation import validate_batches
+from scalable.storage.postgres.appends import APPEND, group_parameters, validate_batches
+from scalable.storage.postgres.base import CURSORS
+from scalable.storage.postgres.cursors import ACKNOWLEDGE, ACKNOWLEDGE_RANGES, ADVANCE_GENERATIONS
+from scalable.storage.postgres.log import READ
+from scalable.storage.postgres.queue import CLAIM
+from scalable.storage.registry import SegmentStorage
+from scalable.storage.types import AppendRequest, SegmentKey
 from tests.support.services.transactional_writes import commit, send_open
 from tests.support.storage import batch, create_store, fresh_key
 from tests.support.topology import make_topic, read_all
@@ -42,13 +44,13 @@ TABLES = ("log", "batch", "producer", "sequence", "cursor", "position", "pending
 
 
 @pytest.fixture
-def storage(transactional_db: None) -> PostgresStorage:
+def storage(transactional_db: None) -> SegmentStorage:
     """These tests measure the database alone."""
-    return PostgresStorage()
+    return SegmentStorage()
 
 
 @pytest.fixture
-def old_snapshot(storage: PostgresStorage) -> Iterator[None]:
+def old_snapshot(storage: SegmentStorage) -> Iterator[None]:
     """Block vacuum by holding a snapshot open for the duration of the test."""
     connection = connections.create_connection("default")
     with connection.cursor() as cursor:
@@ -63,7 +65,7 @@ def old_snapshot(storage: PostgresStorage) -> Iterator[None]:
 class Load:
     """A produce and consume workload on one segment that can measure the pages each query touches."""
 
-    def __init__(self, storage: PostgresStorage) -> None:
+    def __init__(self, storage: SegmentStorage) -> None:
         self.storage = storage
         self.key = fresh_key()
         self.sequence = 0
@@ -135,16 +137,16 @@ class Load:
             "max_ahead": 1_000,
         }
         return {
-            "claim": _pages(queries.CLAIM, {**names, **claim}),
+            "claim": _pages(CLAIM, {**names, **claim}),
             "acknowledge ranges": _pages(
-                queries.ACKNOWLEDGE_RANGES,
+                ACKNOWLEDGE_RANGES,
                 {**names, **ranges, **acknowledge, "subscription": "shared", "generation": None},
             ),
             # Take the minimum, because a single append may extend the table or split an index page.
-            "append": min(_pages(queries.APPEND, {**names, **self._next()}) for _ in range(3)),
-            "acknowledge": _pages(queries.ACKNOWLEDGE, {**names, **acknowledge}),
-            "cursor": _pages(queries.CURSORS, {**names, "subscription": "s", "max_ranges": 9}),
-            "read": _pages(queries.READ, {**names, **read}),
+            "append": min(_pages(APPEND, {**names, **self._next()}) for _ in range(3)),
+            "acknowledge": _pages(ACKNOWLEDGE, {**names, **acknowledge}),
+            "cursor": _pages(CURSORS, {**names, "subscription": "s", "max_ranges": 9}),
+            "read": _pages(READ, {**names, **read}),
         }
 
 
@@ -174,7 +176,7 @@ def _analyze() -> None:
     "seconds", [pytest.param(2, id="short"), pytest.param(SECONDS, id="long", marks=pytest.mark.slow)]
 )
 def test_query_cost_does_not_grow_with_dead_rows(
-    storage: PostgresStorage, old_snapshot: None, seconds: int
+    storage: SegmentStorage, old_snapshot: None, seconds: int
 ) -> None:
     load = Load(storage)
     for _ in range(100):
@@ -187,7 +189,7 @@ def test_query_cost_does_not_grow_with_dead_rows(
     assert {name: pages for name, pages in final.items() if pages > baseline[name] + 12} == {}
 
 
-def test_query_cost_does_not_grow_with_deleted_cursors(storage: PostgresStorage, old_snapshot: None) -> None:
+def test_query_cost_does_not_grow_with_deleted_cursors(storage: SegmentStorage, old_snapshot: None) -> None:
     """ANALYZE sees two live cursors, which makes a scan of the whole table look cheaper than its index."""
     with transaction.atomic():
         names = [f"s/{bucket}" for bucket in range(12_000)]
@@ -217,7 +219,7 @@ def test_stable_offset_lookup_skips_ended_transactions(old_snapshot: None) -> No
     assert len(read_all(topic)) == 401
 
 
-def test_fencing_cost_is_linear_although_statistics_show_no_cursors(storage: PostgresStorage) -> None:
+def test_fencing_cost_is_linear_although_statistics_show_no_cursors(storage: SegmentStorage) -> None:
     names, key = [f"s/{bucket}" for bucket in range(500)], fresh_key()
     with transaction.atomic():
         create_store(storage, key, hash_range=FULL_RANGE, subscriptions=names)
@@ -230,11 +232,11 @@ def test_fencing_cost_is_linear_although_statistics_show_no_cursors(storage: Pos
         "cursors": names,
         "generations": [1] * 500,
     }
-    assert _pages(queries.ADVANCE_GENERATIONS, values) < 50 * len(names)
+    assert _pages(ADVANCE_GENERATIONS, values) < 50 * len(names)
     assert {cursor.generation for cursor in storage.cursors(key)} == {1}
 
 
-def test_hot_functions_disable_sequential_scans(storage: PostgresStorage) -> None:
+def test_hot_functions_disable_sequential_scans(storage: SegmentStorage) -> None:
     expected = {name for path in SQL_FILES for name in INDEX_ONLY.findall(path.read_text())}
     with connections["default"].cursor() as cursor:
         cursor.execute(
@@ -245,7 +247,7 @@ def test_hot_functions_disable_sequential_scans(storage: PostgresStorage) -> Non
     assert "segment_claim" in expected
 
 
-def test_appends_and_acks_update_no_rows(storage: PostgresStorage) -> None:
+def test_appends_and_acks_update_no_rows(storage: SegmentStorage) -> None:
     load = Load(storage)
     load.step()
     before = _versions(load)
@@ -257,7 +259,7 @@ def test_appends_and_acks_update_no_rows(storage: PostgresStorage) -> None:
 
 
 def test_queries_use_indexes_despite_misleading_statistics(
-    storage: PostgresStorage, old_snapshot: None
+    storage: SegmentStorage, old_snapshot: None
 ) -> None:
     """ANALYZE sees only a few live rows, although the tables hold many pages of dead ones."""
     load = Load(storage)
@@ -277,7 +279,7 @@ def test_queries_use_indexes_despite_misleading_statistics(
     assert {name: pages for name, pages in final.items() if pages > baseline[name] + 25} == {}
 
 
-def test_queries_on_long_log_touch_few_pages(storage: PostgresStorage) -> None:
+def test_queries_on_long_log_touch_few_pages(storage: SegmentStorage) -> None:
     load = Load(storage)
     key: SegmentKey = load.key
     for first in range(0, 2_000, 100):

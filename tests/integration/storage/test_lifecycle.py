@@ -4,7 +4,8 @@ import pytest
 
 from scalable.domain.errors import SegmentStoreMissing, SegmentTerminated
 from scalable.domain.keyspace import FULL_RANGE
-from scalable.storage.base import STORE_BATCH_SIZE, NewStore, SegmentKey, SegmentStorage
+from scalable.storage.registry import SegmentStorage
+from scalable.storage.types import STORE_BATCH_SIZE, NewStore, SegmentKey
 from tests.support.storage import (
     batch,
     create_store,

@@ -6,7 +6,8 @@ from threading import Barrier, Event
 import pytest
 
 from scalable.domain.errors import BatchInvalid, SegmentTerminated
-from scalable.storage.base import AppendResult, SegmentStorage
+from scalable.storage.registry import SegmentStorage
+from scalable.storage.types import AppendResult
 from scalable.wire.records.batch import Record, encode_batch
 from tests.support.storage import (
     HIGH,

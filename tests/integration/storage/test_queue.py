@@ -15,7 +15,8 @@ from scalable.domain.errors import (
     SubscriptionNotFound,
 )
 from scalable.domain.keyspace import FULL_RANGE
-from scalable.storage.base import ClaimResult, SegmentKey, SegmentStorage
+from scalable.storage.registry import SegmentStorage
+from scalable.storage.types import ClaimResult, SegmentKey
 from scalable.wire.records.batch import decode_batch
 from tests.integration.storage.claim_model import HOUR, check_claims
 from tests.support.pulsar_storage import example_count

@@ -9,13 +9,13 @@ from django.db import connections, transaction
 
 from scalable.domain.errors import GenerationSuperseded, SegmentTerminated
 from scalable.domain.keyspace import FULL_RANGE
-from scalable.storage.base import NewStore, ReadResult, SegmentKey
-from scalable.storage.postgres.backend import PostgresStorage
+from scalable.storage.registry import SegmentStorage
+from scalable.storage.types import NewStore, ReadResult, SegmentKey
 from tests.support.locks import wait_for_lock_waiters
 from tests.support.storage import batch, fresh_key, in_threads, new_store, remove_store, sequences
 
 
-def test_writes_roll_back_with_the_callers_transaction(storage: PostgresStorage) -> None:
+def test_writes_roll_back_with_the_callers_transaction(storage: SegmentStorage) -> None:
     key = new_store(storage)
     with transaction.atomic():
         storage.append(key, [batch(0, 3)], producer="p")
@@ -25,7 +25,7 @@ def test_writes_roll_back_with_the_callers_transaction(storage: PostgresStorage)
     assert sequences(storage, key) == [0, 1, 2]
 
 
-def test_rejected_append_leaves_transaction_usable(storage: PostgresStorage) -> None:
+def test_rejected_append_leaves_transaction_usable(storage: SegmentStorage) -> None:
     key, other = new_store(storage), new_store(storage)
     storage.terminate(key)
     with transaction.atomic():
@@ -36,9 +36,7 @@ def test_rejected_append_leaves_transaction_usable(storage: PostgresStorage) -> 
 
 
 @pytest.mark.parametrize(("commits", "offset"), [(True, 3), (False, 0)])
-def test_reader_does_not_pass_uncommitted_append(
-    storage: PostgresStorage, commits: bool, offset: int
-) -> None:
+def test_reader_does_not_pass_uncommitted_append(storage: SegmentStorage, commits: bool, offset: int) -> None:
     """A reader that skipped an uncommitted batch would never deliver it."""
     key = new_store(storage)
     stored, release = Event(), Event()
@@ -68,7 +66,7 @@ def test_reader_does_not_pass_uncommitted_append(
     assert [(entry.base_offset, entry.count) for entry in after.batches] == [(offset, 2)]
 
 
-def test_terminate_includes_concurrent_append(storage: PostgresStorage) -> None:
+def test_terminate_includes_concurrent_append(storage: SegmentStorage) -> None:
     key = new_store(storage)
     appended = Event()
 
@@ -86,7 +84,7 @@ def test_terminate_includes_concurrent_append(storage: PostgresStorage) -> None:
     assert in_threads([appender, sealer]) == [0, 3]
 
 
-def test_ack_blocked_by_takeover_is_rejected(storage: PostgresStorage) -> None:
+def test_ack_blocked_by_takeover_is_rejected(storage: SegmentStorage) -> None:
     key = new_store(storage)
     storage.create_cursor(key, subscription="s", position=None)
     storage.append(key, [batch(0, 3)], producer="p")
@@ -107,7 +105,7 @@ def test_ack_blocked_by_takeover_is_rejected(storage: PostgresStorage) -> None:
     assert storage.cursors(key)[0].position == 0
 
 
-def test_blocked_ack_sees_concurrent_ack(storage: PostgresStorage) -> None:
+def test_blocked_ack_sees_concurrent_ack(storage: SegmentStorage) -> None:
     key = new_store(storage)
     storage.create_cursor(key, subscription="s", position=None)
     storage.append(key, [batch(0, 9)], producer="p")
@@ -128,7 +126,7 @@ def test_blocked_ack_sees_concurrent_ack(storage: PostgresStorage) -> None:
 
 
 @pytest.mark.parametrize("delete_store", [False, True], ids=["cursor", "store"])
-def test_delete_removes_rows_of_concurrent_claim(storage: PostgresStorage, delete_store: bool) -> None:
+def test_delete_removes_rows_of_concurrent_claim(storage: SegmentStorage, delete_store: bool) -> None:
     key = new_store(storage)
     storage.create_cursor(key, subscription="s", position=None)
     storage.append(key, [batch(0, 9)], producer="p")
@@ -154,7 +152,7 @@ def test_delete_removes_rows_of_concurrent_claim(storage: PostgresStorage, delet
 
 
 def test_concurrent_bulk_calls_do_not_deadlock(
-    storage: PostgresStorage,
+    storage: SegmentStorage,
 ) -> None:
     incarnation = fresh_key().incarnation
     stores = [NewStore(number, FULL_RANGE, ["s", "t"]) for number in range(200)]
@@ -171,7 +169,7 @@ def test_concurrent_bulk_calls_do_not_deadlock(
         assert len(storage.keys(incarnation=incarnation)) == (200 if act is create else 0)
 
 
-def _claim(storage: PostgresStorage, key: SegmentKey) -> None:
+def _claim(storage: SegmentStorage, key: SegmentKey) -> None:
     storage.claim(
         key,
         subscription="s",

@@ -11,8 +11,8 @@ from scalable.services import policies
 from scalable.services.operations import requests as operation_requests
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.topics.lifecycle import TopicRecord
-from scalable.storage.base import SegmentKey
 from scalable.storage.registry import get_storage
+from scalable.storage.types import SegmentKey
 from tests.support.topology import ACTOR, append, drive, make_topic, read_layout, request
 
 FOREVER = -1

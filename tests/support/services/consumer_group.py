@@ -15,8 +15,8 @@ from scalable.services.messages import streams
 from scalable.services.subscriptions import reconcile
 from scalable.services.subscriptions.lifecycle import InitialPosition
 from scalable.services.topics.lifecycle import TopicRecord
-from scalable.storage.base import SegmentKey
 from scalable.storage.registry import get_storage
+from scalable.storage.types import SegmentKey
 from scalable.wire.frames import Ack
 
 URL = "http://node"

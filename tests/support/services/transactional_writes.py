@@ -5,8 +5,8 @@ from uuid import UUID
 from scalable.services import transactions
 from scalable.services.messages import appends
 from scalable.services.topics.lifecycle import TopicRecord
-from scalable.storage.base import AppendRequest, AppendResult
-from scalable.storage.validation import validate_batches
+from scalable.storage.postgres.appends import validate_batches
+from scalable.storage.types import AppendRequest, AppendResult
 from tests.support.services.transactions import OWNER, begin
 from tests.support.storage import batch
 from tests.support.topology import read_layout

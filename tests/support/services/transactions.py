@@ -6,7 +6,7 @@ from scalable.domain.access import Subject
 from scalable.services import transactions as transaction_service
 from scalable.services.messages import streams
 from scalable.services.topics.lifecycle import TopicRecord
-from scalable.storage.base import TransactionRef
+from scalable.storage.types import TransactionRef
 from scalable.utils import prepared
 from scalable.wire.records.batch import Record, encode_batch
 

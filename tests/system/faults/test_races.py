@@ -19,8 +19,8 @@ from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.subscriptions.reconcile import reconcile_subscriptions
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics.lifecycle import TopicRecord
-from scalable.storage.base import SegmentKey
 from scalable.storage.registry import get_storage
+from scalable.storage.types import SegmentKey
 from tests.support.services.consumer_group import Group
 from tests.support.topology import ACTOR, append, drive, make_topic, read_all, read_layout, store_ids
 

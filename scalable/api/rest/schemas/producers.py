@@ -5,7 +5,7 @@ from typing import Any
 from scalable.api.core.parsing import Body, Query
 from scalable.api.rest.schemas.common import Page
 from scalable.domain.producers import DeduplicationExpiry
-from scalable.storage.base import ProducerRecord
+from scalable.storage.types import ProducerRecord
 
 
 class ProducerStateBody(Body):

@@ -48,7 +48,7 @@ from scalable.services import segments as segment_service
 from scalable.services import timelines
 from scalable.services.messages import streams
 from scalable.services.stats import segments as segment_stats
-from scalable.storage.base import StoredBatch
+from scalable.storage.types import StoredBatch
 
 MAX_SUBSCRIPTIONS = 10_000
 SubscriptionNames = Annotated[list[str], Meta(max_length=MAX_SUBSCRIPTIONS)]

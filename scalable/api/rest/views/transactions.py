@@ -25,7 +25,7 @@ from scalable.domain.errors import (
 )
 from scalable.domain.transactions import parse_transaction_id
 from scalable.services import transactions as transaction_service
-from scalable.storage.transactions import TransactionRecord
+from scalable.storage.types import TransactionRecord
 
 
 class TransactionsView(EndpointView):

@@ -32,7 +32,7 @@ from scalable.node.notifier import notifier, subscription_key
 from scalable.node.runtime import node
 from scalable.services.messages import queues
 from scalable.services.subscriptions import lifecycle as subscriptions
-from scalable.storage.base import ClaimAck
+from scalable.storage.types import ClaimAck
 from scalable.wire.frames import (
     MAX_ATTACHED,
     MAX_RANGES,

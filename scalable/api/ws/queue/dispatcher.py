@@ -19,7 +19,7 @@ from scalable.domain.errors import TooManyRequests
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.node.notifier import notifier, queue_key, segment_key, subscription_key
 from scalable.services.messages.queues import MAX_SEGMENTS
-from scalable.storage.base import ClaimResult
+from scalable.storage.types import ClaimResult
 
 WAKE = "wake"
 RECHECKS_PER_SECOND = 100

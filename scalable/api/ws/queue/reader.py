@@ -19,8 +19,8 @@ from scalable.node.runtime import node
 from scalable.node.sampling import sampler
 from scalable.services.messages import queues
 from scalable.services.replication.progress import DeliveryFilter
-from scalable.storage.base import ClaimedBatch, ClaimRequest, ClaimResult
 from scalable.storage.pulsar import payloads
+from scalable.storage.types import ClaimedBatch, ClaimRequest, ClaimResult
 from scalable.wire.frames import DeliveredRange, QueueDelivery, encode_queue_delivery
 from scalable.wire.records.slices import select_records
 

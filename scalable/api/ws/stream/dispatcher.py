@@ -23,8 +23,8 @@ from scalable.node.tail_cache import tail_cache
 from scalable.services.messages import streams
 from scalable.services.replication.progress import filter_pages
 from scalable.services.subscriptions.lifecycle import OwnershipClaim, ReadPosition
-from scalable.storage.base import ReadRequest, ReadResult, StoredBatch
 from scalable.storage.pulsar import payloads
+from scalable.storage.types import ReadRequest, ReadResult, StoredBatch
 from scalable.wire.frames import (
     Acked,
     Attach,

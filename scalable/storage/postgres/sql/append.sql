@@ -42,7 +42,7 @@ $$;
 -- its last batch.
 --
 -- `logs` is in lock order. `batches` is sorted by producer, to lock those in order too, and then by request.
--- scalable/storage/postgres/append_group.py describes their fields. `transactions` is NULL if no request has one.
+-- scalable/storage/postgres/appends.py describes their fields. `transactions` is NULL if no request has one.
 --
 -- Each result has one element per batch. The first faulty batch of a request has an error: missing, terminated,
 -- locked, outside_range, partly_duplicate, sequence_used, or a result of segment_admit_transaction or segment_check_location.

@@ -42,7 +42,7 @@ BEGIN
 END
 $$;
 
--- Hold messages on distinct cursors of a subscription. `requests` is an array of HoldRequest (scalable/storage/holds.py).
+-- Hold messages on distinct cursors of a subscription. `requests` is an array of HoldRequest (scalable/storage/types.py).
 -- If `cause` is set, nothing has changed. It describes rejected_segment_id, or the transaction if that is NULL.
 CREATE FUNCTION transaction_add_holds(
     p_id uuid, p_owner text, p_incarnation bigint, p_subscription_id bigint, is_queue boolean, requests jsonb,
@@ -164,7 +164,7 @@ END
 $$;
 
 -- Delete a transaction's holds. A commit acknowledges their messages, and an abort returns their claims.
--- The caller has locked the cursors. Return a JSON array of ResolvedHold (see scalable/storage/transactions.py).
+-- The caller has locked the cursors. Return a JSON array of ResolvedHold (see scalable/storage/types.py).
 CREATE FUNCTION transaction_resolve_holds(p_id uuid, p_commit boolean) RETURNS jsonb
 LANGUAGE plpgsql
 SET enable_seqscan = off SET enable_bitmapscan = off SET plan_cache_mode = force_generic_plan AS $$

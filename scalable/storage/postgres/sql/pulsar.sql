@@ -1,6 +1,6 @@
 -- References from batches to entries in Apache Pulsar. See docs/design/pulsar-storage.md.
 --
--- A location is a JSON array with the fields of EntryLocation in scalable/storage/base.py.
+-- A location is a JSON array with the fields of EntryLocation in scalable/storage/types.py.
 
 -- Return a batch's location. The function is STRICT, so PostgreSQL does not call it for an inline batch.
 CREATE FUNCTION segment_location(p_log_id bigint, ledger_id bigint, entry_id bigint, entry_bytes integer, checksum bigint)

@@ -15,8 +15,8 @@ from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.services import retention
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics.lifecycle import TopicRecord
-from scalable.storage.base import SegmentKey
 from scalable.storage.registry import get_storage
+from scalable.storage.types import SegmentKey
 from scalable.wire.frames import (
     Ack,
     Acked,

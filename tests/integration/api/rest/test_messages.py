@@ -11,8 +11,8 @@ from scalable.domain.names import TopicName
 from scalable.metadata import topics
 from scalable.node.sampling import sampler
 from scalable.services.messages import browse
-from scalable.storage.base import SegmentKey
 from scalable.storage.registry import get_storage
+from scalable.storage.types import SegmentKey
 from tests.support.rest.client import NAMESPACE, Rest, complete_operation
 
 NAME = TopicName("public", "default", "orders")

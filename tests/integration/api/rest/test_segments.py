@@ -5,8 +5,8 @@ import pytest
 from scalable.domain.names import TopicName
 from scalable.services.messages import streams
 from scalable.services.topics import lifecycle as topics
-from scalable.storage.base import SegmentKey
 from scalable.storage.registry import get_storage
+from scalable.storage.types import SegmentKey
 from scalable.wire.records.batch import Record, encode_batch
 from tests.support.rest.client import NAMESPACE, Orders, Rest
 from tests.support.storage import get_backlog, remove_store

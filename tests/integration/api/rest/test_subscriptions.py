@@ -7,8 +7,8 @@ import pytest
 
 from scalable.domain.names import TopicName
 from scalable.services.topics import lifecycle as topics
-from scalable.storage.base import SegmentKey
 from scalable.storage.registry import get_storage
+from scalable.storage.types import SegmentKey
 from tests.support.rest.client import NAMESPACE, Rest, complete_operation
 from tests.support.storage import LOW, batch
 from tests.support.topology import append

@@ -21,8 +21,8 @@ from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.services import retention
 from scalable.services.topics import lifecycle as topics
-from scalable.storage.base import SegmentKey
 from scalable.storage.registry import get_storage
+from scalable.storage.types import SegmentKey
 from tests.support.processes import LiveNode
 from tests.support.services.aged_topics import acknowledge, subscribe
 from tests.support.ws.peers import run_sync

@@ -14,7 +14,8 @@ from scalable.services.replication.inbound import BatchRouter
 from scalable.services.segments import skip_corrupt_batch
 from scalable.services.subscriptions import peek, seek
 from scalable.services.topics.lifecycle import TopicRecord
-from scalable.storage.base import AppendRequest, NewBatch, SegmentKey, SegmentStorage
+from scalable.storage.registry import SegmentStorage
+from scalable.storage.types import AppendRequest, NewBatch, SegmentKey
 from scalable.wire.records.batch import Record, check_batch, decode_batch, decode_header, encode_batch
 from scalable.wire.replication import SourceBatch
 from tests.integration.services.subscriptions.test_lifecycle import backlog, create

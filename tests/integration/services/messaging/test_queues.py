@@ -27,8 +27,8 @@ from scalable.services.subscriptions import seek
 from scalable.services.subscriptions.cursors import AtTime
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics.lifecycle import TopicRecord
-from scalable.storage.base import ClaimedBatch, ClaimRequest, ClaimResult, SegmentKey
 from scalable.storage.registry import get_storage
+from scalable.storage.types import ClaimedBatch, ClaimRequest, ClaimResult, SegmentKey
 from scalable.wire.records.batch import Record, decode_batch, encode_batch
 from tests.support.storage import get_backlog, get_cursor_incarnation
 from tests.support.topology import ACTOR, append, append_everywhere, drive, make_topic, read_layout, request

@@ -22,8 +22,8 @@ from scalable.services.messages.appends import MAX_SUCCESSORS
 from scalable.services.operations import requests as operation_requests
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics.lifecycle import TopicRecord
-from scalable.storage.base import AppendResult
 from scalable.storage.registry import get_storage
+from scalable.storage.types import AppendResult
 from scalable.wire.records.batch import Record, encode_batch
 from tests.support.services.consumer_group import Group
 from tests.support.topology import ACTOR, drive, make_topic, request, topic_name

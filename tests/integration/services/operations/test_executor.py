@@ -13,7 +13,8 @@ from scalable.services.operations.executor import ProbePoint, drive_operation
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics.lifecycle import TopicRecord
-from scalable.storage.base import SegmentKey, SegmentStorage
+from scalable.storage.registry import SegmentStorage
+from scalable.storage.types import SegmentKey
 from tests.support.services.interruptions import Crash, assert_consistent, crash, expire_lease, interrupted
 from tests.support.topology import (
     ACTOR,

@@ -14,9 +14,8 @@ from scalable.services.operations import requests as operation_requests
 from scalable.services.operations.executor import ProbePoint
 from scalable.services.operations.requests import OperationRecord
 from scalable.services.topics import lifecycle as topics
-from scalable.storage.base import SegmentKey, SegmentStorage
-from scalable.storage.postgres.backend import PostgresStorage
-from scalable.storage.registry import override_storage
+from scalable.storage.registry import SegmentStorage, override_storage
+from scalable.storage.types import SegmentKey
 from tests.support.services.interruptions import Crash, assert_consistent, crash, expire_lease, interrupted
 from tests.support.topology import (
     ACTOR,
@@ -34,7 +33,7 @@ class Unreachable(Exception):
     """An injected storage failure."""
 
 
-class FailingStorage(PostgresStorage):
+class FailingStorage(SegmentStorage):
     broken = False
 
     def create(self, **arguments: Any) -> None:
@@ -84,7 +83,7 @@ def test_attempts_are_limited_before_the_commit() -> None:
         assert_consistent(topic, messages)
 
 
-class UnsealableStorage(PostgresStorage):
+class UnsealableStorage(SegmentStorage):
     """Storage that fails to seal a segment while `broken` is set."""
 
     broken = True

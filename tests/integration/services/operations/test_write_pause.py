@@ -5,8 +5,8 @@ from django.db import connections
 
 from scalable.domain.operations import Outcome
 from scalable.services.operations.requests import request_split
-from scalable.storage.base import SegmentKey
 from scalable.storage.registry import get_storage
+from scalable.storage.types import SegmentKey
 from tests.support.storage import LOW, batch
 from tests.support.topology import ACTOR, drive, make_topic
 

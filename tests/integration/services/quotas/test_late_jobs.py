@@ -16,8 +16,8 @@ from scalable.services.messages import streams
 from scalable.services.operations.requests import request_merge
 from scalable.services.subscriptions.lifecycle import delete_subscription
 from scalable.services.subscriptions.peek import peek
-from scalable.storage.base import SegmentKey
 from scalable.storage.registry import get_storage
+from scalable.storage.types import SegmentKey
 from scalable.wire.records.batch import Record, encode_batch
 from tests.integration.services.quotas.test_quotas import (
     BATCH_BYTES,

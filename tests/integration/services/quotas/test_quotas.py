@@ -23,8 +23,8 @@ from scalable.services.access import grants
 from scalable.services.messages import streams
 from scalable.services.quotas import sweep_quotas
 from scalable.services.topics.lifecycle import create_topic
-from scalable.storage.base import SegmentKey
 from scalable.storage.registry import get_storage
+from scalable.storage.types import SegmentKey
 from scalable.wire.records.batch import Record, encode_batch
 from tests.support.rest.client import NAMESPACE, Rest
 from tests.support.services.aged_topics import (

@@ -23,9 +23,8 @@ from scalable.services.operations.executor import ProbePoint
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics import watch
-from scalable.storage.base import CursorBacklog, SegmentKey, SegmentStorage
-from scalable.storage.postgres.backend import PostgresStorage
-from scalable.storage.registry import override_storage
+from scalable.storage.registry import SegmentStorage, override_storage
+from scalable.storage.types import CursorBacklog, SegmentKey
 from tests.support.locks import wait_for_lock_waiters
 from tests.support.services.aged_topics import (
     FOREVER,
@@ -205,7 +204,7 @@ def test_sweep_is_bounded_and_rescheduled_immediately(monkeypatch: pytest.Monkey
 
 
 def test_failing_topic_does_not_block_others(caplog: pytest.LogCaptureFixture) -> None:
-    class Failing(PostgresStorage):
+    class Failing(SegmentStorage):
         broken = 0
 
         def backlogs(self, *, incarnation: int, subscription: str | None = None) -> Sequence[CursorBacklog]:

@@ -11,8 +11,8 @@ from scalable.services.messages import streams
 from scalable.services.messages.load_samples import SAMPLES_TOPIC
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics.lifecycle import TopicRecord
-from scalable.storage.base import SegmentKey, SegmentStorage
-from scalable.storage.registry import get_storage
+from scalable.storage.registry import SegmentStorage, get_storage
+from scalable.storage.types import SegmentKey
 from tests.support.services.aged_topics import (
     FOREVER,
     acknowledge,

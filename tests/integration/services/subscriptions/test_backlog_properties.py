@@ -14,7 +14,8 @@ from scalable.services.subscriptions import seek
 from scalable.services.subscriptions.backlog import read_backlog
 from scalable.services.subscriptions.cursors import AtPositions
 from scalable.services.topics.lifecycle import TopicRecord
-from scalable.storage.base import SegmentKey, SegmentStorage
+from scalable.storage.registry import SegmentStorage
+from scalable.storage.types import SegmentKey
 from scalable.wire.records.batch import Record, encode_batch
 from scalable.wire.records.slices import decode_slice, slice_batch
 from tests.integration.services.subscriptions.test_lifecycle import create

@@ -21,9 +21,8 @@ from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.subscriptions import peek
 from scalable.services.subscriptions.cursors import AtPositions, Start
 from scalable.services.topics.lifecycle import TopicRecord
-from scalable.storage.base import SegmentKey
-from scalable.storage.postgres.backend import PostgresStorage
-from scalable.storage.registry import get_storage, override_storage
+from scalable.storage.registry import SegmentStorage, get_storage, override_storage
+from scalable.storage.types import SegmentKey
 from tests.support.services.consumer_group import Group
 from tests.support.topology import append, append_everywhere, drive, make_topic, read_layout, request
 from tests.support.values import non_null
@@ -121,7 +120,7 @@ def test_existing_subscription_is_unchanged() -> None:
     assert cursor_names(topic) == {0: ["s"], 1: ["s"]}
 
 
-class FailingStorage(PostgresStorage):
+class FailingStorage(SegmentStorage):
     """Storage that fails to create cursors in segment 2."""
 
     def create_cursor(self, key: SegmentKey, *, subscription: str, position: int | None) -> None:

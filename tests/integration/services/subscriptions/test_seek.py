@@ -26,9 +26,8 @@ from scalable.services.subscriptions import seek as seeking
 from scalable.services.subscriptions.cursors import AtPositions, AtTime, Start
 from scalable.services.subscriptions.seek import SeekResult
 from scalable.services.topics.lifecycle import TopicRecord
-from scalable.storage.base import CursorState, SegmentKey
-from scalable.storage.postgres.backend import PostgresStorage
-from scalable.storage.registry import get_storage, override_storage
+from scalable.storage.registry import SegmentStorage, get_storage, override_storage
+from scalable.storage.types import CursorState, SegmentKey
 from tests.integration.services.subscriptions.test_lifecycle import backlog, create, grow, waits
 from tests.support.services.consumer_group import Group
 from tests.support.topology import append, append_everywhere, drive, make_topic, read_layout, request
@@ -247,7 +246,7 @@ def test_skip_does_not_count_acked_messages() -> None:
 # Atomicity.
 
 
-class _Interrupted(PostgresStorage):
+class _Interrupted(SegmentStorage):
     """Storage that fails once when a cursor moves in segment `at`."""
 
     at: int | None = None

@@ -11,8 +11,8 @@ from scalable.services.subscriptions import seek
 from scalable.services.subscriptions.backlog import Backlog, read_backlog
 from scalable.services.subscriptions.cursors import AtTime
 from scalable.services.topics.lifecycle import TopicRecord
-from scalable.storage.base import SegmentKey
 from scalable.storage.registry import get_storage
+from scalable.storage.types import SegmentKey
 from tests.integration.services.subscriptions.test_lifecycle import backlog, create
 from tests.integration.services.subscriptions.test_seek import positions
 from tests.support.topology import append, make_topic, read_layout

@@ -39,8 +39,8 @@ from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics import namespaces
 from scalable.services.topics.lifecycle import TopicRecord
-from scalable.storage.base import SegmentKey
 from scalable.storage.registry import get_storage
+from scalable.storage.types import SegmentKey
 from scalable.wire.records.batch import Record, encode_batch
 from tests.support.services.aged_topics import acknowledge, subscribe
 from tests.support.services.consumer_group import Group, elect_leader, new_node

@@ -26,9 +26,8 @@ from scalable.domain.operations import OperationKind
 from scalable.services.operations import executor
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics import watch
-from scalable.storage.base import NewStore, SegmentKey
-from scalable.storage.postgres.backend import PostgresStorage
-from scalable.storage.registry import get_storage, override_storage
+from scalable.storage.registry import SegmentStorage, get_storage, override_storage
+from scalable.storage.types import NewStore, SegmentKey
 from tests.support.storage import create_store
 from tests.support.topology import (
     ACTOR,
@@ -49,7 +48,7 @@ class BrokenDisk(Exception):
     """An injected storage failure."""
 
 
-class FailingStorage(PostgresStorage):
+class FailingStorage(SegmentStorage):
     """Storage that fails after creating the first store."""
 
     def create(self, *, incarnation: int, stores: Sequence[NewStore]) -> None:

@@ -11,11 +11,10 @@ from django.test.utils import CaptureQueriesContext
 from scalable.domain.errors import TopicNotFound
 from scalable.services.operations import executor
 from scalable.services.topics import lifecycle as topics
-from scalable.storage.base import STORE_BATCH_SIZE
-from scalable.storage.postgres import queries
-from scalable.storage.postgres.backend import PostgresStorage
-from scalable.storage.postgres.base import Row
-from scalable.storage.registry import override_storage
+from scalable.storage.postgres.lifecycle import CREATE, DELETE, KEYS
+from scalable.storage.registry import SegmentStorage, override_storage
+from scalable.storage.types import STORE_BATCH_SIZE
+from scalable.utils.prepared import Row
 from tests.support.topology import ACTOR, make_topic, store_ids
 
 pytestmark = pytest.mark.django_db
@@ -23,19 +22,19 @@ pytestmark = pytest.mark.django_db
 MANY = 2 * STORE_BATCH_SIZE + 1
 
 
-class CountingStorage(PostgresStorage):
+class CountingStorage(SegmentStorage):
     """Storage that records its queries."""
 
     def __init__(self) -> None:
         super().__init__()
         self.statements: list[str] = []
 
-    def _execute(self, statement: str, values: Mapping[str, object]) -> psycopg.Cursor[Row]:
+    def _execute(self, statement: str, values: Mapping[str, object], *, prepare: bool) -> psycopg.Cursor[Row]:
         self.statements.append(statement)
-        return super()._execute(statement, values)
+        return super()._execute(statement, values, prepare=prepare)
 
 
-class FailingStorage(PostgresStorage):
+class FailingStorage(SegmentStorage):
     """Storage that fails after deleting one batch while `fails` is set."""
 
     fails = True
@@ -67,12 +66,12 @@ def log_records(topic: topics.TopicRecord, caplog: pytest.LogCaptureFixture) -> 
 def test_stores_are_created_and_deleted_in_batches(counting: CountingStorage) -> None:
     with CaptureQueriesContext(connection) as created:
         topic = make_topic("many", segments=MANY)
-    assert counting.statements == [queries.CREATE] * 3
+    assert counting.statements == [CREATE] * 3
     assert store_ids(topic) == set(range(MANY))
     counting.statements.clear()
     with CaptureQueriesContext(connection) as deleted:
         topics.delete_topic(name=topic.name, actor=ACTOR)
-    assert counting.statements == [queries.KEYS, *[queries.DELETE] * 3]
+    assert counting.statements == [KEYS, *[DELETE] * 3]
     assert store_ids(topic) == set()
     assert max(len(created), len(deleted)) <= 40
 

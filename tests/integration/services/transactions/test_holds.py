@@ -14,8 +14,8 @@ from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.services import transactions
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.subscriptions import seek
-from scalable.storage.base import SegmentKey
 from scalable.storage.registry import get_storage
+from scalable.storage.types import SegmentKey
 from scalable.utils import prepared
 from scalable.wire.frames import HeldMessages, Hold
 from tests.support.locks import wait_for_lock_waiters

@@ -23,8 +23,8 @@ from scalable.metadata import subscriptions
 from scalable.services import retention, transactions
 from scalable.services.operations.requests import request_merge
 from scalable.services.topics.lifecycle import TopicRecord, delete_topic
-from scalable.storage.base import CursorState, SegmentKey
 from scalable.storage.registry import get_storage
+from scalable.storage.types import CursorState, SegmentKey
 from scalable.utils import prepared
 from tests.support.locks import wait_for_lock_waiters
 from tests.support.services.aged_topics import set_retention, split, subscribe

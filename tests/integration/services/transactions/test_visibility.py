@@ -24,9 +24,9 @@ from scalable.services.subscriptions.cursors import AtPositions, AtTime
 from scalable.services.subscriptions.lifecycle import ReadPosition, create_subscription
 from scalable.services.subscriptions.peek import peek
 from scalable.services.topics.lifecycle import TopicRecord
-from scalable.storage.base import SegmentKey
+from scalable.storage.postgres.appends import validate_batches
 from scalable.storage.registry import get_storage
-from scalable.storage.validation import MAX_BATCHES_AHEAD, validate_batches
+from scalable.storage.types import MAX_BATCHES_AHEAD, SegmentKey
 from scalable.utils import prepared
 from scalable.wire.frames import Attach
 from tests.support.rest.client import NAMESPACE, Rest

@@ -17,8 +17,15 @@ from scalable.domain.errors import (
 from scalable.domain.transactions import MAX_PARTICIPANTS
 from scalable.services import retention
 from scalable.services.topics.lifecycle import TopicRecord
-from scalable.storage.base import AppendOutcome, AppendResult, LockWait, LogLocked, SegmentKey, TransactionRef
 from scalable.storage.registry import get_storage
+from scalable.storage.types import (
+    AppendOutcome,
+    AppendResult,
+    LockWait,
+    LogLocked,
+    SegmentKey,
+    TransactionRef,
+)
 from scalable.utils import prepared
 from tests.support.services.aged_topics import set_retention, split
 from tests.support.services.transactional_writes import abort, build_request, commit, send, send_open

@@ -17,12 +17,12 @@ from scalable.services.storage import find_pulsar_problem, sweep_storage
 from scalable.services.subscriptions.backlog import read_backlog
 from scalable.services.subscriptions.lifecycle import create_subscription
 from scalable.services.subscriptions.seek import skip
-from scalable.storage.base import AppendOutcome, AppendRequest, EntryLocation, ReadRequest, SegmentKey
-from scalable.storage.postgres.backend import PostgresStorage
+from scalable.storage.postgres.appends import validate_batches
 from scalable.storage.pulsar import catalog, cluster, payloads
 from scalable.storage.pulsar.namespace import StorageNamespace
 from scalable.storage.pulsar.payloads import close_transfers
-from scalable.storage.validation import validate_batches
+from scalable.storage.registry import SegmentStorage
+from scalable.storage.types import AppendOutcome, AppendRequest, EntryLocation, ReadRequest, SegmentKey
 from scalable.utils.prepared import execute
 from scalable.wire.records.batch import Record, encode_batch
 from tests.support.pulsar import PulsarCluster
@@ -31,7 +31,7 @@ from tests.support.rest.client import NAMESPACE, Rest
 from tests.support.storage import batch, new_store, read_all, remove_store, sequences
 from tests.support.values import non_null
 
-storage = PostgresStorage()
+storage = SegmentStorage()
 
 
 @pytest.fixture

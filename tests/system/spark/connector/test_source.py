@@ -30,8 +30,8 @@ from scalable.services import retention
 from scalable.services.operations.requests import request_split
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics.lifecycle import TopicRecord
-from scalable.storage.base import SegmentKey
 from scalable.storage.registry import get_storage
+from scalable.storage.types import SegmentKey
 from scalable.wire.records.batch import Codec, Record, encode_batch
 from spark.connector.source import (
     ARROW_SCHEMA,

@@ -19,8 +19,8 @@ from scalable.domain.names import TopicName
 from scalable.models import LoadProgress
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics.lifecycle import TopicRecord
-from scalable.storage.base import SegmentKey
 from scalable.storage.registry import get_storage
+from scalable.storage.types import SegmentKey
 from scalable.wire.records.batch import Record, encode_batch
 from spark.streaming.load_report import Pipeline
 from spark.streaming.options import ReportOptions, parse_options

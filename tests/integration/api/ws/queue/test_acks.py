@@ -11,8 +11,8 @@ from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics.lifecycle import TopicRecord
-from scalable.storage.base import SegmentKey
 from scalable.storage.registry import get_storage
+from scalable.storage.types import SegmentKey
 from scalable.wire.frames import MAX_RANGES, ErrorFrame, QueueAck
 from tests.support.topology import ACTOR
 from tests.support.ws.peers import any_keys, batch, run_sync

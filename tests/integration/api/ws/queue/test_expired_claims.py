@@ -12,7 +12,7 @@ from scalable.api.ws.core import send_queue
 from scalable.api.ws.queue import reader
 from scalable.node.runtime import node
 from scalable.services.messages import queues
-from scalable.storage.base import ClaimResult
+from scalable.storage.types import ClaimResult
 from scalable.wire.frames import QueueAttach, Renew, decode_queue_delivery
 from tests.support.ws.communicator import Message
 from tests.support.ws.peers import any_keys, batch, run_sync

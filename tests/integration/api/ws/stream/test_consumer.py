@@ -10,8 +10,8 @@ from scalable.domain.operations import Outcome
 from scalable.services.messages import streams
 from scalable.services.operations import requests as operation_requests
 from scalable.services.topics.lifecycle import TopicRecord
-from scalable.storage.base import SegmentKey
 from scalable.storage.registry import get_storage
+from scalable.storage.types import SegmentKey
 from scalable.wire.frames import (
     Ack,
     Acked,

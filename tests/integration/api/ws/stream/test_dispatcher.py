@@ -12,8 +12,8 @@ from scalable.api.ws.stream import dispatcher as module
 from scalable.node.notifier import notifier, segment_key
 from scalable.node.tail_cache import tail_cache
 from scalable.services.subscriptions.lifecycle import OwnershipClaim, ReadPosition
-from scalable.storage.base import SegmentKey, StoredBatch
 from scalable.storage.registry import get_storage
+from scalable.storage.types import SegmentKey, StoredBatch
 from scalable.wire.frames import Attach, decode_delivery
 from scalable.wire.records.batch import Record, encode_batch
 from tests.support.topology import make_topic

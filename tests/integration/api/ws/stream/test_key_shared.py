@@ -11,8 +11,8 @@ from scalable.domain.segments import equal_splits
 from scalable.domain.subscriptions.assignment import BucketKey, bucket_ranges
 from scalable.services.operations import requests as operation_requests
 from scalable.services.topics.lifecycle import TopicRecord
-from scalable.storage.base import SegmentKey
 from scalable.storage.registry import get_storage
+from scalable.storage.types import SegmentKey
 from scalable.wire.frames import (
     Ack,
     Acked,

@@ -2,8 +2,8 @@
 
 import httpx
 
-from scalable.storage.base import SegmentKey
 from scalable.storage.registry import get_storage
+from scalable.storage.types import SegmentKey
 from scalable.wire.frames import Delivery, Flow, Publish, Receipt, Welcome
 from tests.support.topology import make_topic
 from tests.support.ws.peers import batch, run_sync, socket

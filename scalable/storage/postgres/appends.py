@@ -1,0 +1,372 @@
+"""Append batches, and keep the deduplication state of their producers."""
+
+from collections.abc import Iterable, Mapping, Sequence
+from uuid import UUID
+
+import msgspec
+from django.db import Error
+from msgspec.structs import replace
+
+from scalable.domain.errors import (
+    BatchInvalid,
+    BatchPartlyDuplicate,
+    ScalableError,
+    SegmentStoreMissing,
+    TransactionSequenceUsed,
+)
+from scalable.domain.keyspace import HashRange
+from scalable.domain.producers import NO_ROLE, DeduplicationExpiry
+from scalable.domain.transactions import rejection_error
+from scalable.storage.postgres.base import PostgresBase, key_parameters, raise_for_error
+from scalable.storage.pulsar import cluster
+from scalable.storage.pulsar.payloads import get_transfers
+from scalable.storage.types import (
+    AppendOutcome,
+    AppendRequest,
+    AppendResult,
+    EntryLocation,
+    LockWait,
+    LogLocked,
+    NewBatch,
+    ProducerRecord,
+    ProducerSequence,
+    SegmentKey,
+    TransactionRef,
+)
+from scalable.wire.records.deduplication import SequenceRange, flatten
+from scalable.wire.records.header import NO_SEQUENCE, BatchHeader
+from scalable.wire.records.validation import validate_batch
+
+MAX_BATCHES_PER_APPEND = 1_000
+
+_LOCATION_ERRORS = frozenset({"below_floor", "wrong_topic"})
+_LOG_ERRORS = frozenset({"missing", "terminated", "outside_range", "partly_duplicate"})
+
+# Payloads are sent in binary format. As text they would double in size and need parsing.
+APPEND = """
+SELECT errors, base_offsets, duplicates FROM segment_append(
+    %(logs)s::jsonb, %(transactions)s::jsonb, %(batches)s::jsonb, %(payloads)b::bytea, %(wait)s::text)
+"""
+_LOG = """
+SELECT log_id, hash_start, hash_end, end_offset IS NOT NULL
+FROM segment_log WHERE incarnation = %(incarnation)s AND segment_id = %(segment_id)s
+"""
+_PRODUCER_SEQUENCES = """
+SELECT lower(s.hashes), upper(s.hashes) - 1, s.last_sequence
+FROM segment_log l JOIN segment_producer p
+  ON p.producer_id = segment_find_producer(l.incarnation, %(producer)s::text, %(role)s::text)
+CROSS JOIN LATERAL segment_producer_sequences(l.log_id, p.producer_id, l.hash_start, l.hash_end) s
+WHERE l.log_id = %(log_id)s AND p.incarnation = l.incarnation AND p.name = %(producer)s
+"""
+_PRODUCERS = """
+SELECT p.name, p.role,
+       (SELECT coalesce(max(segment_last_sequence(s)), -1) FROM segment_sequence s
+        WHERE s.producer_id = p.producer_id),
+       p.expiry, floor(extract(epoch FROM p.used_at) * 1000)::bigint
+FROM (SELECT * FROM segment_producer WHERE incarnation = %(incarnation)s
+      ORDER BY name, role LIMIT %(limit)s OFFSET %(offset)s) p
+ORDER BY p.name, p.role
+"""
+_LAST_SEQUENCE = """
+SELECT coalesce(max(segment_last_sequence(s)), -1) FROM segment_sequence s WHERE s.producer_id = (
+    SELECT segment_find_producer(%(incarnation)s::bigint, %(producer)s::text, %(role)s::text))
+"""
+_DELETE_PRODUCER = """
+DELETE FROM segment_producer
+WHERE incarnation = %(incarnation)s AND name = %(producer)s AND role = coalesce(%(role)s::text, role)
+  AND expiry = coalesce(%(expiry)s::text, expiry)
+"""
+_RENAME_PRODUCER_ROLE = """
+UPDATE segment_producer p SET role = %(new_role)s WHERE role = %(role)s AND NOT EXISTS (
+    SELECT FROM segment_producer other
+    WHERE other.incarnation = p.incarnation AND other.name = p.name AND other.role = %(new_role)s)
+"""
+_DELETE_PRODUCER_ROLE = "DELETE FROM segment_producer WHERE role = %(role)s"
+_EXPIRE_PRODUCERS = """
+DELETE FROM segment_producer WHERE producer_id = ANY (ARRAY(
+    SELECT producer_id FROM segment_producer
+    WHERE expiry = %(expiry)s
+      AND used_at < statement_timestamp() - make_interval(secs => %(idle_seconds)s) - segment_used_at_lag()
+    LIMIT %(limit)s FOR UPDATE SKIP LOCKED))
+"""
+
+
+class LogRow(msgspec.Struct):
+    incarnation: int
+    segment_id: int
+    awaited: bool
+
+
+class TransactionRow(msgspec.Struct):
+    index: int
+    transaction_id: UUID
+    owner: str | None
+    awaited: bool
+    log_indexes: set[int] = msgspec.field(default_factory=set)
+
+
+class BatchRow(msgspec.Struct, omit_defaults=True):
+    """A batch without its payload. Indexes and `start` count from 1, as in SQL.
+
+    `stream_index` numbers the pairs of a log and a producer. Hashes of None stand for the segment's whole
+    range. `start` and `size` locate the payload in the concatenated payloads.
+    """
+
+    starts_request: bool
+    log_index: int
+    stream_index: int
+    producer: str | None
+    role: str
+    expiry: str
+    count: int
+    hash_min: int | None
+    hash_max: int | None
+    first_sequence: int
+    last_sequence: int
+    deliver_at_ms: int
+    start: int
+    size: int
+    transaction_index: int | None = None
+    origin: str | None = None
+    origin_start: int | None = None
+    location: EntryLocation | None = None
+
+
+class Appends(PostgresBase):
+    """Append batches, and drop the duplicates."""
+
+    def append(
+        self,
+        key: SegmentKey,
+        batches: Sequence[bytes],
+        *,
+        producer: str | None,
+        expiry: DeduplicationExpiry = "idle",
+    ) -> list[AppendResult]:
+        """Append encoded batches atomically and in order.
+
+        A batch is deduplicated only if it has sequence numbers and `producer` is set.
+
+        Raises BatchInvalid if a batch is corrupt or has keys outside the segment's range, and
+        BatchPartlyDuplicate if the producer must rebuild it. Raises SegmentTerminated with epoch 0,
+        because storage does not know the layout.
+        """
+        request = AppendRequest(key.incarnation, validate_batches(key.segment_id, batches), producer, expiry)
+        (outcome,) = self.append_group([request], wait="fully")
+        if isinstance(outcome, Exception):
+            raise outcome
+        return outcome
+
+    def append_group(self, requests: Sequence[AppendRequest], *, wait: LockWait) -> list[AppendOutcome]:
+        """Store independent requests with one statement. The errors of `append` are returned, not raised.
+
+        A request also fails if its transaction is unusable, or with TransactionSequenceUsed. `wait` applies
+        to the transaction and the logs of the first request. The other requests never wait for either.
+        Only `fully` waits for producers. A request that is not stored because of a lock gets LogLocked.
+        """
+        ordered = sorted(enumerate(requests), key=lambda item: _lock_order(item[1]))
+        parameters = group_parameters([request for _, request in ordered], awaited=requests[0])
+        ((errors, offsets, duplicates),) = self._execute(
+            APPEND, {**parameters, "wait": wait}, prepare=True
+        ).fetchall()
+        results = list(map(AppendResult, offsets, duplicates))
+        outcomes: dict[int, AppendOutcome] = {}
+        end = 0
+        for index, request in ordered:
+            start, end = end, end + len(request.batches)
+            outcomes[index] = results[start:end]
+            for batch, error in zip(request.batches, errors[start:end], strict=True):
+                if error:
+                    outcomes[index] = self._resolve(error, request, batch, "never" if index else wait)
+        return [outcomes[index] for index in range(len(requests))]
+
+    def producer_sequences(
+        self, key: SegmentKey, *, producer: str, role: str = NO_ROLE
+    ) -> Sequence[ProducerSequence]:
+        """Return a producer's deduplication state as sorted, disjoint hash ranges."""
+        sequences = flatten(self._read_sequences(self._find_log(key)[0], producer, role))
+        return [
+            ProducerSequence(producer, HashRange(entry.hash_start, entry.hash_end), entry.last_sequence)
+            for entry in sequences
+        ]
+
+    def _resolve(self, error: str, request: AppendRequest, batch: NewBatch, wait: LockWait) -> AppendOutcome:
+        try:
+            if error in _LOCATION_ERRORS:
+                return self._append_inline(error, request, batch, wait)
+            return self._batch_error(error, request, batch)
+        except Error as failure:  # The rest of the group is already stored.
+            return failure
+
+    def _append_inline(
+        self, error: str, request: AppendRequest, batch: NewBatch, wait: LockWait
+    ) -> AppendOutcome:
+        """Store the payloads themselves, because a sweep may delete the uploaded entries."""
+        if error == "wrong_topic":  # The database was restored.
+            get_transfers().uploader.discard(SegmentKey(request.incarnation, batch.segment_id))
+        cluster.INLINE_BATCHES.labels("stale").inc(len(request.batches))
+        batches = [replace(each, location=None) for each in request.batches]
+        return self.append_group([replace(request, batches=batches)], wait=wait)[0]
+
+    def _batch_error(self, error: str, request: AppendRequest, batch: NewBatch) -> ScalableError | LogLocked:
+        if error == "locked":
+            return LogLocked()
+        if error == "sequence_used":
+            return TransactionSequenceUsed(
+                producer=request.producer or "", sequence=batch.header.first_sequence
+            )
+        if request.transaction is not None and error not in _LOG_ERRORS:
+            return rejection_error(request.transaction.transaction_id, error)
+        key = SegmentKey(request.incarnation, batch.segment_id)
+        try:
+            raise_for_error(error, key)
+            log_id, hash_range, _ = self._find_log(key)
+        except ScalableError as log_error:
+            return log_error
+        if error == "outside_range":
+            return _outside_range_error(batch.header, hash_range)
+        sequences = self._read_sequences(log_id, request.producer, request.role)
+        return _partly_duplicate_error(key, batch.header, sequences)
+
+    def _find_log(self, key: SegmentKey) -> tuple[int, HashRange, bool]:
+        row = self._execute(_LOG, key_parameters(key), prepare=True).fetchone()
+        if row is None:
+            raise SegmentStoreMissing(segment_id=key.segment_id)
+        log_id, start, end, terminated = row
+        return log_id, HashRange(start, end), terminated
+
+    def _read_sequences(self, log_id: int, producer: str | None, role: str) -> list[SequenceRange]:
+        parameters = {"log_id": log_id, "producer": producer, "role": role}
+        return [SequenceRange(*row) for row in self._execute(_PRODUCER_SEQUENCES, parameters, prepare=False)]
+
+
+class ProducerStore(PostgresBase):
+    """Inspect and delete a topic's deduplication state."""
+
+    def producers(self, *, incarnation: int, limit: int, offset: int = 0) -> Sequence[ProducerRecord]:
+        """Return a page of the producers that have deduplication state, sorted by name and role."""
+        parameters = {"incarnation": incarnation, "limit": limit, "offset": offset}
+        return [
+            ProducerRecord(*row) for row in self._execute(_PRODUCERS, parameters, prepare=False).fetchall()
+        ]
+
+    def last_sequence(self, *, incarnation: int, producer: str, role: str) -> int:
+        """Return a producer's highest stored sequence, or -1."""
+        parameters = {"incarnation": incarnation, "producer": producer, "role": role}
+        ((sequence,),) = self._execute(_LAST_SEQUENCE, parameters, prepare=False).fetchall()
+        return int(sequence)
+
+    def delete_producer(
+        self, *, incarnation: int, producer: str, role: str | None, expiry: DeduplicationExpiry | None = None
+    ) -> bool:
+        """Delete a producer's state and return whether it had any. `role` and `expiry` filter unless None."""
+        parameters = {"incarnation": incarnation, "producer": producer, "role": role, "expiry": expiry}
+        return self._execute(_DELETE_PRODUCER, parameters, prepare=False).rowcount > 0
+
+    def transfer_producers(self, role: str, *, new_role: str | None) -> None:
+        """Move a role's state in all topics to `new_role`, which keeps its own. None deletes the state."""
+        if new_role is not None:
+            self._execute(_RENAME_PRODUCER_ROLE, {"role": role, "new_role": new_role}, prepare=False)
+        self._execute(_DELETE_PRODUCER_ROLE, {"role": role}, prepare=False)
+
+    def expire_producers(self, *, expiry: DeduplicationExpiry, idle_seconds: float, limit: int) -> int:
+        """Delete the state of up to `limit` idle producers of any topic. Return the count."""
+        parameters = {"expiry": expiry, "idle_seconds": idle_seconds, "limit": limit}
+        return self._execute(_EXPIRE_PRODUCERS, parameters, prepare=False).rowcount
+
+
+def validate_batches(segment_id: int, batches: Sequence[bytes]) -> list[NewBatch]:
+    """Verify the batches of one append. Raises BatchInvalid or BatchTooLarge."""
+    if not 1 <= len(batches) <= MAX_BATCHES_PER_APPEND:
+        raise BatchInvalid(
+            problem=f"an append must contain 1 to {MAX_BATCHES_PER_APPEND} batches, not {len(batches)}"
+        )
+    return [NewBatch(segment_id, batch, validate_batch(batch)) for batch in batches]
+
+
+def group_parameters(requests: Sequence[AppendRequest], *, awaited: AppendRequest) -> dict[str, object]:
+    """Build the arguments of `segment_append` from requests that are sorted by producer.
+
+    The statement may wait for the logs of `awaited`. The rows are sent as JSON, which takes far less time to
+    encode than an array for each column.
+    """
+    keys = sorted({(each.incarnation, batch.segment_id) for each in requests for batch in each.batches})
+    awaited_keys = {(awaited.incarnation, batch.segment_id) for batch in awaited.batches}
+    log_indexes = {key: index for index, key in enumerate(keys, start=1)}
+    transactions = _transaction_rows(requests, log_indexes, awaited.transaction)
+    stream_indexes: dict[tuple[int, str | None, str], int] = {}
+    rows, payloads, start = [], [], 1
+    for request in requests:
+        transaction_index = transactions[request.transaction].index if request.transaction else None
+        for position, batch in enumerate(request.batches):
+            header, log_index = batch.header, log_indexes[request.incarnation, batch.segment_id]
+            producer = None if header.first_sequence == NO_SEQUENCE else request.producer
+            stream = log_index, producer, request.role
+            hash_min, hash_max = (None, None) if header.unrouted else (header.hash_min, header.hash_max)
+            rows.append(
+                BatchRow(
+                    starts_request=position == 0,
+                    log_index=log_index,
+                    stream_index=stream_indexes.setdefault(stream, len(stream_indexes) + 1),
+                    producer=producer,
+                    role=request.role,
+                    expiry=request.expiry,
+                    count=header.count,
+                    hash_min=hash_min,
+                    hash_max=hash_max,
+                    first_sequence=header.first_sequence,
+                    last_sequence=header.last_sequence,
+                    deliver_at_ms=header.deliver_at_ms,
+                    start=start,
+                    size=len(batch.payload),
+                    transaction_index=transaction_index,
+                    origin=batch.origin,
+                    origin_start=batch.origin_start,
+                    location=batch.location,
+                )
+            )
+            if batch.location is None:
+                payloads.append(batch.payload)
+                start += len(batch.payload)
+    return {
+        "logs": msgspec.json.encode([LogRow(*key, key in awaited_keys) for key in keys]).decode(),
+        "transactions": msgspec.json.encode([*transactions.values()]).decode() if transactions else None,
+        "batches": msgspec.json.encode(rows).decode(),
+        "payloads": b"".join(payloads),
+    }
+
+
+def _transaction_rows(
+    requests: Sequence[AppendRequest],
+    log_indexes: Mapping[tuple[int, int], int],
+    awaited: TransactionRef | None,
+) -> dict[TransactionRef, TransactionRow]:
+    rows: dict[TransactionRef, TransactionRow] = {}
+    for request in requests:
+        if transaction := request.transaction:
+            row = rows.setdefault(
+                transaction, TransactionRow(len(rows) + 1, *transaction, transaction == awaited)
+            )
+            row.log_indexes.update(
+                log_indexes[request.incarnation, batch.segment_id] for batch in request.batches
+            )
+    return rows
+
+
+def _lock_order(request: AppendRequest) -> tuple[int, str, str]:
+    return request.incarnation, request.producer or "", request.role
+
+
+def _outside_range_error(header: BatchHeader, hash_range: HashRange) -> BatchInvalid:
+    bounds = f"{header.hash_min:04x}-{header.hash_max:04x}"
+    return BatchInvalid(problem=f"its keys hash to {bounds}, but the segment covers {hash_range.hex}")
+
+
+def _partly_duplicate_error(
+    key: SegmentKey, header: BatchHeader, sequences: Iterable[SequenceRange]
+) -> BatchPartlyDuplicate:
+    return BatchPartlyDuplicate(
+        segment_id=key.segment_id,
+        sequence=header.first_sequence,
+        sequence_ranges=[list(entry) for entry in flatten(sequences)],
+    )

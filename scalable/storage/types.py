@@ -1,0 +1,507 @@
+"""The arguments, results and limits of the segment storage."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Literal, NamedTuple
+from uuid import UUID
+
+import msgspec
+
+from scalable.domain.keyspace import HashRange
+from scalable.domain.producers import NO_ROLE, DeduplicationExpiry
+from scalable.domain.transactions import AbortReason, TransactionState
+from scalable.wire.records.header import BatchHeader
+
+MAX_ACKNOWLEDGED_RANGES = 1_000
+"""The maximum length of `CursorState.acknowledged`."""
+
+MAX_PENDING_RANGES = 100_000
+"""A cursor with this many delivered but unacknowledged ranges stops dispatching new messages."""
+
+MAX_HELD_RANGES = 100_000
+"""The most separate offset ranges that a transaction can hold on one cursor."""
+
+MAX_BATCHES_AHEAD = 1_000
+"""How many batches past the first undispatched message one claim or acknowledgement may reach."""
+
+STORE_BATCH_SIZE = 500
+"""The batch size for creating or deleting all stores of a topic."""
+
+MAX_TRIM_BYTES = 8 * 1024 * 1024
+"""One trim deletes at most this much from PostgreSQL, plus one batch. This bounds its WAL and lock time."""
+
+Ranges = Sequence[tuple[int, int]]
+"""Half-open offset ranges [first, end)."""
+
+
+@dataclass(frozen=True, slots=True, order=True)
+class SegmentKey:
+    """Identifies a store by topic incarnation and segment id. Keys are never reused."""
+
+    incarnation: int
+    segment_id: int
+
+
+class ProducerRecord(NamedTuple):
+    """A producer that has deduplication state. `used_at_ms` can lag its last append by 10 seconds."""
+
+    name: str
+    role: str
+    last_sequence: int
+    expiry: DeduplicationExpiry
+    used_at_ms: int
+
+
+class NewStore(NamedTuple):
+    """A store to create, with the names of its cursors."""
+
+    segment_id: int
+    hash_range: HashRange
+    cursors: Sequence[str]
+
+
+@dataclass(frozen=True, slots=True)
+class ProducerSequence:
+    """The last sequence accepted from a producer for the keys in a hash range."""
+
+    producer: str
+    hash_range: HashRange
+    last_sequence: int
+
+
+class EntryLocation(NamedTuple):
+    """The Pulsar entry that holds a batch's payload. `checksum` is the payload's CRC-32C."""
+
+    topic: str
+    ledger_id: int
+    entry_id: int
+    size_bytes: int
+    checksum: int
+
+    @property
+    def position(self) -> tuple[int, int]:
+        return self.ledger_id, self.entry_id
+
+
+class NewBatch(msgspec.Struct, frozen=True):
+    """An encoded batch for a segment. `header` comes from `check_batch`, which verifies the payload."""
+
+    segment_id: int
+    payload: bytes
+    header: BatchHeader
+    origin: str | None = None
+    origin_start: int | None = None
+    """See `scalable.domain.replication.SourceBatch`."""
+    location: EntryLocation | None = None
+    """Set after an upload. The database then stores it in place of the payload."""
+
+
+class TransactionRef(NamedTuple):
+    """A transaction to write in, and the role that must own it. An owner of None matches every role."""
+
+    transaction_id: UUID
+    owner: str | None
+
+
+class AppendRequest(msgspec.Struct, frozen=True):
+    """One or more batches for the segments of one topic, to be stored atomically and in order.
+
+    Deduplication state belongs to `producer` and `role` together. The server's own writes have no role.
+    """
+
+    incarnation: int
+    batches: Sequence[NewBatch]
+    producer: str | None = None
+    expiry: DeduplicationExpiry = "idle"
+    transaction: TransactionRef | None = None
+    role: str = NO_ROLE
+
+
+class AppendResult(msgspec.Struct, frozen=True):
+    """The first offset of an appended batch, and whether it was dropped as a duplicate.
+
+    A duplicate has offset -1 if the original was batched differently, trimmed or stored in an ancestor
+    segment.
+    """
+
+    base_offset: int
+    duplicate: bool
+
+
+class LogLocked(Exception):
+    """A request was skipped, because its producer, one of its logs or its transaction's header is locked."""
+
+
+AppendOutcome = list[AppendResult] | Exception
+"""A result for each batch of a request, or the reason why none was stored."""
+
+LockWait = Literal["never", "briefly", "fully"]
+
+
+class StoredBatch(msgspec.Struct, frozen=True, gc=False):
+    """A record batch. `payload` is encoded as described in `scalable.wire.records.batch`.
+
+    A replicated batch has an `origin` (see `domain.replication`). Its sequence ids are source offsets.
+    """
+
+    base_offset: int
+    count: int
+    payload: bytes
+    origin: str | None = None
+    location: EntryLocation | None = None
+    """Set if the payload is empty because it has yet to be read from Pulsar."""
+
+
+class ReadRequest(NamedTuple):
+    """A read request. Its page ends with the batch that brings it to `max_messages`, unless that is None."""
+
+    segment_id: int
+    offset: int
+    max_messages: int | None = None
+
+
+class CumulativeAck(NamedTuple):
+    """An acknowledgement of all messages below `position`."""
+
+    segment_id: int
+    cursor: str
+    generation: int
+    position: int
+
+
+class BatchSummary(NamedTuple):
+    """A batch without its payload. `stored_at_us` is Unix time on the database clock."""
+
+    segment_id: int
+    base_offset: int
+    end_offset: int
+    hash_min: int
+    hash_max: int
+    stored_at_us: int
+    aborted: bool
+    origin: str | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class ReadResult:
+    """A page of batches and the offset at which the next page starts.
+
+    The page omits aborted batches and stops at `stable_offset`. Before that offset, it is never empty.
+    """
+
+    batches: tuple[StoredBatch, ...]
+    next_offset: int
+    end_offset: int
+    terminated: bool
+    start_offset: int
+    stable_offset: int
+
+    @property
+    def at_end(self) -> bool:
+        """Whether the segment is terminated and has been read completely."""
+        return self.terminated and self.next_offset >= self.end_offset
+
+
+@dataclass(frozen=True, slots=True)
+class CursorState:
+    """A subscription's position in one segment. All messages below `position` are acknowledged.
+
+    `acknowledged` lists the lowest acknowledged ranges [first, end) above the position. Only `cursor` and
+    `cursors` populate it. `incarnation` is less than 2**53 and unique across all cursors, including
+    deleted ones.
+    """
+
+    subscription: str
+    position: int
+    incarnation: int
+    generation: int
+    acknowledged: tuple[tuple[int, int], ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class CursorBacklog:
+    """The offsets that determine a backlog.
+
+    `acknowledged` counts the offsets above `position` that the cursor has dealt with, and `aborted` the other
+    aborted ones below `stable_offset`. `next_offset` is the position moved past aborted messages. No message
+    from `frontier` on was claimed or acknowledged. Only a queue's position can be below `start_offset`.
+    """
+
+    segment_id: int
+    cursor: str
+    position: int
+    acknowledged: int
+    start_offset: int
+    end_offset: int
+    terminated: bool
+    stable_offset: int
+    aborted: int
+    next_offset: int
+    frontier: int
+    first_offset: int
+    missed_from: int | None = None
+    """For a checkpoint group, the committed position if a trim has since moved the cursor past messages."""
+
+    @property
+    def backlog(self) -> int:
+        """The number of deliverable messages that are not acknowledged."""
+        return max(0, self.stable_offset - self.position - self.acknowledged - self.aborted)
+
+
+class CursorUsage(NamedTuple):
+    """A cursor's backlog in bytes and its number of currently claimed messages.
+
+    `bytes_ahead` counts complete stored batches, starting with the one at the frontier, which begins at
+    `first_offset`. `pending` and `pending_bytes` count the unacknowledged messages below the frontier.
+    """
+
+    segment_id: int
+    cursor: str
+    first_offset: int
+    bytes_ahead: int
+    claimed: int
+    pending: int
+    pending_bytes: int
+
+    def estimate_bytes(self, messages: int, *, end_offset: int) -> int:
+        """Return the size of a backlog with this many messages, in a store that ends at `end_offset`."""
+        pending, stored = min(messages, self.pending), max(1, end_offset - self.first_offset)
+        ahead_bytes = self.bytes_ahead * min(messages - pending, stored) // stored
+        return self.pending_bytes * pending // max(1, self.pending) + ahead_bytes
+
+
+class Spare(NamedTuple):
+    """The batches that a trim must keep.
+
+    These are the batches that a queue in `holders` has not acknowledged. They also include those that are
+    delayed until `due_after_ms` or later, unless there are `queues` and all of them have acknowledged them.
+    """
+
+    holders: Sequence[str] = ()
+    queues: Sequence[str] = ()
+    due_after_ms: int | None = None
+
+
+SPARE_NOTHING = Spare()
+
+
+class Trimmed(NamedTuple):
+    """The messages that a trim deleted from a store. `visible` leaves out the aborted ones.
+
+    `missed` counts the unacknowledged messages that each subscription lost. A key-shared subscription has
+    the count of its slowest entry bucket, which is an upper bound.
+    """
+
+    messages: int
+    visible: int
+    missed: Mapping[str, int]
+
+
+class SegmentLag(NamedTuple):
+    """A subscription's backlog in one segment. With entry buckets, it is that of the slowest cursor.
+
+    `oldest_at_ms` is when the first unacknowledged message was stored. `due_at_ms` respects delays, as a
+    queue does: it is the earliest time at which an unacknowledged message was or will be deliverable.
+    """
+
+    incarnation: int
+    subscription: str
+    segment_id: int
+    stable_offset: int
+    backlog: int
+    oldest_at_ms: int | None
+    due_at_ms: int | None
+
+
+class ClaimRequest(NamedTuple):
+    """A session's request for up to `max_messages` of a segment."""
+
+    segment_id: int
+    session: str
+    max_messages: int
+    lease_seconds: float
+
+
+class ClaimAck(NamedTuple):
+    """Non-empty offset ranges to acknowledge, and the incarnation of the cursor that delivered them."""
+
+    segment_id: int
+    incarnation: int
+    ranges: Sequence[tuple[int, int]]
+
+
+class ClaimedRange(NamedTuple):
+    """A claimed offset range [first, end) and its delivery count.
+
+    `unreported` counts the earlier deliveries that may never have reached the application.
+    """
+
+    first: int
+    end: int
+    deliveries: int
+    unreported: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class ClaimedBatch:
+    """A complete batch, of which the consumer may process only the messages in `ranges`."""
+
+    base_offset: int
+    count: int
+    payload: bytes
+    ranges: tuple[ClaimedRange, ...]
+    location: EntryLocation | None = None
+    """Set if the payload is empty because it has yet to be read from Pulsar."""
+
+
+@dataclass(frozen=True, slots=True)
+class ClaimResult:
+    """Claimed messages and the state of the cursor.
+
+    Pass `incarnation` when acknowledging the messages. For a terminated segment, `at_end` means that every
+    message was claimed or deferred at least once, and `drained` that every message is acknowledged. If
+    nothing was claimed, `next_due_seconds` is the wait for the next pending message, or None if there is
+    none. `has_more` means that a limit ended the claim, so more messages may be available at once.
+    """
+
+    batches: tuple[ClaimedBatch, ...]
+    incarnation: int
+    at_end: bool
+    drained: bool
+    next_due_seconds: float | None
+    has_more: bool
+
+
+@dataclass(frozen=True, slots=True)
+class SegmentStats:
+    """The offsets, size and state of a store. Offsets count messages.
+
+    Readers stop at `stable_offset`, the first offset of the oldest open transaction or else the end offset.
+    `first_offset` is below `start_offset` if a trim has kept batches for queues. Only those have gaps.
+    """
+
+    start_offset: int
+    end_offset: int
+    terminated: bool
+    bytes_stored: int
+    created_at_ms: int
+    terminated_at_ms: int | None
+    stable_offset: int
+    first_offset: int
+
+    @property
+    def is_pinned(self) -> bool:
+        """Whether an open transaction has written to the store."""
+        return self.stable_offset < self.end_offset
+
+
+# Transactions
+
+
+class TransactionRecord(NamedTuple):
+    """A transaction's header. `incarnations` lists the topics that it used, once it has ended."""
+
+    transaction_id: UUID
+    owner: str
+    state: TransactionState
+    abort_reason: AbortReason | None
+    label: str | None
+    epoch: int | None
+    attempt: int | None
+    started_at: datetime
+    expires_at: datetime
+    ended_at: datetime | None
+    incarnations: list[int] | None
+    attempt_key: str | None = None
+
+
+class ResolvedHold(NamedTuple):
+    """A cursor whose hold was applied or released, and its position afterwards."""
+
+    subscription_id: int
+    incarnation: int
+    segment_id: int
+    cursor: str
+    position: int
+    reassigned: bool
+    """Whether the cursor has a new owner, which waits for the hold."""
+
+
+class TransactionEnd(NamedTuple):
+    """The result of a commit or abort. `segments` has the ids of the written segments by incarnation."""
+
+    record: TransactionRecord
+    changed: bool
+    segments: dict[int, list[int]]
+    holds: list[ResolvedHold]
+
+
+class LabelState(NamedTuple):
+    """A label's open attempt and last epoch. For a new label, `other_labels` counts the owner's labels."""
+
+    open_id: UUID | None
+    committed_epoch: int | None
+    other_labels: int
+
+
+class TopicUse(NamedTuple):
+    """An open transaction's written segments in a topic, and the subscriptions that wait for it."""
+
+    transaction_id: UUID
+    incarnation: int
+    segment_ids: list[int]
+    blocked_subscriptions: list[str]
+    acknowledged_subscriptions: list[str]
+
+
+class TransactionStats(NamedTuple):
+    """Cluster-wide counts. `aborted` counts the retained headers by reason."""
+
+    open: int
+    oldest_age_seconds: float
+    overdue_seconds: float
+    aborted: dict[str, int]
+
+
+class HoldRequest(NamedTuple):
+    """Messages to hold on one cursor. The frame `HeldMessages` describes the fields."""
+
+    segment_id: int
+    cursor: str
+    fence: int
+    ranges: Sequence[tuple[int, int]]
+    position: int
+    acknowledged: int
+
+
+# Replicated subscriptions
+
+Span = tuple[int, range]
+"""A segment id and a non-empty range of offsets below the segment's stable offset."""
+
+
+class BatchOrigin(NamedTuple):
+    """A batch without its payload. A local batch has no `origin`."""
+
+    segment_id: int
+    base_offset: int
+    end_offset: int
+    origin: str | None
+    origin_start: int
+    first_sequence: int
+    last_sequence: int
+    hash_min: int
+    hash_max: int
+    aborted: bool
+    hidden: bool
+    """An operator skipped it. It also counts as aborted, but a peer may have a readable copy."""
+
+
+class OriginRun(NamedTuple):
+    """The source offsets [first, end) of adjoining batches. Without an `origin`, they are local offsets."""
+
+    segment_id: int
+    origin: str | None
+    first: int
+    end: int
