@@ -120,6 +120,9 @@ class TopicName:
         return cls.parse(topic if "://" in topic else TOPIC_SCHEME + topic)
 
 
+SettingScope = TopicName | NamespaceName
+"""What a setting applies to: one topic, or the topics of a namespace."""
+
 SAMPLES_TOPIC = TopicName("system", "load", "samples")
 """The system topic to which nodes publish samples for the load pipeline."""
 

@@ -5,7 +5,6 @@ from typing import Any
 
 from scalable.domain.errors import NamespaceNotFound
 from scalable.domain.names import TopicName
-from scalable.metadata import autoscale
 from scalable.metadata.clock import ClockTimestamp, milliseconds
 from scalable.models import Namespace, Topic
 
@@ -46,12 +45,6 @@ def read_settings(tenant: str, name: str) -> NamespaceSettingsRecord:
         row.deleting,
         milliseconds(row.created_at),
     )
-
-
-def write_auto_scale_policy(namespace_id: int, override: dict[str, Any] | None) -> None:
-    """Replace the policy override and schedule evaluations. The caller must hold the namespace lock."""
-    Namespace.objects.filter(pk=namespace_id).update(auto_scale_policy=override)
-    autoscale.schedule_namespace(namespace_id)
 
 
 def insert(tenant: str, name: str) -> tuple[NamespaceRecord, bool]:

@@ -78,14 +78,6 @@ def read_namespace_override(namespace_id: int) -> dict[str, Any]:
     return Namespace.objects.filter(pk=namespace_id).values_list("quota", flat=True).first() or {}
 
 
-def write_override(incarnation: int, override: Mapping[str, Any]) -> None:
-    Topic.objects.filter(pk=incarnation).update(quota=override or None)
-
-
-def write_namespace_override(namespace_id: int, override: Mapping[str, Any]) -> None:
-    Namespace.objects.filter(pk=namespace_id).update(quota=override or None)
-
-
 def increment(incarnation: int, counts: Mapping[str, int]) -> None:
     """Add to the `COUNTERS` of a locked topic and of the cluster. Call this last in a transaction."""
     for name, count in sorted(counts.items()):

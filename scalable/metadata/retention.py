@@ -1,14 +1,13 @@
-"""Queries for retention settings, the sweep schedule and the cleanup after pruning."""
+"""Queries for the retention sweep schedule and the cleanup after pruning."""
 
 from collections.abc import Collection, Mapping
 
 from django.db import connection
 
-from scalable.domain.errors import TopicNotFound
 from scalable.domain.segments import Segment
 from scalable.metadata.clock import ClockTimestamp, seconds_from_now, to_datetime
 from scalable.metadata.segments import all_parents
-from scalable.models import Assignment, Namespace, Operation, PrunedSegment, SegmentLoad, Subscription, Topic
+from scalable.models import Assignment, Operation, PrunedSegment, SegmentLoad, Subscription, Topic
 
 MAX_PRUNED_SEGMENTS = 10_000
 """The number of pruned segments retained in each topic's history."""
@@ -37,10 +36,6 @@ DELETE FROM scalable_prunedsegment WHERE topic_id = %(topic)s AND id <= (
 """
 
 
-RetentionAndGrace = tuple[int | None, float | None]
-"""(retention, session grace period) in seconds. None means not set."""
-
-
 def take_due(*, limit: int, interval_seconds: float) -> dict[int, int]:
     """Claim topics that are due for a sweep by rescheduling them `interval_seconds` from now.
 
@@ -63,38 +58,6 @@ def write_idle_sweeps(incarnation: int, count: int, *, pause_seconds: float) -> 
     """
     rows = Topic.objects.filter(pk=incarnation).exclude(next_sweep_at=None)
     rows.update(idle_sweeps=count, next_sweep_at=seconds_from_now(pause_seconds))
-
-
-def read_overrides(incarnation: int) -> tuple[RetentionAndGrace, RetentionAndGrace]:
-    """Return the overrides of a topic and of its namespace, or raise TopicNotFound."""
-    row = Topic.objects.select_related("namespace").filter(pk=incarnation).first()
-    if row is None:
-        raise TopicNotFound(topic=f"#{incarnation}")
-    namespace = row.namespace
-    topic_overrides = (row.retention_seconds, row.session_grace_seconds)
-    return topic_overrides, (namespace.retention_seconds, namespace.session_grace_seconds)
-
-
-def read_namespace_overrides(namespace_id: int) -> RetentionAndGrace:
-    rows = Namespace.objects.filter(pk=namespace_id)
-    return rows.values_list("retention_seconds", "session_grace_seconds").get()
-
-
-def write_topic_retention(incarnation: int, seconds: int | None) -> None:
-    """Set a topic's retention and make it due for a sweep. The caller holds the topic lock."""
-    Topic.objects.filter(pk=incarnation).update(retention_seconds=seconds, next_sweep_at=None)
-
-
-def write_topic_session_grace(incarnation: int, seconds: float | None) -> None:
-    Topic.objects.filter(pk=incarnation).update(session_grace_seconds=seconds)
-
-
-def write_namespace_retention(namespace_id: int, seconds: int | None) -> None:
-    Namespace.objects.filter(pk=namespace_id).update(retention_seconds=seconds)
-
-
-def write_namespace_session_grace(namespace_id: int, seconds: float | None) -> None:
-    Namespace.objects.filter(pk=namespace_id).update(session_grace_seconds=seconds)
 
 
 def delete_segment_state(incarnation: int, segment_ids: Collection[int]) -> list[int]:

@@ -302,12 +302,6 @@ def write_properties(incarnation: int, properties: Mapping[str, str]) -> int:
     return increment_revision(incarnation)
 
 
-def write_auto_scale_policy(incarnation: int, override: dict[str, Any] | None) -> None:
-    """Replace a topic's policy override and schedule an evaluation."""
-    TopicRow.objects.filter(pk=incarnation).update(auto_scale_policy=override)
-    autoscale.schedule(incarnation)
-
-
 def delete(incarnation: int) -> None:
     """Delete a topic and all its metadata. Call `lock_to_delete` first."""
     _delete_cascading(TopicRow, incarnation)

@@ -4,7 +4,6 @@ import hashlib
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass
-from math import isfinite
 from typing import Any
 
 from django.conf import settings
@@ -14,10 +13,10 @@ from scalable import events
 from scalable.domain.autoscale import policy as domain
 from scalable.domain.autoscale.policy import EffectivePolicy, parse_override, validate
 from scalable.domain.errors import InvalidParameter
-from scalable.domain.names import TopicName
+from scalable.domain.names import SettingScope, TopicName
 from scalable.domain.retention import INFINITE_RETENTION_SECONDS, Resolved, SettingSource, resolve
-from scalable.metadata import namespaces, retention, topics
-from scalable.metadata.subscriptions import get_incarnation
+from scalable.metadata import autoscale, namespaces, overrides, retention, topics
+from scalable.metadata.overrides import Overrides
 from scalable.services import audit
 
 # Resolve autoscale policies against the server's defaults
@@ -39,89 +38,109 @@ def auto_scale_settings_key() -> str:
     return hashlib.sha256(json.dumps(values, sort_keys=True).encode()).hexdigest()
 
 
-# Read namespace settings and change the namespace's autoscale policy
+# Read and change autoscale policies
 
 
-@dataclass(frozen=True, slots=True)
-class NamespaceSettings:
-    """A namespace's state and overrides. None means that the server default applies."""
-
-    auto_scale_policy: dict[str, Any] | None
-    retention_seconds: int | None
-    session_grace_seconds: float | None
-    deleting: bool
-    created_at_ms: int
+def get_auto_scale_policy(*, scope: SettingScope) -> dict[str, Any] | None:
+    """Return the policy override, or None. Raises TopicNotFound or NamespaceNotFound."""
+    override: dict[str, Any] | None = overrides.read(scope, "auto_scale_policy").own
+    return override
 
 
-def get_settings(*, tenant: str, namespace: str) -> NamespaceSettings:
-    """Return a namespace's settings. Raises NamespaceNotFound."""
-    row = namespaces.read_settings(tenant, namespace)
-    return NamespaceSettings(
-        row.auto_scale_policy,
-        row.retention_seconds,
-        row.session_grace_seconds,
-        row.deleting,
-        row.created_at_ms,
-    )
+def effective_policy(*, scope: SettingScope) -> EffectivePolicy:
+    """Return the policy in effect and the source of each field. Raises TopicNotFound or NamespaceNotFound."""
+    stored = overrides.read(scope, "auto_scale_policy")
+    return resolve_auto_scale_policy(stored.topic, stored.namespace)
 
 
-def effective_policy(*, tenant: str, namespace: str) -> EffectivePolicy:
-    """Return the policy that the namespace's topics inherit, with each field's source.
+def preview_policy(*, scope: SettingScope, override: object) -> EffectivePolicy:
+    """Return the policy that an override would give. Raises the errors of `set_auto_scale_policy`."""
+    parsed = parse_override(override)
+    return _resolve_valid(overrides.read(scope, "auto_scale_policy").with_own(parsed))
 
-    Raises NamespaceNotFound.
+
+def set_auto_scale_policy(
+    *, scope: SettingScope, override: object, expected_epoch: int | None = None
+) -> None:
+    """Replace the policy override, a JSON object of policy fields. It applies from the next evaluation.
+
+    A topic whose own override conflicts with its namespace's new one stops scaling until that is resolved.
+    Only a topic has an epoch.
+
+    Raises TopicNotFound, NamespaceNotFound, EpochMismatch, UnknownField, MalformedPolicy or PolicyInvalid.
     """
-    return resolve_auto_scale_policy(namespace=namespaces.read_settings(tenant, namespace).auto_scale_policy)
+    _write_policy(scope, parse_override(override), expected_epoch)
 
 
-def preview_policy(*, tenant: str, namespace: str, override: object) -> EffectivePolicy:
-    """Validate an override and return the policy that the namespace would have with it.
+def remove_auto_scale_policy(*, scope: SettingScope, expected_epoch: int | None = None) -> None:
+    """Remove the policy override. Raises TopicNotFound, NamespaceNotFound or EpochMismatch."""
+    _write_policy(scope, None, expected_epoch)
 
-    Raises NamespaceNotFound, UnknownField, MalformedPolicy or PolicyInvalid.
-    """
-    effective = resolve_auto_scale_policy(namespace=parse_override(override))
-    namespaces.read_settings(tenant, namespace)
+
+@transaction.atomic
+def _write_policy(scope: SettingScope, override: dict[str, Any] | None, expected_epoch: int | None) -> None:
+    stored = overrides.lock(scope, "auto_scale_policy")
+    if isinstance(scope, TopicName) and expected_epoch is not None:
+        topics.read(scope).check_epoch(expected_epoch)
+    if override is not None:
+        _resolve_valid(stored.with_own(override))
+    audit.record(f"{stored.level}.policy", scope, before=stored.own, after=override)
+    overrides.write(stored, override)
+    if isinstance(scope, TopicName):
+        autoscale.schedule(stored.key)
+        events.publish(events.TopicChanged(stored.key, str(scope), topics.increment_revision(stored.key)))
+    else:
+        autoscale.schedule_namespace(stored.key)
+        events.publish(events.NamespacePolicyChanged(scope.tenant, scope.namespace))
+
+
+def _resolve_valid(stored: Overrides) -> EffectivePolicy:
+    effective = resolve_auto_scale_policy(stored.topic, stored.namespace)
     validate(effective.policy)
     return effective
 
 
-def set_auto_scale_policy(*, tenant: str, namespace: str, override: object, actor: str) -> None:
-    """Replace a namespace's policy override. Topics use it from their next evaluation.
-
-    A topic whose own override conflicts with it stops scaling until the conflict is resolved.
-
-    Raises NamespaceNotFound, UnknownField, MalformedPolicy or PolicyInvalid.
-    """
-    parsed = parse_override(override)
-    with transaction.atomic():
-        record = namespaces.lock(tenant, namespace)
-        validate(resolve_auto_scale_policy(namespace=parsed).policy)
-        audit.record(
-            "namespace.policy",
-            record,
-            actor=actor,
-            before=namespaces.read_settings(tenant, namespace).auto_scale_policy,
-            after=parsed,
-        )
-        _write(record, parsed)
-
-
-def remove_auto_scale_policy(*, tenant: str, namespace: str, actor: str) -> None:
-    """Remove a namespace's policy override. Raises NamespaceNotFound."""
-    with transaction.atomic():
-        record = namespaces.lock(tenant, namespace)
-        before = namespaces.read_settings(tenant, namespace).auto_scale_policy
-        audit.record("namespace.policy", record, actor=actor, before=before)
-        _write(record, None)
-
-
-def _write(namespace: namespaces.NamespaceRecord, override: dict[str, Any] | None) -> None:
-    namespaces.write_auto_scale_policy(namespace.namespace_id, override)
-    events.publish(events.NamespacePolicyChanged(namespace.tenant, namespace.name))
+def get_settings(*, tenant: str, namespace: str) -> namespaces.NamespaceSettingsRecord:
+    """Return a namespace's state and overrides. Raises NamespaceNotFound."""
+    return namespaces.read_settings(tenant, namespace)
 
 
 # Retention and session grace. A topic overrides its namespace, which overrides the server default.
 
 MAX_SECONDS = 100 * 366 * 24 * 3600
+
+
+@dataclass(frozen=True, slots=True)
+class Setting:
+    """A duration in seconds. `field` is its name in JSON, and `default` names its Django setting."""
+
+    name: str
+    column: overrides.Column
+    field: str
+    default: str
+    allows_forever: bool = False
+
+    def resolve(self, stored: Overrides) -> Resolved[Any]:
+        return resolve(stored.topic, stored.namespace, getattr(settings, self.default))
+
+    def validate(self, seconds: float) -> None:
+        if not (
+            0 <= seconds <= MAX_SECONDS or (self.allows_forever and seconds == INFINITE_RETENTION_SECONDS)
+        ):
+            forever = "-1 (forever) or " if self.allows_forever else ""
+            problem = f"it must be {forever}between 0 and {MAX_SECONDS}"
+            raise InvalidParameter(parameter=self.field, value=seconds, problem=problem)
+
+
+RETENTION = Setting(
+    "retention", "retention_seconds", "retentionSeconds", "SCALABLE_RETENTION_SECONDS", allows_forever=True
+)
+"""How long a topic keeps consumed messages."""
+
+SESSION_GRACE = Setting(
+    "session_grace", "session_grace_seconds", "sessionGraceSeconds", "SCALABLE_SESSION_GRACE_SECONDS"
+)
+"""How long a disconnected consumer keeps its segments."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,90 +151,33 @@ class InheritedSetting:
     effective: Resolved[float]
 
 
-def get_retention(*, name: TopicName) -> InheritedSetting:
-    (own, _), (inherited, _) = retention.read_overrides(get_incarnation(name))
-    return InheritedSetting(own, resolve(own, inherited, settings.SCALABLE_RETENTION_SECONDS))
-
-
-def get_namespace_retention(*, tenant: str, namespace: str) -> InheritedSetting:
-    own, _ = retention.read_namespace_overrides(topics.namespace_id(tenant, namespace))
-    return InheritedSetting(own, resolve(None, own, settings.SCALABLE_RETENTION_SECONDS))
+def get_setting(*, scope: SettingScope, setting: Setting) -> InheritedSetting:
+    """Raises TopicNotFound or NamespaceNotFound."""
+    stored = overrides.read(scope, setting.column)
+    return InheritedSetting(stored.own, setting.resolve(stored))
 
 
 @transaction.atomic
-def set_retention(*, name: TopicName, seconds: int | None, actor: str) -> None:
-    """Set how long a topic keeps consumed messages: -1 is forever and None inherits."""
-    _validate_retention(seconds)
-    topic = topics.lock(name)
-    (previous, _), _ = retention.read_overrides(topic.incarnation)
-    before, after = {"retentionSeconds": previous}, {"retentionSeconds": seconds}
-    audit.record("topic.retention", name, actor=actor, before=before, after=after)
-    retention.write_topic_retention(topic.incarnation, seconds)
-
-
-@transaction.atomic
-def set_namespace_retention(*, tenant: str, namespace: str, seconds: int | None, actor: str) -> None:
-    """Set the retention that the topics of a namespace inherit. None restores the server default."""
-    _validate_retention(seconds)
-    namespace_id = topics.namespace_id(tenant, namespace)
-    previous, _ = retention.read_namespace_overrides(namespace_id)
-    before, after = {"retentionSeconds": previous}, {"retentionSeconds": seconds}
-    audit.record("namespace.retention", f"{tenant}/{namespace}", actor=actor, before=before, after=after)
-    retention.write_namespace_retention(namespace_id, seconds)
-
-
-def get_session_grace(*, name: TopicName) -> InheritedSetting:
-    (_, own), (_, inherited) = retention.read_overrides(get_incarnation(name))
-    return InheritedSetting(own, resolve(own, inherited, settings.SCALABLE_SESSION_GRACE_SECONDS))
-
-
-def get_namespace_session_grace(*, tenant: str, namespace: str) -> InheritedSetting:
-    _, own = retention.read_namespace_overrides(topics.namespace_id(tenant, namespace))
-    return InheritedSetting(own, resolve(None, own, settings.SCALABLE_SESSION_GRACE_SECONDS))
-
-
-@transaction.atomic
-def set_session_grace(*, name: TopicName, seconds: float | None, actor: str) -> None:
-    """Set how long a disconnected consumer keeps its segments. None inherits."""
-    _validate_session_grace(seconds)
-    topic = topics.lock(name)
-    (_, previous), _ = retention.read_overrides(topic.incarnation)
-    before, after = {"sessionGraceSeconds": previous}, {"sessionGraceSeconds": seconds}
-    audit.record("topic.session_grace", name, actor=actor, before=before, after=after)
-    retention.write_topic_session_grace(topic.incarnation, seconds)
-
-
-@transaction.atomic
-def set_namespace_session_grace(*, tenant: str, namespace: str, seconds: float | None, actor: str) -> None:
-    """Set the session grace that the topics of a namespace inherit. None restores the server default."""
-    _validate_session_grace(seconds)
-    namespace_id = topics.namespace_id(tenant, namespace)
-    _, previous = retention.read_namespace_overrides(namespace_id)
-    before, after = {"sessionGraceSeconds": previous}, {"sessionGraceSeconds": seconds}
-    audit.record("namespace.session_grace", f"{tenant}/{namespace}", actor=actor, before=before, after=after)
-    retention.write_namespace_session_grace(namespace_id, seconds)
+def set_setting(*, scope: SettingScope, setting: Setting, seconds: float | None) -> None:
+    """Override a setting. None inherits. Raises TopicNotFound, NamespaceNotFound or InvalidParameter."""
+    if seconds is not None:
+        setting.validate(seconds)
+    stored = overrides.lock(scope, setting.column)
+    before, after = {setting.field: stored.own}, {setting.field: seconds}
+    audit.record(f"{stored.level}.{setting.name}", scope, before=before, after=after)
+    overrides.write(stored, seconds)
+    if setting is RETENTION and isinstance(scope, TopicName):
+        retention.sweep_soon(stored.key)
 
 
 def resolve_retention(*, incarnation: int) -> Resolved[int]:
     """Return the retention in effect for a topic. Raises TopicNotFound."""
-    (own, _), (inherited, _) = retention.read_overrides(incarnation)
-    return resolve(own, inherited, settings.SCALABLE_RETENTION_SECONDS)
+    return RETENTION.resolve(overrides.read_incarnation(incarnation, RETENTION.column))
 
 
 def extend_default_retention(*, incarnation: int, seconds: int) -> None:
     """Raise a new topic's retention to `seconds` if it inherits a shorter, positive server default."""
-    current = resolve_retention(incarnation=incarnation)
+    stored = overrides.read_incarnation(incarnation, RETENTION.column)
+    current = RETENTION.resolve(stored)
     if current.source is SettingSource.DEFAULT and 0 < current.value < seconds:
-        retention.write_topic_retention(incarnation, seconds)
-
-
-def _validate_retention(seconds: int | None) -> None:
-    if seconds is not None and not INFINITE_RETENTION_SECONDS <= seconds <= MAX_SECONDS:
-        problem = f"it must be -1 (forever) or between 0 and {MAX_SECONDS}"
-        raise InvalidParameter(parameter="retentionSeconds", value=seconds, problem=problem)
-
-
-def _validate_session_grace(seconds: float | None) -> None:
-    if seconds is not None and not (isfinite(seconds) and 0 <= seconds <= MAX_SECONDS):
-        problem = f"it must be between 0 and {MAX_SECONDS}"
-        raise InvalidParameter(parameter="sessionGraceSeconds", value=seconds, problem=problem)
+        overrides.write(stored, seconds)

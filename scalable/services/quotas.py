@@ -19,12 +19,12 @@ from django.db import connection, transaction
 from scalable import events
 from scalable.domain.access import Permission, Subject
 from scalable.domain.errors import DiskFull, InvalidParameter, QuotaExceeded, TopicNotFound
-from scalable.domain.names import TopicName
+from scalable.domain.names import SettingScope, TopicName
 from scalable.domain.quotas import Quota, QuotaUsage
 from scalable.domain.replication import is_reserved
 from scalable.domain.storage import StorageBackend
 from scalable.domain.subscriptions.dead_letters import REDRIVE_PREFIX
-from scalable.metadata import namespaces, presence, subscriptions, topics
+from scalable.metadata import overrides, presence, subscriptions, topics
 from scalable.metadata import quotas as quota_metadata
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.engine.deadlines import limit_statements
@@ -171,43 +171,26 @@ def get_namespace_quota(*, tenant: str, namespace: str) -> NamespaceReport:
 
 
 @transaction.atomic
-def set_quota(*, name: TopicName, changes: Changes, actor: str) -> None:
-    """Raises TopicNotFound or InvalidParameter."""
-    incarnation = topics.lock(name).incarnation
-    before = quota_metadata.read(incarnation).override
-    quota_metadata.write_override(incarnation, _apply(before, changes, "topic", str(name), actor))
-
-
-@transaction.atomic
-def set_namespace_quota(
-    *, tenant: str, namespace: str, changes: Changes, subject: Subject, actor: str
-) -> None:
-    """Raises NamespaceNotFound, InvalidParameter or Forbidden."""
-    locked = namespaces.lock(tenant, namespace)
-    before = quota_metadata.read_namespace_override(locked.namespace_id)
-    after = _apply(before, changes, "namespace", str(locked), actor)
-    if after.get("total_storage_bytes") != before.get("total_storage_bytes"):
-        # This limit protects the other tenants, so the namespace's own administrators must not lift it.
-        authorization.require(subject=subject, permission=Permission.SUPERUSER)
-    quota_metadata.write_namespace_override(locked.namespace_id, after)
-
-
-def to_json(values: Mapping[str, Any]) -> dict[str, Any]:
-    """Rename quota fields or counters to camel case."""
-    return {name[0] + name.title().replace("_", "")[1:]: value for name, value in values.items()}
-
-
-def _apply(
-    before: Mapping[str, Any], changes: Changes, level: str, target: str, actor: str
-) -> dict[str, Any]:
+def set_quota(*, scope: SettingScope, changes: Changes, subject: Subject) -> None:
+    """Raises TopicNotFound, NamespaceNotFound, InvalidParameter or Forbidden."""
+    stored = overrides.lock(scope, "quota")
+    before = stored.own or {}
     merged = {} if changes is None else {**before, **changes}
     after = {name: value for name, value in merged.items() if value is not None}
     for name, value in to_json(after).items():
         if value == 0:  # Other systems read 0 as unlimited. Here it would delete every message.
             raise InvalidParameter(parameter=name, value=0, problem="it must be positive, or -1 for no limit")
-    audit.record(f"{level}.quota", target, actor=actor, before=to_json(before), after=to_json(after))
+    if after.get("total_storage_bytes") != before.get("total_storage_bytes"):
+        # This limit protects the other tenants, so the namespace's own administrators must not lift it.
+        authorization.require(subject=subject, permission=Permission.SUPERUSER)
+    audit.record(f"{stored.level}.quota", scope, before=to_json(before), after=to_json(after))
+    overrides.write(stored, after or None)
     transaction.on_commit(invalidate)
-    return after
+
+
+def to_json(values: Mapping[str, Any]) -> dict[str, Any]:
+    """Rename quota fields or counters to camel case."""
+    return {name[0] + name.title().replace("_", "")[1:]: value for name, value in values.items()}
 
 
 def _blocked_by(limits: list[QuotaUsage]) -> list[str]:

@@ -7,12 +7,10 @@ from django.db import transaction
 
 from scalable.domain.access import SYSTEM_TENANT
 from scalable.domain.errors import InvalidParameter, ScalableError
-from scalable.domain.names import TopicName
+from scalable.domain.names import SettingScope
 from scalable.domain.storage import StorageBackend, StoragePolicy, resolve_storage
-from scalable.metadata import namespaces, topics
+from scalable.metadata import overrides
 from scalable.metadata import quotas as quota_metadata
-from scalable.metadata import storage as policies
-from scalable.metadata.subscriptions import get_incarnation
 from scalable.pulsar.admin import PulsarAdmin
 from scalable.pulsar.client import PulsarConfig, import_pulsar, is_configured
 from scalable.services import audit, quotas
@@ -34,40 +32,39 @@ class StorageReport(NamedTuple):
     pulsar_bytes: int
 
 
-def get_policy(*, name: TopicName) -> StorageReport:
-    """Raises TopicNotFound."""
-    incarnation = get_incarnation(name)
-    return _report(quota_metadata.read(incarnation).storage, [incarnation])
+def get_policy(*, scope: SettingScope) -> StorageReport:
+    """Raises TopicNotFound or NamespaceNotFound."""
+    stored = overrides.read(scope, "storage_backend")
+    incarnations = [stored.key] if stored.level == "topic" else quota_metadata.topic_ids(stored.key)
+    total_bytes = sum(get_storage().topic_sizes(incarnations=incarnations).values())
+    pulsar_bytes = catalog.stored_bytes(incarnations)
+    return StorageReport(_resolve(scope, stored), max(0, total_bytes - pulsar_bytes), pulsar_bytes)
 
 
-def get_namespace_policy(*, tenant: str, namespace: str) -> StorageReport:
-    """Raises NamespaceNotFound."""
-    namespace_id = topics.namespace_id(tenant, namespace)
-    return _report(resolve_namespace(tenant, namespace_id), quota_metadata.topic_ids(namespace_id))
+def resolve_policy(scope: SettingScope) -> StoragePolicy:
+    """Raises TopicNotFound or NamespaceNotFound."""
+    return _resolve(scope, overrides.read(scope, "storage_backend"))
 
 
-def resolve_namespace(tenant: str, namespace_id: int) -> StoragePolicy:
-    return resolve_storage(
-        tenant, namespace=policies.read_namespace(namespace_id), server=settings.SCALABLE_STORAGE_BACKEND
+@transaction.atomic
+def set_policy(*, scope: SettingScope, backend: StorageBackend | None) -> None:
+    """None inherits. Raises TopicNotFound, NamespaceNotFound, InvalidParameter or PulsarNotConfigured."""
+    stored = overrides.lock(scope, "storage_backend")
+    _validate(scope.tenant, backend)
+    audit.record(
+        f"{stored.level}.storage", scope, before={"backend": stored.own or None}, after={"backend": backend}
     )
+    overrides.write(stored, backend or "")
+    transaction.on_commit(quotas.invalidate)
 
 
-@transaction.atomic
-def set_policy(*, name: TopicName, backend: StorageBackend | None) -> None:
-    """None inherits. Raises TopicNotFound, InvalidParameter or PulsarNotConfigured."""
-    incarnation = topics.lock(name).incarnation
-    _validate(name.tenant, backend)
-    _record("topic", name, policies.read_topic(incarnation), backend)
-    policies.write_topic(incarnation, backend or "")
-
-
-@transaction.atomic
-def set_namespace_policy(*, tenant: str, namespace: str, backend: StorageBackend | None) -> None:
-    """None inherits. Raises NamespaceNotFound, InvalidParameter or PulsarNotConfigured."""
-    locked = namespaces.lock(tenant, namespace)
-    _validate(tenant, backend)
-    _record("namespace", locked, policies.read_namespace(locked.namespace_id), backend)
-    policies.write_namespace(locked.namespace_id, backend or "")
+def _resolve(scope: SettingScope, stored: overrides.Overrides) -> StoragePolicy:
+    return resolve_storage(
+        scope.tenant,
+        topic=stored.topic or "",
+        namespace=stored.namespace,
+        server=settings.SCALABLE_STORAGE_BACKEND,
+    )
 
 
 def _validate(tenant: str, backend: StorageBackend | None) -> None:
@@ -78,17 +75,6 @@ def _validate(tenant: str, backend: StorageBackend | None) -> None:
             )
         PulsarConfig.from_settings()
         import_pulsar()
-
-
-def _record(level: str, target: object, before: str, after: StorageBackend | None) -> None:
-    audit.record(f"{level}.storage", target, before={"backend": before or None}, after={"backend": after})
-    transaction.on_commit(quotas.invalidate)
-
-
-def _report(policy: StoragePolicy, incarnations: list[int]) -> StorageReport:
-    total_bytes = sum(get_storage().topic_sizes(incarnations=incarnations).values())
-    pulsar_bytes = catalog.stored_bytes(incarnations)
-    return StorageReport(policy, max(0, total_bytes - pulsar_bytes), pulsar_bytes)
 
 
 # Check and maintain the Pulsar namespace that stores payloads
@@ -102,7 +88,7 @@ def is_pulsar_used() -> bool:
     return (
         settings.SCALABLE_STORAGE_BACKEND == "pulsar"
         or catalog.has_topics()
-        or (is_configured() and policies.is_selected("pulsar"))
+        or (is_configured() and overrides.is_backend_selected("pulsar"))
     )
 
 

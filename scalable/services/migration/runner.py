@@ -25,19 +25,19 @@ from scalable.domain.errors import (
 )
 from scalable.domain.keyspace import FULL_RANGE
 from scalable.domain.migration import MigrationState, SubscriptionMode, migrated_layout, source_name
+from scalable.domain.names import NamespaceName
 from scalable.domain.subscriptions.assignment import SubscriptionType, cursor_name
 from scalable.domain.topics import Layout
 from scalable.metadata import migration as migration_metadata
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.migration import MigrationRecord, Superseded
-from scalable.metadata.topics import namespace_id
 from scalable.pulsar.client import PulsarConfig, shared_client
 from scalable.pulsar.source import EARLIEST, Partition, SourceCursor, SourceTopic
 from scalable.pulsar.source_reader import PAGE_BYTES, Entry, PartitionReader, SourceMessage
 from scalable.services import audit, quotas
 from scalable.services.messages import appends
 from scalable.services.migration.requests import observe, open_source, require_no_clients
-from scalable.services.storage import resolve_namespace
+from scalable.services.storage import resolve_policy
 from scalable.services.subscriptions.lifecycle import create_subscription
 from scalable.services.topics.lifecycle import delete_stores, insert_topic
 from scalable.storage.postgres.appends import validate_batches
@@ -238,7 +238,7 @@ def _prepare_append(migration: MigrationRecord, index: int, batches: Sequence[by
     name, staged_bytes = migration.topic, sum(each.copied_bytes for each in migration.details.partitions)
     quotas.admit_staged(name, batches, staged_bytes=staged_bytes)
     request = AppendRequest(migration.incarnation, validate_batches(index, batches))
-    policy = resolve_namespace(name.tenant, namespace_id(name.tenant, name.namespace))
+    policy = resolve_policy(NamespaceName(name.tenant, name.namespace))
     return payloads.upload(request) if policy.backend == "pulsar" else request
 
 

@@ -2,14 +2,13 @@
 
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from django.conf import settings
 from django.db import transaction
 
 from scalable import events
 from scalable.domain.access import Scope, workers_role
-from scalable.domain.autoscale.policy import EffectivePolicy, parse_override, validate
 from scalable.domain.errors import (
     SegmentClaimed,
     SegmentsProtected,
@@ -27,7 +26,7 @@ from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.topics import Page, TopicFilter, TopicRecord, TopicSummaryRecord
 from scalable.services import audit
 from scalable.services.access import grants
-from scalable.services.policies import extend_default_retention, resolve_auto_scale_policy
+from scalable.services.policies import extend_default_retention
 from scalable.services.replication import links
 from scalable.services.subscriptions.lifecycle import describe_clients
 from scalable.storage.registry import get_storage
@@ -43,15 +42,11 @@ __all__ = [
     "check_dead_letter_names",
     "create_topic",
     "delete_topic",
-    "effective_policy",
     "ensure_topic",
-    "get_auto_scale_policy",
     "get_topic",
     "insert_topic",
     "list_summaries",
     "list_topics",
-    "remove_auto_scale_policy",
-    "set_auto_scale_policy",
     "set_properties",
 ]
 
@@ -234,48 +229,6 @@ def set_properties(
         audit.record("topic.properties", name, actor=actor, before=topic.properties, after=dict(properties))
         events.publish(events.TopicChanged(topic.incarnation, str(name), revision))
         events.publish(events.NamespaceChanged(name.tenant, name.namespace))
-
-
-def set_auto_scale_policy(
-    *, name: TopicName, override: object, expected_epoch: int | None = None, actor: str
-) -> None:
-    """Replace a topic's policy override, a JSON object of policy fields.
-
-    Raises TopicNotFound, EpochMismatch, UnknownField, MalformedPolicy or PolicyInvalid.
-    """
-    parsed = parse_override(override)
-    with transaction.atomic():
-        topic = topics.lock(name)
-        topic.check_epoch(expected_epoch)
-        validate(resolve_auto_scale_policy(topic=parsed, namespace=topic.namespace_policy).policy)
-        audit.record("topic.policy", name, actor=actor, before=topic.auto_scale_policy, after=parsed)
-        _write_policy(topic, parsed)
-
-
-def remove_auto_scale_policy(*, name: TopicName, expected_epoch: int | None = None, actor: str) -> None:
-    """Remove a topic's policy override. Raises TopicNotFound or EpochMismatch."""
-    with transaction.atomic():
-        topic = topics.lock(name)
-        topic.check_epoch(expected_epoch)
-        audit.record("topic.policy", name, actor=actor, before=topic.auto_scale_policy)
-        _write_policy(topic, None)
-
-
-def _write_policy(topic: TopicRecord, override: dict[str, Any] | None) -> None:
-    topics.write_auto_scale_policy(topic.incarnation, override)
-    revision = topics.increment_revision(topic.incarnation)
-    events.publish(events.TopicChanged(topic.incarnation, str(topic.name), revision))
-
-
-def get_auto_scale_policy(*, name: TopicName) -> dict[str, Any] | None:
-    """Return a topic's policy override, or None. Raises TopicNotFound."""
-    return topics.read(name).auto_scale_policy
-
-
-def effective_policy(*, name: TopicName) -> EffectivePolicy:
-    """Return a topic's effective policy and the source of each field. Raises TopicNotFound."""
-    topic = topics.read(name)
-    return resolve_auto_scale_policy(topic=topic.auto_scale_policy, namespace=topic.namespace_policy)
 
 
 # Create and delete segment stores in batches

@@ -9,6 +9,7 @@ import pytest
 from django.db import OperationalError, connection
 from django.db.transaction import atomic
 
+from scalable.domain.access import Subject
 from scalable.domain.errors import BatchInvalid, QuotaExceeded, SegmentNotFound, TooManyRequests, Unavailable
 from scalable.node.appender import Appender, Outcome, PendingAppend
 from scalable.node.executor import ServiceExecutor
@@ -150,7 +151,7 @@ async def test_only_one_request_of_a_group_crosses_a_quota(
 ) -> None:
     monkeypatch.setattr(quotas, "admit_from_memory", lambda *_: None)
     limit = {"storage_bytes": 2 * len(LOW_BATCH) + 1}
-    await run_sync(atomic(set_quota), name=topic.name, changes=limit, actor="admin")
+    await run_sync(atomic(set_quota), scope=topic.name, changes=limit, subject=Subject("admin"))
     outcomes = await asyncio.gather(*(submit(appender, topic, name, (0, LOW_BATCH)) for name in "abcde"))
     assert [type(each) for each in outcomes] == [list] * 3 + [QuotaExceeded] * 2
 

@@ -13,6 +13,7 @@ from scalable.metadata import clock, operations, retention
 from scalable.models import ControllerLease, Evaluation, Node, Operation, PrunedSegment, Segment, Subscription
 from scalable.node import metrics
 from scalable.node.metrics import TOPIC_COUNTERS, ClusterCollector
+from scalable.services import policies
 from scalable.services import retention as pruning
 from scalable.services.autoscale.evaluate import evaluate_due_topics, evaluate_topic
 from scalable.services.controller import sessions as controller
@@ -270,10 +271,10 @@ def test_capped_alert_fires_until_cap_is_lifted() -> None:
     for _ in range(3):
         assert evaluate_due_topics() == [], "an unchanged topic is not evaluated"
         assert fires("ScalableTopicCapped", topic)
-    topics.set_auto_scale_policy(name=topic.name, override={"enabled": False, "maxSegments": 1}, actor=ACTOR)
+    policies.set_auto_scale_policy(scope=topic.name, override={"enabled": False, "maxSegments": 1})
     evaluate_due_topics()
     assert not fires("ScalableTopicCapped", topic), "it would not be split anyway"
-    topics.set_auto_scale_policy(name=topic.name, override={**EAGER, "maxSegments": 2}, actor=ACTOR)
+    policies.set_auto_scale_policy(scope=topic.name, override={**EAGER, "maxSegments": 2})
     evaluate_due_topics()
     assert not fires("ScalableTopicCapped", topic)
 
@@ -285,7 +286,7 @@ def test_depth_alert_fires_until_limit_is_raised() -> None:
     assert fires("ScalableTopicDeep", topic)
     assert evaluate_due_topics() == []
     assert fires("ScalableTopicDeep", topic)
-    topics.set_auto_scale_policy(name=topic.name, override={**EAGER, "maxDagDepth": 1}, actor=ACTOR)
+    policies.set_auto_scale_policy(scope=topic.name, override={**EAGER, "maxDagDepth": 1})
     evaluate_due_topics()
     assert not fires("ScalableTopicDeep", topic)
 

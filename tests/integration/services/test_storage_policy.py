@@ -5,16 +5,16 @@ from typing import Any
 import pytest
 
 from scalable.domain.errors import InvalidParameter
-from scalable.domain.names import SAMPLES_TOPIC
+from scalable.domain.names import SAMPLES_TOPIC, NamespaceName
 from scalable.services import storage
 
 
 def test_system_topics_ignore_the_default_backend(db: None, settings: Any) -> None:
     settings.SCALABLE_STORAGE_BACKEND = "pulsar"
-    assert storage.get_namespace_policy(tenant="public", namespace="default").policy == (
+    assert storage.get_policy(scope=NamespaceName("public", "default")).policy == (
         "pulsar",
         "server",
     )
-    assert storage.get_policy(name=SAMPLES_TOPIC).policy == ("postgres", "system")
+    assert storage.get_policy(scope=SAMPLES_TOPIC).policy == ("postgres", "system")
     with pytest.raises(InvalidParameter):
-        storage.set_policy(name=SAMPLES_TOPIC, backend="pulsar")
+        storage.set_policy(scope=SAMPLES_TOPIC, backend="pulsar")

@@ -20,9 +20,9 @@ from scalable.metadata import autoscale
 from scalable.metadata import topics as topic_metadata
 from scalable.metadata.operations import read
 from scalable.models import Namespace
+from scalable.services import policies
 from scalable.services.autoscale import evaluate as autoscaler
 from scalable.services.operations import requests as operation_requests
-from scalable.services.topics import lifecycle as topics
 from scalable.services.topics import namespaces
 from scalable.services.topics.lifecycle import TopicRecord
 from tasks import jobs
@@ -179,7 +179,7 @@ def test_beat_triggers_autoscaling(
     processes: ProcessFactory, service_environment: dict[str, str], tmp_path: Path
 ) -> None:
     topic = make_topic("ticking")
-    topics.set_auto_scale_policy(name=topic.name, override={"autoScaleIntervalSeconds": 0.5}, actor=ACTOR)
+    policies.set_auto_scale_policy(scope=topic.name, override={"autoScaleIntervalSeconds": 0.5})
     quick = {**service_environment, "SCALABLE_AUTOSCALE_TICK_SECONDS": "0.5"}
     processes.worker()
     processes.run(beat_spec(environment=quick, schedule=tmp_path / "beat"))

@@ -32,7 +32,7 @@ def split(topic: TopicRecord, segment_id: int) -> None:
 
 
 def set_retention(topic: TopicRecord, seconds: int | None) -> None:
-    policies.set_retention(name=topic.name, seconds=seconds, actor=ACTOR)
+    policies.set_setting(scope=topic.name, setting=policies.RETENTION, seconds=seconds)
 
 
 def age(topic: TopicRecord, *, seconds: float, segment_id: int = 0) -> None:

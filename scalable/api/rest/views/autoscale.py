@@ -5,7 +5,7 @@ from typing import Any
 from rest_framework.request import Request
 from rest_framework.response import Response
 
-from scalable.api.core.authentication import get_actor, get_subject
+from scalable.api.core.authentication import get_subject
 from scalable.api.core.endpoint import Endpoint
 from scalable.api.rest.schemas.autoscale import (
     DecisionPage,
@@ -29,9 +29,9 @@ from scalable.domain.errors import (
     SegmentsProtected,
     TopicNotFound,
 )
+from scalable.domain.names import NamespaceName
 from scalable.services import policies
 from scalable.services.autoscale import evaluate, simulation
-from scalable.services.topics import lifecycle as topics
 
 _NO_BODY: dict[str, Any] = {}
 """Sentinel that distinguishes a missing body from an empty policy."""
@@ -163,22 +163,19 @@ class PolicyView(EndpointView):
     }
 
     def get(self, request: Request, **path: str) -> Response:
-        override = topics.get_auto_scale_policy(name=parse_topic(path))
+        override = policies.get_auto_scale_policy(scope=parse_topic(path))
         return Response(status=204) if override is None else Response(override)
 
     def post(self, request: Request, **path: str) -> Response:
         override = parse_body(request, dict[str, Any])
-        topics.set_auto_scale_policy(
-            name=parse_topic(path),
-            override=override,
-            expected_epoch=self.query(EpochQuery).epoch,
-            actor=get_actor(request),
+        policies.set_auto_scale_policy(
+            scope=parse_topic(path), override=override, expected_epoch=self.query(EpochQuery).epoch
         )
         return Response(status=204)
 
     def delete(self, request: Request, **path: str) -> Response:
-        topics.remove_auto_scale_policy(
-            name=parse_topic(path), expected_epoch=self.query(EpochQuery).epoch, actor=get_actor(request)
+        policies.remove_auto_scale_policy(
+            scope=parse_topic(path), expected_epoch=self.query(EpochQuery).epoch
         )
         return Response(status=204)
 
@@ -196,7 +193,7 @@ class EffectivePolicyView(EndpointView):
     }
 
     def get(self, request: Request, **path: str) -> Response:
-        return Response(topics.effective_policy(name=parse_topic(path)).to_json())
+        return Response(policies.effective_policy(scope=parse_topic(path)).to_json())
 
 
 class NamespacePolicyView(EndpointView):
@@ -227,16 +224,16 @@ class NamespacePolicyView(EndpointView):
     }
 
     def get(self, request: Request, **path: str) -> Response:
-        override = policies.get_settings(**parse_namespace(path)).auto_scale_policy
+        override = policies.get_auto_scale_policy(scope=NamespaceName(**parse_namespace(path)))
         return Response(status=204) if override is None else Response(override)
 
     def post(self, request: Request, **path: str) -> Response:
         override = parse_body(request, dict[str, Any])
-        policies.set_auto_scale_policy(**parse_namespace(path), override=override, actor=get_actor(request))
+        policies.set_auto_scale_policy(scope=NamespaceName(**parse_namespace(path)), override=override)
         return Response(status=204)
 
     def delete(self, request: Request, **path: str) -> Response:
-        policies.remove_auto_scale_policy(**parse_namespace(path), actor=get_actor(request))
+        policies.remove_auto_scale_policy(scope=NamespaceName(**parse_namespace(path)))
         return Response(status=204)
 
 
@@ -253,7 +250,7 @@ class EffectiveNamespacePolicyView(EndpointView):
     }
 
     def get(self, request: Request, **path: str) -> Response:
-        return Response(policies.effective_policy(**parse_namespace(path)).to_json())
+        return Response(policies.effective_policy(scope=NamespaceName(**parse_namespace(path))).to_json())
 
 
 class NamespacePolicyPreviewView(EndpointView):
@@ -273,4 +270,6 @@ class NamespacePolicyPreviewView(EndpointView):
 
     def post(self, request: Request, **path: str) -> Response:
         override = parse_body(request, dict[str, Any])
-        return Response(policies.preview_policy(**parse_namespace(path), override=override).to_json())
+        return Response(
+            policies.preview_policy(scope=NamespaceName(**parse_namespace(path)), override=override).to_json()
+        )

@@ -6,7 +6,6 @@ from django.http import HttpResponse
 from rest_framework.request import Request
 from rest_framework.response import Response
 
-from scalable.api.core.authentication import get_actor
 from scalable.api.core.endpoint import Endpoint
 from scalable.api.rest.schemas.access import CLUSTER
 from scalable.api.rest.schemas.pulsar_tools import (
@@ -18,6 +17,7 @@ from scalable.api.rest.schemas.pulsar_tools import (
 from scalable.api.rest.views.base import EndpointView, parse_body, parse_namespace
 from scalable.domain.access import Permission
 from scalable.domain.errors import NamespaceNotFound
+from scalable.domain.names import NamespaceName
 from scalable.metadata.clock import database_now
 from scalable.services import policies
 
@@ -114,7 +114,9 @@ class PulsarRetentionView(EndpointView):
     }
 
     def get(self, request: Request, **path: str) -> Response:
-        seconds = policies.get_namespace_retention(**parse_namespace(path)).override
+        seconds = policies.get_setting(
+            scope=NamespaceName(**parse_namespace(path)), setting=policies.RETENTION
+        ).override
         return Response(status=204) if seconds is None else Response(serialize_retention(seconds))
 
     def post(self, request: Request, **path: str) -> Response:
@@ -127,5 +129,7 @@ class PulsarRetentionView(EndpointView):
 
 
 def _set_retention(request: Request, path: dict[str, str], seconds: int | None) -> Response:
-    policies.set_namespace_retention(**parse_namespace(path), seconds=seconds, actor=get_actor(request))
+    policies.set_setting(
+        scope=NamespaceName(**parse_namespace(path)), setting=policies.RETENTION, seconds=seconds
+    )
     return Response(status=204)

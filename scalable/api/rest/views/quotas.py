@@ -3,7 +3,7 @@
 from rest_framework.request import Request
 from rest_framework.response import Response
 
-from scalable.api.core.authentication import get_actor, get_subject
+from scalable.api.core.authentication import get_subject
 from scalable.api.core.endpoint import Endpoint
 from scalable.api.rest.schemas.quotas import (
     NamespaceQuotaBody,
@@ -16,6 +16,7 @@ from scalable.api.rest.schemas.quotas import (
 from scalable.api.rest.views.base import EndpointView, parse_body, parse_namespace, parse_topic
 from scalable.domain.access import Permission
 from scalable.domain.errors import NamespaceNotFound, TopicNotFound
+from scalable.domain.names import NamespaceName
 from scalable.services import quotas as quota_service
 
 
@@ -51,11 +52,11 @@ class TopicQuotaView(EndpointView):
 
     def post(self, request: Request, **path: str) -> Response:
         changes = parse_body(request, QuotaBody).changes
-        quota_service.set_quota(name=parse_topic(path), changes=changes, actor=get_actor(request))
+        quota_service.set_quota(scope=parse_topic(path), changes=changes, subject=get_subject(request))
         return Response(status=204)
 
     def delete(self, request: Request, **path: str) -> Response:
-        quota_service.set_quota(name=parse_topic(path), changes=None, actor=get_actor(request))
+        quota_service.set_quota(scope=parse_topic(path), changes=None, subject=get_subject(request))
         return Response(status=204)
 
 
@@ -93,13 +94,13 @@ class NamespaceQuotaView(EndpointView):
 
     def post(self, request: Request, **path: str) -> Response:
         changes = parse_body(request, NamespaceQuotaBody).changes
-        quota_service.set_namespace_quota(
-            **parse_namespace(path), changes=changes, subject=get_subject(request), actor=get_actor(request)
+        quota_service.set_quota(
+            scope=NamespaceName(**parse_namespace(path)), changes=changes, subject=get_subject(request)
         )
         return Response(status=204)
 
     def delete(self, request: Request, **path: str) -> Response:
-        quota_service.set_namespace_quota(
-            **parse_namespace(path), changes=None, subject=get_subject(request), actor=get_actor(request)
+        quota_service.set_quota(
+            scope=NamespaceName(**parse_namespace(path)), changes=None, subject=get_subject(request)
         )
         return Response(status=204)

@@ -3,7 +3,6 @@
 from rest_framework.request import Request
 from rest_framework.response import Response
 
-from scalable.api.core.authentication import get_actor
 from scalable.api.core.endpoint import Endpoint
 from scalable.api.rest.schemas.retention import (
     RetentionBody,
@@ -18,6 +17,7 @@ from scalable.domain.errors import (
     NamespaceNotFound,
     TopicNotFound,
 )
+from scalable.domain.names import NamespaceName
 from scalable.services import policies
 
 
@@ -49,16 +49,16 @@ class TopicRetentionView(EndpointView):
     }
 
     def get(self, request: Request, **path: str) -> Response:
-        setting = policies.get_retention(name=parse_topic(path))
+        setting = policies.get_setting(scope=parse_topic(path), setting=policies.RETENTION)
         return Response(serialize_setting("retentionSeconds", setting))
 
     def post(self, request: Request, **path: str) -> Response:
         seconds = parse_body(request, RetentionBody).retention_seconds
-        policies.set_retention(name=parse_topic(path), seconds=seconds, actor=get_actor(request))
+        policies.set_setting(scope=parse_topic(path), setting=policies.RETENTION, seconds=seconds)
         return Response(status=204)
 
     def delete(self, request: Request, **path: str) -> Response:
-        policies.set_retention(name=parse_topic(path), seconds=None, actor=get_actor(request))
+        policies.set_setting(scope=parse_topic(path), setting=policies.RETENTION, seconds=None)
         return Response(status=204)
 
 
@@ -90,16 +90,22 @@ class NamespaceRetentionView(EndpointView):
     }
 
     def get(self, request: Request, **path: str) -> Response:
-        setting = policies.get_namespace_retention(**parse_namespace(path))
+        setting = policies.get_setting(
+            scope=NamespaceName(**parse_namespace(path)), setting=policies.RETENTION
+        )
         return Response(serialize_setting("retentionSeconds", setting))
 
     def post(self, request: Request, **path: str) -> Response:
         seconds = parse_body(request, RetentionBody).retention_seconds
-        policies.set_namespace_retention(**parse_namespace(path), seconds=seconds, actor=get_actor(request))
+        policies.set_setting(
+            scope=NamespaceName(**parse_namespace(path)), setting=policies.RETENTION, seconds=seconds
+        )
         return Response(status=204)
 
     def delete(self, request: Request, **path: str) -> Response:
-        policies.set_namespace_retention(**parse_namespace(path), seconds=None, actor=get_actor(request))
+        policies.set_setting(
+            scope=NamespaceName(**parse_namespace(path)), setting=policies.RETENTION, seconds=None
+        )
         return Response(status=204)
 
 
@@ -131,16 +137,16 @@ class TopicSessionGraceView(EndpointView):
     }
 
     def get(self, request: Request, **path: str) -> Response:
-        setting = policies.get_session_grace(name=parse_topic(path))
+        setting = policies.get_setting(scope=parse_topic(path), setting=policies.SESSION_GRACE)
         return Response(serialize_setting("sessionGraceSeconds", setting))
 
     def post(self, request: Request, **path: str) -> Response:
         seconds = parse_body(request, SessionGraceBody).session_grace_seconds
-        policies.set_session_grace(name=parse_topic(path), seconds=seconds, actor=get_actor(request))
+        policies.set_setting(scope=parse_topic(path), setting=policies.SESSION_GRACE, seconds=seconds)
         return Response(status=204)
 
     def delete(self, request: Request, **path: str) -> Response:
-        policies.set_session_grace(name=parse_topic(path), seconds=None, actor=get_actor(request))
+        policies.set_setting(scope=parse_topic(path), setting=policies.SESSION_GRACE, seconds=None)
         return Response(status=204)
 
 
@@ -172,16 +178,20 @@ class NamespaceSessionGraceView(EndpointView):
     }
 
     def get(self, request: Request, **path: str) -> Response:
-        setting = policies.get_namespace_session_grace(**parse_namespace(path))
+        setting = policies.get_setting(
+            scope=NamespaceName(**parse_namespace(path)), setting=policies.SESSION_GRACE
+        )
         return Response(serialize_setting("sessionGraceSeconds", setting))
 
     def post(self, request: Request, **path: str) -> Response:
         seconds = parse_body(request, SessionGraceBody).session_grace_seconds
-        policies.set_namespace_session_grace(
-            **parse_namespace(path), seconds=seconds, actor=get_actor(request)
+        policies.set_setting(
+            scope=NamespaceName(**parse_namespace(path)), setting=policies.SESSION_GRACE, seconds=seconds
         )
         return Response(status=204)
 
     def delete(self, request: Request, **path: str) -> Response:
-        policies.set_namespace_session_grace(**parse_namespace(path), seconds=None, actor=get_actor(request))
+        policies.set_setting(
+            scope=NamespaceName(**parse_namespace(path)), setting=policies.SESSION_GRACE, seconds=None
+        )
         return Response(status=204)

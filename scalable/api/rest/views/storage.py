@@ -8,6 +8,7 @@ from scalable.api.rest.schemas.storage import StorageBackendBody, StoragePolicyB
 from scalable.api.rest.views.base import EndpointView, parse_body, parse_namespace, parse_topic
 from scalable.domain.access import Permission
 from scalable.domain.errors import NamespaceNotFound, PulsarNotConfigured, TopicNotFound
+from scalable.domain.names import NamespaceName
 from scalable.services import storage as storage_service
 
 
@@ -39,15 +40,15 @@ class TopicStorageView(EndpointView):
     }
 
     def get(self, request: Request, **path: str) -> Response:
-        return Response(serialize_report(storage_service.get_policy(name=parse_topic(path))))
+        return Response(serialize_report(storage_service.get_policy(scope=parse_topic(path))))
 
     def post(self, request: Request, **path: str) -> Response:
         backend = parse_body(request, StorageBackendBody).backend
-        storage_service.set_policy(name=parse_topic(path), backend=backend)
+        storage_service.set_policy(scope=parse_topic(path), backend=backend)
         return Response(status=204)
 
     def delete(self, request: Request, **path: str) -> Response:
-        storage_service.set_policy(name=parse_topic(path), backend=None)
+        storage_service.set_policy(scope=parse_topic(path), backend=None)
         return Response(status=204)
 
 
@@ -79,13 +80,15 @@ class NamespaceStorageView(EndpointView):
     }
 
     def get(self, request: Request, **path: str) -> Response:
-        return Response(serialize_report(storage_service.get_namespace_policy(**parse_namespace(path))))
+        return Response(
+            serialize_report(storage_service.get_policy(scope=NamespaceName(**parse_namespace(path))))
+        )
 
     def post(self, request: Request, **path: str) -> Response:
         backend = parse_body(request, StorageBackendBody).backend
-        storage_service.set_namespace_policy(**parse_namespace(path), backend=backend)
+        storage_service.set_policy(scope=NamespaceName(**parse_namespace(path)), backend=backend)
         return Response(status=204)
 
     def delete(self, request: Request, **path: str) -> Response:
-        storage_service.set_namespace_policy(**parse_namespace(path), backend=None)
+        storage_service.set_policy(scope=NamespaceName(**parse_namespace(path)), backend=None)
         return Response(status=204)

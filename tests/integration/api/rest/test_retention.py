@@ -16,10 +16,11 @@ from scalable.domain.errors import (
     SegmentClaimed,
     TopicNotFound,
 )
+from scalable.domain.names import NamespaceName
 from scalable.models import Namespace
 from scalable.services import policies
 from tests.support.rest.client import NAMESPACE, Rest
-from tests.support.topology import ACTOR, make_topic, topic_name
+from tests.support.topology import make_topic, topic_name
 from tools.sandbox import LiveNode, ProcessFactory
 
 NAMESPACES = "/admin/v2/namespaces/public"
@@ -62,19 +63,21 @@ def test_retention_and_session_grace_are_independent(rest: Rest, path: str) -> N
 def test_services_reject_invalid_retention(db: None, seconds: int) -> None:
     make_topic("kept")
     with pytest.raises(InvalidParameter):
-        policies.set_retention(name=topic_name("kept"), seconds=seconds, actor=ACTOR)
+        policies.set_setting(scope=topic_name("kept"), setting=policies.RETENTION, seconds=seconds)
     with pytest.raises(InvalidParameter):
-        policies.set_namespace_retention(tenant="public", namespace="default", seconds=seconds, actor=ACTOR)
+        policies.set_setting(
+            scope=NamespaceName("public", "default"), setting=policies.RETENTION, seconds=seconds
+        )
 
 
 @pytest.mark.parametrize("seconds", [-0.5, float("nan")])
 def test_services_reject_invalid_session_grace(db: None, seconds: float) -> None:
     make_topic("kept")
     with pytest.raises(InvalidParameter):
-        policies.set_session_grace(name=topic_name("kept"), seconds=seconds, actor=ACTOR)
+        policies.set_setting(scope=topic_name("kept"), setting=policies.SESSION_GRACE, seconds=seconds)
     with pytest.raises(InvalidParameter):
-        policies.set_namespace_session_grace(
-            tenant="public", namespace="default", seconds=seconds, actor=ACTOR
+        policies.set_setting(
+            scope=NamespaceName("public", "default"), setting=policies.SESSION_GRACE, seconds=seconds
         )
 
 

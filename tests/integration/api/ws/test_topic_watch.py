@@ -11,6 +11,7 @@ from pytest_django.fixtures import Settings
 from scalable.client import AsyncProducer
 from scalable.client.watch import Topology
 from scalable.domain.names import TopicName
+from scalable.services import policies
 from scalable.services.controller import sessions as controller
 from scalable.services.operations import requests as operation_requests
 from scalable.services.topics import lifecycle as topics
@@ -94,7 +95,7 @@ async def test_full_detail_includes_operations_and_policy(live_node: LiveNode) -
         assert seen.detail is not None
         assert seen.detail.operations[0]["operationId"] == operation.operation_id
         assert seen.detail.operations[0]["phase"] == "PLANNED"
-        await run_sync(topics.set_auto_scale_policy, name=NAME, override={"maxSegments": 7}, actor=ACTOR)
+        await run_sync(policies.set_auto_scale_policy, scope=NAME, override={"maxSegments": 7})
         await watcher.until(lambda topology: policy_source(topology, "maxSegments") == "topic")
 
 
@@ -102,7 +103,7 @@ async def test_layout_watch_omits_detail_changes(live_node: LiveNode) -> None:
     await run_sync(create, NAME)
     async with watching(live_node, NAME) as watcher:
         assert watcher.topology.detail is None
-        await run_sync(topics.set_auto_scale_policy, name=NAME, override={"maxSegments": 7}, actor=ACTOR)
+        await run_sync(policies.set_auto_scale_policy, scope=NAME, override={"maxSegments": 7})
         await run_sync(operation_requests.request_split, name=NAME, segment_id=0, actor=ACTOR)
         assert await watcher.stays_silent(1.0)
 
@@ -245,7 +246,7 @@ async def test_snapshot_plus_deltas_equals_fresh_snapshot(live_node: LiveNode, d
     async with watching(live_node, NAME, detail=detail) as watcher:  # type: ignore[arg-type]
         await run_sync(split, NAME, 0)
         await run_sync(merge, NAME, 5, 1)
-        await run_sync(topics.set_auto_scale_policy, name=NAME, override={"enabled": False}, actor=ACTOR)
+        await run_sync(policies.set_auto_scale_policy, scope=NAME, override={"enabled": False})
         await run_sync(split, NAME, 6)
         await run_sync(controller.heartbeat_node, node_id=uuid.uuid4(), url="http://leader")
         await watcher.until_epoch(3)

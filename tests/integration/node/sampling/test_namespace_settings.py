@@ -7,7 +7,7 @@ from typing import Any, cast
 
 import pytest
 
-from scalable.domain.names import TopicName
+from scalable.domain.names import NamespaceName, TopicName
 from scalable.node import sampling
 from scalable.node.executor import Call
 from scalable.node.notifier import notifier
@@ -87,11 +87,11 @@ def make(namespace: str, count: int) -> list[TopicRecord]:
 
 
 def set_policy(namespace: str, override: dict[str, Any]) -> None:
-    policies.set_auto_scale_policy(tenant="public", namespace=namespace, override=override, actor="test")
+    policies.set_auto_scale_policy(scope=NamespaceName("public", namespace), override=override)
 
 
 def remove_policy(namespace: str) -> None:
-    policies.remove_auto_scale_policy(tenant="public", namespace=namespace, actor="test")
+    policies.remove_auto_scale_policy(scope=NamespaceName("public", namespace))
 
 
 def intervals(found: Collection[TopicRecord], milliseconds: int) -> dict[int, int]:

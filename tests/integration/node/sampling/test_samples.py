@@ -8,6 +8,7 @@ import pytest
 
 from scalable.domain.keyspace import HashRange, key_hash, segment_hash
 from scalable.domain.names import TopicName
+from scalable.services import policies
 from scalable.services.messages import streams
 from scalable.services.messages.load_samples import SAMPLES_TOPIC
 from scalable.services.topics import lifecycle as topics
@@ -31,8 +32,8 @@ def now_ms() -> int:
 def topic(live_node: LiveNode) -> topics.TopicRecord:
     """A topic of two segments that is sampled every 200 ms."""
     made = topics.create_topic(name=NAME, initial_segments=2, actor="test")
-    topics.set_auto_scale_policy(
-        name=NAME, override={"loadReportIntervalSeconds": 0.2, "rateWindowSeconds": 2}, actor="test"
+    policies.set_auto_scale_policy(
+        scope=NAME, override={"loadReportIntervalSeconds": 0.2, "rateWindowSeconds": 2}
     )
     return made
 

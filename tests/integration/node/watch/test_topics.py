@@ -14,6 +14,7 @@ from scalable.domain.names import TopicName
 from scalable.node.notifier import notifier
 from scalable.node.runtime import node
 from scalable.node.watch.topics import TopicFeeds, feeds
+from scalable.services import policies
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics import watch
 from scalable.wire.frames import Delta, ServerFrame, Snapshot, decode, decoder
@@ -239,7 +240,7 @@ async def test_failed_read_is_retried(
 
 
 async def set_max_segments(count: int) -> None:
-    await run_sync(topics.set_auto_scale_policy, name=NAME, override={"maxSegments": count}, actor=ACTOR)
+    await run_sync(policies.set_auto_scale_policy, scope=NAME, override={"maxSegments": count})
 
 
 async def stall_after_snapshot(peer: StalledPeer) -> None:

@@ -19,7 +19,7 @@ from scalable.models import (
     SubscriptionStats,
     Topic,
 )
-from scalable.services import load
+from scalable.services import load, policies
 from scalable.services.autoscale import evaluate as autoscaler
 from scalable.services.autoscale.evaluate import evaluate_due_topics, evaluate_topic
 from scalable.services.controller import sessions as controller
@@ -41,7 +41,7 @@ HOT = {**COLD, "msgRateIn": 10_001.0}
 def topic_with_policy(name: str = "scaled", *, segments: int = 1, **policy: object) -> TopicRecord:
     """Create a topic with a policy override. Cooldowns are disabled by default."""
     topic = make_topic(name, segments=segments)
-    topics.set_auto_scale_policy(name=topic.name, override={**EAGER, **policy}, actor=ACTOR)
+    policies.set_auto_scale_policy(scope=topic.name, override={**EAGER, **policy})
     return topics.get_topic(name=topic.name)
 
 
@@ -182,7 +182,7 @@ def test_unchanged_decision_is_not_recorded() -> None:
         evaluate_topic(incarnation=topic.incarnation)
     assert [row.rule for row in autoscaler.list_decisions(name=topic.name, limit=9)] == ["DISABLED"]
     assert topics.get_topic(name=topic.name).revision == revision + 1
-    topics.set_auto_scale_policy(name=topic.name, override=EAGER, actor=ACTOR)
+    policies.set_auto_scale_policy(scope=topic.name, override=EAGER)
     evaluate_topic(incarnation=topic.incarnation)
     assert [row.rule for row in autoscaler.list_decisions(name=topic.name, limit=9)] == [
         "LOAD_UNKNOWN",
@@ -195,7 +195,7 @@ def test_decision_history_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     topic = make_topic("flapping")
     for number in range(12):
         override = {"enabled": bool(number % 2)}
-        topics.set_auto_scale_policy(name=topic.name, override=override, actor=ACTOR)
+        policies.set_auto_scale_policy(scope=topic.name, override=override)
         evaluate_topic(incarnation=topic.incarnation)
     assert len(autoscaler.list_decisions(name=topic.name, limit=99)) == 5
 
@@ -223,7 +223,7 @@ def test_failing_topic_does_not_block_others(broken: object) -> None:
     assert Evaluation.objects.get(pk=failing.incarnation).failures == 2
     assert due_in_seconds(failing) > 0
     assert [operations(topic)[0][1] for topic in (first, last)] == ["msgRateIn", "msgRateIn"]
-    topics.set_auto_scale_policy(name=failing.name, override=EAGER, actor=ACTOR)
+    policies.set_auto_scale_policy(scope=failing.name, override=EAGER)
     report(failing, {0: HOT})
     evaluate_due_topics()
     assert operations(failing)[0][1] == "msgRateIn", "the next tick evaluates it again"

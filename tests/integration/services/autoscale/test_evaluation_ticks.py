@@ -11,6 +11,7 @@ import pytest
 from django.db import connections
 from django.utils import timezone
 
+from scalable.domain.names import NamespaceName
 from scalable.metadata import topics
 from scalable.models import Evaluation, LoadWatermark, Topic
 from scalable.services import policies
@@ -25,7 +26,7 @@ from tests.integration.services.autoscale.test_evaluate import (
     rules,
     topic_with_policy,
 )
-from tests.support.topology import ACTOR, make_topic
+from tests.support.topology import make_topic
 
 MALFORMED = {"maxSegments": "many"}
 
@@ -54,9 +55,7 @@ def test_change_during_evaluation_is_not_lost(monkeypatch: pytest.MonkeyPatch) -
     with ThreadPoolExecutor(1) as pool:
         evaluation = pool.submit(evaluate_in_thread, topic)
         assert has_read.wait(60)
-        policies.set_auto_scale_policy(
-            tenant="public", namespace="default", override={"enabled": False}, actor=ACTOR
-        )
+        policies.set_auto_scale_policy(scope=NamespaceName("public", "default"), override={"enabled": False})
         has_changed.set()
         evaluation.result()
     assert rules(topic)[0] != "DISABLED", "the first evaluation must use the old policy"

@@ -8,6 +8,7 @@ from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
 
 from scalable.domain.autoscale.evaluate import Decision, Snapshot, decide
+from scalable.domain.names import NamespaceName
 from scalable.metadata import autoscale
 from scalable.metadata import operations as operation_rows
 from scalable.models import (
@@ -21,7 +22,6 @@ from scalable.services.autoscale import evaluate as autoscaler
 from scalable.services.autoscale.evaluate import evaluate_due_topics, evaluate_if_due
 from scalable.services.controller import sessions as controller
 from scalable.services.operations import requests as operation_requests
-from scalable.services.topics import lifecycle as topics
 from tests.integration.services.autoscale.test_evaluate import (
     COLD,
     HOT,
@@ -51,21 +51,19 @@ def test_first_evaluation_is_one_interval_after_creation() -> None:
 def test_policy_change_is_evaluated_immediately() -> None:
     topic = topic_with_policy(autoScaleIntervalSeconds=3600)
     assert evaluate_due_topics() == [topic.incarnation]
-    topics.set_auto_scale_policy(name=topic.name, override={"enabled": False}, actor=ACTOR)
+    policies.set_auto_scale_policy(scope=topic.name, override={"enabled": False})
     assert evaluate_due_topics() == [topic.incarnation]
     assert rules(topic)[0] == "DISABLED"
-    topics.remove_auto_scale_policy(name=topic.name, actor=ACTOR)
+    policies.remove_auto_scale_policy(scope=topic.name)
     assert evaluate_due_topics() == [topic.incarnation]
 
 
 def test_namespace_policy_change_evaluates_all_topics() -> None:
     both = [make_topic(name) for name in ("one", "other")]
-    policies.set_auto_scale_policy(
-        tenant="public", namespace="default", override={"enabled": False}, actor=ACTOR
-    )
+    policies.set_auto_scale_policy(scope=NamespaceName("public", "default"), override={"enabled": False})
     assert set(evaluate_due_topics()) == {topic.incarnation for topic in both}
     assert [rules(topic) for topic in both] == [["DISABLED"], ["DISABLED"]]
-    policies.remove_auto_scale_policy(tenant="public", namespace="default", actor=ACTOR)
+    policies.remove_auto_scale_policy(scope=NamespaceName("public", "default"))
     assert set(evaluate_due_topics()) == {topic.incarnation for topic in both}
 
 

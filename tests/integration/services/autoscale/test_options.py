@@ -9,7 +9,7 @@ from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
 
 from scalable.domain.errors import MalformedPolicy, PolicyInvalid, SegmentsProtected, TopicNotFound
-from scalable.domain.names import TopicName
+from scalable.domain.names import NamespaceName, TopicName
 from scalable.domain.operations import Outcome
 from scalable.metadata.clock import milliseconds
 from scalable.models import Evaluation, Segment, Subscription
@@ -64,7 +64,7 @@ def finish(topic: TopicRecord) -> None:
 
 def test_recommended_profile_splits_into_equally_loaded_parts() -> None:
     topic = make_topic("live", segments=1)
-    topics.set_auto_scale_policy(name=topic.name, override={"profile": "recommended"}, actor=ACTOR)
+    policies.set_auto_scale_policy(scope=topic.name, override={"profile": "recommended"})
     parts = [1_600.0] * 16 + [100.0] * 16  # the lower half of the range has sixteen times the load
     report_minutes(topic, {0: parts}, minutes=6)
     report(topic, {0: {**COLD, "msgRateIn": sum(parts), "msgRateOut": sum(parts)}})
@@ -88,7 +88,7 @@ def test_load_history_triggers_only_policies_that_use_it() -> None:
     quiet = topic_with_policy("quiet", autoScaleIntervalSeconds=0.1)
     with_history = make_topic("looking", segments=1)
     override = {"profile": "recommended", "autoScaleIntervalSeconds": 0.1}
-    topics.set_auto_scale_policy(name=with_history.name, override=override, actor=ACTOR)
+    policies.set_auto_scale_policy(scope=with_history.name, override=override)
     evaluate_due_topics()
     Evaluation.objects.update(not_before="2000-01-01T00:00:00Z")
     for topic in (quiet, with_history):
@@ -239,7 +239,7 @@ def test_decisions_are_paginated() -> None:
     topic = make_topic("flapping")
     for number in range(7):
         override = {"enabled": bool(number % 2)}
-        topics.set_auto_scale_policy(name=topic.name, override=override, actor=ACTOR)
+        policies.set_auto_scale_policy(scope=topic.name, override=override)
         evaluate_topic(incarnation=topic.incarnation)
     decisions = autoscaler.list_decisions(name=topic.name, limit=99)
     pages, before = [], None
@@ -252,17 +252,17 @@ def test_decisions_are_paginated() -> None:
 
 def test_inherited_conflict_blocks_scaling_until_resolved() -> None:
     topic = make_topic("heir", segments=2)
-    topics.set_auto_scale_policy(name=topic.name, override={**EAGER, "minSegments": 8}, actor=ACTOR)
+    policies.set_auto_scale_policy(scope=topic.name, override={**EAGER, "minSegments": 8})
     subscribe(topic, "stream", consumers=9)
     where = {"tenant": "public", "namespace": "default"}
-    policies.set_auto_scale_policy(**where, override={"maxSegments": 4}, actor=ACTOR)
+    policies.set_auto_scale_policy(scope=NamespaceName(**where), override={"maxSegments": 4})
     assert evaluate_due_topics() == [topic.incarnation]
     assert rules(topic) == ["POLICY_INVALID"]
     (guard,) = autoscaler.list_decisions(name=topic.name, limit=1)[0].explanation["heldBy"]
     assert "4" in guard["detail"]
     assert "8" in guard["detail"]
     assert operations(topic) == []
-    policies.remove_auto_scale_policy(**where, actor=ACTOR)
+    policies.remove_auto_scale_policy(scope=NamespaceName(**where))
     evaluate_due_topics()
     assert operations(topic) == [("autoscaler", "consumer-count", (0,))]
 
@@ -283,7 +283,7 @@ def test_topic_at_a_limit_scales_in_the_other_direction(bound: str) -> None:
 
 def test_layout_changes_preserve_policy_and_properties() -> None:
     topic = make_topic("kept", segments=2, colour="red")
-    topics.set_auto_scale_policy(name=topic.name, override={"maxSegments": 9}, actor=ACTOR)
+    policies.set_auto_scale_policy(scope=topic.name, override={"maxSegments": 9})
     split = operation_requests.request_split(name=topic.name, segment_id=0, actor=ACTOR)
     topics.set_properties(name=topic.name, properties={"colour": "blue"}, actor=ACTOR)
     drive(split)
@@ -300,7 +300,7 @@ def test_layout_changes_preserve_policy_and_properties() -> None:
 def test_load_oscillating_around_threshold_does_not_flap() -> None:
     topic = make_topic("swinging", segments=1)
     override = {"splitCooldownSeconds": 0, "mergeCooldownSeconds": 0}
-    topics.set_auto_scale_policy(name=topic.name, override=override, actor=ACTOR)
+    policies.set_auto_scale_policy(scope=topic.name, override=override)
     for swing in range(10):
         total = 10_000.0 * (0.8 if swing % 2 else 1.2)
         active = read_layout(topic).active
@@ -318,7 +318,7 @@ def test_server_defaults_apply_without_overrides(settings: Any) -> None:
     report(topic, {0: HOT})
     evaluate_topic(incarnation=topic.incarnation)
     assert rules(topic)[0] == "MAX_SEGMENTS"
-    assert topics.effective_policy(name=topic.name).policy.max_segments == 1
+    assert policies.effective_policy(scope=topic.name).policy.max_segments == 1
 
 
 def test_load_change_threshold_is_configurable(settings: Any) -> None:

@@ -7,6 +7,7 @@ import pytest
 from scalable.domain.autoscale.policy import DURATION_FIELDS, MAX_SECONDS, resolve, violations
 from scalable.domain.errors import PolicyInvalid
 from scalable.models import Evaluation, Topic
+from scalable.services import policies
 from scalable.services.autoscale import evaluate as autoscaler
 from scalable.services.autoscale.evaluate import evaluate_due_topics, preview_decision
 from scalable.services.messages import load_samples
@@ -21,7 +22,7 @@ from tests.integration.services.autoscale.test_evaluate import (
     topic_with_policy,
 )
 from tests.integration.services.autoscale.test_options import report_minutes
-from tests.support.topology import ACTOR, make_topic
+from tests.support.topology import make_topic
 
 pytestmark = pytest.mark.django_db
 
@@ -52,9 +53,9 @@ def test_duration_is_either_rejected_or_usable(field: str) -> None:
         override = {**(suspect.auto_scale_policy or {}), field: seconds}
         if violations(resolve(override).policy):
             with pytest.raises(PolicyInvalid, match=field):
-                topics.set_auto_scale_policy(name=suspect.name, override=override, actor=ACTOR)
+                policies.set_auto_scale_policy(scope=suspect.name, override=override)
         else:
-            topics.set_auto_scale_policy(name=suspect.name, override=override, actor=ACTOR)
+            policies.set_auto_scale_policy(scope=suspect.name, override=override)
         store(suspect, override)
     assert set(evaluate_due_topics()) == {topic.incarnation for topic in (healthy, *created.values())}
     assert not Evaluation.objects.filter(failures__gt=0).exists()
@@ -96,16 +97,14 @@ def test_malformed_policy_does_not_block_sampling(broken: object) -> None:
 def test_huge_rate_window_is_rejected() -> None:
     topic = make_topic("endless")
     with pytest.raises(PolicyInvalid, match=r"rateWindowSeconds \(1e\+308\) is above 315360000"):
-        topics.set_auto_scale_policy(name=topic.name, override={"rateWindowSeconds": 1e308}, actor=ACTOR)
+        policies.set_auto_scale_policy(scope=topic.name, override={"rateWindowSeconds": 1e308})
 
 
 def test_policy_round_trips() -> None:
     topic = make_topic("sent back")
     for number in (1e16, 2.0**53, 2.0**53 + 2, 1e300):
-        topics.set_auto_scale_policy(
-            name=topic.name, override={"splitMsgRateInThreshold": number}, actor=ACTOR
-        )
+        policies.set_auto_scale_policy(scope=topic.name, override={"splitMsgRateInThreshold": number})
         stored = topics.get_topic(name=topic.name).auto_scale_policy
-        topics.set_auto_scale_policy(name=topic.name, override=stored, actor=ACTOR)
+        policies.set_auto_scale_policy(scope=topic.name, override=stored)
         assert topics.get_topic(name=topic.name).auto_scale_policy == stored
         autoscaler.evaluate_topic(incarnation=topic.incarnation)

@@ -20,6 +20,7 @@ from scalable.metadata.clock import milliseconds, to_datetime
 from scalable.metadata.load import load_records
 from scalable.models import LoadRollup
 from scalable.services import load as load_service
+from scalable.services import policies
 from scalable.services.autoscale.evaluate import evaluate_due_topics, evaluate_topic, preview_decision
 from scalable.services.load import ReportOutcome, advance_watermark, roll_up_history
 from scalable.services.topics import lifecycle as topics
@@ -93,7 +94,7 @@ class TestMaterialChange:
     @pytest.mark.parametrize(("profile", "slope"), [("recommended", -2), ("pip-483", 1)])
     def test_trend_changes_without_the_rates_if_the_policy_uses_it(self, profile: str, slope: int) -> None:
         topic = make_topic()
-        topics.set_auto_scale_policy(name=topic.name, override={"profile": profile}, actor=ACTOR)
+        policies.set_auto_scale_policy(scope=topic.name, override={"profile": profile})
         evaluate_topic(incarnation=topic.incarnation)
         report(load(topic, rate=100, trendRates=[9, 0, 0, 0], trendSlopes=[1, 0, 0, 0]))
         (before,) = load_records([topic.incarnation]).values()
@@ -212,10 +213,8 @@ class TestWatermark:
 
     def test_missing_or_stale_watermark_makes_load_unknown(self) -> None:
         topic = make_topic()
-        topics.set_auto_scale_policy(
-            name=topic.name,
-            override={"rateWindowSeconds": 20, "loadReportIntervalSeconds": 5},
-            actor=ACTOR,
+        policies.set_auto_scale_policy(
+            scope=topic.name, override={"rateWindowSeconds": 20, "loadReportIntervalSeconds": 5}
         )
         assert not load_service.topic_loads(name=topic.name).known
         report(watermark_ms=now_ms() - 61_000)
@@ -245,7 +244,7 @@ class TestWatermark:
     def test_short_window_tolerates_idle_nodes(self, window_seconds: float) -> None:
         policy = {"rateWindowSeconds": window_seconds, "loadReportIntervalSeconds": 0.1}
         topic = make_topic()
-        topics.set_auto_scale_policy(name=topic.name, override=policy, actor=ACTOR)
+        policies.set_auto_scale_policy(scope=topic.name, override=policy)
         report(load(topic), watermark_ms=now_ms() - IDLE_INTERVAL_SECONDS * 1_000)
         assert load_service.topic_loads(name=topic.name).known
         evaluate_topic(incarnation=topic.incarnation)
@@ -308,7 +307,7 @@ class TestValidation:
     def test_maximum_rates_do_not_overflow(self) -> None:
         topic = make_topic(segments=4)
         policy = {"profile": "recommended", "maxSegments": 8}
-        topics.set_auto_scale_policy(name=topic.name, override=policy, actor=ACTOR)
+        policies.set_auto_scale_policy(scope=topic.name, override=policy)
         max_rates = dict.fromkeys(("msgRateIn", "bytesRateIn", "msgRateOut", "bytesRateOut"), MAX_RATE)
         assert report(*[load(topic, key, **max_rates) for key in range(4)]).written == 4
         minutes = [this_minute_ms() - number * MINUTE_MS for number in range(6)]

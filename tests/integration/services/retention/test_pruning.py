@@ -13,7 +13,7 @@ from scalable.domain.operations import OperationKind, Phase
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.metadata import retention
 from scalable.models import Assignment, LoadRollup, Namespace, PrunedSegment, SegmentLoad, Subscription
-from scalable.services import load
+from scalable.services import load, policies
 from scalable.services import retention as pruning
 from scalable.services.load import advance_watermark
 from scalable.services.messages import streams
@@ -356,10 +356,10 @@ def test_late_ack_of_pruned_segment_is_rejected() -> None:
 
 def test_layout_changes_preserve_topic_settings() -> None:
     topic = make_topic("rewritten", owner="me")
-    topics.set_auto_scale_policy(name=topic.name, override={"maxSegments": 8}, actor=ACTOR)
+    policies.set_auto_scale_policy(scope=topic.name, override={"maxSegments": 8})
     set_retention(topic, 0)
     operation = request(OperationKind.SPLIT, topic)
-    topics.set_auto_scale_policy(name=topic.name, override={"maxSegments": 9}, actor=ACTOR)
+    policies.set_auto_scale_policy(scope=topic.name, override={"maxSegments": 9})
     drive(operation)
     drive(operation_requests.request_merge(name=topic.name, segment_ids=[1, 3], actor=ACTOR))
     assert set(prune(topic)) == {0, 1, 3}

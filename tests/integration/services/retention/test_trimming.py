@@ -138,7 +138,7 @@ def test_read_of_trimmed_offset_resumes_at_start() -> None:
 
 def test_load_samples_are_retained_for_one_hour() -> None:
     samples = topics.get_topic(name=SAMPLES_TOPIC)
-    effective = policies.get_retention(name=SAMPLES_TOPIC).effective
+    effective = policies.get_setting(scope=SAMPLES_TOPIC, setting=policies.RETENTION).effective
     assert effective == Resolved(HOUR, SettingSource.NAMESPACE)
     for number in range(5):
         append(samples, 1, f"sample {number}")

@@ -23,6 +23,7 @@ from scalable.domain.errors import (
 from scalable.domain.keyspace import HashRange
 from scalable.domain.names import TopicName
 from scalable.domain.operations import OperationKind
+from scalable.services import policies
 from scalable.services.operations import executor
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics import watch
@@ -143,7 +144,7 @@ def test_deletion_restores_row_counts() -> None:
         topic = make_topic(f"deleted-{number}")
         append_everywhere(topic, "message")
         drive(request(OperationKind.SPLIT, topic))
-        topics.set_auto_scale_policy(name=topic.name, override={"enabled": False}, actor=ACTOR)
+        policies.set_auto_scale_policy(scope=topic.name, override={"enabled": False})
         topics.delete_topic(name=topic.name, actor=ACTOR)
         with pytest.raises(TopicNotFound):
             topics.delete_topic(name=topic.name, actor=ACTOR)
@@ -164,16 +165,16 @@ def test_deletion_during_operation_requires_force() -> None:
 
 def test_policy_is_stored_and_resolved_with_sources() -> None:
     topic = make_topic("ruled")
-    assert topics.get_auto_scale_policy(name=topic.name) is None
+    assert policies.get_auto_scale_policy(scope=topic.name) is None
     override = {"maxSegments": 8, "splitMsgRateInThreshold": 2000}
-    topics.set_auto_scale_policy(name=topic.name, override=override, actor=ACTOR)
-    assert topics.get_auto_scale_policy(name=topic.name) == override
-    effective = topics.effective_policy(name=topic.name)
+    policies.set_auto_scale_policy(scope=topic.name, override=override)
+    assert policies.get_auto_scale_policy(scope=topic.name) == override
+    effective = policies.effective_policy(scope=topic.name)
     assert (effective.policy.max_segments, effective.policy.min_segments) == (8, 1)
     assert effective.sources["maxSegments"] is PolicySource.TOPIC
     assert effective.sources["minSegments"] is PolicySource.DEFAULT
-    topics.remove_auto_scale_policy(name=topic.name, actor=ACTOR)
-    assert topics.get_auto_scale_policy(name=topic.name) is None
+    policies.remove_auto_scale_policy(scope=topic.name)
+    assert policies.get_auto_scale_policy(scope=topic.name) is None
 
 
 @pytest.mark.parametrize(
@@ -189,18 +190,18 @@ def test_policy_is_stored_and_resolved_with_sources() -> None:
 )
 def test_a_bad_policy_changes_nothing(override: object, error: type[ScalableError]) -> None:
     topic = make_topic("ruled")
-    topics.set_auto_scale_policy(name=topic.name, override={"maxSegments": 8}, actor=ACTOR)
+    policies.set_auto_scale_policy(scope=topic.name, override={"maxSegments": 8})
     before = topics.get_topic(name=topic.name)
     with pytest.raises(error):
-        topics.set_auto_scale_policy(name=topic.name, override=override, actor=ACTOR)
+        policies.set_auto_scale_policy(scope=topic.name, override=override)
     assert topics.get_topic(name=topic.name) == before
 
 
 def test_split_preserves_policy_and_properties() -> None:
     topic = make_topic("kept", owner="me", cost="42")
-    topics.set_auto_scale_policy(name=topic.name, override={"maxSegments": 8}, actor=ACTOR)
+    policies.set_auto_scale_policy(scope=topic.name, override={"maxSegments": 8})
     drive(request(OperationKind.SPLIT, topic))
-    topics.set_auto_scale_policy(name=topic.name, override={"maxSegments": 9}, actor=ACTOR)
+    policies.set_auto_scale_policy(scope=topic.name, override={"maxSegments": 9})
     after = topics.get_topic(name=topic.name)
     assert (after.epoch, after.properties) == (1, {"owner": "me", "cost": "42"})
     assert after.auto_scale_policy == {"maxSegments": 9}
@@ -209,7 +210,7 @@ def test_split_preserves_policy_and_properties() -> None:
 def test_visible_changes_increment_revision() -> None:
     topic = make_topic("revised")
     revisions = [topic.revision]
-    topics.set_auto_scale_policy(name=topic.name, override={"maxSegments": 8}, actor=ACTOR)
+    policies.set_auto_scale_policy(scope=topic.name, override={"maxSegments": 8})
     revisions.append(topics.get_topic(name=topic.name).revision)
     operation = request(OperationKind.SPLIT, topic)
     revisions.append(topics.get_topic(name=topic.name).revision)

@@ -12,6 +12,7 @@ from django.db import connection, transaction
 from scalable.domain.errors import NamespaceNotFound
 from scalable.domain.names import TopicName
 from scalable.metadata.watch import CHANGE_RETENTION_SECONDS
+from scalable.services import policies
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics import namespaces, watch
 from scalable.services.topics.watch import Changes, Position, TopicList
@@ -70,9 +71,7 @@ def test_changes_since_a_position(space: str) -> None:
     assert not changed(position).changes
     topics.delete_topic(name=TopicName("public", SPACE, "gone"), actor=ACTOR)
     topics.set_properties(name=TopicName("public", SPACE, "tagged"), properties={"a": "1"}, actor=ACTOR)
-    topics.set_auto_scale_policy(
-        name=TopicName("public", SPACE, "kept"), override={"maxSegments": 7}, actor=ACTOR
-    )
+    policies.set_auto_scale_policy(scope=TopicName("public", SPACE, "kept"), override={"maxSegments": 7})
     created = create("made", b="2")
     found = changed(position)
     by_name = {change.name: (change.incarnation, dict(change.properties)) for change in found.changes}

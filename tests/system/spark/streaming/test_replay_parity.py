@@ -19,6 +19,7 @@ from scalable.replay import traces
 from scalable.replay.profile import ProfileRules
 from scalable.replay.topic import History, SimulatedTopic
 from scalable.replay.traces import ReplayConfig
+from scalable.services import policies
 from scalable.services.autoscale.evaluate import evaluate_topic
 from scalable.services.autoscale.snapshot import read_inputs_with_policy
 from scalable.services.messages.load_samples import topic_sampling
@@ -27,7 +28,7 @@ from scalable.services.topics import lifecycle as topics
 from scalable.services.topics.lifecycle import TopicRecord
 from spark.streaming.load_report import Pipeline
 from tests.support.processes import ProcessFactory
-from tests.support.topology import ACTOR, drive, make_topic, read_layout
+from tests.support.topology import drive, make_topic, read_layout
 from tests.system.spark.nodes import FakeDatabase, Node
 from tests.system.spark.streaming.oracle import Message
 from tests.system.spark.streaming.reporter import Reporter
@@ -142,7 +143,7 @@ def test_service_and_replay_see_the_same_load_and_scale_alike(
     assert max(counts) > 2 > counts[-1], "the trace must cause a multi-way split and a merge"
     reporter = Reporter(processes.node(), processes, {}, tmp_path)
     topic = make_topic("traced", segments=1)
-    topics.set_auto_scale_policy(name=topic.name, override=OVERRIDE, actor=ACTOR)
+    policies.set_auto_scale_policy(scope=topic.name, override=OVERRIDE)
     with reporter.configured(session, "--change-threshold=0.25", "--history-days=0") as options:
         pipeline = Pipeline(session, options)
         pipeline.start_rates()

@@ -1,0 +1,73 @@
+"""Queries for the settings that a topic or a namespace can override. Both tables have the same columns."""
+
+from dataclasses import dataclass, replace
+from typing import Any, Literal
+
+from scalable.domain.errors import NamespaceNotFound, TopicNotFound
+from scalable.domain.names import SettingScope, TopicName
+from scalable.metadata import namespaces, topics
+from scalable.metadata.subscriptions import get_incarnation
+from scalable.models import Namespace, Topic
+
+Column = Literal[
+    "auto_scale_policy", "quota", "retention_seconds", "session_grace_seconds", "storage_backend"
+]
+
+
+@dataclass(frozen=True, slots=True)
+class Overrides:
+    """One setting as stored for a topic and its namespace, or for a namespace alone.
+
+    `key` is the topic's incarnation or the namespace's id, according to `level`. A value of None inherits,
+    and so does an empty `storage_backend`.
+    """
+
+    column: Column
+    level: Literal["topic", "namespace"]
+    key: int
+    topic: Any
+    namespace: Any
+
+    @property
+    def own(self) -> Any:
+        """The value at `level`."""
+        return self.topic if self.level == "topic" else self.namespace
+
+    def with_own(self, value: Any) -> "Overrides":
+        return replace(self, **{self.level: value})
+
+
+def read(scope: SettingScope, column: Column) -> Overrides:
+    """Raises TopicNotFound or NamespaceNotFound."""
+    if isinstance(scope, TopicName):
+        return read_incarnation(get_incarnation(scope), column)
+    rows = Namespace.objects.filter(tenant=scope.tenant, name=scope.namespace)
+    for key, value in rows.values_list("pk", column):
+        return Overrides(column, "namespace", key, None, value)
+    raise NamespaceNotFound(namespace=str(scope))
+
+
+def read_incarnation(incarnation: int, column: Column) -> Overrides:
+    """Raises TopicNotFound."""
+    for own, inherited in Topic.objects.filter(pk=incarnation).values_list(column, f"namespace__{column}"):
+        return Overrides(column, "topic", incarnation, own, inherited)
+    raise TopicNotFound(topic=f"#{incarnation}")
+
+
+def lock(scope: SettingScope, column: Column) -> Overrides:
+    """Lock the topic or namespace, then read the setting. Raises TopicNotFound or NamespaceNotFound."""
+    if isinstance(scope, TopicName):
+        return read_incarnation(topics.lock(scope).incarnation, column)
+    namespaces.lock(scope.tenant, scope.namespace)
+    return read(scope, column)
+
+
+def write(stored: Overrides, value: Any) -> None:
+    """Replace the value that `lock` returned as `own`."""
+    model = Topic if stored.level == "topic" else Namespace
+    model.objects.filter(pk=stored.key).update(**{stored.column: value})
+
+
+def is_backend_selected(backend: str) -> bool:
+    """Return whether any topic or namespace selects this storage backend."""
+    return any(model.objects.filter(storage_backend=backend).exists() for model in (Namespace, Topic))
