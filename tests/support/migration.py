@@ -17,7 +17,7 @@ from scalable.pulsar.client import create_client, import_pulsar
 from scalable.pulsar.source import Partition, SourceTopic, admin_path
 from scalable.services.migration import runner
 from tests.support.pulsar import PulsarCluster
-from tests.system.faults.waiting import until
+from tests.support.waiting import wait_until
 
 TARGET = TopicName("public", "default", "orders")
 
@@ -55,7 +55,7 @@ class Source:
                     partition_key=f"key-{number % 100}",
                 )
             producer.flush()
-            until(lambda: len(results) == len(numbers), what="Pulsar's receipts")
+            wait_until(lambda: len(results) == len(numbers), what="Pulsar's receipts")
         assert set(results) == {import_pulsar().Result.Ok}
 
     def partitions(self) -> list[Partition]:

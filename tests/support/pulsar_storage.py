@@ -1,7 +1,6 @@
 """Helpers for tests that store payloads in Pulsar."""
 
-import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any, TypeVar
 
@@ -9,17 +8,10 @@ from scalable.storage.pulsar import payloads
 from scalable.storage.pulsar.payloads import get_transfers
 from scalable.storage.registry import SegmentStorage
 from scalable.storage.types import AppendOutcome, AppendRequest, ClaimResult, LockWait, SegmentKey
+from tests.support.waiting import wait_until
 
 T = TypeVar("T")
 WAIT_SECONDS = 90
-
-
-def wait_until(poll: Callable[[], T]) -> T:
-    deadline = time.monotonic() + WAIT_SECONDS
-    while not (result := poll()):
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
-    return result
 
 
 class UploadingStorage(SegmentStorage):

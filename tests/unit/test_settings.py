@@ -19,49 +19,10 @@ from scalable.domain.autoscale.policy import CHANGE_THRESHOLD, SETTINGS
 from scalable.utils.env import CLIENT_VARIABLES
 from spark.master import WITHHELD
 from tests.support.paths import ROOT
+from tests.support.settings import FILE, INVALID_VALUES, declared_settings
 
-FILE = ROOT / "scalable" / "settings.py"
-VALIDATORS = {
-    "validate_networks": "networks",
-    "validate_origins": "origins",
-    "validate_node_url": "site",
-    "url_scheme": "server",
-    "tenant/namespace": "namespace",
-    "validate_pulsar_url": "server",
-    "validate_database_url": "server",
-}
-WITH_FILES = {"secret", "public_key"}
 UNVALIDATED = {"SCALABLE_DATABASE_VOLUME", "SCALABLE_DATA_DIR", "SCALABLE_PREVIOUS_FAILURE", "SPARK_MASTER"}
 PARSED_BY_THE_DOMAIN = {"SCALABLE_UTC_OFFSET"}
-INVALID_VALUES = {
-    "bool": ("ture", "2", "-", "null"),
-    "float": ("fast", "nan", "inf", "-1", "1s", "1e18"),
-    "int": ("many", "1.5", "-1", "1e3", "5MB", "9" * 20),
-    "choice": ("JSONL", "loud"),
-    "networks": (
-        "proxy",
-        "10.1.0.0/33",
-        "10.1.0.7/16",
-        "10.1.0",
-        "*, 10.1.0.7",
-        "127.0.0.1:80",
-        "10.1.0.7 ::1",
-    ),
-    "origins": ("topics.example.com", "https://a/path", "https://good.example, bad"),
-    "site": (
-        "127.0.0.1:8080",
-        "ftp://host",
-        "https://",
-        "https://a:x",
-        "https://a/../b",
-        "https://a//b",
-        "https://u@a",
-    ),
-    "server": ("localhost:5432", "mysql://host/name", "http://host"),
-    "public_key": ("not a key", "-----BEGIN PUBLIC KEY-----"),
-    "namespace": ("segments", "a/b/c", "a/../b", "a/b?c"),
-    "file": ("missing.pem",),
-}
 COMPUTED_DEFAULTS = {
     "SCALABLE_PREPARED_STATEMENTS",
     *("DATABASE_URL", "SCALABLE_DATA_DIR", "SCALABLE_SECURE_COOKIES"),
@@ -69,24 +30,6 @@ COMPUTED_DEFAULTS = {
 }
 READ_ELSEWHERE = {"JAVA_HOME", *CLIENT_VARIABLES}  # launch/java.py
 NAME = re.compile(r"`([A-Z][A-Z_]+|scalableTopic[A-Za-z]+)`")
-
-
-def declared_settings() -> dict[str, tuple[str, ast.expr | None]]:
-    """Return the kind and the default expression of each variable that settings.py reads."""
-    found: dict[str, tuple[str, ast.expr | None]] = {}
-    for node in ast.walk(ast.parse(FILE.read_text())):
-        match node:
-            case ast.Call(
-                func=ast.Attribute(value=ast.Name(id="env"), attr=reader),
-                args=[ast.Constant(value=str(name)), *rest],
-            ):
-                source = ast.unparse(node)
-                reader = next((kind for check, kind in VALIDATORS.items() if check in source), reader)
-                assert reader in {*INVALID_VALUES, "str", "csv", "secret"}
-                found[name] = (reader, rest[0] if rest else None)
-                if reader in WITH_FILES:
-                    found[f"{name}_FILE"] = (f"{reader}_file", None)
-    return found
 
 
 def documented() -> Iterator[tuple[str, str]]:

@@ -12,7 +12,7 @@ from django.utils import timezone
 
 from scalable.models.audit import AuditEvent
 from scalable.services.access import authorization
-from tests.integration.cli.conftest import Command
+from tests.support.cli import Command
 
 
 def _audited(command: Command, *filters: str) -> list[tuple[str, str]]:

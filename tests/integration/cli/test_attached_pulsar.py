@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.cli.conftest import Command
 from tests.support.attached import poll
+from tests.support.cli import Command
 from tests.support.pulsar import PulsarCluster
 
 

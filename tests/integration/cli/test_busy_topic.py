@@ -7,7 +7,7 @@ import pytest
 
 from scalable.client import AsyncStreamConsumer, Producer
 from scalable.services.operations.executor import drive_operation
-from tests.integration.cli.conftest import Command, Result
+from tests.support.cli import Command, Result
 from tests.support.scaling import record_history
 
 pytestmark = pytest.mark.slow

@@ -17,7 +17,7 @@ import pytest
 from launch.processes.process import ManagedProcess
 from scalable.cli.invocation import find_token
 from scalable.cli.root import command as root
-from tests.integration.cli.conftest import Command
+from tests.support.cli import Command
 from tests.support.paths import ROOT
 from tests.support.processes import LiveNode, token
 

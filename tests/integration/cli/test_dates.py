@@ -4,7 +4,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from tests.integration.cli.conftest import Command
+from tests.support.cli import Command
 
 DATE_OPTIONS = (
     *(("daily-report", "--day"), ("policy-replay", "--day")),

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.cli.conftest import Command
+from tests.support.cli import Command
 
 TOPIC = "public/default/nested"
 DEPTHS = (101, 940, 960, 980, 1_000, 60_000)

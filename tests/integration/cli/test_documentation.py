@@ -12,8 +12,8 @@ import pytest
 
 from launch.processes.process import ManagedProcess
 from scalable.cli import exit_codes
-from tests.integration.cli.conftest import Command
 from tests.integration.cli.shell import ID, PAGE, find_example, run_block
+from tests.support.cli import Command
 from tests.support.paths import ROOT
 from tests.support.processes import LiveNode
 

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.cli.conftest import Command
+from tests.support.cli import Command
 
 TWICE = '{"maxSegments": 8, "minSegments": 1, "maxSegments": 9}'
 

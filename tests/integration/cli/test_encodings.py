@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.cli.conftest import Command
+from tests.support.cli import Command
 from tests.support.paths import ROOT
 
 TOPIC = "public/default/bytes"

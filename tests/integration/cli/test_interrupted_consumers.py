@@ -13,7 +13,7 @@ from threading import Barrier
 
 import pytest
 
-from tests.integration.cli.conftest import Command
+from tests.support.cli import Command
 from tests.support.paths import ROOT
 from tests.support.processes import LiveNode
 

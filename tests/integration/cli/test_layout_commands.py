@@ -14,7 +14,7 @@ from typing import IO, Any
 import pytest
 
 from launch.processes.process import ManagedProcess
-from tests.integration.cli.conftest import Command
+from tests.support.cli import Command
 from tests.support.paths import ROOT
 from tests.support.processes import LiveNode, ProcessFactory, token
 from tests.support.scaling import evaluate_at_rate, record_history

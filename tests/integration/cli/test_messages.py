@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 
-from tests.integration.cli.conftest import Command
 from tests.integration.cli.shell import BLOCK, run_block
+from tests.support.cli import Command
 from tests.support.paths import ROOT
 from tests.support.processes import LiveNode
 

@@ -1,6 +1,6 @@
 """The `quotas` commands."""
 
-from tests.integration.cli.conftest import Command
+from tests.support.cli import Command
 
 
 def test_remove_one_limit_or_all(command: Command) -> None:

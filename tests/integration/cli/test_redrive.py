@@ -18,7 +18,7 @@ from scalable.services.subscriptions.lifecycle import create_subscription
 from scalable.services.topics.lifecycle import create_topic
 from scalable.utils.prepared import execute
 from scalable.wire.records.batch import Record
-from tests.integration.cli.conftest import Command
+from tests.support.cli import Command
 from tests.support.processes import LiveNode
 from tests.support.rest.client import NAMESPACE, Rest
 

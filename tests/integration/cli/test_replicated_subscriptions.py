@@ -12,7 +12,7 @@ from scalable.domain.replication import Coverage
 from scalable.metadata.replication import progress
 from scalable.metadata.subscriptions import get_incarnation, list_for_topic, lock
 from scalable.services.replication.progress import TopicStreams
-from tests.integration.cli.conftest import Command
+from tests.support.cli import Command
 from tests.support.processes import LiveNode
 
 TOPIC = "public/default/moving"

@@ -1,6 +1,6 @@
 """The `autoscale` commands for schedules."""
 
-from tests.integration.cli.conftest import Command
+from tests.support.cli import Command
 
 TOPIC = "public/default/orders"
 

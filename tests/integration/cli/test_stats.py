@@ -1,7 +1,7 @@
 """The `stats` commands."""
 
 from scalable.services.stats.collector import collect_stats
-from tests.integration.cli.conftest import Command
+from tests.support.cli import Command
 
 TOPIC = "public/default/orders"
 

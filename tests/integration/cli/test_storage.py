@@ -1,6 +1,6 @@
 """The `storage` commands."""
 
-from tests.integration.cli.conftest import Command
+from tests.support.cli import Command
 
 
 def test_most_specific_policy_applies(command: Command) -> None:

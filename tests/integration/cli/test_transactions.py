@@ -2,7 +2,7 @@
 
 from functools import partial
 
-from tests.integration.cli.conftest import Command
+from tests.support.cli import Command
 
 
 def test_begin_inspect_and_end(command: Command) -> None:

@@ -20,9 +20,9 @@ from scalable.client import (
     StreamConsumer,
 )
 from scalable.domain.errors import CheckpointSuperseded, MessageTooLarge, TopicDeleted, TopicNotFound
-from tests.integration.client.test_deletion import wait_until
 from tests.support.client.topic_reader import stored_records
 from tests.support.processes import LiveNode
+from tests.support.waiting import wait_until
 
 
 def test_producer_can_be_shared_by_threads(live_node: LiveNode, admin: Admin, topic: str) -> None:

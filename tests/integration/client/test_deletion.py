@@ -1,8 +1,6 @@
 """Deleting something in use needs `force`, and clients do not bring it back."""
 
 import asyncio
-import time
-from collections.abc import Callable
 
 import pytest
 from django.core.management import call_command
@@ -11,15 +9,9 @@ from scalable import client
 from scalable.client import Admin, Producer, QueueConsumer, SubscriptionInUse, TopicInUse, TopicNotFound
 from scalable.models import ClientConnection
 from tests.support.processes import LiveNode, ProcessFactory
+from tests.support.waiting import wait_until
 
 WAIT_SECONDS = 60
-
-
-def wait_until(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + WAIT_SECONDS
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
 
 
 @pytest.mark.slow

@@ -11,11 +11,10 @@ from launch.ports import free_port
 from scalable.client import Admin, AsyncProducer, AsyncStreamConsumer, ConnectionLost, ServiceAddress
 from scalable.domain.errors import TopicExists
 from tests.support.client.proxy import TcpProxy
-from tests.support.processes import LiveNode, ProcessFactory
-from tests.support.ws.peers import eventually
+from tests.support.processes import QUICK_FAILOVER, LiveNode, ProcessFactory
+from tests.support.waiting import eventually
 
 TOPIC = "topic://public/default/several"
-QUICK = {"SCALABLE_NODE_HEARTBEAT_SECONDS": "0.2", "SCALABLE_NODE_TIMEOUT_SECONDS": "2"}
 
 
 def test_first_url_is_used_until_it_fails() -> None:
@@ -55,7 +54,7 @@ def test_invalid_url_list_is_rejected(urls: list[str] | str) -> None:
 @pytest.fixture
 def nodes(processes: ProcessFactory) -> list[LiveNode]:
     """Two nodes and a topic with two segments."""
-    started = [processes.node(**QUICK), processes.node(**QUICK)]
+    started = [processes.node(**QUICK_FAILOVER), processes.node(**QUICK_FAILOVER)]
     with Admin(started[0].url, started[0].admin_token) as admin:
         admin.create_topic(TOPIC, initial_segments=2)
     return started
@@ -126,7 +125,7 @@ async def test_producer_and_consumer_survive_node_kill(
 @pytest.mark.parametrize("end", [signal.SIGKILL, signal.SIGTERM])
 async def test_leave_is_repeated_at_new_leader(processes: ProcessFactory, end: signal.Signals) -> None:
     """Segments are reassigned after the 7-second failover, well before the 60-second grace period."""
-    slow = {**QUICK, "SCALABLE_NODE_TIMEOUT_SECONDS": "7"}
+    slow = {**QUICK_FAILOVER, "SCALABLE_NODE_TIMEOUT_SECONDS": "7"}
     leader, other = processes.node(**slow), processes.node(**slow)
     urls, token = [leader.url, other.url], leader.admin_token
     with Admin(leader.url, token) as admin:
@@ -159,7 +158,7 @@ async def test_flushing_consumer_does_not_evict_successor(
     processes: ProcessFactory,
 ) -> None:
     """The closing consumer reaches the new leader after its successor, with acks still pending."""
-    first = processes.node(**QUICK)
+    first = processes.node(**QUICK_FAILOVER)
     token = first.admin_token
     with Admin(first.url, token) as admin:
         admin.create_topic(TOPIC)
@@ -173,7 +172,7 @@ async def test_flushing_consumer_does_not_evict_successor(
         first.process.send_signal(signal.SIGKILL)
         former.acknowledge(message)
         closing = asyncio.create_task(former.close(60))
-        second = processes.node(**QUICK)
+        second = processes.node(**QUICK_FAILOVER)
         proxy.target_url = second.url
         async with AsyncStreamConsumer(second.url, TOPIC, "s", token, name="again") as successor:
             proxy.unblock_except("/consume/")
@@ -222,8 +221,8 @@ async def wait_for_segments(consumer: AsyncStreamConsumer, count: int) -> None:
 
 async def test_consumer_continues_without_leader(nodes: list[LiveNode], processes: ProcessFactory) -> None:
     """The dead leader's one-hour lease prevents the other node from taking over."""
-    leader = processes.node(**{**QUICK, "SCALABLE_NODE_TIMEOUT_SECONDS": "3600"})
-    other = processes.node(**{**QUICK, "SCALABLE_NODE_TIMEOUT_SECONDS": "3600"})
+    leader = processes.node(**{**QUICK_FAILOVER, "SCALABLE_NODE_TIMEOUT_SECONDS": "3600"})
+    other = processes.node(**{**QUICK_FAILOVER, "SCALABLE_NODE_TIMEOUT_SECONDS": "3600"})
     for node in nodes:
         node.process.stop()
     urls, token = [leader.url, other.url], leader.admin_token

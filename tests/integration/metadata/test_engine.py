@@ -19,7 +19,7 @@ from scalable.metadata.engine import base
 from scalable.metadata.engine.base import DatabaseWrapper
 from scalable.metadata.engine.deadlines import get_server
 from scalable.settings import TCP_KEEPALIVE_OPTIONS, _database
-from tests.system.faults.waiting import until
+from tests.support.waiting import wait_until
 
 WAIT_SECONDS = 60.0
 
@@ -58,7 +58,9 @@ def test_caller_waits_for_busy_connection(database: DatabaseWrapper) -> None:
     used = connect(database)
     with ThreadPoolExecutor(1) as threads:
         waiting = threads.submit(connect, database)
-        until(lambda: database.pool.get_stats().get("requests_errors", 0) > 2, what="several pool timeouts")
+        wait_until(
+            lambda: database.pool.get_stats().get("requests_errors", 0) > 2, what="several pool timeouts"
+        )
         assert not waiting.done()
         database.pool.putconn(used)
         assert waiting.result(WAIT_SECONDS).execute("SELECT 1").fetchone() == (1,)
@@ -69,7 +71,7 @@ def test_next_caller_reconnects_after_outage(database: DatabaseWrapper) -> None:
     redirect_pool(database, str(free_port()))
     with pytest.raises(PoolTimeout):
         connect(database)
-    until(lambda: database.pool.get_stats()["pool_size"] == 0, what="the pool to give up")
+    wait_until(lambda: database.pool.get_stats()["pool_size"] == 0, what="the pool to give up")
     redirect_pool(database, port)
     assert connect(database).execute("SELECT 1").fetchone() == (1,)
 
@@ -89,12 +91,12 @@ def test_full_server_is_distinguished_from_unreachable_server(
             with pytest.raises(PoolTimeout):
                 waiting.result(WAIT_SECONDS)
             return
-        until(
+        wait_until(
             lambda: get_server(database.get_connection_params()).connect_error is not None,
             what="a failed connection attempt",
         )
         errors = database.pool.get_stats().get("requests_errors", 0)
-        until(
+        wait_until(
             lambda: database.pool.get_stats().get("requests_errors", 0) > errors + 2,
             what="several pool timeouts",
         )

@@ -31,7 +31,7 @@ from scalable.storage.types import SegmentKey
 from scalable.wire.records.batch import Record, decode_batch, decode_header
 from tests.support.migration import TARGET, Source, advance, claim
 from tests.support.rest.client import NAMESPACE, Rest
-from tests.system.faults.waiting import until
+from tests.support.waiting import wait_until
 
 TOPIC = f"{NAMESPACE}/orders"
 MIGRATION = f"{TOPIC}/migration"
@@ -315,7 +315,7 @@ def test_messages_deleted_from_the_source_block_the_copy(rest: Rest, source: Sou
     source.request("PUT", "/unload")
     source.send(range(6, 9))
     source.request("DELETE", "/truncate")
-    until(lambda: source.partitions()[0].count_after(None) < 9, what="the deletion of the first ledger")
+    wait_until(lambda: source.partitions()[0].count_after(None) < 9, what="the deletion of the first ledger")
     assert "Pulsar deleted entry" in blocking_reason()
 
 
@@ -334,13 +334,13 @@ def test_copy_that_would_exceed_the_backlog_quota_of_the_source_is_rejected(
     with source.producer() as producer:
         producer.send(bytes(20_000))
     set_backlog_quota(source, "destination_storage", size_bytes=10_000)
-    until(lambda: "quota of 10000 bytes" in preview().get("reason", ""), what="the size limit")
+    wait_until(lambda: "quota of 10000 bytes" in preview().get("reason", ""), what="the size limit")
     assert rest.error("POST", f"{TOPIC}/migrate", {"source": source.name}) == (412, "source_not_migratable")
 
     set_backlog_quota(source, "destination_storage", size_bytes=1_000_000)
-    until(lambda: "backlog quota" in "".join(preview().get("warnings", [])), what="the warning")
+    wait_until(lambda: "backlog quota" in "".join(preview().get("warnings", [])), what="the warning")
     set_backlog_quota(source, "message_age", seconds=3_600)
-    until(lambda: "quota of 3600 seconds" in preview().get("reason", ""), what="the time limit")
+    wait_until(lambda: "quota of 3600 seconds" in preview().get("reason", ""), what="the time limit")
 
 
 def test_reserved_subscription_name_leaves_the_source_writable(rest: Rest, source: Source) -> None:

@@ -20,7 +20,7 @@ from scalable.services.topics.namespaces import create_namespace
 from tests.support.migration import TARGET, Source, advance, expire_leases
 from tests.support.processes import ProcessFactory
 from tests.support.pulsar import PulsarCluster, run_java
-from tests.system.faults.waiting import until
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.slow
 
@@ -43,7 +43,7 @@ def kill_before_commit(start_worker: Callable[[], ManagedProcess], index: int, p
             migration.read(TARGET).incarnation, index, first=first, first_offset=0, message_counts=[]
         )
         worker = start_worker()
-        until(lambda: bool(cursor.execute(WAITERS).fetchone()), what="the worker's append")
+        wait_until(lambda: bool(cursor.execute(WAITERS).fetchone()), what="the worker's append")
         worker.kill_group()
         assert worker.wait(60) is not None
         transaction.set_rollback(True)

@@ -21,15 +21,8 @@ from scalable.services.operations import requests as operation_requests
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics.lifecycle import TopicRecord
-from tests.integration.services.autoscale.test_evaluate import (
-    COLD,
-    EAGER,
-    HOT,
-    report,
-    subscribe,
-    topic_with_policy,
-)
 from tests.support.paths import ROOT
+from tests.support.services.autoscale import COLD, EAGER, HOT, report, subscribe, topic_with_policy
 from tests.support.services.consumer_group import elect_leader
 from tests.support.topology import ACTOR, append_everywhere, drive, make_topic, read_layout
 

@@ -10,10 +10,10 @@ from scalable.client import Admin, Producer, QueueConsumer
 from scalable.metadata import controller, presence
 from scalable.models import ClientConnection, Node
 from scalable.node.connections import PresenceTracker
-from tests.integration.client.consumer.test_queue import until
 from tests.support.processes import LiveNode
 from tests.support.rest.client import NAMESPACE, Rest
 from tests.support.services.consumer_group import new_node
+from tests.support.waiting import eventually
 
 
 def test_stats_list_the_clients_of_another_node(live_node: LiveNode) -> None:
@@ -26,7 +26,7 @@ def test_stats_list_the_clients_of_another_node(live_node: LiveNode) -> None:
             (consumer,) = stats["subscriptions"]["s"]["consumers"]
             assert (consumer["consumerName"], consumer["connected"]) == ("worker", True)
             assert rest.json(f"{NAMESPACE}/jobs/subscriptions/s")["consumers"] == [consumer]
-        asyncio.run(until(lambda: not admin.get_stats("jobs")["connectedProducers"]))
+        asyncio.run(eventually(lambda: not admin.get_stats("jobs")["connectedProducers"]))
 
 
 @pytest.mark.django_db

@@ -14,7 +14,7 @@ from scalable.client import Admin
 from scalable.domain.errors import Forbidden, PeerInUse, PeerInvalid, SecretKeyRequired
 from scalable.services.access.authorization import mint_token
 from tests.support.replication import PEER_ROLE, TOPIC, Link, Site, Sites
-from tests.support.services.peers import connect
+from tests.support.services.replication import connect
 
 
 def dump_database(site: Site) -> str:

@@ -5,7 +5,7 @@ from uuid import uuid4
 from scalable.client import Admin, Producer, StreamConsumer
 from tests.support.pulsar import PulsarCluster
 from tests.support.replication import TOPIC, Site
-from tests.system.launch.children import wait_until
+from tests.support.waiting import wait_until
 
 
 def test_payloads_in_pulsar_are_replicated(east: Site, west: Site, pulsar_cluster: PulsarCluster) -> None:

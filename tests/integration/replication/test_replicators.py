@@ -7,7 +7,7 @@ import pytest
 from scalable.metadata.replication import links
 from tests.support.replication import Site, by_key
 from tests.support.topology import make_topic
-from tests.system.launch.children import wait_until
+from tests.support.waiting import wait_until
 
 
 def test_links_are_shared_evenly_and_then_stay(east: Site, west: Site) -> None:

@@ -24,7 +24,7 @@ from scalable.services.replication import rules
 from scalable.services.replication.rules import sweep_links
 from scalable.services.subscriptions.lifecycle import create_subscription, find_subscription
 from tests.support.replication import NAMESPACE, TOPIC, Link, Site, by_key
-from tests.support.services.peers import connect
+from tests.support.services.replication import connect
 
 RESERVED = "__replication.west"
 

@@ -15,8 +15,8 @@ from scalable.services.stats import subscriptions as subscription_stats
 from scalable.services.subscriptions import reconcile, seek
 from scalable.services.subscriptions.cursors import AtTime
 from scalable.storage.registry import SegmentStorage, override_storage
-from tests.integration.services.subscriptions.test_lifecycle import create
 from tests.support.services.consumer_group import Group
+from tests.support.services.subscriptions import create
 from tests.support.topology import ACTOR, append_everywhere, drive, make_topic
 
 pytestmark = pytest.mark.django_db

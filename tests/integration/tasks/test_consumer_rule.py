@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 
 import pytest
 
 from launch.processes.process import ManagedProcess
 from scalable.client import Admin, AsyncStreamConsumer
 from tests.support.processes import LiveNode
-from tests.system.faults.waiting import until
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.slow]
 TOPIC = "topic://public/default/joined"
@@ -33,10 +32,6 @@ def held_by(admin: Admin) -> list[str]:
 
 def operations(admin: Admin) -> list[tuple[str, str, str | None]]:
     return [(each["kind"], each["reason"], each["outcome"]) for each in admin.list_operations(TOPIC)]
-
-
-async def eventually(condition: Callable[[], bool], *, what: str) -> None:
-    await asyncio.to_thread(until, condition, what=what)
 
 
 async def test_joining_and_leaving_consumers_trigger_evaluation(

@@ -30,7 +30,7 @@ from tasks.app import app
 from tests.support.processes import ProcessFactory
 from tests.support.services.aged_topics import split_topic
 from tests.support.topology import ACTOR, append_everywhere, make_topic, read_all, read_layout, request
-from tests.system.faults.waiting import until
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.slow]
 
@@ -85,10 +85,10 @@ def test_worker_completes_split_and_merge(celery_worker_process: ManagedProcess)
     topic = make_topic("driven")
     messages = append_everywhere(topic, "before")
     split = request(OperationKind.SPLIT, topic)
-    until(partial(succeeded, split.operation_id), what="the split")
+    wait_until(partial(succeeded, split.operation_id), what="the split")
     everything = [segment.segment_id for segment in read_layout(topic).active]
     merge = operation_requests.request_merge(name=topic.name, segment_ids=everything, actor=ACTOR)
-    until(partial(succeeded, merge.operation_id), what="the merge")
+    wait_until(partial(succeeded, merge.operation_id), what="the merge")
     assert [segment.segment_id for segment in read_layout(topic).active] == list(merge.plan.child_ids)
     assert sorted(read_all(topic)) == sorted(messages)
 
@@ -99,7 +99,7 @@ def test_worker_evaluates_topic_after_consumer_change(
     topic = make_topic("joined")
     autoscale.schedule(topic.incarnation)
     events.publish(ConsumersChanged(topic.incarnation))
-    until(partial(_decided, topic), what="a decision")
+    wait_until(partial(_decided, topic), what="a decision")
 
 
 def _decided(topic: TopicRecord) -> bool:
@@ -123,7 +123,7 @@ def test_sweep_recovers_request_made_while_broker_is_down(
     quick = {**service_environment, "SCALABLE_OPERATION_SWEEP_SECONDS": "0.5"}
     processes.worker(SCALABLE_OPERATION_SWEEP_SECONDS="0.5")
     processes.run(beat_spec(environment=quick, schedule=tmp_path / "beat"))
-    until(partial(succeeded, operation_id), what="the sweep and the split")
+    wait_until(partial(succeeded, operation_id), what="the sweep and the split")
 
 
 def test_worker_survives_broker_crash_during_task(
@@ -138,17 +138,17 @@ def test_worker_survives_broker_crash_during_task(
     with transaction.atomic():
         topic_metadata.lock_incarnation(topic.incarnation)
         _queue(broker.url, operation_id)
-        until(lambda: read(operation_id).attempts > 0, what="the task to start")
+        wait_until(lambda: read(operation_id).attempts > 0, what="the task to start")
         first.kill_group()
-        until(lambda: "Connection to broker lost" in worker.log.tail(200), what="the disconnect")
-    until(partial(succeeded, operation_id), what="the split to finish")
+        wait_until(lambda: "Connection to broker lost" in worker.log.tail(200), what="the disconnect")
+    wait_until(partial(succeeded, operation_id), what="the split to finish")
     processes.run(broker.spec)
     everything = [segment.segment_id for segment in read_layout(topic).active]
     merge = operation_requests.request_merge(
         name=topic.name, segment_ids=everything, actor=ACTOR
     ).operation_id
     _queue(broker.url, merge)
-    until(partial(succeeded, merge), what="the same worker to run the merge")
+    wait_until(partial(succeeded, merge), what="the same worker to run the merge")
     assert worker.returncode is None
 
 
@@ -167,7 +167,7 @@ def test_hung_broker_does_not_block_requests(processes: ProcessFactory, tmp_path
             assert response.status_code == 202
     hung.send_signal(signal.SIGCONT)
     processes.worker(REDIS_URL=broker.url)
-    until(lambda: len(read_layout(topic).active) > 16, what="a queued split")
+    wait_until(lambda: len(read_layout(topic).active) > 16, what="a queued split")
 
 
 def _queue(broker_url: str, operation_id: str) -> None:
@@ -183,7 +183,7 @@ def test_beat_triggers_autoscaling(
     quick = {**service_environment, "SCALABLE_AUTOSCALE_TICK_SECONDS": "0.5"}
     processes.worker()
     processes.run(beat_spec(environment=quick, schedule=tmp_path / "beat"))
-    until(partial(_decided, topic), what="a decision")
+    wait_until(partial(_decided, topic), what="a decision")
 
 
 def test_beat_triggers_pruning_and_namespace_deletion(
@@ -195,5 +195,5 @@ def test_beat_triggers_pruning_and_namespace_deletion(
     quick = {**service_environment, "SCALABLE_RETENTION_SWEEP_SECONDS": "0.5"}
     processes.worker(SCALABLE_RETENTION_SWEEP_SECONDS="0.5")
     processes.run(beat_spec(environment=quick, schedule=tmp_path / "beat"))
-    until(lambda: set(read_layout(topic).segments) == {1, 2}, what="the sweep")
-    until(lambda: not Namespace.objects.filter(name="doomed").exists(), what="the namespace deletion")
+    wait_until(lambda: set(read_layout(topic).segments) == {1, 2}, what="the sweep")
+    wait_until(lambda: not Namespace.objects.filter(name="doomed").exists(), what="the namespace deletion")

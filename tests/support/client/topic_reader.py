@@ -31,3 +31,9 @@ def values_by_key(records: list[Record]) -> dict[str | None, list[bytes]]:
     for record in records:
         found.setdefault(record.key, []).append(non_null(record.value))
     return found
+
+
+def active_ids(admin: Admin, topic: str) -> list[int]:
+    segments = admin.get_topic(topic)["segments"].values()
+    active = [segment for segment in segments if segment["state"] == "ACTIVE"]
+    return [each["segmentId"] for each in sorted(active, key=lambda each: each["hashRange"]["start"])]

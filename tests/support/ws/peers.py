@@ -2,7 +2,7 @@
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager, suppress
 from typing import ParamSpec, TypeVar
 
@@ -34,7 +34,7 @@ from scalable.wire.frames import (
     encode_publish,
 )
 from scalable.wire.records.batch import Codec, Record, encode_batch
-from tests.system.faults.waiting import until
+from tests.support.waiting import wait_until
 from tools.sandbox import LiveNode
 
 F = TypeVar("F")
@@ -148,15 +148,6 @@ async def run_sync(function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) 
     return await asyncio.to_thread(call)
 
 
-async def eventually(poll: Callable[[], Awaitable[T]]) -> T:
-    """Poll until the result is truthy and return it."""
-    async with asyncio.timeout(WAIT_SECONDS):
-        while True:
-            if found := await poll():
-                return found
-            await asyncio.sleep(0.05)
-
-
 def batch(
     keys: Iterable[str], *, first_sequence: int = 0, value: bytes = b"", codec: Codec = Codec.NONE
 ) -> bytes:
@@ -187,7 +178,7 @@ def any_keys(count: int) -> list[str]:
 def wait_until_subscribed(node: LiveNode) -> None:
     """Wait for a node's first Redis subscription, which makes all its sockets reread the database."""
     url = f"{node.url}/readyz"
-    until(lambda: "pubsub: ok" in httpx.get(url, timeout=30).text, what="the node to subscribe")
+    wait_until(lambda: "pubsub: ok" in httpx.get(url, timeout=30).text, what="the node to subscribe")
 
 
 def rest(node: LiveNode, method: str, path: str, **options: object) -> httpx.Response:

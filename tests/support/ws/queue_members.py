@@ -5,8 +5,10 @@ from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
 from typing import NamedTuple, TypeVar
 
+from scalable.domain.operations import Outcome
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.services.messages import streams
+from scalable.services.operations import requests as operation_requests
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.wire.frames import (
@@ -19,9 +21,9 @@ from scalable.wire.frames import (
     Welcome,
 )
 from scalable.wire.records.batch import decode_batch
-from tests.support.topology import make_topic
+from tests.support.topology import ACTOR, drive, make_topic
 from tests.support.values import non_null
-from tests.support.ws.peers import Peer, run_sync, socket
+from tests.support.ws.peers import Peer, any_keys, batch, run_sync, socket
 from tools.sandbox import LiveNode
 
 F = TypeVar("F", bound=Frame)
@@ -151,3 +153,12 @@ async def publish(topic: TopicRecord, *batches: bytes, segment_id: int = 0) -> N
         batches=batches,
         producer=None,
     )
+
+
+def some(count: int, first: int = 0) -> bytes:
+    return batch(any_keys(1) * count, first_sequence=first)
+
+
+def split(topic: TopicRecord, segment_id: int = 0) -> None:
+    operation = operation_requests.request_split(name=topic.name, segment_id=segment_id, actor=ACTOR)
+    assert drive(operation).outcome is Outcome.SUCCEEDED

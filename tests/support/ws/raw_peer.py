@@ -7,8 +7,8 @@ from urllib.parse import urlsplit
 import msgspec
 
 from scalable.wire.frames import PROTOCOL_VERSION, Hello
-from tests.integration.api.middleware.test_hosts import UPGRADE, request
 from tests.support.processes import LiveNode
+from tests.support.rest.slow_requests import RawRequest
 from tests.support.ws.peers import ROOT
 
 TEXT, BINARY, CONTINUATION, CLOSE, PING = 0x1, 0x2, 0x0, 0x8, 0x9
@@ -72,3 +72,24 @@ def _close_code(frames: bytes) -> int | None:
             return int.from_bytes(frames[begin : begin + 2])
         frames = frames[begin + size :]
     return None
+
+
+UPGRADE = {
+    "Connection": "Upgrade",
+    "Upgrade": "websocket",
+    "Sec-WebSocket-Version": "13",
+    "Sec-WebSocket-Key": "dGhlIHNhbXBsZSBub25jZQ==",
+}
+
+
+def request(
+    path: str, hosts: tuple[str, ...], headers: dict[str, str], *, version: str = "1.1"
+) -> RawRequest:
+    """Build a request with one Host header per entry of `hosts`."""
+    fields = [*(("Host", host) for host in hosts), *headers.items()]
+    lines = [f"GET {path} HTTP/{version}", *(f"{name}: {value}" for name, value in fields), "", ""]
+    return RawRequest("\r\n".join(lines).encode())
+
+
+SEGMENTS_THAT_FILL_A_SOCKET = 24_000
+"""Enough for the snapshot to exceed the kernel's socket buffers."""

@@ -1,10 +1,15 @@
 """Test consumers for the stream subscription `s` of the topic `orders`."""
 
+import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
+import pytest
+
+from scalable.services.messages import streams
+from scalable.services.topics.lifecycle import TopicRecord
 from scalable.wire.frames import Assignment, Attach, Register, Welcome
-from tests.support.ws.peers import Peer, socket
+from tests.support.ws.peers import Peer, run_sync, socket
 from tools.sandbox import LiveNode
 
 PRODUCE = "produce/public/default/orders"
@@ -65,3 +70,21 @@ async def reader(node: LiveNode, name: str) -> AsyncIterator[Peer]:
 async def attach(peer: Peer, owner: Member, segment_id: int, *, permits: int = 1_000) -> None:
     """Attach a segment with the generation from its owner's assignment."""
     await peer.send(Attach(segment_id=segment_id, generation=owner.owned[segment_id], permits=permits))
+
+
+async def publish(topic: TopicRecord, segment_id: int, *batches: bytes) -> None:
+    """Append directly from the test process."""
+    await run_sync(
+        streams.append,
+        name=topic.name,
+        incarnation=topic.incarnation,
+        segment_id=segment_id,
+        batches=batches,
+        producer=None,
+    )
+
+
+async def assert_no_delivery(peer: Peer, seconds: float = 0.5) -> None:
+    with pytest.raises(TimeoutError):
+        async with asyncio.timeout(seconds):
+            await peer.receive()

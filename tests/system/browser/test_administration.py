@@ -5,7 +5,7 @@ import pytest
 from playwright.async_api import Locator, Page, expect
 
 from scalable.client import AsyncStreamConsumer
-from tests.system.browser.conftest import PASSWORD, Console
+from tests.support.console import PASSWORD, Console
 
 pytestmark = pytest.mark.slow
 

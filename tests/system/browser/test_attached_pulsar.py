@@ -11,9 +11,9 @@ from playwright.async_api import expect
 
 from launch.java import java_environment
 from launch.processes.process import ProcessSpec
+from tests.support.console import Console
 from tests.support.processes import ProcessFactory
 from tests.support.pulsar import PulsarCluster, java_command
-from tests.system.browser.conftest import Console
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 

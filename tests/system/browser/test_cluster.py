@@ -18,9 +18,9 @@ from scalable.domain.jobs import Counts, JobKind, JobState
 from scalable.models import Heartbeat, LoadWatermark, Schedule
 from scalable.services import cluster, jobs
 from scalable.services.access import users
+from tests.support.console import Console
 from tests.support.processes import ProcessFactory
 from tests.support.ws.peers import run_sync
-from tests.system.browser.conftest import Console
 
 pytestmark = pytest.mark.slow
 

@@ -10,7 +10,7 @@ import pytest
 from playwright.async_api import expect
 
 from scalable.client import AsyncProducer
-from tests.system.browser.conftest import Console
+from tests.support.console import Console
 
 pytestmark = pytest.mark.slow
 

@@ -2,7 +2,7 @@
 
 from playwright.async_api import expect
 
-from tests.system.browser.conftest import Console
+from tests.support.console import Console
 
 MOUNT = """async () => {
   const kit = await import("/static/webui/js/kit/index.js");

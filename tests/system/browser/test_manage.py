@@ -2,7 +2,7 @@
 
 from playwright.async_api import expect
 
-from tests.system.browser.conftest import Console
+from tests.support.console import Console
 
 
 async def test_create_edit_and_list_users(console: Console) -> None:

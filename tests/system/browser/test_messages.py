@@ -6,9 +6,9 @@ from typing import Any
 import pytest
 from playwright.async_api import Page, Route, expect
 
-from tests.integration.client.consumer.test_corrupt_batches import corrupt_batch
+from tests.support.client.corrupt_batches import corrupt_batch
+from tests.support.console import Console
 from tests.support.ws.peers import run_sync
-from tests.system.browser.conftest import Console
 
 pytestmark = pytest.mark.slow
 

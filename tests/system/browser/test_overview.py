@@ -13,7 +13,7 @@ from scalable.domain.stats import Levels, Measurement, Rates, SubscriptionLevels
 from scalable.metadata import stats
 from scalable.models import Subscription
 from scalable.services.stats.collector import collect_stats, record_traffic
-from tests.system.browser.conftest import Console
+from tests.support.console import Console
 
 pytestmark = pytest.mark.slow
 ORDERS = "scalable/public/default/orders"

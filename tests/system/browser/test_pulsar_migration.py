@@ -5,11 +5,11 @@ from collections.abc import Iterator
 import pytest
 from playwright.async_api import expect
 
+from tests.support.console import Console
 from tests.support.migration import Source, advance, new_source
 from tests.support.processes import LiveNode, ProcessFactory
 from tests.support.pulsar import PulsarCluster
 from tests.support.ws.peers import run_sync
-from tests.system.browser.conftest import Console
 
 pytestmark = pytest.mark.slow
 

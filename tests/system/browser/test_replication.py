@@ -7,11 +7,11 @@ from scalable.domain.replication import GapCause
 from scalable.metadata.clock import seconds_from_now
 from scalable.metadata.replication import links
 from scalable.metadata.replication.links import record_gap
+from tests.support.console import Console
 from tests.support.services.aged_topics import subscribe
-from tests.support.services.peers import add_link
+from tests.support.services.replication import add_link
 from tests.support.topology import make_topic
 from tests.support.ws.peers import run_sync
-from tests.system.browser.conftest import Console
 
 pytestmark = pytest.mark.slow
 

@@ -8,10 +8,10 @@ from playwright.async_api import Page, expect
 
 from scalable.domain.autoscale.decision import BLOCKING_GUARDS, Decision, Guard, GuardCode
 from scalable.domain.autoscale.policy import DEFAULTS, RECOMMENDED
+from tests.support.console import Console
 from tests.support.rest.client import drive
 from tests.support.scaling import evaluate_at_rate, record_history
 from tests.support.ws.peers import run_sync
-from tests.system.browser.conftest import Console
 
 pytestmark = pytest.mark.slow
 

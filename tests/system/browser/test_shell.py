@@ -5,8 +5,8 @@ import re
 import pytest
 from playwright.async_api import WebSocketRoute, expect
 
+from tests.support.console import PASSWORD, Console
 from tests.support.processes import ProcessFactory
-from tests.system.browser.conftest import PASSWORD, Console
 
 ORDERS = "scalable/public/default/orders"
 

@@ -8,8 +8,8 @@ from django.db import connection
 from playwright.async_api import expect
 
 from scalable.client import AsyncKeySharedConsumer, AsyncQueueConsumer, AsyncStreamConsumer
+from tests.support.console import Console
 from tests.support.rest.client import drive
-from tests.system.browser.conftest import Console
 
 pytestmark = pytest.mark.slow
 ORDERS = "scalable/public/default/orders"

@@ -2,7 +2,7 @@
 
 from playwright.async_api import expect
 
-from tests.system.browser.conftest import Console
+from tests.support.console import Console
 
 HOSTILE_NAME = "<img src=x onerror=alert(1)> é?#%"
 

@@ -17,9 +17,9 @@ from playwright.async_api import Locator, expect
 from scalable.domain.load import METRICS
 from scalable.models import LoadWatermark
 from scalable.services.load import roll_up_history
+from tests.support.console import Console
 from tests.support.rest.client import drive
 from tests.support.ws.peers import run_sync
-from tests.system.browser.conftest import Console
 
 TOPIC = "scalable/public/default/orders"
 MINUTE_MS = 60_000

@@ -3,11 +3,11 @@
 import pytest
 from playwright.async_api import expect
 
+from tests.support.console import Console
 from tests.support.services.aged_topics import subscribe
 from tests.support.services.transactions import begin, write
 from tests.support.topology import make_topic
 from tests.support.ws.peers import run_sync
-from tests.system.browser.conftest import Console
 
 pytestmark = pytest.mark.slow
 

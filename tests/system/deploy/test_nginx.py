@@ -16,9 +16,9 @@ from launch.ports import free_port
 from launch.processes.process import ProcessSpec
 from scalable.client import Admin, Producer, QueueConsumer, StreamConsumer
 from scalable.wire.transport import client_context
+from tests.support.certificates import LOCAL, Authority
 from tests.support.processes import ProcessFactory, token
 from tests.system.deploy.programs import find_program, is_listening, read_configuration
-from tests.system.launch.test_tls import LOCAL, Authority
 
 pytestmark = pytest.mark.slow
 

@@ -25,10 +25,10 @@ from launch.processes.process import ROOT, ManagedProcess, ProcessSpec, Watchdog
 from launch.services import beat_spec, is_healthy, node_argv, replicator_spec, worker_spec
 from launch.tls import Tls
 from scalable.client import Admin, AsyncProducer
+from tests.support.certificates import LOCAL, Authority
 from tests.support.processes import Sandbox
+from tests.support.waiting import wait_until
 from tests.system.docs import deployment as pages
-from tests.system.launch.children import wait_until
-from tests.system.launch.test_tls import LOCAL, Authority
 
 TOPIC = "topic://public/default/deployed"
 ADDRESSES_AND_NAMES = {
@@ -202,7 +202,7 @@ class Installation:
 
     def await_ready(self, number: int) -> None:
         tls = Tls(self._folder / "etc" / "node.pem", self._folder / "etc" / "node.key")
-        wait_until(lambda: is_healthy(f"{self.url(number)}/readyz", tls), seconds=START_SECONDS)
+        wait_until(lambda: is_healthy(f"{self.url(number)}/readyz", tls), timeout_seconds=START_SECONDS)
 
     def restart_node(self, number: int) -> None:
         """Stop a node gracefully and start it again on the same port."""
@@ -296,7 +296,7 @@ def check_processes(installation: Installation, admin: Admin) -> None:
     assert "***" not in worker.log.path.read_text()
     urls = {node["url"] for node in admin.list_nodes()}
     assert urls == {installation.url(1), installation.url(2)}
-    wait_until(lambda: admin.list_decisions(TOPIC) != [], seconds=60)  # Requires beat.
+    wait_until(lambda: admin.list_decisions(TOPIC) != [])  # Requires beat.
 
 
 def metric(admin: Admin, name: str) -> float | None:
@@ -315,9 +315,9 @@ def test_documented_load_reporter_works_without_server_credentials(installation:
         admin.create_topic(TOPIC)
         # A finished micro-batch has sent its report, but nodes cache metrics for a while.
         done = installation.data / "spark" / "load-report" / "status.json"
-        wait_until(done.exists, seconds=SPARK_SECONDS)
+        wait_until(done.exists, timeout_seconds=SPARK_SECONDS)
         seen = partial(metric, admin, "scalable_load_pipeline_seen")
-        wait_until(lambda: seen() == 1, seconds=START_SECONDS)
+        wait_until(lambda: seen() == 1, timeout_seconds=START_SECONDS)
     environment = psutil.Process(reporter.pid).environ()
     assert "SCALABLE_DATA_DIR" in environment
     assert not {"DATABASE_URL", "REDIS_URL", "SCALABLE_TOKEN_SECRET_FILE"} & set(environment)

@@ -15,10 +15,9 @@ from scalable.metadata.operations import read
 from scalable.models import Operation
 from scalable.services.operations import executor
 from scalable.services.operations.executor import ProbePoint
-from tests.system.faults.conftest import Workers
-from tests.system.faults.injection import Fault, FaultKind, wait_for_event
+from tests.support.waiting import wait_until
+from tests.system.faults.injection import Fault, FaultKind, Workers, wait_for_event
 from tests.system.faults.scenarios import PHASES, Scenario, create_scenarios, finished
-from tests.system.faults.waiting import until
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.slow, pytest.mark.essential]
 
@@ -36,7 +35,7 @@ def test_operation_resumes_after_kill_at_any_point(workers: Workers, broker: red
     # The workers are dead, so expire their leases instead of waiting.
     Operation.objects.update(lease_expires_at="2000-01-01T00:00:00Z")
     for scenario in scenarios.values():
-        until(partial(finished, scenario.operation), what=scenario.title)
+        wait_until(partial(finished, scenario.operation), what=scenario.title)
         scenario.check_end()
     assert executor.sweep_stores() == []
 
@@ -48,9 +47,9 @@ def test_new_worker_takes_over_after_lease_expires(
     worker = workers.threads(SCALABLE_OPERATION_LEASE_SECONDS="1")
     scenario = Scenario(kind, Fault(FaultKind.KILL, Phase.COMMITTED, ProbePoint.AFTER_EFFECT))
     assert wait_for_event(broker, "injected").pid == worker.pid
-    until(lambda: worker.returncode is not None, what="the worker to exit")
+    wait_until(lambda: worker.returncode is not None, what="the worker to exit")
     scenario.check_interrupted()
     workers.threads(SCALABLE_OPERATION_LEASE_SECONDS="1")
-    until(partial(finished, scenario.operation), what=scenario.title)
+    wait_until(partial(finished, scenario.operation), what=scenario.title)
     scenario.check_end()
     assert read(scenario.operation.operation_id).attempts == 2

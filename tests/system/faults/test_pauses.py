@@ -16,10 +16,9 @@ from scalable.metadata.operations import read
 from scalable.services.operations import executor
 from scalable.services.operations.executor import ProbePoint
 from scalable.services.topics import lifecycle as topics
-from tests.system.faults.conftest import Workers
-from tests.system.faults.injection import Event, Fault, FaultKind, wait_for_event
+from tests.support.waiting import wait_until
+from tests.system.faults.injection import Event, Fault, FaultKind, Workers, wait_for_event
 from tests.system.faults.scenarios import PHASES, create_scenarios, finished
-from tests.system.faults.waiting import until
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.slow, pytest.mark.essential]
 
@@ -48,7 +47,7 @@ def test_worker_paused_past_its_lease_changes_nothing(
     assert {event.operation_id for event in paused} == set(scenarios)
     with resume_on_exit(paused):
         for scenario in scenarios.values():
-            until(partial(finished, scenario.operation), what=scenario.title)
+            wait_until(partial(finished, scenario.operation), what=scenario.title)
             scenario.check_end()
         before = {
             key: (topics.get_topic(name=scenario.topic.name), read(key))

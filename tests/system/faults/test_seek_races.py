@@ -11,7 +11,7 @@ from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.registry import get_storage
 from tests.support.services.consumer_group import Group
 from tests.support.topology import make_topic, read_all, read_layout
-from tests.system.faults.test_races import ROUNDS, concurrently, publish, split_and_merge
+from tests.system.faults.races import ROUNDS, concurrently, publish, split_and_merge
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

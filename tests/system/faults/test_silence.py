@@ -22,9 +22,9 @@ from scalable.services.replication.remote import PeerConnection
 from tests.support.client.proxy import TcpProxy
 from tests.support.paths import ROOT
 from tests.support.processes import ProcessFactory
+from tests.support.waiting import wait_until
 from tests.support.ws.peers import run_sync
 from tests.support.ws.topic_watcher import create
-from tests.system.faults.waiting import until
 
 SILENT_VALKEY = r"redis\.exceptions\.TimeoutError|Timeout (reading from|connecting to)"
 NAME = TopicName("public", "default", "orders")
@@ -64,7 +64,7 @@ async def test_installation_recovers_from_silent_servers(
     def wait_for_periodic_task() -> None:
         ((before,),) = execute("SELECT now()")
         query = f"SELECT FROM broker.scalable_schedule WHERE last_run_at > '{before}'::timestamptz + '2 s'"
-        until(lambda: bool(execute(query)), what="beat and a worker to run a task")
+        wait_until(lambda: bool(execute(query)), what="beat and a worker to run a task")
 
     async with TcpProxy() as postgres, TcpProxy() as valkey:
         url = through(postgres, service_environment["DATABASE_URL"]).replace(
@@ -96,7 +96,7 @@ async def test_installation_recovers_from_silent_servers(
                         message = await consumer.receive(WAIT_SECONDS)
                         assert message.value == value
                         consumer.acknowledge(message)
-            await asyncio.to_thread(until, partial(is_ready, node.url), what="the node to be ready")
+            await asyncio.to_thread(wait_until, partial(is_ready, node.url), what="the node to be ready")
             assert all(process.returncode is None for process in processes.processes)
             assert execute("SELECT FROM public.scalable_topic WHERE name = 'orders'") == []
         finally:

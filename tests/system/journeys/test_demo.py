@@ -15,11 +15,12 @@ from launch.embedded import remove_postgres
 from launch.java import java_environment
 from launch.ports import free_port
 from launch.processes.process import ROOT
-from tests.system.browser.conftest import CHROMIUM
+from tests.support.certificates import LOCAL, Authority
+from tests.support.children import user_environment
+from tests.support.console import CHROMIUM
+from tests.support.launched import START_SECONDS, Launched, launched
+from tests.support.waiting import wait_until
 from tests.system.journeys.dag_watcher import watch_topic
-from tests.system.launch.children import user_environment, wait_until
-from tests.system.launch.test_instance import START_SECONDS, Launched, launched
-from tests.system.launch.test_tls import LOCAL, Authority
 
 __all__ = ["launched"]
 
@@ -99,7 +100,7 @@ def test_sample_traffic_follows_a_failed_demo(launched: Launched) -> None:
     launched.data.mkdir()
     with exclusive_lock(launched.data / "demo-flights.lock", "another demo", ""):
         launched.start(without="--no-replicator")
-        wait_until(lambda: launched.output.read_text().count("Ctrl-C") == 2, seconds=START_SECONDS)
+        wait_until(lambda: launched.output.read_text().count("Ctrl-C") == 2, timeout_seconds=START_SECONDS)
     output = launched.output.read_text()
     assert output.index("is already running") < output.index("sample traffic started")
     assert output.count("/login#token=") == 1

@@ -11,7 +11,7 @@ from launch.processes.process import ROOT
 from launch.replication.workload import StorageTally, Tally, Workload
 from scalable.client import MessageId
 from scalable.domain.errors import Unavailable
-from tests.system.launch.children import user_environment
+from tests.support.children import user_environment
 
 
 def record(tally: Tally, *deliveries: tuple[int, str, int]) -> Tally:

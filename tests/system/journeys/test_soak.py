@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from launch.processes.process import ROOT
-from tests.system.launch.children import user_environment
+from tests.support.children import user_environment
 
 LIMIT_SECONDS = 780
 """A generous limit for slow machines. The soak test has its own timeouts per phase."""

@@ -21,10 +21,10 @@ from launch.services import reporter_spec
 from launch.tls import Tls
 from scalable import settings
 from spark.master import WITHHELD
+from tests.support.certificates import LOCAL, Authority
+from tests.support.launched import Launched
 from tests.support.processes import Sandbox
-from tests.system.launch.test_instance import Launched
-from tests.system.launch.test_tls import LOCAL, Authority
-from tests.unit.test_settings import declared_settings
+from tests.support.settings import declared_settings
 
 PUBLIC = ("https://one.example.com", "https://two.example.com")
 SET_BY_OPTIONS = {"SCALABLE_DATA_DIR", "SCALABLE_NODE_URL"}  # Set by --data-dir and --url.

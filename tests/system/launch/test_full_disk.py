@@ -15,7 +15,7 @@ from launch.data_directory import DataDirectory, RunningServices
 from launch.ports import free_port
 from launch.processes.process import ROOT
 from scalable.client import Admin, DiskFull, Producer, StreamConsumer
-from tests.system.launch.children import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 PAYLOAD = os.urandom(1_000_000)
@@ -40,7 +40,9 @@ def instance(volume: Path) -> Iterator[RunningServices]:
     environment = {name: value for name, value in os.environ.items() if not name.startswith(inherited)}
     with subprocess.Popen(command, cwd=ROOT, env=environment) as process:
         try:
-            wait_until(lambda: (volume / "services.json").exists() or process.poll() is not None, seconds=150)
+            wait_until(
+                lambda: (volume / "services.json").exists() or process.poll() is not None, timeout_seconds=150
+            )
             services = DataDirectory(volume).running()
             assert services is not None
             yield services
@@ -57,7 +59,7 @@ def try_send(producer: Producer) -> bool:
 
 def send_when_possible(producer: Producer, count: int) -> None:
     for _ in range(count):
-        wait_until(lambda: try_send(producer), seconds=60)
+        wait_until(lambda: try_send(producer))
 
 
 def fill(producer: Producer) -> int:

@@ -10,8 +10,8 @@ from django.db.migrations.recorder import MigrationRecorder
 
 from scalable.management.commands.migrate import INCOMPATIBLE_DATABASE, PRE_RELEASE_MIGRATION
 from scalable.models import ServiceToken
+from tests.support.children import user_environment
 from tests.support.paths import ROOT
-from tests.system.launch.children import user_environment
 
 
 @pytest.mark.slow

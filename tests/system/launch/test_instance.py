@@ -1,126 +1,29 @@
 """Start, stop and kill complete instances."""
 
-import json
 import signal
 import socket
 import stat
 import subprocess
 import sys
-import urllib.request
-import uuid
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
 import httpx
-import psutil
 import pytest
 
 from launch import commands
-from launch.embedded import remove_postgres
 from launch.ports import HOST, PortReservations, is_free
 from launch.processes.logs import DATABASE_OUTAGE, KILLED_CLIENT, UNPLANNED_RESTART, VALKEY_OUTAGE
 from launch.processes.process import ROOT
 from scalable.client import Admin
-from tests.system.launch.children import MARK, kill_hard, marked, user_environment, wait_until
+from tests.support.children import kill_hard, marked, user_environment
+from tests.support.launched import Launched, is_healthy, launched
+from tests.support.waiting import wait_until
+
+__all__ = ["launched"]
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
-START_SECONDS = 180
-
-
-class Launched:
-    """A `./run up` process with its own data directory."""
-
-    def __init__(self, folder: Path) -> None:
-        self.data = folder / "data"
-        self.mark = uuid.uuid4().hex
-        self.output = folder / "output"
-        self.process: subprocess.Popen[bytes] | None = None
-        self.folder = folder
-        self.environment: dict[str, str] = {}
-
-    def start(self, *options: str, without: str = "--no-spark", with_replicator: bool = False) -> None:
-        command = [sys.executable, "-m", "launch", "up", without, "--data-dir", str(self.data), *options]
-        command += [] if with_replicator else ["--no-replicator"]
-        with self.output.open("wb") as output:
-            self.process = subprocess.Popen(
-                command,
-                env={**user_environment(), "PYTHONPATH": str(ROOT), MARK: self.mark, **self.environment},
-                cwd=self.folder,
-                stdin=subprocess.DEVNULL,
-                stdout=output,
-                stderr=subprocess.STDOUT,
-                start_new_session=True,
-            )
-        wait_until(self._started_or_exited, seconds=START_SECONDS)
-        assert self.process.poll() is None, self.output.read_text()
-
-    @property
-    def admin_token(self) -> str:
-        return (self.data / "admin-token").read_text().strip()
-
-    def _started_or_exited(self) -> bool:
-        assert self.process is not None
-        return self.process.poll() is not None or "Console" in self.output.read_text()
-
-    @property
-    def url(self) -> str:
-        return str(json.loads((self.data / "services.json").read_text())["url"])
-
-    @property
-    def urls(self) -> list[str]:
-        return [str(url) for url in json.loads((self.data / "services.json").read_text())["urls"]]
-
-    def signal(self, number: signal.Signals) -> int:
-        """Signal only the supervisor and return its exit status."""
-        assert self.process is not None
-        self.process.send_signal(number)
-        return self.process.wait(60)
-
-    def children(self, *words: str) -> list[psutil.Process]:
-        """Return the processes whose command line has all the words, oldest first."""
-        found = [p for p in marked(self.mark) if all(word in command_line(p) for word in words)]
-        return sorted(found, key=lambda process: float(process.create_time()))
-
-    def child(self, *words: str) -> psutil.Process:
-        """Return the child whose command line has all the words."""
-        found = self.children(*words)
-        assert found, f"no process with {words}"
-        return found[0]
-
-    def replaced(self, gone: psutil.Process, *words: str) -> bool:
-        """Return whether a new process has replaced `gone`."""
-        pids = [process.pid for process in self.children(*words)]
-        return gone.pid not in pids and pids != []
-
-    def clean(self) -> None:
-        if self.process is not None and self.process.poll() is None:
-            self.signal(signal.SIGTERM)
-        remove_postgres(directory=self.data / "postgres")
-
-
-def command_line(process: psutil.Process) -> str:
-    """Return the command line, or an empty string if the process has exited."""
-    try:
-        return " ".join(process.cmdline())
-    except psutil.Error:
-        return ""
-
-
-@pytest.fixture
-def launched(tmp_path: Path) -> Iterator[Launched]:
-    instance = Launched(tmp_path)
-    yield instance
-    instance.clean()
-
-
-def is_healthy(url: str) -> bool:
-    try:
-        with urllib.request.urlopen(f"{url}/livez", timeout=20) as response:
-            return bool(response.status == 200)
-    except OSError:
-        return False
 
 
 @pytest.mark.spark
@@ -189,8 +92,8 @@ def test_every_service_is_restarted(launched: Launched) -> None:
     for words in (*application, ("valkey",), ("postgres", "-D")):
         before = launched.child(*words)
         kill_hard(before.pid)
-        wait_until(partial(launched.replaced, before, *words), seconds=90)
-        wait_until(lambda: is_healthy(launched.url), seconds=90)
+        wait_until(partial(launched.replaced, before, *words))
+        wait_until(lambda: is_healthy(launched.url))
 
 
 @pytest.mark.expected_errors(f"^web.*{UNPLANNED_RESTART}", KILLED_CLIENT)
@@ -204,8 +107,8 @@ def test_node_restarts_independently_on_same_port(launched: Launched) -> None:
     port = urls[1].rpartition(":")[2]
     second = launched.child("uvicorn", port)
     kill_hard(second.pid)
-    wait_until(partial(launched.replaced, second, "uvicorn", port), seconds=90)
-    wait_until(lambda: is_healthy(urls[1]), seconds=90)
+    wait_until(partial(launched.replaced, second, "uvicorn", port))
+    wait_until(lambda: is_healthy(urls[1]))
     assert all(process.is_running() for process in (*nodes, *workers) if process.pid != second.pid)
     assert launched.signal(signal.SIGTERM) == 0
     launched.start("--nodes", "2")
@@ -249,7 +152,7 @@ def test_port_stays_reserved_during_node_restart(launched: Launched) -> None:
     kill_hard(node.pid)
     wait_until(lambda: is_free(port))
     assert not others.reserve(port)
-    wait_until(lambda: is_healthy(launched.url), seconds=90)
+    wait_until(lambda: is_healthy(launched.url))
     assert launched.signal(signal.SIGTERM) == 0
     assert others.reserve(port)
     others.release()

@@ -12,7 +12,8 @@ import pytest
 from launch.processes import watchdog as watchdog_script
 from launch.processes.logs import LogCheck, RotatingLog
 from launch.processes.process import ROOT, LaunchError, ManagedProcess, Watchdog
-from tests.system.launch.children import alive, child, kill_hard, spec, wait_until
+from tests.support.children import alive, child, kill_hard, spec
+from tests.support.waiting import wait_until
 from tools.sandbox import Sandbox
 
 SLEEPER = "import time; time.sleep(600)"
@@ -121,7 +122,7 @@ def test_watchdog_stops_children_of_killed_parent(tmp_path: Path, script: str) -
         "from launch.processes.process import Watchdog\n"
         "from launch.processes.logs import RotatingLog\n"
         "from launch.processes.process import ManagedProcess\n"
-        "from tests.system.launch.children import spec\n"
+        "from tests.support.children import spec\n"
         "folder, script = Path(sys.argv[1]), sys.argv[2]\n"
         "log = RotatingLog(folder / 'log', name='x')\n"
         "description = spec(script, stop_timeout_seconds=0.5)\n"

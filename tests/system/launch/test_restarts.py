@@ -11,8 +11,9 @@ import pytest
 
 from launch.processes.logs import DATABASE_OUTAGE, KILLED_CLIENT, UNPLANNED_RESTART, VALKEY_OUTAGE
 from scalable.client import Admin, Producer, StreamConsumer
-from tests.system.launch.children import kill_hard, wait_until
-from tests.system.launch.test_instance import Launched, is_healthy, launched
+from tests.support.children import kill_hard
+from tests.support.launched import Launched, is_healthy, launched
+from tests.support.waiting import wait_until
 
 __all__ = ["launched"]
 
@@ -39,7 +40,7 @@ class Sender:
 
     def wait_for_progress(self) -> None:
         before = len(self.acknowledged)
-        wait_until(lambda: len(self.acknowledged) > before, seconds=90)
+        wait_until(lambda: len(self.acknowledged) > before)
 
     def stop(self) -> None:
         self._stop.set()
@@ -61,7 +62,7 @@ def count_restarts(urls: list[str], token: str) -> dict[str, int]:
 def kill_and_wait(instance: Launched, *words: str) -> None:
     before = instance.child(*words)
     kill_hard(before.pid)
-    wait_until(partial(instance.replaced, before, *words), seconds=60)
+    wait_until(partial(instance.replaced, before, *words))
 
 
 @pytest.mark.expected_errors(UNPLANNED_RESTART, DATABASE_OUTAGE, VALKEY_OUTAGE, KILLED_CLIENT)
@@ -84,7 +85,7 @@ def test_rolling_and_full_restarts_lose_no_messages(launched: Launched) -> None:
         kill_and_wait(launched, *words)
         sender.wait_for_progress()
     killed = dict.fromkeys((*urls, "worker@127.0.0.1", "beat", "replicator", "valkey", "postgres"), 1)
-    wait_until(lambda: count_restarts(urls, token) == killed, seconds=120)
+    wait_until(lambda: count_restarts(urls, token) == killed)
     assert launched.signal(signal.SIGTERM) == 0
     launched.start("--nodes", "2")
     sender.wait_for_progress()

@@ -12,7 +12,8 @@ from launch.data_directory import DataDirectory
 from launch.processes.orphans import serialize_processes, stop_orphans
 from launch.processes.process import LaunchError
 from launch.supervisor import MAX_DELAY_SECONDS, STEADY_SECONDS, Backoff, Supervisor
-from tests.system.launch.children import alive, child, kill_hard, spec, wait_until
+from tests.support.children import alive, child, kill_hard, spec
+from tests.support.waiting import wait_until
 
 SLEEPER = "import time; time.sleep(600)"
 

@@ -9,7 +9,7 @@ from launch.services import traffic_spec
 from scalable.client import Admin
 from scalable.domain.errors import TopicNotFound
 from tests.support.processes import LiveNode, ProcessFactory
-from tests.system.faults.waiting import until
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.slow
 
@@ -28,7 +28,7 @@ def test_traffic_flows_and_leaves_a_users_topic_alone(
         admin.create_namespace("public/demo")
         admin.create_topic("public/demo/payments")
         traffic = processes.run(traffic_spec(url=live_node.url, directory=tmp_path))
-        until(
+        wait_until(
             lambda: is_flowing("public/demo/orders", 2) and is_flowing("public/demo/invoices", 1),
             what="traffic",
         )

@@ -8,9 +8,10 @@ from pathlib import Path
 import pytest
 
 from launch.services import beat_spec
+from tests.support.children import user_environment
 from tests.support.paths import ROOT
 from tests.support.processes import ProcessFactory
-from tests.system.launch.children import user_environment, wait_until
+from tests.support.waiting import wait_until
 
 TYPO = {"SCALABLE_READONLY": "hunter2"}
 WARNING = "Ignoring unknown setting SCALABLE_READONLY. Did you mean SCALABLE_READ_ONLY?"
@@ -22,7 +23,7 @@ def test_node_worker_and_beat_warn_once(
     beat = beat_spec(environment={**service_environment, **TYPO}, schedule=tmp_path / "beat")
     worker = processes.worker(SCALABLE_READONLY="hunter2")
     for process in (processes.node(**TYPO).process, worker, processes.run(beat)):
-        wait_until(lambda log=process.log: WARNING in log.tail(200), seconds=30)  # type: ignore[misc]
+        wait_until(lambda log=process.log: WARNING in log.tail(200))  # type: ignore[misc]
         log = process.log.path.read_text()
         assert log.count(WARNING) == 1, process.log.path.name
         assert "hunter2" not in log

@@ -11,7 +11,7 @@ import pyspark
 
 from launch.ports import HOST, free_port
 from launch.processes.process import ManagedProcess, ProcessSpec
-from tests.system.spark.waiting import wait_for
+from tests.system.spark.waiting import wait_until
 from tools.sandbox import ProcessFactory
 
 SPARK_CLASS = Path(pyspark.__file__).parent / "bin" / "spark-class"
@@ -49,7 +49,7 @@ def start_cluster(processes: ProcessFactory, java: Mapping[str, str], directory:
         cluster.workers[home] = processes.run(
             spark_daemon("worker.Worker", *resources, java=java, directory=home)
         )
-    wait_for(lambda: cluster.status().get("aliveworkers") == 2, "two workers")
+    wait_until(lambda: cluster.status().get("aliveworkers") == 2, "two workers")
     return cluster
 
 

@@ -16,7 +16,7 @@ from pyspark import SparkContext, TaskContext
 
 from spark.batch.runner import stage_counts
 from spark.session import make_session
-from tests.system.spark.waiting import wait_for
+from tests.system.spark.waiting import wait_until
 
 GROUP = "executor-loss"
 TASKS = 8
@@ -31,10 +31,12 @@ def main() -> None:
     release = directory / "release"
     shuffle = threading.Thread(target=_shuffle, args=(context, directory, release), daemon=True)
     shuffle.start()
-    wait_for(lambda: stage_counts(context, GROUP)["tasks"]["done"] == UNBLOCKED_TASKS, "the unblocked tasks")
+    wait_until(
+        lambda: stage_counts(context, GROUP)["tasks"]["done"] == UNBLOCKED_TASKS, "the unblocked tasks"
+    )
     python_worker = psutil.Process(int((directory / "done-0").read_text()))
     python_worker.parent().parent().kill()  # The executor starts a daemon, which forks the Python workers.
-    wait_for(lambda: any(directory.glob("rerun-*")), "Spark to rerun a task")
+    wait_until(lambda: any(directory.glob("rerun-*")), "Spark to rerun a task")
     release.touch()
     shuffle.join()
     tracker = context.statusTracker()
@@ -52,7 +54,7 @@ def _shuffle(context: SparkContext, directory: Path, release: Path) -> None:
     def task(number: int, rows: Iterable[int]) -> Iterator[tuple[int, int]]:
         # A retry must not block, or no core would be free to rerun the lost tasks.
         if number >= UNBLOCKED_TASKS and _attempt_number() == 0:
-            wait_for(release.exists, "the release file")
+            wait_until(release.exists, "the release file")
         done = directory / f"done-{number}"
         if done.exists():
             (directory / f"rerun-{number}").touch()

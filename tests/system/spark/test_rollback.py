@@ -22,7 +22,7 @@ from spark.streaming.load_report import run_queries
 from tests.support.processes import LiveNode, ProcessFactory
 from tests.support.topology import make_topic
 from tests.system.spark.streaming.reporter import Reporter
-from tests.system.spark.waiting import wait_for
+from tests.system.spark.waiting import wait_until
 
 pytestmark = [
     pytest.mark.slow,
@@ -89,10 +89,10 @@ def test_load_reporter_starts_again(
     with reporter.configured(session) as options, ThreadPoolExecutor(1) as pool:
         job = pool.submit(run_queries, session, options, stop)
         try:
-            wait_for(lambda: reporter.status().get("malformed") == 2, "the first two messages")
+            wait_until(lambda: reporter.status().get("malformed") == 2, "the first two messages")
             restart_database(kept_messages=0)
             reporter.publish_raw([b"new 1", b"new 2", b"new 3"])
-            wait_for(lambda: job.done() or reporter.status().get("malformed") == 3, "all new messages")
+            wait_until(lambda: job.done() or reporter.status().get("malformed") == 3, "all new messages")
         finally:
             stop.set()
     assert job.result() == 0

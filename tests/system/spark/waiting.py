@@ -1,14 +1,9 @@
-"""Polling with timeouts that are long enough for Spark."""
+"""Polling with a timeout that is long enough for Spark."""
 
-import time
-from collections.abc import Callable
+from functools import partial
+
+from tests.support import waiting
 
 WAIT_SECONDS = 200
-POLL_SECONDS = 0.1
 
-
-def wait_for(condition: Callable[[], bool], what: str, *, seconds: float = WAIT_SECONDS) -> None:
-    deadline = time.monotonic() + seconds
-    while not condition():
-        assert time.monotonic() < deadline, f"Timed out after {seconds} s waiting for {what}"
-        time.sleep(POLL_SECONDS)
+wait_until = partial(waiting.wait_until, timeout_seconds=WAIT_SECONDS)

@@ -13,7 +13,6 @@ from scalable.domain.keyspace import bucket_hash, segment_hash
 from scalable.wire.records.batch import (
     MAX_BATCH_BYTES,
     MAX_UNCOMPRESSED_BYTES,
-    NO_SEQUENCE,
     Codec,
     Mode,
     Record,
@@ -24,30 +23,10 @@ from scalable.wire.records.batch import (
     encode_batch,
 )
 from tests.support.paths import ROOT
+from tests.unit.wire.strategies import BUCKET_STARTS, record_lists
 
-TEXTS = st.text(st.characters(exclude_categories=["Cs"]), max_size=12)
 DELAYS = st.sampled_from([0, 1, 1_700_000_000_000, 2**63 - 1])
-BUCKET_STARTS = st.sets(st.integers(1, 65535), max_size=8).map(sorted)
 FIXED_BYTES = 44
-
-
-@st.composite
-def record_lists(draw: st.DrawFn) -> list[Record]:
-    """Generate 1 to 30 records that can share a batch."""
-    count = draw(st.integers(1, 30))
-    keyed, sequenced = draw(st.booleans()), draw(st.booleans())
-    sequences = sorted(draw(st.sets(st.integers(0, 2**32 - 1), min_size=count, max_size=count)))
-    offset = draw(st.integers(0, 2**62))
-    return [
-        Record(
-            draw(TEXTS) if keyed else None,
-            draw(st.binary(max_size=40)),
-            sequences[index] + offset if sequenced else NO_SEQUENCE,
-            draw(st.integers(-(2**63), 2**63 - 1)),
-            draw(st.dictionaries(TEXTS, TEXTS, max_size=2)),
-        )
-        for index in range(count)
-    ]
 
 
 @given(record_lists(), st.sampled_from(Codec), BUCKET_STARTS, DELAYS)

@@ -14,7 +14,7 @@ from scalable.domain.subscriptions.assignment import bucket_ranges
 from scalable.wire.records.batch import Codec, Record, decode_batch, decode_header, encode_batch
 from scalable.wire.records.header import encode_header
 from scalable.wire.records.slices import decode_slice, record_bucket_hashes, slice_batch
-from tests.unit.wire.test_batch import BUCKET_STARTS, record_lists
+from tests.unit.wire.strategies import BUCKET_STARTS, record_lists
 
 KEYS = [f"key {number}" for number in range(200)]
 

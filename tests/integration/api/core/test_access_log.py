@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
-import time
 from collections.abc import Iterator
 from functools import partial
 from typing import Any
@@ -23,7 +22,7 @@ from scalable.domain.names import TopicName
 from scalable.node.executor import ServiceExecutor
 from scalable.utils import log_context
 from tests.support.processes import LiveNode, ProcessFactory
-from tests.system.faults.waiting import until
+from tests.support.waiting import wait_until
 
 TOPIC = "topic://public/default/observed"
 
@@ -51,10 +50,7 @@ def test_every_socket_route_has_a_metric_label() -> None:
 
 
 def wait_until_closed(http: httpx.Client) -> None:
-    deadline = time.monotonic() + 30
-    while read_metrics(http)["scalable_sockets", (("socket", "produce"),)] > 0:
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
+    wait_until(lambda: read_metrics(http)["scalable_sockets", (("socket", "produce"),)] == 0)
 
 
 def test_response_has_request_id(http: httpx.Client) -> None:
@@ -175,8 +171,8 @@ def test_node_and_worker_write_json_logs_with_context(
         httpx.post(
             f"{node.url}/admin/v2/scalable/public/default/lines{named}/abort", headers=headers, timeout=25
         )
-        until(partial(is_logged, node, named, role), what=f"an access log line for {role}")
-    until(
+        wait_until(partial(is_logged, node, named, role), what=f"an access log line for {role}")
+    wait_until(
         lambda: done in {line["operation_id"] for line in read_log(worker)}, what="the operation's log line"
     )
 

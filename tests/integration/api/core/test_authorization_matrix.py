@@ -1,17 +1,15 @@
 """Check every REST endpoint and WebSocket against every kind of caller."""
 
 import re
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
 from django.contrib.auth.models import User
 from django.db import transaction
 from django.test import Client
-from django.urls import URLPattern, URLResolver, get_resolver
 
 from scalable.api.core.endpoint import Endpoint
-from scalable.api.rest.views.base import EndpointView
 from scalable.api.ws.core.consumer import Socket
 from scalable.api.ws.routing import endpoints as socket_routes
 from scalable.asgi import socket_application
@@ -20,65 +18,10 @@ from scalable.node.runtime import node
 from scalable.services.access.authorization import mint_token, rules
 from tests.support.rest.callers import AUTHORIZED, INVALID, VALID, authorized_callers, make_callers
 from tests.support.rest.client import NAMESPACE, Orders, Rest
+from tests.support.rest.endpoints import ENDPOINTS, PUBLIC, _path
 from tests.support.ws.communicator import Session, socket_scope
 
-PUBLIC = {"livez", "readyz"}
-PAGES = {"webui", "admin"}
 AUTHORIZED_STATUSES = {200, 202, 204, 400, 404, 409, 412}
-PARTS = {
-    "tenant": "public",
-    "namespace": "default",
-    "topic": "nothing",
-    "segment_id": "0",
-    "other_segment_id": "1",
-    "operation_id": "00000000-0000-4000-8000-000000000000",
-    "node_id": "00000000-0000-4000-8000-000000000001",
-    "subscription": "s",
-    "producer": "p",
-    "peer": "west",
-    "lineage": "ab12",
-    "descriptor": "0000-ffff-0",
-    "role": "anyone",
-    "username": "anyone",
-    "cluster": "anywhere",
-    "job_id": "00000000-0000-4000-8000-000000000003",
-    "transaction_id": "00000000-0000-4000-8000-000000000004",
-    "schedule": "autoscale-tick",
-    "file": "report.html",
-    "token_id": "00000000-0000-4000-8000-000000000002",
-}
-
-
-def _patterns(resolver: URLResolver) -> Iterator[URLPattern]:
-    for entry in resolver.url_patterns:
-        if isinstance(entry, URLResolver):
-            if entry.namespace not in PAGES:  # Pages have their own tests.
-                yield from _patterns(entry)
-        elif entry.name not in PUBLIC:
-            yield entry
-
-
-def _path(pattern: Any) -> str:
-    text = str(pattern.pattern)
-    for name, value in PARTS.items():
-        text = text.replace(f"<str:{name}>", value)
-    assert "<" not in text, f"no sample for {text}"
-    return f"/{text}"
-
-
-def _view(pattern: URLPattern) -> type[EndpointView]:
-    view = getattr(pattern.callback, "view_class", None)
-    assert view is not None, f"{pattern} is not a class-based view"
-    assert issubclass(view, EndpointView), f"{pattern} declares no permissions"
-    endpoint_view: type[EndpointView] = view
-    return endpoint_view
-
-
-ENDPOINTS = {
-    f"{method}-{pattern.name}": (method, _path(pattern), endpoint)
-    for pattern in _patterns(get_resolver())
-    for method, endpoint in _view(pattern).endpoints.items()
-}
 
 
 def each_endpoint(*permissions: Permission) -> pytest.MarkDecorator:

@@ -4,23 +4,9 @@ import asyncio
 
 from tests.support.processes import LiveNode, ProcessFactory
 from tests.support.rest.slow_requests import RawRequest, send_all_raw
+from tests.support.ws.raw_peer import UPGRADE, request
 
 OTHER = "elsewhere.example"
-UPGRADE = {
-    "Connection": "Upgrade",
-    "Upgrade": "websocket",
-    "Sec-WebSocket-Version": "13",
-    "Sec-WebSocket-Key": "dGhlIHNhbXBsZSBub25jZQ==",
-}
-
-
-def request(
-    path: str, hosts: tuple[str, ...], headers: dict[str, str], *, version: str = "1.1"
-) -> RawRequest:
-    """Build a request with one Host header per entry of `hosts`."""
-    fields = [*(("Host", host) for host in hosts), *headers.items()]
-    lines = [f"GET {path} HTTP/{version}", *(f"{name}: {value}" for name, value in fields), "", ""]
-    return RawRequest("\r\n".join(lines).encode())
 
 
 def test_request_needs_exactly_one_allowed_host(live_node: LiveNode) -> None:

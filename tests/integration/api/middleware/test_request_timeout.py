@@ -11,6 +11,7 @@ from launch.ports import free_port
 from launch.services import server_argv, web_spec
 from launch.tls import Tls
 from scalable.wire.transport import client_context
+from tests.support.certificates import LOCAL, Authority
 from tests.support.processes import LiveNode, ProcessFactory
 from tests.support.rest.slow_requests import (
     WAIT_SECONDS,
@@ -20,9 +21,8 @@ from tests.support.rest.slow_requests import (
     send_all_raw,
     send_raw,
 )
+from tests.support.waiting import wait_until
 from tests.support.ws.peers import socket
-from tests.system.faults.waiting import until
-from tests.system.launch.test_tls import LOCAL, Authority
 from tools.sandbox import token
 
 TOPIC = "/admin/v2/scalable/public/default/slow"
@@ -206,7 +206,7 @@ def test_timed_out_connections_are_closed(processes: ProcessFactory) -> None:
         await asyncio.gather(*(send_raw(node, raw[number % len(raw)]) for number in range(MANY)))
 
     asyncio.run(scenario())
-    until(lambda: not client_addresses(node), what="all connections to close")
+    wait_until(lambda: not client_addresses(node), what="all connections to close")
 
 
 def test_timeouts_apply_to_tls_connections(

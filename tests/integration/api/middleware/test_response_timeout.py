@@ -10,7 +10,7 @@ import pytest
 
 from tests.support.processes import LiveNode, ProcessFactory
 from tests.support.rest.slow_requests import client_addresses, head
-from tests.system.faults.waiting import until
+from tests.support.waiting import wait_until
 
 TOPIC = "/admin/v2/scalable/public/default/large"
 SEGMENTS = 6_000
@@ -90,4 +90,4 @@ def test_slow_reader_is_disconnected(processes: ProcessFactory) -> None:
         sock.sendall(get(TOPIC, **node.headers) * 6)
         assert sock.recv(1) == b"H"
         assert sock.getsockname() in client_addresses(node)
-        until(lambda: sock.getsockname() not in client_addresses(node), what="the connection to close")
+        wait_until(lambda: sock.getsockname() not in client_addresses(node), what="the connection to close")

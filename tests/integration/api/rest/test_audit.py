@@ -15,8 +15,8 @@ from scalable.models import Namespace
 from scalable.services import audit
 from scalable.services.topics import namespaces
 from scalable.utils import log_context
-from tests.integration.api.core.test_authorization_matrix import ENDPOINTS
 from tests.support.rest.client import NAMESPACE, Rest
+from tests.support.rest.endpoints import ENDPOINTS
 
 TOPIC = f"{NAMESPACE}/audited"
 NAME = "topic://public/default/audited"

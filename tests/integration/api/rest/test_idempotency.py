@@ -4,19 +4,15 @@ import threading
 
 import httpx
 import pytest
-from django.db import connection
 
 from scalable.domain.errors import IdempotencyKeyBusy, IdempotencyKeyReused
 from scalable.models.audit import IdempotentRequest
 from scalable.services import idempotency
 from tests.support.processes import LiveNode
 from tests.support.rest.client import NAMESPACE, Orders, Rest, snapshot_rows
+from tests.support.rest.idempotency import age_key, expire_keys, key_header
 
 PATH = f"{NAMESPACE}/orders"
-
-
-def key_header(key: str) -> dict[str, str]:
-    return {"Idempotency_Key": key}
 
 
 def test_retry_replays_response(rest: Rest) -> None:
@@ -91,17 +87,6 @@ def test_reads_ignore_keys(rest: Rest) -> None:
 
 
 # Limits and expiry.
-
-
-def expire_keys() -> None:
-    with connection.cursor() as cursor:
-        cursor.execute("UPDATE scalable_idempotentrequest SET expires_at = clock_timestamp()")
-
-
-def age_key(key: str, hours: int) -> None:
-    aged = "UPDATE scalable_idempotentrequest SET expires_at = expires_at - make_interval(hours => %s)"
-    with connection.cursor() as cursor:
-        cursor.execute(f"{aged} WHERE key = %s", (hours, key))
 
 
 def stored_keys() -> set[str]:

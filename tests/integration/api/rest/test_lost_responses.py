@@ -13,10 +13,10 @@ from scalable.domain.errors import IdempotencyKeyBusy, IdempotencyResponseLost
 from scalable.metadata import idempotency as idempotency_metadata
 from scalable.models.audit import AuditEvent, IdempotentRequest
 from scalable.services import audit, idempotency
-from tests.integration.api.rest.test_idempotency import age_key, expire_keys, key_header
 from tests.support.processes import ProcessFactory
 from tests.support.rest.client import NAMESPACE, Rest
-from tests.system.faults.waiting import until
+from tests.support.rest.idempotency import age_key, expire_keys, key_header
+from tests.support.waiting import wait_until
 
 PATH = f"{NAMESPACE}/orders"
 TOO_LARGE = "x" * (idempotency.MAX_BODY_CHARACTERS + 1)
@@ -180,7 +180,7 @@ def test_node_crash_between_commit_and_response(processes: ProcessFactory, respo
     client = httpx.Client(base_url=node.url, headers=headers, timeout=60, trust_env=False)
     with client, ThreadPoolExecutor(1) as thread:
         response = thread.submit(client.put, PATH)
-        until(lambda: bool(waiting()), what="the request to commit")
+        wait_until(lambda: bool(waiting()), what="the request to commit")
         psutil.Process(node.process.pid).kill()
         assert isinstance(response.exception(60), httpx.TransportError)
     with connection.cursor() as cursor:

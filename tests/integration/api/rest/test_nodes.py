@@ -16,11 +16,11 @@ from scalable.client.consumer.stream.receive_queue import StreamReceiveQueue
 from scalable.metadata import controller
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.wire.frames import Assignment, ErrorFrame, Register, Welcome
-from tests.integration.api.ws.test_controller import paused
 from tests.support.client.proxy import TcpProxy
-from tests.support.processes import LiveNode, ProcessFactory
+from tests.support.processes import LiveNode, ProcessFactory, paused
 from tests.support.topology import make_topic
-from tests.support.ws.peers import eventually, run_sync, socket
+from tests.support.waiting import eventually
+from tests.support.ws.peers import run_sync, socket
 from tests.support.ws.stream_members import CONTROL, member
 from tests.support.ws.topic_watcher import split, watching
 

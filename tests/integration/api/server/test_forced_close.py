@@ -14,10 +14,8 @@ from scalable.api.server.websocket import RESET_EXTENSION, BoundedSocket
 from scalable.api.ws.core import consumer
 from scalable.api.ws.core.consumer import Socket
 from scalable.domain.errors import ReaderTooSlow, Unauthenticated
-from tests.integration.api.middleware.test_hosts import UPGRADE, request
-from tests.integration.api.server.test_pongs import opened
-from tests.integration.api.server.test_transport import Network
-from tests.support.ws.raw_peer import CONTINUATION, PING, TEXT, raw_frame
+from tests.support.ws.raw_peer import CONTINUATION, PING, TEXT, UPGRADE, raw_frame, request
+from tests.support.ws.server import Network, opened
 
 LONG = 60
 

@@ -1,37 +1,11 @@
 """Pongs must not accumulate for a client that does not read."""
 
-import asyncio
-from typing import Any
-
 import pytest
-from uvicorn.config import Config
-from uvicorn.server import ServerState
 
-from scalable.api.server.websocket import BoundedSocket
-from tests.integration.api.middleware.test_hosts import UPGRADE, request
-from tests.integration.api.server.test_transport import Network
 from tests.support.ws.raw_peer import CLOSE, PING, raw_frame
+from tests.support.ws.server import opened
 
 PINGS = 100
-
-
-async def _application(scope: Any, receive: Any, send: Any) -> None:
-    await send({"type": "websocket.accept"})
-    scope["state"]["accepted"].set()
-    while (await receive())["type"] != "websocket.disconnect":
-        pass
-
-
-async def opened() -> tuple[BoundedSocket, Network]:
-    config, network = Config(_application, lifespan="off"), Network()
-    config.load()
-    accepted = asyncio.Event()
-    socket = BoundedSocket(config, ServerState(), {"accepted": accepted}, asyncio.get_running_loop())
-    socket.connection_made(network)
-    socket.data_received(request("/", ("a",), UPGRADE).sent)
-    await accepted.wait()
-    network.written.clear()
-    return socket, network
 
 
 @pytest.mark.parametrize("together", [1, 7, PINGS])

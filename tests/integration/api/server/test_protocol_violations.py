@@ -9,7 +9,6 @@ import pytest
 
 from scalable.api.server.websocket import CONTROLS_PER_SECOND_MAX, FRAGMENTS_MAX
 from scalable.domain.names import TopicName
-from tests.integration.api.server.test_slow_readers import SEGMENTS
 from tests.support.processes import LiveNode, ProcessFactory
 from tests.support.rest.slow_requests import RawRequest, send_all_raw
 from tests.support.ws import peers
@@ -19,6 +18,7 @@ from tests.support.ws.raw_peer import (
     CLOSE,
     CONTINUATION,
     PING,
+    SEGMENTS_THAT_FILL_A_SOCKET,
     TEXT,
     accepted,
     connect_tcp,
@@ -130,7 +130,7 @@ def test_incomplete_message_times_out(processes: ProcessFactory) -> None:
 async def test_shutdown_is_clean_with_half_closed_clients(processes: ProcessFactory) -> None:
     """One client is closing and does not read. Another has sent an invalid handshake."""
     node = processes.node()
-    await run_sync(create, NAME, segments=SEGMENTS)
+    await run_sync(create, NAME, segments=SEGMENTS_THAT_FILL_A_SOCKET)
     async with peers.socket(node, TOPICS) as watcher:
         leaving = await asyncio.to_thread(accepted, node, f"lookup/{NAME.path}", receive_bytes=4_096)
         long = await asyncio.to_thread(connect_tcp, node)

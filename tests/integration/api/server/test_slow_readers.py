@@ -9,13 +9,12 @@ from scalable.domain.names import TopicName
 from scalable.services.access import tokens
 from tests.support.processes import LiveNode, ProcessFactory
 from tests.support.rest.slow_requests import client_addresses
-from tests.support.ws.peers import eventually, run_sync
-from tests.support.ws.raw_peer import accepted
+from tests.support.waiting import eventually
+from tests.support.ws.peers import run_sync
+from tests.support.ws.raw_peer import SEGMENTS_THAT_FILL_A_SOCKET, accepted
 from tests.support.ws.topic_watcher import ACTOR, create, split
 
 NAME = TopicName("public", "default", "unread")
-SEGMENTS = 24_000
-"""Enough for the snapshot to exceed the kernel's socket buffers."""
 
 
 def watch(node: LiveNode, token: str) -> socket.socket:
@@ -28,7 +27,7 @@ def watch(node: LiveNode, token: str) -> socket.socket:
 async def test_slow_reader_is_disconnected(processes: ProcessFactory, reason: str) -> None:
     """An evicted client is disconnected without waiting for the send timeout."""
     node = processes.node(SCALABLE_SOCKET_SEND_SECONDS="1" if reason == "too slow" else "300")
-    await run_sync(create, NAME, segments=SEGMENTS)
+    await run_sync(create, NAME, segments=SEGMENTS_THAT_FILL_A_SOCKET)
     issued = await run_sync(tokens.issue_token, role="admin", actor=ACTOR)
     with await asyncio.to_thread(watch, node, issued.token) as sock:
 

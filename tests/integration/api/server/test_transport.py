@@ -2,47 +2,13 @@
 
 import asyncio
 from collections.abc import Callable
-from typing import Any
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from scalable.api.server.transport import SLICE_BYTES, PacedTransport
-
-
-class Network(asyncio.Transport):
-    """A fake transport that records calls."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.is_read = True
-        self.is_closed = self.is_aborted = False
-        self.written: list[bytes] = []
-        self.sock: object = None
-
-    def write(self, data: bytes | bytearray | memoryview) -> None:
-        self.written.append(bytes(data))
-
-    def get_extra_info(self, name: str, default: Any = None) -> Any:
-        return self.sock if name == "socket" else default
-
-    def is_closing(self) -> bool:
-        return self.is_closed
-
-    def close(self) -> None:
-        self.is_closed = True
-
-    def abort(self) -> None:
-        self.is_closed = self.is_aborted = True
-
-    def pause_reading(self) -> None:
-        assert self.is_read
-        self.is_read = False
-
-    def resume_reading(self) -> None:
-        assert not self.is_read
-        self.is_read = True
+from tests.support.ws.server import Network
 
 
 def paced(

@@ -2,8 +2,6 @@
 
 import asyncio
 import signal
-from collections.abc import Iterator
-from contextlib import contextmanager
 
 import pytest
 
@@ -25,8 +23,10 @@ from scalable.wire.frames import (
     Welcome,
     encode,
 )
+from tests.support.processes import paused
 from tests.support.topology import make_topic
-from tests.support.ws.peers import eventually, raw_socket, run_sync, socket
+from tests.support.waiting import eventually
+from tests.support.ws.peers import raw_socket, run_sync, socket
 from tests.support.ws.stalled_peer import StalledPeer
 from tests.support.ws.stream_members import CONTROL, Member, member, version
 from tools.sandbox import LiveNode, ProcessFactory
@@ -330,16 +330,6 @@ async def test_paused_leader_is_fenced(processes: ProcessFactory, topic: TopicRe
         assert (await old.peer.wait_for(ErrorFrame)).code in {"term_superseded", "not_leader"}
         assert await old.peer.close_code() in {4409, 4421}
         assert await owners(topic) == before
-
-
-@contextmanager
-def paused(node: LiveNode) -> Iterator[None]:
-    """Suspend the node for the duration of the block."""
-    node.process.send_signal(signal.SIGSTOP)
-    try:
-        yield
-    finally:
-        node.process.send_signal(signal.SIGCONT)
 
 
 async def test_a_queue_subscription_has_no_sessions(processes: ProcessFactory, topic: TopicRecord) -> None:

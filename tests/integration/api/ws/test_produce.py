@@ -28,12 +28,13 @@ from scalable.wire.frames import (
     encode_publish,
 )
 from scalable.wire.records.batch import Codec, Record, decode_batch, encode_batch
-from tests.integration.services.messaging.test_corrupt_batches import corrupt_batch
+from tests.support.services.corrupt_batches import corrupt_batch
 from tests.support.services.transactional_writes import abort, commit
 from tests.support.services.transactions import begin
 from tests.support.topology import ACTOR, drive, make_topic
 from tests.support.values import non_null
-from tests.support.ws.peers import Peer, batch, eventually, keys_in, run_sync, socket
+from tests.support.waiting import eventually
+from tests.support.ws.peers import Peer, batch, keys_in, run_sync, socket
 from tools.sandbox import LiveNode, ProcessFactory
 
 PATH = "produce/public/default/orders"

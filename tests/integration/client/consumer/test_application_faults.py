@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
-import time
-from collections.abc import Callable
 from contextlib import AsyncExitStack
 from typing import Any
 
@@ -22,6 +19,7 @@ from scalable.client import (
 from scalable.domain.errors import ConsumerStalled, SessionSuperseded
 from tests.support.client.proxy import TcpProxy
 from tests.support.processes import LiveNode
+from tests.support.waiting import eventually, wait_until
 
 WAIT_SECONDS = 60
 ASSIGNED = ["stream", "key-shared", "checkpoint", "multi-topic"]
@@ -44,24 +42,6 @@ async def publish(node: LiveNode, topic: str, count: int) -> None:
     async with AsyncProducer(node.url, topic, node.admin_token) as producer:
         for number in range(count):
             await producer.submit("key", b"%d" % number)
-
-
-async def until(condition: Callable[[], object]) -> None:
-    async with asyncio.timeout(WAIT_SECONDS):
-        while True:
-            if condition():
-                return
-            await asyncio.sleep(0.05)
-
-
-def block_until(condition: Callable[[], object]) -> None:
-    """Wait without letting the event loop run."""
-    deadline = time.monotonic() + WAIT_SECONDS
-    while True:
-        time.sleep(0.05)
-        if condition():
-            return
-        assert time.monotonic() < deadline
 
 
 def stats(admin: Admin, topic: str) -> Any:
@@ -93,9 +73,9 @@ async def test_blocking_handler_does_not_starve_acknowledgements(
     async with make(kind, live_node, topic) as consumer:
         for _ in range(5):
             message = await consumer.receive(WAIT_SECONDS)
-            block_until(lambda: True)
+            wait_until(lambda: True)
             consumer.acknowledge(message)
-        block_until(lambda: stats(admin, topic)["msgBacklog"] <= 17)
+        wait_until(lambda: stats(admin, topic)["msgBacklog"] <= 17)
 
 
 @pytest.mark.slow
@@ -107,8 +87,8 @@ async def test_hung_consumer_loses_its_work_and_rejoins(
     async with make(kind, live_node, topic, max_poll_interval_seconds=3) as hung:
         message = await hung.receive(WAIT_SECONDS)
         if kind == "stream":  # The deadline also applies if the handler blocks the event loop.
-            block_until(lambda: not stats(admin, topic)["consumers"])
-        await until(lambda: not stats(admin, topic)["consumers"])
+            wait_until(lambda: not stats(admin, topic)["consumers"])
+        await eventually(lambda: not stats(admin, topic)["consumers"])
         async with make(kind, live_node, topic) as healthy:
             for expected in (b"0", b"1"):
                 taken_over = await healthy.receive(WAIT_SECONDS)
@@ -139,7 +119,7 @@ async def test_auto_commit_excludes_the_message_in_progress(
     async with make("checkpoint", live_node, topic, name="a", auto_commit_interval_seconds=0.05) as old:
         for _ in range(3):
             await old.receive(WAIT_SECONDS)
-        await until(lambda: stats(admin, topic)["msgBacklog"] <= 3)
+        await eventually(lambda: stats(admin, topic)["msgBacklog"] <= 3)
         async with make("checkpoint", live_node, topic, name="a") as new:
             assert (await new.receive(WAIT_SECONDS)).value == b"2"
 
@@ -180,6 +160,6 @@ async def test_members_are_balanced_across_topics(live_node: LiveNode, admin: Ad
         admin.set_policy(f"small-{number}", {"enabled": False})
     async with AsyncExitStack() as stack:
         members = [await stack.enter_async_context(make("multi-topic", live_node, "")) for _ in range(3)]
-        await until(lambda: shares() == [2, 3, 3])
+        await eventually(lambda: shares() == [2, 3, 3])
         await members.pop().close()
-        await until(lambda: shares() == [4, 4])
+        await eventually(lambda: shares() == [4, 4])

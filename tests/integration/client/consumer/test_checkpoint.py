@@ -15,8 +15,8 @@ from scalable.domain.errors import CheckpointSuperseded, InvalidParameter, Topic
 from scalable.domain.keyspace import FULL_RANGE
 from scalable.domain.names import SegmentName, TopicName
 from scalable.domain.subscriptions.checkpoint import Checkpoint, Skipped
-from tests.integration.client.consumer.test_stream import fill
 from tests.support.client.proxy import TcpProxy
+from tests.support.client.streams import fill
 from tests.support.processes import LiveNode, ProcessFactory
 
 

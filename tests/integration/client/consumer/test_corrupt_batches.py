@@ -6,7 +6,6 @@ import asyncio
 from typing import Any
 
 import pytest
-from django.db import connection
 
 from scalable.client import (
     Admin,
@@ -16,6 +15,7 @@ from scalable.client import (
     AsyncStreamConsumer,
 )
 from scalable.domain.errors import BatchInvalid
+from tests.support.client.corrupt_batches import BYTES, corrupt_batch
 from tests.support.processes import LiveNode
 from tests.support.ws.peers import run_sync
 
@@ -24,22 +24,6 @@ KINDS: dict[str, type[AsyncQueueConsumer] | type[AsyncStreamConsumer]] = {
     "QUEUE": AsyncQueueConsumer,
     "STREAM": AsyncStreamConsumer,
 }
-
-
-BYTES = {"header": "20", "body": "octet_length(payload) - 1"}
-"""SQL expressions for the index of the byte to corrupt."""
-
-
-def corrupt_batch(incarnation: int, base_offset: int, at: str) -> None:
-    """Flip one byte of a stored batch."""
-    with connection.cursor() as cursor:
-        cursor.execute(
-            f"UPDATE segment_batch b SET payload = set_byte(payload, {BYTES[at]}, 255 #"
-            f" get_byte(payload, {BYTES[at]})) FROM segment_log l"
-            " WHERE l.log_id = b.log_id AND incarnation = %s AND base_offset = %s",
-            [incarnation, base_offset],
-        )
-        assert cursor.rowcount == 1
 
 
 async def publish_with_corrupt_batch(node: LiveNode, admin: Admin, topic: str, at: str) -> None:

@@ -26,17 +26,11 @@ from scalable.client.producer.batches import MessageId
 from scalable.domain.errors import Forbidden, InvalidName, InvalidParameter, TopicNameReserved
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.dead_letters import default_topic
-from tests.integration.client.consumer.test_queue import (
-    LONG_ACK_TIMEOUT,
-    WAIT_SECONDS,
-    member,
-    numbers,
-    take,
-    until,
-)
-from tests.integration.client.consumer.test_stream import fill
 from tests.support.client.proxy import TcpProxy
+from tests.support.client.queues import LONG_ACK_TIMEOUT, WAIT_SECONDS, member, numbers, take, wait_for_topic
+from tests.support.client.streams import fill
 from tests.support.processes import LiveNode, ProcessFactory
+from tests.support.waiting import eventually
 
 
 async def test_poison_message_is_dead_lettered(live_node: LiveNode, admin: Admin, topic: str) -> None:
@@ -69,7 +63,7 @@ async def test_poison_message_is_dead_lettered(live_node: LiveNode, admin: Admin
             "original-message-id": f"{poison.segment_id}:{poison.offset}",
             "deliveries": "3",
         }
-        await until(lambda: not consumer._receive_queue.waiting_count)
+        await eventually(lambda: not consumer._receive_queue.waiting_count)
         await consumer.flush()
     async with member(live_node, topic, "late") as late:
         with pytest.raises(TimeoutError):
@@ -106,7 +100,7 @@ async def test_large_dead_letter_omits_origin_properties(
         ) as dlq_consumer:
             (letter,) = await take(dlq_consumer, 1)
         assert letter.properties == {"a": "b"}
-        await until(lambda: not consumer._receive_queue.waiting_count)
+        await eventually(lambda: not consumer._receive_queue.waiting_count)
 
 
 async def test_consumer_crashes_count_towards_max_deliveries(
@@ -137,7 +131,7 @@ async def test_skip_does_not_count_as_delivery(live_node: LiveNode, admin: Admin
         (first,) = await take(consumer, 1)
         consumer.acknowledge(first)
         await consumer.flush()
-        await until(lambda: consumer._receive_queue.waiting_count == 9)
+        await eventually(lambda: consumer._receive_queue.waiting_count == 9)
         for _ in range(2):
             admin.skip(topic, "tasks", 1)
         left: list[QueueMessage] = []
@@ -168,7 +162,7 @@ async def test_close_waits_for_dead_letters_in_flight(live_node: LiveNode, admin
         ) as dlq_consumer,
     ):
         assert numbers(await take(dlq_consumer, 300)) == list(range(300))
-        await until(lambda: admin.get_subscription(topic, "tasks")["msgBacklog"] == 0)
+        await eventually(lambda: admin.get_subscription(topic, "tasks")["msgBacklog"] == 0)
         with pytest.raises(TimeoutError):
             await dlq_consumer.receive(timeout_seconds=0.5)
 
@@ -180,7 +174,7 @@ async def test_message_is_kept_while_dead_letter_topic_is_unavailable(
     options = {"max_deliveries": 1, "dead_letter_topic": "topic://public/elsewhere/dead-letters"}
     async with member(live_node, topic, "a", **options) as consumer:
         consumer.negative_acknowledge(await consumer.receive(timeout_seconds=WAIT_SECONDS))
-        await until(lambda: consumer._receive_queue.waiting_count == 1)
+        await eventually(lambda: consumer._receive_queue.waiting_count == 1)
         with pytest.raises(DeadLetterFailed, match="public/elsewhere"):
             await consumer.receive(timeout_seconds=WAIT_SECONDS)
     async with member(live_node, topic, "b") as consumer:
@@ -352,7 +346,7 @@ async def test_worker_needs_only_produce_and_consume(live_node: LiveNode, admin:
             wide.create_dead_letter_topic(foreign, "more")
     admin.grant_on_topic(topic, "narrow", ["consume"])
     with Admin(url, tokens["narrow"]) as narrow:
-        await until(lambda: is_forbidden(narrow, f"{topic}-narrow-DLQ"))
+        await eventually(lambda: is_forbidden(narrow, f"{topic}-narrow-DLQ"))
 
     options: dict[str, Any] = {
         "max_deliveries": 1,
@@ -446,7 +440,7 @@ def test_workers_role_includes_workers_of_the_namespace(
 
 
 async def wait_until_drained(admin: Admin, topic: str, subscription: str) -> None:
-    await until(lambda: not admin.get_subscription(topic, subscription)["msgBacklog"])
+    await eventually(lambda: not admin.get_subscription(topic, subscription)["msgBacklog"])
 
 
 def is_forbidden(admin: Admin, topic: str) -> bool:
@@ -455,11 +449,6 @@ def is_forbidden(admin: Admin, topic: str) -> bool:
     except Forbidden:
         return True
     return False
-
-
-async def wait_for_topic(admin: Admin, topic: str) -> str:
-    await until(lambda: topic in admin.list_topics("public/default"))
-    return topic
 
 
 class ForbiddenPublisher(DeadLetterPublisher):

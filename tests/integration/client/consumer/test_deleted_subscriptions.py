@@ -25,10 +25,9 @@ from scalable.client import (
 from scalable.domain.errors import SubscriptionNotFound
 from scalable.domain.names import TopicName
 from scalable.models import ConsumerRegistration
-from tests.integration.client.consumer.test_stream import fill
-from tests.integration.client.test_failover import QUICK
 from tests.support.client.proxy import TcpProxy
-from tests.support.processes import LiveNode, ProcessFactory
+from tests.support.client.streams import fill
+from tests.support.processes import QUICK_FAILOVER, LiveNode, ProcessFactory
 from tests.support.ws.peers import run_sync
 
 pytestmark = pytest.mark.slow
@@ -151,12 +150,12 @@ async def test_close_after_subscription_deletion_succeeds(processes: ProcessFact
 async def test_deleted_subscription_stays_deleted_after_leader_failover(
     processes: ProcessFactory, recreate: bool
 ) -> None:
-    async with start_scenario(processes, **QUICK) as scenario, AsyncExitStack() as stack:
+    async with start_scenario(processes, **QUICK_FAILOVER) as scenario, AsyncExitStack() as stack:
         consumers = scenario.consumers()
         for each in consumers.values():
             await stack.enter_async_context(each)
             await read_all(each)
-        successor = await asyncio.to_thread(lambda: processes.node(**QUICK))
+        successor = await asyncio.to_thread(lambda: processes.node(**QUICK_FAILOVER))
         scenario.proxy.target_url = successor.url
         scenario.proxy.block("/ws/")
         scenario.node.process.send_signal(signal.SIGKILL)

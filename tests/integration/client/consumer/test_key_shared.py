@@ -11,7 +11,7 @@ import pytest
 from launch.processes.process import ManagedProcess
 from scalable.client import Admin, AsyncKeySharedConsumer, AsyncProducer, Message
 from scalable.domain.subscriptions.assignment import BucketKey
-from tests.integration.client.consumer.test_stream import fill
+from tests.support.client.streams import fill
 from tests.support.processes import LiveNode, ProcessFactory
 
 TIMEOUT_SECONDS = 120

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator
-from itertools import count
+from collections.abc import Callable
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -31,25 +30,13 @@ from scalable.domain.errors import (
     SubscriptionTypeMismatch,
 )
 from scalable.domain.names import TopicName
+from tests.support.client.namespaces import make, space
 from tests.support.processes import LiveNode
+from tests.support.waiting import eventually
+
+__all__ = ["space"]
 
 WAIT_SECONDS = 60
-_spaces = count(1)
-
-
-@pytest.fixture
-def space(admin: Admin) -> Iterator[str]:
-    name = f"public/many-{next(_spaces)}"
-    admin.create_namespace(name)
-    yield name
-    admin.delete_namespace(name, force=True)
-
-
-def make(admin: Admin, space: str, name: str, **properties: str) -> TopicName:
-    topic = TopicName.parse(f"topic://{space}/{name}")
-    admin.create_topic(topic, properties=properties)
-    admin.set_policy(topic, {"enabled": False})
-    return topic
 
 
 async def send(node: LiveNode, topic: TopicName, *values: str) -> None:
@@ -74,12 +61,6 @@ def contents(messages: list[Any]) -> set[tuple[str, str]]:
     return {(message.topic.name, message.value.decode()) for message in messages}
 
 
-async def until(predicate: Callable[[], bool]) -> None:
-    async with asyncio.timeout(WAIT_SECONDS):
-        while not predicate():  # noqa: ASYNC110
-            await asyncio.sleep(0.02)
-
-
 async def test_messages_identify_their_topic(live_node: LiveNode, admin: Admin, space: str) -> None:
     one, two = make(admin, space, "one"), make(admin, space, "two")
     await send(live_node, one, "a", "b")
@@ -102,7 +83,7 @@ async def test_topics_are_added_and_removed_by_filter(live_node: LiveNode, admin
         assert contents(messages) == {("later", "a"), ("later", "b"), ("later", "c")}
         assert consumer.acknowledge(messages[1])
         admin.set_properties(later, {"team": "none"})
-        await until(lambda: later not in consumer.topics and later not in consumer.owned_segments)
+        await eventually(lambda: later not in consumer.topics and later not in consumer.owned_segments)
         assert not consumer.acknowledge(messages[2])
         admin.set_properties(blue, {"team": "red"})
         await send(live_node, blue, "d")
@@ -223,25 +204,25 @@ async def test_topic_churn_leaks_no_tasks_or_sockets(live_node: LiveNode, admin:
     before = len(asyncio.all_tasks())
     async with stream(live_node, space) as consumer, queue(live_node, space) as workers:
         last = make(admin, space, "last")
-        await until(lambda: last in consumer.owned_segments)
+        await eventually(lambda: last in consumer.owned_segments)
         await send(live_node, last, "x")
         assert contents(await take(workers, 1)) == contents(await take(consumer, 1)) == {("last", "x")}
         await asyncio.to_thread(admin.delete_topic, last, force=True)
         both = (consumer, workers)
-        await until(lambda: all(last not in each.topics for each in both))
-        await until(lambda: not any(each.closing_topics for each in both))
+        await eventually(lambda: all(last not in each.topics for each in both))
+        await eventually(lambda: not any(each.closing_topics for each in both))
         held, tasks = connections(live_node), len(asyncio.all_tasks())
         for number in range(6):
             name = f"passing-{number % 2}"
             await asyncio.to_thread(make, admin, space, name)
             if number % 3:
-                await until(lambda: len(consumer.topics) > 1)
+                await eventually(lambda: len(consumer.topics) > 1)
             await asyncio.to_thread(admin.delete_topic, f"topic://{space}/{name}", force=True)
-        await until(lambda: all(len(each.topics) == 1 and not each.closing_topics for each in both))
-        await until(lambda: len(asyncio.all_tasks()) <= tasks)
-        await until(lambda: connections(live_node) <= held)
+        await eventually(lambda: all(len(each.topics) == 1 and not each.closing_topics for each in both))
+        await eventually(lambda: len(asyncio.all_tasks()) <= tasks)
+        await eventually(lambda: connections(live_node) <= held)
         assert not consumer.topic_errors
-    await until(lambda: len(asyncio.all_tasks()) <= before)
+    await eventually(lambda: len(asyncio.all_tasks()) <= before)
 
 
 async def test_name_takeover_and_namespace_deletion_stop_consumers(
@@ -265,9 +246,9 @@ async def test_dead_letter_topics_are_excluded(live_node: LiveNode, admin: Admin
         (poison,) = await take(workers, 1)
         workers.negative_acknowledge(poison)
         dead_letter_topic = f"topic://{space}/one-tasks-DLQ"
-        await until(lambda: dead_letter_topic in admin.list_topics(space))
+        await eventually(lambda: dead_letter_topic in admin.list_topics(space))
         other = make(admin, space, "other")
-        await until(lambda: other in workers.topics)
+        await eventually(lambda: other in workers.topics)
         assert workers.topics == {topic, other}
 
 

@@ -12,9 +12,10 @@ import pytest
 from launch.processes.process import ManagedProcess
 from scalable.client import Admin, AsyncMultiTopicQueueConsumer, AsyncMultiTopicStreamConsumer, AsyncProducer
 from scalable.domain.names import TopicName
-from tests.integration.client.consumer.test_multi_topic import make, space, until
+from tests.support.client.namespaces import make, space
 from tests.support.client.proxy import TcpProxy
 from tests.support.processes import LiveNode
+from tests.support.waiting import eventually
 
 __all__ = ["space"]
 
@@ -97,16 +98,18 @@ async def test_no_messages_are_lost_during_topic_churn(
         ]
         reading = [asyncio.create_task(reader.read()) for reader in readers]
         expected = await churn(live_node, admin, space, proxy, random)
-        await until(lambda: expected <= {item for reader in readers for item in reader.received})
+        await eventually(lambda: expected <= {item for reader in readers for item in reader.received})
         # A topic that leaves the filter during a reset can lose acks. Its messages then arrive again.
         topics = {f"{space}/{name}" for name, _ in expected}
-        await until(lambda: not any(admin.get_subscription(each, "sub")["msgBacklog"] for each in topics))
-        await until(lambda: not any(reader.consumer.topic_errors for reader in readers))
+        await eventually(
+            lambda: not any(admin.get_subscription(each, "sub")["msgBacklog"] for each in topics)
+        )
+        await eventually(lambda: not any(reader.consumer.topic_errors for reader in readers))
         for reader in readers:
             await reader.consumer.flush()
         await stack.aclose()
         await asyncio.gather(*reading)
-    await until(lambda: len(asyncio.all_tasks()) <= tasks)
+    await eventually(lambda: len(asyncio.all_tasks()) <= tasks)
     async with make_consumer(
         live_node.url, space, "sub", live_node.admin_token, properties=PROPERTIES
     ) as late:

@@ -8,8 +8,8 @@ import pytest
 
 from scalable.client import Admin, AsyncStreamConsumer
 from scalable.wire.records.header import MAGIC, VERSION
-from tests.integration.client.consumer.test_stream import fill, member, read
 from tests.support.client.proxy import TcpProxy
+from tests.support.client.streams import fill, member, read
 from tests.support.processes import LiveNode, ProcessFactory
 
 TOPIC = "topic://public/default/spread"

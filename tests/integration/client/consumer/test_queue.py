@@ -16,33 +16,13 @@ import pytest
 from launch.processes.process import ManagedProcess
 from scalable.client import Admin, AsyncQueueConsumer, Producer, QueueConsumer, QueueMessage
 from scalable.client.consumer.queue import receive_queue
-from scalable.domain.errors import (
-    SubscriptionNotFound,
-    SubscriptionTypeMismatch,
-    TopicDeleted,
-    TopicNotFound,
-)
-from tests.integration.client.consumer.test_stream import fill
-from tests.integration.client.producer.test_producer import active_ids
+from scalable.domain.errors import SubscriptionNotFound, SubscriptionTypeMismatch, TopicDeleted, TopicNotFound
 from tests.support.client.proxy import TcpProxy
+from tests.support.client.queues import LONG_ACK_TIMEOUT, WAIT_SECONDS, member, numbers, take
+from tests.support.client.streams import fill
+from tests.support.client.topic_reader import active_ids
 from tests.support.processes import LiveNode, ProcessFactory
-
-WAIT_SECONDS = 60
-LONG_ACK_TIMEOUT: dict[str, Any] = {"ack_timeout_seconds": 600.0}
-
-
-def member(node: LiveNode, topic: str, name: str, **options: Any) -> AsyncQueueConsumer:
-    return AsyncQueueConsumer(
-        node.url, topic, "tasks", node.admin_token, name=name, **(LONG_ACK_TIMEOUT | options)
-    )
-
-
-async def take(consumer: AsyncQueueConsumer, count: int) -> list[QueueMessage]:
-    return [await consumer.receive(timeout_seconds=WAIT_SECONDS) for _ in range(count)]
-
-
-def numbers(messages: list[QueueMessage]) -> list[int]:
-    return sorted(int(message.value) for message in messages)
+from tests.support.waiting import eventually
 
 
 class Group:
@@ -76,12 +56,6 @@ class Group:
                 await self.grew.wait()
 
 
-async def until(predicate: Callable[[], bool]) -> None:
-    async with asyncio.timeout(WAIT_SECONDS):
-        while not predicate():  # noqa: ASYNC110
-            await asyncio.sleep(0.02)
-
-
 @pytest.mark.parametrize("per_socket", [receive_queue.SEGMENTS_PER_SOCKET, 1])
 async def test_each_message_goes_to_one_consumer(
     live_node: LiveNode,
@@ -106,7 +80,7 @@ async def test_each_message_goes_to_one_consumer(
         await group.until(lambda: len(group.received) == 1_500)
         assert {name for name, _ in group.received} == {"a", "b"}
         # Drained sealed segments leave the set.
-        await until(lambda: b.segments == tuple(active_ids(admin, topic)))
+        await eventually(lambda: b.segments == tuple(active_ids(admin, topic)))
         assert (len(b._fetchers) > 1) == (per_socket == 1)
     assert group.numbers == list(range(1_500))
     assert {message.deliveries for _, message in group.received} == {1}
@@ -214,7 +188,7 @@ async def test_ack_timeout_does_not_apply_to_prefetched_messages(live_node: Live
     await fill(live_node, topic, 0, 10)
     options = {"ack_timeout_seconds": 4.0, "prefetch_messages": 10, "max_poll_interval_seconds": 600}
     async with member(live_node, topic, "slow", **options) as slow:
-        await until(lambda: slow._receive_queue.waiting_count == 10)
+        await eventually(lambda: slow._receive_queue.waiting_count == 10)
         (forgotten,) = await take(slow, 1)
         # `slow` has no free permits, so the redelivery goes to `quick`.
         async with member(live_node, topic, "quick") as quick:
@@ -272,13 +246,13 @@ async def test_seek_reopens_drained_segments(
             consumer.acknowledge(message)
         await consumer.flush()
         consumer.acknowledge(first[-1])
-        await until(lambda: 0 not in consumer.segments)
+        await eventually(lambda: 0 not in consumer.segments)
         await asyncio.to_thread(admin.seek, topic, "tasks", 0)
         again = await take(consumer, 20)
         assert numbers(again) == list(range(20))
         for message in again:
             consumer.acknowledge(message)
-        await until(lambda: 0 not in consumer.segments)
+        await eventually(lambda: 0 not in consumer.segments)
 
 
 async def test_subscription_deletion_stops_consumer(live_node: LiveNode, admin: Admin, topic: str) -> None:

@@ -7,10 +7,10 @@ import sys
 import pytest
 
 from scalable.client import Admin, AsyncProducer, Producer
-from tests.integration.client.consumer.test_dead_letters import wait_for_topic
-from tests.integration.client.consumer.test_queue import WAIT_SECONDS, member, numbers, take, until
-from tests.integration.client.consumer.test_stream import fill
+from tests.support.client.queues import WAIT_SECONDS, member, numbers, take, wait_for_topic
+from tests.support.client.streams import fill
 from tests.support.processes import LiveNode
+from tests.support.waiting import eventually
 
 WORKER = """
 import os, sys
@@ -65,7 +65,7 @@ async def test_hung_consumer_releases_its_messages_and_can_resume(
     await fill(live_node, topic, 0, 10)
     async with member(live_node, topic, "hung", **options) as hung:
         await take(hung, 1)
-        await until(lambda: not admin.get_subscription(topic, "tasks")["consumers"])
+        await eventually(lambda: not admin.get_subscription(topic, "tasks")["consumers"])
         async with member(live_node, topic, "healthy") as healthy:
             messages = await take(healthy, 10)
             assert numbers(messages) == list(range(10))
@@ -81,7 +81,7 @@ async def test_only_the_message_that_hangs_is_dead_lettered(
     await fill(live_node, topic, 0, 10)
     async with member(live_node, topic, "hung", max_deliveries=1, max_poll_interval_seconds=1.5) as hung:
         await take(hung, 1)
-        await until(lambda: hung._receive_queue.waiting_count == 9)  # It only stalls with a buffer.
+        await eventually(lambda: hung._receive_queue.waiting_count == 9)  # It only stalls with a buffer.
         async with member(live_node, topic, "healthy", max_deliveries=1) as healthy:
             assert numbers(await take(healthy, 9)) == list(range(1, 10))
             await wait_for_topic(admin, f"{topic}-tasks-DLQ")
@@ -92,7 +92,7 @@ async def test_prefetching_stops_at_the_byte_budget(live_node: LiveNode, topic: 
         for _ in range(20):
             await producer.send("k", bytes(10_000))
     async with member(live_node, topic, "small", receive_buffer_bytes=25_000) as small:
-        await until(lambda: small._receive_queue.waiting_count > 0)
+        await eventually(lambda: small._receive_queue.waiting_count > 0)
         async with member(live_node, topic, "other") as other:
             assert {message.deliveries for message in await take(other, 17)} == {1}
         assert len({message.message_id for message in await take(small, 20)}) == 20

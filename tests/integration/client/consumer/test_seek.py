@@ -11,8 +11,8 @@ import pytest
 from launch.processes.process import ManagedProcess
 from scalable.client import Admin, AsyncKeySharedConsumer, AsyncQueueConsumer
 from scalable.domain.errors import SubscriptionNotFound
-from tests.integration.client.consumer.test_queue import member as queue_member
-from tests.integration.client.consumer.test_stream import fill, member, read
+from tests.support.client.queues import member as queue_member
+from tests.support.client.streams import fill, member, read
 from tests.support.processes import LiveNode
 
 LIMIT_SECONDS = 60

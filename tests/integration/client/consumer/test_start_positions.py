@@ -8,7 +8,7 @@ from scalable.client import Admin, AsyncStreamConsumer
 from scalable.client.consumer.base import Start
 from scalable.domain.errors import InvalidParameter
 from scalable.domain.subscriptions.checkpoint import Checkpoint
-from tests.integration.client.consumer.test_stream import fill, read
+from tests.support.client.streams import fill, read
 from tests.support.processes import LiveNode
 
 

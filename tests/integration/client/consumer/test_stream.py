@@ -9,36 +9,13 @@ from contextlib import asynccontextmanager
 import pytest
 
 from launch.processes.process import ManagedProcess
-from scalable.client import Admin, AsyncProducer, AsyncStreamConsumer, Message
-from scalable.domain.errors import (
-    SessionSuperseded,
-    SubscriptionTypeMismatch,
-    TopicDeleted,
-    TopicNotFound,
-)
-from tests.integration.client.producer.test_producer import active_ids
+from scalable.client import Admin, AsyncStreamConsumer, Message
+from scalable.domain.errors import SessionSuperseded, SubscriptionTypeMismatch, TopicDeleted, TopicNotFound
 from tests.support.client.proxy import TcpProxy
+from tests.support.client.streams import fill, member, read
+from tests.support.client.topic_reader import active_ids
 from tests.support.processes import LiveNode, ProcessFactory
-from tests.support.ws.peers import eventually
-
-
-async def fill(node: LiveNode, topic: str, first: int, last: int, *, keys: int = 10) -> None:
-    async with AsyncProducer(node.url, topic, node.admin_token) as producer:
-        for number in range(first, last):
-            await producer.submit(f"key-{number % keys}", str(number).encode())
-
-
-def member(node: LiveNode, topic: str, name: str) -> AsyncStreamConsumer:
-    return AsyncStreamConsumer(node.url, topic, "group", node.admin_token, name=name)
-
-
-async def read(consumer: AsyncStreamConsumer, count: int, *, acknowledge: bool = True) -> list[Message]:
-    messages = []
-    for _ in range(count):
-        messages.append(await consumer.receive(timeout_seconds=60))
-        if acknowledge:
-            consumer.acknowledge(messages[-1])
-    return messages
+from tests.support.waiting import eventually
 
 
 class Group:

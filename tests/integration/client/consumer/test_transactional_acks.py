@@ -20,7 +20,8 @@ from tests.support.client.proxy import TcpProxy
 from tests.support.processes import LiveNode
 from tests.support.services.transactions import expire
 from tests.support.topology import ACTOR, drive
-from tests.support.ws.peers import eventually, run_sync, socket
+from tests.support.waiting import eventually
+from tests.support.ws.peers import run_sync, socket
 
 WAIT_SECONDS = 60
 ORDERED = ["Stream", "KeyShared", "MultiTopicStream"]

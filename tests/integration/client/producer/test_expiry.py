@@ -7,7 +7,7 @@ from django.db import connection
 from scalable.client import Admin, Producer
 from scalable.services.messages.appends import expire_producers
 from tests.support.processes import LiveNode
-from tests.support.ws.peers import eventually
+from tests.support.waiting import eventually
 
 
 def test_state_expires_by_kind_of_producer(live_node: LiveNode, admin: Admin, topic: str) -> None:

@@ -29,19 +29,13 @@ from scalable.services.operations import requests as operation_requests
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.wire.records.batch import MAX_PROPERTIES
 from tests.support.client.proxy import TcpProxy
-from tests.support.client.topic_reader import stored_records, values_by_key
+from tests.support.client.topic_reader import active_ids, stored_records, values_by_key
 from tests.support.processes import LiveNode
 from tests.support.topology import ACTOR, drive, make_topic, request
 from tests.support.values import non_null
 from tools.sandbox import ProcessFactory
 
 MIB = 1024 * 1024
-
-
-def active_ids(admin: Admin, topic: str) -> list[int]:
-    segments = admin.get_topic(topic)["segments"].values()
-    active = [segment for segment in segments if segment["state"] == "ACTIVE"]
-    return [each["segmentId"] for each in sorted(active, key=lambda each: each["hashRange"]["start"])]
 
 
 async def test_message_is_durable_when_send_returns(live_node: LiveNode, admin: Admin, topic: str) -> None:

@@ -20,7 +20,8 @@ from scalable.services.topics import namespaces
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.wire.frames import Publish
 from scalable.wire.records.batch import Record, decode_header, encode_batch
-from tests.support.ws.peers import eventually, run_sync
+from tests.support.waiting import eventually
+from tests.support.ws.peers import run_sync
 from tools.sandbox import LiveNode
 
 SOON_SECONDS = 25.0

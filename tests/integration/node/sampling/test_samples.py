@@ -16,7 +16,8 @@ from scalable.wire.frames import Publish, Receipt, Welcome, count_parts
 from scalable.wire.records.batch import decode_batch
 from tests.support.services.transactions import begin
 from tests.support.values import non_null
-from tests.support.ws.peers import batch, eventually, keys_in, run_sync, socket
+from tests.support.waiting import eventually
+from tests.support.ws.peers import batch, keys_in, run_sync, socket
 from tools.sandbox import LiveNode
 
 NAME = TopicName("public", "default", "orders")

@@ -10,7 +10,7 @@ from scalable.node.watch import namespaces as module
 from scalable.node.watch.namespaces import NamespaceFeeds
 from scalable.services.topics import watch
 from scalable.wire.frames import Hello, WatchTopics, encode
-from tests.integration.node.watch.test_namespaces import (
+from tests.support.ws.namespace_feeds import (
     LIMIT_SECONDS,
     SPACE,
     Listener,

@@ -12,7 +12,7 @@ from django.db import OperationalError
 
 from scalable.metadata.access import AccessRules
 from scalable.services.access.authorization import RuleCache
-from tests.system.faults.waiting import until
+from tests.support.waiting import wait_until
 
 WAIT_SECONDS = 60.0
 THREADS = 5
@@ -55,7 +55,7 @@ def test_waiting_threads_share_a_failed_refresh(load: Any) -> None:
     cache = FailingCache(lock)
     with ThreadPoolExecutor(THREADS) as threads:
         futures = [threads.submit(load, cache) for _ in range(THREADS)]
-        until(lambda: lock.attempts == THREADS, what="all threads to reach the lock")
+        wait_until(lambda: lock.attempts == THREADS, what="all threads to reach the lock")
         cache.release.set()
         errors = [future.exception(WAIT_SECONDS) for future in futures]
     assert [str(error) for error in errors] == ["database unavailable"] * THREADS

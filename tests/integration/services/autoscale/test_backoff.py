@@ -16,7 +16,7 @@ from scalable.services.autoscale.evaluate import evaluate_due_topics
 from scalable.services.operations import requests as operation_requests
 from scalable.services.operations.requests import OperationRecord
 from scalable.services.topics.lifecycle import TopicRecord
-from tests.integration.services.autoscale.test_evaluate import (
+from tests.support.services.autoscale import (
     COLD,
     HOT,
     due_in_seconds,

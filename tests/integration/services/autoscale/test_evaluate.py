@@ -1,7 +1,7 @@
 """The autoscaler requests operations and records its decisions."""
 
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from datetime import datetime, timedelta
 
 import pytest
@@ -12,88 +12,26 @@ from scalable.domain.operations import Outcome
 from scalable.metadata import autoscale
 from scalable.metadata.clock import milliseconds
 from scalable.metadata.operations import unfinished
-from scalable.models import (
-    ConsumerRegistration,
-    Evaluation,
-    Subscription,
-    SubscriptionStats,
-    Topic,
-)
-from scalable.services import load, policies
+from scalable.models import Evaluation, Subscription, SubscriptionStats, Topic
+from scalable.services import policies
 from scalable.services.autoscale import evaluate as autoscaler
 from scalable.services.autoscale.evaluate import evaluate_due_topics, evaluate_topic
-from scalable.services.controller import sessions as controller
-from scalable.services.controller.sessions import Leader
-from scalable.services.load import advance_watermark
 from scalable.services.operations import requests as operation_requests
 from scalable.services.topics import lifecycle as topics
-from scalable.services.topics.lifecycle import TopicRecord
-from tests.support.services.consumer_group import elect_leader
+from tests.support.services.autoscale import (
+    COLD,
+    EAGER,
+    HOT,
+    due_in_seconds,
+    mark_due,
+    operations,
+    report,
+    subscribe,
+    topic_with_policy,
+)
 from tests.support.topology import ACTOR, drive, make_topic, read_layout
 
 pytestmark = pytest.mark.django_db
-
-EAGER = {"splitCooldownSeconds": 0, "mergeCooldownSeconds": 0, "mergeWindowSeconds": 0}
-COLD = {"msgRateIn": 0.0, "bytesRateIn": 0.0, "msgRateOut": 0.0, "bytesRateOut": 0.0}
-HOT = {**COLD, "msgRateIn": 10_001.0}
-
-
-def topic_with_policy(name: str = "scaled", *, segments: int = 1, **policy: object) -> TopicRecord:
-    """Create a topic with a policy override. Cooldowns are disabled by default."""
-    topic = make_topic(name, segments=segments)
-    policies.set_auto_scale_policy(scope=topic.name, override={**EAGER, **policy})
-    return topics.get_topic(name=topic.name)
-
-
-def report(topic: TopicRecord, rates: Mapping[int, Mapping[str, float]]) -> None:
-    """Report the current rates of each segment."""
-    entries = [
-        {
-            "topic": str(topic.name),
-            "incarnation": topic.incarnation,
-            "segmentId": segment_id,
-            **segment_rates,
-        }
-        for segment_id, segment_rates in rates.items()
-    ]
-    now_ms = milliseconds(timezone.now())
-    load.report_loads(reporter="test", watermark_ms=now_ms, loads=entries)
-    advance_watermark(reporter="test", watermark_ms=now_ms)
-
-
-def new_group(topic: TopicRecord) -> tuple[Leader, int]:
-    """Create a STREAM subscription. Return the topic's leader and the subscription id."""
-    found = controller.find_or_create(name=topic.name, subscription="group")
-    return elect_leader(topic), found.subscription_id
-
-
-def subscribe(topic: TopicRecord, name: str, *, kind: str = "STREAM", consumers: int = 0) -> None:
-    now = timezone.now()
-    row = Subscription.objects.create(topic_id=topic.incarnation, name=name, type=kind, created_at=now)
-    for number in range(consumers):
-        ConsumerRegistration.objects.create(subscription=row, name=f"consumer {number}", created_at=now)
-
-
-def mark_due(*records: TopicRecord) -> None:
-    keys = [topic.incarnation for topic in records]
-    Evaluation.objects.filter(pk__in=keys).update(due_at="2000-01-01T00:00:00Z")
-
-
-def due_in_seconds(topic: TopicRecord) -> float:
-    """Return the seconds until the next evaluation, negative if it is overdue."""
-    due_at = Evaluation.objects.get(pk=topic.incarnation).due_at
-    return (due_at - timezone.now()).total_seconds()
-
-
-def rules(topic: TopicRecord) -> list[str]:
-    """Return the rule of each recorded decision, newest first."""
-    return [row.rule for row in autoscaler.list_decisions(name=topic.name, limit=99)]
-
-
-def operations(topic: TopicRecord) -> list[tuple[str, str, tuple[int, ...]]]:
-    """Return (actor, reason, parent ids) for each operation, newest first."""
-    found = operation_requests.list_operations(name=topic.name, limit=99)
-    return [(operation.actor, operation.reason, operation.plan.parent_ids) for operation in found]
 
 
 def test_hot_segment_is_split() -> None:

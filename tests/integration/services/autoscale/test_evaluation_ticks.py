@@ -18,14 +18,7 @@ from scalable.services import policies
 from scalable.services.autoscale import evaluate as autoscaler
 from scalable.services.autoscale.evaluate import evaluate_due_topics
 from scalable.services.topics.lifecycle import TopicRecord
-from tests.integration.services.autoscale.test_evaluate import (
-    COLD,
-    due_in_seconds,
-    mark_due,
-    report,
-    rules,
-    topic_with_policy,
-)
+from tests.support.services.autoscale import COLD, due_in_seconds, mark_due, report, rules, topic_with_policy
 from tests.support.topology import make_topic
 
 MALFORMED = {"maxSegments": "many"}

@@ -11,18 +11,13 @@ from scalable.domain.autoscale.evaluate import Decision, Snapshot, decide
 from scalable.domain.names import NamespaceName
 from scalable.metadata import autoscale
 from scalable.metadata import operations as operation_rows
-from scalable.models import (
-    Evaluation,
-    LoadWatermark,
-    SegmentLoad,
-    Topic,
-)
+from scalable.models import Evaluation, LoadWatermark, SegmentLoad, Topic
 from scalable.services import policies
 from scalable.services.autoscale import evaluate as autoscaler
 from scalable.services.autoscale.evaluate import evaluate_due_topics, evaluate_if_due
 from scalable.services.controller import sessions as controller
 from scalable.services.operations import requests as operation_requests
-from tests.integration.services.autoscale.test_evaluate import (
+from tests.support.services.autoscale import (
     COLD,
     HOT,
     due_in_seconds,

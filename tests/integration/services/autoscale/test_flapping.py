@@ -14,16 +14,9 @@ from scalable.services import retention
 from scalable.services.autoscale.evaluate import evaluate_due_topics
 from scalable.services.operations import requests as operation_requests
 from scalable.services.topics.lifecycle import TopicRecord, get_topic
-from tests.integration.services.autoscale.test_evaluate import (
-    COLD,
-    due_in_seconds,
-    mark_due,
-    report,
-    rules,
-    topic_with_policy,
-)
-from tests.integration.services.load.test_history import preview, read, read_snapshots
 from tests.support.services.aged_topics import split
+from tests.support.services.autoscale import COLD, due_in_seconds, mark_due, report, rules, topic_with_policy
+from tests.support.services.load_history import preview, read, read_snapshots
 from tests.support.topology import ACTOR, drive, read_layout
 
 pytestmark = pytest.mark.django_db(transaction=True)

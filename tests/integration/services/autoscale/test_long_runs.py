@@ -11,16 +11,8 @@ from scalable.models import Decision, Operation, PrunedSegment
 from scalable.models.audit import AuditEvent
 from scalable.services import retention
 from scalable.services.autoscale.evaluate import evaluate_due_topics
-from tests.integration.services.autoscale.test_evaluate import (
-    COLD,
-    EAGER,
-    HOT,
-    mark_due,
-    report,
-    topic_with_policy,
-)
-from tests.integration.services.autoscale.test_options import finish
 from tests.support.services.aged_topics import set_retention
+from tests.support.services.autoscale import COLD, EAGER, HOT, finish, mark_due, report, topic_with_policy
 from tests.support.topology import read_layout
 
 pytestmark = pytest.mark.django_db(transaction=True)

@@ -10,8 +10,6 @@ from django.utils import timezone
 
 from scalable.domain.errors import MalformedPolicy, PolicyInvalid, SegmentsProtected, TopicNotFound
 from scalable.domain.names import NamespaceName, TopicName
-from scalable.domain.operations import Outcome
-from scalable.metadata.clock import milliseconds
 from scalable.models import Evaluation, Segment, Subscription
 from scalable.services import load, policies, retention
 from scalable.services.autoscale import evaluate as autoscaler
@@ -20,46 +18,23 @@ from scalable.services.autoscale.evaluate import evaluate_due_topics, evaluate_t
 from scalable.services.operations import requests as operation_requests
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.topics import lifecycle as topics
-from scalable.services.topics.lifecycle import TopicRecord
-from tests.integration.services.autoscale.test_evaluate import (
+from tests.support.services.aged_topics import FOREVER, set_retention
+from tests.support.services.autoscale import (
     COLD,
     EAGER,
     HOT,
+    finish,
     mark_due,
     operations,
     report,
+    report_minutes,
     rules,
     subscribe,
     topic_with_policy,
 )
-from tests.support.services.aged_topics import FOREVER, set_retention
 from tests.support.topology import ACTOR, drive, make_topic, read_layout, topic_name
 
 pytestmark = pytest.mark.django_db
-
-
-def report_minutes(topic: TopicRecord, parts: dict[int, list[float]], *, minutes: int = 1) -> None:
-    """Report the same load distribution for each of the last `minutes`."""
-    this_minute_ms = milliseconds(timezone.now()) // 60_000 * 60_000
-    entries = [
-        {
-            "topic": str(topic.name),
-            "incarnation": topic.incarnation,
-            "segmentId": segment_id,
-            "minuteMs": this_minute_ms - back * 60_000,
-            "mean": rates,
-            "max": rates,
-        }
-        for segment_id, rates in parts.items()
-        for back in range(minutes)
-    ]
-    load.report_load_history(entries=entries)
-
-
-def finish(topic: TopicRecord) -> None:
-    """Run the topic's unfinished operations."""
-    for operation in operation_requests.list_operations(name=topic.name, limit=99, unfinished_only=True):
-        assert drive(operation).outcome is Outcome.SUCCEEDED
 
 
 def test_recommended_profile_splits_into_equally_loaded_parts() -> None:

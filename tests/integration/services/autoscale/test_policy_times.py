@@ -13,15 +13,15 @@ from scalable.services.autoscale.evaluate import evaluate_due_topics, preview_de
 from scalable.services.messages import load_samples
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics.lifecycle import TopicRecord
-from tests.integration.services.autoscale.test_evaluate import (
+from tests.support.services.autoscale import (
     COLD,
     due_in_seconds,
     mark_due,
     report,
+    report_minutes,
     rules,
     topic_with_policy,
 )
-from tests.integration.services.autoscale.test_options import report_minutes
 from tests.support.topology import make_topic
 
 pytestmark = pytest.mark.django_db

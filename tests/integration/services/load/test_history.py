@@ -1,6 +1,6 @@
 """The recent load history that the autoscaler reads."""
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping
 from typing import Any
 
 import pytest
@@ -8,18 +8,16 @@ from django.db import connection
 from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
 
-from scalable.domain.autoscale.decision import Guard
-from scalable.domain.autoscale.evaluate import Decision, Snapshot
+from scalable.domain.autoscale.evaluate import Snapshot
 from scalable.domain.autoscale.policy import MAX_PEAK_SECONDS
 from scalable.metadata.clock import milliseconds, to_datetime
 from scalable.models import LoadRollup
 from scalable.services import load, retention
-from scalable.services.autoscale.evaluate import preview_decision
-from scalable.services.autoscale.snapshot import read_inputs
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics.lifecycle import TopicRecord
-from tests.integration.services.autoscale.test_evaluate import COLD, report, topic_with_policy
 from tests.support.services.aged_topics import split
+from tests.support.services.autoscale import COLD, report, topic_with_policy
+from tests.support.services.load_history import preview, read, read_many, read_snapshots
 from tests.support.topology import read_layout
 
 pytestmark = pytest.mark.django_db
@@ -67,36 +65,12 @@ def report_rates(topic: TopicRecord, rates: Mapping[int, float]) -> None:
     report(topic, {key: {**COLD, "msgRateIn": rate} for key, rate in rates.items()})
 
 
-def read(topic: TopicRecord) -> Snapshot:
-    return read_many([topic])[0]
-
-
-def read_many(records: Iterable[TopicRecord], *, now_ms: int | None = None) -> list[Snapshot]:
-    return read_snapshots([topics.get_topic(name=record.name) for record in records], now_ms=now_ms)
-
-
-def read_snapshots(records: Sequence[TopicRecord], *, now_ms: int | None = None) -> list[Snapshot]:
-    at_ms = milliseconds(timezone.now()) if now_ms is None else now_ms
-    found = read_inputs(records, now_ms=at_ms, on_error=_fail)
-    return [record.snapshot for record in found]
-
-
-def _fail(topic: TopicRecord, error: Exception) -> None:
-    raise error
-
-
 def highest(snapshot: Snapshot) -> dict[int, float]:
     """Return each segment's highest inbound message rate."""
     return {
         key: max((peak.rates.msg_rate_in for peak in peaks), default=0.0)
         for key, peaks in snapshot.peaks.items()
     }
-
-
-def preview(topic: TopicRecord) -> tuple[Decision, dict[str, Guard]]:
-    """Return the previewed decision and its guards by code."""
-    decision, _ = preview_decision(name=topic.name)
-    return decision, {guard.code.value: guard for guard in decision.held_by}
 
 
 @pytest.mark.django_db(transaction=True)

@@ -19,16 +19,6 @@ from scalable.services.subscriptions.peek import peek
 from scalable.storage.registry import get_storage
 from scalable.storage.types import SegmentKey
 from scalable.wire.records.batch import Record, encode_batch
-from tests.integration.services.quotas.test_quotas import (
-    BATCH_BYTES,
-    KINDS,
-    NAMESPACE_QUOTA,
-    QUOTA,
-    limit,
-    metric,
-    send,
-    sweep,
-)
 from tests.support.rest.client import NAMESPACE, Rest
 from tests.support.services.aged_topics import (
     FOREVER,
@@ -39,6 +29,16 @@ from tests.support.services.aged_topics import (
     subscribe,
 )
 from tests.support.services.consumer_group import elect_leader
+from tests.support.services.quotas import (
+    BATCH_BYTES,
+    KINDS,
+    NAMESPACE_QUOTA,
+    QUOTA,
+    limit,
+    metric,
+    send,
+    sweep,
+)
 from tests.support.topology import ACTOR, drive, make_topic
 from tests.support.values import non_null
 

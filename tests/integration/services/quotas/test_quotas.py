@@ -11,21 +11,16 @@ from django.db.models import F
 
 from scalable.domain.access import Scope
 from scalable.domain.errors import QuotaExceeded
-from scalable.domain.names import SAMPLES_TOPIC, TopicName
-from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.dead_letters import redrive_subscription
 from scalable.metadata import namespaces
 from scalable.metadata.topics import TopicRecord
 from scalable.models import AuditEvent, Subscription
-from scalable.node.cluster_metrics import storage_metrics
 from scalable.services import retention
 from scalable.services.access import grants
-from scalable.services.messages import streams
-from scalable.services.quotas import sweep_quotas
 from scalable.services.topics.lifecycle import create_topic
 from scalable.storage.registry import get_storage
 from scalable.storage.types import SegmentKey
-from scalable.wire.records.batch import Record, encode_batch
 from tests.support.rest.client import NAMESPACE, Rest
 from tests.support.services.aged_topics import (
     FOREVER,
@@ -35,25 +30,19 @@ from tests.support.services.aged_topics import (
     split,
     subscribe,
 )
+from tests.support.services.quotas import (
+    BATCH_BYTES,
+    KINDS,
+    NAMESPACE_QUOTA,
+    QUOTA,
+    limit,
+    metric,
+    send,
+    sweep,
+)
 from tests.support.topology import ACTOR, make_topic, read_all
 
 pytestmark = pytest.mark.django_db(transaction=True)
-
-QUOTA = f"{NAMESPACE}/limited/quota"
-NAMESPACE_QUOTA = "/admin/v2/namespaces/public/default/quota"
-KINDS: dict[str, dict[str, Any]] = {
-    "stream": {},
-    "key-shared": {"key_shared": True},
-    "queue": {"kind": SubscriptionType.QUEUE},
-    "checkpoint": {"kind": SubscriptionType.CHECKPOINT},
-}
-
-
-def batch(number: int) -> bytes:
-    return encode_batch([Record(None, b"%1000d" % number, number, 0)], published_at_ms=0)
-
-
-BATCH_BYTES = len(batch(0))
 
 
 @pytest.fixture
@@ -63,36 +52,8 @@ def topic() -> TopicRecord:
     return created
 
 
-def send(topic: TopicRecord, *numbers: int, segment_id: int = 0) -> None:
-    for number in numbers:
-        streams.append(
-            name=topic.name,
-            incarnation=topic.incarnation,
-            segment_id=segment_id,
-            batches=[batch(number)],
-            producer="p",
-        )
-
-
 def stored(topic: TopicRecord) -> list[int]:
     return [int(value) for value in read_all(topic)]
-
-
-def limit(path: str = QUOTA, **fields: object) -> None:
-    assert Rest().call("POST", path, fields).status_code == 204
-
-
-def sweep() -> None:
-    sweep_quotas(seconds=60)
-
-
-def metric(name: str) -> float:
-    return next(
-        sample.value
-        for family in storage_metrics()
-        for sample in family.samples
-        if sample.name == name and str(SAMPLES_TOPIC) not in sample.labels.values()
-    )
 
 
 def test_topic_overrides_namespace_field_by_field(rest: Rest, topic: TopicRecord) -> None:

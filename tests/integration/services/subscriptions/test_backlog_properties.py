@@ -18,7 +18,7 @@ from scalable.storage.registry import SegmentStorage
 from scalable.storage.types import SegmentKey
 from scalable.wire.records.batch import Record, encode_batch
 from scalable.wire.records.slices import decode_slice, slice_batch
-from tests.integration.services.subscriptions.test_lifecycle import create
+from tests.support.services.subscriptions import create
 from tests.support.storage import keys_within
 from tests.support.topology import ACTOR, drive, make_topic, read_layout
 

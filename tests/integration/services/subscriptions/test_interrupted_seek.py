@@ -5,19 +5,16 @@ from unittest.mock import patch
 
 import pytest
 
-from scalable.domain.errors import (
-    GenerationSuperseded,
-    PositionInvalid,
-)
+from scalable.domain.errors import GenerationSuperseded, PositionInvalid
 from scalable.domain.operations import OperationKind
 from scalable.services import audit
 from scalable.services.subscriptions import seek as seeking
 from scalable.services.subscriptions.cursors import AtPositions, Start
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.registry import get_storage
-from tests.integration.services.subscriptions.test_lifecycle import backlog
 from tests.support.services.consumer_group import Group
 from tests.support.services.interruptions import Crash
+from tests.support.services.subscriptions import backlog
 from tests.support.topology import append_everywhere, drive, make_topic, read_layout, request
 
 pytestmark = pytest.mark.django_db

@@ -13,7 +13,6 @@ from scalable.domain.errors import (
 )
 from scalable.domain.operations import OperationKind
 from scalable.domain.subscriptions.assignment import SubscriptionType
-from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.models import Subscription
 from scalable.services.controller.assignment import membership
 from scalable.services.stats import subscriptions as subscription_stats
@@ -24,54 +23,19 @@ from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.registry import SegmentStorage, get_storage, override_storage
 from scalable.storage.types import SegmentKey
 from tests.support.services.consumer_group import Group
+from tests.support.services.subscriptions import CHECKPOINT, QUEUE, STREAM, backlog, create, grow, waits
 from tests.support.topology import append, append_everywhere, drive, make_topic, read_layout, request
 from tests.support.values import non_null
 
 pytestmark = pytest.mark.django_db
 
-STREAM, QUEUE, CHECKPOINT = SubscriptionType
 KINDS = [(STREAM, False), (STREAM, True), (QUEUE, False), (CHECKPOINT, False)]
-
-
-def create(
-    topic: TopicRecord,
-    name: str = "s",
-    *,
-    kind: SubscriptionType = STREAM,
-    start: Start = "earliest",
-    key_shared: bool = False,
-) -> SubscriptionRecord:
-    return subscriptions.create_subscription(
-        name=topic.name, subscription=name, kind=kind, start=start, key_shared=key_shared
-    )
-
-
-def backlog(topic: TopicRecord, name: str = "s") -> dict[int, int]:
-    return subscription_stats.subscription_stats(name=topic.name, subscription=name).backlog.pending
-
-
-def waits(topic: TopicRecord, name: str = "s") -> dict[int, list[tuple[int, int]]]:
-    """Return (ancestor id, unacknowledged count) pairs for each blocked segment."""
-    found = subscription_stats.subscription_stats(name=topic.name, subscription=name).backlog.waits
-    return {
-        key: [(record.segment_id, record.unacknowledged) for record in waited]
-        for key, waited in found.items()
-    }
 
 
 def cursor_names(topic: TopicRecord) -> dict[int, list[str]]:
     storage = get_storage()
     keys = storage.keys(incarnation=topic.incarnation)
     return {key.segment_id: [cursor.subscription for cursor in storage.cursors(key)] for key in keys}
-
-
-def grow(topic: TopicRecord) -> None:
-    """Append ten messages to segment 0, split it into 1 and 2, and append five to each child."""
-    for number in range(10):
-        append(topic, 0, f"first {number}")
-    drive(request(OperationKind.SPLIT, topic))
-    for number in range(5):
-        append_everywhere(topic, f"second {number}")
 
 
 # Creation.

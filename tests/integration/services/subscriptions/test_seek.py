@@ -28,8 +28,8 @@ from scalable.services.subscriptions.seek import SeekResult
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.registry import SegmentStorage, get_storage, override_storage
 from scalable.storage.types import CursorState, SegmentKey
-from tests.integration.services.subscriptions.test_lifecycle import backlog, create, grow, waits
 from tests.support.services.consumer_group import Group
+from tests.support.services.subscriptions import backlog, create, grow, positions, waits
 from tests.support.topology import append, append_everywhere, drive, make_topic, read_layout, request
 
 pytestmark = pytest.mark.django_db
@@ -37,14 +37,6 @@ pytestmark = pytest.mark.django_db
 
 def seek(topic: TopicRecord, start: Start, *, preview: bool = False) -> SeekResult:
     return seeking.seek(name=topic.name, subscription="s", start=start, preview=preview)
-
-
-def positions(topic: TopicRecord) -> dict[int, list[int]]:
-    """Return all cursor positions by segment."""
-    return {
-        key.segment_id: [cursor.position for cursor in get_storage().cursors(key)]
-        for key in get_storage().keys(incarnation=topic.incarnation)
-    }
 
 
 def next_timestamp() -> int:

@@ -13,8 +13,7 @@ from scalable.services.subscriptions.cursors import AtTime
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.registry import get_storage
 from scalable.storage.types import SegmentKey
-from tests.integration.services.subscriptions.test_lifecycle import backlog, create
-from tests.integration.services.subscriptions.test_seek import positions
+from tests.support.services.subscriptions import backlog, create, positions
 from tests.support.topology import append, make_topic, read_layout
 
 pytestmark = pytest.mark.django_db

@@ -44,7 +44,7 @@ from scalable.storage.types import SegmentKey
 from scalable.wire.records.batch import Record, encode_batch
 from tests.support.services.aged_topics import acknowledge, subscribe
 from tests.support.services.consumer_group import Group, elect_leader, new_node
-from tests.support.services.peers import add_link
+from tests.support.services.replication import add_link
 from tests.support.topology import ACTOR, append_everywhere, drive, read_layout
 
 pytestmark = pytest.mark.django_db(transaction=True)

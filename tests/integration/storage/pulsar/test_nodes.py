@@ -27,7 +27,8 @@ from scalable.utils.prepared import execute
 from tests.support.client.proxy import TcpProxy
 from tests.support.processes import LiveNode, ProcessFactory
 from tests.support.pulsar import PulsarCluster
-from tests.support.pulsar_storage import WAIT_SECONDS, wait_until
+from tests.support.pulsar_storage import WAIT_SECONDS
+from tests.support.waiting import wait_until
 from tests.support.ws.peers import run_sync
 
 pytestmark = pytest.mark.slow

@@ -26,10 +26,11 @@ from scalable.storage.types import AppendOutcome, AppendRequest, EntryLocation, 
 from scalable.utils.prepared import execute
 from scalable.wire.records.batch import Record, encode_batch
 from tests.support.pulsar import PulsarCluster
-from tests.support.pulsar_storage import WAIT_SECONDS, UploadingStorage, wait_until
+from tests.support.pulsar_storage import WAIT_SECONDS, UploadingStorage
 from tests.support.rest.client import NAMESPACE, Rest
 from tests.support.storage import batch, new_store, read_all, remove_store, sequences
 from tests.support.values import non_null
+from tests.support.waiting import wait_until
 
 storage = SegmentStorage()
 

@@ -14,7 +14,7 @@ import pytest
 
 from spark.batch.runner import EXIT_TIMEOUT_SECONDS
 from tests.system.spark.recorded import DAY, minute, record, slow_replay_rows
-from tests.system.spark.waiting import wait_for
+from tests.system.spark.waiting import wait_until
 
 START_SECONDS = 600
 """Generous for slow machines."""
@@ -117,7 +117,7 @@ def test_signal_cancels_job(start: Start, history: Path, number: signal.Signals,
             return read_state(status) == phase
         return status.exists() and json.loads(status.read_text()).get("tasks", {}).get("total", 0) > 0
 
-    wait_for(reached_phase, phase, seconds=START_SECONDS)
+    wait_until(reached_phase, phase, timeout_seconds=START_SECONDS)
     java = psutil.Process(job.pid).children(recursive=True)
     stderr = cancel(job, number)
     assert "Traceback" not in stderr
@@ -132,10 +132,10 @@ def test_job_waiting_for_lock_is_cancelled_silently(start: Start, history: Path)
         fcntl.flock(held, fcntl.LOCK_EX)
         job = start(*replay(history, "--with-parent"))
         process = psutil.Process(job.pid)
-        wait_for(
+        wait_until(
             lambda: any(each.path == str(lock) for each in process.open_files()),
             "the job to wait",
-            seconds=START_SECONDS,
+            timeout_seconds=START_SECONDS,
         )
         assert cancel(job) == ""
     assert not (history.parent / "policy_replay.json").exists()
@@ -143,10 +143,10 @@ def test_job_waiting_for_lock_is_cancelled_silently(start: Start, history: Path)
 
 def test_job_exits_even_if_cancellation_is_swallowed(start: Start, history: Path) -> None:
     job = start("-c", IGNORES_CANCELLATION, str(history), str(history.parent))
-    wait_for(
+    wait_until(
         lambda: read_state(history.parent / "stuck.json") == "RUNNING",
         "the job to run",
-        seconds=START_SECONDS,
+        timeout_seconds=START_SECONDS,
     )
     cancel(job)
 

@@ -8,7 +8,7 @@ from scalable.client import Admin
 from tests.integration.cli.shell import find_example, run_block
 from tests.support.processes import ProcessFactory
 from tests.system.spark.recorded import minute, record
-from tests.system.spark.waiting import wait_for
+from tests.system.spark.waiting import wait_until
 
 
 @pytest.mark.spark
@@ -34,6 +34,4 @@ def test_documented_job_commands_work(
         compaction, report = admin.list_jobs()
         assert (compaction["kind"], compaction["cancelRequested"]) == ("compact", True)
         assert (report["kind"], report["state"]) == ("daily_report", "SUCCEEDED")
-        wait_for(
-            lambda: admin.get_job(compaction["jobId"])["endedAtMs"] is not None, "the job to end", seconds=120
-        )
+        wait_until(lambda: admin.get_job(compaction["jobId"])["endedAtMs"] is not None, "the job to end")

@@ -18,10 +18,10 @@ from scalable.client.admin import results
 from scalable.domain.errors import JobBusy
 from scalable.models.jobs import SparkJob
 from scalable.services import jobs
-from tests.integration.cli.conftest import Command, offline_command
+from tests.support.cli import Command, offline_command
 from tests.support.processes import LiveNode, ProcessFactory
 from tests.system.spark.recorded import DAY, Row, minute, record, slow_replay_rows
-from tests.system.spark.waiting import wait_for
+from tests.system.spark.waiting import wait_until
 
 JOB_TIMEOUT_SECONDS = 600
 """Generous for slow machines."""
@@ -63,10 +63,10 @@ def write_slow_history(data: Path) -> None:
 
 
 def wait_for_job(admin: Admin, job: results.Job) -> results.Job:
-    wait_for(
+    wait_until(
         lambda: admin.get_job(job["jobId"])["endedAtMs"] is not None,
         f"{job} to end",
-        seconds=JOB_TIMEOUT_SECONDS,
+        timeout_seconds=JOB_TIMEOUT_SECONDS,
     )
     return admin.get_job(job["jobId"])
 
@@ -121,7 +121,11 @@ def test_cancelling_job_stops_its_process(
     write_slow_history(tmp_path)
     start_worker(processes, java, tmp_path)
     job = admin.start_job("policy_replay", {"day": str(DAY)})
-    wait_for(lambda: admin.get_job(job["jobId"])["tasks"]["total"] > 0, "tasks", seconds=JOB_TIMEOUT_SECONDS)
+    wait_until(
+        lambda: admin.get_job(job["jobId"])["tasks"]["total"] > 0,
+        "tasks",
+        timeout_seconds=JOB_TIMEOUT_SECONDS,
+    )
     pid = json.loads((tmp_path / "spark" / "jobs" / "policy_replay.json").read_text())["pid"]
     admin.cancel_job(job["jobId"])
     job = wait_for_job(admin, job)
@@ -137,7 +141,7 @@ def test_job_is_retried_after_worker_crash(
     worker = start_worker(processes, java, tmp_path)
     job = admin.start_job("policy_replay", {"day": str(DAY), "profiles": ["pip-483"]})
     status = tmp_path / "spark" / "jobs" / "policy_replay.json"
-    wait_for(status.exists, "the status file")
+    wait_until(status.exists, "the status file")
     child = psutil.Process(json.loads(status.read_text())["pid"])
     worker.send_signal(signal.SIGKILL)
     child.wait(60)
@@ -145,6 +149,6 @@ def test_job_is_retried_after_worker_crash(
     SparkJob.objects.update(seen_at=F("seen_at") - timedelta(seconds=jobs.LEASE_SECONDS))
     start_worker(processes, java, tmp_path)
     jobs.sweep_jobs()
-    wait_for(lambda: admin.get_job(job["jobId"])["attempts"] == 2, "another worker")
+    wait_until(lambda: admin.get_job(job["jobId"])["attempts"] == 2, "another worker")
     admin.cancel_job(job["jobId"])
     assert wait_for_job(admin, job)["state"] == "CANCELLED"

@@ -28,7 +28,7 @@ from spark.connector.sink import PART, EpochPartition, _send, by_key
 from spark.connector.source import ScalableTopicSource
 from tests.support.processes import LiveNode, ProcessFactory
 from tests.support.topology import drive, make_topic, request
-from tests.system.spark.waiting import wait_for
+from tests.system.spark.waiting import wait_until
 
 pytestmark = [pytest.mark.spark, pytest.mark.django_db(transaction=True)]
 
@@ -319,7 +319,7 @@ def test_write_times_out_when_node_is_down(target: TopicRecord, processes: Proce
         sending = thread.submit(
             lambda: asyncio.run(_send(parsed, "import-0", EpochPartition(0, 0, 0), [table]))
         )
-        wait_for(lambda: any(segment_ends(target).values()), "the first message")
+        wait_until(lambda: any(segment_ends(target).values()), "the first message")
         node.process.send_signal(signal.SIGKILL)
         with pytest.raises(TimeoutError, match="accepted no message for 2 s"):
             sending.result(60)

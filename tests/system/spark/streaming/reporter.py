@@ -26,7 +26,7 @@ from spark.streaming.load_report import Pipeline
 from spark.streaming.options import ReportOptions, parse_options
 from tests.support.processes import LiveNode, ProcessFactory
 from tests.system.spark.streaming.oracle import Message, encoded
-from tests.system.spark.waiting import wait_for
+from tests.system.spark.waiting import wait_until
 
 SAMPLES_SEGMENTS = 2
 
@@ -132,7 +132,7 @@ class Reporter:
                 assert job.supervise() is None
             return self.read_messages("commits") == [self._published] * 2
 
-        wait_for(is_committed, f"both queries to commit {self._published} messages")
+        wait_until(is_committed, f"both queries to commit {self._published} messages")
 
     def status(self) -> dict[str, Any]:
         """Read the job's status file."""
@@ -140,7 +140,7 @@ class Reporter:
         return json.loads(path.read_text()) if path.exists() else {"batchId": -1, "watermarkMs": None}
 
     def wait_for_watermark(self, watermark_ms: int) -> None:
-        wait_for(lambda: self.status()["watermarkMs"] == watermark_ms, f"the watermark {watermark_ms}")
+        wait_until(lambda: self.status()["watermarkMs"] == watermark_ms, f"the watermark {watermark_ms}")
 
     def rates(self, topic: TopicRecord) -> dict[int, SegmentRates]:
         """Fetch the reported rates from the node."""

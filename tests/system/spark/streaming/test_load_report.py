@@ -41,7 +41,7 @@ from tests.system.spark.streaming.oracle import (
     with_repeats,
 )
 from tests.system.spark.streaming.reporter import Reporter, kill_jvm
-from tests.system.spark.waiting import WAIT_SECONDS, wait_for
+from tests.system.spark.waiting import WAIT_SECONDS, wait_until
 
 pytestmark = [pytest.mark.spark, pytest.mark.django_db(transaction=True)]
 
@@ -168,8 +168,8 @@ def test_job_killed_in_mid_batch_resumes_exactly(
             blocker.execute("LOCK scalable_loadprogress IN EXCLUSIVE MODE")
             with transaction.atomic():
                 reporter.publish(published[150:-4])
-            wait_for(lambda: min(reporter.read_messages("offsets")) > 150, "both queries to start a batch")
-            wait_for(is_progress_blocked, "a query to post its results")
+            wait_until(lambda: min(reporter.read_messages("offsets")) > 150, "both queries to start a batch")
+            wait_until(is_progress_blocked, "a query to post its results")
             kill_jvm(job)
             assert job.wait(WAIT_SECONDS) == 1
         finally:
@@ -237,7 +237,7 @@ def test_job_compacts_its_checkpoint_and_resumes_from_a_snapshot(
         PYTHONPATH=str(tmp_path),
     )
     publish_batches(job, 60, len(messages) - 4, size=15)
-    wait_for(
+    wait_until(
         lambda: all(versions[0] > 4 for versions in reporter.state_versions(".changelog")),
         "Spark to delete the first changelogs",
     )
@@ -261,7 +261,7 @@ def test_job_with_invalid_token_or_master_exits_with_one_error(reporter: Reporte
     assert reporter.start(f"--token-file={forged}").wait(WAIT_SECONDS) == 1
     job = reporter.start(SPARK_MASTER="spark://127.0.0.1:1")
     assert job.wait(WAIT_SECONDS) == 1
-    wait_for(lambda: "Set SPARK_MASTER" in job.log.tail(), "the error")
+    wait_until(lambda: "Set SPARK_MASTER" in job.log.tail(), "the error")
     assert "Traceback" not in job.log.tail()
 
 
@@ -293,7 +293,7 @@ def test_cluster_shares_state_and_survives_loss_of_a_worker(
         check(reporter, topic, messages)
     job.send_signal(signal.SIGTERM)
     assert job.wait(WAIT_SECONDS) == 0
-    wait_for(lambda: cluster.status().get("activeapps") == [], "the job to release the cluster")
+    wait_until(lambda: cluster.status().get("activeapps") == [], "the job to release the cluster")
 
     history = record(tmp_path / "history", [minute("public/default/a", 0, n, 60.0) for n in range(5)])
     options = [f"--day={DAY}", f"--history={history}", "--profile=pip-483"]
@@ -303,7 +303,7 @@ def test_cluster_shares_state_and_survives_loss_of_a_worker(
         timeout=WAIT_SECONDS,
     )
     assert [policy["topics"] for policy in json.loads(output)["policies"]] == [1]
-    wait_for(lambda: cluster.status().get("activeapps") == [], "the replay to release the cluster")
+    wait_until(lambda: cluster.status().get("activeapps") == [], "the replay to release the cluster")
     check_cancellation(cluster, reporter.node, processes, java, tmp_path / "cancellation")
 
 
@@ -320,16 +320,16 @@ def check_cancellation(
     )
     with Admin(node.url, node.admin_token) as admin:
         job_id = admin.start_job("policy_replay", {"day": str(DAY)})["jobId"]
-        wait_for(lambda: admin.get_job(job_id)["tasks"]["total"] > 0, "the job to submit tasks")
+        wait_until(lambda: admin.get_job(job_id)["tasks"]["total"] > 0, "the job to submit tasks")
         assert len(cluster.status()["activeapps"]) == 1
         pid = json.loads((data / "spark" / "jobs" / "policy_replay.json").read_text())["pid"]
         admin.cancel_job(job_id)
-        wait_for(lambda: admin.get_job(job_id)["endedAtMs"] is not None, "the job to end")
+        wait_until(lambda: admin.get_job(job_id)["endedAtMs"] is not None, "the job to end")
         job = admin.get_job(job_id)
     assert (job["state"], job["cancelRequested"], job["result"]) == ("CANCELLED", True, None)
     assert job["tasks"]["done"] < job["tasks"]["total"]
     assert not psutil.pid_exists(pid)
-    wait_for(lambda: cluster.status().get("activeapps") == [], "the cancelled job to release the cluster")
+    wait_until(lambda: cluster.status().get("activeapps") == [], "the cancelled job to release the cluster")
 
 
 def check_executor_loss(cluster: Cluster, java: dict[str, str], directory: Path) -> None:

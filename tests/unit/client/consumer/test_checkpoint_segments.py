@@ -24,7 +24,7 @@ from scalable.wire.frames import (
     Released,
     SegmentEnded,
 )
-from tests.unit.client.consumer.test_stream_receive_queue import TOPIC, assigned, assignment, delivery
+from tests.support.client.stream_frames import TOPIC, assigned, assignment, delivery
 
 
 class OfflineConsumer(AsyncCheckpointConsumer):

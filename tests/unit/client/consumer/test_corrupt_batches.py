@@ -11,11 +11,7 @@ import pytest
 from scalable.client import AsyncQueueConsumer
 from scalable.domain.errors import BatchInvalid, StoredBatchLost
 from scalable.wire.frames import ErrorFrame
-from tests.unit.client.consumer import (
-    test_bucket_receive_queue,
-    test_queue_receive_queue,
-    test_stream_receive_queue,
-)
+from tests.support.client import bucket_frames, queue_frames, stream_frames
 
 OFFSET = 40
 
@@ -26,20 +22,20 @@ def corrupt(batch: bytes) -> bytes:
 
 
 def to_a_stream() -> None:
-    delivery = test_stream_receive_queue.delivery(OFFSET, 3)
-    receive_queue = test_stream_receive_queue.owning(test_stream_receive_queue.assigned(0))
+    delivery = stream_frames.delivery(OFFSET, 3)
+    receive_queue = stream_frames.owning(stream_frames.assigned(0))
     receive_queue.deliver(msgspec.structs.replace(delivery, batch=corrupt(delivery.batch)))
 
 
 def to_a_bucket() -> None:
-    delivery = test_bucket_receive_queue.delivery("mmm", base_offset=OFFSET)
-    receive_queue, _ = test_bucket_receive_queue.owning()
+    delivery = bucket_frames.delivery("mmm", base_offset=OFFSET)
+    receive_queue, _ = bucket_frames.owning()
     receive_queue.deliver(msgspec.structs.replace(delivery, batch=corrupt(delivery.batch)))
 
 
 def to_a_queue() -> None:
-    delivery = test_queue_receive_queue.delivery((OFFSET, OFFSET + 3, 1), base=OFFSET)
-    receive_queue = test_queue_receive_queue.make_queue(0)
+    delivery = queue_frames.delivery((OFFSET, OFFSET + 3, 1), base=OFFSET)
+    receive_queue = queue_frames.make_queue(0)
     receive_queue.deliver(msgspec.structs.replace(delivery, batch=corrupt(delivery.batch)), 0.0)
 
 
@@ -55,7 +51,7 @@ async def test_queue_delivers_the_readable_message_before_it_reports_a_lost_batc
     consumer._fetchers.append(fetcher)
     queue.lease_seconds = 600
     queue.set_segments([0])
-    queue.deliver(test_queue_receive_queue.delivery((0, 1, 1)), monotonic())
+    queue.deliver(queue_frames.delivery((0, 1, 1)), monotonic())
     lost = StoredBatchLost(segment_id=0, offset=1, count=1, problem="has no such entry")
     fetcher._on_error(ErrorFrame(**lost.to_json()))
     assert (await consumer.receive(0)).value == b"0"

@@ -10,8 +10,6 @@ from functools import partial
 
 import msgspec
 import pytest
-from websockets.asyncio.server import Server, ServerConnection, serve
-from websockets.typing import Subprotocol
 
 from scalable.api.ws.core.consumer import error_frame
 from scalable.client.connection import ServiceAddress
@@ -30,8 +28,6 @@ from scalable.domain.errors import (
 )
 from scalable.domain.subscriptions.assignment import BucketKey
 from scalable.wire.frames import (
-    PROTOCOL_VERSION,
-    SUBPROTOCOL,
     Ack,
     AssignedSegment,
     Attach,
@@ -39,84 +35,18 @@ from scalable.wire.frames import (
     Detach,
     Detached,
     Flow,
-    Frame,
-    Hello,
     QueueAck,
     QueueAttach,
     QueueBatch,
     QueueClientFrame,
     QueueFlow,
-    Welcome,
-    Window,
-    decode,
     decoder,
-    encode,
 )
 from scalable.wire.frames.data import encode_delivery
 from scalable.wire.frames.queue import encode_queue_delivery
-from tests.unit.client.consumer import test_queue_receive_queue as queue
-from tests.unit.client.consumer.test_stream_receive_queue import (
-    TOPIC,
-    assigned,
-    assignment,
-    delivery,
-    offsets,
-    take,
-)
-
-TIMEOUT_SECONDS = 60
-
-
-class ScriptedNode:
-    """The server side of one socket, driven by the test."""
-
-    def __init__(self, frames: msgspec.json.Decoder[Frame]) -> None:
-        self._frames = frames
-        self._open: asyncio.Future[ServerConnection] = asyncio.get_running_loop().create_future()
-        self._over = asyncio.Event()
-
-    async def serve(self, socket: ServerConnection) -> None:
-        assert isinstance(decode(self._frames, await socket.recv()), Hello)
-        welcome = Welcome(
-            protocol=PROTOCOL_VERSION,
-            node="",
-            max_frame_bytes=0,
-            max_message_bytes=0,
-            ack_timeout_ms=3_600_000,
-        )
-        await socket.send(encode(welcome))
-        self._open.set_result(socket)
-        await socket.wait_closed()
-
-    async def send(self, *frames: Frame | bytes) -> None:
-        for frame in frames:
-            await (await self._open).send(frame if isinstance(frame, bytes) else encode(frame))
-
-    async def receive(self) -> Frame:
-        async with asyncio.timeout(TIMEOUT_SECONDS):
-            frame = decode(self._frames, await (await self._open).recv())
-        return await self.receive() if isinstance(frame, Window) else frame
-
-
-@asynccontextmanager
-async def serving(node: ScriptedNode) -> AsyncIterator[str]:
-    async with serve(node.serve, "127.0.0.1", 0, subprotocols=[Subprotocol(SUBPROTOCOL)]) as server:
-        yield server_url(server)
-
-
-def server_url(server: Server) -> str:
-    (socket,) = server.sockets
-    return f"http://127.0.0.1:{socket.getsockname()[1]}"
-
-
-@asynccontextmanager
-async def running(fetcher: StreamFetcher | QueueFetcher) -> AsyncIterator[None]:
-    task = asyncio.create_task(fetcher.run())
-    try:
-        yield
-    finally:
-        task.cancel()
-        await asyncio.wait([task])
+from tests.support.client import queue_frames
+from tests.support.client.scripted_node import TIMEOUT_SECONDS, ScriptedNode, running, serving
+from tests.support.client.stream_frames import TOPIC, assigned, assignment, delivery, offsets, take
 
 
 class Consumer:
@@ -227,7 +157,7 @@ async def test_rejected_ack_is_resent() -> None:
 async def queueing() -> AsyncIterator[tuple[ScriptedNode, QueueFetcher, QueueReceiveQueue]]:
     """Run a queue fetcher that has attached segment 0 with one permit and received one message."""
     node, changed = ScriptedNode(decoder(QueueClientFrame)), asyncio.Event()
-    receive_queue = queue.make_queue(0)
+    receive_queue = queue_frames.make_queue(0)
     async with serving(node) as url:
         fetcher = QueueFetcher(
             ServiceAddress(url, "token"),
@@ -240,20 +170,20 @@ async def queueing() -> AsyncIterator[tuple[ScriptedNode, QueueFetcher, QueueRec
         )
         async with running(fetcher):
             assert isinstance(await node.receive(), QueueAttach)
-            await node.send(encode_queue_delivery(queue.delivery((0, 1, 1))))
+            await node.send(encode_queue_delivery(queue_frames.delivery((0, 1, 1))))
             await until_waiting(receive_queue, changed)
             yield node, fetcher, receive_queue
 
 
 async def test_duplicate_queue_delivery_returns_permit() -> None:
     async with queueing() as (node, fetcher, receive_queue):
-        (message,) = queue.take(receive_queue, asyncio.get_running_loop().time())
+        (message,) = queue_frames.take(receive_queue, asyncio.get_running_loop().time())
         receive_queue.acknowledge(message)
         fetcher.wake()
         ack, flow = QueueAck(segment_id=0, incarnation=1, ranges=[(0, 1)]), QueueFlow(segment_id=0, permits=1)
         assert await node.receive() == QueueBatch(frames=[ack, flow])
         for _ in range(3):
-            await node.send(encode_queue_delivery(queue.delivery((0, 1, 2))))
+            await node.send(encode_queue_delivery(queue_frames.delivery((0, 1, 2))))
             assert await node.receive() == flow
 
 

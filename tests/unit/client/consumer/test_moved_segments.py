@@ -30,15 +30,8 @@ from scalable.wire.frames import (
     decoder,
     encode_delivery,
 )
-from tests.unit.client.consumer.test_fetchers import TIMEOUT_SECONDS, ScriptedNode, running, serving
-from tests.unit.client.consumer.test_stream_receive_queue import (
-    TOPIC,
-    assigned,
-    assignment,
-    delivery,
-    offsets,
-    take,
-)
+from tests.support.client.scripted_node import TIMEOUT_SECONDS, ScriptedNode, running, serving
+from tests.support.client.stream_frames import TOPIC, assigned, assignment, delivery, offsets, take
 
 SegmentFactory = Callable[[AssignedSegment], OwnedSegment]
 KINDS: dict[str, SegmentFactory] = {

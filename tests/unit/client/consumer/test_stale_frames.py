@@ -20,22 +20,8 @@ from scalable.client.consumer.stream.fetcher import NodeRoute, StreamFetcher
 from scalable.client.consumer.stream.receive_queue import OwnedBucket, OwnedSegment, StreamReceiveQueue
 from scalable.domain.errors import GenerationSuperseded, Internal, ScalableError, SegmentNotOwned
 from scalable.domain.subscriptions.assignment import BucketKey
-from scalable.wire.frames import (
-    Acked,
-    AssignedSegment,
-    Detached,
-    EndOfSegment,
-    ErrorFrame,
-    Skipped,
-)
-from tests.unit.client.consumer.test_stream_receive_queue import (
-    TOPIC,
-    assigned,
-    assignment,
-    delivery,
-    offsets,
-    take,
-)
+from scalable.wire.frames import Acked, AssignedSegment, Detached, EndOfSegment, ErrorFrame, Skipped
+from tests.support.client.stream_frames import TOPIC, assigned, assignment, delivery, offsets, take
 
 OWNERS: dict[str, Callable[[AssignedSegment], OwnedSegment]] = {
     "stream": OwnedSegment,

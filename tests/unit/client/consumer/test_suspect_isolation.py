@@ -2,14 +2,7 @@
 
 from scalable.client.consumer.queue.receive_queue import QueueReceiveQueue
 from scalable.wire.frames import NegativeAck, Renew
-from tests.unit.client.consumer.test_queue_receive_queue import (
-    delivery,
-    make_queue,
-    offsets,
-    outcomes,
-    take,
-    take_batch,
-)
+from tests.support.client.queue_frames import delivery, make_queue, offsets, outcomes, take, take_batch
 
 
 def record_attempt(queue: QueueReceiveQueue, now: float = 0.0, *, complete: bool = True) -> None:

@@ -12,7 +12,6 @@ from hypothesis import strategies as st
 from scalable.domain.errors import SegmentNotFound
 from scalable.domain.subscriptions.assignment import (
     BucketKey,
-    KeyT,
     assign,
     assignable,
     assignment_units,
@@ -20,8 +19,8 @@ from scalable.domain.subscriptions.assignment import (
     waits_for,
 )
 from scalable.domain.topics import Layout
-from tests.unit.domain.topics.test_layout import initial, merge, split
-from tests.unit.domain.topics.test_layout_properties import random_step
+from tests.support.layouts import initial, merge, random_step, split
+from tests.unit.domain.subscriptions.oracle import fewest_moves
 
 NAMES = [f"c{number}" for number in range(12)]
 
@@ -35,15 +34,6 @@ def spread(owners: Mapping[int, str], consumers: Sequence[str]) -> int:
 def moves(before: Mapping[int, str], after: Mapping[int, str], consumers: Sequence[str]) -> int:
     live = set(consumers)
     return sum(before.get(key) in live and before[key] != owner for key, owner in after.items())
-
-
-def fewest_moves(segment_ids: Sequence[KeyT], consumers: Sequence[str], before: Mapping[KeyT, str]) -> int:
-    """Return the minimum number of ownership changes that a balanced assignment needs."""
-    base, remainder = divmod(len(segment_ids), len(consumers))
-    held = Counter(before[key] for key in segment_ids if before.get(key) in consumers)
-    descending = sorted(held.values(), reverse=True)
-    kept = sum(min(count, base + (rank < remainder)) for rank, count in enumerate(descending))
-    return sum(descending) - kept
 
 
 # Assignable segments.

@@ -15,8 +15,8 @@ from scalable.domain.subscriptions.assignment import (
     rebalance,
 )
 from scalable.domain.topics import Layout
-from tests.unit.domain.subscriptions.test_assignment import fewest_moves
-from tests.unit.domain.topics.test_layout_properties import random_merge, random_split
+from tests.support.layouts import random_merge, random_split
+from tests.unit.domain.subscriptions.oracle import fewest_moves
 
 HAND_OVER_MS = 10_000
 GRACE_MS = 60_000

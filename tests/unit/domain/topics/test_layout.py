@@ -1,6 +1,6 @@
 """Layout operations and invariants."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import replace
 
 import pytest
@@ -26,20 +26,7 @@ from scalable.domain.topics import (
     SegmentState,
     layout_from_json,
 )
-
-NOW_MS = 1_700_000_000_000
-
-
-def initial(count: int) -> Layout:
-    return Layout.initial(count, NOW_MS)
-
-
-def split(layout: Layout, segment_id: int, boundaries: Sequence[int] | None = None) -> Layout:
-    return layout.apply(layout.plan_split(segment_id, boundaries), NOW_MS)
-
-
-def merge(layout: Layout, *segment_ids: int) -> Layout:
-    return layout.apply(layout.plan_merge(segment_ids), NOW_MS)
+from tests.support.layouts import NOW_MS, initial, merge, split
 
 
 def ranges(layout: Layout) -> list[str]:

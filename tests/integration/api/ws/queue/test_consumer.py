@@ -6,9 +6,7 @@ import time
 import psutil
 import pytest
 
-from scalable.domain.operations import Outcome
 from scalable.domain.subscriptions.assignment import SubscriptionType
-from scalable.services.operations import requests as operation_requests
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics.lifecycle import TopicRecord
@@ -28,9 +26,9 @@ from scalable.wire.frames import (
     Welcome,
 )
 from scalable.wire.records.batch import Record, encode_batch
-from tests.support.topology import ACTOR, drive
+from tests.support.topology import ACTOR
 from tests.support.ws.peers import any_keys, batch, run_sync, socket
-from tests.support.ws.queue_members import QUEUE, make_queue, offsets, publish, queue_peer
+from tests.support.ws.queue_members import QUEUE, make_queue, offsets, publish, queue_peer, some, split
 from tools.sandbox import LiveNode, ProcessFactory
 
 PRODUCE = "produce/public/default/orders"
@@ -43,21 +41,12 @@ def topic(live_node: LiveNode) -> TopicRecord:
     return make_queue()
 
 
-def some(count: int, first: int = 0) -> bytes:
-    return batch(any_keys(1) * count, first_sequence=first)
-
-
 def delayed(text: str, deliver_at_ms: int) -> bytes:
     return encode_batch([Record("k", text.encode())], published_at_ms=0, deliver_at_ms=deliver_at_ms)
 
 
 def now_ms() -> int:
     return time.time_ns() // 1_000_000
-
-
-def split(topic: TopicRecord, segment_id: int = 0) -> None:
-    operation = operation_requests.request_split(name=topic.name, segment_id=segment_id, actor=ACTOR)
-    assert drive(operation).outcome is Outcome.SUCCEEDED
 
 
 async def test_consumers_receive_disjoint_messages(live_node: LiveNode, topic: TopicRecord) -> None:

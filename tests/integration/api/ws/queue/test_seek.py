@@ -1,9 +1,8 @@
 """A seek immediately notifies queue consumers on every node."""
 
 from scalable.wire.frames import SegmentDone, SegmentReopened
-from tests.integration.api.ws.queue.test_consumer import some, split
 from tests.support.ws.peers import rest, run_sync
-from tests.support.ws.queue_members import make_queue, offsets, publish, queue_peer
+from tests.support.ws.queue_members import make_queue, offsets, publish, queue_peer, some, split
 from tools.sandbox import ProcessFactory
 
 SUBSCRIPTION = "public/default/orders/subscriptions/q"

@@ -7,7 +7,6 @@ import pytest
 
 from scalable.domain.keyspace import HashRange
 from scalable.domain.operations import Outcome
-from scalable.services.messages import streams
 from scalable.services.operations import requests as operation_requests
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.registry import get_storage
@@ -30,8 +29,8 @@ from scalable.wire.frames import (
 from scalable.wire.records.batch import decode_batch
 from tests.support.storage import get_backlog
 from tests.support.topology import ACTOR, drive, make_topic
-from tests.support.ws.peers import Peer, any_keys, batch, keys_in, run_sync, socket
-from tests.support.ws.stream_members import PRODUCE, attach, member, reader
+from tests.support.ws.peers import any_keys, batch, keys_in, run_sync, socket
+from tests.support.ws.stream_members import PRODUCE, assert_no_delivery, attach, member, publish, reader
 from tools.sandbox import LiveNode, ProcessFactory
 
 LOW, HIGH = HashRange(0, 0x7FFF), HashRange(0x8000, 0xFFFF)
@@ -43,27 +42,9 @@ def topic(live_node: LiveNode) -> TopicRecord:
     return make_topic("orders", segments=2)
 
 
-async def publish(topic: TopicRecord, segment_id: int, *batches: bytes) -> None:
-    """Append directly from the test process."""
-    await run_sync(
-        streams.append,
-        name=topic.name,
-        incarnation=topic.incarnation,
-        segment_id=segment_id,
-        batches=batches,
-        producer=None,
-    )
-
-
 def low(count: int, first_sequence: int = 0) -> bytes:
     """A batch for segment 0."""
     return batch(keys_in(LOW, 1) * count, first_sequence=first_sequence)
-
-
-async def assert_no_delivery(peer: Peer, seconds: float = 0.5) -> None:
-    with pytest.raises(TimeoutError):
-        async with asyncio.timeout(seconds):
-            await peer.receive()
 
 
 async def test_permits_limit_deliveries(live_node: LiveNode, topic: TopicRecord) -> None:

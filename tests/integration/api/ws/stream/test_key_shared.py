@@ -29,10 +29,9 @@ from scalable.wire.frames import (
 )
 from scalable.wire.records.batch import Record, encode_batch
 from scalable.wire.records.slices import decode_slice
-from tests.integration.api.ws.stream.test_consumer import assert_no_delivery, publish
 from tests.support.topology import ACTOR, drive, make_topic
 from tests.support.ws.peers import Peer, rest, run_sync, socket
-from tests.support.ws.stream_members import CONTROL, reader
+from tests.support.ws.stream_members import CONTROL, assert_no_delivery, publish, reader
 from tools.sandbox import LiveNode
 
 FOUR = equal_splits(4)

@@ -3,7 +3,6 @@
 import os
 import signal
 import sys
-import time
 from collections.abc import Callable
 from pathlib import Path
 
@@ -22,13 +21,6 @@ SANDBOX_VARIABLES = frozenset(
 def user_environment() -> dict[str, str]:
     """Return the environment without the sandbox variables, so that an instance starts its own servers."""
     return {name: value for name, value in os.environ.items() if name not in SANDBOX_VARIABLES}
-
-
-def wait_until(condition: Callable[[], bool], *, seconds: float = 60) -> None:
-    deadline = time.monotonic() + seconds
-    while not condition():
-        assert time.monotonic() < deadline, "timed out waiting for the condition"
-        time.sleep(0.02)
 
 
 def marked(mark: str) -> list[psutil.Process]:

@@ -1,11 +1,8 @@
 """A stored batch with valid checksums and a corrupt body is counted, and blocks nothing."""
 
-import struct
-
 import pytest
-from crc32c import crc32c
 
-from scalable.domain.errors import BatchInvalid, InvalidParameter, ReplicationRejected
+from scalable.domain.errors import InvalidParameter, ReplicationRejected
 from scalable.domain.operations import OperationKind
 from scalable.domain.subscriptions.assignment import bucket_ranges, cursor_name
 from scalable.metadata import quotas
@@ -16,28 +13,14 @@ from scalable.services.subscriptions import peek, seek
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.registry import SegmentStorage
 from scalable.storage.types import AppendRequest, NewBatch, SegmentKey
-from scalable.wire.records.batch import Record, check_batch, decode_batch, decode_header, encode_batch
+from scalable.wire.records.batch import Record, check_batch, decode_header, encode_batch
 from scalable.wire.replication import SourceBatch
-from tests.integration.services.subscriptions.test_lifecycle import backlog, create
+from tests.support.services.corrupt_batches import MESSAGES, corrupt_batch
+from tests.support.services.subscriptions import backlog, create
 from tests.support.topology import append, drive, make_topic, read_layout, request
 from tests.support.values import non_null
 
 pytestmark = pytest.mark.django_db
-CRC = struct.Struct(">I")
-MESSAGES = 3
-
-
-def corrupt_batch() -> bytes:
-    """Build an undecodable batch with valid checksums."""
-    good = encode_batch([Record(None, b"lost", number, 0) for number in range(MESSAGES)], published_at_ms=0)
-    size = decode_header(good).size
-    body = b"\xff" * (len(good) - size)
-    head = good[: size - 2 * CRC.size] + CRC.pack(crc32c(body))
-    batch = head + CRC.pack(crc32c(head)) + body
-    check_batch(batch)
-    with pytest.raises(BatchInvalid):
-        decode_batch(batch)
-    return batch
 
 
 def append_corrupt_batch(storage: SegmentStorage, segment_id: int, topic: TopicRecord) -> SegmentKey:

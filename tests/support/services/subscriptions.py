@@ -1,0 +1,56 @@
+"""Create subscriptions and inspect their cursors."""
+
+from scalable.domain.operations import OperationKind
+from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.metadata.subscriptions import SubscriptionRecord
+from scalable.services.stats import subscriptions as subscription_stats
+from scalable.services.subscriptions import lifecycle as subscriptions
+from scalable.services.subscriptions.cursors import Start
+from scalable.services.topics.lifecycle import TopicRecord
+from scalable.storage.registry import get_storage
+from tests.support.topology import append, append_everywhere, drive, request
+
+STREAM, QUEUE, CHECKPOINT = SubscriptionType
+
+
+def create(
+    topic: TopicRecord,
+    name: str = "s",
+    *,
+    kind: SubscriptionType = STREAM,
+    start: Start = "earliest",
+    key_shared: bool = False,
+) -> SubscriptionRecord:
+    return subscriptions.create_subscription(
+        name=topic.name, subscription=name, kind=kind, start=start, key_shared=key_shared
+    )
+
+
+def backlog(topic: TopicRecord, name: str = "s") -> dict[int, int]:
+    return subscription_stats.subscription_stats(name=topic.name, subscription=name).backlog.pending
+
+
+def waits(topic: TopicRecord, name: str = "s") -> dict[int, list[tuple[int, int]]]:
+    """Return (ancestor id, unacknowledged count) pairs for each blocked segment."""
+    found = subscription_stats.subscription_stats(name=topic.name, subscription=name).backlog.waits
+    return {
+        key: [(record.segment_id, record.unacknowledged) for record in waited]
+        for key, waited in found.items()
+    }
+
+
+def grow(topic: TopicRecord) -> None:
+    """Append ten messages to segment 0, split it into 1 and 2, and append five to each child."""
+    for number in range(10):
+        append(topic, 0, f"first {number}")
+    drive(request(OperationKind.SPLIT, topic))
+    for number in range(5):
+        append_everywhere(topic, f"second {number}")
+
+
+def positions(topic: TopicRecord) -> dict[int, list[int]]:
+    """Return all cursor positions by segment."""
+    return {
+        key.segment_id: [cursor.position for cursor in get_storage().cursors(key)]
+        for key in get_storage().keys(incarnation=topic.incarnation)
+    }
