@@ -22,7 +22,7 @@ from celery.signals import worker_shutting_down
 from django.conf import settings
 from django.db import Error, InterfaceError, InternalError, OperationalError
 
-from scalable.domain.errors import JobBusy, JobNotFound
+from scalable.domain.errors import JobBusy, JobNotFound, LeaseLost
 from scalable.domain.jobs import Counts, JobKind, JobState
 from scalable.metadata.jobs import JobRecord
 from scalable.services import jobs
@@ -117,15 +117,15 @@ class _Attempt:
         action = JobAction.CONTINUE
         try:
             while process.poll() is None and action is JobAction.CONTINUE:
-                action = self._report_progress(process.pid)
+                action = self._report_counts(process.pid)
                 with contextlib.suppress(subprocess.TimeoutExpired):
                     process.wait(POLL_SECONDS)
         finally:
             _stop(process)
         self._conclude(process, action)
 
-    def _report_progress(self, pid: int) -> JobAction:
-        """Save the progress and return whether to continue. Database errors do not stop the job."""
+    def _report_counts(self, pid: int) -> JobAction:
+        """Save the counts and return whether to continue. Database errors do not stop the job."""
         if _shutting_down.is_set():
             return JobAction.ABANDON
         if self._timed_out():
@@ -133,7 +133,7 @@ class _Attempt:
         counts = parse_counts(read_status(self._job.kind.value, pid))
         try:
             return jobs.report_job(job_id=self._job.job_id, runner=self._runner, counts=counts)
-        except JobNotFound:
+        except (JobNotFound, LeaseLost):
             return JobAction.ABANDON
         except Error as error:
             logger.warning("Could not save the progress of job %s: %s", self._job.job_id, error)
@@ -156,7 +156,7 @@ class _Attempt:
 
     def _save_counts(self, status: Mapping[str, Any]) -> None:
         """Save the final counts on a best-effort basis."""
-        with contextlib.suppress(Error, JobNotFound):
+        with contextlib.suppress(Error, JobNotFound, LeaseLost):
             jobs.report_job(job_id=self._job.job_id, runner=self._runner, counts=parse_counts(status))
 
     def _end(self, state: JobState, *, result: Mapping[str, Any] | None = None, error: str = "") -> None:

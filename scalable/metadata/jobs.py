@@ -11,7 +11,7 @@ from django.db import DataError, IntegrityError, transaction
 from django.db.models import F, Q, Value
 from django.db.models.functions import Greatest
 
-from scalable.domain.errors import JobNotFound
+from scalable.domain.errors import JobNotFound, LeaseLost
 from scalable.domain.jobs import UNFINISHED, Counts, JobKind, JobState
 from scalable.metadata.clock import ClockTimestamp, milliseconds, optional_milliseconds, seconds_from_now
 from scalable.models.jobs import SparkJob
@@ -19,7 +19,7 @@ from scalable.models.jobs import SparkJob
 
 @dataclass(frozen=True, slots=True)
 class JobRecord:
-    """A batch job with its options, progress and result."""
+    """A batch job with its options, counts and result."""
 
     job_id: str
     kind: JobKind
@@ -89,55 +89,42 @@ def claim(job_id: str, *, runner: str) -> bool:
             return bool(
                 queued.filter(attempts=attempts).update(
                     state=JobState.RUNNING, runner=runner[:300], attempts=attempts + 1,
-                    started_at=ClockTimestamp(), seen_at=ClockTimestamp(), **_progress_columns(Counts()),
+                    started_at=ClockTimestamp(), seen_at=ClockTimestamp(), **_count_columns(Counts()),
                 )
             )  # fmt: skip
     except IntegrityError:
         return False
 
 
-def heartbeat(job_id: str, *, runner: str, counts: Counts) -> bool:
-    """Record a runner's heartbeat and progress. Return False if the runner no longer owns the job.
+def heartbeat(job_id: str, *, runner: str, counts: Counts) -> None:
+    """Renew a runner's lease and record its counts, or raise LeaseLost.
 
     Invalid counts are ignored, so that they cannot make a healthy runner appear dead.
     """
-    rows = _running(job_id, runner)
     try:
         with transaction.atomic():
-            return bool(rows.update(seen_at=ClockTimestamp(), **_progress_columns(counts)))
+            _fenced_update(job_id, runner, seen_at=ClockTimestamp(), **_count_columns(counts))
     except (IntegrityError, DataError):
-        return bool(rows.update(seen_at=ClockTimestamp()))
+        _fenced_update(job_id, runner, seen_at=ClockTimestamp())
 
 
-def release(job_id: str, *, runner: str) -> bool:
-    """Requeue a job that its runner gives up voluntarily, without counting the attempt.
-
-    Return False if the runner no longer owns the job.
-    """
-    rows = _running(job_id, runner)
-    return bool(
-        rows.update(
-            state=JobState.QUEUED, runner="", seen_at=None, attempts=Greatest(F("attempts") - 1, Value(0))
-        )
-    )
+def release(job_id: str, *, runner: str) -> None:
+    """Requeue a job that its runner gives up, without counting the attempt. Raises LeaseLost."""
+    attempts = Greatest(F("attempts") - 1, Value(0))
+    _fenced_update(job_id, runner, state=JobState.QUEUED, runner="", seen_at=None, attempts=attempts)
 
 
 def finish(
-    job_id: str,
-    state: JobState,
-    *,
-    runner: str | None = None,
-    result: Mapping[str, Any] | None = None,
-    error: str = "",
-) -> bool:
-    """Move an unfinished job to a final state and return whether it changed.
+    job_id: str, state: JobState, *, runner: str, result: Mapping[str, Any] | None, error: str
+) -> None:
+    """Record the outcome of a runner's job, or raise LeaseLost."""
+    _fenced_update(job_id, runner, state=state, ended_at=ClockTimestamp(), result=result, error=error)
 
-    If `runner` is set, it must own the job.
-    """
+
+def force_finish(job_id: str, state: JobState, *, error: str = "") -> None:
+    """End a job that has no live runner. The caller must hold the job's lock."""
     rows = SparkJob.objects.filter(pk=_parse_id(job_id), state__in=UNFINISHED)
-    if runner is not None:
-        rows = _running(job_id, runner)
-    return bool(rows.update(state=state, ended_at=ClockTimestamp(), result=result, error=error))
+    rows.update(state=state, ended_at=ClockTimestamp(), result=None, error=error)
 
 
 def request_cancel(job_id: str) -> None:
@@ -176,11 +163,13 @@ def ids() -> set[str]:
     return {str(key) for key in SparkJob.objects.values_list("pk", flat=True)}
 
 
-def _running(job_id: str, runner: str) -> Any:
-    return SparkJob.objects.filter(pk=_parse_id(job_id), state=JobState.RUNNING, runner=runner[:300])
+def _fenced_update(job_id: str, runner: str, /, **columns: Any) -> None:
+    rows = SparkJob.objects.filter(pk=_parse_id(job_id), state=JobState.RUNNING, runner=runner[:300])
+    if not rows.update(**columns):
+        raise LeaseLost(resource=f"job {job_id}", token=runner)
 
 
-def _progress_columns(counts: Counts) -> dict[str, int]:
+def _count_columns(counts: Counts) -> dict[str, int]:
     return {
         "stages_done": counts.stages_done,
         "stages_total": counts.stages_total,

@@ -9,7 +9,7 @@ import msgspec
 from django.db import transaction
 from django.db.models import F, Q, Sum
 
-from scalable.domain.errors import MigrationNotFound, TopicMigrating
+from scalable.domain.errors import LeaseLost, MigrationNotFound, TopicMigrating
 from scalable.domain.migration import (
     MigrationState,
     PartitionProgress,
@@ -24,10 +24,6 @@ from scalable.models import MigrationPage, TopicMigration
 from scalable.utils import prepared
 
 MAX_FINISHED = 1_000
-
-
-class Superseded(Exception):
-    """Another worker or a request has taken over the migration."""
 
 
 @dataclass(slots=True)
@@ -143,15 +139,15 @@ def claim_due(*, lease_seconds: float) -> MigrationRecord | None:
 
 
 def reload(migration: MigrationRecord) -> MigrationRecord:
-    """Return a migration without its unsaved changes, or raise Superseded."""
+    """Return a migration without its unsaved changes, or raise LeaseLost."""
     row = TopicMigration.objects.filter(pk=migration.incarnation, lease_token=migration.lease_token).first()
     if row is None:
-        raise Superseded
+        raise _lost(migration)
     return _to_record(row)
 
 
 def save(migration: MigrationRecord, *, due_in_seconds: float | None) -> None:
-    """Write and lock a migration, or raise Superseded. This fences the rest of the transaction."""
+    """Write and lock a migration, or raise LeaseLost. This fences the rest of the transaction."""
     rows = TopicMigration.objects.filter(pk=migration.incarnation, lease_token=migration.lease_token)
     ends_now = migration.state.is_finished and migration.ended_at_ms is None
     if not rows.update(
@@ -160,7 +156,7 @@ def save(migration: MigrationRecord, *, due_in_seconds: float | None) -> None:
         due_at=None if due_in_seconds is None else seconds_from_now(due_in_seconds),
         ended_at=ClockTimestamp() if ends_now else F("ended_at"),
     ):
-        raise Superseded
+        raise _lost(migration)
 
 
 def repeat_cleanup(incarnation: int) -> None:
@@ -212,6 +208,10 @@ def offsets_after(incarnation: int, partition: int, positions: Iterable[Position
 
 def delete_pages(incarnation: int) -> None:
     MigrationPage.objects.filter(migration_id=incarnation).delete()
+
+
+def _lost(migration: MigrationRecord) -> LeaseLost:
+    return LeaseLost(resource=f"the migration to {migration.topic}", token=migration.lease_token)
 
 
 def _to_record(row: TopicMigration) -> MigrationRecord:

@@ -7,6 +7,7 @@ minute, its job restarts from the beginning. Every job must therefore be safe to
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import suppress
 from enum import StrEnum
 from math import isfinite
 from pathlib import Path
@@ -16,7 +17,7 @@ from django.conf import settings
 from django.db import transaction
 
 from scalable import events
-from scalable.domain.errors import JobBusy, JobEnded, JobFileNotFound
+from scalable.domain.errors import JobBusy, JobEnded, JobFileNotFound, LeaseLost
 from scalable.domain.jobs import Counts, JobKind, JobState, check_options
 from scalable.events import JobRequested
 from scalable.metadata import jobs as job_metadata
@@ -32,12 +33,12 @@ MAX_ERROR_CHARACTERS = 2_000
 
 
 class JobAction(StrEnum):
-    """The instruction returned to a worker that reports progress."""
+    """What a worker does next with its job."""
 
     CONTINUE = "continue"
     CANCEL = "cancel"
     ABANDON = "abandon"
-    """The worker no longer owns the job."""
+    """Stop without an outcome, because the worker is shutting down or has lost its lease."""
 
 
 @transaction.atomic
@@ -74,7 +75,7 @@ def cancel_job(*, job_id: str, actor: str) -> JobRecord:
     if job.state.is_finished:
         raise JobEnded(job_id=job.job_id, state=job.state.value)
     if job.state is JobState.QUEUED:
-        job_metadata.finish(job_id, JobState.CANCELLED)
+        job_metadata.force_finish(job_id, JobState.CANCELLED)
     job_metadata.request_cancel(job_id)
     audit.record("job.cancel", f"job://{job.kind}/{job.job_id}", actor=actor)
     return job_metadata.read(job_id)
@@ -91,28 +92,28 @@ def claim_job(*, job_id: str, runner: str) -> JobRecord | None:
 
 @transaction.atomic
 def report_job(*, job_id: str, runner: str, counts: Counts) -> JobAction:
-    """Record a job's progress, renew its lease and return the worker's next action. Raises JobNotFound."""
-    if not job_metadata.heartbeat(job_id, runner=runner, counts=counts):
-        return JobAction.ABANDON
+    """Record a job's counts, renew its lease and return the next action. Raises JobNotFound or LeaseLost."""
+    job_metadata.heartbeat(job_id, runner=runner, counts=counts)
     return JobAction.CANCEL if job_metadata.read(job_id).cancel_requested else JobAction.CONTINUE
 
 
 @transaction.atomic
 def end_job(
     *, job_id: str, runner: str, state: JobState, result: Mapping[str, Any] | None = None, error: str = ""
-) -> bool:
-    """Finish a job and enqueue the next. Return False if the worker no longer owns the job."""
+) -> None:
+    """Finish a job if the worker still owns it, and enqueue the next. Safe to repeat."""
     message = error[:MAX_ERROR_CHARACTERS].replace("\0", "")
-    ended = job_metadata.finish(job_id, state, runner=runner, result=_sanitize_json(result), error=message)
+    with suppress(LeaseLost):
+        job_metadata.finish(job_id, state, runner=runner, result=_sanitize_json(result), error=message)
     job_metadata.delete_finished(keep=KEPT_JOBS)
     _enqueue_next()
-    return ended
 
 
 @transaction.atomic
 def release_job(*, job_id: str, runner: str) -> None:
-    """Return a job to the queue without counting the attempt."""
-    job_metadata.release(job_id, runner=runner)
+    """Return a job to the queue without counting the attempt, if the worker still owns it."""
+    with suppress(LeaseLost):
+        job_metadata.release(job_id, runner=runner)
     _enqueue_next()
 
 
@@ -121,10 +122,10 @@ def sweep_jobs() -> None:
     """Requeue or end jobs with expired leases, then enqueue the next job."""
     for job in job_metadata.lock_expired(lease_seconds=LEASE_SECONDS):
         if job.cancel_requested:
-            job_metadata.finish(job.job_id, JobState.CANCELLED)
+            job_metadata.force_finish(job.job_id, JobState.CANCELLED)
         elif job.attempts >= MAX_ATTEMPTS:
             error = f"The worker stopped responding in all {job.attempts} attempts. Check the worker logs."
-            job_metadata.finish(job.job_id, JobState.FAILED, error=error)
+            job_metadata.force_finish(job.job_id, JobState.FAILED, error=error)
         else:
             job_metadata.requeue(job.job_id)
     _enqueue_next()

@@ -11,7 +11,7 @@ class LeaseLost(ScalableError):
     code = "lease_lost"
     hint_template = "Stop working on this resource. The new lease holder continues the work."
     resource: str
-    token: int
+    token: int | str
 
 
 class TermSuperseded(ScalableError):

@@ -16,6 +16,7 @@ from scalable.domain.errors import (
     CopyMismatch,
     DiskFull,
     Internal,
+    LeaseLost,
     PositionInvalid,
     PulsarUnavailable,
     QuotaExceeded,
@@ -30,7 +31,7 @@ from scalable.domain.subscriptions.assignment import SubscriptionType, cursor_na
 from scalable.domain.topics import Layout
 from scalable.metadata import migration as migration_metadata
 from scalable.metadata.clock import database_now, milliseconds
-from scalable.metadata.migration import MigrationRecord, Superseded
+from scalable.metadata.migration import MigrationRecord
 from scalable.pulsar.client import PulsarConfig, shared_client
 from scalable.pulsar.source import EARLIEST, Partition, SourceCursor, SourceTopic
 from scalable.pulsar.source_reader import PAGE_BYTES, Entry, PartitionReader, SourceMessage
@@ -73,7 +74,7 @@ def run_step(migration: MigrationRecord) -> None:
     was_finished = migration.state.is_finished
     try:
         _run_and_record(migration)
-    except Superseded:
+    except LeaseLost:
         if not was_finished:  # This worker may have created a subscription after the cleanup.
             migration_metadata.repeat_cleanup(migration.incarnation)
 
@@ -87,7 +88,7 @@ def _run_and_record(migration: MigrationRecord) -> None:
             with open_source(migration.source) as source:
                 _advance(migration, source)
             pause_seconds = POLL_SECONDS if migration.state is MigrationState.READY else 0
-    except (Superseded, OperationalError):
+    except (LeaseLost, OperationalError):
         raise
     except ScalableError as error:
         _record_failure(migration_metadata.reload(migration), error)
@@ -194,7 +195,7 @@ VERIFY_BATCHES = 1_000
 
 
 def renew_lease(migration: MigrationRecord) -> None:
-    """Save the migration's progress and fence the current transaction. Raises Superseded."""
+    """Save the migration's progress and fence the current transaction. Raises LeaseLost."""
     migration_metadata.save(migration, due_in_seconds=LEASE_SECONDS)
 
 

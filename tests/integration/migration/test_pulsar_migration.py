@@ -16,9 +16,8 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 from django.db import connection
 from django.test import override_settings
 
-from scalable.domain.errors import PulsarUnavailable
+from scalable.domain.errors import LeaseLost, PulsarUnavailable
 from scalable.metadata import topics
-from scalable.metadata.migration import Superseded
 from scalable.pulsar import source_reader
 from scalable.pulsar.admin import PulsarAdmin
 from scalable.pulsar.client import import_pulsar
@@ -261,7 +260,7 @@ def test_worker_that_lost_its_lease_stores_nothing(rest: Rest, source: Source) -
     with patch.object(runner, "store_page", side_effect=SystemExit) as paused, pytest.raises(SystemExit):
         advance()
     advance()
-    with pytest.raises(Superseded):
+    with pytest.raises(LeaseLost):
         runner.store_page(*paused.call_args.args)
     finish(rest, source)
     assert stored_numbers() == list(range(10))

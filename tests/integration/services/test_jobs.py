@@ -16,6 +16,7 @@ from scalable.domain.errors import (
     JobEnded,
     JobFileNotFound,
     JobNotFound,
+    LeaseLost,
     MalformedPolicy,
     PolicyInvalid,
     ScalableError,
@@ -70,9 +71,11 @@ def test_one_worker_runs_job_and_records_its_result() -> None:
     assert claim(job) is not None
     assert claim(job, "b") is None
     assert report(job, counts=Counts(1, 2, 3, 4)) is JobAction.CONTINUE
-    assert report(job, "b") is JobAction.ABANDON
-    assert not jobs.end_job(job_id=job.job_id, runner="b", state=JobState.FAILED)
-    assert jobs.end_job(job_id=job.job_id, runner="a", state=JobState.SUCCEEDED, result={"topics": 1})
+    with pytest.raises(LeaseLost):
+        report(job, "b")
+    jobs.end_job(job_id=job.job_id, runner="b", state=JobState.FAILED)
+    assert read_state(job) is JobState.RUNNING
+    jobs.end_job(job_id=job.job_id, runner="a", state=JobState.SUCCEEDED, result={"topics": 1})
     done = jobs.get_job(job_id=job.job_id)
     assert (done.state, done.counts, done.result) == (JobState.SUCCEEDED, Counts(1, 2, 3, 4), {"topics": 1})
     assert done.started_at_ms is not None
@@ -133,7 +136,8 @@ def test_expired_job_is_retried_a_limited_number_of_times() -> None:
         assert read_state(job) is JobState.RUNNING
         expire_lease(job)
         jobs.sweep_jobs()
-        assert report(job, str(attempt)) is JobAction.ABANDON
+        with pytest.raises(LeaseLost):
+            report(job, str(attempt))
     assert read_state(job) is JobState.FAILED
 
 
@@ -180,7 +184,8 @@ def test_invalid_progress_still_renews_the_lease(counts: Counts) -> None:
     assert report(job, counts=counts) is JobAction.CONTINUE
     jobs.sweep_jobs()
     assert (read_state(job), jobs.get_job(job_id=job.job_id).counts) == (JobState.RUNNING, known)
-    assert report(job, "b", counts=counts) is JobAction.ABANDON
+    with pytest.raises(LeaseLost):
+        report(job, "b", counts=counts)
 
 
 def test_result_is_sanitized_for_json() -> None:
@@ -188,7 +193,7 @@ def test_result_is_sanitized_for_json() -> None:
     claim(job)
     mean, text = float("nan"), "a\0b"
     result = {"policies": [{"mean": mean, "most": float("inf"), "name": text, "actions": 3, "share": 0.5}]}
-    assert jobs.end_job(job_id=job.job_id, runner="a", state=JobState.SUCCEEDED, result=result)
+    jobs.end_job(job_id=job.job_id, runner="a", state=JobState.SUCCEEDED, result=result)
     (row,) = (jobs.get_job(job_id=job.job_id).result or {})["policies"]
     assert row == {"mean": None, "most": None, "name": "ab", "actions": 3, "share": 0.5}
 
