@@ -103,19 +103,6 @@ def stale_after_seconds(rate_window_seconds: float) -> float:
     return max(WATERMARK_WINDOWS * rate_window_seconds, MIN_STALE_SECONDS)
 
 
-def is_material(
-    previous: SegmentRates | None, current: SegmentRates, threshold: float = DEFAULT_CHANGE_THRESHOLD
-) -> bool:
-    """Return whether any rate differs from its last stored value by more than `threshold` (PIP-483).
-
-    The first report and any rise from zero are material. A change of exactly the threshold is not.
-    """
-    if previous is None:
-        return True
-    pairs = zip(previous.by_metric().values(), current.by_metric().values(), strict=True)
-    return any(exceeds_change(before, after, threshold) for before, after in pairs)
-
-
 def exceeds_change(before: Any, after: Any, threshold: float) -> Any:
     """Return whether a rate moved by more than `threshold` of its value. Arrays are compared by element."""
     return abs(after - before) > threshold * before

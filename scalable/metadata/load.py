@@ -98,8 +98,8 @@ SELECT t.id, %(scheme)s || n.tenant || '/' || n.name || '/' || t.name
 """
 _LOCK = "SELECT id FROM scalable_topic WHERE id = ANY(%(topics)s::bigint[]) ORDER BY id FOR NO KEY UPDATE"
 
-# `is_material` is the function of the same name in the domain layer. The lower bound avoids an underflow,
-# which is an error in PostgreSQL.
+# `is_material` applies `scalable.domain.load.exceeds_change` to each rate. The lower bound avoids an
+# underflow, which is an error in PostgreSQL.
 _COMPARE = """
 WITH compared AS (
     SELECT r.*, l.id AS load_id, l.as_of_ms,

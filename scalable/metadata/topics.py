@@ -366,7 +366,6 @@ _STATS_COLUMNS = {
     "lag": "lag_ms",
     "storage": "storage_bytes",
 }
-SORTS = frozenset(_COLUMNS | _STATS_COLUMNS)
 
 
 class ListedStats(NamedTuple):

@@ -1,12 +1,15 @@
-"""Record load for a topic in public/default without running the load pipeline."""
+"""Record load and run the autoscaler, without the load pipeline or a worker."""
 
 from collections.abc import Sequence
 
+from django.db import transaction
+
+from scalable.domain.autoscale.decision import Decision
 from scalable.domain.load import MINUTE_MS
 from scalable.domain.names import TopicName
 from scalable.metadata import topics
 from scalable.metadata.clock import database_now, milliseconds
-from scalable.services.autoscale.evaluate import evaluate_topic
+from scalable.services.autoscale.evaluate import _evaluate
 from scalable.services.load import advance_watermark, report_load_history, report_loads
 
 MESSAGE_BYTES = 100
@@ -29,6 +32,13 @@ def record_history(
         }
         entries.append(segment | load | {"minuteMs": minute * MINUTE_MS})
     assert report_load_history(entries=entries).written == len(rates)
+
+
+@transaction.atomic
+def evaluate_topic(*, incarnation: int) -> Decision | None:
+    """Evaluate a topic even if it is not due, and act on the decision. A system topic gives None."""
+    topics.lock_incarnation(incarnation)  # The autoscaler would skip a topic that someone else has locked.
+    return next((result.decision for result in _evaluate([incarnation])), None)
 
 
 def evaluate_at_rate(name: str, rate: float) -> None:

@@ -24,7 +24,7 @@ from scalable.domain.autoscale.policy import (
     parse_override,
     validate,
 )
-from scalable.domain.errors import ScalableError, SegmentsProtected, TopicNotFound
+from scalable.domain.errors import ScalableError, SegmentsProtected
 from scalable.domain.names import TopicName
 from scalable.domain.operations import OperationStatus
 from scalable.metadata import autoscale, load, operations, segments, topics
@@ -101,27 +101,6 @@ def evaluate_if_due(*, incarnation: int) -> bool:
     return autoscale.is_due(incarnation) and bool(_evaluate_batch([incarnation]))
 
 
-def evaluate_topic(*, incarnation: int) -> Decision | None:
-    """Evaluate a topic now and act on the decision.
-
-    Returns None for system topics, which are never scaled.
-
-    Raises TopicNotFound.
-    """
-    found = evaluate_topics(incarnations=[incarnation])
-    if found:
-        return found[0]
-    name = topics.find_name(incarnation)
-    if name is None:
-        raise TopicNotFound(topic=f"#{incarnation}")
-    return None
-
-
-def evaluate_topics(*, incarnations: Collection[int]) -> list[Decision]:
-    """Evaluate these topics now, skipping deleted topics and system topics."""
-    return [result.decision for result in _evaluate(incarnations, skip_locked=False)]
-
-
 def preview_decision(*, name: TopicName, override: object = None) -> tuple[Decision, EffectivePolicy]:
     """Return the current decision and the effective policy without changing anything.
 
@@ -161,7 +140,7 @@ def _mark_load_freshness_changes() -> None:
 
 def _evaluate_batch(due: Collection[int]) -> list[int]:
     try:
-        return [result.topic.incarnation for result in _evaluate(due, skip_locked=True)] if due else []
+        return [result.topic.incarnation for result in _evaluate(due)] if due else []
     except Exception:
         logger.exception("Batch evaluation of %s topics failed; retrying them individually", len(due))
     return [incarnation for incarnation in due if _evaluate_alone(incarnation)]
@@ -169,7 +148,7 @@ def _evaluate_batch(due: Collection[int]) -> list[int]:
 
 def _evaluate_alone(incarnation: int) -> bool:
     try:
-        return bool(_evaluate([incarnation], skip_locked=True))
+        return bool(_evaluate([incarnation]))
     except Exception:
         logger.exception("Could not evaluate topic %s", incarnation)
         autoscale.postpone_evaluation(incarnation)
@@ -177,15 +156,15 @@ def _evaluate_alone(incarnation: int) -> bool:
 
 
 @transaction.atomic
-def _evaluate(incarnations: Collection[int], *, skip_locked: bool) -> list[_Evaluation]:
-    """Evaluate topics in one transaction.
+def _evaluate(incarnations: Collection[int]) -> list[_Evaluation]:
+    """Evaluate topics in one transaction, except those that are locked.
 
     The topic locks serialize evaluations and keep each layout stable until its operations are requested.
     The change counters are read before any input, including the namespace policy that the locking query
     returns. A concurrent change therefore leaves the topic due.
     """
     marks = autoscale.read_input_versions(incarnations)
-    records = topics.lock_many(incarnations, skip_locked=skip_locked)
+    records = topics.lock_many(incarnations, skip_locked=True)
     begun = autoscale.begin_evaluation(marks)
     now = database_now()
     now_ms = milliseconds(now)

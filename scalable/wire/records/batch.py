@@ -53,7 +53,6 @@ __all__ = [
     "decode_batch",
     "decode_block",
     "decode_blocks",
-    "decode_bucket",
     "decode_columns",
     "decode_header",
     "decode_keys",
@@ -214,12 +213,6 @@ def publish_order(blocks: Sequence[Columns]) -> Callable[[Sequence[Any]], Sequen
     return itemgetter(*sorted(range(len(positions)), key=positions.__getitem__))
 
 
-def decode_bucket(data: bytes | memoryview, index: int) -> list[tuple[int, Record]]:
-    """Decode the sub-block at `index` into ascending (position in the batch, record) pairs."""
-    positions, records = _decode_block(decode_header(data), index, data)
-    return list(zip(positions, records, strict=True))
-
-
 def find_oversized_text(texts: Iterable[tuple[str | None, Mapping[str, str]]]) -> str | None:
     """Describe the first oversized key or property among (key, properties) pairs, or return None."""
     for key, properties in texts:
@@ -369,13 +362,6 @@ def decompress(stored: bytes, entry: BucketEntry, codec: Codec) -> bytes:
     if len(plain) != entry.uncompressed_bytes:
         raise BatchInvalid(problem="the size of a sub-block does not match the index")
     return plain
-
-
-def _decode_block(
-    header: BatchHeader, index: int, data: bytes | memoryview
-) -> tuple[tuple[int, ...], list[Record]]:
-    start, end = header.block_bounds(index)
-    return decode_block(header, index, bytes(data[start:end]))
 
 
 def decode_block(header: BatchHeader, index: int, stored: bytes) -> tuple[tuple[int, ...], list[Record]]:

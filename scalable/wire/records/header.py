@@ -29,7 +29,6 @@ _FIXED = struct.Struct(">2sBBBBHIHHqqqI")
 _FIXED_DELAYED = struct.Struct(">2sBBBBHIHHqqqqI")
 _ENTRY = struct.Struct(">HHIIII")
 _CRC = struct.Struct(">I")
-_MAX_SEQUENCE = 2**63 - 1
 _MAX_SPAN = 2**32 - 1
 
 

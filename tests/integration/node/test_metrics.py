@@ -15,13 +15,14 @@ from scalable.node import metrics
 from scalable.node.metrics import TOPIC_COUNTERS, ClusterCollector
 from scalable.services import policies
 from scalable.services import retention as pruning
-from scalable.services.autoscale.evaluate import evaluate_due_topics, evaluate_topic
+from scalable.services.autoscale.evaluate import evaluate_due_topics
 from scalable.services.controller import sessions as controller
 from scalable.services.operations import requests as operation_requests
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics.lifecycle import TopicRecord
 from tests.support.paths import ROOT
+from tests.support.scaling import evaluate_topic
 from tests.support.services.autoscale import COLD, EAGER, HOT, report, subscribe, topic_with_policy
 from tests.support.services.consumer_group import elect_leader
 from tests.support.topology import ACTOR, append_everywhere, drive, make_topic, read_layout

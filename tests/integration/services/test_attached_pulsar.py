@@ -18,13 +18,13 @@ from scalable.models import AttachedCluster, AttachedTopic, AuditEvent, Tenant
 from scalable.pulsar import scalable_topics
 from scalable.pulsar.admin import PulsarAdmin
 from scalable.services.attached.poller import poll_cluster
-from scalable.services.autoscale.evaluate import evaluate_topic
 from scalable.services.messages.load_samples import new_segments
 from scalable.services.retention import sweep_due_topics
 from scalable.services.stats.collector import collect_stats
 from tests.support.attached import poll
 from tests.support.pulsar import PulsarCluster
 from tests.support.rest.client import ROOT, Rest, complete_operation, drive, snapshot_rows
+from tests.support.scaling import evaluate_topic
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

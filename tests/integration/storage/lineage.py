@@ -14,7 +14,7 @@ from scalable.domain.keyspace import FULL_RANGE, HashRange, segment_hash
 from scalable.storage.registry import SegmentStorage
 from scalable.storage.types import SegmentKey
 from scalable.wire.records.batch import Record, encode_batch
-from scalable.wire.records.deduplication import rebatch_unstored
+from tests.support.deduplication import rebatch_unstored
 from tests.support.storage import create_store, fresh_key, read_all, remove_store
 
 PRODUCER = "producer"

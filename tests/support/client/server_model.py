@@ -21,7 +21,8 @@ from scalable.domain.operations import OperationKind
 from scalable.domain.segments import Segment, SegmentState
 from scalable.domain.topics import Layout
 from scalable.wire.frames import SegmentFrame
-from scalable.wire.records.deduplication import SequenceRange, Verdict, classify_batch, clip, flatten
+from scalable.wire.records.deduplication import SequenceRange, clip, flatten
+from tests.support.deduplication import Verdict, classify_batch
 from tests.support.values import non_null
 
 

@@ -18,7 +18,7 @@ from scalable.wire.records.batch import (
     Record,
     check_batch,
     decode_batch,
-    decode_bucket,
+    decode_block,
     decode_header,
     encode_batch,
 )
@@ -50,14 +50,12 @@ def test_each_bucket_decodes_independently(records: list[Record], codec: Codec, 
     header = decode_header(batch)
     for index, entry in enumerate(header.buckets):
         begin, end = header.block_bounds(index)
-        alone = batch[: header.size] + b"\0" * (begin - header.size) + batch[begin:end]
-        padded = alone + b"\0" * (len(batch) - end)
         expected = [
             (position, record)
             for position, record in enumerate(records)
             if record.key_hash is None or entry.start <= bucket_hash(record.key_hash) <= entry.end
         ]
-        assert decode_bucket(padded, index) == expected
+        assert list(zip(*decode_block(header, index, batch[begin:end]), strict=True)) == expected
 
 
 @given(record_lists(), BUCKET_STARTS)

@@ -8,15 +8,8 @@ from hypothesis import strategies as st
 
 from scalable.domain.keyspace import HashRange, segment_hash
 from scalable.wire.records.batch import Record
-from scalable.wire.records.deduplication import (
-    SequenceRange,
-    Verdict,
-    bounds,
-    classify_batch,
-    clip,
-    flatten,
-    rebatch_unstored,
-)
+from scalable.wire.records.deduplication import SequenceRange, bounds, clip, flatten
+from tests.support.deduplication import Verdict, classify_batch, rebatch_unstored
 
 HASHES = st.integers(0, 65535)
 RANGES = st.tuples(HASHES, HASHES).map(lambda pair: HashRange(min(pair), max(pair)))

@@ -6,11 +6,11 @@ import time
 import pytest
 
 from scalable.domain.names import TopicName
-from scalable.services.autoscale import evaluate as autoscaler
 from scalable.services.messages import streams
 from scalable.services.topics import lifecycle as topics
 from scalable.wire.records.batch import Record, decode_batch, encode_batch
 from tests.support.rest.client import NAMESPACE, Orders, Rest, drive
+from tests.support.scaling import evaluate_topic
 
 ORDERS = TopicName("public", "default", "orders")
 
@@ -210,7 +210,7 @@ def test_subscriptions(rest: Rest, orders: Orders) -> None:
 def test_decision_pagination(rest: Rest, orders: Orders) -> None:
     for enabled in (False, True, False):
         rest.call("POST", f"{orders.path}/autoScalePolicy", {"enabled": enabled})
-        autoscaler.evaluate_topic(incarnation=topics.get_topic(name=ORDERS).incarnation)
+        evaluate_topic(incarnation=topics.get_topic(name=ORDERS).incarnation)
     first = rest.json(f"{orders.path}/decisions?limit=2")
     assert len(first["decisions"]) == 2
     second = rest.json(f"{orders.path}/decisions?limit=2&offset={first['nextOffset']}")

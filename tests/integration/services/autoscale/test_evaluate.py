@@ -15,9 +15,10 @@ from scalable.metadata.operations import unfinished
 from scalable.models import Evaluation, Subscription, SubscriptionStats, Topic
 from scalable.services import policies
 from scalable.services.autoscale import evaluate as autoscaler
-from scalable.services.autoscale.evaluate import evaluate_due_topics, evaluate_topic
+from scalable.services.autoscale.evaluate import evaluate_due_topics
 from scalable.services.operations import requests as operation_requests
 from scalable.services.topics import lifecycle as topics
+from tests.support.scaling import evaluate_topic
 from tests.support.services.autoscale import (
     COLD,
     EAGER,

@@ -18,6 +18,7 @@ from scalable.services import policies
 from scalable.services.autoscale import evaluate as autoscaler
 from scalable.services.autoscale.evaluate import evaluate_due_topics
 from scalable.services.topics.lifecycle import TopicRecord
+from tests.support.scaling import evaluate_topic
 from tests.support.services.autoscale import COLD, due_in_seconds, mark_due, report, rules, topic_with_policy
 from tests.support.topology import make_topic
 
@@ -26,7 +27,7 @@ MALFORMED = {"maxSegments": "many"}
 
 def evaluate_in_thread(topic: TopicRecord) -> None:
     try:
-        autoscaler.evaluate_topic(incarnation=topic.incarnation)
+        evaluate_topic(incarnation=topic.incarnation)
     finally:
         connections.close_all()
 

@@ -14,10 +14,11 @@ from scalable.models import Evaluation, Segment, Subscription
 from scalable.services import load, policies, retention
 from scalable.services.autoscale import evaluate as autoscaler
 from scalable.services.autoscale import snapshot
-from scalable.services.autoscale.evaluate import evaluate_due_topics, evaluate_topic, preview_decision
+from scalable.services.autoscale.evaluate import evaluate_due_topics, preview_decision
 from scalable.services.operations import requests as operation_requests
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.topics import lifecycle as topics
+from tests.support.scaling import evaluate_topic
 from tests.support.services.aged_topics import FOREVER, set_retention
 from tests.support.services.autoscale import (
     COLD,

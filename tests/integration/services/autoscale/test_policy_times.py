@@ -8,11 +8,11 @@ from scalable.domain.autoscale.policy import DURATION_FIELDS, MAX_SECONDS, resol
 from scalable.domain.errors import PolicyInvalid
 from scalable.models import Evaluation, Topic
 from scalable.services import policies
-from scalable.services.autoscale import evaluate as autoscaler
 from scalable.services.autoscale.evaluate import evaluate_due_topics, preview_decision
 from scalable.services.messages import load_samples
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics.lifecycle import TopicRecord
+from tests.support.scaling import evaluate_topic
 from tests.support.services.autoscale import (
     COLD,
     due_in_seconds,
@@ -107,4 +107,4 @@ def test_policy_round_trips() -> None:
         stored = topics.get_topic(name=topic.name).auto_scale_policy
         policies.set_auto_scale_policy(scope=topic.name, override=stored)
         assert topics.get_topic(name=topic.name).auto_scale_policy == stored
-        autoscaler.evaluate_topic(incarnation=topic.incarnation)
+        evaluate_topic(incarnation=topic.incarnation)

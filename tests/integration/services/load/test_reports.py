@@ -21,11 +21,12 @@ from scalable.metadata.load import load_records
 from scalable.models import LoadRollup
 from scalable.services import load as load_service
 from scalable.services import policies
-from scalable.services.autoscale.evaluate import evaluate_due_topics, evaluate_topic, preview_decision
+from scalable.services.autoscale.evaluate import evaluate_due_topics, preview_decision
 from scalable.services.load import ReportOutcome, advance_watermark, roll_up_history
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.wire.load import MAX_RATE, MAX_REPORTED_LOADS, MAX_REPORTED_ROLLUPS
+from tests.support.scaling import evaluate_topic
 from tests.support.topology import ACTOR, drive, make_topic, request
 
 pytestmark = pytest.mark.django_db

@@ -28,7 +28,6 @@ from scalable.models import Namespace, Topic
 from scalable.services import load
 from scalable.services import retention as pruning
 from scalable.services.access import grants
-from scalable.services.autoscale import evaluate as autoscaler
 from scalable.services.controller import sessions as controller
 from scalable.services.load import advance_watermark, roll_up_history
 from scalable.services.messages import streams
@@ -42,6 +41,7 @@ from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.registry import get_storage
 from scalable.storage.types import SegmentKey
 from scalable.wire.records.batch import Record, encode_batch
+from tests.support.scaling import evaluate_topic
 from tests.support.services.aged_topics import acknowledge, subscribe
 from tests.support.services.consumer_group import Group, elect_leader, new_node
 from tests.support.services.replication import add_link
@@ -103,7 +103,7 @@ def populate(topic: TopicRecord, node_id: Any) -> None:
     record_gap(add_link(topic), GapCause.DROPPED, detail="")
     report(topic)
     stats.store_measurements(measure(stats_schedule.mark_active([topic.incarnation]), now_ms=1), at_ms=1)
-    autoscaler.evaluate_topic(incarnation=topic.incarnation)
+    evaluate_topic(incarnation=topic.incarnation)
     operation_requests.request_split(
         name=topic.name, segment_id=read_layout(topic).active[-1].segment_id, actor=ACTOR
     )

@@ -20,7 +20,6 @@ from scalable.replay.profile import ProfileRules
 from scalable.replay.topic import History, SimulatedTopic
 from scalable.replay.traces import ReplayConfig
 from scalable.services import policies
-from scalable.services.autoscale.evaluate import evaluate_topic
 from scalable.services.autoscale.snapshot import read_inputs_with_policy
 from scalable.services.messages.load_samples import topic_sampling
 from scalable.services.operations.requests import list_operations
@@ -28,6 +27,7 @@ from scalable.services.topics import lifecycle as topics
 from scalable.services.topics.lifecycle import TopicRecord
 from spark.streaming.load_report import Pipeline
 from tests.support.processes import ProcessFactory
+from tests.support.scaling import evaluate_topic
 from tests.support.topology import drive, make_topic, read_layout
 from tests.system.spark.nodes import FakeDatabase, Node
 from tests.system.spark.streaming.oracle import Message

@@ -7,11 +7,12 @@ from typing import Any
 import msgspec
 import pytest
 
-from scalable.domain.load import SegmentRates, is_material
+from scalable.domain.load import SegmentRates
 from scalable.wire.load import parse_loads
 from spark.streaming.completeness import RETENTION_MS
 from spark.streaming.options import parse_options
 from spark.streaming.shard import STATE_VERSION, Shard, ShardUpdate
+from tests.support.load import is_material
 from tests.system.spark.streaming.oracle import (
     Oracle,
     expected_watermark,

@@ -29,8 +29,9 @@ from scalable.domain.autoscale.decision import Action
 from scalable.domain.autoscale.evaluate import Decision, Rebucket, Snapshot, Split, decide
 from scalable.domain.autoscale.policy import parse_override, resolve
 from scalable.domain.keyspace import HashRange
-from scalable.domain.load import METRICS, LoadRecord, SegmentRates, is_material
+from scalable.domain.load import METRICS, LoadRecord, SegmentRates
 from scalable.domain.topics import Layout, LayoutChange, Segment
+from tests.support.load import is_material
 
 SAMPLE_MS = 10_000
 UNITS = {"s": 1_000, "m": 60_000, "h": 3_600_000}

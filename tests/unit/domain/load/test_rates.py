@@ -5,7 +5,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from scalable.domain.errors import MalformedLoadReport
-from scalable.domain.load import METRICS, SegmentRates, is_material
+from scalable.domain.load import METRICS, SegmentRates
+from tests.support.load import is_material
 
 rates = st.builds(SegmentRates, *[st.floats(0, 1e12)] * 4)
 
