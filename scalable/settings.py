@@ -1,7 +1,8 @@
 """Django settings. This is the only server module that reads the environment.
 
 Every setting has a default, so that mypy and `makemigrations` can load the module without any
-configuration. See docs/reference/settings.md.
+configuration. The tables in docs/reference/settings.md are generated from this module: read one variable per
+statement, in a section above "Django", and describe it in a docstring below.
 """
 
 import os
@@ -52,7 +53,6 @@ TCP_KEEPALIVE_OPTIONS = {
     "keepalives_count": 3,
     "tcp_user_timeout": 10_000,
 }
-_USES_POOLER = env.bool("SCALABLE_TRANSACTION_POOLING", False)
 
 
 def _database(url: str, *, pool_size: int) -> dict[str, Any]:
@@ -61,9 +61,7 @@ def _database(url: str, *, pool_size: int) -> dict[str, Any]:
     effective = read_libpq_defaults(parameters.get("service")) | parameters
     session_options = effective.get("options", "")
     # A stalled process that holds a lock or an open transaction must not block a takeover.
-    lock_ms = env.int("SCALABLE_LOCK_TIMEOUT_MS", 5_000, validate=_NON_NEGATIVE_INT)
-    idle_ms = env.int("SCALABLE_IDLE_TRANSACTION_TIMEOUT_MS", 10_000, validate=_NON_NEGATIVE_INT)
-    timeouts_ms = {"lock_timeout": lock_ms, "idle_in_transaction_session_timeout": idle_ms}
+    timeouts_ms = {"lock_timeout": _lock_timeout_ms, "idle_in_transaction_session_timeout": _idle_timeout_ms}
     if any(name in session_options.lower().replace("-", "_") for name in timeouts_ms):
         raise EnvError(
             f"The options of DATABASE_URL must not set {' or '.join(timeouts_ms)}."
@@ -75,8 +73,8 @@ def _database(url: str, *, pool_size: int) -> dict[str, Any]:
     options: dict[str, Any] = {name: effective.get(name, value) for name, value in defaults.items()}
     options |= parameters
     # The ORM binds parameters on the client, so its queries are never prepared.
-    options["prepare_threshold"] = 5 if env.bool("SCALABLE_PREPARED_STATEMENTS", not _USES_POOLER) else None
-    if not _USES_POOLER:  # A pooler sets the timeouts itself, and the engine checks them.
+    options["prepare_threshold"] = 5 if _prepares_statements else None
+    if not _uses_pooler:  # A pooler sets the timeouts itself, and the engine checks them.
         timeout_options = " ".join(f"-c {name}={value}" for name, value in timeouts_ms.items())
         options["options"] = " ".join(filter(None, [timeout_options, session_options]))
     if pool_size:
@@ -86,7 +84,7 @@ def _database(url: str, *, pool_size: int) -> dict[str, Any]:
         "ENGINE": "scalable.metadata.engine",
         "NAME": effective.get("dbname") or effective.get("user", ""),
         "CONN_HEALTH_CHECKS": True,
-        "DISABLE_SERVER_SIDE_CURSORS": _USES_POOLER,  # Each transaction may run in another session.
+        "DISABLE_SERVER_SIDE_CURSORS": _uses_pooler,  # Each transaction may run in another session.
         "OPTIONS": options,
         "TIMEOUTS_MS": timeouts_ms,
     }
@@ -103,130 +101,277 @@ def _read_broker_settings(read: Callable[[Mapping[str, str]], T]) -> T:
         raise EnvError(f"Invalid {', '.join(names)}: {error}") from None
 
 
-# Scalable Topics
+# Servers and addresses
 
+_database_url = env.str("DATABASE_URL", "", validate=validate_database_url)
+"""PostgreSQL 15 or newer, as `postgresql://user:password@host:5432/name` or
+[any other form that libpq accepts](docs/how-to/deployment.md#choose-the-database)."""
+SCALABLE_DATABASE_CONFIGURED = bool(_database_url)
+SCALABLE_REDIS_URL = env.str("REDIS_URL", "redis://127.0.0.1:6379/0", validate=url_scheme("redis", "rediss"))
+"""Redis or Valkey, for tasks and notifications. Each installation needs its own database number."""
+SCALABLE_REDIS_PREFIX = "scalable:"
+SPARK_MASTER = env.str("SPARK_MASTER", "local[2]")
+"""The Spark master for the load pipeline and [batch jobs](docs/how-to/spark-jobs.md)."""
 SCALABLE_DATA_DIR = Path(env.str("SCALABLE_DATA_DIR", str(BASE_DIR / ".data")))
+"""The directory for logs, tokens and Spark state. The default is `.data` beside the `scalable` package."""
 SCALABLE_NODE_URL = env.str("SCALABLE_NODE_URL", "http://127.0.0.1:8080", validate=validate_node_url).rstrip(
     "/"
 )
+"""The URL at which clients and other nodes reach this node. It can have a
+[path prefix](docs/how-to/nginx.md)."""
+_node = urlsplit(SCALABLE_NODE_URL)
+_is_encrypted = _node.scheme == "https"
+_allowed_hosts = env.csv("SCALABLE_ALLOWED_HOSTS", "127.0.0.1,localhost,[::1]")
+"""Accepted Host headers, in addition to the node's own host."""
+_cors_origins = env.csv("SCALABLE_CORS_ORIGINS", "", validate=validate_cors_origins)
+"""Origins whose pages may call the REST API and open WebSockets with a token, or `*` for all."""
+_trusted_origins = env.csv("SCALABLE_TRUSTED_ORIGINS", "", validate=validate_origins)
+"""Other origins whose pages may open WebSockets and make changes with a console login."""
+SCALABLE_BEHIND_PROXY = env.bool("SCALABLE_BEHIND_PROXY", False)
+"""Trust `X-Forwarded-For` and `X-Forwarded-Proto` from the proxy addresses."""
+SCALABLE_PROXY_ADDRESSES = env.csv("SCALABLE_PROXY_ADDRESSES", "127.0.0.1,::1", validate=validate_networks)
+"""Addresses or networks of trusted proxies. `*` trusts every client."""
+_enabled_by_pulsar_name = env.bool("scalableTopicEnabled", True)
+"""Pulsar's name for `SCALABLE_TOPICS_ENABLED`."""
+SCALABLE_TOPICS_ENABLED = env.bool("SCALABLE_TOPICS_ENABLED", _enabled_by_pulsar_name)
+"""`false` disables all topic endpoints and background work. The data is kept. Defaults to
+`scalableTopicEnabled`."""
+SCALABLE_READ_ONLY = env.bool("SCALABLE_READ_ONLY", False)
+"""Enable [read-only mode](docs/how-to/audit.md#read-only-mode)."""
+
+# Security
+
+_secret_key = env.secret("SCALABLE_SECRET_KEY")
+"""Signs console sessions and encrypts stored credentials. Random if unset."""
+SECRET_KEY = _secret_key or secrets.token_urlsafe(48)
+SCALABLE_SECRET_KEY_CONFIGURED = bool(_secret_key)
+SECRET_KEY_FALLBACKS = list(filter(None, [env.secret("SCALABLE_SECRET_KEY_FALLBACK")]))
+"""A second key that is accepted while you
+[rotate the secret key](docs/how-to/access-control.md#rotate-the-secret-key)."""
 _token_secret = env.secret("SCALABLE_TOKEN_SECRET")
+"""Signs tokens (HS256). Random if unset."""
 SCALABLE_TOKEN_SECRET = _token_secret or secrets.token_urlsafe(48)
 SCALABLE_TOKEN_SECRET_CONFIGURED = bool(_token_secret)
-SCALABLE_TLS_CA = env.file("SCALABLE_TLS_CA")
-SCALABLE_TLS_CERT = env.file("SCALABLE_TLS_CERT")
-SCALABLE_TLS_KEY = env.file("SCALABLE_TLS_KEY")
-_database_url = env.str("DATABASE_URL", "", validate=validate_database_url)
-SCALABLE_DATABASE_CONFIGURED = bool(_database_url)
-SCALABLE_DATABASE_SILENCE_SECONDS = env.float("SCALABLE_DATABASE_SILENCE_SECONDS", 10, validate=_POSITIVE)
 SCALABLE_TOKEN_PUBLIC_KEY = env.public_key("SCALABLE_TOKEN_PUBLIC_KEY")
-SCALABLE_BEHIND_PROXY = env.bool("SCALABLE_BEHIND_PROXY", False)
-SCALABLE_PROXY_ADDRESSES = env.csv("SCALABLE_PROXY_ADDRESSES", "127.0.0.1,::1", validate=validate_networks)
+"""A PEM key that verifies externally issued tokens (RS256)."""
 SCALABLE_SUPERUSER_ROLES = env.csv("SCALABLE_SUPERUSER_ROLES", "admin")
+"""The superuser roles."""
 SCALABLE_ACCESS_RESYNC_SECONDS = env.float("SCALABLE_ACCESS_RESYNC_SECONDS", 2, validate=_POSITIVE)
+"""The maximum delay before a revocation reaches every node."""
+SCALABLE_TLS_CA = env.file("SCALABLE_TLS_CA")
+"""The CA file for connecting to nodes. The SDK, CLI and Spark also read it and the next two."""
+SCALABLE_TLS_CERT = env.file("SCALABLE_TLS_CERT")
+"""The client certificate file for connecting to nodes."""
+SCALABLE_TLS_KEY = env.file("SCALABLE_TLS_KEY")
+"""The key file of that certificate."""
+SESSION_COOKIE_SECURE = CSRF_COOKIE_SECURE = env.bool("SCALABLE_SECURE_COOKIES", _is_encrypted)
+"""Send cookies only over HTTPS. Enabled by default for an `https` node URL."""
+SECURE_SSL_REDIRECT = env.bool("SCALABLE_REDIRECT_TO_HTTPS", _is_encrypted)
+"""Redirect HTTP requests to HTTPS. Enabled by default for an `https` node URL."""
+_use_hsts = _is_encrypted and _node.hostname != "localhost"
+SECURE_HSTS_SECONDS = env.int(
+    "SCALABLE_HSTS_SECONDS", 31_536_000 if _use_hsts else 0, validate=_NON_NEGATIVE_INT
+)
+"""The HSTS lifetime. The default is one year for an `https` node URL other than `localhost`, otherwise 0."""
+SESSION_COOKIE_AGE = env.int("SCALABLE_SESSION_SECONDS", 12 * 3600, validate=_POSITIVE_INT)
+"""The lifetime of a console login."""
+
+# Limits
+
+SCALABLE_REQUESTS_PER_SECOND = env.float("SCALABLE_REQUESTS_PER_SECOND", 1_000, validate=_NON_NEGATIVE)
+"""The REST rate limit per role and node, with a two-second burst. Invalid tokens count per address. 0
+disables it."""
 SCALABLE_LOGIN_ATTEMPTS = env.int("SCALABLE_LOGIN_ATTEMPTS", 10, validate=_POSITIVE_INT)
+"""Login attempts per window for one username from one address."""
 SCALABLE_LOGIN_ATTEMPTS_PER_ADDRESS = env.int(
     "SCALABLE_LOGIN_ATTEMPTS_PER_ADDRESS", 50, validate=_POSITIVE_INT
 )
+"""Login attempts per window from one address."""
 SCALABLE_LOGIN_WINDOW_SECONDS = env.int("SCALABLE_LOGIN_WINDOW_SECONDS", 300, validate=_POSITIVE_INT)
-SCALABLE_REQUESTS_PER_SECOND = env.float("SCALABLE_REQUESTS_PER_SECOND", 1_000, validate=_NON_NEGATIVE)
+"""The length of that window."""
 SCALABLE_MAX_SOCKETS = env.int("SCALABLE_MAX_SOCKETS", 50_000, validate=_POSITIVE_INT)
+"""Open WebSockets per node."""
 SCALABLE_MAX_SOCKETS_PER_ROLE = env.int("SCALABLE_MAX_SOCKETS_PER_ROLE", 20_000, validate=_POSITIVE_INT)
+"""Open WebSockets per node for one role."""
 SCALABLE_MAX_GRANTS = env.int("SCALABLE_MAX_GRANTS", 100_000, validate=_NON_NEGATIVE_INT)
+"""Grants in the installation."""
 SCALABLE_MAX_TOKENS = env.int("SCALABLE_MAX_TOKENS", 100_000, validate=_NON_NEGATIVE_INT)
-SCALABLE_TOPICS_ENABLED = env.bool("SCALABLE_TOPICS_ENABLED", env.bool("scalableTopicEnabled", True))
-SCALABLE_READ_ONLY = env.bool("SCALABLE_READ_ONLY", False)
-SCALABLE_AUDIT_RETENTION_DAYS = env.int(
-    "SCALABLE_AUDIT_RETENTION_DAYS", 365, validate=validate.Range(0, 36_600)
-)
-SCALABLE_NODE_HEARTBEAT_SECONDS = env.float("SCALABLE_NODE_HEARTBEAT_SECONDS", 2, validate=_POSITIVE)
-SCALABLE_NODE_TIMEOUT_SECONDS = env.float("SCALABLE_NODE_TIMEOUT_SECONDS", 10, validate=_POSITIVE)
-if SCALABLE_NODE_HEARTBEAT_SECONDS >= SCALABLE_NODE_TIMEOUT_SECONDS:
-    raise EnvError(
-        f"SCALABLE_NODE_HEARTBEAT_SECONDS={SCALABLE_NODE_HEARTBEAT_SECONDS:g} must be less than"
-        f" SCALABLE_NODE_TIMEOUT_SECONDS={SCALABLE_NODE_TIMEOUT_SECONDS:g}."
-    )
-SCALABLE_PREVIOUS_FAILURE = env.str("SCALABLE_PREVIOUS_FAILURE", "")
-SCALABLE_REPLICATION_LEASE_SECONDS = env.float("SCALABLE_REPLICATION_LEASE_SECONDS", 10, validate=_POSITIVE)
-SCALABLE_OPERATION_LEASE_SECONDS = env.float("SCALABLE_OPERATION_LEASE_SECONDS", 30, validate=_POSITIVE)
-SCALABLE_OPERATION_SWEEP_SECONDS = env.float("SCALABLE_OPERATION_SWEEP_SECONDS", 5, validate=_POSITIVE)
-SCALABLE_OPERATION_WAIT_SECONDS = env.float("SCALABLE_OPERATION_WAIT_SECONDS", 30, validate=_NON_NEGATIVE)
-SCALABLE_NAMED_PRODUCER_EXPIRY_SECONDS = env.int(
-    "SCALABLE_NAMED_PRODUCER_EXPIRY_SECONDS", 604_800, validate=_POSITIVE_INT
-)
-SCALABLE_UNNAMED_PRODUCER_EXPIRY_SECONDS = env.int(
-    "SCALABLE_UNNAMED_PRODUCER_EXPIRY_SECONDS", 21_600, validate=_POSITIVE_INT
-)
-SCALABLE_MAX_OPEN_TRANSACTIONS = env.int("SCALABLE_MAX_OPEN_TRANSACTIONS", 1_000, validate=_POSITIVE_INT)
-SCALABLE_TRANSACTION_MAX_TIMEOUT_SECONDS = env.int(
-    "SCALABLE_TRANSACTION_MAX_TIMEOUT_SECONDS", 900, validate=_POSITIVE_INT
-)
-SCALABLE_TRANSACTION_RETENTION_SECONDS = env.int(
-    "SCALABLE_TRANSACTION_RETENTION_SECONDS", 900, validate=_POSITIVE_INT
-)
-SCALABLE_SESSION_GRACE_SECONDS = env.float("SCALABLE_SESSION_GRACE_SECONDS", 60, validate=_NON_NEGATIVE)
-SCALABLE_HANDOVER_SECONDS = env.float("SCALABLE_HANDOVER_SECONDS", 10, validate=_NON_NEGATIVE)
-SCALABLE_RETENTION_SECONDS = env.int(
-    "SCALABLE_RETENTION_SECONDS", 86_400, validate=validate.Range(0, _MAX_SECONDS)
-)
-SCALABLE_DATABASE_VOLUME = env.str("SCALABLE_DATABASE_VOLUME", "")
-SCALABLE_AUTO_CREATE_TOPICS = env.bool("SCALABLE_AUTO_CREATE_TOPICS", False)
-SCALABLE_RETENTION_SWEEP_SECONDS = env.float("SCALABLE_RETENTION_SWEEP_SECONDS", 30, validate=_POSITIVE)
-SCALABLE_ENTRY_BUCKET_BUDGET = env.int("SCALABLE_ENTRY_BUCKET_BUDGET", 4, validate=_POSITIVE_INT)
-SCALABLE_ENTRY_BUCKET_MAX_PER_SEGMENT = env.int(
-    "SCALABLE_ENTRY_BUCKET_MAX_PER_SEGMENT", 1_024, validate=_POSITIVE_INT
-)
-SCALABLE_AUTOSCALE_TICK_SECONDS = env.float("SCALABLE_AUTOSCALE_TICK_SECONDS", 1, validate=_POSITIVE)
-SCALABLE_POLICY_DEFAULTS = _read_broker_settings(policy_defaults)
-SCALABLE_LOAD_CHANGE_THRESHOLD = _read_broker_settings(change_threshold)
-SCALABLE_FLAP_WINDOW_SECONDS = env.float("SCALABLE_FLAP_WINDOW_SECONDS", 3_600, validate=_NON_NEGATIVE)
-SCALABLE_METRICS_TOPICS = env.int("SCALABLE_METRICS_TOPICS", 50, validate=_NON_NEGATIVE_INT)
-SCALABLE_METRICS_SEGMENTS = env.int("SCALABLE_METRICS_SEGMENTS", 1_000, validate=_NON_NEGATIVE_INT)
-SCALABLE_METRICS_CACHE_SECONDS = env.float("SCALABLE_METRICS_CACHE_SECONDS", 10, validate=_NON_NEGATIVE)
-SCALABLE_WATCH_RESYNC_SECONDS = env.float("SCALABLE_WATCH_RESYNC_SECONDS", 4, validate=_POSITIVE)
-SCALABLE_PUBSUB_ENABLED = env.bool("SCALABLE_PUBSUB_ENABLED", True)
+"""Tokens in the installation. A token counts until 30 days after it expires."""
 SCALABLE_MAX_FRAME_BYTES = env.int(
     "SCALABLE_MAX_FRAME_BYTES", 8 * MIB, validate=validate.Range(MIB // 16, 16 * MIB)
 )
+"""The largest WebSocket frame or request body. From 64 KiB to 16 MiB."""
 SCALABLE_MAX_MESSAGE_BYTES = env.int("SCALABLE_MAX_MESSAGE_BYTES", 5 * MIB, validate=_POSITIVE_INT)
+"""The largest message, including properties. At most 7 MiB and 7/8 of the frame limit."""
 if (_limit := min(SCALABLE_MAX_FRAME_BYTES, MAX_BATCH_BYTES) * 7 // 8) < SCALABLE_MAX_MESSAGE_BYTES:
     raise EnvError(
         f"SCALABLE_MAX_MESSAGE_BYTES={SCALABLE_MAX_MESSAGE_BYTES} must be at most {_limit}. One eighth of"
         " SCALABLE_MAX_FRAME_BYTES and of a batch (8 MiB) is reserved for keys and headers."
     )
-SCALABLE_PRODUCE_PERMITS = env.int("SCALABLE_PRODUCE_PERMITS", 256, validate=_POSITIVE_INT)
-SCALABLE_TAIL_CACHE_BYTES = env.int("SCALABLE_TAIL_CACHE_BYTES", 32 * 1024 * 1024, validate=_POSITIVE_INT)
-SCALABLE_CONSUME_MAX_PERMITS = env.int("SCALABLE_CONSUME_MAX_PERMITS", 10_000, validate=_POSITIVE_INT)
-SCALABLE_QUEUE_ACK_TIMEOUT_SECONDS = env.float("SCALABLE_QUEUE_ACK_TIMEOUT_SECONDS", 30, validate=_POSITIVE)
 SCALABLE_HEADER_TIMEOUT_SECONDS = env.float("SCALABLE_HEADER_TIMEOUT_SECONDS", 30, validate=_POSITIVE)
-SCALABLE_RESPONSE_TIMEOUT_SECONDS = env.float("SCALABLE_RESPONSE_TIMEOUT_SECONDS", 30, validate=_POSITIVE)
+"""Time to receive a request's headers."""
 SCALABLE_REQUEST_BODY_SECONDS = env.float("SCALABLE_REQUEST_BODY_SECONDS", 30, validate=_POSITIVE)
-SCALABLE_SOCKET_HELLO_SECONDS = env.float("SCALABLE_SOCKET_HELLO_SECONDS", 10, validate=_POSITIVE)
-SCALABLE_SOCKET_SEND_SECONDS = env.float("SCALABLE_SOCKET_SEND_SECONDS", 10, validate=_POSITIVE)
+"""Time to receive a request's body. A body gets one more second per 8 KiB."""
+SCALABLE_RESPONSE_TIMEOUT_SECONDS = env.float("SCALABLE_RESPONSE_TIMEOUT_SECONDS", 30, validate=_POSITIVE)
+"""Disconnect a client that reads nothing for this long while more than 64 KiB is pending."""
+SCALABLE_PRODUCE_PERMITS = env.int("SCALABLE_PRODUCE_PERMITS", 256, validate=_POSITIVE_INT)
+"""Unacknowledged batches per producer connection."""
+SCALABLE_TAIL_CACHE_BYTES = env.int("SCALABLE_TAIL_CACHE_BYTES", 32 * 1024 * 1024, validate=_POSITIVE_INT)
+"""Memory per node for new batches, which stream consumers then read without a query."""
+SCALABLE_CONSUME_MAX_PERMITS = env.int("SCALABLE_CONSUME_MAX_PERMITS", 10_000, validate=_POSITIVE_INT)
+"""The maximum permits of a consumer for one segment."""
 SCALABLE_WATCH_QUEUE_FRAMES = env.int("SCALABLE_WATCH_QUEUE_FRAMES", 64, validate=_POSITIVE_INT)
+"""Frames buffered for a slow watcher."""
+SCALABLE_SOCKET_HELLO_SECONDS = env.float("SCALABLE_SOCKET_HELLO_SECONDS", 10, validate=_POSITIVE)
+"""Time to receive a WebSocket's hello frame."""
+SCALABLE_SOCKET_SEND_SECONDS = env.float("SCALABLE_SOCKET_SEND_SECONDS", 10, validate=_POSITIVE)
+"""The timeout of a WebSocket send that makes no progress."""
 SCALABLE_EXECUTOR_THREADS = env.int("SCALABLE_EXECUTOR_THREADS", 8, validate=_POSITIVE_INT)
+"""Database threads for WebSockets. Each keeps a connection."""
 SCALABLE_REQUEST_CONNECTIONS = env.int("SCALABLE_REQUEST_CONNECTIONS", 8, validate=_POSITIVE_INT)
-SCALABLE_REDIS_URL = env.str("REDIS_URL", "redis://127.0.0.1:6379/0", validate=url_scheme("redis", "rediss"))
-SCALABLE_REDIS_PREFIX = "scalable:"
-SPARK_MASTER = env.str("SPARK_MASTER", "local[2]")
+"""Extra database connections for HTTP requests. The pool size is this plus the executor threads."""
+_uses_pooler = env.bool("SCALABLE_TRANSACTION_POOLING", False)
+"""`DATABASE_URL` points to a pooler such as [PgBouncer](docs/how-to/pgbouncer.md)."""
+_prepares_statements = env.bool("SCALABLE_PREPARED_STATEMENTS", not _uses_pooler)
+"""Prepare frequent statements. Enabled by default without a pooler. A pooler
+[must support this](docs/how-to/pgbouncer.md#use-prepared-statements)."""
+SCALABLE_DATABASE_SILENCE_SECONDS = env.float("SCALABLE_DATABASE_SILENCE_SECONDS", 10, validate=_POSITIVE)
+"""Replace a database connection that is [silent](docs/design/deadlines.md) for this long, unless the server
+is working on its statement."""
+_lock_timeout_ms = env.int("SCALABLE_LOCK_TIMEOUT_MS", 5_000, validate=_NON_NEGATIVE_INT)
+"""PostgreSQL's `lock_timeout`."""
+_idle_timeout_ms = env.int("SCALABLE_IDLE_TRANSACTION_TIMEOUT_MS", 10_000, validate=_NON_NEGATIVE_INT)
+"""PostgreSQL's `idle_in_transaction_session_timeout`."""
+
+# Nodes and operations
+
+SCALABLE_NODE_HEARTBEAT_SECONDS = env.float("SCALABLE_NODE_HEARTBEAT_SECONDS", 2, validate=_POSITIVE)
+"""The heartbeat interval. Must be less than the node timeout."""
+SCALABLE_NODE_TIMEOUT_SECONDS = env.float("SCALABLE_NODE_TIMEOUT_SECONDS", 10, validate=_POSITIVE)
+"""Time without a heartbeat before other nodes take over a node's topics."""
+if SCALABLE_NODE_HEARTBEAT_SECONDS >= SCALABLE_NODE_TIMEOUT_SECONDS:
+    raise EnvError(
+        f"SCALABLE_NODE_HEARTBEAT_SECONDS={SCALABLE_NODE_HEARTBEAT_SECONDS:g} must be less than"
+        f" SCALABLE_NODE_TIMEOUT_SECONDS={SCALABLE_NODE_TIMEOUT_SECONDS:g}."
+    )
+SCALABLE_OPERATION_LEASE_SECONDS = env.float("SCALABLE_OPERATION_LEASE_SECONDS", 30, validate=_POSITIVE)
+"""Time before another worker takes over a stalled operation."""
+SCALABLE_OPERATION_SWEEP_SECONDS = env.float("SCALABLE_OPERATION_SWEEP_SECONDS", 5, validate=_POSITIVE)
+"""The interval between checks for stalled operations."""
+SCALABLE_OPERATION_WAIT_SECONDS = env.float("SCALABLE_OPERATION_WAIT_SECONDS", 30, validate=_NON_NEGATIVE)
+"""How long a request waits for its operation before it returns 202."""
+SCALABLE_REPLICATION_LEASE_SECONDS = env.float("SCALABLE_REPLICATION_LEASE_SECONDS", 10, validate=_POSITIVE)
+"""Time before another replicator takes over the links of a stalled one."""
+_task_visibility_seconds = env.int("SCALABLE_TASK_VISIBILITY_SECONDS", 300, validate=_POSITIVE_INT)
+"""Time before Celery redelivers a dead worker's task."""
+SCALABLE_WATCH_RESYNC_SECONDS = env.float("SCALABLE_WATCH_RESYNC_SECONDS", 4, validate=_POSITIVE)
+"""The polling interval that makes up for missed notifications."""
+SCALABLE_PUBSUB_ENABLED = env.bool("SCALABLE_PUBSUB_ENABLED", True)
+"""Send notifications through Redis. If disabled, nodes rely on polling."""
+SCALABLE_AUDIT_RETENTION_DAYS = env.int(
+    "SCALABLE_AUDIT_RETENTION_DAYS", 365, validate=validate.Range(0, 36_600)
+)
+"""How long audit events are kept. Values below 30 count as 30."""
+
+# Topics and consumers
+
+SCALABLE_AUTO_CREATE_TOPICS = env.bool("SCALABLE_AUTO_CREATE_TOPICS", False)
+"""Create a missing topic when a client watches it, unless it was
+[deleted](docs/reference/rest.md#deletion)."""
+SCALABLE_RETENTION_SECONDS = env.int(
+    "SCALABLE_RETENTION_SECONDS", 86_400, validate=validate.Range(0, _MAX_SECONDS)
+)
+"""The default [retention](docs/reference/rest.md#retention)."""
+SCALABLE_DATABASE_VOLUME = env.str("SCALABLE_DATABASE_VOLUME", "")
+"""The PostgreSQL data directory, for [disk protection](docs/how-to/quotas.md#when-the-disk-is-nearly-full).
+`./run` sets it for the embedded server."""
+SCALABLE_RETENTION_SWEEP_SECONDS = env.float("SCALABLE_RETENTION_SWEEP_SECONDS", 30, validate=_POSITIVE)
+"""The interval between retention checks. Idle topics back off to 16 times this value."""
+SCALABLE_MAX_OPEN_TRANSACTIONS = env.int("SCALABLE_MAX_OPEN_TRANSACTIONS", 1_000, validate=_POSITIVE_INT)
+"""Open [transactions](docs/reference/transactions.md) per role."""
+SCALABLE_TRANSACTION_MAX_TIMEOUT_SECONDS = env.int(
+    "SCALABLE_TRANSACTION_MAX_TIMEOUT_SECONDS", 900, validate=_POSITIVE_INT
+)
+"""The longest timeout that a transaction may request. It can block consumers for this long."""
+SCALABLE_TRANSACTION_RETENTION_SECONDS = env.int(
+    "SCALABLE_TRANSACTION_RETENTION_SECONDS", 900, validate=_POSITIVE_INT
+)
+"""How long the server keeps a transaction's outcome for retries."""
+SCALABLE_NAMED_PRODUCER_EXPIRY_SECONDS = env.int(
+    "SCALABLE_NAMED_PRODUCER_EXPIRY_SECONDS", 604_800, validate=_POSITIVE_INT
+)
+"""How long a named producer's deduplication state outlives its last message."""
+SCALABLE_UNNAMED_PRODUCER_EXPIRY_SECONDS = env.int(
+    "SCALABLE_UNNAMED_PRODUCER_EXPIRY_SECONDS", 21_600, validate=_POSITIVE_INT
+)
+"""The same for an unnamed producer that did not close cleanly."""
+SCALABLE_SESSION_GRACE_SECONDS = env.float("SCALABLE_SESSION_GRACE_SECONDS", 60, validate=_NON_NEGATIVE)
+"""How long a disconnected consumer keeps its segments."""
+SCALABLE_HANDOVER_SECONDS = env.float("SCALABLE_HANDOVER_SECONDS", 10, validate=_NON_NEGATIVE)
+"""Time for a consumer to release a reassigned segment."""
+SCALABLE_QUEUE_ACK_TIMEOUT_SECONDS = env.float("SCALABLE_QUEUE_ACK_TIMEOUT_SECONDS", 30, validate=_POSITIVE)
+"""The default time before an unacknowledged queue message is redelivered."""
+SCALABLE_ENTRY_BUCKET_BUDGET = env.int("SCALABLE_ENTRY_BUCKET_BUDGET", 4, validate=_POSITIVE_INT)
+"""Entry buckets to divide among a new topic's segments."""
+SCALABLE_ENTRY_BUCKET_MAX_PER_SEGMENT = env.int(
+    "SCALABLE_ENTRY_BUCKET_MAX_PER_SEGMENT", 1_024, validate=_POSITIVE_INT
+)
+"""The maximum entry buckets of one segment."""
+
+# Autoscaling and monitoring
+
+SCALABLE_AUTOSCALE_TICK_SECONDS = env.float("SCALABLE_AUTOSCALE_TICK_SECONDS", 1, validate=_POSITIVE)
+"""The interval between autoscaler runs."""
+SCALABLE_POLICY_DEFAULTS = _read_broker_settings(policy_defaults)
+SCALABLE_LOAD_CHANGE_THRESHOLD = _read_broker_settings(change_threshold)
+SCALABLE_FLAP_WINDOW_SECONDS = env.float("SCALABLE_FLAP_WINDOW_SECONDS", 3_600, validate=_NON_NEGATIVE)
+"""A change that is reversed within this time counts as flapping."""
+_utc_offset = env.str("SCALABLE_UTC_OFFSET", "+00:00")
+"""The time zone of the days in the load history and its [reports](docs/how-to/spark-jobs.md). Also set it for
+the load reporter."""
 try:
-    SCALABLE_HISTORY_ZONE = history_zone({UTC_OFFSET: env.str("SCALABLE_UTC_OFFSET", "+00:00")})
+    SCALABLE_HISTORY_ZONE = history_zone({UTC_OFFSET: _utc_offset})
 except ValueError as error:
     raise EnvError(str(error)) from None
+SCALABLE_METRICS_TOPICS = env.int("SCALABLE_METRICS_TOPICS", 50, validate=_NON_NEGATIVE_INT)
+"""The number of topics that get their own [metric series](docs/reference/metrics.md)."""
+SCALABLE_METRICS_SEGMENTS = env.int("SCALABLE_METRICS_SEGMENTS", 1_000, validate=_NON_NEGATIVE_INT)
+"""The number of segments that get their own metric series."""
+SCALABLE_METRICS_CACHE_SECONDS = env.float("SCALABLE_METRICS_CACHE_SECONDS", 10, validate=_NON_NEGATIVE)
+"""How long a node caches cluster-wide metrics."""
+SCALABLE_PREVIOUS_FAILURE = env.str("SCALABLE_PREVIOUS_FAILURE", "")
+"""Why the process was [restarted](docs/how-to/cluster-health.md#find-restarted-processes). Only a supervisor
+sets this, for one start."""
+_LOG_LEVELS = ("debug", "info", "warning", "error", "critical")
+_log_level = env.choice("SCALABLE_LOG_LEVEL", "info", _LOG_LEVELS)
+"""`debug`, `info`, `warning`, `error` or `critical`."""
+_log_format = env.choice("SCALABLE_LOG_FORMAT", "line", ("line", "json"))
+"""`line` or `json`."""
 
 # Apache Pulsar
 
 PULSAR_URL = env.str("PULSAR_URL", "", validate=validate_pulsar_url)
+"""The cluster's service URL, as `pulsar://host:6650` or `pulsar+ssl://host:6651`. Separate several hosts with
+commas."""
 PULSAR_ADMIN_URL = env.str("PULSAR_ADMIN_URL", "", validate=validate_node_url).rstrip("/")
+"""The same cluster's HTTP address, such as `https://host:8443`. Set both URLs or neither."""
 if bool(PULSAR_URL) != bool(PULSAR_ADMIN_URL):
     raise EnvError("Set both PULSAR_URL and PULSAR_ADMIN_URL, or neither.")
 PULSAR_TOKEN = env.secret("PULSAR_TOKEN")
+"""A token for both URLs."""
 PULSAR_TLS_CA = env.file("PULSAR_TLS_CA")
+"""The CA file for both URLs. Host names are always verified."""
 PULSAR_TLS_CERT = env.file("PULSAR_TLS_CERT")
+"""The client certificate file for both URLs."""
 PULSAR_TLS_KEY = env.file("PULSAR_TLS_KEY")
+"""The key file of that certificate."""
 SCALABLE_ATTACHED_POLL_SECONDS = env.float(
     "SCALABLE_ATTACHED_POLL_SECONDS", 10, validate=validate.Range(1, 30)
 )
+"""The interval between polls of an [attached cluster](docs/how-to/attach-pulsar.md), from 1 to 30."""
 SCALABLE_STORAGE_BACKEND = env.choice("SCALABLE_STORAGE_BACKEND", "postgres", ("postgres", "pulsar"))
+"""The [storage backend](docs/how-to/pulsar-storage.md) of topics without a storage policy: `postgres` or
+`pulsar`."""
 if SCALABLE_STORAGE_BACKEND == "pulsar" and not PULSAR_URL:
     raise EnvError("SCALABLE_STORAGE_BACKEND=pulsar requires PULSAR_URL and PULSAR_ADMIN_URL.")
 SCALABLE_PULSAR_NAMESPACE = env.str(
@@ -236,29 +381,28 @@ SCALABLE_PULSAR_NAMESPACE = env.str(
         r"\w[\w.-]*/\w[\w.-]*\Z", re.ASCII, error="Must have the form tenant/namespace."
     ),
 )
+"""The Pulsar namespace for the segments' topics. No other application may use it."""
 SCALABLE_PULSAR_INLINE_BYTES = env.int("SCALABLE_PULSAR_INLINE_BYTES", 4_096, validate=_NON_NEGATIVE_INT)
+"""Smaller batches stay in PostgreSQL."""
 SCALABLE_PULSAR_TIMEOUT_SECONDS = env.int(
     "SCALABLE_PULSAR_TIMEOUT_SECONDS", 10, validate=validate.Range(1, 600)
 )
+"""How long a write or read waits for Pulsar."""
 SCALABLE_PULSAR_CACHE_BYTES = env.int(
     "SCALABLE_PULSAR_CACHE_BYTES", 64 * MIB, validate=validate.Range(16 * MIB, 2**40)
 )
+"""Each process's cache of Pulsar entries. The minimum is 16 MiB."""
 SCALABLE_PULSAR_BACKUP_WINDOW_SECONDS = env.int(
     "SCALABLE_PULSAR_BACKUP_WINDOW_SECONDS", 172_800, validate=_NON_NEGATIVE_INT
 )
+"""How long Pulsar keeps deleted messages. It must exceed the age of any database backup that you restore."""
 
 # Django
 
 DEBUG = False
-_secret_key = env.secret("SCALABLE_SECRET_KEY")
-SECRET_KEY = _secret_key or secrets.token_urlsafe(48)
-SCALABLE_SECRET_KEY_CONFIGURED = bool(_secret_key)
-SECRET_KEY_FALLBACKS = list(filter(None, [env.secret("SCALABLE_SECRET_KEY_FALLBACK")]))
-_node = urlsplit(SCALABLE_NODE_URL)
-_is_encrypted = _node.scheme == "https"
 # A proxy removes this prefix from requests, and Django adds it to the URLs that it generates.
 FORCE_SCRIPT_NAME = _node.path or None
-ALLOWED_HOSTS = [*env.csv("SCALABLE_ALLOWED_HOSTS", "127.0.0.1,localhost,[::1]"), _node.hostname or ""]
+ALLOWED_HOSTS = [*_allowed_hosts, _node.hostname or ""]
 ROOT_URLCONF = "scalable.urls"
 ASGI_APPLICATION = "scalable.asgi.application"
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
@@ -361,15 +505,12 @@ SESSION_COOKIE_PATH = CSRF_COOKIE_PATH = f"{_node.path}/"
 MESSAGE_STORAGE = "django.contrib.messages.storage.session.SessionStorage"  # Its cookie would have no path.
 SESSION_COOKIE_HTTPONLY = True
 SESSION_COOKIE_SAMESITE = "Lax"
-SESSION_COOKIE_SECURE = CSRF_COOKIE_SECURE = env.bool("SCALABLE_SECURE_COOKIES", _is_encrypted)
-SESSION_COOKIE_AGE = env.int("SCALABLE_SESSION_SECONDS", 12 * 3600, validate=_POSITIVE_INT)
 CSRF_COOKIE_SAMESITE = "Lax"
 CSRF_TRUSTED_ORIGINS = [
     f"{_node.scheme}://{_node.netloc}",
-    *env.csv("SCALABLE_TRUSTED_ORIGINS", "", validate=validate_origins),
+    *_trusted_origins,
 ]
 # Pages on these origins must use a token. CORS_ALLOW_CREDENTIALS stays off, so the session is not shared.
-_cors_origins = env.csv("SCALABLE_CORS_ORIGINS", "", validate=validate_cors_origins)
 CORS_ALLOW_ALL_ORIGINS = "*" in _cors_origins
 CORS_ALLOWED_ORIGINS = [origin.rstrip("/").lower() for origin in _cors_origins if origin != "*"]
 CORS_URLS_REGEX = r"^/(admin/v2/|openapi\.json$)"
@@ -384,13 +525,8 @@ CORS_ALLOW_HEADERS = [
 CORS_EXPOSE_HEADERS = ["*"]
 CORS_PREFLIGHT_MAX_AGE = 600
 SECURE_REFERRER_POLICY = "same-origin"
-SECURE_SSL_REDIRECT = env.bool("SCALABLE_REDIRECT_TO_HTTPS", _is_encrypted)
 # Probes bypass the TLS proxy.
 SECURE_REDIRECT_EXEMPT = ["^" + re.escape(f"{_node.path}/"[1:]) + "(livez|readyz)$"]
-_use_hsts = _is_encrypted and _node.hostname != "localhost"
-SECURE_HSTS_SECONDS = env.int(
-    "SCALABLE_HSTS_SECONDS", 31_536_000 if _use_hsts else 0, validate=_NON_NEGATIVE_INT
-)
 # HSTS for subdomains and HSTS preloading are decisions for the domain's owner.
 SILENCED_SYSTEM_CHECKS = ["security.W005", "security.W021"]
 X_FRAME_OPTIONS = "DENY"
@@ -471,7 +607,7 @@ CELERY_BROKER_CONNECTION_RETRY_ON_STARTUP = True
 CELERY_BROKER_CONNECTION_MAX_RETRIES = None  # Reconnect indefinitely.
 CELERY_BROKER_TRANSPORT_OPTIONS = {
     "global_keyprefix": f"{SCALABLE_REDIS_PREFIX}celery:",
-    "visibility_timeout": env.int("SCALABLE_TASK_VISIBILITY_SECONDS", 300, validate=_POSITIVE_INT),
+    "visibility_timeout": _task_visibility_seconds,
     "socket_connect_timeout": 5,
     "socket_timeout": 5,
     "socket_keepalive": True,
@@ -493,7 +629,6 @@ CELERY_WORKER_CANCEL_LONG_RUNNING_TASKS_ON_CONNECTION_LOSS = True
 CELERY_RESULT_BACKEND = None
 CELERY_TIMEZONE = TIME_ZONE
 
-_LOG_LEVELS = ("debug", "info", "warning", "error", "critical")
 LOGGING = {
     "version": 1,
     "disable_existing_loggers": False,
@@ -512,11 +647,11 @@ LOGGING = {
     "handlers": {
         "console": {
             "class": "logging.StreamHandler",
-            "formatter": env.choice("SCALABLE_LOG_FORMAT", "line", ("line", "json")),
+            "formatter": _log_format,
             "filters": ["context", "client_errors"],
         }
     },
-    "root": {"handlers": ["console"], "level": env.choice("SCALABLE_LOG_LEVEL", "info", _LOG_LEVELS).upper()},
+    "root": {"handlers": ["console"], "level": _log_level.upper()},
     "loggers": {
         # These would log every run of a periodic task.
         **{name: {"level": "WARNING"} for name in ("celery.worker.strategy", "celery.app.trace")},

@@ -6,12 +6,17 @@ yields. The first row is the header. Descriptions come from the docstring below 
 
 import ast
 import inspect
+import json
 import re
 import shlex
 from collections.abc import Callable, Iterator
 from itertools import pairwise
 
+from scalable import settings as server_settings
+from scalable.client.connection import RETRIABLE_ERRORS
 from scalable.domain.autoscale.decision import GuardCode
+from scalable.domain.autoscale.policy import ATTRIBUTES, AutoScalePolicy, resolve
+from scalable.domain.errors import ScalableError
 from scalable.domain.jobs import OPTIONS
 
 Rows = Iterator[tuple[object, ...]]
@@ -70,3 +75,53 @@ def job_options() -> Rows:
     yield "Kind", "Options"
     for kind, options in OPTIONS.items():
         yield _code(kind), _code(*sorted(options))
+
+
+@table
+def policy_fields(group: str) -> Rows:
+    """List the `pip-483` fields, or the `extensions`, which start at `entryBucketLane`."""
+    yield "Field", "Default", "`recommended`", "Description"
+    descriptions = _attribute_docstrings(AutoScalePolicy)
+    defaults = resolve().policy.to_json()
+    recommended = resolve({"profile": "recommended"}).policy.to_json()
+    names = [name for name in defaults if name != "profile"]
+    boundary = names.index("entryBucketLane")
+    for name in {"pip-483": names[:boundary], "extensions": names[boundary:]}[group]:
+        changed = json.dumps(recommended[name]) if recommended[name] != defaults[name] else ""
+        yield _code(name), json.dumps(defaults[name]), changed, descriptions[ATTRIBUTES[name]]
+
+
+@table
+def retriable_errors() -> Rows:
+    yield "Exception", "Code"
+    for error in RETRIABLE_ERRORS:
+        if issubclass(error, ScalableError):
+            yield _code(error.__name__), _code(error.code)
+
+
+@table
+def settings(section: str) -> Rows:
+    """List the variables that `scalable/settings.py` reads below the comment `# <section>`."""
+    yield "Setting", "Default", "Description"
+    source = inspect.getsource(server_settings)
+    sections = re.split(r"\n\n# (.+)\n\n", source)
+    body = dict(zip(sections[1::2], sections[2::2], strict=True))[section]
+    for statement, following in pairwise([*ast.parse(body).body, None]):
+        for node in ast.walk(statement):
+            match node, following:
+                case ast.Call(
+                    func=ast.Attribute(value=ast.Name(id="env"), attr=reader),
+                    args=[ast.Constant(value=str(name)), *default],
+                ), ast.Expr(value=ast.Constant(value=str(text))):
+                    names = (name, f"{name}_FILE") if reader in {"secret", "public_key"} else (name,)
+                    yield _code(*names), _default(default[0]) if default else "", text
+                case ast.Call(func=ast.Attribute(value=ast.Name(id="env"))), _:
+                    raise ValueError(f"Add a docstring below {ast.unparse(node)} in scalable/settings.py.")
+
+
+def _default(expression: ast.expr) -> str:
+    try:
+        value = eval(ast.unparse(expression), {"MIB": server_settings.MIB})
+    except NameError:  # It depends on another setting, which the description explains.
+        return "derived"
+    return "" if value == "" else _code(value if isinstance(value, str) else json.dumps(value))

@@ -1,13 +1,10 @@
-"""Settings are validated at startup and match docs/reference/settings.md."""
+"""Settings are validated at startup."""
 
-import ast
 import os
-import re
 import runpy
 import subprocess
 import sys
 import traceback
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -23,22 +20,6 @@ from tests.support.settings import FILE, INVALID_VALUES, declared_settings
 
 UNVALIDATED = {"SCALABLE_DATABASE_VOLUME", "SCALABLE_DATA_DIR", "SCALABLE_PREVIOUS_FAILURE", "SPARK_MASTER"}
 PARSED_BY_THE_DOMAIN = {"SCALABLE_UTC_OFFSET"}
-COMPUTED_DEFAULTS = {
-    "SCALABLE_PREPARED_STATEMENTS",
-    *("DATABASE_URL", "SCALABLE_DATA_DIR", "SCALABLE_SECURE_COOKIES"),
-    *("SCALABLE_REDIRECT_TO_HTTPS", "SCALABLE_HSTS_SECONDS"),
-}
-READ_ELSEWHERE = {"JAVA_HOME", *CLIENT_VARIABLES}  # launch/java.py
-NAME = re.compile(r"`([A-Z][A-Z_]+|scalableTopic[A-Za-z]+)`")
-
-
-def documented() -> Iterator[tuple[str, str]]:
-    """Yield each documented setting and its default."""
-    for line in (ROOT / "docs" / "reference/settings.md").read_text().splitlines():
-        cells = [cell.strip() for cell in line.split("|")[1:-1]]
-        names = NAME.findall(cells[0]) if cells else []
-        defaults = cells[1].replace("`", "").split(", ") if names else []
-        yield from zip(names, defaults if len(defaults) == len(names) else [""] * len(names), strict=True)
 
 
 def load(monkeypatch: pytest.MonkeyPatch, **environment: str) -> dict[str, object]:
@@ -48,20 +29,6 @@ def load(monkeypatch: pytest.MonkeyPatch, **environment: str) -> dict[str, objec
     for name, value in environment.items():
         monkeypatch.setenv(name, value)
     return runpy.run_path(str(FILE))
-
-
-def test_documented_settings_match_code() -> None:
-    names = [name for name, _ in documented()]
-    assert len(names) == len(set(names))
-    assert set(names) == set(declared_settings()) | READ_ELSEWHERE
-
-
-def test_documented_defaults_match_code() -> None:
-    page = dict(documented())
-    for name, (_, expression) in declared_settings().items():
-        if expression is not None and name not in COMPUTED_DEFAULTS:
-            value = eval(compile(ast.Expression(expression), name, "eval"), vars(settings))
-            assert page[name] == (str(value).lower() if isinstance(value, bool) else str(value)), name
 
 
 def test_only_expected_settings_are_unvalidated() -> None:
@@ -265,8 +232,10 @@ def test_unknown_setting_warning_omits_value(
     assert "hunter2" not in reported
 
 
-def test_documented_settings_cause_no_warning(monkeypatch: pytest.MonkeyPatch) -> None:
-    names = [name for name, _ in documented() if name.lower().startswith("scalable")]
+def test_known_settings_cause_no_warning(monkeypatch: pytest.MonkeyPatch) -> None:
+    names = [
+        name for name in (*declared_settings(), *CLIENT_VARIABLES) if name.lower().startswith("scalable")
+    ]
     script = "from scalable import settings; print(settings.SCALABLE_IGNORED_NAMES)"
     environment = {**os.environ, **dict.fromkeys(names, "")}
     run = subprocess.run(

@@ -195,44 +195,89 @@ class AutoScalePolicy:
 
     profile: str = "pip-483"
     enabled: bool = True
+    """Whether the autoscaler acts on the topic."""
     max_segments: int = 64
+    """The active segment count at which splitting stops."""
     min_segments: int = 1
+    """The active segment count at which merging stops."""
     max_dag_depth: int = 10
+    """The maximum number of merges in a segment's lineage. Ancestors count until
+    [retention](docs/reference/rest.md#retention) prunes them, by default after 24 hours."""
     split_cooldown_seconds: float = 60.0
+    """The minimum time between splits."""
     merge_cooldown_seconds: float = 300.0
+    """The minimum time between merges."""
     merge_window_seconds: float = 300.0
+    """How long a segment must stay cold before it merges."""
     split_msg_rate_in_threshold: float = 10_000.0
+    """The split threshold for inbound messages per second."""
     split_bytes_rate_in_threshold: float = 50_000_000.0
+    """The split threshold for inbound bytes per second."""
     split_msg_rate_out_threshold: float = 50_000.0
+    """The split threshold for outbound messages per second."""
     split_bytes_rate_out_threshold: float = 250_000_000.0
+    """The split threshold for outbound bytes per second."""
     merge_msg_rate_in_threshold: float = 1_000.0
+    """The merge threshold for inbound messages per second."""
     merge_bytes_rate_in_threshold: float = 5_000_000.0
+    """The merge threshold for inbound bytes per second."""
     merge_msg_rate_out_threshold: float = 5_000.0
+    """The merge threshold for outbound messages per second."""
     merge_bytes_rate_out_threshold: float = 25_000_000.0
+    """The merge threshold for outbound bytes per second."""
     auto_scale_interval_seconds: float = 60.0
+    """The minimum time between evaluations that load changes trigger."""
     load_report_interval_seconds: float = 10.0
+    """How often nodes sample the load."""
     rate_window_seconds: float = 60.0
+    """The window over which rates are averaged."""
     entry_bucket_lane: bool = False
+    """Add entry buckets for extra key-shared consumers if the topic is cold or at `maxSegments`."""
     rebucket_cooldown_seconds: float = 60.0
+    """The minimum time between rebuckets."""
     split_vs_rebucket_min_msg_rate_in_threshold: float = 1_000.0
+    """The busiest segment's inbound message rate below which `entryBucketLane` treats a topic as cold."""
     max_actions_per_tick: int = 1
+    """The maximum number of operations in one decision."""
     max_split_children: int = 2
+    """The maximum number of children per split."""
     split_target_share: float = 0.5
+    """The target load of each child, as a fraction of the split threshold."""
     load_balanced_split: bool = False
+    """Divide the load evenly instead of the hash range."""
     isolate_dominant_key: bool = False
+    """Move a dominant key into its own segment, in at most three splits."""
     dominant_key_share: float = 0.5
+    """The fraction of a hot segment's or the topic's load that makes a key dominant."""
     look_ahead_seconds: float = 0.0
+    """If above 0, use the trend instead of the stored rates. Extrapolate rising load this far ahead, and size
+    splits to last for the cooldown."""
     max_merge_segments: int = 2
+    """The maximum number of adjacent segments in one merge."""
     min_merge_segments: int = 2
+    """The minimum number of adjacent segments in one merge."""
     merge_target_share: float = 0.0
+    """If above 0, replaces the merge thresholds: segments merge if their combined load is within this
+    fraction of the split thresholds."""
     merge_peak_seconds: float = 0.0
+    """Base merges on the peak load in this period."""
     merge_idle_share: float = 0.0
+    """While a segment's inbound message rate is below this fraction of its peak, the peak period is at most a
+    minute. If above 0, segments below all merge thresholds also skip `mergeRepeatSeconds`."""
     merge_min_age_seconds: float = 0.0
+    """The minimum age of a segment before it merges."""
     merge_repeat_seconds: float = 0.0
+    """If a split reverts a merge within this time, wait this long before merging again. Applies to topics
+    with at most max(4, `maxSegments` / 4) segments."""
     merge_keeps_consumers: bool = False
+    """Keep at least one segment per stream consumer."""
     merge_at_max_segments: bool = False
+    """At `maxSegments`, let a hot segment split by merging a pair with at most 75% of its load."""
     merge_waits_for_lag: bool = False
+    """Do not merge while a subscription with consumers has a lag of 30 seconds or more."""
     schedules: tuple[Schedule, ...] = ()
+    """Up to 20 [windows](docs/reference/autoscaling-policy.md#schedules) with a higher minimum segment
+    count."""
 
     @property
     def uses_history(self) -> bool:
