@@ -16,7 +16,7 @@ from scalable import settings as server_settings
 from scalable.client.connection import RETRIABLE_ERRORS
 from scalable.domain.autoscale.decision import GuardCode
 from scalable.domain.autoscale.policy import ATTRIBUTES, AutoScalePolicy, resolve
-from scalable.domain.errors import ScalableError
+from scalable.domain.errors import BY_CODE, ScalableError
 from scalable.domain.jobs import OPTIONS
 
 Rows = Iterator[tuple[object, ...]]
@@ -125,3 +125,13 @@ def _default(expression: ast.expr) -> str:
     except NameError:  # It depends on another setting, which the description explains.
         return "derived"
     return "" if value == "" else _code(value if isinstance(value, str) else json.dumps(value))
+
+
+@table
+def errors() -> Rows:
+    yield "Code", "HTTP", "Close", "Message", "What to do"
+    for code, kind in sorted(BY_CODE.items()):
+        texts = kind.message_template, f"{kind.hint_template} {kind.__doc__ or ''}"
+        # Drop conversions such as `!r`, and show each placeholder as code unless it is in a code span.
+        shown = (re.sub(r"(`.*?`)|{(\w+).*?}", lambda m: m[1] or f"`{{{m[2]}}}`", text) for text in texts)
+        yield _code(code), kind.http_status, kind.close_code, *shown

@@ -13,7 +13,6 @@ from django.db import DataError
 from django.http import Http404, HttpRequest, HttpResponse, HttpResponseBase
 from django.urls import reverse
 
-from scalable.api.core.errors import response_for
 from scalable.api.middleware import page_permissions
 from scalable.api.rest.views.base import UNAUDITED_STATUSES
 from scalable.domain.access import user_role
@@ -44,7 +43,7 @@ def _audit_denials(request: HttpRequest) -> Iterator[None]:
         _record_denied(request, (ReadOnly if settings.SCALABLE_READ_ONLY else Forbidden).code)
         raise
     except ScalableError as error:
-        if response_for(error).status not in UNAUDITED_STATUSES:
+        if error.http_status not in UNAUDITED_STATUSES:
             _record_denied(request, error.code)
         raise
 

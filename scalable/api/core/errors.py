@@ -1,12 +1,9 @@
-"""Map errors to HTTP responses and WebSocket close codes.
-
-Most close codes are 4000 plus the equivalent HTTP status.
-"""
+"""Turn exceptions into HTTP responses."""
 
 import logging
 import uuid
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 from django.conf import settings
 from django.core.exceptions import PermissionDenied, RequestDataTooBig, TooManyFieldsSent
@@ -43,175 +40,6 @@ PLAIN_HINTS = {
     BAD_REQUEST: "Check the request. Its Host header must be listed in SCALABLE_ALLOWED_HOSTS.",
     INTERNAL: "Retry later. See the node's log for the cause.",
 }
-
-
-class ErrorResponse(NamedTuple):
-    """The HTTP status and the WebSocket close code of an error."""
-
-    status: int
-    close_code: int
-
-
-ERROR_RESPONSES: dict[str, ErrorResponse] = {
-    # Malformed input.
-    "batch_invalid": ErrorResponse(400, 4400),
-    "frame_invalid": ErrorResponse(400, 4400),
-    "frame_unknown_type": ErrorResponse(400, 4400),
-    "invalid_boundaries": ErrorResponse(400, 4400),
-    "weak_password": ErrorResponse(400, 4400),
-    "invalid_name": ErrorResponse(400, 4400),
-    "invalid_parameter": ErrorResponse(400, 4400),
-    "invalid_range": ErrorResponse(400, 4400),
-    "malformed_load_report": ErrorResponse(400, 4400),
-    "malformed_policy": ErrorResponse(400, 4400),
-    "position_invalid": ErrorResponse(400, 4400),
-    "unknown_field": ErrorResponse(400, 4400),
-    "malformed_body": ErrorResponse(400, 4400),
-    "protocol_unsupported": ErrorResponse(400, 4426),
-    "hello_missing": ErrorResponse(400, 4425),
-    # Authentication and authorization.
-    "subscription_reserved": ErrorResponse(403, 4403),
-    "unauthenticated": ErrorResponse(401, 4401),
-    "forbidden": ErrorResponse(403, 4403),
-    "cross_site_request": ErrorResponse(403, 4403),
-    "read_only": ErrorResponse(403, 4403),
-    # Missing resources.
-    "attached_cluster_not_found": ErrorResponse(404, 4404),
-    "peer_not_found": ErrorResponse(404, 4404),
-    "replication_not_found": ErrorResponse(404, 4404),
-    "schedule_not_found": ErrorResponse(404, 4404),
-    "job_file_not_found": ErrorResponse(404, 4404),
-    "migration_not_found": ErrorResponse(404, 4404),
-    "source_not_found": ErrorResponse(404, 4404),
-    "job_not_found": ErrorResponse(404, 4404),
-    "namespace_not_found": ErrorResponse(404, 4404),
-    "node_not_found": ErrorResponse(404, 4404),
-    "operation_not_found": ErrorResponse(404, 4404),
-    "segment_not_found": ErrorResponse(404, 4404),
-    "segment_store_missing": ErrorResponse(404, 4404),
-    "subscription_not_found": ErrorResponse(404, 4404),
-    "tenant_not_found": ErrorResponse(404, 4404),
-    "token_not_found": ErrorResponse(404, 4404),
-    "user_not_found": ErrorResponse(404, 4404),
-    "topic_not_found": ErrorResponse(404, 4404),
-    "transaction_unknown": ErrorResponse(404, 4404),
-    "unknown_path": ErrorResponse(404, 4404),
-    "topic_deleted": ErrorResponse(404, 4410),
-    # Conflicts.
-    "attachment_conflict": ErrorResponse(409, 4409),
-    "peer_in_use": ErrorResponse(409, 4409),
-    "replication_pending": ErrorResponse(409, 4409),
-    "batch_partly_duplicate": ErrorResponse(409, 4409),
-    "checkpoint_superseded": ErrorResponse(409, 4409),
-    "consumer_stalled": ErrorResponse(409, 4409),
-    "dead_letter_failed": ErrorResponse(409, 4409),
-    "cursor_in_use": ErrorResponse(409, 4409),
-    "cursor_reset": ErrorResponse(409, 4409),
-    "database_rolled_back": ErrorResponse(409, 4409),
-    "epoch_mismatch": ErrorResponse(409, 4409),
-    "generation_superseded": ErrorResponse(409, 4409),
-    "idempotency_response_lost": ErrorResponse(409, 4409),
-    "idempotency_key_busy": ErrorResponse(409, 4409),
-    "idempotency_key_reused": ErrorResponse(422, 4422),
-    "job_busy": ErrorResponse(409, 4409),
-    "copy_mismatch": ErrorResponse(409, 4409),
-    "migration_state_conflict": ErrorResponse(409, 4409),
-    "source_in_use": ErrorResponse(409, 4409),
-    "topic_migrating": ErrorResponse(409, 4409),
-    "topic_name_reserved": ErrorResponse(409, 4409),
-    "job_ended": ErrorResponse(409, 4409),
-    "key_sharing_mismatch": ErrorResponse(409, 4409),
-    "last_attempt_shared": ErrorResponse(409, 4409),
-    "lease_lost": ErrorResponse(409, 4409),
-    "namespace_deleting": ErrorResponse(409, 4409),
-    "topic_in_use": ErrorResponse(409, 4409),
-    "subscription_in_use": ErrorResponse(409, 4409),
-    "namespace_not_empty": ErrorResponse(409, 4409),
-    "operation_aborted": ErrorResponse(409, 4409),
-    "operation_not_abortable": ErrorResponse(409, 4409),
-    "operation_not_retriable": ErrorResponse(409, 4409),
-    "replication_conflict": ErrorResponse(409, 4409),
-    "replication_source_taken": ErrorResponse(409, 4409),
-    "replication_rejected": ErrorResponse(422, 4422),
-    "segment_claimed": ErrorResponse(409, 4409),
-    "segment_not_owned": ErrorResponse(409, 4409),
-    "segment_terminated": ErrorResponse(409, 4409),
-    "session_superseded": ErrorResponse(409, 4423),
-    "stored_batch_lost": ErrorResponse(409, 4409),
-    "stream_broken": ErrorResponse(409, 4409),
-    "subscription_type_mismatch": ErrorResponse(409, 4409),
-    "tenant_exists": ErrorResponse(409, 4409),
-    "user_exists": ErrorResponse(409, 4409),
-    "user_protected": ErrorResponse(409, 4409),
-    "tenant_not_empty": ErrorResponse(409, 4409),
-    "term_superseded": ErrorResponse(409, 4409),
-    "topic_exists": ErrorResponse(409, 4409),
-    "transaction_aborted": ErrorResponse(409, 4409),
-    "transaction_committed": ErrorResponse(409, 4409),
-    "transaction_conflict": ErrorResponse(409, 4409),
-    "transaction_epoch_committed": ErrorResponse(409, 4409),
-    "transaction_expired": ErrorResponse(409, 4409),
-    # Failed preconditions.
-    "owned_by_pulsar": ErrorResponse(412, 4412),
-    "topic_not_attached": ErrorResponse(412, 4412),
-    "topic_not_managed": ErrorResponse(412, 4412),
-    "change_unsupported": ErrorResponse(412, 4412),
-    "peer_invalid": ErrorResponse(412, 4412),
-    "secret_key_required": ErrorResponse(412, 4412),
-    "credential_unreadable": ErrorResponse(412, 4412),
-    "access_quota_exceeded": ErrorResponse(412, 4412),
-    "cluster_not_found": ErrorResponse(412, 4412),
-    "bucket_count_unchanged": ErrorResponse(412, 4412),
-    "invalid_bucket_count": ErrorResponse(412, 4412),
-    "invalid_filter": ErrorResponse(412, 4412),
-    "invalid_initial_segments": ErrorResponse(412, 4412),
-    "namespace_protected": ErrorResponse(412, 4412),
-    "policy_invalid": ErrorResponse(412, 4412),
-    "source_not_migratable": ErrorResponse(412, 4412),
-    "pulsar_not_configured": ErrorResponse(412, 4412),
-    "pulsar_refused": ErrorResponse(412, 4412),
-    "segment_not_active": ErrorResponse(412, 4412),
-    "segment_not_prunable": ErrorResponse(412, 4412),
-    "segment_too_narrow": ErrorResponse(412, 4412),
-    "too_many_buckets": ErrorResponse(412, 4412),
-    "too_many_parts": ErrorResponse(412, 4412),
-    "segments_protected": ErrorResponse(412, 4412),
-    "segments_not_adjacent": ErrorResponse(412, 4412),
-    "tenant_protected": ErrorResponse(412, 4412),
-    "topics_disabled": ErrorResponse(412, 4412),
-    "transaction_limit_exceeded": ErrorResponse(412, 4412),
-    "transaction_sequence_used": ErrorResponse(409, 4409),
-    "transaction_too_large": ErrorResponse(412, 4412),
-    # Limits.
-    "batch_too_large": ErrorResponse(413, 4413),
-    "frame_too_large": ErrorResponse(413, 4413),
-    "message_too_large": ErrorResponse(413, 4413),
-    "body_too_slow": ErrorResponse(408, 4408),
-    "permits_exceeded": ErrorResponse(429, 4429),
-    "too_many_requests": ErrorResponse(429, 4429),
-    "quota_exceeded": ErrorResponse(507, 4507),
-    "disk_full": ErrorResponse(507, 4507),
-    "reader_too_slow": ErrorResponse(503, 4408),
-    "operation_wait_limit": ErrorResponse(202, 4408),
-    # Redirects and server errors.
-    "not_leader": ErrorResponse(421, 4421),
-    "no_leader": ErrorResponse(503, 4503),
-    "pulsar_unavailable": ErrorResponse(503, 4503),
-    "segment_not_loaded": ErrorResponse(503, 4503),
-    "idempotency_keys_full": ErrorResponse(503, 4503),
-    "unavailable": ErrorResponse(503, 4503),
-    "internal": ErrorResponse(500, 4500),
-    "layout_corrupt": ErrorResponse(500, 4500),
-    "unrecognised": ErrorResponse(502, 4500),
-}
-
-
-def response_for(error: ScalableError) -> ErrorResponse:
-    return ERROR_RESPONSES[error.code]
-
-
-def close_code_for(error: ScalableError) -> int:
-    return response_for(error).close_code
 
 
 def internal_error(error: BaseException) -> Internal | Unavailable:
@@ -257,7 +85,7 @@ def unknown_path(request: HttpRequest, exception: Exception) -> JsonResponse:
         error: ScalableError = no_such_path(request.path)
     except InvalidName as invalid:
         error = invalid
-    return JsonResponse(error.to_json(), status=response_for(error).status)
+    return JsonResponse(error.to_json(), status=error.http_status)
 
 
 def no_such_path(path: str) -> UnknownPath:
@@ -281,12 +109,12 @@ def describe_failure(error: BaseException | None) -> tuple[int, dict[str, Any]]:
     """Return the status and body for an exception outside DRF. Django has already logged it."""
     if error is not None and is_transient(error):
         translated = internal_error(error)
-        return response_for(translated).status, translated.to_json()
+        return translated.http_status, translated.to_json()
     return 500, _plain_body(INTERNAL, "Internal server error.")
 
 
 def _build_response(error: ScalableError, *, status: int | None = None) -> Response:
-    status = status or response_for(error).status
+    status = status or error.http_status
     return Response(error.to_json(), status=status, headers=headers_for(error, status))
 
 

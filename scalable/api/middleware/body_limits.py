@@ -12,7 +12,6 @@ from django.conf import settings
 from django.db import close_old_connections
 
 from scalable.api.core.authentication import is_unauthenticated
-from scalable.api.core.errors import response_for
 from scalable.domain.errors import BodyTooSlow, MessageTooLarge, ScalableError
 from scalable.wire.transport import MIN_BYTES_PER_SECOND
 
@@ -122,7 +121,7 @@ async def _send_error(send: Send, error: ScalableError) -> None:
         (b"content-length", str(len(body)).encode()),
         (b"connection", b"close"),
     ]
-    await send({"type": "http.response.start", "status": response_for(error).status, "headers": headers})
+    await send({"type": "http.response.start", "status": error.http_status, "headers": headers})
     await send({"type": "http.response.body", "body": body})
 
 

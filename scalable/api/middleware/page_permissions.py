@@ -135,7 +135,7 @@ def not_found(request: HttpRequest, exception: Exception) -> HttpResponse:
 
 def service_error(request: HttpRequest, error: ScalableError) -> HttpResponse:
     """Report a service error as HTML to browsers and as JSON to other clients."""
-    status, body = errors.response_for(error).status, error.to_json()
+    status, body = error.http_status, error.to_json()
     if "text/html" not in request.headers.get("Accept", ""):
         return JsonResponse(body, status=status)
     return render(request, "webui/errors/rejected.html", body, status=status)

@@ -11,7 +11,6 @@ from rest_framework.exceptions import UnsupportedMediaType
 
 from scalable.api.core.attached import ATTACHED_OPERATIONS
 from scalable.api.core.endpoint import BODY_ERRORS, COMMON_ERRORS, IDEMPOTENCY_ERRORS, Endpoint
-from scalable.api.core.errors import ERROR_RESPONSES
 from scalable.api.rest.schemas.common import ErrorBody
 from scalable.domain.errors import MalformedBody, OwnedByPulsar, ScalableError
 
@@ -145,7 +144,7 @@ class EndpointSchema(AutoSchema):
         return definition
 
     def _error_response(self, errors: list[type[ScalableError]]) -> _Schema:
-        codes = "\n".join(f"* `{error.code}`: {_summarize(error)}" for error in errors)
+        codes = "\n".join(f"* `{error.code}`: {error.message_template}" for error in errors)
         return {"description": codes, "content": {JSON_TYPE: {"schema": self._register_type(ErrorBody)}}}
 
     def _register_type(self, shape: Any) -> _Schema:
@@ -170,10 +169,6 @@ def _without_null(schema: _Schema) -> _Schema:
 
 def _group_by_status(errors: Iterable[type[ScalableError]]) -> dict[int, list[type[ScalableError]]]:
     grouped: dict[int, list[type[ScalableError]]] = {}
-    for error in sorted(set(errors), key=lambda each: (ERROR_RESPONSES[each.code].status, each.code)):
-        grouped.setdefault(ERROR_RESPONSES[error.code].status, []).append(error)
+    for error in sorted(set(errors), key=lambda each: (each.http_status, each.code)):
+        grouped.setdefault(error.http_status, []).append(error)
     return grouped
-
-
-def _summarize(error: type[ScalableError]) -> str:
-    return (error.__doc__ or "").splitlines()[0]

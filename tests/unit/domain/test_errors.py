@@ -3,13 +3,17 @@
 import json
 import pickle
 import string
+import subprocess
+import sys
 from inspect import get_annotations
-from typing import Any
+from typing import Any, ClassVar
 
 import pytest
 
+from scalable import client
 from scalable.domain import errors
 from scalable.domain.errors import BY_CODE, ScalableError, SegmentNotFound, UnrecognisedError, error_from_json
+from tests.support.paths import ROOT
 
 SAMPLES: dict[str, Any] = {
     "str": "text",
@@ -39,7 +43,7 @@ def test_every_error_formats_its_message_and_hint() -> None:
         fields = set(error.field_names())
         assert error.reason, code
         assert error.hint, code
-        assert placeholders(error_class.__doc__ or "") | placeholders(error.hint_template) <= fields, code
+        assert placeholders(error.message_template) | placeholders(error.hint_template) <= fields, code
         assert "{" not in error.reason.replace("{'k': 1}", "").replace("{'start': 0}", ""), code
 
 
@@ -53,8 +57,39 @@ def test_every_error_survives_json_and_pickle() -> None:
             assert copy.to_json() == error.to_json(), code
 
 
-def test_every_error_class_is_exported_from_the_package() -> None:
-    assert {error.__name__ for error in BY_CODE.values()} <= set(errors.__all__)
+def test_every_error_is_exported_from_the_sdk() -> None:
+    assert {error.__name__ for error in BY_CODE.values()} <= set(client.__all__)
+
+
+def test_statuses_and_close_codes_are_in_range() -> None:
+    for code, error_class in BY_CODE.items():
+        assert 400 <= error_class.http_status < 600 or error_class.http_status == 202, code
+        assert 4000 <= error_class.close_code < 5000, code  # The range for applications (RFC 6455, 7.4.2).
+
+
+def test_close_code_follows_the_status_unless_it_is_declared() -> None:
+    kinds = errors.Forbidden, errors.Unauthenticated, errors.TopicDeleted
+    assert [(kind.http_status, kind.close_code) for kind in kinds] == [(403, 4403), (401, 4401), (404, 4410)]
+
+
+class OrdersMissing(client.TopicNotFound):
+    retriable: ClassVar[bool] = False
+    shop: str = "main"
+
+
+def test_application_can_subclass_an_error() -> None:
+    error = OrdersMissing(topic="orders")
+    assert (error.code, error.fields) == ("topic_not_found", {"topic": "orders", "shop": "main"})
+    assert str(error) == str(client.TopicNotFound(topic="orders"))
+    assert type(error_from_json(error.to_json())) is client.TopicNotFound
+    copy = pickle.loads(pickle.dumps(error))
+    assert (type(copy), str(copy), copy.to_json()) == (OrdersMissing, str(error), error.to_json())
+
+
+def test_message_does_not_depend_on_docstrings() -> None:
+    program = "from scalable.domain.errors import TopicNotFound; print(TopicNotFound(topic='orders'))"
+    output = subprocess.check_output([sys.executable, "-B", "-OO", "-c", program], cwd=ROOT, text=True)
+    assert output == "Topic orders does not exist.\n"
 
 
 def test_fields_are_attributes_and_unknown_ones_are_rejected() -> None:

@@ -2,8 +2,6 @@
 
 import re
 
-from scalable.api.core.errors import ERROR_RESPONSES
-from scalable.domain.errors import BY_CODE
 from tests.support.paths import ROOT
 
 
@@ -11,10 +9,6 @@ def test_clients_do_not_call_asyncio_timeout_directly() -> None:
     """Before Python 3.11.3, it raises CancelledError in a task that is being cancelled."""
     sources = [path for package in ("client", "cli") for path in (ROOT / "scalable" / package).rglob("*.py")]
     assert [path.name for path in sources if "asyncio.timeout(" in path.read_text()] == ["_utils.py"]
-
-
-def test_every_error_code_has_a_response() -> None:
-    assert set(ERROR_RESPONSES) == set(BY_CODE)
 
 
 def test_links_in_top_level_documents_resolve() -> None:

@@ -15,7 +15,7 @@ from channels.exceptions import StopConsumer
 from channels.generic.websocket import AsyncWebsocketConsumer
 from django.conf import settings
 
-from scalable.api.core.errors import close_code_for, internal_error
+from scalable.api.core.errors import internal_error
 from scalable.api.core.request import check_scope
 from scalable.api.server.websocket import PROGRESS_EXTENSION, RESET_EXTENSION
 from scalable.api.ws.core.handshake import authenticate, deny, parse_topic, select_subprotocol
@@ -172,7 +172,7 @@ class Socket(AsyncWebsocketConsumer):
 
     def end_with_error(self, error: ScalableError) -> None:
         """Send the queued frames, then close with the error's code."""
-        self.end(close_code_for(error), error.code)
+        self.end(error.close_code, error.code)
 
     def end(self, code: int = NORMAL, reason: str = "") -> None:
         """Send the queued frames, then close."""
@@ -182,16 +182,14 @@ class Socket(AsyncWebsocketConsumer):
         """Discard the queued frames and close. Abort the connection if the close times out."""
         if not self._dropped:
             self._dropped = True
-            self.send_queue.end(CloseRequest(close_code_for(error), error.code), drop=True)
+            self.send_queue.end(CloseRequest(error.close_code, error.code), drop=True)
             self._call_later("abort", self._send_timeout_seconds, self._abort)
 
     def evict(self, error: ScalableError) -> None:
         """Disconnect a client immediately, discarding its queued frames."""
         if not self._dropped:
             self._dropped = True
-            self.send_queue.end_with(
-                encode(error_frame(error)), CloseRequest(close_code_for(error), error.code)
-            )
+            self.send_queue.end_with(encode(error_frame(error)), CloseRequest(error.close_code, error.code))
         if not self._evicted:  # A client that was already dropped may still be reading.
             self._evicted = True
             # This timer outlives the consumer, because the kernel may still hold unsent data.

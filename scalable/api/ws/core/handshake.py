@@ -11,7 +11,7 @@ from django.http import HttpRequest, parse_cookie
 from django.http.request import split_domain_port, validate_host
 
 from scalable.api.core.authentication import user_to_subject
-from scalable.api.core.errors import close_code_for, headers_for, response_for
+from scalable.api.core.errors import headers_for
 from scalable.api.core.sessions import SessionStore
 from scalable.domain.access import Permission, Subject
 from scalable.domain.access import Scope as AccessScope
@@ -48,9 +48,9 @@ async def authenticate(scope: Scope, *, permission: Permission) -> Credentials:
 async def deny(scope: Scope, send: Send, error: ScalableError) -> None:
     """Reject a handshake with a REST-style error, or with a close code if the server cannot send one."""
     if "websocket.http.response" not in scope.get("extensions", {}):
-        await send({"type": "websocket.close", "code": close_code_for(error), "reason": error.code})
+        await send({"type": "websocket.close", "code": error.close_code, "reason": error.code})
         return
-    status = response_for(error).status
+    status = error.http_status
     response_headers = {"Content-Type": "application/json", **headers_for(error, status)}
     headers = [(name.lower().encode(), value.encode()) for name, value in response_headers.items()]
     await send({"type": "websocket.http.response.start", "status": status, "headers": headers})

@@ -1,4 +1,4 @@
-"""The mapping from errors to HTTP statuses and close codes."""
+"""The responses to unexpected errors."""
 
 import logging
 
@@ -6,23 +6,8 @@ import pytest
 from django.db import InternalError
 from psycopg.errors import IdleInTransactionSessionTimeout
 
-from scalable.api.core.errors import ERROR_RESPONSES, describe_failure, internal_error, response_for
-from scalable.domain.errors import BY_CODE, Forbidden, Internal, Unavailable
-
-
-def test_every_error_code_is_mapped() -> None:
-    assert set(ERROR_RESPONSES) == set(BY_CODE)
-
-
-@pytest.mark.parametrize("code", sorted(ERROR_RESPONSES))
-def test_statuses_and_close_codes_are_in_range(code: str) -> None:
-    response = ERROR_RESPONSES[code]
-    assert 400 <= response.status < 600 or response.status == 202
-    assert 4000 <= response.close_code < 5000  # The range for applications (RFC 6455, 7.4.2).
-
-
-def test_response_for_looks_up_error_code() -> None:
-    assert response_for(Forbidden(role="nobody", permission="read")) == (403, 4403)
+from scalable.api.core.errors import describe_failure, internal_error
+from scalable.domain.errors import Internal, Unavailable
 
 
 def idle_timeout_error() -> InternalError:

@@ -8,7 +8,6 @@ from pathlib import Path
 
 import pytest
 
-from scalable.api.core.errors import ERROR_RESPONSES
 from scalable.api.core.parsing import Body
 from scalable.api.rest.urls import urlpatterns
 from scalable.api.rest.views.base import EndpointView
@@ -55,11 +54,11 @@ def test_schema_lists_every_endpoint_and_response() -> None:
         for method, endpoint in view.endpoints.items():
             responses = paths[path][method.lower()]["responses"]
             expected = {str(status) for status in endpoint.responses}
-            expected |= {str(ERROR_RESPONSES[error.code].status) for error in endpoint.errors}
+            expected |= {str(error.http_status) for error in endpoint.errors}
             assert ("415" in responses) == (endpoint.body is not None), (method, path)
             assert expected <= set(responses), (method, path)
             for error in endpoint.errors:
-                assert f"`{error.code}`" in responses[str(ERROR_RESPONSES[error.code].status)]["description"]
+                assert f"`{error.code}`" in responses[str(error.http_status)]["description"]
 
 
 def test_405_and_415_match_schema(db: None) -> None:

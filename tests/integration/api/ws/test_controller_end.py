@@ -4,10 +4,15 @@ from typing import Any
 
 import pytest
 
-from scalable.api.core.errors import ERROR_RESPONSES
 from scalable.api.ws.controller import ControllerSocket
 from scalable.api.ws.core.send_queue import CloseRequest
-from scalable.domain.errors import ScalableError, SubscriptionNotFound, TermSuperseded, TopicNotFound
+from scalable.domain.errors import (
+    ScalableError,
+    SubscriptionNotFound,
+    TermSuperseded,
+    TopicDeleted,
+    TopicNotFound,
+)
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.metadata.subscriptions import SubscriptionRecord
@@ -93,7 +98,7 @@ async def test_errors_after_topic_deletion_become_topic_deleted(
     sent, close_request = await ended(frame, registered=True)
     assert (sent, close_request.code) == (
         TopicDeletedFrame(topic="topic://public/default/orders", incarnation=INCARNATION),
-        ERROR_RESPONSES["topic_deleted"].close_code,
+        TopicDeleted.close_code,
     )
     assert services.checked_incarnation == INCARNATION
 
@@ -115,7 +120,7 @@ async def test_deleted_subscription_is_reported_if_topic_exists(
     assert isinstance(sent, ErrorFrame)
     assert (sent.fields, close_request.code) == (
         {"subscription": "s"},
-        ERROR_RESPONSES["subscription_not_found"].close_code,
+        SubscriptionNotFound.close_code,
     )
 
 
@@ -128,5 +133,5 @@ async def test_superseded_term_is_reported_if_topic_exists(
     assert isinstance(sent, ErrorFrame)
     assert (sent.code, close_request.code) == (
         "term_superseded",
-        ERROR_RESPONSES["term_superseded"].close_code,
+        TermSuperseded.close_code,
     )

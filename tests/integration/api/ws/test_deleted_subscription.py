@@ -2,13 +2,13 @@
 
 import pytest
 
-from scalable.api.core.errors import ERROR_RESPONSES
+from scalable.domain.errors import SubscriptionNotFound, TopicDeleted
 from scalable.wire.frames import Assignment, ErrorFrame, Register, Welcome
 from tests.support.processes import LiveNode
 from tests.support.ws.peers import rest, socket
 from tests.support.ws.stream_members import CONSUME, CONTROL
 
-ENDED = ERROR_RESPONSES["subscription_not_found"].close_code
+ENDED = SubscriptionNotFound.close_code
 
 
 @pytest.fixture
@@ -37,4 +37,4 @@ async def test_topic_deletion_has_distinct_close_code(subscribed: LiveNode) -> N
     async with socket(subscribed, CONSUME, consumer="a") as reader:
         await reader.expect(Welcome)
         rest(subscribed, "DELETE", "public/default/orders?force=true")
-        assert await reader.close_code() == ERROR_RESPONSES["topic_deleted"].close_code
+        assert await reader.close_code() == TopicDeleted.close_code
