@@ -1,7 +1,9 @@
 // Close codes after which reconnecting cannot help. See docs/reference/websocket.md.
 const FINAL_CODES = new Set([4400, 4401, 4403, 4404, 4410, 4426]);
 
-/** Call `onChange({epoch, segments})` with a topic's layout and after each change. Returns a stop function. */
+/**
+ * Call `onChange({epoch, segments})` with a topic's layout and after each change. Returns a stop function.
+ */
 export function watchTopology({ url, topic, token, onChange, onError }) {
   const address = `${url.replace(/^http/, "ws").replace(/\/$/, "")}/ws/v2/scalable/lookup/${topic}`;
   const segments = new Map();

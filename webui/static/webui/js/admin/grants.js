@@ -105,7 +105,9 @@ function openRevoke({ role, scope }) {
   });
 }
 
-/** Fill the card in admin/permissions.html with the grants on a scope. A topic also shows inherited grants. */
+/**
+ * Fill the card in admin/permissions.html with the grants on a scope. A topic also shows inherited grants.
+ */
 export function showPermissions(scope) {
   const element = byId("permissions");
   if (!can("admin", scope))

@@ -127,7 +127,10 @@ export function showSettings(scope) {
   });
 }
 
-/** Return the scope's own value (null if inherited), the value in effect, and whether that is the server's default. */
+/**
+ * Return the scope's own value (null if inherited), the value in effect, and whether that is the server's
+ * default.
+ */
 function readSetting({ name, resource, choices }, response) {
   if (resource !== "quota")
     return {

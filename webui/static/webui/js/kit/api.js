@@ -1,6 +1,15 @@
 /**
- * The REST client. Paths are relative to `base`, which defaults to admin/v2/. `bodyText` sends JSON as written, instead of `body`.
- * @typedef {{method?: string, base?: string, path: string, query?: object, body?: any, bodyText?: string, headers?: object, timeoutMs?: number}} Request
+ * The REST client.
+ *
+ * @typedef {object} Request
+ * @property {string} path Relative to `base`.
+ * @property {string} [base] Defaults to admin/v2/.
+ * @property {string} [method]
+ * @property {object} [query]
+ * @property {any} [body]
+ * @property {string} [bodyText] JSON to send as written, instead of `body`.
+ * @property {Record<string, string>} [headers]
+ * @property {number} [timeoutMs]
  */
 
 import { config } from "./session.js";
@@ -16,7 +25,12 @@ export class ApiError extends Error {
     { reason = `The server responded with status ${status}.`, hint = "", code = "", fields = {} },
   ) {
     super(`${reason} ${hint}`.trim());
-    Object.assign(this, { status, reason, hint, code, fields });
+    this.status = status;
+    this.reason = reason;
+    this.hint = hint;
+    this.code = code;
+    /** @type {Record<string, any>} */
+    this.fields = fields;
   }
 
   get isTransient() {
@@ -31,10 +45,16 @@ export const url = (path, query, base = "admin/v2/") => pageUrl(base + path, que
 
 export const get = (path, query) => send({ path, query });
 
-/** Send a request and return its JSON body, or null if it has none. Throws ApiError. @param {Request} request */
+/**
+ * Send a request and return its JSON body, or null if it has none. Throws ApiError.
+ * @param {Request} request
+ */
 export const send = async (request) => (await exchange(request)).body;
 
-/** Like `send`, but return `{status, headers, body, text}`. An expired session redirects to the login page. */
+/**
+ * Like `send`, but return `{status, headers, body, text}`. An expired session redirects to the login page.
+ * @param {Request} request
+ */
 export async function exchange({
   method = "GET",
   base,
@@ -90,7 +110,10 @@ function shellQuote(value) {
   return /^[\w@%+=:,./-]+$/.test(value) ? value : `'${String(value).replaceAll("'", "'\\''")}'`;
 }
 
-/** Return the CLI command with these arguments, quoted for the shell. An argument `{stdin}` supplies its input. */
+/**
+ * Return the CLI command with these arguments, quoted for the shell.
+ * An argument `{stdin}` supplies its input.
+ */
 export const cliCommand = (args) =>
   ["scalable-topics", ...args]
     .map((arg) => (arg?.stdin ? `<<< ${shellQuote(arg.stdin)}` : shellQuote(arg)))

@@ -12,14 +12,15 @@ const TICK_STEPS_MS = [1, 2, 5, 10, 15, 30, 60, 120, 360, 720, 1440, 2880, 10_08
 const TICK_SPACING_PX = 80;
 let library;
 
-/** Resolve a token such as "accent" to `rgba(…)` for a canvas. Resolve it again on the document's "themechange" event. */
+/**
+ * Resolve a token such as "accent" to `rgba(…)` for a canvas.
+ * Resolve it again on the document's "themechange" event.
+ */
 export function color(token, opacity = 1) {
   const probe = document.body.appendChild(h("span", { hidden: true, style: { color: `var(--${token})` } }));
-  const channels = getComputedStyle(probe)
-    .color.match(/[\d.]+/g)
-    .slice(0, 3);
+  const [red, green, blue] = getComputedStyle(probe).color.match(/[\d.]+/g) ?? [];
   probe.remove();
-  return `rgba(${channels.join(", ")}, ${opacity})`;
+  return `rgba(${red}, ${green}, ${blue}, ${opacity})`;
 }
 
 /** A small trend line that starts at zero. Missing values are skipped. */
@@ -44,7 +45,10 @@ export function sparkline(values, tone = "") {
   );
 }
 
-/** A tile for a `.kpis` container. `trend` holds the values of its sparkline. */
+/**
+ * A tile for a `.kpis` container. `trend` holds the values of its sparkline.
+ * @param {{label: string, value: any, note?: any, trend?: (?number)[], tone?: string}} options
+ */
 export function kpi({ label, value, note, trend = [], tone }) {
   return h(
     "div",
@@ -56,11 +60,15 @@ export function kpi({ label, value, note, trend = [], tone }) {
 }
 
 /**
- * Mount a line chart that follows the theme. Chart.js loads on first use.
- * @typedef {{label: string, points: [timeMs: number, value: ?number][], color?: string, dashed?: boolean, stepped?: boolean}} Series
- *   A null value leaves a gap. `color` is a token name.
- * @returns {{update: (series: Series[], range?: {fromMs: number, toMs: number}) => Promise<void>, destroy: () => void}}
+ * @typedef {object} Series
+ * @property {string} label
+ * @property {[timeMs: number, value: ?number][]} points A null value leaves a gap.
+ * @property {string} [color] A token name.
+ * @property {boolean} [dashed]
+ * @property {boolean} [stepped]
  */
+
+/** Mount a line chart that follows the theme. Chart.js loads on first use. */
 export function timeChart(element, { label, formatValue = format.compact, heightPx = 200, legend = true }) {
   const canvas = h("canvas", { role: "img", "aria-label": label });
   const empty = h("p", { class: "muted", hidden: true }, "No data in this time range");
@@ -68,7 +76,7 @@ export function timeChart(element, { label, formatValue = format.compact, height
   let chart, latest;
 
   async function draw() {
-    await loadLibrary();
+    const Chart = await loadLibrary();
     if (!latest) return;
     const { series, range } = latest;
     const summaries = series.flatMap((line) => {
@@ -90,6 +98,7 @@ export function timeChart(element, { label, formatValue = format.compact, height
 
   document.addEventListener("themechange", draw);
   return {
+    /** @param {Series[]} series @param {{fromMs: number, toMs: number}} [range] */
     update(series, range) {
       latest = { series, range };
       return draw();
@@ -106,9 +115,11 @@ function loadLibrary() {
   library ??= new Promise((onload, onerror) =>
     document.head.append(h("script", { src: config.chartLibrary, onload, onerror })),
   )
-    .then(() =>
-      Object.assign(Chart.defaults.font, { family: getComputedStyle(document.body).fontFamily, size: 11 }),
-    )
+    .then(() => {
+      const { Chart } = /** @type {any} */ (window);
+      Object.assign(Chart.defaults.font, { family: getComputedStyle(document.body).fontFamily, size: 11 });
+      return Chart;
+    })
     .catch(() => {
       library = null;
       throw new Error("Could not load the chart library.");
@@ -116,6 +127,7 @@ function loadLibrary() {
   return library;
 }
 
+/** @param {Series} series @param {number} index */
 function toDataset({ label, points, color: token, dashed = false, stepped = false }, index) {
   token ??= dashed ? "muted" : SERIES_COLORS[index % SERIES_COLORS.length];
   const hasValue = (position) => Number.isFinite(points[position]?.[1]);
@@ -185,12 +197,7 @@ function alignTicks(scale) {
   const minStepMs = (scale.max - scale.min) / Math.max(3, scale.chart.width / TICK_SPACING_PX);
   const stepMs = TICK_STEPS_MS.find((step) => step >= minStepMs) ?? Math.ceil(minStepMs / DAY_MS) * DAY_MS;
   const zoneMs = new Date(scale.max).getTimezoneOffset() * 60_000;
+  const firstMs = Math.ceil((scale.min - zoneMs) / stepMs) * stepMs + zoneMs;
   scale.ticks = [];
-  for (
-    let value = Math.ceil((scale.min - zoneMs) / stepMs) * stepMs + zoneMs;
-    value <= scale.max;
-    value += stepMs
-  ) {
-    scale.ticks.push({ value });
-  }
+  for (let value = firstMs; value <= scale.max; value += stepMs) scale.ticks.push({ value });
 }

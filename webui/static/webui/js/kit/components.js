@@ -1,4 +1,6 @@
-/** Small components. A `tone` is "accent", "success", "warning" or "danger". Icon names are those of Lucide. */
+/**
+ * Small components. A `tone` is "accent", "success", "warning" or "danger". Icon names are those of Lucide.
+ */
 
 import { byId, h, uniqueId } from "./dom.js";
 import * as format from "./format.js";
@@ -46,9 +48,19 @@ export function propertyPills(properties, limit = 3) {
 }
 
 /**
- * A button, or a link if it has an `href`. `variant` is any of "primary", "danger" and "quiet". Other options are attributes.
- * A button that makes a change names its `permission`, and its `scope` if that differs from the page's.
+ * @typedef {object} ButtonOptions
+ * @property {string} [icon]
+ * @property {string} [variant] Any of "primary", "danger" and "quiet".
+ * @property {import("./session.js").Permission} [permission] What the button's change requires.
+ * @property {?string} [scope] Where it requires that, if not in the page's scope.
+ * @property {string|false|null} [disabledReason]
+ */
+
+/**
+ * A button, or a link if it has an `href`. Other options are attributes.
  * If the change is denied or `disabledReason` is set, the button stays focusable and shows the reason.
+ * @param {any} label
+ * @param {ButtonOptions & Record<string, any>} [options]
  */
 export function button(
   label,
@@ -118,7 +130,7 @@ export function codeBlock(text, label = "code") {
       toast("Copied to the clipboard.");
     } catch {
       // The clipboard is unavailable over plain HTTP.
-      getSelection().selectAllChildren(currentTarget.previousElementSibling);
+      getSelection()?.selectAllChildren(currentTarget.previousElementSibling);
       toast("Press Ctrl+C to copy the selected text.", "accent");
     }
   }
@@ -130,6 +142,7 @@ export function codeBlock(text, label = "code") {
   );
 }
 
+/** @param {{tone?: string, title?: any, text: any, actions?: any}} options */
 export function banner({ tone = "accent", title, text, actions }) {
   return h(
     "div",
@@ -140,7 +153,10 @@ export function banner({ tone = "accent", title, text, actions }) {
   );
 }
 
-/** Explain why there is nothing to show and what to do next. */
+/**
+ * Explain why there is nothing to show and what to do next.
+ * @param {{icon?: string, tone?: string, title: any, text?: any, actions?: any}} options
+ */
 export function emptyState({ icon: iconName = "inbox", tone, title, text, actions }) {
   return h(
     "div",
@@ -174,7 +190,7 @@ export function errorState(error, retry) {
 export function toast(text, tone = "success") {
   const toasts = byId("toasts");
   const element = toasts.appendChild(banner({ tone, text }));
-  if (toasts.childElementCount > MAX_TOASTS) toasts.firstElementChild.remove();
+  if (toasts.childElementCount > MAX_TOASTS) toasts.children[0].remove();
   setTimeout(() => element.remove(), TOAST_DURATION_MS);
 }
 

@@ -3,7 +3,8 @@
 const handlers = new WeakMap();
 let lastId = 0;
 
-export const byId = (id) => document.getElementById(id);
+/** Return an element of the page's template. */
+export const byId = (id) => /** @type {HTMLElement} */ (document.getElementById(id));
 export const uniqueId = () => `id-${++lastId}`;
 
 /**
@@ -21,14 +22,17 @@ function build(element, attributes, children) {
   for (const [name, value] of Object.entries(attributes ?? {})) {
     if (value === null || value === undefined) continue;
     if (name.startsWith("on")) handlers.set(element, { ...handlers.get(element), [name]: value });
-    else if (name === "style")
-      Object.entries(value).forEach((property) => element.style.setProperty(...property));
+    else if (name === "style") setStyle(element, value);
     else if (name === "key") element.dataset.key = value;
     else if (typeof value === "boolean" && !name.startsWith("aria-")) element.toggleAttribute(name, value);
     else element.setAttribute(name, value);
   }
   element.append(...toNodes(children));
   return Object.assign(element, handlers.get(element));
+}
+
+function setStyle(element, properties) {
+  for (const [name, value] of Object.entries(properties)) element.style.setProperty(name, value);
 }
 
 function toNodes(children) {
@@ -40,10 +44,11 @@ function toNodes(children) {
 
 /**
  * Update an element's content in place, which preserves focus, text selection and scroll positions.
- * Existing nodes are reused, so keep no references to `children`. Mount forms, tables and charts outside such content.
+ * Existing nodes are reused, so keep no references to `children`.
+ * Mount forms, tables and charts outside such content.
  */
 export function render(parent, ...children) {
-  const focused = document.activeElement;
+  const focused = /** @type {?HTMLElement} */ (document.activeElement);
   patchChildren(parent, toNodes(children));
   // Reordering a node removes its focus.
   if (focused !== document.activeElement && focused?.isConnected) focused.focus({ preventScroll: true });
@@ -66,7 +71,7 @@ function patchChildren(parent, wanted) {
 }
 
 function patch(node, wanted) {
-  if (!(node instanceof Element)) {
+  if (node.nodeType !== Node.ELEMENT_NODE) {
     if (node.data !== wanted.data) node.data = wanted.data;
     return;
   }

@@ -1,17 +1,21 @@
 /**
- * Form fields. Options that are not listed here become attributes, such as `required`, `min` and `placeholder`.
+ * Form fields.
+ * Options that are not listed here become attributes, such as `required`, `min` and `placeholder`.
  *
  * @typedef {object} Field
  * @property {string} name Use the API's name, so that server errors appear beside the field.
- * @property {string} label
- * @property {string} [type] An input type, "textarea", "select" or "checkboxes". An empty number has the value null.
+ * @property {any} label Text or nodes.
+ * @property {string} [type] An input type, "textarea", "select" or "checkboxes".
+ *   An empty number has the value null.
  * @property {any} [value] The initial value. An array for "checkboxes".
  * @property {string} [help]
  * @property {string} [group] The heading of the fieldset that contains the field.
  * @property {Record<string, string>} [options] Values and labels for "select" and "checkboxes".
  * @property {string[]} [suggestions] Completions for a text input.
- * @property {(value: any, earlierValues: object) => any} [parse] Converts the value, or throws an Error with a message for the user.
- * @property {(values: object) => boolean} [when] Whether the field applies, given the values of the fields before it.
+ * @property {(value: any, earlierValues: object) => any} [parse] Converts the value, or throws an Error with
+ *   a message for the user.
+ * @property {(values: object) => boolean} [when] Whether the field applies, given the values of the fields
+ *   before it.
  * @property {string[]} [errorCodes] Codes of further server errors to show beside the field.
  */
 
@@ -64,7 +68,10 @@ export function createField({
     return parse(read(), earlierValues);
   }
 
-  /** Return whether a server error refers to this field by code, by name or by JSON path. */
+  /**
+   * Return whether a server error refers to this field by code, by name or by JSON path.
+   * @param {import("./api.js").ApiError} error
+   */
   function matches({ code, fields = {} }) {
     const names = [fields.field, fields.parameter, fields.problem?.match(/\$\.(\w+)/)?.[1]];
     const violations = (fields.violations ?? []).flatMap((violation) => violation.split(/\W+/));
@@ -74,6 +81,7 @@ export function createField({
   return { name, group, element, when, value, matches, setError };
 }
 
+/** @param {Pick<Field, "type"|"value"|"options"> & Record<string, any>} options */
 function createControl({ type = "text", value, options = {}, ...attributes }) {
   const choices = Object.entries(options);
   let control;

@@ -32,12 +32,7 @@ export const hashRange = ({ start, end }) => `${hash(start)}–${hash(end)}`;
 
 /** "5 min" for 300,000 milliseconds */
 export const duration = optional((durationMs) => {
-  const units = [
-    ["d", 86_400_000],
-    ["h", 3_600_000],
-    ["min", 60_000],
-    ["s", 1000],
-  ];
+  const units = Object.entries({ d: 86_400_000, h: 3_600_000, min: 60_000, s: 1000 });
   const [unit, unitMs] = units.find(([, sizeMs]) => durationMs >= sizeMs) ?? [durationMs ? "ms" : "s", 1];
   const value = durationMs / unitMs;
   return `${number(value < 10 ? value : Math.round(value))} ${unit}`;

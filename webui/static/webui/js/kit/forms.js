@@ -2,17 +2,20 @@
  * Forms and dialogs that make a change through the REST API. `values` holds the parsed fields by name.
  *
  * @typedef {object} Action
- * @property {string} submitLabel
+ * @property {string} [submitLabel] Defaults to the title in a dialog.
  * @property {(values: object) => import("./api.js").Request} request Also shown as a curl command.
  * @property {(values: object) => (string|number)[]} [cli] The arguments of the equivalent CLI command.
  * @property {any} [description] Text or nodes above the fields.
  * @property {import("./fields.js").Field[]} [fields]
- * @property {string} [permission] See `button`.
+ * @property {import("./session.js").Permission} [permission] See `button`.
  * @property {?string} [scope]
- * @property {(values: object) => Promise<any>} [preview] Returns nodes. The form can be submitted once they are shown.
+ * @property {(values: object) => Promise<any>} [preview] Returns nodes.
+ *   The form can be submitted once they are shown.
  * @property {string} [confirmText] Text that the user must type to confirm. Implies `danger`.
  * @property {boolean} [danger]
- * @property {(values: object) => Promise<any>} [send] Replaces sending `request`, for actions with several requests.
+ * @property {(values: object) => Promise<any>} [send] Replaces sending `request`, for actions with several
+ *   requests.
+ * @property {any} [buttons] Further buttons, before the submit button.
  * @property {string} [successMessage]
  * @property {(response: any, values: object) => void} [onSuccess] All polls reload afterwards.
  */
@@ -26,7 +29,10 @@ import { debounce } from "./url.js";
 
 export { parseName, parsePairs } from "./fields.js";
 
-/** Open an action's form in a dialog that closes on success. @param {Action & {title: string, wide?: boolean}} action */
+/**
+ * Open an action's form in a dialog that closes on success.
+ * @param {Action & {title: string, wide?: boolean}} action
+ */
 export function actionDialog({ title, wide, ...action }) {
   const content = actionForm({
     submitLabel: title,
@@ -41,7 +47,7 @@ export function actionDialog({ title, wide, ...action }) {
   return dialog;
 }
 
-/** Return a form element. Mount it with `append` or `replaceChildren`. @param {Action & {buttons?: any}} action */
+/** Return a form element. Mount it with `append` or `replaceChildren`. @param {Action} action */
 export function actionForm(action) {
   const { permission, scope, confirmText, send = (values) => api.send(action.request(values)) } = action;
   const fields = (action.fields ?? []).map(createField);
@@ -101,10 +107,11 @@ export function actionForm(action) {
 
   async function loadPreview(values, edit) {
     try {
-      const content = await action.preview(values);
+      const content = await action.preview?.(values);
       if (edit !== latestEdit) return;
       clearErrors();
-      render(commands, equivalents(action.request(values), action.cli?.(values))); // A preview may complete the request.
+      // A preview may complete the request.
+      render(commands, equivalents(action.request(values), action.cli?.(values)));
       preview.classList.remove("stale");
       preview.replaceChildren(h("div", { class: "stack" }, content));
       setPending({ preview: false });

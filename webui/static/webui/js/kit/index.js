@@ -1,10 +1,10 @@
 /** The public interface of the kit. Pages import from this module. */
 
 export * as api from "./api.js";
-export * as format from "./format.js";
 export * from "./charts.js";
 export * from "./components.js";
 export * from "./dom.js";
+export * as format from "./format.js";
 export * from "./forms.js";
 export * from "./live.js";
 export * from "./session.js";

@@ -48,9 +48,12 @@ document.addEventListener("visibilitychange", () => {
  * @param {object} options
  * @param {() => Promise<any>} options.load
  * @param {(data: any) => void} options.show Never receives the result of a superseded request.
- * @param {Element} [options.element] Loading and error states take its place. After a transient error it stays, marked as stale.
+ * @param {Element} [options.element] Loading and error states take its place.
+ *   After a transient error it stays, marked as stale.
  * @param {string[]} [options.dependsOn] URL parameters that trigger a reload, such as "range".
- * @param {(error: ApiError) => void} [options.onError] Handles errors, and excludes the poll from the live indicator.
+ * @param {number} [options.intervalMs]
+ * @param {(error: ApiError) => void} [options.onError] Handles errors, and excludes the poll from the live
+ *   indicator.
  * @returns {{refresh: () => Promise<void>, stop: () => void}}
  */
 export function poll({ load, show, element, dependsOn = [], intervalMs = 5000, onError }) {

@@ -1,12 +1,26 @@
-/** The page's configuration and the user's permissions. The server enforces permissions; these only disable controls. */
+/**
+ * The page's configuration and the user's permissions.
+ * The server enforces permissions; these only disable controls.
+ */
 
 /**
- * `namespace` is "tenant/namespace", or null for all namespaces. `topic` is "tenant/namespace/topic" on a topic's tabs.
- * `identity` is the response of GET /admin/v2/identity. `profiles` lists the autoscaling profiles.
- * `attached` is true if the namespace mirrors one of an attached Pulsar cluster.
- * @type {{root: string, namespace: ?string, topic: ?string, attached: boolean, identity: object, profiles: string[]}}
+ * @typedef {"lookup"|"produce"|"consume"|"admin"|"replicate"|"superuser"} Permission
+ *
+ * @typedef {object} Config
+ * @property {string} root The path of the home page.
+ * @property {?string} namespace "tenant/namespace", or null for all namespaces.
+ * @property {?string} topic "tenant/namespace/topic" on a topic's tabs.
+ * @property {boolean} attached Whether the namespace mirrors one of an attached Pulsar cluster.
+ * @property {object} identity The response of GET /admin/v2/identity.
+ * @property {string[]} profiles The autoscaling profiles.
+ * @property {string} csrfCookie The name of Django's CSRF cookie.
+ * @property {string} chartLibrary The URL of Chart.js.
  */
-export const config = JSON.parse(document.getElementById("config").textContent);
+
+import { byId } from "./dom.js";
+
+/** @type {Config} */
+export const config = JSON.parse(byId("config").textContent);
 
 const pageScope = config.topic ?? config.namespace;
 
@@ -15,7 +29,7 @@ export const isAttached = (name) => name.startsWith("pulsar.");
 
 /**
  * Return whether the user has a permission.
- * @param {"lookup"|"produce"|"consume"|"admin"|"replicate"|"superuser"} permission
+ * @param {Permission} permission
  * @param {?string} scope A tenant, namespace or topic, or null for any. Defaults to that of the page.
  */
 export function can(permission, scope = pageScope) {

@@ -65,6 +65,7 @@ function compare(a, b) {
   return (a ?? -Infinity) - (b ?? -Infinity) || 0;
 }
 
+/** @param {Element} element @param {TableOptions} options @param {() => void} reload */
 function createTable(
   element,
   {
@@ -86,6 +87,7 @@ function createTable(
   params.subscribe([offsetParam], reload);
   params.subscribe([sortParam, ...dependsOn], () => (params.get(offsetParam) ? goTo(0) : reload()));
 
+  /** @returns {{limit: number, offset: number, sort?: string, descending?: boolean}} */
   function query() {
     const requested = params.get(sortParam, "");
     const order = columns.some((column) => column.sort === requested.replace(/^-/, ""))

@@ -7,7 +7,10 @@ const MINUTE_MS = 60_000;
 const listeners = new Set();
 const isSet = (value) => value !== null && value !== undefined && value !== "";
 
-/** Return the absolute URL of a path such as "topics". Empty values are omitted, and arrays repeat their parameter. */
+/**
+ * Return the absolute URL of a path such as "topics".
+ * Empty values are omitted, and arrays repeat their parameter.
+ */
 export function pageUrl(path, query = {}) {
   const url = new URL(config.root + path, location.origin);
   for (const [name, values] of Object.entries(query)) {
@@ -33,9 +36,13 @@ export function topicUrl(topic, tab = "overview", query = {}) {
 }
 
 export const params = {
+  /** @type {{(name: string): ?string, <T>(name: string, fallback: T): string|T}} */
   get: (name, fallback = null) => new URLSearchParams(location.search).get(name) ?? fallback,
 
-  /** Return a non-negative integer, or `fallback` if the parameter is missing or malformed. */
+  /**
+   * Return a non-negative integer, or `fallback` if the parameter is missing or malformed.
+   * @type {{(name: string): ?number, <T>(name: string, fallback: T): number|T}}
+   */
   integer: (name, fallback = null) =>
     /^\d{1,15}$/.test(params.get(name, "")) ? Number(params.get(name)) : fallback,
 
@@ -97,13 +104,16 @@ export const TIME_RANGES = new Map([
 
 /** Return the range that the `range` parameter selects, ending now. */
 export function timeRange() {
-  const key = TIME_RANGES.has(params.get("range")) ? params.get("range") : "1h";
-  const { label, durationMs } = TIME_RANGES.get(key);
+  const key = TIME_RANGES.has(params.get("range", "")) ? params.get("range", "") : "1h";
+  const { label, durationMs } = /** @type {{label: string, durationMs: number}} */ (TIME_RANGES.get(key));
   const toMs = Date.now();
   return { key, label, durationMs, fromMs: toMs - durationMs, toMs };
 }
 
-/** Call `callback` if the page was opened with `?action=name`. Removes the parameter, so that a reload does not repeat it. */
+/**
+ * Call `callback` if the page was opened with `?action=name`.
+ * Removes the parameter, so that a reload does not repeat it.
+ */
 export function onAction(name, callback) {
   if (params.get("action") !== name) return;
   params.set({ action: null });

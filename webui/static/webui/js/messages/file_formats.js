@@ -16,7 +16,10 @@ export class FileError extends Error {}
 const badLine = (line, problem) => new FileError(`Line ${line} ${problem}.`);
 const isObject = (value) => value !== null && typeof value === "object" && !Array.isArray(value);
 
-/** Yield `{line, key, value}` for each record. `fileFormat` is "jsonl" or a key of `DELIMITERS`. Throws FileError. */
+/**
+ * Yield `{line, key, value}` for each record.
+ * `fileFormat` is "jsonl" or a key of `DELIMITERS`. Throws FileError.
+ */
 export async function* readMessages({ file, fileFormat, keyField }) {
   for await (const { line, fields, value } of readRecords(file, fileFormat)) {
     const key = keyField ? findKey(line, fields, keyField) : null;

@@ -30,7 +30,10 @@ export class FileSender {
     return `Sent ${format.number(this.sent)} of ${format.count(this.total, "message")}.`;
   }
 
-  /** Check the whole file, and then send it. Returns false if `isCancelled` stopped it. Throws FileError or ApiError. */
+  /**
+   * Check the whole file, and then send it.
+   * Returns false if `isCancelled` stopped it. Throws FileError or ApiError.
+   */
   async send({ onProgress, isCancelled }) {
     if (!this.#batches) {
       this.total = 0;

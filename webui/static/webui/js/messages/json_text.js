@@ -17,13 +17,15 @@ export function indentJson(text) {
     return null;
   }
   let depth = 0;
-  const newline = (change) => `\n${"  ".repeat(Math.min((depth += change), MAX_INDENT_LEVELS))}`;
+  const newline = () => `\n${"  ".repeat(Math.min(depth, MAX_INDENT_LEVELS))}`;
   return text
     .match(TOKEN)
     .map((token) => {
-      if (token === "{" || token === "[") return token + newline(1);
-      if (token === "}" || token === "]") return newline(-1) + token;
-      if (token === ",") return token + newline(0);
+      const opens = token === "{" || token === "[";
+      const closes = token === "}" || token === "]";
+      depth += Number(opens) - Number(closes);
+      if (closes) return newline() + token;
+      if (opens || token === ",") return token + newline();
       return token === ":" ? ": " : token;
     })
     .join("");

@@ -2,7 +2,10 @@
 
 import { h, render } from "../kit/index.js";
 
-/** Add a progress bar to an action dialog. Returns `show(text, ratio)`, which hides the bar if there is no text. */
+/**
+ * Add a progress bar to an action dialog.
+ * Returns `show(text, ratio)`, which hides the bar if there is no text.
+ */
 export function addProgress(dialog) {
   const element = h("div", { class: "notice transfer", role: "status" });
   dialog.querySelector(".form-buttons").before(element);

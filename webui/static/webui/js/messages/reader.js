@@ -29,7 +29,10 @@ export async function readPage(query, count = PAGE_SIZE) {
   return page;
 }
 
-/** Return the newest messages, given the previous result. A tail that falls behind jumps to the end and sets `jumped`. */
+/**
+ * Return the newest messages, given the previous result.
+ * A tail that falls behind jumps to the end and sets `jumped`.
+ */
 export async function readTail(filters, previous) {
   if (!previous) return readPage({ ...filters, order: "newest" }, TAIL_SIZE);
   const page = await readPage({ ...filters, cursor: previous.tailCursor }, TAIL_SIZE);

@@ -2,7 +2,8 @@
 
 import { h, pill } from "../kit/index.js";
 
-// Control and formatting characters can hide or reorder text. Joiners stay, because emoji and several scripts need them.
+// Control and formatting characters can hide or reorder text.
+// Joiners stay, because emoji and several scripts need them.
 const INVISIBLE = /(?![\n\t\u200c\u200d])[\p{Cc}\p{Cf}\p{Zl}\p{Zp}]/gu;
 const PREVIEW_CHARACTERS = 200;
 const BYTES_PER_ROW = 16;

@@ -1,4 +1,7 @@
-/** The cluster page: component health, restarts, the load pipeline, the database's disk, and nodes with the topics that they lead. */
+/**
+ * The cluster page: component health, restarts, the load pipeline, the database's disk, and nodes with the
+ * topics that they lead.
+ */
 
 import {
   api,

@@ -1,5 +1,7 @@
 /** Peers, replication rules and the state of each replicated topic. */
 
+import { scopeLevel, scopeUrl } from "../admin/scopes.js";
+import { SIZE } from "../admin/units.js";
 import {
   api,
   button,
@@ -16,8 +18,6 @@ import {
   timestamp,
   topicUrl,
 } from "../kit/index.js";
-import { scopeLevel, scopeUrl } from "../admin/scopes.js";
-import { SIZE } from "../admin/units.js";
 import { openDeletePeer, openSetPeer } from "../replication/peers.js";
 import { openAcknowledgeGaps, openEnable, openPause, openRemove, openResume } from "../replication/rules.js";
 
@@ -121,7 +121,10 @@ async function loadPeers() {
   return { rows: peers };
 }
 
-/** The response has one `nextOffset` for both lists, so request an extra row to see whether this list continues. */
+/**
+ * The response has one `nextOffset` for both lists, so request an extra row to see whether this list
+ * continues.
+ */
 const loadList =
   (name) =>
   async ({ limit, offset }) => {

@@ -40,7 +40,10 @@ async function loadTenants(query) {
   return page;
 }
 
-/** A namespace stays in the list if its details are unavailable, for example to a user with only a topic grant. */
+/**
+ * A namespace stays in the list if its details are unavailable, for example to a user with only a topic
+ * grant.
+ */
 async function loadNamespace(name) {
   const read = (...parts) => api.get(scopePath(name, ...parts)).catch(() => null);
   const [settings, status] = can("lookup", name)

@@ -1,8 +1,8 @@
 /** Dialogs that enable, pause, resume and remove the replication of a namespace or topic. */
 
-import { actionDialog, config } from "../kit/index.js";
 import { parseScope, scopeLevel, scopePath } from "../admin/scopes.js";
 import { SIZE } from "../admin/units.js";
+import { actionDialog, config } from "../kit/index.js";
 
 const rulePath = ({ scope, peer }, ...parts) => scopePath(scope, "replication", "peers", peer, ...parts);
 const command = (verb, { scope, peer }, ...options) => [

@@ -56,7 +56,8 @@ function openDecision({ atMs, explanation }) {
 
 /**
  * Mount a table of the decisions of the page's topic or namespace. Other options are those of `remoteTable`.
- * `criteria()` returns the search parameters. `editField(name)` opens a policy field without leaving the page.
+ * `criteria()` returns the search parameters.
+ * `editField(name)` opens a policy field without leaving the page.
  */
 export function decisionTable(element, { criteria, editField, timeLabel = "Time", ...options }) {
   function actions(decision) {

@@ -1,4 +1,6 @@
-/** The labels, help texts and units of the policy fields. The server provides their values and validates them. */
+/**
+ * The labels, help texts and units of the policy fields. The server provides their values and validates them.
+ */
 
 import { config, format } from "../kit/index.js";
 

@@ -4,7 +4,8 @@
  * @typedef {object} PolicyTarget
  * @property {string} name The full name of the topic or namespace.
  * @property {string} path The REST path of its override.
- * @property {(override: object) => Promise<{policy: object}>} preview Resolves an override to an effective policy, or throws ApiError.
+ * @property {(override: object) => Promise<{policy: object}>} preview Resolves an override to an effective
+ *   policy, or throws ApiError.
  */
 
 import { createField } from "../kit/fields.js";
@@ -13,8 +14,8 @@ import {
   describeValue,
   FIELDS,
   GROUPS,
-  labelWithUnit,
   LOCAL_FIELDS,
+  labelWithUnit,
   toText,
   withLabels,
 } from "./policy_fields.js";
@@ -25,7 +26,8 @@ const OPEN_GROUPS = ["General", "Split thresholds"];
 const REFRESH_INTERVAL_MS = 10_000;
 
 /**
- * Mount the form. `onPreview` receives `{saved, override, ...preview}` after each validation, or null if that failed.
+ * Mount the form.
+ * `onPreview` receives `{saved, override, ...preview}` after each validation, or null if that failed.
  * @param {Element} element @param {PolicyTarget} target
  * @returns {{focus: (name: string) => Promise<void>}}
  */
@@ -81,7 +83,10 @@ export function mountPolicyForm(element, target, onPreview = () => {}) {
     validate();
   }
 
-  /** Adopt another user's changes in the fields that this user has not edited, so that saving does not undo them. */
+  /**
+   * Adopt another user's changes in the fields that this user has not edited, so that saving does not undo
+   * them.
+   */
   function rebase(latest) {
     for (const name of changedFields(saved, latest)) {
       const { control } = fields.get(name);

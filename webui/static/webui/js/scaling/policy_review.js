@@ -6,7 +6,10 @@ import { cliPairs, describeValue, FIELDS, labelWithUnit, toText } from "./policy
 export const changedFields = (before, after) =>
   [...FIELDS.keys()].filter((name) => toText(before[name]) !== toText(after[name]));
 
-/** Compare the draft with the `current` effective policy, including the fields that change through the profile. */
+/**
+ * Compare the draft with the `current` effective policy, including the fields that change through the
+ * profile.
+ */
 export function reviewPolicy({ name, path }, { saved, override, policy: proposed }, current) {
   const changed = new Set([
     ...changedFields(saved, override),

@@ -1,4 +1,7 @@
-/** The policy form's editor for scaling schedules. Like the other controls, it has a text value that is empty if inherited. */
+/**
+ * The policy form's editor for scaling schedules.
+ * Like the other controls, it has a text value that is empty if inherited.
+ */
 
 import { createField } from "../kit/fields.js";
 import { button, h, render } from "../kit/index.js";

@@ -1,4 +1,7 @@
-/** Put autoscale decisions and operations into words. See docs/reference/autoscaling-policy.md for rules and guards. */
+/**
+ * Put autoscale decisions and operations into words.
+ * See docs/reference/autoscaling-policy.md for rules and guards.
+ */
 
 import { format } from "../kit/index.js";
 
@@ -174,8 +177,10 @@ function describeGuard(guard) {
 }
 
 /**
- * Describe a decision's `explanation`. `text` gives the cause, `brief` its main sentence, and `notes` everything else.
- * @returns {{title: string, text: string, brief: string, notes: string[], icon: string, tone?: string, field?: string}}
+ * Describe a decision's `explanation`.
+ * `text` gives the cause, `brief` its main sentence, and `notes` everything else.
+ * @returns {{title: string, text: string, brief: string, notes: string[], icon: string,
+ *   tone?: string, field?: string}}
  */
 export function describeDecision(decision) {
   const { actions, heldBy, margins } = decision;

@@ -21,7 +21,10 @@ export function watchCounts() {
       );
       subscriptions.classList.toggle("warning", laggingCount > 0);
     },
-    onError: () => [topics, subscriptions].forEach((element) => render(element)),
+    onError() {
+      render(topics);
+      render(subscriptions);
+    },
     intervalMs: REFRESH_INTERVAL_MS,
   });
 }

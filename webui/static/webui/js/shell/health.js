@@ -5,7 +5,10 @@ import { api, format, h, pageUrl, poll, render } from "../kit/index.js";
 const MAX_NAMES = 2;
 const TIMEOUT_MS = 6000;
 
-/** Return the cluster's health. The API needs the database, so the readiness probe identifies a database outage. */
+/**
+ * Return the cluster's health.
+ * The API needs the database, so the readiness probe identifies a database outage.
+ */
 export async function loadHealth() {
   try {
     return await api.send({ path: "scalable-cluster/health", timeoutMs: TIMEOUT_MS });

@@ -1,6 +1,6 @@
 /** Start the controls that every page shares. */
 
-import { TIME_RANGES, byId, h, live, params, render, timeRange } from "../kit/index.js";
+import { byId, h, live, params, render, TIME_RANGES, timeRange } from "../kit/index.js";
 import { watchCounts } from "./counts.js";
 import { watchHealth } from "./health.js";
 import { openNamespaceSwitcher, openSearch } from "./search.js";

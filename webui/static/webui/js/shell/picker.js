@@ -8,8 +8,10 @@ import { api, debounce, h, icon, openDialog, render, uniqueId } from "../kit/ind
 const MAX_SHORTCUTS = 5;
 
 /**
- * `shortcuts` are filtered in the browser. The results of `search` follow them, so that a late response does not move the selection.
- * @param {{title: string, placeholder: string, shortcuts: Result[], search: (text: string) => Promise<{results: Result[], hasMore: boolean}>}} options
+ * `shortcuts` are filtered in the browser.
+ * The results of `search` follow them, so that a late response does not move the selection.
+ * @param {{title: string, placeholder: string, shortcuts: Result[],
+ *   search: (text: string) => Promise<{results: Result[], hasMore: boolean}>}} options
  */
 export function openPicker({ title, placeholder, shortcuts, search }) {
   const list = h("div", { id: uniqueId(), role: "listbox", "aria-label": "Results" });

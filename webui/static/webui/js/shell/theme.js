@@ -1,4 +1,7 @@
-/** Apply the saved theme and dispatch "themechange". This is a classic script so that it runs before the first paint. */
+/**
+ * Apply the saved theme and dispatch "themechange".
+ * This is a classic script so that it runs before the first paint.
+ */
 "use strict";
 {
   const THEMES = ["auto", "light", "dark"];

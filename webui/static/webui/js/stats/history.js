@@ -32,7 +32,10 @@ export function timeAxis({ points }) {
   return { fromMs: Math.min(points[0].timeMs, toMs - MIN_AXIS_MS), toMs };
 }
 
-/** Keep the charts of stats_charts.html up to date, and pass each response to `onHistory`. Returns the `poll` handle. */
+/**
+ * Keep the charts of stats_charts.html up to date, and pass each response to `onHistory`.
+ * Returns the `poll` handle.
+ */
 export function mountHistoryCharts(path, query, onHistory) {
   const inBytes = () => params.get("unit") === "bytes";
   const throughput = timeChart(byId("throughput-chart"), {

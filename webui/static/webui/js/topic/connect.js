@@ -1,6 +1,6 @@
 /** The Connect tab. */
 
-import { LANGUAGES, connectSnippets, serverUrl, snippetBlocks } from "../develop/snippets.js";
+import { connectSnippets, LANGUAGES, serverUrl, snippetBlocks } from "../develop/snippets.js";
 import {
   api,
   button,

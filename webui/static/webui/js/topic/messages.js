@@ -18,7 +18,7 @@ import {
 } from "../kit/index.js";
 import { messageId, openSelectedMessage } from "../messages/details.js";
 import { openProduce } from "../messages/produce.js";
-import { PAGE_SIZE, TAIL_SIZE, readPage, readTail } from "../messages/reader.js";
+import { PAGE_SIZE, readPage, readTail, TAIL_SIZE } from "../messages/reader.js";
 import { openRedrive } from "../messages/redrive.js";
 import { openSkipCorrupt } from "../messages/skip.js";
 import { openUpload } from "../messages/upload.js";
@@ -67,7 +67,9 @@ const table = localTable(byId("messages"), {
   prefix: "table-",
 });
 
-/** Show a parameter in local time. The URL holds milliseconds, so that a shared link works in any time zone. */
+/**
+ * Show a parameter in local time. The URL holds milliseconds, so that a shared link works in any time zone.
+ */
 function bindTime(name) {
   const input = byId(name);
   function show() {

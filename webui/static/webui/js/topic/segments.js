@@ -16,7 +16,7 @@ import {
 } from "../kit/index.js";
 import { bucketCount, canChangeLayout, layoutButtons } from "./dag/actions.js";
 import { isActive } from "./dag/lineage.js";
-import { METRICS, currentLoads, loadTone } from "./dag/load.js";
+import { currentLoads, loadTone, METRICS } from "./dag/load.js";
 import { formatConsumers, loadBacklogs } from "./dag/view.js";
 import { topic } from "./store.js";
 

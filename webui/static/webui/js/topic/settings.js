@@ -40,7 +40,8 @@ function showProperties(properties) {
 
 function openProperties(current) {
   const toPairs = (properties) => Object.entries(properties).map((pair) => pair.join("="));
-  // Lines of key=value cannot represent every property, and saving must not alter the ones that the user left alone.
+  // Lines of key=value cannot represent every property, and saving must not alter the ones that the user left
+  // alone.
   const fitsLine = (text) => text === text.trim() && /^.*$/.test(text);
   const editor = Object.entries(current).every(
     ([key, value]) => /^[^=]+$/.test(key) && fitsLine(key) && fitsLine(value),

@@ -13,7 +13,10 @@ export const topic = {
   name: config.topic,
   shortName: config.topic.split("/")[2],
 
-  /** Null until the first snapshot, and frozen while updates are paused. @type {?import("./watch.js").TopicState} */
+  /**
+   * Null until the first snapshot, and frozen while updates are paused.
+   * @type {?import("./watch.js").TopicState}
+   */
   state: null,
   /** Resolves with the first state. */
   ready: ready.promise,
@@ -25,7 +28,10 @@ export const topic = {
   /** Return the URL of one of the topic's tabs. */
   url: (tab, query) => topicUrl(config.topic, tab, query),
 
-  /** Call `listener` with the current state, if any, and after every change. Returns a function that unsubscribes. */
+  /**
+   * Call `listener` with the current state, if any, and after every change.
+   * Returns a function that unsubscribes.
+   */
   subscribe(listener) {
     const notify = () => listener(topic.state);
     changes.addEventListener("change", notify);

@@ -65,7 +65,8 @@ const { stop } = poll({
   load: () => api.get(topic.path("stats", "summary")),
   show(stats) {
     ({ subscriptions } = stats);
-    // Keep the default in the URL, so that the buttons do not switch to another subscription as backlogs change.
+    // Keep the default in the URL, so that the buttons do not switch to another subscription as backlogs
+    // change.
     if (!params.get("subscription")) params.set({ subscription: subscriptions[0]?.name });
     show();
   },

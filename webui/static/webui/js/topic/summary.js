@@ -33,7 +33,7 @@ export function mountSummary() {
     ...(config.attached ? [] : ["quota", "retentionPolicy"]).map(pollSetting),
   ];
   topic.subscribe(update("state"));
-  topic.gone.then(() => polls.forEach(({ stop }) => stop()));
+  for (const { stop } of polls) topic.gone.then(stop);
 }
 
 function tiles({ state, stats, history, retentionPolicy }) {

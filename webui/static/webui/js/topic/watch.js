@@ -9,7 +9,8 @@
  * @property {?string} leaderUrl
  * @property {Map<number, object>} segments By id. Stays the same object if a delta changes no segment.
  * @property {object[]} active The active segments in hash order.
- * @property {{operations: object[], decision: ?object, loads: object, loadKnown: boolean, policy: object}} detail
+ * @property {{operations: object[], decision: ?object, loads: object, loadKnown: boolean,
+ *   policy: object}} detail
  */
 
 import { api, encodeName, pageUrl } from "../kit/index.js";
@@ -50,7 +51,8 @@ export function reduce(state, frame) {
  * Watch a topic and reconnect with backoff. Returns a function that stops watching.
  * @param {string} name
  * @param {object} callbacks
- * @param {(status: "connecting"|"live"|"reconnecting"|"gone", reason?: string) => void} callbacks.onStatus "gone" is final.
+ * @param {(status: "connecting"|"live"|"reconnecting"|"gone", reason?: string) => void} callbacks.onStatus
+ *   "gone" is final.
  * @param {(state: TopicState) => void} [callbacks.onState]
  * @param {(frame: object) => void} [callbacks.onFrame] Receives every frame.
  */
@@ -96,7 +98,8 @@ export function watchTopic(name, { onStatus, onState, onFrame }) {
   async function reconnect() {
     disconnect();
     onStatus("reconnecting");
-    // Browsers hide why a handshake failed. A REST request reveals an expired session or a revoked permission.
+    // Browsers hide why a handshake failed.
+    // A REST request reveals an expired session or a revoked permission.
     const error = await api.get(api.path("scalable", name, "properties")).then(
       () => null,
       (failure) => failure,

@@ -222,7 +222,8 @@ function changeLayout(verb, { segment, prepare, change, options, ...action }) {
     send: (values) =>
       api.send(request(values)).catch((error) => {
         wasRejected = error.code === "epoch_mismatch";
-        if (wasRejected) dialog.querySelector(".field").dispatchEvent(new Event("input", { bubbles: true })); // Reloads the preview.
+        // Reloads the preview.
+        if (wasRejected) dialog.querySelector(".field").dispatchEvent(new Event("input", { bubbles: true }));
         throw error;
       }),
     onSuccess: (unfinished) =>

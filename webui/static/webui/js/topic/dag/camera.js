@@ -1,4 +1,7 @@
-/** Pan and zoom an SVG scene. The `camera` parameter holds "x,y,zoom", where x and y are the centre in scene units. */
+/**
+ * Pan and zoom an SVG scene.
+ * The `camera` parameter holds "x,y,zoom", where x and y are the centre in scene units.
+ */
 
 import { debounce, params } from "../../kit/index.js";
 

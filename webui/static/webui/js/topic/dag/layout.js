@@ -1,10 +1,12 @@
 /**
  * Fold the DAG to a readable size and place it on a grid.
- * A node's column is its generation. Its row is the rank of its range among the boundaries in view, so nodes never overlap.
+ * A node's column is its generation.
+ * Its row is the rank of its range among the boundaries in view, so nodes never overlap.
  * The partitions of a migrated topic all have the same range, so they share a column and divide its rows.
  *
  * @typedef {object} GraphNode
- * @property {"leaf"|"group"|"ancestor"|"folded"} kind A leaf is active at the epoch in view, and a group holds adjacent leaves.
+ * @property {"leaf"|"group"|"ancestor"|"folded"} kind A leaf is active at the epoch in view, and a group
+ *   holds adjacent leaves.
  * @property {string} key
  * @property {object[]} members The segments that the node represents.
  * @property {number} start
@@ -13,12 +15,14 @@
  * @property {number} row
  */
 
-import { FULL_RANGE, contains, overlaps, wasActive } from "./lineage.js";
+import { contains, FULL_RANGE, overlaps, wasActive } from "./lineage.js";
 
 const PINNED_RELATIVES = 2;
 const MAX_PARTITIONS = 8;
 
-/** @returns {{nodes: GraphNode[], edges: {from: GraphNode, to: GraphNode}[], columns: number, rows: number}} */
+/**
+ * @returns {{nodes: GraphNode[], edges: {from: GraphNode, to: GraphNode}[], columns: number, rows: number}}
+ */
 export function layOut(lineage, { epoch, focus, selected, maxLeaves, generations }) {
   const inView = lineage.segments.filter(
     (segment) => segment.createdAtEpoch <= epoch && overlaps(segment, focus),
@@ -54,13 +58,14 @@ export function layOut(lineage, { epoch, focus, selected, maxLeaves, generations
       1 + Math.max(0, ...ancestors.filter((node) => inSequence(node, ancestor)).map((node) => node.age));
     const fits =
       age <= generations && cuts.size + bounds(segment).filter((cut) => !cuts.has(cut)).length <= maxCuts;
-    const wouldFoldAlone = segment === sealed[0] && folded.length === 0; // Folding one segment saves no space.
+    // Folding one segment saves no space.
+    const wouldFoldAlone = segment === sealed[0] && folded.length === 0;
     if (partitions.length > MAX_PARTITIONS && isPartition(ancestor) && segment !== selected) {
       folded.push(segment);
     } else if (pinned.has(segment) || (!group && (fits || wouldFoldAlone) && targets(segment).length > 0)) {
       ancestors.unshift({ ...ancestor, age });
       nodeBySegment.set(segment, ancestors[0]);
-      bounds(segment).forEach((cut) => cuts.add(cut));
+      for (const cut of bounds(segment)) cuts.add(cut);
     } else if (group) {
       nodeBySegment.set(segment, group);
     } else {
@@ -70,7 +75,7 @@ export function layOut(lineage, { epoch, focus, selected, maxLeaves, generations
 
   if (folded.length > 0) {
     ancestors.unshift({ kind: "folded", key: "folded", members: folded, ...focus });
-    bounds(focus).forEach((cut) => cuts.add(cut));
+    for (const cut of bounds(focus)) cuts.add(cut);
   }
   ancestors.forEach((node, index) => {
     node.column =

@@ -1,4 +1,6 @@
-/** The segment DAG. Pruning removes edges from the layout, so they are derived from epochs and hash ranges. */
+/**
+ * The segment DAG. Pruning removes edges from the layout, so they are derived from epochs and hash ranges.
+ */
 
 export const FULL_RANGE = { start: 0, end: 0xffff };
 export const overlaps = (a, b) => a.start <= b.end && b.start <= a.end;
@@ -36,8 +38,9 @@ export class Lineage {
   relatives(segment, limit = Infinity) {
     const walk = (neighbours) => {
       const found = new Set([segment]);
-      for (const member of found)
-        neighbours(member).forEach((other) => found.size <= limit && found.add(other));
+      for (const member of found) {
+        for (const other of neighbours(member)) if (found.size <= limit) found.add(other);
+      }
       return found;
     };
     return new Set([...walk((member) => this.parents(member)), ...walk((member) => this.children(member))]);

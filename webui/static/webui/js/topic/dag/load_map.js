@@ -1,4 +1,7 @@
-/** The Load map card: hash ranges from top to bottom, time from left to right, and the current load at the right edge. */
+/**
+ * The Load map card: hash ranges from top to bottom, time from left to right, and the current load at the
+ * right edge.
+ */
 
 import { api, color, config, format, h, params, poll, render, timeRange } from "../../kit/index.js";
 import { topic } from "../store.js";

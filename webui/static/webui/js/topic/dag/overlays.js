@@ -1,12 +1,13 @@
 /**
  * The data that the graph shows on its nodes.
  * An overlay takes the view and returns a function from a node's segments to a `Reading`.
- * @typedef {{value: string, note?: string, brief?: string, fill?: number, tick?: number, tone?: string}} Reading
+ * @typedef {{value: string, note?: string, brief?: string, fill?: number, tick?: number,
+ *   tone?: string}} Reading
  *   `fill` and `tick` are fractions of the meter. `brief` is for the small nodes of sealed segments.
  */
 
 import { format } from "../../kit/index.js";
-import { MAX_RATIO, formatRate, loadTone } from "./load.js";
+import { formatRate, loadTone, MAX_RATIO } from "./load.js";
 import { formatConsumers } from "./view.js";
 
 const lookUp = (values, members) => members.map((segment) => values?.get(segment.segmentId)).filter(Boolean);

@@ -17,7 +17,7 @@ import { topic } from "../store.js";
 import { canChangeLayout, describePreview, layoutButtons } from "./actions.js";
 import { DrainEstimator } from "./drain.js";
 import { FULL_RANGE, isActive } from "./lineage.js";
-import { METRICS, compareRates, loadTone } from "./load.js";
+import { compareRates, loadTone, METRICS } from "./load.js";
 import { formatConsumers } from "./view.js";
 
 const HISTORY_INTERVAL_MS = 15_000;

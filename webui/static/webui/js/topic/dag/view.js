@@ -20,7 +20,10 @@ export class TopologyView {
   loads;
   /** The segment in the URL, or else the hottest one. */
   selected;
-  /** The last response of GET backlogs, with `segments` by id, the `segmentId` it describes and its time `atMs`. */
+  /**
+   * The last response of GET backlogs, with `segments` by id, the `segmentId` it describes and its time
+   * `atMs`.
+   */
   backlogs = null;
   #listeners = [];
   #layout = new Map();
@@ -55,7 +58,7 @@ export class TopologyView {
         this.#update();
       },
     });
-    topic.gone.then(() => [this.#backlogPoll, prunedPoll].forEach(({ stop }) => stop()));
+    for (const { stop } of [this.#backlogPoll, prunedPoll]) topic.gone.then(stop);
   }
 
   get epoch() {
