@@ -21,6 +21,7 @@ from launch.replication import demo as geo_demo
 from launch.supervisor import Report
 from launch.tls import Tls
 from scalable.replay import command
+from webui import vendor
 
 DEFAULT_DATA = ROOT / ".data"
 MAX_PROCESS_COUNT = 16
@@ -271,9 +272,10 @@ def run_command(run: Callable[[Sequence[str]], int], argv: Sequence[str]) -> int
     try:
         if signal.getsignal(signal.SIGINT) is signal.SIG_DFL:  # Undo the change made in __main__.
             signal.signal(signal.SIGINT, signal.default_int_handler)
+        vendor.install()
         return run(argv)
-    except LaunchError as error:
-        print(f"error: {error.message}", file=sys.stderr)
+    except (LaunchError, vendor.InstallError) as error:
+        print(f"error: {error}", file=sys.stderr)
         if error.hint:
             print(f"hint: {error.hint}", file=sys.stderr)
         return 1

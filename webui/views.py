@@ -120,7 +120,7 @@ def _shell_context(request: HttpRequest, page: Page, path: dict[str, str]) -> di
         | {
             "root": reverse("webui:home"),
             "csrfCookie": settings.CSRF_COOKIE_NAME,
-            "chartLibrary": static("unfold/js/chart/chart.js"),
+            "chartLibrary": static("webui/vendor/chart.js/dist/chart.umd.min.js"),
             "namespace": namespace or None,
             "attached": attached,
             "topic": topic and f"{namespace}/{topic}",

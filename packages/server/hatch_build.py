@@ -1,5 +1,7 @@
 """Select the files of the server wheel: the whole product except what the client wheel contains."""
 
+import subprocess
+import sys
 import tomllib
 from pathlib import Path
 from typing import Any
@@ -11,6 +13,7 @@ ROOT = Path(__file__).resolve().parents[2]
 
 class ServerFiles(BuildHookInterface):
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
+        subprocess.run([sys.executable, "-m", "webui.vendor"], cwd=ROOT, check=True)
         client = tomllib.loads((ROOT / "pyproject.toml").read_text())
         client_paths = client["tool"]["hatch"]["build"]["targets"]["wheel"]["only-include"]
         for path in [*(ROOT / "scalable").iterdir(), ROOT / "spark", ROOT / "tasks", ROOT / "webui"]:

@@ -18,6 +18,7 @@ from launch.services import web_spec, worker_spec
 from scalable.client import Admin
 from tests.support.paths import ROOT
 from tests.support.processes import LiveNode, ProcessFactory, token
+from webui import vendor
 
 pytestmark = pytest.mark.slow
 
@@ -160,4 +161,5 @@ def test_server_wheel_runs_a_node_and_a_worker(
         assert len(admin.get_topic(TOPIC)["segments"]) == 3
     login_page = httpx.get(url, follow_redirects=True, timeout=25).raise_for_status()
     assets = re.findall(r'"(/static/[^"]+)"', login_page.text)
+    assets += [f"/static/webui/vendor/{each.name}/{name}" for each in vendor.PACKAGES for name in each.files]
     assert {httpx.get(url + asset, timeout=25).status_code for asset in assets} == {200}

@@ -122,7 +122,9 @@ function loadLibrary() {
     })
     .catch(() => {
       library = null;
-      throw new Error("Could not load the chart library.");
+      throw new Error(
+        "Could not load Chart.js. If this persists, run `python -m webui.vendor` on the server.",
+      );
     });
   return library;
 }
