@@ -195,6 +195,7 @@ class Instance:
         master = os.environ.get("SPARK_MASTER") or DEFAULT_MASTER
         if self._with_spark:
             _check_spark(master)
+        java = self._find_java() if self._with_spark else {}
         saved_ports = self._directory.ports()
         ports = self._web_ports(saved_ports)
         environment = {
@@ -211,23 +212,35 @@ class Instance:
         self._database_url = environment["DATABASE_URL"]
         node_environment = {**environment, "SCALABLE_NODE_URL": public_urls[0]}
         self._prepare(node_environment)
-        self._start_application(dict(zip(ports, public_urls, strict=True)), ports, node_environment)
-        if self._with_spark:
-            self._start_reporter(urls if is_local(master) else public_urls)
+        self._start_application(dict(zip(ports, public_urls, strict=True)), ports, node_environment, java)
+        if java:
+            self._start_reporter(urls if is_local(master) else public_urls, java)
         self._supervisor.watch()
         client_environment = self._tls.environment() if self._tls else {}
         self._services = self._directory.publish(urls, client_environment, public_urls=public_urls)
 
+    def _find_java(self) -> dict[str, str]:
+        """Return the variables that select Java. Without it, everything but Spark still works."""
+        try:
+            return java_environment()
+        except LaunchError as error:
+            self._report(f"warning: {error.message}; {error.hint}")
+            self._report("Java 17 or newer not found: topics will scale by consumer count only, not by load")
+            return {}
+
     def _start_application(
-        self, urls: Mapping[str, str], ports: Mapping[str, int], environment: dict[str, str]
+        self,
+        urls: Mapping[str, str],
+        ports: Mapping[str, int],
+        environment: dict[str, str],
+        java: dict[str, str],
     ) -> None:
         """Start the nodes and workers concurrently, then beat. Workers need Java for batch jobs."""
-        worker_environment = {**environment, **((java_environment() or {}) if self._with_spark else {})}
         launched = [
             (name, self._launch_node(name, ports[name], url, environment)) for name, url in urls.items()
         ]
         launched += [
-            (name, self._supervisor.launch(worker_spec(environment=worker_environment, name=name)))
+            (name, self._supervisor.launch(worker_spec(environment=environment | java, name=name)))
             for name in _numbered("worker", self._workers)
         ]
         for name, process in launched:
@@ -332,11 +345,7 @@ class Instance:
             self.login_token = token_file.read_text()
             token_file.unlink()
 
-    def _start_reporter(self, urls: Sequence[str]) -> None:
-        java = java_environment()
-        if java is None:
-            self._report("Java 17 or newer not found: topics will scale by consumer count only, not by load")
-            return
+    def _start_reporter(self, urls: Sequence[str], java: dict[str, str]) -> None:
         settings = {name: value for name, value in self._settings.items() if name not in WITHHELD}
         self._supervisor.launch(
             reporter_spec(

@@ -1,4 +1,4 @@
-"""Run PostgreSQL and Valkey as child processes, using binaries from Python wheels."""
+"""Run PostgreSQL and Valkey as child processes, using builds from conda-forge."""
 
 from launch.embedded.postgres import embedded_postgres, postgres_url, remove_postgres
 from launch.embedded.service import EmbeddedService

@@ -13,6 +13,7 @@ from pathlib import Path
 from launch.java import java_environment
 from launch.ports import HOST, PortReservations
 from launch.processes.process import LaunchError, ProcessSpec
+from launch.programs import cache_home
 from launch.services import is_healthy
 
 VERSION = "5.0.1"
@@ -85,10 +86,6 @@ def embedded_pulsar(
     """
     libraries = find_libraries(report)
     java = java_environment(minimum_version=MINIMUM_JAVA_VERSION)
-    if java is None:
-        raise LaunchError(
-            f"Apache Pulsar needs Java {MINIMUM_JAVA_VERSION} or newer", "install it and set JAVA_HOME"
-        )
     directory.mkdir(parents=True, exist_ok=True)
     broker_port, web_port, bookie_port = _choose_ports(directory / "ports")
     merged = {**SETTINGS, **(settings or {}), "brokerServicePort": broker_port, "webServicePort": web_port}
@@ -134,8 +131,7 @@ def find_libraries(report: Callable[[str], None], *, artifact: str = "pulsar-bro
         if not any(libraries.glob("*pulsar-broker*.jar")):
             raise LaunchError(f"PULSAR_HOME is set, but {libraries} has no Pulsar broker", INSTALL_HINT)
         return libraries
-    cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache").resolve()
-    libraries = cache / "scalable-topics" / f"{artifact}-{VERSION}"
+    libraries = cache_home() / f"{artifact}-{VERSION}"
     if not libraries.exists():
         _download(artifact, libraries, report)
     return libraries
@@ -179,6 +175,7 @@ def _run_maven(artifact: str, project: str, report: Callable[[str], None]) -> No
     raise LaunchError(f"Maven did not finish within {DOWNLOAD_TIMEOUT_SECONDS} s", "try again to resume")
 
 
-if __name__ == "__main__":  # Download the named artifacts ahead of their first use.
+if __name__ == "__main__":  # Download Java and the named artifacts ahead of their first use.
+    java_environment(minimum_version=MINIMUM_JAVA_VERSION)
     for name in sys.argv[1:]:
         find_libraries(print, artifact=name)

@@ -21,7 +21,7 @@ RATE = 4_000.0
 @contextmanager
 def spark(**settings: str) -> Iterator[SparkSession]:
     """Start Spark on two cores with JVM options suited to large jobs."""
-    os.environ.update(java_environment() or {})
+    os.environ.update(java_environment())
     large = {"spark.driver.memory": "2g", "spark.driver.extraJavaOptions": "-XX:+UseParallelGC"}
     fixed_plans = {"spark.sql.adaptive.enabled": "false", "spark.sql.shuffle.partitions": "1"}
     configuration = {**large, **fixed_plans, **settings}

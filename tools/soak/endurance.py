@@ -518,8 +518,7 @@ def run(options: argparse.Namespace, report: Report) -> int:
         raise LaunchError(f"--endurance needs at least {MIN_MINUTES} minutes to cover a change of day")
     if options.pulsar:
         raise LaunchError("--endurance does not support --pulsar")
-    if java_environment() is None:
-        raise LaunchError("--endurance needs Java 17 or newer for Spark")
+    java_environment()  # Fail now if Spark cannot run.
     plan = Plan.starting_at(time.time(), seconds=minutes * 60)
 
     async def scenario(east: Site, west: Site) -> Outcome:

@@ -49,7 +49,7 @@ def busy_topic(
         *("--token-file", str(token), "--directory", str(tmp_path / "spark"), "--history-days", "0"),
         *("--trigger-ms", "2000", "--rollup-trigger-ms", "15000", "--partitions", "1"),
     )
-    processes.run(ProcessSpec(name="spark", argv=spark, environment=java_environment() or {}))
+    processes.run(ProcessSpec(name="spark", argv=spark, environment=java_environment()))
     processes.worker(SCALABLE_ATTACHED_POLL_SECONDS="1")
     processes.beat()
     return topic

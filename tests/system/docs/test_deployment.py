@@ -143,7 +143,7 @@ class Installation:
         }
         self._nodes = {f"{name}.example:8443": f"localhost:{port}" for name, port in self.ports.items()}
         self.data = folder / "data"
-        java = java_environment() or {}
+        java = java_environment()
         bare = {name: os.environ[name] for name in ("PATH", "HOME", "LANG") if name in os.environ}
         environment = {**bare, **java, "SCALABLE_TLS_CA": str(authority.file)}
         # Start from an empty environment to prove that the guide sets everything needed.
@@ -307,7 +307,6 @@ def metric(admin: Admin, name: str) -> float | None:
 @pytest.mark.slow
 @pytest.mark.spark
 @pytest.mark.timeout(600)
-@pytest.mark.skipif(java_environment() is None, reason="Spark requires Java 17 or newer")
 def test_documented_load_reporter_works_without_server_credentials(installation: Installation) -> None:
     start_all(installation)
     reporter = installation.start("load-report")

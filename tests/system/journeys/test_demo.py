@@ -12,7 +12,6 @@ import pytest
 
 from launch.data_directory import exclusive_lock
 from launch.embedded import remove_postgres
-from launch.java import java_environment
 from launch.ports import free_port
 from launch.processes.process import ROOT
 from tests.support.certificates import LOCAL, Authority
@@ -32,7 +31,6 @@ pytestmark = [
     pytest.mark.slow,
     pytest.mark.spark,
     pytest.mark.timeout(600),
-    pytest.mark.skipif(java_environment() is None, reason="Spark requires Java 17 or newer"),
 ]
 
 

@@ -10,6 +10,7 @@ import psycopg
 import pytest
 import redis
 
+from launch import programs
 from launch.embedded import embedded_postgres, embedded_valkey, placement, remove_postgres
 from launch.processes.logs import RotatingLog
 from launch.processes.process import LaunchError, ManagedProcess, ProcessSpec
@@ -82,7 +83,7 @@ def test_directory_permissions_are_unchanged(private_dir: Path) -> None:
 @as_root
 def test_orphaned_cluster_is_deleted(private_dir: Path) -> None:
     embedded_postgres(directory=private_dir / "postgres", durable=False)
-    orphaned = placement.STATE_HOME / "clusters" / (private_dir / "postgres" / "cluster").read_text()
+    orphaned = programs.STATE_HOME / "clusters" / (private_dir / "postgres" / "cluster").read_text()
     assert (orphaned / "data" / "PG_VERSION").exists()
     (private_dir / "postgres" / "cluster").unlink()
     embedded_postgres(directory=private_dir / "postgres", durable=False)
@@ -97,7 +98,7 @@ def test_world_writable_state_home_is_rejected(
     trap = tmp_path / "trap"
     trap.mkdir()
     trap.chmod(0o777)
-    monkeypatch.setattr(placement, "STATE_HOME", trap)
+    monkeypatch.setattr(programs, "STATE_HOME", trap)
     with pytest.raises(LaunchError, match="writable only by root"):
         embedded_postgres(directory=private_dir / "postgres", durable=False)
 
