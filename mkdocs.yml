@@ -5,7 +5,7 @@ use_directory_urls: false # Lets a browser open the built site without a server.
 theme:
   name: material
   font: false
-  features: [content.code.copy, navigation.footer, navigation.tabs]
+  features: [content.code.copy, navigation.footer, navigation.sections, navigation.tabs]
 
 validation:
   omitted_files: warn
@@ -44,36 +44,43 @@ nav:
   - Home: index.md
   - tutorial.md
   - How-to guides:
-      - how-to/install.md
-      - how-to/run-locally.md
-      - how-to/python-sdk.md
-      - how-to/produce.md
-      - how-to/consume.md
-      - how-to/work-queues.md
-      - how-to/transactions.md
-      - how-to/replicated-subscriptions.md
-      - how-to/manage-topics.md
-      - how-to/migrate-from-pulsar.md
-      - how-to/quotas.md
-      - how-to/geo-replication.md
-      - how-to/pulsar-storage.md
-      - how-to/handle-errors.md
-      - how-to/console.md
-      - how-to/cli.md
-      - how-to/messages.md
-      - how-to/autoscaling.md
-      - how-to/scale-consumers.md
-      - how-to/attach-pulsar.md
-      - how-to/spark-connector.md
-      - how-to/spark-jobs.md
-      - how-to/capacity.md
-      - how-to/deployment.md
-      - how-to/backup-and-restore.md
-      - how-to/nginx.md
-      - how-to/pgbouncer.md
-      - how-to/access-control.md
-      - how-to/audit.md
-      - how-to/cluster-health.md
+      - Get started:
+          - how-to/install.md
+          - how-to/run-locally.md
+          - how-to/python-sdk.md
+          - how-to/cli.md
+          - how-to/console.md
+      - Write applications:
+          - how-to/produce.md
+          - how-to/consume.md
+          - how-to/work-queues.md
+          - how-to/transactions.md
+          - how-to/handle-errors.md
+          - how-to/spark-connector.md
+      - Manage topics:
+          - how-to/manage-topics.md
+          - how-to/messages.md
+          - how-to/quotas.md
+      - Scale with load:
+          - how-to/autoscaling.md
+          - how-to/scale-consumers.md
+          - how-to/spark-jobs.md
+          - how-to/capacity.md
+      - Run in production:
+          - how-to/deployment.md
+          - how-to/nginx.md
+          - how-to/pgbouncer.md
+          - how-to/access-control.md
+          - how-to/audit.md
+          - how-to/cluster-health.md
+          - how-to/backup-and-restore.md
+      - Run in several regions:
+          - how-to/geo-replication.md
+          - how-to/replicated-subscriptions.md
+      - Use Apache Pulsar:
+          - how-to/pulsar-storage.md
+          - how-to/attach-pulsar.md
+          - how-to/migrate-from-pulsar.md
   - Concepts:
       - concepts/topics.md
       - concepts/subscriptions.md
@@ -81,51 +88,63 @@ nav:
       - concepts/autoscaling.md
       - concepts/load-pipeline.md
   - Reference:
-      - reference/sdk.md
-      - reference/cli.md
-      - reference/rest.md
-      - reference/settings.md
-      - reference/autoscaling-policy.md
-      - reference/transactions.md
-      - reference/metrics.md
-      - reference/spark.md
-      - reference/protocol.md
-      - reference/websocket.md
-      - reference/batch-format.md
-      - reference/pulsar-compatibility.md
-      - reference/specifications.md
-      - reference/benchmarks.md
       - reference/glossary.md
+      - Write applications:
+          - reference/sdk.md
+          - reference/cli.md
+          - reference/rest.md
+          - reference/transactions.md
+          - reference/spark.md
+      - Run a server:
+          - reference/settings.md
+          - reference/autoscaling-policy.md
+          - reference/metrics.md
+          - reference/benchmarks.md
+      - Write a client:
+          - reference/protocol.md
+          - reference/websocket.md
+          - reference/batch-format.md
+      - Compare with Pulsar:
+          - reference/pulsar-compatibility.md
+          - reference/specifications.md
   - Design:
-      - design/segment-dag.md
-      - design/operations.md
-      - design/migration.md
-      - design/storage.md
-      - design/pulsar-storage.md
-      - design/group-commit.md
-      - design/stream-reads.md
-      - design/timelines.md
-      - design/deadlines.md
-      - design/producers.md
-      - design/subscriptions.md
-      - design/replicated-subscriptions.md
-      - design/queues.md
-      - design/transactions.md
-      - design/replication.md
-      - design/controller.md
-      - design/websockets.md
-      - design/rest-api.md
-      - design/access-control.md
-      - design/retention.md
-      - design/quotas.md
-      - design/stats.md
-      - design/autoscaling.md
-      - design/load-pipeline.md
-      - design/attached-clusters.md
-      - design/console.md
-      - design/health.md
-      - design/launcher.md
-      - design/testing.md
+      - Topics:
+          - design/segment-dag.md
+          - design/operations.md
+          - design/retention.md
+          - design/quotas.md
+      - Producing and storage:
+          - design/producers.md
+          - design/group-commit.md
+          - design/storage.md
+          - design/transactions.md
+      - Consuming:
+          - design/subscriptions.md
+          - design/controller.md
+          - design/stream-reads.md
+          - design/queues.md
+      - Autoscaling:
+          - design/autoscaling.md
+          - design/load-pipeline.md
+          - design/stats.md
+      - Replication:
+          - design/replication.md
+          - design/replicated-subscriptions.md
+      - Apache Pulsar:
+          - design/pulsar-storage.md
+          - design/attached-clusters.md
+          - design/migration.md
+      - APIs and console:
+          - design/rest-api.md
+          - design/websockets.md
+          - design/access-control.md
+          - design/console.md
+      - Failures:
+          - design/timelines.md
+          - design/deadlines.md
+          - design/health.md
   - Development:
+      - design/testing.md
+      - design/launcher.md
       - development/soak.md
       - development/hot-tables.md

@@ -59,7 +59,12 @@ class SourceOptions:
 
 @dataclass(frozen=True, slots=True)
 class SinkOptions:
-    """Validated writer options. `producer` is None if the streaming query's id alone names the producer."""
+    """Validated writer options.
+
+    Attributes:
+        producer: The start of the producer names, by which the server recognizes a repeated write. It is None
+            only for a streaming query without the `producer` option, which uses `spark-<query id>`.
+    """
 
     topic: TopicName
     url: str

@@ -134,7 +134,11 @@ def may_be_isolated(context: EvaluationContext, run: Sequence[Segment]) -> bool:
 
 
 def would_be_isolated(context: EvaluationContext, run: Sequence[Segment], at_ms: int | None = None) -> bool:
-    """Return whether the dominant-key rule would split the run again after a merge.
+    """Return whether merging these adjacent segments would only cause another split.
+
+    The dominant-key rule splits a segment if one narrow part of its hash range carries most of the topic's
+    load. The pieces beside that key are nearly idle and look ready to merge. But if the merged segment
+    includes the key, the rule splits it again, and the topic flaps.
 
     With `at_ms`, peaks that have expired by that time are ignored.
     """

@@ -33,7 +33,8 @@ class Checkpoint:
     Attributes:
         incarnation: The topic incarnation. A checkpoint is invalid once the topic has been recreated.
         positions: The next offset to read, by segment ID. A segment without an entry is unread.
-        restored: The generation of the group's last restore when the checkpoint was taken, or 0.
+        restored: The generation at which the group was last moved to a checkpoint, or 0. The server rejects
+            the commit of a checkpoint with a lower value, which would undo that move.
         timeline: The run of the database in which the positions were read, or 0 if unknown. The server uses
             it to reject positions that a database restore or failover has lost.
     """

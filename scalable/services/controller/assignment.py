@@ -66,7 +66,8 @@ class AssignmentRecord:
         releasing: The segments or buckets that the consumer must release.
         shared: All bucket ranges of the segments that it shares with other consumers.
         registered: Whether the consumer is a member of the subscription.
-        restored: The generation of a CHECKPOINT group's last restore.
+        restored: The subscription's generation when a checkpoint consumer last called `restore`, or 0.
+            When it rises, every member discards its positions, because the group has moved elsewhere.
         standby: Whether the consumer owns nothing and has no incoming handover.
     """
 

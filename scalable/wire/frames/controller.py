@@ -135,7 +135,8 @@ class Assignment(ServerSent, frozen=True, tag="assignment"):
         releasing: The [segment ID, bucket] pairs to hand over. The client acknowledges the delivered
             messages and then sends `released`.
         shared_buckets: The [start, end] of every entry bucket, for each segment that has several owners.
-        restored: The generation of a CHECKPOINT group's last restore, or 0. Earlier positions are invalid.
+        restored: The generation at which a member last moved the group to a checkpoint, or 0. When it
+            rises, the client discards its positions.
         subscription_id: The ID to send in `hello` on later connections.
     """
 

@@ -233,7 +233,9 @@ def test_backward_seek_stays_local(
     assert (backlog(east), deliverable(west)) == (0, by_key(sent))
 
 
-def test_cursor_respects_owners_and_holds(east: Site, west: Site, link: Link) -> None:
+def test_peer_progress_waits_for_a_local_transaction_and_leaves_consumers_their_segments(
+    east: Site, west: Site, link: Link
+) -> None:
     subscribe(east)
     east.produce(20)
     run(link)

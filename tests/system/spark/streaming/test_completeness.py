@@ -182,7 +182,7 @@ class TestClocks:
 
 
 @pytest.mark.parametrize("extra_ms", [1, 400, 9_999])
-def test_off_schedule_message_does_not_shorten_node_timeout(extra_ms: int) -> None:
+def test_watermark_waits_the_full_timeout_for_a_node_that_last_reported_early(extra_ms: int) -> None:
     state, numbers = Shard(), {"quiet": 0, "other": 0}
 
     def publish(node: str, at_ms: int) -> int | None:

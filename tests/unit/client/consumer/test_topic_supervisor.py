@@ -74,7 +74,7 @@ async def test_new_supervisor_waits_for_all_predecessors() -> None:
         await third.leave(LIMIT_SECONDS)
 
 
-async def test_leave_finishes_if_a_cleanup_error_replaces_the_cancellation(
+async def test_leave_stops_a_starting_consumer_that_turns_its_cancellation_into_an_error(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     starting = asyncio.Event()
