@@ -34,7 +34,7 @@ from scalable.domain.errors import (
     error_from_json,
 )
 from scalable.domain.names import TopicName
-from scalable.domain.replication import LinkState, StreamProgress, subscription_name
+from scalable.domain.replication import LinkPosition, LinkState, subscription_name
 from scalable.metadata import topics
 from scalable.metadata.replication import links, peers, progress
 from scalable.metadata.replication.links import Lease
@@ -55,11 +55,11 @@ from scalable.wire.transport import MIN_BYTES_PER_SECOND
 logger = logging.getLogger(__name__)
 
 
-# Call the replication endpoints of a peer
+# Requests to a peer
 
 T = TypeVar("T")
 
-TIMEOUT_SECONDS = 30.0
+SILENCE_TIMEOUT_SECONDS = 30.0
 """The longest silence. It applies to each write and each read, not to the whole request."""
 MAX_UNSENT_BYTES = 64 * 1024
 """The kernel would otherwise accept megabytes at once, and their transfer would look like silence."""
@@ -103,8 +103,8 @@ class PeerTopic:
         # An iterator, because httpx keeps a request in a reference cycle, and with it a body of bytes.
         headers = {"Content-Type": content_type, "Content-Length": str(len(content))}
         try:
-            with _client(self._peer).stream(
-                "POST", path, content=_split(content), headers=headers
+            with _http_client(self._peer).stream(
+                "POST", path, content=_split_body(content), headers=headers
             ) as response:
                 body = _read_body(response)
             if response.is_success:
@@ -121,7 +121,7 @@ class PeerTopic:
 
 
 @functools.lru_cache(maxsize=128)
-def _client(peer: PeerConnection) -> httpx.Client:
+def _http_client(peer: PeerConnection) -> httpx.Client:
     """Return the connection pool that all links to a peer share."""
     return httpx.Client(
         base_url=peer.url,
@@ -132,18 +132,18 @@ def _client(peer: PeerConnection) -> httpx.Client:
             socket_options=[(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, MAX_UNSENT_BYTES)],
             trust_env=False,
         ),
-        timeout=httpx.Timeout(TIMEOUT_SECONDS, connect=CONNECT_TIMEOUT_SECONDS),
+        timeout=httpx.Timeout(SILENCE_TIMEOUT_SECONDS, connect=CONNECT_TIMEOUT_SECONDS),
         trust_env=False,
     )
 
 
-def _split(content: bytes) -> Iterator[bytes]:
+def _split_body(content: bytes) -> Iterator[bytes]:
     for start in range(0, len(content), MAX_UNSENT_BYTES):
         yield content[start : start + MAX_UNSENT_BYTES]
 
 
 def _read_body(response: httpx.Response) -> bytearray:
-    body, deadline = bytearray(), time.monotonic() + TIMEOUT_SECONDS
+    body, deadline = bytearray(), time.monotonic() + SILENCE_TIMEOUT_SECONDS
     for chunk in response.iter_bytes():
         body += chunk
         if len(body) > MAX_RESPONSE_BYTES or time.monotonic() > deadline + len(body) / MIN_BYTES_PER_SECOND:
@@ -151,7 +151,7 @@ def _read_body(response: httpx.Response) -> bytearray:
     return body
 
 
-# Write the state and the rates of a link to its row
+# Link status
 
 RATE_WINDOW_SECONDS = 2.0
 MAX_REASON_LENGTH = 2_000
@@ -205,7 +205,7 @@ class LinkStatus:
         self._written = status
 
 
-# Replicate one topic to one peer, one shipment at a time
+# Shipments
 
 MIN_DELAY_SECONDS = 0.05
 ACTIVE_DELAY_SECONDS = 1.0
@@ -226,7 +226,7 @@ TOPIC_DELETED = "The topic was deleted on the peer. Create it there again, or re
 
 @dataclass(slots=True)
 class PeerState:
-    """The peer's state as of its last response. Any error ends the session."""
+    """The peer's state as of its last response. Any error discards it, and the link opens again."""
 
     peer: PeerTopic
     lineage_id: str
@@ -236,8 +236,8 @@ class PeerState:
     answered_at: float
     scale: int = 1
 
-    def ship(self, progress: StreamProgress, batches: list[SourceBatch], starts: dict[int, int]) -> None:
-        source = replace(self.source, progress=progress)
+    def ship(self, reached: LinkPosition, batches: list[SourceBatch], starts: dict[int, int]) -> None:
+        source = replace(self.source, progress=reached)
         source = replace(source, signature=self.sign(source))
         version = self.peer.ship(Shipment(self.lineage_id, self.replica.version, source, batches, starts))
         self.replica = replace(self.replica, version=version, source=source)
@@ -258,26 +258,26 @@ class LinkReplicator:
         self._status = LinkStatus(lease)
         self._exchange = ProgressExchange(lease.incarnation)
         self._exchange_at = 0.0
-        self._session: PeerState | None = None
+        self._state: PeerState | None = None
         self._rejected: dict[int, ReplicationRejected] = {}
         self._delay_seconds = 0.0
         self._conflicts = 0
 
     @property
     def is_connected(self) -> bool:
-        return self._session is not None
+        return self._state is not None
 
     def step(self) -> float:
         """Send at most one shipment and record the link's state. Return the seconds until the next step.
 
         Raises LeaseLost or a database error.
         """
-        session, self._session = self._session, None
+        state, self._state = self._state, None
         try:
-            session = session or self._open()
+            state = state or self._open()
             if time.monotonic() >= self._exchange_at:
-                self._exchange_progress(session)
-            delay_seconds = self._send(session)
+                self._exchange_progress(state)
+            delay_seconds = self._send(state)
         except (LeaseLost, DatabaseError):
             raise
         except PeerUnreachable as error:
@@ -287,7 +287,7 @@ class LinkReplicator:
         except Exception:
             logger.exception("Replication of topic #%d failed", self.lease.incarnation)
             return self._fail(LinkState.STOPPED, "The replicator failed. See its log for the cause.")
-        self._session, self._conflicts = session, 0
+        self._state, self._conflicts = state, 0
         if self._exchange.has_subscriptions:
             return min(delay_seconds, max(MIN_DELAY_SECONDS, self._exchange_at - time.monotonic()))
         return delay_seconds
@@ -302,41 +302,41 @@ class LinkReplicator:
         )
         sign = partial(outbound.sign, read_signing_key(), registered.lineage_id)
         source = run_on_timeline(current_timeline(), lambda: outbound.resume_link(self.lease, replica, sign))
-        session = PeerState(peer, lineage_id, replica, source, sign, time.monotonic())
+        state = PeerState(peer, lineage_id, replica, source, sign, time.monotonic())
         # The peer creates its subscriptions, and drops progress from before a restore, ahead of any shipment.
-        self._exchange_progress(session)
-        # This changes the version, which fences every request that an earlier session still has in flight.
-        session.ship(source.progress, [], {})
+        self._exchange_progress(state)
+        # This changes the version, which fences every request from before that is still in flight.
+        state.ship(source.progress, [], {})
         self._rejected.clear()
-        return session
+        return state
 
-    def _exchange_progress(self, session: PeerState) -> None:
-        self._exchange.run(session.peer.name, partial(session.peer.post, "progress"))
+    def _exchange_progress(self, state: PeerState) -> None:
+        self._exchange.run(state.peer.name, partial(state.peer.post, "progress"))
         self._exchange_at = time.monotonic() + EXCHANGE_SECONDS
 
-    def _send(self, session: PeerState) -> float:
-        timeline, started_at = session.source.timeline, time.monotonic()
+    def _send(self, state: PeerState) -> float:
+        timeline, started_at = state.source.timeline, time.monotonic()
         try:
-            cursors, outbound = run_on_timeline(timeline, lambda: self._read(session))
-            has_advanced = outbound.progress != session.source.progress
-            if has_advanced or time.monotonic() - session.answered_at >= CHECK_SECONDS:
-                session.ship(outbound.progress, outbound.batches, outbound.starts)
+            cursors, outbound = run_on_timeline(timeline, lambda: self._read(state))
+            has_advanced = outbound.reached != state.source.progress
+            if has_advanced or time.monotonic() - state.answered_at >= CHECK_SECONDS:
+                state.ship(outbound.reached, outbound.batches, outbound.starts)
         except ReplicationRejected as error:
             # Nothing was stored. The next shipment ends this stream just before the rejected message.
             self._rejected[error.segment_id] = error
             return 0.0
-        confirmed = Confirmed(session.replica.created_at_ms, outbound.progress)
+        confirmed = Confirmed(state.replica.created_at_ms, outbound.reached)
         run_on_timeline(
             timeline, lambda: self._cursors.confirm(confirmed, cursors, messages=outbound.messages)
         )
         self._report(outbound)
-        session.resize(outbound, time.monotonic() - started_at)
+        state.resize(outbound, time.monotonic() - started_at)
         if has_advanced:
             self._delay_seconds = 0.0 if outbound.has_more else MIN_DELAY_SECONDS
             return self._delay_seconds
         return self._back_off(ACTIVE_DELAY_SECONDS if self._status.has_traffic else CHECK_SECONDS)
 
-    def _read(self, session: PeerState) -> tuple[dict[int, CursorBacklog], Outbound]:
+    def _read(self, state: PeerState) -> tuple[dict[int, CursorBacklog], Outbound]:
         # Read the layout first. The end offset of a segment that it shows as sealed is then final.
         topic = topics.read_incarnation(self.lease.incarnation)
         cursors = self._cursors.read()
@@ -347,18 +347,18 @@ class LinkReplicator:
         }
         return cursors, read_outbound(
             topic,
-            session.source.progress,
+            state.source.progress,
             cursors,
             stops={key: error.offset for key, error in self._rejected.items()},
-            max_request_bytes=session.replica.max_request_bytes,
-            scale=session.scale,
+            max_request_bytes=state.replica.max_request_bytes,
+            scale=state.scale,
         )
 
     def _report(self, outbound: Outbound) -> None:
         self._status.count(messages=outbound.messages, size_bytes=outbound.size_bytes)
-        offsets = outbound.progress.offsets
-        if reached := [error for key, error in self._rejected.items() if offsets.get(key, 0) >= error.offset]:
-            self._status.report(LinkState.STOPPED, f"{reached[0].reason} {reached[0].hint}", reached)
+        offsets = outbound.reached.offsets
+        if stopped := [error for key, error in self._rejected.items() if offsets.get(key, 0) >= error.offset]:
+            self._status.report(LinkState.STOPPED, f"{stopped[0].reason} {stopped[0].hint}", stopped)
         else:
             self._status.report(LinkState.REPLICATING)
 
@@ -384,7 +384,7 @@ class LinkReplicator:
         return self._delay_seconds
 
 
-# The replicator's main loop, which holds the leases and schedules the links
+# Main loop
 
 POLL_SECONDS = 1.0
 STEPS_PER_PEER = 8
@@ -432,7 +432,7 @@ class Replicator:
                 self._due_at[link.lease] = time.monotonic() + delay_seconds
         if self._is_start_recorded and not self._is_failing:
             with suppress(DatabaseError):
-                links.release_lease(self._name)
+                links.release_leases(self._name)
                 cluster.record_stop("replicator", self._process_name)
 
     def _poll(self) -> None:
@@ -446,7 +446,7 @@ class Replicator:
             owned = links.acquire_leases(
                 self._name, lease_seconds=settings.SCALABLE_REPLICATION_LEASE_SECONDS
             )
-            busy = find_busy(owned) if owned else set()
+            busy = find_busy_links(owned) if owned else set()
         except DatabaseError as error:
             if not self._is_failing:
                 logger.warning("Cannot renew the replication leases (%s). Retrying", error)
@@ -490,7 +490,7 @@ class Replicator:
             connections.close_all()
 
 
-def find_busy(owned: Collection[Lease]) -> set[Lease]:
+def find_busy_links(owned: Collection[Lease]) -> set[Lease]:
     """Return the links that have messages to send or replicated subscriptions."""
     incarnations = list({lease.incarnation for lease in owned})
     lags, subscribed = get_storage().lags(incarnations=incarnations), progress.filter_topics(incarnations)

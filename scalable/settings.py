@@ -16,8 +16,13 @@ from urllib.parse import urlsplit
 from csp.constants import NONE, SELF
 from environs import EnvError, validate
 
-from scalable.domain.autoscale.policy import CHANGE_THRESHOLD, SETTINGS, change_threshold, policy_defaults
-from scalable.domain.autoscale.policy import PREFIX as POLICY_PREFIX
+from scalable.domain.autoscale.policy import (
+    CHANGE_THRESHOLD_SETTING,
+    SETTINGS,
+    change_threshold,
+    policy_defaults,
+)
+from scalable.domain.autoscale.policy import SETTING_PREFIX as POLICY_PREFIX
 from scalable.domain.errors import MalformedPolicy, PolicyInvalid
 from scalable.domain.jobs import UTC_OFFSET, history_zone
 from scalable.utils.env import (
@@ -95,7 +100,7 @@ def _read_broker_settings(read: Callable[[Mapping[str, str]], T]) -> T:
     try:
         return read(os.environ)
     except (MalformedPolicy, PolicyInvalid) as error:
-        names = [name for name in (*SETTINGS, CHANGE_THRESHOLD) if os.environ.get(name)]
+        names = [name for name in (*SETTINGS, CHANGE_THRESHOLD_SETTING) if os.environ.get(name)]
         if isinstance(error, MalformedPolicy):
             names = [name for name in names if error.field in {name, SETTINGS.get(name)}]
         raise EnvError(f"Invalid {', '.join(names)}: {error}") from None
@@ -665,4 +670,4 @@ LOGGING = {
 }
 
 # This must come last, after every setting has been read.
-SCALABLE_IGNORED_NAMES = env.find_unknown(os.environ, POLICY_PREFIX, {*SETTINGS, CHANGE_THRESHOLD})
+SCALABLE_IGNORED_NAMES = env.find_unknown(os.environ, POLICY_PREFIX, {*SETTINGS, CHANGE_THRESHOLD_SETTING})

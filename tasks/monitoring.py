@@ -57,7 +57,7 @@ def periodic(task: Callable[[], None]) -> Callable[[], None]:
             task()
             return
         is_scheduled = received.name == app.conf.beat_schedule[name]["task"]
-        if not (is_scheduled and cluster.is_paused(name=name)):
+        if not (is_scheduled and cluster.is_schedule_paused(name=name)):
             _run_and_record(name, task)
 
     return run
@@ -107,9 +107,9 @@ def _send_heartbeats(name: str) -> None:
                 cluster.record_start("worker", name)
                 is_start_recorded = True
             cluster.record_heartbeat("worker", name)
-        _stopping.wait(cluster.INTERVAL_SECONDS)
+        _stopping.wait(cluster.HEARTBEAT_INTERVAL_SECONDS)
     with best_effort("deregister the worker"):
-        cluster.deregister("worker", name)
+        cluster.delete_heartbeat("worker", name)
     _deregistered.set()
 
 
@@ -133,8 +133,8 @@ class ReportingScheduler(PersistentScheduler):
                     self._is_start_recorded = True
                 cluster.publish_schedule([_describe(self.schedule[name]) for name in app.conf.beat_schedule])
                 cluster.enqueue_requested_runs()
-            self._publish_at = time.monotonic() + cluster.INTERVAL_SECONDS
-        return min(super().tick(*args, **kwargs), cluster.INTERVAL_SECONDS)
+            self._publish_at = time.monotonic() + cluster.HEARTBEAT_INTERVAL_SECONDS
+        return min(super().tick(*args, **kwargs), cluster.HEARTBEAT_INTERVAL_SECONDS)
 
     def close(self) -> None:
         """Record a clean stop. Beat also calls this method while an error unwinds its main loop."""

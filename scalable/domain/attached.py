@@ -15,7 +15,9 @@ from scalable.domain.stats import Rates, Traffic
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.topics import Layout, LayoutChange, PlannedSegment, Segment
 
-# Local names of attached topics. Tenant `acme` of cluster `prod` is called `pulsar.prod.acme` here.
+# Names
+#
+# Tenant `acme` of cluster `prod` is called `pulsar.prod.acme` here.
 
 TENANT_PREFIX = "pulsar."
 CLUSTER_PATTERN = "[a-z0-9][a-z0-9_-]{0,39}"
@@ -49,7 +51,7 @@ def local_name(cluster: str, remote: TopicName) -> TopicName:
     return replace(remote, tenant=tenant_prefix(cluster) + remote.tenant)
 
 
-# Convert Pulsar's layouts, and compare two of them that may be many epochs apart
+# Layouts
 
 
 def find_epoch_offset(remote: Layout) -> int:
@@ -132,7 +134,7 @@ def find_result(plan: LayoutChange, layout: Layout) -> LayoutChange | None:
     return None if plan.kind is OperationKind.REBUCKET and len(bucket_counts) > 1 else result
 
 
-# The parts of Pulsar's topic stats that a poll keeps, and the rule for trusting their rates
+# Stats
 
 ZERO_TRUSTED_AFTER_MS = 90_000
 """A broker refreshes rates every 60 seconds, and reports zero for a new or moved segment until then."""
@@ -224,7 +226,7 @@ def observe(stats: RemoteStats, layout: Layout, *, previous: Observation, at_ms:
     return Observation(at_ms, stats, loads, zero_since_ms)
 
 
-# Decide which changes this server may make to an attached topic
+# Permitted changes
 
 Mode = Literal["observe", "advise", "manage"]
 Override = dict[str, Any] | None

@@ -57,7 +57,7 @@ UNFINISHED = (JobState.QUEUED, JobState.RUNNING)
 
 @dataclass(frozen=True, slots=True)
 class Counts:
-    """A job's progress. The totals grow as Spark plans more stages."""
+    """A job's stages and tasks. The totals grow as Spark plans more stages."""
 
     stages_done: int = 0
     stages_total: int = 0

@@ -22,7 +22,7 @@ from scalable.domain.subscriptions.assignment import (
 )
 from scalable.domain.topics import Layout
 
-# Segment load rates, and the rules for when a report is stored or stale (PIP-483)
+# Rates, as PIP-483 defines them
 
 DEFAULT_CHANGE_THRESHOLD = 0.25
 IDLE_INTERVAL_SECONDS = 10
@@ -108,21 +108,22 @@ def exceeds_change(before: Any, after: Any, threshold: float) -> Any:
     return abs(after - before) > threshold * before
 
 
-# A mergeable, fixed-size sketch of the most frequent keys.
+# Hot keys
 #
-# This is the Misra-Gries summary (1982), merged as in Agarwal et al., "Mergeable Summaries" (2012). A key's
-# true frequency is between `count` and `count + error`. A key that is not in the sketch has a count of 0.
+# The sketch is the Misra-Gries summary (1982), merged as in Agarwal et al., "Mergeable Summaries" (2012). It
+# has a fixed size. A key's true frequency is between `count` and `count + error`. A key that is not in the
+# sketch has a count of 0.
 
-CAPACITY = 64
+HOT_KEYS_CAPACITY = 64
 MAX_KEY_LENGTH = 100
-_PREFIX = 80
+_KEY_PREFIX = 80
 
 
 @dataclass(slots=True)
 class HotKeys:
     """Approximate counts for at most `capacity` keys, out of `seen` observations."""
 
-    capacity: int = CAPACITY
+    capacity: int = HOT_KEYS_CAPACITY
     seen: int = 0
     error: int = 0
     counts: dict[str, int] = field(default_factory=dict)
@@ -156,10 +157,10 @@ class HotKeys:
 
 def abbreviate_key(key: str) -> str:
     """Shorten a long key to a prefix and its hash."""
-    return key if len(key) <= MAX_KEY_LENGTH else f"{key[:_PREFIX]}…{key_hash(key):08x}"
+    return key if len(key) <= MAX_KEY_LENGTH else f"{key[:_KEY_PREFIX]}…{key_hash(key):08x}"
 
 
-# Estimate the effect of a layout change on segment load and consumer assignments
+# Effects of a layout change
 
 
 class Reassignment(NamedTuple):
@@ -222,7 +223,9 @@ def predict_reassignments(
     )
 
 
-# Derive the autoscaler's view of recent load from load records and per-minute summaries (rollups).
+# Recent load
+#
+# A rollup summarizes one minute of a segment's load.
 #
 # A segment's trend comes from its load record. Rollups give it its recent peaks and its *heat*: a histogram
 # of the message rate over its hash range. A new segment inherits the peaks that its ancestors had in its
@@ -379,7 +382,7 @@ def _scale_to_rate(rates: SegmentRates, msg_rate_in: float) -> SegmentRates:
     )
 
 
-# Retention tiers for load history: 1-minute, 10-minute and hourly rollups.
+# Rollup tiers
 #
 # Each tier's retention starts on a full hour, so a coarser rollup never straddles the start of a finer tier.
 
@@ -450,7 +453,9 @@ def active_duration_ms(
     return max(0, min(observed_ms - max(0, until_ms - sealed_ms), sealed_ms - active_from_ms))
 
 
-# Reduce load history to a grid of hash ranges and time steps. Narrow segments share rows.
+# Load map
+#
+# The map is a grid of hash ranges and time steps. Narrow segments share rows.
 
 BAND_HASHES = 1_024
 """Segments narrower than this share a row with their narrow neighbours."""
@@ -482,7 +487,9 @@ class Row:
     ratios: Sequence[float | None]
 
 
-def build_rows(segments: Iterable[SegmentHistory], *, steps: int, within_segments: bool) -> list[Row]:
+def build_load_map_rows(
+    segments: Iterable[SegmentHistory], *, steps: int, within_segments: bool
+) -> list[Row]:
     """Return the rows of the map. A shared row shows its hottest segment."""
     rows: list[Row] = []
     bands: dict[int, list[SegmentHistory]] = {}

@@ -1,4 +1,4 @@
-"""The states, progress and resulting layout of a migration from Pulsar (PIP-460)."""
+"""The states, copies and resulting layout of a migration from Pulsar (PIP-460)."""
 
 from dataclasses import dataclass, replace
 from enum import StrEnum
@@ -45,7 +45,7 @@ class Position(NamedTuple):
 
 
 @dataclass(slots=True)
-class PartitionProgress:
+class PartitionCopy:
     """How much of a partition is copied and verified. The checksums run over the stored batches."""
 
     last_copied: Position | None = None

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Literal
 
-# Limits on a topic's size and on the age of its messages and subscriptions
+# Topics
 
 UNLIMITED = -1
 """Disables a limit, even if the namespace sets one."""
@@ -64,7 +64,7 @@ class QuotaUsage:
         return max(0, self.used_bytes - int(self.limit_bytes * RECLAIM_TO_FRACTION))
 
 
-# Decide how much of the database's disk is available for messages
+# Disk space
 
 MIN_MARGIN_BYTES = 64 * 1024 * 1024
 

@@ -16,7 +16,9 @@ from scalable.domain.keyspace import MAX_HASH, HashRange, key_hash
 from scalable.domain.names import NamespaceName, TopicName
 from scalable.domain.timelines import Counters, counter_offsets
 
-# The vocabulary of replication links. A link replicates one topic to one peer.
+# Links
+#
+# A link replicates one topic to one peer.
 
 SUBSCRIPTION_PREFIX = "__replication."
 DEFAULT_BACKLOG_QUOTA_BYTES = 10 * 2**30
@@ -85,7 +87,7 @@ def reject_reserved(subscription: str) -> None:
         raise SubscriptionReserved(subscription=subscription)
 
 
-# Identify where replicated messages come from, and track how many of them a peer has stored.
+# Origins and link positions
 #
 # Each segment of the source topic is one origin stream. See docs/design/replication.md.
 
@@ -113,7 +115,7 @@ def keyless_hash(hash_range: HashRange, base_offset: int) -> int:
 
 
 @dataclass(frozen=True, slots=True)
-class StreamProgress:
+class LinkPosition:
     """The part of a source topic that a peer has stored.
 
     `offsets` has the next offset of each open stream, by segment id. `finished` has the ids of the retired
@@ -127,7 +129,7 @@ class StreamProgress:
         index = bisect_right(self.finished, segment_id, key=itemgetter(0))
         return index > 0 and segment_id < self.finished[index - 1][1]
 
-    def advance(self, offsets: Mapping[int, int], finished: Iterable[tuple[int, int]] = ()) -> StreamProgress:
+    def advance(self, offsets: Mapping[int, int], finished: Iterable[tuple[int, int]] = ()) -> LinkPosition:
         """Move streams forward, and retire those in the `finished` ranges."""
         ranges: list[tuple[int, int]] = []
         for first, end in sorted([*self.finished, *finished]):
@@ -135,35 +137,37 @@ class StreamProgress:
                 ranges[-1] = ranges[-1][0], max(end, ranges[-1][1])
             elif first < end:
                 ranges.append((first, end))
-        result = StreamProgress({}, tuple(ranges))
+        result = LinkPosition({}, tuple(ranges))
         for key in self.offsets.keys() | offsets.keys():
             if not result.is_finished(key):
                 result.offsets[key] = max(self.offsets.get(key, 0), offsets.get(key, 0))
         return result
 
-    def covers(self, other: StreamProgress) -> bool:
-        """Return whether this progress includes all of `other`."""
+    def covers(self, other: LinkPosition) -> bool:
+        """Return whether this position includes all of `other`."""
         return self.advance(other.offsets, other.finished) == self
 
 
-def surviving_progress(progress: StreamProgress, kept: Counters) -> StreamProgress | None:
-    """Cut a peer's progress back to what a restored source still has. Return None if nothing was lost.
+def surviving_position(position: LinkPosition, kept: Counters) -> LinkPosition | None:
+    """Cut a peer's position back to what a restored source still has. Return None if nothing was lost.
 
     `kept` has the topic's counters at the moment of the restore. The source reuses all later offsets and
     segment ids for different messages.
     """
     offsets, finished, has_loss = {}, [], False
     for key, end_offset in counter_offsets(kept).items():
-        if progress.is_finished(key) and kept[f"sealed:{key}"]:
+        if position.is_finished(key) and kept[f"sealed:{key}"]:
             finished.append((key, key + 1))
-        elif progress.is_finished(key) or progress.offsets.get(key, 0) > end_offset:
+        elif position.is_finished(key) or position.offsets.get(key, 0) > end_offset:
             offsets[key], has_loss = end_offset, True
-        elif key in progress.offsets:
-            offsets[key] = progress.offsets[key]
-    return StreamProgress().advance(offsets, finished) if has_loss else None
+        elif key in position.offsets:
+            offsets[key] = position.offsets[key]
+    return LinkPosition().advance(offsets, finished) if has_loss else None
 
 
-# Describe what a subscription has acknowledged in a form that does not depend on a layout.
+# Progress
+#
+# Progress describes what a subscription has acknowledged, in a form that does not depend on a layout.
 #
 # A message has the same origin stream, source offset and hash on every installation. Progress gives each hash
 # of a stream the ranges of source offsets that it covers. See docs/design/replicated-subscriptions.md.
@@ -175,7 +179,7 @@ Ranges = tuple[tuple[int, int], ...]
 """Offset ranges [first, end) that are sorted and do not touch."""
 
 
-def unite(ranges: Iterable[tuple[int, int]]) -> Ranges:
+def unite_ranges(ranges: Iterable[tuple[int, int]]) -> Ranges:
     united: list[tuple[int, int]] = []
     for first, end in sorted(ranges):
         if united and first <= united[-1][1]:
@@ -185,7 +189,7 @@ def unite(ranges: Iterable[tuple[int, int]]) -> Ranges:
     return tuple(united)
 
 
-def clip(ranges: Ranges, first: int, end: int) -> Ranges:
+def clip_ranges(ranges: Ranges, first: int, end: int) -> Ranges:
     """Return the parts of the ranges within [first, end)."""
     index, parts = bisect_right(ranges, first, key=itemgetter(1)), []
     while index < len(ranges) and max(first, ranges[index][0]) < end:
@@ -194,12 +198,12 @@ def clip(ranges: Ranges, first: int, end: int) -> Ranges:
     return tuple(parts)
 
 
-def subtract(ranges: Iterable[tuple[int, int]], removed: Ranges) -> Ranges:
+def subtract_ranges(ranges: Iterable[tuple[int, int]], removed: Ranges) -> Ranges:
     parts: list[tuple[int, int]] = []
     for first, end in ranges:
-        bounds = [first, *chain.from_iterable(clip(removed, first, end)), end]
+        bounds = [first, *chain.from_iterable(clip_ranges(removed, first, end)), end]
         parts += zip(bounds[::2], bounds[1::2], strict=True)
-    return unite(parts)
+    return unite_ranges(parts)
 
 
 @dataclass(frozen=True, slots=True)
@@ -219,7 +223,7 @@ class Coverage:
     @classmethod
     def within(cls, hash_range: HashRange, ranges: Iterable[tuple[int, int]]) -> Coverage:
         """Cover some source offsets in one hash range."""
-        steps = {0: (), hash_range.start: unite(ranges), hash_range.end + 1: ()}
+        steps = {0: (), hash_range.start: unite_ranges(ranges), hash_range.end + 1: ()}
         return _coalesce(step for step in steps.items() if step[0] <= MAX_HASH)
 
     @classmethod
@@ -229,7 +233,7 @@ class Coverage:
         for start, *bounds in rows:
             if len(bounds) % 2 == 0:
                 raise ValueError("a step must have a hash, an offset, and then pairs of offsets")
-            steps.append((start, unite(zip([0, *bounds[1::2]], bounds[::2], strict=True))))
+            steps.append((start, unite_ranges(zip([0, *bounds[1::2]], bounds[::2], strict=True))))
         return cls(tuple(steps))
 
     def to_rows(self) -> tuple[tuple[int, ...], ...]:
@@ -259,10 +263,12 @@ class Coverage:
     def merge(self, other: Coverage) -> Coverage:
         """Return the union, within `MAX_RANGES`."""
         starts = sorted({start for start, _ in self.steps + other.steps})
-        return _coalesce((start, unite(self.at(start) + other.at(start))) for start in starts).fit(MAX_RANGES)
+        return _coalesce((start, unite_ranges(self.at(start) + other.at(start))) for start in starts).fit(
+            MAX_RANGES
+        )
 
     def limit(self, end: int) -> Coverage:
-        return _coalesce((start, clip(ranges, 0, end)) for start, ranges in self.steps)
+        return _coalesce((start, clip_ranges(ranges, 0, end)) for start, ranges in self.steps)
 
     def fit(self, size: int) -> Coverage:
         """Shrink to about `size` ranges. Keep the first, which is usually the longest, and the newest."""
@@ -323,15 +329,15 @@ Identify = Callable[[SourceBatch], Sequence[tuple[int, int]]]
 def find_uncovered(progress: Progress, batch: SourceBatch, identify: Identify) -> list[range]:
     """Return the offsets that still need a delivery. `identify` is called only if the bounds cannot tell."""
     coverage, sources = progress.get(batch.stream, NOTHING), (batch.first_source, batch.last_source + 1)
-    overlaps = [clip(ranges, *sources) for ranges in coverage.between(batch.hash_min, batch.hash_max)]
+    overlaps = [clip_ranges(ranges, *sources) for ranges in coverage.between(batch.hash_min, batch.hash_max)]
     if batch.aborted or all(overlap == (sources,) for overlap in overlaps):
         return []
     if batch.is_consecutive and len(set(overlaps)) == 1:
         shift = batch.base_offset - batch.first_source
-        return [range(first + shift, end + shift) for first, end in subtract([sources], overlaps[0])]
+        return [range(first + shift, end + shift) for first, end in subtract_ranges([sources], overlaps[0])]
     if not any(overlaps) or not (messages := identify(batch)):
         return [range(batch.base_offset, batch.end_offset)]
-    covered = (bool(clip(coverage.at(hash16), source, source + 1)) for hash16, source in messages)
+    covered = (bool(clip_ranges(coverage.at(hash16), source, source + 1)) for hash16, source in messages)
     runs, end = [], batch.base_offset
     for is_covered, group in groupby(covered):
         first, end = end, end + len(list(group))
@@ -371,7 +377,7 @@ class SegmentScan:
 def find_sources(batch: SourceBatch, acknowledged: Ranges, identify: Identify) -> Ranges | None:
     """Convert the acknowledged offsets of a batch to source offsets. Return None if it is unreadable."""
     base = batch.base_offset
-    parts = clip(acknowledged, base, batch.end_offset)
+    parts = clip_ranges(acknowledged, base, batch.end_offset)
     if parts == ((base, batch.end_offset),):
         return ((batch.origin_start, batch.last_source + 1),)
     sources: Sequence[int] = range(batch.first_source, batch.last_source + 1)

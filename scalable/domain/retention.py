@@ -11,7 +11,7 @@ from typing import Generic, TypeVar
 from scalable.domain.segments import Segment
 from scalable.domain.topics import Layout
 
-# Retention expiry, and the inheritance of settings from instance to namespace to topic
+# Expiry and inherited settings
 
 Value = TypeVar("Value")
 
@@ -54,7 +54,7 @@ def is_past_retention(retention_seconds: float, *, since_ms: int, now_ms: int) -
     return now_ms - since_ms >= retention_seconds * 1000
 
 
-# Select sealed segments for pruning and schedule retention sweeps
+# Pruning
 
 MAX_PAUSE_INTERVALS = 16
 """The maximum number of intervals between two sweeps of an idle topic."""

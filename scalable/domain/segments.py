@@ -12,17 +12,17 @@ from typing import Any
 from scalable.domain.keyspace import KEYSPACE_SIZE, HashRange, key_hash
 from scalable.domain.operations import OperationKind
 
-# Entry bucket boundaries (PIP-486).
+# Entry buckets (PIP-486)
 #
 # Entry buckets partition a segment by the low 16 bits of the key hash, so that several consumers can share it
 # and still preserve per-key order. A list of *splits* contains the start hash of every bucket except the
 # first. An empty list means a single bucket.
 
-DEFAULT_BUDGET = 1
+DEFAULT_BUCKET_BUDGET = 1
 """The number of buckets that a topic's initial segments share. Each segment gets at least one."""
-MAX_PER_SEGMENT = 1_024
+MAX_BUCKETS_PER_SEGMENT = 1_024
 """Equal to the maximum number of sub-blocks in a batch."""
-MAX_PER_TOPIC = 4_096
+MAX_BUCKETS_PER_TOPIC = 4_096
 """Bounds the cost of a rebalance, which processes every bucket whenever a consumer joins or leaves."""
 
 
@@ -51,7 +51,7 @@ def bucket_count(entry_bucket_splits: Sequence[int]) -> int:
     return len(entry_bucket_splits) + 1
 
 
-# Segments and planned layout changes
+# Segments
 
 NOT_SEALED_EPOCH = 0
 NOT_SEALED_MS = -1
@@ -186,7 +186,9 @@ class LayoutChange:
         return cls(OperationKind(body["kind"]), tuple(body["parentIds"]), tuple(children))
 
 
-# Choose the node that serves each segment's stream reads, by rendezvous hashing with quotas.
+# Placement
+#
+# Rendezvous hashing with quotas chooses the node that serves each segment's stream reads.
 #
 # Hashing keeps most segments in place when nodes or segments change. The quotas make the result even, which
 # hashing alone does not achieve for a few dozen segments.

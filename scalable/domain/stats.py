@@ -70,7 +70,7 @@ class Measurement(NamedTuple):
 
     @property
     def lag_ms(self) -> int:
-        return max((progress.lag_ms for progress in self.subscriptions.values()), default=0)
+        return max((levels.lag_ms for levels in self.subscriptions.values()), default=0)
 
 
 def step_start(time_ms: int, step_ms: int = STEP_MS) -> int:

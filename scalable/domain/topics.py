@@ -44,10 +44,10 @@ from scalable.domain.segments import (
     segment_from_json,
 )
 
-# Traversal of the segment DAG
+# Segment DAG
 
 
-class Node(Protocol):
+class DagNode(Protocol):
     """A segment's edges in the DAG."""
 
     @property
@@ -59,24 +59,24 @@ class Node(Protocol):
         """The segments that replaced this one."""
 
 
-def ancestors(nodes: Mapping[int, Node], segment_id: int) -> frozenset[int]:
+def ancestors(nodes: Mapping[int, DagNode], segment_id: int) -> frozenset[int]:
     """Return the IDs of a segment's ancestors that are still in `nodes`."""
     return _reachable(nodes, segment_id, lambda node: node.parent_ids)
 
 
-def descendants(nodes: Mapping[int, Node], segment_id: int) -> frozenset[int]:
+def descendants(nodes: Mapping[int, DagNode], segment_id: int) -> frozenset[int]:
     """Return the IDs of a segment's descendants."""
     return _reachable(nodes, segment_id, lambda node: node.child_ids)
 
 
 def _reachable(
-    nodes: Mapping[int, Node], segment_id: int, neighbours: Callable[[Node], Iterable[int]]
+    nodes: Mapping[int, DagNode], segment_id: int, neighbours: Callable[[DagNode], Iterable[int]]
 ) -> frozenset[int]:
     return frozenset(_walk(nodes, neighbours(nodes[segment_id]), neighbours))
 
 
 def _walk(
-    nodes: Mapping[int, Node], start: Iterable[int], neighbours: Callable[[Node], Iterable[int]]
+    nodes: Mapping[int, DagNode], start: Iterable[int], neighbours: Callable[[DagNode], Iterable[int]]
 ) -> Iterator[int]:
     """Yield each reachable segment once, including those in `start`."""
     stack = [segment_id for segment_id in start if segment_id in nodes]
@@ -90,21 +90,21 @@ def _walk(
 
 
 def merge_depth(
-    nodes: Mapping[int, Node], segment_id: int, limit: int | None = None, *, ignored: Container[int] = ()
+    nodes: Mapping[int, DagNode], segment_id: int, limit: int | None = None, *, ignored: Container[int] = ()
 ) -> int:
     """Count the merged segments among a segment and its ancestors (PIP-483, Anti-flip-flop).
 
     The `ignored` ancestors count as pruned. Stopping at `limit` keeps the traversal short in a deep DAG.
     """
 
-    def parents(node: Node) -> list[int]:
+    def parents(node: DagNode) -> list[int]:
         return [key for key in node.parent_ids if key not in ignored]
 
     merges = (member for member in _walk(nodes, [segment_id], parents) if len(parents(nodes[member])) >= 2)
     return sum(1 for _ in islice(merges, limit))
 
 
-# A topic's layout: an immutable, versioned DAG of segments (PIP-468, SegmentLayout).
+# Layouts, which PIP-468 calls SegmentLayout
 #
 # A change is first planned and later applied. The plan fixes the parents and the IDs and ranges of the
 # children. It can be applied to a newer layout, as long as its parents are still active.
@@ -129,7 +129,9 @@ class Layout:
     segments: Mapping[int, Segment]
 
     @classmethod
-    def initial(cls, count: int, now_ms: int, *, bucket_budget: int = segment_rules.DEFAULT_BUDGET) -> Layout:
+    def initial(
+        cls, count: int, now_ms: int, *, bucket_budget: int = segment_rules.DEFAULT_BUCKET_BUDGET
+    ) -> Layout:
         """Create a layout of `count` equally wide segments, or raise InvalidInitialSegments.
 
         The last segment takes the remainder of the hash space. The segments share `bucket_budget` entry
@@ -208,7 +210,7 @@ class Layout:
         return self._plan(OperationKind.SPLIT, (segment_id,), ranges, splits)
 
     def plan_merge(
-        self, segment_ids: Sequence[int], *, max_buckets: int = segment_rules.MAX_PER_SEGMENT
+        self, segment_ids: Sequence[int], *, max_buckets: int = segment_rules.MAX_BUCKETS_PER_SEGMENT
     ) -> LayoutChange:
         """Plan a merge of two or more adjacent segments, listed in any order.
 
@@ -225,7 +227,7 @@ class Layout:
         return self._plan(OperationKind.MERGE, tuple(segment_ids), (union,), splits)
 
     def plan_rebucket(
-        self, segment_id: int, bucket_count: int, *, max_buckets: int = segment_rules.MAX_PER_SEGMENT
+        self, segment_id: int, bucket_count: int, *, max_buckets: int = segment_rules.MAX_BUCKETS_PER_SEGMENT
     ) -> LayoutChange:
         """Plan a child with the same range and `bucket_count` equally wide entry buckets.
 
@@ -250,8 +252,8 @@ class Layout:
         added = self._added_buckets(plan)
         count = sum(segment.bucket_count for segment in self.active) + added
         count += sum(map(self._added_buckets, pending))
-        if added > 0 and count > segment_rules.MAX_PER_TOPIC:
-            raise TooManyBuckets(count=count, limit=segment_rules.MAX_PER_TOPIC)
+        if added > 0 and count > segment_rules.MAX_BUCKETS_PER_TOPIC:
+            raise TooManyBuckets(count=count, limit=segment_rules.MAX_BUCKETS_PER_TOPIC)
 
     def _added_buckets(self, plan: LayoutChange) -> int:
         after = sum(segment_rules.bucket_count(child.entry_bucket_splits) for child in plan.children)
@@ -408,7 +410,7 @@ def _parent_problems(segment: Segment, parent: Segment | None) -> Iterator[str]:
         yield f"it does not overlap its parent {parent.segment_id}"
 
 
-# Filter, diff and hash the topic lists that namespace watches send.
+# Topic lists for namespace watches
 #
 # A list records each topic's incarnation, so a diff detects a topic that was deleted and recreated.
 
@@ -417,7 +419,7 @@ TopicIncarnations = Mapping[str, int]
 
 
 @dataclass(frozen=True, slots=True)
-class Difference:
+class TopicListDiff:
     """The changes between two topic lists. Apply `removed` before `added`."""
 
     removed: tuple[str, ...] = ()
@@ -427,15 +429,15 @@ class Difference:
         return bool(self.removed or self.added)
 
 
-def difference(before: TopicIncarnations, after: TopicIncarnations) -> Difference:
+def diff_topic_lists(before: TopicIncarnations, after: TopicIncarnations) -> TopicListDiff:
     """Return the changes sorted by name. A recreated topic is both removed and added."""
-    return Difference(
+    return TopicListDiff(
         removed=tuple(sorted(name for name, incarnation in before.items() if after.get(name) != incarnation)),
         added=tuple(sorted(name for name, incarnation in after.items() if before.get(name) != incarnation)),
     )
 
 
-def matches(properties: Mapping[str, str], filters: Mapping[str, str]) -> bool:
+def matches_filters(properties: Mapping[str, str], filters: Mapping[str, str]) -> bool:
     """Return whether `properties` contains every key and value in `filters`."""
     return all(properties.get(key) == value for key, value in filters.items())
 

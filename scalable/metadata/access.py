@@ -111,7 +111,7 @@ def _tenant_record(row: Tenant) -> TenantRecord:
     return TenantRecord(row.name, tuple(row.admin_roles), milliseconds(row.created_at))
 
 
-# Grants and for the access rules that nodes cache
+# Grants and cached access rules
 
 
 @dataclass(frozen=True, slots=True)
@@ -256,7 +256,9 @@ def _filter_scope(scope: Scope) -> QuerySet[Grant]:
     return Grant.objects.filter(tenant=scope.tenant, namespace=scope.namespace, topic=scope.topic)
 
 
-# Service token metadata. The tokens themselves are never stored.
+# Service tokens
+#
+# The tokens themselves are never stored.
 
 
 @dataclass(frozen=True, slots=True)
@@ -338,7 +340,7 @@ def _token_record(row: ServiceToken) -> TokenRecord:
     )
 
 
-# Users who log in to the console
+# Console users
 
 
 @dataclass(frozen=True, slots=True)
@@ -422,11 +424,11 @@ def take_login_link(digest: str) -> User | None:
     return user
 
 
-# Bulk validation of console login sessions
+# Console logins
 
 
 @dataclass(frozen=True, slots=True)
-class SessionState:
+class LoginState:
     """The user behind a valid login session."""
 
     role: str
@@ -434,13 +436,13 @@ class SessionState:
     auth_hash: str
 
 
-def find_valid_sessions(users: Mapping[str, str]) -> dict[str, SessionState]:
+def find_valid_logins(users: Mapping[str, str]) -> dict[str, LoginState]:
     """Return the unexpired sessions of active users. `users` maps session keys to user ids."""
     keys = Session.objects.filter(session_key__in=list(users), expire_date__gt=ClockTimestamp())
     unexpired = set(keys.values_list("session_key", flat=True))
     active = get_user_model()._default_manager.filter(pk__in=set(users.values()), is_active=True)
     states = {
-        str(user.pk): SessionState(
+        str(user.pk): LoginState(
             user_role(user.get_username()), user.is_superuser, user.get_session_auth_hash()
         )
         for user in active
@@ -448,7 +450,9 @@ def find_valid_sessions(users: Mapping[str, str]) -> dict[str, SessionState]:
     return {key: states[user] for key, user in users.items() if key in unexpired and user in states}
 
 
-# Select the namespaces and topics that lie in a set of scopes. A set of None stands for all scopes.
+# Visible namespaces and topics
+#
+# A set of None stands for all scopes.
 
 
 @dataclass(frozen=True, slots=True)

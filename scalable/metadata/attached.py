@@ -24,7 +24,9 @@ from scalable.models.credentials import Credential
 from scalable.pulsar.client import PulsarConfig
 from scalable.utils import prepared
 
-# Attached clusters and their poll leases. A cluster is locked before any of its topics.
+# Clusters and poll leases
+#
+# A cluster is locked before any of its topics.
 
 ClusterState = Literal["CONNECTING", "CONNECTED", "STALE", "DETACHING"]
 
@@ -183,7 +185,9 @@ def _fenced_update(lease: PollLease, **columns: Any) -> None:
         raise LeaseLost(resource=f"Pulsar cluster {lease.cluster}", token=lease.token)
 
 
-# Mirrors of attached topics. Writers must hold the topic lock.
+# Mirrors
+#
+# Writers must hold the topic lock.
 
 
 def read_mirror(incarnation: int) -> Attachment:

@@ -17,7 +17,7 @@ from scalable.models import Evaluation as EvaluationRow
 from scalable.models import Operation, Subscription, Topic
 from scalable.utils import prepared
 
-# Schedule autoscaler evaluations and record their results.
+# Evaluation schedule
 #
 # An evaluation is scheduled either immediately or throttled, that is, no earlier than the row's `not_before`.
 # Evaluation rows come last in the lock order and are locked in primary key order.
@@ -227,15 +227,14 @@ def postpone_evaluation(incarnation: int) -> None:
         cursor.execute(_POSTPONE, [MAX_BACKOFF_SECONDS, incarnation])
 
 
-# Autoscaler's inputs and its decision log
+# Inputs and decisions
 
-SYSTEM_TENANT = "system"
 AUTOSCALER = "autoscaler"
 """The actor recorded on operations that the autoscaler requests."""
 MAX_DECISIONS_PER_TOPIC = 1_000
 """The number of decisions retained per topic, including those that took no action."""
 
-_TRIM = """
+_TRIM_DECISIONS = """
 DELETE FROM scalable_decision AS old
  USING unnest(%s::bigint[]) AS written(topic_id)
  WHERE old.topic_id = written.topic_id
@@ -322,7 +321,7 @@ def newest_decisions(
     )
     if before is not None:
         rows = rows.filter(pk__lt=before)
-    return [_to_record(row) for row in rows.order_by("-at", "-pk")[offset : offset + limit]]
+    return [_decision_record(row) for row in rows.order_by("-at", "-pk")[offset : offset + limit]]
 
 
 def search_decisions(
@@ -343,7 +342,10 @@ def search_decisions(
         rows = rows.filter(action=kind)
     rows = rows.filter(at__gte=to_datetime(from_ms)).select_related("topic__namespace")
     return [
-        (TopicName(row.topic.namespace.tenant, row.topic.namespace.name, row.topic.name), _to_record(row))
+        (
+            TopicName(row.topic.namespace.tenant, row.topic.namespace.name, row.topic.name),
+            _decision_record(row),
+        )
         for row in rows[offset : offset + limit]
     ]
 
@@ -351,17 +353,17 @@ def search_decisions(
 def latest_decision_by_topic(incarnations: Collection[int]) -> dict[int, DecisionRecord]:
     """Return the latest decision of each topic, keyed by incarnation."""
     rows = DecisionRow.objects.filter(topic_id__in=incarnations).order_by("topic_id", "-at", "-pk")
-    return {row.topic_id: _to_record(row) for row in rows.distinct("topic_id")}
+    return {row.topic_id: _decision_record(row) for row in rows.distinct("topic_id")}
 
 
 def insert_decisions(entries: Sequence[NewDecision]) -> None:
     """Log decisions and delete those beyond the retention limit. The caller must hold the topic locks."""
-    DecisionRow.objects.bulk_create([_row(entry) for entry in entries])
+    DecisionRow.objects.bulk_create([_decision_row(entry) for entry in entries])
     with connection.cursor() as cursor:
-        cursor.execute(_TRIM, [[entry.incarnation for entry in entries], MAX_DECISIONS_PER_TOPIC])
+        cursor.execute(_TRIM_DECISIONS, [[entry.incarnation for entry in entries], MAX_DECISIONS_PER_TOPIC])
 
 
-def _row(entry: NewDecision) -> DecisionRow:
+def _decision_row(entry: NewDecision) -> DecisionRow:
     decision = entry.decision
     outcome = {
         "operationIds": list(entry.operation_ids),
@@ -381,7 +383,7 @@ def _row(entry: NewDecision) -> DecisionRow:
     )
 
 
-def _to_record(row: DecisionRow) -> DecisionRecord:
+def _decision_record(row: DecisionRow) -> DecisionRecord:
     return DecisionRecord(
         decision_id=row.pk,
         at_ms=milliseconds(row.at),

@@ -10,7 +10,7 @@ from scalable.domain.errors import ScheduleNotFound
 from scalable.metadata.clock import ClockTimestamp, milliseconds, optional_milliseconds, seconds_from_now
 from scalable.models import Heartbeat, LoadWatermark, Process, Schedule
 
-# Heartbeats of workers, beat and the load reporter
+# Heartbeats
 
 HeartbeatKind = Literal["worker", "beat"]
 
@@ -42,7 +42,7 @@ def read_last_load_report() -> tuple[int, int] | None:
     return None if row is None else (milliseconds(row.updated_at), milliseconds(row.watermark))
 
 
-# Starts, stops and restarts of processes
+# Restarts
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,7 +140,7 @@ def replace_schedules(entries: Sequence[ScheduleEntry]) -> None:
 
 
 def read_schedules() -> list[ScheduleRecord]:
-    return [_to_record(row) for row in Schedule.objects.order_by("name")]
+    return [_schedule_record(row) for row in Schedule.objects.order_by("name")]
 
 
 def lock_schedule(name: str) -> ScheduleRecord:
@@ -148,14 +148,14 @@ def lock_schedule(name: str) -> ScheduleRecord:
     row = Schedule.objects.select_for_update().filter(name=name).first()
     if row is None:
         raise ScheduleNotFound(schedule=name)
-    return _to_record(row)
+    return _schedule_record(row)
 
 
-def is_paused(name: str) -> bool:
+def is_schedule_paused(name: str) -> bool:
     return Schedule.objects.filter(name=name, paused=True).exists()
 
 
-def set_paused(name: str, *, paused: bool) -> None:
+def set_schedule_paused(name: str, *, paused: bool) -> None:
     Schedule.objects.filter(name=name).update(paused=paused)
 
 
@@ -175,7 +175,7 @@ def record_run(name: str, *, duration_ms: int, error: str) -> None:
     )
 
 
-def _to_record(row: Schedule) -> ScheduleRecord:
+def _schedule_record(row: Schedule) -> ScheduleRecord:
     return ScheduleRecord(
         name=row.name,
         description=row.description,

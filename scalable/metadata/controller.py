@@ -27,7 +27,7 @@ from scalable.metadata.clock import ClockTimestamp, milliseconds, optional_milli
 from scalable.models import ControllerLease, Node
 from scalable.utils import prepared
 
-# Web nodes and their heartbeats
+# Nodes
 
 _LIVE_URLS = (
     "SELECT url FROM scalable_node WHERE heartbeat_at >= clock_timestamp() - make_interval(secs => %s)"
@@ -102,9 +102,9 @@ def delete_dead_nodes(*, timeout_seconds: float, limit: int) -> int:
     return by_model.get("scalable.Node", 0)
 
 
-# Controller leases, which make one live node the leader of a topic
+# Controller leases
 
-_READ = """
+_READ_LEASE = """
 SELECT lease.term, lease.node_id, node.url,
        coalesce(node.heartbeat_at >= clock_timestamp() - make_interval(secs => %s), false)
   FROM scalable_controllerlease AS lease LEFT JOIN scalable_node AS node ON node.id = lease.node_id
@@ -136,7 +136,7 @@ NO_LEASE = ControllerLeaseRecord(term=0, node_id=None, url=None, alive=False)
 
 def read_lease(incarnation: int, *, timeout_seconds: float) -> ControllerLeaseRecord:
     """Return a topic's lease, or `NO_LEASE` if it has never had a leader."""
-    rows = prepared.execute(_READ, [timeout_seconds, incarnation])
+    rows = prepared.execute(_READ_LEASE, [timeout_seconds, incarnation])
     return ControllerLeaseRecord(*rows[0]) if rows else NO_LEASE
 
 

@@ -12,6 +12,7 @@ import msgspec
 from django.db import connection
 from django.db.models import Q
 
+from scalable.domain.access import SYSTEM_TENANT
 from scalable.domain.attached import TENANT_PREFIX
 from scalable.domain.keyspace import HashRange
 from scalable.domain.load import TEN_MINUTES, TIERS, Layer, LoadRecord, RollupTier, SegmentRates, Trend
@@ -30,9 +31,7 @@ from scalable.models import (
 from scalable.utils import prepared
 from scalable.wire.load import MAX_TIME_MS, ROLLUP_PARTS, ReportedLoad, ReportedRollup, ReportedStatus
 
-# Topic and segment lookups for the load sampler
-
-UNSAMPLED_TENANT = "system"
+# Sampled topics
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,19 +61,19 @@ def read_sampled_topic(incarnation: int) -> SampledTopic | None:
     if topic is None:
         return None
     rows = Segment.objects.filter(topic_id=incarnation)
-    return _topic(topic, list(rows.only("segment_id", "hash_start", "hash_end", "created_at")))
+    return _sampled_topic(topic, list(rows.only("segment_id", "hash_start", "hash_end", "created_at")))
 
 
 def active_segments(*, above: int, limit: int) -> Iterator[SampledSegment]:
     """Yield active segments whose row id is greater than `above`, in order, excluding system topics."""
     rows = Segment.objects.filter(pk__gt=above, state=SegmentState.ACTIVE)
-    rows = rows.exclude(topic__namespace__tenant=UNSAMPLED_TENANT).select_related("topic__namespace")
+    rows = rows.exclude(topic__namespace__tenant=SYSTEM_TENANT).select_related("topic__namespace")
     rows = rows.exclude(topic__namespace__tenant__startswith=TENANT_PREFIX)  # The poller samples these.
     for row in rows.order_by("pk")[:limit]:
-        yield SampledSegment(row.pk, row.segment_id, _topic(row.topic, [row]))
+        yield SampledSegment(row.pk, row.segment_id, _sampled_topic(row.topic, [row]))
 
 
-def _topic(topic: Topic, segments: list[Segment]) -> SampledTopic:
+def _sampled_topic(topic: Topic, segments: list[Segment]) -> SampledTopic:
     namespace = topic.namespace
     return SampledTopic(
         name=TopicName(namespace.tenant, namespace.name, topic.name),
@@ -87,16 +86,18 @@ def _topic(topic: Topic, segments: list[Segment]) -> SampledTopic:
     )
 
 
-# Write reported loads and rollups with a constant number of statements.
+# Writing loads and rollups
 #
 # Entries reach PostgreSQL as one JSON document, which is much cheaper than adapting each value in Python.
 
-_NAMES = """
+_TOPIC_NAMES = """
 SELECT t.id, %(scheme)s || n.tenant || '/' || n.name || '/' || t.name
   FROM scalable_topic t JOIN scalable_namespace n ON n.id = t.namespace_id
  WHERE t.id = ANY(%(topics)s::bigint[]) ORDER BY t.id
 """
-_LOCK = "SELECT id FROM scalable_topic WHERE id = ANY(%(topics)s::bigint[]) ORDER BY id FOR NO KEY UPDATE"
+_LOCK_TOPICS = (
+    "SELECT id FROM scalable_topic WHERE id = ANY(%(topics)s::bigint[]) ORDER BY id FOR NO KEY UPDATE"
+)
 
 # `is_material` applies `scalable.domain.load.exceeds_change` to each rate. The lower bound avoids an
 # underflow, which is an error in PostgreSQL.
@@ -195,12 +196,12 @@ class WrittenRollups(NamedTuple):
 def topic_names(incarnations: Collection[int], *, block_deletion: bool = False) -> dict[int, str]:
     """Map incarnations to full topic names, omitting deleted topics."""
     lock = "FOR KEY SHARE OF t" if block_deletion else ""
-    return dict(_fetch(_NAMES + lock, scheme=TOPIC_SCHEME, topics=list(incarnations)))
+    return dict(_fetch(_TOPIC_NAMES + lock, scheme=TOPIC_SCHEME, topics=list(incarnations)))
 
 
 def lock_topics(incarnations: Collection[int]) -> set[int]:
     """Lock topics in incarnation order and return the incarnations that still exist."""
-    return {key for (key,) in _fetch(_LOCK, topics=list(incarnations))}
+    return {key for (key,) in _fetch(_LOCK_TOPICS, topics=list(incarnations))}
 
 
 def find_changes(loads: Sequence[ReportedLoad], *, as_of_ms: int, threshold: float) -> tuple[int, list[int]]:
@@ -244,13 +245,13 @@ def _fetch(statement: str, **parameters: Any) -> list[Any]:
         return list(cursor.fetchall())
 
 
-# Read segment loads, reporter watermarks and one-minute load rollups
+# Reading loads and rollups
 
 SegmentRef = tuple[int, int]
 """A (topic incarnation, segment id) pair."""
 
 _FETCH_SIZE = 2_000
-_RECENT = """
+_RECENT_ROLLUPS = """
 SELECT r.topic_id, r.segment_id, r.minute, r.observed_ms,
        CASE WHEN active.segment_id IS NULL OR r.minute >= %(parts_since)s THEN r.mean
             ELSE ARRAY[(SELECT sum(part) FROM unnest(r.mean) AS part)] END
@@ -372,7 +373,7 @@ def recent_rollups(
         "parts_since": parts_since,
     }
     with connection.cursor() as cursor:
-        cursor.execute(_RECENT, parameters)
+        cursor.execute(_RECENT_ROLLUPS, parameters)
         while rows := cursor.fetchmany(_FETCH_SIZE):
             for topic_id, segment_id, minute, observed_ms, mean in rows:
                 rollup = RollupRecord(
@@ -390,7 +391,7 @@ def _load_record(row: SegmentLoad) -> LoadRecord:
     return LoadRecord(rates=rates, modified_at_ms=milliseconds(row.modified_at), trend=trend)
 
 
-# Aggregate, read and expire the tiers of load rollups
+# Rollup tiers
 
 # Means are weighted by observed time, so aggregation preserves the total number of messages. Rounding
 # avoids an underflow, which is an error in PostgreSQL.
@@ -450,7 +451,7 @@ ORDER BY minute DESC LIMIT %(limit)s
 
 # Locked rows are left for the next run. ARRAY(...) is evaluated once, whereas an IN subquery may be re-
 # evaluated per row and exceed its LIMIT.
-_TRIM = """
+_TRIM_ROLLUPS = """
 DELETE FROM scalable_loadrollup WHERE id = ANY(ARRAY(
     SELECT id FROM scalable_loadrollup WHERE span_minutes = %s AND minute < %s
     ORDER BY minute LIMIT %s FOR UPDATE SKIP LOCKED
@@ -492,7 +493,7 @@ def trim_rollups(*, now_ms: int, limit: int) -> int:
     deleted = 0
     with connection.cursor() as cursor:
         for tier in TIERS:
-            cursor.execute(_TRIM, [tier.minutes, to_datetime(tier.start_ms(now_ms)), limit])
+            cursor.execute(_TRIM_ROLLUPS, [tier.minutes, to_datetime(tier.start_ms(now_ms)), limit])
             deleted += cursor.rowcount
     return deleted
 
@@ -558,14 +559,14 @@ def read_totals(
             yield RollupRecord(segment_id, milliseconds(minute), tuple(mean), tuple(peak), *rest)
 
 
-# The load pipeline's watermarks and the progress of its queries
+# Pipeline status
 
-_ADVANCE = """
+_ADVANCE_WATERMARK = """
 INSERT INTO scalable_loadwatermark AS stored (reporter, watermark, updated_at) VALUES (%s, %s, %s)
 ON CONFLICT (reporter) DO UPDATE
    SET watermark = greatest(stored.watermark, excluded.watermark), updated_at = excluded.updated_at
 """
-_RECORD = """
+_RECORD_BATCH = """
 INSERT INTO scalable_loadprogress AS stored
        (query, query_id, batch_id, duration_ms, watermark_ms, reported_at_ms,
         malformed, late, future, missing)
@@ -597,7 +598,7 @@ class QueryStatus:
 
 def advance_watermark(reporter: str, *, watermark: datetime, at: datetime) -> None:
     with connection.cursor() as cursor:
-        cursor.execute(_ADVANCE, [reporter, watermark, at])
+        cursor.execute(_ADVANCE_WATERMARK, [reporter, watermark, at])
 
 
 def read_watermark_ms(reporter: str) -> int:
@@ -609,7 +610,7 @@ def read_watermark_ms(reporter: str) -> int:
 def record_batch(batch: ReportedStatus, *, now_ms: int) -> None:
     """Store a micro-batch and add its counts, unless it or a later one is already stored."""
     with connection.cursor() as cursor:
-        cursor.execute(_RECORD, {**msgspec.structs.asdict(batch), "now_ms": now_ms})
+        cursor.execute(_RECORD_BATCH, {**msgspec.structs.asdict(batch), "now_ms": now_ms})
 
 
 def read_queries(*, now_ms: int) -> list[QueryStatus]:

@@ -12,7 +12,7 @@ from django.db.models import F, Q, Sum
 from scalable.domain.errors import LeaseLost, MigrationNotFound, TopicMigrating
 from scalable.domain.migration import (
     MigrationState,
-    PartitionProgress,
+    PartitionCopy,
     Position,
     SubscriptionMode,
     parse_source,
@@ -28,14 +28,14 @@ MAX_FINISHED = 1_000
 
 @dataclass(slots=True)
 class MigrationDetails:
-    """A migration's options and progress. `hold` names the subscription that retains uncopied entries."""
+    """A migration's options and copies. `hold` names the subscription that retains uncopied entries."""
 
     actor: str
     hold: str
     segments: int
     requested_modes: dict[str, SubscriptionMode]
     warnings: list[str]
-    partitions: list[PartitionProgress]
+    partitions: list[PartitionCopy]
     observed_modes: dict[str, SubscriptionMode | None] = field(default_factory=dict)
     producers: int = 0
     consumers: int = 0

@@ -32,7 +32,7 @@ from scalable.utils import prepared
 
 @dataclass(frozen=True, slots=True)
 class OperationRecord:
-    """A split, merge or rebucket with its plan and progress.
+    """A split, merge or rebucket with its plan and phase.
 
     `timings` maps each phase to its duration in milliseconds. PLANNED is the time spent waiting for a
     worker.
@@ -126,7 +126,7 @@ VALUES (%(key)s, %(incarnation)s, %(kind)s, %(plan)s, 'PLANNED', %(actor)s, %(re
 RETURNING {_SELECTED}
 """
 _SET_EXPIRY = "lease_expires_at = clock_timestamp() + make_interval(secs => %s)"
-_SET_PROGRESS = "phase = %s, timings = %s, epoch = %s, error = NULL"
+_SET_PHASE = "phase = %s, timings = %s, epoch = %s, error = NULL"
 _SET_OUTCOME = """
 outcome = %s, finished_at = greatest(clock_timestamp(), created_at), lease_holder = NULL,
 lease_expires_at = NULL
@@ -276,8 +276,8 @@ def renew(lease: OperationLease, *, seconds: float) -> None:
 
 
 def advance(lease: OperationLease, operation: OperationRecord, *, seconds: float) -> None:
-    """Save an operation's progress and renew its lease, or raise LeaseLost."""
-    _fenced_update(lease, f"{_SET_PROGRESS}, {_SET_EXPIRY}", *_progress(operation), seconds)
+    """Save an operation's phase and renew its lease, or raise LeaseLost."""
+    _fenced_update(lease, f"{_SET_PHASE}, {_SET_EXPIRY}", *_phase_values(operation), seconds)
 
 
 def write_plan(lease: OperationLease, plan: LayoutChange) -> None:
@@ -287,7 +287,7 @@ def write_plan(lease: OperationLease, plan: LayoutChange) -> None:
 
 def succeed(lease: OperationLease, operation: OperationRecord) -> None:
     """Record success and release the segment claims, or raise LeaseLost."""
-    _fenced_update(lease, f"{_SET_PROGRESS}, {_SET_OUTCOME}", *_progress(operation), Outcome.SUCCEEDED.value)
+    _fenced_update(lease, f"{_SET_PHASE}, {_SET_OUTCOME}", *_phase_values(operation), Outcome.SUCCEEDED.value)
     _release_claims(lease.operation_id, succeeded=True)
 
 
@@ -320,7 +320,7 @@ def make_due(operation_id: str) -> None:
     rows.update(lease_expires_at=None)
 
 
-def _progress(operation: OperationRecord) -> tuple[object, ...]:
+def _phase_values(operation: OperationRecord) -> tuple[object, ...]:
     return operation.phase.value, Jsonb(dict(operation.timings)), operation.epoch
 
 

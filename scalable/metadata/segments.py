@@ -17,7 +17,7 @@ from scalable.models import Assignment, PrunedSegment
 from scalable.models import Segment as SegmentRow
 from scalable.utils import prepared
 
-# Convert between segment rows and domain `Segment` values
+# Current segments
 
 _COLUMNS = (
     "segment_id",
@@ -114,7 +114,7 @@ def segment_columns(segment: Segment) -> dict[str, Any]:
     }
 
 
-# History of pruned segments and for key lookups
+# Pruned segments and key lookups
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,7 +136,7 @@ class PrunedSegmentRecord:
 def list_pruned(incarnation: int, *, limit: int, offset: int = 0) -> tuple[list[PrunedSegmentRecord], int]:
     """Return a page of pruned segments, most recently pruned first, and the total count."""
     rows = PrunedSegment.objects.filter(topic_id=incarnation).order_by("-pk")
-    return _to_records(rows[offset : offset + limit]), rows.count()
+    return _pruned_records(rows[offset : offset + limit]), rows.count()
 
 
 def pruned_containing_hash(incarnation: int, hash16: int, *, limit: int) -> list[PrunedSegmentRecord]:
@@ -144,7 +144,7 @@ def pruned_containing_hash(incarnation: int, hash16: int, *, limit: int) -> list
     rows = PrunedSegment.objects.filter(
         topic_id=incarnation, hash_start__lte=hash16, hash_end__gte=hash16
     ).order_by("-created_epoch", "-segment_id")
-    return _to_records(rows[:limit])
+    return _pruned_records(rows[:limit])
 
 
 def pruned_ranges(refs: Collection[tuple[int, int]]) -> dict[tuple[int, int], HashRange]:
@@ -162,7 +162,7 @@ def sealed_since(incarnations: Collection[int], since: datetime) -> dict[int, li
     """Return each topic's pruned segments that were sealed at or after `since`."""
     found: dict[int, list[PrunedSegmentRecord]] = defaultdict(list)
     for row in PrunedSegment.objects.filter(topic_id__in=incarnations, sealed_at__gte=since):
-        found[row.topic_id].append(_to_record(row))
+        found[row.topic_id].append(_pruned_record(row))
     return found
 
 
@@ -185,11 +185,11 @@ def owners(incarnation: int, segment_ids: Collection[int]) -> dict[tuple[int, in
     return {(key, segment_id, bucket): str(owner) for key, segment_id, bucket, owner in found}
 
 
-def _to_records(rows: QuerySet[PrunedSegment]) -> list[PrunedSegmentRecord]:
-    return [_to_record(row) for row in rows]
+def _pruned_records(rows: QuerySet[PrunedSegment]) -> list[PrunedSegmentRecord]:
+    return [_pruned_record(row) for row in rows]
 
 
-def _to_record(row: PrunedSegment) -> PrunedSegmentRecord:
+def _pruned_record(row: PrunedSegment) -> PrunedSegmentRecord:
     return PrunedSegmentRecord(
         row.segment_id,
         HashRange(row.hash_start, row.hash_end),

@@ -33,23 +33,23 @@ from scalable.models import (
     TopicStats,
 )
 
-# Add to, read and expire the stats history
+# History
 
 Topics = QuerySet[Topic] | list[int]
 """A query for topics, or their incarnations."""
 
 TRAFFIC_COLUMNS = tuple(field.name for field in fields(Traffic))
-PROGRESS_COLUMNS = ("backlog", "lag_ms")
+SUBSCRIPTION_LEVEL_COLUMNS = ("backlog", "lag_ms")
 MAX_EXPIRED_ROWS = 50_000
 _CURRENT = -1
 
-_ADD = """
+_ADD_HISTORY = """
 INSERT INTO scalable_{owner}delta AS delta (step_ms, start_ms, {owner}_id, {columns})
 SELECT step_ms, %s::bigint / step_ms * step_ms, added.*
 FROM unnest(%s::integer[]) AS step_ms, unnest({arrays}) AS added
 ON CONFLICT ({owner}_id, step_ms, start_ms) DO UPDATE SET {sums}
 """
-_EXPIRE = """
+_EXPIRE_HISTORY = """
 DELETE FROM {table} WHERE ctid = ANY(ARRAY(
     SELECT ctid FROM {table} WHERE step_ms = %s AND start_ms < %s LIMIT %s FOR UPDATE SKIP LOCKED))
 """
@@ -66,7 +66,7 @@ def add_history(
     rows = [(key, *values) for key, values in deltas.items() if any(values)]
     if not rows:
         return
-    statement = _ADD.format(
+    statement = _ADD_HISTORY.format(
         owner=owner,
         columns=", ".join(columns),
         arrays=", ".join("%s::bigint[]" for _ in rows[0]),
@@ -81,7 +81,7 @@ def expire_history(now_ms: int) -> None:
     """Delete steps that ended before the retention of their resolution."""
     with connection.cursor() as cursor:
         for model in (TopicDelta, SubscriptionDelta):
-            statement = _EXPIRE.format(table=model._meta.db_table)
+            statement = _EXPIRE_HISTORY.format(table=model._meta.db_table)
             for step_ms, retention_ms in RETENTION_BY_STEP_MS.items():
                 cursor.execute(statement, [step_ms, now_ms - retention_ms - step_ms, MAX_EXPIRED_ROWS])
 
@@ -105,7 +105,7 @@ def read_subscription_levels(subscription_id: int, steps: range) -> list[Sequenc
     """Return a subscription's backlog and lag at the end of each step."""
     current = SubscriptionStats.objects.filter(pk=subscription_id)
     deltas = SubscriptionDelta.objects.filter(subscription_id=subscription_id)
-    return _rewind(current, deltas, PROGRESS_COLUMNS, steps)
+    return _rewind(current, deltas, SUBSCRIPTION_LEVEL_COLUMNS, steps)
 
 
 def _rewind(
@@ -119,9 +119,14 @@ def _rewind(
     return rewind(sums.pop(_CURRENT, [0] * len(columns)), sums, steps)
 
 
-# Build subscription lists and topic totals from the stats collector's last measurements
+# Subscription lists and totals
 
-_COLUMNS = {"name": "name", "rate": "stats__ack_rate", "backlog": "stats__backlog", "lag": "stats__lag_ms"}
+_SUMMARY_COLUMNS = {
+    "name": "name",
+    "rate": "stats__ack_rate",
+    "backlog": "stats__backlog",
+    "lag": "stats__lag_ms",
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -191,7 +196,7 @@ def list_subscriptions(
     topics: Topics, criteria: SubscriptionFilter, *, limit: int, offset: int = 0
 ) -> list[SubscriptionSummary]:
     """Return a page of the topics' subscriptions, with a constant number of queries."""
-    column = F(_COLUMNS[criteria.sort])
+    column = F(_SUMMARY_COLUMNS[criteria.sort])
     order = column.desc(nulls_last=True) if criteria.descending else column.asc(nulls_first=True)
     rows = _matching(topics, criteria).select_related("topic__namespace", "topic__stats", "stats")
     rows = rows.order_by(order, "name", "pk")
@@ -276,7 +281,7 @@ def _to_summary(row: Subscription, consumers: int) -> SubscriptionSummary:
     )
 
 
-# Store measurements, and record how they differ from the previous ones
+# Measurements
 
 _PROTECT = "SELECT id FROM {table} WHERE id = ANY(%s::bigint[]) FOR KEY SHARE SKIP LOCKED"
 
@@ -295,12 +300,12 @@ def store_measurements(measurements: Mapping[int, Measurement], *, at_ms: int) -
     """Store measurements by incarnation, unless a topic was deleted or has a newer measurement."""
     locked = TopicStats.objects.select_for_update().filter(pk__in=_protect(Topic, measurements))
     rows = [row for row in locked.order_by("pk") if (row.measured_at_ms or 0) < at_ms]
-    deltas, progress = {}, {}
+    deltas, levels = {}, {}
     for row in rows:
         measured = measurements[row.pk]
         previous, elapsed_ms = attrgetter(*Levels._fields)(row), at_ms - (row.measured_at_ms or 0)
         deltas[row.pk] = [new - old for new, old in zip(measured.levels, previous, strict=True)]
-        progress.update({key: (each, elapsed_ms) for key, each in measured.subscriptions.items()})
+        levels.update({key: (each, elapsed_ms) for key, each in measured.subscriptions.items()})
         row.msg_rate_in, row.byte_rate_in, row.msg_rate_out, row.byte_rate_out = measured.rates
         row.backlog, row.storage_bytes, row.active_segments = measured.levels
         row.lag_ms, row.measured_at_ms = measured.lag_ms, at_ms
@@ -309,17 +314,17 @@ def store_measurements(measurements: Mapping[int, Measurement], *, at_ms: int) -
     columns = [*Rates._fields, *Levels._fields, "lag_ms", "measured_at_ms", "active_at_ms", "due_at_ms"]
     TopicStats.objects.bulk_create(rows, update_conflicts=True, unique_fields=["pk"], update_fields=columns)
     add_history("topic", Levels._fields, deltas, at_ms=at_ms)
-    _store_subscriptions(progress, count_consumers(list(progress), list(measurements)), at_ms)
+    _store_subscriptions(levels, count_consumers(list(levels), list(measurements)), at_ms)
 
 
 def _store_subscriptions(
-    progress: Mapping[int, tuple[SubscriptionLevels, int]], consumers: Mapping[int | None, int], at_ms: int
+    levels: Mapping[int, tuple[SubscriptionLevels, int]], consumers: Mapping[int | None, int], at_ms: int
 ) -> None:
-    keys = _protect(Subscription, progress)
+    keys = _protect(Subscription, levels)
     previous = SubscriptionStats.objects.in_bulk(keys)
     rows, deltas = [], {}
     for key in keys:
-        new, elapsed_ms = progress[key]
+        new, elapsed_ms = levels[key]
         old = previous.get(key) or SubscriptionStats(acknowledged=new.acknowledged)
         ack_rate = round(new.acknowledged_since(old.acknowledged) * 1000 / elapsed_ms, 3)
         consumption = Consumption(
@@ -339,7 +344,7 @@ def _store_subscriptions(
         update_fields=[*SubscriptionLevels._fields, "ack_rate", "consumer_capacity"],
         batch_size=1_000,
     )
-    add_history("subscription", PROGRESS_COLUMNS, deltas, at_ms=at_ms)
+    add_history("subscription", SUBSCRIPTION_LEVEL_COLUMNS, deltas, at_ms=at_ms)
 
 
 def _protect(model: type[Topic | Subscription], keys: Collection[int]) -> list[int]:

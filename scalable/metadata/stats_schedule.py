@@ -1,14 +1,17 @@
-"""Decide when the collector measures each topic. The longer a topic is idle, the less often it is due."""
+"""Decide when the collector measures each topic. The longer a topic is idle, the less often it is due.
+
+This is apart from `stats`, which depends on the modules that schedule measurements.
+"""
 
 from collections.abc import Collection
 
 from django.db import connection, transaction
 
-MAX_INTERVAL_MS = 1_800_000
-MAX_DISCOVERED = 5_000
+MAX_MEASUREMENT_INTERVAL_MS = 1_800_000
+MAX_DISCOVERED_TOPICS = 5_000
 
 # The key share lock conflicts only with the deletion of the topic.
-_MARK_ACTIVE = """
+_SCHEDULE = """
 INSERT INTO scalable_topicstats AS stats (topic_id, due_at_ms, active_at_ms)
 SELECT id, now_ms, now_ms
 FROM scalable_topic, (SELECT floor(extract(epoch FROM statement_timestamp()) * 1000) AS now_ms) AS clock
@@ -21,7 +24,7 @@ _DISCOVER = """
 SELECT topic.id FROM scalable_topic topic LEFT JOIN scalable_topicstats stats ON stats.topic_id = topic.id
 WHERE stats.active_segments IS DISTINCT FROM topic.active_segments LIMIT %s
 """
-_CLAIM = """
+_CLAIM_DUE = """
 UPDATE scalable_topicstats
 SET due_at_ms = %(now_ms)s + least(greatest((%(now_ms)s - active_at_ms) / 4, 1), %(max_ms)s)
 WHERE topic_id = ANY(ARRAY(
@@ -31,27 +34,27 @@ RETURNING topic_id
 """
 
 
-def mark_active(incarnations: Collection[int]) -> list[int]:
+def schedule_measurement(incarnations: Collection[int]) -> list[int]:
     """Schedule an immediate measurement of topics and lock their stats rows. Return those that exist."""
     with connection.cursor() as cursor:
-        cursor.execute(_MARK_ACTIVE, [list(incarnations)])
+        cursor.execute(_SCHEDULE, [list(incarnations)])
         return [key for (key,) in cursor.fetchall()]
 
 
-def mark_active_on_commit(incarnation: int) -> None:
-    """Call `mark_active` after the commit, so that the caller holds no locks if it has to wait."""
-    transaction.on_commit(lambda: mark_active([incarnation]), robust=True)
+def schedule_measurement_on_commit(incarnation: int) -> None:
+    """Call `schedule_measurement` after the commit, so that the caller holds no locks if it has to wait."""
+    transaction.on_commit(lambda: schedule_measurement([incarnation]), robust=True)
 
 
-def discover() -> None:
+def discover_topics() -> None:
     """Schedule a measurement of the topics that are new or whose segment count has changed."""
     with connection.cursor() as cursor:
-        cursor.execute(_DISCOVER, [MAX_DISCOVERED])
-        mark_active([key for (key,) in cursor.fetchall()])
+        cursor.execute(_DISCOVER, [MAX_DISCOVERED_TOPICS])
+        schedule_measurement([key for (key,) in cursor.fetchall()])
 
 
-def claim(*, now_ms: int, limit: int) -> list[int]:
+def claim_due(*, now_ms: int, limit: int) -> list[int]:
     """Return the most overdue topics, and postpone each by a quarter of the time that it has been idle."""
     with connection.cursor() as cursor:
-        cursor.execute(_CLAIM, {"now_ms": now_ms, "limit": limit, "max_ms": MAX_INTERVAL_MS})
+        cursor.execute(_CLAIM_DUE, {"now_ms": now_ms, "limit": limit, "max_ms": MAX_MEASUREMENT_INTERVAL_MS})
         return [key for (key,) in cursor.fetchall()]

@@ -22,13 +22,9 @@ from scalable.domain.topics import Layout
 from scalable.metadata import autoscale
 from scalable.metadata.clock import ClockTimestamp, milliseconds, optional_milliseconds, to_datetime
 from scalable.metadata.segments import LAYOUT_SEGMENTS, parse_segments, read_segments
-from scalable.metadata.stats_schedule import mark_active_on_commit
+from scalable.metadata.stats_schedule import schedule_measurement_on_commit
 from scalable.models import Assignment, ConsumerRegistration, PrunedSegment, Segment, Subscription, Topic
 from scalable.utils import prepared
-
-# Subscriptions, consumer registrations and segment ownership.
-#
-# Code that changes ownership must hold the subscription lock for both its reads and its writes.
 
 # A wide split changes hundreds of rows. Passing arrays avoids the cost of building model instances.
 _WRITE_OWNERSHIPS = """
@@ -210,7 +206,7 @@ def insert(
         holds_pruning=holds_pruning,
         created_at=ClockTimestamp(),
     )
-    mark_active_on_commit(incarnation)
+    schedule_measurement_on_commit(incarnation)
     return _select("id = %s", row.pk)[0]
 
 
@@ -225,7 +221,7 @@ def delete(subscription_id: int) -> None:
     if row is not None:
         if row.holds_pruning and not is_reserved(row.name):
             Topic.objects.filter(pk=row.topic_id).update(unsubscribed_at=ClockTimestamp())
-        mark_active_on_commit(row.topic_id)
+        schedule_measurement_on_commit(row.topic_id)
         autoscale.schedule(row.topic_id)  # The topic's consumer count changed.
 
 
@@ -298,6 +294,8 @@ def remove_consumers(subscription_id: int, names: Collection[str]) -> bool:
 
 
 # Ownership
+#
+# Code that changes ownership must hold the subscription lock for both its reads and its writes.
 
 
 def ownerships(subscription_id: int) -> Ownerships:
@@ -394,7 +392,7 @@ def _row(subscription_id: int, key: BucketKey, owned: Ownership, drained: bool) 
     return (subscription_id, key.segment_id, key.bucket, *owners, drained)
 
 
-# Track since when a subscription has had no consumer.
+# Idle subscriptions
 #
 # The expiry sweep starts the clock. Every consumer that connects resets it, however briefly it stays. So does
 # a seek or skip, because REST clients can consume that way without connecting.
@@ -413,7 +411,7 @@ def idle_since_ms(subscription_id: int) -> int | None:
     return optional_milliseconds(rows.values_list("idle_since", flat=True).first())
 
 
-# Lock-free reads of segment assignments, for consumer notifications and statistics
+# Lock-free reads of assignments
 
 # One statement gives a consistent snapshot. It returns one row even if nothing is assigned. Only a segment's
 # first row carries the bucket splits, or the result would be quadratic in the bucket count.
@@ -556,7 +554,7 @@ def list_consumers(incarnation: int) -> Mapping[int, tuple[AssignedConsumer, ...
     return {key: tuple(consumers) for key, consumers in by_subscription.items()}
 
 
-# Read positions of CHECKPOINT groups
+# Checkpoint groups
 
 
 def checkpoint_positions(subscription_id: int) -> dict[int, int]:
@@ -605,10 +603,10 @@ def pruned_extents(incarnation: int) -> Mapping[int, PrunedExtent]:
     return {segment_id: PrunedExtent(end, tuple(child_ids)) for segment_id, end, child_ids in found}
 
 
-# Read the multi-topic subscriptions that share a name within a namespace
+# Multi-topic subscriptions
 
 # A segment in handover counts for its next owner. Otherwise it would be moved twice.
-_COUNTS = """
+_GROUP_COUNTS = """
 SELECT topic.namespace_id, subscription.name, subscription.id, subscription.assignment_generation,
        member.name, count(unit.segment_id)
   FROM scalable_subscription AS subscription
@@ -633,7 +631,7 @@ def list_groups() -> list[SubscriptionGroup]:
     """Return a consistent snapshot of the groups that have consumers."""
     groups: dict[tuple[int, str], SubscriptionGroup] = defaultdict(SubscriptionGroup)
     with connection.cursor() as cursor:
-        cursor.execute(_COUNTS)
+        cursor.execute(_GROUP_COUNTS)
         for namespace_id, name, subscription_id, generation, consumer, count in cursor.fetchall():
             group = groups[namespace_id, name]
             group.generations[subscription_id] = generation

@@ -31,7 +31,7 @@ from scalable.models import Segment as SegmentRow
 from scalable.models import Topic as TopicRow
 from scalable.utils import prepared
 
-# Read and write topics and their layouts
+# Reading and locking
 
 _LOCK_NAMESPACE = "SELECT id, deleting FROM scalable_namespace WHERE tenant = %s AND name = %s FOR SHARE"
 
@@ -189,7 +189,9 @@ def segment_ids(incarnations: Collection[int]) -> set[tuple[int, int]]:
     return set(rows.values_list("topic_id", "segment_id"))
 
 
-# Except for `insert`, the write functions below require the caller to hold the topic lock.
+# Writing
+#
+# Except for `insert`, these functions require the caller to hold the topic lock.
 
 
 def insert(
@@ -354,12 +356,17 @@ def _to_record(row: prepared.Row) -> TopicRecord:
     )
 
 
-# List topic summaries with a constant number of queries per page
+# Summaries
 
 MAX_EXACT_COUNT = 10_000
 """Filtered lists stop counting matches at this number."""
-_COLUMNS = {"name": "name", "created": "created_at", "segments": "active_segments", "rate": "msg_rate_in"}
-_STATS_COLUMNS = {
+_SORT_COLUMNS = {
+    "name": "name",
+    "created": "created_at",
+    "segments": "active_segments",
+    "rate": "msg_rate_in",
+}
+_STATS_SORT_COLUMNS = {
     "published": "msg_rate_in",
     "delivered": "msg_rate_out",
     "backlog": "backlog",
@@ -456,11 +463,11 @@ def _unfinished() -> Exists:
 
 
 def _sorted(rows: QuerySet[Topic], criteria: TopicFilter) -> QuerySet[Topic]:
-    if criteria.sort in _STATS_COLUMNS:
-        value = F(f"stats__{_STATS_COLUMNS[criteria.sort]}")
+    if criteria.sort in _STATS_SORT_COLUMNS:
+        value = F(f"stats__{_STATS_SORT_COLUMNS[criteria.sort]}")
         order = value.desc(nulls_last=True) if criteria.descending else value.asc(nulls_first=True)
         return rows.order_by(order, "name", "namespace_id")
-    columns = dict.fromkeys((_COLUMNS[criteria.sort], "name", "namespace_id"))
+    columns = dict.fromkeys((_SORT_COLUMNS[criteria.sort], "name", "namespace_id"))
     sign = "-" if criteria.descending else ""
     return rows.order_by(*(f"{sign}{column}" for column in columns))
 
@@ -487,7 +494,7 @@ def _to_stats(row: TopicStats | None) -> ListedStats | None:
     return ListedStats(*(getattr(row, name) for name in ListedStats._fields))
 
 
-# Names of deleted topics
+# Tombstones
 
 MAX_TOMBSTONES = 1_000_000
 
@@ -510,6 +517,8 @@ def delete_tombstone(name: TopicName) -> bool:
     return deleted > 0
 
 
+# Cascading deletes
+#
 # Delete a row and its dependent rows in one statement. The ORM needs one or two statements per table.
 
 
@@ -518,11 +527,11 @@ def _delete_cascading(model: type[Model], key: int) -> None:
 
     No signals are sent. If any other reference to a deleted row remains, the commit fails.
     """
-    prepared.execute(_build_statement(model), {"key": key})
+    prepared.execute(_build_cascade(model), {"key": key})
 
 
 @functools.cache
-def _build_statement(model: type[Model]) -> str:
+def _build_cascade(model: type[Model]) -> str:
     steps = (f"step_{number} AS ({each})" for number, each in enumerate(_delete_dependents(model, "%(key)s")))
     return f"WITH {', '.join(steps)} DELETE FROM {model._meta.db_table} WHERE id = %(key)s"
 

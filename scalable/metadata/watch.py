@@ -18,7 +18,7 @@ from django.db.models.expressions import RawSQL
 
 from scalable.domain.names import TopicName
 from scalable.domain.segments import Segment
-from scalable.metadata.segments import read_segments as read_rows
+from scalable.metadata.segments import read_segments as read_segment_rows
 from scalable.models import Segment as SegmentRow
 from scalable.models import Topic as TopicRow
 
@@ -127,7 +127,7 @@ def read_segments(incarnation: int, *, since_epoch: int = BEFORE_ALL_EPOCHS) -> 
     """Return the segments created or sealed after `since_epoch` (by default, all), sorted by id."""
     later = Q(created_epoch__gt=since_epoch) | Q(sealed_epoch__gt=since_epoch)
     rows = SegmentRow.objects.filter(later, topic_id=incarnation).order_by("segment_id")
-    return [segment for segment, _ in read_rows(rows)]
+    return [segment for segment, _ in read_segment_rows(rows)]
 
 
 def read_descendants(incarnation: int, segment_id: int, *, limit: int) -> tuple[int, list[Segment]]:
@@ -137,7 +137,7 @@ def read_descendants(incarnation: int, segment_id: int, *, limit: int) -> tuple[
     """
     descendants = RawSQL(_DESCENDANTS, (incarnation, segment_id, incarnation))
     rows = SegmentRow.objects.filter(topic_id=incarnation, segment_id__in=descendants).order_by("segment_id")
-    found = read_rows(rows[:limit], "topic__epoch")
+    found = read_segment_rows(rows[:limit], "topic__epoch")
     return found[0][1][0] if found else 0, [segment for segment, _ in found]
 
 

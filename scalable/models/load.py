@@ -33,7 +33,7 @@ class SegmentLoad(models.Model):
 
 
 class LoadWatermark(models.Model):
-    """A load reporter's progress. Its reports are complete up to `watermark`."""
+    """A load reporter's watermark. Its reports are complete up to `watermark`."""
 
     reporter = models.CharField(max_length=255, primary_key=True)
     watermark = models.DateTimeField()

@@ -7,7 +7,7 @@ from scalable.models.topics import Topic
 
 
 class Operation(models.Model):
-    """A split, merge or rebucket with its plan, progress and worker lease.
+    """A split, merge or rebucket with its plan, phase and worker lease.
 
     `timings` maps each phase to its duration in milliseconds.
     """

@@ -15,7 +15,7 @@ class Installation(models.Model):
     """The identity of this installation, in a single row.
 
     `installation_id` is part of every origin stream, and changes after a restore. `lineage_id` never changes,
-    so peers use it to recognize the installation. `signing_key` signs the progress that they store for it.
+    so peers use it to recognize the installation. `signing_key` signs the positions that they store for it.
     """
 
     id = models.SmallIntegerField(primary_key=True, default=1)
@@ -70,7 +70,7 @@ class ReplicationLink(models.Model):
     """The replication of one topic to one peer. It exists together with its reserved subscription.
 
     A replicator leases the link, and `lease_token` fences its writes. `confirmed` is
-    the progress that the peer last reported, and `rejected` lists the messages at which streams have stopped.
+    the position that the peer last reported, and `rejected` lists the messages at which streams have stopped.
     """
 
     topic = models.ForeignKey(Topic, on_delete=models.CASCADE, related_name="replication_links")
@@ -126,7 +126,7 @@ class ReplicationGap(models.Model):
 
 
 class ReplicationSource(models.Model):
-    """The progress of all origin streams that one installation sends to a topic.
+    """The positions of all origin streams that one installation sends to a topic.
 
     `state` is a `scalable.wire.replication.SourceState`. `version` is random, because a restored database
     would repeat the values of a counter. Only `role` may use the row, and no other row of the topic may use

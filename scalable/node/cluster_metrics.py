@@ -20,7 +20,7 @@ from scalable.services.stats.metrics import StorageMetrics, read_storage_metrics
 from scalable.storage.pulsar import cluster as pulsar_cluster
 from scalable.storage.pulsar.catalog import stored_bytes
 
-# Component health, restarts, the load pipeline and periodic tasks
+# Health
 
 MAX_LABEL_CHARACTERS = 200
 
@@ -78,7 +78,7 @@ def _pipeline_metrics(checked: cluster.Health) -> Iterator[Metric]:
     yield from (lag, duration, skipped)
 
 
-# Scaling consumers
+# Consumer lag
 
 LAG_LABELS = ["topic", "subscription", "type"]
 
@@ -98,9 +98,9 @@ def lag_metrics() -> Iterator[Metric]:
     yield from (lag, suggested)
 
 
-# Storage, quotas and the disk
+# Storage and quotas
 
-COUNTERS = {
+LOSS_COUNTERS = {
     "dropped_messages": "Unacknowledged messages deleted to make space, and skipped corrupt ones.",
     "expired_messages": "Unacknowledged messages deleted by a TTL.",
     "trimmed_messages": "Acknowledged messages deleted ahead of retention.",
@@ -114,7 +114,7 @@ def storage_metrics() -> Iterator[Metric]:
     yield GaugeMetricFamily(
         "scalable_pulsar_storage_bytes", "Size of the messages in Pulsar.", value=stored_bytes()
     )
-    for name, text in COUNTERS.items():
+    for name, text in LOSS_COUNTERS.items():
         yield CounterMetricFamily(f"scalable_{name}", text, value=stats.counters[name])
     available = GaugeMetricFamily("scalable_disk_available_bytes", "Disk space left for messages.")
     if stats.disk is not None:
@@ -209,7 +209,7 @@ def node_transaction_metrics() -> Iterator[Metric]:
 
 # Replication, by peer
 
-_GAUGES = {
+_PEER_GAUGES = {
     "links_with_gaps": ("scalable_replication_links_with_gaps", "Topics with an unacknowledged gap."),
     "msg_rate": ("scalable_replication_messages_per_second", "Messages sent to the peer per second."),
     "byte_rate": ("scalable_replication_bytes_per_second", "Bytes sent to the peer per second."),
@@ -228,7 +228,7 @@ def replication_metrics() -> Iterator[Metric]:
         for state in LinkState:
             links.add_metric([peer, state.value], total.links.get(state, 0))
     yield links
-    for attribute, (name, description) in _GAUGES.items():
+    for attribute, (name, description) in _PEER_GAUGES.items():
         gauge = GaugeMetricFamily(name, description, labels=["peer"])
         for peer, total in totals.items():
             gauge.add_metric([peer], getattr(total, attribute))
@@ -237,28 +237,28 @@ def replication_metrics() -> Iterator[Metric]:
 
 # Replicated subscriptions
 
-SUBSCRIPTION_LABELS = ["topic", "subscription"]
-MAX_SUBSCRIPTIONS = 200
+REPLICATED_SUBSCRIPTION_LABELS = ["topic", "subscription"]
+MAX_REPLICATED_SUBSCRIPTIONS = 200
 
 
 def replicated_subscription_metrics() -> Iterator[Metric]:
     exchanged = GaugeMetricFamily(
         "scalable_replicated_subscription_exchange_timestamp_seconds",
         "Unix time of the last exchange of progress with a peer, or 0.",
-        labels=SUBSCRIPTION_LABELS,
+        labels=REPLICATED_SUBSCRIPTION_LABELS,
     )
     conflict = GaugeMetricFamily(
         "scalable_replicated_subscription_conflict",
         "1 if a peer ignores the subscription.",
-        labels=SUBSCRIPTION_LABELS,
+        labels=REPLICATED_SUBSCRIPTION_LABELS,
     )
-    for topic, name, exchanged_at_ms, has_conflict in list_stalest(limit=MAX_SUBSCRIPTIONS):
+    for topic, name, exchanged_at_ms, has_conflict in list_stalest(limit=MAX_REPLICATED_SUBSCRIPTIONS):
         exchanged.add_metric([str(topic), name], (exchanged_at_ms or 0) / 1000)
         conflict.add_metric([str(topic), name], has_conflict)
     yield from (exchanged, conflict)
 
 
-# Unfinished migrations of Pulsar topics
+# Migrations
 
 
 def migration_metrics() -> Iterator[Metric]:
@@ -273,13 +273,13 @@ def migration_metrics() -> Iterator[Metric]:
     )
     for migration in list_unfinished():
         labels, partitions = [str(migration.topic)], migration.details.partitions
-        copied.add_metric(labels, sum(progress.copied_messages for progress in partitions))
-        remaining.add_metric(labels, sum(progress.remaining_entries for progress in partitions))
+        copied.add_metric(labels, sum(copy.copied_messages for copy in partitions))
+        remaining.add_metric(labels, sum(copy.remaining_entries for copy in partitions))
         failing.add_metric(labels, int(migration.details.error is not None))
     yield from (copied, remaining, failing)
 
 
-# Attached Pulsar clusters
+# Attached clusters
 
 
 def attached_metrics() -> Iterator[Metric]:

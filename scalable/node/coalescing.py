@@ -8,7 +8,7 @@ from scalable.domain.errors import SessionSuperseded
 from scalable.metadata.subscriptions import AssignmentVersion, SubscriptionRecord
 from scalable.node.executor import Call
 from scalable.services.controller import assignment
-from scalable.services.controller import sessions as controller
+from scalable.services.controller import sessions as session_service
 from scalable.services.controller.assignment import Assignments, Release, ReleaseError
 from scalable.services.controller.sessions import ConsumerSession, Leader
 from scalable.services.messages import streams
@@ -171,7 +171,10 @@ class CoalescedServices:
     ) -> Sequence[SessionSuperseded | None]:
         leader, subscription_id = key
         return await self._call(
-            controller.register_consumers, leader=leader, subscription_id=subscription_id, sessions=sessions
+            session_service.register_consumers,
+            leader=leader,
+            subscription_id=subscription_id,
+            sessions=sessions,
         )
 
     async def _release_all(

@@ -14,7 +14,7 @@ from django.db import Error
 from scalable.domain.access import Permission, Scope, Subject
 from scalable.domain.errors import ScalableError, TooManyRequests, Unauthenticated
 from scalable.metadata import presence
-from scalable.metadata.access import AccessRules, SessionState, find_valid_sessions
+from scalable.metadata.access import AccessRules, LoginState, find_valid_logins
 from scalable.metadata.presence import ConnectionRecord
 from scalable.node.executor import Call
 from scalable.node.notifier import access_key, notifier
@@ -24,9 +24,9 @@ from scalable.services.access.authorization import rules
 logger = logging.getLogger(__name__)
 
 
-# Track open WebSockets and close those that are no longer authorized.
+# Authorization
 #
-# Permissions are rechecked whenever the ACLs change. Console sessions are polled with a single query.
+# Permissions are rechecked whenever the ACLs change. Console logins are polled with a single query.
 
 CHECKS_PER_YIELD = 500
 RETRY_AFTER_SECONDS = 1.0
@@ -43,12 +43,12 @@ class Login:
 
 @dataclass(frozen=True, slots=True)
 class Credentials:
-    """A client's identity and the permission its socket needs. `session` is None for a token."""
+    """A client's identity and the permission its socket needs. `login` is None for a token."""
 
     subject: Subject
     permission: Permission
     scope: Scope
-    session: Login | None = None
+    login: Login | None = None
 
 
 class Connection(Protocol):
@@ -107,21 +107,21 @@ class ConnectionRegistry:
                 await watch.wait(settings.SCALABLE_ACCESS_RESYNC_SECONDS / 2)
 
     async def check(self, call: Call) -> None:
-        """Evict the sockets whose token, permission or session is no longer valid."""
+        """Evict the sockets whose token, permission or login is no longer valid."""
         known = await call(rules.refresh)
         if known is not self._checked:
             await self._check_rules(known)
             self._checked = known
-        sessions = {
-            connection: credentials.session
+        logins = {
+            connection: credentials.login
             for connection, credentials in self._connections.items()
-            if credentials.session
+            if credentials.login
         }
-        if sessions:
-            users = {session.key: session.user_id for session in sessions.values()}
-            alive = await call(find_valid_sessions, users)
-            for connection, session in sessions.items():
-                self._check_session(connection, session, alive.get(session.key))
+        if logins:
+            users = {login.key: login.user_id for login in logins.values()}
+            alive = await call(find_valid_logins, users)
+            for connection, login in logins.items():
+                self._check_login(connection, login, alive.get(login.key))
 
     async def _check_rules(self, known: AccessRules) -> None:
         for number, (connection, credentials) in enumerate(tuple(self._connections.items()), start=1):
@@ -132,11 +132,11 @@ class ConnectionRegistry:
             if number % CHECKS_PER_YIELD == 0:
                 await asyncio.sleep(0)
 
-    def _check_session(self, connection: Connection, session: Login, state: SessionState | None) -> None:
+    def _check_login(self, connection: Connection, login: Login, state: LoginState | None) -> None:
         credentials = self._connections.get(connection)
         if credentials is None:
             return
-        if state is None or state.auth_hash != session.auth_hash:
+        if state is None or state.auth_hash != login.auth_hash:
             self._evict(connection, Unauthenticated(problem="the login session has ended"))
         elif (state.role, state.superuser) != (credentials.subject.role, credentials.subject.superuser):
             self._evict(
@@ -163,9 +163,11 @@ def _check_limit(count: int, limit: int) -> None:
 connection_registry = ConnectionRegistry()
 
 
-# Record this node's producers and queue consumers in the database, where every node can see them
+# Presence
+#
+# The database lists this node's producers and queue consumers, so that every node can see them.
 
-RECONCILE_SECONDS = 5.0
+PRESENCE_RECONCILE_SECONDS = 5.0
 
 
 class PresenceTracker:

@@ -15,13 +15,13 @@ from scalable.metadata.timelines import current_timeline
 from scalable.node import pubsub
 from scalable.node.appender import Appender
 from scalable.node.coalescing import CoalescedServices
-from scalable.node.connections import RECONCILE_SECONDS, PresenceTracker, connection_registry
+from scalable.node.connections import PRESENCE_RECONCILE_SECONDS, PresenceTracker, connection_registry
 from scalable.node.executor import ServiceExecutor
 from scalable.node.leader import SessionTracker
 from scalable.node.sampling import FINISH_SECONDS, SamplePublisher, sampler
 from scalable.node.tail_cache import tail_cache
 from scalable.services import cluster, timelines
-from scalable.services.controller import sessions as controller
+from scalable.services.controller import sessions as session_service
 from scalable.services.subscriptions import reconcile
 from scalable.storage.pulsar.payloads import close_transfers
 
@@ -91,7 +91,7 @@ class Node:
         self.presence = PresenceTracker(self.id, self.call)
         self._executor = ServiceExecutor(threads=settings.SCALABLE_EXECUTOR_THREADS)
         self.timeline = await self._executor.call(current_timeline, refresh=True)
-        await self.call(controller.register_node, node_id=self.id, url=self.url)
+        await self.call(session_service.register_node, node_id=self.id, url=self.url)
         await self.call(cluster.record_start, "node", self.url)
         self._heartbeat_at, self._not_ready_reason = time.monotonic(), None
         if settings.SCALABLE_TOPICS_ENABLED:
@@ -111,7 +111,7 @@ class Node:
             self._start_topic_tasks(self._sample_publisher)
 
     def _start_topic_tasks(self, publisher: SamplePublisher) -> None:
-        self._start_task("presence", self.presence.reconcile, every_seconds=RECONCILE_SECONDS)
+        self._start_task("presence", self.presence.reconcile, every_seconds=PRESENCE_RECONCILE_SECONDS)
         self._start_task("balance", self._balance_groups, every_seconds=SESSIONS_SECONDS)
         self._start_task("sessions", self._sweep_sessions, every_seconds=SESSIONS_SECONDS)
         self._start_task(
@@ -166,7 +166,7 @@ class Node:
             if self._sample_publisher is not None:
                 await sampler.finish(self._sample_publisher, executor.call)
                 await asyncio.wait_for(sampler.traffic.report(executor.call), FINISH_SECONDS)
-            await executor.call(controller.remove_node, node_id=self.id)
+            await executor.call(session_service.remove_node, node_id=self.id)
         except Exception:
             logger.warning("Could not deregister the node. Its leases will expire", exc_info=True)
         await asyncio.to_thread(executor.close)
@@ -184,7 +184,7 @@ class Node:
     async def _heartbeat(self) -> None:
         started_at = time.monotonic()
         try:
-            await self.call(controller.heartbeat_node, node_id=self.id, url=self.url)
+            await self.call(session_service.heartbeat_node, node_id=self.id, url=self.url)
         except Exception:
             self._not_ready_reason = "the heartbeat cannot be written"
             raise

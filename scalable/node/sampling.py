@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from itertools import islice
 from operator import add
 
+from scalable.domain.access import SYSTEM_TENANT
 from scalable.domain.errors import BatchInvalid
 from scalable.domain.keyspace import HashRange
 from scalable.domain.load import IDLE_INTERVAL_SECONDS, HotKeys, abbreviate_key
@@ -17,25 +18,26 @@ from scalable.domain.stats import STEP_MS, Traffic
 from scalable.node.executor import Call
 from scalable.node.notifier import Watch, notifier, policy_key, topic_key
 from scalable.services.messages import load_samples
-from scalable.services.messages.load_samples import UNSAMPLED_TENANT, NewSegment, TopicSampling
+from scalable.services.messages.load_samples import NewSegment, TopicSampling
 from scalable.services.stats.collector import record_traffic
 from scalable.wire.frames import PARTS, Publish
-from scalable.wire.load import MAX_SAMPLES, KeyCounts, Sample, SampleMessage, encode_message
+from scalable.wire.load import MAX_SAMPLES, KeyCounts, Sample, SampleMessage, encode_sample_message
 from scalable.wire.records.batch import decode_keys
 from scalable.wire.records.header import BatchHeader, Mode
 
 logger = logging.getLogger(__name__)
 
 
-# Sample the keys of stored batches to find hot keys, within a CPU budget.
+# Hot keys
 #
-# Batches are selected by time alone, so the sample is not biased by their contents.
+# Keys are sampled within a CPU budget. Batches are selected by time alone, so that their contents do not bias
+# the sample.
 
-RECORDS_PER_SECOND = 10_000
+KEY_RECORDS_PER_SECOND = 10_000
 """Decoding a key takes 0.2 to 0.3 microseconds, so this uses under 1% of a core."""
-MAX_RECORDS = 4_000
+MAX_KEY_RECORDS = 4_000
 """The most records sampled from one batch, and the capacity of the token bucket."""
-MAX_BYTES = 1024 * 1024
+MAX_KEY_BATCH_BYTES = 1024 * 1024
 BATCH_COST_RECORDS = 20
 """The fixed cost of sampling a batch, in records."""
 
@@ -46,12 +48,16 @@ class HotKeySampler:
     def __init__(self, *, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
         self._refilled_at = clock()
-        self._budget = float(MAX_RECORDS)
+        self._budget = float(MAX_KEY_RECORDS)
         self._rotation = 0
 
     def keys(self, batch: bytes, header: BatchHeader) -> list[str]:
         """Return the sampled keys of a batch, or an empty list if it is skipped."""
-        if header.mode is not Mode.KEYED or header.uncompressed_bytes > MAX_BYTES or not self._has_budget():
+        if (
+            header.mode is not Mode.KEYED
+            or header.uncompressed_bytes > MAX_KEY_BATCH_BYTES
+            or not self._has_budget()
+        ):
             return []
         keys: list[str] = []
         try:
@@ -59,28 +65,28 @@ class HotKeySampler:
                 keys += map(abbreviate_key, decode_keys(header, index, batch))
         except BatchInvalid:  # Consumers report the error. The attempt still uses up budget.
             keys.clear()
-            self._budget -= min(header.count, MAX_RECORDS)
+            self._budget -= min(header.count, MAX_KEY_RECORDS)
         self._budget -= len(keys) + BATCH_COST_RECORDS
         return keys
 
     def _has_budget(self) -> bool:
         now = self._clock()
-        self._budget = min(MAX_RECORDS, self._budget + (now - self._refilled_at) * RECORDS_PER_SECOND)
+        self._budget = min(MAX_KEY_RECORDS, self._budget + (now - self._refilled_at) * KEY_RECORDS_PER_SECOND)
         self._refilled_at = now
         return self._budget > 0
 
     def _blocks(self, header: BatchHeader) -> Iterator[int]:
         """Yield the sub-blocks to decode: all of a small batch, or one in rotation of a large batch."""
-        if header.count <= MAX_RECORDS:
+        if header.count <= MAX_KEY_RECORDS:
             yield from range(len(header.buckets))
             return
         self._rotation += 1
         index = self._rotation % len(header.buckets)
-        if header.buckets[index].count <= MAX_RECORDS:
+        if header.buckets[index].count <= MAX_KEY_RECORDS:
             yield index
 
 
-# Count this node's traffic per topic for the stats history
+# Traffic for the stats history
 
 
 class TrafficReporter:
@@ -104,9 +110,11 @@ class TrafficReporter:
             await call(record_traffic, traffic=counts, at_ms=at_ms or self._clock_ms())
 
 
-# Publish load samples with sequence numbers, so that readers can detect gaps and duplicates
+# Publishing
+#
+# Messages have sequence numbers, so that readers can detect gaps and duplicates.
 
-MAX_BACKLOG = 1_000
+MAX_UNPUBLISHED_MESSAGES = 1_000
 
 
 class SamplePublisher:
@@ -130,9 +138,9 @@ class SamplePublisher:
                 complete=start + MAX_SAMPLES >= len(samples),
                 samples=samples[start : start + MAX_SAMPLES],
             )
-            self._backlog.append((self._sequence, encode_message(message)))
+            self._backlog.append((self._sequence, encode_sample_message(message)))
             self._sequence += 1
-        while len(self._backlog) > MAX_BACKLOG:
+        while len(self._backlog) > MAX_UNPUBLISHED_MESSAGES:
             # Readers detect the gap in the sequence.
             logger.error(
                 "Dropping load sample message %d because the backlog is full", self._backlog.popleft()[0]
@@ -158,7 +166,7 @@ class SamplePublisher:
         return True
 
 
-# Count this node's traffic per segment and turn it into load samples.
+# Load samples
 #
 # Each node publishes to `topic://system/load/samples` once per interval. It does so even when idle, so that
 # the pipeline's watermark advances. Topics are sampled at multiples of their interval.
@@ -306,7 +314,7 @@ class Sampler:
         for traffic in (self.totals, self.traffic.counts[incarnation]):
             traffic.messages_in += header.count
             traffic.bytes_in += len(publish.batch)
-        if topic.tenant != UNSAMPLED_TENANT:
+        if topic.tenant != SYSTEM_TENANT:
             counts = self._get_counts(incarnation, publish.segment_id)
             span = (header.hash_min, header.hash_max)
             counts.add_in(header.count, len(publish.batch), parts=publish.parts, span=span)
@@ -320,7 +328,7 @@ class Sampler:
         for traffic in (self.totals, self.traffic.counts[incarnation]):
             traffic.messages_out += messages
             traffic.bytes_out += size
-        if topic.tenant != UNSAMPLED_TENANT:
+        if topic.tenant != SYSTEM_TENANT:
             self._get_counts(incarnation, segment_id).add_out(messages, size)
 
     async def run(self, publisher: SamplePublisher, call: Call) -> None:

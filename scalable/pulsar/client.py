@@ -9,7 +9,7 @@ from django.conf import settings
 
 from scalable.domain.errors import PulsarNotConfigured
 
-# The addresses and credentials of a Pulsar cluster
+# Settings
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -54,7 +54,9 @@ def is_configured() -> bool:
     return bool(settings.PULSAR_URL and settings.PULSAR_ADMIN_URL)
 
 
-# Clients for Pulsar's binary protocol, from the optional `pulsar-client` package
+# Clients
+#
+# They come from the optional `pulsar-client` package.
 
 # A client's threads do not survive a fork, so each process has its own entries. A child keeps the inherited
 # ones, because their destructors would close the parent's connections.

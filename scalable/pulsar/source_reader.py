@@ -21,7 +21,7 @@ from scalable.pulsar.client import import_pulsar
 from scalable.pulsar.source import EARLIEST, Partition, SourceTopic, admin_path
 from scalable.wire.records.batch import Record, find_oversized_text
 
-# Convert Pulsar's messages to records
+# Messages
 
 ORDERING_KEY_PROPERTY = "pulsar.orderingKey"
 SCHEMA_VERSION_PROPERTY = "pulsar.schemaVersion"
@@ -92,7 +92,7 @@ def _read_key(getter: Callable[[], str]) -> str:
         return b64encode(error.object).decode()
 
 
-# Source reader
+# Entries
 
 _DELIVER_AT = "X-Pulsar-deliver-at-time"
 

@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
 from datetime import timedelta
-from typing import Any
 
 from django.conf import settings
 from django.db import Error, transaction
 
 from scalable.metadata import audit as audit_metadata
-from scalable.metadata.audit import AuditFilter, AuditRecord
+from scalable.metadata.audit import AuditFilter, AuditRecord, Json
 from scalable.metadata.clock import database_now
 from scalable.services import idempotency
 from scalable.utils import log_context
@@ -23,8 +21,6 @@ ANONYMOUS_ACTOR = "anonymous"
 DELETE_BATCH_SIZE = 10_000
 MIN_RETENTION = timedelta(days=30)
 """The database rejects the deletion of newer events."""
-
-Json = Mapping[str, Any]
 
 
 def record(

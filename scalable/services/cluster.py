@@ -22,30 +22,33 @@ from scalable.services import audit, storage
 from scalable.services.controller import sessions
 from scalable.storage.postgres import disk
 
-# Record that Celery's workers and beat are alive
+# Heartbeats of workers and beat
 
-INTERVAL_SECONDS = 5.0
-TIMEOUT_MS = 20_000
-KEPT_SECONDS = 900
+HEARTBEAT_INTERVAL_SECONDS = 5.0
+HEARTBEAT_TIMEOUT_MS = 20_000
+HEARTBEAT_RETENTION_SECONDS = 900
 """How long a dead worker stays listed. Its replacement may have another name."""
 
 
 def record_heartbeat(kind: HeartbeatKind, name: str) -> None:
     cluster_metadata.write_heartbeat(kind, name)
-    cluster_metadata.delete_old_heartbeats(kind, age_seconds=KEPT_SECONDS)
+    cluster_metadata.delete_old_heartbeats(kind, age_seconds=HEARTBEAT_RETENTION_SECONDS)
 
 
-def deregister(kind: HeartbeatKind, name: str) -> None:
+def delete_heartbeat(kind: HeartbeatKind, name: str) -> None:
     """Remove a process that shuts down cleanly."""
     cluster_metadata.delete_heartbeat(kind, name)
 
 
 def is_alive(kind: HeartbeatKind, *, now_ms: int) -> bool:
     """Return whether any process of this kind has a recent heartbeat."""
-    return any(now_ms - seen_ms <= TIMEOUT_MS for seen_ms in cluster_metadata.read_heartbeats(kind).values())
+    return any(
+        now_ms - seen_ms <= HEARTBEAT_TIMEOUT_MS
+        for seen_ms in cluster_metadata.read_heartbeats(kind).values()
+    )
 
 
-# Count the restarts of processes.
+# Restarts
 #
 # A process marks itself as running until it stops cleanly. If its successor finds that mark, it has failed.
 # This works under any supervisor. A supervisor that knows the cause passes it in SCALABLE_PREVIOUS_FAILURE.
@@ -53,10 +56,10 @@ def is_alive(kind: HeartbeatKind, *, now_ms: int) -> bool:
 ProcessKind = Literal["node", "worker", "beat", "replicator", "spark", "postgres", "valkey", "pulsar"]
 
 MAX_PROCESSES = 1_000
-MAX_LISTED = 100
-LISTED_SECONDS = 7 * 86_400
+MAX_LISTED_RESTARTS = 100
+RESTARTS_LISTED_SECONDS = 7 * 86_400
 MAX_ERROR_CHARACTERS = 1_000
-UNKNOWN_ERROR = "The process did not stop cleanly. Check its log, and whether it ran out of memory."
+UNKNOWN_RESTART_CAUSE = "The process did not stop cleanly. Check its log, and whether it ran out of memory."
 
 
 @transaction.atomic
@@ -80,17 +83,17 @@ def record_restart(kind: ProcessKind, name: str, *, error: str) -> None:
     """Count a restart. An empty `error` means that the cause is unknown."""
     cluster_metadata.lock_process(kind, name)
     cluster_metadata.add_restart(
-        kind, name, error=error[:MAX_ERROR_CHARACTERS].replace("\0", "") or UNKNOWN_ERROR
+        kind, name, error=error[:MAX_ERROR_CHARACTERS].replace("\0", "") or UNKNOWN_RESTART_CAUSE
     )
     cluster_metadata.trim_processes(keep=MAX_PROCESSES)
 
 
 def list_restarts() -> list[Restarts]:
     """Return the processes that were restarted in the last week, latest first."""
-    return cluster_metadata.read_restarts(within_seconds=LISTED_SECONDS, limit=MAX_LISTED)
+    return cluster_metadata.read_restarts(within_seconds=RESTARTS_LISTED_SECONDS, limit=MAX_LISTED_RESTARTS)
 
 
-# Track, pause and trigger periodic tasks
+# Periodic tasks
 
 
 def publish_schedule(entries: Sequence[ScheduleEntry]) -> None:
@@ -129,7 +132,7 @@ def _next_run_ms(task: ScheduleRecord, now_ms: int) -> int | None:
 def pause_schedule(*, name: str, actor: str) -> None:
     """Pause a task. A run in progress continues. Raises ScheduleNotFound."""
     cluster_metadata.lock_schedule(validate_part(name, "schedule"))
-    cluster_metadata.set_paused(name, paused=True)
+    cluster_metadata.set_schedule_paused(name, paused=True)
     audit.record("schedule.pause", f"schedule://{name}", actor=actor)
 
 
@@ -137,7 +140,7 @@ def pause_schedule(*, name: str, actor: str) -> None:
 def resume_schedule(*, name: str, actor: str) -> None:
     """Resume a task. Raises ScheduleNotFound."""
     cluster_metadata.lock_schedule(validate_part(name, "schedule"))
-    cluster_metadata.set_paused(name, paused=False)
+    cluster_metadata.set_schedule_paused(name, paused=False)
     audit.record("schedule.resume", f"schedule://{name}", actor=actor)
 
 
@@ -155,8 +158,8 @@ def claim_requested_run(*, name: str) -> bool:
     return cluster_metadata.set_run_requested(name, requested=False)
 
 
-def is_paused(*, name: str) -> bool:
-    return cluster_metadata.is_paused(name)
+def is_schedule_paused(*, name: str) -> bool:
+    return cluster_metadata.is_schedule_paused(name)
 
 
 def record_run(*, name: str, duration_ms: int, error: str = "") -> None:
@@ -166,7 +169,9 @@ def record_run(*, name: str, duration_ms: int, error: str = "") -> None:
     )
 
 
-# Check the health of every component. Ages are measured on the database clock.
+# Health
+#
+# Ages are measured on the database clock.
 
 ComponentKind = Literal[
     "node", "worker", "beat", "autoscaler", "task", "spark", "postgres", "valkey", "pulsar", "disk"
@@ -275,7 +280,7 @@ def _check_nodes(now_ms: int) -> Iterator[Component]:
 def _check_processes(kind: HeartbeatKind, now_ms: int, detail: str) -> Iterator[Component]:
     seen = cluster_metadata.read_heartbeats(kind)
     for name in list(seen) or [kind]:
-        yield _check_age(kind, name, seen.get(name), cutoff_ms=now_ms - TIMEOUT_MS, detail=detail)
+        yield _check_age(kind, name, seen.get(name), cutoff_ms=now_ms - HEARTBEAT_TIMEOUT_MS, detail=detail)
 
 
 def _check_autoscaler(task: ScheduleRecord | None, now_ms: int) -> Component:
@@ -288,7 +293,7 @@ def _check_autoscaler(task: ScheduleRecord | None, now_ms: int) -> Component:
         return Component("autoscaler", "Autoscaler", "paused", seen_ms, detail)
     if task.consecutive_failures >= FAILING_AFTER_RUNS:
         return Component("autoscaler", "Autoscaler", "failing", seen_ms, task.last_error)
-    cutoff_ms = now_ms - task.interval_seconds * 1000 - TIMEOUT_MS
+    cutoff_ms = now_ms - task.interval_seconds * 1000 - HEARTBEAT_TIMEOUT_MS
     detail = f"Checks for due topics every {task.interval_seconds:g} s."
     return _check_age("autoscaler", "Autoscaler", seen_ms, cutoff_ms=cutoff_ms, detail=detail)
 

@@ -3,7 +3,7 @@
 The response is stored for a day and replayed for an identical request. A different request with the same
 key is rejected.
 
-`audit.log.record` marks the key in the transaction that makes the change, so a lost response never causes
+`audit.record` marks the key in the transaction that makes the change, so a lost response never causes
 a second execution. A request that changed nothing releases its key on a server error. After a crash,
 a retry takes the key over.
 """

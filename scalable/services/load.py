@@ -38,7 +38,7 @@ from scalable.metadata.topics import TopicRecord
 from scalable.services.policies import resolve_auto_scale_policy
 from scalable.wire.load import MAX_TIME_MS, ReportedStatus, parse_loads, parse_rollups
 
-# Store and query the load pipeline's reports (PIP-483, Load reporting)
+# Reports (PIP-483, Load reporting)
 
 MAX_REPORTER_LENGTH = 255
 MAX_ROLLUPS_READ = 20_000
@@ -232,7 +232,7 @@ def _check_report(reporter: object, watermark_ms: object) -> None:
         raise MalformedLoadReport(problem="watermarkMs must be a Unix timestamp in milliseconds")
 
 
-# Read recent load history for the policy options that use it (an extension to PIP-483)
+# Recent load (an extension to PIP-483)
 
 
 def recent_loads(
@@ -299,21 +299,21 @@ def _read_past_ranges(
     return past
 
 
-# Maintain the coarser tiers of the load history, and delete expired rollups
+# Rollup tiers
 
-WORK_SECONDS = 8.0
+ROLLUP_WORK_SECONDS = 8.0
 TOPICS_PER_ROUND = 200
 DELETED_PER_ROUND = 5_000
-GRACE_MS = 2 * MINUTE_MS
+ROLLUP_GRACE_MS = 2 * MINUTE_MS
 """The time allowed for reports that are still on their way."""
 SMALL_BLOCK_ENTRIES = 2_000
 """A block with few new rollups is aggregated at once. A larger one is aggregated after it has ended."""
 
 
-def roll_up_history(*, seconds: float = WORK_SECONDS) -> None:
+def roll_up_history(*, seconds: float = ROLLUP_WORK_SECONDS) -> None:
     """Aggregate new minutes, then delete expired rollups, for about `seconds`."""
     deadline = time.monotonic() + seconds
-    now_ms = milliseconds(database_now()) - GRACE_MS
+    now_ms = milliseconds(database_now()) - ROLLUP_GRACE_MS
     # Aggregation comes first, because it needs all the minutes of a block.
     while _roll_up_next(now_ms) or load_metadata.trim_rollups(now_ms=now_ms, limit=DELETED_PER_ROUND):
         if time.monotonic() >= deadline:
@@ -333,7 +333,7 @@ def _roll_up_next(now_ms: int) -> bool:
     return True
 
 
-# Record the load pipeline's completed micro-batches
+# Pipeline status
 
 
 @transaction.atomic

@@ -10,7 +10,7 @@ from django.conf import settings
 from django.db import transaction
 
 from scalable import events
-from scalable.domain.autoscale import policy as domain
+from scalable.domain.autoscale import policy as policy_rules
 from scalable.domain.autoscale.policy import EffectivePolicy, parse_override, validate
 from scalable.domain.errors import InvalidParameter
 from scalable.domain.names import SettingScope, TopicName
@@ -29,7 +29,7 @@ def resolve_auto_scale_policy(
     topic: Mapping[str, Any] | None = None, namespace: Mapping[str, Any] | None = None
 ) -> EffectivePolicy:
     """Resolve each field from the topic, namespace, profile or server, in that order (PIP-483)."""
-    return domain.resolve(topic, namespace, defaults=settings.SCALABLE_POLICY_DEFAULTS)
+    return policy_rules.resolve(topic, namespace, defaults=settings.SCALABLE_POLICY_DEFAULTS)
 
 
 def auto_scale_settings_key() -> str:

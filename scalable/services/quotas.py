@@ -52,7 +52,9 @@ from scalable.storage.types import MAX_TRIM_BYTES, SPARE_NOTHING, Spare
 logger = logging.getLogger(__name__)
 
 
-# Measure storage and backlogs in stored (compressed) bytes, without reading any message
+# Usage
+#
+# Sizes are in stored (compressed) bytes. Measuring them reads no message.
 
 
 @dataclass(frozen=True, slots=True)
@@ -185,7 +187,7 @@ def set_quota(*, scope: SettingScope, changes: Changes, subject: Subject) -> Non
         authorization.require(subject=subject, permission=Permission.SUPERUSER)
     audit.record(f"{stored.level}.quota", scope, before=to_json(before), after=to_json(after))
     overrides.write(stored, after or None)
-    transaction.on_commit(invalidate)
+    transaction.on_commit(invalidate_allowances)
 
 
 def to_json(values: Mapping[str, Any]) -> dict[str, Any]:
@@ -200,16 +202,16 @@ def _blocked_by(limits: list[QuotaUsage]) -> list[str]:
     return reached
 
 
-# Decide whether an append fits its quotas and the disk.
+# Admission of appends
 #
 # Measuring on every append would be slow. After a measurement, a node may write a share of the remaining
 # space for a short time. Measurements therefore become more frequent as a limit gets closer.
 
-CACHE_SECONDS = 1.0
+ALLOWANCE_SECONDS = 1.0
 MAX_CACHE_ENTRIES = 10_000
-SHARES = 8
-"""After measuring, a node may write 1/SHARES of the remaining space, so this many can write at once."""
-EVICTION_ROUNDS = 2
+ALLOWANCE_SHARES = 8
+"""After measuring, a node may write one of this many shares of the remaining space."""
+ADMISSION_EVICTION_ROUNDS = 2
 
 rejections = Counter(storage=0, backlog=0, total_storage=0, disk=0)
 """The number of appends that this process rejected, keyed by the limit that was reached."""
@@ -221,8 +223,8 @@ class _Allowance:
 
 
 _lock = threading.Lock()
-_allowances: TTLCache[Hashable, _Allowance] = TTLCache(MAX_CACHE_ENTRIES, CACHE_SECONDS)
-_quotas: TTLCache[Hashable, QuotaRecord] = TTLCache(MAX_CACHE_ENTRIES, CACHE_SECONDS)
+_allowances: TTLCache[Hashable, _Allowance] = TTLCache(MAX_CACHE_ENTRIES, ALLOWANCE_SECONDS)
+_quotas: TTLCache[Hashable, QuotaRecord] = TTLCache(MAX_CACHE_ENTRIES, ALLOWANCE_SECONDS)
 _read_quota = cached(_quotas, lock=_lock)(quota_metadata.read)
 
 
@@ -270,7 +272,7 @@ def admit_from_memory(incarnation: int, batches: Sequence[bytes]) -> StorageBack
 
 
 def get_backend(incarnation: int) -> StorageBackend:
-    """Return the storage backend that a topic had at most `CACHE_SECONDS` ago. Raises TopicNotFound."""
+    """Return the storage backend that a topic had at most `ALLOWANCE_SECONDS` ago. Raises TopicNotFound."""
     return _read_quota(incarnation).storage.backend
 
 
@@ -288,7 +290,7 @@ def _limits(
             yield ("disk", is_large), partial(_disk_space, is_large=is_large)
 
 
-def invalidate() -> None:
+def invalidate_allowances() -> None:
     """Make this process read quotas and usage again."""
     with _lock:
         _quotas.clear()
@@ -303,7 +305,7 @@ def _spend(key: Hashable, size_bytes: int, measure: Callable[[], int]) -> int:
                 return size_bytes
     free_bytes = measure()
     with _lock:
-        _allowances[key] = _Allowance(free_bytes // SHARES - size_bytes)
+        _allowances[key] = _Allowance(free_bytes // ALLOWANCE_SHARES - size_bytes)
     return min(free_bytes, size_bytes)
 
 
@@ -311,7 +313,7 @@ def _topic_space(topic: QuotaRecord, *, local_only: bool) -> int:
     limit = _tightest_limit(topic, local_only=local_only)
     # Eviction locks the topic, which would break the lock order inside a caller's transaction.
     if limit.is_reached and not connection.in_atomic_block:
-        enforce_size(topic.incarnation, max_rounds=EVICTION_ROUNDS)
+        enforce_size(topic.incarnation, max_rounds=ADMISSION_EVICTION_ROUNDS)
         limit = _tightest_limit(topic, local_only=local_only)
     if topic.quota.action == "reject":
         _require_space(str(topic.name), limit)
@@ -347,13 +349,13 @@ def _disk_space(*, is_large: bool) -> int:
     return min(available_bytes, 2 * space.max_wal_bytes)  # Check again before the WAL can fill its reserve.
 
 
-# Delete messages ahead of retention, and count them.
+# Eviction ahead of retention
 #
 # Each function plans without a lock, which usually finds no work. It plans again under the topic lock, so
 # that it cannot race with a seek, a new subscription, a quota change or another eviction. All of them raise
 # TopicNotFound.
 
-MAX_ROUNDS = 50
+MAX_EVICTION_ROUNDS = 50
 BATCHES_PER_ROUND = 1_000
 
 
@@ -362,7 +364,7 @@ def expire_messages(incarnation: int) -> None:
     _evict(incarnation, _plan_expiry, counter="expired_messages")
 
 
-def enforce_size(incarnation: int, *, max_rounds: int = MAX_ROUNDS) -> None:
+def enforce_size(incarnation: int, *, max_rounds: int = MAX_EVICTION_ROUNDS) -> None:
     """Delete a topic's oldest messages to meet its storage and backlog quotas, if its settings allow that."""
     _evict(incarnation, _plan_size, counter="dropped_messages", max_rounds=max_rounds)
 
@@ -444,7 +446,11 @@ def _oldest(
 
 
 def _evict(
-    incarnation: int, plan: Callable[[QuotaRecord], Batches], *, counter: str, max_rounds: int = MAX_ROUNDS
+    incarnation: int,
+    plan: Callable[[QuotaRecord], Batches],
+    *,
+    counter: str,
+    max_rounds: int = MAX_EVICTION_ROUNDS,
 ) -> None:
     for _ in range(max_rounds):
         if not (expected := plan(quota_metadata.read(incarnation))):
@@ -466,9 +472,9 @@ def _evict(
             reconcile_subscriptions(topic_id=incarnation)  # A sealed segment may now be drained.
 
 
-# Delete subscriptions that have had no consumer for the topic's expiry period
+# Subscription expiry
 
-ACTOR = "subscription-expiry"
+EXPIRY_ACTOR = "subscription-expiry"
 
 
 def expire_subscriptions(topic: QuotaRecord) -> None:
@@ -483,7 +489,7 @@ def expire_subscriptions(topic: QuotaRecord) -> None:
         if subscription.replicated or _has_consumers(subscription):  # The consumers may be on a peer.
             subscriptions.mark_active(subscription.subscription_id)
         elif _is_overdue(subscription, topic):
-            _expire(subscription)
+            _expire_subscription(subscription)
         else:
             subscriptions.mark_idle(subscription.subscription_id)
 
@@ -502,7 +508,7 @@ def _is_overdue(subscription: SubscriptionRecord, topic: QuotaRecord) -> bool:
 
 
 @transaction.atomic
-def _expire(subscription: SubscriptionRecord) -> None:
+def _expire_subscription(subscription: SubscriptionRecord) -> None:
     topic = topics.lock_incarnation(subscription.incarnation)
     subscriptions.lock_many([subscription.subscription_id])
     if not _is_overdue(
@@ -514,13 +520,13 @@ def _expire(subscription: SubscriptionRecord) -> None:
     subscriptions.delete(subscription.subscription_id)
     delete_cursors(subscription, topic.layout)
     before = {"type": subscription.type.value, "backlogMessages": backlog}
-    audit.record("subscription.expire", target, actor=ACTOR, before=before)
+    audit.record("subscription.expire", target, actor=EXPIRY_ACTOR, before=before)
     quota_metadata.increment(topic.incarnation, {"expired_subscriptions": 1})
     events.publish(events.AssignmentChanged(subscription.subscription_id, topic.incarnation))
     logger.warning("Expired %s with a backlog of %d messages", target, backlog)
 
 
-# Periodic enforcement of quotas, message TTL, subscription expiry and free disk space
+# Sweeps
 
 MAX_TRIMMED_TOPICS = 100
 

@@ -38,7 +38,7 @@ from scalable.storage.registry import get_storage
 from scalable.storage.types import SegmentKey, StoredBatch
 from scalable.wire.records.validation import validate_batch
 
-# Per-segment administration for the system role (PIP-468, Segments API).
+# Segments API for the system role (PIP-468)
 #
 # These calls inspect and repair existing segments and cursors. They cannot add a segment or subscription to a
 # topic. Every write takes the topic lock first.
@@ -211,7 +211,7 @@ def _key(topic: TopicRecord, segment: Segment) -> SegmentKey:
     return SegmentKey(topic.incarnation, segment.segment_id)
 
 
-# Let an operator hide an unreadable batch from all readers of a topic
+# Unreadable batches
 
 
 @dataclass(frozen=True, slots=True)

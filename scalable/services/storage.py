@@ -55,7 +55,7 @@ def set_policy(*, scope: SettingScope, backend: StorageBackend | None) -> None:
         f"{stored.level}.storage", scope, before={"backend": stored.own or None}, after={"backend": backend}
     )
     overrides.write(stored, backend or "")
-    transaction.on_commit(quotas.invalidate)
+    transaction.on_commit(quotas.invalidate_allowances)
 
 
 def _resolve(scope: SettingScope, stored: overrides.Overrides) -> StoragePolicy:

@@ -55,7 +55,7 @@ from scalable.wire.frames import HeldMessages, Hold
 logger = logging.getLogger(__name__)
 
 
-# Begin, commit and abort transactions
+# Begin, commit and abort
 
 MAX_LABELS_PER_ROLE = 10_000
 
@@ -200,7 +200,7 @@ def _audit(action: str, record: TransactionRecord) -> None:
 def _schedule_follow_up(end: TransactionEnd) -> None:
     def follow_up() -> None:
         outcomes[end.record.state] += 1
-        after_end(end)
+        resume_readers(end)
         if end.record.state == "COMMITTED":
             after_commit(end.holds)
 
@@ -208,7 +208,7 @@ def _schedule_follow_up(end: TransactionEnd) -> None:
     transaction.on_commit(follow_up, robust=True)
 
 
-# Write messages in a transaction, and let readers continue after it has ended
+# Writes
 
 
 def reference(subject: Subject, transaction_id: UUID) -> TransactionRef:
@@ -216,13 +216,13 @@ def reference(subject: Subject, transaction_id: UUID) -> TransactionRef:
     return TransactionRef(transaction_id, None if subject.superuser else subject.role)
 
 
-def after_end(end: TransactionEnd) -> None:
+def resume_readers(end: TransactionEnd) -> None:
     """Notify the readers of the written segments. The outcome is already durable."""
     for incarnation, segment_ids in end.segments.items():
         events.publish(events.StableOffsetsAdvanced(incarnation, tuple(segment_ids)))
 
 
-# Acknowledge messages in a transaction, and update their subscriptions when it ends
+# Acknowledgements
 
 
 def add_holds(*, subject: Subject, subscription: SubscriptionRecord, request: Hold) -> None:
@@ -296,7 +296,7 @@ def after_commit(applied: Sequence[ResolvedHold]) -> None:
                 events.publish(events.QueueChanged(subscription_id, segment_id))
 
 
-# Find and describe the transactions that a caller may see.
+# Inspection
 #
 # A transaction is visible to its owner, to superusers and to roles that administer every topic that it uses.
 
@@ -366,7 +366,7 @@ def _administered_topics(subject: Subject) -> list[int]:
     return list(access.visible_topics(scopes).values_list("pk", flat=True)) if scopes else []
 
 
-# Abort transactions that can no longer commit, and delete expired records
+# Sweeps
 
 ABORTS_PER_SWEEP = 1_000
 ABORT_WORK_SECONDS = 10.0

@@ -9,7 +9,9 @@ from msgspec import Meta
 from scalable.domain.errors import MalformedLoadReport
 from scalable.wire.records.batch import Codec, Record, encode_batch
 
-# The messages of the load samples topic. See docs/reference/spark.md.
+# Samples
+#
+# See docs/reference/spark.md.
 
 MAX_SAMPLES = 800
 """Samples per message. This many fit in a batch even with the longest topic names and keys."""
@@ -65,13 +67,13 @@ class SampleMessage(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
     samples: Sequence[Sample]
 
 
-def encode_message(message: SampleMessage) -> bytes:
+def encode_sample_message(message: SampleMessage) -> bytes:
     """Return a record batch that holds the message."""
     record = Record(message.node, msgspec.json.encode(message), message.sequence, message.at_ms)
     return encode_batch([record], published_at_ms=message.at_ms, codec=Codec.ZSTD)
 
 
-# JSON schemas for the load reports and rollups that the load pipeline sends.
+# Reports and rollups
 #
 # A single out-of-range value or unknown field causes the whole report to be rejected.
 

@@ -6,12 +6,12 @@ import msgspec
 from msgspec import Meta, Struct
 
 from scalable.domain.keyspace import MAX_HASH
-from scalable.domain.replication import Coverage, Origin, Pairing, Progress, StreamProgress
+from scalable.domain.replication import Coverage, LinkPosition, Origin, Pairing, Progress
 
-# The requests that a replicator sends to a peer. See docs/design/replication.md.
+# Shipments
 
 MAX_SHIPMENT_BATCHES = 4_000
-MAX_PROGRESS_ENTRIES = 2 * (MAX_HASH + 1)
+MAX_POSITION_ENTRIES = 2 * (MAX_HASH + 1)
 """Enough for an open stream per hash, with a range of retired streams beside each."""
 
 Identifier = Annotated[str, Meta(pattern="^[0-9A-Za-z]+$", max_length=32)]
@@ -28,12 +28,12 @@ class SourceState(msgspec.Struct, frozen=True, rename="camel"):
     incarnation: Number
     created_at_ms: Number
     timeline: Number
-    progress: StreamProgress
+    progress: LinkPosition
     signature: Annotated[str, Meta(pattern="^[0-9a-f]*$", max_length=64)] = ""
 
     def __post_init__(self) -> None:
-        if len(self.progress.offsets) + len(self.progress.finished) > MAX_PROGRESS_ENTRIES:
-            raise ValueError(f"the progress must have at most {MAX_PROGRESS_ENTRIES} entries")
+        if len(self.progress.offsets) + len(self.progress.finished) > MAX_POSITION_ENTRIES:
+            raise ValueError(f"the progress must have at most {MAX_POSITION_ENTRIES} entries")
 
 
 class ReplicaState(msgspec.Struct, frozen=True, rename="camel"):
@@ -58,7 +58,7 @@ class Shipment(msgspec.Struct, frozen=True, rename="camel"):
     """Batches that the peer stores together with the new `source` state, if it is still at `version`.
 
     `starts` has, by segment id, the offset from which the batches leave no message out. An advance of the
-    progress that does not start there is a gap.
+    position that does not start there is a gap.
     """
 
     lineage_id: Identifier
@@ -74,7 +74,7 @@ class ShipmentReceipt(msgspec.Struct, frozen=True):
     version: Identifier
 
 
-# The JSON documents that carry subscription progress between installations
+# Subscription progress
 
 MAX_REPLICATED_SUBSCRIPTIONS = 256
 """The limit per topic."""

@@ -7,18 +7,20 @@ import sys
 from collections.abc import Mapping
 from pathlib import Path
 
-# Tell a slow TCP connection from a silent one while it is sending
+# TCP
+#
+# While it is sending, a slow connection must not be mistaken for a silent one.
 
 MIN_BYTES_PER_SECOND = 8 * 1024
 """A body or message that arrives at least this fast never times out."""
-MIN_PROGRESS_BYTES = 1_024
+MIN_ADVANCE_BYTES = 1_024
 """More than a few pings, which the kernel of a silent proxy still acknowledges."""
 
 # tcpi_unacked, tcpi_bytes_acked and tcpi_notsent_bytes of Linux's `struct tcp_info`.
 _TCP_INFO = struct.Struct("24xI92xQ16xI")
 
 
-class SendProgress:
+class SendMonitor:
     """Watches a socket's send buffer. It holds megabytes, so a write ends long before its data arrives."""
 
     def __init__(self, descriptor: int) -> None:
@@ -39,15 +41,19 @@ class SendProgress:
             in_flight, acknowledged_bytes, unsent_bytes = _TCP_INFO.unpack(info)
         except (OSError, struct.error):
             return False
-        is_enough = acknowledged_bytes - self._acknowledged_bytes >= MIN_PROGRESS_BYTES
+        is_enough = acknowledged_bytes - self._acknowledged_bytes >= MIN_ADVANCE_BYTES
         has_advanced = self._had_backlog and is_enough
         self._acknowledged_bytes, self._had_backlog = acknowledged_bytes, bool(in_flight or unsent_bytes)
         return has_advanced
 
 
-# TLS contexts for connections to a node, from clients or from other nodes
+# TLS
 
-SETTINGS = {"ca_file": "SCALABLE_TLS_CA", "cert_file": "SCALABLE_TLS_CERT", "key_file": "SCALABLE_TLS_KEY"}
+TLS_SETTINGS = {
+    "ca_file": "SCALABLE_TLS_CA",
+    "cert_file": "SCALABLE_TLS_CERT",
+    "key_file": "SCALABLE_TLS_KEY",
+}
 
 
 def client_context(*, ca_file: str = "", cert_file: str = "", key_file: str = "") -> ssl.SSLContext:
@@ -68,14 +74,14 @@ def environment_context(environment: Mapping[str, str]) -> ssl.SSLContext:
 
     Raises OSError, naming the variable, if a file is unreadable or invalid.
     """
-    files = {part: environment.get(name, "") for part, name in SETTINGS.items()}
+    files = {part: environment.get(name, "") for part, name in TLS_SETTINGS.items()}
     for part, path in files.items():
         if path:
-            _check_readable(SETTINGS[part], path)
+            _check_readable(TLS_SETTINGS[part], path)
     try:
         return client_context(**files)
     except ssl.SSLError as error:
-        configured = ", ".join(f"{SETTINGS[part]}={path}" for part, path in files.items() if path)
+        configured = ", ".join(f"{TLS_SETTINGS[part]}={path}" for part, path in files.items() if path)
         raise OSError(f"{configured} cannot be used: {error}") from error
 
 

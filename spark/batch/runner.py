@@ -153,7 +153,7 @@ def take_lock(lock: IO[str], *, seconds: float) -> bool:
 def _run(
     name: str, options: argparse.Namespace, directory: Path, work: Callable[[SparkSession], Result]
 ) -> int:
-    progress = Progress(name, directory / f"{name}.json")
+    status_file = StatusFile(name, directory / f"{name}.json")
     try:
         if "://" not in options.history and not Path(options.history).is_dir():
             raise OSError(f"No load history found at {options.history}.")
@@ -165,20 +165,20 @@ def _run(
                 configuration=dict(setting.split("=", 1) for setting in options.conf),
             )
         )
-        result = _work(session, progress, work)
+        result = _work(session, status_file, work)
     except Cancelled:
-        progress.end("CANCELLED")
+        status_file.end("CANCELLED")
         raise
     except (PySparkException, Py4JError, ValueError, OSError) as error:
         if _cancel_requested.is_set():  # A signal to the process group can kill the JVM first.
-            progress.end("CANCELLED")
+            status_file.end("CANCELLED")
             return CANCELLED
         reason = summarize_error(error)
         logger.error("%s failed: %s", name, reason)
-        progress.end("FAILED", error=reason[:2000])
+        status_file.end("FAILED", error=reason[:2000])
         return 1
     _set_signal_handler(signal.SIG_IGN)  # Too late to cancel.
-    if not progress.end("SUCCEEDED", result=result):
+    if not status_file.end("SUCCEEDED", result=result):
         return 1
     sys.stdout.write(f"{json.dumps(result)}\n")
     return 0
@@ -198,15 +198,15 @@ def _start_session(make: Callable[[], SparkSession]) -> SparkSession:
     return future.result()
 
 
-def _work(session: SparkSession, progress: Progress, work: Callable[[SparkSession], Result]) -> Result:
+def _work(session: SparkSession, status_file: StatusFile, work: Callable[[SparkSession], Result]) -> Result:
     try:
         cores = session.sparkContext.defaultParallelism
         session.conf.set("spark.sql.shuffle.partitions", str(cores * TASKS_PER_CORE))
-        with progress.tracking(session):
+        with status_file.tracking(session):
             return work(session)
     except Cancelled:
         # This thread's Py4J connection is stuck in the interrupted call, so stop Spark from a new thread.
-        stopping = threading.Thread(target=_stop, args=(session, progress), daemon=True)
+        stopping = threading.Thread(target=_stop, args=(session, status_file), daemon=True)
         stopping.start()
         stopping.join(STOP_TIMEOUT_SECONDS)
         raise
@@ -215,9 +215,9 @@ def _work(session: SparkSession, progress: Progress, work: Callable[[SparkSessio
             session.stop()
 
 
-def _stop(session: SparkSession, progress: Progress) -> None:
+def _stop(session: SparkSession, status_file: StatusFile) -> None:
     with suppress(Py4JError, OSError):  # The JVM may have exited.
-        session.sparkContext.cancelJobGroup(progress.group)
+        session.sparkContext.cancelJobGroup(status_file.group)
         session.stop()
 
 
@@ -245,7 +245,7 @@ def _force_exit() -> None:
     os._exit(CANCELLED)
 
 
-class Progress:
+class StatusFile:
     """Writes a job's state and its stage and task counts to a JSON status file."""
 
     def __init__(self, name: str, path: Path) -> None:
@@ -258,7 +258,7 @@ class Progress:
         self._thread = threading.Thread(target=self._poll_loop, daemon=True)
         self._write("STARTING")
 
-    def tracking(self, session: SparkSession) -> Progress:
+    def tracking(self, session: SparkSession) -> StatusFile:
         """Return a context manager that tracks the Spark jobs started by this thread."""
         self._context = session.sparkContext
         self._context.setJobGroup(self.group, self.group, interruptOnCancel=True)

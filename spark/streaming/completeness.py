@@ -32,14 +32,14 @@ class Header(NamedTuple):
         return MISSED_HEARTBEATS * min(max(self.every_ms, MIN_HEARTBEAT_MS), MAX_HEARTBEAT_MS)
 
 
-class NodeProgress(msgspec.Struct):
+class NodeState(msgspec.Struct):
     sequence: int
     complete_ms: int
     timeout_ms: int
 
 
 class Completeness(msgspec.Struct):
-    """Tracks the progress of each node.
+    """Tracks how far each node's samples are complete.
 
     Attributes:
         watermark_ms: The watermark, or 0 before the first message. It never moves back.
@@ -47,7 +47,7 @@ class Completeness(msgspec.Struct):
     """
 
     watermark_ms: int = 0
-    nodes: dict[str, NodeProgress] = {}
+    nodes: dict[str, NodeState] = {}
     ahead: dict[str, int] = {}
 
     def accept(self, header: Header, faults: Counter[str], *, now_ms: int) -> bool:
@@ -58,7 +58,7 @@ class Completeness(msgspec.Struct):
             faults["future"] += 1
             return False
         self.ahead.pop(header.node, None)
-        first = NodeProgress(header.sequence - 1, header.at_ms - 1, header.timeout_ms)
+        first = NodeState(header.sequence - 1, header.at_ms - 1, header.timeout_ms)
         node = self.nodes.setdefault(header.node, first)
         if header.sequence <= node.sequence:
             faults["duplicates"] += 1

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from datetime import timezone
 from pathlib import Path
 
-from scalable.domain.autoscale.policy import CHANGE_THRESHOLD, change_threshold
+from scalable.domain.autoscale.policy import CHANGE_THRESHOLD_SETTING, change_threshold
 from scalable.domain.jobs import history_zone
 from scalable.domain.names import SAMPLES_TOPIC
 from spark.history import KEPT_DAYS
@@ -120,7 +120,7 @@ def parse_options(arguments: Sequence[str], environment: Mapping[str, str]) -> R
         "--change-threshold",
         type=float,
         default=change_threshold(environment),
-        help=f"relative change that triggers a report ({CHANGE_THRESHOLD})",
+        help=f"relative change that triggers a report ({CHANGE_THRESHOLD_SETTING})",
     )
     add("--conf", type=_setting, action="append", default=[], metavar="NAME=VALUE", help="Spark setting")
     chosen = parser.parse_args(arguments)

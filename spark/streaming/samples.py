@@ -4,7 +4,7 @@ from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as sf
 
 from scalable.domain.keyspace import KEYSPACE_SIZE
-from scalable.domain.load import CAPACITY
+from scalable.domain.load import HOT_KEYS_CAPACITY
 from scalable.domain.names import MAX_NAME_LENGTH
 from scalable.wire.load import MAX_TIME_MS, ROLLUP_PARTS
 
@@ -51,7 +51,7 @@ def is_valid_sample(sample: Column, *, at_ms: Column) -> Column:
     start, end, keys = sample["hashStart"], sample["hashEnd"], sample["hotKeys"]
     valid &= (start.isNull() & end.isNull()) | (start.between(0, end) & (end < KEYSPACE_SIZE))
     key_counts = sf.concat(sf.array(keys["seen"], keys["error"]), sf.map_values(keys["counts"]))
-    valid &= keys.isNull() | ((sf.size(keys["counts"]) <= CAPACITY) & _are_counts(key_counts))
+    valid &= keys.isNull() | ((sf.size(keys["counts"]) <= HOT_KEYS_CAPACITY) & _are_counts(key_counts))
     return valid.eqNullSafe(True)
 
 

@@ -12,7 +12,7 @@ import pytest
 from environs import EnvError
 
 from scalable import settings
-from scalable.domain.autoscale.policy import CHANGE_THRESHOLD, SETTINGS
+from scalable.domain.autoscale.policy import CHANGE_THRESHOLD_SETTING, SETTINGS
 from scalable.utils.env import CLIENT_VARIABLES
 from spark.master import WITHHELD
 from tests.support.paths import ROOT
@@ -24,7 +24,7 @@ PARSED_BY_THE_DOMAIN = {"SCALABLE_UTC_OFFSET"}
 
 def load(monkeypatch: pytest.MonkeyPatch, **environment: str) -> dict[str, object]:
     """Load the settings with only these variables set."""
-    for name in (*declared_settings(), *SETTINGS, CHANGE_THRESHOLD):
+    for name in (*declared_settings(), *SETTINGS, CHANGE_THRESHOLD_SETTING):
         monkeypatch.delenv(name, raising=False)
     for name, value in environment.items():
         monkeypatch.setenv(name, value)
@@ -45,7 +45,7 @@ def test_invalid_setting_is_named_in_error(name: str, monkeypatch: pytest.Monkey
             load(monkeypatch, **{name: value})
 
 
-@pytest.mark.parametrize("name", sorted({*SETTINGS, CHANGE_THRESHOLD}))
+@pytest.mark.parametrize("name", sorted({*SETTINGS, CHANGE_THRESHOLD_SETTING}))
 def test_invalid_policy_default_is_named_in_error(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     for value in ("ture", "fast", "5parsecs"):
         with pytest.raises(EnvError, match=name):

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
-from scalable.wire.transport import SendProgress
+from scalable.wire.transport import SendMonitor
 
 SLICE_BYTES = 8_192
 TURN_SECONDS = 0.002
@@ -90,9 +90,9 @@ class PacedTransport:
     def watch_sending(self) -> Callable[[], bool]:
         """Return a function that tells whether the client has accepted waiting data since the last call."""
         raw_socket = self.raw.get_extra_info("socket")
-        progress = SendProgress(-1 if raw_socket is None else raw_socket.fileno())
-        progress.has_advanced()
-        return progress.has_advanced
+        monitor = SendMonitor(-1 if raw_socket is None else raw_socket.fileno())
+        monitor.has_advanced()
+        return monitor.has_advanced
 
     def release(self) -> None:
         """Discard buffered input and cancel timers after a disconnect or a protocol upgrade."""

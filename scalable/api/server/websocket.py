@@ -26,7 +26,7 @@ CONTROLS_PER_SECOND_MAX = 256
 
 RESET_EXTENSION = "scalable.reset"
 """The ASGI scope extension that lets a consumer reset its connection."""
-PROGRESS_EXTENSION = "scalable.watch_sending"
+WATCH_SENDING_EXTENSION = "scalable.watch_sending"
 """The ASGI scope extension for `PacedTransport.watch_sending`."""
 
 
@@ -143,7 +143,7 @@ class BoundedSocket(WebSocketsSansIOProtocol):
             self._paced.hold()
             extensions = cast("dict[str, Any]", self.scope["extensions"])
             extensions[RESET_EXTENSION] = self._paced.reset
-            extensions[PROGRESS_EXTENSION] = self._paced.watch_sending
+            extensions[WATCH_SENDING_EXTENSION] = self._paced.watch_sending
 
     def _parse(self, data: bytes) -> None:
         super().data_received(data)

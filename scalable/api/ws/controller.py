@@ -32,7 +32,7 @@ from scalable.node.metrics import CONSUMER_STALLS
 from scalable.node.notifier import notifier, subscription_key, topic_key
 from scalable.node.runtime import node
 from scalable.services.controller import checkpoints
-from scalable.services.controller import sessions as controller
+from scalable.services.controller import sessions as session_service
 from scalable.services.controller.assignment import AssignmentRecord, OwnedSegment, Release
 from scalable.services.controller.checkpoints import CheckpointResult
 from scalable.services.controller.sessions import ConsumerSession, Leader
@@ -172,9 +172,9 @@ class ControllerSocket(TopicSocket):
         if previous is not None:
             previous.fail(SessionSuperseded(consumer=self.consumer))
         self.spawn(self._follow_assignment(led, subscription))
-        self.spawn(self._watch_progress(led, subscription))
+        self.spawn(self._watch_heartbeats(led, subscription))
 
-    async def _watch_progress(self, led: LedTopic, subscription: SubscriptionRecord) -> None:
+    async def _watch_heartbeats(self, led: LedTopic, subscription: SubscriptionRecord) -> None:
         await self.run_unless_deleted(self._remove_when_stalled(led, subscription))
 
     async def _remove_when_stalled(self, led: LedTopic, subscription: SubscriptionRecord) -> None:
@@ -216,7 +216,7 @@ class ControllerSocket(TopicSocket):
                 self.push(_committed_frame(0, held))
             return group
         return await node.call(
-            controller.find_or_create,
+            session_service.find_or_create,
             name=self.topic,
             subscription=name,
             initial_position=_parse_start(frame),

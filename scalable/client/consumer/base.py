@@ -71,7 +71,7 @@ class PollTimer:
         """The time since the application last made progress."""
         return self.interval_seconds - self.remaining_seconds
 
-    async def wait_for_progress(self) -> None:
+    async def wait_for_activity(self) -> None:
         self._was_reset.clear()
         await self._was_reset.wait()
 
@@ -170,7 +170,7 @@ class BaseConsumer(ABC, Generic[MessageT]):
         """Take the next prefetched message, if a subclass can do that faster than `_peek` and `_take`."""
         return None
 
-    def _record_progress(self) -> None:
+    def _record_activity(self) -> None:
         require_process(self._process, "consumer")
         self._poll_timer.reset()
 
@@ -206,7 +206,7 @@ class BaseConsumer(ABC, Generic[MessageT]):
             ConnectionLost: The consumer is closed.
             ScalableError: The consumer has failed, for example with `TopicDeleted`.
         """
-        self._record_progress()
+        self._record_activity()
         # Yield before taking a message, so that a cancellation cannot lose it.
         if monotonic() >= self._yielder.due_at:  # Checking here saves a coroutine per message.
             await self._yielder.yield_if_due()
@@ -238,7 +238,7 @@ class BaseConsumer(ABC, Generic[MessageT]):
             ScalableError: The consumer has failed, for example with `TopicDeleted`.
         """
         validate_max_messages(max_messages)
-        self._record_progress()
+        self._record_activity()
         await self._yielder.yield_if_due()
         return await self._wait_for_batch(max_messages, timeout_seconds)
 

@@ -56,7 +56,7 @@ MAX_RETRY_SECONDS = 1.0
 """Short, because readers wait for as long as a transaction is open."""
 
 
-class _Session:
+class _Multiplexer:
     """Matches the responses on one connection to their requests."""
 
     def __init__(self, connection: Connection, url: str) -> None:
@@ -113,7 +113,7 @@ class TransactionChannel:
 
     def __init__(self, address: ServiceAddress) -> None:
         self._address = address
-        self._session: _Session | None = None
+        self._multiplexer: _Multiplexer | None = None
         self._connecting = asyncio.Lock()
         self._is_closed = False
 
@@ -134,29 +134,29 @@ class TransactionChannel:
         raise ConnectionLost(1000, "the client was closed")
 
     async def _request_once(self, make_frame: Callable[[int], Frame]) -> TransactionStatus:
-        session = await self._connect()
+        multiplexer = await self._connect()
         try:
-            return await session.request(make_frame)
+            return await multiplexer.request(make_frame)
         except FAILOVER_ERRORS:
-            session.is_usable = False
-            self._address.mark_failed(session.url)
+            multiplexer.is_usable = False
+            self._address.mark_failed(multiplexer.url)
             raise
 
-    async def _connect(self) -> _Session:
+    async def _connect(self) -> _Multiplexer:
         async with self._connecting:
             if self._is_closed:
                 raise ConnectionLost(1000, "the client was closed")
-            if self._session is None or not self._session.is_usable:
+            if self._multiplexer is None or not self._multiplexer.is_usable:
                 await self._disconnect()
                 url, hello = self._address.url, Hello(protocol=PROTOCOL_VERSION, client="python")
                 connection = await open_connection(self._address, "transactions", None, hello=hello)
-                self._session = _Session(connection, url)
-            return self._session
+                self._multiplexer = _Multiplexer(connection, url)
+            return self._multiplexer
 
     async def _disconnect(self) -> None:
-        if self._session is not None:
-            await self._session.close()
-            self._session = None
+        if self._multiplexer is not None:
+            await self._multiplexer.close()
+            self._multiplexer = None
 
     async def close(self) -> None:
         self._is_closed = True

@@ -13,7 +13,7 @@ from scalable.domain.operations import Outcome
 from scalable.domain.segments import Segment
 from scalable.domain.topics import Layout
 
-# Decision
+# Decisions
 
 DecisionKind = Literal["SPLIT", "MERGE", "REBUCKET", "BLOCKED"]
 
@@ -290,16 +290,16 @@ def _format_ids(segment_ids: Iterable[int]) -> str:
     return ",".join(str(segment_id) for segment_id in segment_ids)
 
 
-# Exponential backoff after failed or aborted autoscale operations.
+# Backoff after failed or aborted operations
 #
 # An abort is an operator's decision, so it backs off for longer than a failure, which may be transient.
 
-INITIAL_WAIT_SECONDS: Mapping[Outcome, float] = {Outcome.FAILED: 60.0, Outcome.ABORTED: 600.0}
-MAX_WAIT_SECONDS = 3_600.0
+INITIAL_BACKOFF_SECONDS: Mapping[Outcome, float] = {Outcome.FAILED: 60.0, Outcome.ABORTED: 600.0}
+MAX_BACKOFF_SECONDS = 3_600.0
 FAILURE_WINDOW_SECONDS = 86_400
 """How long an unsuccessful operation counts towards the backoff. Much longer than the maximum wait."""
 
-_CODES: Mapping[Outcome, GuardCode] = {
+_BACKOFF_CODES: Mapping[Outcome, GuardCode] = {
     Outcome.FAILED: GuardCode.OPERATION_FAILED,
     Outcome.ABORTED: GuardCode.OPERATION_ABORTED,
 }
@@ -317,7 +317,7 @@ class FailureBackoff:
     def wait_seconds(self) -> float:
         """The delay before the next attempt. It doubles with each failure, up to one hour."""
         doublings = min(self.count - 1, 10)
-        return min(INITIAL_WAIT_SECONDS[self.outcome] * (1 << doublings), MAX_WAIT_SECONDS)
+        return min(INITIAL_BACKOFF_SECONDS[self.outcome] * (1 << doublings), MAX_BACKOFF_SECONDS)
 
     def guard(self, rule: str, segment_id: int, now_ms: int) -> Guard | None:
         """Return the guard that blocks another attempt, or None if the backoff has expired."""
@@ -326,7 +326,7 @@ class FailureBackoff:
             return None
         waited = (now_ms - self.at_ms) / 1000
         detail = f"{self.count} failed or aborted in the last 24 hours"
-        code = _CODES[self.outcome]
+        code = _BACKOFF_CODES[self.outcome]
         return Guard(code, rule, (segment_id,), waited, self.wait_seconds, until_ms, detail)
 
 
@@ -334,7 +334,9 @@ FailureBackoffs = Mapping[tuple[str, int], FailureBackoff]
 """Keyed by (operation kind, segment ID)."""
 
 
-# Detect flapping: a merge that reverts a recent split, or a split that reverts a recent merge
+# Flapping
+#
+# A flap is a merge that reverts a recent split, or a split that reverts a recent merge.
 
 Parents = Mapping[int, Collection[int]]
 

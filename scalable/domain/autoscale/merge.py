@@ -147,7 +147,7 @@ def _soonest_first(
     return never_expires, max(expiries, default=0), _combined_rate(context, run)
 
 
-# Finding and selecting runs.
+# Runs
 
 
 def _max_run_length(context: EvaluationContext) -> int:
@@ -278,7 +278,7 @@ def cold_margin(context: EvaluationContext, run: Run) -> Margin:
     return Margin(COLD_RULE, metric_name(index), ids, rates[index], limits[index])
 
 
-# Guards.
+# Guards
 
 
 def _topic_guards(context: EvaluationContext) -> Iterator[Guard]:

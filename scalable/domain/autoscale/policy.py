@@ -25,14 +25,15 @@ from msgspec import Meta
 
 from scalable.domain.errors import MalformedPolicy, PolicyInvalid, UnknownField
 from scalable.domain.keyspace import KEYSPACE_SIZE, MAX_PARTS
-from scalable.domain.load import DEFAULT_CHANGE_THRESHOLD
+from scalable.domain.load import DEFAULT_CHANGE_THRESHOLD, MINUTE_MS
 
-# Recurring windows in which a topic has a higher minimum segment count
+# Schedules
+#
+# A schedule raises a topic's minimum segment count in recurring windows.
 
 MAX_SCHEDULES = 20
 MAX_DURATION_SECONDS = 31 * 86_400
 CRON_FIELDS = 5
-MINUTE_MS = 60_000
 
 Text = Annotated[str, Meta(max_length=200)]
 
@@ -126,7 +127,7 @@ def _check_cron(cron: str) -> None:
         raise ValueError(f"cron {cron!r} never matches")
 
 
-# Policy
+# Policies
 
 PULSAR_5: Mapping[str, Any] = {"entryBucketLane": True}
 """Pulsar 5.0 behaviour: PIP-483, except that extra consumers of a cold topic share entry buckets."""
@@ -555,13 +556,13 @@ def _option_violations(policy: AutoScalePolicy) -> Iterator[str]:
         yield f"splitVsRebucketMinMsgRateInThreshold ({_plain(floor)}) is negative"
 
 
-# Read server-wide policy defaults from Pulsar-style broker settings (PIP-483, Configuration).
+# Defaults from broker settings (PIP-483, Configuration)
 #
 # A value is a plain number or has a unit: `60s` or `5m` for durations, `50MB` (decimal) for sizes, or `25%`.
 # Schedules are a JSON list.
 
-PREFIX = "scalableTopic"
-CHANGE_THRESHOLD = f"{PREFIX}LoadReportRateChangeThreshold"
+SETTING_PREFIX = "scalableTopic"
+CHANGE_THRESHOLD_SETTING = f"{SETTING_PREFIX}LoadReportRateChangeThreshold"
 UNITS: Mapping[str, float] = {
     "ms": 0.001,
     "s": 1,
@@ -580,8 +581,8 @@ _QUANTITY = re.compile(r"(?P<number>[+-]?[0-9][0-9_]*(?:\.[0-9]+)?)\s*(?P<unit>[
 def setting_name(field: str) -> str:
     """Return the name of the broker setting that provides a policy field's default."""
     if field == "enabled":
-        return f"{PREFIX}AutoScaleEnabled"
-    return PREFIX + field[0].upper() + field[1:].removesuffix("Seconds")
+        return f"{SETTING_PREFIX}AutoScaleEnabled"
+    return SETTING_PREFIX + field[0].upper() + field[1:].removesuffix("Seconds")
 
 
 SETTINGS: dict[str, str] = {setting_name(field): field for field in ATTRIBUTES}
@@ -599,11 +600,13 @@ def policy_defaults(environment: Mapping[str, str]) -> dict[str, Any]:
 
 def change_threshold(environment: Mapping[str, str]) -> float:
     """Return the relative rate change above which a load report is stored, or raise MalformedPolicy."""
-    text = environment.get(CHANGE_THRESHOLD)
+    text = environment.get(CHANGE_THRESHOLD_SETTING)
     value = _parse_value(text) if text else DEFAULT_CHANGE_THRESHOLD
     if isinstance(value, bool) or not isinstance(value, int | float) or value < 0:
         raise MalformedPolicy(
-            field=CHANGE_THRESHOLD, value=str(text), problem="it must be a non-negative fraction, such as 25%"
+            field=CHANGE_THRESHOLD_SETTING,
+            value=str(text),
+            problem="it must be a non-negative fraction, such as 25%",
         )
     return float(value)
 

@@ -52,7 +52,7 @@ class Snapshot:
     trends: Mapping[int, Trend] = field(default_factory=dict)
     peaks: Mapping[int, Sequence[Peak]] = field(default_factory=dict)
     merged_for_ms: Mapping[int, int] = field(default_factory=dict)
-    max_buckets: int = segments.MAX_PER_SEGMENT
+    max_buckets: int = segments.MAX_BUCKETS_PER_SEGMENT
     backoffs: FailureBackoffs = field(default_factory=dict)
     lagging: Mapping[str, float] = field(default_factory=dict)
     suspended_by: GuardCode | None = None

@@ -29,10 +29,10 @@ from scalable.domain.autoscale.decision import (
 from scalable.domain.autoscale.snapshot import EvaluationContext, get_ids, metric_name, ratio, sum_rates
 from scalable.domain.keyspace import HashRange
 from scalable.domain.load import estimate_share
-from scalable.domain.segments import MAX_PER_TOPIC
+from scalable.domain.segments import MAX_BUCKETS_PER_TOPIC
 from scalable.domain.topics import Segment
 
-# Choose split points: evenly spaced, balanced by load, or around a dominant key.
+# Rules
 #
 # A key that carries most of the load of its segment or topic is isolated by repeated splits, until its
 # segment covers a single hash.
@@ -385,7 +385,10 @@ def propose_rebucket(context: EvaluationContext) -> list[Proposal]:
     if reason is None or consumers <= max(segments, capacity):
         return []
     target = min(_next_power_of_two(-(-consumers // segments)), context.snapshot.max_buckets)
-    while target > 1 and sum(max(segment.bucket_count, target) for segment in context.active) > MAX_PER_TOPIC:
+    while (
+        target > 1
+        and sum(max(segment.bucket_count, target) for segment in context.active) > MAX_BUCKETS_PER_TOPIC
+    ):
         target //= 2  # Stay within the per-topic bucket limit.
     below_target = sorted(segment.segment_id for segment in context.active if segment.bucket_count < target)
     if not below_target:

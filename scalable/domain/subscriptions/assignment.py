@@ -14,10 +14,10 @@ from scalable.domain.keyspace import FULL_RANGE, HashRange
 from scalable.domain.segments import Segment
 from scalable.domain.topics import Layout
 
-# Find the segments that a subscription can read and assign them to its consumers.
+# Assignment
 #
 # A segment is readable when all of its unpruned ancestors are drained, which means sealed and fully
-# acknowledged. Drained segments have no owner. See `ownership` for the handover between consumers.
+# acknowledged. Drained segments have no owner.
 
 KeyT = TypeVar("KeyT", bound=Hashable)
 
@@ -189,7 +189,9 @@ def _round_robin(keys: Sequence[KeyT], free_slots: Mapping[str, int]) -> dict[Ke
     return result
 
 
-# Hand segments over between consumers so that a segment never has two owners.
+# Handover
+#
+# A segment never has two owners.
 #
 # The current owner is asked to release the segment, and keeps it until it does so or the deadline passes.
 # Each new owner gets a higher generation, which fences the previous owner's acknowledgements. If the next
@@ -317,7 +319,7 @@ def _complete_if_overdue(state: Ownership, live: Collection[str], now_ms: int) -
     return state.past_deadline(now_ms) if state.next_owner in live else state
 
 
-# Balance multi-topic consumers across the subscriptions that they share
+# Balance across topics
 
 
 class Transfer(NamedTuple):
@@ -349,7 +351,7 @@ def plan_transfers(counts: Mapping[int, Mapping[str, int]]) -> list[Transfer]:
     return transfers
 
 
-# Cursor names.
+# Cursor names
 #
 # A subscription has one cursor per segment. A key-shared subscription has one per entry bucket (PIP-486), and
 # a segment is drained when all of them have reached its end.

@@ -11,9 +11,9 @@ from scalable.domain.stats import LAGGING_MS
 from scalable.domain.subscriptions.assignment import assignable
 from scalable.domain.topics import Layout
 
-# Backlog calculations across the segment DAG.
+# Backlogs
 #
-# In this module, `pending` maps segment IDs to their number of unacknowledged messages.
+# In these functions, `pending` maps segment IDs to their number of unacknowledged messages.
 
 
 class BlockingAncestor(NamedTuple):
@@ -93,7 +93,9 @@ def position_after(position: int, acknowledged: Iterable[tuple[int, int]], count
     return position + count
 
 
-# Suggest how many consumers a subscription needs. Rates are in messages per second.
+# Suggested consumers
+#
+# Rates are in messages per second.
 
 CATCH_UP_SECONDS = 300
 MAX_GROWTH_FACTOR = 2

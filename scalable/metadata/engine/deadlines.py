@@ -21,7 +21,7 @@ import psycopg
 from django.conf import settings
 from psycopg.abc import PQGen
 
-from scalable.wire.transport import SendProgress
+from scalable.wire.transport import SendMonitor
 
 T = TypeVar("T")
 
@@ -192,7 +192,7 @@ class _Silence:
     def __init__(self, connection: WatchedConnection, statement_started_at: float) -> None:
         self._connection, self._statement_started_at = connection, statement_started_at
         self._period_seconds = connection.server.silence_seconds
-        self._sending = SendProgress(connection.fileno())
+        self._sending = SendMonitor(connection.fileno())
         self._began_at = self._checked_at = monotonic()
         self._refusals = 0
 

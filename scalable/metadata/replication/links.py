@@ -20,7 +20,7 @@ from scalable.metadata.replication.rules import EffectiveRule, RuleKey
 from scalable.models import ReplicationGap, ReplicationLink, ReplicationRule, Subscription
 from scalable.utils import prepared
 
-# Create, configure and delete replication links
+# Links
 
 
 class LinkRecord(NamedTuple):
@@ -114,9 +114,11 @@ def _to_records(rows: QuerySet[ReplicationLink]) -> list[LinkRecord]:
     return [LinkRecord(*row) for row in found]
 
 
-# Record and acknowledge gaps. A link has at most one row per cause.
+# Gaps
+#
+# A link has at most one row per cause.
 
-_RECORD = """
+_RECORD_GAP = """
 INSERT INTO scalable_replicationgap AS gap (link_id, cause, messages, detail, first_at, last_at)
 SELECT id, %s, %s, %s, clock_timestamp(), clock_timestamp() FROM scalable_replicationlink
  WHERE id = %s FOR NO KEY UPDATE
@@ -127,7 +129,7 @@ ON CONFLICT (link_id, cause) DO UPDATE
 
 def record_gap(link_id: int, cause: GapCause, *, messages: int = 0, detail: str) -> None:
     """Lock a link and add to its gap, unless the link was deleted. `messages` is 0 if it is unknown."""
-    prepared.execute(_RECORD, [cause.value, messages, detail, link_id])
+    prepared.execute(_RECORD_GAP, [cause.value, messages, detail, link_id])
 
 
 def delete_gaps(link_ids: Collection[int]) -> dict[str, int]:
@@ -140,7 +142,7 @@ def delete_gaps(link_ids: Collection[int]) -> dict[str, int]:
     return counts
 
 
-# Lease replication links to replicators, and write to a link under its lease
+# Leases
 
 _OWNERS = """
 SELECT id, lease_token, CASE WHEN lease_expires_at > clock_timestamp() THEN owner END,
@@ -148,7 +150,7 @@ SELECT id, lease_token, CASE WHEN lease_expires_at > clock_timestamp() THEN owne
 FROM scalable_replicationlink WHERE NOT paused ORDER BY id
 """
 # A paused replicator can hold a row lock, so this statement never waits for one.
-_EXTEND = """
+_EXTEND_LEASES = """
 UPDATE scalable_replicationlink
 SET lease_token = lease_token + (owner <> %(owner)s)::integer, owner = %(owner)s,
     lease_expires_at = clock_timestamp() + make_interval(secs => %(seconds)s)
@@ -190,11 +192,11 @@ def acquire_leases(owner: str, *, lease_seconds: float) -> list[Lease]:
             wanted[link_id] = token
     if wanted:
         values = {"owner": owner, "seconds": lease_seconds, "ids": [*wanted], "tokens": [*wanted.values()]}
-        prepared.execute(_EXTEND, values)
+        prepared.execute(_EXTEND_LEASES, values)
     return [Lease(*row) for row in prepared.execute(_OWNED, [owner])]
 
 
-def release_lease(owner: str) -> None:
+def release_leases(owner: str) -> None:
     """Free a replicator's links, so that another one need not wait for the leases to expire."""
     ReplicationLink.objects.filter(owner=owner).update(
         owner="", lease_expires_at=None, msg_rate=0, byte_rate=0
@@ -235,7 +237,9 @@ def _lost(lease: Lease) -> LeaseLost:
     return LeaseLost(resource=f"replication link {lease.link_id}", token=lease.token)
 
 
-# Read the state, rate and lag of replication. A set of scopes of None stands for all scopes.
+# Status
+#
+# A set of scopes of None stands for all scopes.
 
 _HAS_GAP = Exists(ReplicationGap.objects.filter(link=OuterRef("pk")))
 _STATE = Case(

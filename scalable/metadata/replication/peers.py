@@ -9,7 +9,7 @@ from scalable.metadata.clock import ClockTimestamp, milliseconds
 from scalable.models import Installation, Peer
 from scalable.models.credentials import Credential
 
-# The identity of this installation
+# This installation
 
 
 class InstallationRecord(NamedTuple):

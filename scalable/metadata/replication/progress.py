@@ -92,7 +92,9 @@ def _revise(subscription_id: int, **values: object) -> None:
     rows.update(revision=F("revision") + 1, **values)
 
 
-# Status. These functions need no lock.
+# Status
+#
+# These functions need no lock.
 
 
 def record_exchange(subscription_id: int) -> None:

@@ -1,4 +1,4 @@
-"""Queries for the progress of the origin streams that a topic receives."""
+"""Queries for the positions of the origin streams that a topic receives."""
 
 import uuid
 from typing import NamedTuple

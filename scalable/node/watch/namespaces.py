@@ -14,7 +14,7 @@ from django.conf import settings
 
 from scalable.domain.errors import NamespaceNotFound, TooManyRequests
 from scalable.domain.names import NamespaceName
-from scalable.domain.topics import Difference, difference, hash_topic_list, matches
+from scalable.domain.topics import TopicListDiff, diff_topic_lists, hash_topic_list, matches_filters
 from scalable.node.notifier import Watch, namespace_key, notifier
 from scalable.node.runtime import node
 from scalable.services.topics import watch as watch_service
@@ -109,7 +109,7 @@ class FilterGroup:
         before, self._is_stale = self._topics, False
         self._topics = {self._prefix + name: incarnation for name, incarnation in found.topics.items()}
         if before is not None:
-            self._broadcast(difference(before, self._topics))
+            self._broadcast(diff_topic_lists(before, self._topics))
 
     def invalidate(self) -> None:
         """Mark the list for a full reload."""
@@ -126,9 +126,9 @@ class FilterGroup:
             held = topics.pop(name, None)
             if held is not None:
                 before[name] = held
-            if change.incarnation is not None and matches(change.properties, self.filters):
+            if change.incarnation is not None and matches_filters(change.properties, self.filters):
                 topics[name] = after[name] = change.incarnation
-        self._broadcast(difference(before, after))
+        self._broadcast(diff_topic_lists(before, after))
 
     async def activate(self, new_watchers: NewWatchers) -> None:
         """Activate new watchers, and send a snapshot to those whose hash does not match."""
@@ -153,7 +153,7 @@ class FilterGroup:
         for watcher in (*self._watchers, *self._new_watchers):
             watcher.fail(error)
 
-    def _broadcast(self, diff: Difference) -> None:
+    def _broadcast(self, diff: TopicListDiff) -> None:
         if not diff:
             return
         self._snapshot = self._hash = None
@@ -309,7 +309,7 @@ def _encode_snapshot(names: Iterable[str], *, limit_bytes: int) -> tuple[Numbere
     )
 
 
-def _encode_diff(diff: Difference, *, limit_bytes: int) -> tuple[NumberedFrame, ...]:
+def _encode_diff(diff: TopicListDiff, *, limit_bytes: int) -> tuple[NumberedFrame, ...]:
     count = len(diff.removed)
     frames, done = [], 0
     for part in _chunk((*diff.removed, *diff.added), limit_bytes):

@@ -25,10 +25,10 @@ from scalable.domain.names import validate_part
 from scalable.metadata import access
 from scalable.metadata.access import AccessRules
 
-# Cache the access rules in each process, so that authorization needs no query.
+# Rule cache
 #
-# An AccessChanged event invalidates the cache. Events can be lost, so the cache also checks the database's
-# change stamp every few seconds.
+# Each process caches the rules, so that authorization needs no query. An AccessChanged event invalidates the
+# cache. Events can be lost, so the cache also checks the database's change stamp every few seconds.
 
 
 class RuleCache:
@@ -101,7 +101,7 @@ class RuleCache:
 rules = RuleCache()
 
 
-def publish_change() -> None:
+def publish_rules_change() -> None:
     """Invalidate this process's cache now, and the cache of every process after the commit."""
     rules.invalidate()
     events.publish(events.AccessChanged())
@@ -113,7 +113,7 @@ def handle_event(event: events.Event) -> None:
         rules.invalidate()
 
 
-# Authorization
+# Tokens and permissions
 
 LOCAL_ALGORITHM = "HS256"
 EXTERNAL_ALGORITHM = "RS256"

@@ -71,7 +71,7 @@ def grant(*, scope: Scope, role: str, actions: Collection[str], actor: str) -> N
             _check_quota(scope)
         before = access.grants_at(scope).get(role)
         _put(scope, role, permissions, before, actor)
-        authorization.publish_change()
+        authorization.publish_rules_change()
 
 
 def revoke(*, scope: Scope, role: str, actor: str) -> None:
@@ -84,7 +84,7 @@ def revoke(*, scope: Scope, role: str, actor: str) -> None:
         before = access.grants_at(scope).get(role)
         if access.delete_grant(scope, role):
             audit.record("grant.remove", _audit_target(scope, role), actor=actor, before=_actions(before))
-            authorization.publish_change()
+            authorization.publish_rules_change()
 
 
 def revoke_all(*, chosen: Collection[tuple[Scope, str]], actor: str) -> None:
@@ -120,13 +120,13 @@ def transfer(*, scope: Scope, role: str, to_role: str | None, actor: str) -> Non
         audit.record("grant.remove", _audit_target(scope, role), actor=actor, before=_actions(before[role]))
         if to_role is not None:
             _put(scope, to_role, before[role] | before.get(to_role, frozenset()), before.get(to_role), actor)
-        authorization.publish_change()
+        authorization.publish_rules_change()
 
 
 def delete_within(*, scope: Scope) -> None:
     """Delete all grants within a deleted scope, so that they do not apply if it is recreated."""
     if access.delete_grants_within(scope):
-        authorization.publish_change()
+        authorization.publish_rules_change()
 
 
 def _put(
@@ -195,7 +195,7 @@ def _parse_actions(actions: Collection[str]) -> frozenset[Permission]:
     return frozenset(map(Permission, actions))
 
 
-# Report a caller's permissions, and search the namespaces and topics that the caller can see
+# What a caller can see
 
 
 def own_grants(*, subject: Subject) -> Grants:

@@ -20,7 +20,7 @@ def create_tenant(*, tenant: str, admin_roles: Sequence[str] = (), actor: str) -
         if not access.insert_tenant(validate_part(tenant, "tenant"), roles):
             raise TenantExists(tenant=tenant)
         audit.record("tenant.create", tenant, actor=actor, after={"adminRoles": list(roles)})
-        authorization.publish_change()
+        authorization.publish_rules_change()
 
 
 def update_tenant(*, tenant: str, admin_roles: Sequence[str], actor: str) -> None:
@@ -38,7 +38,7 @@ def update_tenant(*, tenant: str, admin_roles: Sequence[str], actor: str) -> Non
             before={"adminRoles": list(before)},
             after={"adminRoles": list(roles)},
         )
-        authorization.publish_change()
+        authorization.publish_rules_change()
 
 
 def delete_tenant(*, tenant: str, actor: str) -> None:
@@ -53,7 +53,7 @@ def delete_tenant(*, tenant: str, actor: str) -> None:
         grants.delete_within(scope=Scope(tenant))
         access.delete_tenant(tenant)
         audit.record("tenant.delete", tenant, actor=actor, before={"adminRoles": list(before)})
-        authorization.publish_change()
+        authorization.publish_rules_change()
 
 
 def get_tenant(*, tenant: str) -> TenantRecord:

@@ -91,7 +91,7 @@ def revoke_token(*, token_id: str, role: str = "", actor: str) -> TokenRecord:
         revoked, is_new = access.revoke_token(token_id)
         if is_new:
             audit.record("token.revoke", f"tokens/{token_id}", actor=actor, before={"role": revoked.role})
-            authorization.publish_change()
+            authorization.publish_rules_change()
     return revoked
 
 

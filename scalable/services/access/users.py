@@ -16,14 +16,13 @@ from django.db import transaction
 from scalable.domain.access import user_role
 from scalable.domain.errors import AccessQuotaExceeded, InvalidParameter, UserProtected, WeakPassword
 from scalable.domain.names import validate_part
-from scalable.metadata import access
-from scalable.metadata import idempotency as keys
+from scalable.metadata import access, idempotency
 from scalable.metadata.access import UserRecord
 from scalable.services import audit
 from scalable.services.access import grants, tenants, tokens
 from scalable.storage.registry import get_storage
 
-# Create, update, list and delete the users who log in to the console
+# Users
 
 MAX_USERS = 10_000
 _USERNAME = re.compile(r"[\w.@+-]{1,150}")
@@ -116,7 +115,7 @@ def _flags(user: UserRecord) -> dict[str, bool]:
     return {"active": user.active, "superuser": user.superuser}
 
 
-# Clean up or transfer a role's access when its user is deleted or renamed
+# Roles of deleted and renamed users
 
 
 def delete_role(*, roles: Collection[str], actor: str) -> None:
@@ -156,10 +155,10 @@ def _replace_roles(replacements: Mapping[str, str | None], actor: str) -> None:
             get_storage().transfer_producers(role, new_role=new_role)
         # Idempotency keys come last in the lock order.
         for role, new_role in sorted(replacements.items()):
-            keys.transfer(role, new_role=new_role)
+            idempotency.transfer(role, new_role=new_role)
 
 
-# Issue and redeem the tokens of single-use login links
+# Login links
 
 
 def issue_login_link(*, user: User, ttl_seconds: float) -> str:

@@ -26,7 +26,9 @@ from scalable.services.access.tenants import delete_tenant
 from scalable.services.topics.lifecycle import delete_topic
 from scalable.services.topics.namespaces import delete_namespace
 
-# Create, update and delete the local mirror of a Pulsar topic. This module never contacts Pulsar.
+# Mirrors
+#
+# These functions never contact Pulsar.
 
 ACTOR = "pulsar-poller"
 
@@ -118,7 +120,7 @@ def publish_changes(attachments: Sequence[Attachment]) -> None:
         events.publish(events.TopicChanged(incarnation, str(names[incarnation]), revision))
 
 
-# Make an operation's layout change in Pulsar.
+# Layout changes in Pulsar
 #
 # Pulsar's change cannot be part of a database transaction, and repeating it fails. Every attempt therefore
 # starts by reading Pulsar's layout.

@@ -33,9 +33,10 @@ from scalable.domain.errors import (
 )
 from scalable.domain.names import MAX_NAME_LENGTH, TopicName
 from scalable.domain.stats import STEP_MS, Traffic, step_start
-from scalable.metadata import attached, stats_schedule, topics
+from scalable.metadata import attached, topics
 from scalable.metadata.attached import PollLease
 from scalable.metadata.clock import database_now, milliseconds
+from scalable.metadata.stats_schedule import schedule_measurement
 from scalable.pulsar import scalable_topics
 from scalable.pulsar.admin import PulsarAdmin
 from scalable.pulsar.scalable_topics import RemoteTopic
@@ -45,12 +46,19 @@ from scalable.services.attached.mirror import publish_changes
 from scalable.services.messages import load_samples
 from scalable.services.messages.load_samples import TopicSampling
 from scalable.services.stats.collector import record_traffic
-from scalable.wire.load import MAX_SAMPLES, POLLER_PREFIX, ROLLUP_PARTS, Sample, SampleMessage, encode_message
+from scalable.wire.load import (
+    MAX_SAMPLES,
+    POLLER_PREFIX,
+    ROLLUP_PARTS,
+    Sample,
+    SampleMessage,
+    encode_sample_message,
+)
 
 logger = logging.getLogger(__name__)
 
 
-# Poller
+# Polling
 
 MAX_TOPICS = 500
 WORK_SECONDS = 20.0
@@ -200,7 +208,9 @@ class _Poll:
                 mirror.mark_stale(self.lease, self.known[name], reason)
 
 
-# Turn Pulsar's autoscaler off for a managed topic, and restore its override afterwards.
+# Handover of autoscaling
+#
+# A managed topic has an override that turns Pulsar's autoscaler off.
 #
 # The override is saved before Pulsar is changed, and discarded only after Pulsar has it back. The next poll
 # can therefore repeat any step after a crash or a lost response.
@@ -218,11 +228,11 @@ def take_over(admin: PulsarAdmin, lease: PollLease, attachment: Attachment, remo
         original = restore_autoscaler(remote.override, attachment.saved_override)
     with transaction.atomic():
         _check_sole_manager(attachment, remote)
-        _write(lease, attachment, override_saved=True, saved_override=original, autoscaler_off=False)
+        _write_override(lease, attachment, override_saved=True, saved_override=original, autoscaler_off=False)
         if not attachment.override_saved or original != attachment.saved_override:
             audit.record("pulsar.take_over", **_audit_fields(attachment, original))
     scalable_topics.write_override(admin, attachment.remote_name, disable_autoscaler(original))
-    _write(lease, attachment, autoscaler_off=True)
+    _write_override(lease, attachment, autoscaler_off=True)
 
 
 def hand_back(admin: PulsarAdmin, lease: PollLease, attachment: Attachment, remote: RemoteTopic) -> None:
@@ -230,12 +240,12 @@ def hand_back(admin: PulsarAdmin, lease: PollLease, attachment: Attachment, remo
     if not attachment.override_saved:
         return
     original = restore_autoscaler(remote.override, attachment.saved_override)
-    _write(lease, attachment, autoscaler_off=False)
+    _write_override(lease, attachment, autoscaler_off=False)
     # Pulsar may never have accepted the takeover, for example from a token that can only read.
     if attachment.autoscaler_off or original != remote.override:
         scalable_topics.write_override(admin, attachment.remote_name, original)
     with transaction.atomic():
-        _write(lease, attachment, override_saved=False, saved_override=None)
+        _write_override(lease, attachment, override_saved=False, saved_override=None)
         audit.record("pulsar.hand_back", **_audit_fields(attachment, original))
 
 
@@ -256,7 +266,7 @@ def _check_sole_manager(attachment: Attachment, remote: RemoteTopic) -> None:
 
 
 @transaction.atomic
-def _write(lease: PollLease, attachment: Attachment, **columns: Any) -> None:
+def _write_override(lease: PollLease, attachment: Attachment, **columns: Any) -> None:
     attached.renew_lease(lease)
     topics.lock_row(attachment.incarnation)
     attached.update_mirror(attachment.incarnation, **columns)
@@ -268,7 +278,7 @@ def _audit_fields(attachment: Attachment, override: Override) -> dict[str, Any]:
     return {"target": name, "actor": mirror.ACTOR, "before": {"pulsarOverride": override}}
 
 
-# Store Pulsar's stats, and turn its rates into samples for the load pipeline and the stats history
+# Stats and load samples
 
 MAX_SUBSCRIPTIONS = 1_000
 MAX_PRODUCERS = 1_000
@@ -280,14 +290,14 @@ def record_stats(lease: PollLease, incarnation: int, stats: RemoteStats, *, at_m
         attached.renew_lease(lease)
         layout, attachment = topics.lock_incarnation(incarnation).layout, attached.read_mirror(incarnation)
         previous = Observation() if attachment.stale else attached.read_observation(incarnation)
-        current = observe(_truncate(stats), layout, previous=previous, at_ms=at_ms)
+        current = observe(_truncate_stats(stats), layout, previous=previous, at_ms=at_ms)
         sampled = sorted(current.loads.keys() & previous.loads.keys())
         attached.write_observation(incarnation, current)
         consumers_changed = attached.write_subscriptions(incarnation, current.stats.subscriptions)
         loads_changed = attached.delete_loads(incarnation, keep=sampled)
         if attachment.stale or consumers_changed or loads_changed:
             publish_changes([attachment])
-    stats_schedule.mark_active([incarnation])
+    schedule_measurement([incarnation])
     sampling = load_samples.topic_sampling(incarnation=incarnation)
     if sampling is None or not 0 < previous.at_ms < at_ms:
         return []
@@ -301,7 +311,7 @@ def record_stats(lease: PollLease, incarnation: int, stats: RemoteStats, *, at_m
     ]
 
 
-def _truncate(stats: RemoteStats) -> RemoteStats:
+def _truncate_stats(stats: RemoteStats) -> RemoteStats:
     names = (name for name in sorted(stats.subscriptions) if len(name) <= MAX_NAME_LENGTH)
     subscriptions = {name: stats.subscriptions[name] for name in islice(names, MAX_SUBSCRIPTIONS)}
     return msgspec.structs.replace(
@@ -342,4 +352,4 @@ def publish_samples(lease: PollLease, samples: Sequence[Sample], *, at_ms: int) 
                 complete=True,
                 samples=samples[start : start + MAX_SAMPLES],
             )
-            load_samples.publish_samples(node_id=message.node, batch=encode_message(message))
+            load_samples.publish_samples(node_id=message.node, batch=encode_sample_message(message))

@@ -13,7 +13,7 @@ from django.conf import settings
 from django.db import transaction
 
 from scalable import events
-from scalable.domain.access import Subject
+from scalable.domain.access import SYSTEM_TENANT, Subject
 from scalable.domain.autoscale.decision import Action, DecisionKind, GuardCode, recent_flaps, undoes
 from scalable.domain.autoscale.evaluate import Decision, Merge, Rebucket, Split, decide
 from scalable.domain.autoscale.policy import (
@@ -45,7 +45,7 @@ from scalable.services.policies import auto_scale_settings_key, resolve_auto_sca
 logger = logging.getLogger(__name__)
 
 
-# Evaluate
+# Evaluation
 
 ACTOR = autoscale.AUTOSCALER
 TOPICS_PER_BATCH = 50
@@ -110,7 +110,7 @@ def preview_decision(*, name: TopicName, override: object = None) -> tuple[Decis
     """
     parsed = None if override is None else parse_override(override)
     topic = topics.read(name)
-    if name.tenant == autoscale.SYSTEM_TENANT:
+    if name.tenant == SYSTEM_TENANT:
         raise SegmentsProtected(topic=str(name))
     own = topic.auto_scale_policy if parsed is None else parsed
     effective = resolve_auto_scale_policy(topic=own, namespace=topic.namespace_policy)
@@ -304,7 +304,7 @@ def _next_due_at(decision: Decision, policy: AutoScalePolicy) -> datetime:
     return to_datetime(min([*later, decision.at_ms + MAX_IDLE_MS]))
 
 
-# Search the decisions and operations of the topics that a caller can look up
+# Search
 
 
 def search_decisions(

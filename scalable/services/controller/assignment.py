@@ -43,7 +43,7 @@ from scalable.services.subscriptions.reconcile import AssignmentPlan, apply_plan
 from scalable.storage.registry import get_storage
 from scalable.storage.types import SegmentKey
 
-# Assignment
+# Assignments
 
 
 @dataclass(frozen=True, slots=True)
@@ -269,7 +269,9 @@ def _positions(subscription_id: int, found: AssignmentSnapshot) -> dict[tuple[in
     }
 
 
-# Read a subscription's members and assignments for stats. Only the leader knows connection state.
+# Membership
+#
+# Only the leader knows connection state.
 
 
 @dataclass(frozen=True, slots=True)
@@ -366,7 +368,9 @@ def _ranges_by_segment(layout: Layout) -> dict[int, tuple[HashRange, ...]]:
     return {key: bucket_ranges(segment.entry_bucket_splits) for key, segment in layout.segments.items()}
 
 
-# Spread the stream reads of a topic over the live nodes. Every node computes the same placement.
+# Placement of stream reads
+#
+# Every node computes the same placement.
 
 
 def live_node_urls() -> frozenset[str]:

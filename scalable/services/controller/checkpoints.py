@@ -23,7 +23,7 @@ from scalable.domain.subscriptions.assignment import BucketKey, Ownership, Subsc
 from scalable.domain.subscriptions.checkpoint import Checkpoint, Resumption, SegmentExtent, Skipped, resume
 from scalable.domain.topics import Layout
 from scalable.metadata import subscriptions, topics
-from scalable.metadata.stats_schedule import mark_active_on_commit
+from scalable.metadata.stats_schedule import schedule_measurement_on_commit
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.metadata.topics import TopicRecord
 from scalable.services import timelines
@@ -215,7 +215,7 @@ def hold(*, name: TopicName, subscription: str, checkpoint: Checkpoint) -> list[
         reconcile_after_seek(locked, segment_ids=set(resumption.positions), ended=resumption.ended)
     subscriptions.mark_active(locked.subscription_id)
     if moves:
-        mark_active_on_commit(topic.incarnation)
+        schedule_measurement_on_commit(topic.incarnation)
     return [each.segment_id for each in resumption.skipped if each.segment_id in checkpoint.positions]
 
 

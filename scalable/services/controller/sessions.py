@@ -23,8 +23,6 @@ from scalable.services.subscriptions.cursors import Start
 from scalable.services.subscriptions.lifecycle import create_subscription, find_subscription
 from scalable.services.subscriptions.reconcile import reconcile_locked
 
-# Sessions
-
 DEAD_NODE_HEARTBEATS = 10
 """The number of timeout periods for which a dead node stays listed."""
 DEAD_NODES_LIMIT = 100
@@ -60,7 +58,7 @@ class ConsumerSession:
     reconnecting: bool = False
 
 
-# Nodes and leadership.
+# Nodes and leadership
 
 
 def register_node(*, node_id: uuid.UUID, url: str) -> None:
@@ -119,7 +117,7 @@ def _take_over(name: TopicName, node_id: uuid.UUID) -> ControllerLeaseRecord:
         return lease
 
 
-# Consumer sessions.
+# Consumer sessions
 
 
 def registrations(*, incarnation: int) -> list[tuple[int, str]]:
@@ -241,7 +239,7 @@ def require_leader(leader: Leader) -> None:
     )
 
 
-# List the server nodes and the topics that they lead
+# Listing nodes
 
 
 @dataclass(frozen=True, slots=True)

@@ -93,7 +93,7 @@ def append(name: TopicName, request: AppendRequest, *, admitted: bool = False) -
 
 
 def append_group(requests: Sequence[AppendRequest], *, wait: LockWait) -> list[AppendOutcome]:
-    """Store admitted requests with one statement. See `SegmentLog.append_group` for `wait` and the outcomes.
+    """Store admitted requests with one statement. See `Appends.append_group` for `wait` and the outcomes.
 
     The caller must notify the readers, and `explain` the Unexplained outcomes.
     """
@@ -154,7 +154,9 @@ def _is_retry(request: AppendRequest) -> bool:
     return True
 
 
-# Explain a storage error with the topic's layout, which storage does not know
+# Errors
+#
+# Storage does not know the layout, so these functions add it to its errors.
 
 MAX_SUCCESSORS = 64
 """The maximum number of descendants in a SegmentTerminated error. Beyond it, producers use the watch."""
@@ -181,7 +183,7 @@ def not_found_error(name: TopicName, incarnation: int, segment_id: int) -> Scala
     return SegmentStoreMissing(segment_id=segment_id)
 
 
-# List, delete and expire the deduplication state of producers
+# Deduplication state
 
 PRODUCERS_PER_DELETE = 1_000
 MAX_DELETES_PER_SWEEP = 100
@@ -206,11 +208,11 @@ def close_producer(*, incarnation: int, producer: str, role: str) -> None:
 
 def expire_producers() -> None:
     """Delete the state of producers that have been idle for too long."""
-    _expire("close", settings.SCALABLE_UNNAMED_PRODUCER_EXPIRY_SECONDS)
-    _expire("idle", settings.SCALABLE_NAMED_PRODUCER_EXPIRY_SECONDS)
+    _expire_idle_producers("close", settings.SCALABLE_UNNAMED_PRODUCER_EXPIRY_SECONDS)
+    _expire_idle_producers("idle", settings.SCALABLE_NAMED_PRODUCER_EXPIRY_SECONDS)
 
 
-def _expire(expiry: DeduplicationExpiry, idle_seconds: float) -> None:
+def _expire_idle_producers(expiry: DeduplicationExpiry, idle_seconds: float) -> None:
     for _ in range(MAX_DELETES_PER_SWEEP):
         count = get_storage().expire_producers(
             expiry=expiry, idle_seconds=idle_seconds, limit=PRODUCERS_PER_DELETE

@@ -23,7 +23,9 @@ from scalable.storage.registry import get_storage
 from scalable.storage.types import BatchSummary, SegmentKey
 from scalable.wire.records.batch import BatchHeader, Record, decode_batch, decode_header
 
-# The continuation cursor for browsing. The client holds it, so the server keeps no state.
+# Cursors
+#
+# The client holds it, so the server keeps no state.
 
 MAX_DECODED_BYTES = 1024 * 1024
 
@@ -59,7 +61,7 @@ def invalid_cursor(text: str, problem: str) -> InvalidParameter:
     return InvalidParameter(parameter="cursor", value=text[:100], problem=problem)
 
 
-# Browse
+# Pages
 
 # A page ends when it reaches any of these limits.
 MAX_SCAN_BYTES = 16 * 1024 * 1024

@@ -6,15 +6,15 @@ from dataclasses import dataclass, field
 
 from scalable.domain.autoscale.policy import AutoScalePolicy
 from scalable.domain.keyspace import HashRange, key_hash, segment_hash
+from scalable.domain.load import HOUR_MS
 from scalable.domain.names import SAMPLES_TOPIC, TopicName
 from scalable.metadata import load, topics
-from scalable.metadata.load import UNSAMPLED_TENANT, SampledTopic
+from scalable.metadata.load import SampledTopic
 from scalable.services.messages import streams
 from scalable.services.policies import MALFORMED_POLICY_ERRORS, resolve_auto_scale_policy
 
 __all__ = [
     "SAMPLES_TOPIC",
-    "UNSAMPLED_TENANT",
     "NewSegment",
     "TopicSampling",
     "new_segments",
@@ -26,7 +26,6 @@ logger = logging.getLogger(__name__)
 
 NEW_SEGMENTS_LIMIT = 1_000
 SHORTEST_INTERVAL_MS = 100
-HOUR_MS = 3_600_000
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,12 +20,11 @@ from scalable.domain.names import TopicName
 from scalable.metadata import subscriptions, topics
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.storage.registry import get_storage
-from scalable.storage.types import ClaimAck, ClaimRequest, ClaimResult, SegmentKey
+from scalable.storage.types import ClaimAck, ClaimRequest, ClaimResult, Ranges, SegmentKey
 
 NO_SEGMENT = -1
 MAX_SEGMENTS = 128
 """The most cursors that one statement locks."""
-Ranges = Sequence[tuple[int, int]]
 
 
 def claim(

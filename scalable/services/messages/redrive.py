@@ -1,6 +1,6 @@
 """Publish dead letters to their original topic again.
 
-A subscription on the dead-letter topic records the progress. Its cursors move in the transaction that stores
+A subscription on the dead-letter topic records the position. Its cursors move in the transaction that stores
 the messages, so a failed, repeated or concurrent request neither loses nor duplicates any.
 """
 
@@ -63,7 +63,7 @@ def redrive(
     if before_ms is None:
         before_ms = milliseconds(database_now()) + 1
     for _ in range(MAX_ATTEMPTS):
-        with suppress(_ProgressChanged):
+        with suppress(_CursorMoved):
             return _Attempt(name, subscription, dead_letter_topic, before_ms, max_messages).run()
     raise TooManyRequests(limit=MAX_ATTEMPTS, retry_after_seconds=1.0)
 
@@ -76,7 +76,7 @@ def _check_writers(name: TopicName, topic: TopicName) -> None:
         raise InvalidParameter(parameter="deadLetterTopic", value=str(topic), problem=problem)
 
 
-class _ProgressChanged(Exception):
+class _CursorMoved(Exception):
     """Another request has moved a cursor since the page was read."""
 
 
@@ -91,11 +91,11 @@ class _Attempt:
             name=name, subscription=subscription, kind=SubscriptionType.QUEUE
         )
         self._incarnation = get_incarnation(source)
-        self._progress = dead_letters.redrive_subscription(name, subscription)
+        self._redrive_subscription = dead_letters.redrive_subscription(name, subscription)
         ends = get_storage().offsets_at(incarnation=self._incarnation, time_ms=before_ms)
         self._unread = {
             segment_id: offsets
-            for segment_id, start in sorted(self._read_progress().items())
+            for segment_id, start in sorted(self._read_positions().items())
             if (offsets := range(start, ends.get(segment_id, 0)))
         }
         total = sum(
@@ -122,9 +122,11 @@ class _Attempt:
         with self._advance():
             return appends.append(name, request, admitted=True)
 
-    def _read_progress(self) -> dict[int, int]:
+    def _read_positions(self) -> dict[int, int]:
         """Return the next offset by segment id. The first redrive has no cursors yet."""
-        if cursors := get_storage().backlogs(incarnation=self._incarnation, subscription=self._progress):
+        if cursors := get_storage().backlogs(
+            incarnation=self._incarnation, subscription=self._redrive_subscription
+        ):
             return {cursor.segment_id: cursor.next_offset for cursor in cursors}
         stores = get_storage().segment_stats(incarnation=self._incarnation)
         return {segment_id: stats.start_offset for segment_id, stats in stores.items()}
@@ -133,11 +135,11 @@ class _Attempt:
     def _advance(self) -> Iterator[None]:
         """Run the block in a transaction that moves the cursors past the page."""
         with transaction.atomic():
-            self._lock_progress()
+            self._lock_positions()
             yield
             for segment_id, offsets in self._page.items():
                 key = SegmentKey(self._incarnation, segment_id)
-                get_storage().skip_to(key, subscription=self._progress, position=offsets.stop)
+                get_storage().skip_to(key, subscription=self._redrive_subscription, position=offsets.stop)
             audit.record(
                 "subscription.redrive",
                 f"{self._name}/subscriptions/{self._subscription}",
@@ -148,21 +150,21 @@ class _Attempt:
                 },
             )
 
-    def _lock_progress(self) -> None:
+    def _lock_positions(self) -> None:
         """Lock both topics, which serializes redrives, and check that the page is still the next one."""
         for each in sorted([self._origin.incarnation, self._incarnation]):
             topics.lock_row(each)
         subscriptions.create_subscription(
             name=self._source,
-            subscription=self._progress,
+            subscription=self._redrive_subscription,
             kind=SubscriptionType.QUEUE,
             holds_pruning=False,
             incarnation=self._incarnation,
         )
-        progress = self._read_progress()
+        positions = self._read_positions()
         for segment_id, offsets in self._page.items():
-            if not self._unread[segment_id].start <= progress.get(segment_id, -1) <= offsets.start:
-                raise _ProgressChanged
+            if not self._unread[segment_id].start <= positions.get(segment_id, -1) <= offsets.start:
+                raise _CursorMoved
 
 
 def _read_page(

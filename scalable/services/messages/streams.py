@@ -31,8 +31,7 @@ from scalable.storage.types import (
     TransactionRef,
 )
 from scalable.wire.frames import Ack
-
-NO_SEQUENCE = -1
+from scalable.wire.records.header import NO_SEQUENCE
 
 
 @dataclass(frozen=True, slots=True)

@@ -23,7 +23,7 @@ from scalable.domain.errors import (
     SubscriptionReserved,
     TopicExists,
 )
-from scalable.domain.migration import MigrationState, PartitionProgress, SubscriptionMode, source_name
+from scalable.domain.migration import MigrationState, PartitionCopy, SubscriptionMode, source_name
 from scalable.domain.names import TopicName, validate_part
 from scalable.domain.replication import reject_reserved
 from scalable.metadata import migration as migration_metadata
@@ -129,8 +129,8 @@ def request_cut_over(
         details = migration.details
         details.observed_modes, details.force, details.actor = seen.details.observed_modes, force, actor
         _request_modes(details, modes)
-        for progress in details.partitions:
-            progress.verified_messages = progress.verified_checksum = 0
+        for copy in details.partitions:
+            copy.verified_messages = copy.verified_checksum = 0
         migration.state = MigrationState.VERIFYING
         return _submit(migration, "cut_over")
 
@@ -211,7 +211,7 @@ def _find_warnings(source: SourceTopic, namespace: NamespaceRecord) -> Iterator[
         yield f"Namespace {namespace} has quotas. From the cut-over on, they can delete copied messages."
 
 
-# Check a source topic and record what a migration needs to know about it
+# Inspecting the source
 
 PARTITIONS_ADDED = (
     "Partitions were added during the copy. As in Pulsar, a key that moved to another partition is ordered "
@@ -233,11 +233,11 @@ def observe(details: MigrationDetails, partitions: Sequence[Partition]) -> None:
         raise CopyMismatch(source=partitions[0].name, problem="the topic was recreated with fewer partitions")
     if added and details.partitions and PARTITIONS_ADDED not in details.warnings:
         details.warnings.append(PARTITIONS_ADDED)
-    details.partitions += [PartitionProgress() for _ in range(added)]
+    details.partitions += [PartitionCopy() for _ in range(added)]
     modes: dict[str, SubscriptionMode | None] = {}
-    for partition, progress in zip(partitions, details.partitions, strict=True):
-        _check_messages(partition, progress)
-        progress.remaining_entries = partition.count_after(progress.last_copied)
+    for partition, copy in zip(partitions, details.partitions, strict=True):
+        _check_messages(partition, copy)
+        copy.remaining_entries = partition.count_after(copy.last_copied)
         for name, cursor in partition.cursors.items():
             _check_subscription(partition, name)
             # Pulsar forgets the type when it unloads a topic.
@@ -289,8 +289,8 @@ def list_warnings(details: MigrationDetails) -> list[str]:
     ]
 
 
-def _check_messages(partition: Partition, progress: PartitionProgress) -> None:
-    last = progress.last_copied
+def _check_messages(partition: Partition, copy: PartitionCopy) -> None:
+    last = copy.last_copied
     if last is None and partition.is_compacted:
         raise SourceNotMigratable(
             source=partition.name,

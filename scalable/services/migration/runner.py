@@ -51,7 +51,7 @@ from scalable.wire.records.batch import Codec, encode_batch
 logger = logging.getLogger(__name__)
 
 
-# Runner
+# Steps
 
 RUN_SECONDS = 10
 STEP_SECONDS = 5
@@ -128,7 +128,7 @@ def _advance(migration: MigrationRecord, source: SourceTopic) -> None:
         if time.monotonic() >= deadline:
             break
     if not migration.state.is_cutting_over:
-        is_behind = any(progress.remaining_entries for progress in details.partitions)
+        is_behind = any(copy.remaining_entries for copy in details.partitions)
         migration.state = MigrationState.COPYING if is_behind else MigrationState.READY
     elif was_idle:  # Otherwise the snapshot is too old for a change that cannot be undone.
         _cut_over(migration, source, partitions)
@@ -138,17 +138,17 @@ def _pending_work(
     migration: MigrationRecord, source: SourceTopic, partitions: Sequence[Partition]
 ) -> Iterator[Callable[[], None]]:
     """Yield short units of work. The caller runs each before it takes the next."""
-    hold, progress = migration.details.hold, migration.details.partitions
+    hold, copies = migration.details.hold, migration.details.partitions
     indexes = range(len(partitions))
     for index, partition in enumerate(partitions):
         if hold not in partition.migration_subscriptions:
-            yield partial(source.subscribe, partition.name, hold, progress[index].last_copied or EARLIEST)
-    while any(each.remaining_entries for each in progress):
-        index = max(indexes, key=lambda each: progress[each].remaining_entries)
+            yield partial(source.subscribe, partition.name, hold, copies[index].last_copied or EARLIEST)
+    while any(each.remaining_entries for each in copies):
+        index = max(indexes, key=lambda each: copies[each].remaining_entries)
         yield partial(_copy_page, migration, source, index, partitions[index])
     if migration.state.is_cutting_over:
         for index in indexes:
-            while progress[index].verified_messages < progress[index].copied_messages:
+            while copies[index].verified_messages < copies[index].copied_messages:
                 yield partial(verify_page, migration, index, partitions[index])
 
 
@@ -184,7 +184,7 @@ def _clean_up(migration: MigrationRecord) -> None:
             source.unsubscribe(partition, migration.details.probe)
 
 
-# Store the entries of a partition in its future parent segment, and verify them
+# Copying and verification
 
 LEASE_SECONDS = 30
 BATCH_BYTES = 256 * 1024
@@ -195,7 +195,7 @@ VERIFY_BATCHES = 1_000
 
 
 def renew_lease(migration: MigrationRecord) -> None:
-    """Save the migration's progress and fence the current transaction. Raises LeaseLost."""
+    """Save the migration and fence the current transaction. Raises LeaseLost."""
     migration_metadata.save(migration, due_in_seconds=LEASE_SECONDS)
 
 
@@ -209,18 +209,18 @@ def create_parent_stores(migration: MigrationRecord) -> None:
 def store_page(migration: MigrationRecord, index: int, entries: Sequence[Entry]) -> None:
     """Commit entries together with the position after them, so that each is stored exactly once."""
     messages = [message for entry in entries for message in entry.messages]
-    batches = [_encode(group) for group in _group(messages)]
+    batches = [_encode_group(group) for group in _group_messages(messages)]
     request = _prepare_append(migration, index, batches) if batches else None
 
-    progress = migration.details.partitions[index]
-    first_offset = progress.copied_messages
-    progress.last_copied = entries[-1].position
-    progress.copied_entries += len(entries)
-    progress.remaining_entries -= len(entries)
-    progress.copied_messages += len(messages)
+    copy = migration.details.partitions[index]
+    first_offset = copy.copied_messages
+    copy.last_copied = entries[-1].position
+    copy.copied_entries += len(entries)
+    copy.remaining_entries -= len(entries)
+    copy.copied_messages += len(messages)
     for batch in batches:
-        progress.copied_bytes += len(batch)
-        progress.copied_checksum = crc32c(batch, progress.copied_checksum)
+        copy.copied_bytes += len(batch)
+        copy.copied_checksum = crc32c(batch, copy.copied_checksum)
     with transaction.atomic():
         renew_lease(migration)
         if request is not None:
@@ -245,24 +245,24 @@ def _prepare_append(migration: MigrationRecord, index: int, batches: Sequence[by
 
 def verify_page(migration: MigrationRecord, index: int, partition: Partition) -> None:
     """Read back the next stored batches and add them to the checksum. Raises CopyMismatch."""
-    progress = migration.details.partitions[index]
-    key, offset = SegmentKey(migration.incarnation, index), progress.verified_messages
+    copy = migration.details.partitions[index]
+    key, offset = SegmentKey(migration.incarnation, index), copy.verified_messages
     for batch in (
         get_storage().read(key, offset=offset, max_bytes=PAGE_BYTES, max_batches=VERIFY_BATCHES).batches
     ):
-        if batch.base_offset == progress.verified_messages:
-            progress.verified_messages += batch.count
-            progress.verified_checksum = crc32c(batch.payload, progress.verified_checksum)
-    if progress.verified_messages == offset:
+        if batch.base_offset == copy.verified_messages:
+            copy.verified_messages += batch.count
+            copy.verified_checksum = crc32c(batch.payload, copy.verified_checksum)
+    if copy.verified_messages == offset:
         raise CopyMismatch(source=partition.name, problem=f"the copy has no message at offset {offset}")
     renew_lease(migration)
 
 
 def check_complete(migration: MigrationRecord, index: int, partition: Partition) -> None:
     """Raise CopyMismatch unless the verified messages cover every entry that Pulsar has."""
-    progress = migration.details.partitions[index]
+    copy = migration.details.partitions[index]
     end_offset = get_storage().stats(SegmentKey(migration.incarnation, index)).end_offset
-    if (end_offset, progress.verified_checksum) != (progress.copied_messages, progress.copied_checksum):
+    if (end_offset, copy.verified_checksum) != (copy.copied_messages, copy.copied_checksum):
         raise CopyMismatch(
             source=partition.name, problem="the stored messages differ from those that were read"
         )
@@ -273,7 +273,7 @@ def check_complete(migration: MigrationRecord, index: int, partition: Partition)
             raise CopyMismatch(source=partition.name, problem=problem)
 
 
-def _group(messages: Sequence[SourceMessage]) -> Iterator[list[SourceMessage]]:
+def _group_messages(messages: Sequence[SourceMessage]) -> Iterator[list[SourceMessage]]:
     group: list[SourceMessage] = []
     size_bytes = 0
     for message in messages:
@@ -295,7 +295,7 @@ def _can_share_header(first: SourceMessage, other: SourceMessage) -> bool:
     )
 
 
-def _encode(group: Sequence[SourceMessage]) -> bytes:
+def _encode_group(group: Sequence[SourceMessage]) -> bytes:
     return encode_batch(
         [message.record for message in group],
         codec=Codec.ZSTD,
@@ -304,7 +304,7 @@ def _encode(group: Sequence[SourceMessage]) -> bytes:
     )
 
 
-# Turn a verified copy into a topic with the source's subscriptions
+# Completion
 
 SOURCE_PROPERTY = "migratedFrom"
 MAX_ACKNOWLEDGED_RANGES = 10_000
@@ -344,7 +344,7 @@ def complete(migration: MigrationRecord, partitions: Sequence[Partition]) -> Non
             get_storage().terminate(key)
             for name, cursor in partition.cursors.items():
                 _copy_cursor(key, name, modes[name], cursor)
-        messages = sum(progress.copied_messages for progress in details.partitions)
+        messages = sum(copy.copied_messages for copy in details.partitions)
         audit.record("migration.complete", migration.topic, after={"source": source, "messages": messages})
 
 

@@ -40,7 +40,7 @@ from scalable.metadata import migration, operations, topics
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.operations import OperationLease, OperationRecord
 from scalable.services.attached.mirror import apply_in_pulsar
-from scalable.services.operations.requests import publish_progress
+from scalable.services.operations.requests import publish_operation
 from scalable.services.subscriptions.reconcile import reconcile_subscriptions
 from scalable.services.topics.lifecycle import delete_stores
 from scalable.storage.registry import get_storage
@@ -49,7 +49,7 @@ from scalable.storage.types import NewStore, SegmentKey
 logger = logging.getLogger(__name__)
 
 
-# Executor
+# Execution
 
 RENEWALS_PER_LEASE = 3
 MAX_ATTEMPTS = 10
@@ -149,7 +149,7 @@ class _Attempt:
             self.probe(Phase.COMMITTED, ProbePoint.AFTER_EFFECT)
             operation = _with_phase(replace(operation, epoch=layout.epoch), Phase.COMMITTED, started_at)
             operations.advance(self.lease, operation, seconds=settings.SCALABLE_OPERATION_LEASE_SECONDS)
-            publish_progress(operation, revision)
+            publish_operation(operation, revision)
             # Seal last, because the parents' producers block from here until the commit.
             paused_at = perf_counter()
             self._seal_parents()
@@ -165,7 +165,7 @@ class _Attempt:
             revision = topics.increment_revision(operation.incarnation)
             operations.write_plan(self.lease, operation.plan)
             operations.advance(self.lease, operation, seconds=settings.SCALABLE_OPERATION_LEASE_SECONDS)
-            publish_progress(operation, revision)
+            publish_operation(operation, revision)
         self.operation = operation
 
     def _notify(self) -> None:
@@ -178,7 +178,7 @@ class _Attempt:
             revision = topics.increment_revision(self.operation.incarnation)
             operation = _with_phase(self.operation, Phase.NOTIFIED, started_at)
             operations.succeed(self.lease, operation)
-            publish_progress(operation, revision)
+            publish_operation(operation, revision)
         self.operation = operation
         self.probe(Phase.NOTIFIED, ProbePoint.AFTER_RECORDING)
 
@@ -222,7 +222,7 @@ class _Attempt:
             with transaction.atomic():
                 revision = topics.increment_revision(self.operation.incarnation)
                 operations.fail(self.lease, _serialize_error(error))
-                publish_progress(self.operation, revision)
+                publish_operation(self.operation, revision)
         else:
             operations.postpone(
                 self.lease, error=_serialize_error(error), seconds=min(2**attempts, MAX_RETRY_SECONDS)
@@ -246,7 +246,7 @@ def _serialize_error(error: Exception) -> dict[str, Any]:
     return {"code": "internal", "reason": reason, "fields": {}, "hint": "See the worker log for details."}
 
 
-# Periodic sweeps that requeue stalled operations and delete orphaned segment stores
+# Sweeps
 
 MAX_REQUEUED = 500
 TOPICS_PER_PAGE = 500

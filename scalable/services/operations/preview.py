@@ -3,6 +3,7 @@
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
+from scalable.domain.access import SYSTEM_TENANT
 from scalable.domain.attached import check_supported, is_attached
 from scalable.domain.autoscale.split import balanced_cuts
 from scalable.domain.errors import SegmentsProtected
@@ -18,7 +19,6 @@ from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.topics import Layout, LayoutChange, PlannedSegment, Segment
 from scalable.metadata import load, subscriptions, topics
-from scalable.metadata.autoscale import SYSTEM_TENANT
 from scalable.metadata.clock import database_now, milliseconds, to_datetime
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.metadata.topics import TopicRecord

@@ -11,6 +11,7 @@ from django.db import transaction
 
 from scalable import events
 from scalable.domain import segments
+from scalable.domain.access import SYSTEM_TENANT
 from scalable.domain.attached import check_supported, is_attached
 from scalable.domain.errors import (
     OperationNotAbortable,
@@ -23,7 +24,6 @@ from scalable.domain.operations import OperationKind, Outcome, Phase, may_abort
 from scalable.domain.topics import Layout, LayoutChange
 from scalable.metadata import attached, topics
 from scalable.metadata import operations as operation_metadata
-from scalable.metadata.autoscale import SYSTEM_TENANT
 from scalable.metadata.operations import OperationRecord
 from scalable.metadata.retention import trim_operations
 from scalable.metadata.topics import TopicRecord
@@ -204,7 +204,7 @@ def _begin(topic: TopicRecord, plan: LayoutChange, *, actor: str, reason: str) -
         after={"operationId": operation.operation_id, "reason": reason, **plan.to_json()},
     )
     events.publish(events.OperationRequested(operation.operation_id))
-    publish_progress(operation, revision)
+    publish_operation(operation, revision)
     return operation
 
 
@@ -225,8 +225,8 @@ def _pending_plans(topic: TopicRecord) -> list[LayoutChange]:
     return list({operation.operation_id: operation.plan for operation in claiming.values()}.values())
 
 
-def publish_progress(operation: OperationRecord, revision: int) -> None:
-    """Notify watchers and waiting requests of an operation's progress."""
+def publish_operation(operation: OperationRecord, revision: int) -> None:
+    """Notify watchers and waiting requests that an operation has changed."""
     events.publish(events.OperationChanged(operation.operation_id, operation.incarnation))
     if operation.phase is Phase.COMMITTED:  # Only this phase changes the layout.
         events.publish(events.TopicChanged(operation.incarnation, str(operation.topic), revision))
@@ -260,5 +260,5 @@ def abort_operation(*, name: TopicName, operation_id: str, actor: str) -> Operat
                 raise OperationNotAbortable(operation_id=operation_id, phase=operation.phase.value)
             operation_metadata.abort(operation_id)
             audit.record("operation.abort", name, actor=actor, after={"operationId": operation_id})
-            publish_progress(operation, topics.increment_revision(topic.incarnation))
+            publish_operation(operation, topics.increment_revision(topic.incarnation))
     return operation_metadata.read(operation_id)

@@ -26,7 +26,7 @@ from scalable.domain.errors import (
 )
 from scalable.domain.keyspace import key_hash, segment_hash
 from scalable.domain.names import TopicName
-from scalable.domain.replication import Origin, ReplicationScope, StreamProgress
+from scalable.domain.replication import LinkPosition, Origin, ReplicationScope
 from scalable.domain.topics import Layout
 from scalable.metadata import subscriptions, topics
 from scalable.metadata.replication import progress, sources
@@ -45,7 +45,9 @@ from scalable.wire.records.slices import sub_block_starts
 from scalable.wire.records.validation import validate_batch
 from scalable.wire.replication import ReplicaState, Shipment, SourceBatch
 
-# Decide which role may write to a topic in the name of another installation
+# Sources
+#
+# Only the bound role may write to a topic in the name of another installation.
 
 MAX_SOURCES = 100
 MAX_INSTALLATION_IDS = 64
@@ -116,7 +118,7 @@ def _rebind(incarnation: int, lineage_id: str, role: str) -> None:
     audit.record("replication.rebind", topic.name, before={"role": record.role}, after=after)
 
 
-# Cut a peer's batches to fit the local layout.
+# Routing on the local layout
 #
 # Sub-blocks follow the low 16 bits of the key hash and segments the high 16, so the records must be decoded.
 
@@ -132,7 +134,7 @@ class BatchRouter:
         Raises ReplicationRejected if the batch is corrupt or has an oversized message.
         """
         try:
-            return list(self._encode(batch, header, _decode(batch, header)))
+            return list(self._encode(batch, header, _decode_records(batch, header)))
         except (BatchInvalid, BatchTooLarge) as error:
             raise ReplicationRejected(
                 segment_id=batch.segment_id,
@@ -167,7 +169,7 @@ class BatchRouter:
             )
 
 
-def _decode(batch: SourceBatch, header: BatchHeader) -> list[Record]:
+def _decode_records(batch: SourceBatch, header: BatchHeader) -> list[Record]:
     validate_batch(batch.payload)  # Unlike decoding, this is bounded.
     columns = decode_columns(header, batch.payload)
     offsets = range(batch.base_offset, batch.base_offset + header.count)
@@ -185,7 +187,7 @@ def _decode(batch: SourceBatch, header: BatchHeader) -> list[Record]:
     return records
 
 
-# Store the messages that a peer replicates to this installation
+# Shipments
 
 MAX_INITIAL_SEGMENTS = 64
 
@@ -247,7 +249,7 @@ def receive(*, name: TopicName, shipment: Shipment, role: str) -> Received:
     headers = [decode_header(batch.payload) for batch in shipment.batches]
     if (size_bytes := sum(header.uncompressed_bytes for header in headers)) > MAX_UNCOMPRESSED_BYTES:
         raise MessageTooLarge(size_bytes=size_bytes, limit_bytes=MAX_UNCOMPRESSED_BYTES)
-    stored, before, known_starts = record.state, StreamProgress(), {}
+    stored, before, known_starts = record.state, LinkPosition(), {}
     if stored and (stored.installation_id, stored.incarnation) == (
         source.installation_id,
         source.incarnation,
@@ -260,8 +262,8 @@ def receive(*, name: TopicName, shipment: Shipment, role: str) -> Received:
         raise ReplicationConflict(problem="a segment was sealed during the request") from error
 
 
-def _check_offsets(before: StreamProgress, shipment: Shipment, headers: Sequence[BatchHeader]) -> None:
-    """Require every batch to lie between the stored progress and the new one."""
+def _check_offsets(before: LinkPosition, shipment: Shipment, headers: Sequence[BatchHeader]) -> None:
+    """Require every batch to lie between the stored position and the new one."""
     offsets = dict(before.offsets)
     for batch, header in zip(shipment.batches, headers, strict=True):
         key = batch.segment_id
@@ -275,7 +277,7 @@ def _check_offsets(before: StreamProgress, shipment: Shipment, headers: Sequence
 
 
 def _continue_starts(
-    topic: TopicRecord, known: OriginStarts, before: StreamProgress, shipment: Shipment
+    topic: TopicRecord, known: OriginStarts, before: LinkPosition, shipment: Shipment
 ) -> OriginStarts:
     """Return the origin starts that are still valid, which are those of the streams without a new gap."""
     after, active = shipment.source.progress, {segment.segment_id for segment in topic.layout.active}

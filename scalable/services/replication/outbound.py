@@ -20,10 +20,10 @@ from scalable.domain.errors import (
 )
 from scalable.domain.replication import (
     GapCause,
-    StreamProgress,
+    LinkPosition,
     keyless_hash,
     subscription_name,
-    surviving_progress,
+    surviving_position,
 )
 from scalable.domain.segments import Segment
 from scalable.domain.subscriptions.assignment import assignable
@@ -50,7 +50,7 @@ from scalable.wire.replication import MAX_SHIPMENT_BATCHES, ReplicaState, Source
 logger = logging.getLogger(__name__)
 
 
-# Read the next messages that a link must send
+# Shipments
 
 MAX_SCALE = 8
 """A link that has a backlog multiplies the next three limits by up to this factor."""
@@ -65,9 +65,9 @@ ENTRY_BYTES = 32
 
 @dataclass(slots=True)
 class Outbound:
-    """The batches of the next shipment, and the peer's progress once it has stored them."""
+    """The batches of the next shipment, and the peer's position once it has stored them."""
 
-    progress: StreamProgress
+    reached: LinkPosition
     max_uncompressed_bytes: int
     batches: list[SourceBatch] = field(default_factory=list)
     starts: dict[int, int] = field(default_factory=dict)
@@ -80,35 +80,35 @@ class Outbound:
 
 def read_outbound(
     topic: TopicRecord,
-    progress: StreamProgress,
+    reached: LinkPosition,
     cursors: Mapping[int, CursorBacklog],
     *,
     stops: Mapping[int, int],
     max_request_bytes: int,
     scale: int,
 ) -> Outbound:
-    """Read committed local messages that follow `progress`, from segments whose ancestors have finished.
+    """Read committed local messages that follow `reached`, from segments whose ancestors have finished.
 
     `stops` has the offsets of rejected messages by segment id. Raises ReplicationRejected for a corrupt
     or lost batch, and for a message that does not fit in a request.
     """
     layout = topic.layout
-    drained = [key for key in layout.segments if progress.is_finished(key)]
+    drained = [key for key in layout.segments if reached.is_finished(key)]
     readable = [key for key in assignable(layout, drained) if key in cursors]
     random.shuffle(readable)  # A large backlog in one segment must not starve the others.
     # A cursor is ahead of the peer after aborted, dropped or skipped messages.
-    offsets = {key: max(progress.offsets.get(key, 0), cursors[key].next_offset) for key in readable}
+    offsets = {key: max(reached.offsets.get(key, 0), cursors[key].next_offset) for key in readable}
     ends = {key: stops.get(key, cursors[key].stable_offset) for key in readable}
     requests = [
         ReadRequest(key, offsets[key], ends[key] - offsets[key])
         for key in readable
         if offsets[key] < ends[key]
     ]
-    entries = 2 * len(readable) + len(progress.offsets) + len(progress.finished)
+    entries = 2 * len(readable) + len(reached.offsets) + len(reached.finished)
     limit_bytes = max_request_bytes - ENVELOPE_BYTES - ENTRY_BYTES * entries
-    outbound = Outbound(progress, scale * UNCOMPRESSED_BYTES)
+    outbound = Outbound(reached, scale * UNCOMPRESSED_BYTES)
     starts = {
-        key: max(progress.offsets.get(key, 0), cursors[key].position, cursors[key].start_offset)
+        key: max(reached.offsets.get(key, 0), cursors[key].position, cursors[key].start_offset)
         for key in readable
     }
     pages = _read_pages(topic.incarnation, requests, scale) if requests else []
@@ -120,9 +120,9 @@ def read_outbound(
     ended = [
         key for key in readable if not layout.get(key).is_active and offsets[key] >= cursors[key].end_offset
     ]
-    pruned = progress.offsets.keys() - layout.segments.keys()
+    pruned = reached.offsets.keys() - layout.segments.keys()
     finished = [(0, min(layout.segments)), *((key, key + 1) for key in (*ended, *pruned))]
-    outbound.progress = progress.advance({key: offset for key, offset in offsets.items() if offset}, finished)
+    outbound.reached = reached.advance({key: offset for key, offset in offsets.items() if offset}, finished)
     outbound.starts = {key: start for key, start in starts.items() if start < offsets[key]}
     outbound.has_more = bool(ended) or any(offsets[key] < ends[key] for key in readable)
     return outbound
@@ -205,14 +205,16 @@ def _slice(payload: bytes, first: int, count: int) -> bytes:
     )
 
 
-# Record the progress that a peer has confirmed, and release those messages for retention
+# Confirmation
+#
+# Retention may delete the messages that a peer has confirmed.
 
 
 class Confirmed(msgspec.Struct, frozen=True):
     """The value of `ReplicationLink.confirmed`. The creation time identifies the peer's topic."""
 
     replica_created_at_ms: int
-    progress: StreamProgress
+    progress: LinkPosition
 
     def to_json(self) -> Any:
         return msgspec.to_builtins(self, str_keys=True)
@@ -236,15 +238,15 @@ class LinkCursors:
         return {row.segment_id: row for row in rows}
 
     def confirm(self, confirmed: Confirmed, cursors: Mapping[int, CursorBacklog], *, messages: int) -> None:
-        """Move the cursors up to the peer's progress. Raises LeaseLost.
+        """Move the cursors up to the peer's position. Raises LeaseLost.
 
         The lease is checked in the same transaction, so a stale replicator cannot undo a rewind. A locked
         cursor is left for the next call, which keeps this transaction out of the lock order.
         """
-        progress, incarnation = confirmed.progress, self._lease.incarnation
+        reached, incarnation = confirmed.progress, self._lease.incarnation
         acks = []
         for key, cursor in cursors.items():
-            position = cursor.end_offset if progress.is_finished(key) else progress.offsets.get(key, 0)
+            position = cursor.end_offset if reached.is_finished(key) else reached.offsets.get(key, 0)
             if position > cursor.position:
                 acks.append(CumulativeAck(key, self._name, self._generation(key), position))
         if not acks:
@@ -253,7 +255,7 @@ class LinkCursors:
             total = F("replicated_messages") + messages
             links.write_leased(self._lease, confirmed=confirmed.to_json(), replicated_messages=total)
             positions = get_storage().try_acknowledge(incarnation=incarnation, acks=acks)
-        has_drained = any(progress.is_finished(ack.segment_id) for ack in acks)
+        has_drained = any(reached.is_finished(ack.segment_id) for ack in acks)
         if None in positions or len(self._generations) > len(cursors):
             self._generations.clear()
         if has_drained:
@@ -267,9 +269,11 @@ class LinkCursors:
         return self._generations[segment_id]
 
 
-# Decide where a link continues, even if either installation has lost data since the last shipment
+# Resuming
+#
+# Either installation may have lost data since the last shipment.
 
-FORGED = (
+FORGED_DETAIL = (
     "The peer had progress that this installation never sent, and may have forged messages. "
     "Replication continues from the last confirmed message."
 )
@@ -290,33 +294,33 @@ def resume_link(lease: Lease, replica: ReplicaState, sign: Callable[[SourceState
     timeline, installation_id = timelines.current_timeline(), get_installation().installation_id
     link, topic, stored = links.read_leased(lease), topics.read_incarnation(lease.incarnation), replica.source
     confirmed = Confirmed.from_json(link.confirmed)
-    known = confirmed.progress if confirmed else StreamProgress()
-    progress, surviving, has_replicated = StreamProgress(), None, False
+    known = confirmed.progress if confirmed else LinkPosition()
+    reached, surviving, has_replicated = LinkPosition(), None, False
     cause = GapCause.RESTORED
     detail = "This installation was restored. The peer keeps the messages that the restore removed here."
     if stored and stored.signature and not hmac.compare_digest(stored.signature, sign(stored)):
-        progress = surviving = known
-        cause, detail = GapCause.FORGED, FORGED
+        reached = surviving = known
+        cause, detail = GapCause.FORGED, FORGED_DETAIL
     elif stored and (stored.incarnation, stored.created_at_ms) == (topic.incarnation, topic.created_at_ms):
-        progress, has_replicated = stored.progress, True
+        reached, has_replicated = stored.progress, True
         end = timelines.read_common_end(stored.timeline, topic.incarnation)
-        surviving = surviving_progress(progress, end.kept) if end else None
+        surviving = surviving_position(reached, end.kept) if end else None
     elif stored and stored.incarnation >= topic.incarnation:  # A restore has undone that topic's creation.
-        progress = surviving = known
-    elif stored and stored.progress != StreamProgress():
+        reached = surviving = known
+    elif stored and stored.progress != LinkPosition():
         detail = "The topic was recreated here. The peer keeps any messages that the deleted topic had sent."
         record_gap(lease.link_id, GapCause.TOPIC_RECREATED, detail=detail)
-    peer_is_behind = not progress.covers(known)
+    peer_is_behind = not reached.covers(known)
 
     if stored and surviving is not None:
         if stored.installation_id == installation_id:
             renew_installation(installation_id, evidence=f"Peer {lease.peer} is ahead of {topic.name}.")
             raise LeaseLost(resource=f"installation id {installation_id}", token=lease.token)
         record_gap(lease.link_id, cause, detail=detail)
-        progress = surviving if peer_is_behind else surviving.advance({}, known.finished)
+        reached = surviving if peer_is_behind else surviving.advance({}, known.finished)
 
     current, pruned = (
-        Confirmed(replica.created_at_ms, progress),
+        Confirmed(replica.created_at_ms, reached),
         subscriptions.pruned_extents(topic.incarnation),
     )
     if confirmed and peer_is_behind:
@@ -332,8 +336,8 @@ def resume_link(lease: Lease, replica: ReplicaState, sign: Callable[[SourceState
             links.write_leased(lease, confirmed=current.to_json())
             if confirmed is None:
                 _record_kept_jobs(lease)
-    progress = _retire(progress, pruned)  # A later rewind must not count these segments again.
-    return SourceState(installation_id, topic.incarnation, topic.created_at_ms, timeline, progress)
+    reached = _retire(reached, pruned)  # A later rewind must not count these segments again.
+    return SourceState(installation_id, topic.incarnation, topic.created_at_ms, timeline, reached)
 
 
 def _record_kept_jobs(lease: Lease) -> None:
@@ -343,9 +347,9 @@ def _record_kept_jobs(lease: Lease) -> None:
         record_gap(lease.link_id, GapCause.DROPPED, detail=detail)
 
 
-def _rewind(lease: Lease, current: Confirmed, known: StreamProgress, cause: GapCause) -> None:
-    """Move the cursors back to the peer's progress, and record a gap for messages that no longer exist."""
-    progress, name = current.progress, subscription_name(lease.peer)
+def _rewind(lease: Lease, current: Confirmed, known: LinkPosition, cause: GapCause) -> None:
+    """Move the cursors back to the peer's position, and record a gap for messages that no longer exist."""
+    reached, name = current.progress, subscription_name(lease.peer)
     with transaction.atomic():
         topic = topics.lock_incarnation(lease.incarnation)  # This excludes retention.
         record = subscriptions.find(topic.incarnation, name)
@@ -355,9 +359,9 @@ def _rewind(lease: Lease, current: Confirmed, known: StreamProgress, cause: GapC
         links.write_leased(lease, confirmed=current.to_json())
         deleted, moved = 0, []
         for key, cursor in LinkCursors(lease).read().items():
-            if progress.is_finished(key):
+            if reached.is_finished(key):
                 continue
-            offset = progress.offsets.get(key, 0)
+            offset = reached.offsets.get(key, 0)
             deleted += max(0, cursor.start_offset - offset)
             if cursor.position > (position := max(offset, cursor.start_offset)):
                 get_storage().seek(SegmentKey(topic.incarnation, key), subscription=name, position=position)
@@ -365,10 +369,10 @@ def _rewind(lease: Lease, current: Confirmed, known: StreamProgress, cause: GapC
         reconcile_after_seek(subscription, segment_ids=moved)
         pruned = subscriptions.pruned_extents(topic.incarnation)
         for key, extent in pruned.items():
-            if not progress.is_finished(key):
-                deleted += max(0, extent.end_offset - progress.offsets.get(key, 0))
+            if not reached.is_finished(key):
+                deleted += max(0, extent.end_offset - reached.offsets.get(key, 0))
         # The history of pruned segments is bounded, so older ones cannot be counted.
-        counted = _retire(progress, [*topic.layout.segments, *pruned])
+        counted = _retire(reached, [*topic.layout.segments, *pruned])
         needed = known.advance({}, [(0, min(topic.layout.segments))])
         lacks_uncounted = bool(counted.offsets) or not counted.covers(needed)
         if deleted or lacks_uncounted:
@@ -379,5 +383,5 @@ def _rewind(lease: Lease, current: Confirmed, known: StreamProgress, cause: GapC
         logger.warning("Sending messages of %s to peer %s again (%s)", topic.name, lease.peer, cause)
 
 
-def _retire(progress: StreamProgress, segment_ids: Iterable[int]) -> StreamProgress:
-    return progress.advance({}, [(key, key + 1) for key in segment_ids])
+def _retire(reached: LinkPosition, segment_ids: Iterable[int]) -> LinkPosition:
+    return reached.advance({}, [(key, key + 1) for key in segment_ids])

@@ -31,7 +31,7 @@ from scalable.services.replication.remote import PeerConnection, RemotePeer
 logger = logging.getLogger(__name__)
 
 
-# Register, replace and delete peers
+# Peers
 
 
 def set_peer(*, name: str, connection: PeerConnection) -> None:
@@ -91,7 +91,7 @@ def _describe(peer: PeerRecord | None) -> dict[str, str] | None:
     return None if peer is None else {"url": peer.url, "lineageId": peer.lineage_id}
 
 
-# Report peers, rules and links, as far as the caller can see them
+# Status
 
 
 def get_peer(*, name: str) -> tuple[PeerRecord, PeerStatus]:
@@ -117,7 +117,7 @@ def search_replication(
     return links.list_rules(scopes, selector, page), links.list_links(scopes, selector, page)
 
 
-# Replace the installation id when its database was restored or copied.
+# Restored and copied databases
 #
 # A restored database reuses offsets. Under the old id, peers would discard its new messages as duplicates.
 

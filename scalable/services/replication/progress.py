@@ -29,13 +29,13 @@ from scalable.domain.replication import (
     Ranges,
     SegmentScan,
     SourceBatch,
-    clip,
+    clip_ranges,
     find_sources,
     find_uncovered,
     keyless_hash,
     pass_covered,
-    subtract,
-    unite,
+    subtract_ranges,
+    unite_ranges,
 )
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.checkpoint import Checkpoint, Resumption, SegmentExtent, resume
@@ -66,7 +66,7 @@ from scalable.wire.records.header import decode_header
 from scalable.wire.records.slices import record_bucket_hashes
 from scalable.wire.replication import PortableCheckpoint, SourceState, decode_progress, encode_progress
 
-# Read a topic's batches as parts of origin streams
+# Origin streams
 
 SCAN_MESSAGES = 500_000
 """The most messages that one statement summarizes."""
@@ -149,7 +149,7 @@ class TopicStreams:
         todo = [
             (key, range(*each))
             for key, ranges in acknowledged.items()
-            for each in subtract(ranges, done.get(key, ()))
+            for each in subtract_ranges(ranges, done.get(key, ()))
         ]
         while todo:
             size = max(1, SCAN_MESSAGES // len(todo))
@@ -161,10 +161,10 @@ class TopicStreams:
             for batch in self._list_edges(spans):
                 key, offsets = batch.segment_id, (batch.base_offset, batch.end_offset)
                 # The local stream also takes the offsets of other batches, so that its ranges join.
-                found[key, self.local_stream(key)] += clip(acknowledged[key], *offsets)
+                found[key, self.local_stream(key)] += clip_ranges(acknowledged[key], *offsets)
                 sources = () if batch.aborted else find_sources(batch, acknowledged[key], identify)
                 if sources is None:
-                    scanned[key] = subtract(scanned[key], (offsets,))
+                    scanned[key] = subtract_ranges(scanned[key], (offsets,))
                 else:
                     found[key, batch.stream] += sources
         progress: dict[str, Coverage] = {}
@@ -225,10 +225,10 @@ class TopicStreams:
                 for batch in page:
                     runs = find_uncovered(progress, batch, self._identify_within_limit)
                     offsets = max(batch.base_offset, span.start), min(batch.end_offset, span.stop)
-                    covered[key] += subtract([offsets], tuple((run.start, run.stop) for run in runs))
+                    covered[key] += subtract_ranges([offsets], tuple((run.start, run.stop) for run in runs))
                 if any(batch.first_source < ends.get(batch.stream, 0) for batch in page):
                     todo += [(key, rest)] if (rest := range(page[-1].end_offset, span.stop)) else []
-        return {key: unite(ranges) for key, ranges in covered.items() if ranges}
+        return {key: unite_ranges(ranges) for key, ranges in covered.items() if ranges}
 
     def _identify_within_limit(self, batch: SourceBatch) -> list[tuple[int, int]]:
         return [] if self._has_decoded_enough else self.read_and_identify(batch)
@@ -275,13 +275,13 @@ def _overlapping(batches: Sequence[SourceBatch], span: range) -> Iterator[Source
         end = batch.end_offset
 
 
-# Turn the cursors of replicated subscriptions into stored progress.
+# From cursors to progress
 #
 # Only retained batches count. A cursor also passes messages that were deleted before a consumer saw them, and
 # a peer may still have those.
 
 
-class Collected(NamedTuple):
+class CollectedProgress(NamedTuple):
     """New progress, and each segment's updated scan, slowest cursor and acknowledged offsets."""
 
     progress: Progress
@@ -295,17 +295,17 @@ def collect(
     subscription: SubscriptionRecord,
     scans: Mapping[int, SegmentScan],
     identify: Identify,
-) -> Collected:
+) -> CollectedProgress:
     """Compute the progress since the last scans, without storing it. Raises TopicNotFound."""
     cursors, acknowledged = _read_cursors(topic, subscription)
     before = {key: scans.get(key) or SegmentScan(((0, row.first_offset),)) for key, row in cursors.items()}
     done = {key: scan.done for key, scan in before.items()}
     if subscription.type is not SubscriptionType.QUEUE:
         # Eviction moves these cursors past batches that the log keeps for a queue.
-        done = {key: unite([*done[key], (0, row.start_offset)]) for key, row in cursors.items()}
+        done = {key: unite_ranges([*done[key], (0, row.start_offset)]) for key, row in cursors.items()}
     progress, done = topic.scan(acknowledged, done, identify)
     after = {key: replace(scan, done=done[key]) for key, scan in before.items()}
-    return Collected(progress, after, cursors, acknowledged)
+    return CollectedProgress(progress, after, cursors, acknowledged)
 
 
 def cover_deleted(topic: TopicStreams, subscription: SubscriptionRecord) -> None:
@@ -320,7 +320,7 @@ def cover_deleted(topic: TopicStreams, subscription: SubscriptionRecord) -> None
     cursors, acknowledged = _read_cursors(topic, subscription)
     pruned = subscriptions.pruned_extents(topic.incarnation)
     deleted: dict[int, Ranges] = {key: ((0, each.end_offset),) for key, each in pruned.items()}
-    deleted |= {key: clip(acknowledged[key], 0, row.start_offset) for key, row in cursors.items()}
+    deleted |= {key: clip_ranges(acknowledged[key], 0, row.start_offset) for key, row in cursors.items()}
     # Read the count last, so that it includes every deletion that the offsets show.
     if quotas.read_missed(topic.incarnation).get(subscription.name):
         return
@@ -339,8 +339,8 @@ def _read_cursors(
     for row in sorted(rows, key=lambda row: -row.next_offset):
         if (key := row.segment_id) in layout.segments:
             cursors[key] = row
-            unread[key] = unite(unread.get(key, ()) + _read_unacknowledged(topic, row))
-    return cursors, {key: subtract([(0, maxsize)], ranges) for key, ranges in unread.items()}
+            unread[key] = unite_ranges(unread.get(key, ()) + _read_unacknowledged(topic, row))
+    return cursors, {key: subtract_ranges([(0, maxsize)], ranges) for key, ranges in unread.items()}
 
 
 def _read_unacknowledged(topic: TopicStreams, row: CursorBacklog) -> Ranges:
@@ -348,7 +348,7 @@ def _read_unacknowledged(topic: TopicStreams, row: CursorBacklog) -> Ranges:
     if row.acknowledged:
         with suppress(SegmentStoreMissing):  # It has just been pruned.
             state = get_storage().cursor(key, subscription=row.cursor)
-    return subtract([(row.next_offset, maxsize)], state.acknowledged if state else ())
+    return subtract_ranges([(row.next_offset, maxsize)], state.acknowledged if state else ())
 
 
 def preserve(candidates: Iterable[SubscriptionRecord]) -> None:
@@ -376,7 +376,9 @@ def store_locked(subscription: SubscriptionRecord, *, replay_ends: Mapping[int, 
         progress_metadata.write_scans(subscription.subscription_id, scans)
 
 
-# Keep progress from covering the new messages of a restored database, which reuses offsets
+# Restores
+#
+# A restored database reuses offsets. Earlier progress must not cover its new messages.
 
 
 def read_timelines(topic: TopicStreams) -> dict[str, int]:
@@ -454,7 +456,9 @@ def _read_sources(topic: TopicStreams) -> dict[str, SourceState]:
     return {record.state.installation_id: record.state for record in records if record.state}
 
 
-# Leave out of deliveries the messages that were acknowledged on another installation.
+# Delivery filter
+#
+# Deliveries leave out the messages that were acknowledged on another installation.
 #
 # A cursor stops at the first uncovered message. Without this filter, one slow origin stream would make a
 # consumer repeat the later messages of all the other streams in the segment.
@@ -563,10 +567,10 @@ def filter_pages(
     return [apply(request, page) if isinstance(page, ReadResult) else page for request, page in pairs]
 
 
-# Convert checkpoints to and from a form that is valid on every replica of a topic
+# Portable checkpoints
 
 
-class Imported(NamedTuple):
+class ImportedCheckpoint(NamedTuple):
     """A local checkpoint. If it is not `complete`, another import can continue from it."""
 
     checkpoint: Checkpoint
@@ -577,7 +581,9 @@ def export_checkpoint(*, name: TopicName, checkpoint: Checkpoint) -> PortableChe
     """Raises TopicNotFound, TopicDeleted, DatabaseRolledBack or InvalidParameter."""
     topic = TopicStreams(subscriptions.get_incarnation(name))
     extents, resumption = _resume(name, topic, checkpoint)
-    read = {key: unite([(extents[key].start_offset, end)]) for key, end in resumption.positions.items()}
+    read = {
+        key: unite_ranges([(extents[key].start_offset, end)]) for key, end in resumption.positions.items()
+    }
     progress, _ = topic.scan(read, {}, topic.read_and_identify)
     if not resumption.skipped:  # The reader has also seen the local messages that have been deleted.
         ends = {key: each.end_offset for key, each in subscriptions.pruned_extents(topic.incarnation).items()}
@@ -586,7 +592,9 @@ def export_checkpoint(*, name: TopicName, checkpoint: Checkpoint) -> PortableChe
     return PortableCheckpoint(timelines=read_timelines(topic), streams=encode_progress(progress))
 
 
-def import_checkpoint(*, name: TopicName, portable: PortableCheckpoint, start: Checkpoint | None) -> Imported:
+def import_checkpoint(
+    *, name: TopicName, portable: PortableCheckpoint, start: Checkpoint | None
+) -> ImportedCheckpoint:
     """Find the first message of each segment that `portable` does not cover, searching from `start`.
 
     Raises the same errors as `export_checkpoint`.
@@ -596,7 +604,7 @@ def import_checkpoint(*, name: TopicName, portable: PortableCheckpoint, start: C
     progress = limit_to_kept(topic, decode_progress(portable.streams), portable.timelines)
     unread = {key: range(first, extents[key].end_offset) for key, first in resumption.positions.items()}
     positions, complete = topic.pass_covered(unread, lambda _: progress)
-    return Imported(Checkpoint(topic.incarnation, positions, timeline=timeline), complete)
+    return ImportedCheckpoint(Checkpoint(topic.incarnation, positions, timeline=timeline), complete)
 
 
 def _resume(

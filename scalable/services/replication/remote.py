@@ -26,7 +26,7 @@ from scalable.metadata.replication import peers
 from scalable.metadata.replication.peers import PeerRecord, get_installation
 from scalable.metadata.topics import TopicRecord
 
-# The address and decrypted credentials of a peer
+# Connections
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,7 +63,7 @@ class PeerConnection:
         return context
 
 
-# Remote
+# Requests
 
 T = TypeVar("T")
 

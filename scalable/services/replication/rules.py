@@ -135,7 +135,7 @@ def _describe(rule: RuleRecord | None) -> dict[str, object] | None:
     return None if rule is None else {"peer": rule.peer, "backlogQuotaBytes": rule.backlog_quota_bytes}
 
 
-# Let an operator skip the messages that a peer has rejected
+# Rejected messages
 
 
 def skip_rejected_messages(link_id: int) -> None:
@@ -155,9 +155,9 @@ def skip_rejected_messages(link_id: int) -> None:
                 record_gap(link_id, GapCause.SKIPPED, messages=error.count, detail=error.reason)
 
 
-# Measure the backlog of each link and enforce its quota.
+# Backlog quotas
 #
-# Workers do this, so that it also happens while a link is paused or no replicator is running.
+# Workers enforce them, so that they also apply while a link is paused or no replicator is running.
 
 MAX_LINKS = 1_000
 MAX_DROPPED_BATCHES = 100_000

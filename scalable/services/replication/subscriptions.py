@@ -21,12 +21,12 @@ from scalable.domain.errors import (
     TopicNotFound,
 )
 from scalable.domain.names import TopicName, validate_part
-from scalable.domain.replication import Origin, Pairing, Progress, Ranges, reject_reserved, subtract
+from scalable.domain.replication import Origin, Pairing, Progress, Ranges, reject_reserved, subtract_ranges
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.metadata import subscriptions as subscription_metadata
 from scalable.metadata import topics
 from scalable.metadata.replication import progress as progress_metadata
-from scalable.metadata.stats_schedule import mark_active_on_commit
+from scalable.metadata.stats_schedule import schedule_measurement_on_commit
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.services.replication import progress as replication_progress
 from scalable.services.replication.inbound import authorize_source
@@ -46,7 +46,7 @@ from scalable.wire.replication import (
 logger = logging.getLogger(__name__)
 
 
-# Keep the cursors of replicated subscriptions in step with their progress
+# From progress to cursors
 
 SWEEP_SUBSCRIPTIONS = 1_000
 
@@ -112,7 +112,7 @@ def _synchronize(subscription: SubscriptionRecord) -> None:
     targets: dict[int, int] = {}
     if is_queue:
         waiting = {
-            key: subtract([(scans[key].replay_end, cursor.stable_offset)], acknowledged[key])
+            key: subtract_ranges([(scans[key].replay_end, cursor.stable_offset)], acknowledged[key])
             for key, cursor in cursors.items()
         }
         covered = topic.find_covered(waiting, load)
@@ -139,7 +139,7 @@ def _synchronize(subscription: SubscriptionRecord) -> None:
         progress_metadata.merge(subscription_id, progress)
         progress_metadata.write_scans(subscription_id, scans)
     if reached:
-        mark_active_on_commit(subscription.incarnation)
+        schedule_measurement_on_commit(subscription.incarnation)
         _report_drained(subscription, reached)
 
 
@@ -164,7 +164,7 @@ def _report_drained(subscription: SubscriptionRecord, positions: Mapping[int, in
         reconcile_subscription(subscription_id=subscription.subscription_id)
 
 
-# Exchange the progress of a topic's replicated subscriptions with a peer.
+# Exchange with a peer
 #
 # The response carries the peer's progress, so one link serves both failover and failback.
 

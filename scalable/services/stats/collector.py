@@ -43,26 +43,26 @@ from scalable.services.subscriptions.backlog import (
 from scalable.storage.registry import get_storage
 from scalable.storage.types import CursorBacklog, SegmentLag
 
-# Measure topics and write the stats history
+# Measurements
 
-BATCH_SIZE = 200
+TOPICS_PER_BATCH = 200
 WORK_SECONDS = 5.0
 
 
 @transaction.atomic
 def record_traffic(*, traffic: Mapping[int, Traffic], at_ms: int) -> None:
     """Add one node's counts, by incarnation, to the step that contains `at_ms`."""
-    deltas = {key: astuple(traffic[key]) for key in stats_schedule.mark_active(traffic)}
+    deltas = {key: astuple(traffic[key]) for key in stats_schedule.schedule_measurement(traffic)}
     stats.add_history("topic", stats.TRAFFIC_COLUMNS, deltas, at_ms=at_ms)
 
 
 def collect_stats(*, seconds: float = WORK_SECONDS) -> int:
     """Expire old history, then measure the due topics for about `seconds`. Return their number."""
-    stats_schedule.discover()
+    stats_schedule.discover_topics()
     started_at_ms = milliseconds(database_now())
     stats.expire_history(started_at_ms)
     deadline, count = time.monotonic() + seconds, 0
-    while batch := stats_schedule.claim(now_ms=started_at_ms, limit=BATCH_SIZE):
+    while batch := stats_schedule.claim_due(now_ms=started_at_ms, limit=TOPICS_PER_BATCH):
         now_ms = milliseconds(database_now())
         stats.store_measurements(measure(batch, now_ms=now_ms), at_ms=now_ms)
         count += len(batch)
@@ -82,22 +82,30 @@ def measure(incarnations: list[int], *, now_ms: int) -> dict[int, Measurement]:
     lags = defaultdict(list)
     for lag in get_storage().lags(incarnations=incarnations):
         lags[lag.incarnation, lag.subscription].append(lag)
-    progress: dict[int, dict[int, SubscriptionLevels]] = defaultdict(dict)
+    by_subscription: dict[int, dict[int, SubscriptionLevels]] = defaultdict(dict)
     for record in records:
         segments = lags[record.incarnation, record.name]
-        progress[record.incarnation][record.subscription_id] = _progress(record, segments, now_ms)
+        by_subscription[record.incarnation][record.subscription_id] = _subscription_levels(
+            record, segments, now_ms
+        )
     counts, attached_counts = stats.count_segments(incarnations)
     return measure_attached(attached_counts, records) | {
         key: Measurement(
             traffic.get(key, Traffic()).rates(RATE_WINDOW_MS),
-            Levels(sum(each.backlog for each in progress[key].values()), sizes.get(key, 0), active_segments),
-            progress[key],
+            Levels(
+                sum(each.backlog for each in by_subscription[key].values()),
+                sizes.get(key, 0),
+                active_segments,
+            ),
+            by_subscription[key],
         )
         for key, active_segments in counts.items()
     }
 
 
-def _progress(record: SubscriptionRecord, segments: Sequence[SegmentLag], now_ms: int) -> SubscriptionLevels:
+def _subscription_levels(
+    record: SubscriptionRecord, segments: Sequence[SegmentLag], now_ms: int
+) -> SubscriptionLevels:
     pending = {segment.segment_id: segment.backlog for segment in segments}
     if record.key_shared and any(pending.values()):
         # The cursors of entry buckets give only an upper bound, because the buckets share offsets.
@@ -113,7 +121,7 @@ def _progress(record: SubscriptionRecord, segments: Sequence[SegmentLag], now_ms
     return SubscriptionLevels(sum(pending.values()), max([0, *ages_ms]), acknowledged)
 
 
-# Present Pulsar's stats of an attached topic in the form of local ones.
+# Attached topics
 #
 # Pulsar reports no offsets or registration times, so those are 0.
 
@@ -140,16 +148,16 @@ def measure_attached(
     observations, measured = attached.read_observations(list(active_segments)), {}
     for key, attachment in attached.read_mirrors(list(observations)).items():
         stats = observations[key].stats
-        progress = {
+        by_subscription = {
             record.subscription_id: SubscriptionLevels(
                 max(0, find_attached_subscription(stats, record).msg_backlog), 0, {}
             )
             for record in records
             if record.incarnation == key
         }
-        backlog = sum(each.backlog for each in progress.values())
+        backlog = sum(each.backlog for each in by_subscription.values())
         levels = Levels(backlog, max(0, stats.storage_size), active_segments[key])
-        measured[key] = Measurement(Rates() if attachment.stale else stats.rates, levels, progress)
+        measured[key] = Measurement(Rates() if attachment.stale else stats.rates, levels, by_subscription)
     return measured
 
 
@@ -182,7 +190,7 @@ def to_consumers(remote: RemoteSubscription) -> tuple[AssignedConsumer, ...]:
     )
 
 
-# Read the stats history of one topic, or of all topics that a caller can see
+# History
 
 MAX_HISTORY_SUBSCRIPTIONS = 6
 
@@ -255,7 +263,9 @@ def _read_points(topics: stats.Topics, steps: range, now_ms: int) -> list[Point]
     return points
 
 
-# Stats whose size does not depend on the number of segments
+# Summaries
+#
+# Their size does not depend on the number of segments.
 
 MAX_SUMMARY_SUBSCRIPTIONS = 1_000
 EXPORTED_PER_TOPIC = 20
@@ -277,9 +287,9 @@ def topic_summary(*, name: TopicName) -> StatsSummary:
     if measured is None:
         raise TopicNotFound(topic=str(name))
     current = [
-        replace(each, backlog=progress.backlog, lag_ms=progress.lag_ms)
+        replace(each, backlog=levels.backlog, lag_ms=levels.lag_ms)
         for each in stored
-        if (progress := measured.subscriptions.get(each.subscription_id))
+        if (levels := measured.subscriptions.get(each.subscription_id))
     ]
     if is_attached(name.tenant):
         producers = len(attached.read_observation(incarnation).stats.producers)

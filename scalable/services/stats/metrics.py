@@ -18,7 +18,9 @@ from scalable.services.subscriptions.backlog import read_backlogs
 from scalable.storage.postgres import disk
 from scalable.storage.registry import get_storage
 
-# Cluster-wide Prometheus metrics. Every node reports the same values.
+# Topics and subscriptions
+#
+# Every node reports the same values.
 
 __all__ = [
     "ClusterCounters",
@@ -118,7 +120,7 @@ def _assignable(topic: TopicRecord, subscription: SubscriptionRecord) -> int:
     return len(assignable(topic.layout, drained))
 
 
-# Cluster-wide storage and quota metrics
+# Storage and quotas
 
 
 @dataclass(frozen=True, slots=True)

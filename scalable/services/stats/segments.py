@@ -13,7 +13,7 @@ from scalable.domain.load import (
     Row,
     SegmentHistory,
     SegmentRates,
-    build_rows,
+    build_load_map_rows,
 )
 from scalable.domain.names import TopicName
 from scalable.domain.topics import Segment
@@ -30,7 +30,7 @@ from scalable.services.subscriptions.backlog import Backlog, SegmentBacklog, rea
 from scalable.storage.registry import get_storage
 from scalable.storage.types import SegmentKey, SegmentStats
 
-# Offsets, load and subscription backlogs of a single segment
+# Segment details
 
 _NO_LOAD = LoadRecord(SegmentRates(), 0)
 
@@ -105,7 +105,7 @@ def _readers(
     return tuple(consumer.name for consumer in attendants if segment_id in consumer.segment_ids)
 
 
-# Find the segment that holds a key, and read the lineage of a topic's segments
+# Key lookups and lineage
 
 LINEAGE_LIMIT = 1_000
 """The maximum number of segments returned for a key. The newest are kept."""
@@ -234,11 +234,11 @@ def _reading(one: SegmentBacklog, bucket: int, owner: str | None) -> ReadProgres
     return ReadProgress(one.segment.segment_id, cursor.position, one.end_offset, one.messages, owner)
 
 
-# Compare a topic's load history with its current split thresholds
+# Load map
 
 MAX_PRUNED_SEGMENTS = 1_000
-MAX_ROLLUPS = 200_000
-MAX_RATIO = 1e6
+MAX_LOAD_MAP_ROLLUPS = 200_000
+MAX_LOAD_RATIO = 1e6
 """Keeps ratios finite when a threshold is close to zero."""
 
 
@@ -273,7 +273,7 @@ def get_load_map(*, name: TopicName, window_seconds: int, within_segments: bool)
     ]
     cells: dict[int, dict[int, Cell]] = {}
     for stored in load.read_totals(
-        topic.incarnation, tier, from_ms=from_ms, with_parts=divided, limit=MAX_ROLLUPS
+        topic.incarnation, tier, from_ms=from_ms, with_parts=divided, limit=MAX_LOAD_MAP_ROLLUPS
     ):
         key = stored.segment_id
         if key not in segments or stored.minute_ms > sealed_at_ms.get(key, now_ms):
@@ -285,13 +285,13 @@ def get_load_map(*, name: TopicName, window_seconds: int, within_segments: bool)
         )
         ratio = max(rate / threshold for rate, threshold in zip(rollup.rates, thresholds, strict=True))
         step = (rollup.minute_ms - from_ms) // tier.width_ms
-        cells.setdefault(key, {})[step] = Cell(min(ratio, MAX_RATIO), rollup.mean)
+        cells.setdefault(key, {})[step] = Cell(min(ratio, MAX_LOAD_RATIO), rollup.mean)
     histories = (
         SegmentHistory(segment.hash_range, segment.created_at_ms, sealed_at_ms.get(key, now_ms), cells[key])
         for key, segment in segments.items()
         if key in cells
     )
-    rows = build_rows(
+    rows = build_load_map_rows(
         histories, steps=(now_ms - from_ms) // tier.width_ms + 1, within_segments=within_segments
     )
     return LoadMap(from_ms, now_ms, tier.width_ms, newest_watermark_ms(), rows)

@@ -21,7 +21,9 @@ from scalable.services import timelines
 from scalable.storage.registry import get_storage
 from scalable.storage.types import SegmentKey, SegmentStats
 
-# Create, move and delete a subscription's cursors in the caller's transaction.
+# Cursors
+#
+# These functions run in the caller's transaction.
 #
 # A subscription has one cursor per segment, or one per entry bucket if it is key-shared.
 
@@ -91,7 +93,7 @@ def move_cursors(moves: Mapping[Cursor, Move]) -> None:
             storage.seek(cursor.key, subscription=cursor.name, position=move.position)
 
 
-# Resolve a start position to an offset in each segment (PIP-468, Admin API, seek)
+# Start positions (PIP-468, Admin API, seek)
 
 Edge = Literal["earliest", "latest"]
 
@@ -138,7 +140,7 @@ def resolve_start(topic: TopicRecord, start: Start, extents: Mapping[int, Extent
         case AtTime(time_ms=time_ms):
             return _at_time(topic, extents, time_ms)
         case AtPositions():
-            _check(topic, extents, start)
+            _check_positions(topic, extents, start)
             return {key: start.positions.get(key, extent.start_offset) for key, extent in extents.items()}
 
 
@@ -200,7 +202,7 @@ def _at_time(topic: TopicRecord, extents: Mapping[int, Extent], time_ms: int) ->
     return positions
 
 
-def _check(topic: TopicRecord, extents: Mapping[int, Extent], start: AtPositions) -> None:
+def _check_positions(topic: TopicRecord, extents: Mapping[int, Extent], start: AtPositions) -> None:
     if start.incarnation not in {None, topic.incarnation}:
         problem = f"the topic's current incarnation is {topic.incarnation}"
         raise InvalidParameter(parameter="incarnation", value=start.incarnation, problem=problem)

@@ -41,7 +41,7 @@ from scalable.storage.registry import get_storage
 from scalable.storage.types import SegmentKey
 from scalable.wire.replication import MAX_REPLICATED_SUBSCRIPTIONS
 
-# Lifecycle
+# Subscriptions
 
 InitialPosition = Literal["earliest", "latest"]
 MAX_OWNER_LOOKUPS = 4
@@ -379,7 +379,7 @@ def _create(
     return found
 
 
-# Find the clients that a deletion would disconnect
+# Connected clients
 
 MAX_NAMED_CLIENTS = 3
 

@@ -36,7 +36,7 @@ from scalable.metadata.subscriptions import Ownerships, SubscriptionRecord, list
 from scalable.storage.registry import get_storage
 from scalable.storage.types import SegmentKey
 
-# Reconcile
+# Reconciliation
 
 RECONCILE_BATCH_SIZE = 200
 """Subscriptions per transaction. Their consumers cannot join or leave until it commits."""
@@ -376,7 +376,7 @@ def _with_newly_drained(
     return drained
 
 
-# Move segments between multi-topic consumers until each owns about the same number across all topics
+# Balance across topics
 
 MAX_TRANSFERS = 200
 """The most handovers that one call starts for a group of subscriptions with the same name."""

@@ -16,7 +16,7 @@ from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.backlog import next_messages, position_after
 from scalable.metadata import quotas, subscriptions, topics
 from scalable.metadata.clock import database_now, milliseconds
-from scalable.metadata.stats_schedule import mark_active_on_commit
+from scalable.metadata.stats_schedule import schedule_measurement_on_commit
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.metadata.topics import TopicRecord
 from scalable.pulsar.client import is_configured
@@ -194,7 +194,7 @@ def _plan_and_move(
             f"{name}/subscriptions/{subscription}",
             before={str(key): entry.position for key, entry in backlog.segments.items()},
         )
-        mark_active_on_commit(topic.incarnation)
+        schedule_measurement_on_commit(topic.incarnation)
         return _build_result(topic, backlog, plan, applied=True)
 
 

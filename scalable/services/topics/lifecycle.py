@@ -32,7 +32,7 @@ from scalable.services.subscriptions.lifecycle import describe_clients
 from scalable.storage.registry import get_storage
 from scalable.storage.types import STORE_BATCH_SIZE, NewStore
 
-# Lifecycle
+# Topics
 
 __all__ = [
     "Page",
@@ -231,7 +231,7 @@ def set_properties(
         events.publish(events.NamespaceChanged(name.tenant, name.namespace))
 
 
-# Create and delete segment stores in batches
+# Segment stores
 
 Item = TypeVar("Item")
 

@@ -8,7 +8,7 @@ from django.conf import settings
 from django.db import transaction
 
 from scalable import events
-from scalable.domain.access import Scope
+from scalable.domain.access import SYSTEM_TENANT, Scope
 from scalable.domain.errors import (
     NamespaceDeleting,
     NamespaceNotEmpty,
@@ -21,7 +21,6 @@ from scalable.domain.errors import (
 from scalable.domain.names import validate_part
 from scalable.metadata import access, migration
 from scalable.metadata import namespaces as namespace_metadata
-from scalable.metadata.autoscale import SYSTEM_TENANT
 from scalable.metadata.namespaces import NamespaceRecord
 from scalable.services import audit
 from scalable.services.access import grants

@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 from django.conf import settings
 from django.utils import timezone
 
+from scalable.domain.access import SYSTEM_TENANT
 from scalable.domain.attached import is_attached
 from scalable.domain.errors import NamespaceNotFound, TopicNotFound
 from scalable.domain.names import TopicName
@@ -17,7 +18,6 @@ from scalable.domain.segments import Segment
 from scalable.metadata import attached, autoscale, operations
 from scalable.metadata import watch as watch_metadata
 from scalable.metadata.clock import milliseconds
-from scalable.metadata.load import UNSAMPLED_TENANT
 from scalable.metadata.operations import OperationRecord
 from scalable.metadata.watch import Change, Changes, Position, TopicHead, TopicList
 from scalable.services import load
@@ -69,7 +69,7 @@ def find_incarnation(*, name: TopicName) -> int:
     if incarnation is not None:
         return incarnation
     may_create = settings.SCALABLE_AUTO_CREATE_TOPICS and not settings.SCALABLE_READ_ONLY
-    if may_create and name.tenant != UNSAMPLED_TENANT and not is_attached(name.tenant):
+    if may_create and name.tenant != SYSTEM_TENANT and not is_attached(name.tenant):
         return ensure_topic(name=name, actor=LOOKUP_ACTOR)
     raise TopicNotFound(topic=str(name))
 

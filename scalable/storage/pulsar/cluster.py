@@ -19,7 +19,7 @@ from scalable.storage.types import EntryLocation
 logger = logging.getLogger(__name__)
 
 
-# This process's traffic to Pulsar
+# Metrics
 
 WRITTEN_BYTES = Counter("scalable_pulsar_written_bytes", "Bytes that Pulsar confirmed.", registry=None)
 WRITE_SECONDS = Histogram(
@@ -43,7 +43,7 @@ for _kind in ("write", "read", "lost"):
     ERRORS.labels(_kind)
 
 
-# The entries that this process has recently written or read
+# Entry cache
 
 ENTRY_OVERHEAD_BYTES = 500
 
@@ -72,7 +72,7 @@ def _memory_bytes(payload: bytes) -> int:
     return len(payload) + ENTRY_OVERHEAD_BYTES
 
 
-# The clients and the cache that a process's uploads and downloads share
+# Clients
 
 
 class Cluster:

@@ -26,7 +26,9 @@ from scalable.storage.pulsar.downloader import TIMED_OUT, Downloader, Entries, F
 from scalable.storage.pulsar.uploader import Uploader
 from scalable.storage.types import AppendRequest, ClaimedBatch, EntryLocation, ReadResult, StoredBatch
 
-# This process's uploader and downloader, which start on first use
+# Transfers
+#
+# The uploader and the downloader of a process start on first use.
 
 CLEANUP_SECONDS = 1.0
 CLOSE_TIMEOUT_SECONDS = 2.0
@@ -57,33 +59,35 @@ class Transfers:
 
 
 _lock = threading.Lock()
-_sessions: dict[int, Transfers] = {}
-"""The sessions by process id, because threads do not survive a fork."""
+_transfers: dict[int, Transfers] = {}
+"""The transfers by process id, because threads do not survive a fork."""
 
 
 def get_transfers() -> Transfers:
     """Raises PulsarUnavailable if this process lacks the settings, so that clients keep their messages."""
     with _lock:
-        if (pid := os.getpid()) not in _sessions:
+        if (pid := os.getpid()) not in _transfers:
             try:
-                _sessions[pid] = Transfers()
+                _transfers[pid] = Transfers()
             except PulsarNotConfigured as error:
                 raise PulsarUnavailable(problem=error.problem) from error
-        return _sessions[pid]
+        return _transfers[pid]
 
 
 def find_recent_problem() -> str | None:
     """Return why this process has recently failed to write or read a segment, unless that has recovered."""
-    session = _sessions.get(os.getpid())
-    return None if session is None else session.uploader.find_problem() or session.downloader.find_problem()
+    transfers = _transfers.get(os.getpid())
+    if transfers is None:
+        return None
+    return transfers.uploader.find_problem() or transfers.downloader.find_problem()
 
 
 @atexit.register
 def close_transfers(timeout_seconds: float = CLOSE_TIMEOUT_SECONDS) -> None:
     with _lock:
-        session = _sessions.pop(os.getpid(), None)
-    if session is not None:
-        session.close(timeout_seconds)
+        transfers = _transfers.pop(os.getpid(), None)
+    if transfers is not None:
+        transfers.close(timeout_seconds)
 
 
 # Payloads
@@ -206,10 +210,10 @@ def _start(locations: Sequence[EntryLocation]) -> tuple[Entries, list[futures.Fu
 def _wait(downloads: Sequence[futures.Future[Entries]]) -> set[futures.Future[Entries]]:
     if not _is_optional.get():
         return futures.wait(downloads, settings.SCALABLE_PULSAR_TIMEOUT_SECONDS).done
-    session = get_transfers()
-    if monotonic() < session.slow_until:
+    transfers = get_transfers()
+    if monotonic() < transfers.slow_until:
         return set()
     done, late = futures.wait(downloads, OPTIONAL_WAIT_SECONDS)
     if late:
-        session.slow_until = monotonic() + OPTIONAL_PAUSE_SECONDS
+        transfers.slow_until = monotonic() + OPTIONAL_PAUSE_SECONDS
     return done

@@ -7,7 +7,7 @@ import msgspec
 from scalable.domain.errors import FrameInvalid, FrameUnknownType
 from scalable.domain.producers import DeduplicationExpiry
 
-# Base classes and JSON encoding for control frames.
+# Base classes and encoding
 #
 # The server rejects unknown fields, because ignoring one could change the meaning of a request. Clients
 # ignore unknown fields, so that a newer server can add some.
@@ -50,7 +50,7 @@ def decode(frame_decoder: "msgspec.json.Decoder[Frame]", text: str | bytes) -> F
         raise FrameInvalid(problem=str(error)) from error
 
 
-# Handshake and error frames used on every socket
+# Handshake and errors
 
 PROTOCOL_VERSION = 1
 MAX_OBSERVED_COUNTERS = 4_096

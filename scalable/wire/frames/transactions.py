@@ -8,7 +8,9 @@ from scalable.domain.transactions import TransactionState
 from scalable.wire.frames.base import Frame, Number, ServerSent
 from scalable.wire.frames.queue import MAX_RANGES, Ranges
 
-# Frames of the transactions socket. Each response or error repeats the `request_id` of its request.
+# The transactions socket
+#
+# Each response or error repeats the `request_id` of its request.
 
 
 class BeginTransaction(Frame, frozen=True, tag="begin_transaction", omit_defaults=True):
@@ -39,7 +41,7 @@ class TransactionStatus(ServerSent, frozen=True, tag="transaction_status"):
     attempt: int | None = None
 
 
-# Frames of the holds socket, on which a consumer acknowledges messages in transactions.
+# The holds socket, on which a consumer acknowledges in transactions
 #
 # The server responds to each request in order, with `accepted` or an error.
 

@@ -6,7 +6,7 @@ import msgspec
 
 from scalable.wire.frames.base import Frame, ServerSent
 
-# Frames of the topic watch (PIP-468, DAG Watch Sessions)
+# Topic watch (PIP-468, DAG Watch Sessions)
 
 # ruff: noqa: N815 - these structs use Pulsar's camelCase field names
 
@@ -76,7 +76,7 @@ class Delta(ServerSent, frozen=True, tag="delta"):
     detail: TopicDetail | None = None
 
 
-# Frames of the namespace watch, which reports created and deleted topics (Pulsar PR-25648)
+# Namespace watch (Pulsar PR-25648)
 
 FilterKey = Annotated[str, msgspec.Meta(min_length=1, max_length=255, pattern=r"^[^\x00]*$")]
 FilterValue = Annotated[str, msgspec.Meta(max_length=4096, pattern=r"^[^\x00]*$")]

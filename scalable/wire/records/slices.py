@@ -32,7 +32,7 @@ from scalable.wire.records.header import (
     encode_header,
 )
 
-# Slice batches by entry bucket for key-shared consumers.
+# Slices by entry bucket
 #
 # A record's bucket hash (0..65535) is the low 16 bits of its key hash. A keyless record uses the batch's base
 # offset, in decimal, as its key. The hash is clamped to the range of the record's sub-block, so every record
@@ -152,7 +152,9 @@ def _keyless_hash(base_offset: int) -> int:
     return bucket_hash(key_hash(str(base_offset)))
 
 
-# Copy some records of a batch into a new batch, so that a queue consumer receives only what it claimed
+# Selections
+#
+# A queue consumer receives a new batch with only the records that it claimed.
 
 Ranges = Sequence[tuple[int, int]]
 _Row = tuple[int, int, int, bytes, bytes, bytes]

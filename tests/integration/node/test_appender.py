@@ -190,7 +190,7 @@ def test_rest_publish_joins_a_group(live_node: LiveNode, topic: TopicRecord) -> 
 
 
 def test_measured_topic_is_admitted_from_memory(topic: TopicRecord) -> None:
-    quotas.invalidate()
+    quotas.invalidate_allowances()
     assert not quotas.admit_from_memory(topic.incarnation, [LOW_BATCH])
     with quotas._quotas.timer, quotas._allowances.timer:  # Stops the caches' clocks.
         quotas.admit(topic.incarnation, [LOW_BATCH])

@@ -11,7 +11,7 @@ from django.test import override_settings
 
 from scalable.client import Admin
 from scalable.domain.errors import LeaseLost
-from scalable.domain.replication import Origin, StreamProgress
+from scalable.domain.replication import LinkPosition, Origin
 from scalable.metadata.replication import sources
 from scalable.metadata.replication.peers import get_installation
 from scalable.models import AuditEvent
@@ -25,7 +25,7 @@ from scalable.storage.registry import get_storage
 from scalable.storage.types import SegmentKey
 from scalable.wire.frames import Publish
 from scalable.wire.records.batch import BatchHeader, Codec, Record, decode_batch, decode_header, encode_batch
-from scalable.wire.replication import MAX_PROGRESS_ENTRIES, Shipment, SourceBatch
+from scalable.wire.replication import MAX_POSITION_ENTRIES, Shipment, SourceBatch
 from tests.support.replication import PEER_ROLE, TOPIC, Link, Message, Site, Sites, by_key
 from tests.support.rest.client import NAMESPACE, Rest
 from tests.support.services.transactional_writes import abort, commit, send, send_open
@@ -172,7 +172,7 @@ def test_finished_streams_are_retired_and_accept_nothing(east: Site, west: Site,
         assert len(retention.prune_topic(incarnation=east.topic.incarnation)) == 9
     with west:
         ((lineage_id, (version, state, *_)),) = sources.read_all(west.topic.incarnation).items()
-        assert non_null(state).progress == StreamProgress({9: 5}, ((0, 9),))
+        assert non_null(state).progress == LinkPosition({9: 5}, ((0, 9),))
         payload = encode_batch([Record("k", b"late")], published_at_ms=0)
         for segment_id, offset in ((0, 20), (9, 4), (9, 5)):  # Retired, repeated, and beyond the progress.
             late = Shipment(
@@ -189,7 +189,7 @@ def test_shipment_with_a_local_origin_or_endless_progress_is_rejected(west: Site
     link.drain()
     with west:
         ((lineage_id, (version, state, *_)),) = sources.read_all(west.topic.incarnation).items()
-        endless = StreamProgress(dict.fromkeys(range(MAX_PROGRESS_ENTRIES + 1), 1))
+        endless = LinkPosition(dict.fromkeys(range(MAX_POSITION_ENTRIES + 1), 1))
         for change, expected in (
             ({"installationId": get_installation().installation_id}, (409, "replication_conflict")),
             ({"progress": endless}, (400, "malformed_body")),
@@ -209,7 +209,7 @@ def test_source_belongs_to_one_role_and_forged_progress_hides_nothing(
     with west:
         Rest().call("POST", f"{NAMESPACE}/orders/permissions/north", ["replicate"])
         ((lineage_id, (version, state, *_)),) = sources.read_all(west.topic.incarnation).items()
-        ahead = msgspec.structs.replace(non_null(state), progress=StreamProgress({0: 15}))
+        ahead = msgspec.structs.replace(non_null(state), progress=LinkPosition({0: 15}))
         forged = msgspec.msgpack.encode(Shipment(lineage_id, version, ahead, []))
         opening = {"lineageId": lineage_id, "peerLineageId": get_installation().lineage_id}
         for suffix, body in (("open", opening), ("messages", forged)):

@@ -23,7 +23,7 @@ def test_links_are_shared_evenly_and_then_stay(east: Site, west: Site) -> None:
         shares = poll("abc")
         assert sorted(map(len, shares)) == [2, 2, 3]
         assert poll("abc") == shares
-        links.release_lease("a")
+        links.release_leases("a")
         poll("bc")
         assert sorted(map(len, poll("bc"))) == [3, 4]
 

@@ -13,11 +13,11 @@ from scalable.domain.replication import (
     NOTHING,
     Coverage,
     SourceBatch,
-    clip,
+    clip_ranges,
     find_advances,
     find_sources,
     find_uncovered,
-    unite,
+    unite_ranges,
 )
 from scalable.domain.topics import Layout
 
@@ -92,7 +92,7 @@ class Site:
     def collect(self) -> None:
         for batch in self.batches:
             offsets = enumerate(self.messages(batch), batch.base_offset)
-            done = unite((offset, offset + 1) for offset, each in offsets if each in self.finished)
+            done = unite_ranges((offset, offset + 1) for offset, each in offsets if each in self.finished)
             sources = find_sources(batch, done, self.identify) or ()
             coverage = Coverage.within(self.layout.get(batch.segment_id).hash_range, sources)
             self.progress |= find_advances(self.progress, {batch.stream: coverage})
@@ -145,7 +145,7 @@ def test_merge_is_the_union_in_any_order() -> None:
         assert merged == reduce(Coverage.merge, reversed(parts), NOTHING) == merged.merge(merged)
         for hash16, offset in product((0, 1, 2, 3, 9, 10, MAX_HASH), range(5)):
             expected = any(span.contains(hash16) and offset == each for span, each in marks)
-            assert bool(clip(merged.at(hash16), offset, offset + 1)) == expected
+            assert bool(clip_ranges(merged.at(hash16), offset, offset + 1)) == expected
 
 
 def test_size_limit_drops_ranges_and_never_joins_them() -> None:

@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from scalable.node.sampling import MAX_RECORDS, RECORDS_PER_SECOND, HotKeySampler, SegmentCounts
+from scalable.node.sampling import KEY_RECORDS_PER_SECOND, MAX_KEY_RECORDS, HotKeySampler, SegmentCounts
 from scalable.wire.records.batch import Record, decode_header, encode_batch
 
 TEXT = st.text(st.characters(codec="utf-8"), max_size=5)
@@ -34,10 +34,10 @@ def test_budget_limits_sampling() -> None:
         return sum(len(sampler.keys(batch, header)) for _ in range(batches))
 
     first = sampled(100)
-    assert 0 < first <= MAX_RECORDS + 1_000
+    assert 0 < first <= MAX_KEY_RECORDS + 1_000
     assert sampled(10) == 0
     now[0] += 0.5
-    assert 0 < sampled(100) <= RECORDS_PER_SECOND / 2 + 1_000
+    assert 0 < sampled(100) <= KEY_RECORDS_PER_SECOND / 2 + 1_000
 
 
 def test_keyless_and_corrupt_batches_are_tolerated() -> None:

@@ -17,7 +17,7 @@ from django.conf import settings
 
 from scalable.api.core.errors import internal_error
 from scalable.api.core.request import check_scope
-from scalable.api.server.websocket import PROGRESS_EXTENSION, RESET_EXTENSION
+from scalable.api.server.websocket import RESET_EXTENSION, WATCH_SENDING_EXTENSION
 from scalable.api.ws.core.handshake import authenticate, deny, parse_topic, select_subprotocol
 from scalable.api.ws.core.send_queue import CloseRequest, Entry, ExpiringFrame, SendQueue
 from scalable.domain.access import Permission, Subject
@@ -333,7 +333,7 @@ class Socket(AsyncWebsocketConsumer):
             del self._timers["send"]
             return
         if has_sent is None:
-            watch_sending = self.scope.get("extensions", {}).get(PROGRESS_EXTENSION)
+            watch_sending = self.scope.get("extensions", {}).get(WATCH_SENDING_EXTENSION)
             has_sent = watch_sending() if watch_sending else None
         elif has_sent():
             self._sending_since = time.monotonic()

@@ -20,7 +20,7 @@ from scalable.node.sampling import sampler
 from scalable.services.messages import queues
 from scalable.services.replication.progress import DeliveryFilter
 from scalable.storage.pulsar import payloads
-from scalable.storage.types import ClaimedBatch, ClaimRequest, ClaimResult
+from scalable.storage.types import ClaimedBatch, ClaimRequest, ClaimResult, Ranges
 from scalable.wire.frames import DeliveredRange, QueueDelivery, encode_queue_delivery
 from scalable.wire.records.slices import select_records
 
@@ -250,7 +250,7 @@ class QueueReader:
     async def _release(
         self,
         attachment: Attachment,
-        ranges: queues.Ranges | None,
+        ranges: Ranges | None,
         *,
         count_delivery: bool,
         delay_seconds: float = 0,

@@ -330,7 +330,7 @@ class AsyncQueueConsumer(BaseConsumer[QueueMessage]):
         self, messages: Iterable[QueueMessage], *, transaction: BaseTransaction | None = None
     ) -> None:
         """Acknowledge each of the messages. See `QueueConsumer.acknowledge_batch`."""
-        self._record_progress()
+        self._record_activity()
         for fetcher in self._fetchers:
             fetcher.on_acknowledged()
         if transaction is not None:
@@ -344,7 +344,7 @@ class AsyncQueueConsumer(BaseConsumer[QueueMessage]):
 
         See `QueueConsumer.negative_acknowledge`.
         """
-        self._record_progress()
+        self._record_activity()
         last = self._max_deliveries is not None and message.deliveries >= self._max_deliveries
         delay_seconds = 0.0 if last else self._negative_ack_backoff.delay_seconds(message.deliveries)
         self._receive_queue.return_message(message, delay_ms=round(delay_seconds * 1_000))
@@ -419,7 +419,7 @@ class AsyncQueueConsumer(BaseConsumer[QueueMessage]):
                 # Releasing a dead letter that is being published would store it twice.
                 await asyncio.wait(self._dead_letter_tasks.values(), timeout=DEAD_LETTER_WAIT_SECONDS)
             if self._is_stalled(connected_at):
-                await self._suspend_until_progress()
+                await self._suspend_until_activity()
 
     @property
     def _poll_interval_seconds(self) -> float:
@@ -436,7 +436,7 @@ class AsyncQueueConsumer(BaseConsumer[QueueMessage]):
             each.suspect or each.message.deliveries > 1 for each in prefetched
         )
 
-    async def _suspend_until_progress(self) -> None:
+    async def _suspend_until_activity(self) -> None:
         logger.warning(
             "Consumer %s of %s has made no progress for %.1f s and releases its messages. If handlers need "
             "more time, raise ack_timeout_seconds and max_poll_interval_seconds.",
@@ -446,7 +446,7 @@ class AsyncQueueConsumer(BaseConsumer[QueueMessage]):
         )
         for fetcher in self._fetchers:
             fetcher.set_suspended(True)
-        await self._poll_timer.wait_for_progress()
+        await self._poll_timer.wait_for_activity()
         for fetcher in self._fetchers:
             fetcher.set_suspended(False)
 

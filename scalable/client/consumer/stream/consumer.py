@@ -107,7 +107,7 @@ class AsyncStreamConsumer(GroupMember):
 
         See `StreamConsumer.acknowledge`.
         """
-        self._record_progress()
+        self._record_activity()
         if transaction is not None:
             return self._holds.acknowledge((message,), work_of(transaction))
         message_id = message.message_id
@@ -119,7 +119,7 @@ class AsyncStreamConsumer(GroupMember):
         self, messages: Iterable[Message], *, transaction: BaseTransaction | None = None
     ) -> bool:
         """Acknowledge several messages. See `StreamConsumer.acknowledge_batch`."""
-        self._record_progress()
+        self._record_activity()
         if transaction is not None:
             return self._holds.acknowledge(messages, work_of(transaction))
         return self._receive_queue.acknowledge_messages(messages)
@@ -133,7 +133,7 @@ class AsyncStreamConsumer(GroupMember):
 
         See `StreamConsumer.acknowledge_positions`.
         """
-        self._record_progress()
+        self._record_activity()
         generations = positions.generations if isinstance(positions, Positions) else {}
         for segment_id, position in positions.items():
             self._receive_queue.acknowledge(segment_id, position, generation=generations.get(segment_id))
@@ -147,7 +147,7 @@ class AsyncStreamConsumer(GroupMember):
 
     def _acknowledge_owned(self, segment_id: int, position: int, *, generation: int) -> bool:
         """Acknowledge up to `position`. Return False if the segment's generation has changed."""
-        self._record_progress()
+        self._record_activity()
         return self._receive_queue.acknowledge(segment_id, position, generation=generation)
 
     def acknowledge_all(self) -> None:

@@ -314,11 +314,11 @@ class StreamFetcher:
                     self._check_window()
                 case Confirmations():
                     for acked in frame.frames:
-                        self._on_progress(acked)
+                        self._on_segment_update(acked)
                 case ErrorFrame():
                     self._on_error(frame)
                 case Acked() | Detached() | Skipped() | EndOfSegment():
-                    self._on_progress(frame)
+                    self._on_segment_update(frame)
             self._on_change()
 
     def _on_delivery(self, delivery: Delivery) -> None:
@@ -327,7 +327,7 @@ class StreamFetcher:
         if segment is not None and self._accepts_deliveries(segment):
             self._receive_queue.deliver(delivery)
 
-    def _on_progress(self, frame: Acked | Detached | Skipped | EndOfSegment) -> None:
+    def _on_segment_update(self, frame: Acked | Detached | Skipped | EndOfSegment) -> None:
         key = BucketKey(frame.segment_id, frame.bucket)
         segment = self._receive_queue.owned.get(key)
         accepted = segment is not None and self._accepts_deliveries(segment)

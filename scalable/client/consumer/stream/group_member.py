@@ -48,7 +48,7 @@ LEAVE_SECONDS = 5.0
 """The time allowed for leaving the subscription, in addition to the flush timeout."""
 MAX_LEAVE_RETRY_SECONDS = 1.0
 """The longest retry delay while leaving. It is short so that a new leader is reached in time."""
-MAX_PROGRESS_REPORT_SECONDS = 15.0
+MAX_HEARTBEAT_SECONDS = 15.0
 UNUSED_FETCHER_SECONDS = 30.0
 CLOSE_LEFT = 1000
 """The close code with which the server confirms a leave."""
@@ -293,7 +293,7 @@ class GroupMember(BaseConsumer[Message]):
                 await race(
                     self._receive_frames(connection),
                     self._report(connection),
-                    self._report_progress(connection),
+                    self._send_heartbeats(connection),
                     self._close_unused_fetchers(),
                 )
         except NotLeader as redirect:
@@ -350,9 +350,9 @@ class GroupMember(BaseConsumer[Message]):
             await self._before_leave(connection)
         await self._send_leave(connection)
 
-    async def _report_progress(self, connection: Connection) -> None:
+    async def _send_heartbeats(self, connection: Connection) -> None:
         """Renew the deadline. The server enforces it, because a hung handler can block this event loop."""
-        pause_seconds = min(self._poll_timer.interval_seconds / 4, MAX_PROGRESS_REPORT_SECONDS)
+        pause_seconds = min(self._poll_timer.interval_seconds / 4, MAX_HEARTBEAT_SECONDS)
         while True:
             # The added pause covers progress that the application makes before the next report.
             timeout_seconds = max(0.0, self._poll_timer.remaining_seconds + pause_seconds)

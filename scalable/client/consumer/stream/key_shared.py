@@ -67,7 +67,7 @@ class AsyncKeySharedConsumer(GroupMember):
 
         See `KeySharedConsumer.acknowledge`.
         """
-        self._record_progress()
+        self._record_activity()
         if transaction is not None:
             return self._holds.acknowledge((message,), work_of(transaction))
         message_id = message.message_id
@@ -79,7 +79,7 @@ class AsyncKeySharedConsumer(GroupMember):
         self, messages: Iterable[Message], *, transaction: BaseTransaction | None = None
     ) -> bool:
         """Acknowledge several messages. See `KeySharedConsumer.acknowledge_batch`."""
-        self._record_progress()
+        self._record_activity()
         if transaction is not None:
             return self._holds.acknowledge(messages, work_of(transaction))
         return self._receive_queue.acknowledge_messages(messages)
@@ -88,7 +88,7 @@ class AsyncKeySharedConsumer(GroupMember):
         self, message: Message, *, transaction: BaseTransaction | None = None
     ) -> bool:
         """Acknowledge a single message. See `KeySharedConsumer.acknowledge_individually`."""
-        self._record_progress()
+        self._record_activity()
         if transaction is not None:
             return self._holds.acknowledge((message,), work_of(transaction), cumulative=False)
         message_id = message.message_id

@@ -531,7 +531,7 @@ BEGIN
 END
 $$;
 
--- Return the progress of a topic's cursors, or of one subscription's cursors.
+-- Return the backlogs of a topic's cursors, or of one subscription's cursors.
 CREATE FUNCTION segment_backlogs(p_incarnation bigint, p_subscription text)
 RETURNS TABLE (
     segment bigint, cursor_name text, cursor_position bigint, acknowledged bigint, log_start bigint, log_end bigint,

@@ -66,7 +66,7 @@ def test_only_a_start_after_a_failure_is_a_restart(rest: Rest) -> None:
     cluster.record_start("worker", "one")
     assert restarts(rest) == []
     cluster.record_start("worker", "one")
-    assert restarts(rest) == [("one", 1, cluster.UNKNOWN_ERROR)]
+    assert restarts(rest) == [("one", 1, cluster.UNKNOWN_RESTART_CAUSE)]
     with override_settings(SCALABLE_PREVIOUS_FAILURE="Killed by signal 9."):
         cluster.record_start("worker", "one")
     assert restarts(rest) == [("one", 2, "Killed by signal 9.")]

@@ -20,8 +20,8 @@ from tests.support.topology import ACTOR, append, drive, make_topic, read_layout
 
 pytestmark = pytest.mark.django_db
 
-MAX_BUCKETS = segments.MAX_PER_SEGMENT
-FULL = segments.MAX_PER_TOPIC // MAX_BUCKETS
+MAX_BUCKETS = segments.MAX_BUCKETS_PER_SEGMENT
+FULL = segments.MAX_BUCKETS_PER_TOPIC // MAX_BUCKETS
 
 
 class Parts:
@@ -96,11 +96,11 @@ def test_maximum_bucket_count_is_assigned_and_handed_over() -> None:
     topic = with_buckets(MAX_BUCKETS, segments=FULL)
     group = Group(topic, key_shared=True)
     group.join("a")
-    assert len(group.units("a")) == segments.MAX_PER_TOPIC
+    assert len(group.units("a")) == segments.MAX_BUCKETS_PER_TOPIC
     group.join("b")
-    assert len(group.view("a").releasing) == segments.MAX_PER_TOPIC // 2
+    assert len(group.view("a").releasing) == segments.MAX_BUCKETS_PER_TOPIC // 2
     group.leave("a")
-    assert len(group.units("b")) == segments.MAX_PER_TOPIC
+    assert len(group.units("b")) == segments.MAX_BUCKETS_PER_TOPIC
 
 
 def test_topic_bucket_limit_is_enforced() -> None:
@@ -109,7 +109,7 @@ def test_topic_bucket_limit_is_enforced() -> None:
         name=topic.name, segment_id=read_layout(topic).active[0].segment_id, actor=ACTOR
     )
     drive(extra)
-    with pytest.raises(TooManyBuckets, match=f"{segments.MAX_PER_TOPIC + MAX_BUCKETS // 2}"):
+    with pytest.raises(TooManyBuckets, match=f"{segments.MAX_BUCKETS_PER_TOPIC + MAX_BUCKETS // 2}"):
         rebucket(topic, read_layout(topic).active[0].segment_id, MAX_BUCKETS)
     drive(rebucket(topic, read_layout(topic).active[0].segment_id, 1))
 

@@ -102,7 +102,9 @@ def populate(topic: TopicRecord, node_id: Any) -> None:
     change_layout(topic)
     record_gap(add_link(topic), GapCause.DROPPED, detail="")
     report(topic)
-    stats.store_measurements(measure(stats_schedule.mark_active([topic.incarnation]), now_ms=1), at_ms=1)
+    stats.store_measurements(
+        measure(stats_schedule.schedule_measurement([topic.incarnation]), now_ms=1), at_ms=1
+    )
     evaluate_topic(incarnation=topic.incarnation)
     operation_requests.request_split(
         name=topic.name, segment_id=read_layout(topic).active[-1].segment_id, actor=ACTOR

@@ -107,7 +107,7 @@ def race(first: Callable[[], object], second: Callable[[], object]) -> object:
 def test_commit_is_complete_even_if_the_notification_fails(
     transfer: UUID, source: TopicRecord, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(transactions, "after_end", lambda _: 1 / 0)
+    monkeypatch.setattr(transactions, "resume_readers", lambda _: 1 / 0)
     assert commit(transfer) == commit(transfer) == "COMMITTED"
     assert (cursor(source).position, row_counts()) == (1, {"transaction_header": 1})
 

@@ -21,7 +21,7 @@ from launch.processes.process import ManagedProcess
 from launch.services import web_spec
 from scalable.client import Admin
 from scalable.domain.autoscale.decision import GuardCode
-from scalable.domain.autoscale.policy import CHANGE_THRESHOLD
+from scalable.domain.autoscale.policy import CHANGE_THRESHOLD_SETTING
 from scalable.services.autoscale import evaluate as autoscaler
 from scalable.services.topics.lifecycle import TopicRecord
 from spark.history import read_history
@@ -46,7 +46,7 @@ from tests.system.spark.waiting import WAIT_SECONDS, wait_until
 pytestmark = [pytest.mark.spark, pytest.mark.django_db(transaction=True)]
 
 SEGMENTS = 4
-STORE_EVERY_CHANGE = {CHANGE_THRESHOLD: "0"}
+STORE_EVERY_CHANGE = {CHANGE_THRESHOLD_SETTING: "0"}
 
 
 @pytest.fixture

@@ -72,7 +72,7 @@ async def test_stale_frames_are_ignored(
     if isinstance(late, ErrorFrame):
         fetcher._on_error(late)
     else:
-        fetcher._on_progress(late)
+        fetcher._on_segment_update(late)
 
     assert (receive_queue.owned[BucketKey(0)] is segment, segment.attached, segment.suspended) == (
         True,

@@ -14,7 +14,12 @@ from scalable.domain.errors import (
 )
 from scalable.domain.keyspace import KEYSPACE_SIZE
 from scalable.domain.operations import OperationKind
-from scalable.domain.segments import MAX_PER_SEGMENT, MAX_PER_TOPIC, equal_splits, initial_splits
+from scalable.domain.segments import (
+    MAX_BUCKETS_PER_SEGMENT,
+    MAX_BUCKETS_PER_TOPIC,
+    equal_splits,
+    initial_splits,
+)
 from scalable.domain.subscriptions.assignment import bucket_ranges
 from scalable.domain.topics import Layout, LayoutChange, layout_from_json
 
@@ -109,13 +114,13 @@ def test_out_of_range_bucket_count_is_rejected(count: int) -> None:
 
 
 def test_total_buckets_per_topic_are_limited() -> None:
-    base = layout(MAX_PER_TOPIC // MAX_PER_SEGMENT, 1)
+    base = layout(MAX_BUCKETS_PER_TOPIC // MAX_BUCKETS_PER_SEGMENT, 1)
     for segment in base.active:
-        base = base.apply(base.plan_rebucket(segment.segment_id, MAX_PER_SEGMENT), NOW_MS)
+        base = base.apply(base.plan_rebucket(segment.segment_id, MAX_BUCKETS_PER_SEGMENT), NOW_MS)
     halved = base.apply(base.plan_split(base.active[0].segment_id), NOW_MS)
     low, high, *_ = halved.active
     assert (low.bucket_count, high.bucket_count) == (512, 512)
-    with pytest.raises(TooManyBuckets, match=str(MAX_PER_TOPIC + 1)):
+    with pytest.raises(TooManyBuckets, match=str(MAX_BUCKETS_PER_TOPIC + 1)):
         halved.plan_rebucket(low.segment_id, 513)
     halved = halved.apply(halved.plan_rebucket(low.segment_id, 511), NOW_MS)
     halved.apply(halved.plan_rebucket(high.segment_id, 513), NOW_MS).check()

@@ -2,7 +2,7 @@
 
 import pytest
 
-from scalable.domain.topics import difference, hash_topic_list, matches
+from scalable.domain.topics import diff_topic_lists, hash_topic_list, matches_filters
 
 
 @pytest.mark.parametrize(
@@ -37,17 +37,17 @@ def hash_in_order(*names: str) -> str:
 
 
 def test_recreated_topic_is_removed_and_added() -> None:
-    diff = difference({"a": 1, "c": 3, "b": 2}, {"d": 4, "a": 1, "b": 7})
+    diff = diff_topic_lists({"a": 1, "c": 3, "b": 2}, {"d": 4, "a": 1, "b": 7})
     assert (diff.removed, diff.added) == (("b", "c"), ("b", "d")), "names must be sorted"
 
 
 def test_equal_lists_do_not_differ() -> None:
-    assert not difference({"a": 1}, {"a": 1})
+    assert not diff_topic_lists({"a": 1}, {"a": 1})
 
 
 def test_all_filters_must_match_exactly() -> None:
     topic = {"team": "red", "tier": "1"}
-    assert matches(topic, {})
-    assert matches(topic, {"team": "red", "tier": "1"})
+    assert matches_filters(topic, {})
+    assert matches_filters(topic, {"team": "red", "tier": "1"})
     for filters in ({"team": "re"}, {"team": "RED"}, {"team": "red", "tier": "2"}, {"absent": "1"}):
-        assert not matches(topic, filters)
+        assert not matches_filters(topic, filters)
