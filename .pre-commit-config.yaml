@@ -1,4 +1,4 @@
-# The hook uses the tool versions that requirements-dev.txt pins.
+# The hook uses the tool versions that requirements-dev.txt and launch/check.py pin.
 repos:
   - repo: local
     hooks:
@@ -6,5 +6,5 @@ repos:
         name: Formatting, lint and import contracts
         entry: ./run check format lint imports
         language: system
-        types: [python]
+        types_or: [python, javascript, css]
         pass_filenames: false

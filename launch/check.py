@@ -1,5 +1,6 @@
 """`./run check`: check formatting, lint, types, import contracts, migrations and the documentation."""
 
+import argparse
 import subprocess
 import sys
 import time
@@ -7,32 +8,50 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from launch.processes.process import ROOT
+from launch.programs import install
 
-TOOLS = Path(sys.executable).parent
-# `makemigrations` warns when no database is running, but this check does not need one.
-STEPS: tuple[tuple[str, tuple[str, ...]], ...] = (
-    ("format", ("ruff", "format", "--check", "--quiet", ".")),
-    ("lint", ("ruff", "check", "--quiet", ".")),
-    ("types", ("mypy",)),
-    ("imports", ("lint-imports", "--no-logo")),
-    (
-        "migrations",
-        ("python", "-W", "ignore::RuntimeWarning", "manage.py", "makemigrations", "--check", "--dry-run"),
-    ),
-    ("docs", ("mkdocs", "build", "--strict")),
-)
+STEPS = {
+    "format": ["ruff format --check --quiet .", "biome format"],
+    "lint": ["ruff check --quiet .", "biome check --formatter-enabled=false --error-on-warnings"],
+    "types": ["mypy", "tsc"],
+    "imports": ["lint-imports --no-logo"],
+    # `makemigrations` warns when no database is running, but this check does not need one.
+    "migrations": ["python -W ignore::RuntimeWarning manage.py makemigrations --check --dry-run"],
+    "docs": ["mkdocs build --strict"],
+}
+FIXES = ["ruff check --fix-only --quiet .", "ruff format --quiet .", "biome check --write"]
 
 
 def main(argv: Sequence[str]) -> int:
     """Run the named steps, or all of them. Return 1 if a step fails."""
-    chosen = [step for step in STEPS if not argv or step[0] in argv]
-    return 1 if [name for name, command in chosen if not _passes(name, command)] else 0
+    parser = argparse.ArgumentParser(prog="./run check", allow_abbrev=False)
+    parser.add_argument("steps", nargs="*", metavar="STEP", help=f"{', '.join(STEPS)} (default: all)")
+    parser.add_argument("--fix", action="store_true", help="only format the code and apply safe lint fixes")
+    options = parser.parse_args(argv)
+    if unknown := [name for name in options.steps if name not in STEPS]:
+        parser.error(f"unknown step {unknown[0]!r}; choose from {', '.join(STEPS)}")
+    chosen = {"fix": FIXES} if options.fix else {name: STEPS[name] for name in options.steps or STEPS}
+    return 1 if [name for name, commands in chosen.items() if not _passes(name, commands)] else 0
 
 
-def _passes(name: str, command: Sequence[str]) -> bool:
+def _passes(name: str, commands: Sequence[str]) -> bool:
     started_at = time.monotonic()
     print(f"{name} ...", flush=True)
-    result = subprocess.run([TOOLS / command[0], *command[1:]], cwd=ROOT, check=False)
-    state = "ok" if result.returncode == 0 else "FAILED"
+    statuses = [
+        subprocess.call([*_locate(program), *arguments], cwd=ROOT)
+        for program, *arguments in map(str.split, commands)
+    ]
+    state = "FAILED" if any(statuses) else "ok"
     print(f"{name}: {state} ({time.monotonic() - started_at:.1f} s)", flush=True)
-    return result.returncode == 0
+    return not any(statuses)
+
+
+def _locate(program: str) -> list[Path]:
+    """Return the command that starts a program. The JavaScript tools are installed on first use."""
+    if program == "biome":
+        return [install("biome", "biome==2.4.10") / "bin/biome"]
+    if program == "tsc":
+        prefix = install("typescript", "typescript==5.9.3", "nodejs==24.16.0")
+        # The package's own `tsc` script works only in an activated conda environment.
+        return [prefix / "bin/node", prefix / "lib/node_modules/typescript/bin/tsc"]
+    return [Path(sys.executable).parent / program]
