@@ -42,17 +42,11 @@ def autoscale() -> None:
 @with_admin
 def get_policy(invocation: Invocation, admin: Admin, target: Target) -> None:
     """Show the policy override of a topic or namespace."""
-    policy = _get_override(admin, target)
+    policy = admin.get_policy(target)
     if policy is None:
         invocation.output.note(f"{target} has no policy override.")
         policy = {}
     invocation.output.document(policy)
-
-
-def _get_override(admin: Admin, target: Target) -> dict[str, Any] | None:
-    if isinstance(target, TopicName):
-        return admin.get_policy(target)
-    return admin.get_namespace_policy(str(target))
 
 
 @autoscale.command("set-policy")
@@ -79,10 +73,10 @@ def set_policy(
     if not override:
         raise click.UsageError("Specify at least one field, or use remove-policy to delete the override.")
     _check_epoch(target, expected_epoch)
-    previous = _get_override(admin, target) or {}
+    previous = admin.get_policy(target) or {}
     if merge:
         override = {**previous, **override}
-    _set_override(admin, target, override, expected_epoch)
+    admin.set_policy(target, override, expected_epoch=expected_epoch)
     removed = {name: value for name, value in previous.items() if name not in override}
     invocation.output.done(
         f"Set the policy of {target}", **target_field(target), policy=override, removed=removed
@@ -90,15 +84,6 @@ def set_policy(
     if removed:
         pairs = ", ".join(f"{name}={json.dumps(value)}" for name, value in removed.items())
         invocation.output.note(f"Removed {pairs}. Pass --merge to keep the fields that you do not specify.")
-
-
-def _set_override(
-    admin: Admin, target: Target, override: dict[str, Any], expected_epoch: int | None = None
-) -> None:
-    if isinstance(target, TopicName):
-        admin.set_policy(target, override, expected_epoch=expected_epoch)
-    else:
-        admin.set_namespace_policy(str(target), override)
 
 
 @autoscale.command("set-schedule")
@@ -130,9 +115,9 @@ def set_schedule(
         "durationSeconds": math.ceil(duration),
         "minSegments": min_segments,
     }
-    override = _get_override(admin, target) or {}
+    override = admin.get_policy(target) or {}
     others = [each for each in override.get("schedules", []) if each.get("name") != name]
-    _set_override(admin, target, {**override, "schedules": [*others, schedule]})
+    admin.set_policy(target, {**override, "schedules": [*others, schedule]})
     invocation.output.done(f"Set the schedule {name} of {target}", **target_field(target), schedule=schedule)
 
 
@@ -142,12 +127,12 @@ def set_schedule(
 @with_admin
 def remove_schedule(invocation: Invocation, admin: Admin, target: Target, name: str) -> None:
     """Remove a schedule from the policy override."""
-    override = _get_override(admin, target) or {}
+    override = admin.get_policy(target) or {}
     schedules = override.get("schedules", [])
     others = [each for each in schedules if each.get("name") != name]
     if others == schedules:
         raise click.UsageError(f"{target} has no schedule named {name!r}. List them with get-policy.")
-    _set_override(admin, target, {**override, "schedules": others or None})
+    admin.set_policy(target, {**override, "schedules": others or None})
     invocation.output.done(f"Removed the schedule {name} of {target}", **target_field(target))
 
 
@@ -163,10 +148,7 @@ def _check_epoch(target: Target, expected_epoch: int | None) -> None:
 def remove_policy(invocation: Invocation, admin: Admin, target: Target, expected_epoch: int | None) -> None:
     """Make a topic or namespace inherit its policy."""
     _check_epoch(target, expected_epoch)
-    if isinstance(target, TopicName):
-        admin.remove_policy(target, expected_epoch=expected_epoch)
-    else:
-        admin.remove_namespace_policy(str(target))
+    admin.remove_policy(target, expected_epoch=expected_epoch)
     invocation.output.done(f"Removed the policy of {target}", **target_field(target))
 
 
@@ -182,16 +164,12 @@ def effective_policy(
     Pass FIELDS as NAME=VALUE pairs to try them in place of the policy override.
     """
     override = _parse_fields(fields)
-    if isinstance(target, TopicName):
-        body = (
-            admin.preview_decision(target, override)["policy"]
-            if override
-            else admin.get_effective_policy(target)
-        )
-    elif override:
-        body = admin.preview_namespace_policy(str(target), override)
+    if not override:
+        body = admin.get_effective_policy(target)
+    elif isinstance(target, TopicName):
+        body = admin.preview_decision(target, override)["policy"]
     else:
-        body = admin.get_effective_namespace_policy(str(target))
+        body = admin.preview_namespace_policy(str(target), override)
     if invocation.output.as_json:
         invocation.output.document(body)
         return

@@ -35,10 +35,7 @@ def retention() -> None:
 @with_admin
 def get_retention(invocation: Invocation, admin: Admin, target: Target) -> None:
     """Show the retention of a topic or namespace and the level that sets it."""
-    if isinstance(target, TopicName):
-        invocation.output.document(admin.get_retention(target))
-    else:
-        invocation.output.document(admin.get_namespace_retention(str(target)))
+    invocation.output.document(admin.get_retention(target))
 
 
 @retention.command("set")
@@ -53,10 +50,7 @@ def set_retention(
     if forever == (duration is not None):
         raise click.UsageError("Pass either --time or --forever.")
     seconds = FOREVER if duration is None else int(duration)
-    if isinstance(target, TopicName):
-        admin.set_retention(target, seconds)
-    else:
-        admin.set_namespace_retention(str(target), seconds)
+    admin.set_retention(target, seconds)
     invocation.output.done(f"Set the retention of {target}", **target_field(target))
 
 
@@ -65,10 +59,7 @@ def set_retention(
 @with_admin
 def remove_retention(invocation: Invocation, admin: Admin, target: Target) -> None:
     """Make a topic or namespace inherit its retention."""
-    if isinstance(target, TopicName):
-        admin.remove_retention(target)
-    else:
-        admin.remove_namespace_retention(str(target))
+    admin.remove_retention(target)
     invocation.output.done(f"Removed the retention of {target}", **target_field(target))
 
 
@@ -82,10 +73,7 @@ def session_grace() -> None:
 @with_admin
 def get_session_grace(invocation: Invocation, admin: Admin, target: Target) -> None:
     """Show the session grace of a topic or namespace and the level that sets it."""
-    if isinstance(target, TopicName):
-        invocation.output.document(admin.get_session_grace(target))
-    else:
-        invocation.output.document(admin.get_namespace_session_grace(str(target)))
+    invocation.output.document(admin.get_session_grace(target))
 
 
 @session_grace.command("set")
@@ -94,10 +82,7 @@ def get_session_grace(invocation: Invocation, admin: Admin, target: Target) -> N
 @with_admin
 def set_session_grace(invocation: Invocation, admin: Admin, target: Target, seconds: float) -> None:
     """Set the session grace of a topic or namespace."""
-    if isinstance(target, TopicName):
-        admin.set_session_grace(target, seconds)
-    else:
-        admin.set_namespace_session_grace(str(target), seconds)
+    admin.set_session_grace(target, seconds)
     invocation.output.done(f"Set the session grace of {target}", **target_field(target))
 
 
@@ -106,10 +91,7 @@ def set_session_grace(invocation: Invocation, admin: Admin, target: Target, seco
 @with_admin
 def remove_session_grace(invocation: Invocation, admin: Admin, target: Target) -> None:
     """Make a topic or namespace inherit its session grace."""
-    if isinstance(target, TopicName):
-        admin.remove_session_grace(target)
-    else:
-        admin.remove_namespace_session_grace(str(target))
+    admin.remove_session_grace(target)
     invocation.output.done(f"Removed the session grace of {target}", **target_field(target))
 
 
@@ -184,12 +166,9 @@ def set_quota(
     """
     if total_storage is None and all(value is None for value in limits.values()):
         raise click.UsageError("Pass at least one limit, such as --storage 10G.")
-    if not isinstance(target, TopicName):
-        admin.set_namespace_quota(str(target), total_storage_bytes=total_storage, **limits)
-    elif total_storage is None:
-        admin.set_quota(target, **limits)
-    else:
+    if total_storage is not None and isinstance(target, TopicName):
         raise click.UsageError("--total-storage applies to a namespace. Use --storage for a topic.")
+    admin.set_quota(target, total_storage_bytes=total_storage, **limits)
     invocation.output.done(f"Set the quota of {target}", **target_field(target))
 
 
@@ -199,10 +178,7 @@ def set_quota(
 @with_admin
 def remove_quota(invocation: Invocation, admin: Admin, target: Target, only: tuple[str, ...]) -> None:
     """Remove the limits that a topic or namespace sets."""
-    if isinstance(target, TopicName):
-        admin.remove_quota(target, only=only or None)
-    else:
-        admin.remove_namespace_quota(str(target), only=only or None)
+    admin.remove_quota(target, only=only or None)
     invocation.output.done(f"Removed {', '.join(only) or 'the quota'} of {target}", **target_field(target))
 
 
@@ -219,10 +195,7 @@ def storage() -> None:
 @with_admin
 def get_storage(invocation: Invocation, admin: Admin, target: Target) -> None:
     """Show the backend and size of a topic or namespace."""
-    if isinstance(target, TopicName):
-        invocation.output.document(admin.get_storage_policy(target))
-    else:
-        invocation.output.document(admin.get_namespace_storage_policy(str(target)))
+    invocation.output.document(admin.get_storage_policy(target))
 
 
 @storage.command("set")
@@ -239,10 +212,7 @@ def set_storage(invocation: Invocation, admin: Admin, target: Target, backend: S
 
     Stored messages stay where they are. Producers and consumers keep running.
     """
-    if isinstance(target, TopicName):
-        admin.set_storage_policy(target, backend)
-    else:
-        admin.set_namespace_storage_policy(str(target), backend)
+    admin.set_storage_policy(target, backend)
     invocation.output.done(f"Set the storage backend of {target} to {backend}", **target_field(target))
 
 
@@ -251,8 +221,5 @@ def set_storage(invocation: Invocation, admin: Admin, target: Target, backend: S
 @with_admin
 def remove_storage(invocation: Invocation, admin: Admin, target: Target) -> None:
     """Make a topic or namespace inherit its backend."""
-    if isinstance(target, TopicName):
-        admin.remove_storage_policy(target)
-    else:
-        admin.remove_namespace_storage_policy(str(target))
+    admin.remove_storage_policy(target)
     invocation.output.done(f"Removed the storage policy of {target}", **target_field(target))

@@ -6,7 +6,15 @@ from collections.abc import Collection
 from typing import Literal
 
 from scalable.client.admin import results
-from scalable.client.admin.http import Json, RestClient, join_path, page_items, topic_path
+from scalable.client.admin.http import (
+    TENANT_ROOT,
+    Json,
+    RestClient,
+    join_path,
+    namespace_path,
+    page_items,
+    topic_path,
+)
 from scalable.domain.names import TopicName
 
 # Permissions, tokens and the audit log
@@ -14,8 +22,6 @@ from scalable.domain.names import TopicName
 Action = Literal["produce", "consume", "lookup", "admin", "replicate"]
 Permissions = dict[str, list[Action]]
 
-TENANT_ROOT = "/admin/v2/tenants"
-NAMESPACE_ROOT = "/admin/v2/namespaces"
 TOKEN_ROOT = "/admin/v2/tokens"
 AUDIT_PATH = "/admin/v2/audit"
 
@@ -72,35 +78,16 @@ class AccessAdmin(RestClient):
         self._call("DELETE", _tenant_path(tenant, role))
 
     def get_namespace_permissions(self, namespace: str) -> Permissions:
-        """Return the actions granted on a namespace, by role.
-
-        Raises:
-            NamespaceNotFound: The namespace does not exist.
-        """
-        return self._object("GET", _namespace_path(namespace))
+        """Return the actions granted on a namespace, by role."""
+        return self._object("GET", namespace_path(namespace, "permissions"))
 
     def grant_on_namespace(self, namespace: str, role: str, actions: Collection[Action]) -> None:
-        """Grant actions on a namespace, replacing the role's previous grant.
-
-        Args:
-            namespace: The namespace, as `tenant/namespace`.
-            role: A token's subject, or `user:NAME` for a user.
-            actions: The actions to allow.
-
-        Raises:
-            NamespaceNotFound: The namespace does not exist.
-            TenantProtected: The tenant is built in and does not allow this change.
-            AccessQuotaExceeded: The limit on grants has been reached.
-        """
-        self._call("POST", _namespace_path(namespace, role), json=list(actions))
+        """Like `grant_on_tenant`, for the namespace `tenant/namespace`."""
+        self._call("POST", namespace_path(namespace, "permissions", role), json=list(actions))
 
     def revoke_on_namespace(self, namespace: str, role: str) -> None:
-        """Remove a role's grant on a namespace.
-
-        Raises:
-            NamespaceNotFound: The namespace does not exist.
-        """
-        self._call("DELETE", _namespace_path(namespace, role))
+        """Remove a role's grant on a namespace."""
+        self._call("DELETE", namespace_path(namespace, "permissions", role))
 
     def get_topic_permissions(self, topic: TopicName | str, *, inherited: bool = True) -> Permissions:
         """Return the actions granted on a topic, by role.
@@ -112,26 +99,11 @@ class AccessAdmin(RestClient):
         return self._object("GET", topic_path(topic, "permissions"), params={"inherited": inherited})
 
     def grant_on_topic(self, topic: TopicName | str, role: str, actions: Collection[Action]) -> None:
-        """Grant actions on a topic, replacing the role's previous grant.
-
-        Args:
-            topic: The topic name. The topic does not have to exist yet.
-            role: A token's subject, or `user:NAME` for a user.
-            actions: The actions to allow.
-
-        Raises:
-            NamespaceNotFound: The namespace does not exist.
-            TenantProtected: The tenant is built in and does not allow this change.
-            AccessQuotaExceeded: The limit on grants has been reached.
-        """
+        """Like `grant_on_tenant`, for a topic. Its namespace must exist, but the topic need not."""
         self._call("POST", topic_path(topic, "permissions", role), json=list(actions))
 
     def revoke_on_topic(self, topic: TopicName | str, role: str) -> None:
-        """Remove a role's grant on a topic. Inherited grants remain.
-
-        Raises:
-            NamespaceNotFound: The namespace does not exist.
-        """
+        """Remove a role's grant on a topic. Inherited grants remain."""
         self._call("DELETE", topic_path(topic, "permissions", role))
 
     def mint_token(self, role: str, *, ttl_seconds: float | None = None) -> results.IssuedToken:
@@ -213,11 +185,6 @@ class AccessAdmin(RestClient):
 
 def _tenant_path(tenant: str, *role: str) -> str:
     return f"{TENANT_ROOT}/{join_path(tenant, 'permissions', *role)}"
-
-
-def _namespace_path(namespace: str, *role: str) -> str:
-    tenant, _, name = namespace.partition("/")
-    return f"{NAMESPACE_ROOT}/{join_path(tenant, name, 'permissions', *role)}"
 
 
 # Users who log in to the console

@@ -14,15 +14,24 @@ from scalable.client.admin.access import AccessAdmin, UserAdmin
 from scalable.client.admin.attached import AttachmentAdmin
 from scalable.client.admin.autoscale import AutoscaleAdmin
 from scalable.client.admin.cluster import ClusterAdmin
-from scalable.client.admin.http import LOAD_ROOT, ROOT, Json, decode_body, join_path, page_items, topic_path
+from scalable.client.admin.http import (
+    LOAD_ROOT,
+    ROOT,
+    Json,
+    decode_body,
+    epoch_params,
+    join_path,
+    namespace_path,
+    page_items,
+    topic_path,
+)
 from scalable.client.admin.jobs import JobAdmin
 from scalable.client.admin.messages import MessageAdmin
 from scalable.client.admin.migration import MigrationAdmin
-from scalable.client.admin.quotas import QuotaAdmin
 from scalable.client.admin.replication import ReplicationAdmin
 from scalable.client.admin.segments import LayoutAdmin, SegmentAdmin, TopologyAdmin
+from scalable.client.admin.settings import SettingsAdmin
 from scalable.client.admin.stats import StatsAdmin
-from scalable.client.admin.storage import StorageAdmin
 from scalable.client.admin.subscriptions import SubscriptionAdmin
 from scalable.client.admin.tenants import TenantAdmin
 from scalable.client.admin.transactions import TransactionAdmin
@@ -30,7 +39,6 @@ from scalable.domain.errors import OperationWaitLimit
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.checkpoint import Checkpoint, checkpoint_from_json
 
-NAMESPACE_ROOT = "/admin/v2/namespaces"
 _BATCH_HEADER = struct.Struct(">QI")
 
 
@@ -69,8 +77,7 @@ class Admin(
     AttachmentAdmin,
     LayoutAdmin,
     TenantAdmin,
-    QuotaAdmin,
-    StorageAdmin,
+    SettingsAdmin,
     ReplicationAdmin,
     AutoscaleAdmin,
     StatsAdmin,
@@ -88,8 +95,21 @@ class Admin(
     decoded JSON responses, with the types in `scalable.client.admin.results`. Requests fail over between
     nodes. Writes carry an idempotency key, so a retry is applied only once.
 
+    The methods for retention, session grace, quotas and policies take a `scope`: a topic, or a
+    `NamespaceName` for the value that the namespace's topics inherit. A string is always a topic there.
+
     In addition to the errors that it lists, any method can raise `Unauthenticated`, `Forbidden`,
-    `InvalidName` or `ConnectionLost`. Methods that need an existing topic raise `TopicNotFound`.
+    `InvalidName` or `ConnectionLost`. A missing topic raises `TopicNotFound`, and a missing namespace
+    `NamespaceNotFound`.
+
+    Example:
+        ```python
+        with Admin("http://127.0.0.1:8080", token) as admin:
+            admin.create_topic("orders")
+            admin.set_retention("orders", seconds=7 * 24 * 3600)
+            admin.split("orders", segment_id=0)
+            print(admin.get_stats_summary("orders"))
+        ```
 
     Args:
         url: The node URL. For failover, pass several as a list or a comma-separated string. Defaults to
@@ -149,7 +169,7 @@ class Admin(
         Raises:
             EpochMismatch: The epoch differs from `expected_epoch`.
         """
-        params = _epoch_params(expected_epoch)
+        params = epoch_params(expected_epoch)
         self._call("PUT", topic_path(topic, "properties"), params=params, json=dict(properties))
 
     def get_properties(self, topic: TopicName | str) -> dict[str, str]:
@@ -196,7 +216,7 @@ class Admin(
             EpochMismatch: The epoch differs from `expected_epoch`.
             SegmentClaimed: Another operation is changing a segment involved.
         """
-        params = {"force": str(force).lower(), **_epoch_params(expected_epoch)}
+        params = {"force": str(force).lower(), **epoch_params(expected_epoch)}
         self._call("DELETE", topic_path(topic), params=params)
 
     # Namespaces, retention and session grace
@@ -207,7 +227,7 @@ class Admin(
         Raises:
             NamespaceDeleting: A namespace with this name is still being deleted.
         """
-        self._call("PUT", _namespace_path(namespace))
+        self._call("PUT", namespace_path(namespace))
 
     def delete_namespace(self, namespace: str, *, force: bool = False) -> bool:
         """Delete a namespace.
@@ -226,69 +246,7 @@ class Admin(
             TopicsDisabled: Scalable topics are disabled on the server.
         """
         params = {"force": str(force).lower()}
-        return self._call("DELETE", _namespace_path(namespace), params=params).status_code == 204
-
-    def get_retention(self, topic: TopicName | str) -> results.RetentionSetting:
-        """Return the retention of a topic.
-
-        Returns:
-            `retentionSeconds` (None if inherited), and `effective` with its `value` and `source`.
-
-        Raises:
-            TopicNotFound: The topic does not exist.
-        """
-        return self._result(results.RetentionSetting, "GET", topic_path(topic, "retentionPolicy"))
-
-    def set_retention(self, topic: TopicName | str, seconds: int) -> None:
-        """Set the retention of a topic.
-
-        Args:
-            topic: The topic name.
-            seconds: How long to keep messages after every subscription has consumed them. -1 is forever.
-
-        Raises:
-            TopicNotFound: The topic does not exist.
-        """
-        self._call("POST", topic_path(topic, "retentionPolicy"), json={"retentionSeconds": seconds})
-
-    def remove_retention(self, topic: TopicName | str) -> None:
-        """Make a topic inherit its retention from its namespace.
-
-        Raises:
-            TopicNotFound: The topic does not exist.
-        """
-        self._call("DELETE", topic_path(topic, "retentionPolicy"))
-
-    def get_session_grace(self, topic: TopicName | str) -> results.SessionGraceSetting:
-        """Return the session grace of a topic.
-
-        Returns:
-            `sessionGraceSeconds` (None if inherited), and `effective` with its `value` and `source`.
-
-        Raises:
-            TopicNotFound: The topic does not exist.
-        """
-        return self._result(results.SessionGraceSetting, "GET", topic_path(topic, "sessionGrace"))
-
-    def set_session_grace(self, topic: TopicName | str, seconds: float) -> None:
-        """Set the session grace of a topic.
-
-        Args:
-            topic: The topic name.
-            seconds: How long a disconnected consumer keeps its segments.
-
-        Raises:
-            TopicNotFound: The topic does not exist.
-        """
-        self._call("POST", topic_path(topic, "sessionGrace"), json={"sessionGraceSeconds": seconds})
-
-    def remove_session_grace(self, topic: TopicName | str) -> None:
-        """Make a topic inherit its session grace from its namespace.
-
-        Raises:
-            TopicNotFound: The topic does not exist.
-        """
-        self._call("DELETE", topic_path(topic, "sessionGrace"))
+        return self._call("DELETE", namespace_path(namespace), params=params).status_code == 204
 
     # Layout changes
 
@@ -394,7 +352,7 @@ class Admin(
     def _change_layout(
         self, path: str, body: Json | None, expected_epoch: int | None, wait: bool, **params: int
     ) -> results.Operation | None:
-        params |= _epoch_params(expected_epoch)
+        params |= epoch_params(expected_epoch)
         headers = {} if wait else {"Prefer": "respond-async"}
         response = self._call("POST", path, params=params, json=body, headers=headers)
         if response.status_code != 202:
@@ -435,46 +393,6 @@ class Admin(
         return self._result(results.Operation, "POST", topic_path(topic, "operations", operation_id, "abort"))
 
     # Autoscaler
-
-    def set_policy(
-        self, topic: TopicName | str, override: Mapping[str, Any], *, expected_epoch: int | None = None
-    ) -> None:
-        """Replace a topic's autoscale policy override.
-
-        Args:
-            topic: The topic name.
-            override: Policy fields by their REST names. Omitted fields are inherited.
-            expected_epoch: Proceed only if the layout still has this epoch.
-
-        Raises:
-            MalformedPolicy: A policy field cannot be parsed.
-            PolicyInvalid: The policy's values are out of range or inconsistent.
-            UnknownField: The policy contains an unknown field.
-            EpochMismatch: The epoch differs from `expected_epoch`.
-        """
-        params = _epoch_params(expected_epoch)
-        self._call("POST", topic_path(topic, "autoScalePolicy"), params=params, json=dict(override))
-
-    def get_policy(self, topic: TopicName | str) -> Json | None:
-        """Return a topic's autoscale policy override, or `None` if it has none."""
-        response = self._call("GET", topic_path(topic, "autoScalePolicy"))
-        return None if response.status_code == 204 else dict(decode_body(response))
-
-    def remove_policy(self, topic: TopicName | str, *, expected_epoch: int | None = None) -> None:
-        """Make a topic inherit its autoscale policy from its namespace.
-
-        Args:
-            topic: The topic name.
-            expected_epoch: Proceed only if the layout still has this epoch.
-
-        Raises:
-            EpochMismatch: The epoch differs from `expected_epoch`.
-        """
-        self._call("DELETE", topic_path(topic, "autoScalePolicy"), params=_epoch_params(expected_epoch))
-
-    def get_effective_policy(self, topic: TopicName | str) -> results.EffectivePolicy:
-        """Return a topic's resolved autoscale policy and the source of each field."""
-        return self._result(results.EffectivePolicy, "GET", topic_path(topic, "autoScalePolicy", "effective"))
 
     def list_decisions(
         self, topic: TopicName | str, *, limit: int = 100, offset: int = 0, before_id: int | None = None
@@ -666,15 +584,6 @@ class Admin(
 def _bulk_body(body: Json) -> Json:
     """Return the request arguments for a large JSON body. The standard library is slow to encode floats."""
     return {"content": msgspec.json.encode(body), "headers": {"Content-Type": "application/json"}}
-
-
-def _epoch_params(epoch: int | None) -> dict[str, int]:
-    return {} if epoch is None else {"expectedEpoch": epoch}
-
-
-def _namespace_path(namespace: str) -> str:
-    tenant, _, name = namespace.partition("/")
-    return f"{NAMESPACE_ROOT}/{join_path(tenant, name)}"
 
 
 def _split_batches(content: bytes) -> Iterator[tuple[int, bytes]]:

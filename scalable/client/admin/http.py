@@ -16,11 +16,13 @@ from scalable.client.connection import CLOSE_TOO_BIG, ConnectionLost, ServiceAdd
 from scalable.client.credentials import Token
 from scalable.client.fork import PerProcess
 from scalable.domain.errors import IdempotencyKeyBusy, IdempotencyKeysFull, InvalidName, error_from_json
-from scalable.domain.names import TopicName
+from scalable.domain.names import NamespaceName, SettingScope, TopicName
 from scalable.domain.strict_json import load_json, load_shallow_json
 from scalable.wire.transport import MIN_BYTES_PER_SECOND
 
 ROOT = "/admin/v2/scalable"
+TENANT_ROOT = "/admin/v2/tenants"
+NAMESPACE_ROOT = "/admin/v2/namespaces"
 LOAD_ROOT = "/admin/v2/scalable-load"
 TRANSACTIONS_PATH = "/admin/v2/transactions"
 TOKENS_PATH = "/admin/v2/tokens"
@@ -242,6 +244,22 @@ def join_path(*parts: object) -> str:
 def topic_path(topic: TopicName | str, *suffix: object) -> str:
     name = TopicName.resolve(topic)
     return f"{ROOT}/{join_path(name.tenant, name.namespace, name.name, *suffix)}"
+
+
+def namespace_path(namespace: str, *suffix: str) -> str:
+    tenant, _, name = namespace.partition("/")
+    return f"{NAMESPACE_ROOT}/{join_path(tenant, name, *suffix)}"
+
+
+def scope_path(scope: SettingScope | str, *suffix: str) -> str:
+    """Return the path of a namespace or a topic. A string names a topic."""
+    if isinstance(scope, NamespaceName):
+        return namespace_path(scope.path, *suffix)
+    return topic_path(scope, *suffix)
+
+
+def epoch_params(epoch: int | None) -> dict[str, int]:
+    return {} if epoch is None else {"expectedEpoch": epoch}
 
 
 def page_items(body: Any, key: str) -> list[Any]:

@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 from scalable.client.admin import results
-from scalable.client.admin.http import RestClient, join_path, page_items, topic_path
-from scalable.client.admin.tenants import namespace_path
+from scalable.client.admin.http import (
+    RestClient,
+    join_path,
+    page_items,
+    scope_path,
+)
 from scalable.domain.names import NamespaceName, TopicName
 from scalable.domain.replication import ReplicationScope
 
@@ -175,8 +179,7 @@ def rule_path(scope: ReplicationScope | str, peer: str, *suffix: str) -> str:
 
 
 def _scope_path(scope: ReplicationScope | str, *parts: str) -> str:
-    name = _resolve(scope)
-    return topic_path(name, *parts) if isinstance(name, TopicName) else namespace_path(name.path, *parts)
+    return scope_path(_resolve(scope), *parts)
 
 
 def _resolve(scope: ReplicationScope | str) -> ReplicationScope:

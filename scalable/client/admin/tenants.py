@@ -3,13 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from typing import Any, Literal
+from typing import Literal
 
 from scalable.client.admin import results
-from scalable.client.admin.http import Json, RestClient, decode_body, join_path, page_items
+from scalable.client.admin.http import (
+    NAMESPACE_ROOT,
+    TENANT_ROOT,
+    Json,
+    RestClient,
+    join_path,
+    namespace_path,
+    page_items,
+)
 
-TENANT_ROOT = "/admin/v2/tenants"
-NAMESPACE_ROOT = "/admin/v2/namespaces"
 NODE_ROOT = "/admin/v2/nodes"
 COLLECTION_ROOT = "/admin/v2/scalable-topics"
 Sort = Literal["name", "created", "segments", "rate", "published", "delivered", "backlog", "lag", "storage"]
@@ -104,120 +110,6 @@ class TenantAdmin(RestClient):
         """
         return self._result(results.Namespace, "GET", namespace_path(namespace))
 
-    def get_namespace_retention(self, namespace: str) -> results.RetentionSetting:
-        """Return the retention of a namespace.
-
-        Returns:
-            `retentionSeconds` (None if inherited), and `effective` with its `value` and `source`.
-
-        Raises:
-            NamespaceNotFound: The namespace does not exist.
-        """
-        return self._result(results.RetentionSetting, "GET", namespace_path(namespace, "retentionPolicy"))
-
-    def set_namespace_retention(self, namespace: str, seconds: int) -> None:
-        """Set the retention that the topics of a namespace inherit.
-
-        Args:
-            namespace: The namespace, as `tenant/namespace`.
-            seconds: How long to keep messages after every subscription has consumed them. -1 is forever.
-
-        Raises:
-            NamespaceNotFound: The namespace does not exist.
-        """
-        self._call("POST", namespace_path(namespace, "retentionPolicy"), json={"retentionSeconds": seconds})
-
-    def remove_namespace_retention(self, namespace: str) -> None:
-        """Make a namespace inherit its retention from the server default.
-
-        Raises:
-            NamespaceNotFound: The namespace does not exist.
-        """
-        self._call("DELETE", namespace_path(namespace, "retentionPolicy"))
-
-    def get_namespace_session_grace(self, namespace: str) -> results.SessionGraceSetting:
-        """Return the session grace of a namespace.
-
-        Returns:
-            `sessionGraceSeconds` (None if inherited), and `effective` with its `value` and `source`.
-
-        Raises:
-            NamespaceNotFound: The namespace does not exist.
-        """
-        return self._result(results.SessionGraceSetting, "GET", namespace_path(namespace, "sessionGrace"))
-
-    def set_namespace_session_grace(self, namespace: str, seconds: float) -> None:
-        """Set the session grace that the topics of a namespace inherit.
-
-        Args:
-            namespace: The namespace, as `tenant/namespace`.
-            seconds: How long a disconnected consumer keeps its segments.
-
-        Raises:
-            NamespaceNotFound: The namespace does not exist.
-        """
-        self._call("POST", namespace_path(namespace, "sessionGrace"), json={"sessionGraceSeconds": seconds})
-
-    def remove_namespace_session_grace(self, namespace: str) -> None:
-        """Make a namespace inherit its session grace from the server default.
-
-        Raises:
-            NamespaceNotFound: The namespace does not exist.
-        """
-        self._call("DELETE", namespace_path(namespace, "sessionGrace"))
-
-    def get_namespace_policy(self, namespace: str) -> Json | None:
-        """Return a namespace's autoscale policy override, or `None` if it has none.
-
-        Raises:
-            NamespaceNotFound: The namespace does not exist.
-        """
-        response = self._call("GET", _policy_path(namespace))
-        return None if response.status_code == 204 else dict(decode_body(response))
-
-    def set_namespace_policy(self, namespace: str, override: Mapping[str, Any]) -> None:
-        """Replace a namespace's autoscale policy override.
-
-        Args:
-            namespace: The namespace, as `tenant/namespace`.
-            override: Policy fields by their REST names. Omitted fields are inherited.
-
-        Raises:
-            NamespaceNotFound: The namespace does not exist.
-            MalformedPolicy: A policy field cannot be parsed.
-            PolicyInvalid: The policy's values are out of range or inconsistent.
-            UnknownField: The policy contains an unknown field.
-        """
-        self._call("POST", _policy_path(namespace), json=dict(override))
-
-    def remove_namespace_policy(self, namespace: str) -> None:
-        """Make a namespace inherit the server's autoscale policy.
-
-        Raises:
-            NamespaceNotFound: The namespace does not exist.
-        """
-        self._call("DELETE", _policy_path(namespace))
-
-    def get_effective_namespace_policy(self, namespace: str) -> results.EffectivePolicy:
-        """Return the autoscale policy that a namespace's topics inherit, and the source of each field."""
-        return self._result(results.EffectivePolicy, "GET", f"{_policy_path(namespace)}/effective")
-
-    def preview_namespace_policy(
-        self, namespace: str, override: Mapping[str, Any]
-    ) -> results.EffectivePolicy:
-        """Return the effective policy that a namespace would have with an override, without saving it.
-
-        Args:
-            namespace: The namespace, as `tenant/namespace`.
-            override: The policy override to try in place of the namespace's own.
-
-        Raises:
-            MalformedPolicy: A policy field cannot be parsed.
-            PolicyInvalid: The policy's values are out of range or inconsistent.
-        """
-        path = f"{_policy_path(namespace)}/preview"
-        return self._result(results.EffectivePolicy, "POST", path, json=dict(override))
-
     def list_topic_summaries(
         self,
         namespace: str | None = None,
@@ -297,12 +189,3 @@ class TenantAdmin(RestClient):
 
 def _tenant_path(tenant: str) -> str:
     return f"{TENANT_ROOT}/{join_path(tenant)}"
-
-
-def namespace_path(namespace: str, *suffix: str) -> str:
-    tenant, _, name = namespace.partition("/")
-    return f"{NAMESPACE_ROOT}/{join_path(tenant, name, *suffix)}"
-
-
-def _policy_path(namespace: str) -> str:
-    return namespace_path(namespace, "scalableTopicAutoScalePolicy")

@@ -13,9 +13,8 @@ import httpx
 import msgspec
 from django import db
 
-from scalable.client.admin.http import topic_path
+from scalable.client.admin.http import namespace_path, topic_path
 from scalable.client.admin.replication import INSTALLATION_PATH, PEERS_PATH, rule_path
-from scalable.client.admin.tenants import namespace_path
 from scalable.client.credentials import validate_token
 from scalable.domain.access import Permission
 from scalable.domain.errors import PeerInvalid, ReplicationNotFound, TopicNotFound

@@ -18,6 +18,7 @@ from tests.support.paths import ROOT
 SAMPLES: dict[str, Any] = {
     "str": "text",
     "int": 7,
+    "int | str": 7,
     "float": 1.5,
     "bool": True,
     "Any": 3,

@@ -1,0 +1,278 @@
+"""Admin operations for the settings that a topic inherits from its namespace, and that from the server."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import Any
+
+from scalable.client.admin import results
+from scalable.client.admin.http import (
+    Json,
+    RestClient,
+    decode_body,
+    epoch_params,
+    namespace_path,
+    scope_path,
+    topic_path,
+)
+from scalable.domain.names import NamespaceName, SettingScope, TopicName
+from scalable.domain.quotas import QuotaAction
+from scalable.domain.storage import StorageBackend
+
+
+class SettingsAdmin(RestClient):
+    """Setting methods of `Admin`."""
+
+    # Retention and session grace
+
+    def get_retention(self, scope: SettingScope | str) -> results.RetentionSetting:
+        """Return the retention of a topic or namespace.
+
+        Returns:
+            `retentionSeconds` (None if inherited), and `effective` with its `value` and `source`.
+        """
+        return self._result(results.RetentionSetting, "GET", scope_path(scope, "retentionPolicy"))
+
+    def set_retention(self, scope: SettingScope | str, seconds: int) -> None:
+        """Set how long messages are kept after every subscription has consumed them. -1 is forever."""
+        self._call("POST", scope_path(scope, "retentionPolicy"), json={"retentionSeconds": seconds})
+
+    def remove_retention(self, scope: SettingScope | str) -> None:
+        """Make a topic or namespace inherit its retention."""
+        self._call("DELETE", scope_path(scope, "retentionPolicy"))
+
+    def get_session_grace(self, scope: SettingScope | str) -> results.SessionGraceSetting:
+        """Return the session grace of a topic or namespace.
+
+        Returns:
+            `sessionGraceSeconds` (None if inherited), and `effective` with its `value` and `source`.
+        """
+        return self._result(results.SessionGraceSetting, "GET", scope_path(scope, "sessionGrace"))
+
+    def set_session_grace(self, scope: SettingScope | str, seconds: float) -> None:
+        """Set how long a disconnected consumer keeps its segments."""
+        self._call("POST", scope_path(scope, "sessionGrace"), json={"sessionGraceSeconds": seconds})
+
+    def remove_session_grace(self, scope: SettingScope | str) -> None:
+        """Make a topic or namespace inherit its session grace."""
+        self._call("DELETE", scope_path(scope, "sessionGrace"))
+
+    # Quotas, message TTL and subscription expiry
+
+    def get_quota(self, topic: TopicName | str) -> results.QuotaStatus:
+        """Return a topic's limits, its usage and the counts of deleted messages."""
+        return self._result(results.QuotaStatus, "GET", topic_path(topic, "quota"))
+
+    def get_namespace_quota(self, namespace: str) -> results.NamespaceQuotaStatus:
+        """Return a namespace's limits, its size and its largest topics.
+
+        Raises:
+            NamespaceNotFound: The namespace does not exist.
+        """
+        return self._result(results.NamespaceQuotaStatus, "GET", namespace_path(namespace, "quota"))
+
+    def set_quota(
+        self,
+        scope: SettingScope | str,
+        *,
+        total_storage_bytes: int | None = None,
+        storage_bytes: int | None = None,
+        backlog_bytes: int | None = None,
+        action: QuotaAction | None = None,
+        message_ttl_seconds: int | None = None,
+        subscription_expiry_seconds: int | None = None,
+    ) -> None:
+        """Change the limits of a topic or namespace. An omitted limit is unchanged, and -1 means no limit.
+
+        Args:
+            scope: The topic, or a `NamespaceName` to set the default for each of its topics.
+            total_storage_bytes: For a namespace only: the size of all its topics together at which producers
+                are rejected. Only a superuser can change or remove it.
+            storage_bytes: The maximum size of a topic's stored messages.
+            backlog_bytes: The maximum size of one subscription's unacknowledged messages.
+            action: At either of these two limits, `reject` producers (the default) or `drop_oldest` messages.
+            message_ttl_seconds: Delete messages of this age, even if they are unacknowledged.
+            subscription_expiry_seconds: Delete subscriptions that have had no consumer for this long.
+
+        Raises:
+            InvalidParameter: A limit is 0.
+        """
+        limits = {
+            "totalStorageBytes": total_storage_bytes,
+            "storageBytes": storage_bytes,
+            "backlogBytes": backlog_bytes,
+            "action": action,
+            "messageTtlSeconds": message_ttl_seconds,
+            "subscriptionExpirySeconds": subscription_expiry_seconds,
+        }
+        body = {name: value for name, value in limits.items() if value is not None}
+        self._call("POST", scope_path(scope, "quota"), json=body)
+
+    def remove_quota(self, scope: SettingScope | str, *, only: Collection[str] | None = None) -> None:
+        """Remove the limits that a topic or namespace sets. The topics of a namespace keep their own.
+
+        Args:
+            scope: The topic or a `NamespaceName`.
+            only: The limits to remove, by their REST names, such as `storageBytes`. The default is all.
+        """
+        if only is None:
+            self._call("DELETE", scope_path(scope, "quota"))
+        else:
+            self._call("POST", scope_path(scope, "quota"), json=dict.fromkeys(only))
+
+    # Storage policies
+
+    def get_storage_policy(self, scope: SettingScope | str) -> results.StoragePolicy:
+        """Return the storage backend of a topic or namespace, and its retained bytes in each backend."""
+        return self._result(results.StoragePolicy, "GET", scope_path(scope, "storagePolicy"))
+
+    def set_storage_policy(self, scope: SettingScope | str, backend: StorageBackend) -> None:
+        """Store new messages in `postgres` or `pulsar`. Stored messages stay where they are.
+
+        Raises:
+            PulsarNotConfigured: The server has no Pulsar cluster.
+        """
+        self._call("POST", scope_path(scope, "storagePolicy"), json={"backend": backend})
+
+    def remove_storage_policy(self, scope: SettingScope | str) -> None:
+        """Make a topic or namespace inherit its storage backend."""
+        self._call("DELETE", scope_path(scope, "storagePolicy"))
+
+    # Autoscale policies
+
+    def get_policy(self, scope: SettingScope | str) -> Json | None:
+        """Return the autoscale policy override of a topic or namespace, or `None` if it has none."""
+        response = self._call("GET", _policy_path(scope))
+        return None if response.status_code == 204 else dict(decode_body(response))
+
+    def set_policy(
+        self, scope: SettingScope | str, override: Mapping[str, Any], *, expected_epoch: int | None = None
+    ) -> None:
+        """Replace the autoscale policy override of a topic or namespace.
+
+        Args:
+            scope: The topic or a `NamespaceName`.
+            override: Policy fields by their REST names. Omitted fields are inherited.
+            expected_epoch: For a topic only: proceed only if the layout still has this epoch.
+
+        Raises:
+            MalformedPolicy: A policy field cannot be parsed.
+            PolicyInvalid: The policy's values are out of range or inconsistent.
+            UnknownField: The policy contains an unknown field.
+            EpochMismatch: The epoch differs from `expected_epoch`.
+            ValueError: `expected_epoch` is set for a namespace.
+        """
+        self._call(
+            "POST", _policy_path(scope), params=_policy_params(scope, expected_epoch), json=dict(override)
+        )
+
+    def remove_policy(self, scope: SettingScope | str, *, expected_epoch: int | None = None) -> None:
+        """Make a topic or namespace inherit its autoscale policy. See `set_policy` for `expected_epoch`."""
+        self._call("DELETE", _policy_path(scope), params=_policy_params(scope, expected_epoch))
+
+    def get_effective_policy(self, scope: SettingScope | str) -> results.EffectivePolicy:
+        """Return the resolved autoscale policy of a topic or namespace, and the source of each field."""
+        return self._result(results.EffectivePolicy, "GET", _policy_path(scope, "effective"))
+
+    def preview_namespace_policy(
+        self, namespace: str, override: Mapping[str, Any]
+    ) -> results.EffectivePolicy:
+        """Return the effective policy that a namespace would have with an override, without saving it.
+
+        Raises:
+            MalformedPolicy: A policy field cannot be parsed.
+            PolicyInvalid: The policy's values are out of range or inconsistent.
+        """
+        path = _policy_path(NamespaceName.parse(namespace), "preview")
+        return self._result(results.EffectivePolicy, "POST", path, json=dict(override))
+
+    # The same methods for a namespace that is given as a string
+
+    def get_namespace_retention(self, namespace: str) -> results.RetentionSetting:
+        """Call `get_retention` for the namespace `tenant/namespace`."""
+        return self.get_retention(NamespaceName.parse(namespace))
+
+    def set_namespace_retention(self, namespace: str, seconds: int) -> None:
+        """Call `set_retention` for the namespace `tenant/namespace`."""
+        self.set_retention(NamespaceName.parse(namespace), seconds)
+
+    def remove_namespace_retention(self, namespace: str) -> None:
+        """Call `remove_retention` for the namespace `tenant/namespace`."""
+        self.remove_retention(NamespaceName.parse(namespace))
+
+    def get_namespace_session_grace(self, namespace: str) -> results.SessionGraceSetting:
+        """Call `get_session_grace` for the namespace `tenant/namespace`."""
+        return self.get_session_grace(NamespaceName.parse(namespace))
+
+    def set_namespace_session_grace(self, namespace: str, seconds: float) -> None:
+        """Call `set_session_grace` for the namespace `tenant/namespace`."""
+        self.set_session_grace(NamespaceName.parse(namespace), seconds)
+
+    def remove_namespace_session_grace(self, namespace: str) -> None:
+        """Call `remove_session_grace` for the namespace `tenant/namespace`."""
+        self.remove_session_grace(NamespaceName.parse(namespace))
+
+    def set_namespace_quota(
+        self,
+        namespace: str,
+        *,
+        total_storage_bytes: int | None = None,
+        storage_bytes: int | None = None,
+        backlog_bytes: int | None = None,
+        action: QuotaAction | None = None,
+        message_ttl_seconds: int | None = None,
+        subscription_expiry_seconds: int | None = None,
+    ) -> None:
+        """Call `set_quota` for the namespace `tenant/namespace`."""
+        self.set_quota(
+            NamespaceName.parse(namespace),
+            total_storage_bytes=total_storage_bytes,
+            storage_bytes=storage_bytes,
+            backlog_bytes=backlog_bytes,
+            action=action,
+            message_ttl_seconds=message_ttl_seconds,
+            subscription_expiry_seconds=subscription_expiry_seconds,
+        )
+
+    def remove_namespace_quota(self, namespace: str, *, only: Collection[str] | None = None) -> None:
+        """Call `remove_quota` for the namespace `tenant/namespace`."""
+        self.remove_quota(NamespaceName.parse(namespace), only=only)
+
+    def get_namespace_storage_policy(self, namespace: str) -> results.StoragePolicy:
+        """Call `get_storage_policy` for the namespace `tenant/namespace`."""
+        return self.get_storage_policy(NamespaceName.parse(namespace))
+
+    def set_namespace_storage_policy(self, namespace: str, backend: StorageBackend) -> None:
+        """Call `set_storage_policy` for the namespace `tenant/namespace`."""
+        self.set_storage_policy(NamespaceName.parse(namespace), backend)
+
+    def remove_namespace_storage_policy(self, namespace: str) -> None:
+        """Call `remove_storage_policy` for the namespace `tenant/namespace`."""
+        self.remove_storage_policy(NamespaceName.parse(namespace))
+
+    def get_namespace_policy(self, namespace: str) -> Json | None:
+        """Call `get_policy` for the namespace `tenant/namespace`."""
+        return self.get_policy(NamespaceName.parse(namespace))
+
+    def set_namespace_policy(self, namespace: str, override: Mapping[str, Any]) -> None:
+        """Call `set_policy` for the namespace `tenant/namespace`."""
+        self.set_policy(NamespaceName.parse(namespace), override)
+
+    def remove_namespace_policy(self, namespace: str) -> None:
+        """Call `remove_policy` for the namespace `tenant/namespace`."""
+        self.remove_policy(NamespaceName.parse(namespace))
+
+    def get_effective_namespace_policy(self, namespace: str) -> results.EffectivePolicy:
+        """Call `get_effective_policy` for the namespace `tenant/namespace`."""
+        return self.get_effective_policy(NamespaceName.parse(namespace))
+
+
+def _policy_path(scope: SettingScope | str, *suffix: str) -> str:
+    resource = "scalableTopicAutoScalePolicy" if isinstance(scope, NamespaceName) else "autoScalePolicy"
+    return scope_path(scope, resource, *suffix)
+
+
+def _policy_params(scope: SettingScope | str, expected_epoch: int | None) -> dict[str, int]:
+    if expected_epoch is not None and isinstance(scope, NamespaceName):
+        raise ValueError("expected_epoch applies only to topics")
+    return epoch_params(expected_epoch)
