@@ -330,7 +330,7 @@ async def consume_checkpoint(client: ClientContext) -> None:
         client.token,
         group=Role.CHECKPOINT,
         name=client.name,
-        start=saved[-1] if saved else "earliest",
+        initial_position=saved[-1] if saved else "earliest",
     )
     await consumer.start(START_SECONDS)
     await client.take_over()

@@ -165,13 +165,13 @@ def _topic_consumer(
             topic,
             invocation.token,
             group=subscription,
-            start=start,
+            initial_position=start,
             auto_commit_interval_seconds=AUTO_COMMIT_SECONDS,
             **options,
         )
     if kind == "queue":
         return AsyncQueueConsumer(
-            invocation.url, topic, subscription, invocation.token, start=start, **options
+            invocation.url, topic, subscription, invocation.token, initial_position=start, **options
         )
     consumer_class = AsyncKeySharedConsumer if kind == "key-shared" else AsyncStreamConsumer
     return consumer_class(
@@ -193,7 +193,7 @@ def _namespace_consumer(
     common: dict[str, Any] = {"properties": properties, **options}
     arguments = (invocation.url, namespace, subscription, invocation.token)
     if kind == "queue":
-        return AsyncMultiTopicQueueConsumer(*arguments, **common, start=start)
+        return AsyncMultiTopicQueueConsumer(*arguments, **common, initial_position=start)
     if kind == "stream":
         return AsyncMultiTopicStreamConsumer(*arguments, **common, initial_position=start)
     raise click.UsageError("--namespace requires --type stream or --type queue.")

@@ -79,7 +79,7 @@ def create(
         topic,
         subscription,
         kind=kind,
-        start=start,
+        initial_position=start,
         key_shared=key_shared,
         holds_pruning=holds_pruning,
         replicated=replicated,

@@ -27,7 +27,7 @@ class SubscriptionAdmin(RestClient):
         subscription: str,
         *,
         kind: Kind = "STREAM",
-        start: Edge | int | Checkpoint = "earliest",
+        initial_position: Edge | int | Checkpoint = "earliest",
         key_shared: bool = False,
         holds_pruning: bool = True,
         replicated: bool = False,
@@ -38,8 +38,8 @@ class SubscriptionAdmin(RestClient):
             topic: The topic name.
             subscription: The subscription name.
             kind: The subscription type.
-            start: `"earliest"`, `"latest"`, Unix time in milliseconds or a `Checkpoint`. Segments missing
-                from a checkpoint start at their beginning.
+            initial_position: `"earliest"`, `"latest"`, Unix time in milliseconds or a `Checkpoint`. Segments
+                missing from a checkpoint start at their beginning.
             key_shared: Whether a STREAM subscription is consumed by key-shared consumers.
             holds_pruning: Whether messages are retained until this subscription has consumed them.
             replicated: Share acknowledgements with the topic's peers. False leaves the setting unchanged.
@@ -50,16 +50,16 @@ class SubscriptionAdmin(RestClient):
             PositionInvalid: A checkpoint position is outside its segment.
         """
         params: Json = {"type": kind}
-        if isinstance(start, str):
-            params["initialPosition"] = start
+        if isinstance(initial_position, str):
+            params["initialPosition"] = initial_position
         if key_shared:
             params["keyShared"] = "true"
         if not holds_pruning:
             params["holdsPruning"] = "false"
         if replicated:
             params["replicated"] = "true"
-        params |= _timestamp_params(start)
-        self._call("PUT", _path(topic, subscription), params=params, json=_checkpoint_body(start))
+        params |= _timestamp_params(initial_position)
+        self._call("PUT", _path(topic, subscription), params=params, json=_checkpoint_body(initial_position))
 
     def list_subscriptions(self, topic: TopicName | str) -> list[results.Subscription]:
         """Return the name, type and settings of each subscription of a topic."""

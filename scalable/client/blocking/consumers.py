@@ -16,8 +16,8 @@ from scalable.client.consumer.base import (
     DEFAULT_RECEIVE_BUFFER_BYTES,
     DEFAULT_TIMEOUT_SECONDS,
     BaseConsumer,
+    InitialPosition,
     MessageT,
-    Start,
     validate_max_messages,
 )
 from scalable.client.consumer.message import Message
@@ -216,7 +216,7 @@ class StreamConsumer(_BlockingGroupMember):
         *,
         serializer: Serializer | None = None,
         name: str | None = None,
-        initial_position: Start = "earliest",
+        initial_position: InitialPosition = "earliest",
         replicated: bool = False,
         prefetch_messages: int = DEFAULT_PREFETCH_MESSAGES,
         receive_buffer_bytes: int = DEFAULT_RECEIVE_BUFFER_BYTES,
@@ -341,7 +341,7 @@ class KeySharedConsumer(_BlockingGroupMember):
         *,
         serializer: Serializer | None = None,
         name: str | None = None,
-        initial_position: Start = "earliest",
+        initial_position: InitialPosition = "earliest",
         replicated: bool = False,
         prefetch_messages: int = DEFAULT_PREFETCH_MESSAGES,
         receive_buffer_bytes: int = DEFAULT_RECEIVE_BUFFER_BYTES,
@@ -437,7 +437,7 @@ class CheckpointConsumer(_BlockingGroupMember):
         group: The group name. It is created if it does not exist.
         name: The consumer name; random by default. A consumer that reconnects under the same name within
             the session grace period keeps its assignment.
-        start: Where a new group starts: `"earliest"`, `"latest"`, an aware `datetime`, Unix time in
+        initial_position: Where a new group starts: `"earliest"`, `"latest"`, an aware `datetime`, Unix time in
             milliseconds or a `Checkpoint`. A checkpoint also restores an existing group that has no other
             members.
         prefetch_messages: How many messages to buffer per segment.
@@ -469,7 +469,7 @@ class CheckpointConsumer(_BlockingGroupMember):
         serializer: Serializer | None = None,
         group: str,
         name: str | None = None,
-        start: Start = "earliest",
+        initial_position: InitialPosition = "earliest",
         prefetch_messages: int = DEFAULT_PREFETCH_MESSAGES,
         receive_buffer_bytes: int = DEFAULT_RECEIVE_BUFFER_BYTES,
         max_poll_interval_seconds: float = DEFAULT_MAX_POLL_INTERVAL_SECONDS,
@@ -483,7 +483,7 @@ class CheckpointConsumer(_BlockingGroupMember):
             serializer=serializer,
             group=group,
             name=name,
-            start=start,
+            initial_position=initial_position,
             prefetch_messages=prefetch_messages,
             receive_buffer_bytes=receive_buffer_bytes,
             max_poll_interval_seconds=max_poll_interval_seconds,
@@ -558,7 +558,7 @@ class QueueConsumer(BlockingConsumer[QueueMessage]):
             then to the file `SCALABLE_TOKEN_FILE`.
         serializer: Decodes each value, such as `JSON` or `TEXT`. By default, values are bytes.
         name: The consumer name; random by default.
-        start: Where a new subscription starts: `"earliest"`, `"latest"`, Unix time in milliseconds or a
+        initial_position: Where a new subscription starts: `"earliest"`, `"latest"`, Unix time in milliseconds or a
             `Checkpoint`.
         replicated: Mark the subscription as replicated, so that consumers can move to a peer installation.
         ack_timeout_seconds: The minimum time to process a message before it is redelivered, from 0.1
@@ -597,7 +597,7 @@ class QueueConsumer(BlockingConsumer[QueueMessage]):
         *,
         serializer: Serializer | None = None,
         name: str | None = None,
-        start: Edge | int | Checkpoint = "earliest",
+        initial_position: Edge | int | Checkpoint = "earliest",
         replicated: bool = False,
         ack_timeout_seconds: float | None = None,
         max_deliveries: int | None = None,
@@ -615,7 +615,7 @@ class QueueConsumer(BlockingConsumer[QueueMessage]):
             token,
             serializer=serializer,
             name=name,
-            start=start,
+            initial_position=initial_position,
             replicated=replicated,
             ack_timeout_seconds=ack_timeout_seconds,
             max_deliveries=max_deliveries,
@@ -873,7 +873,7 @@ class MultiTopicQueueConsumer(_BlockingMultiTopicConsumer[MultiTopicQueueMessage
         serializer: Decodes each value, such as `JSON` or `TEXT`. By default, values are bytes.
         properties: Include only topics that have all of these properties. The default is every topic.
         name: The consumer name; random by default.
-        start: Where new subscriptions start: `"earliest"`, `"latest"` or Unix time in milliseconds. For
+        initial_position: Where new subscriptions start: `"earliest"`, `"latest"` or Unix time in milliseconds. For
             topics that appear later, `"latest"` means `"earliest"`.
         replicated: Mark the subscription as replicated, so that consumers can move to a peer installation.
         ack_timeout_seconds: The minimum time to process a message before it is redelivered, from 0.1
@@ -912,7 +912,7 @@ class MultiTopicQueueConsumer(_BlockingMultiTopicConsumer[MultiTopicQueueMessage
         serializer: Serializer | None = None,
         properties: Mapping[str, str] | None = None,
         name: str | None = None,
-        start: Edge | int = "earliest",
+        initial_position: Edge | int = "earliest",
         replicated: bool = False,
         ack_timeout_seconds: float | None = None,
         max_deliveries: int | None = None,
@@ -931,7 +931,7 @@ class MultiTopicQueueConsumer(_BlockingMultiTopicConsumer[MultiTopicQueueMessage
             serializer=serializer,
             properties=properties,
             name=name,
-            start=start,
+            initial_position=initial_position,
             replicated=replicated,
             ack_timeout_seconds=ack_timeout_seconds,
             max_deliveries=max_deliveries,

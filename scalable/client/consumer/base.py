@@ -113,7 +113,7 @@ DEFAULT_TIMEOUT_SECONDS = 30.0
 DEFAULT_BATCH_MESSAGES = 1_000
 DEFAULT_RECEIVE_BUFFER_BYTES = 64 * 1024 * 1024
 
-Start = Literal["earliest", "latest"] | datetime | int | Checkpoint
+InitialPosition = Literal["earliest", "latest"] | datetime | int | Checkpoint
 """A start position. A time is an aware `datetime` or Unix time in milliseconds."""
 
 
@@ -470,19 +470,21 @@ def locate_batch_errors(segment_id: int, base_offset: int) -> Iterator[None]:
         raise error.stored_at(segment_id, base_offset) from error
 
 
-def registration(start: Start, *, kind: Literal["STREAM", "CHECKPOINT"] = "STREAM") -> Register:
-    """Build the `register` frame for a start position, or raise InvalidParameter."""
-    if isinstance(start, Checkpoint):
-        return Register(kind=kind, checkpoint=checkpoint_body(start))
-    if isinstance(start, datetime):
-        return Register(kind=kind, start_time_ms=_validate_time_ms(_to_unix_ms(start)))
-    if isinstance(start, int):
-        return Register(kind=kind, start_time_ms=_validate_time_ms(start))
-    if start not in ("earliest", "latest"):
+def registration(position: InitialPosition, *, kind: Literal["STREAM", "CHECKPOINT"] = "STREAM") -> Register:
+    """Build the `register` frame for an initial position, or raise InvalidParameter."""
+    if isinstance(position, Checkpoint):
+        return Register(kind=kind, checkpoint=checkpoint_body(position))
+    if isinstance(position, datetime):
+        return Register(kind=kind, start_time_ms=_validate_time_ms(_to_unix_ms(position)))
+    if isinstance(position, int):
+        return Register(kind=kind, start_time_ms=_validate_time_ms(position))
+    if position not in ("earliest", "latest"):
         raise InvalidParameter(
-            parameter="start", value=start, problem="use 'earliest', 'latest', a time or a checkpoint"
+            parameter="initial_position",
+            value=position,
+            problem="use 'earliest', 'latest', a time or a checkpoint",
         )
-    return Register(kind=kind, initial_position=start)
+    return Register(kind=kind, initial_position=position)
 
 
 def checkpoint_body(checkpoint: Checkpoint) -> CheckpointBody:
@@ -503,7 +505,7 @@ def parse_checkpoint_body(body: CheckpointBody) -> Checkpoint:
 def _validate_time_ms(time_ms: int) -> int:
     if not 0 <= time_ms <= MAX_TIME_MS:
         raise InvalidParameter(
-            parameter="start", value=time_ms, problem="the year must be between 1970 and 9999"
+            parameter="initial_position", value=time_ms, problem="the year must be between 1970 and 9999"
         )
     return time_ms
 
@@ -511,6 +513,8 @@ def _validate_time_ms(time_ms: int) -> int:
 def _to_unix_ms(timestamp: datetime) -> int:
     if timestamp.tzinfo is None:
         raise InvalidParameter(
-            parameter="start", value=timestamp.isoformat(), problem="the datetime must have a time zone"
+            parameter="initial_position",
+            value=timestamp.isoformat(),
+            problem="the datetime must have a time zone",
         )
     return int(timestamp.timestamp() * 1000)

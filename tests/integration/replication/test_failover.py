@@ -40,7 +40,7 @@ def consume(node: LiveNode, subscription: str, count: int) -> list[Message]:
 
 def read(node: LiveNode, exported: str | None, count: int) -> tuple[list[Message], str]:
     with Admin(node.url, node.admin_token) as admin:
-        options: Any = {"start": admin.import_checkpoint(TOPIC, exported)} if exported else {}
+        options: Any = {"initial_position": admin.import_checkpoint(TOPIC, exported)} if exported else {}
         with CheckpointConsumer(node.url, TOPIC, token=node.admin_token, group="g", **options) as consumer:
             received = [Message(each.key, each.value) for each in islice(consumer, count)]
             return received, admin.export_checkpoint(TOPIC, consumer.checkpoint())

@@ -447,7 +447,7 @@ def test_recreated_or_late_subscription_shares_no_progress(east: Site, west: Sit
     for site in (east, west):
         admin(site).delete_subscription(TOPIC, "s")
     subscribe(east)
-    subscribe(west, start="latest")
+    subscribe(west, initial_position="latest")
     assert_conflict("created separately")
     assert deliverable(east) == by_key(sent)
 
@@ -458,7 +458,7 @@ def test_copy_starts_where_its_original_is(east: Site, west: Site, link: Link) -
     with east:
         get_storage().trim(SegmentKey(east.topic.incarnation, 0), before_offset=20, max_batches=10)
     east.produce(5)
-    subscribe(east, start="latest")
+    subscribe(east, initial_position="latest")
     later = east.produce(5)
     run(link)
     assert (backlog(west), deliverable(west)) == (5, by_key(later))
@@ -519,6 +519,6 @@ def test_checkpoint_moves_there_and_back(
     run(link)
     original = Checkpoint(east.topic.incarnation, {0: 135})
     moved = admin(west).import_checkpoint(TOPIC, admin(east).export_checkpoint(TOPIC, original))
-    admin(west).create_subscription(TOPIC, "s", start=moved)
+    admin(west).create_subscription(TOPIC, "s", initial_position=moved)
     assert deliverable(west) == by_key(sent[135:])
     assert admin(east).import_checkpoint(TOPIC, admin(west).export_checkpoint(TOPIC, moved)) == original

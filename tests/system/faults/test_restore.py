@@ -206,11 +206,15 @@ async def test_clients_report_a_rollback(
             with pytest.raises(DatabaseRolledBack):
                 await consumer.receive(WAIT_SECONDS)
         with pytest.raises(DatabaseRolledBack):
-            await AsyncCheckpointConsumer(app.url, app.topic, app.token, group="new", start=lost).start()
+            await AsyncCheckpointConsumer(
+                app.url, app.topic, app.token, group="new", initial_position=lost
+            ).start()
         with pytest.raises(DatabaseRolledBack):
             app.admin.seek(app.topic, "stream", lost)
 
-        async with AsyncCheckpointConsumer(app.url, app.topic, app.token, group="new", start=kept) as reader:
+        async with AsyncCheckpointConsumer(
+            app.url, app.topic, app.token, group="new", initial_position=kept
+        ) as reader:
             assert (await reader.receive(WAIT_SECONDS)).value == b"new 1"
         with StreamConsumer(app.url, app.topic, "stream", app.token, name="only") as replacement:
             assert [replacement.receive(WAIT_SECONDS).value for _ in range(2)] == [b"new 1", b"new 2"]

@@ -50,7 +50,7 @@ class AsyncMultiTopicQueueConsumer(BaseMultiTopicConsumer[MultiTopicQueueMessage
         serializer: Serializer | None = None,
         properties: Mapping[str, str] | None = None,
         name: str | None = None,
-        start: Edge | int = "earliest",
+        initial_position: Edge | int = "earliest",
         replicated: bool = False,
         ack_timeout_seconds: float | None = None,
         max_deliveries: int | None = None,
@@ -71,7 +71,7 @@ class AsyncMultiTopicQueueConsumer(BaseMultiTopicConsumer[MultiTopicQueueMessage
             prefetch_messages=prefetch_messages,
             receive_buffer_bytes=receive_buffer_bytes,
         )
-        self._start_position = start
+        self._initial_position = initial_position
         self._replicated = replicated
         self._max_poll_interval_seconds = max_poll_interval_seconds
         self._isolation = SuspectIsolation()
@@ -118,14 +118,14 @@ class AsyncMultiTopicQueueConsumer(BaseMultiTopicConsumer[MultiTopicQueueMessage
         return consumer is not None
 
     def _make_consumer(self, topic: TopicName, *, added_later: bool) -> AsyncQueueConsumer:
-        late = added_later and self._start_position == "latest"
+        late = added_later and self._initial_position == "latest"
         consumer = AsyncQueueConsumer(
             self._url,
             topic,
             self.subscription,
             self._token,
             name=self.name,
-            start="earliest" if late else self._start_position,
+            initial_position="earliest" if late else self._initial_position,
             replicated=self._replicated,
             ack_timeout_seconds=self._ack_timeout_seconds,
             max_deliveries=self._max_deliveries,

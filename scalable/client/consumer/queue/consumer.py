@@ -89,7 +89,7 @@ class AsyncQueueConsumer(BaseConsumer[QueueMessage]):
         *,
         serializer: Serializer | None = None,
         name: str | None = None,
-        start: Edge | int | Checkpoint = "earliest",
+        initial_position: Edge | int | Checkpoint = "earliest",
         replicated: bool = False,
         ack_timeout_seconds: float | None = None,
         max_deliveries: int | None = None,
@@ -109,7 +109,7 @@ class AsyncQueueConsumer(BaseConsumer[QueueMessage]):
         self.subscription = subscription
         self._membership = Membership(self.name, self.topic, subscription)
         self._address = ServiceAddress(url, token)
-        self._start_position = start
+        self._initial_position = initial_position
         self._replicated = replicated
         self._max_deliveries = max_deliveries
         self._negative_ack_backoff = _validate_backoff(negative_ack_backoff)
@@ -201,7 +201,7 @@ class AsyncQueueConsumer(BaseConsumer[QueueMessage]):
                 self.topic,
                 self.subscription,
                 kind="QUEUE",
-                start=self._start_position,
+                initial_position=self._initial_position,
                 replicated=self._replicated,
             )
 

@@ -15,7 +15,7 @@ from scalable.client.consumer.base import (
     DEFAULT_MAX_POLL_INTERVAL_SECONDS,
     DEFAULT_RECEIVE_BUFFER_BYTES,
     DEFAULT_TIMEOUT_SECONDS,
-    Start,
+    InitialPosition,
     checkpoint_body,
     parse_checkpoint_body,
     registration,
@@ -128,7 +128,7 @@ class AsyncCheckpointConsumer(GroupMember):
         serializer: Serializer | None = None,
         group: str,
         name: str | None = None,
-        start: Start = "earliest",
+        initial_position: InitialPosition = "earliest",
         prefetch_messages: int = DEFAULT_PREFETCH_MESSAGES,
         receive_buffer_bytes: int = DEFAULT_RECEIVE_BUFFER_BYTES,
         max_poll_interval_seconds: float = DEFAULT_MAX_POLL_INTERVAL_SECONDS,
@@ -150,7 +150,7 @@ class AsyncCheckpointConsumer(GroupMember):
         self._auto_commit_seconds = auto_commit_interval_seconds
         self.skipped: list[Skipped] = []
         self._receive_queue = StreamReceiveQueue(self.topic, self._own)
-        self._initial_registration = registration(start, kind="CHECKPOINT")
+        self._initial_registration = registration(initial_position, kind="CHECKPOINT")
         self._finished: dict[int, int] = {}
         self._requests: dict[int, asyncio.Future[Committed]] = {}
         self._pending_frames: dict[int, Commit | Restore] = {}

@@ -12,8 +12,8 @@ from scalable.client.consumer.base import (
     DEFAULT_MAX_POLL_INTERVAL_SECONDS,
     DEFAULT_RECEIVE_BUFFER_BYTES,
     DEFAULT_TIMEOUT_SECONDS,
+    InitialPosition,
     Prefetch,
-    Start,
     registration,
 )
 from scalable.client.consumer.message import Message
@@ -83,7 +83,7 @@ class AsyncStreamConsumer(GroupMember):
         *,
         serializer: Serializer | None = None,
         name: str | None = None,
-        initial_position: Start = "earliest",
+        initial_position: InitialPosition = "earliest",
         replicated: bool = False,
         prefetch_messages: int | Prefetch = DEFAULT_PREFETCH_MESSAGES,
         receive_buffer_bytes: int = DEFAULT_RECEIVE_BUFFER_BYTES,

@@ -11,7 +11,7 @@ from scalable.client.consumer.base import (
     DEFAULT_MAX_POLL_INTERVAL_SECONDS,
     DEFAULT_RECEIVE_BUFFER_BYTES,
     DEFAULT_TIMEOUT_SECONDS,
-    Start,
+    InitialPosition,
     registration,
 )
 from scalable.client.consumer.message import Message
@@ -41,7 +41,7 @@ class AsyncKeySharedConsumer(GroupMember):
         *,
         serializer: Serializer | None = None,
         name: str | None = None,
-        initial_position: Start = "earliest",
+        initial_position: InitialPosition = "earliest",
         replicated: bool = False,
         prefetch_messages: int = DEFAULT_PREFETCH_MESSAGES,
         receive_buffer_bytes: int = DEFAULT_RECEIVE_BUFFER_BYTES,

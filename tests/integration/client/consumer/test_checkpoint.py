@@ -10,7 +10,7 @@ import pytest
 
 from launch.processes.process import ManagedProcess
 from scalable.client import Admin, AsyncCheckpointConsumer
-from scalable.client.consumer.base import Start
+from scalable.client.consumer.base import InitialPosition
 from scalable.domain.errors import CheckpointSuperseded, InvalidParameter, TopicDeleted
 from scalable.domain.keyspace import FULL_RANGE
 from scalable.domain.names import SegmentName, TopicName
@@ -20,8 +20,12 @@ from tests.support.client.streams import fill
 from tests.support.processes import LiveNode, ProcessFactory
 
 
-def member(node: LiveNode, topic: str, name: str, start: Start = "earliest") -> AsyncCheckpointConsumer:
-    return AsyncCheckpointConsumer(node.url, topic, node.admin_token, group="group", name=name, start=start)
+def member(
+    node: LiveNode, topic: str, name: str, start: InitialPosition = "earliest"
+) -> AsyncCheckpointConsumer:
+    return AsyncCheckpointConsumer(
+        node.url, topic, node.admin_token, group="group", name=name, initial_position=start
+    )
 
 
 async def values(consumer: AsyncCheckpointConsumer, count: int) -> list[int]:

@@ -59,7 +59,7 @@ async def skip_and_resume(admin: Admin, topic: str, consumer: Any) -> None:
 async def test_corrupt_batch_stops_consumer_until_skipped(
     live_node: LiveNode, admin: Admin, topic: str, kind: Any, at: str
 ) -> None:
-    await asyncio.to_thread(admin.create_subscription, topic, "s", kind=kind, start="earliest")
+    await asyncio.to_thread(admin.create_subscription, topic, "s", kind=kind, initial_position="earliest")
     await publish_with_corrupt_batch(live_node, admin, topic, at)
 
     def consumer() -> Any:

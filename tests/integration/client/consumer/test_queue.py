@@ -140,7 +140,7 @@ async def test_new_subscription_reads_sealed_segments(
 
 async def test_start_latest_skips_existing_messages(live_node: LiveNode, topic: str) -> None:
     await fill(live_node, topic, 0, 10)
-    async with member(live_node, topic, "a", start="latest") as consumer:
+    async with member(live_node, topic, "a", initial_position="latest") as consumer:
         await fill(live_node, topic, 10, 13)
         assert numbers(await take(consumer, 3)) == [10, 11, 12]
 

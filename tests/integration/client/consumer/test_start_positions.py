@@ -5,14 +5,14 @@ from __future__ import annotations
 import pytest
 
 from scalable.client import Admin, AsyncStreamConsumer
-from scalable.client.consumer.base import Start
+from scalable.client.consumer.base import InitialPosition
 from scalable.domain.errors import InvalidParameter
 from scalable.domain.subscriptions.checkpoint import Checkpoint
 from tests.support.client.streams import fill, read
 from tests.support.processes import LiveNode
 
 
-async def first_value(node: LiveNode, topic: str, start: Start) -> int:
+async def first_value(node: LiveNode, topic: str, start: InitialPosition) -> int:
     async with AsyncStreamConsumer(
         node.url, topic, "started", node.admin_token, initial_position=start
     ) as consumer:

@@ -64,8 +64,8 @@ def create_topic(admin: Admin, topic: str) -> None:
     admin.create_topic(topic)
     admin.set_storage_policy(topic, "pulsar")
     open_topic(admin, topic)
-    admin.create_subscription(topic, "stream", start="latest")
-    admin.create_subscription(topic, "queue", kind="QUEUE", start="latest")
+    admin.create_subscription(topic, "stream", initial_position="latest")
+    admin.create_subscription(topic, "queue", kind="QUEUE", initial_position="latest")
 
 
 def receive(consumer: Any, count: int) -> list[bytes]:
@@ -81,10 +81,10 @@ def test_every_append_and_read_path(start_node: StartNode) -> None:
             f"{TOPIC}-queue-DLQ",
             redrive_subscription(TopicName.resolve(TOPIC), "queue"),
             kind="QUEUE",
-            start="latest",
+            initial_position="latest",
         )
         create_topic(admin, TOPIC)
-        admin.create_subscription(TOPIC, "keys", start="latest", key_shared=True)
+        admin.create_subscription(TOPIC, "keys", initial_position="latest", key_shared=True)
         inline_bytes = admin.get_storage_policy(TOPIC)["postgresBytes"]
         with Producer(writer.url, TOPIC, token) as producer, TransactionClient(writer.url, token) as client:
             first = producer.send("k", b"socket")
