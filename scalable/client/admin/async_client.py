@@ -35,6 +35,12 @@ class AsyncAdmin:
     """The asyncio version of `Admin`, with the same arguments, methods and exceptions.
 
     Requests run in a thread pool, up to 16 at a time.
+
+    Example:
+        ```python
+        async with AsyncAdmin() as admin:
+            await admin.create_topic("orders", initial_segments=2)
+        ```
     """
 
     def __init__(

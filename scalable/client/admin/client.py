@@ -104,7 +104,7 @@ class Admin(
 
     Example:
         ```python
-        with Admin("http://127.0.0.1:8080", token) as admin:
+        with Admin() as admin:
             admin.create_topic("orders")
             admin.set_retention("orders", seconds=7 * 24 * 3600)
             admin.split("orders", segment_id=0)

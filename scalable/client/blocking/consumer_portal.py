@@ -39,10 +39,11 @@ MAX_DEFERRED_CALLS = 10_000
 
 
 class _Offer:
-    """The consumer's next messages, for calls that take `batch_size` at a time.
+    """Buffered messages that application threads can take, `batch_size` at a time, without waking the loop.
 
-    The only key of `turn` is the index of the first message that is still on offer. A thread takes messages
-    by replacing that key, and the loop withdraws the rest by removing it.
+    `turn` is a dict with one key, the index of the first message that is still on offer. Dict operations
+    are atomic, so it needs no lock: a thread takes messages by replacing the key, and the event loop
+    withdraws the rest by removing it.
     """
 
     def __init__(self, messages: list[Any], batch_size: int, last_abort: int) -> None:

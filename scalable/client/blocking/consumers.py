@@ -107,14 +107,9 @@ class BlockingConsumer(Generic[MessageT]):
             At least one message. They can come from several segments.
 
         Raises:
-            TimeoutError: No message arrived in time.
-            ValueError: `max_messages` is not a positive integer.
+            ValueError: `max_messages` is not a positive integer. The other errors are those of `receive`.
             DeserializationError: The serializer could not decode the next message. A batch ends before such
                 a message, and the following call raises the error.
-            DeadLetterFailed: A queue consumer is idle and cannot store a dead letter. It keeps trying.
-            LastAttemptShared: A failed transaction combined a queue message that must run alone with others.
-            ConnectionLost: The consumer is closed.
-            ScalableError: The consumer has failed, for example with `TopicDeleted`.
         """
         validate_max_messages(max_messages)
         return self._portal.receive(max_messages, timeout_seconds)  # type: ignore[no-any-return]
@@ -170,11 +165,91 @@ class _BlockingGroupMember(BlockingConsumer[Message]):
         return self._portal.call(lambda: self._consumer.standby)
 
 
-class StreamConsumer(_BlockingGroupMember):
+class _BlockingStreamMember(_BlockingGroupMember):
+    _consumer: AsyncStreamConsumer | AsyncKeySharedConsumer
+    _consumer_class: Callable[..., AsyncStreamConsumer | AsyncKeySharedConsumer]
+
+    def __init__(
+        self,
+        url: Urls | None = None,
+        topic: TopicName | str = "",
+        subscription: str = "",
+        token: Token | None = None,
+        *,
+        serializer: Serializer | None = None,
+        name: str | None = None,
+        initial_position: InitialPosition = "earliest",
+        replicated: bool = False,
+        prefetch_messages: int = DEFAULT_PREFETCH_MESSAGES,
+        receive_buffer_bytes: int = DEFAULT_RECEIVE_BUFFER_BYTES,
+        max_poll_interval_seconds: float = DEFAULT_MAX_POLL_INTERVAL_SECONDS,
+    ) -> None:
+        self._portal, self._consumer = start_consumer(
+            self._consumer_class,
+            url,
+            topic,
+            subscription,
+            token,
+            serializer=serializer,
+            name=name,
+            initial_position=initial_position,
+            replicated=replicated,
+            prefetch_messages=prefetch_messages,
+            receive_buffer_bytes=receive_buffer_bytes,
+            max_poll_interval_seconds=max_poll_interval_seconds,
+        )
+
+    def acknowledge(self, message: Message, *, transaction: BaseTransaction | None = None) -> bool:
+        """Acknowledge a message and all earlier messages in its segment, or in its bucket if key-shared.
+
+        The acknowledgement is sent in the background; `flush()` waits for it.
+
+        Args:
+            message: A message received from this consumer.
+            transaction: Acknowledge only if this transaction commits. An abort causes a redelivery. If the
+                acknowledgement is rejected, the commit raises `TransactionConflict`.
+
+        Returns:
+            `False` if the segment or bucket was reassigned, or its cursor was reset, since the delivery. The
+                acknowledgement is then ignored.
+        """
+        return self._settle(self._consumer.acknowledge, message, transaction)
+
+    def acknowledge_batch(
+        self, messages: Iterable[Message], *, transaction: BaseTransaction | None = None
+    ) -> bool:
+        """Like `acknowledge`, for several messages, such as a result of `receive_batch`.
+
+        Returns:
+            `False` if `acknowledge` would return `False` for any of them. The others are still acknowledged.
+        """
+        return self._settle_batch(self._consumer.acknowledge_batch, messages, transaction)
+
+    def flush(self, timeout_seconds: float = DEFAULT_TIMEOUT_SECONDS) -> None:
+        """Wait until all acknowledgements are stored durably.
+
+        Raises:
+            TimeoutError: The server did not confirm them within `timeout_seconds`.
+            ScalableError: The consumer has failed, for example with `TopicDeleted`.
+        """
+        self._portal.run(self._consumer.flush, timeout_seconds)
+
+
+class StreamConsumer(_BlockingStreamMember):
     """Consumes a STREAM subscription in key order, with at-least-once delivery.
 
     Each segment is assigned to one consumer. After a split or merge, the child segments are delivered once
     all messages of their parents are acknowledged.
+
+    The other consumers share the arguments and errors below, and document only their differences.
+
+    Example:
+        ```python
+        with StreamConsumer(topic="orders", subscription="billing", serializer=JSON) as consumer:
+            for message in consumer:
+                print(message.key, message.value)
+                consumer.acknowledge(message)
+        ```
 
     Args:
         url: The node URL. For failover, pass several as a list or a comma-separated string. Defaults to
@@ -195,7 +270,7 @@ class StreamConsumer(_BlockingGroupMember):
             this long, its work goes to other consumers. The next `receive` rejoins. At most 7 days.
 
     Raises:
-        InvalidParameter: The start position is invalid.
+        InvalidParameter: `initial_position` is invalid.
         InvalidName: A name is malformed.
         ValueError: The URL, the token or an option is invalid.
         TopicNotFound: The topic does not exist.
@@ -206,67 +281,7 @@ class StreamConsumer(_BlockingGroupMember):
     """
 
     _consumer: AsyncStreamConsumer
-
-    def __init__(
-        self,
-        url: Urls | None = None,
-        topic: TopicName | str = "",
-        subscription: str = "",
-        token: Token | None = None,
-        *,
-        serializer: Serializer | None = None,
-        name: str | None = None,
-        initial_position: InitialPosition = "earliest",
-        replicated: bool = False,
-        prefetch_messages: int = DEFAULT_PREFETCH_MESSAGES,
-        receive_buffer_bytes: int = DEFAULT_RECEIVE_BUFFER_BYTES,
-        max_poll_interval_seconds: float = DEFAULT_MAX_POLL_INTERVAL_SECONDS,
-    ) -> None:
-        self._portal, self._consumer = start_consumer(
-            AsyncStreamConsumer,
-            url,
-            topic,
-            subscription,
-            token,
-            serializer=serializer,
-            name=name,
-            initial_position=initial_position,
-            replicated=replicated,
-            prefetch_messages=prefetch_messages,
-            receive_buffer_bytes=receive_buffer_bytes,
-            max_poll_interval_seconds=max_poll_interval_seconds,
-        )
-
-    def acknowledge(self, message: Message, *, transaction: BaseTransaction | None = None) -> bool:
-        """Acknowledge a message and all earlier messages in its segment.
-
-        The acknowledgement is sent in the background; `flush()` waits for it.
-
-        Args:
-            message: A message received from this consumer.
-            transaction: Acknowledge only if this transaction commits. An abort causes a redelivery. If the
-                acknowledgement is rejected, the commit raises `TransactionConflict`.
-
-        Returns:
-            `False` if the segment was reassigned or its cursor was reset since the delivery. The
-                acknowledgement is then ignored.
-        """
-        return self._settle(self._consumer.acknowledge, message, transaction)
-
-    def acknowledge_batch(
-        self, messages: Iterable[Message], *, transaction: BaseTransaction | None = None
-    ) -> bool:
-        """Acknowledge several messages and all earlier messages in their segments.
-
-        Args:
-            messages: Messages received from this consumer, such as a result of `receive_batch`.
-            transaction: Acknowledge only if this transaction commits. An abort causes a redelivery. If the
-                acknowledgement is rejected, the commit raises `TransactionConflict`.
-
-        Returns:
-            `False` if `acknowledge` would return `False` for any of them. The others are still acknowledged.
-        """
-        return self._settle_batch(self._consumer.acknowledge_batch, messages, transaction)
+    _consumer_class = AsyncStreamConsumer
 
     def positions(self) -> Positions:
         """Return the position after the last received message of each assigned segment."""
@@ -285,120 +300,33 @@ class StreamConsumer(_BlockingGroupMember):
         """Acknowledge every message received so far."""
         self._portal.call(self._consumer.acknowledge_all)
 
-    def flush(self, timeout_seconds: float = DEFAULT_TIMEOUT_SECONDS) -> None:
-        """Wait until all acknowledgements are stored durably.
 
-        Raises:
-            TimeoutError: The server did not confirm them within `timeout_seconds`.
-            ScalableError: The consumer has failed, for example with `TopicDeleted`.
-        """
-        self._portal.run(self._consumer.flush, timeout_seconds)
-
-
-class KeySharedConsumer(_BlockingGroupMember):
+class KeySharedConsumer(_BlockingStreamMember):
     """Consumes a STREAM subscription in key order, sharing each segment with other consumers.
 
     Each entry bucket of a segment is assigned to one consumer (PIP-460, Scaling reads beyond the segment
     count). All consumers of the subscription must be key-shared.
 
-    Args:
-        url: The node URL. For failover, pass several as a list or a comma-separated string. Defaults to
-            `SCALABLE_URL`, then to `http://127.0.0.1:8080`.
-        topic: The topic, such as `orders` or `tenant/namespace/orders`. Required.
-        subscription: The subscription name. It is created if it does not exist.
-        token: The bearer token, or a function that returns the current one. Defaults to `SCALABLE_TOKEN`,
-            then to the file `SCALABLE_TOKEN_FILE`.
-        serializer: Decodes each value, such as `JSON` or `TEXT`. By default, values are bytes.
-        name: The consumer name; random by default. A consumer that reconnects under the same name within
-            the session grace period keeps its assignment.
-        initial_position: Where a new subscription starts: `"earliest"`, `"latest"`, an aware `datetime`,
-            Unix time in milliseconds or a `Checkpoint`.
-        replicated: Mark the subscription as replicated, so that consumers can move to a peer installation.
-        prefetch_messages: How many messages to buffer per entry bucket.
-        receive_buffer_bytes: How many bytes to buffer in total. One batch can exceed the limit.
-        max_poll_interval_seconds: If the application calls neither `receive` nor `acknowledge` for
-            this long, its work goes to other consumers. The next `receive` rejoins. At most 7 days.
+    The arguments and errors are those of `StreamConsumer`, but `prefetch_messages` is per entry bucket.
 
-    Raises:
-        InvalidParameter: The start position is invalid.
-        InvalidName: A name is malformed.
-        ValueError: The URL, the token or an option is invalid.
-        TopicNotFound: The topic does not exist.
-        SubscriptionTypeMismatch: The subscription exists with a different type.
-        Unauthenticated: The token was rejected.
-        Forbidden: The token's role lacks the required permission.
-        ConnectionLost: No node could be reached within 30 seconds.
+    Example:
+        ```python
+        with KeySharedConsumer(topic="orders", subscription="shipping") as consumer:
+            for message in consumer:
+                print(message.key, message.value)
+                consumer.acknowledge(message)
+        ```
     """
 
     _consumer: AsyncKeySharedConsumer
-
-    def __init__(
-        self,
-        url: Urls | None = None,
-        topic: TopicName | str = "",
-        subscription: str = "",
-        token: Token | None = None,
-        *,
-        serializer: Serializer | None = None,
-        name: str | None = None,
-        initial_position: InitialPosition = "earliest",
-        replicated: bool = False,
-        prefetch_messages: int = DEFAULT_PREFETCH_MESSAGES,
-        receive_buffer_bytes: int = DEFAULT_RECEIVE_BUFFER_BYTES,
-        max_poll_interval_seconds: float = DEFAULT_MAX_POLL_INTERVAL_SECONDS,
-    ) -> None:
-        self._portal, self._consumer = start_consumer(
-            AsyncKeySharedConsumer,
-            url,
-            topic,
-            subscription,
-            token,
-            serializer=serializer,
-            name=name,
-            initial_position=initial_position,
-            replicated=replicated,
-            prefetch_messages=prefetch_messages,
-            receive_buffer_bytes=receive_buffer_bytes,
-            max_poll_interval_seconds=max_poll_interval_seconds,
-        )
-
-    def acknowledge(self, message: Message, *, transaction: BaseTransaction | None = None) -> bool:
-        """Acknowledge a message and all earlier messages in its entry bucket.
-
-        Args:
-            message: A message received from this consumer.
-            transaction: Acknowledge only if this transaction commits. An abort causes a redelivery. If the
-                acknowledgement is rejected, the commit raises `TransactionConflict`.
-
-        Returns:
-            `False` if the bucket was reassigned. Its new owner receives the message again.
-        """
-        return self._settle(self._consumer.acknowledge, message, transaction)
-
-    def acknowledge_batch(
-        self, messages: Iterable[Message], *, transaction: BaseTransaction | None = None
-    ) -> bool:
-        """Acknowledge several messages and all earlier messages in their entry buckets.
-
-        Args:
-            messages: Messages received from this consumer, such as a result of `receive_batch`.
-            transaction: Acknowledge only if this transaction commits. An abort causes a redelivery. If the
-                acknowledgement is rejected, the commit raises `TransactionConflict`.
-
-        Returns:
-            `False` if `acknowledge` would return `False` for any of them. The others are still acknowledged.
-        """
-        return self._settle_batch(self._consumer.acknowledge_batch, messages, transaction)
+    _consumer_class = AsyncKeySharedConsumer
 
     def acknowledge_individually(
         self, message: Message, *, transaction: BaseTransaction | None = None
     ) -> bool:
         """Acknowledge a single message.
 
-        Args:
-            message: A message received from this consumer.
-            transaction: Acknowledge only if this transaction commits. An abort causes a redelivery. If the
-                acknowledgement is rejected, the commit raises `TransactionConflict`.
+        See `StreamConsumer.acknowledge` for `transaction`.
 
         Returns:
             `False` if the bucket was reassigned. Its new owner receives the message again.
@@ -410,52 +338,34 @@ class KeySharedConsumer(_BlockingGroupMember):
         """The assigned entry buckets, as (segment id, bucket index) pairs."""
         return self._portal.call(lambda: self._consumer.owned_buckets)
 
-    def flush(self, timeout_seconds: float = DEFAULT_TIMEOUT_SECONDS) -> None:
-        """Wait until all acknowledgements are stored durably.
-
-        Raises:
-            TimeoutError: The server did not confirm them within `timeout_seconds`.
-            ScalableError: The consumer has failed, for example with `TopicDeleted`.
-        """
-        self._portal.run(self._consumer.flush, timeout_seconds)
-
 
 class CheckpointConsumer(_BlockingGroupMember):
     """Reads a topic in key order from positions that the application stores itself.
 
     Consumers in a group divide the segments among themselves. Instead of acknowledging messages, save
     `checkpoint()` together with your state. If an exception leaves the `with` block, the next owner
-    resumes from the last commit.
+    resumes from the last commit. To resume from your own state instead, pass
+    `initial_position=checkpoint_from_text(saved)`.
+
+    See `StreamConsumer` for the errors and the arguments that are not listed here.
+
+    Example:
+        ```python
+        with CheckpointConsumer(topic="orders", group="totals") as consumer:
+            total = sum(len(message.value) for message in consumer.receive_batch(100))
+            checkpoint = consumer.checkpoint()
+            save(total, checkpoint.to_text())  # In one transaction of your own database.
+            consumer.commit(checkpoint)
+        ```
 
     Args:
-        url: The node URL. For failover, pass several as a list or a comma-separated string. Defaults to
-            `SCALABLE_URL`, then to `http://127.0.0.1:8080`.
-        topic: The topic, such as `orders` or `tenant/namespace/orders`. Required.
-        token: The bearer token, or a function that returns the current one. Defaults to `SCALABLE_TOKEN`,
-            then to the file `SCALABLE_TOKEN_FILE`.
-        serializer: Decodes each value, such as `JSON` or `TEXT`. By default, values are bytes.
         group: The group name. It is created if it does not exist.
-        name: The consumer name; random by default. A consumer that reconnects under the same name within
-            the session grace period keeps its assignment.
-        initial_position: Where a new group starts: `"earliest"`, `"latest"`, an aware `datetime`, Unix time in
-            milliseconds or a `Checkpoint`. A checkpoint also restores an existing group that has no other
-            members.
-        prefetch_messages: How many messages to buffer per segment.
-        receive_buffer_bytes: How many bytes to buffer in total. One batch can exceed the limit.
-        max_poll_interval_seconds: If the application does not call `receive` for
-            this long, its work goes to other consumers. The next `receive` rejoins. At most 7 days.
+        initial_position: Where a new group starts. A `Checkpoint` also restores an existing group that has no
+            other members.
+        max_poll_interval_seconds: If the application does not call `receive` for this long, its work goes to
+            other consumers. The next `receive` rejoins. At most 7 days.
         auto_commit_interval_seconds: How often to commit in the background; never by default. A message
             counts as processed once the application calls `receive` again.
-
-    Raises:
-        InvalidParameter: The start position is invalid.
-        InvalidName: A name is malformed.
-        ValueError: The URL, the token or an option is invalid.
-        TopicNotFound: The topic does not exist.
-        SubscriptionTypeMismatch: The subscription exists with a different type.
-        Unauthenticated: The token was rejected.
-        Forbidden: The token's role lacks the required permission.
-        ConnectionLost: No node could be reached within 30 seconds.
     """
 
     _consumer: AsyncCheckpointConsumer
@@ -537,7 +447,8 @@ class CheckpointConsumer(_BlockingGroupMember):
     def skipped(self) -> tuple[Skipped, ...]:
         """The segments whose unread messages were deleted, each with the segments where reading resumed.
 
-        A segment that was pruned before this consumer got it is listed only after a `start` or `restore`.
+        A segment that was pruned before this consumer got it is listed only if the consumer resumed from a
+        checkpoint, with `initial_position` or `restore`.
         The group's `missedMessages` in `Admin.get_subscription` counts all deleted messages.
         """
         return self._portal.call(lambda: tuple(self._consumer.skipped))
@@ -549,18 +460,24 @@ class QueueConsumer(BlockingConsumer[QueueMessage]):
     Delivery is unordered and at least once. A message that is not acknowledged in time is redelivered to
     any consumer (PIP-460, QueueConsumer).
 
+    See `StreamConsumer` for the errors and the arguments that are not listed here.
+
+    Example:
+        ```python
+        with QueueConsumer(topic="emails", subscription="senders", max_deliveries=5) as consumer:
+            for message in consumer:
+                try:
+                    send_email(message.value)
+                except OSError:
+                    consumer.negative_acknowledge(message)
+                else:
+                    consumer.acknowledge(message)
+        ```
+
     Args:
-        url: The node URL. For failover, pass several as a list or a comma-separated string. Defaults to
-            `SCALABLE_URL`, then to `http://127.0.0.1:8080`.
-        topic: The topic, such as `orders` or `tenant/namespace/orders`. Required.
-        subscription: The subscription name. It is created if it does not exist.
-        token: The bearer token, or a function that returns the current one. Defaults to `SCALABLE_TOKEN`,
-            then to the file `SCALABLE_TOKEN_FILE`.
-        serializer: Decodes each value, such as `JSON` or `TEXT`. By default, values are bytes.
         name: The consumer name; random by default.
-        initial_position: Where a new subscription starts: `"earliest"`, `"latest"`, Unix time in milliseconds or a
-            `Checkpoint`.
-        replicated: Mark the subscription as replicated, so that consumers can move to a peer installation.
+        initial_position: Where a new subscription starts: `"earliest"`, `"latest"`, Unix time in milliseconds
+            or a `Checkpoint`.
         ack_timeout_seconds: The minimum time to process a message before it is redelivered, from 0.1
             seconds to 12 hours. Defaults to the server's setting.
         max_deliveries: Move a message to the dead-letter topic after this many failed attempts. Unlimited
@@ -570,20 +487,8 @@ class QueueConsumer(BlockingConsumer[QueueMessage]):
             the `admin` permission only for another name.
         negative_ack_backoff: The redelivery delay after a negative acknowledgement; see
             `NegativeAckBackoff`.
-        prefetch_messages: How many messages to buffer per segment.
-        receive_buffer_bytes: How many bytes of messages to buffer in total. Each topic can exceed its share
-            by one batch.
         max_poll_interval_seconds: If the application neither receives nor acknowledges for this long, the
             consumer releases its messages until the next call. Defaults to three acknowledgement timeouts.
-
-    Raises:
-        InvalidName: A name is malformed.
-        ValueError: The URL, the token or an option is invalid.
-        TopicNotFound: The topic does not exist.
-        SubscriptionTypeMismatch: The subscription exists with a different type.
-        Unauthenticated: The token was rejected.
-        Forbidden: The token's role lacks the required permission.
-        ConnectionLost: No node could be reached within 30 seconds.
     """
 
     _consumer: AsyncQueueConsumer
@@ -632,23 +537,14 @@ class QueueConsumer(BlockingConsumer[QueueMessage]):
         The acknowledgement is sent in the background; `flush()` waits for it. Messages from another topic
         or subscription are ignored.
 
-        Args:
-            message: A message received from this consumer.
-            transaction: Acknowledge only if this transaction commits. An abort causes a redelivery. If the
-                acknowledgement is rejected, the commit raises `TransactionConflict`.
+        See `StreamConsumer.acknowledge` for `transaction`.
         """
         self._settle(self._consumer.acknowledge, message, transaction)
 
     def acknowledge_batch(
         self, messages: Iterable[QueueMessage], *, transaction: BaseTransaction | None = None
     ) -> None:
-        """Acknowledge each of the messages, and no others. `flush()` waits until that is durable.
-
-        Args:
-            messages: Messages received from this consumer, in any order and from any segments.
-            transaction: Acknowledge only if this transaction commits. An abort causes a redelivery. If the
-                acknowledgement is rejected, the commit raises `TransactionConflict`.
-        """
+        """Like `acknowledge`, for several messages in any order. No other message is acknowledged."""
         self._settle_batch(self._consumer.acknowledge_batch, messages, transaction)
 
     def negative_acknowledge(self, message: QueueMessage) -> None:
@@ -656,17 +552,11 @@ class QueueConsumer(BlockingConsumer[QueueMessage]):
 
         Any consumer may receive it. If it has reached `max_deliveries`, it moves to the dead-letter topic
         without delay.
-
-        Args:
-            message: A message received from this consumer.
         """
         self._settle(self._consumer.negative_acknowledge, message, None)
 
     def flush(self, timeout_seconds: float = DEFAULT_TIMEOUT_SECONDS) -> None:
         """Wait until all acknowledgements are stored durably.
-
-        Args:
-            timeout_seconds: How long to wait.
 
         Raises:
             TimeoutError: The server did not confirm them in time. The consumer keeps trying.
@@ -731,33 +621,27 @@ class MultiTopicStreamConsumer(_BlockingMultiTopicConsumer[MultiTopicMessage]):
     Messages are ordered per key within each topic. Topics are added and removed as they start or stop
     matching. A failing topic is retried with a backoff of 100 ms to 30 minutes.
 
+    See `StreamConsumer` for the arguments that are not listed here.
+
+    Example:
+        ```python
+        with MultiTopicStreamConsumer(namespace="acme/shop", subscription="audit") as consumer:
+            for message in consumer:
+                print(message.topic, message.value)
+                consumer.acknowledge(message)
+        ```
+
     Args:
-        url: The node URL. For failover, pass several as a list or a comma-separated string. Defaults to
-            `SCALABLE_URL`, then to `http://127.0.0.1:8080`.
         namespace: The namespace, such as `public/default`.
-        subscription: The subscription name. It is created if it does not exist.
-        token: The bearer token, or a function that returns the current one. Defaults to `SCALABLE_TOKEN`,
-            then to the file `SCALABLE_TOKEN_FILE`.
-        serializer: Decodes each value, such as `JSON` or `TEXT`. By default, values are bytes.
         properties: Include only topics that have all of these properties. The default is every topic.
-        name: The consumer name; random by default. A consumer that reconnects under the same name within
-            the session grace period keeps its assignment.
         initial_position: Where new subscriptions start: `"earliest"`, `"latest"`, an aware `datetime` or
             Unix time in milliseconds. For topics that appear later, `"latest"` means `"earliest"`.
-        replicated: Mark the subscription as replicated, so that consumers can move to a peer installation.
         prefetch_messages: How many messages to buffer across all topics (at least one per segment).
         receive_buffer_bytes: How many bytes to buffer in total. One batch per topic can exceed the limit.
-        max_poll_interval_seconds: If the application calls neither `receive` nor `acknowledge` for
-            this long, its work goes to other consumers. The next `receive` rejoins. At most 7 days.
 
     Raises:
-        InvalidParameter: The start position is invalid.
-        InvalidName: A name is malformed.
-        ValueError: The URL, the token or an option is invalid.
-        NamespaceNotFound: The namespace does not exist.
-        Unauthenticated: The token was rejected.
-        Forbidden: The token's role lacks the required permission.
-        ConnectionLost: No node could be reached within 30 seconds.
+        NamespaceNotFound: The namespace does not exist. The other errors are those of `StreamConsumer`,
+            except that an error of a single topic appears in `topic_errors`.
     """
 
     _consumer: AsyncMultiTopicStreamConsumer
@@ -797,10 +681,7 @@ class MultiTopicStreamConsumer(_BlockingMultiTopicConsumer[MultiTopicMessage]):
     def acknowledge(self, message: MultiTopicMessage, *, transaction: BaseTransaction | None = None) -> bool:
         """Acknowledge a message and all earlier messages in its segment.
 
-        Args:
-            message: A message received from this consumer.
-            transaction: Acknowledge only if this transaction commits. An abort causes a redelivery. If the
-                acknowledgement is rejected, the commit raises `TransactionConflict`.
+        See `StreamConsumer.acknowledge` for `transaction`.
 
         Returns:
             `False` if the consumer no longer owns the segment or did not receive this message. The message
@@ -811,12 +692,7 @@ class MultiTopicStreamConsumer(_BlockingMultiTopicConsumer[MultiTopicMessage]):
     def acknowledge_batch(
         self, messages: Iterable[MultiTopicMessage], *, transaction: BaseTransaction | None = None
     ) -> bool:
-        """Acknowledge several messages and all earlier messages in their segments.
-
-        Args:
-            messages: Messages received from this consumer, such as a result of `receive_batch`.
-            transaction: Acknowledge only if this transaction commits. An abort causes a redelivery. If the
-                acknowledgement is rejected, the commit raises `TransactionConflict`.
+        """Like `acknowledge`, for several messages, such as a result of `receive_batch`.
 
         Returns:
             `False` if `acknowledge` would return `False` for any of them. The others are still acknowledged.
@@ -825,9 +701,6 @@ class MultiTopicStreamConsumer(_BlockingMultiTopicConsumer[MultiTopicMessage]):
 
     def acknowledge_cumulative(self, message: MultiTopicMessage) -> bool:
         """Acknowledge a message and all messages received before it, across all topics.
-
-        Args:
-            message: A message received from this consumer.
 
         Returns:
             `False` if the consumer no longer owns the message's segment. For another consumer's message,
@@ -863,41 +736,18 @@ class MultiTopicQueueConsumer(_BlockingMultiTopicConsumer[MultiTopicQueueMessage
     Topics are added and removed as they start or stop matching. The subscription's own dead-letter topics
     are excluded. A failing topic is retried with a backoff of 100 ms to 30 minutes.
 
-    Args:
-        url: The node URL. For failover, pass several as a list or a comma-separated string. Defaults to
-            `SCALABLE_URL`, then to `http://127.0.0.1:8080`.
-        namespace: The namespace, such as `public/default`.
-        subscription: The subscription name. It is created if it does not exist.
-        token: The bearer token, or a function that returns the current one. Defaults to `SCALABLE_TOKEN`,
-            then to the file `SCALABLE_TOKEN_FILE`.
-        serializer: Decodes each value, such as `JSON` or `TEXT`. By default, values are bytes.
-        properties: Include only topics that have all of these properties. The default is every topic.
-        name: The consumer name; random by default.
-        initial_position: Where new subscriptions start: `"earliest"`, `"latest"` or Unix time in milliseconds. For
-            topics that appear later, `"latest"` means `"earliest"`.
-        replicated: Mark the subscription as replicated, so that consumers can move to a peer installation.
-        ack_timeout_seconds: The minimum time to process a message before it is redelivered, from 0.1
-            seconds to 12 hours. Defaults to the server's setting.
-        max_deliveries: Move a message to the dead-letter topic after this many failed attempts. Unlimited
-            by default. Prefetching does not count, nor does the first crash that a message causes, nor a
-            last attempt that fails together with other messages.
-        dead_letter_topic: Defaults to `<topic>-<subscription>-DLQ`. It is created on first use, which needs
-            the `admin` permission only for another name.
-        negative_ack_backoff: The redelivery delay after a negative acknowledgement; see
-            `NegativeAckBackoff`.
-        prefetch_messages: How many messages to buffer across all topics (at least one per segment).
-        receive_buffer_bytes: How many bytes of messages to buffer in total. Each topic can exceed its share
-            by one batch.
-        max_poll_interval_seconds: If the application neither receives nor acknowledges for this long, the
-            consumer releases its messages until the next call. Defaults to three acknowledgement timeouts.
+    See `MultiTopicStreamConsumer` for the errors, `namespace`, `properties`, `initial_position` and the two
+    buffer limits. Here, `initial_position` cannot be a `datetime`. See `QueueConsumer` for the rest.
 
-    Raises:
-        InvalidName: A name is malformed.
-        ValueError: The URL, the token or an option is invalid.
-        NamespaceNotFound: The namespace does not exist.
-        Unauthenticated: The token was rejected.
-        Forbidden: The token's role lacks the required permission.
-        ConnectionLost: No node could be reached within 30 seconds.
+    Example:
+        ```python
+        with MultiTopicQueueConsumer(
+            namespace="acme/shop", subscription="workers", properties={"kind": "jobs"}
+        ) as consumer:
+            for message in consumer:
+                print(message.topic, message.value)
+                consumer.acknowledge(message)
+        ```
     """
 
     _consumer: AsyncMultiTopicQueueConsumer
@@ -947,10 +797,7 @@ class MultiTopicQueueConsumer(_BlockingMultiTopicConsumer[MultiTopicQueueMessage
     ) -> bool:
         """Acknowledge a single message.
 
-        Args:
-            message: A message received from this consumer.
-            transaction: Acknowledge only if this transaction commits. An abort causes a redelivery. If the
-                acknowledgement is rejected, the commit raises `TransactionConflict`.
+        See `StreamConsumer.acknowledge` for `transaction`.
 
         Returns:
             `False` if the consumer has since left the topic or did not receive this message. The message
@@ -961,23 +808,15 @@ class MultiTopicQueueConsumer(_BlockingMultiTopicConsumer[MultiTopicQueueMessage
     def acknowledge_batch(
         self, messages: Iterable[MultiTopicQueueMessage], *, transaction: BaseTransaction | None = None
     ) -> bool:
-        """Acknowledge each of the messages, and no others. `flush()` waits until that is durable.
-
-        Args:
-            messages: Messages received from this consumer, in any order and from any topics.
-            transaction: Acknowledge only if this transaction commits. An abort causes a redelivery. If the
-                acknowledgement is rejected, the commit raises `TransactionConflict`.
+        """Like `acknowledge`, for several messages in any order. No other message is acknowledged.
 
         Returns:
-            `False` if `acknowledge` would have returned `False` for any of them.
+            `False` if `acknowledge` would return `False` for any of them. The others are still acknowledged.
         """
         return self._settle_batch(self._consumer.acknowledge_batch, messages, transaction)
 
     def negative_acknowledge(self, message: MultiTopicQueueMessage) -> bool:
         """Request redelivery of a message after the `negative_ack_backoff` delay.
-
-        Args:
-            message: A message received from this consumer.
 
         Returns:
             `False` if the consumer has since left the topic or did not receive this message.

@@ -87,6 +87,13 @@ class Producer:
     The server deduplicates retries by producer name and sequence id. In a forked child, the producer
     reconnects under a random name. At exit, it flushes for up to 10 seconds.
 
+    Example:
+        ```python
+        with Producer(topic="orders", serializer=JSON) as producer:
+            producer.send("ada", {"cents": 500})  # Waits until the message is stored.
+            producer.submit("bob", {"cents": 200})  # Returns a future. Leaving the block flushes.
+        ```
+
     Args:
         url: The node URL. For failover, pass several as a list or a comma-separated string. Defaults to
             `SCALABLE_URL`, then to `http://127.0.0.1:8080`.

@@ -84,6 +84,14 @@ class TransactionClient:
     The client connects on first use and keeps its connection. Threads can share it, and a forked child
     reconnects.
 
+    Example:
+        ```python
+        with TransactionClient() as client, Producer(topic="ledger") as producer:
+            with client.transaction() as transaction:  # Commits at the end, or aborts on an exception.
+                producer.submit("ada", "-500", transaction=transaction)
+                producer.submit("bob", "+500", transaction=transaction)
+        ```
+
     Args:
         url: The node URL. For failover, pass several as a list or a comma-separated string. Defaults to
             `SCALABLE_URL`, then to `http://127.0.0.1:8080`.

@@ -105,7 +105,10 @@ class Entry(msgspec.Struct, eq=False, gc=False):
 
     @property
     def is_new(self) -> bool:
-        """Whether a stored message with this entry's sequence id cannot stand in for it."""
+        """Whether this message is neither a retry nor a deliberate repeat of an explicit sequence id.
+
+        If the server reports such an entry as a duplicate, another producer has used its sequence id.
+        """
         may_repeat = self.explicit_sequence and (self.transaction is None or self.transaction.is_joined)
         return not (self.maybe_stored or may_repeat)
 

@@ -41,7 +41,11 @@ class BatchResults:
 
 @dataclass(slots=True)
 class Rejection:
-    """A QuotaExceeded or DiskFull error. The application gets it once, so that it cannot overlook the gap."""
+    """A QuotaExceeded or DiskFull error that the application has to see.
+
+    An application that ignores the futures of `submit` would not notice that messages are missing, so its
+    next call raises the error once.
+    """
 
     error: Exception
     first_sequence: int

@@ -82,6 +82,12 @@ class AsyncProducer:
 
     This is the asyncio version of `Producer`, which documents the arguments. Connect with `async with` or
     `start()`.
+
+    Example:
+        ```python
+        async with AsyncProducer(topic="orders", serializer=JSON) as producer:
+            await producer.send("ada", {"cents": 500})
+        ```
     """
 
     def __init__(

@@ -293,6 +293,13 @@ class AsyncTransactionClient:
 
     This is the asyncio version of `TransactionClient`, which documents the arguments. It connects on first
     use. Close it with `async with` or `close()`.
+
+    Example:
+        ```python
+        async with AsyncTransactionClient() as client, AsyncProducer(topic="ledger") as producer:
+            async with client.transaction() as transaction:
+                await producer.submit_batch([("ada", "-500"), ("bob", "+500")], transaction=transaction)
+        ```
     """
 
     def __init__(

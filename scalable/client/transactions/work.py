@@ -23,7 +23,10 @@ _acting_for: ContextVar[object] = ContextVar("acting_for", default=None)
 
 @contextmanager
 def acting_for(caller: object) -> Iterator[None]:
-    """Attribute the block to the application's thread, although a blocking client's event loop runs it."""
+    """Make `current_caller` return `caller` in the block.
+
+    A blocking client runs its calls on its own event loop, which would hide the application's thread.
+    """
     token = _acting_for.set(caller)
     try:
         yield
@@ -42,7 +45,11 @@ def current_caller() -> object:
 
 
 class AbortCounter:
-    """Numbers the aborts of this process. An abort is *early* if its transaction acknowledged nothing."""
+    """Numbers the aborts of this process, so that a stream consumer can notice those that it was not part of.
+
+    A consumer learns of a transaction only when the application acknowledges in it. If the transaction
+    aborts before any acknowledgement, which is called an *early* abort, this counter is the only trace.
+    """
 
     def __init__(self) -> None:
         self._lock = PerProcess(threading.Lock)

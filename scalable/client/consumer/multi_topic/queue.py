@@ -38,6 +38,14 @@ class AsyncMultiTopicQueueConsumer(BaseMultiTopicConsumer[MultiTopicQueueMessage
 
     This is the asyncio version of `MultiTopicQueueConsumer`, which documents the arguments. Connect with
     `async with` or `start()`.
+
+    Example:
+        ```python
+        async with AsyncMultiTopicQueueConsumer(namespace="acme/shop", subscription="workers") as consumer:
+            async for message in consumer:
+                print(message.topic, message.value)
+                consumer.acknowledge(message)
+        ```
     """
 
     def __init__(

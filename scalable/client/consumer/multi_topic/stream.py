@@ -129,6 +129,14 @@ class AsyncMultiTopicStreamConsumer(BaseMultiTopicConsumer[MultiTopicMessage, As
 
     This is the asyncio version of `MultiTopicStreamConsumer`, which documents the arguments. Connect with
     `async with` or `start()`.
+
+    Example:
+        ```python
+        async with AsyncMultiTopicStreamConsumer(namespace="acme/shop", subscription="audit") as consumer:
+            async for message in consumer:
+                print(message.topic, message.value)
+                consumer.acknowledge(message)
+        ```
     """
 
     def __init__(

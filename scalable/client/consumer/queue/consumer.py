@@ -78,6 +78,14 @@ class AsyncQueueConsumer(BaseConsumer[QueueMessage]):
 
     This is the asyncio version of `QueueConsumer`, which documents the arguments. Connect with `async with`
     or `start()`.
+
+    Example:
+        ```python
+        async with AsyncQueueConsumer(topic="emails", subscription="senders") as consumer:
+            async for message in consumer:
+                print(message.value)
+                consumer.acknowledge(message)
+        ```
     """
 
     def __init__(

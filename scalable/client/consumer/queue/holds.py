@@ -52,7 +52,11 @@ class QueueHolds:
     def _check_shared(
         self, work: TransactionWork, by_source: Offsets, *, shared: bool, isolated: bool
     ) -> None:
-        """Tell the server if the abort of the transaction could be the fault of another message."""
+        """Tell the server when a transaction's abort cannot be blamed on one message.
+
+        If a transaction acknowledges messages 1 and 2 and then aborts, either may be the cause. The server
+        must not send a healthy message to the dead-letter topic for that.
+        """
         isolation = self._queue.isolation
         # Concurrent handlers do not excuse an isolated attempt, or a slow poison message would never end.
         shared = not isolated and (shared or isolation.has_running)
@@ -73,7 +77,10 @@ class QueueHolds:
             self._queue.isolation.report_shared(work)
 
     def return_rejected(self, rejected: PendingHold) -> None:
-        """Release the claims of a rejected hold, which the abort does not know about."""
+        """Release the messages of a hold that the server rejected.
+
+        The server did not store the hold, so the transaction's abort would not redeliver them.
+        """
         for source, held in rejected.sources.items():
             segment = self._queue.segments.get(source.segment_id)
             if segment is not None and segment.incarnation == source.fence:

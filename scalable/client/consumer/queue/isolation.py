@@ -69,14 +69,21 @@ class SuspectIsolation:
         return bool(self._attempts) or self._error is not None
 
     def start_batch(self) -> None:
-        """Raise a pending error first. If it interrupted a later batch, that batch would fail too."""
+        """Begin a new batch for the application, or raise the pending LastAttemptShared.
+
+        The error is raised here, before the batch has messages. Raised later, it would fail them too.
+        """
         if (error := self._error) is not None:
             self._error = None
             raise error
         self._batch_has_messages = self._batch_is_closed = False
 
     def report_shared(self, work: TransactionWork) -> None:
-        """Tell the application that an isolated attempt will not count. It could otherwise repeat forever."""
+        """Warn that a message that must run alone shares its transaction with others.
+
+        If the transaction aborts, the server does not count the attempt. Unless the application changes, the
+        message would repeat forever and never become a dead letter.
+        """
         # The callback does not run if another process ends the transaction.
         logger.warning(
             "Transaction %s has several messages, one of which must run alone. If it aborts, the attempt "

@@ -286,10 +286,11 @@ class QueueReceiveQueue:
             segment.fail_attempt(offset, delay_ms=delay_ms)
 
     def expire_attempts(self, now: float) -> bool:
-        """Report attempts that are timing out, which the server would not count.
+        """Report the messages whose handlers are about to time out. Return whether there are any.
 
-        The redelivery is delayed until the acknowledgement timeout, so the handler can still finish in time.
-        Return whether there is anything to report.
+        A claim that merely expires is not counted as a failed attempt, because the server cannot know whether
+        the application saw the message. The report delays the redelivery until the acknowledgement timeout,
+        so the handler can still finish in time.
         """
         expired = []
         for segment in self.segments.values():

@@ -117,6 +117,13 @@ class AsyncCheckpointConsumer(GroupMember):
 
     This is the asyncio version of `CheckpointConsumer`, which documents the arguments. Connect with `async
     with` or `start()`.
+
+    Example:
+        ```python
+        async with AsyncCheckpointConsumer(topic="orders", group="totals") as consumer:
+            print(await consumer.receive_batch(100))
+            await consumer.commit(consumer.checkpoint())
+        ```
     """
 
     def __init__(

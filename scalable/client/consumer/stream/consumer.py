@@ -72,6 +72,14 @@ class AsyncStreamConsumer(GroupMember):
 
     This is the asyncio version of `StreamConsumer`, which documents the arguments. Connect with `async with`
     or `start()`.
+
+    Example:
+        ```python
+        async with AsyncStreamConsumer(topic="orders", subscription="billing") as consumer:
+            async for message in consumer:
+                print(message.key, message.value)
+                consumer.acknowledge(message)
+        ```
     """
 
     def __init__(

@@ -48,7 +48,10 @@ class StreamHolds:
     def acknowledge(
         self, messages: Iterable[Message], work: TransactionWork, *, cumulative: bool = True
     ) -> bool:
-        """Hold the messages. On a conflict, make the commit fail and return False."""
+        """Reserve the messages for the transaction, which acknowledges them if it commits.
+
+        If a message is no longer this consumer's to acknowledge, make the commit fail and return False.
+        """
         by_source: dict[tuple[int, int, int], list[int]] = {}
         for message in messages:
             source = message.message_id.segment_id, message.bucket, message.generation
@@ -114,7 +117,11 @@ class StreamHolds:
         return None
 
     def before_receive(self) -> None:
-        """Apply the ended transactions, and redeliver the input that an early abort has left behind."""
+        """Apply the ended transactions, and rewind past messages whose transaction aborted early.
+
+        A transaction that aborts before it acknowledges anything holds nothing on the server. The server
+        therefore redelivers nothing, and the consumer has to ask for those messages again.
+        """
         if self._outcomes:
             self.apply_outcomes()
         if self._last_abort != aborts.last:
@@ -130,7 +137,11 @@ class StreamHolds:
             self._sender.call_soon(self._on_change)
 
     def _notice_aborts(self) -> None:
-        """Mark the consumed messages if a transaction may have aborted before it acknowledged them."""
+        """Remember how far the application had read when a transaction aborted.
+
+        A handler can receive message 5, begin a transaction and fail before it acknowledges 5. A later
+        cumulative acknowledgement of 6 would then skip 5. `consumed_at_abort` lets us detect that.
+        """
         seen, self._last_abort, caller = self._last_abort, aborts.last, current_caller()
         if max(aborts.last_early, aborts.last_by_caller.get(caller, 0)) > seen:
             self._should_redeliver |= aborts.last_early_by_caller.get(caller, 0) > seen
@@ -193,9 +204,10 @@ class StreamHolds:
         return self._queue.find(*segment.key, segment.generation) is segment
 
     def request_redelivery(self) -> None:
-        """Ask for new generations, which the abort starts only where the server had stored a hold.
+        """Ask the server to deliver the rewound segments again, under a new generation.
 
-        A new generation rejects acknowledgements in flight, so each segment waits for its confirmations.
+        An abort does that by itself only for segments in which the server had stored a hold. A new generation
+        rejects the acknowledgements in flight, so each segment first waits for their confirmations.
         """
         if self._rewound:
             owned = [each for each in self._rewound if self._queue.owned.get(each.key) is each]

@@ -30,6 +30,14 @@ class AsyncKeySharedConsumer(GroupMember):
 
     This is the asyncio version of `KeySharedConsumer`, which documents the arguments. Connect with `async
     with` or `start()`.
+
+    Example:
+        ```python
+        async with AsyncKeySharedConsumer(topic="orders", subscription="shipping") as consumer:
+            async for message in consumer:
+                print(message.key, message.value)
+                consumer.acknowledge(message)
+        ```
     """
 
     def __init__(
