@@ -115,5 +115,5 @@ def test_parameters_match_callback_signatures() -> None:
     for name, command in LEAVES.items():
         assert command.callback, name
         signature = inspect.signature(command.callback)
-        injected = [None for argument in ("session", "admin") if argument in signature.parameters]
+        injected = [None for argument in ("invocation", "admin") if argument in signature.parameters]
         signature.bind(*injected, **{str(each.name): None for each in command.params if each.expose_value})
