@@ -14,7 +14,7 @@ from django.http import Http404, HttpRequest, HttpResponse, HttpResponseBase
 from django.urls import reverse
 
 from scalable.api.middleware import page_permissions
-from scalable.api.rest.views.base import UNAUDITED_STATUSES
+from scalable.api.rest.view import UNAUDITED_STATUSES
 from scalable.domain.access import user_role
 from scalable.domain.errors import Forbidden, ReadOnly, ScalableError
 from scalable.services import audit

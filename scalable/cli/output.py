@@ -18,8 +18,8 @@ from rich.text import Text
 
 from scalable.cli.exit_codes import FAILED, NO_ACCESS, UNREACHABLE, USAGE
 from scalable.client import ConnectionLost
-from scalable.client.admin import results
 from scalable.domain.errors import Forbidden, ScalableError, Unauthenticated
+from scalable.wire import rest
 
 # Output
 
@@ -183,12 +183,12 @@ def format_timestamp(milliseconds: int | None) -> str | None:
 
 
 def format_range(
-    segment: results.Segment | results.SegmentNode | results.PlannedSegment | results.LoadMapRow,
+    segment: rest.Segment | rest.SegmentNode | rest.PlannedSegment | rest.LoadMapRow,
 ) -> str:
     return "{start:04x}-{end:04x}".format(**segment["hashRange"])
 
 
-def lineage_row(node: results.SegmentNode, parents: list[int]) -> dict[str, Any]:
+def lineage_row(node: rest.SegmentNode, parents: list[int]) -> dict[str, Any]:
     sealed = node["sealedAtMs"]
     return {
         "segment": node["segmentId"],

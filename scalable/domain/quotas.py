@@ -15,6 +15,7 @@ RECLAIM_TO_FRACTION = 0.9
 """Deletion continues to this fraction of a quota, so that the next write does not trigger it again."""
 
 QuotaAction = Literal["reject", "drop_oldest"]
+QuotaLimit = Literal["storage", "backlog", "total_storage", "disk"]
 
 
 @dataclass(frozen=True, slots=True)

@@ -2,7 +2,7 @@
 
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
-from typing import Any, Literal, cast
+from typing import Any, cast
 
 import msgspec
 from django.db import transaction
@@ -23,12 +23,12 @@ from scalable.models import AttachedCluster, AttachedTopic, Namespace, SegmentLo
 from scalable.models.credentials import Credential
 from scalable.pulsar.client import PulsarConfig
 from scalable.utils import prepared
+from scalable.wire.rest import ClusterState
 
 # Clusters and poll leases
 #
 # A cluster is locked before any of its topics.
 
-ClusterState = Literal["CONNECTING", "CONNECTED", "STALE", "DETACHING"]
 
 LEASE_SECONDS = 45
 """Much longer than a request to Pulsar, whose writes the database cannot fence."""

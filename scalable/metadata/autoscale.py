@@ -16,6 +16,7 @@ from scalable.models import Decision as DecisionRow
 from scalable.models import Evaluation as EvaluationRow
 from scalable.models import Operation, Subscription, Topic
 from scalable.utils import prepared
+from scalable.wire import rest
 
 # Evaluation schedule
 #
@@ -257,7 +258,7 @@ class DecisionRecord:
     explanation: Mapping[str, Any]
     operation_id: str | None
 
-    def to_json(self) -> dict[str, Any]:
+    def to_json(self) -> rest.Decision:
         """Serialize the decision for REST responses and WebSocket frames."""
         return {
             "id": self.decision_id,

@@ -2,13 +2,14 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Literal
+from typing import Literal, cast
 
 from django.db.models import F
 
 from scalable.domain.errors import ScheduleNotFound
 from scalable.metadata.clock import ClockTimestamp, milliseconds, optional_milliseconds, seconds_from_now
 from scalable.models import Heartbeat, LoadWatermark, Process, Schedule
+from scalable.wire.rest import ProcessKind
 
 # Heartbeats
 
@@ -49,7 +50,7 @@ def read_last_load_report() -> tuple[int, int] | None:
 class Restarts:
     """How often a process was restarted after a failure, and what is known about the last one."""
 
-    kind: str
+    kind: ProcessKind
     name: str
     count: int
     last_restart_at_ms: int
@@ -85,7 +86,13 @@ def read_restarts(*, within_seconds: float, limit: int) -> list[Restarts]:
     """Return the processes that were restarted recently, latest first."""
     rows = Process.objects.filter(last_restart_at__gte=seconds_from_now(-within_seconds))
     return [
-        Restarts(row.kind, row.name, row.restarts, milliseconds(row.last_restart_at), row.last_error)
+        Restarts(
+            cast("ProcessKind", row.kind),
+            row.name,
+            row.restarts,
+            milliseconds(row.last_restart_at),
+            row.last_error,
+        )
         for row in rows.order_by("-last_restart_at")[:limit]
         if row.last_restart_at is not None
     ]

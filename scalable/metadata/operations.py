@@ -28,6 +28,7 @@ from scalable.metadata.clock import (
 from scalable.models import Operation as OperationRow
 from scalable.models import Topic
 from scalable.utils import prepared
+from scalable.wire import rest
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,7 +55,7 @@ class OperationRecord:
     created_at_ms: int
     finished_at_ms: int | None
 
-    def to_json(self) -> dict[str, Any]:
+    def to_json(self) -> rest.Operation:
         """Serialize the operation for REST responses and WebSocket frames."""
         return {
             "operationId": self.operation_id,

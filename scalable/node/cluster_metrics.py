@@ -19,6 +19,7 @@ from scalable.services.stats.collector import most_lagging_subscriptions
 from scalable.services.stats.metrics import StorageMetrics, read_storage_metrics
 from scalable.storage.pulsar import cluster as pulsar_cluster
 from scalable.storage.pulsar.catalog import stored_bytes
+from scalable.wire import rest
 
 # Health
 
@@ -31,7 +32,7 @@ def health_metrics() -> Iterator[Metric]:
     yield from _restart_metrics(checked)
     kinds = [component.kind for component in checked.components if component.status != "healthy"]
     unhealthy = GaugeMetricFamily("scalable_unhealthy_components", "Unhealthy components.", labels=["kind"])
-    for kind in get_args(cluster.ComponentKind):
+    for kind in get_args(rest.ComponentKind):
         unhealthy.add_metric([kind], kinds.count(kind))
     failures = CounterMetricFamily(
         "scalable_schedule_failures", "Failed runs of a periodic task.", labels=["schedule"]

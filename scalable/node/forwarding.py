@@ -8,7 +8,6 @@ from typing import Any
 import httpx
 from django.conf import settings
 from rest_framework.request import Request
-from rest_framework.response import Response
 
 from scalable.node.runtime import node
 from scalable.wire.transport import client_context
@@ -20,8 +19,8 @@ TIMEOUT_SECONDS = 2.0
 _CREDENTIAL_HEADERS = ("Authorization", "Cookie")
 
 
-def forward_to_leader(request: Request, url: str | None) -> Response | None:
-    """Repeat a GET request on the leader with the caller's credentials.
+def forward_to_leader(request: Request, url: str | None) -> Any:
+    """Repeat a GET request on the leader with the caller's credentials, and return the JSON body.
 
     Return None if this node should respond itself: it is the leader, there is no leader, the request was
     already forwarded, or the leader failed to respond.
@@ -42,7 +41,7 @@ def forward_to_leader(request: Request, url: str | None) -> Response | None:
     except (httpx.HTTPError, ValueError) as error:
         logger.info("Could not forward the request to the leader at %s: %s", url, error)
         return None
-    return Response(body) if response.is_success else None
+    return body if response.is_success else None
 
 
 @cache

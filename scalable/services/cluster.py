@@ -3,7 +3,6 @@
 import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
-from typing import Literal
 
 import redis
 from django.conf import settings
@@ -21,6 +20,7 @@ from scalable.metadata.load import QueryStatus, read_queries
 from scalable.services import audit, storage
 from scalable.services.controller import sessions
 from scalable.storage.postgres import disk
+from scalable.wire.rest import ComponentKind, ComponentStatus, ProcessKind
 
 # Heartbeats of workers and beat
 
@@ -53,7 +53,6 @@ def is_alive(kind: HeartbeatKind, *, now_ms: int) -> bool:
 # A process marks itself as running until it stops cleanly. If its successor finds that mark, it has failed.
 # This works under any supervisor. A supervisor that knows the cause passes it in SCALABLE_PREVIOUS_FAILURE.
 
-ProcessKind = Literal["node", "worker", "beat", "replicator", "spark", "postgres", "valkey", "pulsar"]
 
 MAX_PROCESSES = 1_000
 MAX_LISTED_RESTARTS = 100
@@ -173,10 +172,6 @@ def record_run(*, name: str, duration_ms: int, error: str = "") -> None:
 #
 # Ages are measured on the database clock.
 
-ComponentKind = Literal[
-    "node", "worker", "beat", "autoscaler", "task", "spark", "postgres", "valkey", "pulsar", "disk"
-]
-Status = Literal["healthy", "stalled", "down", "paused", "failing", "full"]
 
 AUTOSCALE_TASK = "autoscale-tick"
 FAILING_AFTER_RUNS = 3
@@ -203,7 +198,7 @@ class Component:
 
     kind: ComponentKind
     name: str
-    status: Status
+    status: ComponentStatus
     last_seen_at_ms: int | None
     detail: str
 

@@ -2,7 +2,7 @@
 
 import time
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, replace
 from datetime import datetime
 from math import ceil
 from typing import Any
@@ -36,6 +36,7 @@ from scalable.metadata.clock import database_now, milliseconds, to_datetime
 from scalable.metadata.load import RollupRecord, TopicPolicies
 from scalable.metadata.topics import TopicRecord
 from scalable.services.policies import resolve_auto_scale_policy
+from scalable.wire import rest
 from scalable.wire.load import MAX_TIME_MS, ReportedStatus, parse_loads, parse_rollups
 
 # Reports (PIP-483, Load reporting)
@@ -52,8 +53,8 @@ class ReportOutcome:
     unchanged: int
     unknown: int
 
-    def to_json(self) -> dict[str, int]:
-        return asdict(self)
+    def to_json(self) -> rest.ReportOutcome:
+        return {"written": self.written, "unchanged": self.unchanged, "unknown": self.unknown}
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,7 +65,7 @@ class TopicLoads:
     watermark_ms: int | None
     known: bool
 
-    def to_json(self) -> dict[str, Any]:
+    def to_json(self) -> rest.Loads:
         """Serialize with the field names of SegmentLoadStats in PIP-483."""
         return {
             "watermarkMs": self.watermark_ms,

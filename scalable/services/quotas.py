@@ -20,7 +20,7 @@ from scalable import events
 from scalable.domain.access import Permission, Subject
 from scalable.domain.errors import DiskFull, InvalidParameter, QuotaExceeded, TopicNotFound
 from scalable.domain.names import SettingScope, TopicName
-from scalable.domain.quotas import Quota, QuotaUsage
+from scalable.domain.quotas import Quota, QuotaLimit, QuotaUsage
 from scalable.domain.replication import is_reserved
 from scalable.domain.storage import StorageBackend
 from scalable.domain.subscriptions.dead_letters import REDRIVE_PREFIX
@@ -136,7 +136,7 @@ class TopicReport:
     topic: QuotaRecord
     usage: TopicUsage
     missed_messages: Mapping[str, int]
-    blocked_by: list[str]
+    blocked_by: list[QuotaLimit]
 
 
 @dataclass(frozen=True, slots=True)
@@ -146,7 +146,7 @@ class NamespaceReport:
     override: Mapping[str, Any]
     storage_bytes: int
     largest_topics: Mapping[str, int]
-    blocked_by: list[str]
+    blocked_by: list[QuotaLimit]
 
 
 def get_quota(*, name: TopicName) -> TopicReport:
@@ -195,8 +195,8 @@ def to_json(values: Mapping[str, Any]) -> dict[str, Any]:
     return {name[0] + name.title().replace("_", "")[1:]: value for name, value in values.items()}
 
 
-def _blocked_by(limits: list[QuotaUsage]) -> list[str]:
-    reached: list[str] = [limit.quota for limit in limits if limit.is_reached]
+def _blocked_by(limits: list[QuotaUsage]) -> list[QuotaLimit]:
+    reached: list[QuotaLimit] = [limit.quota for limit in limits if limit.is_reached]
     if disk.is_monitored() and not disk.measure().available_bytes():
         reached.append("disk")
     return reached

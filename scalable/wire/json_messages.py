@@ -7,6 +7,7 @@ import msgspec
 from msgspec import UNSET, Meta, Raw, UnsetType
 
 from scalable.wire.records.batch import Record
+from scalable.wire.rest import MessageValue
 
 
 class JsonMessage(msgspec.Struct, forbid_unknown_fields=True, kw_only=True, rename="camel"):
@@ -38,7 +39,7 @@ class JsonMessage(msgspec.Struct, forbid_unknown_fields=True, kw_only=True, rena
         return (msgspec.json.decode(source, type=str) if source.startswith('"') else source).encode()
 
 
-def value_to_json(value: bytes | None, *, max_bytes: int | None = None) -> dict[str, str | None]:
+def value_to_json(value: bytes | None, *, max_bytes: int | None = None) -> MessageValue:
     """Return a dict with the key `value` for text or null, or `valueBase64` for binary data.
 
     The value is truncated to `max_bytes`, without splitting a character of text.

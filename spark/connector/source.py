@@ -30,12 +30,12 @@ from pyspark.sql.streaming.datasource import (
 from pyspark.sql.types import StructType
 
 from scalable.client import Admin
-from scalable.client.admin.results import SegmentNode
 from scalable.client.credentials import Token
 from scalable.domain.errors import BatchInvalid, ReadOnly, SegmentNotFound, TopicDeleted
 from scalable.domain.keyspace import HashRange
 from scalable.domain.subscriptions.checkpoint import Checkpoint, SegmentExtent, resume
 from scalable.wire.records.batch import Record, decode_batch, decode_header
+from scalable.wire.rest import SegmentNode
 from spark.connector.options import FORMAT, SourceOptions, parse_offset, sink_options, source_options
 from spark.connector.sink import TopicStreamWriter, TopicWriter
 

@@ -118,12 +118,6 @@ def get_subject(request: Request) -> Subject:
     return subject
 
 
-def get_actor(request: Request) -> str:
-    """Return the caller's role, as recorded in the audit log."""
-    subject = user_to_subject(request.user)
-    return subject.role if subject else ""
-
-
 def has_bearer_token(scope: Mapping[str, Any]) -> bool:
     """Return whether the request presents a token. Its session cookie is then ignored."""
     return _get_header(scope, b"authorization").lower().split()[:1] == [SCHEME]

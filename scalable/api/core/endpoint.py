@@ -1,8 +1,11 @@
 """Endpoint declarations, which drive authorization, validation and the OpenAPI schema."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
+
+from django.http import HttpResponseBase
+from rest_framework.request import Request
 
 from scalable.api.core.parsing import Query
 from scalable.domain.access import Level, Permission
@@ -67,11 +70,23 @@ class Endpoint:
     body.
     """
 
+    method: str
+    route: str
     operation_id: str
     summary: str
+    tag: str | None
+    """The section of the OpenAPI schema, from `REST_TAGS` in the settings. None omits the endpoint."""
     permission: Permission
+    respond: Callable[[Request, Mapping[str, str], Query], HttpResponseBase]
+    """Takes the request, the path parameters and the parsed query."""
     responses: Mapping[int, Any]
-    errors: tuple[type[ScalableError], ...] = ()
+    errors: Sequence[type[ScalableError]] = ()
+    audit: str = ""
+    """The action under which a rejected request is audited. Use the one that the service records."""
+    attached: bool = False
+    """True if it works in the tenants of attached Pulsar clusters, whose topics have no storage here."""
+    url_name: str | None = None
+    """The route's name for `reverse`."""
     query: type[Query] = NoQuery
     body: Any = None
     body_required: bool = True
@@ -89,10 +104,11 @@ class Endpoint:
     replayable: bool = True
     """False if the response must not be stored for an idempotency key, for example a secret."""
 
-    def accepts_idempotency_key(self, method: str) -> bool:
-        return method not in {"GET", "HEAD"} and self.replayable
+    @property
+    def accepts_idempotency_key(self) -> bool:
+        return self.method != "GET" and self.replayable
 
-    def changes(self, method: str, query: Query | None = None) -> bool:
+    def changes(self, query: Query | None = None) -> bool:
         """Return whether a request changes user data. Previews and load reports do not."""
-        reads = method in {"GET", "HEAD"} or self.read_only or getattr(query, "preview", False)
+        reads = self.method == "GET" or self.read_only or getattr(query, "preview", False)
         return not reads and not self.from_pipeline

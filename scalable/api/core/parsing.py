@@ -17,7 +17,7 @@ _Query = TypeVar("_Query", bound="Query")
 
 
 class Body(msgspec.Struct, forbid_unknown_fields=True, kw_only=True, rename="camel"):
-    """Base class of JSON request and response bodies."""
+    """Base class of JSON request bodies."""
 
 
 class Query(msgspec.Struct, forbid_unknown_fields=True, kw_only=True, rename="camel"):

@@ -13,7 +13,7 @@ from django.template.loader import render_to_string
 
 from scalable.api.core import errors
 from scalable.api.core.authentication import user_to_subject
-from scalable.api.rest.schemas.discovery import serialize_identity
+from scalable.api.rest.access import serialize_identity
 from scalable.domain.access import Permission, Scope, Subject
 from scalable.domain.attached import is_attached
 from scalable.domain.autoscale.policy import PROFILES

@@ -1,18 +1,19 @@
 """Generate the OpenAPI schema from the endpoint declarations."""
 
 from collections.abc import Iterable
+from functools import cache
 from typing import Any, cast
 
 import msgspec
 import uritemplate
+from drf_spectacular.generators import SchemaGenerator
 from drf_spectacular.openapi import AutoSchema
 from drf_spectacular.plumbing import ResolvedComponent
 from rest_framework.exceptions import UnsupportedMediaType
 
-from scalable.api.core.attached import ATTACHED_OPERATIONS
 from scalable.api.core.endpoint import BODY_ERRORS, COMMON_ERRORS, IDEMPOTENCY_ERRORS, Endpoint
-from scalable.api.rest.schemas.common import ErrorBody
 from scalable.domain.errors import MalformedBody, OwnedByPulsar, ScalableError
+from scalable.wire import rest
 
 JSON_TYPE = "application/json"
 BINARY_TYPE = "application/octet-stream"
@@ -50,6 +51,14 @@ PATH_PARAMETERS = {
 _Schema = dict[str, Any]
 
 
+@cache
+def openapi_schema() -> dict[str, Any]:
+    """Generate the OpenAPI schema once per process."""
+    generator = SchemaGenerator()  # type: ignore[no-untyped-call]
+    schema: dict[str, Any] = generator.get_schema(request=None, public=True)  # type: ignore[no-untyped-call]
+    return schema
+
+
 class EndpointSchema(AutoSchema):
     """Describes each method of an `EndpointView` from its `Endpoint`."""
 
@@ -66,7 +75,7 @@ class EndpointSchema(AutoSchema):
         return requirement + headers
 
     def get_tags(self) -> list[str]:
-        return [str(self.view.tag)]  # type: ignore[attr-defined]
+        return [str(self.endpoint.tag)]
 
     def get_operation_id(self) -> str:
         return self.endpoint.operation_id
@@ -80,7 +89,7 @@ class EndpointSchema(AutoSchema):
         return [*self._path_parameters(), *self._query_parameters(), *self._header_parameters()]
 
     def _header_parameters(self) -> Iterable[_Schema]:
-        if self.endpoint.accepts_idempotency_key(str(self.method)):
+        if self.endpoint.accepts_idempotency_key:
             schema = {"type": "string", "minLength": 1, "maxLength": 255, "pattern": "^[ -~]+$"}
             yield {
                 "in": "header",
@@ -117,8 +126,8 @@ class EndpointSchema(AutoSchema):
             str(status): self._success_response(shape) for status, shape in self.endpoint.responses.items()
         }
         extra_errors = BODY_ERRORS if self.endpoint.body is not None else ()
-        extra_errors += IDEMPOTENCY_ERRORS if self.endpoint.accepts_idempotency_key(str(self.method)) else ()
-        if "{tenant}" in self.path and self.endpoint.operation_id not in ATTACHED_OPERATIONS:
+        extra_errors += IDEMPOTENCY_ERRORS if self.endpoint.accepts_idempotency_key else ()
+        if "{tenant}" in self.path and not self.endpoint.attached:
             extra_errors += (OwnedByPulsar,)
         for status, errors in _group_by_status(
             (*COMMON_ERRORS, *extra_errors, *self.endpoint.errors)
@@ -145,7 +154,7 @@ class EndpointSchema(AutoSchema):
 
     def _error_response(self, errors: list[type[ScalableError]]) -> _Schema:
         codes = "\n".join(f"* `{error.code}`: {error.message_template}" for error in errors)
-        return {"description": codes, "content": {JSON_TYPE: {"schema": self._register_type(ErrorBody)}}}
+        return {"description": codes, "content": {JSON_TYPE: {"schema": self._register_type(rest.Error)}}}
 
     def _register_type(self, shape: Any) -> _Schema:
         (schema,), components = msgspec.json.schema_components([shape], ref_template=REF_TEMPLATE)

@@ -18,11 +18,11 @@ from scalable.cli.params import (
     yes_option,
 )
 from scalable.client import Admin
-from scalable.client.admin import results
 from scalable.client.admin.access import Action, Permissions
 from scalable.domain.errors import TokenNotFound
 from scalable.domain.names import NamespaceName, TopicName
 from scalable.domain.strict_json import load_json
+from scalable.wire import rest
 
 # The `tenants` commands
 
@@ -219,11 +219,11 @@ def issue_token(invocation: Invocation, admin: Admin, role: str, ttl: float | No
     )
 
 
-def _without_secret(issued: results.IssuedToken) -> dict[str, object]:
+def _without_secret(issued: rest.IssuedToken) -> dict[str, object]:
     return {key: value for key, value in issued.items() if key != "token"}
 
 
-def _show(invocation: Invocation, issued: results.IssuedToken) -> None:
+def _show(invocation: Invocation, issued: rest.IssuedToken) -> None:
     """Print only the token to stdout, so that a shell can capture it."""
     if invocation.output.as_json:
         invocation.output.document(issued)
@@ -241,7 +241,7 @@ def list_tokens(invocation: Invocation, admin: Admin, limit: int | None) -> None
     invocation.output.rows([_row(each) for each in rows], TOKEN_COLUMNS, empty="No tokens.")
 
 
-def _row(token: results.TokenInfo) -> dict[str, Any]:
+def _row(token: rest.TokenInfo) -> dict[str, Any]:
     return {
         **token,
         "created by": token["createdBy"],

@@ -18,7 +18,7 @@ from scalable.cli.params import (
     TIMESTAMP,
 )
 from scalable.client import Admin
-from scalable.client.admin import results
+from scalable.wire import rest
 
 COLUMNS = ("at", "actor", "action", "target", "outcome")
 Command = TypeVar("Command", bound=Callable[..., Any])
@@ -82,7 +82,7 @@ def export(invocation: Invocation, admin: Admin, /, path: str | None, **filters:
     invocation.output.note(f"Exported {count} events")
 
 
-def _pages(fetch: Callable[..., list[results.AuditEvent]]) -> Iterator[list[results.AuditEvent]]:
+def _pages(fetch: Callable[..., list[rest.AuditEvent]]) -> Iterator[list[rest.AuditEvent]]:
     """Page by event id, so that events added during the export cause no duplicates."""
     before_id: int | None = None
     while page := fetch(before_id=before_id):

@@ -24,10 +24,10 @@ from scalable.cli.params import (
     topic_argument,
 )
 from scalable.client import Admin
-from scalable.client.admin import results
 from scalable.domain.autoscale.decision import DecisionKind
 from scalable.domain.names import NamespaceName, TopicName
 from scalable.domain.strict_json import DuplicateKey, NestedTooDeep
+from scalable.wire import rest
 
 DECISION_COLUMNS = ("at", "id", "rule", "action", "segmentIds", "heldBy")
 
@@ -283,7 +283,7 @@ def simulate(
     invocation.output.rows(rows, columns, empty="No load was recorded in this window.")
 
 
-def _decision_row(decision: results.Decision) -> dict[str, Any]:
+def _decision_row(decision: rest.Decision) -> dict[str, Any]:
     return {
         **decision,
         "at": format_timestamp(decision["atMs"]),

@@ -21,8 +21,8 @@ from scalable.cli.params import (
     read_json,
 )
 from scalable.client import Admin
-from scalable.client.admin import results
 from scalable.domain.jobs import UNFINISHED, JobKind, JobState
+from scalable.wire import rest
 
 COLUMNS = ("created", "jobId", "kind", "state", "tasks", "actor", "error")
 POLICY_COLUMNS = ("policy", "topics", "violation_percent", "segments_over_clairvoyant", "actions")
@@ -149,7 +149,7 @@ def download(invocation: Invocation, admin: Admin, /, job_id: str, file: str, pa
     invocation.output.done(f"Wrote {target}", file=name, path=str(target))
 
 
-def _row(job: results.Job) -> dict[str, Any]:
+def _row(job: rest.Job) -> dict[str, Any]:
     tasks = job["tasks"]
     return {
         **job,
@@ -176,8 +176,8 @@ def _start(invocation: Invocation, admin: Admin, kind: JobKind, options: dict[st
 
 
 def _camel_case(name: str) -> str:
-    head, *rest = name.split("_")
-    return head + "".join(word.title() for word in rest)
+    head, *tail = name.split("_")
+    return head + "".join(word.title() for word in tail)
 
 
 def _to_json(value: Any) -> Any:
@@ -186,7 +186,7 @@ def _to_json(value: Any) -> Any:
     return list(value) if isinstance(value, tuple) else value
 
 
-def _follow(invocation: Invocation, admin: Admin, job: results.Job) -> int:
+def _follow(invocation: Invocation, admin: Admin, job: rest.Job) -> int:
     """Show progress until the job ends and return the exit status."""
     console = Console(stderr=True, quiet=invocation.output.as_json)
     columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeElapsedColumn())
@@ -205,7 +205,7 @@ def _follow(invocation: Invocation, admin: Admin, job: results.Job) -> int:
     return 0 if job["state"] == JobState.SUCCEEDED else FAILED
 
 
-def _show_result(invocation: Invocation, job: results.Job) -> None:
+def _show_result(invocation: Invocation, job: rest.Job) -> None:
     policies = (job["result"] or {}).get("policies")
     if invocation.output.as_json or not policies:
         invocation.output.document(job)

@@ -19,9 +19,9 @@ from scalable.cli.invocation import MAX_PAGE_SIZE, Invocation, fetch_all, with_a
 from scalable.cli.output import private_file
 from scalable.cli.params import DURATION, TIMESTAMP, limit_option, topic_argument, yes_option
 from scalable.client import Admin
-from scalable.client.admin.results import BrowsedMessage, MessagePage
 from scalable.domain.names import TopicName
 from scalable.wire.records.header import MAX_UNCOMPRESSED_BYTES
+from scalable.wire.rest import BrowsedMessage, MessagePage
 
 # Page through a topic's messages without a subscription
 

@@ -15,10 +15,10 @@ from scalable.cli.invocation import Invocation, fetch_all, with_admin
 from scalable.cli.output import format_timestamp
 from scalable.cli.params import PAIR, RegularTopicType, pairs_to_dict, yes_option
 from scalable.client import Admin
-from scalable.client.admin import results
 from scalable.domain.errors import error_from_json
 from scalable.domain.migration import MAX_PARTITIONS, MigrationState
 from scalable.domain.names import TopicName
+from scalable.wire import rest
 
 COLUMNS = ("started", "topic", "source", "state", "blocked", "copiedMessages", "remainingEntries")
 POLL_SECONDS = 0.5
@@ -146,7 +146,7 @@ def cancel(invocation: Invocation, admin: Admin, /, topic: TopicName) -> None:
     invocation.output.done(f"Cancelled the migration to {topic}", topic=str(topic))
 
 
-def _follow(invocation: Invocation, admin: Admin, migration: results.Migration, *, wait: bool) -> int:
+def _follow(invocation: Invocation, admin: Admin, migration: rest.Migration, *, wait: bool) -> int:
     """Print the migration and return the exit status. A blocked or abandoned step raises its error."""
     was_cutting_over = MigrationState(migration["state"]).is_cutting_over
     if wait:
@@ -161,7 +161,7 @@ def _follow(invocation: Invocation, admin: Admin, migration: results.Migration, 
     return FAILED if is_abandoned or migration["state"] == "CANCELLED" else 0
 
 
-def _show_progress(invocation: Invocation, admin: Admin, migration: results.Migration) -> results.Migration:
+def _show_progress(invocation: Invocation, admin: Admin, migration: rest.Migration) -> rest.Migration:
     console = Console(stderr=True, quiet=invocation.output.as_json)
     columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeElapsedColumn())
     with Progress(*columns, console=console) as progress:
@@ -179,7 +179,7 @@ def _show_progress(invocation: Invocation, admin: Admin, migration: results.Migr
             migration = admin.get_migration(migration["topic"])
 
 
-def _measure(migration: results.Migration) -> tuple[str, int, int]:
+def _measure(migration: rest.Migration) -> tuple[str, int, int]:
     partitions = migration["partitions"]
     if verified := sum(each["verifiedMessages"] for each in partitions):
         return "messages verified", verified, sum(each["copiedMessages"] for each in partitions)

@@ -22,11 +22,11 @@ from scalable.cli.params import (
     wait_option,
 )
 from scalable.client import Admin
-from scalable.client.admin import results
 from scalable.domain.errors import SegmentNotFound
 from scalable.domain.names import SegmentName, TopicName
+from scalable.wire import rest
 
-Submit = Callable[[bool], results.Operation | None]
+Submit = Callable[[bool], rest.Operation | None]
 CHILD_COLUMNS = ("segment", "range", "msg/s in", "msg/s out")
 MOVE_COLUMNS = ("subscription", "segmentId", "bucket", "from", "to")
 BACKLOG_COLUMNS = ("segmentId", "msgBacklog", "storageSize", "blocked", "consumerCount")
@@ -82,7 +82,7 @@ def split_segment(
         )
         return
 
-    def submit(wait: bool) -> results.Operation | None:
+    def submit(wait: bool) -> rest.Operation | None:
         return admin.split(
             topic, segment_id, boundaries=split_points, expected_epoch=expected_epoch, wait=wait
         )
@@ -124,7 +124,7 @@ def merge_segments(
         _show_preview(invocation, admin.preview_merge(topic, segment_ids, expected_epoch=expected_epoch))
         return
 
-    def submit(wait: bool) -> results.Operation | None:
+    def submit(wait: bool) -> rest.Operation | None:
         return admin.merge(topic, segment_ids, expected_epoch=expected_epoch, wait=wait)
 
     _change_layout(invocation, f"merge of segments {', '.join(map(str, segment_ids))}", topic, wait, submit)
@@ -159,7 +159,7 @@ def rebucket_segment(
         )
         return
 
-    def submit(wait: bool) -> results.Operation | None:
+    def submit(wait: bool) -> rest.Operation | None:
         return admin.rebucket(topic, segment_id, buckets, expected_epoch=expected_epoch, wait=wait)
 
     _change_layout(invocation, f"rebucket of segment {segment_id}", topic, wait, submit)
@@ -238,7 +238,7 @@ def _change_layout(
     invocation.output.done(f"Finished {description} of {topic}", topic=str(topic))
 
 
-def _show_preview(invocation: Invocation, preview: results.LayoutChangePreview) -> None:
+def _show_preview(invocation: Invocation, preview: rest.LayoutChangePreview) -> None:
     """Print the segments that would be created and the assignments that would change."""
     if invocation.output.as_json:
         invocation.output.document(preview)
@@ -254,7 +254,7 @@ def _show_preview(invocation: Invocation, preview: results.LayoutChangePreview) 
     invocation.output.rows(moves, MOVE_COLUMNS, empty="No consumer assignments would change.")
 
 
-def _child_row(child: results.PlannedSegment) -> dict[str, Any]:
+def _child_row(child: rest.PlannedSegment) -> dict[str, Any]:
     rates: Mapping[str, object] = child["estimatedRates"] or {}
     return {
         "segment": child["segmentId"],

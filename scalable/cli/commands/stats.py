@@ -11,9 +11,9 @@ from scalable.cli.invocation import Invocation, fetch_all, with_admin
 from scalable.cli.output import format_timestamp
 from scalable.cli.params import DURATION, NAMESPACE, TARGET, Target, limit_option
 from scalable.client import Admin
-from scalable.client.admin import results
 from scalable.client.admin.stats import SubscriptionSort
 from scalable.domain.names import NamespaceName, TopicName
+from scalable.wire import rest
 
 HISTORY_COLUMNS = ("time", "msgRateIn", "msgRateOut", "msgBacklog", "storageSize", "activeSegments")
 SUBSCRIPTION_COLUMNS = (
@@ -86,7 +86,7 @@ def subscriptions(
 ) -> None:
     """List subscriptions across topics, with their backlog and lag."""
 
-    def fetch_page(size: int, offset: int) -> list[results.SubscriptionSummary]:
+    def fetch_page(size: int, offset: int) -> list[rest.SubscriptionSummary]:
         page = admin.search_subscriptions(str(namespace or ""), limit=size, offset=offset, **criteria)
         return page["subscriptions"]
 

@@ -17,9 +17,9 @@ from scalable.cli.params import (
     yes_option,
 )
 from scalable.client import Admin
-from scalable.client.admin import results
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.checkpoint import checkpoint_from_text
+from scalable.wire import rest
 
 KINDS = click.Choice(["STREAM", "QUEUE", "CHECKPOINT"], case_sensitive=False)
 subscription_option = click.option("-s", "--subscription", required=True, help="Subscription name.")
@@ -127,7 +127,7 @@ def peek(invocation: Invocation, admin: Admin, topic: TopicName, subscription: s
     invocation.output.rows(rows, ("segmentId", "offset", "key", "value"), empty="No messages.")
 
 
-def _decode_value(message: results.PeekedMessage) -> str | None:
+def _decode_value(message: rest.PeekedMessage) -> str | None:
     """Decode the value as UTF-8, falling back to its base64 form."""
     value = message["value"]
     try:
@@ -295,7 +295,7 @@ def import_checkpoint(invocation: Invocation, admin: Admin, topic: TopicName, fi
     click.echo(admin.import_checkpoint(topic, file.read()).to_text())
 
 
-def _show_result(invocation: Invocation, message: str, preview: results.SeekPreview | None) -> None:
+def _show_result(invocation: Invocation, message: str, preview: rest.SeekPreview | None) -> None:
     if preview is None:
         invocation.output.done(message)
     else:

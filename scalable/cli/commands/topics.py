@@ -25,10 +25,10 @@ from scalable.cli.params import (
     yes_option,
 )
 from scalable.client import Admin
-from scalable.client.admin import results
 from scalable.client.admin.tenants import Sort, TopicState
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.checkpoint import checkpoint_from_text
+from scalable.wire import rest
 
 SEGMENT_COLUMNS = ("segment", "state", "range", "parents", "children", "created epoch", "sealed epoch")
 SUMMARY_COLUMNS = ("name", "epoch", "activeSegments", "sealedSegments", "state", "msgRateIn")
@@ -99,11 +99,11 @@ def get_metadata(invocation: Invocation, admin: Admin, topic: TopicName) -> None
         invocation.output.rows(_segment_rows(body), SEGMENT_COLUMNS, empty="No segments.")
 
 
-def _without_segments(body: results.Topic) -> dict[str, Any]:
+def _without_segments(body: rest.Topic) -> dict[str, Any]:
     return {key: value for key, value in body.items() if key != "segments"}
 
 
-def _segment_rows(body: results.Topic) -> list[dict[str, Any]]:
+def _segment_rows(body: rest.Topic) -> list[dict[str, Any]]:
     segments = sorted(body["segments"].values(), key=lambda segment: segment["segmentId"])
     return [
         {
@@ -131,7 +131,7 @@ def stats(invocation: Invocation, admin: Admin, topic: TopicName) -> None:
         _show_stats(invocation, body)
 
 
-def _show_stats(invocation: Invocation, body: results.TopicStats) -> None:
+def _show_stats(invocation: Invocation, body: rest.TopicStats) -> None:
     nested = {"layout", "subscriptions", "producers", "connectedProducers", "autoScale"}
     invocation.output.document(
         {key: value for key, value in body.items() if key not in nested}

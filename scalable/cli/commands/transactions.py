@@ -9,8 +9,8 @@ import click
 from scalable.cli.invocation import Invocation, fetch_all, with_admin
 from scalable.cli.params import DURATION, limit_option
 from scalable.client import Admin
-from scalable.client.admin import results
 from scalable.domain.transactions import TransactionState
+from scalable.wire import rest
 
 COLUMNS = ("transactionId", "owner", "label", "ageMs")
 STATE_COLUMNS = {"OPEN": ("blocked",), "ABORTED": ("abortReason",)}
@@ -87,6 +87,6 @@ def list_transactions(
     invocation.output.rows([_row(each) for each in found], columns, empty=f"No {state.lower()} transactions.")
 
 
-def _row(transaction: results.TransactionInfo) -> dict[str, Any]:
+def _row(transaction: rest.TransactionInfo) -> dict[str, Any]:
     blocked = sum(len(topic["blockedSubscriptions"]) for topic in transaction["topics"])
     return {**transaction, "blocked": blocked}

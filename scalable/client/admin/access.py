@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Literal
 
-from scalable.client.admin import results
 from scalable.client.admin.http import (
     TENANT_ROOT,
     Json,
@@ -16,6 +15,7 @@ from scalable.client.admin.http import (
     topic_path,
 )
 from scalable.domain.names import TopicName
+from scalable.wire import rest
 
 # Permissions, tokens and the audit log
 
@@ -29,13 +29,11 @@ AUDIT_PATH = "/admin/v2/audit"
 class AccessAdmin(RestClient):
     """Access control methods of `Admin`."""
 
-    def get_identity(self) -> results.Identity:
+    def get_identity(self) -> rest.Identity:
         """Return the caller's role and its permissions in each scope."""
-        return self._result(results.Identity, "GET", "/admin/v2/identity")
+        return self._result(rest.Identity, "GET", "/admin/v2/identity")
 
-    def search_grants(
-        self, search: str = "", *, limit: int = 100, offset: int = 0
-    ) -> list[results.RoleGrant]:
+    def search_grants(self, search: str = "", *, limit: int = 100, offset: int = 0) -> list[rest.RoleGrant]:
         """Return the grants in all tenants, ordered by role. Requires a superuser.
 
         Args:
@@ -106,7 +104,7 @@ class AccessAdmin(RestClient):
         """Remove a role's grant on a topic. Inherited grants remain."""
         self._call("DELETE", topic_path(topic, "permissions", role))
 
-    def mint_token(self, role: str, *, ttl_seconds: float | None = None) -> results.IssuedToken:
+    def mint_token(self, role: str, *, ttl_seconds: float | None = None) -> rest.IssuedToken:
         """Create a token. Unlike other writes, this is not retried if the response is lost.
 
         Args:
@@ -117,10 +115,10 @@ class AccessAdmin(RestClient):
             An object with `id`, `token` and `expiresAtMs`.
         """
         return self._result(
-            results.IssuedToken, "POST", TOKEN_ROOT, json={"role": role, "ttlSeconds": ttl_seconds}
+            rest.IssuedToken, "POST", TOKEN_ROOT, json={"role": role, "ttlSeconds": ttl_seconds}
         )
 
-    def list_tokens(self, *, limit: int = 100, offset: int = 0) -> list[results.TokenInfo]:
+    def list_tokens(self, *, limit: int = 100, offset: int = 0) -> list[rest.TokenInfo]:
         """Return the metadata of minted tokens, newest first.
 
         Args:
@@ -154,7 +152,7 @@ class AccessAdmin(RestClient):
         before_id: int | None = None,
         limit: int = 100,
         offset: int = 0,
-    ) -> list[results.AuditEvent]:
+    ) -> list[rest.AuditEvent]:
         """Return audit events, newest first. Requires a superuser.
 
         Args:
@@ -195,7 +193,7 @@ USER_ROOT = "/admin/v2/users"
 class UserAdmin(RestClient):
     """User methods of `Admin`. They require a superuser."""
 
-    def list_users(self, search: str = "", *, limit: int = 100, offset: int = 0) -> list[results.User]:
+    def list_users(self, search: str = "", *, limit: int = 100, offset: int = 0) -> list[rest.User]:
         """Return the console's users, ordered by name.
 
         Args:

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from scalable.client.admin import results
 from scalable.client.admin.http import RestClient, join_path, page_items, topic_path
 from scalable.domain.attached import Mode
 from scalable.domain.names import TopicName
+from scalable.wire import rest
 
 ATTACHMENT_ROOT = "/admin/v2/scalable-attachments"
 
@@ -83,25 +83,25 @@ class AttachmentAdmin(RestClient):
         """
         self._call("DELETE", _cluster_path(name), params={"force": str(force).lower()})
 
-    def list_attached_clusters(self) -> list[results.AttachedCluster]:
+    def list_attached_clusters(self) -> list[rest.AttachedCluster]:
         """Return the attached Pulsar clusters, ordered by name."""
         return page_items(self._json("GET", ATTACHMENT_ROOT), "clusters")
 
-    def get_attached_cluster(self, name: str) -> results.AttachedCluster:
+    def get_attached_cluster(self, name: str) -> rest.AttachedCluster:
         """Return an attached cluster's settings and state.
 
         Raises:
             AttachedClusterNotFound: The cluster is not attached.
         """
-        return self._result(results.AttachedCluster, "GET", _cluster_path(name))
+        return self._result(rest.AttachedCluster, "GET", _cluster_path(name))
 
-    def get_attachment(self, topic: TopicName | str) -> results.Attachment:
+    def get_attachment(self, topic: TopicName | str) -> rest.Attachment:
         """Return an attached topic's mode and freshness.
 
         Raises:
             TopicNotAttached: The topic is a local one.
         """
-        return self._result(results.Attachment, "GET", topic_path(topic, "attachment"))
+        return self._result(rest.Attachment, "GET", topic_path(topic, "attachment"))
 
     def set_attachment_mode(self, topic: TopicName | str, mode: Mode | None) -> None:
         """Set an attached topic's own mode.

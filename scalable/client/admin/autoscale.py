@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from scalable.client.admin import results
 from scalable.client.admin.http import Json, RestClient, decode_body, page_items, topic_path
 from scalable.domain.autoscale.decision import DecisionKind
 from scalable.domain.names import TopicName
 from scalable.domain.operations import OperationStatus
+from scalable.wire import rest
 
 
 class AutoscaleAdmin(RestClient):
@@ -17,7 +17,7 @@ class AutoscaleAdmin(RestClient):
 
     def simulate_policy(
         self, topic: TopicName | str, override: Mapping[str, Any], *, window_seconds: int = 3_600
-    ) -> results.Simulation | None:
+    ) -> rest.Simulation | None:
         """Compare a topic's policy with another on its recorded load. Nothing is changed.
 
         Args:
@@ -35,7 +35,7 @@ class AutoscaleAdmin(RestClient):
         """
         path, params = topic_path(topic, "autoScalePolicy", "simulate"), {"windowSeconds": window_seconds}
         response = self._call("POST", path, params=params, json=dict(override))
-        result: results.Simulation | None = decode_body(response) if response.content else None
+        result: rest.Simulation | None = decode_body(response) if response.content else None
         return result
 
     def search_decisions(
@@ -48,7 +48,7 @@ class AutoscaleAdmin(RestClient):
         from_ms: int = 0,
         limit: int = 100,
         offset: int = 0,
-    ) -> list[results.TopicDecision]:
+    ) -> list[rest.TopicDecision]:
         """Return the autoscale decisions of the topics that the caller can look up, newest first.
 
         Args:
@@ -74,7 +74,7 @@ class AutoscaleAdmin(RestClient):
         status: OperationStatus | None = None,
         limit: int = 100,
         offset: int = 0,
-    ) -> list[results.Operation]:
+    ) -> list[rest.Operation]:
         """Return the operations of the topics that the caller can look up, newest first.
 
         Args:

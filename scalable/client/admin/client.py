@@ -9,7 +9,6 @@ from typing import Any
 
 import msgspec
 
-from scalable.client.admin import results
 from scalable.client.admin.access import AccessAdmin, UserAdmin
 from scalable.client.admin.attached import AttachmentAdmin
 from scalable.client.admin.autoscale import AutoscaleAdmin
@@ -38,6 +37,7 @@ from scalable.client.admin.transactions import TransactionAdmin
 from scalable.domain.errors import OperationWaitLimit
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.checkpoint import Checkpoint, checkpoint_from_json
+from scalable.wire import rest
 
 _BATCH_HEADER = struct.Struct(">QI")
 
@@ -92,7 +92,7 @@ class Admin(
     """A thread-safe, blocking client for the REST API.
 
     Topics are `name` or `tenant/namespace/name`, and namespaces `tenant/namespace`. Results are the
-    decoded JSON responses, with the types in `scalable.client.admin.results`. Requests fail over between
+    decoded JSON responses, with the types in `scalable.wire.rest`. Requests fail over between
     nodes. Writes carry an idempotency key, so a retry is applied only once.
 
     The methods for retention, session grace, quotas and policies take a `scope`: a topic, or a
@@ -152,9 +152,9 @@ class Admin(
         params = {"numInitialSegments": initial_segments, "recreate": recreate}
         self._call("PUT", topic_path(topic), params=params, json=dict(properties) if properties else None)
 
-    def get_topic(self, topic: TopicName | str) -> results.Topic:
+    def get_topic(self, topic: TopicName | str) -> rest.Topic:
         """Return a topic's epoch, segments, properties and policy."""
-        return self._result(results.Topic, "GET", topic_path(topic))
+        return self._result(rest.Topic, "GET", topic_path(topic))
 
     def set_properties(
         self, topic: TopicName | str, properties: Mapping[str, str], *, expected_epoch: int | None = None
@@ -258,7 +258,7 @@ class Admin(
         boundaries: Sequence[int] | None = None,
         expected_epoch: int | None = None,
         wait: bool = True,
-    ) -> results.Operation | None:
+    ) -> rest.Operation | None:
         """Split an active segment into two or more children.
 
         Args:
@@ -291,7 +291,7 @@ class Admin(
         *,
         expected_epoch: int | None = None,
         wait: bool = True,
-    ) -> results.Operation | None:
+    ) -> rest.Operation | None:
         """Merge adjacent segments into one.
 
         Args:
@@ -323,7 +323,7 @@ class Admin(
         *,
         expected_epoch: int | None = None,
         wait: bool = True,
-    ) -> results.Operation | None:
+    ) -> rest.Operation | None:
         """Replace a segment with one that has the same range and a different number of entry buckets.
 
         Args:
@@ -351,20 +351,20 @@ class Admin(
 
     def _change_layout(
         self, path: str, body: Json | None, expected_epoch: int | None, wait: bool, **params: int
-    ) -> results.Operation | None:
+    ) -> rest.Operation | None:
         params |= epoch_params(expected_epoch)
         headers = {} if wait else {"Prefer": "respond-async"}
         response = self._call("POST", path, params=params, json=body, headers=headers)
         if response.status_code != 202:
             return None
-        operation: results.Operation = decode_body(response)
+        operation: rest.Operation = decode_body(response)
         if wait:
             raise OperationWaitLimit(operation_id=str(operation["operationId"]), wait_seconds=30.0)
         return operation
 
     def list_operations(
         self, topic: TopicName | str, *, limit: int = 100, offset: int = 0, unfinished: bool = False
-    ) -> list[results.Operation]:
+    ) -> list[rest.Operation]:
         """Return a topic's splits, merges and rebuckets, newest first.
 
         Args:
@@ -376,27 +376,27 @@ class Admin(
         params: Json = {"limit": limit, "offset": offset, **({"unfinished": "true"} if unfinished else {})}
         return page_items(self._json("GET", topic_path(topic, "operations"), params=params), "operations")
 
-    def get_operation(self, topic: TopicName | str, operation_id: str) -> results.Operation:
+    def get_operation(self, topic: TopicName | str, operation_id: str) -> rest.Operation:
         """Return an operation's kind, phase, outcome, actor, reason and timings.
 
         Raises:
             OperationNotFound: The operation does not exist.
         """
-        return self._result(results.Operation, "GET", topic_path(topic, "operations", operation_id))
+        return self._result(rest.Operation, "GET", topic_path(topic, "operations", operation_id))
 
-    def abort_operation(self, topic: TopicName | str, operation_id: str) -> results.Operation:
+    def abort_operation(self, topic: TopicName | str, operation_id: str) -> rest.Operation:
         """Abort an operation that has not sealed its segments yet, and return it.
 
         Raises:
             OperationNotAbortable: It is too late to abort the operation.
         """
-        return self._result(results.Operation, "POST", topic_path(topic, "operations", operation_id, "abort"))
+        return self._result(rest.Operation, "POST", topic_path(topic, "operations", operation_id, "abort"))
 
     # Autoscaler
 
     def list_decisions(
         self, topic: TopicName | str, *, limit: int = 100, offset: int = 0, before_id: int | None = None
-    ) -> list[results.Decision]:
+    ) -> list[rest.Decision]:
         """Return the autoscaler's decisions for a topic, newest first.
 
         Args:
@@ -410,7 +410,7 @@ class Admin(
 
     def preview_decision(
         self, topic: TopicName | str, policy: Mapping[str, Any] | None = None
-    ) -> results.DecisionPreview:
+    ) -> rest.DecisionPreview:
         """Return the decision that the autoscaler would make now, without applying it.
 
         Args:
@@ -425,16 +425,16 @@ class Admin(
         """
         body = None if policy is None else dict(policy)
         return self._result(
-            results.DecisionPreview, "POST", topic_path(topic, "decisions", "preview"), json=body
+            rest.DecisionPreview, "POST", topic_path(topic, "decisions", "preview"), json=body
         )
 
-    def get_loads(self, topic: TopicName | str) -> results.Loads:
+    def get_loads(self, topic: TopicName | str) -> rest.Loads:
         """Return each segment's rates, the load pipeline's watermark and whether load data is available."""
-        return self._result(results.Loads, "GET", topic_path(topic, "loads"))
+        return self._result(rest.Loads, "GET", topic_path(topic, "loads"))
 
     def get_load_history(
         self, topic: TopicName | str, *, from_ms: int, to_ms: int, segment_id: int | None = None
-    ) -> list[results.LoadRollup]:
+    ) -> list[rest.LoadRollup]:
         """Return load rollups. Their resolution falls with age from 1 minute to 10 minutes to 1 hour.
 
         Args:
@@ -450,9 +450,9 @@ class Admin(
 
     # Messages
 
-    def get_positions(self, topic: TopicName | str) -> results.TopicPositions:
+    def get_positions(self, topic: TopicName | str) -> rest.TopicPositions:
         """Return a topic's incarnation and epoch, and each segment's offsets, state and lineage."""
-        return self._result(results.TopicPositions, "GET", topic_path(topic, "positions"))
+        return self._result(rest.TopicPositions, "GET", topic_path(topic, "positions"))
 
     def read_batches(
         self,
@@ -525,7 +525,7 @@ class Admin(
 
     def list_producers(
         self, topic: TopicName | str, *, limit: int = 100, offset: int = 0
-    ) -> list[results.ProducerState]:
+    ) -> list[rest.ProducerState]:
         """Return the producers that have deduplication state, sorted by name and role.
 
         Args:
@@ -549,7 +549,7 @@ class Admin(
 
     # Load pipeline (system role)
 
-    def report_loads(self, report: Mapping[str, Any]) -> results.ReportOutcome:
+    def report_loads(self, report: Mapping[str, Any]) -> rest.ReportOutcome:
         """Store segment rates without moving the watermark. Requires the system role.
 
         Args:
@@ -558,7 +558,7 @@ class Admin(
         Returns:
             The numbers of written, unchanged and unknown entries.
         """
-        return self._result(results.ReportOutcome, "POST", f"{LOAD_ROOT}/reports", **_bulk_body(dict(report)))
+        return self._result(rest.ReportOutcome, "POST", f"{LOAD_ROOT}/reports", **_bulk_body(dict(report)))
 
     def report_load_progress(self, progress: Mapping[str, Any]) -> None:
         """Record a completed micro-batch and advance the watermark. Requires the system role.

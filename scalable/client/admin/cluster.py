@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from scalable.client.admin import results
 from scalable.client.admin.http import RestClient, join_path, page_items
+from scalable.wire import rest
 
 SCHEDULE_ROOT = "/admin/v2/schedules"
 
@@ -11,13 +11,13 @@ SCHEDULE_ROOT = "/admin/v2/schedules"
 class ClusterAdmin(RestClient):
     """Health and schedule methods of `Admin`."""
 
-    def get_health(self) -> results.Health:
+    def get_health(self) -> rest.Health:
         """Return the cluster's health. Only superusers and the system role receive the components.
 
         Raises:
             Unavailable: The node cannot reach PostgreSQL.
         """
-        return self._result(results.Health, "GET", "/admin/v2/scalable-cluster/health")
+        return self._result(rest.Health, "GET", "/admin/v2/scalable-cluster/health")
 
     def report_restart(self, kind: str, name: str, *, error: str = "") -> None:
         """Count a restart in the cluster's health. Requires the system role.
@@ -32,7 +32,7 @@ class ClusterAdmin(RestClient):
         body = {"kind": kind, "name": name, "error": error}
         self._call("POST", "/admin/v2/scalable-cluster/restarts", json=body)
 
-    def list_schedules(self) -> list[results.Schedule]:
+    def list_schedules(self) -> list[rest.Schedule]:
         """Return the periodic tasks, ordered by name. Requires a superuser."""
         return page_items(self._json("GET", SCHEDULE_ROOT), "schedules")
 

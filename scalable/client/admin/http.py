@@ -83,7 +83,7 @@ class RestClient:
         self._http.get().close()
 
     def _result(self, result_type: type[ResultT], method: str, path: str, **request: Any) -> ResultT:
-        """Return the response as one of the types in `results`."""
+        """Return the response as one of the types in `scalable.wire.rest`."""
         return result_type(**self._object(method, path, **request))
 
     def _object(self, method: str, path: str, **request: Any) -> Json:

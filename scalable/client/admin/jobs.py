@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Literal
 
-from scalable.client.admin import results
 from scalable.client.admin.http import Json, RestClient, join_path, page_items
+from scalable.wire import rest
 
 JobKind = Literal["daily_report", "compact", "policy_replay"]
 JOB_ROOT = "/admin/v2/jobs"
@@ -15,7 +15,7 @@ JOB_ROOT = "/admin/v2/jobs"
 class JobAdmin(RestClient):
     """Batch job methods of `Admin`. They require a superuser."""
 
-    def start_job(self, kind: JobKind, options: Mapping[str, Any] | None = None) -> results.Job:
+    def start_job(self, kind: JobKind, options: Mapping[str, Any] | None = None) -> rest.Job:
         """Start a Spark batch job and return it. Requires a superuser.
 
         Args:
@@ -28,11 +28,11 @@ class JobAdmin(RestClient):
             MalformedPolicy: A policy field cannot be parsed.
             PolicyInvalid: The policy's values are out of range or inconsistent.
         """
-        return self._result(results.Job, "POST", JOB_ROOT, json={"kind": kind, **(options or {})})
+        return self._result(rest.Job, "POST", JOB_ROOT, json={"kind": kind, **(options or {})})
 
     def list_jobs(
         self, *, kind: str = "", state: str = "", limit: int = 50, offset: int = 0
-    ) -> list[results.Job]:
+    ) -> list[rest.Job]:
         """Return batch jobs, newest first.
 
         Args:
@@ -47,22 +47,22 @@ class JobAdmin(RestClient):
             self._json("GET", JOB_ROOT, params={**params, "limit": limit, "offset": offset}), "jobs"
         )
 
-    def get_job(self, job_id: str) -> results.Job:
+    def get_job(self, job_id: str) -> rest.Job:
         """Return a job's state, progress and result.
 
         Raises:
             JobNotFound: The job does not exist.
         """
-        return self._result(results.Job, "GET", f"{JOB_ROOT}/{join_path(job_id)}")
+        return self._result(rest.Job, "GET", f"{JOB_ROOT}/{join_path(job_id)}")
 
-    def cancel_job(self, job_id: str) -> results.Job:
+    def cancel_job(self, job_id: str) -> rest.Job:
         """Cancel an unfinished job and return it.
 
         Raises:
             JobNotFound: The job does not exist.
             JobEnded: The job has already finished.
         """
-        return self._result(results.Job, "POST", f"{JOB_ROOT}/{join_path(job_id, 'cancel')}")
+        return self._result(rest.Job, "POST", f"{JOB_ROOT}/{join_path(job_id, 'cancel')}")
 
     def get_job_file(self, job_id: str, file: str) -> bytes:
         """Return the contents of a job's output file.

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, Literal
 
-from scalable.client.admin import results
 from scalable.client.admin.http import RestClient, topic_path
 from scalable.domain.names import TopicName
+from scalable.wire import rest
 
 
 class MessageAdmin(RestClient):
@@ -19,7 +19,7 @@ class MessageAdmin(RestClient):
         messages: Sequence[Mapping[str, Any]],
         *,
         transaction_id: str | None = None,
-    ) -> results.Published:
+    ) -> rest.Published:
         """Store all messages or none, in one HTTP request. Use a `Producer` for sustained traffic.
 
         Args:
@@ -36,9 +36,7 @@ class MessageAdmin(RestClient):
         """
         body = [dict(message) for message in messages]
         params = {} if transaction_id is None else {"transactionId": transaction_id}
-        return self._result(
-            results.Published, "POST", topic_path(topic, "messages"), json=body, params=params
-        )
+        return self._result(rest.Published, "POST", topic_path(topic, "messages"), json=body, params=params)
 
     def browse_messages(
         self,
@@ -53,7 +51,7 @@ class MessageAdmin(RestClient):
         cursor: str | None = None,
         count: int = 100,
         max_value_bytes: int = 4_096,
-    ) -> results.MessagePage:
+    ) -> rest.MessagePage:
         """Read a page of retained messages without a subscription.
 
         Args:
@@ -89,11 +87,9 @@ class MessageAdmin(RestClient):
             "maxValueBytes": max_value_bytes,
         }
         params = {name: value for name, value in options.items() if value is not None}
-        return self._result(results.MessagePage, "GET", topic_path(topic, "messages"), params=params)
+        return self._result(rest.MessagePage, "GET", topic_path(topic, "messages"), params=params)
 
-    def skip_corrupt_batch(
-        self, topic: TopicName | str, segment_id: int, offset: int
-    ) -> results.SkippedBatch:
+    def skip_corrupt_batch(self, topic: TopicName | str, segment_id: int, offset: int) -> rest.SkippedBatch:
         """Drop a corrupt or lost batch for all readers, and count its messages as dropped.
 
         This cannot be undone. Repeating it has no effect. Restart the consumers that stopped at the batch.
@@ -109,4 +105,4 @@ class MessageAdmin(RestClient):
             PulsarUnavailable: The server cannot tell whether the batch is lost.
         """
         path = topic_path(topic, "segments", str(segment_id), "skipCorruptBatch")
-        return self._result(results.SkippedBatch, "POST", path, params={"offset": offset})
+        return self._result(rest.SkippedBatch, "POST", path, params={"offset": offset})

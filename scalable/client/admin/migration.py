@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from scalable.client.admin import results
 from scalable.client.admin.http import RestClient, page_items, topic_path
 from scalable.domain.migration import SubscriptionMode
 from scalable.domain.names import TopicName
+from scalable.wire import rest
 
 
 class MigrationAdmin(RestClient):
@@ -20,7 +20,7 @@ class MigrationAdmin(RestClient):
         source: str | None = None,
         segments: int | None = None,
         subscription_types: Mapping[str, SubscriptionMode] | None = None,
-    ) -> results.Migration:
+    ) -> rest.Migration:
         """Start copying a Pulsar topic while its clients keep running. Requires a superuser.
 
         The new topic exists only after `cut_over_migration`.
@@ -39,7 +39,7 @@ class MigrationAdmin(RestClient):
             TopicMigrating: One of the topics is part of an unfinished migration.
         """
         body = {"source": source, "segments": segments, "subscriptionTypes": dict(subscription_types or {})}
-        return self._result(results.Migration, "POST", topic_path(topic, "migrate"), json=body)
+        return self._result(rest.Migration, "POST", topic_path(topic, "migrate"), json=body)
 
     def preview_migrate(
         self,
@@ -48,7 +48,7 @@ class MigrationAdmin(RestClient):
         source: str | None = None,
         segments: int | None = None,
         subscription_types: Mapping[str, SubscriptionMode] | None = None,
-    ) -> results.MigrationPreview:
+    ) -> rest.MigrationPreview:
         """Return what `migrate` would copy, or raise its errors. Nothing changes.
 
         Args:
@@ -59,9 +59,9 @@ class MigrationAdmin(RestClient):
         """
         body = {"source": source, "segments": segments, "subscriptionTypes": dict(subscription_types or {})}
         path = topic_path(topic, "migrate")
-        return self._result(results.MigrationPreview, "POST", path, params={"preview": "true"}, json=body)
+        return self._result(rest.MigrationPreview, "POST", path, params={"preview": "true"}, json=body)
 
-    def list_migrations(self, *, limit: int = 100, offset: int = 0) -> list[results.Migration]:
+    def list_migrations(self, *, limit: int = 100, offset: int = 0) -> list[rest.Migration]:
         """Return migrations, newest first.
 
         Args:
@@ -71,13 +71,13 @@ class MigrationAdmin(RestClient):
         page = self._json("GET", "/admin/v2/scalable-migrations", params={"limit": limit, "offset": offset})
         return page_items(page, "migrations")
 
-    def get_migration(self, topic: TopicName | str) -> results.Migration:
+    def get_migration(self, topic: TopicName | str) -> rest.Migration:
         """Return the state and progress of the latest migration to a topic.
 
         Raises:
             MigrationNotFound: The topic has no migration.
         """
-        return self._result(results.Migration, "GET", topic_path(topic, "migration"))
+        return self._result(rest.Migration, "GET", topic_path(topic, "migration"))
 
     def cut_over_migration(
         self,
@@ -86,7 +86,7 @@ class MigrationAdmin(RestClient):
         terminate_source: str,
         force: bool = False,
         subscription_types: Mapping[str, SubscriptionMode] | None = None,
-    ) -> results.Migration:
+    ) -> rest.Migration:
         """Start the cut-over, which terminates the source. This cannot be undone.
 
         A worker first finishes and verifies the copy. Poll `get_migration` until the state is COMPLETED
@@ -108,22 +108,22 @@ class MigrationAdmin(RestClient):
             "force": force,
             "subscriptionTypes": dict(subscription_types or {}),
         }
-        return self._result(results.Migration, "POST", topic_path(topic, "migration", "cutOver"), json=body)
+        return self._result(rest.Migration, "POST", topic_path(topic, "migration", "cutOver"), json=body)
 
-    def resume_migration(self, topic: TopicName | str) -> results.Migration:
+    def resume_migration(self, topic: TopicName | str) -> rest.Migration:
         """Continue a blocked migration from where it stopped.
 
         Raises:
             MigrationNotFound: The topic has no migration.
             MigrationStateConflict: The migration is not blocked.
         """
-        return self._result(results.Migration, "POST", topic_path(topic, "migration", "resume"))
+        return self._result(rest.Migration, "POST", topic_path(topic, "migration", "resume"))
 
-    def cancel_migration(self, topic: TopicName | str) -> results.Migration:
+    def cancel_migration(self, topic: TopicName | str) -> rest.Migration:
         """Cancel a migration. A worker deletes the copy and the holding subscription in Pulsar.
 
         Raises:
             MigrationNotFound: The topic has no migration.
             MigrationStateConflict: The migration has finished or is terminating the source.
         """
-        return self._result(results.Migration, "POST", topic_path(topic, "migration", "cancel"))
+        return self._result(rest.Migration, "POST", topic_path(topic, "migration", "cancel"))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from scalable.client.admin import results
 from scalable.client.admin.http import (
     RestClient,
     join_path,
@@ -11,6 +10,7 @@ from scalable.client.admin.http import (
 )
 from scalable.domain.names import NamespaceName, TopicName
 from scalable.domain.replication import ReplicationScope
+from scalable.wire import rest
 
 INSTALLATION_PATH = "/admin/v2/installation"
 PEERS_PATH = "/admin/v2/peers"
@@ -19,9 +19,9 @@ PEERS_PATH = "/admin/v2/peers"
 class ReplicationAdmin(RestClient):
     """Replication methods of `Admin`."""
 
-    def get_installation(self) -> results.Installation:
+    def get_installation(self) -> rest.Installation:
         """Return the identity of this installation."""
-        return self._result(results.Installation, "GET", INSTALLATION_PATH)
+        return self._result(rest.Installation, "GET", INSTALLATION_PATH)
 
     def set_peer(
         self,
@@ -55,17 +55,17 @@ class ReplicationAdmin(RestClient):
         }
         self._call("PUT", f"{PEERS_PATH}/{join_path(name)}", json=body)
 
-    def list_peers(self) -> list[results.Peer]:
+    def list_peers(self) -> list[rest.Peer]:
         """Return all peers with their state, rate and lag, if the caller can replicate anything."""
         return page_items(self._json("GET", PEERS_PATH), "peers")
 
-    def get_peer(self, name: str) -> results.Peer:
+    def get_peer(self, name: str) -> rest.Peer:
         """Return a peer, without its credentials. Requires a superuser.
 
         Raises:
             PeerNotFound: The peer does not exist.
         """
-        return self._result(results.Peer, "GET", f"{PEERS_PATH}/{join_path(name)}")
+        return self._result(rest.Peer, "GET", f"{PEERS_PATH}/{join_path(name)}")
 
     def delete_peer(self, name: str, *, force: bool = False) -> None:
         """Delete a peer. Requires a superuser.
@@ -159,7 +159,7 @@ class ReplicationAdmin(RestClient):
 
     def get_replication(
         self, scope: ReplicationScope | str | None = None, *, limit: int = 100, offset: int = 0
-    ) -> results.Replication:
+    ) -> rest.Replication:
         """Return the rules, and the state, rate, lag and gaps of each topic and peer.
 
         Args:
@@ -171,7 +171,7 @@ class ReplicationAdmin(RestClient):
         if scope is not None:
             name = _resolve(scope)
             params["topic" if isinstance(name, TopicName) else "namespace"] = name.path
-        return self._result(results.Replication, "GET", "/admin/v2/scalable-replication", params=params)
+        return self._result(rest.Replication, "GET", "/admin/v2/scalable-replication", params=params)
 
 
 def rule_path(scope: ReplicationScope | str, peer: str, *suffix: str) -> str:

@@ -7,10 +7,10 @@ from typing import cast
 
 import httpx
 
-from scalable.client.admin import results
 from scalable.client.admin.http import Json, RestClient, decode_body, join_path, page_items, topic_path
 from scalable.domain.errors import OperationWaitLimit
 from scalable.domain.names import SegmentName, TopicName
+from scalable.wire import rest
 
 # Admin operations that inspect layouts and preview changes to them
 
@@ -18,7 +18,7 @@ from scalable.domain.names import SegmentName, TopicName
 class LayoutAdmin(RestClient):
     """Layout methods of `Admin`."""
 
-    def locate(self, topic: TopicName | str, key: str, *, at_ms: int | None = None) -> results.KeyLocation:
+    def locate(self, topic: TopicName | str, key: str, *, at_ms: int | None = None) -> rest.KeyLocation:
         """Return a key's segment, its lineage and each subscription's progress through it.
 
         Args:
@@ -27,11 +27,11 @@ class LayoutAdmin(RestClient):
             at_ms: Use the layout at this Unix time in milliseconds instead of the current one.
         """
         params: Json = {"key": key} if at_ms is None else {"key": key, "atTime": at_ms}
-        return self._result(results.KeyLocation, "GET", topic_path(topic, "locate"), params=params)
+        return self._result(rest.KeyLocation, "GET", topic_path(topic, "locate"), params=params)
 
     def get_lineage(
         self, topic: TopicName | str, *, pruned: int = 1_000, pruned_offset: int = 0
-    ) -> results.Lineage:
+    ) -> rest.Lineage:
         """Return a topic's segment DAG as nodes and edges.
 
         Args:
@@ -40,11 +40,11 @@ class LayoutAdmin(RestClient):
             pruned_offset: How many pruned segments to skip.
         """
         params = {"pruned": pruned, "prunedOffset": pruned_offset}
-        return self._result(results.Lineage, "GET", topic_path(topic, "lineage"), params=params)
+        return self._result(rest.Lineage, "GET", topic_path(topic, "lineage"), params=params)
 
     def list_pruned_segments(
         self, topic: TopicName | str, *, limit: int = 100, offset: int = 0
-    ) -> list[results.SegmentNode]:
+    ) -> list[rest.SegmentNode]:
         """Return a topic's pruned segments, most recent first.
 
         Args:
@@ -55,13 +55,13 @@ class LayoutAdmin(RestClient):
         params = {"limit": limit, "offset": offset}
         return page_items(self._json("GET", topic_path(topic, "prunedSegments"), params=params), "segments")
 
-    def get_segment_stats(self, topic: TopicName | str, segment_id: int) -> results.SegmentStats:
+    def get_segment_stats(self, topic: TopicName | str, segment_id: int) -> rest.SegmentStats:
         """Return a segment's offsets, size, rates and subscriptions.
 
         Raises:
             SegmentNotFound: The segment does not exist.
         """
-        return self._result(results.SegmentStats, "GET", topic_path(topic, "segments", segment_id, "stats"))
+        return self._result(rest.SegmentStats, "GET", topic_path(topic, "segments", segment_id, "stats"))
 
     def preview_split(
         self,
@@ -70,7 +70,7 @@ class LayoutAdmin(RestClient):
         *,
         boundaries: Sequence[int] | None = None,
         expected_epoch: int | None = None,
-    ) -> results.LayoutChangePreview:
+    ) -> rest.LayoutChangePreview:
         """Return the children, rates and reassignments that `split` would produce, or raise its error.
 
         Args:
@@ -82,7 +82,7 @@ class LayoutAdmin(RestClient):
         body = {"boundaries": list(boundaries)} if boundaries is not None else None
         params = _preview_params(expected_epoch)
         return self._result(
-            results.LayoutChangePreview,
+            rest.LayoutChangePreview,
             "POST",
             topic_path(topic, "split", segment_id),
             params=params,
@@ -91,7 +91,7 @@ class LayoutAdmin(RestClient):
 
     def preview_merge(
         self, topic: TopicName | str, segment_ids: Sequence[int], *, expected_epoch: int | None = None
-    ) -> results.LayoutChangePreview:
+    ) -> rest.LayoutChangePreview:
         """Return the result that `merge` would produce, or raise its error.
 
         Args:
@@ -101,7 +101,7 @@ class LayoutAdmin(RestClient):
         """
         body = {"segmentIds": list(segment_ids)}
         return self._result(
-            results.LayoutChangePreview,
+            rest.LayoutChangePreview,
             "POST",
             topic_path(topic, "merge"),
             params=_preview_params(expected_epoch),
@@ -110,7 +110,7 @@ class LayoutAdmin(RestClient):
 
     def preview_rebucket(
         self, topic: TopicName | str, segment_id: int, bucket_count: int, *, expected_epoch: int | None = None
-    ) -> results.LayoutChangePreview:
+    ) -> rest.LayoutChangePreview:
         """Return the result that `rebucket` would produce, or raise its error.
 
         Args:
@@ -121,7 +121,7 @@ class LayoutAdmin(RestClient):
         """
         params = {**_preview_params(expected_epoch), "bucketCount": bucket_count}
         return self._result(
-            results.LayoutChangePreview, "POST", topic_path(topic, "rebucket", segment_id), params=params
+            rest.LayoutChangePreview, "POST", topic_path(topic, "rebucket", segment_id), params=params
         )
 
     def merge_pair(self, topic: TopicName | str, first_id: int, second_id: int) -> None:
@@ -130,7 +130,7 @@ class LayoutAdmin(RestClient):
 
     def retry_operation(
         self, topic: TopicName | str, operation_id: str, *, wait: bool = True
-    ) -> results.Operation | None:
+    ) -> rest.Operation | None:
         """Retry a failed or aborted operation. This can raise the errors of the original request.
 
         Args:
@@ -150,7 +150,7 @@ class LayoutAdmin(RestClient):
         response = self._call("POST", path, headers=headers)
         if wait:
             self._require_finished(response)
-        return None if response.status_code == 204 else cast("results.Operation", decode_body(response))
+        return None if response.status_code == 204 else cast("rest.Operation", decode_body(response))
 
     def _require_finished(self, response: httpx.Response) -> None:
         if response.status_code == 202:
@@ -172,7 +172,7 @@ class TopologyAdmin(RestClient):
 
     def get_load_map(
         self, topic: TopicName | str, *, window_seconds: int = 3_600, within_segments: bool = False
-    ) -> results.LoadMap:
+    ) -> rest.LoadMap:
         """Return load by hash range and time, relative to the current split thresholds.
 
         Args:
@@ -181,11 +181,11 @@ class TopologyAdmin(RestClient):
             within_segments: Whether to divide wide segments into several rows.
         """
         params = {"windowSeconds": window_seconds, "withinSegments": str(within_segments).lower()}
-        return self._result(results.LoadMap, "GET", topic_path(topic, "loadMap"), params=params)
+        return self._result(rest.LoadMap, "GET", topic_path(topic, "loadMap"), params=params)
 
     def get_split_points(
         self, topic: TopicName | str, segment_id: int, *, parts: int = 2
-    ) -> results.SplitPoints:
+    ) -> rest.SplitPoints:
         """Return boundaries for `split` that divide a segment's incoming messages equally.
 
         Args:
@@ -198,9 +198,9 @@ class TopologyAdmin(RestClient):
             SegmentTooNarrow: The segment covers a single hash.
         """
         path = topic_path(topic, "segments", segment_id, "splitPoints")
-        return self._result(results.SplitPoints, "GET", path, params={"parts": parts})
+        return self._result(rest.SplitPoints, "GET", path, params={"parts": parts})
 
-    def get_backlogs(self, topic: TopicName | str, *, segment_id: int | None = None) -> results.Backlogs:
+    def get_backlogs(self, topic: TopicName | str, *, segment_id: int | None = None) -> rest.Backlogs:
         """Return each segment's largest backlog, size and consumers.
 
         Args:
@@ -208,7 +208,7 @@ class TopologyAdmin(RestClient):
             segment_id: Also return each subscription's state in this segment.
         """
         params = {} if segment_id is None else {"segmentId": segment_id}
-        return self._result(results.Backlogs, "GET", topic_path(topic, "backlogs"), params=params)
+        return self._result(rest.Backlogs, "GET", topic_path(topic, "backlogs"), params=params)
 
 
 # Admin operations on single segments, equivalent to Pulsar's broker-to-broker calls

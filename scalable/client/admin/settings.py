@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import Any
 
-from scalable.client.admin import results
 from scalable.client.admin.http import (
     Json,
     RestClient,
@@ -18,6 +17,7 @@ from scalable.client.admin.http import (
 from scalable.domain.names import NamespaceName, SettingScope, TopicName
 from scalable.domain.quotas import QuotaAction
 from scalable.domain.storage import StorageBackend
+from scalable.wire import rest
 
 
 class SettingsAdmin(RestClient):
@@ -25,13 +25,13 @@ class SettingsAdmin(RestClient):
 
     # Retention and session grace
 
-    def get_retention(self, scope: SettingScope | str) -> results.RetentionSetting:
+    def get_retention(self, scope: SettingScope | str) -> rest.RetentionSetting:
         """Return the retention of a topic or namespace.
 
         Returns:
             `retentionSeconds` (None if inherited), and `effective` with its `value` and `source`.
         """
-        return self._result(results.RetentionSetting, "GET", scope_path(scope, "retentionPolicy"))
+        return self._result(rest.RetentionSetting, "GET", scope_path(scope, "retentionPolicy"))
 
     def set_retention(self, scope: SettingScope | str, seconds: int) -> None:
         """Set how long messages are kept after every subscription has consumed them. -1 is forever."""
@@ -41,13 +41,13 @@ class SettingsAdmin(RestClient):
         """Make a topic or namespace inherit its retention."""
         self._call("DELETE", scope_path(scope, "retentionPolicy"))
 
-    def get_session_grace(self, scope: SettingScope | str) -> results.SessionGraceSetting:
+    def get_session_grace(self, scope: SettingScope | str) -> rest.SessionGraceSetting:
         """Return the session grace of a topic or namespace.
 
         Returns:
             `sessionGraceSeconds` (None if inherited), and `effective` with its `value` and `source`.
         """
-        return self._result(results.SessionGraceSetting, "GET", scope_path(scope, "sessionGrace"))
+        return self._result(rest.SessionGraceSetting, "GET", scope_path(scope, "sessionGrace"))
 
     def set_session_grace(self, scope: SettingScope | str, seconds: float) -> None:
         """Set how long a disconnected consumer keeps its segments."""
@@ -59,17 +59,17 @@ class SettingsAdmin(RestClient):
 
     # Quotas, message TTL and subscription expiry
 
-    def get_quota(self, topic: TopicName | str) -> results.QuotaStatus:
+    def get_quota(self, topic: TopicName | str) -> rest.QuotaStatus:
         """Return a topic's limits, its usage and the counts of deleted messages."""
-        return self._result(results.QuotaStatus, "GET", topic_path(topic, "quota"))
+        return self._result(rest.QuotaStatus, "GET", topic_path(topic, "quota"))
 
-    def get_namespace_quota(self, namespace: str) -> results.NamespaceQuotaStatus:
+    def get_namespace_quota(self, namespace: str) -> rest.NamespaceQuotaStatus:
         """Return a namespace's limits, its size and its largest topics.
 
         Raises:
             NamespaceNotFound: The namespace does not exist.
         """
-        return self._result(results.NamespaceQuotaStatus, "GET", namespace_path(namespace, "quota"))
+        return self._result(rest.NamespaceQuotaStatus, "GET", namespace_path(namespace, "quota"))
 
     def set_quota(
         self,
@@ -122,9 +122,9 @@ class SettingsAdmin(RestClient):
 
     # Storage policies
 
-    def get_storage_policy(self, scope: SettingScope | str) -> results.StoragePolicy:
+    def get_storage_policy(self, scope: SettingScope | str) -> rest.StoragePolicy:
         """Return the storage backend of a topic or namespace, and its retained bytes in each backend."""
-        return self._result(results.StoragePolicy, "GET", scope_path(scope, "storagePolicy"))
+        return self._result(rest.StoragePolicy, "GET", scope_path(scope, "storagePolicy"))
 
     def set_storage_policy(self, scope: SettingScope | str, backend: StorageBackend) -> None:
         """Store new messages in `postgres` or `pulsar`. Stored messages stay where they are.
@@ -170,13 +170,11 @@ class SettingsAdmin(RestClient):
         """Make a topic or namespace inherit its autoscale policy. See `set_policy` for `expected_epoch`."""
         self._call("DELETE", _policy_path(scope), params=_policy_params(scope, expected_epoch))
 
-    def get_effective_policy(self, scope: SettingScope | str) -> results.EffectivePolicy:
+    def get_effective_policy(self, scope: SettingScope | str) -> rest.EffectivePolicy:
         """Return the resolved autoscale policy of a topic or namespace, and the source of each field."""
-        return self._result(results.EffectivePolicy, "GET", _policy_path(scope, "effective"))
+        return self._result(rest.EffectivePolicy, "GET", _policy_path(scope, "effective"))
 
-    def preview_namespace_policy(
-        self, namespace: str, override: Mapping[str, Any]
-    ) -> results.EffectivePolicy:
+    def preview_namespace_policy(self, namespace: str, override: Mapping[str, Any]) -> rest.EffectivePolicy:
         """Return the effective policy that a namespace would have with an override, without saving it.
 
         Raises:
@@ -184,11 +182,11 @@ class SettingsAdmin(RestClient):
             PolicyInvalid: The policy's values are out of range or inconsistent.
         """
         path = _policy_path(NamespaceName.parse(namespace), "preview")
-        return self._result(results.EffectivePolicy, "POST", path, json=dict(override))
+        return self._result(rest.EffectivePolicy, "POST", path, json=dict(override))
 
     # The same methods for a namespace that is given as a string
 
-    def get_namespace_retention(self, namespace: str) -> results.RetentionSetting:
+    def get_namespace_retention(self, namespace: str) -> rest.RetentionSetting:
         """Call `get_retention` for the namespace `tenant/namespace`."""
         return self.get_retention(NamespaceName.parse(namespace))
 
@@ -200,7 +198,7 @@ class SettingsAdmin(RestClient):
         """Call `remove_retention` for the namespace `tenant/namespace`."""
         self.remove_retention(NamespaceName.parse(namespace))
 
-    def get_namespace_session_grace(self, namespace: str) -> results.SessionGraceSetting:
+    def get_namespace_session_grace(self, namespace: str) -> rest.SessionGraceSetting:
         """Call `get_session_grace` for the namespace `tenant/namespace`."""
         return self.get_session_grace(NamespaceName.parse(namespace))
 
@@ -238,7 +236,7 @@ class SettingsAdmin(RestClient):
         """Call `remove_quota` for the namespace `tenant/namespace`."""
         self.remove_quota(NamespaceName.parse(namespace), only=only)
 
-    def get_namespace_storage_policy(self, namespace: str) -> results.StoragePolicy:
+    def get_namespace_storage_policy(self, namespace: str) -> rest.StoragePolicy:
         """Call `get_storage_policy` for the namespace `tenant/namespace`."""
         return self.get_storage_policy(NamespaceName.parse(namespace))
 
@@ -262,7 +260,7 @@ class SettingsAdmin(RestClient):
         """Call `remove_policy` for the namespace `tenant/namespace`."""
         self.remove_policy(NamespaceName.parse(namespace))
 
-    def get_effective_namespace_policy(self, namespace: str) -> results.EffectivePolicy:
+    def get_effective_namespace_policy(self, namespace: str) -> rest.EffectivePolicy:
         """Call `get_effective_policy` for the namespace `tenant/namespace`."""
         return self.get_effective_policy(NamespaceName.parse(namespace))
 

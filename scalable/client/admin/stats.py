@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Literal
 
-from scalable.client.admin import results
 from scalable.client.admin.http import Json, RestClient, topic_path
 from scalable.domain.names import TopicName
+from scalable.wire import rest
 
 STATS_ROOT = "/admin/v2/scalable-stats"
 SUBSCRIPTIONS_ROOT = "/admin/v2/scalable-subscriptions"
@@ -16,13 +16,13 @@ SubscriptionSort = Literal["name", "rate", "backlog", "lag"]
 class StatsAdmin(RestClient):
     """Stats methods of `Admin`."""
 
-    def get_stats_summary(self, topic: TopicName | str) -> results.StatsSummary:
+    def get_stats_summary(self, topic: TopicName | str) -> rest.StatsSummary:
         """Return a topic's current rates, size and lag, without the per-segment detail of `get_stats`."""
-        return self._result(results.StatsSummary, "GET", topic_path(topic, "stats", "summary"))
+        return self._result(rest.StatsSummary, "GET", topic_path(topic, "stats", "summary"))
 
     def get_stats_history(
         self, topic: TopicName | str, *, window_seconds: int = 3_600, subscription: str | None = None
-    ) -> results.StatsHistory:
+    ) -> rest.StatsHistory:
         """Return a topic's throughput, backlog, storage and segment count over time.
 
         Args:
@@ -36,19 +36,19 @@ class StatsAdmin(RestClient):
         params: Json = {"windowSeconds": window_seconds}
         if subscription is not None:
             params["subscription"] = subscription
-        return self._result(results.StatsHistory, "GET", topic_path(topic, "stats", "history"), params=params)
+        return self._result(rest.StatsHistory, "GET", topic_path(topic, "stats", "history"), params=params)
 
-    def get_cluster_stats(self, namespace: str | None = None) -> results.ClusterStats:
+    def get_cluster_stats(self, namespace: str | None = None) -> rest.ClusterStats:
         """Return the totals of the topics that the caller can look up.
 
         Args:
             namespace: Include only this namespace, as `tenant/namespace`.
         """
-        return self._result(results.ClusterStats, "GET", STATS_ROOT, params={"namespace": namespace or ""})
+        return self._result(rest.ClusterStats, "GET", STATS_ROOT, params={"namespace": namespace or ""})
 
     def get_cluster_stats_history(
         self, namespace: str | None = None, *, window_seconds: int = 3_600
-    ) -> results.StatsHistory:
+    ) -> rest.StatsHistory:
         """Return the summed history of the topics that the caller can look up.
 
         Args:
@@ -56,7 +56,7 @@ class StatsAdmin(RestClient):
             window_seconds: How far to look back, up to 7 days.
         """
         params = {"namespace": namespace or "", "windowSeconds": window_seconds}
-        return self._result(results.StatsHistory, "GET", f"{STATS_ROOT}/history", params=params)
+        return self._result(rest.StatsHistory, "GET", f"{STATS_ROOT}/history", params=params)
 
     def search_subscriptions(
         self,
@@ -68,7 +68,7 @@ class StatsAdmin(RestClient):
         descending: bool = False,
         limit: int = 100,
         offset: int = 0,
-    ) -> results.SubscriptionSummaryPage:
+    ) -> rest.SubscriptionSummaryPage:
         """Search the subscriptions of the topics that the caller can look up.
 
         Args:
@@ -89,4 +89,4 @@ class StatsAdmin(RestClient):
             "limit": limit,
             "offset": offset,
         }
-        return self._result(results.SubscriptionSummaryPage, "GET", SUBSCRIPTIONS_ROOT, params=params)
+        return self._result(rest.SubscriptionSummaryPage, "GET", SUBSCRIPTIONS_ROOT, params=params)

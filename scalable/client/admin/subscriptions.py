@@ -6,12 +6,12 @@ import json
 from collections.abc import Callable
 from typing import Literal, cast
 
-from scalable.client.admin import results
 from scalable.client.admin.http import Json, RestClient, decode_body, page_items, topic_path
 from scalable.domain.errors import InvalidParameter
 from scalable.domain.names import TopicName
 from scalable.domain.strict_json import load_shallow_json
 from scalable.domain.subscriptions.checkpoint import Checkpoint, checkpoint_from_json
+from scalable.wire import rest
 
 Kind = Literal["STREAM", "QUEUE", "CHECKPOINT"]
 Edge = Literal["earliest", "latest"]
@@ -61,17 +61,17 @@ class SubscriptionAdmin(RestClient):
         params |= _timestamp_params(initial_position)
         self._call("PUT", _path(topic, subscription), params=params, json=_checkpoint_body(initial_position))
 
-    def list_subscriptions(self, topic: TopicName | str) -> list[results.Subscription]:
+    def list_subscriptions(self, topic: TopicName | str) -> list[rest.Subscription]:
         """Return the name, type and settings of each subscription of a topic."""
         return page_items(self._json("GET", topic_path(topic, "subscriptions")), "subscriptions")
 
-    def get_subscription(self, topic: TopicName | str, subscription: str) -> results.SubscriptionStats:
+    def get_subscription(self, topic: TopicName | str, subscription: str) -> rest.SubscriptionStats:
         """Return a subscription with its consumers and its backlog per segment.
 
         Raises:
             SubscriptionNotFound: The subscription does not exist.
         """
-        return self._result(results.SubscriptionStats, "GET", _path(topic, subscription))
+        return self._result(rest.SubscriptionStats, "GET", _path(topic, subscription))
 
     def delete_subscription(self, topic: TopicName | str, subscription: str, *, force: bool = False) -> None:
         """Delete a subscription.
@@ -87,13 +87,13 @@ class SubscriptionAdmin(RestClient):
         """
         self._call("DELETE", _path(topic, subscription), params={"force": str(force).lower()})
 
-    def get_assignments(self, topic: TopicName | str, subscription: str) -> results.Assignments:
+    def get_assignments(self, topic: TopicName | str, subscription: str) -> rest.Assignments:
         """Return a subscription's consumers with their segments and assignment generations.
 
         Raises:
             SubscriptionNotFound: The subscription does not exist.
         """
-        return self._result(results.Assignments, "GET", _path(topic, subscription, "assignments"))
+        return self._result(rest.Assignments, "GET", _path(topic, subscription, "assignments"))
 
     def hold_checkpoint(self, topic: TopicName | str, subscription: str, checkpoint: Checkpoint) -> list[int]:
         """Retain the messages after a checkpoint, for a reader that uses `read_batches`.
@@ -117,13 +117,13 @@ class SubscriptionAdmin(RestClient):
 
     def get_subscription_replication(
         self, topic: TopicName | str, subscription: str
-    ) -> results.SubscriptionReplication:
+    ) -> rest.SubscriptionReplication:
         """Return whether a subscription is replicated, and when it last exchanged progress with a peer.
 
         Raises:
             SubscriptionNotFound: The subscription does not exist.
         """
-        return self._result(results.SubscriptionReplication, "GET", _path(topic, subscription, "replication"))
+        return self._result(rest.SubscriptionReplication, "GET", _path(topic, subscription, "replication"))
 
     def enable_subscription_replication(self, topic: TopicName | str, subscription: str) -> None:
         """Share a subscription's acknowledgements with the topic's peers, which create it if necessary.
@@ -176,7 +176,7 @@ class SubscriptionAdmin(RestClient):
 
     def seek(
         self, topic: TopicName | str, subscription: str, start: int | Checkpoint, *, preview: bool = False
-    ) -> results.SeekPreview | None:
+    ) -> rest.SeekPreview | None:
         """Move a subscription to a time or checkpoint, atomically across all segments.
 
         Args:
@@ -206,7 +206,7 @@ class SubscriptionAdmin(RestClient):
 
     def clear_backlog(
         self, topic: TopicName | str, subscription: str, *, preview: bool = False
-    ) -> results.SeekPreview | None:
+    ) -> rest.SeekPreview | None:
         """Skip all unacknowledged messages of a subscription.
 
         Args:
@@ -225,7 +225,7 @@ class SubscriptionAdmin(RestClient):
 
     def skip(
         self, topic: TopicName | str, subscription: str, count: int, *, preview: bool = False
-    ) -> results.SeekPreview | None:
+    ) -> rest.SeekPreview | None:
         """Skip a subscription's next messages, starting with ancestor segments.
 
         Args:
@@ -243,9 +243,7 @@ class SubscriptionAdmin(RestClient):
         """
         return self._move(topic, subscription, "skip", {"count": count}, preview=preview)
 
-    def peek(
-        self, topic: TopicName | str, subscription: str, *, count: int = 10
-    ) -> list[results.PeekedMessage]:
+    def peek(self, topic: TopicName | str, subscription: str, *, count: int = 10) -> list[rest.PeekedMessage]:
         """Read a subscription's next messages without consuming them.
 
         Args:
@@ -278,8 +276,8 @@ class SubscriptionAdmin(RestClient):
         *,
         dead_letter_topic: TopicName | str | None = None,
         max_messages: int | None = None,
-        on_progress: Callable[[results.Redrive], None] | None = None,
-    ) -> results.Redrive:
+        on_progress: Callable[[rest.Redrive], None] | None = None,
+    ) -> rest.Redrive:
         """Publish a queue subscription's dead letters to its topic again.
 
         Each dead letter is published once, even if the call is interrupted or repeated. Dead letters that
@@ -306,9 +304,7 @@ class SubscriptionAdmin(RestClient):
         while True:
             if max_messages is not None:
                 params["maxMessages"] = min(max_messages - redriven, REDRIVE_PAGE_MESSAGES)
-            result = self._result(
-                results.Redrive, "POST", _path(topic, subscription, "redrive"), params=params
-            )
+            result = self._result(rest.Redrive, "POST", _path(topic, subscription, "redrive"), params=params)
             result["redriven"] = redriven = redriven + result["redriven"]
             result["skipped"] = skipped = skipped + result["skipped"]
             if on_progress is not None:
@@ -317,9 +313,9 @@ class SubscriptionAdmin(RestClient):
                 return result
             params["beforeMs"] = result["beforeMs"]
 
-    def get_stats(self, topic: TopicName | str) -> results.TopicStats:
+    def get_stats(self, topic: TopicName | str) -> rest.TopicStats:
         """Return a topic's layout and rates, and the backlog and consumers of each subscription."""
-        return self._result(results.TopicStats, "GET", topic_path(topic, "stats"))
+        return self._result(rest.TopicStats, "GET", topic_path(topic, "stats"))
 
     def _move(
         self,
@@ -330,10 +326,10 @@ class SubscriptionAdmin(RestClient):
         *,
         preview: bool,
         body: Json | None = None,
-    ) -> results.SeekPreview | None:
+    ) -> rest.SeekPreview | None:
         params = {**params, **({"preview": "true"} if preview else {})}
         response = self._call("POST", _path(topic, subscription, action), params=params, json=body)
-        return cast("results.SeekPreview", decode_body(response)) if preview else None
+        return cast("rest.SeekPreview", decode_body(response)) if preview else None
 
 
 def _path(topic: TopicName | str, subscription: str, *suffix: str) -> str:

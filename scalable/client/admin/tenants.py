@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import Literal
 
-from scalable.client.admin import results
 from scalable.client.admin.http import (
     NAMESPACE_ROOT,
     TENANT_ROOT,
@@ -15,6 +14,7 @@ from scalable.client.admin.http import (
     namespace_path,
     page_items,
 )
+from scalable.wire import rest
 
 NODE_ROOT = "/admin/v2/nodes"
 COLLECTION_ROOT = "/admin/v2/scalable-topics"
@@ -35,13 +35,13 @@ class TenantAdmin(RestClient):
         names: list[str] = self._json("GET", TENANT_ROOT, params={"limit": limit, "offset": offset})
         return names
 
-    def get_tenant(self, tenant: str) -> results.Tenant:
+    def get_tenant(self, tenant: str) -> rest.Tenant:
         """Return a tenant, including its `adminRoles`.
 
         Raises:
             TenantNotFound: The tenant does not exist.
         """
-        return self._result(results.Tenant, "GET", _tenant_path(tenant))
+        return self._result(rest.Tenant, "GET", _tenant_path(tenant))
 
     def create_tenant(self, tenant: str, *, admin_roles: Collection[str] = ()) -> None:
         """Create a tenant.
@@ -102,13 +102,13 @@ class TenantAdmin(RestClient):
         names: list[str] = self._json("GET", NAMESPACE_ROOT, params=params)["namespaces"]
         return names
 
-    def get_namespace(self, namespace: str) -> results.Namespace:
+    def get_namespace(self, namespace: str) -> rest.Namespace:
         """Return the policies that a namespace sets for its topics.
 
         Raises:
             NamespaceNotFound: The namespace does not exist.
         """
-        return self._result(results.Namespace, "GET", namespace_path(namespace))
+        return self._result(rest.Namespace, "GET", namespace_path(namespace))
 
     def list_topic_summaries(
         self,
@@ -121,7 +121,7 @@ class TenantAdmin(RestClient):
         descending: bool = False,
         limit: int = 50,
         offset: int = 0,
-    ) -> results.TopicSummaryPage:
+    ) -> rest.TopicSummaryPage:
         """Search the topics of one namespace or of all namespaces.
 
         Args:
@@ -153,13 +153,13 @@ class TenantAdmin(RestClient):
         if state is not None:
             params["state"] = state
         if namespace is None:
-            return self._result(results.TopicSummaryPage, "GET", COLLECTION_ROOT, params=params)
+            return self._result(rest.TopicSummaryPage, "GET", COLLECTION_ROOT, params=params)
         tenant, _, name = namespace.partition("/")
         return self._result(
-            results.TopicSummaryPage, "GET", f"{COLLECTION_ROOT}/{join_path(tenant, name)}", params=params
+            rest.TopicSummaryPage, "GET", f"{COLLECTION_ROOT}/{join_path(tenant, name)}", params=params
         )
 
-    def list_nodes(self, *, limit: int = 100, offset: int = 0) -> list[results.Node]:
+    def list_nodes(self, *, limit: int = 100, offset: int = 0) -> list[rest.Node]:
         """Return the web nodes, oldest first.
 
         Args:
@@ -168,7 +168,7 @@ class TenantAdmin(RestClient):
         """
         return page_items(self._json("GET", NODE_ROOT, params={"limit": limit, "offset": offset}), "nodes")
 
-    def list_led_topics(self, node_id: str, *, limit: int = 100, offset: int = 0) -> list[results.LedTopic]:
+    def list_led_topics(self, node_id: str, *, limit: int = 100, offset: int = 0) -> list[rest.LedTopic]:
         """Return the topics whose controller runs on a node.
 
         Args:

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from scalable.client.admin import results
 from scalable.client.admin.http import TRANSACTIONS_PATH, RestClient, join_path, page_items
 from scalable.domain.transactions import TransactionState
+from scalable.wire import rest
 
 
 class TransactionAdmin(RestClient):
@@ -12,7 +12,7 @@ class TransactionAdmin(RestClient):
 
     def begin_transaction(
         self, *, timeout_seconds: float | None = None, label: str | None = None, epoch: int | None = None
-    ) -> results.TransactionInfo:
+    ) -> rest.TransactionInfo:
         """Begin a transaction that belongs to the caller's role, and return it.
 
         Args:
@@ -27,9 +27,9 @@ class TransactionAdmin(RestClient):
             TransactionEpochCommitted: The label has committed this epoch or a later one.
         """
         body = {"timeoutSeconds": timeout_seconds, "label": label, "epoch": epoch}
-        return self._result(results.TransactionInfo, "POST", TRANSACTIONS_PATH, json=body)
+        return self._result(rest.TransactionInfo, "POST", TRANSACTIONS_PATH, json=body)
 
-    def commit_transaction(self, transaction_id: str) -> results.TransactionInfo:
+    def commit_transaction(self, transaction_id: str) -> rest.TransactionInfo:
         """Commit the messages and acknowledgements that the server has confirmed. This is safe to retry.
 
         Raises:
@@ -38,28 +38,28 @@ class TransactionAdmin(RestClient):
             TransactionExpired: The transaction timed out.
             TransactionConflict: A topic or subscription that it used was deleted or reset.
         """
-        return self._result(results.TransactionInfo, "POST", _path(transaction_id, "commit"))
+        return self._result(rest.TransactionInfo, "POST", _path(transaction_id, "commit"))
 
-    def abort_transaction(self, transaction_id: str) -> results.TransactionInfo:
+    def abort_transaction(self, transaction_id: str) -> rest.TransactionInfo:
         """Discard a transaction's messages and redeliver those that it acknowledged. This is safe to retry.
 
         Raises:
             TransactionUnknown: The transaction does not exist, or the caller may not access it.
             TransactionCommitted: The transaction has committed.
         """
-        return self._result(results.TransactionInfo, "POST", _path(transaction_id, "abort"))
+        return self._result(rest.TransactionInfo, "POST", _path(transaction_id, "abort"))
 
-    def get_transaction(self, transaction_id: str) -> results.TransactionInfo:
+    def get_transaction(self, transaction_id: str) -> rest.TransactionInfo:
         """Return a transaction's state and the subscriptions that it blocks.
 
         Raises:
             TransactionUnknown: The transaction does not exist, or the caller may not access it.
         """
-        return self._result(results.TransactionInfo, "GET", _path(transaction_id))
+        return self._result(rest.TransactionInfo, "GET", _path(transaction_id))
 
     def list_transactions(
         self, *, state: TransactionState = "OPEN", limit: int = 100, offset: int = 0
-    ) -> list[results.TransactionInfo]:
+    ) -> list[rest.TransactionInfo]:
         """Return the transactions that the caller owns or administers.
 
         Args:

@@ -2,7 +2,6 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any
 
 from scalable.domain.errors import (
     ScalableError,
@@ -30,6 +29,7 @@ from scalable.storage.types import (
     SegmentStats,
     TransactionRef,
 )
+from scalable.wire import rest
 from scalable.wire.frames import Ack
 from scalable.wire.records.header import NO_SEQUENCE
 
@@ -51,7 +51,7 @@ class Positions:
     segments: tuple[tuple[Segment, SegmentStats], ...]
     timeline: int
 
-    def to_json(self) -> dict[str, Any]:
+    def to_json(self) -> rest.TopicPositions:
         return {
             "incarnation": self.incarnation,
             "epoch": self.epoch,
@@ -208,7 +208,7 @@ def positions(*, name: TopicName) -> Positions:
     return Positions(topic.incarnation, topic.epoch, tuple(segments), timeline)
 
 
-def _position(segment: Segment, stats: SegmentStats) -> dict[str, Any]:
+def _position(segment: Segment, stats: SegmentStats) -> rest.SegmentPosition:
     return {
         "startOffset": stats.start_offset,
         "stableOffset": stats.stable_offset,

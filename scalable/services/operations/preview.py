@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from typing import Literal
 
 from scalable.domain.access import SYSTEM_TENANT
 from scalable.domain.attached import check_supported, is_attached
@@ -29,6 +30,7 @@ from scalable.services.operations.requests import (
     rebucket_planner,
     split_planner,
 )
+from scalable.wire.rest import RateBasis
 
 SUBSCRIPTIONS_LIMIT = 100
 """The maximum number of subscriptions in a preview, taken in name order."""
@@ -55,7 +57,7 @@ class Preview:
     epoch: int
     plan: LayoutChange
     children: tuple[Child, ...]
-    basis: str
+    basis: RateBasis
     moves: tuple[tuple[SubscriptionRecord, tuple[Reassignment, ...]], ...]
     subscriptions_total: int
 
@@ -85,7 +87,9 @@ def preview_rebucket(
     return _preview(name, rebucket_planner(segment_id, bucket_count), expected_epoch)
 
 
-def find_split_points(*, name: TopicName, segment_id: int, parts: int) -> tuple[tuple[int, ...], str]:
+def find_split_points(
+    *, name: TopicName, segment_id: int, parts: int
+) -> tuple[tuple[int, ...], Literal["history", "width"]]:
     """Return split points that divide a segment's incoming messages equally, and how they were chosen.
 
     The second value is "history" if recent load was used, or "width" if the range was divided evenly.
@@ -118,7 +122,7 @@ def _is_assigned(subscription: SubscriptionRecord) -> bool:
     return subscription.type is not SubscriptionType.QUEUE
 
 
-def _children(topic: TopicRecord, plan: LayoutChange, now_ms: int) -> tuple[tuple[Child, ...], str]:
+def _children(topic: TopicRecord, plan: LayoutChange, now_ms: int) -> tuple[tuple[Child, ...], RateBasis]:
     parents = [topic.layout.segments[key] for key in plan.parent_ids]
     known = loads_for_decision(incarnation=topic.incarnation, rate_window_seconds=0, now_ms=now_ms).loads
     if not all(parent.segment_id in known for parent in parents):

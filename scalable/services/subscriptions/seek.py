@@ -12,6 +12,7 @@ from django.db import transaction
 from scalable import events
 from scalable.domain.errors import SegmentStoreMissing, SubscriptionNotFound, SubscriptionTypeMismatch
 from scalable.domain.names import TopicName, validate_part
+from scalable.domain.segments import SegmentState
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.backlog import next_messages, position_after
 from scalable.metadata import quotas, subscriptions, topics
@@ -54,7 +55,7 @@ class SegmentMove:
     """One segment's position and backlog before and after a seek."""
 
     segment_id: int
-    state: str
+    state: SegmentState
     from_position: int
     to_position: int
     backlog_before: int
@@ -318,7 +319,7 @@ def _build_result(topic: TopicRecord, backlog: Backlog, plan: _Plan, *, applied:
         tuple(
             SegmentMove(
                 segment_id=key,
-                state=entry.segment.state.value,
+                state=entry.segment.state,
                 from_position=entry.position,
                 to_position=targets.get(key, entry.position),
                 backlog_before=entry.messages,

@@ -199,7 +199,7 @@ def _detail(incarnation: int, head: TopicHead) -> TopicDetail:
     newest_decisions = autoscale.newest_decisions(head.name, limit=1)
     return TopicDetail(
         operations=[_summarize(operation) for operation in newest_operations],
-        decision=newest_decisions[0].to_json() if newest_decisions else None,
+        decision=dict(newest_decisions[0].to_json()) if newest_decisions else None,
         loads=rates["segments"],
         loadKnown=rates["known"],
         policy=policy.to_json(),

@@ -1,6 +1,6 @@
 """Frames of the topic watch and the namespace watch."""
 
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
 import msgspec
 
@@ -34,7 +34,7 @@ class TopicDetail(msgspec.Struct, frozen=True, kw_only=True):
 
     operations: list[dict[str, object]] = []
     decision: dict[str, object] | None = None
-    loads: dict[str, dict[str, object]] = {}
+    loads: dict[str, dict[str, Any]] = {}
     loadKnown: bool = False
     policy: dict[str, object] = {}
     attachment: dict[str, object] | None = None

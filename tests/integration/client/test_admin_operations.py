@@ -10,8 +10,7 @@ from typing import Any
 
 import pytest
 
-from scalable.api.rest.views import pulsar_tools, replication_inbound
-from scalable.api.rest.views.docs import openapi_schema
+from scalable.api.rest.openapi import openapi_schema
 from scalable.client import Admin, AsyncAdmin
 from scalable.domain.errors import InvalidName
 from scalable.domain.subscriptions.checkpoint import Checkpoint
@@ -236,8 +235,8 @@ OPERATIONS: dict[str, tuple[str, str, dict[str, Any]]] = {
     operation["operationId"]: (method.upper(), path, operation)
     for path, methods in openapi_schema()["paths"].items()
     for method, operation in methods.items()
-    if pulsar_tools.TAG not in operation["tags"]  # These are for Apache's clients.
-    if replication_inbound.TAG not in operation["tags"]  # Only a replicator calls these.
+    if "Pulsar tools" not in operation["tags"]  # These are for Apache's clients.
+    if "Between peers" not in operation["tags"]  # Only a replicator calls these.
 }
 
 

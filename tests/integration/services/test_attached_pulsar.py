@@ -8,8 +8,8 @@ from typing import Any
 import httpx
 import pytest
 
-from scalable.api.core.attached import ATTACHED_OPERATIONS
-from scalable.api.rest.views.docs import openapi_schema
+from scalable.api.rest.openapi import openapi_schema
+from scalable.api.rest.urls import ENDPOINTS
 from scalable.domain.errors import PulsarUnavailable
 from scalable.domain.names import TopicName
 from scalable.metadata import attached, operations
@@ -163,18 +163,19 @@ def test_every_endpoint_works_or_names_the_owner(rest: Rest, remote: Remote) -> 
     remote.call("PUT", "/subscriptions/0")
     poll()
     parts = dict(zip(("tenant", "namespace", "topic"), remote.mirror.split("/")[-3:], strict=True))
+    attached_operations = {endpoint.operation_id for endpoint in ENDPOINTS if endpoint.attached}
     allowed = set()
     for template, methods in openapi_schema()["paths"].items():
         path = re.sub(r"{(\w+)}", lambda match: parts.get(match[1], "0"), template)
         for method, operation in methods.items() if "{tenant}" in template else ():
             caller, name = Rest("system") if "/v2/segments/" in path else rest, operation["operationId"]
-            if name not in ATTACHED_OPERATIONS:
+            if name not in attached_operations:
                 assert caller.error(method.upper(), path) == (412, "owned_by_pulsar"), name
                 continue
             allowed.add(name)
             if method == "get" and name != "getOperation":
                 assert rest.call("GET", path + "?key=k" * (name == "locate")).status_code < 300, name
-    assert allowed == ATTACHED_OPERATIONS
+    assert allowed == attached_operations
     assert not remote.writes
 
 

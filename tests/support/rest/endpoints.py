@@ -5,7 +5,7 @@ from typing import Any
 
 from django.urls import URLPattern, URLResolver, get_resolver
 
-from scalable.api.rest.views.base import EndpointView
+from scalable.api.rest.view import EndpointView
 
 PUBLIC = {"livez", "readyz"}
 PAGES = {"webui", "admin"}
@@ -59,7 +59,7 @@ def _view(pattern: URLPattern) -> type[EndpointView]:
 
 
 ENDPOINTS = {
-    f"{method}-{pattern.name}": (method, _path(pattern), endpoint)
+    endpoint.operation_id: (method, _path(pattern), endpoint)
     for pattern in _patterns(get_resolver())
     for method, endpoint in _view(pattern).endpoints.items()
 }

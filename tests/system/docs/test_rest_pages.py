@@ -4,8 +4,8 @@ import ast
 import re
 from collections.abc import Iterator
 
-from scalable.api.rest.schemas.segments import MAX_BATCHES_BYTES, BatchesQuery
-from scalable.api.rest.views.docs import openapi_schema
+from scalable.api.rest.openapi import openapi_schema
+from scalable.api.rest.segments import MAX_BATCHES_BYTES, BatchesQuery
 from tests.system.docs.pages import ROOT, names, page, rows
 
 RECORDERS = ("audit.record", "audit_service.record")

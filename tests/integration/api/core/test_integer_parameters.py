@@ -7,7 +7,7 @@ import pytest
 from django.http import QueryDict
 
 from scalable.api.core.parsing import Query, read_query
-from scalable.api.rest.urls import urlpatterns
+from scalable.api.rest.urls import ENDPOINTS
 from scalable.domain.errors import InvalidParameter
 
 
@@ -16,11 +16,9 @@ def _is_integer(kind: Any) -> bool:
 
 
 def _parameters() -> set[tuple[type[Query], str]]:
-    views: list[Any] = [entry.callback for entry in urlpatterns]
-    endpoints = [endpoint for view in views for endpoint in view.view_class.endpoints.values()]
     return {
         (endpoint.query, field.encode_name)
-        for endpoint in endpoints
+        for endpoint in ENDPOINTS
         for field in msgspec.structs.fields(endpoint.query)
         if _is_integer(field.type)
     }

@@ -150,24 +150,24 @@ def test_rolled_back_change_is_not_audited(db: None) -> None:
 CHANGES = [
     pytest.param(method, path, id=name)
     for name, (method, path, endpoint) in ENDPOINTS.items()
-    if endpoint.changes(method) and endpoint.permission is not Permission.AUTHENTICATED
+    if endpoint.changes() and endpoint.permission is not Permission.AUTHENTICATED
 ]
-LOAD_REPORTS = {"POST-load-reports", "POST-load-progress", "POST-load-history-reports"}
+LOAD_REPORTS = {"reportLoads", "reportLoadProgress", "reportLoadHistory"}
 PREVIEWS = {
-    "POST-verify-checkpoint",
-    "POST-align-checkpoint",
-    "POST-export-checkpoint",
-    "POST-import-checkpoint",
-    "POST-policy-simulation",
-    "POST-namespace-policy-preview",
-    "POST-decision-preview",
+    "verifyCheckpoint",
+    "alignCheckpoint",
+    "exportCheckpoint",
+    "importCheckpoint",
+    "simulatePolicy",
+    "previewNamespacePolicy",
+    "previewDecision",
 }
 
 
 def test_only_reports_and_previews_are_exempt(db: None) -> None:
     changing = {name for name, (method, _, _) in ENDPOINTS.items() if method != "GET"}
-    audited = {name for name, (method, _, endpoint) in ENDPOINTS.items() if endpoint.changes(method)}
-    assert changing - audited == LOAD_REPORTS | PREVIEWS | {"POST-restarts"}
+    audited = {name for name, (method, _, endpoint) in ENDPOINTS.items() if endpoint.changes()}
+    assert changing - audited == LOAD_REPORTS | PREVIEWS | {"reportRestart"}
 
 
 @pytest.mark.parametrize(("method", "path"), CHANGES)
@@ -175,7 +175,7 @@ def test_denied_attempt_is_audited(db: None, method: str, path: str) -> None:
     assert Rest("somebody").error(method, path) == (403, "forbidden")
     (event,) = events()
     assert (event.actor, event.outcome) == ("somebody", "forbidden")
-    assert re.fullmatch(r"[a-z]+(\.[a-z_]+)+", event.action), "Add the operation to audit_names.py."
+    assert re.fullmatch(r"[a-z]+(\.[a-z_]+)+", event.action), "Give the endpoint an `audit` action."
     assert "/".join(event.target.rpartition("://")[2].split("/")[:3]) in path
 
 

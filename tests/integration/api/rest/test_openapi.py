@@ -4,14 +4,17 @@ import re
 import subprocess
 import sys
 from collections.abc import Iterator
+from itertools import combinations
 from pathlib import Path
+from typing import is_typeddict
 
 import pytest
 
 from scalable.api.core.parsing import Body
-from scalable.api.rest.urls import urlpatterns
-from scalable.api.rest.views.base import EndpointView
-from scalable.api.rest.views.docs import openapi_schema
+from scalable.api.rest.openapi import openapi_schema
+from scalable.api.rest.urls import ENDPOINTS, urlpatterns
+from scalable.api.rest.view import EndpointView
+from scalable.wire import rest
 from tests.support.processes import ProcessFactory
 from tests.support.rest.client import Rest
 from tests.support.ws.peers import rest as call
@@ -76,10 +79,16 @@ def test_405_and_415_match_schema(db: None) -> None:
 
 
 def test_operation_ids_are_unique() -> None:
-    names = [
-        operation["operationId"] for path in openapi_schema()["paths"].values() for operation in path.values()
-    ]
+    names = [endpoint.operation_id for endpoint in ENDPOINTS]
     assert len(names) == len(set(names))
+
+
+def test_no_path_matches_two_routes() -> None:
+    routes = [str(pattern.pattern).split("/") for pattern in urlpatterns]
+    for first, second in combinations(routes, 2):
+        if len(first) == len(second):
+            parts = zip(first, second, strict=True)
+            assert any(a != b and "<" not in a + b for a, b in parts), (first, second)
 
 
 def test_parameters_are_not_nullable() -> None:
@@ -97,6 +106,7 @@ def _shapes(shape: type[Body]) -> Iterator[type[Body]]:
 def test_body_type_names_are_unique() -> None:
     """Schema components are keyed by class name."""
     names = [shape.__name__ for shape in _shapes(Body) if shape.__module__.startswith("scalable.api")]
+    names += [name for name, value in vars(rest).items() if is_typeddict(value)]
     assert len(names) == len(set(names))
 
 

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from scalable.api.rest.schemas.subscriptions import serialize_assignments, serialize_subscription_stats
+from scalable.api.rest.subscriptions import serialize_assignments, serialize_subscription_stats
 from scalable.domain import keyspace, segments
 from scalable.domain.errors import TooManyBuckets
 from scalable.domain.keyspace import HashRange

@@ -14,10 +14,10 @@ from django.db.models import F
 
 from launch.processes.process import ManagedProcess
 from scalable.client import Admin
-from scalable.client.admin import results
 from scalable.domain.errors import JobBusy
 from scalable.models.jobs import SparkJob
 from scalable.services import jobs
+from scalable.wire import rest
 from tests.support.cli import Command, offline_command
 from tests.support.processes import LiveNode, ProcessFactory
 from tests.system.spark.recorded import DAY, Row, minute, record, slow_replay_rows
@@ -62,7 +62,7 @@ def write_slow_history(data: Path) -> None:
     write_history(data, slow_replay_rows())
 
 
-def wait_for_job(admin: Admin, job: results.Job) -> results.Job:
+def wait_for_job(admin: Admin, job: rest.Job) -> rest.Job:
     wait_until(
         lambda: admin.get_job(job["jobId"])["endedAtMs"] is not None,
         f"{job} to end",

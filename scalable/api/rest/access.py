@@ -1,0 +1,346 @@
+"""The caller's identity, grants, tokens and console users."""
+
+from collections.abc import Collection, Mapping
+from dataclasses import astuple
+from typing import Annotated, cast
+
+from django.conf import settings
+from msgspec import Meta, structs
+
+from scalable.api.core.parsing import Body, Query
+from scalable.api.rest.common import NAMESPACE, TENANT, TOPIC, FilterText, PageQuery
+from scalable.api.rest.router import Reply, Router
+from scalable.domain.access import Grants, Level, Permission, Scope, Subject, user_role
+from scalable.domain.errors import (
+    AccessQuotaExceeded,
+    NamespaceDeleting,
+    NamespaceNotFound,
+    TenantNotFound,
+    TenantProtected,
+    TokenNotFound,
+    UserExists,
+    UserNotFound,
+    UserProtected,
+    WeakPassword,
+)
+from scalable.domain.names import NamespaceName, TopicName, validate_part
+from scalable.metadata.access import GrantRecord, TokenRecord, UserRecord
+from scalable.services.access import grants, tokens, users
+from scalable.services.access.tokens import IssuedToken
+from scalable.wire import rest
+
+api = Router("Access")
+
+USER = "admin/v2/users/<str:username>"
+
+GRANT_ERRORS = (NamespaceDeleting, TenantProtected, AccessQuotaExceeded)
+MIN_TTL_SECONDS = 0.001
+MAX_TTL_SECONDS = 100 * 366 * 24 * 3600
+
+Permissions = dict[str, list[rest.Action]]
+"""The granted actions, by role."""
+Actions = Annotated[list[rest.Action], Meta(min_length=1, max_length=5)]
+Password = Annotated[str, Meta(max_length=1024, pattern=r"^[^\x00]*$")]
+
+
+@api.get("admin/v2/identity", Permission.AUTHENTICATED)
+def get_identity(subject: Subject) -> rest.Identity:
+    """Get the caller's role and permissions."""
+    return serialize_identity(subject, grants.own_grants(subject=subject))
+
+
+def serialize_identity(subject: Subject, grants: Grants) -> rest.Identity:
+    return {
+        "role": subject.role,
+        "superuser": subject.superuser,
+        "readOnly": settings.SCALABLE_READ_ONLY,
+        "grants": [
+            {"scope": "/".join(filter(None, astuple(scope))), "permissions": sorted(grants[scope])}
+            for scope in sorted(grants)
+        ],
+    }
+
+
+# Grants
+
+
+@api.get(
+    f"{TENANT}/permissions", Permission.ADMIN, level=Level.TENANT, errors=[TenantNotFound], attached=True
+)
+def get_tenant_permissions(tenant: str) -> Permissions:
+    """List the permissions on a tenant."""
+    return _serialize_permissions(grants.list_grants(scope=Scope(tenant)))
+
+
+def _serialize_permissions(granted: Mapping[str, Collection[Permission]]) -> Permissions:
+    return {role: _serialize_actions(actions) for role, actions in granted.items()}
+
+
+def _serialize_actions(actions: Collection[Permission]) -> list[rest.Action]:
+    return cast("list[rest.Action]", sorted(actions))  # Only these permissions can be granted.
+
+
+@api.post(
+    f"{TENANT}/permissions/<str:role>",
+    Permission.ADMIN,
+    level=Level.TENANT,
+    errors=[*GRANT_ERRORS, TenantNotFound],
+    audit="grant.set",
+    attached=True,
+)
+def grant_on_tenant(tenant: str, role: str, body: Actions, subject: Subject) -> None:
+    """Replace a role's permissions on a tenant."""
+    _grant(Scope(tenant), role, body, subject)
+
+
+def _grant(scope: Scope, role: str, actions: Actions, subject: Subject) -> None:
+    grants.check_grantor(subject=subject, scope=scope, role=validate_part(role, "role"), actions=actions)
+    grants.grant(scope=scope, role=role, actions=actions, actor=subject.role)
+
+
+@api.delete(
+    f"{TENANT}/permissions/<str:role>",
+    Permission.ADMIN,
+    level=Level.TENANT,
+    errors=[TenantNotFound],
+    audit="grant.remove",
+    attached=True,
+)
+def revoke_on_tenant(tenant: str, role: str, subject: Subject) -> None:
+    """Revoke a role's permissions on a tenant."""
+    _revoke(Scope(tenant), role, subject)
+
+
+def _revoke(scope: Scope, role: str, subject: Subject) -> None:
+    grants.revoke(scope=scope, role=validate_part(role, "role"), actor=subject.role)
+
+
+@api.get(
+    f"{NAMESPACE}/permissions",
+    Permission.ADMIN,
+    level=Level.NAMESPACE,
+    errors=[TenantNotFound, NamespaceNotFound],
+    attached=True,
+)
+def get_namespace_permissions(namespace: NamespaceName) -> Permissions:
+    """List the permissions on a namespace."""
+    return _serialize_permissions(grants.list_grants(scope=Scope(*astuple(namespace))))
+
+
+@api.post(
+    f"{NAMESPACE}/permissions/<str:role>",
+    Permission.ADMIN,
+    level=Level.NAMESPACE,
+    errors=[*GRANT_ERRORS, TenantNotFound, NamespaceNotFound],
+    audit="grant.set",
+    attached=True,
+)
+def grant_on_namespace(namespace: NamespaceName, role: str, body: Actions, subject: Subject) -> None:
+    """Replace a role's permissions on a namespace."""
+    _grant(Scope(*astuple(namespace)), role, body, subject)
+
+
+@api.delete(
+    f"{NAMESPACE}/permissions/<str:role>",
+    Permission.ADMIN,
+    level=Level.NAMESPACE,
+    errors=[TenantNotFound, NamespaceNotFound],
+    audit="grant.remove",
+    attached=True,
+)
+def revoke_on_namespace(namespace: NamespaceName, role: str, subject: Subject) -> None:
+    """Revoke a role's permissions on a namespace."""
+    _revoke(Scope(*astuple(namespace)), role, subject)
+
+
+class TopicPermissionsQuery(Query):
+    """`inherited=false` omits the grants on the topic's namespace and tenant."""
+
+    inherited: bool = True
+
+
+@api.get(f"{TOPIC}/permissions", Permission.ADMIN, errors=[TenantNotFound, NamespaceNotFound], attached=True)
+def get_topic_permissions(topic: TopicName, query: TopicPermissionsQuery) -> Permissions:
+    """List the permissions on a topic, including inherited ones."""
+    read = grants.effective_grants if query.inherited else grants.list_grants
+    return _serialize_permissions(read(scope=Scope(*astuple(topic))))
+
+
+@api.post(
+    f"{TOPIC}/permissions/<str:role>",
+    Permission.ADMIN,
+    errors=[*GRANT_ERRORS, TenantNotFound, NamespaceNotFound],
+    audit="grant.set",
+    attached=True,
+)
+def grant_on_topic(topic: TopicName, role: str, body: Actions, subject: Subject) -> None:
+    """Replace a role's permissions on a topic."""
+    _grant(Scope(*astuple(topic)), role, body, subject)
+
+
+@api.delete(
+    f"{TOPIC}/permissions/<str:role>",
+    Permission.ADMIN,
+    errors=[TenantNotFound, NamespaceNotFound],
+    audit="grant.remove",
+    attached=True,
+)
+def revoke_on_topic(topic: TopicName, role: str, subject: Subject) -> None:
+    """Revoke a role's permissions on a topic."""
+    _revoke(Scope(*astuple(topic)), role, subject)
+
+
+class SearchGrantsQuery(PageQuery):
+    """`search` matches part of the role or the scope, ignoring case."""
+
+    search: FilterText = ""
+
+
+@api.get("admin/v2/grants", Permission.SUPERUSER)
+def search_grants(query: SearchGrantsQuery) -> rest.GrantPage:
+    """Search the grants in all tenants."""
+    found, total = grants.search_grants(search=query.search, limit=query.fetch_limit, offset=query.offset)
+    return {
+        "grants": query.page(found, serialize_grant),
+        "nextOffset": query.next_offset(found),
+        "total": total,
+    }
+
+
+def serialize_grant(grant: GrantRecord) -> rest.RoleGrant:
+    scope = "/".join(filter(None, astuple(grant.scope)))
+    return {"role": grant.role, "scope": scope, "actions": _serialize_actions(grant.actions)}
+
+
+# Tokens
+
+
+class CreateTokenBody(Body):
+    """A request for a token. Without `ttlSeconds`, the token never expires."""
+
+    role: Annotated[str, Meta(min_length=1, max_length=255)]
+    ttl_seconds: Annotated[float, Meta(ge=MIN_TTL_SECONDS, le=MAX_TTL_SECONDS)] | None = None
+
+
+@api.post(
+    "admin/v2/tokens",
+    Permission.SUPERUSER,
+    errors=[AccessQuotaExceeded],
+    audit="token.issue",
+    replayable=False,
+)
+def mint_token(body: CreateTokenBody, subject: Subject) -> Reply[rest.IssuedToken]:
+    """Create a token for a role."""
+    issued = tokens.issue_token(role=body.role, ttl_seconds=body.ttl_seconds, actor=subject.role)
+    return Reply(serialize_issued_token(issued), {"Cache-Control": "no-store"})
+
+
+def serialize_issued_token(issued: IssuedToken) -> rest.IssuedToken:
+    return {
+        "id": issued.token_id,
+        "role": issued.role,
+        "token": issued.token,
+        "expiresAtMs": issued.expires_at_ms,
+    }
+
+
+@api.get("admin/v2/tokens", Permission.SUPERUSER)
+def list_tokens(query: PageQuery) -> rest.TokenPage:
+    """List the metadata of issued tokens."""
+    found, total = tokens.list_tokens(limit=query.fetch_limit, offset=query.offset)
+    return {
+        "tokens": query.page(found, serialize_token),
+        "nextOffset": query.next_offset(found),
+        "total": total,
+    }
+
+
+def serialize_token(record: TokenRecord) -> rest.TokenInfo:
+    return {
+        "id": record.token_id,
+        "role": record.role,
+        "createdBy": record.created_by,
+        "createdAtMs": record.created_at_ms,
+        "expiresAtMs": record.expires_at_ms,
+        "revokedAtMs": record.revoked_at_ms,
+    }
+
+
+class RevokeQuery(Query):
+    """`role` is required to revoke a token that this server has no record of."""
+
+    role: str = ""
+
+
+@api.delete(
+    "admin/v2/tokens/<str:token_id>", Permission.SUPERUSER, errors=[TokenNotFound], audit="token.revoke"
+)
+def revoke_token(token_id: str, query: RevokeQuery, subject: Subject) -> None:
+    """Revoke a token and close its WebSockets."""
+    tokens.revoke_token(token_id=token_id, role=query.role, actor=subject.role)
+
+
+# Console users
+
+
+class ListUsersQuery(PageQuery):
+    """`search` matches part of the username, ignoring case."""
+
+    search: FilterText = ""
+
+
+@api.get("admin/v2/users", Permission.SUPERUSER)
+def list_users(query: ListUsersQuery) -> rest.UserPage:
+    """List the console's users."""
+    found, total = users.list_users(search=query.search, limit=query.fetch_limit, offset=query.offset)
+    return {
+        "users": query.page(found, serialize_user),
+        "nextOffset": query.next_offset(found),
+        "total": total,
+    }
+
+
+def serialize_user(user: UserRecord) -> rest.User:
+    return {
+        "username": user.username,
+        "role": user_role(user.username),
+        "superuser": user.superuser,
+        "active": user.active,
+        "createdAtMs": user.created_at_ms,
+        "lastLoginAtMs": user.last_login_at_ms,
+    }
+
+
+class CreateUserBody(Body):
+    """A new user. The password needs at least 12 characters."""
+
+    password: Password
+    superuser: bool = False
+
+
+@api.put(
+    USER, Permission.SUPERUSER, errors=[UserExists, WeakPassword, AccessQuotaExceeded], audit="user.create"
+)
+def create_user(username: str, body: CreateUserBody, subject: Subject) -> None:
+    """Create a console user."""
+    users.create_user(username=username, actor=subject.role, **structs.asdict(body))
+
+
+class UpdateUserBody(Body):
+    """Changes to a user. An omitted or null field is unchanged."""
+
+    password: Password | None = None
+    superuser: bool | None = None
+    active: bool | None = None
+
+
+@api.post(USER, Permission.SUPERUSER, errors=[UserNotFound, UserProtected, WeakPassword], audit="user.change")
+def update_user(username: str, body: UpdateUserBody, subject: Subject) -> None:
+    """Change a user's password or status."""
+    users.update_user(username=username, actor=subject.role, **structs.asdict(body))
+
+
+@api.delete(USER, Permission.SUPERUSER, errors=[UserNotFound, UserProtected], audit="user.delete")
+def delete_user(username: str, subject: Subject) -> None:
+    """Delete a user and revoke the user's grants and tokens."""
+    users.delete_user(username=username, actor=subject.role)

@@ -1,0 +1,151 @@
+"""Attach Pulsar clusters, and choose how their scalable topics are scaled."""
+
+from typing import Annotated
+
+from msgspec import Meta, structs
+
+from scalable.api.core.parsing import Body, Query
+from scalable.api.rest.common import TOPIC
+from scalable.api.rest.router import Accepted, Router
+from scalable.domain.access import Permission, Subject
+from scalable.domain.attached import Attachment, Mode
+from scalable.domain.errors import (
+    AttachedClusterNotFound,
+    AttachmentConflict,
+    CredentialUnreadable,
+    PulsarRefused,
+    SecretKeyRequired,
+    TopicNotAttached,
+    TopicNotFound,
+)
+from scalable.domain.names import TopicName
+from scalable.metadata.attached import ClusterRecord
+from scalable.services.attached import clusters
+from scalable.wire import rest
+
+api = Router("Attached Pulsar clusters")
+
+ATTACHMENT = "admin/v2/scalable-attachments/<str:cluster>"
+
+CONNECTION_ERRORS = (AttachmentConflict, PulsarRefused, SecretKeyRequired)
+
+AdminUrl = Annotated[str, Meta(max_length=160)]
+Token = Annotated[str, Meta(max_length=8_192, pattern=r"^[!-~]*(?!\n)$")]
+Certificate = Annotated[str, Meta(max_length=32_768, pattern=r"^[^\x00]*$")]
+Namespaces = Annotated[list[str], Meta(max_length=100)]
+
+
+@api.get("admin/v2/scalable-attachments", Permission.SUPERUSER)
+def list_attached_clusters() -> rest.AttachedClusterList:
+    """List the attached Pulsar clusters."""
+    return {"clusters": [serialize_cluster(each) for each in clusters.list_clusters()]}
+
+
+def serialize_cluster(cluster: ClusterRecord) -> rest.AttachedCluster:
+    return {
+        "name": cluster.name,
+        "adminUrl": cluster.admin_url,
+        "hasToken": cluster.has_token,
+        "namespaces": cluster.namespaces,
+        "mode": cluster.mode,
+        "state": cluster.state,
+        "polledAtMs": cluster.polled_at_ms,
+        "error": cluster.error,
+        "topics": cluster.topics,
+        "staleTopics": cluster.stale_topics,
+        "managedTopics": cluster.managed_topics,
+    }
+
+
+@api.get(ATTACHMENT, Permission.SUPERUSER, errors=[AttachedClusterNotFound])
+def get_attached_cluster(cluster: str) -> rest.AttachedCluster:
+    """Get an attached cluster's settings and state."""
+    return serialize_cluster(clusters.get_cluster(name=cluster))
+
+
+class AttachClusterBody(Body):
+    """`caCertificate` is PEM text. `namespaces` has `tenant/namespace` names, or is empty to select all."""
+
+    admin_url: AdminUrl
+    token: Token = ""
+    ca_certificate: Certificate = ""
+    namespaces: Namespaces = []
+    mode: Mode = "observe"
+
+
+@api.put(ATTACHMENT, Permission.SUPERUSER, errors=CONNECTION_ERRORS, audit="pulsar.attach")
+def attach_cluster(cluster: str, body: AttachClusterBody, subject: Subject) -> None:
+    """Attach a Pulsar 5 cluster by its admin URL."""
+    clusters.attach_cluster(name=cluster, actor=subject.role, **structs.asdict(body))
+
+
+class UpdateAttachedClusterBody(Body):
+    """An omitted or null field is unchanged. An empty string removes the token or certificate."""
+
+    admin_url: AdminUrl | None = None
+    token: Token | None = None
+    ca_certificate: Certificate | None = None
+    namespaces: Namespaces | None = None
+    mode: Mode | None = None
+
+
+@api.post(
+    ATTACHMENT,
+    Permission.SUPERUSER,
+    errors=[AttachedClusterNotFound, CredentialUnreadable, *CONNECTION_ERRORS],
+    audit="pulsar.update",
+)
+def update_attached_cluster(cluster: str, body: UpdateAttachedClusterBody, subject: Subject) -> None:
+    """Change an attached cluster's mode, namespaces or credentials."""
+    clusters.update_cluster(name=cluster, actor=subject.role, **structs.asdict(body))
+
+
+class DetachClusterQuery(Query):
+    """`force` finishes even if Pulsar's autoscaler cannot be restored."""
+
+    force: bool = False
+
+
+@api.delete(ATTACHMENT, Permission.SUPERUSER, errors=[AttachedClusterNotFound], audit="pulsar.detach")
+def detach_cluster(cluster: str, query: DetachClusterQuery, subject: Subject) -> Accepted[None]:
+    """Start detaching a cluster, which restores Pulsar's autoscaler."""
+    clusters.detach_cluster(name=cluster, force=query.force, actor=subject.role)
+    return Accepted(None)
+
+
+@api.get(f"{TOPIC}/attachment", Permission.LOOKUP, errors=[TopicNotFound, TopicNotAttached], attached=True)
+def get_attachment(topic: TopicName, subject: Subject) -> rest.Attachment:
+    """Get an attached topic's mode and freshness."""
+    attachment = clusters.get_attachment(name=topic)
+    return serialize_attachment(attachment, with_error=subject.superuser)
+
+
+def serialize_attachment(attachment: Attachment, *, with_error: bool) -> rest.Attachment:
+    return {
+        "cluster": attachment.cluster,
+        "remoteName": str(attachment.remote_name),
+        "mode": attachment.mode,
+        "topicMode": attachment.topic_mode,
+        "managed": attachment.managed,
+        "stale": attachment.stale,
+        "polledAtMs": attachment.polled_at_ms,
+        "error": attachment.error if with_error else None,
+    }
+
+
+class AttachmentModeBody(Body):
+    """A topic's own mode, or null to inherit the cluster's."""
+
+    mode: Mode | None
+
+
+@api.put(
+    f"{TOPIC}/attachment",
+    Permission.SUPERUSER,
+    errors=[TopicNotFound, TopicNotAttached],
+    audit="pulsar.mode",
+    attached=True,
+)
+def set_attachment_mode(topic: TopicName, body: AttachmentModeBody, subject: Subject) -> None:
+    """Set an attached topic's own mode."""
+    clusters.set_topic_mode(name=topic, mode=body.mode, actor=subject.role)

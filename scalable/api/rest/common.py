@@ -1,0 +1,78 @@
+"""The routes and request types that several subjects share, including pagination."""
+
+from collections.abc import Callable, Sequence, Sized
+from typing import Annotated, TypeVar
+
+from msgspec import UNSET, Meta, UnsetType
+
+from scalable.api.core.parsing import Query
+from scalable.domain.names import NamespaceName, TopicName
+from scalable.metadata.access import TopicSelector
+
+TOPICS = "admin/v2/scalable"
+TOPIC = f"{TOPICS}/<str:tenant>/<str:namespace>/<str:topic>"
+SUBSCRIPTION = f"{TOPIC}/subscriptions/<str:subscription>"
+TENANT = "admin/v2/tenants/<str:tenant>"
+NAMESPACE = "admin/v2/namespaces/<str:tenant>/<str:namespace>"
+
+TOTAL_HEADER = "X-Scalable-Total"
+
+MAX_BIGINT = 2**63 - 1
+MAX_TIME_MS = 253_402_300_799_000
+MAX_PAGE = 1_000
+MAX_NAMES_PAGE = 10_000
+Identifier = Annotated[int, Meta(ge=0, le=MAX_BIGINT)]
+TimeMs = Annotated[int, Meta(ge=0, le=MAX_TIME_MS)]
+PageSize = Annotated[int, Meta(ge=1, le=MAX_PAGE)]
+FilterText = Annotated[str, Meta(max_length=1024, pattern=r"^[^\x00]*$")]
+"""A filter value. PostgreSQL text cannot contain NUL."""
+NamespaceText = Annotated[str, Meta(max_length=511, pattern=r"^[^\x00]*$")]
+SegmentIdText = Annotated[str, Meta(pattern=r"^(0|[1-9][0-9]{0,18})(?!\n)$")]
+
+_Item = TypeVar("_Item")
+_Json = TypeVar("_Json")
+
+
+class EpochQuery(Query):
+    """With `expectedEpoch`, the request fails if the layout has a different epoch."""
+
+    expected_epoch: Identifier | UnsetType = UNSET
+
+    @property
+    def epoch(self) -> int | None:
+        return None if self.expected_epoch is UNSET else self.expected_epoch
+
+
+class PageQuery(Query):
+    """The parameters of every paginated list."""
+
+    limit: PageSize = 100
+    offset: Identifier = 0
+
+    @property
+    def fetch_limit(self) -> int:
+        """The number of items to fetch. The extra item shows whether another page follows."""
+        return self.limit + 1
+
+    def page(self, items: Sequence[_Item], serialize: Callable[[_Item], _Json]) -> list[_Json]:
+        """Serialize the page, given up to `fetch_limit` items."""
+        return [serialize(item) for item in items[: self.limit]]
+
+    def next_offset(self, items: Sized) -> int | None:
+        """Return the offset of the next page, or None on the last one."""
+        return self.offset + self.limit if len(items) > self.limit else None
+
+
+class TopicSelectorQuery(PageQuery):
+    """`topic` takes precedence over `namespace`. `search` matches part of a topic's name."""
+
+    topic: Annotated[str, Meta(max_length=1024)] = ""
+    namespace: NamespaceText = ""
+    search: NamespaceText = ""
+
+    def to_selector(self) -> TopicSelector:
+        return TopicSelector(
+            TopicName.resolve(self.topic) if self.topic else None,
+            NamespaceName.parse(self.namespace) if self.namespace else None,
+            self.search,
+        )

@@ -1,0 +1,250 @@
+"""Publish and browse messages as JSON, and manage the deduplication state of producers."""
+
+from typing import Annotated, Literal
+
+from asgiref.sync import async_to_sync
+from msgspec import UNSET, Meta, Raw, UnsetType
+from rest_framework.request import Request
+
+from scalable.api.core.parsing import Query, read_body
+from scalable.api.rest.common import TOPIC, Identifier, PageQuery, PageSize, TimeMs
+from scalable.api.rest.router import Router, require_json
+from scalable.domain.access import Permission, Subject
+from scalable.domain.errors import (
+    BatchInvalid,
+    DatabaseRolledBack,
+    DiskFull,
+    InvalidParameter,
+    MalformedBody,
+    PulsarUnavailable,
+    QuotaExceeded,
+    SegmentNotFound,
+    SegmentStoreMissing,
+    SegmentTerminated,
+    StoredBatchLost,
+    TopicDeleted,
+    TopicNotFound,
+    TransactionAborted,
+    TransactionCommitted,
+    TransactionConflict,
+    TransactionExpired,
+    TransactionTooLarge,
+    TransactionUnknown,
+)
+from scalable.domain.names import TopicName, validate_part
+from scalable.domain.transactions import parse_transaction_id
+from scalable.node.runtime import node
+from scalable.node.sampling import sampler
+from scalable.services import segments as segment_service
+from scalable.services import transactions
+from scalable.services.messages import appends
+from scalable.services.messages.browse import BrowsedMessage, Filters, MessagePage, browse
+from scalable.services.messages.publish import NewMessage, append_in_transaction, publish
+from scalable.storage.types import ProducerRecord
+from scalable.wire import rest
+from scalable.wire.frames import Publish
+from scalable.wire.json_messages import JsonMessage, value_to_json
+from scalable.wire.records.header import MAX_UNCOMPRESSED_BYTES, decode_header
+
+api = Router("Messages")
+
+MESSAGES_PER_REQUEST = Meta(min_length=1, max_length=1_000)
+
+PublishBody = JsonMessage | Annotated[list[JsonMessage], MESSAGES_PER_REQUEST]
+
+
+class BrowseQuery(Query):
+    """To continue, repeat the filters and add `cursor`."""
+
+    segment_id: Identifier | None = None
+    offset: Identifier = 0
+    key: str | UnsetType = UNSET
+    since_ms: TimeMs | None = None
+    until_ms: TimeMs | None = None
+    order: Literal["oldest", "newest"] = "oldest"
+    cursor: str | None = None
+    count: PageSize = 100
+    max_value_bytes: Annotated[int, Meta(ge=0, le=MAX_UNCOMPRESSED_BYTES)] = 4_096
+
+
+@api.get(
+    f"{TOPIC}/messages",
+    Permission.CONSUME,
+    errors=[
+        TopicNotFound,
+        TopicDeleted,
+        SegmentNotFound,
+        DatabaseRolledBack,
+        PulsarUnavailable,
+        StoredBatchLost,
+    ],
+)
+def browse_messages(topic: TopicName, query: BrowseQuery) -> rest.MessagePage:
+    """Read messages by segment, time or key, without a subscription."""
+    if query.offset and query.segment_id is None:
+        raise InvalidParameter(parameter="offset", value=query.offset, problem="it requires segmentId")
+    key = None if query.key is UNSET else query.key
+    page = browse(
+        name=topic,
+        filters=Filters(query.segment_id, query.offset, key, query.since_ms, query.until_ms),
+        count=query.count,
+        backward=query.order == "newest",
+        cursor=query.cursor,
+    )
+    return serialize_page(page, max_value_bytes=query.max_value_bytes)
+
+
+def serialize_page(page: MessagePage, *, max_value_bytes: int) -> rest.MessagePage:
+    return {
+        "messages": [_serialize_message(message, max_value_bytes) for message in page.messages],
+        "cursor": page.cursor,
+        "tailCursor": page.tail_cursor,
+        "hasMore": page.has_more,
+        "skipped": page.skipped,
+    }
+
+
+def _serialize_message(message: BrowsedMessage, max_value_bytes: int) -> rest.BrowsedMessage:
+    record = message.record
+    size_bytes = len(record.value or b"")
+    return {
+        "segmentId": message.segment_id,
+        "offset": message.offset,
+        "key": record.key,
+        **value_to_json(record.value, max_bytes=max_value_bytes),
+        "sizeBytes": size_bytes,
+        "truncated": size_bytes > max_value_bytes,
+        "properties": dict(record.properties),
+        "eventTimeMs": record.event_time_ms,
+        "publishedAtMs": message.header.published_at_ms,
+        "storedAtMs": message.stored_at_ms,
+        "deliverAtMs": message.header.deliver_at_ms,
+    }
+
+
+class PublishQuery(Query):
+    """With `transactionId`, readers see the messages only after that transaction commits."""
+
+    transaction_id: str | UnsetType = UNSET
+
+
+@api.post(
+    f"{TOPIC}/messages",
+    Permission.PRODUCE,
+    errors=[
+        TopicNotFound,
+        TopicDeleted,
+        BatchInvalid,
+        SegmentTerminated,
+        SegmentStoreMissing,
+        QuotaExceeded,
+        DiskFull,
+        PulsarUnavailable,
+        TransactionAborted,
+        TransactionCommitted,
+        TransactionConflict,
+        TransactionExpired,
+        TransactionTooLarge,
+        TransactionUnknown,
+    ],
+    audit="topic.publish",
+    raw_body=PublishBody,
+)
+def publish_messages(
+    topic: TopicName, query: PublishQuery, subject: Subject, request: Request
+) -> rest.Published:
+    """Publish one message, or an array of messages atomically."""
+    require_json(request)
+    transaction = None
+    if query.transaction_id is not UNSET:
+        transaction = transactions.reference(subject, parse_transaction_id(query.transaction_id))
+    # An idempotency key must commit with its messages, so such a request cannot join a group.
+    can_join = node.appender.is_started and "Idempotency-Key" not in request.headers
+    append = node.appender.append_from_thread if can_join else append_in_transaction
+    messages = _parse_messages(request._request.body)
+    published = publish(name=topic, messages=messages, append=append, transaction=transaction)
+    async_to_sync(count_load)(topic, published.incarnation, published.batches)
+    return {"messageIds": [{"segmentId": key, "offset": offset} for key, offset in published.message_ids]}
+
+
+def _parse_messages(body: bytes) -> list[NewMessage]:
+    is_array = body.lstrip().startswith(b"[")
+    items = read_body(body, Annotated[list[Raw], MESSAGES_PER_REQUEST]) if is_array else [body]
+    messages = []
+    for index, item in enumerate(items):
+        location = f" (array index {index})" if is_array else ""
+        try:
+            message = read_body(bytes(item), JsonMessage)
+            messages.append(NewMessage(message.to_record(), message.deliver_at_ms))
+        except MalformedBody as error:
+            raise MalformedBody(problem=error.problem + location) from error
+        except ValueError as error:
+            raise MalformedBody(problem=f"{error}{location}") from error
+    return messages
+
+
+async def count_load(name: TopicName, incarnation: int, batches: list[Publish]) -> None:
+    """Runs on the event loop, because the sampler is not thread-safe."""
+    for batch in batches:
+        sampler.count_in(name, incarnation, batch, decode_header(batch.batch))
+
+
+class SkipCorruptBatchQuery(Query):
+    """`offset` is that of any message in the batch."""
+
+    offset: Identifier
+
+
+@api.post(
+    f"{TOPIC}/segments/<str:segment_id>/skipCorruptBatch",
+    Permission.ADMIN,
+    errors=[TopicNotFound, SegmentNotFound, InvalidParameter, PulsarUnavailable],
+    audit="topic.skip_corrupt_batch",
+)
+def skip_corrupt_batch(topic: TopicName, segment_id: int, query: SkipCorruptBatchQuery) -> rest.SkippedBatch:
+    """Drop a corrupt or lost batch for all readers (idempotent)."""
+    skipped = segment_service.skip_corrupt_batch(name=topic, segment_id=segment_id, offset=query.offset)
+    return {
+        "segmentId": skipped.segment_id,
+        "offset": skipped.offset,
+        "count": skipped.count,
+        "problem": skipped.problem,
+    }
+
+
+# Producers
+
+
+@api.get(f"{TOPIC}/producers", Permission.LOOKUP, errors=[TopicNotFound])
+def list_producers(topic: TopicName, query: PageQuery) -> rest.ProducerStatePage:
+    """List the producers that have deduplication state."""
+    found = appends.list_producers(name=topic, limit=query.fetch_limit, offset=query.offset)
+    return {"producers": query.page(found, serialize_producer), "nextOffset": query.next_offset(found)}
+
+
+def serialize_producer(producer: ProducerRecord) -> rest.ProducerState:
+    return {
+        "producerName": producer.name,
+        "role": producer.role or None,
+        "lastSequence": producer.last_sequence,
+        "expiry": producer.expiry,
+        "lastUsedAtMs": producer.used_at_ms,
+    }
+
+
+class ProducerQuery(Query):
+    """Without `role`, the request applies to the producers of all roles that have this name."""
+
+    role: str | None = None
+
+
+@api.delete(
+    f"{TOPIC}/producers/<str:producer>", Permission.ADMIN, errors=[TopicNotFound], audit="producer.delete"
+)
+def delete_producer(topic: TopicName, producer: str, query: ProducerQuery) -> None:
+    """Delete a producer's deduplication state (idempotent)."""
+    appends.delete_producer(
+        name=topic,
+        producer=validate_part(producer, "producer"),
+        role=None if query.role is None else validate_part(query.role, "role"),
+    )

@@ -1,0 +1,453 @@
+"""Geo-replication: peers, rules, replicated subscriptions, and the endpoints that peers call."""
+
+from typing import Annotated
+
+import msgspec
+from asgiref.sync import async_to_sync
+from msgspec import Meta
+from rest_framework.request import Request
+
+from scalable.api.core.parsing import Body, Query
+from scalable.api.rest.common import MAX_BIGINT, SUBSCRIPTION, TOPIC, TopicSelectorQuery
+from scalable.api.rest.messages import count_load
+from scalable.api.rest.router import Router
+from scalable.api.rest.segments import ReaderCheckpointBody, serialize_checkpoint
+from scalable.api.rest.topics import Properties
+from scalable.domain.access import Permission, Subject
+from scalable.domain.errors import (
+    BatchInvalid,
+    CredentialUnreadable,
+    DatabaseRolledBack,
+    DiskFull,
+    MalformedBody,
+    NamespaceDeleting,
+    NamespaceNotFound,
+    PeerInUse,
+    PeerInvalid,
+    PeerNotFound,
+    QuotaExceeded,
+    ReplicationConflict,
+    ReplicationNotFound,
+    ReplicationRejected,
+    ReplicationSourceTaken,
+    SecretKeyRequired,
+    SegmentStoreMissing,
+    SubscriptionNotFound,
+    SubscriptionReserved,
+    SubscriptionTypeMismatch,
+    TenantProtected,
+    TopicDeleted,
+    TopicNotFound,
+)
+from scalable.domain.names import TopicName, validate_part
+from scalable.domain.replication import ReplicationScope, validate_peer_name
+from scalable.metadata.replication import peers as peer_metadata
+from scalable.metadata.replication.links import LinkStatus, PeerStatus
+from scalable.metadata.replication.peers import PeerRecord
+from scalable.metadata.replication.rules import RuleRecord
+from scalable.services.replication import inbound, peers, progress, rules, subscriptions
+from scalable.services.replication.remote import PeerConnection
+from scalable.services.subscriptions import lifecycle
+from scalable.wire import rest
+from scalable.wire.replication import (
+    Identifier,
+    PortableCheckpoint,
+    ProgressReport,
+    ProgressRequest,
+    ReplicaState,
+    Shipment,
+    ShipmentReceipt,
+)
+
+api = Router("Replication")
+
+PEER = "admin/v2/peers/<str:peer>"
+RULE = f"{TOPIC}/replication/peers/<str:peer>"
+
+SCOPE_ERRORS = (PeerNotFound, NamespaceNotFound, TopicNotFound)
+REMOTE_ERRORS = (PeerInvalid, CredentialUnreadable)
+CHECKPOINT_ERRORS = (TopicNotFound, TopicDeleted, DatabaseRolledBack, SegmentStoreMissing)
+
+Pem = Annotated[str, Meta(max_length=32_768, pattern=r"^[^\x00]*$")]
+
+
+# Peers
+
+
+@api.get("admin/v2/installation", Permission.AUTHENTICATED)
+def get_installation() -> rest.Installation:
+    """Get the identity of this installation."""
+    found = peer_metadata.get_installation()
+    return {"installationId": found.installation_id, "lineageId": found.lineage_id}
+
+
+@api.get("admin/v2/peers", Permission.AUTHENTICATED)
+def list_peers(subject: Subject) -> rest.PeerList:
+    """List the peers with their state, rate and lag."""
+    found = peers.list_peers(subject=subject)
+    return {"peers": [serialize_peer(*each) for each in found]}
+
+
+def serialize_peer(peer: PeerRecord, status: PeerStatus) -> rest.Peer:
+    return {
+        "name": peer.name,
+        "url": peer.url,
+        "lineageId": peer.lineage_id,
+        "caCertificate": peer.ca_certificate,
+        "clientCertificate": peer.client_certificate,
+        "updatedAtMs": peer.updated_at_ms,
+        "state": status.state.value if status.state else None,
+        "links": status.links,
+        "linksWithGaps": status.links_with_gaps,
+        "msgRate": status.msg_rate,
+        "byteRate": status.byte_rate,
+        "backlogMessages": status.backlog_messages,
+        "backlogBytes": status.backlog_bytes,
+        "lagSeconds": status.lag_seconds,
+        "quotaRatio": status.quota_ratio,
+    }
+
+
+@api.get(PEER, Permission.SUPERUSER, errors=[PeerNotFound])
+def get_peer(peer: str) -> rest.Peer:
+    """Get a peer, without its credentials."""
+    return serialize_peer(*peers.get_peer(name=validate_peer_name(peer)))
+
+
+class SetPeerBody(Body):
+    """A peer's address and credentials. Certificates and the key are in PEM format."""
+
+    url: Annotated[str, Meta(max_length=2048)]
+    token: Annotated[str, Meta(min_length=1, max_length=8192)]
+    ca_certificate: Pem = ""
+    client_certificate: Pem = ""
+    client_key: Pem = ""
+
+    def to_connection(self) -> PeerConnection:
+        return PeerConnection(
+            self.url.rstrip("/"), self.token, self.ca_certificate, self.client_certificate, self.client_key
+        )
+
+
+@api.put(PEER, Permission.SUPERUSER, errors=[PeerInvalid, SecretKeyRequired], audit="peer.set")
+def set_peer(peer: str, body: SetPeerBody) -> None:
+    """Verify and register a peer, or replace its address and credentials."""
+    peers.set_peer(name=peer, connection=body.to_connection())
+
+
+class DeletePeerQuery(Query):
+    """`force` also removes the peer's replication rules."""
+
+    force: bool = False
+
+
+@api.delete(PEER, Permission.SUPERUSER, errors=[PeerNotFound, PeerInUse], audit="peer.delete")
+def delete_peer(peer: str, query: DeletePeerQuery) -> None:
+    """Delete a peer."""
+    peers.delete_peer(name=validate_peer_name(peer), force=query.force)
+
+
+# Rules and their status
+
+
+@api.get("admin/v2/scalable-replication", Permission.AUTHENTICATED)
+def get_replication(query: TopicSelectorQuery, subject: Subject) -> rest.Replication:
+    """Get the replication rules and the state, rate, lag and gaps of the caller's topics."""
+    found, links = peers.search_replication(
+        subject=subject, selector=query.to_selector(), limit=query.fetch_limit, offset=query.offset
+    )
+    return {
+        "rules": query.page(found, serialize_rule),
+        "links": query.page(links, serialize_link),
+        "nextOffset": query.next_offset(found) or query.next_offset(links),
+    }
+
+
+def serialize_rule(rule: RuleRecord) -> rest.ReplicationRule:
+    return {
+        "scope": rule.scope.path,
+        "peer": rule.peer,
+        "paused": rule.paused,
+        "backlogQuotaBytes": rule.backlog_quota_bytes,
+    }
+
+
+def serialize_link(link: LinkStatus) -> rest.ReplicationLink:
+    return {
+        "topic": link.topic,
+        "peer": link.peer,
+        "state": link.state.value,
+        "reason": link.reason,
+        "msgRate": link.msg_rate,
+        "byteRate": link.byte_rate,
+        "replicatedMessages": link.replicated_messages,
+        "backlogMessages": link.backlog_messages,
+        "backlogBytes": link.backlog_bytes,
+        "backlogQuotaBytes": link.backlog_quota_bytes,
+        "lagSeconds": link.lag_seconds,
+        "measuredAtMs": link.measured_at_ms,
+        "gaps": [
+            {
+                "cause": gap.cause,
+                "messages": gap.messages,
+                "detail": gap.detail,
+                "firstAtMs": gap.first_at_ms,
+                "lastAtMs": gap.last_at_ms,
+            }
+            for gap in link.gaps
+        ],
+    }
+
+
+class EnableReplicationBody(Body):
+    """`bothWays` also adds the opposite rule on the peer.
+
+    `backlogQuotaBytes` applies to each topic. If it is null, a new rule gets 10 GiB.
+    """
+
+    both_ways: bool = False
+    backlog_quota_bytes: Annotated[int, Meta(ge=1, le=MAX_BIGINT)] | None = None
+
+
+@api.put(
+    RULE,
+    Permission.REPLICATE,
+    errors=[*SCOPE_ERRORS, *REMOTE_ERRORS, TenantProtected],
+    audit="replication.enable",
+    namespace_too=True,
+)
+def enable_replication(scope: ReplicationScope, peer: str, body: EnableReplicationBody | None) -> None:
+    """Replicate a topic to a peer, or change the backlog quota."""
+    body = body or EnableReplicationBody()
+    rules.enable(
+        scope=scope,
+        peer=validate_peer_name(peer),
+        both_ways=body.both_ways,
+        backlog_quota_bytes=body.backlog_quota_bytes,
+    )
+
+
+class RemoveReplicationQuery(Query):
+    """`bothWays` also removes the opposite rule on the peer."""
+
+    both_ways: bool = False
+
+
+@api.delete(
+    RULE,
+    Permission.REPLICATE,
+    errors=[*SCOPE_ERRORS, *REMOTE_ERRORS, ReplicationNotFound],
+    audit="replication.remove",
+    namespace_too=True,
+)
+def remove_replication(scope: ReplicationScope, peer: str, query: RemoveReplicationQuery) -> None:
+    """Remove the replication rule of a topic and release its backlog."""
+    rules.remove(scope=scope, peer=validate_peer_name(peer), both_ways=query.both_ways)
+
+
+@api.post(
+    f"{RULE}/pause",
+    Permission.REPLICATE,
+    errors=[*SCOPE_ERRORS, ReplicationNotFound],
+    audit="replication.pause",
+    namespace_too=True,
+)
+def pause_replication(scope: ReplicationScope, peer: str) -> None:
+    """Pause the replication of a topic."""
+    rules.pause(scope=scope, peer=validate_peer_name(peer))
+
+
+class ResumeReplicationQuery(Query):
+    """With `skipRejected`, a stopped link skips the data that the peer rejects and records a gap."""
+
+    skip_rejected: bool = False
+
+
+@api.post(
+    f"{RULE}/resume",
+    Permission.REPLICATE,
+    errors=[*SCOPE_ERRORS, ReplicationNotFound],
+    audit="replication.resume",
+    namespace_too=True,
+)
+def resume_replication(scope: ReplicationScope, peer: str, query: ResumeReplicationQuery) -> None:
+    """Resume the paused or stopped replication of a topic."""
+    rules.resume(scope=scope, peer=validate_peer_name(peer), skip_rejected=query.skip_rejected)
+
+
+@api.delete(
+    f"{RULE}/gaps",
+    Permission.REPLICATE,
+    errors=SCOPE_ERRORS,
+    audit="replication.acknowledge_gaps",
+    namespace_too=True,
+)
+def acknowledge_replication_gaps(scope: ReplicationScope, peer: str) -> None:
+    """Acknowledge the replication gaps of a topic."""
+    rules.acknowledge_gaps(scope=scope, peer=validate_peer_name(peer))
+
+
+class RebindSourceBody(Body):
+    """The role of the token that the other installation now uses."""
+
+    role: str
+
+
+@api.put(
+    f"{TOPIC}/replication/sources/<str:lineage>",
+    Permission.ADMIN,
+    audit="replication.rebind",
+    namespace_too=True,
+)
+def rebind_replication_source(scope: ReplicationScope, lineage: str, body: RebindSourceBody) -> None:
+    """Choose the role that may write to a topic in the name of another installation."""
+    inbound.rebind_source(scope=scope, lineage_id=validate_part(lineage, "lineage"), role=body.role)
+
+
+# Replicated subscriptions and checkpoints
+
+
+@api.get(
+    f"{SUBSCRIPTION}/replication",
+    Permission.LOOKUP,
+    errors=[TopicNotFound, SubscriptionNotFound],
+    tag="Subscriptions",
+)
+def get_subscription_replication(topic: TopicName, subscription: str) -> rest.SubscriptionReplication:
+    """Get the replication status of a subscription."""
+    status = subscriptions.read_status(name=topic, subscription=subscription)
+    return {
+        "replicated": status.replicated,
+        "createdByPeer": status.created_by_peer,
+        "exchangedAtMs": status.exchanged_at_ms,
+        "conflict": status.conflict,
+        "originStreams": status.origin_streams,
+    }
+
+
+@api.put(
+    f"{SUBSCRIPTION}/replication",
+    Permission.CONSUME,
+    errors=[TopicNotFound, SubscriptionNotFound, SubscriptionTypeMismatch, SubscriptionReserved],
+    audit="subscription.replication",
+    tag="Subscriptions",
+)
+def enable_subscription_replication(topic: TopicName, subscription: str) -> None:
+    """Share a subscription's acknowledgements with the topic's peers."""
+    lifecycle.set_replicated(name=topic, subscription=subscription, replicated=True)
+
+
+@api.delete(
+    f"{SUBSCRIPTION}/replication",
+    Permission.CONSUME,
+    errors=[TopicNotFound, SubscriptionNotFound, SubscriptionReserved],
+    audit="subscription.replication",
+    tag="Subscriptions",
+)
+def disable_subscription_replication(topic: TopicName, subscription: str) -> None:
+    """Stop sending and applying a subscription's acknowledgements."""
+    lifecycle.set_replicated(name=topic, subscription=subscription, replicated=False)
+
+
+@api.post(
+    f"{TOPIC}/replication/progress",
+    Permission.REPLICATE,
+    errors=[TopicNotFound, TopicDeleted, SubscriptionReserved, ReplicationConflict, ReplicationSourceTaken],
+    audit="subscription.replication",
+    tag="Between peers",
+)
+def exchange_progress(topic: TopicName, body: ProgressRequest, subject: Subject) -> ProgressReport:
+    """Exchange the progress of replicated subscriptions with a peer's replicator."""
+    return subscriptions.respond(name=topic, request=body, role=subject.role)
+
+
+@api.post(
+    f"{TOPIC}/exportCheckpoint",
+    Permission.CONSUME,
+    errors=CHECKPOINT_ERRORS,
+    read_only=True,
+    tag="Subscriptions",
+)
+def export_checkpoint(topic: TopicName, body: ReaderCheckpointBody) -> PortableCheckpoint:
+    """Convert a checkpoint to a form that the topic's peers can import."""
+    return progress.export_checkpoint(name=topic, checkpoint=body.to_checkpoint())
+
+
+class ImportCheckpointBody(Body):
+    """`start` is the checkpoint of the previous response, if that was not complete."""
+
+    portable: PortableCheckpoint
+    start: ReaderCheckpointBody | None = None
+
+
+@api.post(
+    f"{TOPIC}/importCheckpoint",
+    Permission.CONSUME,
+    errors=CHECKPOINT_ERRORS,
+    read_only=True,
+    tag="Subscriptions",
+)
+def import_checkpoint(topic: TopicName, body: ImportCheckpointBody) -> rest.ImportedCheckpoint:
+    """Convert an exported checkpoint to a checkpoint of this installation."""
+    start = None if body.start is None else body.start.to_checkpoint()
+    checkpoint, complete = progress.import_checkpoint(name=topic, portable=body.portable, start=start)
+    return {"checkpoint": serialize_checkpoint(checkpoint), "complete": complete}
+
+
+# Endpoints that a peer's replicator calls
+
+
+class OpenReplicaBody(Body):
+    """The sender, the installation that it expects to reach, and how to create a missing topic.
+
+    `recreate` also creates a deleted topic, unless it was deleted within the last `linkAgeSeconds`.
+    """
+
+    lineage_id: Identifier
+    peer_lineage_id: Identifier
+    segments: Annotated[int, Meta(ge=1)] = 1
+    properties: Properties = {}
+    recreate: bool = False
+    link_age_seconds: Annotated[float, Meta(ge=0, le=1e10)] = 0
+
+
+@api.post(
+    f"{TOPIC}/replication/open",
+    Permission.REPLICATE,
+    errors=[TopicNotFound, TopicDeleted, NamespaceNotFound, NamespaceDeleting, ReplicationSourceTaken],
+    audit="replication.receive",
+    replayable=False,
+    tag="Between peers",
+)
+def open_replica(topic: TopicName, body: OpenReplicaBody, subject: Subject) -> ReplicaState:
+    """Return what a topic has received from a peer, and create the topic if it is missing."""
+    return inbound.open_replica(name=topic, role=subject.role, **msgspec.structs.asdict(body))
+
+
+@api.post(
+    f"{TOPIC}/replication/messages",
+    Permission.REPLICATE,
+    errors=[
+        TopicNotFound,
+        ReplicationConflict,
+        ReplicationRejected,
+        ReplicationSourceTaken,
+        BatchInvalid,
+        SegmentStoreMissing,
+        QuotaExceeded,
+        DiskFull,
+    ],
+    audit="replication.receive",
+    replayable=False,
+    raw_body=bytes,
+    tag="Between peers",
+)
+def receive_shipment(topic: TopicName, subject: Subject, request: Request) -> ShipmentReceipt:
+    """Store replicated batches, which are sent as MessagePack."""
+    try:
+        shipment = msgspec.msgpack.decode(request._request.body, type=Shipment)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        raise MalformedBody(problem=str(error)) from error
+    received = inbound.receive(name=topic, shipment=shipment, role=subject.role)
+    async_to_sync(count_load)(topic, received.incarnation, received.batches)
+    return ShipmentReceipt(version=received.version)

@@ -1,1 +1,0 @@
-"""Request and response types. Their docstrings appear in the OpenAPI schema."""

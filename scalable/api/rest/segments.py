@@ -1,0 +1,302 @@
+"""Segment offsets, batches and checkpoints, and the system-only Segments API of PIP-468."""
+
+import struct
+from collections.abc import Iterable
+from typing import Annotated, cast
+
+from msgspec import Meta
+
+from scalable.api.core.parsing import Body, Query
+from scalable.api.rest.common import MAX_BIGINT, TOPIC, Identifier, SegmentIdText, TimeMs
+from scalable.api.rest.openapi import BINARY_TYPE
+from scalable.api.rest.router import BinaryResponse, Router
+from scalable.domain.access import Permission
+from scalable.domain.errors import (
+    CursorInUse,
+    DatabaseRolledBack,
+    InvalidParameter,
+    InvalidRange,
+    PulsarUnavailable,
+    SegmentClaimed,
+    SegmentNotFound,
+    SegmentNotLoaded,
+    SegmentNotPrunable,
+    SegmentsProtected,
+    SegmentStoreMissing,
+    StoredBatchLost,
+    SubscriptionNotFound,
+    SubscriptionTypeMismatch,
+    TopicDeleted,
+    TopicNotFound,
+)
+from scalable.domain.names import SegmentName, TopicName, validate_part
+from scalable.domain.subscriptions.checkpoint import Checkpoint
+from scalable.metadata.timelines import current_timeline
+from scalable.services import segments as segment_service
+from scalable.services import timelines
+from scalable.services.messages import streams
+from scalable.services.subscriptions import cursors
+from scalable.storage.types import StoredBatch
+from scalable.wire import rest
+
+api = Router("Segments (system)")
+
+SEGMENT = "admin/v2/segments/<str:tenant>/<str:namespace>/<str:topic>/<str:descriptor>"
+SEGMENT_SUBSCRIPTION = f"{SEGMENT}/subscription/<str:subscription>"
+
+LOOKUP_ERRORS = (InvalidRange, TopicNotFound, SegmentNotFound)
+MAX_SUBSCRIPTIONS = 10_000
+NEXT_OFFSET_HEADER = "X-Scalable-Next-Offset"
+START_OFFSET_HEADER = "X-Scalable-Start-Offset"
+STABLE_OFFSET_HEADER = "X-Scalable-Stable-Offset"
+END_OFFSET_HEADER = "X-Scalable-End-Offset"
+TERMINATED_HEADER = "X-Scalable-Terminated"
+TIMELINE_HEADER = "X-Scalable-Timeline"
+MAX_BATCHES_BYTES = 8 * 1024 * 1024
+MAX_BATCHES = 1_000
+_BATCH_HEADER = struct.Struct(">QI")
+
+SubscriptionNames = Annotated[list[str], Meta(max_length=MAX_SUBSCRIPTIONS)]
+
+
+# The Segments API
+
+
+class RoutedQuery(Query):
+    """`authoritative` is accepted for Pulsar compatibility and ignored: any node can serve the request."""
+
+    authoritative: bool = False
+
+
+@api.put(
+    SEGMENT,
+    Permission.SYSTEM,
+    errors=[*LOOKUP_ERRORS, SegmentStoreMissing, SubscriptionNotFound],
+    audit="segment.create",
+)
+def ensure_segment(segment: SegmentName, query: RoutedQuery, body: SubscriptionNames | None) -> None:
+    """Create an active segment's log and cursors if they are missing."""
+    segment_service.ensure_segment(name=segment, subscribed=body or [])
+
+
+class DeleteSegmentQuery(RoutedQuery):
+    """`force` prunes the segment even if subscriptions have not drained it."""
+
+    force: bool = False
+
+
+@api.delete(
+    SEGMENT,
+    Permission.SYSTEM,
+    errors=[*LOOKUP_ERRORS, SegmentNotPrunable, SegmentClaimed],
+    audit="segment.delete",
+)
+def delete_segment(segment: SegmentName, query: DeleteSegmentQuery) -> None:
+    """Prune a sealed segment (idempotent)."""
+    segment_service.delete_segment(name=segment, force=query.force)
+
+
+@api.post(
+    f"{SEGMENT}/terminate",
+    Permission.SYSTEM,
+    errors=[*LOOKUP_ERRORS, SegmentsProtected, SegmentNotLoaded],
+    audit="segment.terminate",
+)
+def terminate_segment(segment: SegmentName, query: RoutedQuery) -> None:
+    """Stop a segment from accepting messages (idempotent)."""
+    segment_service.terminate_segment(name=segment)
+
+
+@api.put(
+    SEGMENT_SUBSCRIPTION,
+    Permission.SYSTEM,
+    errors=[*LOOKUP_ERRORS, SubscriptionNotFound, SegmentNotLoaded],
+    audit="segment.cursor.create",
+)
+def ensure_segment_cursor(segment: SegmentName, subscription: str, query: RoutedQuery) -> None:
+    """Create a subscription's missing cursors at the start of a segment."""
+    segment_service.ensure_cursor(name=segment, subscription=validate_part(subscription, "subscription"))
+
+
+@api.delete(
+    SEGMENT_SUBSCRIPTION,
+    Permission.SYSTEM,
+    errors=[*LOOKUP_ERRORS, CursorInUse],
+    audit="segment.cursor.delete",
+)
+def delete_segment_cursor(segment: SegmentName, subscription: str, query: RoutedQuery) -> None:
+    """Delete the leftover cursors of a deleted subscription."""
+    segment_service.delete_cursor(name=segment, subscription=validate_part(subscription, "subscription"))
+
+
+@api.get(
+    f"{SEGMENT_SUBSCRIPTION}/backlog",
+    Permission.SYSTEM,
+    errors=[*LOOKUP_ERRORS, SubscriptionNotFound, SegmentStoreMissing],
+)
+def get_segment_backlog(segment: SegmentName, subscription: str, query: RoutedQuery) -> int:
+    """Get a subscription's backlog in one segment."""
+    return segment_service.segment_backlog(
+        name=segment, subscription=validate_part(subscription, "subscription")
+    )
+
+
+class SeekSegmentQuery(RoutedQuery):
+    """`timestamp` is in milliseconds since the Unix epoch."""
+
+    timestamp: TimeMs | None = None
+
+
+@api.post(
+    f"{SEGMENT_SUBSCRIPTION}/seek",
+    Permission.SYSTEM,
+    errors=[
+        *LOOKUP_ERRORS,
+        SubscriptionNotFound,
+        SubscriptionTypeMismatch,
+        SegmentNotLoaded,
+        InvalidParameter,
+    ],
+    audit="subscription.seek",
+)
+def seek_segment(segment: SegmentName, subscription: str, query: SeekSegmentQuery) -> None:
+    """Seek a subscription to a timestamp in one segment."""
+    if query.timestamp is None:
+        raise InvalidParameter(parameter="timestamp", value=None, problem="it is required")
+    segment_service.seek_segment(
+        name=segment, subscription=validate_part(subscription, "subscription"), time_ms=query.timestamp
+    )
+
+
+@api.post(
+    f"{SEGMENT_SUBSCRIPTION}/skip-all",
+    Permission.SYSTEM,
+    errors=[*LOOKUP_ERRORS, SubscriptionNotFound, SubscriptionTypeMismatch, SegmentNotLoaded],
+    audit="subscription.clear_backlog",
+)
+def clear_segment_backlog(segment: SegmentName, subscription: str, query: RoutedQuery) -> None:
+    """Clear a subscription's backlog in one segment."""
+    segment_service.skip_segment(name=segment, subscription=validate_part(subscription, "subscription"))
+
+
+# Offsets, batches and checkpoints
+
+
+@api.get(f"{TOPIC}/positions", Permission.LOOKUP, errors=[TopicNotFound], tag="Messages")
+def get_positions(topic: TopicName) -> rest.TopicPositions:
+    """Get the offsets of all segments."""
+    return streams.positions(name=topic).to_json()
+
+
+class VerifyCheckpointBody(Body):
+    """A checkpoint in its JSON form."""
+
+    incarnation: Identifier
+    positions: Annotated[dict[SegmentIdText, Identifier], Meta(max_length=100_000)]
+    timeline: Annotated[int, Meta(ge=1, le=MAX_BIGINT)]
+    restored: Identifier = 0
+
+
+@api.post(
+    f"{TOPIC}/verifyCheckpoint",
+    Permission.LOOKUP,
+    errors=[TopicNotFound, TopicDeleted, DatabaseRolledBack],
+    read_only=True,
+    tag="Messages",
+)
+def verify_checkpoint(topic: TopicName, body: VerifyCheckpointBody) -> None:
+    """Check that no database restore or failover has lost messages before a checkpoint."""
+    positions = {int(segment_id): offset for segment_id, offset in body.positions.items()}
+    timelines.verify_positions(
+        name=topic, timeline=body.timeline, incarnation=body.incarnation, positions=positions
+    )
+
+
+class BatchesQuery(Query):
+    """The response has at least one batch, even if it exceeds `maxBytes`.
+
+    With `incarnation`, the request fails if the topic has been recreated.
+    """
+
+    offset: Identifier = 0
+    max_bytes: Annotated[int, Meta(ge=1, le=MAX_BATCHES_BYTES)] = 1024 * 1024
+    incarnation: Identifier | None = None
+
+
+@api.get(
+    f"{TOPIC}/segments/<str:segment_id>/batches",
+    Permission.CONSUME,
+    errors=[
+        PulsarUnavailable,
+        StoredBatchLost,
+        TopicNotFound,
+        TopicDeleted,
+        SegmentNotFound,
+        SegmentStoreMissing,
+    ],
+    headers={
+        NEXT_OFFSET_HEADER: "The offset for the next request.",
+        START_OFFSET_HEADER: "The offset of the segment's first retained message.",
+        STABLE_OFFSET_HEADER: "The offset at which reads stop while a transaction is open.",
+        END_OFFSET_HEADER: "The offset after the segment's last message.",
+        TERMINATED_HEADER: "`true` if the segment no longer accepts messages.",
+        TIMELINE_HEADER: "The database timeline on which the batches were read.",
+    },
+    tag="Messages",
+)
+def read_batches(topic: TopicName, segment_id: int, query: BatchesQuery) -> BinaryResponse:
+    """Read batches, each framed as base offset (u64), length (u32) and payload, big-endian."""
+    timeline = current_timeline()  # A read from Pulsar releases the connection.
+    page = streams.read_by_name(
+        name=topic,
+        incarnation=query.incarnation,
+        segment_id=segment_id,
+        offset=query.offset,
+        max_bytes=query.max_bytes,
+        max_batches=MAX_BATCHES,
+    )
+    headers = {
+        NEXT_OFFSET_HEADER: str(page.next_offset),
+        START_OFFSET_HEADER: str(page.start_offset),
+        STABLE_OFFSET_HEADER: str(page.stable_offset),
+        END_OFFSET_HEADER: str(page.end_offset),
+        TERMINATED_HEADER: str(page.terminated).lower(),
+        TIMELINE_HEADER: str(timeline),
+    }
+    return BinaryResponse(pack_batches(page.batches), content_type=BINARY_TYPE, headers=headers)
+
+
+def pack_batches(batches: Iterable[StoredBatch]) -> bytes:
+    """Frame each batch as base offset (u64), length (u32) and payload, big-endian."""
+    return b"".join(
+        _BATCH_HEADER.pack(batch.base_offset, len(batch.payload)) + batch.payload for batch in batches
+    )
+
+
+class ReaderCheckpointBody(Body):
+    """A checkpoint in its JSON form."""
+
+    incarnation: Identifier
+    positions: Annotated[dict[SegmentIdText, Identifier], Meta(max_length=100_000)]
+    timeline: Identifier = 0
+    restored: Identifier = 0
+
+    def to_checkpoint(self) -> Checkpoint:
+        positions = {int(segment_id): offset for segment_id, offset in self.positions.items()}
+        return Checkpoint(self.incarnation, positions, self.restored, self.timeline)
+
+
+@api.post(
+    f"{TOPIC}/alignCheckpoint",
+    Permission.LOOKUP,
+    errors=[TopicNotFound, TopicDeleted],
+    read_only=True,
+    tag="Messages",
+)
+def align_checkpoint(topic: TopicName, body: ReaderCheckpointBody) -> rest.Checkpoint:
+    """Move a checkpoint back until it includes no message newer than one that it excludes."""
+    return serialize_checkpoint(cursors.align_checkpoint(name=topic, checkpoint=body.to_checkpoint()))
+
+
+def serialize_checkpoint(checkpoint: Checkpoint) -> rest.Checkpoint:
+    return cast("rest.Checkpoint", checkpoint.to_json())  # The domain cannot import the response types.

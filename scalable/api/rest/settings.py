@@ -1,0 +1,329 @@
+"""The settings that topics inherit from namespaces: retention, session grace, storage and quotas."""
+
+from dataclasses import asdict
+from math import ceil
+from typing import Annotated, Any, cast
+
+from msgspec import UNSET, Meta, UnsetType, field, structs
+
+from scalable.api.core.parsing import Body
+from scalable.api.rest.common import MAX_BIGINT, NAMESPACE, TOPIC
+from scalable.api.rest.router import Router
+from scalable.domain.access import Permission, Subject
+from scalable.domain.errors import InvalidParameter, NamespaceNotFound, PulsarNotConfigured, TopicNotFound
+from scalable.domain.names import NamespaceName, SettingScope, TopicName
+from scalable.domain.quotas import UNLIMITED, QuotaAction
+from scalable.domain.storage import StorageBackend
+from scalable.pulsar.client import is_configured
+from scalable.services import policies
+from scalable.services import quotas as quota_service
+from scalable.services import storage as storage_service
+from scalable.services.policies import MAX_SECONDS, InheritedSetting
+from scalable.services.quotas import NamespaceReport, TopicReport
+from scalable.services.storage import StorageReport
+from scalable.wire import rest
+
+api = Router("Topics")
+
+Bytes = Annotated[int, Meta(ge=UNLIMITED, le=MAX_BIGINT)]
+Seconds = Annotated[int, Meta(ge=UNLIMITED, le=MAX_SECONDS)]
+
+
+# Retention and session grace
+
+
+@api.get(f"{TOPIC}/retentionPolicy", Permission.LOOKUP, errors=[TopicNotFound], namespace_too=True)
+def get_retention(scope: SettingScope) -> rest.RetentionSetting:
+    """Get the retention of a topic."""
+    found = policies.get_setting(scope=scope, setting=policies.RETENTION)
+    seconds = None if found.override is None else int(found.override)
+    return {"retentionSeconds": seconds, "effective": _serialize_effective(found)}
+
+
+def _serialize_effective(setting: InheritedSetting) -> rest.EffectiveValue:
+    return {"value": setting.effective.value, "source": setting.effective.source.value}
+
+
+class RetentionBody(Body):
+    """How long to keep messages after every subscription has consumed them. -1 keeps them forever."""
+
+    retention_seconds: Annotated[int, Meta(ge=-1, le=MAX_SECONDS)]
+
+
+@api.post(
+    f"{TOPIC}/retentionPolicy",
+    Permission.ADMIN,
+    errors=[TopicNotFound],
+    audit="topic.retention",
+    namespace_too=True,
+)
+def set_retention(scope: SettingScope, body: RetentionBody) -> None:
+    """Set the retention of a topic."""
+    policies.set_setting(scope=scope, setting=policies.RETENTION, seconds=body.retention_seconds)
+
+
+@api.delete(
+    f"{TOPIC}/retentionPolicy",
+    Permission.ADMIN,
+    errors=[TopicNotFound],
+    audit="topic.retention",
+    namespace_too=True,
+)
+def remove_retention(scope: SettingScope) -> None:
+    """Remove the retention override of a topic."""
+    policies.set_setting(scope=scope, setting=policies.RETENTION, seconds=None)
+
+
+@api.get(f"{TOPIC}/sessionGrace", Permission.LOOKUP, errors=[TopicNotFound], namespace_too=True)
+def get_session_grace(scope: SettingScope) -> rest.SessionGraceSetting:
+    """Get the session grace of a topic."""
+    found = policies.get_setting(scope=scope, setting=policies.SESSION_GRACE)
+    return {"sessionGraceSeconds": found.override, "effective": _serialize_effective(found)}
+
+
+class SessionGraceBody(Body):
+    """How long a disconnected consumer keeps its segments."""
+
+    session_grace_seconds: Annotated[float, Meta(ge=0, le=MAX_SECONDS)]
+
+
+@api.post(
+    f"{TOPIC}/sessionGrace",
+    Permission.ADMIN,
+    errors=[TopicNotFound],
+    audit="topic.session_grace",
+    namespace_too=True,
+)
+def set_session_grace(scope: SettingScope, body: SessionGraceBody) -> None:
+    """Set the session grace of a topic."""
+    policies.set_setting(scope=scope, setting=policies.SESSION_GRACE, seconds=body.session_grace_seconds)
+
+
+@api.delete(
+    f"{TOPIC}/sessionGrace",
+    Permission.ADMIN,
+    errors=[TopicNotFound],
+    audit="topic.session_grace",
+    namespace_too=True,
+)
+def remove_session_grace(scope: SettingScope) -> None:
+    """Remove the session grace override of a topic."""
+    policies.set_setting(scope=scope, setting=policies.SESSION_GRACE, seconds=None)
+
+
+# Storage backend
+
+
+@api.get(f"{TOPIC}/storagePolicy", Permission.LOOKUP, errors=[TopicNotFound], namespace_too=True)
+def get_storage_policy(scope: SettingScope) -> rest.StoragePolicy:
+    """Get the storage backend of a topic and its size in each backend."""
+    return serialize_storage_policy(storage_service.get_policy(scope=scope))
+
+
+def serialize_storage_policy(report: StorageReport) -> rest.StoragePolicy:
+    return {
+        "backend": report.policy.backend,
+        "source": report.policy.source,
+        "pulsarConfigured": is_configured(),
+        "postgresBytes": report.postgres_bytes,
+        "pulsarBytes": report.pulsar_bytes,
+    }
+
+
+class StorageBackendBody(Body):
+    """The backend for new batches. Stored batches stay where they are."""
+
+    backend: StorageBackend
+
+
+@api.post(
+    f"{TOPIC}/storagePolicy",
+    Permission.ADMIN,
+    errors=[TopicNotFound, PulsarNotConfigured],
+    audit="topic.storage",
+    namespace_too=True,
+)
+def set_storage_policy(scope: SettingScope, body: StorageBackendBody) -> None:
+    """Store the new messages of a topic in PostgreSQL or Pulsar."""
+    storage_service.set_policy(scope=scope, backend=body.backend)
+
+
+@api.delete(
+    f"{TOPIC}/storagePolicy",
+    Permission.ADMIN,
+    errors=[TopicNotFound],
+    audit="topic.storage",
+    namespace_too=True,
+)
+def remove_storage_policy(scope: SettingScope) -> None:
+    """Make a topic inherit its storage backend."""
+    storage_service.set_policy(scope=scope, backend=None)
+
+
+# Quotas
+
+
+@api.get(f"{TOPIC}/quota", Permission.LOOKUP, errors=[TopicNotFound])
+def get_quota(topic: TopicName) -> rest.QuotaStatus:
+    """Get the quota and usage of a topic."""
+    return serialize_topic_quota(quota_service.get_quota(name=topic))
+
+
+def serialize_topic_quota(report: TopicReport) -> rest.QuotaStatus:
+    backlogs = {name: backlog.size_bytes for name, backlog in report.usage.backlogs.items()}
+    quota, counters = report.topic.quota, report.topic.counters
+    return {
+        "quota": cast("rest.Quota", quota_service.to_json(report.topic.override)),
+        "effective": {
+            "storageBytes": quota.storage_bytes,
+            "backlogBytes": quota.backlog_bytes,
+            "action": quota.action,
+            "messageTtlSeconds": quota.message_ttl_seconds,
+            "subscriptionExpirySeconds": quota.subscription_expiry_seconds,
+            "totalStorageBytes": quota.total_storage_bytes,
+        },
+        "usage": {
+            "storageBytes": report.usage.storage_bytes,
+            "backlogBytes": report.usage.largest_backlog.size_bytes,
+            "droppedMessages": counters["dropped_messages"],
+            "expiredMessages": counters["expired_messages"],
+            "trimmedMessages": counters["trimmed_messages"],
+            "expiredSubscriptions": counters["expired_subscriptions"],
+            "subscriptions": {
+                name: {"backlogBytes": backlogs.get(name, 0), "missedMessages": missed}
+                for name, missed in report.missed_messages.items()
+            },
+        },
+        "blockedBy": report.blocked_by,
+    }
+
+
+class QuotaBody(Body):
+    """A topic's limits. An omitted field is unchanged, null inherits, and -1 means no limit."""
+
+    storage_bytes: Bytes | UnsetType | None = UNSET
+    backlog_bytes: Bytes | UnsetType | None = UNSET
+    action: QuotaAction | UnsetType | None = UNSET
+    message_ttl_seconds: Seconds | UnsetType | None = UNSET
+    subscription_expiry_seconds: Seconds | UnsetType | None = UNSET
+
+    @property
+    def changes(self) -> dict[str, Any]:
+        return {name: value for name, value in structs.asdict(self).items() if value is not UNSET}
+
+
+@api.post(f"{TOPIC}/quota", Permission.ADMIN, errors=[TopicNotFound], audit="topic.quota")
+def set_quota(topic: TopicName, body: QuotaBody, subject: Subject) -> None:
+    """Set size limits, message TTL or subscription expiry for a topic."""
+    quota_service.set_quota(scope=topic, changes=body.changes, subject=subject)
+
+
+@api.delete(f"{TOPIC}/quota", Permission.ADMIN, errors=[TopicNotFound], audit="topic.quota")
+def remove_quota(topic: TopicName, subject: Subject) -> None:
+    """Remove all quota settings of a topic."""
+    quota_service.set_quota(scope=topic, changes=None, subject=subject)
+
+
+@api.get(f"{NAMESPACE}/quota", Permission.LOOKUP, errors=[NamespaceNotFound], tag="Tenants and namespaces")
+def get_namespace_quota(namespace: NamespaceName) -> rest.NamespaceQuotaStatus:
+    """Get the quota and usage of a namespace."""
+    return serialize_namespace_quota(quota_service.get_namespace_quota(**asdict(namespace)))
+
+
+def serialize_namespace_quota(report: NamespaceReport) -> rest.NamespaceQuotaStatus:
+    return {
+        "quota": cast("rest.NamespaceQuota", quota_service.to_json(report.override)),
+        "usage": {"storageBytes": report.storage_bytes, "largestTopics": dict(report.largest_topics)},
+        "blockedBy": report.blocked_by,
+    }
+
+
+class NamespaceQuotaBody(QuotaBody):
+    """The default limits of each topic. `totalStorageBytes` limits all topics together."""
+
+    total_storage_bytes: Bytes | UnsetType | None = UNSET
+
+
+@api.post(
+    f"{NAMESPACE}/quota",
+    Permission.ADMIN,
+    errors=[NamespaceNotFound],
+    audit="namespace.quota",
+    tag="Tenants and namespaces",
+)
+def set_namespace_quota(namespace: NamespaceName, body: NamespaceQuotaBody, subject: Subject) -> None:
+    """Set size limits, message TTL or subscription expiry for a namespace."""
+    quota_service.set_quota(scope=namespace, changes=body.changes, subject=subject)
+
+
+@api.delete(
+    f"{NAMESPACE}/quota",
+    Permission.ADMIN,
+    errors=[NamespaceNotFound],
+    audit="namespace.quota",
+    tag="Tenants and namespaces",
+)
+def remove_namespace_quota(namespace: NamespaceName, subject: Subject) -> None:
+    """Remove all quota settings of a namespace."""
+    quota_service.set_quota(scope=namespace, changes=None, subject=subject)
+
+
+# Endpoints that only Apache Pulsar's admin client and CLI need
+
+
+class PulsarRetentionBody(Body):
+    """Pulsar's RetentionPolicies. -1 means unlimited. The size must be -1 unless the time is 0."""
+
+    retention_time_in_minutes: Annotated[int, Meta(ge=UNLIMITED, le=MAX_SECONDS // 60)]
+    retention_size_in_mb: Annotated[int, Meta(ge=UNLIMITED, le=MAX_BIGINT)] = field(
+        name="retentionSizeInMB", default=UNLIMITED
+    )
+
+
+@api.get(f"{NAMESPACE}/retention", Permission.LOOKUP, errors=[NamespaceNotFound], tag="Pulsar tools")
+def get_pulsar_retention(namespace: NamespaceName) -> PulsarRetentionBody | None:
+    """Get a namespace's retention override in minutes (204 if there is none)."""
+    seconds = policies.get_setting(scope=namespace, setting=policies.RETENTION).override
+    return None if seconds is None else serialize_retention(seconds)
+
+
+def serialize_retention(seconds: float) -> PulsarRetentionBody:
+    """Round up, so that a client that writes the value back does not shorten the retention."""
+    minutes = UNLIMITED if seconds == UNLIMITED else ceil(seconds / 60)
+    return PulsarRetentionBody(
+        retention_time_in_minutes=minutes, retention_size_in_mb=UNLIMITED if minutes else 0
+    )
+
+
+@api.post(
+    f"{NAMESPACE}/retention",
+    Permission.ADMIN,
+    errors=[NamespaceNotFound],
+    audit="namespace.retention",
+    tag="Pulsar tools",
+)
+def set_pulsar_retention(namespace: NamespaceName, body: PulsarRetentionBody) -> None:
+    """Set a namespace's retention in minutes."""
+    policies.set_setting(scope=namespace, setting=policies.RETENTION, seconds=parse_retention_seconds(body))
+
+
+def parse_retention_seconds(body: PulsarRetentionBody) -> int:
+    minutes = body.retention_time_in_minutes
+    if minutes and body.retention_size_in_mb != UNLIMITED:
+        problem = "it must be -1, because retention is time-based; set a storage quota to limit the size"
+        raise InvalidParameter(
+            parameter="retentionSizeInMB", value=body.retention_size_in_mb, problem=problem
+        )
+    return UNLIMITED if minutes == UNLIMITED else minutes * 60
+
+
+@api.delete(
+    f"{NAMESPACE}/retention",
+    Permission.ADMIN,
+    errors=[NamespaceNotFound],
+    audit="namespace.retention",
+    tag="Pulsar tools",
+)
+def remove_pulsar_retention(namespace: NamespaceName) -> None:
+    """Remove a namespace's retention override."""
+    policies.set_setting(scope=namespace, setting=policies.RETENTION, seconds=None)

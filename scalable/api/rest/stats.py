@@ -1,0 +1,366 @@
+"""Statistics and their history, for a segment, a topic or all of the caller's topics."""
+
+import time
+from collections import defaultdict
+from typing import Annotated, Literal
+
+from msgspec import Meta
+from rest_framework.request import Request
+
+from scalable.api.core.parsing import Query
+from scalable.api.rest.autoscale import serialize_policy
+from scalable.api.rest.common import TOPIC, Identifier, NamespaceText, PageQuery
+from scalable.api.rest.router import Router
+from scalable.api.rest.subscriptions import serialize_subscription_stats, session_lookup
+from scalable.api.rest.topics import serialize_range
+from scalable.domain.access import Permission, Subject
+from scalable.domain.errors import SegmentNotFound, SegmentStoreMissing, SubscriptionNotFound, TopicNotFound
+from scalable.domain.load import LoadRecord
+from scalable.domain.names import NamespaceName, SegmentName, TopicName
+from scalable.domain.stats import MAX_WINDOW_MS, Levels, Rates
+from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.metadata.stats import SubscriptionFilter, SubscriptionSummary, Totals
+from scalable.node.forwarding import forward_to_leader
+from scalable.services.stats import collector
+from scalable.services.stats import segments as segment_stats
+from scalable.services.stats import subscriptions as subscription_stats
+from scalable.services.stats.collector import History, StatsSummary
+from scalable.services.stats.segments import SegmentDetails, SegmentSubscription
+from scalable.services.stats.subscriptions import SubscriptionStats, TopicStats
+from scalable.wire import rest
+
+api = Router("Topics")
+
+MAX_CONSUMER_NAMES = 3
+
+WindowSeconds = Annotated[int, Meta(ge=1, le=MAX_WINDOW_MS // 1000)]
+
+
+@api.get(f"{TOPIC}/stats", Permission.LOOKUP, errors=[TopicNotFound], attached=True, tag="Subscriptions")
+def get_stats(topic: TopicName, request: Request) -> rest.TopicStats:
+    """Get a topic's layout, rates and subscription statistics."""
+    stats = subscription_stats.topic_stats(name=topic)
+    return forward_to_leader(request, stats.leader_url) or serialize_topic_stats(stats)
+
+
+def serialize_topic_stats(stats: TopicStats) -> rest.TopicStats:
+    """Serialize topic statistics under the field names of Pulsar 5.0."""
+    topic = stats.topic
+    segments: dict[str, rest.LayoutSegment] = {
+        str(key): {
+            "name": str(SegmentName(topic.name, segment.hash_range, key)),
+            "state": segment.state.value,
+            "parentIds": list(segment.parent_ids),
+            "childIds": list(segment.child_ids),
+            "entryBuckets": len(segment.entry_bucket_splits) + 1,
+            "nodeUrl": stats.node_urls.get(key),
+            "storageSize": stats.sizes.get(key, 0),
+            "load": _serialize_load(stats.loads.loads.get(key)),
+        }
+        for key, segment in sorted(topic.layout.segments.items())
+    }
+    return {
+        "layout": {"epoch": topic.epoch, "segments": segments},
+        "controllerBroker": stats.leader_url,
+        "autoScale": serialize_policy(stats.policy),
+        "loadKnown": stats.loads.known,
+        "msgRateIn": _total_rate(stats, "msgRateIn"),
+        "byteRateIn": _total_rate(stats, "bytesRateIn"),
+        "msgRateOut": _total_rate(stats, "msgRateOut"),
+        "byteRateOut": _total_rate(stats, "bytesRateOut"),
+        "averageMsgSize": _average_size(stats),
+        "storageSize": stats.storage_bytes,
+        "backlogSize": _backlog_bytes(stats),
+        "producers": [
+            {"producerName": name, "lastSequence": last} for name, last in stats.last_sequences.items()
+        ],
+        "connectedProducers": [
+            {"producerName": each.name, "connectedAtMs": each.connected_at_ms}
+            for each in stats.connected_producers
+        ],
+        "subscriptions": {
+            each.subscription.name: serialize_subscription_stats(each, session_lookup(each.subscription))
+            for each in stats.subscriptions
+        },
+    }
+
+
+def _serialize_load(load: LoadRecord | None) -> rest.LayoutSegmentLoad | None:
+    if load is None:
+        return None
+    return {
+        "msgRateIn": load.rates.msg_rate_in,
+        "byteRateIn": load.rates.bytes_rate_in,
+        "msgRateOut": load.rates.msg_rate_out,
+        "byteRateOut": load.rates.bytes_rate_out,
+        "ageSeconds": round(max(0.0, time.time() - load.modified_at_ms / 1000), 3),
+    }
+
+
+def _total_rate(stats: TopicStats, metric: str) -> float:
+    return round(sum(load.rates.by_metric()[metric] for load in stats.loads.loads.values()), 3)
+
+
+def _average_size(stats: TopicStats) -> float:
+    messages = _total_rate(stats, "msgRateIn")
+    return round(_total_rate(stats, "bytesRateIn") / messages, 3) if messages else 0.0
+
+
+def _backlog_bytes(stats: TopicStats) -> int:
+    """Sum the largest subscription backlog of each segment."""
+    largest: dict[int, int] = {}
+    for subscription in stats.subscriptions:
+        for key, usage in subscription.usage.items():
+            largest[key] = max(largest.get(key, 0), usage.backlog_bytes)
+    return sum(largest.values())
+
+
+@api.get(f"{TOPIC}/stats/summary", Permission.LOOKUP, errors=[TopicNotFound], attached=True)
+def get_stats_summary(topic: TopicName) -> rest.StatsSummary:
+    """Get a topic's rates, size and lag, without per-segment detail."""
+    return serialize_stats_summary(collector.topic_summary(name=topic))
+
+
+def serialize_stats_summary(summary: StatsSummary) -> rest.StatsSummary:
+    return {
+        **_serialize_measurement(summary.measurement.rates, summary.measurement.levels),
+        "producerCount": summary.producers,
+        "subscriptions": [serialize_subscription_summary(each) for each in summary.subscriptions],
+    }
+
+
+def _serialize_measurement(rates: Rates | None, levels: Levels) -> rest.Measurement:
+    return {
+        "msgRateIn": rates.msg_rate_in if rates else None,
+        "byteRateIn": rates.byte_rate_in if rates else None,
+        "msgRateOut": rates.msg_rate_out if rates else None,
+        "byteRateOut": rates.byte_rate_out if rates else None,
+        "msgBacklog": levels.backlog,
+        "storageSize": levels.storage_bytes,
+        "activeSegments": levels.active_segments,
+    }
+
+
+def serialize_subscription_summary(summary: SubscriptionSummary) -> rest.SubscriptionSummary:
+    return {
+        "name": summary.name,
+        "topic": summary.topic,
+        "type": SubscriptionType(summary.type).value,
+        "keyShared": summary.key_shared,
+        "consumerCount": summary.consumers,
+        "msgBacklog": summary.backlog,
+        "lagMs": summary.lag_ms,
+        "lagSeconds": summary.lag_seconds,
+        "suggestedConsumers": summary.suggested_consumers,
+        "msgAckRate": summary.ack_rate,
+        "lagging": summary.is_lagging,
+    }
+
+
+class StatsHistoryQuery(Query):
+    """The window ends now. Without `subscription`, the six with the largest backlogs are included."""
+
+    window_seconds: WindowSeconds = 3_600
+    subscription: str | None = None
+
+
+@api.get(
+    f"{TOPIC}/stats/history", Permission.LOOKUP, errors=[TopicNotFound, SubscriptionNotFound], attached=True
+)
+def get_stats_history(topic: TopicName, query: StatsHistoryQuery) -> rest.StatsHistory:
+    """Get a topic's throughput, backlog, storage and segment count over time."""
+    found = collector.topic_history(
+        name=topic, window_ms=query.window_seconds * 1000, subscription=query.subscription
+    )
+    return serialize_history(found)
+
+
+def serialize_history(history: History) -> rest.StatsHistory:
+    return {
+        "stepMs": history.step_ms,
+        "points": [
+            {"timeMs": point.time_ms, **_serialize_measurement(point.rates, point.levels)}
+            for point in history.points
+        ],
+        "subscriptions": {
+            name: {"msgBacklog": [backlog for backlog, _ in pairs], "lagMs": [lag_ms for _, lag_ms in pairs]}
+            for name, pairs in history.subscriptions.items()
+        },
+    }
+
+
+class ClusterStatsQuery(Query):
+    """`namespace` is `tenant/namespace`. The default is all namespaces outside the system tenant."""
+
+    namespace: NamespaceText = ""
+
+
+@api.get("admin/v2/scalable-stats", Permission.AUTHENTICATED)
+def get_cluster_stats(query: ClusterStatsQuery, subject: Subject) -> rest.ClusterStats:
+    """Get the total rates, backlog and size of the caller's topics."""
+    namespace = _parse_namespace_filter(query.namespace)
+    totals = collector.cluster_totals(subject=subject, namespace=namespace)
+    return serialize_totals(totals)
+
+
+def _parse_namespace_filter(text: str) -> NamespaceName | None:
+    return NamespaceName.parse(text) if text else None
+
+
+def serialize_totals(totals: Totals) -> rest.ClusterStats:
+    return {
+        **_serialize_measurement(totals.rates, totals.levels),
+        "topicCount": totals.topics,
+        "subscriptionCount": totals.subscriptions,
+        "laggingCount": totals.lagging_subscriptions,
+        "measuredAtMs": totals.measured_at_ms,
+    }
+
+
+class ClusterHistoryQuery(ClusterStatsQuery):
+    """The window ends now. `namespace` is `tenant/namespace`."""
+
+    window_seconds: WindowSeconds = 3_600
+
+
+@api.get("admin/v2/scalable-stats/history", Permission.AUTHENTICATED)
+def get_cluster_stats_history(query: ClusterHistoryQuery, subject: Subject) -> rest.StatsHistory:
+    """Get the totals of the caller's topics over time."""
+    found = collector.cluster_history(
+        subject=subject,
+        namespace=_parse_namespace_filter(query.namespace),
+        window_ms=query.window_seconds * 1000,
+    )
+    return serialize_history(found)
+
+
+class SearchSubscriptionsQuery(PageQuery):
+    """`search` matches part of the name, ignoring case. `sort=rate` uses the acknowledgement rate."""
+
+    namespace: NamespaceText = ""
+    search: NamespaceText = ""
+    lagging: bool = False
+    sort: Literal["name", "rate", "backlog", "lag"] = "name"
+    descending: bool = False
+
+
+@api.get("admin/v2/scalable-subscriptions", Permission.AUTHENTICATED, tag="Subscriptions")
+def search_subscriptions(query: SearchSubscriptionsQuery, subject: Subject) -> rest.SubscriptionSummaryPage:
+    """Search the subscriptions of the caller's topics in all namespaces."""
+    found, total = collector.search_subscriptions(
+        subject=subject,
+        namespace=_parse_namespace_filter(query.namespace),
+        criteria=SubscriptionFilter(query.search, query.lagging, query.sort, query.descending),
+        limit=query.fetch_limit,
+        offset=query.offset,
+    )
+    return {
+        "subscriptions": query.page(found, serialize_subscription_summary),
+        "nextOffset": query.next_offset(found),
+        "total": total,
+    }
+
+
+class BacklogsQuery(Query):
+    """`segmentId` selects the segment that `subscriptions` describes."""
+
+    segment_id: Identifier | None = None
+
+
+@api.get(f"{TOPIC}/backlogs", Permission.LOOKUP, errors=[TopicNotFound], attached=True, tag="Load")
+def get_backlogs(topic: TopicName, query: BacklogsQuery) -> rest.Backlogs:
+    """Get each segment's largest backlog, size and consumers."""
+    return serialize_backlogs(subscription_stats.topic_stats(name=topic), query.segment_id)
+
+
+def serialize_backlogs(stats: TopicStats, selected_id: int | None) -> rest.Backlogs:
+    owners = defaultdict(list)
+    for subscription in stats.subscriptions:
+        for consumer in subscription.consumers:
+            for key in consumer.segment_ids:
+                owners[key].append(consumer.name)
+    queue_consumers = [consumer.name for each in stats.subscriptions for consumer in each.queue_consumers]
+    pending = [each.backlog.pending for each in stats.subscriptions]
+    return {
+        "segments": [
+            {
+                "segmentId": key,
+                "msgBacklog": max((counts.get(key, 0) for counts in pending), default=0),
+                "storageSize": stats.sizes.get(key, 0),
+                "nodeUrl": stats.node_urls.get(key),
+                "blocked": any(key in each.backlog.waits for each in stats.subscriptions),
+                "consumers": (owners[key] + queue_consumers)[:MAX_CONSUMER_NAMES],
+                "consumerCount": len(owners[key]) + len(queue_consumers),
+            }
+            for key in sorted(stats.topic.layout.segments)
+        ],
+        "subscriptions": [
+            _serialize_subscription_backlog(each, selected_id)
+            for each in stats.subscriptions
+            if selected_id is not None and selected_id in each.backlog.segments
+        ],
+    }
+
+
+def _serialize_subscription_backlog(stats: SubscriptionStats, segment_id: int) -> rest.SubscriptionBacklog:
+    waits = stats.backlog.waits.get(segment_id, ())
+    owners = [each.name for each in stats.consumers if segment_id in each.segment_ids]
+    return {
+        "name": stats.subscription.name,
+        "msgBacklog": stats.backlog.segments[segment_id].messages,
+        "consumers": owners + [each.name for each in stats.queue_consumers],
+        "waitsFor": [wait.segment_id for wait in waits],
+        "ancestorBacklog": sum(wait.unacknowledged for wait in waits),
+    }
+
+
+@api.get(
+    f"{TOPIC}/segments/<str:segment_id>/stats",
+    Permission.LOOKUP,
+    errors=[TopicNotFound, SegmentNotFound, SegmentStoreMissing],
+    tag="Load",
+)
+def get_segment_stats(topic: TopicName, segment_id: int) -> rest.SegmentStats:
+    """Get a segment's offsets, size, rates and subscriptions."""
+    return serialize_segment_stats(segment_stats.get_segment_details(name=topic, segment_id=segment_id))
+
+
+def serialize_segment_stats(stats: SegmentDetails) -> rest.SegmentStats:
+    segment, store, rates = stats.segment, stats.store, stats.load.rates
+    subscriptions = {
+        entry.subscription.name: _serialize_segment_subscription(entry) for entry in stats.subscriptions
+    }
+    return {
+        "name": str(SegmentName(stats.topic, segment.hash_range, segment.segment_id)),
+        "segmentId": segment.segment_id,
+        "hashRange": serialize_range(segment.hash_range),
+        "state": segment.state.value,
+        "nodeUrl": stats.node_url,
+        "terminated": store.terminated,
+        "startOffset": store.start_offset,
+        "stableOffset": store.stable_offset,
+        "endOffset": store.end_offset,
+        "topicCreationTimeMs": store.created_at_ms,
+        "storageSize": store.bytes_stored,
+        "backlogSize": max((entry["backlogSize"] for entry in subscriptions.values()), default=0),
+        "msgRateIn": round(rates.msg_rate_in, 3),
+        "byteRateIn": round(rates.bytes_rate_in, 3),
+        "msgRateOut": round(rates.msg_rate_out, 3),
+        "byteRateOut": round(rates.bytes_rate_out, 3),
+        "averageMsgSize": round(rates.bytes_rate_in / rates.msg_rate_in, 3) if rates.msg_rate_in else 0.0,
+        "loadKnown": stats.load_known,
+        "loadModifiedAtMs": stats.load.modified_at_ms,
+        "subscriptions": subscriptions,
+    }
+
+
+def _serialize_segment_subscription(entry: SegmentSubscription) -> rest.SegmentSubscriptionStats:
+    return {
+        "type": entry.subscription.type.value,
+        "msgBacklog": entry.backlog.messages,
+        "backlogExact": entry.backlog.exact,
+        "backlogSize": entry.backlog_bytes,
+        "position": entry.backlog.position,
+        "endOffset": entry.backlog.end_offset,
+        "consumers": [{"consumerName": name} for name in entry.consumers],
+    }

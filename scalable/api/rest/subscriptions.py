@@ -1,0 +1,546 @@
+"""Create, inspect, seek and delete subscriptions, and redrive their dead letters."""
+
+from base64 import b64encode
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import astuple
+from functools import partial
+from typing import Annotated, Literal
+
+from msgspec import UNSET, Meta, UnsetType
+from rest_framework.request import Request
+
+from scalable.api.core.parsing import Body, Query
+from scalable.api.rest.common import MAX_BIGINT, SUBSCRIPTION, TOPIC, Identifier, SegmentIdText, TimeMs
+from scalable.api.rest.router import Router
+from scalable.api.rest.segments import ReaderCheckpointBody
+from scalable.api.rest.waiting import retry_while_in_use
+from scalable.domain.access import Permission, Scope, Subject
+from scalable.domain.attached import require_local
+from scalable.domain.errors import (
+    AccessQuotaExceeded,
+    BatchInvalid,
+    DatabaseRolledBack,
+    DeadLetterFailed,
+    DiskFull,
+    InvalidParameter,
+    MessageTooLarge,
+    NamespaceDeleting,
+    PositionInvalid,
+    PulsarUnavailable,
+    QuotaExceeded,
+    SegmentNotFound,
+    SegmentStoreMissing,
+    SegmentTerminated,
+    StoredBatchLost,
+    SubscriptionInUse,
+    SubscriptionNotFound,
+    SubscriptionTypeMismatch,
+    TopicDeleted,
+    TopicMigrating,
+    TopicNameReserved,
+    TopicNotFound,
+)
+from scalable.domain.keyspace import HashRange
+from scalable.domain.names import TopicName, validate_part
+from scalable.domain.subscriptions.assignment import SubscriptionType, bucket_ranges
+from scalable.domain.subscriptions.dead_letters import default_topic
+from scalable.metadata.subscriptions import AssignedConsumer, SubscriptionRecord
+from scalable.node import metrics
+from scalable.node.forwarding import forward_to_leader
+from scalable.node.leader import SessionState
+from scalable.node.runtime import node
+from scalable.services.access import authorization
+from scalable.services.controller import checkpoints
+from scalable.services.controller.assignment import Unit
+from scalable.services.messages import redrive as redrive_service
+from scalable.services.messages.redrive import MAX_MESSAGES
+from scalable.services.stats import subscriptions as subscription_stats
+from scalable.services.stats.subscriptions import Assignments, SubscriptionStats
+from scalable.services.subscriptions import lifecycle
+from scalable.services.subscriptions import peek as peek_service
+from scalable.services.subscriptions import seek as seek_service
+from scalable.services.subscriptions.cursors import AtPositions, AtTime, Start
+from scalable.services.subscriptions.peek import PeekedMessage, PeekResult
+from scalable.services.subscriptions.seek import SeekResult
+from scalable.services.topics.dead_letters import create_default_topic
+from scalable.wire import rest
+
+api = Router("Subscriptions")
+
+POSITION_ERRORS = (SegmentNotFound, PositionInvalid, DatabaseRolledBack, SegmentStoreMissing)
+SEEK_ERRORS = (TopicNotFound, SubscriptionNotFound, SubscriptionTypeMismatch)
+MAX_PEEKED = 100
+SESSION_NAMES: Mapping[SessionState, rest.SessionName] = {
+    SessionState.CONNECTED: "CONNECTED",
+    SessionState.GRACE: "GRACE",
+    SessionState.UNKNOWN: "UNKNOWN",
+}
+
+SessionLookup = Callable[[str], SessionState]
+"""Returns the session state for a consumer name."""
+
+
+@api.get(f"{TOPIC}/subscriptions", Permission.LOOKUP, errors=[TopicNotFound], attached=True)
+def list_subscriptions(topic: TopicName) -> rest.SubscriptionList:
+    """List subscriptions."""
+    found = lifecycle.list_subscriptions(name=topic)
+    return {"subscriptions": [{"name": each.name, **_serialize_settings(each)} for each in found]}
+
+
+def _serialize_settings(record: SubscriptionRecord) -> rest.SubscriptionSettings:
+    return {
+        "type": record.type.value,
+        "keyShared": record.key_shared,
+        "holdsPruning": record.holds_pruning,
+        "replicated": record.replicated,
+        "createdAtMs": record.created_at_ms,
+    }
+
+
+class CreateSubscriptionQuery(Query):
+    """The start position is one of `initialPosition`, `timestamp` or the positions in the body."""
+
+    type: rest.SubscriptionKind = "STREAM"
+    key_shared: bool = False
+    holds_pruning: bool = True
+    replicated: bool = False
+    initial_position: Literal["earliest", "latest"] | UnsetType = UNSET
+    timestamp: TimeMs | UnsetType = UNSET
+
+
+class StartPositionsBody(Body):
+    """The next offset to read, by segment id. Segments without an entry count as unread."""
+
+    positions: Annotated[dict[SegmentIdText, Identifier], Meta(max_length=100_000)]
+    incarnation: Identifier | UnsetType = UNSET
+    timeline: Identifier = 0
+
+
+class SeekQuery(Query):
+    """`timestamp` is in milliseconds. It is required unless the body has positions."""
+
+    timestamp: TimeMs | UnsetType = UNSET
+    preview: bool = False
+
+
+@api.put(
+    SUBSCRIPTION,
+    Permission.CONSUME,
+    errors=[TopicNotFound, SubscriptionTypeMismatch, *POSITION_ERRORS],
+    audit="subscription.create",
+)
+def create_subscription(
+    topic: TopicName, subscription: str, query: CreateSubscriptionQuery, body: StartPositionsBody | None
+) -> None:
+    """Create a subscription if it does not exist."""
+    lifecycle.create_subscription(
+        name=topic,
+        subscription=subscription,
+        kind=SubscriptionType(query.type),
+        start=_parse_start(query, body) or "earliest",
+        key_shared=query.key_shared,
+        holds_pruning=query.holds_pruning,
+        replicated=query.replicated,
+    )
+
+
+def _parse_start(query: CreateSubscriptionQuery | SeekQuery, body: StartPositionsBody | None) -> Start | None:
+    """Return the requested start position, if any. Raises InvalidParameter if there are several."""
+    starts: list[Start] = []
+    if query.timestamp is not UNSET:
+        starts.append(AtTime(query.timestamp))
+    if isinstance(query, CreateSubscriptionQuery) and query.initial_position is not UNSET:
+        starts.append(query.initial_position)
+    if body is not None:
+        positions = {int(key): position for key, position in body.positions.items()}
+        starts.append(
+            AtPositions(positions, None if body.incarnation is UNSET else body.incarnation, body.timeline)
+        )
+    if len(starts) > 1:
+        problem = "timestamp, initialPosition and positions are mutually exclusive"
+        by_time = query.timestamp is not UNSET
+        parameter, value = ("timestamp", query.timestamp) if by_time else ("initialPosition", starts[0])
+        raise InvalidParameter(parameter=parameter, value=value, problem=problem)
+    return starts[0] if starts else None
+
+
+@api.get(SUBSCRIPTION, Permission.LOOKUP, errors=[TopicNotFound, SubscriptionNotFound], attached=True)
+def get_subscription(topic: TopicName, subscription: str, request: Request) -> rest.SubscriptionStats:
+    """Get a subscription's backlog and consumers."""
+    stats = subscription_stats.subscription_stats(name=topic, subscription=subscription)
+    forwarded = forward_to_leader(request, stats.leader_url)
+    return forwarded or serialize_subscription_stats(stats, session_lookup(stats.subscription))
+
+
+def serialize_subscription_stats(stats: SubscriptionStats, sessions: SessionLookup) -> rest.SubscriptionStats:
+    ranges = _bucket_ranges(stats)
+    registered: list[rest.ConsumerStats] = [
+        {
+            **_serialize_session(each.name, sessions(each.name), each.registered_at_ms),
+            "standby": each.standby,
+            "segmentIds": list(each.segment_ids),
+            "entryBuckets": _entry_buckets(stats, each, ranges),
+        }
+        for each in stats.consumers
+    ]
+    queue_consumers: list[rest.ConsumerStats] = [
+        {
+            **_serialize_session(each.name, SessionState.CONNECTED, each.connected_at_ms),
+            "standby": False,
+            "segmentIds": [],
+            "entryBuckets": None,
+        }
+        for each in stats.queue_consumers
+    ]
+    return {
+        **_serialize_settings(stats.subscription),
+        "msgBacklog": stats.backlog.messages,
+        "backlogExact": stats.backlog.exact,
+        "backlogSize": sum(each.backlog_bytes for each in stats.usage.values()),
+        "unackedMessages": _unacked(stats),
+        "missedMessages": stats.subscription.missed_messages,
+        "skippedMessages": stats.subscription.skipped_messages,
+        "segments": _serialize_segments(stats),
+        "consumers": registered + queue_consumers,
+    }
+
+
+def _bucket_ranges(stats: SubscriptionStats) -> dict[int, tuple[HashRange, ...]]:
+    """Return the entry bucket ranges of each segment."""
+    if not stats.subscription.key_shared:
+        return {}
+    segments = stats.backlog.segments
+    return {key: bucket_ranges(backlog.segment.entry_bucket_splits) for key, backlog in segments.items()}
+
+
+def _serialize_session(name: str, state: SessionState, registered_at_ms: int) -> rest.ConsumerConnection:
+    connected = None if state is SessionState.UNKNOWN else state is SessionState.CONNECTED
+    return {
+        "consumerName": name,
+        "connected": connected,
+        "session": SESSION_NAMES[state],
+        "registeredAtMs": registered_at_ms,
+    }
+
+
+def _entry_buckets(
+    stats: SubscriptionStats, consumer: AssignedConsumer, ranges: Mapping[int, Sequence[HashRange]]
+) -> dict[str, list[str]] | None:
+    if not stats.subscription.key_shared:
+        return None
+    by_segment: dict[str, list[str]] = {}
+    for segment_id, bucket in consumer.units:
+        if segment_id in ranges:
+            by_segment.setdefault(str(segment_id), []).append(ranges[segment_id][bucket].hex)
+    return by_segment
+
+
+def _unacked(stats: SubscriptionStats) -> int | None:
+    if stats.subscription.type is not SubscriptionType.QUEUE:
+        return None
+    return sum(each.claimed or 0 for each in stats.usage.values())
+
+
+def _serialize_segments(stats: SubscriptionStats) -> dict[str, rest.SubscriptionSegment]:
+    consumers = Counter(segment_id for each in stats.consumers for segment_id in each.segment_ids)
+    return {
+        str(key): {
+            "msgBacklog": backlog.messages,
+            "backlogSize": stats.usage[key].backlog_bytes,
+            "unackedMessages": stats.usage[key].claimed,
+            "position": backlog.position,
+            "endOffset": backlog.end_offset,
+            "consumerCount": consumers[key] + len(stats.queue_consumers),
+            "waitsFor": [
+                {"segmentId": wait.segment_id, "unackedMessages": wait.unacknowledged}
+                for wait in stats.backlog.waits.get(key, ())
+            ],
+        }
+        for key, backlog in stats.backlog.segments.items()
+    }
+
+
+def session_lookup(subscription: SubscriptionRecord) -> SessionLookup:
+    """Return a lookup of consumer session states. Only the topic's leader knows them."""
+
+    def state(consumer: str) -> SessionState:
+        return node.leader.state(subscription.incarnation, (subscription.subscription_id, consumer))
+
+    return state
+
+
+class DeleteSubscriptionQuery(Query):
+    """`force` deletes the subscription even if it has consumers."""
+
+    force: bool = False
+
+
+@api.delete(
+    SUBSCRIPTION,
+    Permission.CONSUME,
+    errors=[TopicNotFound, SubscriptionNotFound, SubscriptionInUse],
+    audit="subscription.delete",
+)
+def delete_subscription(topic: TopicName, subscription: str, query: DeleteSubscriptionQuery) -> None:
+    """Delete a subscription."""
+    delete = partial(lifecycle.delete_subscription, name=topic, subscription=subscription, force=query.force)
+    retry_while_in_use(delete)
+
+
+@api.get(f"{SUBSCRIPTION}/assignments", Permission.ADMIN, errors=[TopicNotFound, SubscriptionNotFound])
+def get_assignments(topic: TopicName, subscription: str, request: Request) -> rest.Assignments:
+    """Get the segments assigned to each consumer."""
+    assignments = subscription_stats.assignments(name=topic, subscription=subscription)
+    forwarded = forward_to_leader(request, assignments.membership.leader_url)
+    return forwarded or serialize_assignments(assignments, session_lookup(assignments.subscription))
+
+
+def serialize_assignments(record: Assignments, sessions: SessionLookup) -> rest.Assignments:
+    members = record.membership
+    consumers: list[rest.AssignedConsumer] = []
+    for consumer in members.consumers:
+        units = members.owned_by(consumer.name)
+        consumers.append(
+            {
+                **_serialize_session(consumer.name, sessions(consumer.name), consumer.registered_at_ms),
+                "standby": members.is_standby(consumer.name),
+                "segmentIds": sorted({unit.key.segment_id for unit in units}),
+                "entryBuckets": _ranges(units) if record.subscription.key_shared else None,
+                "units": [_serialize_unit(unit) for unit in units],
+            }
+        )
+    return {
+        "epoch": members.epoch,
+        "generation": members.generation,
+        "leader": {"term": members.term, "url": members.leader_url},
+        "consumers": consumers,
+        "waitsFor": {str(key): list(ancestors) for key, ancestors in members.waits.items()},
+    }
+
+
+def _ranges(units: Sequence[Unit]) -> dict[str, list[str]]:
+    by_segment: dict[str, list[str]] = {}
+    for unit in units:
+        by_segment.setdefault(str(unit.key.segment_id), []).append(unit.bucket_range.hex)
+    return by_segment
+
+
+def _serialize_unit(unit: Unit) -> rest.AssignmentUnit:
+    return {
+        "segmentId": unit.key.segment_id,
+        "bucket": unit.key.bucket,
+        "bucketRange": unit.bucket_range.hex,
+        "generation": unit.generation,
+        "nextOwner": unit.next_owner,
+        "releaseDeadlineMs": unit.release_deadline_ms,
+    }
+
+
+@api.post(
+    f"{SUBSCRIPTION}/seek",
+    Permission.CONSUME,
+    errors=[*SEEK_ERRORS, *POSITION_ERRORS],
+    audit="subscription.seek",
+)
+def seek(
+    topic: TopicName, subscription: str, query: SeekQuery, body: StartPositionsBody | None
+) -> rest.SeekPreview | None:
+    """Seek to a timestamp or to positions, atomically across all segments."""
+    start = _parse_start(query, body)
+    if start is None:
+        raise InvalidParameter(
+            parameter="timestamp", value=None, problem="it is required unless the body has positions"
+        )
+    return _seek_response(
+        seek_service.seek(name=topic, subscription=subscription, start=start, preview=query.preview)
+    )
+
+
+def _seek_response(result: SeekResult) -> rest.SeekPreview | None:
+    """Return the predicted effect of a preview, or None if the seek or skip was applied."""
+    return None if result.applied else serialize_seek_preview(result)
+
+
+def serialize_seek_preview(result: SeekResult) -> rest.SeekPreview:
+    return {
+        "epoch": result.epoch,
+        "backlogBefore": result.backlog_before,
+        "backlogAfter": result.backlog_after,
+        "segments": [
+            {
+                "segmentId": each.segment_id,
+                "state": each.state.value,
+                "fromPosition": each.from_position,
+                "toPosition": each.to_position,
+                "backlogBefore": each.backlog_before,
+                "backlogAfter": each.backlog_after,
+            }
+            for each in result.segments
+        ],
+    }
+
+
+class PreviewQuery(Query):
+    preview: bool = False
+
+
+@api.post(
+    f"{SUBSCRIPTION}/skip-all", Permission.CONSUME, errors=SEEK_ERRORS, audit="subscription.clear_backlog"
+)
+def clear_backlog(topic: TopicName, subscription: str, query: PreviewQuery) -> rest.SeekPreview | None:
+    """Clear the backlog."""
+    return _seek_response(
+        seek_service.clear_backlog(name=topic, subscription=subscription, preview=query.preview)
+    )
+
+
+class SkipQuery(Query):
+    """`count` is the number of messages to skip."""
+
+    count: Annotated[int, Meta(ge=1, le=MAX_BIGINT)] = 1
+    preview: bool = False
+
+
+@api.post(
+    f"{SUBSCRIPTION}/skip",
+    Permission.CONSUME,
+    errors=[*SEEK_ERRORS, PulsarUnavailable, StoredBatchLost],
+    audit="subscription.skip",
+)
+def skip(topic: TopicName, subscription: str, query: SkipQuery) -> rest.SeekPreview | None:
+    """Skip the next messages, starting with ancestor segments."""
+    return _seek_response(
+        seek_service.skip(name=topic, subscription=subscription, count=query.count, preview=query.preview)
+    )
+
+
+class PeekQuery(Query):
+    count: Annotated[int, Meta(ge=1, le=MAX_PEEKED)] = 10
+
+
+@api.get(
+    f"{SUBSCRIPTION}/peek",
+    Permission.CONSUME,
+    errors=[TopicNotFound, SubscriptionNotFound, PulsarUnavailable, StoredBatchLost],
+)
+def peek(topic: TopicName, subscription: str, query: PeekQuery) -> rest.PeekResult:
+    """Read the next messages without moving the cursor."""
+    peeked = peek_service.peek(name=topic, subscription=subscription, count=query.count)
+    return serialize_peek_result(peeked)
+
+
+def serialize_peek_result(result: PeekResult) -> rest.PeekResult:
+    return {"messages": [_serialize_peeked(each) for each in result.messages], "complete": result.complete}
+
+
+def _serialize_peeked(message: PeekedMessage) -> rest.PeekedMessage:
+    record = message.record
+    return {
+        "segmentId": message.segment_id,
+        "offset": message.offset,
+        "key": record.key,
+        "value": None if message.value is None else b64encode(message.value).decode(),
+        "sizeBytes": message.size_bytes,
+        "truncated": message.truncated,
+        "properties": dict(record.properties),
+        "eventTimeMs": record.event_time_ms,
+        "publishedAtMs": message.published_at_ms,
+        "deliverAtMs": message.deliver_at_ms,
+    }
+
+
+# Readers that store their own checkpoints
+
+
+@api.put(
+    f"{SUBSCRIPTION}/checkpoint",
+    Permission.CONSUME,
+    errors=[TopicNotFound, TopicDeleted, SubscriptionTypeMismatch, DatabaseRolledBack],
+    audit="subscription.create",
+)
+def hold_checkpoint(topic: TopicName, subscription: str, body: ReaderCheckpointBody) -> rest.RetentionHold:
+    """Retain the messages after a checkpoint, in a CHECKPOINT subscription without consumers."""
+    skipped = checkpoints.hold(name=topic, subscription=subscription, checkpoint=body.to_checkpoint())
+    return {"skippedSegmentIds": skipped}
+
+
+# Dead letters
+
+
+@api.put(
+    f"{SUBSCRIPTION}/deadLetterTopic",
+    Permission.PRODUCE,
+    errors=[
+        TopicNotFound,
+        TopicDeleted,
+        TopicMigrating,
+        TopicNameReserved,
+        NamespaceDeleting,
+        SubscriptionNotFound,
+        SubscriptionTypeMismatch,
+        AccessQuotaExceeded,
+        DeadLetterFailed,
+    ],
+    audit="topic.create",
+)
+def create_dead_letter_topic(topic: TopicName, subscription: str, subject: Subject) -> None:
+    """Create the default dead-letter topic unless it exists (also needs consume)."""
+    subject = authorization.require(
+        subject=subject, permission=Permission.CONSUME, scope=Scope(*astuple(topic))
+    )
+    create_default_topic(
+        name=topic, subscription=validate_part(subscription, "subscription"), subject=subject
+    )
+
+
+class RedriveQuery(Query):
+    """`deadLetterTopic` defaults to `<topic>-<subscription>-DLQ`, and `beforeMs` to the current time."""
+
+    dead_letter_topic: str | UnsetType = UNSET
+    max_messages: Annotated[int, Meta(ge=1, le=MAX_MESSAGES)] = MAX_MESSAGES
+    before_ms: TimeMs | UnsetType = UNSET
+
+
+@api.post(
+    f"{SUBSCRIPTION}/redrive",
+    Permission.PRODUCE,
+    errors=[
+        TopicNotFound,
+        TopicDeleted,
+        SubscriptionNotFound,
+        SubscriptionTypeMismatch,
+        BatchInvalid,
+        MessageTooLarge,
+        SegmentTerminated,
+        SegmentStoreMissing,
+        QuotaExceeded,
+        DiskFull,
+        PulsarUnavailable,
+        StoredBatchLost,
+    ],
+    audit="subscription.redrive",
+)
+def redrive(topic: TopicName, subscription: str, query: RedriveQuery, subject: Subject) -> rest.Redrive:
+    """Publish dead letters to the topic again (also needs consume on the dead-letter topic)."""
+    validate_part(subscription, "subscription")
+    if query.dead_letter_topic is UNSET:
+        source = default_topic(topic, subscription)
+    else:
+        source = TopicName.resolve(query.dead_letter_topic)
+    authorization.require(subject=subject, permission=Permission.CONSUME, scope=Scope(*astuple(source)))
+    require_local(source.tenant)
+    result = redrive_service.redrive(
+        name=topic,
+        subscription=subscription,
+        dead_letter_topic=source,
+        max_messages=query.max_messages,
+        before_ms=None if query.before_ms is UNSET else query.before_ms,
+    )
+    metrics.REDRIVEN.inc(result.redriven)
+    return {
+        "redriven": result.redriven,
+        "skipped": result.skipped,
+        "remaining": result.remaining,
+        "beforeMs": result.before_ms,
+    }

@@ -1,0 +1,405 @@
+"""Create, list and delete topics, and inspect their properties and layouts."""
+
+from collections.abc import Iterable
+from dataclasses import asdict
+from functools import partial
+from typing import Annotated, Literal, cast
+
+from msgspec import UNSET, Meta, UnsetType
+from rest_framework.request import Request
+
+from scalable.api.core.parsing import Query
+from scalable.api.rest.common import (
+    MAX_BIGINT,
+    MAX_NAMES_PAGE,
+    TOPIC,
+    TOPICS,
+    TOTAL_HEADER,
+    EpochQuery,
+    Identifier,
+    NamespaceText,
+    PageQuery,
+    PageSize,
+    TimeMs,
+)
+from scalable.api.rest.router import Reply, Router
+from scalable.api.rest.waiting import retry_while_claimed, retry_while_in_use
+from scalable.domain.access import Permission, Subject
+from scalable.domain.errors import (
+    EpochMismatch,
+    InvalidFilter,
+    InvalidInitialSegments,
+    InvalidParameter,
+    NamespaceDeleting,
+    NamespaceNotFound,
+    ReplicationPending,
+    SegmentClaimed,
+    SegmentsProtected,
+    TopicDeleted,
+    TopicExists,
+    TopicInUse,
+    TopicMigrating,
+    TopicNameReserved,
+    TopicNotFound,
+)
+from scalable.domain.keyspace import HashRange, bucket_hash, key_hash, segment_hash
+from scalable.domain.names import NamespaceName, TopicName
+from scalable.domain.stats import LAGGING_MS
+from scalable.metadata.segments import PrunedSegmentRecord
+from scalable.metadata.topics import ListedStats
+from scalable.services.access import grants
+from scalable.services.stats import segments as segment_stats
+from scalable.services.stats.segments import AnySegment, KeyLocation, Lineage, ReadProgress
+from scalable.services.topics import lifecycle as topics
+from scalable.wire import rest
+
+api = Router("Topics")
+
+MAX_KEY_CHARACTERS = 4_096
+MAX_HASH = 0xFFFF_FFFF
+
+PropertyKey = Annotated[str, Meta(min_length=1, max_length=255, pattern=r"^[^\x00]*$")]
+PropertyValue = Annotated[str, Meta(max_length=4096, pattern=r"^[^\x00]*$")]
+Properties = Annotated[dict[PropertyKey, PropertyValue], Meta(max_length=100)]
+LineageSize = Annotated[int, Meta(ge=0, le=10_000)]
+
+
+class ListTopicsQuery(PageQuery):
+    """`property=key=value` can be repeated. A topic must match every filter."""
+
+    property: list[str] = []
+    limit: Annotated[int, Meta(ge=1, le=MAX_NAMES_PAGE)] = 1_000
+
+
+@api.get(
+    f"{TOPICS}/<str:tenant>/<str:namespace>",
+    Permission.LOOKUP,
+    errors=[NamespaceNotFound, InvalidFilter],
+    attached=True,
+    headers={TOTAL_HEADER: "The number of matching topics on all pages."},
+)
+def list_topics(namespace: NamespaceName, query: ListTopicsQuery) -> Reply[list[str]]:
+    """List topics."""
+    names, total = topics.list_topics(
+        **asdict(namespace), filters=parse_filters(query.property), limit=query.limit, offset=query.offset
+    )
+    return Reply([str(name) for name in names], {TOTAL_HEADER: str(total)})
+
+
+def parse_filters(entries: Iterable[str]) -> dict[str, str]:
+    """Parse `key=value` filters and skip empty ones. Raises InvalidFilter."""
+    filters: dict[str, str] = {}
+    for entry in filter(None, entries):
+        key, separator, value = entry.partition("=")
+        if not (separator and key and value):
+            raise InvalidFilter(filter=entry[:100], problem="it must have the form 'key=value'")
+        if "\x00" in entry:
+            raise InvalidFilter(filter=entry[:100], problem="it must not contain NUL")
+        filters[key] = value
+    return filters
+
+
+class ListSummariesQuery(PageQuery):
+    """`search` matches part of the name, ignoring case.
+
+    `sort=rate` uses the last load report. `published` and `delivered` use the rates in `stats`.
+    """
+
+    search: Annotated[str, Meta(max_length=255, pattern=r"^[^\x00]*$")] = ""
+    property: list[str] = []
+    state: rest.TopicState | None = None
+    sort: Literal[
+        "name", "created", "segments", "rate", "published", "delivered", "backlog", "lag", "storage"
+    ] = "name"
+    descending: bool = False
+    limit: PageSize = 50
+
+
+@api.get(
+    "admin/v2/scalable-topics/<str:tenant>/<str:namespace>",
+    Permission.LOOKUP,
+    errors=[NamespaceNotFound, InvalidFilter],
+    attached=True,
+)
+def list_topic_summaries(namespace: NamespaceName, query: ListSummariesQuery) -> rest.TopicSummaryPage:
+    """List topic summaries, with filtering and sorting."""
+    found = topics.list_summaries(
+        **asdict(namespace), wanted=parse_criteria(query), limit=query.fetch_limit, offset=query.offset
+    )
+    return serialize_summaries(query, found)
+
+
+def parse_criteria(query: ListSummariesQuery) -> topics.TopicFilter:
+    return topics.TopicFilter(
+        search=query.search,
+        properties=parse_filters(query.property),
+        changing_layout=None if query.state is None else query.state == "RESHAPING",
+        sort=query.sort,
+        descending=query.descending,
+    )
+
+
+def serialize_summaries(query: PageQuery, found: topics.Page) -> rest.TopicSummaryPage:
+    return {
+        "topics": query.page(found.topics, serialize_summary),
+        "nextOffset": query.next_offset(found.topics),
+        "total": found.total,
+        "totalExact": found.exact,
+    }
+
+
+def serialize_summary(summary: topics.TopicSummaryRecord) -> rest.TopicSummary:
+    return {
+        "name": summary.name,
+        "namespace": summary.namespace,
+        "epoch": summary.epoch,
+        "activeSegments": summary.active_segments,
+        "sealedSegments": summary.sealed_segments,
+        "createdAtMs": summary.created_at_ms,
+        "state": "RESHAPING" if summary.changing_layout else "STEADY",
+        "msgRateIn": round(summary.msg_rate_in, 3),
+        "properties": dict(summary.properties),
+        "lastDecision": summary.last_decision.to_json() if summary.last_decision else None,
+        "stats": _serialize_stats(summary.stats) if summary.stats else None,
+    }
+
+
+def _serialize_stats(stats: ListedStats) -> rest.ListedStats:
+    return {
+        "measuredAtMs": stats.measured_at_ms,
+        "msgRateIn": stats.msg_rate_in,
+        "msgRateOut": stats.msg_rate_out,
+        "msgBacklog": stats.backlog,
+        "lagMs": stats.lag_ms,
+        "lagging": stats.lag_ms >= LAGGING_MS,
+        "storageSize": stats.storage_bytes,
+    }
+
+
+class CreateTopicQuery(Query):
+    """With `recreate=false`, the request fails if a topic with this name was deleted."""
+
+    recreate: bool = True
+    num_initial_segments: Annotated[int, Meta(ge=-MAX_BIGINT, le=MAX_BIGINT)] = 1
+
+
+@api.put(
+    TOPIC,
+    Permission.ADMIN,
+    errors=[
+        NamespaceNotFound,
+        NamespaceDeleting,
+        TopicExists,
+        TopicMigrating,
+        TopicNameReserved,
+        TopicDeleted,
+        InvalidInitialSegments,
+    ],
+    audit="topic.create",
+)
+def create_topic(
+    topic: TopicName, query: CreateTopicQuery, body: Properties | None, subject: Subject
+) -> None:
+    """Create a topic, with optional properties in the body."""
+    topics.create_topic(
+        name=topic,
+        initial_segments=query.num_initial_segments,
+        recreate=query.recreate,
+        properties=body or {},
+        actor=subject.role,
+    )
+
+
+@api.get(TOPIC, Permission.LOOKUP, errors=[TopicNotFound], attached=True)
+def get_topic(topic: TopicName) -> rest.Topic:
+    """Get a topic's metadata."""
+    return serialize_topic(topics.get_topic(name=topic))
+
+
+def serialize_topic(topic: topics.TopicRecord) -> rest.Topic:
+    """Serialize a topic as PIP-468's ScalableTopicMetadata."""
+    segments = {str(key): segment.to_json() for key, segment in sorted(topic.layout.segments.items())}
+    return {
+        "name": str(topic.name),
+        "incarnation": topic.incarnation,
+        "epoch": topic.epoch,
+        "revision": topic.revision,
+        "nextSegmentId": topic.layout.next_segment_id,
+        "segments": cast("dict[str, rest.Segment]", segments),
+        "properties": dict(topic.properties),
+        "autoScalePolicy": topic.auto_scale_policy,
+        "createdAtMs": topic.created_at_ms,
+    }
+
+
+class DeleteTopicQuery(EpochQuery):
+    """`force` deletes the topic even if it has clients or unfinished operations."""
+
+    force: bool = False
+
+
+@api.delete(
+    TOPIC,
+    Permission.ADMIN,
+    errors=[
+        TopicNotFound,
+        TopicDeleted,
+        TopicInUse,
+        ReplicationPending,
+        SegmentsProtected,
+        SegmentClaimed,
+        EpochMismatch,
+    ],
+    audit="topic.delete",
+)
+def delete_topic(topic: TopicName, query: DeleteTopicQuery, subject: Subject, request: Request) -> None:
+    """Delete a topic and its messages after its operations finish."""
+    delete = partial(
+        topics.delete_topic,
+        name=topic,
+        incarnation=topics.get_incarnation(name=topic),  # The topic may be recreated while we wait.
+        force=query.force,
+        expected_epoch=query.epoch,
+        actor=subject.role,
+    )
+    retry_while_claimed(request, topic, partial(retry_while_in_use, delete))
+
+
+@api.get(f"{TOPIC}/properties", Permission.LOOKUP, errors=[TopicNotFound], attached=True)
+def get_properties(topic: TopicName) -> Properties:
+    """Get a topic's properties."""
+    return dict(topics.get_topic(name=topic).properties)
+
+
+@api.put(
+    f"{TOPIC}/properties", Permission.ADMIN, errors=[TopicNotFound, EpochMismatch], audit="topic.properties"
+)
+def set_properties(topic: TopicName, query: EpochQuery, body: Properties, subject: Subject) -> None:
+    """Replace all properties of a topic."""
+    topics.set_properties(name=topic, properties=body, expected_epoch=query.epoch, actor=subject.role)
+
+
+class LocateQuery(Query):
+    """Takes a `key` or its `hash` (Murmur3_32 of the UTF-8 bytes). `atTime` is in milliseconds."""
+
+    key: Annotated[str, Meta(max_length=MAX_KEY_CHARACTERS)] | UnsetType = UNSET
+    hash: Annotated[int, Meta(ge=0, le=MAX_HASH)] | UnsetType = UNSET
+    at_time: TimeMs | UnsetType = UNSET
+
+
+@api.get(f"{TOPIC}/locate", Permission.LOOKUP, errors=[TopicNotFound], attached=True, tag="Split and merge")
+def locate(topic: TopicName, query: LocateQuery) -> rest.KeyLocation:
+    """Find the segment that holds a key, and each subscription's progress in it."""
+    at_time_ms = None if query.at_time is UNSET else query.at_time
+    found = segment_stats.locate(name=topic, hash32=_parse_hash(query), at_time_ms=at_time_ms)
+    return serialize_key_location(found, at_time_ms)
+
+
+def _parse_hash(query: LocateQuery) -> int:
+    if (query.key is UNSET) == (query.hash is UNSET):
+        value = None if query.key is UNSET else query.key
+        raise InvalidParameter(parameter="key", value=value, problem="pass exactly one of key and hash")
+    if query.hash is not UNSET:
+        return query.hash
+    return key_hash(str(query.key))
+
+
+def serialize_key_location(location: KeyLocation, at_time_ms: int | None) -> rest.KeyLocation:
+    return {
+        "epoch": location.epoch,
+        "hash": location.hash32,
+        "segmentHash": segment_hash(location.hash32),
+        "entryBucketHash": bucket_hash(location.hash32),
+        "atTimeMs": at_time_ms,
+        "segment": None if location.segment is None else serialize_segment_node(location.segment),
+        "entryBucket": location.bucket,
+        "lineage": [serialize_segment_node(segment) for segment in location.lineage],
+        "subscriptions": {
+            subscription.name: [_serialize_progress(each) for each in readings]
+            for subscription, readings in location.readings
+        },
+    }
+
+
+def serialize_segment_node(segment: AnySegment) -> rest.SegmentNode:
+    pruned = segment if isinstance(segment, PrunedSegmentRecord) else None
+    return {
+        "segmentId": segment.segment_id,
+        "hashRange": serialize_range(segment.hash_range),
+        "createdAtEpoch": segment.created_epoch,
+        "sealedAtEpoch": segment.sealed_epoch,
+        "createdAtMs": segment.created_at_ms,
+        "sealedAtMs": segment.sealed_at_ms,
+        "state": "PRUNED" if isinstance(segment, PrunedSegmentRecord) else segment.state.value,
+        "prunedAtMs": pruned.pruned_at_ms if pruned else None,
+        "endOffset": pruned.end_offset if pruned else None,
+    }
+
+
+def serialize_range(hash_range: HashRange) -> rest.HashRange:
+    return {"start": hash_range.start, "end": hash_range.end}
+
+
+def _serialize_progress(progress: ReadProgress) -> rest.KeyProgress:
+    return {
+        "segmentId": progress.segment_id,
+        "position": progress.position,
+        "endOffset": progress.end_offset,
+        "msgBacklog": progress.messages,
+        "owner": progress.owner,
+    }
+
+
+class LineageQuery(Query):
+    """Selects the pruned segments to include, most recently pruned first."""
+
+    pruned: LineageSize = 1_000
+    pruned_offset: Identifier = 0
+
+
+@api.get(f"{TOPIC}/lineage", Permission.LOOKUP, errors=[TopicNotFound], attached=True, tag="Split and merge")
+def get_lineage(topic: TopicName, query: LineageQuery) -> rest.Lineage:
+    """Get the segment DAG, including pruned segments."""
+    found = segment_stats.lineage(name=topic, pruned_limit=query.pruned, pruned_offset=query.pruned_offset)
+    return serialize_lineage(found)
+
+
+def serialize_lineage(lineage: Lineage) -> rest.Lineage:
+    return {
+        "epoch": lineage.epoch,
+        "nodes": [serialize_segment_node(segment) for segment in lineage.segments],
+        "edges": [{"parentId": parent, "childId": child} for parent, child in lineage.edges],
+        "prunedTotal": lineage.pruned_total,
+    }
+
+
+@api.get(
+    f"{TOPIC}/prunedSegments", Permission.LOOKUP, errors=[TopicNotFound], attached=True, tag="Split and merge"
+)
+def list_pruned_segments(topic: TopicName, query: PageQuery) -> rest.PrunedSegmentPage:
+    """List pruned segments, most recently pruned first."""
+    found, total = segment_stats.pruned_segments(name=topic, limit=query.fetch_limit, offset=query.offset)
+    return {
+        "segments": query.page(found, serialize_segment_node),
+        "nextOffset": query.next_offset(found),
+        "total": total,
+    }
+
+
+class SearchTopicsQuery(ListSummariesQuery):
+    """`namespace` is `tenant/namespace`. The default is all namespaces outside the system tenant."""
+
+    namespace: NamespaceText = ""
+
+
+@api.get("admin/v2/scalable-topics", Permission.AUTHENTICATED, errors=[InvalidFilter])
+def search_topics(query: SearchTopicsQuery, subject: Subject) -> rest.TopicSummaryPage:
+    """Search the caller's topics in all namespaces."""
+    found = grants.search_topics(
+        subject=subject,
+        namespace=NamespaceName.parse(query.namespace) if query.namespace else None,
+        criteria=parse_criteria(query),
+        limit=query.fetch_limit,
+        offset=query.offset,
+    )
+    return serialize_summaries(query, found)

@@ -1,1 +1,0 @@
-"""REST views, grouped by resource."""

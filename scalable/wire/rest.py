@@ -1,0 +1,1527 @@
+"""The JSON responses of the REST API. The server, the OpenAPI schema and `Admin` all use these types.
+
+Keys that end in `AtMs` hold Unix time in milliseconds, and null is None. A newer server may add keys.
+"""
+
+from typing import Any, Literal, NotRequired, TypedDict
+
+from scalable.domain.attached import Mode
+from scalable.domain.migration import SubscriptionMode
+from scalable.domain.producers import DeduplicationExpiry
+from scalable.domain.quotas import QuotaAction, QuotaLimit
+from scalable.domain.storage import StorageBackend, StorageSource
+from scalable.domain.transactions import AbortReason, TransactionState
+
+Action = Literal["produce", "consume", "lookup", "admin", "replicate"]
+ClusterState = Literal["CONNECTING", "CONNECTED", "STALE", "DETACHING"]
+ComponentKind = Literal[
+    "node", "worker", "beat", "autoscaler", "task", "spark", "postgres", "valkey", "pulsar", "disk"
+]
+ComponentStatus = Literal["healthy", "stalled", "down", "paused", "failing", "full"]
+LinkState = Literal["replicating", "unreachable", "stopped", "waiting", "paused", "gap"]
+ProcessKind = Literal["node", "worker", "beat", "replicator", "spark", "postgres", "valkey", "pulsar"]
+RateBasis = Literal["history", "width", "unknown"]
+SegmentState = Literal["ACTIVE", "SEALED"]
+SessionName = Literal["CONNECTED", "GRACE", "UNKNOWN"]
+SubscriptionKind = Literal["STREAM", "QUEUE", "CHECKPOINT"]
+TopicState = Literal["STEADY", "RESHAPING"]
+
+
+# Shared types
+
+
+class Error(TypedDict):
+    """An error. `code` is stable, `fields` has the details, and `hint` suggests a remedy."""
+
+    reason: str
+    code: str
+    fields: dict[str, Any]
+    hint: str
+
+
+class HashRange(TypedDict):
+    """A range of 16-bit hashes, inclusive at both ends."""
+
+    start: int
+    end: int
+
+
+class Page(TypedDict):
+    """Base class of paginated responses. `nextOffset` is null on the last page."""
+
+    nextOffset: int | None
+
+
+# Autoscaling
+
+
+class Decision(TypedDict):
+    """A logged autoscale decision. `explanation` has the measurements and guards behind it."""
+
+    id: int
+    atMs: int
+    action: str | None
+    rule: str
+    segmentIds: list[int]
+    explanation: dict[str, Any]
+    operationId: str | None
+
+
+class DecisionPage(Page):
+    """A page of autoscale decisions, newest first."""
+
+    decisions: list[Decision]
+
+
+class EffectivePolicy(TypedDict):
+    """The effective policy, the source of each field, and any constraints that it violates."""
+
+    policy: dict[str, Any]
+    sources: dict[str, str]
+    violations: list[str]
+
+
+class DecisionPreview(TypedDict):
+    """The decision that the autoscaler would make now, and the policy that it used."""
+
+    decision: dict[str, Any]
+    policy: EffectivePolicy
+
+
+class TopicDecision(Decision):
+    """A logged autoscale decision and its topic."""
+
+    topic: str
+
+
+class TopicDecisionPage(Page):
+    """A page of autoscale decisions across topics, newest first."""
+
+    decisions: list[TopicDecision]
+
+
+class PolicyRun(TypedDict):
+    """A policy's segment count and busiest segment at each step. Rates are in messages per second.
+
+    `splitThreshold` is the incoming rate at which a segment reaches the first of the policy's split
+    thresholds. `overloadedMs` is the time for which a segment was above it.
+    """
+
+    segments: list[int]
+    busiestMsgRateIn: list[float]
+    splitThreshold: float
+    meanSegments: float
+    overloadedMs: int
+    splits: int
+    merges: int
+
+
+class Simulation(TypedDict):
+    """Two policies on the recorded load. Each list has the maximum of every `stepMs` since `fromMs`."""
+
+    fromMs: int
+    stepMs: int
+    msgRateIn: list[float]
+    current: PolicyRun
+    proposed: PolicyRun
+
+
+# Topics and their layouts
+
+
+class Segment(TypedDict):
+    """A segment. While it is ACTIVE, `sealedAtEpoch` is 0 and `sealedAtMs` is -1."""
+
+    segmentId: int
+    hashRange: HashRange
+    state: SegmentState
+    parentIds: list[int]
+    childIds: list[int]
+    createdAtEpoch: int
+    sealedAtEpoch: int
+    createdAtMs: int
+    sealedAtMs: int
+    entryBucketSplits: list[int]
+
+
+class Topic(TypedDict):
+    """A topic's metadata, with its segments keyed by id."""
+
+    name: str
+    incarnation: int
+    epoch: int
+    revision: int
+    nextSegmentId: int
+    segments: dict[str, Segment]
+    properties: dict[str, str]
+    autoScalePolicy: dict[str, Any] | None
+    createdAtMs: int
+
+
+class ListedStats(TypedDict):
+    """A topic's last measurement, with the total backlog and the largest lag of its subscriptions."""
+
+    measuredAtMs: int
+    msgRateIn: float
+    msgRateOut: float
+    msgBacklog: int
+    lagMs: int
+    lagging: bool
+    storageSize: int
+
+
+class TopicSummary(TypedDict):
+    """A topic's state and key statistics."""
+
+    name: str
+    namespace: str
+    epoch: int
+    activeSegments: int
+    sealedSegments: int
+    createdAtMs: int
+    state: TopicState
+    msgRateIn: float
+    properties: dict[str, str]
+    lastDecision: Decision | None
+    stats: ListedStats | None
+
+
+class TopicSummaryPage(Page):
+    """A page of topic summaries. If `totalExact` is false, at least 10,000 topics match."""
+
+    topics: list[TopicSummary]
+    total: int
+    totalExact: bool
+
+
+class SegmentNode(TypedDict):
+    """A current or pruned segment.
+
+    `sealedAtMs` is -1 while the segment is ACTIVE. `prunedAtMs` and `endOffset` are set once it is PRUNED.
+    """
+
+    segmentId: int
+    hashRange: HashRange
+    state: Literal["ACTIVE", "SEALED", "PRUNED"]
+    createdAtEpoch: int
+    sealedAtEpoch: int
+    createdAtMs: int
+    sealedAtMs: int
+    prunedAtMs: int | None
+    endOffset: int | None
+
+
+class LineageEdge(TypedDict):
+    """An edge from a sealed segment to one of its children."""
+
+    parentId: int
+    childId: int
+
+
+class Lineage(TypedDict):
+    """The segment DAG. `prunedTotal` counts all recorded pruned segments, including those not returned."""
+
+    epoch: int
+    nodes: list[SegmentNode]
+    edges: list[LineageEdge]
+    prunedTotal: int
+
+
+class PrunedSegmentPage(Page):
+    """A page of pruned segments, most recently pruned first."""
+
+    segments: list[SegmentNode]
+    total: int
+
+
+class KeyProgress(TypedDict):
+    """A subscription's progress in a segment. `position` and `owner` refer to the key's entry bucket."""
+
+    segmentId: int
+    position: int
+    endOffset: int
+    msgBacklog: int
+    owner: str | None
+
+
+class KeyLocation(TypedDict):
+    """The segment that holds a key, now or at `atTimeMs`. It is null if the topic did not exist yet.
+
+    `lineage` lists every segment that has held the key, oldest first. `subscriptions` omits pruned
+    segments.
+    """
+
+    epoch: int
+    hash: int
+    segmentHash: int
+    entryBucketHash: int
+    atTimeMs: int | None
+    segment: SegmentNode | None
+    entryBucket: int | None
+    lineage: list[SegmentNode]
+    subscriptions: dict[str, list[KeyProgress]]
+
+
+class Rates(TypedDict):
+    """Rates in messages and bytes per second."""
+
+    msgRateIn: float
+    bytesRateIn: float
+    msgRateOut: float
+    bytesRateOut: float
+
+
+class PlannedSegment(TypedDict):
+    """A segment that the change would create. Its id will differ if another change comes first."""
+
+    segmentId: int
+    hashRange: HashRange
+    entryBucketSplits: list[int]
+    estimatedRates: Rates | None
+
+
+class Reassignment(TypedDict):
+    """A segment or entry bucket that would move to another consumer."""
+
+    segmentId: int
+    bucket: int
+    fromConsumer: str | None
+    toConsumer: str
+
+
+class LayoutChangePreview(TypedDict):
+    """The effect that a split, merge or rebucket would have.
+
+    `ratesBy` says whether the children's rates are estimated from load history or from range width.
+    `moves` lists the reassignments that follow once the parents are drained, for up to 100 subscriptions.
+    """
+
+    epoch: int
+    kind: Literal["SPLIT", "MERGE", "REBUCKET"]
+    parentIds: list[int]
+    children: list[PlannedSegment]
+    ratesBy: RateBasis
+    moves: dict[str, list[Reassignment]]
+    subscriptionsTotal: int
+
+
+class Operation(TypedDict):
+    """A split, merge or rebucket, with its plan, phase and outcome."""
+
+    operationId: str
+    kind: Literal["SPLIT", "MERGE", "REBUCKET"]
+    topic: str
+    phase: str
+    outcome: Literal["SUCCEEDED", "ABORTED", "FAILED"] | None
+    plan: dict[str, Any]
+    actor: str
+    reason: str
+    createdAtMs: int
+    finishedAtMs: int | None
+    timings: dict[str, Any]
+    error: dict[str, Any] | None
+    epoch: int | None
+    attempts: int
+
+
+class OperationPage(Page):
+    """A page of operations, newest first."""
+
+    operations: list[Operation]
+
+
+# Settings
+
+
+class EffectiveValue(TypedDict):
+    """The value in effect, in seconds, and the level that sets it."""
+
+    value: float
+    source: Literal["topic", "namespace", "default"]
+
+
+class RetentionSetting(TypedDict):
+    """The retention set at this level (null if inherited) and the value in effect."""
+
+    retentionSeconds: int | None
+    effective: EffectiveValue
+
+
+class SessionGraceSetting(TypedDict):
+    """The session grace set at this level (null if inherited) and the value in effect."""
+
+    sessionGraceSeconds: float | None
+    effective: EffectiveValue
+
+
+class StoragePolicy(TypedDict):
+    """The backend for new batches, the level that selects it, and the retained bytes in each backend."""
+
+    backend: StorageBackend
+    source: StorageSource
+    pulsarConfigured: bool
+    postgresBytes: int
+    pulsarBytes: int
+
+
+class Quota(TypedDict, total=False):
+    """The limits that a topic sets. A missing key is inherited, and -1 means no limit."""
+
+    storageBytes: int | None
+    backlogBytes: int | None
+    action: QuotaAction | None
+    messageTtlSeconds: int | None
+    subscriptionExpirySeconds: int | None
+
+
+class NamespaceQuota(Quota, total=False):
+    """The default limits of each topic. `totalStorageBytes` limits all topics together."""
+
+    totalStorageBytes: int | None
+
+
+class EffectiveQuota(TypedDict):
+    """The limits in effect. Null means no limit."""
+
+    storageBytes: int | None
+    backlogBytes: int | None
+    action: QuotaAction
+    messageTtlSeconds: int | None
+    subscriptionExpirySeconds: int | None
+    totalStorageBytes: int | None
+
+
+class SubscriptionUsage(TypedDict):
+    """The backlog that counts towards the quota, and the messages deleted before they were acknowledged."""
+
+    backlogBytes: int
+    missedMessages: int
+
+
+class TopicUsage(TypedDict):
+    """A topic's size and largest backlog, and the counts of what its limits have deleted."""
+
+    storageBytes: int
+    backlogBytes: int
+    droppedMessages: int
+    expiredMessages: int
+    trimmedMessages: int
+    expiredSubscriptions: int
+    subscriptions: dict[str, SubscriptionUsage]
+
+
+class NamespaceUsage(TypedDict):
+    """The size of a namespace and of its 20 largest topics, in bytes."""
+
+    storageBytes: int
+    largestTopics: dict[str, int]
+
+
+class QuotaStatus(TypedDict):
+    """A topic's own and effective limits, its usage, and the limits that now reject producers."""
+
+    quota: Quota
+    effective: EffectiveQuota
+    usage: TopicUsage
+    blockedBy: list[QuotaLimit]
+
+
+class NamespaceQuotaStatus(TypedDict):
+    """A namespace's limits, its usage, and the limits that now reject all its producers."""
+
+    quota: NamespaceQuota
+    usage: NamespaceUsage
+    blockedBy: list[QuotaLimit]
+
+
+# Load
+
+
+class Loads(TypedDict):
+    """Rates by segment id, as of the pipeline's watermark. `known` is false if the watermark is stale."""
+
+    watermarkMs: int | None
+    known: bool
+    segments: dict[str, dict[str, float]]
+
+
+class LoadRollup(Rates):
+    """Mean and peak incoming messages per second, for each 1/32 of a segment's hash range.
+
+    The rollup covers `spanMs` from `minuteMs`. The mean is taken over the `observedMs` that have data.
+    The four rates are means for the whole segment.
+    """
+
+    segmentId: int
+    minuteMs: int
+    spanMs: int
+    observedMs: int
+    mean: list[float]
+    max: list[float]
+
+
+class LoadHistory(TypedDict):
+    """Load rollups, oldest first."""
+
+    rollups: list[LoadRollup]
+
+
+class ReportOutcome(TypedDict):
+    """The number of entries that were written, were unchanged, or named an unknown segment."""
+
+    written: int
+    unchanged: int
+    unknown: int
+
+
+# Subscriptions and topic statistics
+
+
+class SubscriptionSettings(TypedDict):
+    """The settings of a subscription."""
+
+    type: SubscriptionKind
+    keyShared: bool
+    holdsPruning: bool
+    replicated: bool
+    createdAtMs: int
+
+
+class Subscription(SubscriptionSettings):
+    """A subscription and its settings."""
+
+    name: str
+
+
+class SubscriptionList(TypedDict):
+    """The subscriptions of a topic, sorted by name."""
+
+    subscriptions: list[Subscription]
+
+
+class BlockingAncestor(TypedDict):
+    """An ancestor segment whose messages must be acknowledged before its descendant is delivered."""
+
+    segmentId: int
+    unackedMessages: int
+
+
+class SubscriptionSegment(TypedDict):
+    """A subscription's backlog in one segment, and the ancestors that block its delivery.
+
+    `backlogSize` is an estimate in stored bytes. `unackedMessages` counts delivered, unacknowledged
+    messages. It is null unless the subscription is a QUEUE.
+    """
+
+    msgBacklog: int
+    backlogSize: int
+    unackedMessages: int | None
+    position: int
+    endOffset: int
+    consumerCount: int
+    waitsFor: list[BlockingAncestor]
+
+
+class ConsumerConnection(TypedDict):
+    """A consumer and the state of its session."""
+
+    consumerName: str
+    connected: bool | None
+    session: SessionName
+    registeredAtMs: int
+
+
+class ConsumerStats(ConsumerConnection):
+    """A registered consumer, or a connected queue consumer, which has no assigned segments.
+
+    `connected` is null if the topic's leader could not be reached. A `standby` consumer has no current or
+    pending assignment. For key-shared subscriptions, `entryBuckets` lists the buckets that the consumer
+    owns in each segment, as ranges of the low 16 bits of the key hash.
+    """
+
+    standby: bool
+    segmentIds: list[int]
+    entryBuckets: dict[str, list[str]] | None
+
+
+class SubscriptionStats(SubscriptionSettings):
+    """A subscription's backlog and consumers.
+
+    If `backlogExact` is false, `msgBacklog` is an upper bound, because the entry buckets' cursors are too
+    far apart to count. `backlogSize` and `unackedMessages` are totals over all segments.
+    `missedMessages` counts the unacknowledged messages that were ever deleted, and `skippedMessages` those
+    that a skip or a seek has passed.
+    """
+
+    msgBacklog: int
+    backlogExact: bool
+    backlogSize: int
+    unackedMessages: int | None
+    missedMessages: int
+    skippedMessages: int
+    segments: dict[str, SubscriptionSegment]
+    consumers: list[ConsumerStats]
+
+
+class Leader(TypedDict):
+    """The topic's leader and its term. `url` is null if the topic has no leader."""
+
+    term: int
+    url: str | None
+
+
+class LayoutSegmentLoad(TypedDict):
+    """A segment's reported rates per second. `ageSeconds` is the time since they last changed materially."""
+
+    msgRateIn: float
+    byteRateIn: float
+    msgRateOut: float
+    byteRateOut: float
+    ageSeconds: float
+
+
+class LayoutSegment(TypedDict):
+    """A segment in the layout. `storageSize` is in bytes. `nodeUrl` serves its stream reads."""
+
+    name: str
+    state: SegmentState
+    parentIds: list[int]
+    childIds: list[int]
+    entryBuckets: int
+    nodeUrl: str | None
+    storageSize: int
+    load: LayoutSegmentLoad | None
+
+
+class Layout(TypedDict):
+    """The current layout, with its segments keyed by id."""
+
+    epoch: int
+    segments: dict[str, LayoutSegment]
+
+
+class ProducerStats(TypedDict):
+    """A producer that sets sequence ids, and its last stored sequence id."""
+
+    producerName: str
+    lastSequence: int
+
+
+class ConnectedProducer(TypedDict):
+    """A producer that is connected to any node."""
+
+    producerName: str
+    connectedAtMs: int
+
+
+class TopicStats(TypedDict):
+    """A topic's layout, rates, sizes in bytes and subscriptions (PIP-483, ScalableTopicStats).
+
+    `backlogSize` is the sum of each segment's largest backlog. `producers`, `connectedProducers` and the
+    queue consumers are each limited to the first 1,000 by name. `controllerBroker` is the leader's URL.
+    `loadKnown` is false if the rates are stale.
+    """
+
+    layout: Layout
+    controllerBroker: str | None
+    autoScale: EffectivePolicy
+    loadKnown: bool
+    msgRateIn: float
+    byteRateIn: float
+    msgRateOut: float
+    byteRateOut: float
+    averageMsgSize: float
+    storageSize: int
+    backlogSize: int
+    producers: list[ProducerStats]
+    connectedProducers: list[ConnectedProducer]
+    subscriptions: dict[str, SubscriptionStats]
+
+
+class AssignmentUnit(TypedDict):
+    """An assigned segment or entry bucket. Acknowledgements must carry its `generation`.
+
+    If `nextOwner` is set, the current owner must release the unit by `releaseDeadlineMs`.
+    """
+
+    segmentId: int
+    bucket: int
+    bucketRange: str
+    generation: int
+    nextOwner: str | None
+    releaseDeadlineMs: int | None
+
+
+class AssignedConsumer(ConsumerStats):
+    """A consumer and its assigned segments or entry buckets."""
+
+    units: list[AssignmentUnit]
+
+
+class Assignments(TypedDict):
+    """The assignment of segments to consumers. `generation` increases with every change.
+
+    `waitsFor` lists the undrained ancestors of each blocked segment.
+    """
+
+    epoch: int
+    generation: int
+    leader: Leader
+    consumers: list[AssignedConsumer]
+    waitsFor: dict[str, list[int]]
+
+
+class SegmentSeekPreview(TypedDict):
+    """A subscription's position and backlog in one segment, before and after a seek or skip."""
+
+    segmentId: int
+    state: SegmentState
+    fromPosition: int
+    toPosition: int
+    backlogBefore: int
+    backlogAfter: int
+
+
+class SeekPreview(TypedDict):
+    """The effect that a seek or skip would have."""
+
+    epoch: int
+    backlogBefore: int
+    backlogAfter: int
+    segments: list[SegmentSeekPreview]
+
+
+class PeekedMessage(TypedDict):
+    """A message. `value` is null or base64, and may be truncated. `sizeBytes` is the full length."""
+
+    segmentId: int
+    offset: int
+    key: str | None
+    value: str | None
+    sizeBytes: int
+    truncated: bool
+    properties: dict[str, str]
+    eventTimeMs: int
+    publishedAtMs: int
+    deliverAtMs: int
+
+
+class PeekResult(TypedDict):
+    """The next messages. `complete` is false if the scan reached its limit before it found enough."""
+
+    messages: list[PeekedMessage]
+    complete: bool
+
+
+class Redrive(TypedDict):
+    """The progress of a redrive. `skipped` counts dead letters that came from another subscription.
+
+    Repeat the request with `beforeMs` until `remaining` is 0. This leaves out messages that fail again.
+    """
+
+    redriven: int
+    skipped: int
+    remaining: int
+    beforeMs: int
+
+
+# Segment statistics
+
+
+class SegmentConsumer(TypedDict):
+    """The owner of a segment or of one of its entry buckets, or a connected queue consumer."""
+
+    consumerName: str
+
+
+class SegmentSubscriptionStats(TypedDict):
+    """A subscription's state in one segment. `consumers` are those that read the segment."""
+
+    type: SubscriptionKind
+    msgBacklog: int
+    backlogExact: bool
+    backlogSize: int
+    position: int
+    endOffset: int
+    consumers: list[SegmentConsumer]
+
+
+class SegmentStats(TypedDict):
+    """A segment's hash range, offsets, size in bytes, load and subscriptions.
+
+    The rates come from the last load report. `loadKnown` is false if that report is stale.
+    `nodeUrl` is the node that serves the segment's stream reads.
+    """
+
+    name: str
+    segmentId: int
+    hashRange: HashRange
+    state: SegmentState
+    terminated: bool
+    startOffset: int
+    stableOffset: int
+    endOffset: int
+    topicCreationTimeMs: int
+    storageSize: int
+    backlogSize: int
+    msgRateIn: float
+    byteRateIn: float
+    msgRateOut: float
+    byteRateOut: float
+    averageMsgSize: float
+    loadKnown: bool
+    loadModifiedAtMs: int
+    nodeUrl: str | None
+    subscriptions: dict[str, SegmentSubscriptionStats]
+
+
+class LoadMapRow(TypedDict):
+    """The highest ratio of a rate to its split threshold in each step, or null without recorded traffic."""
+
+    hashRange: HashRange
+    fromMs: int
+    toMs: int
+    ratios: list[float | None]
+
+
+class LoadMap(TypedDict):
+    """Load in steps of `stepMs` from `fromMs`. Narrow segments share a row, which shows the hottest."""
+
+    fromMs: int
+    toMs: int
+    stepMs: int
+    watermarkMs: int | None
+    rows: list[LoadMapRow]
+
+
+class SplitPoints(TypedDict):
+    """Boundaries that divide a segment's recent incoming messages equally, or its width if it had none."""
+
+    boundaries: list[int]
+    basis: Literal["history", "width"]
+
+
+class SegmentBacklogSummary(TypedDict):
+    """A segment's largest backlog and first three consumers. It is `blocked` if any subscription waits."""
+
+    segmentId: int
+    msgBacklog: int
+    storageSize: int
+    nodeUrl: str | None
+    blocked: bool
+    consumers: list[str]
+    consumerCount: int
+
+
+class SubscriptionBacklog(TypedDict):
+    """A subscription's backlog in one segment, and in the oldest 20 ancestors that must drain first."""
+
+    name: str
+    msgBacklog: int
+    consumers: list[str]
+    waitsFor: list[int]
+    ancestorBacklog: int
+
+
+class Backlogs(TypedDict):
+    """One summary per segment, and the subscriptions of the selected segment."""
+
+    segments: list[SegmentBacklogSummary]
+    subscriptions: list[SubscriptionBacklog]
+
+
+# Summaries and history
+
+
+class SubscriptionSummary(TypedDict):
+    """A subscription. `lagMs` is the age of its oldest unacknowledged message.
+
+    It is `lagging` from 30 seconds. The stats are null until the first measurement.
+    `suggestedConsumers` would handle the incoming rate and clear the backlog in five minutes.
+    """
+
+    name: str
+    topic: str
+    type: SubscriptionKind
+    keyShared: bool
+    consumerCount: int
+    msgBacklog: int | None
+    lagMs: int | None
+    lagSeconds: float | None
+    suggestedConsumers: int
+    msgAckRate: float | None
+    lagging: bool
+
+
+class SubscriptionSummaryPage(Page):
+    """A page of subscriptions, and the number of matches."""
+
+    subscriptions: list[SubscriptionSummary]
+    total: int
+
+
+class Measurement(TypedDict):
+    """Rates per second, the backlog of all subscriptions, and the size in bytes and segments."""
+
+    msgRateIn: float | None
+    byteRateIn: float | None
+    msgRateOut: float | None
+    byteRateOut: float | None
+    msgBacklog: int
+    storageSize: int
+    activeSegments: int
+
+
+class StatsSummary(Measurement):
+    """A topic's current stats, with up to 1,000 subscriptions. The rates cover 30 seconds."""
+
+    producerCount: int
+    subscriptions: list[SubscriptionSummary]
+
+
+class ClusterStats(Measurement):
+    """Sums over the caller's topics. `measuredAtMs` is the time of the newest measurement."""
+
+    topicCount: int
+    subscriptionCount: int
+    laggingCount: int
+    measuredAtMs: int | None
+
+
+class StatsPoint(Measurement):
+    """The step that ends at `timeMs`. Its rates are null until the nodes have reported them."""
+
+    timeMs: int
+
+
+class SubscriptionHistory(TypedDict):
+    """A subscription's backlog and lag at each point of the topic's history."""
+
+    msgBacklog: list[int]
+    lagMs: list[int]
+
+
+class StatsHistory(TypedDict):
+    """Points, oldest first. Only the history of a single topic has `subscriptions`."""
+
+    stepMs: int
+    points: list[StatsPoint]
+    subscriptions: dict[str, SubscriptionHistory]
+
+
+# Messages
+
+
+class MessageId(TypedDict):
+    """The location of a stored message."""
+
+    segmentId: int
+    offset: int
+
+
+class Published(TypedDict):
+    """The locations of the stored messages, in request order."""
+
+    messageIds: list[MessageId]
+
+
+class MessageValue(TypedDict, total=False):
+    """A payload. It has `value` if it is UTF-8 text or null, and `valueBase64` otherwise."""
+
+    value: str | None
+    valueBase64: str
+
+
+class BrowsedMessage(MessageId, MessageValue):
+    """A message. It has `value` if it is UTF-8 text or null, and `valueBase64` otherwise.
+
+    `sizeBytes` is the length of the value before truncation.
+    """
+
+    key: str | None
+    sizeBytes: int
+    truncated: bool
+    properties: dict[str, str]
+    eventTimeMs: int
+    publishedAtMs: int
+    storedAtMs: int
+    deliverAtMs: int
+
+
+class MessagePage(TypedDict):
+    """A page of messages, which can be short or empty even if `hasMore` is true.
+
+    `cursor` continues after this page. `tailCursor` reads the messages stored after this request. `skipped`
+    is true if messages may be missing because they are corrupt or were deleted during the scan.
+    """
+
+    messages: list[BrowsedMessage]
+    cursor: str
+    tailCursor: str
+    hasMore: bool
+    skipped: bool
+
+
+class SkippedBatch(TypedDict):
+    """A batch that readers now pass. It has `count` messages from `offset` onward."""
+
+    segmentId: int
+    offset: int
+    count: int
+    problem: str
+
+
+class ProducerState(TypedDict):
+    """A producer's deduplication state. `lastUsedAtMs` can lag its last message by 10 seconds.
+
+    `role` is null for state that is older than the separation by role.
+    """
+
+    producerName: str
+    role: str | None
+    lastSequence: int
+    expiry: DeduplicationExpiry
+    lastUsedAtMs: int
+
+
+class ProducerStatePage(Page):
+    """A page of producers, sorted by name and role."""
+
+    producers: list[ProducerState]
+
+
+class SegmentPosition(TypedDict):
+    """A segment's offsets, state, parents and children."""
+
+    startOffset: int
+    stableOffset: int
+    endOffset: int
+    state: SegmentState
+    terminated: bool
+    parentIds: list[int]
+    childIds: list[int]
+
+
+class TopicPositions(TypedDict):
+    """The offsets of all segments, keyed by segment id."""
+
+    incarnation: int
+    epoch: int
+    timeline: int
+    segments: dict[str, SegmentPosition]
+
+
+class Checkpoint(TypedDict):
+    """The next offset to read, by segment id. `timeline` and `restored` are omitted if they are 0."""
+
+    incarnation: int
+    positions: dict[str, int]
+    timeline: NotRequired[int]
+    restored: NotRequired[int]
+
+
+class RetentionHold(TypedDict):
+    """The checkpoint's segments in which unread messages had already been deleted."""
+
+    skippedSegmentIds: list[int]
+
+
+# Transactions
+
+
+class TransactionTopic(TypedDict):
+    """A topic that a transaction uses. The lists are empty once the transaction has ended."""
+
+    topic: str
+    writtenSegmentIds: list[int]
+    blockedSubscriptions: list[str]
+    acknowledgedSubscriptions: list[str]
+
+
+class TransactionInfo(TypedDict):
+    """A transaction. `ageMs` stops growing when it ends."""
+
+    transactionId: str
+    owner: str
+    state: TransactionState
+    abortReason: AbortReason | None
+    label: str | None
+    epoch: int | None
+    attempt: int | None
+    startedAtMs: int
+    expiresAtMs: int
+    endedAtMs: int | None
+    ageMs: int
+    topics: list[TransactionTopic]
+
+
+class TransactionPage(Page):
+    """A page of the oldest open transactions, or of the most recently ended ones."""
+
+    transactions: list[TransactionInfo]
+
+
+# Replication
+
+
+class Installation(TypedDict):
+    """This installation. `installationId` changes after a restore, and `lineageId` does not."""
+
+    installationId: str
+    lineageId: str
+
+
+class Peer(TypedDict):
+    """A peer. `links` counts its topics by state. The state, lag and quota ratio are the worst of any."""
+
+    name: str
+    url: str
+    lineageId: str
+    caCertificate: str
+    clientCertificate: str
+    updatedAtMs: int
+    state: LinkState | None
+    links: dict[str, int]
+    linksWithGaps: int
+    msgRate: float
+    byteRate: float
+    backlogMessages: int
+    backlogBytes: int
+    lagSeconds: float
+    quotaRatio: float
+
+
+class PeerList(TypedDict):
+    """All peers, ordered by name. The list is empty unless the caller can replicate something."""
+
+    peers: list[Peer]
+
+
+class ReplicationRule(TypedDict):
+    """A rule. `scope` is `tenant/namespace` or `tenant/namespace/topic`."""
+
+    scope: str
+    peer: str
+    paused: bool
+    backlogQuotaBytes: int
+
+
+class ReplicationGap(TypedDict):
+    """A difference between the two sides. `messages` is an upper bound, or 0 if the number is unknown."""
+
+    cause: str
+    messages: int
+    detail: str
+    firstAtMs: int
+    lastAtMs: int
+
+
+class ReplicationLink(TypedDict):
+    """The replication of one topic to one peer. The backlog and the lag date from `measuredAtMs`."""
+
+    topic: str
+    peer: str
+    state: LinkState
+    reason: str
+    msgRate: float
+    byteRate: float
+    replicatedMessages: int
+    backlogMessages: int
+    backlogBytes: int
+    backlogQuotaBytes: int
+    lagSeconds: float
+    measuredAtMs: int | None
+    gaps: list[ReplicationGap]
+
+
+class Replication(Page):
+    """A page of rules by name, and a page of links with the most urgent states first."""
+
+    rules: list[ReplicationRule]
+    links: list[ReplicationLink]
+
+
+class SubscriptionReplication(TypedDict):
+    """The replication status of a subscription.
+
+    `exchangedAtMs` is the last exchange with any peer, to within five seconds. `conflict` explains
+    why a peer ignores the subscription. `originStreams` counts the source segments with stored progress.
+    """
+
+    replicated: bool
+    createdByPeer: bool
+    exchangedAtMs: int | None
+    conflict: str | None
+    originStreams: int
+
+
+class ImportedCheckpoint(TypedDict):
+    """A local checkpoint. An incomplete one is safe to use, but repeats more messages."""
+
+    checkpoint: Checkpoint
+    complete: bool
+
+
+# Migrations
+
+
+class MigrationSummary(TypedDict):
+    """`producers` and `consumers` count the clients of the source's busiest partition."""
+
+    topic: str
+    source: str
+    segments: int
+    subscriptions: dict[str, SubscriptionMode]
+    producers: int
+    consumers: int
+    warnings: list[str]
+
+
+class MigrationPreview(MigrationSummary):
+    """The result of a dry run. A Pulsar entry can hold many messages."""
+
+    partitions: int
+    entries: int
+    sizeBytes: int
+
+
+class MigrationPartition(TypedDict):
+    """The progress of one partition. Its number is also the id of its parent segment."""
+
+    partition: int
+    copiedEntries: int
+    remainingEntries: int
+    copiedMessages: int
+    copiedBytes: int
+    verifiedMessages: int
+
+
+class Migration(MigrationSummary):
+    """A migration. If it is `blocked`, it waits to be resumed or cancelled, and `error` gives the reason."""
+
+    state: Literal["COPYING", "READY", "VERIFYING", "TERMINATING", "COMPLETED", "CANCELLED"]
+    blocked: bool
+    error: Error | None
+    partitions: list[MigrationPartition]
+    createdAtMs: int
+    endedAtMs: int | None
+
+
+class MigrationPage(Page):
+    """A page of migrations."""
+
+    migrations: list[Migration]
+
+
+# Attached Pulsar clusters
+
+
+class AttachedCluster(TypedDict):
+    """An attached cluster. `managedTopics` counts the topics taken over from Pulsar's autoscaler."""
+
+    name: str
+    adminUrl: str
+    hasToken: bool
+    namespaces: list[str]
+    mode: Mode
+    state: ClusterState
+    polledAtMs: int | None
+    error: str | None
+    topics: int
+    staleTopics: int
+    managedTopics: int
+
+
+class AttachedClusterList(TypedDict):
+    """All attached clusters, ordered by name."""
+
+    clusters: list[AttachedCluster]
+
+
+class Attachment(TypedDict):
+    """An attached topic. It is `managed` while this server may change its layout.
+
+    Only superusers receive `error`, which can name other tenants.
+    """
+
+    cluster: str
+    remoteName: str
+    mode: Mode
+    topicMode: Mode | None
+    managed: bool
+    stale: bool
+    polledAtMs: int | None
+    error: str | None
+
+
+# Access, tenants and namespaces
+
+
+class RoleGrant(TypedDict):
+    """A role's direct grant. `scope` is `tenant`, `tenant/namespace` or `tenant/namespace/topic`."""
+
+    role: str
+    scope: str
+    actions: list[Action]
+
+
+class GrantPage(Page):
+    """A page of grants, ordered by role and scope."""
+
+    grants: list[RoleGrant]
+    total: int
+
+
+class IssuedToken(TypedDict):
+    """A new token. The server cannot show it again."""
+
+    id: str
+    role: str
+    token: str
+    expiresAtMs: int | None
+
+
+class TokenInfo(TypedDict):
+    """The metadata of an issued token."""
+
+    id: str
+    role: str
+    createdBy: str
+    createdAtMs: int
+    expiresAtMs: int | None
+    revokedAtMs: int | None
+
+
+class TokenPage(Page):
+    """A page of tokens, newest first."""
+
+    tokens: list[TokenInfo]
+    total: int
+
+
+class Tenant(TypedDict):
+    """A tenant's admin roles and allowed clusters (Pulsar's TenantInfo)."""
+
+    adminRoles: list[str]
+    allowedClusters: list[str]
+
+
+class Namespace(TypedDict):
+    """A namespace and its policies. A null policy means that the server default applies."""
+
+    scalableTopicAutoScalePolicy: dict[str, Any] | None
+    retentionSeconds: int | None
+    sessionGraceSeconds: float | None
+    deleted: bool
+    createdAtMs: int
+
+
+class EffectiveGrant(TypedDict):
+    """The granted and implied permissions on a tenant, namespace or topic."""
+
+    scope: str
+    permissions: list[str]
+
+
+class Identity(TypedDict):
+    """The caller. A superuser needs no grants. `readOnly` is true if the node rejects all changes."""
+
+    role: str
+    superuser: bool
+    readOnly: bool
+    grants: list[EffectiveGrant]
+
+
+class NamespacePage(Page):
+    """A page of namespaces, each as `tenant/namespace`."""
+
+    namespaces: list[str]
+
+
+class User(TypedDict):
+    """A console user. Grants refer to `role`. Only an active user can log in."""
+
+    username: str
+    role: str
+    superuser: bool
+    active: bool
+    createdAtMs: int
+    lastLoginAtMs: int | None
+
+
+class UserPage(Page):
+    """A page of users, ordered by name."""
+
+    users: list[User]
+    total: int
+
+
+class AuditEvent(TypedDict):
+    """A change or a denied attempt. `outcome` is `done` or an error code."""
+
+    eventId: int
+    atMs: int
+    actor: str
+    action: str
+    target: str
+    before: Any
+    after: Any
+    requestId: str
+    outcome: str
+
+
+class AuditEventPage(Page):
+    """A page of audit events, newest first."""
+
+    events: list[AuditEvent]
+
+
+# Cluster
+
+
+class Component(TypedDict):
+    """A component's state. If it is unhealthy, `detail` gives the effect and the remedy."""
+
+    kind: ComponentKind
+    name: str
+    status: ComponentStatus
+    lastSeenAtMs: int | None
+    detail: str
+
+
+class Disk(TypedDict):
+    """The database's volume. `availableBytes` is the space left for messages."""
+
+    availableBytes: int
+    freeBytes: int
+    reusableBytes: int
+    walBytes: int
+
+
+class PipelineQuery(TypedDict):
+    """A query of the load pipeline. `lagMs` is the age of its watermark.
+
+    The counts are totals of the samples that it could not use, and of `missing` sample messages.
+    """
+
+    query: str
+    reportedAtMs: int
+    lagMs: int | None
+    batchDurationMs: int
+    malformed: int
+    late: int
+    future: int
+    missing: int
+
+
+class Restarts(TypedDict):
+    """How often a process was restarted after a failure, and what is known about the last one."""
+
+    kind: ProcessKind
+    name: str
+    count: int
+    lastRestartAtMs: int
+    lastError: str
+
+
+class Health(TypedDict):
+    """The cluster's health. Only superusers and the system role receive the details."""
+
+    status: Literal["healthy", "degraded"]
+    autoscalerLastRunMs: int | None
+    components: list[Component]
+    disk: Disk | None
+    pipeline: list[PipelineQuery]
+    restarts: list[Restarts]
+
+
+class Schedule(TypedDict):
+    """A periodic task. It has no next run while it is paused or Celery beat is down."""
+
+    name: str
+    description: str
+    intervalSeconds: float
+    nextRunAtMs: int | None
+    paused: bool
+    runRequested: bool
+    lastRunAtMs: int | None
+    lastDurationMs: int | None
+    runs: int
+    failures: int
+    consecutiveFailures: int
+    lastFailureAtMs: int | None
+    lastError: str
+
+
+class SchedulePage(Page):
+    """A page of periodic tasks, ordered by name."""
+
+    schedules: list[Schedule]
+
+
+class Node(TypedDict):
+    """A web node. It is `alive` if its last heartbeat is less than `timeoutMs` old."""
+
+    nodeId: str
+    url: str
+    startedAtMs: int
+    heartbeatAgeMs: int
+    alive: bool
+    topicsLed: int
+
+
+class NodePage(Page):
+    """A page of nodes, oldest first."""
+
+    nodes: list[Node]
+    total: int
+    timeoutMs: int
+
+
+class LedTopic(TypedDict):
+    """A topic that the node leads, with the leadership term and its start time."""
+
+    topic: str
+    term: int
+    sinceMs: int | None
+
+
+class LedTopicPage(Page):
+    """A page of the topics that a node leads, oldest leadership first."""
+
+    topics: list[LedTopic]
+
+
+# Jobs
+
+
+class JobProgress(TypedDict):
+    """Progress of a job. `total` grows as Spark plans more work."""
+
+    done: int
+    total: int
+
+
+class Job(TypedDict):
+    """A batch job. `result.files` lists the files that can be downloaded."""
+
+    jobId: str
+    kind: str
+    state: str
+    options: dict[str, Any]
+    actor: str
+    createdAtMs: int
+    startedAtMs: int | None
+    endedAtMs: int | None
+    attempts: int
+    cancelRequested: bool
+    stages: JobProgress
+    tasks: JobProgress
+    result: dict[str, Any] | None
+    error: str
+
+
+class JobPage(Page):
+    """A page of jobs, newest first."""
+
+    jobs: list[Job]
