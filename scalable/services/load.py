@@ -338,7 +338,7 @@ def _roll_up_next(now_ms: int) -> bool:
 
 
 @transaction.atomic
-def report_status(*, batch: ReportedStatus) -> None:
+def report_pipeline_status(*, batch: ReportedStatus) -> None:
     """Record a micro-batch whose partitions have all been reported. A repeated one is not counted again."""
     load_metadata.record_batch(batch, now_ms=milliseconds(database_now()))
     if batch.query == "rates" and batch.watermark_ms is not None:

@@ -211,7 +211,7 @@ def _schedule_follow_up(end: TransactionEnd) -> None:
 # Writes
 
 
-def reference(subject: Subject, transaction_id: UUID) -> TransactionRef:
+def build_reference(subject: Subject, transaction_id: UUID) -> TransactionRef:
     """Name a transaction for an append, which succeeds only for its owner or a superuser."""
     return TransactionRef(transaction_id, None if subject.superuser else subject.role)
 

@@ -102,7 +102,7 @@ def report_load_history(body: RollupReportBody) -> rest.ReportOutcome:
 @api.post("admin/v2/scalable-load/progress", Permission.SYSTEM, from_pipeline=True)
 def report_load_progress(body: ReportedStatus) -> None:
     """Report a completed micro-batch and advance the watermark."""
-    load_service.report_status(batch=body)
+    load_service.report_pipeline_status(batch=body)
 
 
 class LoadMapQuery(Query):

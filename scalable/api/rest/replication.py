@@ -358,7 +358,7 @@ def disable_subscription_replication(topic: TopicName, subscription: str) -> Non
 )
 def exchange_progress(topic: TopicName, body: ProgressRequest, subject: Subject) -> ProgressReport:
     """Exchange the progress of replicated subscriptions with a peer's replicator."""
-    return subscriptions.respond(name=topic, request=body, role=subject.role)
+    return subscriptions.respond_to_exchange(name=topic, request=body, role=subject.role)
 
 
 @api.post(

@@ -49,7 +49,7 @@ from scalable.metadata.segments import PrunedSegmentRecord
 from scalable.metadata.topics import ListedStats
 from scalable.services.access import grants
 from scalable.services.stats import segments as segment_stats
-from scalable.services.stats.segments import AnySegment, KeyLocation, Lineage, ReadProgress
+from scalable.services.stats.segments import AnySegment, KeyLocation, KeyReading, Lineage
 from scalable.services.topics import lifecycle as topics
 from scalable.wire import rest
 
@@ -340,7 +340,7 @@ def serialize_range(hash_range: HashRange) -> rest.HashRange:
     return {"start": hash_range.start, "end": hash_range.end}
 
 
-def _serialize_progress(progress: ReadProgress) -> rest.KeyProgress:
+def _serialize_progress(progress: KeyReading) -> rest.KeyProgress:
     return {
         "segmentId": progress.segment_id,
         "position": progress.position,

@@ -204,7 +204,7 @@ class ProduceSocket(TopicSocket):
     def _build_request(self, storing: list[Accepted]) -> AppendRequest:
         batches, transaction = [accepted.batch for accepted in storing], None
         if transaction_id := storing[0].publish.transaction_id:
-            transaction = transactions.reference(self.subject, uuid.UUID(bytes=transaction_id))
+            transaction = transactions.build_reference(self.subject, uuid.UUID(bytes=transaction_id))
         return AppendRequest(
             self.incarnation, batches, self.producer, self.expiry, transaction, self.subject.role
         )

@@ -212,7 +212,7 @@ class ProgressExchange:
         self._versions = versions
 
 
-def respond(*, name: TopicName, request: ProgressRequest, role: str) -> ProgressReport:
+def respond_to_exchange(*, name: TopicName, request: ProgressRequest, role: str) -> ProgressReport:
     """Apply a peer's progress and return ours.
 
     Raises TopicNotFound, TopicDeleted, InvalidName, SubscriptionReserved or an error of `authorize`.

@@ -114,8 +114,8 @@ AnySegment = Segment | PrunedSegmentRecord
 
 
 @dataclass(frozen=True, slots=True)
-class ReadProgress:
-    """A subscription's progress in one segment, and the consumer that owns the key there."""
+class KeyReading:
+    """A subscription's position in one segment, and the consumer that owns the key there."""
 
     segment_id: int
     position: int
@@ -137,7 +137,7 @@ class KeyLocation:
     segment: AnySegment | None
     bucket: int | None
     lineage: tuple[AnySegment, ...]
-    readings: tuple[tuple[SubscriptionRecord, tuple[ReadProgress, ...]], ...]
+    readings: tuple[tuple[SubscriptionRecord, tuple[KeyReading, ...]], ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -218,7 +218,7 @@ def _readings(
     hash32: int,
     segments: Iterable[AnySegment],
     owners: dict[tuple[int, int, int], str],
-) -> tuple[ReadProgress, ...]:
+) -> tuple[KeyReading, ...]:
     found = []
     for segment in segments:
         one = backlog.segments.get(segment.segment_id)
@@ -229,9 +229,9 @@ def _readings(
     return tuple(found)
 
 
-def _reading(one: SegmentBacklog, bucket: int, owner: str | None) -> ReadProgress:
+def _reading(one: SegmentBacklog, bucket: int, owner: str | None) -> KeyReading:
     cursor = one.cursors[bucket]
-    return ReadProgress(one.segment.segment_id, cursor.position, one.end_offset, one.messages, owner)
+    return KeyReading(one.segment.segment_id, cursor.position, one.end_offset, one.messages, owner)
 
 
 # Load map

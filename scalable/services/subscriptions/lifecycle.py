@@ -2,7 +2,6 @@
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Literal
 
 from django.db import transaction
 
@@ -43,7 +42,6 @@ from scalable.wire.replication import MAX_REPLICATED_SUBSCRIPTIONS
 
 # Subscriptions
 
-InitialPosition = Literal["earliest", "latest"]
 MAX_OWNER_LOOKUPS = 4
 """For more segments than this, it is cheaper to read all owners of the subscription at once."""
 

@@ -1,6 +1,7 @@
 """Simulate a consumer group by calling the controller services directly."""
 
 import uuid
+from typing import Literal
 
 from django.db import transaction
 
@@ -13,7 +14,6 @@ from scalable.services.controller.assignment import AssignmentRecord
 from scalable.services.controller.sessions import Leader
 from scalable.services.messages import streams
 from scalable.services.subscriptions import reconcile
-from scalable.services.subscriptions.lifecycle import InitialPosition
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.registry import get_storage
 from scalable.storage.types import SegmentKey
@@ -43,7 +43,7 @@ class Group:
         self,
         topic: TopicRecord,
         *,
-        initial_position: InitialPosition = "earliest",
+        initial_position: Literal["earliest", "latest"] = "earliest",
         key_shared: bool = False,
         node_id: uuid.UUID | None = None,
     ) -> None:
