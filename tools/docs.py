@@ -11,8 +11,10 @@ import re
 import shlex
 from collections.abc import Callable, Iterator
 from itertools import pairwise
+from types import ModuleType
 
 from scalable import settings as server_settings
+from scalable.cli import exit_codes
 from scalable.client.connection import RETRIABLE_ERRORS
 from scalable.domain.autoscale.decision import GuardCode
 from scalable.domain.autoscale.policy import ATTRIBUTES, AutoScalePolicy, resolve
@@ -47,12 +49,11 @@ def _code(*names: object) -> str:
     return ", ".join(f"`{name}`" for name in names)
 
 
-def _attribute_docstrings(owner: type) -> dict[str, str]:
-    """Return the docstrings of a class's attributes, which Python does not keep at run time."""
-    (definition,) = ast.parse(inspect.getsource(owner)).body
-    assert isinstance(definition, ast.ClassDef)
+def _attribute_docstrings(owner: type | ModuleType) -> dict[str, str]:
+    """Return the docstrings of the owner's attributes, which Python does not keep at run time."""
+    body = ast.parse(inspect.getsource(owner)).body
     found = {}
-    for pair in pairwise(definition.body):
+    for pair in pairwise(body[0].body if isinstance(body[0], ast.ClassDef) else body):
         match pair:
             case (
                 ast.Assign(targets=[ast.Name(id=name)]) | ast.AnnAssign(target=ast.Name(id=name)),
@@ -60,6 +61,14 @@ def _attribute_docstrings(owner: type) -> dict[str, str]:
             ):
                 found[name] = text
     return found
+
+
+@table
+def exit_statuses() -> Rows:
+    yield "Status", "Meaning"
+    yield 0, "Success."
+    for name, description in _attribute_docstrings(exit_codes).items():
+        yield getattr(exit_codes, name), description
 
 
 @table

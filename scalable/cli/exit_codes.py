@@ -1,8 +1,14 @@
 """Exit statuses. This module has no imports because the SIGINT handler needs it during startup."""
 
 FAILED = 1
+"""The server rejected the request, a Spark job did not succeed, or local I/O failed (code `failed`)."""
 USAGE = 2
+"""Invalid arguments or input (code `usage`)."""
 UNREACHABLE = 3
+"""No node is reachable (code `unreachable`)."""
 NO_ACCESS = 4
+"""The token is missing or invalid, or its role lacks a permission."""
 INTERRUPTED = 130
+"""Interrupted, or a confirmation was declined."""
 TERMINATED = 143
+"""`produce` or `messages import` stopped on SIGTERM, after the server confirmed the messages read so far."""

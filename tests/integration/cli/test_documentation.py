@@ -11,13 +11,11 @@ from pathlib import Path
 import pytest
 
 from launch.processes.process import ManagedProcess
-from scalable.cli import exit_codes
 from tests.integration.cli.shell import ID, PAGE, find_example, run_block
 from tests.support.cli import Command
 from tests.support.paths import ROOT
 from tests.support.processes import LiveNode
 
-REFERENCE = ROOT / "docs/reference/cli.md"
 BLOCK = re.compile(r"^```console\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 STEP = re.compile(r"^\$ scalable-topics (.*)\n((?:(?!\$ ).*\n)*)", re.MULTILINE)
 
@@ -42,11 +40,6 @@ def test_token_examples_work(live_node: LiveNode, tmp_path: Path, monkeypatch: p
     assert [revoked] == rotated, "The example must revoke the newest token."
     assert (folder / "orders-app.token").exists()
     assert (folder / "audit.jsonl").exists()
-
-
-def test_every_exit_status_is_documented() -> None:
-    named = {int(status) for status in re.findall(r"^\| (\d+) \|", REFERENCE.read_text(), re.MULTILINE)}
-    assert named == {0, *(value for value in vars(exit_codes).values() if isinstance(value, int))}
 
 
 def test_exit_codes_module_has_no_imports() -> None:
