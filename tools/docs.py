@@ -7,11 +7,14 @@ yields. The first row is the header. Descriptions come from the docstring below 
 import ast
 import inspect
 import json
+import os
 import re
 import shlex
 from collections.abc import Callable, Iterator
 from itertools import pairwise
 from types import ModuleType
+
+import django
 
 from scalable import settings as server_settings
 from scalable.cli import exit_codes
@@ -53,14 +56,19 @@ def _attribute_docstrings(owner: type | ModuleType) -> dict[str, str]:
     """Return the docstrings of the owner's attributes, which Python does not keep at run time."""
     body = ast.parse(inspect.getsource(owner)).body
     found = {}
-    for pair in pairwise(body[0].body if isinstance(body[0], ast.ClassDef) else body):
-        match pair:
-            case (
-                ast.Assign(targets=[ast.Name(id=name)]) | ast.AnnAssign(target=ast.Name(id=name)),
-                ast.Expr(value=ast.Constant(value=str(text))),
-            ):
-                found[name] = text
+    for statement, following in pairwise(body[0].body if isinstance(body[0], ast.ClassDef) else body):
+        match statement:
+            case ast.Assign(targets=[ast.Name(id=name)]) | ast.AnnAssign(target=ast.Name(id=name)):
+                if text := _docstring(following):
+                    found[name] = text
     return found
+
+
+def _docstring(statement: ast.stmt) -> str | None:
+    match statement:
+        case ast.Expr(value=ast.Constant(value=str(text))):
+            return text
+    return None
 
 
 @table
@@ -84,6 +92,23 @@ def job_options() -> Rows:
     yield "Kind", "Options"
     for kind, options in OPTIONS.items():
         yield _code(kind), _code(*sorted(options))
+
+
+@table
+def page_sizes() -> Rows:
+    os.environ.setdefault("DJANGO_SETTINGS_MODULE", "scalable.settings")
+    django.setup()
+    from scalable.api.rest.openapi import openapi_schema  # It imports the models.
+
+    yield "Default limit", "Maximum limit", "Operations"
+    operations: dict[tuple[int, int], list[str]] = {}
+    for methods in openapi_schema()["paths"].values():
+        for parameter in methods.get("get", {}).get("parameters", []):
+            if parameter["name"] == "limit":
+                sizes = parameter["schema"]["default"], parameter["schema"]["maximum"]
+                operations.setdefault(sizes, []).append(methods["get"]["operationId"])
+    for (default, maximum), names in sorted(operations.items()):
+        yield f"{default:,}", f"{maximum:,}", _code(*sorted(names))
 
 
 @table
@@ -115,17 +140,17 @@ def settings(section: str) -> Rows:
     source = inspect.getsource(server_settings)
     sections = re.split(r"\n\n# (.+)\n\n", source)
     body = dict(zip(sections[1::2], sections[2::2], strict=True))[section]
-    for statement, following in pairwise([*ast.parse(body).body, None]):
+    for statement, following in pairwise([*ast.parse(body).body, ast.Pass()]):
         for node in ast.walk(statement):
-            match node, following:
+            match node:
                 case ast.Call(
                     func=ast.Attribute(value=ast.Name(id="env"), attr=reader),
                     args=[ast.Constant(value=str(name)), *default],
-                ), ast.Expr(value=ast.Constant(value=str(text))):
+                ):
+                    if not (text := _docstring(following)):
+                        raise ValueError(f"Add a docstring below {name} in scalable/settings.py.")
                     names = (name, f"{name}_FILE") if reader in {"secret", "public_key"} else (name,)
                     yield _code(*names), _default(default[0]) if default else "", text
-                case ast.Call(func=ast.Attribute(value=ast.Name(id="env"))), _:
-                    raise ValueError(f"Add a docstring below {ast.unparse(node)} in scalable/settings.py.")
 
 
 def _default(expression: ast.expr) -> str:
