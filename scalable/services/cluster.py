@@ -128,27 +128,27 @@ def _next_run_ms(task: ScheduleRecord, now_ms: int) -> int | None:
 
 
 @transaction.atomic
-def pause_schedule(*, name: str, actor: str) -> None:
+def pause_schedule(*, name: str) -> None:
     """Pause a task. A run in progress continues. Raises ScheduleNotFound."""
     cluster_metadata.lock_schedule(validate_part(name, "schedule"))
     cluster_metadata.set_schedule_paused(name, paused=True)
-    audit.record("schedule.pause", f"schedule://{name}", actor=actor)
+    audit.record("schedule.pause", f"schedule://{name}")
 
 
 @transaction.atomic
-def resume_schedule(*, name: str, actor: str) -> None:
+def resume_schedule(*, name: str) -> None:
     """Resume a task. Raises ScheduleNotFound."""
     cluster_metadata.lock_schedule(validate_part(name, "schedule"))
     cluster_metadata.set_schedule_paused(name, paused=False)
-    audit.record("schedule.resume", f"schedule://{name}", actor=actor)
+    audit.record("schedule.resume", f"schedule://{name}")
 
 
 @transaction.atomic
-def request_run(*, name: str, actor: str) -> None:
+def request_run(*, name: str) -> None:
     """Run a task once, even if it is paused. Pending requests share one run. Raises ScheduleNotFound."""
     cluster_metadata.lock_schedule(validate_part(name, "schedule"))
     cluster_metadata.set_run_requested(name, requested=True)
-    audit.record("schedule.run", f"schedule://{name}", actor=actor)
+    audit.record("schedule.run", f"schedule://{name}")
     events.publish(events.ScheduleRunRequested(name))
 
 

@@ -69,7 +69,7 @@ def get_job(*, job_id: str) -> JobRecord:
 
 
 @transaction.atomic
-def cancel_job(*, job_id: str, actor: str) -> JobRecord:
+def cancel_job(*, job_id: str) -> JobRecord:
     """Cancel a queued job, or ask the worker to cancel a running job. Raises JobNotFound or JobEnded."""
     job = job_metadata.read(job_id, lock=True)
     if job.state.is_finished:
@@ -77,7 +77,7 @@ def cancel_job(*, job_id: str, actor: str) -> JobRecord:
     if job.state is JobState.QUEUED:
         job_metadata.force_finish(job_id, JobState.CANCELLED)
     job_metadata.request_cancel(job_id)
-    audit.record("job.cancel", f"job://{job.kind}/{job.job_id}", actor=actor)
+    audit.record("job.cancel", f"job://{job.kind}/{job.job_id}")
     return job_metadata.read(job_id)
 
 

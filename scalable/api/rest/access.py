@@ -321,9 +321,9 @@ class CreateUserBody(Body):
 @api.put(
     USER, Permission.SUPERUSER, errors=[UserExists, WeakPassword, AccessQuotaExceeded], audit="user.create"
 )
-def create_user(username: str, body: CreateUserBody, subject: Subject) -> None:
+def create_user(username: str, body: CreateUserBody) -> None:
     """Create a console user."""
-    users.create_user(username=username, actor=subject.role, **structs.asdict(body))
+    users.create_user(username=username, **structs.asdict(body))
 
 
 class UpdateUserBody(Body):

@@ -74,9 +74,9 @@ class AttachClusterBody(Body):
 
 
 @api.put(ATTACHMENT, Permission.SUPERUSER, errors=CONNECTION_ERRORS, audit="pulsar.attach")
-def attach_cluster(cluster: str, body: AttachClusterBody, subject: Subject) -> None:
+def attach_cluster(cluster: str, body: AttachClusterBody) -> None:
     """Attach a Pulsar 5 cluster by its admin URL."""
-    clusters.attach_cluster(name=cluster, actor=subject.role, **structs.asdict(body))
+    clusters.attach_cluster(name=cluster, **structs.asdict(body))
 
 
 class UpdateAttachedClusterBody(Body):
@@ -95,9 +95,9 @@ class UpdateAttachedClusterBody(Body):
     errors=[AttachedClusterNotFound, CredentialUnreadable, *CONNECTION_ERRORS],
     audit="pulsar.update",
 )
-def update_attached_cluster(cluster: str, body: UpdateAttachedClusterBody, subject: Subject) -> None:
+def update_attached_cluster(cluster: str, body: UpdateAttachedClusterBody) -> None:
     """Change an attached cluster's mode, namespaces or credentials."""
-    clusters.update_cluster(name=cluster, actor=subject.role, **structs.asdict(body))
+    clusters.update_cluster(name=cluster, **structs.asdict(body))
 
 
 class DetachClusterQuery(Query):
@@ -107,9 +107,9 @@ class DetachClusterQuery(Query):
 
 
 @api.delete(ATTACHMENT, Permission.SUPERUSER, errors=[AttachedClusterNotFound], audit="pulsar.detach")
-def detach_cluster(cluster: str, query: DetachClusterQuery, subject: Subject) -> Accepted[None]:
+def detach_cluster(cluster: str, query: DetachClusterQuery) -> Accepted[None]:
     """Start detaching a cluster, which restores Pulsar's autoscaler."""
-    clusters.detach_cluster(name=cluster, force=query.force, actor=subject.role)
+    clusters.detach_cluster(name=cluster, force=query.force)
     return Accepted(None)
 
 
@@ -146,6 +146,6 @@ class AttachmentModeBody(Body):
     audit="pulsar.mode",
     attached=True,
 )
-def set_attachment_mode(topic: TopicName, body: AttachmentModeBody, subject: Subject) -> None:
+def set_attachment_mode(topic: TopicName, body: AttachmentModeBody) -> None:
     """Set an attached topic's own mode."""
-    clusters.set_topic_mode(name=topic, mode=body.mode, actor=subject.role)
+    clusters.set_topic_mode(name=topic, mode=body.mode)

@@ -135,25 +135,25 @@ def serialize_schedule(task: ScheduleRecord) -> rest.Schedule:
 @api.post(
     f"{SCHEDULE}/pause", Permission.SUPERUSER, errors=[ScheduleNotFound], audit="schedule.pause", tag="Jobs"
 )
-def pause_schedule(schedule: str, subject: Subject) -> None:
+def pause_schedule(schedule: str) -> None:
     """Pause a periodic task."""
-    cluster_service.pause_schedule(name=schedule, actor=subject.role)
+    cluster_service.pause_schedule(name=schedule)
 
 
 @api.post(
     f"{SCHEDULE}/resume", Permission.SUPERUSER, errors=[ScheduleNotFound], audit="schedule.resume", tag="Jobs"
 )
-def resume_schedule(schedule: str, subject: Subject) -> None:
+def resume_schedule(schedule: str) -> None:
     """Resume a periodic task."""
-    cluster_service.resume_schedule(name=schedule, actor=subject.role)
+    cluster_service.resume_schedule(name=schedule)
 
 
 @api.post(
     f"{SCHEDULE}/run", Permission.SUPERUSER, errors=[ScheduleNotFound], audit="schedule.run", tag="Jobs"
 )
-def run_schedule(schedule: str, subject: Subject) -> None:
+def run_schedule(schedule: str) -> None:
     """Queue one run of a periodic task, even if it is paused."""
-    cluster_service.request_run(name=schedule, actor=subject.role)
+    cluster_service.request_run(name=schedule)
 
 
 # Nodes

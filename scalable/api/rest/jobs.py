@@ -130,9 +130,9 @@ def get_job(job_id: str) -> rest.Job:
 
 
 @api.post(f"{JOB}/cancel", Permission.SUPERUSER, errors=[JobNotFound, JobEnded], audit="job.cancel")
-def cancel_job(job_id: str, subject: Subject) -> rest.Job:
+def cancel_job(job_id: str) -> rest.Job:
     """Cancel a queued or running batch job."""
-    return serialize_job(jobs.cancel_job(job_id=job_id, actor=subject.role))
+    return serialize_job(jobs.cancel_job(job_id=job_id))
 
 
 @api.get(f"{JOB}/files/<str:file>", Permission.SUPERUSER, errors=[JobNotFound, JobFileNotFound])

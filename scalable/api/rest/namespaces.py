@@ -78,10 +78,10 @@ class TenantInfoBody(Body):
 
 
 @api.put(TENANT, Permission.SUPERUSER, errors=[TenantExists, ClusterNotFound], audit="tenant.create")
-def create_tenant(tenant: str, body: TenantInfoBody | None, subject: Subject) -> None:
+def create_tenant(tenant: str, body: TenantInfoBody | None) -> None:
     """Create a tenant."""
     roles = parse_admin_roles(body or TenantInfoBody())
-    tenants.create_tenant(tenant=tenant, admin_roles=roles, actor=subject.role)
+    tenants.create_tenant(tenant=tenant, admin_roles=roles)
 
 
 def parse_admin_roles(body: TenantInfoBody) -> list[str]:
@@ -161,10 +161,10 @@ def get_namespace(namespace: NamespaceName) -> rest.Namespace:
     errors=[TenantNotFound, NamespaceProtected, NamespaceDeleting, ClusterNotFound],
     audit="namespace.create",
 )
-def create_namespace(namespace: NamespaceName, body: NamespacePolicies | None, subject: Subject) -> None:
+def create_namespace(namespace: NamespaceName, body: NamespacePolicies | None) -> None:
     """Create a namespace if it does not exist."""
     check_namespace_policies(body or {})
-    namespaces.create_namespace(**asdict(namespace), actor=subject.role)
+    namespaces.create_namespace(**asdict(namespace))
 
 
 def check_namespace_policies(policies: NamespacePolicies) -> None:

@@ -274,9 +274,9 @@ def get_properties(topic: TopicName) -> Properties:
 @api.put(
     f"{TOPIC}/properties", Permission.ADMIN, errors=[TopicNotFound, EpochMismatch], audit="topic.properties"
 )
-def set_properties(topic: TopicName, query: EpochQuery, body: Properties, subject: Subject) -> None:
+def set_properties(topic: TopicName, query: EpochQuery, body: Properties) -> None:
     """Replace all properties of a topic."""
-    topics.set_properties(name=topic, properties=body, expected_epoch=query.epoch, actor=subject.role)
+    topics.set_properties(name=topic, properties=body, expected_epoch=query.epoch)
 
 
 class LocateQuery(Query):

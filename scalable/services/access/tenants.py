@@ -13,13 +13,13 @@ from scalable.services import audit
 from scalable.services.access import authorization, grants
 
 
-def create_tenant(*, tenant: str, admin_roles: Sequence[str] = (), actor: str) -> None:
+def create_tenant(*, tenant: str, admin_roles: Sequence[str] = ()) -> None:
     """Create a tenant. Raises InvalidName or TenantExists."""
     roles = _roles(admin_roles)
     with transaction.atomic():
         if not access.insert_tenant(validate_part(tenant, "tenant"), roles):
             raise TenantExists(tenant=tenant)
-        audit.record("tenant.create", tenant, actor=actor, after={"adminRoles": list(roles)})
+        audit.record("tenant.create", tenant, after={"adminRoles": list(roles)})
         authorization.publish_rules_change()
 
 

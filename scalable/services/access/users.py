@@ -28,7 +28,7 @@ MAX_USERS = 10_000
 _USERNAME = re.compile(r"[\w.@+-]{1,150}")
 
 
-def create_user(*, username: str, password: str, superuser: bool = False, actor: str) -> None:
+def create_user(*, username: str, password: str, superuser: bool = False) -> None:
     """Create a user with the role `user:USERNAME`.
 
     Raises InvalidName, InvalidParameter, WeakPassword, UserExists or AccessQuotaExceeded.
@@ -43,7 +43,7 @@ def create_user(*, username: str, password: str, superuser: bool = False, actor:
         if access.count_users() >= MAX_USERS:
             raise AccessQuotaExceeded(kind="users", limit=MAX_USERS)
         user = access.insert_user(username, password_hash=password_hash, superuser=superuser)
-        audit.record("user.create", f"users/{username}", actor=actor, after=_flags(user))
+        audit.record("user.create", f"users/{username}", after=_flags(user))
 
 
 def update_user(

@@ -46,7 +46,6 @@ def attach_cluster(
     ca_certificate: str = "",
     namespaces: Sequence[str] = (),
     mode: Mode = "observe",
-    actor: str,
 ) -> None:
     """Check that a cluster responds, and start polling it.
 
@@ -65,9 +64,7 @@ def attach_cluster(
             raise AttachmentConflict(cluster=name, problem=f"the limit is {MAX_CLUSTERS} clusters")
         _check_url_unused(name, config.admin_url)
         attached.insert_cluster(name, config, mode=mode, namespaces=selected)
-        audit.record(
-            "pulsar.attach", _target(name), actor=actor, after=_describe(attached.read_cluster(name))
-        )
+        audit.record("pulsar.attach", _target(name), after=_describe(attached.read_cluster(name)))
 
 
 def update_cluster(
@@ -78,7 +75,6 @@ def update_cluster(
     ca_certificate: str | None = None,
     namespaces: Sequence[str] | None = None,
     mode: Mode | None = None,
-    actor: str,
 ) -> None:
     """Change the settings that are not None. Only new connection settings need a reachable cluster.
 
@@ -103,11 +99,11 @@ def update_cluster(
         _check_url_unused(name, url)
         _write(name, columns)
         after = _describe(attached.read_cluster(name)) | {"tokenChanged": token is not None}
-        audit.record("pulsar.update", _target(name), actor=actor, before=_describe(before), after=after)
+        audit.record("pulsar.update", _target(name), before=_describe(before), after=after)
 
 
 @transaction.atomic
-def detach_cluster(*, name: str, force: bool = False, actor: str) -> None:
+def detach_cluster(*, name: str, force: bool = False) -> None:
     """Stop scaling a cluster's topics. The poller then restores their overrides and deletes the mirrors.
 
     With `force`, the poller gives up on an override after one attempt. Raises AttachedClusterNotFound.
@@ -115,7 +111,7 @@ def detach_cluster(*, name: str, force: bool = False, actor: str) -> None:
     attached.lock_settings()
     before = _describe(attached.read_cluster(name))
     _write(name, {"detaching": True, "forced": force})
-    audit.record("pulsar.detach", _target(name), actor=actor, before=before, after={"force": force})
+    audit.record("pulsar.detach", _target(name), before=before, after={"force": force})
 
 
 def get_attachment(*, name: TopicName) -> Attachment:
@@ -127,16 +123,14 @@ def get_attachment(*, name: TopicName) -> Attachment:
 
 
 @transaction.atomic
-def set_topic_mode(*, name: TopicName, mode: Mode | None, actor: str) -> None:
+def set_topic_mode(*, name: TopicName, mode: Mode | None) -> None:
     """Set a topic's mode, or with None inherit the cluster's. Raises TopicNotFound or TopicNotAttached."""
     attachment = get_attachment(name=name)
     attached.schedule_poll(attachment.cluster)
     topics.lock_row(attachment.incarnation)
     attached.update_mirror(attachment.incarnation, mode=mode)
     publish_changes([attachment])
-    audit.record(
-        "pulsar.mode", name, actor=actor, before={"mode": attachment.topic_mode}, after={"mode": mode}
-    )
+    audit.record("pulsar.mode", name, before={"mode": attachment.topic_mode}, after={"mode": mode})
 
 
 def _write(name: str, columns: dict[str, Any]) -> None:

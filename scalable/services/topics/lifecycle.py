@@ -219,14 +219,14 @@ def delete_topic(
 
 
 def set_properties(
-    *, name: TopicName, properties: Mapping[str, str], expected_epoch: int | None = None, actor: str
+    *, name: TopicName, properties: Mapping[str, str], expected_epoch: int | None = None
 ) -> None:
     """Replace all properties of a topic. Raises TopicNotFound or EpochMismatch."""
     with transaction.atomic():
         topic = topics.lock(name)
         topic.check_epoch(expected_epoch)
         revision = topics.write_properties(topic.incarnation, properties)
-        audit.record("topic.properties", name, actor=actor, before=topic.properties, after=dict(properties))
+        audit.record("topic.properties", name, before=topic.properties, after=dict(properties))
         events.publish(events.TopicChanged(topic.incarnation, str(name), revision))
         events.publish(events.NamespaceChanged(name.tenant, name.namespace))
 

@@ -36,7 +36,7 @@ SECONDS_PER_CALL = 15.0
 NAMESPACES_PER_SWEEP = 10
 
 
-def create_namespace(*, tenant: str, namespace: str, actor: str) -> None:
+def create_namespace(*, tenant: str, namespace: str) -> None:
     """Create a namespace if it does not exist.
 
     Raises InvalidName, NamespaceProtected, TenantNotFound or NamespaceDeleting.
@@ -49,7 +49,7 @@ def create_namespace(*, tenant: str, namespace: str, actor: str) -> None:
         access.prevent_tenant_deletion(tenant)
         found, is_new = namespace_metadata.insert(tenant, namespace)
         if is_new:
-            audit.record("namespace.create", found, actor=actor)
+            audit.record("namespace.create", found)
     if found.deleting:
         raise NamespaceDeleting(namespace=str(found))
 

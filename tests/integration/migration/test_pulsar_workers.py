@@ -120,7 +120,7 @@ def test_pulsar_admin_starts_the_copy_but_never_cuts_over(
     source: Source, pulsar_cluster: PulsarCluster, processes: ProcessFactory, tmp_path: Path
 ) -> None:
     node, name = processes.node(**pulsar_cluster.environment), parse_source(source.name)
-    create_namespace(tenant=name.tenant, namespace=name.namespace, actor="test")
+    create_namespace(tenant=name.tenant, namespace=name.namespace)
     source.send(range(3))
     config = tmp_path / "client.conf"
     config.write_text(

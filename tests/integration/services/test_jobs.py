@@ -118,13 +118,13 @@ def test_cancel_ends_queued_job_and_signals_running_job() -> None:
     running, waiting = start(COMPACT), start(REPORT)
     assert claim(waiting) is None  # Jobs run in queue order.
     assert claim(running) is not None
-    assert jobs.cancel_job(job_id=waiting.job_id, actor=ACTOR).state is JobState.CANCELLED
-    assert jobs.cancel_job(job_id=running.job_id, actor=ACTOR).state is JobState.RUNNING
+    assert jobs.cancel_job(job_id=waiting.job_id).state is JobState.CANCELLED
+    assert jobs.cancel_job(job_id=running.job_id).state is JobState.RUNNING
     assert report(running) is JobAction.CANCEL
     jobs.end_job(job_id=running.job_id, runner="a", state=JobState.CANCELLED)
     for job in (waiting, running):
         with pytest.raises(JobEnded):
-            jobs.cancel_job(job_id=job.job_id, actor=ACTOR)
+            jobs.cancel_job(job_id=job.job_id)
     assert len(audit.list_events(wanted=AuditFilter(action="job.cancel"), limit=10)) == 2
 
 
@@ -144,7 +144,7 @@ def test_expired_job_is_retried_a_limited_number_of_times() -> None:
 def test_expired_job_with_cancel_request_is_cancelled() -> None:
     job = start()
     claim(job)
-    jobs.cancel_job(job_id=job.job_id, actor=ACTOR)
+    jobs.cancel_job(job_id=job.job_id)
     expire_lease(job)
     jobs.sweep_jobs()
     assert read_state(job) is JobState.CANCELLED

@@ -190,7 +190,7 @@ def test_beat_triggers_pruning_and_namespace_deletion(
     processes: ProcessFactory, service_environment: dict[str, str], tmp_path: Path
 ) -> None:
     topic = split_topic()
-    namespaces.create_namespace(tenant="public", namespace="doomed", actor=ACTOR)
+    namespaces.create_namespace(tenant="public", namespace="doomed")
     Namespace.objects.filter(name="doomed").update(deleting=True)
     quick = {**service_environment, "SCALABLE_RETENTION_SWEEP_SECONDS": "0.5"}
     processes.worker(SCALABLE_RETENTION_SWEEP_SECONDS="0.5")

@@ -42,7 +42,7 @@ def make_callers() -> dict[str, str]:
     for role, action in GRANTED.items():
         grants.grant(scope=NAMESPACE, role=role, actions=[action], actor="test")
     tenants.update_tenant(tenant="public", admin_roles=["tenant admin"], actor="test")
-    tenants.create_tenant(tenant="elsewhere", admin_roles=["other tenant"], actor="test")
+    tenants.create_tenant(tenant="elsewhere", admin_roles=["other tenant"])
     revoked = tokens.issue_token(role="admin", actor="test")
     tokens.revoke_token(token_id=revoked.token_id, actor="test")
     role_tokens = {

@@ -143,7 +143,7 @@ def measure_polling(bench: Bench, admin_url: str) -> Iterator[Comparison]:
     api, topics, meter = RestApi(admin_url, {}), bench.size(12, quick=2), CostMeter()
     for number in range(topics):
         api.call("PUT", f"scalable/public/default/native-{number}?numInitialSegments={ATTACHED_SEGMENTS}")
-    attach_cluster(name="bench", admin_url=admin_url, namespaces=["public/default"], actor="bench")
+    attach_cluster(name="bench", admin_url=admin_url, namespaces=["public/default"])
 
     def poll() -> dict[str, float]:
         (lease,) = attached.lease_due_cluster(interval_seconds=0)

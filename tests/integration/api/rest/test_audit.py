@@ -90,7 +90,7 @@ def test_no_op_is_not_audited(db: None) -> None:
 
 def test_deleting_namespace_records_no_duplicate_events(db: None) -> None:
     with log_context.bind(actor="a"):
-        namespaces.create_namespace(tenant="public", namespace="going", actor="a")
+        namespaces.create_namespace(tenant="public", namespace="going")
     Namespace.objects.filter(name="going").update(deleting=True)
     assert Rest().error("PUT", f"{NAMESPACES}/going") == (409, "namespace_deleting")
     assert Rest().call("DELETE", f"{NAMESPACES}/going").status_code == 204

@@ -34,7 +34,7 @@ STEPS = 40
 
 
 def tag(name: str, **properties: str) -> None:
-    topics.set_properties(name=name_in(SPACE, name), properties=properties, actor=ACTOR)
+    topics.set_properties(name=name_in(SPACE, name), properties=properties)
 
 
 async def test_snapshot_is_followed_by_diffs(live_node: LiveNode) -> None:
@@ -169,7 +169,7 @@ async def test_unknown_namespace_closes(live_node: LiveNode) -> None:
 
 
 async def test_namespace_deletion_closes(live_node: LiveNode) -> None:
-    await run_sync(namespaces.create_namespace, tenant="public", namespace="passing", actor=ACTOR)
+    await run_sync(namespaces.create_namespace, tenant="public", namespace="passing")
     async with listing(live_node, "public/passing") as watcher:
         await run_sync(namespaces.delete_namespace, tenant="public", namespace="passing", actor=ACTOR)
         assert await read_failure(watcher) == ("namespace_not_found", 4404)

@@ -81,7 +81,7 @@ class Watcher:
 
 def make(namespace: str, count: int) -> list[TopicRecord]:
     """Make a namespace whose topics are sampled once an hour."""
-    namespaces.create_namespace(tenant="public", namespace=namespace, actor="test")
+    namespaces.create_namespace(tenant="public", namespace=namespace)
     set_policy(namespace, HOURLY)
     names = [TopicName("public", namespace, f"topic-{number}") for number in range(count)]
     return [topics.create_topic(name=name, initial_segments=1, actor="test") for name in names]

@@ -134,7 +134,7 @@ async def test_feed_is_removed_after_last_watcher(no_polling: None) -> None:
 
 async def test_recreated_namespace_gets_new_feed(no_polling: None) -> None:
     space = NamespaceName("public", "passing")
-    await run_sync(namespaces.create_namespace, tenant="public", namespace="passing", actor="test")
+    await run_sync(namespaces.create_namespace, tenant="public", namespace="passing")
     only = await run_sync(create, str(space), "only")
     registry, one, late = NamespaceFeeds(), Listener(), Listener()
     feed = registry.join(one, name=space, filters={}, known_hash=None)
@@ -143,7 +143,7 @@ async def test_recreated_namespace_gets_new_feed(no_polling: None) -> None:
         namespaces.delete_namespace, tenant="public", namespace="passing", force=True, actor="test"
     )
     assert getattr(await one.until_failed(), "code", None) == "namespace_not_found"
-    await run_sync(namespaces.create_namespace, tenant="public", namespace="passing", actor="test")
+    await run_sync(namespaces.create_namespace, tenant="public", namespace="passing")
     again = registry.join(late, name=space, filters={}, known_hash=None)
     assert again is not feed
     await late.until()

@@ -89,7 +89,7 @@ def test_deleting_a_scope_deletes_its_grants() -> None:
     grant(TOPIC, "produce")
     topics.delete_topic(name=TopicName("public", "default", "orders"), actor=ACTOR)
     assert not is_allowed(Permission.PRODUCE, TOPIC)
-    namespaces.create_namespace(tenant="public", namespace="brief", actor=ACTOR)
+    namespaces.create_namespace(tenant="public", namespace="brief")
     grant(Scope("public", "brief"), "admin")
     grant(Scope("public", "brief", "t"), "admin")
     namespaces.delete_namespace(tenant="public", namespace="brief", actor=ACTOR)
@@ -122,8 +122,8 @@ def test_rejected_grant_changes_nothing(
 
 def test_maximum_length_names_are_accepted() -> None:
     long = "\U0001f600" * 255
-    tenants.create_tenant(tenant=long, admin_roles=[long], actor=ACTOR)
-    namespaces.create_namespace(tenant=long, namespace=long, actor=ACTOR)
+    tenants.create_tenant(tenant=long, admin_roles=[long])
+    namespaces.create_namespace(tenant=long, namespace=long)
     grant(Scope(long, long, long), "produce", role=long)
     grant(Scope(long, long, long), "consume", role=long)
     assert grants.list_grants(scope=Scope(long, long, long)) == {long: {"consume"}}
@@ -134,7 +134,7 @@ def test_role_with_surrounding_whitespace_is_rejected(role: str) -> None:
     with pytest.raises(InvalidName):
         grant(TOPIC, "produce", role=role)
     with pytest.raises(InvalidName):
-        tenants.create_tenant(tenant="another", admin_roles=[role], actor=ACTOR)
+        tenants.create_tenant(tenant="another", admin_roles=[role])
     with pytest.raises(InvalidName):
         tenants.update_tenant(tenant=TOPIC.tenant, admin_roles=[role], actor=ACTOR)
 
@@ -184,10 +184,10 @@ def test_tenant_admin_has_all_permissions_in_tenant_except_replicate() -> None:
 
 
 def test_tenant_is_created_and_deleted_with_its_grants() -> None:
-    tenants.create_tenant(tenant="acme", actor=ACTOR)
+    tenants.create_tenant(tenant="acme")
     with pytest.raises(TenantExists):
-        tenants.create_tenant(tenant="acme", actor=ACTOR)
-    namespaces.create_namespace(tenant="acme", namespace="shop", actor=ACTOR)
+        tenants.create_tenant(tenant="acme")
+    namespaces.create_namespace(tenant="acme", namespace="shop")
     grant(Scope("acme"), "admin")
     with pytest.raises(TenantNotEmpty):
         tenants.delete_tenant(tenant="acme", actor=ACTOR)
@@ -198,7 +198,7 @@ def test_tenant_is_created_and_deleted_with_its_grants() -> None:
         with pytest.raises(TenantNotFound):
             call(tenant="acme", **({} if call is tenants.get_tenant else {"actor": ACTOR}))
     with pytest.raises(TenantNotFound):
-        namespaces.create_namespace(tenant="acme", namespace="shop", actor=ACTOR)
+        namespaces.create_namespace(tenant="acme", namespace="shop")
 
 
 def test_system_tenant_is_protected() -> None:
@@ -210,9 +210,9 @@ def test_system_tenant_is_protected() -> None:
 
 def test_lists_contain_only_visible_scopes() -> None:
     for tenant in ("acme", "bolt"):
-        tenants.create_tenant(tenant=tenant, actor=ACTOR)
+        tenants.create_tenant(tenant=tenant)
         for namespace in ("one", "two"):
-            namespaces.create_namespace(tenant=tenant, namespace=namespace, actor=ACTOR)
+            namespaces.create_namespace(tenant=tenant, namespace=namespace)
     grant(Scope("acme", "two", "t"), "lookup")
     worker, admin = Subject("worker"), Subject("admin", superuser=True)
     seen, total = tenants.list_tenants(subject=worker, limit=10)

@@ -36,10 +36,10 @@ DROP INDEX latest_first
 
 @pytest.fixture(autouse=True)
 def access_rows() -> None:
-    tenants.create_tenant(tenant="acme", admin_roles=[ROLE], actor=ACTOR)
-    tenants.create_tenant(tenant="bolt", admin_roles=[ROLE], actor=ACTOR)
+    tenants.create_tenant(tenant="acme", admin_roles=[ROLE])
+    tenants.create_tenant(tenant="bolt", admin_roles=[ROLE])
     grants.grant(scope=Scope("bolt"), role=ROLE, actions=["produce"], actor=ACTOR)
-    namespaces.create_namespace(tenant="acme", namespace="shop", actor=ACTOR)
+    namespaces.create_namespace(tenant="acme", namespace="shop")
     topics.create_topic(name=NAME, actor=ACTOR)
     grants.grant(scope=TOPIC, role=ROLE, actions=["produce"], actor=ACTOR)
     tokens.issue_token(role=ROLE, actor=ACTOR)
@@ -51,7 +51,7 @@ def revoke_token() -> None:
 
 
 CHANGES: dict[str, Callable[[], object]] = {
-    "tenant created": lambda: tenants.create_tenant(tenant="coil", admin_roles=[ROLE], actor=ACTOR),
+    "tenant created": lambda: tenants.create_tenant(tenant="coil", admin_roles=[ROLE]),
     "tenant changed": lambda: tenants.update_tenant(tenant="acme", admin_roles=["other"], actor=ACTOR),
     "tenant deleted": lambda: tenants.delete_tenant(tenant="bolt", actor=ACTOR),
     "granted": lambda: grants.grant(scope=NAMESPACE, role=ROLE, actions=["consume"], actor=ACTOR),
@@ -59,7 +59,7 @@ CHANGES: dict[str, Callable[[], object]] = {
     "grant removed": lambda: grants.revoke(scope=TOPIC, role=ROLE, actor=ACTOR),
     "token issued": lambda: tokens.issue_token(role=ROLE, actor=ACTOR),
     "token revoked": revoke_token,
-    "namespace created": lambda: namespaces.create_namespace(tenant="acme", namespace="new", actor=ACTOR),
+    "namespace created": lambda: namespaces.create_namespace(tenant="acme", namespace="new"),
     "topic deleted": lambda: topics.delete_topic(name=NAME, actor=ACTOR),
 }
 

@@ -36,9 +36,9 @@ WHERE table_schema = current_schema()
 @pytest.fixture(autouse=True)
 def access_rows() -> None:
     """Create every kind of row that can refer to a role, for several roles."""
-    tenants.create_tenant(tenant="acme", admin_roles=[OLD_ROLE, OTHER], actor=ACTOR)
-    tenants.create_tenant(tenant="bolt", admin_roles=[OLD_ROLE], actor=ACTOR)
-    namespaces.create_namespace(tenant="acme", namespace="shop", actor=ACTOR)
+    tenants.create_tenant(tenant="acme", admin_roles=[OLD_ROLE, OTHER])
+    tenants.create_tenant(tenant="bolt", admin_roles=[OLD_ROLE])
+    namespaces.create_namespace(tenant="acme", namespace="shop")
     for scope in (TENANT, NAMESPACE, TOPIC, ELSEWHERE):
         grants.grant(scope=scope, role=OLD_ROLE, actions=["produce"], actor=ACTOR)
     for role in (NEW_ROLE, OTHER):

@@ -261,7 +261,7 @@ def test_layout_changes_preserve_policy_and_properties() -> None:
     topic = make_topic("kept", segments=2, colour="red")
     policies.set_auto_scale_policy(scope=topic.name, override={"maxSegments": 9})
     split = operation_requests.request_split(name=topic.name, segment_id=0, actor=ACTOR)
-    topics.set_properties(name=topic.name, properties={"colour": "blue"}, actor=ACTOR)
+    topics.set_properties(name=topic.name, properties={"colour": "blue"})
     drive(split)
     merge = operation_requests.request_merge(
         name=topic.name,

@@ -229,7 +229,7 @@ def test_row_counts_are_stable_across_layout_changes(monkeypatch: pytest.MonkeyP
 
 
 def create(namespace: str = "doomed", *, count: int = 3) -> None:
-    namespaces.create_namespace(tenant="public", namespace=namespace, actor=ACTOR)
+    namespaces.create_namespace(tenant="public", namespace=namespace)
     for number in range(count):
         make(f"topic-{number}", namespace)
 
@@ -273,7 +273,7 @@ def test_sweep_finishes_interrupted_deletion(monkeypatch: pytest.MonkeyPatch) ->
     with pytest.raises(NamespaceDeleting):
         make("late", "doomed")
     with pytest.raises(NamespaceDeleting):
-        namespaces.create_namespace(tenant="public", namespace="doomed", actor=ACTOR)
+        namespaces.create_namespace(tenant="public", namespace="doomed")
     assert namespaces.finish_deletions() == []
     assert not delete()  # Continuing a deletion does not require force.
     assert namespaces.finish_deletions() == ["public/doomed"]

@@ -24,7 +24,7 @@ WAIT_SECONDS = 30
 
 @pytest.fixture
 def space(db: None) -> str:
-    namespaces.create_namespace(tenant="public", namespace=SPACE, actor=ACTOR)
+    namespaces.create_namespace(tenant="public", namespace=SPACE)
     return SPACE
 
 
@@ -70,7 +70,7 @@ def test_changes_since_a_position(space: str) -> None:
     position = listed().position
     assert not changed(position).changes
     topics.delete_topic(name=TopicName("public", SPACE, "gone"), actor=ACTOR)
-    topics.set_properties(name=TopicName("public", SPACE, "tagged"), properties={"a": "1"}, actor=ACTOR)
+    topics.set_properties(name=TopicName("public", SPACE, "tagged"), properties={"a": "1"})
     policies.set_auto_scale_policy(scope=TopicName("public", SPACE, "kept"), override={"maxSegments": 7})
     created = create("made", b="2")
     found = changed(position)
@@ -84,7 +84,7 @@ def test_changes_since_a_position(space: str) -> None:
 def test_unchanged_properties_record_no_change(space: str) -> None:
     create("tagged", a="1")
     position = listed().position
-    topics.set_properties(name=TopicName("public", SPACE, "tagged"), properties={"a": "1"}, actor=ACTOR)
+    topics.set_properties(name=TopicName("public", SPACE, "tagged"), properties={"a": "1"})
     assert not changed(position).changes
 
 
@@ -142,7 +142,7 @@ def test_invalid_position_requires_a_reload(space: str) -> None:
     assert watch.changes_since(position=ahead) is None
     namespaces.delete_namespace(tenant="public", namespace=SPACE, actor=ACTOR)
     assert watch.changes_since(position=position) is None
-    namespaces.create_namespace(tenant="public", namespace=SPACE, actor=ACTOR)
+    namespaces.create_namespace(tenant="public", namespace=SPACE)
     assert watch.changes_since(position=position) is None
 
 
