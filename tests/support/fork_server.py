@@ -1,15 +1,16 @@
-"""A server that imports the libraries once and forks a process for each request.
+"""A server that does the imports once and forks a new process for each request.
 
-The tests start about a thousand nodes and workers, and imports dominate their start-up time. The server
-preloads only modules that do not read settings or environment variables.
+The tests start about a thousand nodes and workers, and imports are most of their start-up time. Without
+arguments, the server loads only modules that read no settings. With `--product`, it also sets up Django and
+loads the application. It then declines any request that changes a setting that was read while loading.
 
 Requests arrive on standard input, which is a socket. A request is a 4-byte length with the output
 descriptor attached, followed by a JSON object with `argv`, `environment` and `directory`. The response is
-the 4-byte pid. The caller adopts the process (see `tests/support/warm_processes.py`).
+the 4-byte pid, or 0 to decline. The caller adopts the process (see `tests/support/warm_processes.py`).
 """
 
 import gc
-import importlib
+import importlib.util
 import json
 import os
 import pkgutil
@@ -20,7 +21,13 @@ import sys
 import warnings
 from typing import Any, NoReturn
 
+import django
+from django.conf import settings
+from django.db import connections
+from django.urls import get_resolver
+
 from tests.support.passwords import use_fast_hashing
+from tests.support.values import non_null
 
 LIBRARIES = (
     *("asgiref.sync", "celery", "celery.apps.beat", "celery.apps.worker", "celery.bin.celery"),
@@ -35,23 +42,70 @@ LIBRARIES = (
     *("django.test", "jinja2", "numpy", "valkey", "websockets.server"),
 )
 PURE = ("scalable.domain", "scalable.wire")
+SETTINGS_MODULE = "scalable.settings"
+PRODUCT = ("scalable.asgi", "tasks.jobs")
+
+
+class LoadedProduct:
+    """The application, loaded with this process's environment but not started."""
+
+    def __init__(self) -> None:
+        self._loaded_with = _evaluate_settings()
+        django.setup()
+        for name in PRODUCT:
+            importlib.import_module(name)
+        get_resolver().check()  # Imports the views and compiles the routes.
+        # Django caches each setting that is read. Only the connection handler keeps DATABASES.
+        self._fixed = vars(settings).keys() - {"DATABASES"}
+
+    def find_changes(self) -> dict[str, Any] | None:
+        """Return the settings that the environment now changes, or None if they need a new import."""
+        if os.environ.get("DJANGO_SETTINGS_MODULE") != SETTINGS_MODULE:
+            return None
+        try:
+            wanted = _evaluate_settings()
+        except Exception:  # The new process will report the error itself.
+            return None
+        changes = {name: value for name, value in wanted.items() if value != self._loaded_with.get(name)}
+        return None if wanted.keys() != self._loaded_with.keys() or changes.keys() & self._fixed else changes
+
+
+def _evaluate_settings() -> dict[str, Any]:
+    spec = non_null(importlib.util.find_spec(SETTINGS_MODULE))
+    module = importlib.util.module_from_spec(spec)
+    non_null(spec.loader).exec_module(module)
+    return {name: value for name, value in vars(module).items() if name.isupper() and name[0] != "_"}
+
+
+def _change_settings(changes: dict[str, Any]) -> None:
+    for name, value in changes.items():
+        setattr(settings, name, value)
+    if "DATABASES" in changes:
+        del connections["default"]
+        connections.settings = connections.configure_settings(settings.DATABASES)
 
 
 def main() -> None:
     """Serve requests until the caller closes the socket."""
+    gc.disable()
     _preload()
+    product = LoadedProduct() if "--product" in sys.argv else None
     use_fast_hashing()
-    gc.collect()
     gc.freeze()
+    gc.enable()
     with socket.socket(fileno=os.dup(sys.stdin.fileno())) as starter:
         while request := _receive_request(starter):
             message, output = request
-            if pid := _fork_orphan(starter):
-                os.close(output)
-                starter.sendall(pid.to_bytes(4, "big"))
-                continue
-            starter.close()
-            _run_module(message, output)
+            os.environ.clear()
+            os.environ.update(message["environment"])
+            changes = product.find_changes() if product else {}
+            pid = 0
+            if changes is not None and (pid := _fork_orphan(starter)) == 0:
+                starter.close()
+                _change_settings(changes)
+                _run_module(message, output)
+            os.close(output)
+            starter.sendall(pid.to_bytes(4, "big"))
 
 
 def _preload() -> None:
@@ -101,8 +155,6 @@ def _run_module(message: Any, output: int) -> NoReturn:
     for descriptor, standard in ((devnull, 0), (output, 1), (output, 2)):
         os.dup2(descriptor, standard)
     os.closerange(3, max(devnull, output) + 1)
-    os.environ.clear()
-    os.environ.update(message["environment"])
     os.chdir(message["directory"])
     signal.signal(signal.SIGINT, signal.default_int_handler)
     sys.path[:1] = filter(None, [message["directory"], *os.environ.get("PYTHONPATH", "").split(os.pathsep)])

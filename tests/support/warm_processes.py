@@ -8,7 +8,7 @@ import socket
 import subprocess
 import sys
 import threading
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import IO
 
@@ -22,9 +22,14 @@ MODULES = frozenset({"uvicorn", "celery", "scalable"})
 
 
 class WarmStarter:
-    """Client of the fork server. The first request starts the server."""
+    """Client of a fork server. The first request starts the server.
 
-    def __init__(self) -> None:
+    With `product_environment`, the server loads the product with these variables.
+    """
+
+    def __init__(self, product_environment: Mapping[str, str] | None = None) -> None:
+        self._arguments = ["--product"] if product_environment else []
+        self._environment = {**os.environ, **(product_environment or {}), "PYTHONUNBUFFERED": "1"}
         self._lock = threading.Lock()
         self._process: subprocess.Popen[bytes] | None = None
         self._socket: socket.socket | None = None
@@ -34,10 +39,10 @@ class WarmStarter:
             self._socket, theirs = socket.socketpair()
             with theirs:
                 self._process = subprocess.Popen(
-                    [sys.executable, "-m", "tests.support.fork_server"],
+                    [sys.executable, "-m", "tests.support.fork_server", *self._arguments],
                     stdin=theirs.fileno(),
                     cwd=ROOT,
-                    env={**os.environ, "PYTHONUNBUFFERED": "1"},
+                    env=self._environment,
                     start_new_session=True,
                 )
         return self._socket
@@ -45,7 +50,7 @@ class WarmStarter:
     def start(
         self, argv: tuple[str, ...], *, environment: Mapping[str, str], directory: Path, output: int
     ) -> int:
-        """Run `python -m` with `argv` as a child of this process and return its pid."""
+        """Run `python -m` with `argv` as a child of this process and return its pid, or 0 if declined."""
         request = json.dumps({"argv": argv, "environment": dict(environment), "directory": str(directory)})
         body = request.encode()
         with self._lock:
@@ -111,23 +116,28 @@ class WarmChild:
 
 
 class WarmProcess(ManagedProcess):
-    """A node, worker or beat process that the fork server starts."""
+    """A node, worker or beat process that the first willing fork server starts."""
 
     def __init__(
-        self, spec: ProcessSpec, *, log: RotatingLog, starter: WarmStarter, watchdog: Watchdog | None = None
+        self,
+        spec: ProcessSpec,
+        *,
+        log: RotatingLog,
+        starters: Sequence[WarmStarter],
+        watchdog: Watchdog | None = None,
     ) -> None:
         super().__init__(spec, log=log, watchdog=watchdog)
-        self._starter = starter
+        self._starters = starters
 
     def _create_child(self) -> WarmChild:
         reader, writer = os.pipe()
+        argv, environment = tuple(self.spec.argv[2:]), self.environment
         try:
-            pid = self._starter.start(
-                tuple(self.spec.argv[2:]),
-                environment=self.environment,
-                directory=self.spec.directory,
-                output=writer,
+            pids = (
+                starter.start(argv, environment=environment, directory=self.spec.directory, output=writer)
+                for starter in self._starters
             )
+            pid = next(filter(None, pids))
         finally:
             os.close(writer)
         return WarmChild(pid, os.fdopen(reader, "rb", buffering=0))
@@ -138,16 +148,17 @@ class WarmSandbox(Sandbox):
 
     def __init__(self) -> None:
         super().__init__()
-        self._starter = WarmStarter()
+        self._starters = (WarmStarter(self.environment()), WarmStarter())
 
     def _managed(self, spec: ProcessSpec, log: RotatingLog) -> ManagedProcess:
         if not _can_be_warm(spec):
             return super()._managed(spec, log)
-        return WarmProcess(spec, log=log, watchdog=self._watchdog, starter=self._starter)
+        return WarmProcess(spec, log=log, watchdog=self._watchdog, starters=self._starters)
 
     def stop(self) -> None:
         super().stop()
-        self._starter.stop()
+        for starter in self._starters:
+            starter.stop()
 
 
 def _can_be_warm(spec: ProcessSpec) -> bool:

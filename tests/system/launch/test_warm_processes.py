@@ -45,7 +45,7 @@ def program(starter: WarmStarter, tmp_path: Path) -> Program:
             excluded_env=("HOME",),
             directory=tmp_path,
         )
-        return WarmProcess(spec, log=RotatingLog(tmp_path / "log", name="program"), starter=starter)
+        return WarmProcess(spec, log=RotatingLog(tmp_path / "log", name="program"), starters=[starter])
 
     return make
 
