@@ -1,5 +1,6 @@
 """Shared fixtures: real servers, product processes and the test database."""
 
+import gc
 import os
 import signal
 import sys
@@ -17,6 +18,7 @@ from pytest_django import DjangoDbBlocker
 from xdist.remote import Producer
 
 from launch.processes.process import ManagedProcess
+from tests.support.chromium import NO_CHROMIUM
 from tests.support.passwords import use_fast_hashing
 from tests.support.processes import LiveNode, ProcessFactory, Sandbox
 from tests.support.pulsar import PulsarCluster, start_cluster
@@ -73,6 +75,22 @@ def pytest_configure(config: pytest.Config) -> None:
 def pytest_unconfigure(config: pytest.Config) -> None:
     if SANDBOX in config.stash:
         config.stash[SANDBOX].stop()
+    reporter = config.pluginmanager.get_plugin("terminalreporter")
+    skipped = reporter.stats.get("skipped", []) if reporter and not hasattr(config, "workerinput") else []
+    if reporter and (count := sum(NO_CHROMIUM in str(report.longrepr) for report in skipped)):
+        reporter.write_line(f"The console was not tested. Skipped browser tests: {count}.", yellow=True)
+        reporter.write_line(NO_CHROMIUM, yellow=True)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Keep the garbage collector away from the modules and test items, which live as long as the process."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:

@@ -7,6 +7,8 @@ from xdist.scheduler import LoadFileScheduling
 
 SPARK = "tests/system/spark/"
 PULSAR = "pulsar"
+INSTALLATIONS = tuple(f"tests/system/{name}/" for name in ("docs", "faults", "journeys", "launch", "model"))
+"""These files have few tests, but each slow test runs a whole installation for a minute or more."""
 
 
 class LongestFirstScheduling(LoadFileScheduling):  # type: ignore[misc]  # xdist is untyped
@@ -23,13 +25,19 @@ class LongestFirstScheduling(LoadFileScheduling):  # type: ignore[misc]  # xdist
 
 
 def sort_longest_first(items: list[pytest.Item]) -> None:
-    """Sort Spark tests first, then Pulsar tests, then files with slow tests, then files with many tests."""
+    """Sort by the expected duration of each test's group or file, so that the run ends with short files."""
     slow = {item.path for item in items if item.get_closest_marker("slow")}
     pulsar = {item.path for item in items if item.get_closest_marker("pulsar")}
     count = Counter(item.path for item in items)
 
-    def rank(item: pytest.Item) -> tuple[bool, bool, bool, int, str]:
-        is_spark = item.nodeid.startswith(SPARK)
-        return not is_spark, item.path not in pulsar, item.path not in slow, -count[item.path], str(item.path)
+    def rank(item: pytest.Item) -> tuple[bool, bool, bool, bool, int, str]:
+        return (
+            not item.nodeid.startswith(SPARK),
+            item.path not in pulsar,
+            item.path not in slow,
+            not item.nodeid.startswith(INSTALLATIONS),
+            -count[item.path],
+            str(item.path),
+        )
 
     items.sort(key=rank)  # stable, so the order within a file is kept

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import re
+import ssl
 import time
 import uuid
-from functools import partial
+from functools import cache, partial
 from types import TracebackType
 from typing import Any, Self, TypeVar
 from urllib.parse import quote
@@ -47,6 +48,12 @@ Json = dict[str, Any]
 ResultT = TypeVar("ResultT")
 
 
+@cache
+def _public_ca_context() -> ssl.SSLContext:
+    """Return httpx's default for a client that ignores the environment. It takes 60 ms to load."""
+    return httpx.create_ssl_context(trust_env=False)
+
+
 class RestClient:
     """Sends requests with failover and raises error responses as exceptions."""
 
@@ -62,11 +69,12 @@ class RestClient:
         self._retry_timeout_seconds = retry_timeout_seconds
         self._timeout_seconds = timeout_seconds
         self._authorization: dict[str, str] | None = None
+        is_loopback = self._address.is_loopback
         create_pool = partial(
             httpx.Client,
             timeout=timeout_seconds,
-            trust_env=not self._address.is_loopback,
-            verify=self._address.tls or True,
+            trust_env=not is_loopback,
+            verify=self._address.tls or (_public_ca_context() if is_loopback else True),
         )
         self._http = PerProcess(create_pool)
 

@@ -7,7 +7,8 @@ import pytest
 import pytest_asyncio
 from playwright.async_api import Browser, Page, Request, Response, async_playwright, expect
 
-from tests.support.console import ARGUMENTS, CHROMIUM, DESKTOP, Console
+from tests.support.chromium import ARGUMENTS, CHROMIUM, NO_CHROMIUM
+from tests.support.console import DESKTOP, Console
 from tests.support.processes import LiveNode, ProcessFactory
 
 TIMEOUT_MS = 60_000
@@ -21,7 +22,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         item.add_marker(pytest.mark.browser)
         item.add_marker(pytest.mark.asyncio(loop_scope="session"), append=False)  # Share the browser's loop.
         if CHROMIUM is None:
-            item.add_marker(pytest.mark.skip(reason="Chromium not found (apt install chromium)"))
+            item.add_marker(pytest.mark.skip(reason=NO_CHROMIUM))
 
 
 @pytest_asyncio.fixture(loop_scope="session", scope="session")

@@ -16,7 +16,7 @@ from launch.ports import free_port
 from launch.processes.process import ROOT
 from tests.support.certificates import LOCAL, Authority
 from tests.support.children import user_environment
-from tests.support.console import CHROMIUM
+from tests.support.chromium import CHROMIUM
 from tests.support.launched import START_SECONDS, Launched, launched
 from tests.support.waiting import wait_until
 from tests.system.journeys.dag_watcher import watch_topic

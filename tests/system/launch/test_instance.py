@@ -53,16 +53,7 @@ def test_printed_login_link_works_once_and_is_not_logged(launched: Launched) -> 
     assert all(token not in log.read_text() for log in (launched.data / "logs").iterdir())
 
 
-def test_second_ctrl_c_does_not_interrupt_shutdown(launched: Launched) -> None:
-    launched.start()
-    assert launched.process is not None
-    launched.process.send_signal(signal.SIGINT)
-    assert launched.signal(signal.SIGINT) == 0
-    assert launched.output.read_text().rstrip().endswith("stopped")
-    assert marked(launched.mark) == []
-
-
-def test_restart_after_supervisor_is_killed(launched: Launched) -> None:
+def test_restart_after_kills_and_stop_despite_second_ctrl_c(launched: Launched) -> None:
     launched.start()
     first_password = (launched.data / "admin-password").read_text()
     launched.signal(signal.SIGKILL)
@@ -70,18 +61,16 @@ def test_restart_after_supervisor_is_killed(launched: Launched) -> None:
     assert is_healthy(launched.url)
     assert (launched.data / "admin-password").read_text() == first_password
     assert first_password.strip() not in launched.output.read_text()
-    assert launched.signal(signal.SIGTERM) == 0
-    assert marked(launched.mark) == []
 
-
-def test_restart_after_supervisor_and_watchdog_are_killed(launched: Launched) -> None:
-    launched.start()
-    watchdog = launched.child("watchdog.py")
-    kill_hard(watchdog.pid)
+    kill_hard(launched.child("watchdog.py").pid)
     launched.signal(signal.SIGKILL)
-    launched.start()
+    launched.start()  # Now the launcher itself must stop the old processes.
     assert is_healthy(launched.url)
-    assert launched.signal(signal.SIGTERM) == 0
+
+    assert launched.process is not None
+    launched.process.send_signal(signal.SIGINT)
+    assert launched.signal(signal.SIGINT) == 0
+    assert launched.output.read_text().rstrip().endswith("stopped")
     assert marked(launched.mark) == []
 
 

@@ -85,3 +85,27 @@ def test_wait_raises_timeout_expired(program: Program) -> None:
     with pytest.raises(subprocess.TimeoutExpired):
         child._process.wait(timeout=0)
     child.stop()
+
+
+def test_loaded_product_declines_settings_that_it_has_read(
+    service_environment: dict[str, str], tmp_path: Path
+) -> None:
+    starter = WarmStarter(service_environment)
+    script = "from django.conf import settings; print('sockets', settings.SCALABLE_MAX_SOCKETS)"
+
+    def start(**settings: str) -> int:
+        with (tmp_path / "output").open("wb") as output:
+            return starter.start(
+                ("scalable", "shell", "--no-imports", "-c", script),
+                environment={**os.environ, **service_environment, **settings},
+                directory=tmp_path,
+                output=output.fileno(),
+            )
+
+    try:
+        assert start(SCALABLE_LOG_FORMAT="json") == 0
+        assert start(SCALABLE_MAX_SOCKETS="invalid") == 0
+        assert os.waitpid(start(SCALABLE_MAX_SOCKETS="7"), 0)[1] == 0
+    finally:
+        starter.stop()
+    assert "sockets 7" in (tmp_path / "output").read_text()

@@ -70,9 +70,9 @@ def test_only_system_role_can_modify_system_tenant(
         assert _request(callers[caller], method, path)[0] in AUTHORIZED_STATUSES, caller
 
 
-@each_endpoint(*GRANTABLE)
-def test_grantable_permissions_have_a_scope(method: str, path: str, endpoint: Endpoint) -> None:
-    assert "/public" in path
+def test_grantable_permissions_have_a_scope() -> None:
+    for name, (_, path, endpoint) in ENDPOINTS.items():
+        assert endpoint.permission not in GRANTABLE or "/public" in path, name
 
 
 @each_endpoint(*set(Permission) - {Permission.AUTHENTICATED})

@@ -31,11 +31,11 @@ def test_integer_parameters_are_discovered() -> None:
     assert {"limit", "offset", "beforeId", "expectedEpoch"} <= {name for _, name in PARAMETERS}
 
 
-@pytest.mark.parametrize(("shape", "name"), PARAMETERS, ids=[f"{s.__name__}-{n}" for s, n in PARAMETERS])
 @pytest.mark.parametrize("text", ["5.0", "5e0", "0.5e1", "-0.0", "+5", "05", " 5", "5 ", "5_0", "", "٥"])
-def test_noncanonical_integer_is_rejected(shape: type[Query], name: str, text: str) -> None:
-    query = QueryDict(mutable=True)
-    query[name] = text
-    with pytest.raises(InvalidParameter) as rejected:
-        read_query(query, shape)
-    assert rejected.value.fields["parameter"] == name
+def test_noncanonical_integer_is_rejected(text: str) -> None:
+    for shape, name in PARAMETERS:
+        query = QueryDict(mutable=True)
+        query[name] = text
+        with pytest.raises(InvalidParameter) as rejected:
+            read_query(query, shape)
+        assert rejected.value.fields["parameter"] == name, shape
