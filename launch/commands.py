@@ -15,11 +15,11 @@ from launch.addresses import LOCAL_ONLY, Addresses, resolve_addresses
 from launch.data_directory import DataDirectory
 from launch.instance import Instance
 from launch.ports import HOST
-from launch.prepare import LOGIN_LINK_SECONDS, PASSWORD_FILE, SUPERUSER
 from launch.processes.process import ROOT, LaunchError
 from launch.replication import demo as geo_demo
 from launch.supervisor import Report
 from launch.tls import Tls
+from scalable.management.commands.prepare import LOGIN_LINK_SECONDS, PASSWORD_FILE, SUPERUSER
 from scalable.replay import command
 from webui import vendor
 
@@ -246,6 +246,10 @@ def bench(argv: Sequence[str]) -> NoReturn:
     _become("tools.bench", argv)
 
 
+def lock(argv: Sequence[str]) -> NoReturn:
+    _become("tools.lock", argv)
+
+
 def _become(module: str, arguments: Sequence[str]) -> NoReturn:
     os.chdir(ROOT)
     os.execv(sys.executable, [sys.executable, "-m", module, *arguments])
@@ -259,6 +263,7 @@ COMMANDS: dict[str, Callable[[Sequence[str]], int]] = {
     "test": testing.main,
     "check": check.main,
     "bench": bench,
+    "lock": lock,
 }
 
 

@@ -10,9 +10,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from launch.embedded.service import get_or_create_secret, write_private_file
+from launch.embedded.service import get_or_create_secret
 from launch.processes.process import LaunchError
 from launch.processes.watchdog import has_exited
+from scalable.utils.files import write_private_file
 
 CLEAN_UP_SECONDS = 90
 LOCK_POLL_SECONDS = 0.1

@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Self
 
-from launch import prepare, pulsar_storage
+from launch import pulsar_storage
 from launch.addresses import LOCAL_ONLY, Addresses
 from launch.config import check_database, check_redis, load_settings
 from launch.data_directory import DataDirectory, RunningServices
@@ -31,6 +31,7 @@ from launch.supervisor import Report, Supervisor
 from launch.tls import Tls
 from scalable.client import Admin, ConnectionLost
 from scalable.domain.errors import ScalableError
+from scalable.management.commands import prepare
 from spark.master import DEFAULT_MASTER, WITHHELD, UnusableMaster, check_master, is_local
 
 DEFAULT_PORT = 8080
@@ -334,7 +335,7 @@ class Instance:
         options = ["--login-link"] if self._addresses == LOCAL_ONLY else []
         spec = ProcessSpec(
             name="prepare",
-            argv=(sys.executable, "-m", "launch.prepare", str(self._directory.path), *options),
+            argv=(sys.executable, "-m", "scalable", "prepare", str(self._directory.path), *options),
             environment={**SETTINGS, **environment},
         )
         self._supervisor.run(spec, label="migration")

@@ -29,7 +29,7 @@ services:
     build: {context: ../.., dockerfile: deploy/container/Containerfile}
     restart: "no"
     environment: *servers
-    command: [.venv/bin/python, -m, launch.prepare, /srv/scalable-topics]
+    command: [.venv/bin/python, -m, scalable, prepare, /srv/scalable-topics]
     depends_on:
       database: {condition: service_healthy}
   node:

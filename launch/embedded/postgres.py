@@ -10,10 +10,11 @@ import psycopg
 
 from launch.embedded import placement
 from launch.embedded.placement import Account
-from launch.embedded.service import EmbeddedService, get_or_create_secret, write_private_file
+from launch.embedded.service import EmbeddedService, get_or_create_secret
 from launch.ports import HOST, free_port
 from launch.processes.process import LaunchError, ProcessSpec
 from launch.programs import install
+from scalable.utils.files import write_private_file
 
 # Another major version could not open the existing data directories.
 PACKAGE = "postgresql==18.6"

@@ -5,10 +5,11 @@ from pathlib import Path
 
 import redis
 
-from launch.embedded.service import EmbeddedService, get_or_create_secret, write_private_file
+from launch.embedded.service import EmbeddedService, get_or_create_secret
 from launch.ports import HOST, free_port
 from launch.processes.process import ProcessSpec
 from launch.programs import install
+from scalable.utils.files import write_private_file
 
 PACKAGE = "valkey-server==9.1.0"
 

@@ -18,6 +18,7 @@ from launch.services import web_spec, worker_spec
 from scalable.client import Admin
 from tests.support.paths import ROOT
 from tests.support.processes import LiveNode, ProcessFactory, token
+from tools.lock import entries, lock_path
 from webui import vendor
 
 pytestmark = pytest.mark.slow
@@ -53,7 +54,7 @@ def build_wheel(project: Path, directory: Path) -> Path:
 
 
 def pinned_versions() -> str:
-    return (ROOT / "requirements.txt").read_text() + (ROOT / "constraints.txt").read_text()
+    return "\n".join(entry.partition(" \\\n")[0] for entry in entries(lock_path("server").read_text()))
 
 
 def oldest_client_versions() -> str:
@@ -148,7 +149,8 @@ def test_server_wheel_runs_a_node_and_a_worker(
     tmp_path: Path,
 ) -> None:
     programs = install(tmp_path, client_wheel, server_wheel, pins=pinned_versions())
-    run(programs / "scalable-topics-server", "migrate", cwd=tmp_path, **service_environment)
+    run(programs / "scalable-topics-server", "prepare", tmp_path, cwd=tmp_path, **service_environment)
+    assert (tmp_path / "system-token").exists()
     environment = {**service_environment, "PYTHONPATH": ""}
     port = free_port()
     for spec in (web_spec(port=port, environment=environment), worker_spec(environment=environment)):

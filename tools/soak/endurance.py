@@ -21,7 +21,6 @@ from psycopg.sql import SQL, Identifier
 
 from launch.demo.observer import MAX_OPERATIONS, ScalingStats
 from launch.demo.streams import FLIGHTS, Event
-from launch.embedded.service import write_private_file
 from launch.instance import Instance
 from launch.java import java_environment
 from launch.processes.logs import MAX_LOG_BYTES
@@ -31,6 +30,7 @@ from launch.replication.workload import run_beside, wait_for_zero
 from launch.supervisor import Report
 from scalable.client import AsyncProducer, AsyncQueueConsumer, AsyncStreamConsumer, TokenFile
 from scalable.domain.jobs import UTC_OFFSET, JobKind, JobState
+from scalable.utils.files import write_private_file
 
 # The load, the shortened periods and the timetable of an endurance run
 

@@ -72,8 +72,10 @@ def as_options(words: list[str]) -> list[str]:
 
 
 def files_copied(containerfile: Path) -> list[str]:
-    """Return the sources of all COPY instructions."""
+    """Return the files that COPY instructions take from the repository."""
     lines = [
-        line.split()[1:-1] for line in containerfile.read_text().splitlines() if line.startswith("COPY ")
+        line.split()[1:-1]
+        for line in containerfile.read_text().splitlines()
+        if re.match("COPY (?!--from)", line)
     ]
     return [name for names in lines for name in names]

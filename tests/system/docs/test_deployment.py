@@ -118,12 +118,12 @@ def test_image_sources_exist_and_are_not_ignored() -> None:
     assert included == set(copied)
 
 
-def test_guide_installs_pinned_requirements() -> None:
-    (install,) = [text for text in pages.blocks("bash") if "pip install" in text]
-    named = re.findall(r"-[rc] (\S+)", install)
-    assert named == ["requirements.txt", "constraints.txt"]
-    assert all((ROOT / name).exists() for name in named)
-    assert "--no-deps -e ." in install
+def test_guide_and_image_install_only_the_server_lock_with_hashes() -> None:
+    (guide,) = [text for text in pages.blocks("bash") if "pip install" in text]
+    assert "--no-deps --no-build-isolation -e ." in guide
+    for text in (guide, pages.COMPOSE.with_name("Containerfile").read_text()):
+        named = re.findall(r"--require-hashes .* -r (\S+)", text)
+        assert named == re.findall(r" -r (\S+)", text) == ["locks/build.txt", "locks/server.txt"]
 
 
 class Installation:
@@ -277,7 +277,7 @@ def start_all(installation: Installation) -> None:
     """Follow the guide's steps in order."""
     installation.configure()
     installation.run(one_off("token_urlsafe"))
-    assert "no issues" in installation.run(one_off("launch.prepare"))
+    assert "no issues" in installation.run(one_off("manage.py prepare"))
     for name in ("admin-token", "system-token", "admin-password"):
         assert stat.S_IMODE((installation.data / name).stat().st_mode) == 0o600
     for number in (1, 2):

@@ -2,6 +2,7 @@
 
 import os
 import re
+import shutil
 import subprocess
 import sys
 from importlib.machinery import SourceFileLoader
@@ -11,8 +12,8 @@ from typing import Any
 
 import pytest
 
-from launch import commands
 from launch.processes.process import ROOT
+from tools.lock import entries, lock_path
 
 pytestmark = pytest.mark.slow
 
@@ -43,10 +44,10 @@ def test_help_needs_no_environment() -> None:
 
 
 @pytest.mark.parametrize("command", ["up", "demo", "soak"])
-def test_help_lists_every_option(run: Any, command: str, capsys: pytest.CaptureFixture[str]) -> None:
-    with pytest.raises(SystemExit):
-        commands.COMMANDS[command](["--help"])
-    options = set(re.findall(r"--[a-z][a-z-]+", capsys.readouterr().out)) - {"--help"}
+def test_help_lists_every_option(run: Any, command: str) -> None:
+    # Use a child process, because `soak` replaces the process that calls it.
+    text = subprocess.check_output([sys.executable, "-m", "launch", command, "--help"], cwd=ROOT, text=True)
+    options = set(re.findall(r"--[a-z][a-z-]+", text)) - {"--help"}
     named = set(re.findall(r"--[a-z][a-z-]+", run.HELP)) | {"--tls-cert", "--tls-key", "--tls-client-ca"}
     assert options
     assert options <= named
@@ -114,16 +115,37 @@ def test_uv_retries_with_system_certificates(
 def test_changed_requirements_trigger_reinstall(
     run: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    for name in ("requirements.txt", "requirements-dev.txt", "constraints.txt"):
-        (tmp_path / name).write_text(name)
+    shutil.copytree(ROOT / "locks", tmp_path / "locks")
     monkeypatch.setattr(run, "ROOT", tmp_path)
     monkeypatch.setattr(run, "VENV", tmp_path)
     assert not run.is_installed(developer=False)
     run.stamp(developer=True).touch()
     assert run.is_installed(developer=True)
     assert run.is_installed(developer=False)
-    (tmp_path / "constraints.txt").write_text("another")
+    (tmp_path / "locks" / "server.txt").write_text("another")
     assert not run.is_installed(developer=False)
+
+
+@pytest.mark.parametrize("with_uv", [True, False])
+def test_package_with_another_hash_is_refused(
+    run: Any,
+    monkeypatch: pytest.MonkeyPatch,
+    tmp_path: Path,
+    capfd: pytest.CaptureFixture[str],
+    with_uv: bool,
+) -> None:
+    uv = (shutil.which("uv") or run.private_uv()) if with_uv else None
+    (entry,) = [each for each in entries(lock_path("build").read_text()) if each.startswith("pluggy==")]
+    monkeypatch.setenv("UV_SYSTEM_CERTS", "1")
+    monkeypatch.setattr(run, "ROOT", tmp_path)
+    monkeypatch.setattr(run, "VENV", tmp_path / "venv")
+    monkeypatch.setattr(run, "PYTHON", tmp_path / "venv" / "bin" / "python")
+    run.make_environment(uv, needs_pip=not uv)
+    (tmp_path / "locks").mkdir()
+    run.lock_path("build").write_text(re.sub(r"sha256:\w+", "sha256:" + "0" * 64, entry))
+    with pytest.raises(run.SetupError, match="could not install the packages"):
+        run.install(uv, developer=False)
+    assert re.search("Hash mismatch|DO NOT MATCH THE HASHES", capfd.readouterr().err)
 
 
 def test_venv_with_broken_interpreter_is_recreated(

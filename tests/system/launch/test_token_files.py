@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 from pytest_django.fixtures import Settings
 
-from launch.prepare import write_tokens
 from scalable.domain.errors import AccessQuotaExceeded
+from scalable.management.commands.prepare import write_tokens
 from scalable.models.access import ServiceToken
 from scalable.services.access import authorization, tokens
 

@@ -1,18 +1,15 @@
-"""Apply migrations, write the service tokens and create the first superuser.
-
-Usage: python -m launch.prepare DATA_DIR [--login-link]
-"""
+"""`manage.py prepare DATA_DIR` makes an installation ready to start. It is safe to repeat."""
 
 import secrets
 import sys
 from pathlib import Path
+from typing import Any
 
-import django
 from django.contrib.auth import get_user_model
-from django.core.management import CommandError, call_command
+from django.core.management import BaseCommand, CommandError, CommandParser, call_command
 
-from launch.embedded.service import write_private_file
 from scalable.storage.postgres import disk
+from scalable.utils.files import write_private_file
 
 SUPERUSER = "admin"
 PASSWORD_FILE = "admin-password"
@@ -23,7 +20,7 @@ ACTOR = "./run"
 
 def write_tokens(directory: Path) -> None:
     """Write the admin and system token files. Valid tokens are kept and invalid ones are replaced."""
-    # These modules can only be imported after django.setup().
+    # The launcher imports this module for its constants, without the django.setup() that the services need.
     from scalable.services.access import authorization, tokens
 
     for role in (authorization.ADMIN_ROLE, authorization.SYSTEM_ROLE):
@@ -53,19 +50,22 @@ def write_login_token(directory: Path) -> None:
         write_private_file(directory / LOGIN_TOKEN_FILE, token)
 
 
-def main(directory: Path, *, with_login_link: bool = False) -> None:
-    django.setup()
-    try:
-        call_command("migrate", interactive=False, verbosity=1)
-    except CommandError as error:
-        sys.exit(str(error))
-    if disk.is_monitored():
-        disk.install_extension()
-    write_tokens(directory)
-    ensure_superuser(directory)
-    if with_login_link:
-        write_login_token(directory)
+class Command(BaseCommand):
+    help = "Apply migrations, write the service tokens and create the first superuser."
+    requires_system_checks = ()
 
+    def add_arguments(self, parser: CommandParser) -> None:
+        parser.add_argument("directory", type=Path, help="receives the tokens and the password")
+        parser.add_argument("--login-link", action="store_true", help="also write a one-time sign-in token")
 
-if __name__ == "__main__":
-    main(Path(sys.argv[1]), with_login_link="--login-link" in sys.argv[2:])
+    def handle(self, *args: Any, directory: Path, login_link: bool, **options: Any) -> None:
+        try:
+            call_command("migrate", interactive=False, verbosity=1)
+        except CommandError as error:
+            sys.exit(str(error))
+        if disk.is_monitored():
+            disk.install_extension()
+        write_tokens(directory)
+        ensure_superuser(directory)
+        if login_link:
+            write_login_token(directory)

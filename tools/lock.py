@@ -1,0 +1,59 @@
+"""`./run lock`: write the version and the hashes of every Python package to `locks/`.
+
+Packages keep their locked versions where possible. The arguments go to `uv pip compile`, so
+`--upgrade-package NAME` updates one package and `--upgrade` updates all that are not pinned by hand.
+"""
+
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+from collections.abc import Sequence
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[1]
+LOCKS: dict[str, tuple[str, tuple[str, ...]]] = {
+    "uv": ("locks/uv.in", ()),
+    "build": ("locks/build.in", ()),
+    "server": ("requirements.txt", ()),
+    "local": ("requirements-local.txt", ("server",)),
+    "pulsar": ("requirements-pulsar.txt", ("server",)),
+    "dev": ("requirements-dev.txt", ("server", "local")),
+}
+"""Maps each lock to its source, and to the locks that are installed with it, whose packages it omits."""
+
+
+def lock_path(name: str) -> Path:
+    return ROOT / "locks" / f"{name}.txt"
+
+
+def entries(text: str) -> list[str]:
+    """Split a lock into its requirements, each with the indented lines of its hashes."""
+    return re.findall(r"^\w.*\n(?: .*\n)*", text, re.MULTILINE)
+
+
+def _compile(*arguments: str | Path) -> str:
+    uv = shutil.which("uv", path=Path(sys.executable).parent) or "uv"
+    options = ("--universal", "--python-version=3.11", "--no-header", "--no-annotate", "--system-certs")
+    return subprocess.check_output([uv, "pip", "compile", *options, *arguments], cwd=ROOT, text=True)
+
+
+def main(argv: Sequence[str]) -> None:
+    with tempfile.TemporaryDirectory() as directory:
+        # Resolve all sources together, so that the locks agree. uv prefers the versions in its output file.
+        versions = Path(directory, "versions.txt")
+        versions.write_text("".join(path.read_text() for path in map(lock_path, LOCKS) if path.exists()))
+        _compile(*(source for source, _ in LOCKS.values()), "--output-file", versions, *argv)
+        for name, (source, bases) in LOCKS.items():
+            omitted = {entry for base in bases for entry in entries(lock_path(base).read_text())}
+            needed = entries(_compile(source, "--constraints", versions, "--generate-hashes"))
+            header = f"# Generated from {source} by `./run lock`. Do not edit.\n"
+            lock_path(name).write_text(header + "".join(each for each in needed if each not in omitted))
+
+
+if __name__ == "__main__":
+    try:
+        main(sys.argv[1:])
+    except subprocess.CalledProcessError as error:  # uv has printed the reason.
+        sys.exit(error.returncode)
