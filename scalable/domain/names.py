@@ -121,7 +121,7 @@ class TopicName:
 
 
 SettingScope = TopicName | NamespaceName
-"""What a setting applies to: one topic, or the topics of a namespace."""
+"""What a setting or a replication rule applies to: one topic, or the topics of a namespace."""
 
 SAMPLES_TOPIC = TopicName("system", "load", "samples")
 """The system topic to which nodes publish samples for the load pipeline."""

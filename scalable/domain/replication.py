@@ -13,7 +13,6 @@ from typing import NamedTuple
 
 from scalable.domain.errors import InvalidName, SubscriptionReserved
 from scalable.domain.keyspace import MAX_HASH, HashRange, key_hash
-from scalable.domain.names import NamespaceName, TopicName
 from scalable.domain.timelines import Counters, counter_offsets
 
 # Links
@@ -23,8 +22,6 @@ from scalable.domain.timelines import Counters, counter_offsets
 SUBSCRIPTION_PREFIX = "__replication."
 DEFAULT_BACKLOG_QUOTA_BYTES = 10 * 2**30
 MAX_PEERS = 32
-
-ReplicationScope = TopicName | NamespaceName
 
 
 class LinkState(StrEnum):

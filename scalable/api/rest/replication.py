@@ -39,8 +39,8 @@ from scalable.domain.errors import (
     TopicDeleted,
     TopicNotFound,
 )
-from scalable.domain.names import TopicName, validate_part
-from scalable.domain.replication import ReplicationScope, validate_peer_name
+from scalable.domain.names import SettingScope, TopicName, validate_part
+from scalable.domain.replication import validate_peer_name
 from scalable.metadata.replication import peers as peer_metadata
 from scalable.metadata.replication.links import LinkStatus, PeerStatus
 from scalable.metadata.replication.peers import PeerRecord
@@ -216,7 +216,7 @@ class EnableReplicationBody(Body):
     audit="replication.enable",
     namespace_too=True,
 )
-def enable_replication(scope: ReplicationScope, peer: str, body: EnableReplicationBody | None) -> None:
+def enable_replication(scope: SettingScope, peer: str, body: EnableReplicationBody | None) -> None:
     """Replicate a topic to a peer, or change the backlog quota."""
     body = body or EnableReplicationBody()
     rules.enable(
@@ -240,7 +240,7 @@ class RemoveReplicationQuery(Query):
     audit="replication.remove",
     namespace_too=True,
 )
-def remove_replication(scope: ReplicationScope, peer: str, query: RemoveReplicationQuery) -> None:
+def remove_replication(scope: SettingScope, peer: str, query: RemoveReplicationQuery) -> None:
     """Remove the replication rule of a topic and release its backlog."""
     rules.remove(scope=scope, peer=validate_peer_name(peer), both_ways=query.both_ways)
 
@@ -252,7 +252,7 @@ def remove_replication(scope: ReplicationScope, peer: str, query: RemoveReplicat
     audit="replication.pause",
     namespace_too=True,
 )
-def pause_replication(scope: ReplicationScope, peer: str) -> None:
+def pause_replication(scope: SettingScope, peer: str) -> None:
     """Pause the replication of a topic."""
     rules.pause(scope=scope, peer=validate_peer_name(peer))
 
@@ -270,7 +270,7 @@ class ResumeReplicationQuery(Query):
     audit="replication.resume",
     namespace_too=True,
 )
-def resume_replication(scope: ReplicationScope, peer: str, query: ResumeReplicationQuery) -> None:
+def resume_replication(scope: SettingScope, peer: str, query: ResumeReplicationQuery) -> None:
     """Resume the paused or stopped replication of a topic."""
     rules.resume(scope=scope, peer=validate_peer_name(peer), skip_rejected=query.skip_rejected)
 
@@ -282,7 +282,7 @@ def resume_replication(scope: ReplicationScope, peer: str, query: ResumeReplicat
     audit="replication.acknowledge_gaps",
     namespace_too=True,
 )
-def acknowledge_replication_gaps(scope: ReplicationScope, peer: str) -> None:
+def acknowledge_replication_gaps(scope: SettingScope, peer: str) -> None:
     """Acknowledge the replication gaps of a topic."""
     rules.acknowledge_gaps(scope=scope, peer=validate_peer_name(peer))
 
@@ -299,7 +299,7 @@ class RebindSourceBody(Body):
     audit="replication.rebind",
     namespace_too=True,
 )
-def rebind_replication_source(scope: ReplicationScope, lineage: str, body: RebindSourceBody) -> None:
+def rebind_replication_source(scope: SettingScope, lineage: str, body: RebindSourceBody) -> None:
     """Choose the role that may write to a topic in the name of another installation."""
     inbound.rebind_source(scope=scope, lineage_id=validate_part(lineage, "lineage"), role=body.role)
 

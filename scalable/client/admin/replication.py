@@ -8,8 +8,7 @@ from scalable.client.admin.http import (
     page_items,
     scope_path,
 )
-from scalable.domain.names import NamespaceName, TopicName
-from scalable.domain.replication import ReplicationScope
+from scalable.domain.names import NamespaceName, SettingScope, TopicName
 from scalable.wire import rest
 
 INSTALLATION_PATH = "/admin/v2/installation"
@@ -81,7 +80,7 @@ class ReplicationAdmin(RestClient):
 
     def enable_replication(
         self,
-        scope: ReplicationScope | str,
+        scope: SettingScope | str,
         peer: str,
         *,
         both_ways: bool = False,
@@ -102,7 +101,7 @@ class ReplicationAdmin(RestClient):
         body = {"bothWays": both_ways, "backlogQuotaBytes": backlog_quota_bytes}
         self._call("PUT", rule_path(scope, peer), json=body)
 
-    def pause_replication(self, scope: ReplicationScope | str, peer: str) -> None:
+    def pause_replication(self, scope: SettingScope | str, peer: str) -> None:
         """Stop sending a topic or `tenant/namespace` to a peer. The backlog grows up to its quota.
 
         Raises:
@@ -111,7 +110,7 @@ class ReplicationAdmin(RestClient):
         self._call("POST", rule_path(scope, peer, "pause"))
 
     def resume_replication(
-        self, scope: ReplicationScope | str, peer: str, *, skip_rejected: bool = False
+        self, scope: SettingScope | str, peer: str, *, skip_rejected: bool = False
     ) -> None:
         """Restart paused or stopped replication.
 
@@ -125,9 +124,7 @@ class ReplicationAdmin(RestClient):
         """
         self._call("POST", rule_path(scope, peer, "resume"), params={"skipRejected": skip_rejected})
 
-    def remove_replication(
-        self, scope: ReplicationScope | str, peer: str, *, both_ways: bool = False
-    ) -> None:
+    def remove_replication(self, scope: SettingScope | str, peer: str, *, both_ways: bool = False) -> None:
         """Remove a rule and release its backlog. The peer keeps the messages that it has.
 
         Args:
@@ -140,11 +137,11 @@ class ReplicationAdmin(RestClient):
         """
         self._call("DELETE", rule_path(scope, peer), params={"bothWays": both_ways})
 
-    def acknowledge_replication_gaps(self, scope: ReplicationScope | str, peer: str) -> None:
+    def acknowledge_replication_gaps(self, scope: SettingScope | str, peer: str) -> None:
         """Clear the reported gaps of a topic or `tenant/namespace`. The audit log keeps their counts."""
         self._call("DELETE", rule_path(scope, peer, "gaps"))
 
-    def rebind_replication_source(self, scope: ReplicationScope | str, lineage_id: str, role: str) -> None:
+    def rebind_replication_source(self, scope: SettingScope | str, lineage_id: str, role: str) -> None:
         """Let another role write in the name of an installation that replicates to this one.
 
         Args:
@@ -158,7 +155,7 @@ class ReplicationAdmin(RestClient):
         self._call("PUT", _scope_path(scope, "replication", "sources", lineage_id), json={"role": role})
 
     def get_replication(
-        self, scope: ReplicationScope | str | None = None, *, limit: int = 100, offset: int = 0
+        self, scope: SettingScope | str | None = None, *, limit: int = 100, offset: int = 0
     ) -> rest.Replication:
         """Return the rules, and the state, rate, lag and gaps of each topic and peer.
 
@@ -174,15 +171,15 @@ class ReplicationAdmin(RestClient):
         return self._result(rest.Replication, "GET", "/admin/v2/scalable-replication", params=params)
 
 
-def rule_path(scope: ReplicationScope | str, peer: str, *suffix: str) -> str:
+def rule_path(scope: SettingScope | str, peer: str, *suffix: str) -> str:
     return _scope_path(scope, "replication", "peers", peer, *suffix)
 
 
-def _scope_path(scope: ReplicationScope | str, *parts: str) -> str:
+def _scope_path(scope: SettingScope | str, *parts: str) -> str:
     return scope_path(_resolve(scope), *parts)
 
 
-def _resolve(scope: ReplicationScope | str) -> ReplicationScope:
+def _resolve(scope: SettingScope | str) -> SettingScope:
     if not isinstance(scope, str):
         return scope
     return NamespaceName.parse(scope) if scope.count("/") == 1 else TopicName.resolve(scope)

@@ -4,8 +4,7 @@ from typing import NamedTuple
 
 from django.db.models import F, QuerySet
 
-from scalable.domain.names import NamespaceName, TopicName
-from scalable.domain.replication import ReplicationScope
+from scalable.domain.names import NamespaceName, SettingScope, TopicName
 from scalable.models import ReplicationRule
 from scalable.utils import prepared
 
@@ -33,7 +32,7 @@ class RuleKey(NamedTuple):
 
 
 class RuleRecord(NamedTuple):
-    scope: ReplicationScope
+    scope: SettingScope
     peer: str
     paused: bool
     backlog_quota_bytes: int

@@ -5,8 +5,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from scalable.domain.names import TopicName
-from scalable.domain.replication import ReplicationScope
+from scalable.domain.names import SettingScope, TopicName
 from scalable.models import ReplicationSource
 from scalable.utils import prepared
 from scalable.wire.replication import SourceState
@@ -56,7 +55,7 @@ def bind(incarnation: int, lineage_id: str, *, role: str, installation_ids: list
     )
 
 
-def list_topics(scope: ReplicationScope, lineage_id: str) -> list[int]:
+def list_topics(scope: SettingScope, lineage_id: str) -> list[int]:
     """Return the incarnations of the topics in a scope that have this source."""
     rows = ReplicationSource.objects.filter(
         lineage_id=lineage_id, topic__namespace__tenant=scope.tenant, topic__namespace__name=scope.namespace

@@ -25,8 +25,8 @@ from scalable.domain.errors import (
     TopicNotFound,
 )
 from scalable.domain.keyspace import key_hash, segment_hash
-from scalable.domain.names import TopicName
-from scalable.domain.replication import LinkPosition, Origin, ReplicationScope
+from scalable.domain.names import SettingScope, TopicName
+from scalable.domain.replication import LinkPosition, Origin
 from scalable.domain.topics import Layout
 from scalable.metadata import subscriptions, topics
 from scalable.metadata.replication import progress, sources
@@ -89,7 +89,7 @@ def authorize_source(
         return sources.read_all(incarnation)[lineage_id]
 
 
-def rebind_source(*, scope: ReplicationScope, lineage_id: str, role: str) -> None:
+def rebind_source(*, scope: SettingScope, lineage_id: str, role: str) -> None:
     """Give a source to another role, in each topic of the scope. Raises InvalidName or InvalidParameter."""
     validate_role(role)
     incarnations = sources.list_topics(scope, lineage_id)

@@ -18,8 +18,7 @@ from scalable.client.admin.replication import INSTALLATION_PATH, PEERS_PATH, rul
 from scalable.client.credentials import validate_token
 from scalable.domain.access import Permission
 from scalable.domain.errors import PeerInvalid, ReplicationNotFound, TopicNotFound
-from scalable.domain.names import TopicName
-from scalable.domain.replication import ReplicationScope
+from scalable.domain.names import SettingScope, TopicName
 from scalable.metadata import topics
 from scalable.metadata.replication import peers
 from scalable.metadata.replication.peers import PeerRecord, get_installation
@@ -120,7 +119,7 @@ class RemotePeer:
             raise self._invalid("token", "the token lacks the replicate permission", _GRANT)
         return lineage_id
 
-    def check_scope(self, scope: ReplicationScope) -> None:
+    def check_scope(self, scope: SettingScope) -> None:
         """Verify that the peer has the namespace and lets the token replicate into the scope."""
         identity = self._get("/admin/v2/identity", _Identity)
         granted = [each for each in identity.replicated_scopes if f"{scope.path}/".startswith(f"{each}/")]
@@ -129,7 +128,7 @@ class RemotePeer:
         if not any("/" in each for each in granted):  # A grant inside a namespace proves that it exists.
             self._request("GET", namespace_path(f"{scope.tenant}/{scope.namespace}"))
 
-    def enable_reverse(self, scope: ReplicationScope, *, backlog_quota_bytes: int | None) -> None:
+    def enable_reverse(self, scope: SettingScope, *, backlog_quota_bytes: int | None) -> None:
         """Make the peer replicate the scope to this installation."""
         path = rule_path(scope, self._find_own_name())
         if isinstance(scope, TopicName):  # The rule needs its topic before a replicator has created it.
@@ -137,7 +136,7 @@ class RemotePeer:
             self._request("POST", topic_path(scope, "replication", "open"), body=body)
         self._request("PUT", path, body={"backlogQuotaBytes": backlog_quota_bytes})
 
-    def remove_reverse(self, scope: ReplicationScope) -> None:
+    def remove_reverse(self, scope: SettingScope) -> None:
         """Remove the peer's rule for this installation, if it has one."""
         path = rule_path(scope, self._find_own_name())
         self._request("DELETE", path, ignore=(ReplicationNotFound.code, TopicNotFound.code))

@@ -12,11 +12,10 @@ from django.db import transaction
 
 from scalable.domain.access import SYSTEM_TENANT
 from scalable.domain.errors import ReplicationNotFound, ReplicationRejected, TenantProtected, TopicNotFound
-from scalable.domain.names import TopicName
+from scalable.domain.names import SettingScope, TopicName
 from scalable.domain.replication import (
     DEFAULT_BACKLOG_QUOTA_BYTES,
     GapCause,
-    ReplicationScope,
     subscription_name,
 )
 from scalable.metadata import namespaces, topics
@@ -41,7 +40,7 @@ APPLY_SECONDS = 5
 
 
 def enable(
-    *, scope: ReplicationScope, peer: str, both_ways: bool = False, backlog_quota_bytes: int | None = None
+    *, scope: SettingScope, peer: str, both_ways: bool = False, backlog_quota_bytes: int | None = None
 ) -> None:
     """Replicate a scope from its earliest retained messages, or change the quota of its rule.
 
@@ -65,7 +64,7 @@ def enable(
     apply_rules(seconds=APPLY_SECONDS)
 
 
-def remove(*, scope: ReplicationScope, peer: str, both_ways: bool = False) -> None:
+def remove(*, scope: SettingScope, peer: str, both_ways: bool = False) -> None:
     """Remove a rule, and release the backlog of the topics that no other rule covers.
 
     Raises ReplicationNotFound. With `both_ways`, also raises PeerInvalid or CredentialUnreadable.
@@ -82,14 +81,14 @@ def remove(*, scope: ReplicationScope, peer: str, both_ways: bool = False) -> No
 
 
 @transaction.atomic
-def pause(*, scope: ReplicationScope, peer: str) -> None:
+def pause(*, scope: SettingScope, peer: str) -> None:
     """Stop sending all topics in a scope. Their backlogs grow. Raises ReplicationNotFound."""
     links.restart(_write_paused(scope, peer, paused=True), paused=True)
     audit.record("replication.pause", scope, after={"peer": peer})
 
 
 @transaction.atomic
-def resume(*, scope: ReplicationScope, peer: str, skip_rejected: bool = False) -> None:
+def resume(*, scope: SettingScope, peer: str, skip_rejected: bool = False) -> None:
     """Restart the paused and stopped links in a scope. Raises ReplicationNotFound."""
     if skip_rejected:
         for link_id in links.list_stopped(_lock(scope, peer)):
@@ -99,13 +98,13 @@ def resume(*, scope: ReplicationScope, peer: str, skip_rejected: bool = False) -
 
 
 @transaction.atomic
-def acknowledge_gaps(*, scope: ReplicationScope, peer: str) -> None:
+def acknowledge_gaps(*, scope: SettingScope, peer: str) -> None:
     """Move the gaps of a scope from its status to the audit log."""
     missed = links.delete_gaps(links.lock_in_scope(_lock(scope, peer)))
     audit.record("replication.acknowledge_gaps", scope, before={"peer": peer, "messages": missed})
 
 
-def _write_paused(scope: ReplicationScope, peer: str, *, paused: bool) -> list[int]:
+def _write_paused(scope: SettingScope, peer: str, *, paused: bool) -> list[int]:
     """Change the rules in a scope. Lock its links and return their ids."""
     key = _lock(scope, peer)
     link_ids = links.lock_in_scope(key)
@@ -115,11 +114,11 @@ def _write_paused(scope: ReplicationScope, peer: str, *, paused: bool) -> list[i
 
 
 @transaction.atomic
-def _find_rule(scope: ReplicationScope, peer: str) -> RuleRecord | None:
+def _find_rule(scope: SettingScope, peer: str) -> RuleRecord | None:
     return rule_metadata.find(_lock(scope, peer))
 
 
-def _lock(scope: ReplicationScope, peer: str) -> RuleKey:
+def _lock(scope: SettingScope, peer: str) -> RuleKey:
     """Lock a scope. The namespace lock ensures that a concurrently created topic does not miss a rule."""
     peers.lock_all()
     namespace = namespaces.lock(scope.tenant, scope.namespace)
