@@ -21,7 +21,7 @@ from scalable.cli import exit_codes
 from scalable.client.connection import RETRIABLE_ERRORS
 from scalable.domain.autoscale.decision import GuardCode
 from scalable.domain.autoscale.policy import ATTRIBUTES, AutoScalePolicy, resolve
-from scalable.domain.errors import BY_CODE, ScalableError
+from scalable.domain.errors import BY_CODE
 from scalable.domain.jobs import OPTIONS
 
 Rows = Iterator[tuple[object, ...]]
@@ -128,9 +128,9 @@ def policy_fields(group: str) -> Rows:
 @table
 def retriable_errors() -> Rows:
     yield "Exception", "Code"
-    for error in RETRIABLE_ERRORS:
-        if issubclass(error, ScalableError):
-            yield _code(error.__name__), _code(error.code)
+    for code, error in sorted(BY_CODE.items()):
+        if error in RETRIABLE_ERRORS:
+            yield _code(error.__name__), _code(code)
 
 
 @table
