@@ -39,7 +39,7 @@ LIBRARIES = (
     *("psycopg", "psycopg_pool", "redis.asyncio", "requests", "rest_framework.serializers", "sqlparse"),
     *("uvicorn.main", "uvicorn.protocols.http.httptools_impl", "uvloop", "whitenoise.middleware", "yaml"),
     *("channels_redis.pubsub", "environs", "httpx", "limits", "zoneinfo", "zstandard"),
-    *("django.test", "jinja2", "numpy", "valkey", "websockets.server"),
+    *("django.test", "jinja2", "numpy", "websockets.server"),
 )
 PURE = ("scalable.domain", "scalable.wire")
 SETTINGS_MODULE = "scalable.settings"
