@@ -81,7 +81,7 @@ function introduction({ info, components: { schemas } }, operations) {
       h("p", {}, "Applications send a bearer token. This request shows what a token may do:"),
       codeBlock(api.curlCommand({ path: "identity" })),
     ),
-    card("Errors", schemaTree("Every error has the type", { $ref: "ErrorBody" }, schemas, { open: true })),
+    card("Errors", schemaTree("Every error has the type", { $ref: "Error" }, schemas, { open: true })),
   ];
 }
 
