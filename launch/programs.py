@@ -91,6 +91,7 @@ def _install_once(prefix: Path, specs: Sequence[str]) -> None:
             return
         _log(f"installing {', '.join(specs)} from {CHANNEL} in {prefix} (first run only)")
         shutil.rmtree(prefix, ignore_errors=True)
+        prefix.mkdir(mode=0o700)  # Other accounts stay out until the files are protected.
         # A child process can have its own umask and event loop, and can be stopped in mid-download.
         subprocess.run(
             [sys.executable, "-m", "launch.programs", prefix, *specs],
@@ -101,7 +102,16 @@ def _install_once(prefix: Path, specs: Sequence[str]) -> None:
             timeout=INSTALL_TIMEOUT_SECONDS,
             check=True,
         )
-        (prefix / MARKER).touch()
+        _protect(prefix)
+        (prefix / MARKER).touch(mode=0o644)
+
+
+def _protect(prefix: Path) -> None:
+    """Let only the owner write. Whatever the umask, packages install their files writable by the group."""
+    for path in prefix.rglob("*"):
+        if not path.is_symlink():
+            path.chmod(path.stat().st_mode & 0o755)
+    prefix.chmod(0o755)
 
 
 def _log(line: str) -> None:

@@ -57,6 +57,12 @@ def test_other_accounts_can_run_what_root_installs() -> None:
     assert {path.stat().st_mode & 0o007 for path in paths} == {0o005}
 
 
+def test_other_accounts_cannot_change_an_installed_program() -> None:
+    prefix = install()
+    paths = [path for path in (prefix, *prefix.rglob("*")) if not path.is_symlink()]
+    assert [path for path in paths if path.stat().st_mode & 0o022] == []
+
+
 def test_interrupted_installation_is_replaced() -> None:
     prefix = install()
     (prefix / programs.MARKER).unlink()
