@@ -50,8 +50,21 @@ def state_directory(*names: str) -> Path:
 
 
 def programs_home() -> Path:
-    """Return the folder of all programs. Root's is outside its home, which PostgreSQL could not read."""
-    return state_directory("programs") if os.geteuid() == 0 else cache_home() / "programs"
+    """Create the folder of all programs. Root's is outside its home, which PostgreSQL could not read."""
+    if os.geteuid() == 0:
+        return state_directory("programs")
+    home = cache_home() / "programs"
+    # XDG_CACHE_HOME may name a shared folder such as /tmp, where another account could plant a program.
+    for directory in (home.parent, home):
+        directory.mkdir(mode=0o755, parents=True, exist_ok=True)
+        status = directory.stat()
+        if status.st_uid not in {0, os.geteuid()}:
+            raise LaunchError(
+                f"{directory} belongs to another user", "set XDG_CACHE_HOME to a folder of your own"
+            )
+        if status.st_mode & 0o022:
+            directory.chmod(status.st_mode & 0o755)
+    return home
 
 
 def install(name: str, *specs: str, alternative: str = "") -> Path:
@@ -80,7 +93,6 @@ def install(name: str, *specs: str, alternative: str = "") -> Path:
 
 
 def _install_once(prefix: Path, specs: Sequence[str]) -> None:
-    prefix.parent.mkdir(parents=True, exist_ok=True)
     with prefix.with_name(f"{prefix.name}.lock").open("w") as lock:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)

@@ -63,6 +63,24 @@ def test_other_accounts_cannot_change_an_installed_program() -> None:
     assert [path for path in paths if path.stat().st_mode & 0o022] == []
 
 
+def test_cache_folder_is_not_left_writable_by_others(monkeypatch: pytest.MonkeyPatch) -> None:
+    user = os.geteuid() or 1_000
+    monkeypatch.setattr(os, "geteuid", lambda: user)
+    os.umask(0)
+    programs.cache_home().mkdir(parents=True)
+    home = programs.programs_home()
+    assert [path.stat().st_mode & 0o777 for path in (home.parent, home)] == [0o755, 0o755]
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a folder to another account")
+def test_cache_folder_of_another_user_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    programs.cache_home().mkdir(parents=True)
+    os.chown(programs.cache_home(), 1_001, -1)
+    monkeypatch.setattr(os, "geteuid", lambda: 1_000)
+    with pytest.raises(LaunchError, match="belongs to another user"):
+        install()
+
+
 def test_interrupted_installation_is_replaced() -> None:
     prefix = install()
     (prefix / programs.MARKER).unlink()
