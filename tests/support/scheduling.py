@@ -6,6 +6,7 @@ import pytest
 from xdist.scheduler import LoadFileScheduling
 
 SPARK = "tests/system/spark/"
+SPARK_BATCH = f"{SPARK}batch/"
 PULSAR = "pulsar"
 INSTALLATIONS = tuple(f"tests/system/{name}/" for name in ("docs", "faults", "journeys", "launch", "model"))
 """These files have few tests, but each slow test runs a whole installation for a minute or more."""
@@ -14,13 +15,13 @@ INSTALLATIONS = tuple(f"tests/system/{name}/" for name in ("docs", "faults", "jo
 class LongestFirstScheduling(LoadFileScheduling):  # type: ignore[misc]  # xdist is untyped
     """Assign files in collection order.
 
-    All Spark tests go to one worker, where they share a session. Likewise, all tests with "pulsar" in their
-    id share one worker's broker.
+    The Spark tests form two groups, each of which shares a session. As one group, they would outlast all
+    other tests. All tests with "pulsar" in their id share one worker's broker.
     """
 
     def _split_scope(self, nodeid: str) -> str:
         if nodeid.startswith(SPARK):
-            return SPARK
+            return SPARK_BATCH if nodeid.startswith(SPARK_BATCH) else SPARK
         return PULSAR if PULSAR in nodeid.lower() else str(super()._split_scope(nodeid))
 
 
