@@ -6,7 +6,7 @@ import pytest
 import redis
 
 from tests.support.processes import ProcessFactory
-from tests.system.faults.injection import Workers
+from tests.system.faults.workers import Workers
 
 
 @pytest.fixture

@@ -8,11 +8,8 @@ from enum import StrEnum
 
 import redis
 
-from launch.processes.process import ManagedProcess, ProcessSpec
-from launch.services import worker_spec
 from scalable.domain.operations import Phase
 from scalable.services.operations.executor import ProbePoint
-from tests.support.processes import ProcessFactory
 
 EVENTS = "faults:events"
 WAIT_SECONDS = 120
@@ -66,30 +63,3 @@ def wait_for_event(client: "redis.Redis", name: str) -> Event:
         if event.name == name:
             return event
     raise TimeoutError(f"No worker reported {name!r}.")
-
-
-@dataclass(frozen=True)
-class Workers:
-    """Starts workers that run `tests.system.faults.jobs`."""
-
-    processes: ProcessFactory
-    environment: dict[str, str]
-
-    def prefork(self, *, children: int, **environment: str) -> ManagedProcess:
-        """Start a prefork worker, so that a fault affects only one operation."""
-        return self._start("prefork", children, environment)
-
-    def threads(self, **environment: str) -> ManagedProcess:
-        """Start a threaded worker, as in production. A fault affects the whole worker."""
-        return self._start("threads", 2, environment)
-
-    def _start(self, pool: str, concurrency: int, environment: dict[str, str]) -> ManagedProcess:
-        name = f"faulty-{len(self.processes.processes)}"
-        spec = worker_spec(
-            environment={**self.environment, **environment}, name=name, concurrency=concurrency
-        )
-        replaced = {"tasks.app": "tests.system.faults.worker", "threads": pool}
-        argv = tuple(replaced.get(part, part) for part in spec.argv)
-        return self.processes.run(
-            ProcessSpec(name=name, argv=argv, environment=spec.environment, ready=spec.ready)
-        )

@@ -16,8 +16,9 @@ from scalable.models import Operation
 from scalable.services.operations import executor
 from scalable.services.operations.executor import ProbePoint
 from tests.support.waiting import wait_until
-from tests.system.faults.injection import Fault, FaultKind, Workers, wait_for_event
+from tests.system.faults.injection import Fault, FaultKind, wait_for_event
 from tests.system.faults.scenarios import PHASES, Scenario, create_scenarios, finished
+from tests.system.faults.workers import Workers
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.slow, pytest.mark.essential]
 

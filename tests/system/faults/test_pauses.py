@@ -17,8 +17,9 @@ from scalable.services.operations import executor
 from scalable.services.operations.executor import ProbePoint
 from scalable.services.topics import lifecycle as topics
 from tests.support.waiting import wait_until
-from tests.system.faults.injection import Event, Fault, FaultKind, Workers, wait_for_event
+from tests.system.faults.injection import Event, Fault, FaultKind, wait_for_event
 from tests.system.faults.scenarios import PHASES, create_scenarios, finished
+from tests.system.faults.workers import Workers
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.slow, pytest.mark.essential]
 
