@@ -49,7 +49,7 @@ def python(*arguments: str, path: Path = ROOT, blocked: bool = False) -> subproc
 
 @pytest.mark.parametrize(
     "name",
-    ["sitecustomize", "argparse", "launch.commands", "tools.soak", "django.http.request", "scalable.replay"],
+    ["sitecustomize", "argparse", "launch.commands", "launch.demo", "django.http.request", "scalable.replay"],
 )
 def test_ctrl_c_during_import_exits_quietly(tmp_path: Path, name: str) -> None:
     (tmp_path / "sitecustomize.py").write_text(INTERRUPTING.format(name=name))
@@ -59,7 +59,7 @@ def test_ctrl_c_during_import_exits_quietly(tmp_path: Path, name: str) -> None:
 
 def test_ignored_sigint_stays_ignored(tmp_path: Path) -> None:
     ignoring = "import signal; signal.signal(signal.SIGINT, signal.SIG_IGN)\n"
-    (tmp_path / "sitecustomize.py").write_text(ignoring + INTERRUPTING.format(name="tools.soak"))
+    (tmp_path / "sitecustomize.py").write_text(ignoring + INTERRUPTING.format(name="launch.demo"))
     assert python("-m", "launch", "up", "--help", path=tmp_path).returncode == 0
 
 

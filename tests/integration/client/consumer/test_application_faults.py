@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from contextlib import AsyncExitStack
 from typing import Any
 
@@ -73,7 +74,7 @@ async def test_blocking_handler_does_not_starve_acknowledgements(
     async with make(kind, live_node, topic) as consumer:
         for _ in range(5):
             message = await consumer.receive(WAIT_SECONDS)
-            wait_until(lambda: True)
+            time.sleep(0.05)  # noqa: ASYNC251 - the handler blocks the event loop
             consumer.acknowledge(message)
         wait_until(lambda: stats(admin, topic)["msgBacklog"] <= 17)
 
