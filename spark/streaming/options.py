@@ -34,6 +34,8 @@ _QUERY_SETTINGS = {
     "spark.sql.streaming.stateStore.rocksdb.changelogCheckpointing.enabled": "true",
     # A restart needs only the last version, and each version of the rates is as large as their whole state.
     "spark.sql.streaming.minBatchesToRetain": "5",
+    # A micro-batch without samples would only evict state, which the next one does anyway.
+    "spark.sql.streaming.noDataMicroBatches.enabled": "false",
 }
 _LOCAL_DISK_SETTINGS = {
     # The default manager starts subprocesses for every rename: 40 ms of CPU per file instead of 6.
