@@ -3,6 +3,7 @@
 import functools
 import logging
 import os
+import signal
 import socket
 import sys
 import threading
@@ -13,7 +14,7 @@ from datetime import timedelta
 from typing import Any
 
 from celery.beat import PersistentScheduler
-from celery.signals import worker_ready, worker_shutdown, worker_shutting_down
+from celery.signals import beat_init, worker_ready, worker_shutdown, worker_shutting_down
 from django.db import Error, connection
 
 from scalable.metadata.cluster import ScheduleEntry
@@ -142,6 +143,17 @@ class ReportingScheduler(PersistentScheduler):
         if self._is_start_recorded and not isinstance(sys.exception(), Exception):
             with best_effort("record the stop"):
                 cluster.record_stop("beat", "beat")
+
+
+@beat_init.connect
+def _exit_before_closing(**_: Any) -> None:
+    """Replace beat's signal handlers with ones that only exit. Its main loop then closes the scheduler.
+
+    Celery's handlers close the broker connection first. If they interrupt a send, that turns a clean stop
+    into a crash.
+    """
+    for number in (signal.SIGTERM, signal.SIGINT):
+        signal.signal(number, lambda *_: sys.exit())
 
 
 def _describe(entry: Any) -> ScheduleEntry:
