@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import warnings
 from collections.abc import Callable
 from typing import Literal, cast
 
@@ -32,7 +31,6 @@ class SubscriptionAdmin(RestClient):
         key_shared: bool = False,
         holds_pruning: bool = True,
         replicated: bool = False,
-        start: Edge | int | Checkpoint | None = None,
     ) -> None:
         """Create a subscription. Only `replicated` changes an existing subscription.
 
@@ -45,16 +43,12 @@ class SubscriptionAdmin(RestClient):
             key_shared: Whether a STREAM subscription is consumed by key-shared consumers.
             holds_pruning: Whether messages are retained until this subscription has consumed them.
             replicated: Share acknowledgements with the topic's peers. False leaves the setting unchanged.
-            start: The deprecated name of `initial_position`.
 
         Raises:
             SubscriptionTypeMismatch: The existing subscription has an incompatible type.
             SegmentNotFound: The segment does not exist.
             PositionInvalid: A checkpoint position is outside its segment.
         """
-        if start is not None:
-            warnings.warn("start is deprecated. Pass initial_position.", DeprecationWarning, stacklevel=2)
-            initial_position = start
         params: Json = {"type": kind}
         if isinstance(initial_position, str):
             params["initialPosition"] = initial_position

@@ -66,10 +66,3 @@ def test_consumer_decodes_values_and_survives_a_bad_one(admin: Admin, name: str,
 def test_topic_in_place_of_url_names_the_remedy() -> None:
     with pytest.raises(InvalidName, match='topic="orders"'):
         Producer("orders")
-
-
-def test_deprecated_start_still_sets_the_initial_position(admin: Admin, topic: str) -> None:
-    admin.publish_messages(topic, [{"value": "old"}])
-    with pytest.deprecated_call(match="initial_position"):
-        admin.create_subscription(topic, "late", start="latest")
-    assert admin.get_subscription(topic, "late")["msgBacklog"] == 0
