@@ -294,5 +294,13 @@ async def _run_to_completion(work: Coroutine[Any, Any, None]) -> None:
     try:
         await asyncio.shield(task)
     except asyncio.CancelledError:
+        task.add_done_callback(_log_unless_refused)
         await asyncio.wait({task})
         raise
+
+
+def _log_unless_refused(task: asyncio.Task[None]) -> None:
+    """Report the failure of an abandoned registration. A refusal concerns only the client, which has gone."""
+    error = None if task.cancelled() else task.exception()
+    if error is not None and not isinstance(error, ScalableError):
+        logger.error("The registration of a disconnected consumer failed", exc_info=error)

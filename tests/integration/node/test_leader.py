@@ -1,6 +1,7 @@
 """Session tracking on the leader, with a fake clock."""
 
 import asyncio
+import gc
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import ParamSpec, TypeVar
 
@@ -8,7 +9,7 @@ import pytest
 import pytest_asyncio
 from pytest_django import Settings
 
-from scalable.domain.errors import NotLeader
+from scalable.domain.errors import NotLeader, SessionSuperseded
 from scalable.metadata import subscriptions
 from scalable.models import Namespace, Topic
 from scalable.node.executor import ServiceExecutor
@@ -313,6 +314,23 @@ async def test_expiry_waits_for_pending_registration(node: Node, group: Group) -
     await node.tracker.sweep(node_id=node_id)
     assert await consumers(node, group) == []
     assert node.tracker.state(group.topic.incarnation, key) is SessionState.UNKNOWN
+
+
+@pytest.mark.parametrize("refused", [True, False])
+async def test_abandoned_registration_logs_only_unexpected_errors(
+    node: Node, group: Group, caplog: pytest.LogCaptureFixture, refused: bool
+) -> None:
+    led = await node.tracker.lead(group.topic.name, node_id=group.leader.node_id)
+    key = (await session_key(node, group))[0], "b"
+
+    async def register() -> None:
+        await asyncio.sleep(0.05)
+        raise SessionSuperseded(consumer="b") if refused else ZeroDivisionError
+
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(node.tracker.enter(led, key, Connection(), register), 0.01)
+    gc.collect()  # Asyncio reports a lost error when its task is freed.
+    assert any(record.levelname == "ERROR" for record in caplog.records) is not refused
 
 
 async def test_registration_fails_after_leadership_is_lost(node: Node, group: Group) -> None:
