@@ -9,7 +9,7 @@ from tests.support.processes import ProcessFactory
 
 @dataclass(frozen=True)
 class Workers:
-    """Starts workers that run `tests.system.faults.jobs`."""
+    """Starts workers that run `tests.system.faults.worker`."""
 
     processes: ProcessFactory
     environment: dict[str, str]
