@@ -2,24 +2,24 @@
 
 A signal handler can raise an exception anywhere in the main thread, so only the event loop changes the
 consumer. A round trip per message would cost two thread switches. Instead, the loop *offers* its next
-messages when it goes to sleep. Application threads take them and queue their acknowledgements, each in one
-atomic step. When the loop wakes up, it withdraws the offer and applies what the threads did.
+messages. Application threads take them and queue their acknowledgements, each in one atomic step. Before any
+task of the consumer continues, the loop withdraws the offer and applies what the threads did.
 """
 
 from __future__ import annotations
 
 import asyncio
-import selectors
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from math import inf
 from queue import SimpleQueue
 from time import monotonic
 from typing import Any, ParamSpec, TypeVar
 
-from scalable.client.blocking.portal import MAX_WAIT_SECONDS, Portal
+from scalable.client.blocking.portal import MAX_WAIT_SECONDS, Portal, require_application_thread
 from scalable.client.consumer.base import BaseConsumer
 from scalable.client.errors import DeserializationError
 from scalable.client.fork import require_process
@@ -30,8 +30,10 @@ P = ParamSpec("P")
 T = TypeVar("T")
 ConsumerT = TypeVar("ConsumerT", bound=BaseConsumer[Any])
 
-BUSY_SLEEP_SECONDS = 0.01
-"""The loop's longest sleep while the application is busy. Acknowledgements need not wake it meanwhile."""
+BUSY_INTERVAL_SECONDS = 0.01
+"""How often the loop attends to a busy application. Acknowledgements need not wake it meanwhile."""
+MAX_POSTPONEMENTS = 10
+"""How many iterations of the loop an offer waits for the consumer's tasks to settle."""
 OFFER_SECONDS = 0.05
 """How long an offer is valid. After a longer pause of the process, its claims may have expired."""
 MAX_OFFER_MESSAGES = 4_096
@@ -78,44 +80,21 @@ class _Request:
     abandoned: bool = False
 
 
-class _Selector(selectors.DefaultSelector):
-    """Calls the portal before and after the event loop waits for I/O."""
-
-    def __init__(self, before: Callable[[float], float], after: Callable[[], None]) -> None:
-        super().__init__()
-        self._before, self._after = before, after
-
-    def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
-        seconds = self._before(inf if timeout is None else timeout)
-        try:
-            return super().select(None if seconds == inf else seconds)
-        finally:
-            self._after()
-
-
-class _Loop(asyncio.SelectorEventLoop):
-    """Records new callbacks, because the loop computes its timeout before it calls the selector."""
-
-    has_new_callbacks = False
-
-    def call_soon(self, *args: Any, **kwargs: Any) -> asyncio.Handle:  # type: ignore[override]
-        self.has_new_callbacks = True
-        return super().call_soon(*args, **kwargs)
-
-
 class ConsumerPortal(Portal):
     """The portal of one consumer. Most receive calls and acknowledgements do not wait for its event loop."""
 
     consumer: BaseConsumer[Any]
-    _loop: _Loop
 
     def __init__(self) -> None:
         self._offer: _Offer | None = None
         self._requests: deque[_Request] = deque()
         self._deferred: deque[tuple[Callable[[Any], object], Any]] = deque()
         self._offer_messages = 0
-        self._is_busy = self._needs_wakeup = False
-        super().__init__()
+        self._timer: asyncio.TimerHandle | None = None
+        self._is_busy = self._is_answering = self._is_settled = False
+        self._needs_wakeup = True
+        """Whether no timer will apply the deferred calls."""
+        super().__init__(observer=self)
 
     # Application threads
 
@@ -154,6 +133,7 @@ class ConsumerPortal(Portal):
 
     def _wait_for_offer(self, batch_size: int, deadline: float) -> None:
         self._require_running()
+        require_application_thread()
         request = _Request(batch_size, min(deadline, monotonic() + MAX_WAIT_SECONDS))
         try:
             self._requests.append(request)
@@ -186,56 +166,85 @@ class ConsumerPortal(Portal):
         return super().call(invoke)
 
     def _wake(self) -> None:
-        self._call_soon(lambda: None)
+        self._call_soon(self._attend)
 
     # The event loop
 
-    def _create_loop(self) -> asyncio.AbstractEventLoop:
-        return _Loop(_Selector(self._before_sleep, self._after_sleep))
+    def before_step(self) -> None:
+        """Withdraw the offer and apply what the threads did, because the consumer is about to change."""
+        self._is_settled = False
+        offer, self._offer = self._offer, None
+        if offer is not None and (taken := offer.withdraw()):
+            self.consumer._poll_timer.reset()
+            self._apply(partial(self.consumer._take, batch_size=offer.batch_size), taken)
+            self._offer_messages = min(4 * len(taken), MAX_OFFER_MESSAGES)
+        elif self._requests:
+            self.consumer._poll_timer.reset()  # Waiting counts as progress.
+        for _ in range(len(self._deferred)):
+            self._apply(*self._deferred.popleft())
 
-    def _before_call(self) -> None:
-        self._run_deferred()
+    def _apply(self, function: Callable[[T], object], argument: T) -> None:
+        self._is_busy = True
+        try:
+            function(argument)
+        except Exception as error:
+            self.consumer._fail(error)
 
-    def _before_sleep(self, seconds: float) -> float:
-        """Answer the waiting threads, and return how long the loop may sleep."""
-        if not seconds:
-            return 0
-        self._loop.has_new_callbacks = False
-        self._run_deferred()
-        if self._requests:
-            seconds = min(seconds, self._answer_requests())
-        if self._loop.has_new_callbacks:
-            return 0
+    def after_step(self) -> None:
+        if self._requests and not self._is_answering:
+            self._is_answering = self._is_settled = True
+            self._loop.call_soon(self._answer_when_settled, MAX_POSTPONEMENTS)
+
+    def _attend(self) -> None:
+        """Do what the threads have asked for. They call this, or a timer does while they are busy."""
+        self.before_step()
+        self.after_step()
         is_busy, self._is_busy = self._is_busy, False
-        if is_busy or self._offer is not None:
-            return min(seconds, BUSY_SLEEP_SECONDS)
-        self._needs_wakeup = True
-        return 0 if self._deferred else seconds
+        self._needs_wakeup = not is_busy
+        if is_busy or self._deferred:
+            self._attend_within(BUSY_INTERVAL_SECONDS)
 
-    def _answer_requests(self) -> float:
-        """Return the time until the next deadline of the requests that must wait on."""
+    def _attend_within(self, seconds: float) -> None:
+        due_at = self._loop.time() + seconds
+        if self._timer is None or due_at < self._timer.when():
+            if self._timer is not None:
+                self._timer.cancel()
+            self._timer = self._loop.call_at(due_at, self._on_timer)
+
+    def _on_timer(self) -> None:
+        self._timer = None
+        self._attend()
+
+    def _answer_when_settled(self, postponements: int) -> None:
+        """Let the tasks that the last step has woken go first. They would withdraw an offer at once."""
+        if self._deferred:
+            self.before_step()
+        if postponements and not self._is_settled:
+            self._is_settled = True
+            self._loop.call_soon(self._answer_when_settled, postponements - 1)
+        else:
+            self._is_answering = False
+            self._answer_requests()
+
+    def _answer_requests(self) -> None:
         for request in [each for each in self._requests.copy() if each.abandoned]:
             self._requests.remove(request)
         if not self._requests:
-            return inf
+            return
         failure = None
         try:
             self._make_offer(self._requests[0])
         except Exception as error:
             failure = error
-        if failure is None and self._loop.has_new_callbacks:
-            self._offer = None  # The loop would withdraw it at once to run them.
-            return 0
-        offer, now, seconds = self._offer, monotonic(), inf
+        offer, now = self._offer, monotonic()
         for request in self._requests.copy():
             if offer is not None and offer.batch_size != request.batch_size:
                 continue  # It gets the next offer.
             if offer is None and failure is None and now < request.deadline:
-                seconds = min(seconds, request.deadline - now)
+                self._attend_within(request.deadline - now)
             else:
                 self._requests.remove(request)
                 request.reply.put(failure or offer is not None)
-        return seconds
 
     def _make_offer(self, request: _Request) -> None:
         consumer, last_abort = self.consumer, aborts.last
@@ -244,44 +253,16 @@ class ConsumerPortal(Portal):
         with acting_for(request.caller):
             messages = consumer._peek_usable(batches * request.batch_size)
         if messages:
-            self._offer = _Offer(messages, request.batch_size, last_abort)
+            self._offer, self._needs_wakeup = _Offer(messages, request.batch_size, last_abort), False
+            self._attend_within(BUSY_INTERVAL_SECONDS)
         else:
             consumer._raise_before_waiting()
-
-    def _after_sleep(self) -> None:
-        self._needs_wakeup = False
-        offer, self._offer = self._offer, None
-        if offer is not None and (taken := offer.withdraw()):
-            self.consumer._poll_timer.reset()
-            self.consumer._take(taken, offer.batch_size)
-            self._offer_messages = min(4 * len(taken), MAX_OFFER_MESSAGES)
-        elif self._requests:
-            self.consumer._poll_timer.reset()  # Waiting counts as progress.
-        self._run_deferred()
-
-    def _run_deferred(self) -> None:
-        for _ in range(len(self._deferred)):
-            function, argument = self._deferred.popleft()
-            self._is_busy = True
-            try:
-                function(argument)
-            except Exception as error:
-                self.consumer._fail(error)
 
 
 def start_consumer(
     factory: Callable[P, ConsumerT], /, *args: P.args, **kwargs: P.kwargs
 ) -> tuple[ConsumerPortal, ConsumerT]:
-    """Create and start an asyncio consumer in a new event loop."""
+    """Create and start an asyncio consumer in the shared event loop."""
     portal = ConsumerPortal()
-
-    async def start() -> ConsumerT:
-        portal.consumer = consumer = factory(*args, **kwargs)
-        await consumer.start()
-        return consumer
-
-    try:
-        return portal, portal.run(start)
-    except BaseException:
-        portal.stop()
-        raise
+    portal.consumer = consumer = portal.start(partial(factory, *args, **kwargs))
+    return portal, consumer

@@ -1,4 +1,4 @@
-"""Run an asyncio client in a background thread and call it from the application's threads.
+"""Run an asyncio client in the shared event loop and call it from the application's threads.
 
 A signal handler can raise an exception anywhere in the main thread. That could leave the lock of a
 `concurrent.futures.Future` held and block the event loop, so calls wait on a `SimpleQueue` instead.
@@ -7,40 +7,33 @@ A signal handler can raise an exception anywhere in the main thread. That could 
 from __future__ import annotations
 
 import asyncio
-import threading
 from collections.abc import Awaitable, Callable
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from contextvars import copy_context
 from dataclasses import dataclass, field
+from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Any, ParamSpec, Protocol, TypeVar, cast
 
+from scalable.client.blocking.loop import LoopThread, Observer, client_workers, in_loop_thread, task_observer
+from scalable.client.callbacks import CallbackThread
 from scalable.client.connection import ConnectionLost
 from scalable.client.fork import current_process, require_process
-from scalable.client.producer.shutdown import PORTAL_THREAD_NAME
 
 
-class Startable(Protocol):
+class Client(Protocol):
     async def start(self) -> None: ...
+
+    async def close(self, timeout_seconds: float) -> None: ...
 
 
 P = ParamSpec("P")
 T = TypeVar("T")
-ClientT = TypeVar("ClientT", bound=Startable)
+ClientT = TypeVar("ClientT", bound=Client)
 
 MAX_WAIT_SECONDS = 1.0
 """How often a waiting thread checks that the event loop is still running."""
-
-
-class _ExitSafeExecutor(ThreadPoolExecutor):
-    """Runs calls inline once Python has stopped its thread pools, so that the flush at exit can reconnect."""
-
-    def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
-        with suppress(RuntimeError):
-            return super().submit(function, *args, **kwargs)
-        result: Future[T] = Future()
-        result.set_result(function(*args, **kwargs))
-        return result
 
 
 @dataclass(slots=True)
@@ -51,6 +44,9 @@ class _Call:
     outcome: SimpleQueue[tuple[Any, BaseException | None]] = field(default_factory=SimpleQueue)
     task: asyncio.Task[Any] | None = None
     abandoned: bool = False
+
+    async def invoke(self) -> Any:
+        return None if self.abandoned else await self.function()
 
     def cancel(self) -> None:
         if self.task is not None:
@@ -66,52 +62,32 @@ def _closed_error() -> ConnectionLost:
     return ConnectionLost(1000, "the client was closed")
 
 
-class Portal:
-    """The event loop of one blocking client. Calls raise ConnectionLost once it has stopped."""
+def require_application_thread() -> None:
+    if in_loop_thread():  # The garbage collector can run a finalizer there.
+        raise RuntimeError("A blocking client cannot be called from the SDK's event loop.")
 
-    def __init__(self) -> None:
-        self._stopped = self.closing = False
+
+class Portal:
+    """One blocking client's access to the event loop. Calls raise ConnectionLost once it is closed."""
+
+    def __init__(self, observer: Observer | None = None) -> None:
+        require_application_thread()
+        self.callbacks = CallbackThread()
+        self._stopped = False
         self._process = current_process()
         self._tasks: set[asyncio.Task[Any]] = set()
-        self._stop_requested = asyncio.Event()
-        self._loop = self._create_loop()
-        self._loop.set_default_executor(_ExitSafeExecutor())
-        # A daemon thread does not hang the exit of a program that never calls `close`.
-        self._thread = threading.Thread(target=self._run_loop, name=PORTAL_THREAD_NAME, daemon=True)
-        self._thread.start()
+        self._closer: asyncio.Task[None] | None = None
+        self._context = copy_context()
+        self._context.run(task_observer.set, observer)
+        self._context.run(client_workers.set, ThreadPoolExecutor())
+        self._thread = LoopThread.acquire(self)
+        self._loop = self._thread.loop
 
-    def _create_loop(self) -> asyncio.AbstractEventLoop:
-        return asyncio.new_event_loop()
+    @property
+    def closing(self) -> bool:
+        return self._closer is not None
 
-    def _run_loop(self) -> None:
-        with asyncio.Runner(loop_factory=lambda: self._loop) as runner:
-            runner.run(self._serve())
-
-    async def _serve(self) -> None:
-        await self._stop_requested.wait()
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
-
-    def _start(self, call: _Call) -> None:
-        if self._stopped:
-            call.outcome.put((None, _closed_error()))
-            return
-        task = call.task = asyncio.create_task(self._invoke(call))
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-        task.add_done_callback(call.finish)
-
-    async def _invoke(self, call: _Call) -> Any:
-        self._before_call()
-        return None if call.abandoned else await call.function()
-
-    def _before_call(self) -> None:
-        """Let a subclass finish the work that was requested before this call."""
-
-    def require_application_thread(self) -> None:
-        if threading.current_thread() is self._thread:
-            raise RuntimeError("A blocking client cannot be called from one of its own callbacks.")
+    # Application threads
 
     def _require_running(self) -> None:
         require_process(self._process, "client")
@@ -120,7 +96,7 @@ class Portal:
 
     def _call_soon(self, callback: Callable[..., object], *args: object) -> None:
         with suppress(RuntimeError):  # The loop is closed.
-            self._loop.call_soon_threadsafe(callback, *args)
+            self._loop.call_soon_threadsafe(callback, *args, context=self._context)
 
     def _wait(self, replies: SimpleQueue[T]) -> T:
         while True:
@@ -133,7 +109,7 @@ class Portal:
     def run(self, function: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Await a coroutine function in the event loop and return its result. An interrupt cancels it."""
         self._require_running()
-        self.require_application_thread()
+        require_application_thread()
         call = _Call(lambda: function(*args, **kwargs))
         try:
             self._call_soon(self._start, call)
@@ -154,34 +130,79 @@ class Portal:
 
         return self.run(invoke)
 
-    def close(self, cleanup: Callable[[], Awaitable[None]]) -> None:
-        """Run `cleanup` and stop the event loop, unless it has stopped or belongs to the parent process."""
-        if self._process != current_process():
-            return
-        self.require_application_thread()
+    def start(self, factory: Callable[[], ClientT]) -> ClientT:
+        """Create and start an asyncio client. If that fails or is interrupted, close the portal."""
+        started: list[ClientT] = []
+
+        async def start() -> ClientT:
+            client = factory()
+            await client.start()
+            started.append(client)
+            return client
+
+        async def discard() -> None:
+            await self._cancel_calls()
+            for client in started:  # A client whose start fails stops itself.
+                with suppress(Exception):
+                    await client.close(MAX_WAIT_SECONDS)
+
         try:
-            if not self._stopped:
-                self.closing = True
-                self.run(cleanup)
+            return self.run(start)
+        except BaseException:
+            self.close(discard)
+            raise
+
+    def close(self, cleanup: Callable[[], Awaitable[None]]) -> None:
+        """Run `cleanup` once and cancel the pending calls, unless the client belongs to the parent process.
+
+        An interrupt ends only the wait. A cancelled cleanup could leave tasks behind in the shared loop.
+        """
+        if self._process != current_process() or self._stopped:
+            return
+        require_application_thread()
+        call, error = _Call(cleanup), None
+        self._call_soon(self._start_closing, call)
+        with suppress(ConnectionLost):  # Another thread has closed the last client.
+            _, error = self._wait(call.outcome)
+        if not self._thread.users:
+            self._thread.join()
+        self._thread.logs.wait(MAX_WAIT_SECONDS)
+        if error is not None:
+            raise error
+
+    # The event loop
+
+    def _start(self, call: _Call) -> None:
+        if self._closer is not None and self._closer.done():
+            call.outcome.put((None, _closed_error()))
+            return
+        task = call.task = asyncio.create_task(call.invoke())
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        task.add_done_callback(call.finish)
+
+    def _start_closing(self, call: _Call) -> None:
+        if self._closer is None:
+            self._closer = asyncio.create_task(self._close(call))
+            self._closer.add_done_callback(partial(self._stop, call), context=self._context)
+        else:
+            self._closer.add_done_callback(lambda _: call.outcome.put((None, None)))
+
+    async def _close(self, call: _Call) -> None:
+        try:
+            await call.invoke()
         finally:
-            self.stop()
+            await self._cancel_calls()
 
-    def stop(self) -> None:
-        """Cancel pending calls and wait for the thread to exit."""
+    async def _cancel_calls(self) -> None:
+        while self._tasks:
+            for task in self._tasks:
+                task.cancel()
+            await asyncio.wait(self._tasks)
+
+    def _stop(self, call: _Call, closer: asyncio.Task[None]) -> None:
+        client_workers.set(None)  # The threads end once no task refers to them.
+        self.callbacks.stop()
+        self._thread.release(self)
         self._stopped = True
-        self._call_soon(self._stop_requested.set)
-        self._thread.join()
-
-
-def start_client(
-    factory: Callable[P, ClientT], /, *args: P.args, **kwargs: P.kwargs
-) -> tuple[Portal, ClientT]:
-    """Create and start an asyncio client in a new event loop."""
-    portal = Portal()
-    try:
-        client = portal.call(factory, *args, **kwargs)
-        portal.run(client.start)
-    except BaseException:
-        portal.stop()
-        raise
-    return portal, client
+        call.finish(closer)

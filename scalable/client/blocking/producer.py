@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import _thread
 import threading
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from concurrent.futures import Future
+from contextlib import contextmanager
 from datetime import datetime, timedelta
 from functools import partial
 from queue import SimpleQueue
 from types import TracebackType
 from typing import Any, Literal, Self, TypeVar
 
-from scalable.client.blocking.portal import Portal, start_client
-from scalable.client.connection import ConnectionLost, Urls
+from scalable.client.blocking.loop import in_loop_thread
+from scalable.client.blocking.portal import Portal, require_application_thread
+from scalable.client.callbacks import MAX_BACKLOG, CallbackThread
+from scalable.client.connection import ConnectionLost, Urls, logger
 from scalable.client.credentials import Token
 from scalable.client.fork import PerProcess, current_process
 from scalable.client.producer.batches import BatchLimits, MessageId
@@ -44,6 +47,8 @@ from scalable.domain.subscriptions.checkpoint import Checkpoint
 
 T = TypeVar("T")
 
+CALLBACK_WAIT_SECONDS = 60.0
+
 
 class _OneShotCondition(_thread.RLock):  # type: ignore[misc]
     """The part of `threading.Condition` that a future uses. It allocates nothing until a thread waits."""
@@ -64,17 +69,35 @@ class _OneShotCondition(_thread.RLock):  # type: ignore[misc]
 
 
 class LightFuture(Future[T]):
-    """A standard future except for its condition, which would cost more than sending the message."""
+    """A standard future except for its condition, which would cost more than sending the message.
+
+    The event loop passes its callbacks to the producer's callback thread.
+    """
 
     _condition: Any
     _state = "PENDING"
     _result = None
     _exception = None
 
-    def __init__(self) -> None:
+    def __init__(self, callbacks: CallbackThread) -> None:
+        self._callbacks = callbacks
         self._condition = _OneShotCondition()
         self._waiters = []
         self._done_callbacks: list[Any] = []
+
+    def add_done_callback(self, fn: Callable[[Future[T]], object]) -> None:
+        if self._callbacks.is_full:  # Slow callbacks slow down the sender, so that memory stays bounded.
+            self._callbacks.wait(CALLBACK_WAIT_SECONDS, backlog=MAX_BACKLOG // 2)
+        if not self.done():
+            self._callbacks.start()
+        super().add_done_callback(partial(_run_callback, self._callbacks, fn))
+
+
+def _run_callback(callbacks: CallbackThread, fn: Callable[[Future[T]], object], future: Future[T]) -> None:
+    if in_loop_thread():
+        callbacks.put(fn, future)
+    else:
+        fn(future)
 
 
 # Producer
@@ -157,11 +180,12 @@ class Producer:
     def _connect(self) -> tuple[Portal, AsyncProducer, ThreadSubmitter]:
         if self._closed:
             raise ConnectionLost(1000, "the producer was closed")
+        portal = Portal()
         if self._process == current_process():
-            portal, producer = start_client(self._create, name=self._name)
+            producer = portal.start(partial(self._create, name=self._name))
         else:
-            portal, producer = start_client(self._create, name=None, deduplication_expiry="close")
-        exit_flusher.get().handle_sigterm_or_warn()  # The portal's thread cannot set signal handlers.
+            producer = portal.start(partial(self._create, name=None, deduplication_expiry="close"))
+        exit_flusher.get().handle_sigterm_or_warn()  # The loop's thread cannot set signal handlers.
         return portal, producer, portal.call(ThreadSubmitter, producer, portal.run)
 
     @property
@@ -179,20 +203,36 @@ class Producer:
     def _wait(self, future: Future[T]) -> T:
         # An interrupt in a blocking `result()` could leave a lock held that the event loop needs.
         finished: SimpleQueue[Future[T]] = SimpleQueue()
-        future.add_done_callback(finished.put)
+        Future.add_done_callback(future, finished.put)  # Not behind the application's callbacks.
         try:
             return finished.get().result()
         except (QuotaExceeded, DiskFull):
             self._submitter.buffer.mark_rejection_reported()
             raise
 
+    @contextmanager
+    def _finishing_callbacks(self) -> Iterator[None]:
+        """After the block, wait for the callbacks of the futures that it has completed or failed."""
+        try:
+            yield
+        except Exception:
+            self._wait_for_callbacks()
+            raise
+        self._wait_for_callbacks()
+
+    def _wait_for_callbacks(self) -> None:
+        if not self._portal.callbacks.wait(CALLBACK_WAIT_SECONDS):
+            logger.warning("The callbacks of producer %s are still running", self._producer.name)
+
     def _close(self, cleanup: Callable[[], Awaitable[None]]) -> None:
-        if self._client.existing():
-            self._portal.require_application_thread()
+        require_application_thread()
+        if self._client.existing() and self._portal.callbacks.is_current:
+            raise RuntimeError("A producer cannot be closed from one of its own callbacks.")
         self._closed = True
         try:
             if self._client.existing():
-                self._portal.close(cleanup)
+                with self._finishing_callbacks():
+                    self._portal.close(cleanup)
         finally:
             exit_flusher.get().update_signal_handler()
 
@@ -282,8 +322,10 @@ class Producer:
 
         Returns:
             A future that resolves to the message id, or fails with the server's error or `SendTimeout`.
+                Its callbacks run in order, in a thread of this producer. They may block or use any client.
+                `flush` and `close` wait up to a minute for them.
         """
-        submitter = self._submitter
+        portal, _, submitter = self._client.get()
         entry = make_entry(
             submitter.buffer.limits,
             self._serializer,
@@ -297,7 +339,7 @@ class Producer:
         )
         if sequence is not None and self._process != current_process():
             require_no_inherited_sequence(self._name, [entry])
-        future: Future[MessageId] = LightFuture()
+        future: Future[MessageId] = LightFuture(portal.callbacks)
         submitter.add((entry,), future, transaction)
         return future
 
@@ -331,11 +373,11 @@ class Producer:
         Returns:
             One future that resolves to all message ids, or fails with the first error.
         """
-        submitter = self._submitter
+        portal, _, submitter = self._client.get()
         entries = make_entries(submitter.buffer.limits, self._serializer, messages)
         if self._process != current_process():
             require_no_inherited_sequence(self._name, entries)
-        future: Future[list[MessageId]] = LightFuture()
+        future: Future[list[MessageId]] = LightFuture(portal.callbacks)
         results = BatchResults(entries, future)
         if entries:
             submitter.add(entries, results, transaction)
@@ -352,7 +394,8 @@ class Producer:
             ScalableError: The producer has failed, for example with `TopicDeleted`.
         """
         if self._client.existing():
-            self._portal.run(self._producer.flush, timeout_seconds)
+            with self._finishing_callbacks():
+                self._portal.run(self._producer.flush, timeout_seconds)
 
     def close(self, timeout_seconds: float = 60.0) -> None:
         """Flush pending messages and disconnect.

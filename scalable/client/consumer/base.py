@@ -118,7 +118,11 @@ InitialPosition = Literal["earliest", "latest"] | datetime | int | Checkpoint
 
 
 class BaseConsumer(ABC, Generic[MessageT]):
-    """Base class of the asyncio consumers. Subclasses fetch messages in background tasks."""
+    """Base class of the asyncio consumers. Subclasses fetch messages in background tasks.
+
+    Only the consumer's own tasks may drop buffered messages or stop it, never a plain callback of the event
+    loop. A blocking consumer observes those tasks to withdraw its offer in time.
+    """
 
     def __init__(
         self,

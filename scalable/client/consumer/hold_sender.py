@@ -18,6 +18,7 @@ from scalable.client.connection import (
     ServiceAddress,
     error_from_frame,
     open_connection,
+    race,
     run_with_retries,
 )
 from scalable.client.consumer.base import FRAME_RANGES, Membership, group_ranges
@@ -106,6 +107,7 @@ class HoldSender:
         self._requests: deque[PendingHold | Redeliver] = deque()
         self._unsent: dict[str, PendingHold] = {}
         self._watched: dict[str, tuple[float, Callable[[bool], None]]] = {}
+        self._callbacks: asyncio.Queue[Callable[[], None]] = asyncio.Queue()
         self._wake = asyncio.Event()
         self._backoff = Backoff()
         self._task: asyncio.Task[None] | None = None
@@ -135,10 +137,13 @@ class HoldSender:
             await asyncio.wait([self._task])
 
     def call_soon(self, callback: Callable[[], None]) -> None:
-        """Schedule a callback from any thread, unless the consumer's event loop has closed."""
-        if self._task is not None:
-            with suppress(RuntimeError):
-                self._task.get_loop().call_soon_threadsafe(callback)
+        """Schedule a callback from any thread, unless the consumer has stopped.
+
+        It runs in a task, where it may change the consumer's messages (see `BaseConsumer`).
+        """
+        if self._task is not None and self._failure is None:
+            with suppress(RuntimeError):  # The loop is closed.
+                self._task.get_loop().call_soon_threadsafe(self._callbacks.put_nowait, callback)
 
     def next_hold(self, work: TransactionWork) -> PendingHold:
         """Return the transaction's unsent request, to which the caller adds messages."""
@@ -172,14 +177,21 @@ class HoldSender:
         self._watched.pop(transaction_id, None)
 
     async def _run(self) -> None:
-        await self._wake.wait()
         try:
-            label = f"consumer {self._membership.consumer}"
-            await run_with_retries(self._session, backoff=self._backoff, label=label)
+            await race(self._run_sessions(), self._run_callbacks())
         except TopicNotFound:
             self._on_failure(TopicDeleted(topic=str(self._membership.topic)))
         except Exception as error:
             self._on_failure(error)
+
+    async def _run_callbacks(self) -> None:
+        while True:
+            (await self._callbacks.get())()
+
+    async def _run_sessions(self) -> None:
+        await self._wake.wait()
+        label = f"consumer {self._membership.consumer}"
+        await run_with_retries(self._session, backoff=self._backoff, label=label)
 
     async def _session(self) -> None:
         member = self._membership

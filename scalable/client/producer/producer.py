@@ -647,7 +647,7 @@ class ThreadSubmitter:
             return
         producer, started_at = self._producer, monotonic()
         if threading.get_ident() == self._loop_thread:
-            raise RuntimeError("A blocking client cannot be called from one of its own callbacks.")
+            raise RuntimeError("A blocking client cannot be called from the SDK's event loop.")
         if producer._closing:
             raise ConnectionLost(1000, "the producer was closed")
         with self._lock:

@@ -14,6 +14,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import NamedTuple
 
+from scalable.client.callbacks import wait_for_callbacks
 from scalable.client.connection import logger
 from scalable.client.fork import PerProcess
 
@@ -21,7 +22,7 @@ FLUSH_SECONDS = 10.0
 """The time for flushing after an exception, a cancellation or a signal, and at exit."""
 POLL_INTERVAL_SECONDS = 0.01
 TERMINATION_SECONDS = 1.0
-PORTAL_THREAD_NAME = "scalable-client"
+LOOP_THREAD_NAME = "scalable-client"
 
 
 class OpenProducer(NamedTuple):
@@ -61,7 +62,7 @@ class ExitFlusher:
             if celery_signals := sys.modules.get("celery.signals"):
                 celery_signals.worker_process_shutdown.connect(_flush_at_exit)
         # A blocking producer does this in its caller's thread.
-        if threading.current_thread().name != PORTAL_THREAD_NAME:
+        if threading.current_thread().name != LOOP_THREAD_NAME:
             self.handle_sigterm_or_warn()
 
     def handle_sigterm_or_warn(self) -> None:
@@ -94,6 +95,7 @@ class ExitFlusher:
                     producer.loop.call_soon_threadsafe(producer.send_now)
             for producer in producers:
                 _wait_for_receipts(producer, started_at)
+            wait_for_callbacks(started_at + FLUSH_SECONDS)
         finally:
             for producer in producers:
                 if count := producer.count_pending(started_at):

@@ -25,7 +25,7 @@ _acting_for: ContextVar[object] = ContextVar("acting_for", default=None)
 def acting_for(caller: object) -> Iterator[None]:
     """Make `current_caller` return `caller` in the block.
 
-    A blocking client runs its calls on its own event loop, which would hide the application's thread.
+    A blocking client runs its calls in a background thread, which would hide the application's thread.
     """
     token = _acting_for.set(caller)
     try:
@@ -76,7 +76,7 @@ AnyFuture = asyncio.Future[Any] | Future[Any]
 
 
 class TransactionWork:
-    """One process's part of a transaction. It is thread-safe, because each blocking client has its own loop.
+    """One process's part of a transaction. Any thread or event loop may use it.
 
     Attributes:
         is_joined: Whether the transaction began elsewhere, so that other processes may have sent in it.
@@ -116,7 +116,11 @@ class TransactionWork:
         with self._lock:
             self.require_open()
             self._pending += 1
-        future.add_done_callback(self._record_result)
+        if isinstance(future, Future):
+            # A producer's future would queue the call behind the application's callbacks, which may block.
+            Future.add_done_callback(future, self._record_result)
+        else:
+            future.add_done_callback(self._record_result)
 
     def on_flush(self, callback: Callable[[], object]) -> None:
         """Register a thread-safe function that sends buffered work at once."""

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import logging
 import subprocess
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from queue import SimpleQueue
 
 import pytest
@@ -18,6 +20,7 @@ from scalable.client import (
     KeySharedConsumer,
     Producer,
     StreamConsumer,
+    TransactionClient,
 )
 from scalable.domain.errors import CheckpointSuperseded, MessageTooLarge, TopicDeleted, TopicNotFound
 from tests.support.client.topic_reader import stored_records
@@ -103,11 +106,15 @@ def test_closed_consumer_raises_and_can_be_closed_again(live_node: LiveNode, top
         consumer.receive(timeout_seconds=60)
 
 
+def loop_threads() -> list[threading.Thread]:
+    return [thread for thread in threading.enumerate() if thread.name == "scalable-client"]
+
+
 def test_failed_start_leaks_no_thread(live_node: LiveNode) -> None:
-    before = set(threading.enumerate())
+    before = set(loop_threads())
     with pytest.raises(TopicNotFound):
         Producer(live_node.url, "topic://public/default/none", live_node.admin_token)
-    assert "scalable-client" not in {thread.name for thread in set(threading.enumerate()) - before}
+    assert set(loop_threads()) <= before
 
 
 def test_close_unblocks_receive_in_another_thread(live_node: LiveNode, topic: str) -> None:
@@ -160,3 +167,63 @@ def test_failed_producer_says_that_it_has_stopped(live_node: LiveNode, admin: Ad
     wait_until(lambda: producer.stopped)
     with pytest.raises(TopicDeleted):
         producer.close()
+
+
+def test_clients_share_one_thread_and_outlive_each_other(live_node: LiveNode, topic: str) -> None:
+    url, token, before = live_node.url, live_node.admin_token, set(loop_threads())
+    with StreamConsumer(url, topic, "s", token) as consumer:
+        with Producer(url, topic, token) as first:
+            second = Producer(url, topic, token)
+            assert len(set(loop_threads()) - before) <= 1
+            first.send("key", b"first")
+        with second:
+            second.send("key", b"second")
+        assert [consumer.receive(60).value for _ in range(2)] == [b"first", b"second"]
+
+
+def test_blocked_callback_stalls_no_client(live_node: LiveNode, topic: str) -> None:
+    url, token = live_node.url, live_node.admin_token
+    may_return, finished = threading.Event(), threading.Event()
+
+    def forward(_: object) -> None:
+        other.send("key", b"forwarded")
+        may_return.wait(60)
+        finished.set()
+
+    with (
+        StreamConsumer(url, topic, "s", token) as consumer,
+        TransactionClient(url, token) as transactions,
+        Producer(url, topic, token) as other,
+        Producer(url, topic, token, limits=BatchLimits(linger_seconds=3600)) as producer,
+    ):
+        producer.submit("key", b"first").add_done_callback(forward)
+        producer.send_batch([("key", b"second")])
+        assert {consumer.receive(60).value for _ in range(3)} == {b"first", b"second", b"forwarded"}
+        with transactions.transaction() as transaction:
+            producer.submit("key", b"third", transaction=transaction)
+        assert consumer.receive(60).value == b"third"
+        assert not finished.is_set()
+        may_return.set()
+        producer.flush()
+        assert finished.is_set()
+
+
+def test_log_handler_can_use_a_producer(live_node: LiveNode, admin: Admin, topic: str) -> None:
+    class Shipper(logging.Handler):
+        def emit(self, record: logging.LogRecord) -> None:
+            if doomed_topic in record.getMessage():
+                shipped.put(producer.send("log", record.getMessage()))
+
+    shipped: SimpleQueue[object] = SimpleQueue()
+    doomed_topic, handler, logger = f"{topic}-doomed", Shipper(), logging.getLogger("scalable.client")
+    admin.create_topic(doomed_topic)
+    with Producer(live_node.url, topic, live_node.admin_token) as producer:
+        doomed = Producer(live_node.url, doomed_topic, live_node.admin_token)
+        logger.addHandler(handler)
+        try:
+            admin.delete_topic(doomed_topic, force=True)
+            shipped.get(timeout=60)
+        finally:
+            logger.removeHandler(handler)
+            with suppress(TopicDeleted):
+                doomed.close()

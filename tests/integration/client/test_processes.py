@@ -125,6 +125,15 @@ def test_missing_sigterm_handler_is_reported_once(live_node: LiveNode, topic: st
     assert result.stderr.count("install_sigterm_handler()") == 1
 
 
+def test_exit_waits_for_callbacks(live_node: LiveNode, admin: Admin, topic: str) -> None:
+    script = (
+        "other = Producer(**lingering); "
+        "Producer(**lingering).submit('k', 'v').add_done_callback(lambda _: other.submit('k', 'forwarded'))"
+    )
+    assert run(script, live_node, topic).stderr == ""
+    assert [record.value for record in stored_records(admin, topic)] == [b"v", b"forwarded"]
+
+
 def test_exit_reports_messages_that_cannot_be_flushed(live_node: LiveNode, topic: str) -> None:
     script = "loop = asyncio.new_event_loop(); loop.run_until_complete(unclosed()); loop.close()"
     assert f"{topic} has 1 unconfirmed" in run(script, live_node, topic).stderr
