@@ -40,6 +40,9 @@ MAX_KEY_RECORDS = 4_000
 MAX_KEY_BATCH_BYTES = 1024 * 1024
 BATCH_COST_RECORDS = 20
 """The fixed cost of sampling a batch, in records."""
+MAX_WAITING_BATCHES = 32
+MAX_WAITING_BYTES = 64 * 1024
+"""Small batches are sampled together and later, so that this does not delay the delivery of each one."""
 
 
 class HotKeySampler:
@@ -300,6 +303,8 @@ class Sampler:
         """Discard everything known about topics and segments."""
         self.traffic.counts.clear()
         self._counts: dict[int, dict[int, SegmentCounts]] = {}
+        self._waiting: list[tuple[SegmentCounts, Publish, BatchHeader]] = []
+        self._waiting_bytes = 0
         self._topics: dict[int, SampledTopic] = {}
         self._topics_by_policy: dict[str, set[int]] = {}
         self._changed: set[int] = set()
@@ -316,6 +321,14 @@ class Sampler:
             traffic.bytes_in += len(publish.batch)
         if topic.tenant != SYSTEM_TENANT:
             counts = self._get_counts(incarnation, publish.segment_id)
+            self._waiting.append((counts, publish, header))
+            self._waiting_bytes += len(publish.batch)
+            if len(self._waiting) >= MAX_WAITING_BATCHES or self._waiting_bytes >= MAX_WAITING_BYTES:
+                self._count_waiting()
+
+    def _count_waiting(self) -> None:
+        waiting, self._waiting, self._waiting_bytes = self._waiting, [], 0
+        for counts, publish, header in waiting:
             span = (header.hash_min, header.hash_max)
             counts.add_in(header.count, len(publish.batch), parts=publish.parts, span=span)
             if publish.transaction_id is None:  # Hot keys are shown to users, and these may be aborted.
@@ -357,6 +370,7 @@ class Sampler:
 
     def take(self, publisher: SamplePublisher) -> bool:
         """Queue the samples that are due. Return whether a message was queued."""
+        self._count_waiting()
         now_ms = self._clock_ms()
         due = [tracked for tracked in self._topics.values() if tracked.due_ms <= now_ms]
         if not due and not self._new and now_ms < self._idle_due_ms:

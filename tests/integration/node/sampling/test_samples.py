@@ -86,8 +86,9 @@ async def test_node_publishes_numbered_busy_and_idle_samples(
     async with socket(live_node, PATH, producer="p") as peer:
         await peer.expect(Welcome)
         sent_ms = now_ms()
-        await peer.send(Publish(1, 0, False, batch(keys), count_parts(LOW, hashes)))
-        await peer.expect(Receipt)
+        for request_id in (1, 2):  # The node counts after the receipt, but before that of the duplicate.
+            await peer.send(Publish(request_id, 0, False, batch(keys), count_parts(LOW, hashes)))
+            await peer.expect(Receipt)
         stored_ms = now_ms()
     first, second, busy, idle = await wait_for_samples(topic.incarnation, until=4)
     assert {first["segmentId"], second["segmentId"]} == {0, 1}
