@@ -36,6 +36,8 @@ class PacedTransport:
         self.raw = transport
         self.write = transport.write  # Avoid `__getattr__` on the hot path.
         self.resumed_at = loop.time()
+        self.opaque_bytes = 0
+        """How many of the next bytes the callback only has to copy. They do not count towards a slice."""
         self._loop, self._on_data, self._close_timeout_seconds = loop, on_data, close_timeout_seconds
         self._buffer = bytearray()
         self._is_paused = self._is_raw_paused = False
@@ -50,21 +52,19 @@ class PacedTransport:
         return self._is_paused
 
     def receive(self, data: bytes) -> None:
-        if self._buffer or self._is_paused or len(data) > SLICE_BYTES:
+        if self._buffer or self._is_paused or len(data) > self.opaque_bytes + SLICE_BYTES:
             self._buffer += data
             if self._next_read is None:
                 self._read()
         else:
             self._on_data(data)
 
-    def hold(self) -> None:
-        """Pause parsing until `resume_reading`, but keep reading so that a disconnect is detected."""
-        self._is_paused = True
-
     def pause_reading(self) -> None:
-        """Pause both parsing and reading from the network."""
+        """Pause parsing. Reading from the network stops only when more data arrives.
+
+        Uvicorn pauses after every WebSocket message, which would otherwise cost two system calls each time.
+        """
         self._is_paused = True
-        self._pause_raw()
 
     def resume_reading(self) -> None:
         self._is_paused = False
@@ -108,8 +108,8 @@ class PacedTransport:
             if self.raw.is_closing():
                 self._buffer.clear()
                 return
-            piece = bytes(self._buffer[:SLICE_BYTES])
-            del self._buffer[:SLICE_BYTES]
+            piece = bytes(memoryview(self._buffer)[: self.opaque_bytes + SLICE_BYTES])
+            del self._buffer[: len(piece)]
             self._on_data(piece)
             if self._loop.time() >= ends_at:
                 break

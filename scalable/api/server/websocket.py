@@ -24,6 +24,9 @@ FRAGMENTS_MAX = 4_096
 CONTROLS_PER_SECOND_MAX = 256
 """The rate limit for pings and pongs together."""
 
+EXTENDED_LENGTH_BYTES = {126: 2, 127: 8}
+MASK_BYTES = 4
+
 RESET_EXTENSION = "scalable.reset"
 """The ASGI scope extension that lets a consumer reset its connection."""
 WATCH_SENDING_EXTENSION = "scalable.watch_sending"
@@ -36,6 +39,7 @@ class BoundedSocket(WebSocketsSansIOProtocol):
     _paced: PacedTransport
     _message_timer: asyncio.TimerHandle | None = None
     _pong = b""
+    _partial_header = b""
     _message_bytes = 0
     _message_since = 0.0
     _controls = 0
@@ -140,12 +144,15 @@ class BoundedSocket(WebSocketsSansIOProtocol):
             self.transport.write(b"".join(self.conn.data_to_send()))
             self.transport.close()
         elif not self.close_sent:
-            self._paced.hold()
+            self._paced.pause_reading()
             extensions = cast("dict[str, Any]", self.scope["extensions"])
             extensions[RESET_EXTENSION] = self._paced.reset
             extensions[WATCH_SENDING_EXTENSION] = self._paced.watch_sending
 
     def _parse(self, data: bytes) -> None:
+        self._partial_header, self._paced.opaque_bytes = skip_frames(
+            self._partial_header + data, self._paced.opaque_bytes
+        )
         super().data_received(data)
         if self.frames or self.conn.reader.buffer:
             self._message_bytes += len(data)
@@ -189,6 +196,22 @@ class BoundedSocket(WebSocketsSansIOProtocol):
     def _fail(self, code: CloseCode, reason: str) -> None:
         self.conn.fail(code, reason)
         self.handle_parser_exception()
+
+
+def skip_frames(data: bytes, position: int) -> tuple[bytes, int]:
+    """Follow the frame lengths from the header at `position` to the end of `data` (RFC 6455, section 5.2).
+
+    Return the start of a header whose length has yet to arrive, and the missing bytes of the last frame.
+    """
+    while position + 2 <= len(data):
+        is_masked, size_bytes = divmod(data[position + 1], 128)
+        end = position + 2 + EXTENDED_LENGTH_BYTES.get(size_bytes, 0)
+        if end > len(data):
+            break
+        if size_bytes in EXTENDED_LENGTH_BYTES:
+            size_bytes = int.from_bytes(data[position + 2 : end], "big")
+        position = end + MASK_BYTES * is_masked + size_bytes
+    return data[position:], max(0, position - len(data))
 
 
 def _is_utf8(pieces: list[bytes]) -> bool:

@@ -2,12 +2,16 @@
 
 import asyncio
 from collections.abc import Callable
+from itertools import accumulate
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from websockets.frames import Frame, Opcode
 
 from scalable.api.server.transport import SLICE_BYTES, PacedTransport
+from scalable.api.server.websocket import skip_frames
+from tests.support.waiting import eventually
 from tests.support.ws.server import Network
 
 
@@ -22,7 +26,7 @@ def paced(
 
 ACTIONS = st.one_of(
     st.integers(0, 5 * SLICE_BYTES),  # The number of bytes received.
-    st.sampled_from(["pause", "hold", "resume", "turn"]),
+    st.sampled_from(["pause", "resume", "turn"]),
 )
 
 
@@ -52,9 +56,7 @@ async def play(actions: list[int | str], pause_each: int) -> None:
         elif action == "turn":
             await asyncio.sleep(0)
         else:
-            {"pause": transport.pause_reading, "hold": transport.hold, "resume": transport.resume_reading}[
-                action
-            ]()
+            {"pause": transport.pause_reading, "resume": transport.resume_reading}[action]()
     while taken != sent or transport.is_paused:
         transport.resume_reading()
         await asyncio.sleep(0)
@@ -81,6 +83,38 @@ async def test_other_tasks_run_between_slices() -> None:
     assert network.is_read
 
 
+async def test_paused_connection_reads_once_more() -> None:
+    taken: list[bytes] = []
+    transport, network = paced(taken.append)
+    transport.pause_reading()
+    transport.receive(b"early")
+    assert (taken, network.is_read) == ([], False)
+
+
+async def test_rest_of_a_frame_is_not_sliced() -> None:
+    sizes: list[int] = []
+
+    def take(data: bytes) -> None:
+        sizes.append(len(data))
+        transport.opaque_bytes = 0
+
+    transport, _ = paced(take)
+    transport.opaque_bytes = 100_000
+    transport.receive(bytes(100_000 + 2 * SLICE_BYTES))
+    await eventually(lambda: len(sizes) == 2)
+    assert sizes == [100_000 + SLICE_BYTES, SLICE_BYTES]
+
+
+@pytest.mark.parametrize("piece_bytes", [1, 3, 11, 70_000])
+def test_only_bytes_of_the_current_frame_are_opaque(piece_bytes: int) -> None:
+    frames = [Frame(Opcode.BINARY, b"\xff" * size).serialize(mask=True) for size in (0, 125, 126, 65_536, 0)]
+    data, ends = b"".join(frames), [*accumulate(map(len, frames))]
+    header, missing_bytes = b"", 0
+    for start in range(0, len(data), piece_bytes):
+        header, missing_bytes = skip_frames(header + data[start : start + piece_bytes], missing_bytes)
+        assert header or min(start + piece_bytes, len(data)) + missing_bytes in ends
+
+
 @pytest.mark.parametrize(
     "problem", [OSError(9, "Bad file descriptor"), ValueError("negative file descriptor")]
 )
@@ -100,7 +134,7 @@ async def test_reset_tolerates_closed_socket(problem: Exception) -> None:
 async def test_no_data_is_delivered_after_close() -> None:
     taken: list[bytes] = []
     transport, network = paced(taken.append)
-    transport.hold()
+    transport.pause_reading()
     transport.receive(b"early")
     network.close()
     transport.resume_reading()
