@@ -6,14 +6,14 @@ import random
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from sys import maxsize
 from typing import Any
 
-from cachetools import TTLCache, cached
+from cachetools import TTLCache
 from django.db import connection, transaction
 
 from scalable import events
@@ -205,13 +205,20 @@ def _blocked_by(limits: list[QuotaUsage]) -> list[QuotaLimit]:
 # Admission of appends
 #
 # Measuring on every append would be slow. After a measurement, a node may write a share of the remaining
-# space for a short time. Measurements therefore become more frequent as a limit gets closer.
+# space for a short time. Measurements therefore become more frequent as a limit gets closer. A node renews
+# these allowances in the background, so that the next message of a quiet topic does not wait for one.
 
 ALLOWANCE_SECONDS = 1.0
 MAX_CACHE_ENTRIES = 10_000
 ALLOWANCE_SHARES = 8
 """After measuring, a node may write one of this many shares of the remaining space."""
 ADMISSION_EVICTION_ROUNDS = 2
+RENEWAL_INTERVAL_SECONDS = 0.7 * ALLOWANCE_SECONDS
+RENEWAL_BUDGET_SECONDS = 0.1
+"""A renewal starts no measurement after this time. The other allowances expire."""
+ACTIVE_SECONDS = 30.0
+"""How long after its last append a topic's allowances are renewed."""
+MAX_ACTIVE_TOPICS = 256
 
 rejections = Counter(storage=0, backlog=0, total_storage=0, disk=0)
 """The number of appends that this process rejected, keyed by the limit that was reached."""
@@ -224,10 +231,20 @@ class _Allowance:
 
 _lock = threading.Lock()
 _allowances: TTLCache[Hashable, _Allowance] = TTLCache(MAX_CACHE_ENTRIES, ALLOWANCE_SECONDS)
-_quotas: TTLCache[Hashable, QuotaRecord] = TTLCache(MAX_CACHE_ENTRIES, ALLOWANCE_SECONDS)
-_read_quota = cached(_quotas, lock=_lock)(quota_metadata.read)
+_quotas: TTLCache[int, QuotaRecord] = TTLCache(MAX_CACHE_ENTRIES, ALLOWANCE_SECONDS)
+_active_topics: TTLCache[int, None] = TTLCache(MAX_ACTIVE_TOPICS, ACTIVE_SECONDS)
 
 
+@contextmanager
+def _count_rejection() -> Iterator[None]:
+    try:
+        yield
+    except (QuotaExceeded, DiskFull) as error:
+        rejections[error.quota if isinstance(error, QuotaExceeded) else "disk"] += 1
+        raise
+
+
+@_count_rejection()
 def admit(incarnation: int, batches: Sequence[bytes], *, from_peer: bool = False) -> int:
     """Return how many of the bytes fit within the limits. Raises QuotaExceeded, DiskFull or TopicNotFound.
 
@@ -235,10 +252,11 @@ def admit(incarnation: int, batches: Sequence[bytes], *, from_peer: bool = False
     Only local backlogs reject batches `from_peer`. Otherwise two full installations would block each other.
     """
     size_bytes = sum(map(len, batches))
-    limits = _limits(_read_quota(incarnation), batches, from_peer=from_peer)
+    limits = _limits(_read_quota(incarnation), map(len, batches), from_peer=from_peer)
     return min([_spend(key, size_bytes, measure) for key, measure in limits], default=size_bytes)
 
 
+@_count_rejection()
 def admit_staged(name: TopicName, batches: Sequence[bytes], *, staged_bytes: int) -> None:
     """Like `admit`, for a topic that a migration has filled with `staged_bytes` but not yet created."""
     key = namespace_id(name.tenant, name.namespace)
@@ -258,12 +276,14 @@ def admit_from_memory(incarnation: int, batches: Sequence[bytes]) -> StorageBack
 
     Otherwise return None, and `admit` must decide.
     """
-    size_bytes = sum(map(len, batches))
+    sizes = [*map(len, batches)]
+    size_bytes = sum(sizes)
     with _lock:
-        topic = _quotas.get((incarnation,))
+        _active_topics[incarnation] = None
+        topic = _quotas.get(incarnation)
         if topic is None:
             return None
-        allowances = [_allowances.get(key) or _Allowance(-1) for key, _ in _limits(topic, batches)]
+        allowances = [_allowances.get(key) or _Allowance(-1) for key, _ in _limits(topic, sizes)]
         if any(allowance.remaining_bytes < size_bytes for allowance in allowances):
             return None
         for allowance in allowances:
@@ -276,8 +296,18 @@ def get_backend(incarnation: int) -> StorageBackend:
     return _read_quota(incarnation).storage.backend
 
 
+def _read_quota(incarnation: int) -> QuotaRecord:
+    with _lock:
+        topic = _quotas.get(incarnation)
+    if topic is None:
+        topic = quota_metadata.read(incarnation)
+        with _lock:
+            _quotas[incarnation] = topic
+    return topic
+
+
 def _limits(
-    topic: QuotaRecord, batches: Sequence[bytes], *, from_peer: bool = False
+    topic: QuotaRecord, batch_sizes: Iterable[int], *, from_peer: bool = False
 ) -> Iterator[tuple[Hashable, Callable[[], int]]]:
     """Yield the allowance key of each limit that applies, and a function that measures its free bytes."""
     if topic.quota.limits_topic_size:
@@ -286,7 +316,7 @@ def _limits(
     if (total_bytes := topic.namespace_limit_bytes) is not None:
         yield ("namespace", topic.namespace_id, total_bytes), partial(_namespace_space, topic, total_bytes)
     if disk.is_monitored():
-        for is_large in {len(batch) > disk.TOAST_THRESHOLD_BYTES for batch in batches}:
+        for is_large in {size_bytes > disk.TOAST_THRESHOLD_BYTES for size_bytes in batch_sizes}:
             yield ("disk", is_large), partial(_disk_space, is_large=is_large)
 
 
@@ -295,6 +325,47 @@ def invalidate_allowances() -> None:
     with _lock:
         _quotas.clear()
         _allowances.clear()
+        _active_topics.clear()
+
+
+def has_active_topics() -> bool:
+    with _lock:
+        return bool(_active_topics)
+
+
+def renew_allowances() -> None:
+    """Read the quotas of the topics that recently received messages, and measure before allowances expire.
+
+    This only extends what an append has been granted. At a limit, the next append measures for itself.
+    """
+    with _lock:
+        known = {key: _quotas.get(key) for key in _active_topics}
+    records = quota_metadata.read_many([key for key, topic in known.items() if topic])
+    with _lock:
+        # An entry that has gone meanwhile may have been invalidated by a newer setting.
+        records = [each for each in records if _quotas.get(each.incarnation) is known[each.incarnation]]
+        _quotas.update({topic.incarnation: topic for topic in records})
+    limits = {key: measure for topic in records for key, measure in _limits(topic, (0, maxsize))}
+    deadline = time.monotonic() + RENEWAL_BUDGET_SECONDS
+    for key, measure in limits.items():
+        _renew(key, measure)
+        if time.monotonic() >= deadline:
+            return
+
+
+def _renew(key: Hashable, measure: Callable[[], int]) -> None:
+    with _lock:
+        allowance = _allowances.get(key)
+        if allowance is None or (before_bytes := allowance.remaining_bytes) <= 0:
+            return
+    try:
+        free_bytes = measure()
+    except (QuotaExceeded, DiskFull, TopicNotFound):
+        free_bytes = 0
+    with _lock:
+        if _allowances.get(key) is allowance:
+            spent_bytes = before_bytes - allowance.remaining_bytes  # The measurement may have missed these.
+            _allowances[key] = _Allowance(free_bytes // ALLOWANCE_SHARES - spent_bytes)
 
 
 def _spend(key: Hashable, size_bytes: int, measure: Callable[[], int]) -> int:
@@ -333,7 +404,6 @@ def _namespace_space(topic: QuotaRecord, limit_bytes: int) -> int:
 
 def _require_space(resource: str, limit: QuotaUsage) -> None:
     if limit.is_reached:
-        rejections[limit.quota] += 1
         raise QuotaExceeded(
             resource=resource, quota=limit.quota, used_bytes=limit.used_bytes, limit_bytes=limit.limit_bytes
         )
@@ -344,7 +414,6 @@ def _disk_space(*, is_large: bool) -> int:
     space = disk.measure()
     available_bytes = space.available_bytes(heap=not is_large, toast=is_large)
     if not available_bytes:
-        rejections["disk"] += 1
         raise DiskFull
     return min(available_bytes, 2 * space.max_wal_bytes)  # Check again before the WAL can fill its reserve.
 

@@ -1,0 +1,120 @@
+"""A node admits appends from recent measurements, and renews them in the background."""
+
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from cachetools import TTLCache
+
+from scalable.domain.errors import DiskFull, QuotaExceeded
+from scalable.domain.quotas import DiskSpace
+from scalable.metadata import quotas as quota_metadata
+from scalable.metadata.topics import TopicRecord
+from scalable.models import Topic
+from scalable.services import quotas
+from scalable.storage.postgres import disk
+from tests.support.services.quotas import BATCH_BYTES, batch, limit
+from tests.support.topology import append, make_topic
+
+pytestmark = pytest.mark.django_db(transaction=True)
+BATCHES = [batch(0)]
+Wait = Callable[[float], None]
+
+
+@pytest.fixture
+def wait(monkeypatch: pytest.MonkeyPatch) -> Wait:
+    """A function that advances the otherwise stopped clock of the measurements."""
+    clock = SimpleNamespace(seconds=0.0)
+    for name in ("_quotas", "_allowances", "_active_topics"):
+        cache = getattr(quotas, name)
+        monkeypatch.setattr(quotas, name, TTLCache(cache.maxsize, cache.ttl, lambda: clock.seconds))
+    monkeypatch.setattr(quotas, "RENEWAL_BUDGET_SECONDS", 3_600)
+    return lambda seconds: setattr(clock, "seconds", clock.seconds + seconds)
+
+
+@pytest.fixture
+def topic(wait: Wait) -> TopicRecord:
+    created = make_topic("limited", segments=1)
+    limit(storageBytes=40 * BATCH_BYTES)
+    return created
+
+
+def is_admitted(topic: TopicRecord) -> bool:
+    return quotas.admit_from_memory(topic.incarnation, BATCHES) is not None
+
+
+def admit_first(topic: TopicRecord) -> None:
+    assert not is_admitted(topic)
+    quotas.admit(topic.incarnation, BATCHES)
+
+
+def test_measurement_lasts_only_while_it_is_renewed(topic: TopicRecord, wait: Wait) -> None:
+    admit_first(topic)
+    for _ in range(5):
+        wait(quotas.RENEWAL_INTERVAL_SECONDS)
+        quotas.renew_allowances()
+    assert is_admitted(topic)
+    wait(quotas.ALLOWANCE_SECONDS)
+    assert not is_admitted(topic)
+    wait(quotas.ACTIVE_SECONDS)
+    assert not quotas.has_active_topics()
+
+
+def test_renewal_finds_a_topic_that_another_node_has_filled(topic: TopicRecord) -> None:
+    admit_first(topic)
+    append(topic, 0, "x" * 40 * BATCH_BYTES)
+    before = quotas.rejections.copy()
+    quotas.renew_allowances()
+    assert (is_admitted(topic), quotas.rejections) == (False, before)
+    with pytest.raises(QuotaExceeded):
+        quotas.admit(topic.incarnation, BATCHES)
+
+
+def test_renewal_finds_a_limit_that_another_node_has_lowered(topic: TopicRecord) -> None:
+    admit_first(topic)
+    Topic.objects.filter(pk=topic.incarnation).update(quota={"storage_bytes": 1})
+    quotas.renew_allowances()
+    assert not is_admitted(topic)
+
+
+def test_renewal_finds_a_full_disk(topic: TopicRecord, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(disk, "is_monitored", lambda: True)
+    monkeypatch.setattr(disk, "limit_wal", lambda: None)
+    monkeypatch.setattr(disk, "measure", lambda: DiskSpace(10**12, 0, 10**9))
+    admit_first(topic)
+    assert is_admitted(topic)
+    monkeypatch.setattr(disk, "measure", lambda: DiskSpace(0, 0, 10**9))
+    quotas.renew_allowances()
+    assert not is_admitted(topic)
+    with pytest.raises(DiskFull):
+        quotas.admit(topic.incarnation, BATCHES)
+
+
+def test_appends_during_a_renewal_count_against_it(
+    topic: TopicRecord, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def measure_slowly(*args: Any, **kwargs: Any) -> quotas.TopicUsage:
+        assert [is_admitted(topic) for _ in range(3)] == [True] * 3
+        return quotas.TopicUsage(0, {})
+
+    admit_first(topic)
+    monkeypatch.setattr(quotas, "measure_topic", measure_slowly)
+    quotas.renew_allowances()
+    assert [is_admitted(topic) for _ in range(3)] == [True, True, False]
+
+
+def test_renewal_does_not_undo_a_new_setting(topic: TopicRecord, monkeypatch: pytest.MonkeyPatch) -> None:
+    def read_slowly(incarnations: list[int]) -> list[quota_metadata.QuotaRecord]:
+        records = read_many(incarnations)
+        monkeypatch.setattr(quota_metadata, "read_many", read_many)
+        limit(storageBytes=1)
+        return records
+
+    read_many = quota_metadata.read_many
+    admit_first(topic)
+    append(topic, 0, "message")
+    monkeypatch.setattr(quota_metadata, "read_many", read_slowly)
+    quotas.renew_allowances()
+    with pytest.raises(QuotaExceeded):
+        quotas.admit(topic.incarnation, BATCHES)
