@@ -21,6 +21,7 @@ SQL_FILES = (
     _PACKAGE / "storage/postgres/sql/log.sql",
     _PACKAGE / "storage/postgres/sql/deduplication.sql",
     _PACKAGE / "storage/postgres/sql/append.sql",
+    _PACKAGE / "storage/postgres/sql/optimistic.sql",
     _PACKAGE / "storage/postgres/sql/cursors.sql",
     _PACKAGE / "storage/postgres/sql/queue.sql",
     _PACKAGE / "storage/postgres/sql/trim.sql",

@@ -1,8 +1,8 @@
 """Group commit: store the waiting batches of all producers, segments and topics with one statement.
 
 A lane runs one statement at a time. Requests that arrive meanwhile form its next group, so groups grow with
-the load and an idle node adds no delay. Work that may have to wait uses separate lanes. See
-docs/design/group-commit.md.
+the load and an idle node adds no delay. The main lane runs on the event loop. Work that may have to wait uses
+separate lanes and service threads. See docs/design/group-commit.md.
 """
 
 import asyncio
@@ -17,6 +17,7 @@ from math import inf
 from time import monotonic
 from typing import NamedTuple
 
+import psycopg
 from django.conf import settings
 from django.db import DEFAULT_DB_ALIAS, OperationalError, connection
 from prometheus_client import Counter, Histogram
@@ -25,11 +26,14 @@ from scalable.domain.errors import TooManyRequests, Unavailable
 from scalable.domain.names import TopicName
 from scalable.metadata.engine.deadlines import SHORT_STATEMENT_SECONDS
 from scalable.node import pubsub
+from scalable.node.database import LoopConnection
 from scalable.node.executor import RETRY_AFTER_SECONDS, Call
 from scalable.node.notifier import notifier, segment_key
 from scalable.node.tail_cache import tail_cache
 from scalable.services import quotas
 from scalable.services.messages import appends
+from scalable.storage.postgres.appends import Refusal
+from scalable.storage.postgres.optimistic import OptimisticAppends
 from scalable.storage.pulsar.payloads import upload_async
 from scalable.storage.types import AppendRequest, AppendResult, LockWait, LogLocked, StoredBatch
 
@@ -125,12 +129,40 @@ class Appender:
         self._lanes: dict[LaneKey, Lane] = {}
         self._uploads: dict[PendingAppend, asyncio.Task[None]] = {}
         self._loop: asyncio.AbstractEventLoop | None = None
+        self._direct: tuple[LoopConnection, OptimisticAppends] | None = None
+        self._cannot_connect = False
         self.validation_turn = asyncio.Lock()
         """Lets one socket at a time validate a large batch, so that they cannot fill one loop iteration."""
 
     @property
     def is_started(self) -> bool:
         return self._loop is not None
+
+    @property
+    def is_connected(self) -> bool:
+        return self._direct is not None
+
+    async def connect(self, timeline: int) -> None:
+        """Give the main lane its own connection until that fails. Without one, it uses a service thread."""
+        try:
+            database = await LoopConnection.open(timeline)
+        except psycopg.Error as error:
+            if not self._cannot_connect:
+                logger.warning(
+                    "Could not open the connection for appends. Using the pool meanwhile: %s", error
+                )
+            self._cannot_connect = True
+            return
+        self._direct, self._cannot_connect = (database, OptimisticAppends(database.call)), False
+        try:
+            await database.wait_closed()
+        finally:
+            self._direct = None
+            database.close()
+
+    async def renew_allowances(self) -> None:
+        if quotas.has_active_topics():
+            await self._call(quotas.renew_allowances)
 
     def start(self) -> None:
         """Accept requests from other threads too."""
@@ -226,6 +258,8 @@ class Appender:
                 return await self._call(appends.explain, [each.rejection for each in group if each.rejection])
             GROUP_BATCHES.observe(sum([len(request.batches) for request in requests]))
             with GROUP_SECONDS.time():
+                if key == MAIN_LANE and self._direct and self._direct[0].check():
+                    return await self._direct[1].append_group(requests)
                 if key.unmeasured is None:
                     return await self._call(appends.append_group, requests, wait=key.wait)
                 return await self._call(
@@ -240,6 +274,8 @@ class Appender:
                 pending.finish(outcome)
             elif isinstance(outcome, LogLocked):
                 self._wait_for_lock(pending)
+            elif isinstance(outcome, Refusal):  # Nothing was stored, so a service thread can start again.
+                self._enqueue(LOCK_LANE, pending)
             elif isinstance(outcome, appends.AdmissionDeferred):
                 self._enqueue(key, pending)
             elif isinstance(outcome, appends.Unexplained):

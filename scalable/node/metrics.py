@@ -37,6 +37,7 @@ from scalable.services.stats.metrics import (
     Totals,
     read_metrics,
 )
+from scalable.storage.postgres import optimistic
 
 logger = logging.getLogger(__name__)
 
@@ -252,7 +253,12 @@ class NodeCollector(Collector):
         yield from _gauges()
         yield from cluster_metrics.node_storage_metrics()
         yield from cluster_metrics.node_transaction_metrics()
-        for metric in (appender.GROUP_BATCHES, appender.GROUP_SECONDS, appender.LOCK_WAITS):
+        for metric in (
+            appender.GROUP_BATCHES,
+            appender.GROUP_SECONDS,
+            appender.LOCK_WAITS,
+            optimistic.GROUPS,
+        ):
             yield from metric.collect()
         totals = sampler.totals
         for name, text, value in (

@@ -20,7 +20,7 @@ from scalable.node.executor import ServiceExecutor
 from scalable.node.leader import SessionTracker
 from scalable.node.sampling import FINISH_SECONDS, SamplePublisher, sampler
 from scalable.node.tail_cache import tail_cache
-from scalable.services import cluster, timelines
+from scalable.services import cluster, quotas, timelines
 from scalable.services.controller import sessions as session_service
 from scalable.services.subscriptions import reconcile
 from scalable.storage.pulsar.payloads import close_transfers
@@ -111,6 +111,10 @@ class Node:
             self._start_topic_tasks(self._sample_publisher)
 
     def _start_topic_tasks(self, publisher: SamplePublisher) -> None:
+        self._start_task("append_connection", partial(self.appender.connect, self.timeline))
+        self._start_task(
+            "allowances", self.appender.renew_allowances, every_seconds=quotas.RENEWAL_INTERVAL_SECONDS
+        )
         self._start_task("presence", self.presence.reconcile, every_seconds=PRESENCE_RECONCILE_SECONDS)
         self._start_task("balance", self._balance_groups, every_seconds=SESSIONS_SECONDS)
         self._start_task("sessions", self._sweep_sessions, every_seconds=SESSIONS_SECONDS)

@@ -170,7 +170,7 @@ class WatchedConnection(psycopg.Connection[Any]):
 
     def _watch(self, operation: PQGen[T]) -> PQGen[T]:
         """Psycopg resumes this ten times per second. `ready` is false if nothing has happened."""
-        silence: _Silence | None = None
+        silence: Silence | None = None
         try:
             wanted = next(operation)
             started_at = monotonic()
@@ -178,15 +178,16 @@ class WatchedConnection(psycopg.Connection[Any]):
                 if ready := (yield wanted):
                     self.heard_at, silence = monotonic(), None
                 else:
-                    silence = silence or _Silence(self, started_at)
-                    silence.check()
+                    silence = silence or Silence(self, started_at)
+                    if silence.is_overdue():
+                        silence.probe()
                 wanted = operation.send(ready)
         except StopIteration as finished:
             result: T = finished.value
             return result
 
 
-class _Silence:
+class Silence:
     """A period in which a connection is waiting and has received nothing."""
 
     def __init__(self, connection: WatchedConnection, statement_started_at: float) -> None:
@@ -196,14 +197,17 @@ class _Silence:
         self._began_at = self._checked_at = monotonic()
         self._refusals = 0
 
-    def check(self) -> None:
-        """Close the connection and raise ConnectionSilent, unless there is a reason to keep waiting."""
+    def is_overdue(self) -> bool:
+        """Return whether it is time to `probe`. Call this several times per second."""
         connection = self._connection
         if self._sending.has_advanced():
             self._began_at = self._checked_at = connection.heard_at = monotonic()
         is_hurried = connection.is_suspect and self._checked_at == self._began_at
-        if monotonic() - self._checked_at < (GRACE_SECONDS if is_hurried else self._period_seconds):
-            return
+        return monotonic() - self._checked_at >= (GRACE_SECONDS if is_hurried else self._period_seconds)
+
+    def probe(self) -> None:
+        """Close the connection and raise ConnectionSilent, unless there is a reason to keep waiting."""
+        connection = self._connection
         if problem := self._find_problem():
             connection.close()
             connection.server.record_silence(is_new=not connection.is_suspect)

@@ -40,7 +40,7 @@ from scalable.wire.records.validation import validate_batch
 MAX_BATCHES_PER_APPEND = 1_000
 
 _LOCATION_ERRORS = frozenset({"below_floor", "wrong_topic"})
-_LOG_ERRORS = frozenset({"missing", "terminated", "outside_range", "partly_duplicate"})
+_LOG_ERRORS = frozenset({"outside_range", "partly_duplicate"})
 
 # Payloads are sent in binary format. As text they would double in size and need parsing.
 APPEND = """
@@ -132,6 +132,40 @@ class BatchRow(msgspec.Struct, omit_defaults=True):
     location: EntryLocation | None = None
 
 
+class Refusal(Exception):
+    """An error of `segment_append` that takes further statements to explain or to resolve."""
+
+    def __init__(self, error: str, batch: NewBatch) -> None:
+        super().__init__(error)
+        self.error, self.batch = error, batch
+
+
+class AppendGroup:
+    """The arguments of one call of `segment_append`, and the meaning of its results."""
+
+    def __init__(self, requests: Sequence[AppendRequest]) -> None:
+        ordered = sorted(enumerate(requests), key=lambda item: _lock_order(item[1]))
+        self.parameters = group_parameters([request for _, request in ordered], awaited=requests[0])
+        self.spans: list[tuple[int, AppendRequest, slice]] = []
+        """Each request in the statement's order, with its index in the group and its part of the results."""
+        end = 0
+        for index, request in ordered:
+            start, end = end, end + len(request.batches)
+            self.spans.append((index, request, slice(start, end)))
+
+    def read_outcomes(
+        self, errors: Sequence[str | None], offsets: Sequence[int], duplicates: Sequence[bool]
+    ) -> list[AppendOutcome]:
+        results = list(map(AppendResult, offsets, duplicates))
+        outcomes: dict[int, AppendOutcome] = {}
+        for index, request, span in self.spans:
+            outcomes[index] = results[span]
+            for batch, error in zip(request.batches, errors[span], strict=True):
+                if error:
+                    outcomes[index] = _read_error(error, request, batch)
+        return [outcomes[index] for index in range(len(outcomes))]
+
+
 class Appends(PostgresBase):
     """Append batches, and drop the duplicates."""
 
@@ -164,21 +198,14 @@ class Appends(PostgresBase):
         to the transaction and the logs of the first request. The other requests never wait for either.
         Only `fully` waits for producers. A request that is not stored because of a lock gets LogLocked.
         """
-        ordered = sorted(enumerate(requests), key=lambda item: _lock_order(item[1]))
-        parameters = group_parameters([request for _, request in ordered], awaited=requests[0])
-        ((errors, offsets, duplicates),) = self._execute(
-            APPEND, {**parameters, "wait": wait}, prepare=True
-        ).fetchall()
-        results = list(map(AppendResult, offsets, duplicates))
-        outcomes: dict[int, AppendOutcome] = {}
-        end = 0
-        for index, request in ordered:
-            start, end = end, end + len(request.batches)
-            outcomes[index] = results[start:end]
-            for batch, error in zip(request.batches, errors[start:end], strict=True):
-                if error:
-                    outcomes[index] = self._resolve(error, request, batch, "never" if index else wait)
-        return [outcomes[index] for index in range(len(requests))]
+        group = AppendGroup(requests)
+        (results,) = self._execute(APPEND, {**group.parameters, "wait": wait}, prepare=True).fetchall()
+        return [
+            self._resolve(each.error, requests[index], each.batch, "never" if index else wait)
+            if isinstance(each, Refusal)
+            else each
+            for index, each in enumerate(group.read_outcomes(*results))
+        ]
 
     def producer_sequences(
         self, key: SegmentKey, *, producer: str, role: str = NO_ROLE
@@ -208,9 +235,7 @@ class Appends(PostgresBase):
         batches = [replace(each, location=None) for each in request.batches]
         return self.append_group([replace(request, batches=batches)], wait=wait)[0]
 
-    def _batch_error(self, error: str, request: AppendRequest, batch: NewBatch) -> ScalableError | LogLocked:
-        if error == "locked":
-            return LogLocked()
+    def _batch_error(self, error: str, request: AppendRequest, batch: NewBatch) -> ScalableError:
         if error == "sequence_used":
             return TransactionSequenceUsed(
                 producer=request.producer or "", sequence=batch.header.first_sequence
@@ -219,7 +244,6 @@ class Appends(PostgresBase):
             return rejection_error(request.transaction.transaction_id, error)
         key = SegmentKey(request.incarnation, batch.segment_id)
         try:
-            raise_for_error(error, key)
             log_id, hash_range, _ = self._find_log(key)
         except ScalableError as log_error:
             return log_error
@@ -351,6 +375,14 @@ def _transaction_rows(
                 log_indexes[request.incarnation, batch.segment_id] for batch in request.batches
             )
     return rows
+
+
+def _read_error(error: str, request: AppendRequest, batch: NewBatch) -> Exception:
+    try:
+        raise_for_error(error, SegmentKey(request.incarnation, batch.segment_id))
+    except ScalableError as log_error:
+        return log_error
+    return LogLocked() if error == "locked" else Refusal(error, batch)
 
 
 def _lock_order(request: AppendRequest) -> tuple[int, str, str]:

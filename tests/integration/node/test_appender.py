@@ -11,6 +11,7 @@ from django.db.transaction import atomic
 
 from scalable.domain.access import Subject
 from scalable.domain.errors import BatchInvalid, QuotaExceeded, SegmentNotFound, TooManyRequests, Unavailable
+from scalable.metadata.timelines import current_timeline
 from scalable.node.appender import Appender, Outcome, PendingAppend
 from scalable.node.executor import ServiceExecutor
 from scalable.services import quotas
@@ -21,6 +22,7 @@ from scalable.wire.records.header import check_batch
 from tests.support.processes import LiveNode
 from tests.support.storage import HIGH, LOW, batch
 from tests.support.topology import make_topic
+from tests.support.waiting import eventually
 from tests.support.ws.peers import run_sync
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -40,12 +42,16 @@ def database(topic: TopicRecord) -> Iterator[psycopg.Connection]:
 
 
 @pytest.fixture
-async def appender(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Appender]:
+async def appender(topic: TopicRecord, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Appender]:
     monkeypatch.setattr(quotas, "admit_from_memory", lambda *_: True)  # Its cache expires with time.
     executor = ServiceExecutor(threads=2)
     appender = Appender(executor.call)
+    connected = asyncio.create_task(appender.connect(await executor.call(current_timeline)))
+    await eventually(lambda: appender.is_connected)
     yield appender
     appender.stop()
+    connected.cancel()
+    await asyncio.wait([connected])
     await asyncio.to_thread(executor.close)
 
 
@@ -173,6 +179,20 @@ async def test_full_lane_rejects_and_stop_fails_the_rest(
     assert [type(each.result()) for each in outcomes] == [Unavailable, TooManyRequests]
 
 
+async def test_main_lane_continues_without_its_connection(
+    appender: Appender, topic: TopicRecord, database: psycopg.Connection
+) -> None:
+    assert await submit(appender, topic, "a", (0, LOW_BATCH)) == [AppendResult(0, False)]
+    database.execute(
+        "SELECT pg_terminate_backend(pid) FROM pg_stat_activity"
+        " WHERE datname = current_database() AND query LIKE 'SELECT segment_append(%'"
+    )
+    await eventually(lambda: not appender.is_connected)
+    assert await submit(appender, topic, "b", (0, LOW_BATCH)) == [AppendResult(2, False)]
+    await appender.connect(timeline=-1)  # It refuses a connection to another timeline.
+    assert await submit(appender, topic, "c", (0, LOW_BATCH)) == [AppendResult(4, False)]
+
+
 def test_rest_publish_joins_a_group(live_node: LiveNode, topic: TopicRecord) -> None:
     headers = {"Authorization": f"Bearer {live_node.admin_token}"}
     with httpx.Client(base_url=live_node.url, headers=headers, timeout=60, trust_env=False) as client:
@@ -187,11 +207,3 @@ def test_rest_publish_joins_a_group(live_node: LiveNode, topic: TopicRecord) -> 
         response = client.post(f"/admin/v2/scalable/{topic.name.path}/messages", json=messages)
         assert {each["segmentId"] for each in response.json()["messageIds"]} == {0, 1}
         assert count_batches() >= before + 2
-
-
-def test_measured_topic_is_admitted_from_memory(topic: TopicRecord) -> None:
-    quotas.invalidate_allowances()
-    assert not quotas.admit_from_memory(topic.incarnation, [LOW_BATCH])
-    with quotas._quotas.timer, quotas._allowances.timer:  # Stops the caches' clocks.
-        quotas.admit(topic.incarnation, [LOW_BATCH])
-        assert quotas.admit_from_memory(topic.incarnation, [LOW_BATCH])

@@ -19,6 +19,7 @@ from launch.processes.process import ROOT, ProcessSpec
 from scalable.client import Admin, Producer, QueueConsumer, StreamConsumer
 from scalable.domain.errors import Unavailable
 from scalable.models import Topic
+from tests.support.competing_nodes import compete
 from tests.support.processes import ProcessFactory
 from tests.system.deploy.programs import find_program, is_listening, read_configuration
 
@@ -26,6 +27,11 @@ pytestmark = pytest.mark.slow
 
 TOPIC = "topic://public/default/orders"
 WAIT_SECONDS = 60
+FORGETFUL = {
+    "[pgbouncer]": "[pgbouncer]\nserver_reset_query_always = 1\n"
+    "server_reset_query = CLOSE ALL; DEALLOCATE ALL; DISCARD TEMP"
+}
+"""Discards session state after every transaction, so that relying on it always fails."""
 StartPooler = Callable[[Mapping[str, str]], dict[str, Any]]
 
 
@@ -71,9 +77,7 @@ def manage(environment: Mapping[str, str], *arguments: str) -> subprocess.Comple
 def test_messages_flow_across_a_split_and_lock_waits_time_out(
     processes: ProcessFactory, start_pooler: StartPooler
 ) -> None:
-    # Discard session state after every transaction, so that relying on it always fails.
-    reset = "server_reset_query_always = 1\nserver_reset_query = CLOSE ALL; DEALLOCATE ALL; DISCARD TEMP"
-    pooled = start_pooler({"[pgbouncer]": f"[pgbouncer]\n{reset}"})
+    pooled = start_pooler(FORGETFUL)
     migration = manage(pooled, "migrate")
     assert migration.returncode == 0, migration.stderr
     node = processes.node(**pooled)
@@ -101,6 +105,13 @@ def test_messages_flow_across_a_split_and_lock_waits_time_out(
             Topic.objects.select_for_update().get(name="orders")
             with pytest.raises(Unavailable):
                 admin.set_properties(TOPIC, {"blocked": "yes"})
+
+
+async def test_two_nodes_append_to_the_same_segment(
+    processes: ProcessFactory, start_pooler: StartPooler
+) -> None:
+    pooled = start_pooler(FORGETFUL)
+    await compete([processes.node(**pooled) for _ in range(2)])
 
 
 def test_long_statement_is_not_mistaken_for_silence(start_pooler: StartPooler) -> None:

@@ -38,6 +38,9 @@ BEGIN
 END
 $$;
 
+CREATE FUNCTION segment_microseconds(moment timestamptz) RETURNS bigint
+LANGUAGE sql STABLE AS $$ SELECT (extract(epoch FROM moment) * 1000000)::bigint $$;
+
 -- Store each request completely or not at all. No row is updated, because a log's next offset is derived from
 -- its last batch.
 --
@@ -46,10 +49,11 @@ $$;
 --
 -- Each result has one element per batch. The first faulty batch of a request has an error: missing, terminated,
 -- locked, outside_range, partly_duplicate, sequence_used, or a result of segment_admit_transaction or segment_check_location.
--- The other results of that request have no meaning.
+-- The other results of that request have no meaning. For each new batch, `reports` has what a node must remember
+-- to call segment_append_optimistic (`Stored` in scalable/storage/postgres/optimistic.py).
 CREATE FUNCTION segment_append(
     logs jsonb, transactions jsonb, batches jsonb, payloads bytea, p_wait text,
-    OUT errors text[], OUT base_offsets bigint[], OUT duplicates boolean[]
+    OUT errors text[], OUT base_offsets bigint[], OUT duplicates boolean[], OUT reports jsonb[]
 ) LANGUAGE plpgsql
 SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off SET jit = off
 SET plan_cache_mode = force_generic_plan AS $$
@@ -123,6 +127,7 @@ BEGIN
         errors[batch.ordinality] := NULL;
         base_offsets[batch.ordinality] := -1;
         duplicates[batch.ordinality] := false;
+        reports[batch.ordinality] := NULL;
         IF batch.starts_request THEN
             error := NULL;
             kept_messages := added_messages;
@@ -192,6 +197,10 @@ BEGIN
                 batch.location[1]::bigint, batch.location[2]::bigint, batch.location[4]::bigint,
                 nullif(batch.end_entry_bytes + added_in_pulsar[batch.log_index], 0), batch.location[3]::integer,
                 batch.origin_start)::segment_batch;
+            reports[batch.ordinality] := to_jsonb(ARRAY[
+                batch.log_id, batch.hash_start, batch.hash_end, new_rows[row_count].end_bytes,
+                new_rows[row_count].end_entry_bytes, segment_microseconds(batch.appended_at), state.producer_id,
+                greatest(batch.last_sequence, state.ancestor_sequence)]);
         ELSIF verdict = 'duplicate' THEN
             duplicates[batch.ordinality] := true;
             base_offsets[batch.ordinality] := coalesce((

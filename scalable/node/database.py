@@ -1,0 +1,214 @@
+"""A database connection that the event loop drives, for the statement that every message waits for.
+
+Two thread switches and a psycopg cursor take longer than a short statement. This module therefore uses
+`psycopg.pq`, the wrapper of libpq's asynchronous interface. See docs/design/group-commit.md.
+"""
+
+import asyncio
+import os
+from time import monotonic
+from typing import Any, Self
+
+import psycopg
+from django.db import DEFAULT_DB_ALIAS, connections
+from psycopg import pq
+from psycopg.adapt import Transformer
+from psycopg.pq.abc import PGresult
+
+from scalable.domain.errors import Unavailable
+from scalable.metadata.engine.deadlines import (
+    SHORT_STATEMENT_SECONDS,
+    Silence,
+    WatchedConnection,
+    limit_statements,
+)
+
+POLL_SECONDS = 0.1
+"""How often a waiting statement checks its deadline."""
+
+_DESCRIBE = "SELECT scalable_current_timeline(), current_setting('transaction_read_only')::boolean"
+
+
+class LoopConnection:
+    """Calls one SQL function at a time on one timeline. Any error closes the connection."""
+
+    def __init__(self, connection: WatchedConnection, timeline: int) -> None:
+        self._connection, self._libpq, self._timeline = connection, connection.pgconn, timeline
+        self._rows = Transformer(connection)
+        self._prepared: set[str] = set()
+        self._loop = asyncio.get_running_loop()
+        self._waiter: asyncio.Future[None] | None = None
+        self._failure: Exception | None = None
+        self._closed = asyncio.Event()
+        # Libpq closes its descriptor after an error, while the loop would still be watching it.
+        self._socket = os.dup(connection.fileno())
+        # Reading while idle too finds a closed connection before a message needs it.
+        self._loop.add_reader(self._socket, self._read)
+
+    @classmethod
+    async def open(cls, timeline: int) -> Self:
+        """Raises a psycopg error if the database is unreachable, read-only or on another timeline."""
+        connecting = asyncio.ensure_future(asyncio.to_thread(_connect, timeline))
+        try:
+            return cls(await asyncio.shield(connecting), timeline)
+        except asyncio.CancelledError:
+            connecting.add_done_callback(_discard)
+            raise
+
+    def check(self) -> bool:
+        """Return whether the connection is usable. Close it if it may have gone silent with the others."""
+        if self._connection.is_suspect:
+            self.close()
+        return self._failure is None
+
+    def close(self, failure: Exception | None = None) -> None:
+        """Fail the running call. It may still take effect."""
+        if self._failure is None:
+            self._failure = failure or Unavailable(reference="append interrupted")
+            self._loop.remove_reader(self._socket)
+            self._loop.remove_writer(self._socket)
+            os.close(self._socket)
+            self._connection.close()
+            self._closed.set()
+            self._wake()
+
+    async def wait_closed(self) -> None:
+        await self._closed.wait()
+
+    async def call(self, function: str, *arguments: str | bytes | None) -> Any:
+        """Call a function in its own transaction, and return its result after the commit.
+
+        The function must not return NULL. Raises Django's database errors, or Unavailable after `close`.
+        """
+        try:
+            await self._send(function, arguments)
+            self._rows.set_pgresult(await self._receive())
+            ((value,),) = self._rows.load_rows(0, 1, tuple)
+            if value is None:
+                raise _timeline_error(self._timeline)
+        except BaseException:  # After a failover, the connection may also point to a read-only server.
+            self.close()
+            with connections.create_connection(DEFAULT_DB_ALIAS).wrap_database_errors:
+                raise
+        return value
+
+    async def _send(self, function: str, arguments: tuple[str | bytes | None, ...]) -> None:
+        self._require_open()
+        values = [each.encode() if isinstance(each, str) else each for each in arguments]
+        formats = [pq.Format.BINARY if isinstance(each, bytes) else pq.Format.TEXT for each in arguments]
+        if self._connection.prepare_threshold is None:
+            statement = self._build_statement(function, len(values))
+            self._libpq.send_query_params(statement, values, None, formats, pq.Format.BINARY)
+            return
+        if function not in self._prepared:
+            self._libpq.send_prepare(function.encode(), self._build_statement(function, len(values)))
+            await self._receive()
+            self._prepared.add(function)
+        self._libpq.send_query_prepared(function.encode(), values, formats, pq.Format.BINARY)
+
+    def _build_statement(self, function: str, arguments: int) -> bytes:
+        call = f"{function}({', '.join(f'${number + 1}' for number in range(arguments))})"
+        if self._connection.session is None:  # A pooler can switch servers between two statements.
+            call = f"CASE WHEN scalable_current_timeline() = {self._timeline} THEN {call} END"
+        return f"SELECT {call}".encode()
+
+    async def _receive(self) -> PGresult:
+        """Finish sending the statement, and wait until the server is ready for the next one."""
+        if self._libpq.flush():
+            self._loop.add_writer(self._socket, self._write)
+        started_at = monotonic()
+        results: list[PGresult] = []
+        while True:
+            while self._libpq.is_busy():
+                await self._wait(started_at)
+            if (result := self._libpq.get_result()) is None:
+                return results[-1]
+            # The rows can arrive before the commit, and its error follows them as another result.
+            if result.status == pq.ExecStatus.FATAL_ERROR:
+                raise _statement_error(result)
+            results.append(result)
+
+    async def _wait(self, started_at: float) -> None:
+        """Wait until data moves. Raises ConnectionSilent, like any other connection of the process."""
+        heard_at, silence = self._connection.heard_at, None
+        while True:
+            self._waiter = self._loop.create_future()
+            timer = self._loop.call_later(POLL_SECONDS, self._wake)
+            try:
+                await self._waiter
+            finally:
+                timer.cancel()
+            self._require_open()
+            if self._connection.heard_at != heard_at:
+                return
+            silence = silence or Silence(self._connection, started_at)
+            if silence.is_overdue():
+                await self._probe(silence)
+
+    async def _probe(self, silence: Silence) -> None:
+        """Lend the connection to a thread, because the probe blocks and looks for a late response."""
+        self._loop.remove_reader(self._socket)
+        self._loop.remove_writer(self._socket)
+        await asyncio.to_thread(limit_statements(SHORT_STATEMENT_SECONDS)(silence.probe))
+        self._require_open()
+        self._loop.add_reader(self._socket, self._read)
+        if self._libpq.flush():
+            self._loop.add_writer(self._socket, self._write)
+
+    def _read(self) -> None:
+        try:
+            self._libpq.consume_input()
+        except psycopg.Error as error:
+            self.close(error)
+        self._connection.heard_at = monotonic()
+        self._wake()
+
+    def _write(self) -> None:
+        try:
+            if not self._libpq.flush():
+                self._loop.remove_writer(self._socket)
+        except psycopg.Error as error:
+            self.close(error)
+        self._connection.heard_at = monotonic()
+        self._wake()
+
+    def _wake(self) -> None:
+        if self._waiter is not None and not self._waiter.done():
+            self._waiter.set_result(None)
+
+    def _require_open(self) -> None:
+        if self._failure is not None:
+            raise self._failure
+
+
+def _connect(timeline: int) -> WatchedConnection:
+    parameters = connections[DEFAULT_DB_ALIAS].get_connection_params()
+    connection = WatchedConnection.connect(**parameters, autocommit=True)
+    try:
+        ((actual, is_read_only),) = connection.execute(_DESCRIBE).fetchall()
+        if actual != timeline:
+            raise _timeline_error(timeline)
+        if is_read_only:  # Otherwise only the next message would find out, perhaps long after the failover.
+            raise psycopg.OperationalError("The database is read-only.")
+    except BaseException:
+        connection.close()
+        raise
+    return connection
+
+
+def _discard(connecting: asyncio.Future[WatchedConnection]) -> None:
+    if not connecting.cancelled() and connecting.exception() is None:
+        connecting.result().close()
+
+
+def _timeline_error(timeline: int) -> psycopg.Error:
+    return psycopg.OperationalError(f"The database is no longer on timeline {timeline}.")
+
+
+def _statement_error(result: PGresult) -> psycopg.Error:
+    """An error without a code comes from libpq, which has lost the connection."""
+    code, message = result.error_field(pq.DiagnosticField.SQLSTATE), result.get_error_message()
+    try:
+        return psycopg.errors.lookup((code or b"").decode())(message)
+    except KeyError:
+        return psycopg.OperationalError(message)

@@ -1,0 +1,213 @@
+"""Append from the event loop, and skip the lookups of `segment_append` while nobody else writes to a log.
+
+After an append, a node knows the log's next offset and its producers' sequences. The next batches then need
+only a check that the log still ends there. See docs/design/storage.md for why that is enough.
+"""
+
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+import msgspec
+from prometheus_client import Counter
+
+from scalable.storage.postgres.appends import AppendGroup, Refusal
+from scalable.storage.postgres.disk import TOAST_THRESHOLD_BYTES
+from scalable.storage.types import AppendOutcome, AppendRequest, AppendResult, NewBatch
+from scalable.wire.records.header import NO_SEQUENCE
+
+MAX_REMEMBERED = 50_000
+"""After learning this many tails and sequences, a node forgets them all."""
+
+GROUPS = Counter(
+    "scalable_append_optimistic_groups",
+    "Groups that were offered at remembered offsets.",
+    ["outcome"],
+    registry=None,
+)
+_STORED, _REFUSED = GROUPS.labels("stored"), GROUPS.labels("refused")
+
+
+class Stored(msgspec.Struct):
+    """What `segment_append` reports about a new batch. Any sequence above `sequence` is new."""
+
+    log_id: int
+    hash_start: int
+    hash_end: int
+    end_bytes: int
+    end_entry_bytes: int | None
+    appended_at_us: int
+    producer_id: int | None
+    sequence: int
+
+
+@dataclass(slots=True, eq=False)
+class Tail:
+    """The end of a log. A new object replaces it whenever someone else turns out to have appended."""
+
+    log_id: int
+    hash_start: int
+    hash_end: int
+    is_contended: bool
+    """Set until this node has appended twice in a row, because a refusal costs a commit."""
+    next_offset: int = 0
+    end_bytes: int = 0
+    end_entry_bytes: int | None = None
+    appended_at_us: int = 0
+    sequences: dict[int, int] = field(default_factory=dict)
+    """By producer id. Only a higher sequence is certainly new."""
+
+
+class Row(msgspec.Struct, omit_defaults=True):
+    """A row of `segment_batch`. `start` counts from 1, and locates the payload among the concatenated ones.
+
+    `starts_log` marks the group's first batch for a log.
+    """
+
+    log_id: int
+    base_offset: int
+    count: int
+    hash_min: int
+    hash_max: int
+    first_sequence: int
+    last_sequence: int
+    end_bytes: int
+    start: int
+    size: int
+    starts_log: bool = False
+    end_entry_bytes: int | None = None
+    deliver_at_ms: int | None = None
+    producer_id: int | None = None
+    role: str | None = None
+    expiry: str | None = None
+
+
+class OptimisticAppends:
+    """Appends one group at a time. `call` runs an SQL function in its own transaction.
+
+    Discard the object if `call` fails or the timeline changes, because its memory may then be wrong.
+    """
+
+    def __init__(self, call: Callable[..., Awaitable[Any]]) -> None:
+        self._call = call
+        self._tails: dict[tuple[int, int], Tail] = {}
+        self._producer_ids: dict[tuple[int, str | None, str], int] = {}
+        self._remembered = 0
+
+    async def append_group(self, requests: Sequence[AppendRequest]) -> Sequence[AppendOutcome]:
+        """Like `Appends.append_group` with `wait="never"`, but an error that needs a lookup is a Refusal."""
+        plan = self._plan(requests)
+        if plan is not None and await self._insert(requests, *plan):
+            rows = iter(plan[0])
+            return [[AppendResult(next(rows).base_offset, False) for _ in each.batches] for each in requests]
+        group = AppendGroup(requests)
+        *results, reports = await self._call("segment_append", *group.parameters.values(), "never")
+        outcomes = group.read_outcomes(*results)
+        self._learn(group, outcomes, reports)
+        return outcomes
+
+    def _plan(self, requests: Sequence[AppendRequest]) -> tuple[list[Row], dict[Tail, Row]] | None:
+        """Return the rows and each log's last row, or None unless all batches are ordinary and new."""
+        rows: list[Row] = []
+        last_rows: dict[Tail, Row] = {}
+        start = 1
+        for request in requests:
+            for batch in request.batches:
+                tail = self._tails.get((request.incarnation, batch.segment_id))
+                if tail is None or tail.is_contended or not _is_ordinary(request, batch, tail):
+                    return None
+                row = last_rows[tail] = _build_row(batch, tail, last_rows.get(tail), start)
+                if request.producer is not None and row.first_sequence != NO_SEQUENCE:
+                    known_id = self._producer_ids.get((request.incarnation, request.producer, request.role))
+                    if known_id not in tail.sequences or row.first_sequence <= tail.sequences[known_id]:
+                        return None
+                    # If the batch is not stored after all, this only sends its retry to `segment_append`.
+                    tail.sequences[known_id] = row.last_sequence
+                    row.producer_id, row.role, row.expiry = known_id, request.role, request.expiry
+                rows.append(row)
+                start += row.size
+        return rows, last_rows
+
+    async def _insert(
+        self, requests: Sequence[AppendRequest], rows: list[Row], last_rows: dict[Tail, Row]
+    ) -> bool:
+        appended_at_us = await self._call(
+            "segment_append_optimistic",
+            msgspec.json.encode(rows).decode(),
+            b"".join([batch.payload for request in requests for batch in request.batches]),
+            str(max([tail.appended_at_us for tail in last_rows])),
+        )
+        if not appended_at_us:
+            _REFUSED.inc()
+            return False
+        _STORED.inc()
+        for tail, row in last_rows.items():
+            tail.next_offset, tail.end_bytes = row.base_offset + row.count, row.end_bytes
+            tail.appended_at_us = appended_at_us
+        return True
+
+    def _learn(self, group: AppendGroup, outcomes: Sequence[AppendOutcome], reports: Sequence[Any]) -> None:
+        """Follow the batches in the order in which they were stored."""
+        if self._remembered > MAX_REMEMBERED:
+            self._tails, self._producer_ids, self._remembered = {}, {}, 0
+        known = {
+            self._tails.get((request.incarnation, batch.segment_id))
+            for _, request, _ in group.spans
+            for batch in request.batches
+        }
+        for index, request, span in group.spans:
+            if isinstance(outcome := outcomes[index], list):
+                for batch, result, report in zip(request.batches, outcome, reports[span], strict=True):
+                    if not result.duplicate:
+                        self._remember(request, batch, result.base_offset, Stored(*report), known)
+            elif not isinstance(outcome, Refusal):  # A sealed or locked log would refuse the next group too.
+                for batch in request.batches:
+                    self._tails.pop((request.incarnation, batch.segment_id), None)
+
+    def _remember(
+        self, request: AppendRequest, batch: NewBatch, offset: int, stored: Stored, known: set[Tail | None]
+    ) -> None:
+        key = request.incarnation, batch.segment_id
+        tail = self._tails.get(key)
+        if tail is None or (tail.log_id, tail.next_offset) != (stored.log_id, offset):
+            is_contended = tail is not None
+            tail = self._tails[key] = Tail(stored.log_id, stored.hash_start, stored.hash_end, is_contended)
+            self._remembered += 1
+        elif tail in known:
+            tail.is_contended = False
+        tail.next_offset, tail.appended_at_us = offset + batch.header.count, stored.appended_at_us
+        tail.end_bytes, tail.end_entry_bytes = stored.end_bytes, stored.end_entry_bytes
+        if stored.producer_id is not None:
+            self._remembered += stored.producer_id not in tail.sequences
+            self._producer_ids[request.incarnation, request.producer, request.role] = stored.producer_id
+            tail.sequences[stored.producer_id] = stored.sequence
+
+
+def _is_ordinary(request: AppendRequest, batch: NewBatch, tail: Tail) -> bool:
+    header = batch.header
+    return (
+        request.transaction is None
+        and batch.origin is None
+        and batch.location is None
+        and len(batch.payload) <= TOAST_THRESHOLD_BYTES
+        and (header.unrouted or tail.hash_start <= header.hash_min <= header.hash_max <= tail.hash_end)
+    )
+
+
+def _build_row(batch: NewBatch, tail: Tail, previous: Row | None, start: int) -> Row:
+    header, size = batch.header, len(batch.payload)
+    return Row(
+        log_id=tail.log_id,
+        base_offset=previous.base_offset + previous.count if previous else tail.next_offset,
+        count=header.count,
+        hash_min=tail.hash_start if header.unrouted else header.hash_min,
+        hash_max=tail.hash_end if header.unrouted else header.hash_max,
+        first_sequence=header.first_sequence,
+        last_sequence=header.last_sequence,
+        end_bytes=(previous or tail).end_bytes + size,
+        start=start,
+        size=size,
+        starts_log=previous is None,
+        end_entry_bytes=tail.end_entry_bytes,
+        deliver_at_ms=header.deliver_at_ms or None,
+    )
