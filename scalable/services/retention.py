@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from django.conf import settings
 from django.db import transaction
+from psycopg.errors import LockNotAvailable
 
 from scalable import events
 from scalable.domain.errors import (
@@ -196,8 +197,11 @@ def _try_to_sweep(incarnation: int, idle_sweeps: int) -> None:
         sweep_topic(incarnation=incarnation, idle_sweeps=idle_sweeps)
     except TopicNotFound:
         logger.info("Topic %s was deleted before its sweep", incarnation)
-    except Exception:
-        logger.exception("Retention sweep of topic %s failed", incarnation)
+    except Exception as error:
+        if isinstance(error.__cause__, LockNotAvailable):
+            logger.warning("Topic %s is locked. Its next retention sweep will continue", incarnation)
+        else:
+            logger.exception("Retention sweep of topic %s failed", incarnation)
 
 
 def _reschedule(state: RetentionState, idle_sweeps: int, *, before: int) -> None:

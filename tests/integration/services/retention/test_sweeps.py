@@ -1,5 +1,8 @@
 """Scheduling and cost of retention sweeps."""
 
+from collections.abc import Sequence
+from typing import Any
+
 import pytest
 from django.db import connection
 from django.test.utils import CaptureQueriesContext
@@ -10,8 +13,8 @@ from scalable.metadata.clock import database_now, milliseconds, to_datetime
 from scalable.models import Topic
 from scalable.services import retention as pruning
 from scalable.services.topics import lifecycle as topics
-from scalable.storage.registry import get_storage
-from scalable.storage.types import SegmentKey
+from scalable.storage.registry import SegmentStorage, get_storage, override_storage
+from scalable.storage.types import CursorBacklog, SegmentKey
 from tests.support.services.aged_topics import acknowledge, set_retention, split, subscribe
 from tests.support.topology import append, append_everywhere, make_topic
 
@@ -93,3 +96,18 @@ def test_tick_continues_within_its_time_budget(settings: Settings, monkeypatch: 
     assert len(pruning.sweep_due_topics()) == 2
     assert len(pruning.sweep_due_topics(seconds=60)) == 3
     assert pruning.sweep_due_topics(seconds=60) == []
+
+
+def test_lock_timeout_is_not_an_error(caplog: pytest.LogCaptureFixture) -> None:
+    topic = make_topic("locked")
+    split(topic, 0)
+
+    class Locked(SegmentStorage):
+        def backlogs(self, **_: Any) -> Sequence[CursorBacklog]:
+            self._execute("DO $$ BEGIN RAISE lock_not_available; END $$", {}, prepare=False)
+            raise AssertionError
+
+    with override_storage(Locked()):
+        assert topic.incarnation in pruning.sweep_due_topics()
+    assert {record.levelname for record in caplog.records if record.name == pruning.__name__} == {"WARNING"}
+    assert pauses(topic, 1)
