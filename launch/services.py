@@ -13,6 +13,7 @@ from launch.addresses import LOCAL_ONLY, Addresses
 from launch.ports import HOST
 from launch.processes.process import ProcessSpec
 from launch.tls import Tls
+from scalable.management.commands import serve
 from spark.master import WITHHELD
 
 SETTINGS = {"DJANGO_SETTINGS_MODULE": "scalable.settings", "PYTHONUNBUFFERED": "1"}
@@ -20,24 +21,13 @@ QUIET = ("--quiet",)
 """Keeps Celery's startup banner out of the logs."""
 
 
-def server_argv(application: str, *, port: int, tls: Tls | None = None, host: str = HOST) -> tuple[str, ...]:
-    """Return the uvicorn command line for an ASGI application.
-
-    WebSocket compression is off because a compressor per socket costs too much for small frames. Proxy
-    headers are handled in `scalable/asgi.py`.
-    """
-    return (
-        *(sys.executable, "-m", "uvicorn", application, "--host", host, "--port", str(port)),
-        *("--lifespan", "on", "--timeout-graceful-shutdown", "3", "--log-level", "info"),
-        *("--no-access-log", "--no-proxy-headers", "--ws-per-message-deflate", "false"),
-        *(tls.server_options if tls else ()),
-    )
+def server_argv(application: str, *, port: int) -> tuple[str, ...]:
+    """Return the command line that serves another ASGI application with a node's options."""
+    return serve.server_argv(application, host=HOST, port=port)
 
 
 def node_argv(*, port: int, tls: Tls | None = None, host: str = HOST) -> tuple[str, ...]:
-    """Return the command line of a web node, including the HTTP protocol that times out slow requests."""
-    server = server_argv("scalable.asgi:application", port=port, tls=tls, host=host)
-    return (*server, "--http", "scalable.api.server.http:BoundedHttp")
+    return serve.node_argv(host=host, port=port, options=tls.server_options if tls else ())
 
 
 def web_spec(

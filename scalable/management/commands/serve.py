@@ -1,0 +1,147 @@
+"""`manage.py serve` runs one or more nodes on this host until it receives SIGTERM or SIGINT.
+
+uvicorn's `--workers` would put all processes behind one port. Clients could then not reach the node that
+leads a topic or serves a segment. Here, each process is a full node with its own port and URL.
+"""
+
+import logging
+import os
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Mapping, Sequence
+from typing import Any
+from urllib.parse import urlsplit
+
+from django.conf import settings
+from django.core.management.base import BaseCommand, CommandError, CommandParser
+from environs import ValidationError
+
+from scalable.utils.env import validate_node_url
+
+logger = logging.getLogger(__name__)
+
+MAX_PROCESSES = 64
+MAX_PORT = 65_535
+DEFAULT_PORT = 8080
+CHECK_SECONDS = 1.0
+"""How often the command looks for failed nodes. This is also the pause before it restarts one."""
+STOP_SECONDS = 12.0
+
+
+def server_argv(application: str, *, host: str, port: int) -> tuple[str, ...]:
+    """Return the uvicorn command line for an ASGI application.
+
+    WebSocket compression is off because a compressor per socket costs too much for small frames. Proxy
+    headers are handled in `scalable/asgi.py`.
+    """
+    return (
+        *(sys.executable, "-m", "uvicorn", application, "--host", host, "--port", str(port)),
+        *("--lifespan", "on", "--timeout-graceful-shutdown", "3", "--log-level", "info"),
+        *("--no-access-log", "--no-proxy-headers", "--ws-per-message-deflate", "false"),
+    )
+
+
+def node_argv(*, host: str, port: int, options: Sequence[str] = ()) -> tuple[str, ...]:
+    """Return the command line of a node, including the HTTP protocol that times out slow requests."""
+    server = server_argv("scalable.asgi:application", host=host, port=port)
+    return (*server, *options, "--http", "scalable.api.server.http:BoundedHttp")
+
+
+def find_urls(urls: Sequence[str], *, processes: int, port: int) -> list[str]:
+    """Return each node's URL. By default, they count up from the port of SCALABLE_NODE_URL."""
+    first = urlsplit(settings.SCALABLE_NODE_URL)
+    if not urls and processes == 1:
+        return [settings.SCALABLE_NODE_URL]
+    if not urls and first.port == port:
+        host = first.netloc.rpartition(":")[0]
+        return [first._replace(netloc=f"{host}:{port + number}").geturl() for number in range(processes)]
+    for url in urls:
+        try:
+            validate_node_url(url)
+        except ValidationError as error:
+            raise CommandError(f"Invalid --url {url}: {error}") from None
+    if not len(urls) == len({url.rstrip("/") for url in urls}) == processes:
+        raise CommandError(
+            f"Each of the {processes} nodes needs its own URL. Pass --url once for each,"
+            f" or use the port {port} in SCALABLE_NODE_URL."
+        )
+    return list(urls)
+
+
+class NodeProcess:
+    def __init__(self, argv: Sequence[str], url: str) -> None:
+        self._argv, self._url = argv, url
+        self.process = self._start(settings.SCALABLE_PREVIOUS_FAILURE)
+
+    def restart_if_failed(self) -> None:
+        if (status := self.process.poll()) is not None:
+            logger.error("The node %s exited with status %d. Restarting it", self._url, status)
+            self.process = self._start(f"The process exited with status {status}.")
+
+    def _start(self, failure: str) -> subprocess.Popen[bytes]:
+        own = {"SCALABLE_NODE_URL": self._url, "SCALABLE_PREVIOUS_FAILURE": failure}
+        return subprocess.Popen(self._argv, env={**os.environ, **own})
+
+    def wait_or_kill(self, deadline: float) -> None:
+        try:
+            self.process.wait(max(0.0, deadline - time.monotonic()))
+        except subprocess.TimeoutExpired:
+            logger.error("The node %s did not stop within %g s. Killing it", self._url, STOP_SECONDS)
+            self.process.kill()
+            self.process.wait()
+
+
+class Command(BaseCommand):
+    help = "Run nodes on consecutive ports. Arguments after `--`, such as --ssl-certfile, go to uvicorn."
+    requires_system_checks = ()  # They would import the whole API, which only the nodes serve.
+
+    def add_arguments(self, parser: CommandParser) -> None:
+        add = parser.add_argument
+        add("--processes", type=int, default=1, help="Number of nodes (default: 1).")
+        add("--host", default="127.0.0.1", help="Address to listen on (default: 127.0.0.1).")
+        add("--port", type=int, help="Port of the first node (default: that of SCALABLE_NODE_URL, or 8080).")
+        add("--url", action="append", default=[], help="Public URL of a node. Repeat it for each node.")
+        add("uvicorn_options", nargs="*")
+
+    def handle(self, *args: Any, **options: Any) -> None:
+        processes = options["processes"]
+        port = options["port"] or urlsplit(settings.SCALABLE_NODE_URL).port or DEFAULT_PORT
+        if not 1 <= processes <= MAX_PROCESSES:
+            raise CommandError(f"--processes must be between 1 and {MAX_PROCESSES}.")
+        if not 1 <= port <= MAX_PORT + 1 - processes:
+            raise CommandError(f"The ports of all nodes must be between 1 and {MAX_PORT}.")
+        has_keys = settings.SCALABLE_SECRET_KEY_CONFIGURED and settings.SCALABLE_TOKEN_SECRET_CONFIGURED
+        if processes > 1 and not has_keys:
+            raise CommandError(
+                "Set SCALABLE_SECRET_KEY and SCALABLE_TOKEN_SECRET. The nodes must share them."
+            )
+        commands = {
+            url: node_argv(host=options["host"], port=port + number, options=options["uvicorn_options"])
+            for number, url in enumerate(find_urls(options["url"], processes=processes, port=port))
+        }
+        if processes == 1:  # The service manager can supervise a single node itself.
+            ((url, argv),) = commands.items()
+            os.execve(argv[0], argv, {**os.environ, "SCALABLE_NODE_URL": url})
+        _supervise(commands)
+
+
+def _supervise(commands: Mapping[str, Sequence[str]]) -> None:
+    """Run the nodes until a stop signal. The others keep serving while a failed one restarts."""
+    signals: list[int] = []
+    for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
+        signal.signal(number, lambda received, _: signals.append(received))
+    nodes: list[NodeProcess] = []
+    try:
+        nodes.extend(NodeProcess(argv, url) for url, argv in commands.items())
+        while not signals:
+            for node in nodes:
+                node.restart_if_failed()
+            time.sleep(CHECK_SECONDS)
+    finally:
+        for node in nodes:
+            node.process.terminate()
+        deadline = time.monotonic() + STOP_SECONDS
+        for node in nodes:
+            node.wait_or_kill(deadline)
