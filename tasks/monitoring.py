@@ -17,9 +17,10 @@ from celery.beat import PersistentScheduler
 from celery.signals import beat_init, worker_ready, worker_shutdown, worker_shutting_down
 from django.db import Error, connection
 
+from scalable.metadata import features
 from scalable.metadata.cluster import ScheduleEntry
 from scalable.metadata.engine.deadlines import SHORT_STATEMENT_SECONDS, limit_statements
-from scalable.services import cluster
+from scalable.services import cluster, storage
 from tasks.app import app
 
 logger = logging.getLogger(__name__)
@@ -118,6 +119,18 @@ def _send_heartbeats(name: str) -> None:
 
 CRONTAB_INTERVAL = timedelta(days=1)
 """The schedule uses crontab entries only for daily tasks."""
+IS_NEEDED: dict[str, Callable[[], bool]] = {
+    "abort-failed-transactions": features.has_open_transactions,
+    "advance-migrations": features.has_pending_migrations,
+    "delete-expired-transactions": features.has_transaction_records,
+    "finish-namespace-deletions": features.has_deleting_namespaces,
+    "poll-attached-clusters": features.has_attached_clusters,
+    "sweep-operations": features.has_unfinished_operations,
+    "sweep-pulsar-storage": storage.is_pulsar_used,
+    "sweep-replicated-subscriptions": features.has_replicated_subscriptions,
+    "sweep-replication": features.has_peers,
+}
+"""Beat asks these each time the task is due. While the answer is no, the task is idle and is not sent."""
 
 
 class ReportingScheduler(PersistentScheduler):
@@ -125,6 +138,20 @@ class ReportingScheduler(PersistentScheduler):
 
     _publish_at = 0.0
     _is_start_recorded = False
+    _idle: frozenset[str] = frozenset()
+
+    def apply_entry(self, entry: Any, producer: Any = None) -> None:
+        """Send a due task, unless it is idle. If the database does not answer, the task is sent."""
+        self._idle -= {entry.name}
+        if is_needed := IS_NEEDED.get(entry.name):
+            with (
+                best_effort(f"check whether {entry.name} is idle"),
+                limit_statements(SHORT_STATEMENT_SECONDS),
+            ):
+                if not is_needed():
+                    self._idle |= {entry.name}
+        if entry.name not in self._idle:
+            super().apply_entry(entry, producer)
 
     def tick(self, *args: Any, **kwargs: Any) -> Any:
         if time.monotonic() >= self._publish_at:
@@ -132,7 +159,8 @@ class ReportingScheduler(PersistentScheduler):
                 if not self._is_start_recorded:
                     cluster.record_start("beat", "beat")
                     self._is_start_recorded = True
-                cluster.publish_schedule([_describe(self.schedule[name]) for name in app.conf.beat_schedule])
+                entries = [_describe(self.schedule[name]) for name in app.conf.beat_schedule]
+                cluster.publish_schedule(entries, idle=self._idle)
                 cluster.enqueue_requested_runs()
             self._publish_at = time.monotonic() + cluster.HEARTBEAT_INTERVAL_SECONDS
         return min(super().tick(*args, **kwargs), cluster.HEARTBEAT_INTERVAL_SECONDS)

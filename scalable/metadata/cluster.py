@@ -1,6 +1,6 @@
 """Queries for the state of processes and periodic tasks."""
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import Literal, cast
 
@@ -122,6 +122,7 @@ class ScheduleRecord:
     paused: bool
     run_requested: bool
     last_run_at_ms: int | None
+    last_idle_at_ms: int | None
     last_duration_ms: int | None
     runs: int
     failures: int
@@ -144,6 +145,11 @@ def replace_schedules(entries: Sequence[ScheduleEntry]) -> None:
     fields = ["description", "interval_seconds", "next_run_at"]
     Schedule.objects.bulk_create(rows, update_conflicts=True, unique_fields=["name"], update_fields=fields)
     Schedule.objects.exclude(name__in=[entry.name for entry in entries]).delete()
+
+
+def mark_idle(names: Collection[str]) -> None:
+    """Record that these tasks have no work. Reset their failure streaks, which no run would end."""
+    Schedule.objects.filter(name__in=names).update(last_idle_at=ClockTimestamp(), consecutive_failures=0)
 
 
 def read_schedules() -> list[ScheduleRecord]:
@@ -191,6 +197,7 @@ def _schedule_record(row: Schedule) -> ScheduleRecord:
         paused=row.paused,
         run_requested=row.run_requested,
         last_run_at_ms=optional_milliseconds(row.last_run_at),
+        last_idle_at_ms=optional_milliseconds(row.last_idle_at),
         last_duration_ms=row.last_duration_ms,
         runs=row.runs,
         failures=row.failures,

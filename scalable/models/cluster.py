@@ -56,6 +56,7 @@ class Schedule(models.Model):
     paused = models.BooleanField(default=False)
     run_requested = models.BooleanField(default=False)
     last_run_at = models.DateTimeField(null=True)
+    last_idle_at = models.DateTimeField(null=True)
     last_duration_ms = models.PositiveBigIntegerField(null=True)
     runs = models.PositiveBigIntegerField(default=0)
     failures = models.PositiveBigIntegerField(default=0)

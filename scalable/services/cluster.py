@@ -1,7 +1,7 @@
 """The health of the cluster's components, processes and periodic tasks."""
 
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
 
 import redis
@@ -95,9 +95,10 @@ def list_restarts() -> list[Restarts]:
 # Periodic tasks
 
 
-def publish_schedule(entries: Sequence[ScheduleEntry]) -> None:
-    """Store beat's schedule and its heartbeat."""
+def publish_schedule(entries: Sequence[ScheduleEntry], *, idle: Collection[str] = ()) -> None:
+    """Store beat's schedule and its heartbeat. `idle` names the tasks that beat found to have no work."""
     cluster_metadata.replace_schedules(entries)
+    cluster_metadata.mark_idle(idle)
     record_heartbeat("beat", "beat")
 
 

@@ -1436,7 +1436,10 @@ class Health(TypedDict):
 
 
 class Schedule(TypedDict):
-    """A periodic task. It has no next run while it is paused or Celery beat is down."""
+    """A periodic task. It has no next run while it is paused or Celery beat is down.
+
+    A task does not run while its feature is unused. `lastIdleAtMs` is the last time that this was the case.
+    """
 
     name: str
     description: str
@@ -1445,6 +1448,7 @@ class Schedule(TypedDict):
     paused: bool
     runRequested: bool
     lastRunAtMs: int | None
+    lastIdleAtMs: int | None
     lastDurationMs: int | None
     runs: int
     failures: int

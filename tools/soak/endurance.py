@@ -420,12 +420,12 @@ class Endurance:
         return sum(len(deliveries.waiting) for deliveries in self._deliveries.values())
 
     async def _request_slow_tasks(self) -> None:
-        """In a short run, start the tasks that beat would not reach. From 30 minutes on, there are none."""
+        """Start the tasks of unused features, and those that beat would not reach in a short run."""
         await asyncio.sleep(self._plan.midnight_at + DAY_RECORDED_SECONDS - time.time())
         await wait_for_zero(self._count_missing_days, stall_seconds=JOB_SECONDS)
         last_ms = (self._started_at + self._plan.seconds - RETENTION_SECONDS) * 1000
         for task in await self._east.admin.list_schedules():
-            if not task["runs"] and (task["nextRunAtMs"] or 0) > last_ms:
+            if not task["runs"] and (task["lastIdleAtMs"] or (task["nextRunAtMs"] or 0) > last_ms):
                 await self._east.admin.run_schedule(task["name"])
                 self._requested_tasks.append(task["name"])
 

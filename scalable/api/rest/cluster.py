@@ -123,6 +123,7 @@ def serialize_schedule(task: ScheduleRecord) -> rest.Schedule:
         "paused": task.paused,
         "runRequested": task.run_requested,
         "lastRunAtMs": task.last_run_at_ms,
+        "lastIdleAtMs": task.last_idle_at_ms,
         "lastDurationMs": task.last_duration_ms,
         "runs": task.runs,
         "failures": task.failures,

@@ -49,10 +49,12 @@ const ACTIONS = {
 };
 
 const isUnscheduled = (task) => !task.paused && task.nextRunAtMs === null;
+const isIdle = (task) => task.lastIdleAtMs > task.lastRunAtMs;
 /** Compares two server times, because the browser's clock may be wrong. */
-const isOverdue = (task) =>
-  task.lastRunAtMs !== null &&
-  task.nextRunAtMs - task.lastRunAtMs > 2 * task.intervalSeconds * 1000 + OVERDUE_MS;
+function isOverdue(task) {
+  const lastMs = Math.max(task.lastRunAtMs, task.lastIdleAtMs);
+  return lastMs > 0 && task.nextRunAtMs - lastMs > 2 * task.intervalSeconds * 1000 + OVERDUE_MS;
+}
 const interval = (task) => format.duration(task.intervalSeconds * 1000);
 
 function nextRun({ nextRunAtMs }) {
@@ -64,7 +66,8 @@ function status(task) {
   if (task.paused) return pill("Paused", "warning");
   if (isUnscheduled(task)) return pill("Stalled", "danger");
   if (task.consecutiveFailures) return pill("Failing", "danger");
-  return isOverdue(task) ? pill("Overdue", "warning") : pill("Active", "success");
+  if (isOverdue(task)) return pill("Overdue", "warning");
+  return isIdle(task) ? pill("Idle") : pill("Active", "success");
 }
 
 function actionButton(task, action) {
