@@ -63,6 +63,7 @@ class OperationChanged(Event):
 
     operation_id: str
     incarnation: int
+    has_ended: bool
 
 
 @dataclass(frozen=True, slots=True)

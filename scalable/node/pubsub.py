@@ -61,7 +61,7 @@ def direct_keys(event: events.Event) -> tuple[str, ...]:
             return (topic_key(incarnation),)
         case events.NamespacePolicyChanged(tenant=tenant, namespace=namespace):
             return (policy_key(tenant, namespace),)
-        case events.OperationChanged(operation_id=operation_id):
+        case events.OperationChanged(operation_id=operation_id, has_ended=True):  # Requests wait for the end.
             return (operation_key(operation_id),)
         case (
             events.SegmentAppended(incarnation=incarnation, segment_id=segment_id)

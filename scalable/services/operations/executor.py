@@ -149,7 +149,7 @@ class _Attempt:
             self.probe(Phase.COMMITTED, ProbePoint.AFTER_EFFECT)
             operation = _with_phase(replace(operation, epoch=layout.epoch), Phase.COMMITTED, started_at)
             operations.advance(self.lease, operation, seconds=settings.SCALABLE_OPERATION_LEASE_SECONDS)
-            publish_operation(operation, revision)
+            publish_operation(operation, revision, has_ended=False)
             # Seal last, because the parents' producers block from here until the commit.
             paused_at = perf_counter()
             self._seal_parents()
@@ -165,7 +165,7 @@ class _Attempt:
             revision = topics.increment_revision(operation.incarnation)
             operations.write_plan(self.lease, operation.plan)
             operations.advance(self.lease, operation, seconds=settings.SCALABLE_OPERATION_LEASE_SECONDS)
-            publish_operation(operation, revision)
+            publish_operation(operation, revision, has_ended=False)
         self.operation = operation
 
     def _notify(self) -> None:
@@ -178,7 +178,7 @@ class _Attempt:
             revision = topics.increment_revision(self.operation.incarnation)
             operation = _with_phase(self.operation, Phase.NOTIFIED, started_at)
             operations.succeed(self.lease, operation)
-            publish_operation(operation, revision)
+            publish_operation(operation, revision, has_ended=True)
         self.operation = operation
         self.probe(Phase.NOTIFIED, ProbePoint.AFTER_RECORDING)
 
@@ -222,7 +222,7 @@ class _Attempt:
             with transaction.atomic():
                 revision = topics.increment_revision(self.operation.incarnation)
                 operations.fail(self.lease, _serialize_error(error))
-                publish_operation(self.operation, revision)
+                publish_operation(self.operation, revision, has_ended=True)
         else:
             operations.postpone(
                 self.lease, error=_serialize_error(error), seconds=min(2**attempts, MAX_RETRY_SECONDS)

@@ -204,7 +204,7 @@ def _begin(topic: TopicRecord, plan: LayoutChange, *, actor: str, reason: str) -
         after={"operationId": operation.operation_id, "reason": reason, **plan.to_json()},
     )
     events.publish(events.OperationRequested(operation.operation_id))
-    publish_operation(operation, revision)
+    publish_operation(operation, revision, has_ended=False)
     return operation
 
 
@@ -225,9 +225,9 @@ def _pending_plans(topic: TopicRecord) -> list[LayoutChange]:
     return list({operation.operation_id: operation.plan for operation in claiming.values()}.values())
 
 
-def publish_operation(operation: OperationRecord, revision: int) -> None:
+def publish_operation(operation: OperationRecord, revision: int, *, has_ended: bool) -> None:
     """Notify watchers and waiting requests that an operation has changed."""
-    events.publish(events.OperationChanged(operation.operation_id, operation.incarnation))
+    events.publish(events.OperationChanged(operation.operation_id, operation.incarnation, has_ended))
     if operation.phase is Phase.COMMITTED:  # Only this phase changes the layout.
         events.publish(events.TopicChanged(operation.incarnation, str(operation.topic), revision))
 
@@ -260,5 +260,5 @@ def abort_operation(*, name: TopicName, operation_id: str, actor: str) -> Operat
                 raise OperationNotAbortable(operation_id=operation_id, phase=operation.phase.value)
             operation_metadata.abort(operation_id)
             audit.record("operation.abort", name, actor=actor, after={"operationId": operation_id})
-            publish_operation(operation, topics.increment_revision(topic.incarnation))
+            publish_operation(operation, topics.increment_revision(topic.incarnation), has_ended=True)
     return operation_metadata.read(operation_id)
