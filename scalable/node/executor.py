@@ -1,6 +1,7 @@
 """Run synchronous services from the event loop on a thread pool."""
 
 import asyncio
+import select
 import threading
 from collections import deque
 from collections.abc import Awaitable, Callable
@@ -148,3 +149,12 @@ def drop(connection: BaseDatabaseWrapper) -> None:
         connection.connection.close()
     connection.close()
     connection.errors_occurred = False
+
+
+def drop_if_hung_up(connection: BaseDatabaseWrapper) -> None:
+    """Drop an idle connection that the server has closed. This needs no round trip."""
+    if connection.connection is not None and not connection.connection.closed:
+        poll = select.poll()
+        poll.register(connection.connection.fileno(), select.POLLIN)
+        if poll.poll(0):  # A server sends nothing else to an idle session.
+            drop(connection)

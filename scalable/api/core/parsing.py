@@ -3,6 +3,7 @@
 import json
 import re
 from collections.abc import Mapping
+from functools import cache
 from typing import Any, TypeVar, get_args
 
 import msgspec
@@ -55,7 +56,7 @@ def _reject_duplicate_keys(data: bytes) -> None:
 
 def read_query(parameters: QueryDict, shape: type[_Query]) -> _Query:
     """Convert query parameters into `shape`. Raises InvalidParameter or UnknownField."""
-    lists = {field.encode_name for field in msgspec.structs.fields(shape) if field.type == list[str]}
+    lists = {field.encode_name for field in _list_fields(shape) if field.type == list[str]}
     values: dict[str, Any] = {}
     for name, occurrences in parameters.lists():
         if name not in lists and len(occurrences) > 1:
@@ -71,9 +72,12 @@ def read_query(parameters: QueryDict, shape: type[_Query]) -> _Query:
         raise InvalidParameter(parameter=name, value=value, problem=str(error)) from error
 
 
+_list_fields = cache(msgspec.structs.fields)  # It evaluates the annotations on every call.
+
+
 def _reject_coercions(values: Mapping[str, Any], shape: type[Query]) -> None:
     """Reject values that msgspec would coerce: `null`, and `5.0` or `5e0` for an integer."""
-    for field in msgspec.structs.fields(shape):
+    for field in _list_fields(shape):
         value = values.get(field.encode_name)
         if not isinstance(value, str):
             continue

@@ -86,6 +86,10 @@ class NodeRequest(Utf8Request):
             self.path = settings.FORCE_SCRIPT_NAME + scope["path"]
 
 
+def has_body(scope: Mapping[str, Any]) -> bool:
+    return any(name in {b"content-length", b"transfer-encoding"} for name, _ in scope["headers"])
+
+
 def is_utf8(request: HttpRequest) -> bool:
     """Return whether the declared charset is UTF-8, which is the default."""
     return (request.content_params or {}).get("charset", "utf-8").lower() in UTF_8

@@ -12,6 +12,7 @@ from django.conf import settings
 from django.db import close_old_connections
 
 from scalable.api.core.authentication import is_unauthenticated
+from scalable.api.core.request import has_body
 from scalable.domain.errors import BodyTooSlow, MessageTooLarge, ScalableError
 from scalable.wire.transport import MIN_BYTES_PER_SECOND
 
@@ -42,7 +43,7 @@ class BodyLimitMiddleware:
         content_length = _content_length(scope)
         if content_length > limit_bytes:
             await _send_error(send, MessageTooLarge(size_bytes=content_length, limit_bytes=limit_bytes))
-        elif _has_body(scope) and is_unauthenticated(scope):
+        elif has_body(scope) and is_unauthenticated(scope):
             await self._application(scope, _DiscardedBody(receive).receive, send)
         else:
             body = _LimitedBody(receive, limit_bytes)
@@ -101,10 +102,6 @@ class _DiscardedBody:
         while (message := await self._receive())["type"] != "http.disconnect":
             pass
         return message
-
-
-def _has_body(scope: Any) -> bool:
-    return any(name in {b"content-length", b"transfer-encoding"} for name, _ in scope["headers"])
 
 
 def _content_length(scope: Any) -> int:

@@ -2,7 +2,9 @@
 
 import threading
 import time
+from collections.abc import Mapping
 from copy import copy
+from functools import lru_cache
 from typing import Any
 
 import jwt
@@ -120,6 +122,8 @@ EXTERNAL_ALGORITHM = "RS256"
 ADMIN_ROLE = "admin"
 SYSTEM_ROLE = "system"
 ANYWHERE = Scope()
+MAX_CACHED_TOKENS = 1_024
+EXPIRED = "the token has expired"
 
 
 def build_subject(role: str, *, token_id: str = "", expires_at_seconds: float | None = None) -> Subject:
@@ -139,21 +143,28 @@ def read_token(*, token: str) -> Subject:
 
     Raises Unauthenticated.
     """
+    claims = _verify(token, settings.SCALABLE_TOKEN_SECRET, settings.SCALABLE_TOKEN_PUBLIC_KEY)
+    if "exp" in claims and int(claims["exp"]) <= time.time():  # PyJWT's rule.
+        raise Unauthenticated(problem=EXPIRED)
+    return _parse_claims(claims)
+
+
+@lru_cache(maxsize=MAX_CACHED_TOKENS)
+def _verify(token: str, secret: str, public_key: str) -> Mapping[str, Any]:
+    """Return a token's claims. A rejection is not cached, so forged tokens cannot evict the valid ones."""
     try:
         algorithm = jwt.get_unverified_header(token).get("alg")
-        claims = jwt.decode(
-            token, _verification_key(algorithm), algorithms=[str(algorithm)], options={"require": ["sub"]}
-        )
+        key = _verification_key(algorithm, secret, public_key)
+        return jwt.decode(token, key, algorithms=[str(algorithm)], options={"require": ["sub"]})
     except jwt.ExpiredSignatureError as error:
-        raise Unauthenticated(problem="the token has expired") from error
+        raise Unauthenticated(problem=EXPIRED) from error
     except jwt.InvalidSignatureError as error:
         raise Unauthenticated(problem="the token signature is invalid") from error
     except jwt.InvalidTokenError as error:
         raise Unauthenticated(problem=f"the token is malformed ({error})") from error
-    return _parse_claims(claims)
 
 
-def _parse_claims(claims: dict[str, Any]) -> Subject:
+def _parse_claims(claims: Mapping[str, Any]) -> Subject:
     """Validate the claims. An external issuer can sign arbitrary values."""
     expiry = claims.get("exp")
     try:
@@ -249,10 +260,10 @@ def mint_token(*, role: str, ttl_seconds: float | None = None, token_id: str = "
     return sign(claims)
 
 
-def _verification_key(algorithm: str | None) -> str:
+def _verification_key(algorithm: str | None, secret: str, public_key: str) -> str:
     """Return the key for an algorithm. Separate keys prevent algorithm confusion attacks."""
     if algorithm == LOCAL_ALGORITHM:
-        return settings.SCALABLE_TOKEN_SECRET
-    if algorithm == EXTERNAL_ALGORITHM and settings.SCALABLE_TOKEN_PUBLIC_KEY:
-        return settings.SCALABLE_TOKEN_PUBLIC_KEY
+        return secret
+    if algorithm == EXTERNAL_ALGORITHM and public_key:
+        return public_key
     raise jwt.InvalidAlgorithmError(f"algorithm {algorithm} is not supported")

@@ -3,6 +3,7 @@
 import base64
 import hmac
 import json
+from types import SimpleNamespace
 
 import jwt
 import pytest
@@ -13,7 +14,7 @@ from pytest_django.fixtures import Settings
 
 from scalable.domain.access import GRANTABLE, Permission, Scope
 from scalable.domain.errors import Forbidden, InvalidName, TokenNotFound, Unauthenticated
-from scalable.services.access import tokens
+from scalable.services.access import authorization, tokens
 from scalable.services.access.authorization import authenticate, mint_token, require
 
 
@@ -114,6 +115,28 @@ def test_invalid_tokens_are_rejected(token: object) -> None:
 
 def test_unexpired_token_is_accepted() -> None:
     assert authenticate(token=mint_token(role="admin", ttl_seconds=60)).superuser
+
+
+def test_verified_token_is_rejected_from_its_expiry_on(monkeypatch: pytest.MonkeyPatch) -> None:
+    token = mint_token(role="admin", ttl_seconds=3_600)
+    expires_at = authenticate(token=token).expires_at_seconds
+    monkeypatch.setattr(authorization, "time", SimpleNamespace(time=lambda: expires_at))
+    with pytest.raises(Unauthenticated, match="expired"):
+        authenticate(token=token)
+
+
+def test_verified_token_follows_revocation_and_settings(db: None, settings: Settings) -> None:
+    issued, token = tokens.issue_token(role="admin", actor="test"), mint_token(role="admin")
+    assert authenticate(token=issued.token).superuser
+    assert authenticate(token=token).superuser
+    tokens.revoke_token(token_id=issued.token_id, actor="test")
+    with pytest.raises(Unauthenticated, match="revoked"):
+        authenticate(token=issued.token)
+    settings.SCALABLE_SUPERUSER_ROLES = []
+    assert not authenticate(token=token).superuser
+    settings.SCALABLE_TOKEN_SECRET = "another secret, which is also longer than 32 bytes"
+    with pytest.raises(Unauthenticated, match="signature"):
+        authenticate(token=token)
 
 
 # Externally signed tokens.
