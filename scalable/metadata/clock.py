@@ -27,10 +27,12 @@ def seconds_from_now(seconds: float) -> CombinedExpression:
     return ClockTimestamp() + Value(timedelta(seconds=seconds))
 
 
+NOW: prepared.Query[datetime] = prepared.Query("SELECT clock_timestamp()", lambda rows: rows[0][0])
+
+
 def database_now() -> datetime:
     """Return the database time, which serves as the common clock of all processes."""
-    now: datetime = prepared.execute("SELECT clock_timestamp()")[0][0]
-    return now
+    return NOW()
 
 
 def to_datetime(time_ms: int) -> datetime:

@@ -29,8 +29,9 @@ from scalable.utils import prepared
 
 # Nodes
 
-_LIVE_URLS = (
-    "SELECT url FROM scalable_node WHERE heartbeat_at >= clock_timestamp() - make_interval(secs => %s)"
+_IS_ALIVE = "node.heartbeat_at >= clock_timestamp() - make_interval(secs => %(node_timeout_seconds)s)"
+LIVE_URLS: prepared.Query[frozenset[str]] = prepared.Query(
+    f"SELECT url FROM scalable_node AS node WHERE {_IS_ALIVE}", lambda rows: frozenset(url for (url,) in rows)
 )
 
 
@@ -73,7 +74,7 @@ def is_node_alive(node_id: uuid.UUID, *, timeout_seconds: float) -> bool:
 
 
 def live_urls(*, timeout_seconds: float) -> frozenset[str]:
-    return frozenset(url for (url,) in prepared.execute(_LIVE_URLS, [timeout_seconds]))
+    return LIVE_URLS(node_timeout_seconds=timeout_seconds)
 
 
 def list_nodes(*, limit: int, offset: int) -> tuple[list[NodeRecord], int]:
@@ -104,11 +105,10 @@ def delete_dead_nodes(*, timeout_seconds: float, limit: int) -> int:
 
 # Controller leases
 
-_READ_LEASE = """
-SELECT lease.term, lease.node_id, node.url,
-       coalesce(node.heartbeat_at >= clock_timestamp() - make_interval(secs => %s), false)
+_READ_LEASE = f"""
+SELECT lease.term, lease.node_id, node.url, coalesce({_IS_ALIVE}, false)
   FROM scalable_controllerlease AS lease LEFT JOIN scalable_node AS node ON node.id = lease.node_id
- WHERE lease.topic_id = %s
+ WHERE lease.topic_id = %(incarnation)s
 """
 
 
@@ -132,12 +132,12 @@ class LedTopic:
 
 
 NO_LEASE = ControllerLeaseRecord(term=0, node_id=None, url=None, alive=False)
+LEASE = prepared.Query(_READ_LEASE, lambda rows: ControllerLeaseRecord(*rows[0]) if rows else NO_LEASE)
 
 
 def read_lease(incarnation: int, *, timeout_seconds: float) -> ControllerLeaseRecord:
     """Return a topic's lease, or `NO_LEASE` if it has never had a leader."""
-    rows = prepared.execute(_READ_LEASE, [timeout_seconds, incarnation])
-    return ControllerLeaseRecord(*rows[0]) if rows else NO_LEASE
+    return LEASE(incarnation=incarnation, node_timeout_seconds=timeout_seconds)
 
 
 def lock_lease(incarnation: int, *, timeout_seconds: float) -> ControllerLeaseRecord:

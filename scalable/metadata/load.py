@@ -10,7 +10,8 @@ from typing import Any, NamedTuple
 
 import msgspec
 from django.db import connection
-from django.db.models import Q
+from django.db.models import BigIntegerField, Q, Value
+from django.db.models.functions import Greatest
 
 from scalable.domain.access import SYSTEM_TENANT
 from scalable.domain.attached import TENANT_PREFIX
@@ -18,7 +19,7 @@ from scalable.domain.keyspace import HashRange
 from scalable.domain.load import TEN_MINUTES, TIERS, Layer, LoadRecord, RollupTier, SegmentRates, Trend
 from scalable.domain.names import TOPIC_SCHEME, TopicName
 from scalable.domain.segments import SegmentState
-from scalable.metadata.clock import milliseconds, to_datetime
+from scalable.metadata.clock import milliseconds, optional_milliseconds, to_datetime
 from scalable.models import (
     LoadProgress,
     LoadRollup,
@@ -265,8 +266,8 @@ LEFT JOIN unnest(%(active_topics)s::bigint[], %(active_segments)s::bigint[]) AS 
 # IS TRUE makes PostgreSQL hash the subquery. A join that was planned for small tables can be quadratic.
 _ACTIVE_LOADS = f"""
 SELECT {", ".join(field.attname for field in SegmentLoad._meta.fields)} FROM scalable_segmentload
- WHERE topic_id = %(topic)s AND (segment_id IN (
-       SELECT segment_id FROM scalable_segment WHERE topic_id = %(topic)s AND state = 'ACTIVE')) IS TRUE
+ WHERE topic_id = %(incarnation)s AND (segment_id IN (
+       SELECT segment_id FROM scalable_segment WHERE topic_id = %(incarnation)s AND state = 'ACTIVE')) IS TRUE
 """
 
 
@@ -320,16 +321,22 @@ def load_records(incarnations: Collection[int]) -> dict[SegmentRef, LoadRecord]:
     return {(row.topic_id, row.segment_id): _load_record(row) for row in rows}
 
 
+ACTIVE_LOADS = prepared.Query(
+    _ACTIVE_LOADS, lambda rows: {row.segment_id: _load_record(row) for row in starmap(SegmentLoad, rows)}
+)
+NEWEST_WATERMARK_MS = prepared.Query(
+    "SELECT max(watermark) FROM scalable_loadwatermark", lambda rows: optional_milliseconds(rows[0][0])
+)
+
+
 def active_loads(incarnation: int) -> dict[int, LoadRecord]:
     """Return the last reported load of a topic's active segments, by segment id."""
-    rows = starmap(SegmentLoad, prepared.execute(_ACTIVE_LOADS, {"topic": incarnation}))
-    return {row.segment_id: _load_record(row) for row in rows}
+    return ACTIVE_LOADS(incarnation=incarnation)
 
 
 def newest_watermark_ms() -> int | None:
     """Return the latest watermark of any reporter in Unix milliseconds, if there is one."""
-    ((newest,),) = prepared.execute("SELECT max(watermark) FROM scalable_loadwatermark")
-    return None if newest is None else milliseconds(newest)
+    return NEWEST_WATERMARK_MS()
 
 
 def read_active_periods(topic_id: int, segment_ids: Collection[int]) -> dict[int, tuple[int, int]]:
@@ -611,6 +618,12 @@ def record_batch(batch: ReportedStatus, *, now_ms: int) -> None:
     """Store a micro-batch and add its counts, unless it or a later one is already stored."""
     with connection.cursor() as cursor:
         cursor.execute(_RECORD_BATCH, {**msgspec.structs.asdict(batch), "now_ms": now_ms})
+
+
+def record_idle(query: str, *, watermark_ms: int | None, now_ms: int) -> None:
+    """Move the watermark of a query that needed no micro-batch."""
+    newest = Greatest("watermark_ms", Value(watermark_ms, BigIntegerField()), output_field=BigIntegerField())
+    LoadProgress.objects.filter(query=query).update(watermark_ms=newest, reported_at_ms=now_ms)
 
 
 def read_queries(*, now_ms: int) -> list[QueryStatus]:

@@ -20,8 +20,8 @@ MAX_LISTED = 1_000
 _CLIENTS = """
 SELECT client.subscription_id, client.name, min(client.connected_at_ms)
   FROM scalable_clientconnection AS client JOIN scalable_node AS node ON node.id = client.node_id
- WHERE node.heartbeat_at >= clock_timestamp() - make_interval(secs => %s)
-   AND client.incarnation = %s AND {condition}
+ WHERE node.heartbeat_at >= clock_timestamp() - make_interval(secs => %(node_timeout_seconds)s)
+   AND client.incarnation = %(incarnation)s AND {condition}
  GROUP BY 1, 2 ORDER BY 2 LIMIT {limit}
 """
 
@@ -79,25 +79,39 @@ def count_clients(incarnation: int, *, subscription_id: int | None = None) -> Cl
     return ClientCounts(**counts)
 
 
-def list_producers(incarnation: int) -> list[ConnectedClient]:
-    """Return a topic's first `MAX_LISTED` connected producers by name."""
-    return [ConnectedClient(*client) for _, *client in _list_clients(incarnation, "subscription_id IS NULL")]
-
-
-def list_queue_consumers(
-    incarnation: int, *, subscription_id: int | None = None
-) -> dict[int, list[ConnectedClient]]:
-    """Return the first `MAX_LISTED` connected queue consumers by name, grouped by subscription id."""
-    rows = _list_clients(incarnation, "subscription_id = coalesce(%s, subscription_id)", subscription_id)
+def _to_queue_consumers(rows: list[prepared.Row]) -> dict[int, list[ConnectedClient]]:
     consumers: dict[int, list[ConnectedClient]] = {}
     for key, *client in rows:
         consumers.setdefault(key, []).append(ConnectedClient(*client))
     return consumers
 
 
-def _list_clients(incarnation: int, condition: str, *values: object) -> list[prepared.Row]:
-    statement = _CLIENTS.format(condition=condition, limit=MAX_LISTED)
-    return prepared.execute(statement, [settings.SCALABLE_NODE_TIMEOUT_SECONDS, incarnation, *values])
+PRODUCERS = prepared.Query(
+    _CLIENTS.format(condition="subscription_id IS NULL", limit=MAX_LISTED),
+    lambda rows: [ConnectedClient(*client) for _, *client in rows],
+)
+QUEUE_CONSUMERS = prepared.Query(
+    _CLIENTS.format(
+        condition="subscription_id = coalesce(%(subscription_id)s, subscription_id)", limit=MAX_LISTED
+    ),
+    _to_queue_consumers,
+)
+
+
+def list_producers(incarnation: int) -> list[ConnectedClient]:
+    """Return a topic's first `MAX_LISTED` connected producers by name."""
+    return PRODUCERS(incarnation=incarnation, node_timeout_seconds=settings.SCALABLE_NODE_TIMEOUT_SECONDS)
+
+
+def list_queue_consumers(
+    incarnation: int, *, subscription_id: int | None = None
+) -> dict[int, list[ConnectedClient]]:
+    """Return the first `MAX_LISTED` connected queue consumers by name, grouped by subscription id."""
+    return QUEUE_CONSUMERS(
+        incarnation=incarnation,
+        subscription_id=subscription_id,
+        node_timeout_seconds=settings.SCALABLE_NODE_TIMEOUT_SECONDS,
+    )
 
 
 def _select(incarnation: int, subscription_id: int | None = None) -> QuerySet[ClientConnection]:

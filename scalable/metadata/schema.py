@@ -28,6 +28,7 @@ SQL_FILES = (
     _PACKAGE / "storage/postgres/sql/holds.sql",
     _PACKAGE / "storage/postgres/sql/transactions.sql",
     _PACKAGE / "storage/postgres/sql/progress.sql",
+    _PACKAGE / "storage/postgres/sql/stats.sql",
     _PACKAGE / "models/sql/timelines.sql",
 )
 

@@ -182,7 +182,7 @@ def list_assignable_ids(incarnation: int) -> list[int]:
 
 def list_for_topic(incarnation: int) -> list[SubscriptionRecord]:
     """Return a topic's subscriptions in name order."""
-    return _select("topic_id = %s ORDER BY name", incarnation)
+    return OF_TOPIC(incarnation=incarnation)
 
 
 def list_for_topics(incarnations: Collection[int]) -> list[SubscriptionRecord]:
@@ -371,13 +371,19 @@ def assignment_version(subscription_id: int) -> AssignmentVersion:
 
 
 def _select(condition: str, *values: object) -> list[SubscriptionRecord]:
-    rows = prepared.execute(f"{_SUBSCRIPTIONS} WHERE {condition}", values)
+    return _to_records(prepared.execute(f"{_SUBSCRIPTIONS} WHERE {condition}", values))
+
+
+def _to_records(rows: list[prepared.Row]) -> list[SubscriptionRecord]:
     return [
         SubscriptionRecord(
             key, incarnation, name, SubscriptionType(kind), generation, milliseconds(at), *rest
         )
         for key, incarnation, name, kind, generation, at, *rest in rows
     ]
+
+
+OF_TOPIC = prepared.Query(f"{_SUBSCRIPTIONS} WHERE topic_id = %(incarnation)s ORDER BY name", _to_records)
 
 
 def _ownership(
@@ -438,7 +444,15 @@ SELECT coalesce(lease.term, 0), lease.node_id, topic.id, topic.epoch,
  ORDER BY owned.segment_id, owned.bucket
 """
 
-_IN_TOPIC = "subscription_id = ANY(ARRAY(SELECT id FROM scalable_subscription WHERE topic_id = %s))"
+_IN_TOPIC = """
+subscription_id = ANY(ARRAY(SELECT id FROM scalable_subscription WHERE topic_id = %(incarnation)s))
+"""
+_DRAINED = """
+SELECT subscription_id, array_agg(segment_id) FROM scalable_assignment
+ WHERE drained AND subscription_id = ANY(ARRAY(
+       SELECT id FROM scalable_subscription WHERE topic_id = %(incarnation)s AND type = '{type}'))
+ GROUP BY 1
+"""
 _REGISTRATIONS = f"""
 SELECT subscription_id, name, created_at FROM scalable_consumerregistration WHERE {_IN_TOPIC} ORDER BY name
 """
@@ -536,13 +550,18 @@ class AssignedConsumer(NamedTuple):
 
 def list_consumers(incarnation: int) -> Mapping[int, tuple[AssignedConsumer, ...]]:
     """Return a topic's consumers in name order, grouped by subscription id."""
+    return CONSUMERS(incarnation=incarnation)
+
+
+def _to_consumers(rows: list[prepared.Row]) -> Mapping[int, tuple[AssignedConsumer, ...]]:
+    ((owners, registrations),) = rows
     owned: dict[tuple[int, str | None], set[BucketKey]] = {}
     next_owners: set[tuple[int, str | None]] = set()
-    for key, segment_id, bucket, owner, next_owner in prepared.execute(_OWNERS, [incarnation]):
+    for key, segment_id, bucket, owner, next_owner in owners:
         owned.setdefault((key, owner), set()).add(BucketKey(segment_id, bucket))
         next_owners.add((key, next_owner))
     by_subscription: dict[int, list[AssignedConsumer]] = {}
-    for key, name, created_at in prepared.execute(_REGISTRATIONS, [incarnation]):
+    for key, name, created_at in registrations:
         consumer_key = (key, name)
         consumer = AssignedConsumer(
             name,
@@ -554,6 +573,9 @@ def list_consumers(incarnation: int) -> Mapping[int, tuple[AssignedConsumer, ...
     return {key: tuple(consumers) for key, consumers in by_subscription.items()}
 
 
+CONSUMERS = prepared.Query(f"SELECT {prepared.as_columns(_OWNERS, _REGISTRATIONS)}", _to_consumers)
+
+
 # Checkpoint groups
 
 
@@ -563,13 +585,11 @@ def checkpoint_positions(subscription_id: int) -> dict[int, int]:
     return {segment_id: position or 0 for segment_id, position in rows.values_list("segment_id", "position")}
 
 
-def drained_segments(subscription_ids: Collection[int]) -> Mapping[int, frozenset[int]]:
-    """Return the segments that each group has read to the end."""
-    found: dict[int, set[int]] = {}
-    rows = Assignment.objects.filter(subscription_id__in=subscription_ids, drained=True)
-    for subscription_id, segment_id in rows.values_list("subscription_id", "segment_id"):
-        found.setdefault(subscription_id, set()).add(segment_id)
-    return {subscription_id: frozenset(segment_ids) for subscription_id, segment_ids in found.items()}
+ENDED_SEGMENTS = prepared.Query(
+    _DRAINED.format(type=SubscriptionType.CHECKPOINT.value),
+    lambda rows: {key: frozenset(segment_ids) for key, segment_ids in rows},
+)
+"""The segments that each of a topic's checkpoint groups has read to the end, by subscription id."""
 
 
 def write_checkpoint_position(subscription_id: int, segment_id: int, position: int) -> None:

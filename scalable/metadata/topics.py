@@ -41,13 +41,13 @@ _FIND = f"SELECT topic.id FROM {_TOPICS} WHERE {_HAS_NAME}"
 _NAME_USES = f"""
 SELECT EXISTS ({_FIND}), (SELECT source FROM scalable_topicmigration WHERE topic = %s AND ended_at IS NULL)
 """
-_READ = f"""
-SELECT namespace.tenant, namespace.name, topic.name, topic.id, topic.revision,
-       topic.epoch, topic.next_segment_id, {LAYOUT_SEGMENTS},
-       topic.properties, topic.auto_scale_policy, namespace.auto_scale_policy,
-       topic.created_at, topic.last_split_at, topic.last_merge_at, topic.last_rebucket_at
-  FROM {_TOPICS}
+_COLUMNS = f"""
+namespace.tenant, namespace.name, topic.name, topic.id, topic.revision,
+topic.epoch, topic.next_segment_id, {LAYOUT_SEGMENTS},
+topic.properties, topic.auto_scale_policy, namespace.auto_scale_policy,
+topic.created_at, topic.last_split_at, topic.last_merge_at, topic.last_rebucket_at
 """
+_READ = f"SELECT {_COLUMNS} FROM {_TOPICS}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,6 +82,28 @@ def read(name: TopicName) -> TopicRecord:
     for row in prepared.execute(f"{_READ} WHERE {_HAS_NAME}", [name.tenant, name.namespace, name.name]):
         return _to_record(row)
     raise TopicNotFound(topic=str(name))
+
+
+def read_with(
+    name: TopicName, queries: tuple[prepared.Query[Any], ...], **values: object
+) -> tuple[TopicRecord, prepared.Results]:
+    """Read a topic and run queries about it, all in one statement. Raises TopicNotFound.
+
+    The queries get the topic as their parameter `incarnation`, and their other parameters from `values`.
+    """
+    values |= {"tenant": name.tenant, "namespace": name.namespace, "topic": name.name}
+    for row in prepared.execute(_build_read_with(queries), values):
+        return _to_record(row[len(queries) :]), prepared.Results(queries, row[: len(queries)])
+    raise TopicNotFound(topic=str(name))
+
+
+@functools.cache
+def _build_read_with(queries: tuple[prepared.Query[Any], ...]) -> str:
+    columns = prepared.as_columns(*(each.statement for each in queries)).replace(
+        "%(incarnation)s", "topic.id"
+    )
+    has_name = _HAS_NAME % ("%(tenant)s", "%(namespace)s", "%(topic)s")
+    return f"SELECT {columns}, {_COLUMNS} FROM {_TOPICS} WHERE {has_name}"
 
 
 def read_incarnation(incarnation: int) -> TopicRecord:

@@ -4,15 +4,18 @@ For a lookup by key, building and planning a query takes much longer than runnin
 therefore use this module instead of the ORM. See docs/design/storage.md.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import nullcontext
-from typing import Any, Self
+from dataclasses import dataclass
+from typing import Any, Generic, Self, TypeVar
 
 import psycopg
 from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.backends.utils import CursorDebugWrapper, CursorWrapper
 
 Row = tuple[Any, ...]
+T = TypeVar("T")
+T_co = TypeVar("T_co", covariant=True)
 
 
 class PreparedCursor(psycopg.Cursor[Row]):
@@ -45,3 +48,36 @@ def execute(statement: str, values: Sequence[Any] | Mapping[str, Any] = ()) -> l
     with log(statement, values) if connection.queries_logged else nullcontext():
         CursorWrapper(cursor, connection).execute(statement, values)
     return [] if cursor.rownumber is None else cursor.fetchall()
+
+
+# Several queries in one statement
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Query(Generic[T_co]):
+    """A statement with named parameters, and the function that turns its rows into a result.
+
+    Call it to run it alone, or pass it to `as_columns` to save a round trip.
+    """
+
+    statement: str
+    parse: Callable[[list[Row]], T_co]
+
+    def __call__(self, **values: object) -> T_co:
+        return self.parse(execute(self.statement, values))
+
+
+def as_columns(*statements: str) -> str:
+    """Return a select list in which each column holds all the rows of one statement, in their order."""
+    # Keep this short. psycopg parses a statement of over 4 KiB again for every execution.
+    return ", ".join(f"ARRAY(SELECT r FROM ({statement.strip()}) r)" for statement in statements)
+
+
+class Results:
+    """The results of queries that ran as columns. `results[query]` is what the query alone would return."""
+
+    def __init__(self, queries: Iterable[Query[Any]], columns: Iterable[list[Row]]) -> None:
+        self._rows = dict(zip(queries, columns, strict=True))
+
+    def __getitem__(self, query: Query[T]) -> T:
+        return query.parse(self._rows[query])

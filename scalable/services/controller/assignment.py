@@ -377,9 +377,10 @@ def live_node_urls() -> frozenset[str]:
     return controller.live_urls(timeout_seconds=settings.SCALABLE_NODE_TIMEOUT_SECONDS)
 
 
-def current_placement(topic: TopicRecord) -> Mapping[int, str]:
-    """Return the URL of each segment's node. The result is empty if no node is alive."""
-    return place_segments(topic.layout.segments.values(), live_node_urls(), seed=topic.incarnation)
+def current_placement(topic: TopicRecord, urls: frozenset[str] | None = None) -> Mapping[int, str]:
+    """Return the URL of each segment's node, or nothing if no node is alive. `urls` saves a query."""
+    urls = live_node_urls() if urls is None else urls
+    return place_segments(topic.layout.segments.values(), urls, seed=topic.incarnation)
 
 
 def read_placement(*, incarnation: int, node_urls: frozenset[str]) -> Mapping[int, str]:

@@ -9,28 +9,45 @@ from scalable.domain.attached import RemoteStats, is_attached
 from scalable.domain.autoscale.policy import EffectivePolicy
 from scalable.domain.errors import SubscriptionNotFound
 from scalable.domain.names import TopicName, validate_part
-from scalable.metadata import attached, controller, presence, topics
+from scalable.metadata import attached, controller, load, presence, topics
 from scalable.metadata import subscriptions as subscription_metadata
-from scalable.metadata.clock import database_now, milliseconds
+from scalable.metadata.clock import NOW, milliseconds
 from scalable.metadata.controller import ControllerLeaseRecord
 from scalable.metadata.presence import ConnectedClient
 from scalable.metadata.subscriptions import AssignedConsumer, SubscriptionRecord
 from scalable.metadata.topics import TopicRecord
 from scalable.services.controller.assignment import Membership, current_placement, membership
-from scalable.services.load import TopicLoads, loads_for_decision
+from scalable.services.load import TopicLoads, load_known
 from scalable.services.policies import resolve_auto_scale_policy
 from scalable.services.stats import collector
 from scalable.services.subscriptions.backlog import (
     Backlog,
     SegmentUsage,
+    build_backlogs,
     by_cursor,
     compute_usage,
     read_backlog,
-    read_backlogs,
 )
+from scalable.storage.postgres import stats as storage_stats
 from scalable.storage.registry import get_storage
 
 PRODUCERS_LIMIT = 1_000
+_TOPIC_QUERIES = (
+    NOW,
+    controller.LEASE,
+    controller.LIVE_URLS,
+    load.ACTIVE_LOADS,
+    load.NEWEST_WATERMARK_MS,
+    presence.PRODUCERS,
+    presence.QUEUE_CONSUMERS,
+    subscription_metadata.OF_TOPIC,
+    subscription_metadata.CONSUMERS,
+    subscription_metadata.ENDED_SEGMENTS,
+    storage_stats.BACKLOGS,
+    storage_stats.USAGE,
+    storage_stats.SIZES,
+    storage_stats.PRODUCERS,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,34 +89,43 @@ class TopicStats:
 
 
 def topic_stats(*, name: TopicName) -> TopicStats:
-    """Return a topic's stats, using a constant number of queries. Raises TopicNotFound."""
-    topic = topics.read(name)
-    found = subscription_metadata.list_for_topic(topic.incarnation)
-    consumers = subscription_metadata.list_consumers(topic.incarnation)
-    queue_consumers = presence.list_queue_consumers(topic.incarnation)
-    lease = _lease(topic)
-    storage = get_storage()
-    usages = by_cursor(storage.usage(incarnation=topic.incarnation))
+    """Return a topic's stats. Raises TopicNotFound.
+
+    One statement reads them. Only a key-shared backlog whose buckets are at different offsets needs more.
+    """
+    topic, read = topics.read_with(
+        name,
+        _TOPIC_QUERIES,
+        node_timeout_seconds=settings.SCALABLE_NODE_TIMEOUT_SECONDS,
+        subscription=None,
+        subscription_id=None,
+        limit=PRODUCERS_LIMIT,
+        offset=0,
+    )
+    found, consumers = read[subscription_metadata.OF_TOPIC], read[subscription_metadata.CONSUMERS]
+    lease, queue_consumers = read[controller.LEASE], read[presence.QUEUE_CONSUMERS]
+    sizes, usages = read[storage_stats.SIZES], by_cursor(read[storage_stats.USAGE])
+    backlogs = build_backlogs(
+        topic, found, read[storage_stats.BACKLOGS], read[subscription_metadata.ENDED_SEGMENTS]
+    )
     policy = resolve_auto_scale_policy(topic=topic.auto_scale_policy, namespace=topic.namespace_policy)
-    sizes = storage.sizes(incarnation=topic.incarnation)
+    watermark_ms = read[load.NEWEST_WATERMARK_MS]
+    is_known = load_known(
+        watermark_ms=watermark_ms,
+        now_ms=milliseconds(read[NOW]),
+        rate_window_seconds=policy.policy.rate_window_seconds,
+    )
     stats = TopicStats(
         topic=topic,
         term=lease.term,
         leader_url=_url(lease),
         policy=policy,
-        loads=loads_for_decision(
-            incarnation=topic.incarnation,
-            rate_window_seconds=policy.policy.rate_window_seconds,
-            now_ms=milliseconds(database_now()),
-        ),
+        loads=TopicLoads(read[load.ACTIVE_LOADS], watermark_ms, is_known),
         sizes=sizes,
         storage_bytes=sum(sizes.values()),
-        node_urls=current_placement(topic),
-        last_sequences={
-            producer.name: producer.last_sequence
-            for producer in storage.producers(incarnation=topic.incarnation, limit=PRODUCERS_LIMIT)
-        },
-        connected_producers=presence.list_producers(topic.incarnation),
+        node_urls=current_placement(topic, read[controller.LIVE_URLS]),
+        last_sequences={each.name: each.last_sequence for each in read[storage_stats.PRODUCERS]},
+        connected_producers=read[presence.PRODUCERS],
         subscriptions=tuple(
             SubscriptionStats(
                 subscription,
@@ -109,7 +135,7 @@ def topic_stats(*, name: TopicName) -> TopicStats:
                 queue_consumers.get(subscription.subscription_id, ()),
                 _url(lease),
             )
-            for subscription, backlog in zip(found, read_backlogs(topic, found), strict=True)
+            for subscription, backlog in zip(found, backlogs, strict=True)
         ),
     )
     return _with_pulsar_stats(stats) if is_attached(name.tenant) else stats

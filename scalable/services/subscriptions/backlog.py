@@ -119,21 +119,26 @@ def read_backlog(subscription: SubscriptionRecord, layout: Layout) -> Backlog:
 
 def read_backlogs(topic: TopicRecord, subscriptions: Sequence[SubscriptionRecord]) -> list[Backlog]:
     """Return the backlogs of several subscriptions of one topic, in the same order."""
-    rows, ended = (
-        _index_backlogs(get_storage().backlogs(incarnation=topic.incarnation)),
-        _ended(subscriptions),
-    )
-    return [_backlog(subscription, topic.layout, rows, ended) for subscription in subscriptions]
+    rows = get_storage().backlogs(incarnation=topic.incarnation)
+    return build_backlogs(topic, subscriptions, rows, _ended(subscriptions))
+
+
+def build_backlogs(
+    topic: TopicRecord,
+    subscriptions: Sequence[SubscriptionRecord],
+    rows: Sequence[CursorBacklog],
+    ended: Mapping[int, frozenset[int]],
+) -> list[Backlog]:
+    """Like `read_backlogs`, for a caller that has read the cursors and the `ENDED_SEGMENTS`."""
+    indexed = _index_backlogs(rows)
+    return [_backlog(subscription, topic.layout, indexed, ended) for subscription in subscriptions]
 
 
 def _ended(subscriptions: Sequence[SubscriptionRecord]) -> Mapping[int, frozenset[int]]:
-    """Return the fully read segments of each CHECKPOINT group."""
-    groups = [
-        subscription.subscription_id
-        for subscription in subscriptions
-        if subscription.type is SubscriptionType.CHECKPOINT
-    ]
-    return subscription_metadata.drained_segments(groups) if groups else {}
+    """Return the fully read segments of each CHECKPOINT group. The subscriptions belong to one topic."""
+    if all(subscription.type is not SubscriptionType.CHECKPOINT for subscription in subscriptions):
+        return {}
+    return subscription_metadata.ENDED_SEGMENTS(incarnation=subscriptions[0].incarnation)
 
 
 def _index_backlogs(rows: Sequence[CursorBacklog]) -> dict[tuple[int, str], CursorBacklog]:

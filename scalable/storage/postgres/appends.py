@@ -28,7 +28,6 @@ from scalable.storage.types import (
     LockWait,
     LogLocked,
     NewBatch,
-    ProducerRecord,
     ProducerSequence,
     SegmentKey,
     TransactionRef,
@@ -57,15 +56,6 @@ FROM segment_log l JOIN segment_producer p
   ON p.producer_id = segment_find_producer(l.incarnation, %(producer)s::text, %(role)s::text)
 CROSS JOIN LATERAL segment_producer_sequences(l.log_id, p.producer_id, l.hash_start, l.hash_end) s
 WHERE l.log_id = %(log_id)s AND p.incarnation = l.incarnation AND p.name = %(producer)s
-"""
-_PRODUCERS = """
-SELECT p.name, p.role,
-       (SELECT coalesce(max(segment_last_sequence(s)), -1) FROM segment_sequence s
-        WHERE s.producer_id = p.producer_id),
-       p.expiry, floor(extract(epoch FROM p.used_at) * 1000)::bigint
-FROM (SELECT * FROM segment_producer WHERE incarnation = %(incarnation)s
-      ORDER BY name, role LIMIT %(limit)s OFFSET %(offset)s) p
-ORDER BY p.name, p.role
 """
 _LAST_SEQUENCE = """
 SELECT coalesce(max(segment_last_sequence(s)), -1) FROM segment_sequence s WHERE s.producer_id = (
@@ -266,13 +256,6 @@ class Appends(PostgresBase):
 
 class ProducerStore(PostgresBase):
     """Inspect and delete a topic's deduplication state."""
-
-    def producers(self, *, incarnation: int, limit: int, offset: int = 0) -> Sequence[ProducerRecord]:
-        """Return a page of the producers that have deduplication state, sorted by name and role."""
-        parameters = {"incarnation": incarnation, "limit": limit, "offset": offset}
-        return [
-            ProducerRecord(*row) for row in self._execute(_PRODUCERS, parameters, prepare=False).fetchall()
-        ]
 
     def last_sequence(self, *, incarnation: int, producer: str, role: str) -> int:
         """Return a producer's highest stored sequence, or -1."""

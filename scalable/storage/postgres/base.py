@@ -1,13 +1,16 @@
 """Run the statements of the storage. The functions that they call are defined in `sql/`."""
 
 from collections.abc import Mapping
+from typing import TypeVar
 
 import psycopg
 from django.db import DEFAULT_DB_ALIAS, connections
 
 from scalable.domain.errors import SegmentStoreMissing, SegmentTerminated, SubscriptionNotFound
 from scalable.storage.types import MAX_ACKNOWLEDGED_RANGES, CursorState, Ranges, SegmentKey
-from scalable.utils.prepared import PreparedCursor, Row
+from scalable.utils.prepared import PreparedCursor, Query, Row
+
+T = TypeVar("T")
 
 CURSORS = """
 SELECT * FROM segment_cursors(
@@ -32,6 +35,10 @@ class PostgresBase:
         with connection.wrap_database_errors:
             cursor = PreparedCursor(connection.connection)
             return cursor.execute(statement, values, prepare=prepare)
+
+    def _run(self, query: Query[T], **values: object) -> T:
+        """Run a query that only calls a SQL function."""
+        return query.parse(self._execute(query.statement, values, prepare=True).fetchall())
 
     def _call(self, statement: str, key: SegmentKey, **values: object) -> Row:
         """Call a SQL function on one store and return its result row."""

@@ -7,10 +7,12 @@ from scalable.storage.postgres.base import PostgresBase, key_parameters
 from scalable.storage.types import (
     CursorBacklog,
     CursorUsage,
+    ProducerRecord,
     SegmentKey,
     SegmentLag,
     SegmentStats,
 )
+from scalable.utils.prepared import Query
 
 # The same as segment_bytes_from, without a function call for each of a cluster's logs.
 _SIZE = """(l.kept_bytes + coalesce(
@@ -25,13 +27,11 @@ SELECT l.segment_id, l.start_offset, segment_end_offset(l), l.end_offset IS NOT 
 FROM segment_log l WHERE l.incarnation = %(incarnation)s
 """
 _STATS = _SEGMENT_STATS + "AND l.segment_id = %(segment_id)s"
-_SIZES = f"SELECT l.segment_id, {_SIZE} FROM segment_log l WHERE l.incarnation = %(incarnation)s"
 _TOPIC_SIZES = f"""
 SELECT l.incarnation, sum({_SIZE})::bigint
 FROM segment_log l WHERE %(incarnations)s::bigint[] IS NULL OR l.incarnation = ANY(%(incarnations)s::bigint[])
 GROUP BY 1 ORDER BY 2 DESC, 1
 """
-_BACKLOGS = "SELECT * FROM segment_backlogs(%(incarnation)s::bigint, %(subscription)s::text)"
 # A delayed batch stays at a queue's position and would hide the lag of the messages behind it. In that case
 # the query also reads the pending ranges that are due first and the next undispatched batches.
 _LAGS = """
@@ -72,29 +72,20 @@ LEFT JOIN LATERAL (
 ) AS head ON true
 WHERE l.incarnation = ANY(%(incarnations)s::bigint[]) GROUP BY 1, 2, 3
 """
-# The size of the pending messages is extrapolated from the first 1,000 ranges.
-_USAGE = """
-SELECT l.segment_id, c.subscription, next_batch, segment_bytes_from(l.log_id, next_batch),
-       CASE WHEN at.pending = 0 THEN 0 ELSE coalesce((
-           SELECT sum(p.end_offset - p.first_offset) FROM segment_pending p
-           WHERE p.cursor_id = c.cursor_id AND p.first_offset >= at.position
-             AND p.session IS NOT NULL AND p.due_at > clock_timestamp()), 0) END::bigint,
-       at.pending,
-       CASE WHEN at.pending = 0 THEN 0 ELSE (
-           SELECT coalesce(sum(p.messages * b.message_bytes) * at.pending / sum(p.messages), 0) FROM (
-               SELECT batch_offset, end_offset - first_offset AS messages FROM segment_pending
-               WHERE cursor_id = c.cursor_id AND first_offset >= at.position ORDER BY first_offset LIMIT 1000
-           ) p, LATERAL (
-               SELECT coalesce(entry_bytes, octet_length(payload))::numeric / count AS message_bytes
-               FROM segment_batch WHERE log_id = l.log_id AND base_offset = p.batch_offset LIMIT 1) b
-       ) END::bigint
-FROM segment_log l JOIN segment_cursor c ON c.log_id = l.log_id
-CROSS JOIN LATERAL segment_current_position(c.cursor_id) AS at
-CROSS JOIN LATERAL greatest(l.start_offset, segment_batch_at(l.log_id, at.frontier)) AS next_batch
-WHERE l.incarnation = %(incarnation)s
-  AND (%(subscription)s::text IS NULL OR split_part(c.subscription, '/', 1) = %(subscription)s)
-ORDER BY l.segment_id, c.subscription
-"""
+
+SIZES: Query[dict[int, int]] = Query("SELECT * FROM segment_sizes(%(incarnation)s::bigint)", dict)
+BACKLOGS = Query(
+    "SELECT * FROM segment_backlogs(%(incarnation)s::bigint, %(subscription)s::text)",
+    lambda rows: [CursorBacklog(*row) for row in rows],
+)
+USAGE = Query(
+    "SELECT * FROM segment_usage(%(incarnation)s::bigint, %(subscription)s::text)",
+    lambda rows: [CursorUsage(*row) for row in rows],
+)
+PRODUCERS = Query(
+    "SELECT * FROM segment_producers(%(incarnation)s::bigint, %(limit)s::bigint, %(offset)s::bigint)",
+    lambda rows: [ProducerRecord(*row) for row in rows],
+)
 
 
 class StorageStats(PostgresBase):
@@ -112,7 +103,7 @@ class StorageStats(PostgresBase):
 
     def sizes(self, *, incarnation: int) -> Mapping[int, int]:
         """Return the stored bytes of each of a topic's segments."""
-        return dict(self._execute(_SIZES, {"incarnation": incarnation}, prepare=False).fetchall())
+        return self._run(SIZES, incarnation=incarnation)
 
     def topic_sizes(self, *, incarnations: Sequence[int] | None = None) -> Mapping[int, int]:
         """Return the stored bytes of these topics (default: all), largest first."""
@@ -124,13 +115,15 @@ class StorageStats(PostgresBase):
 
         `subscription` selects one subscription, including its entry bucket cursors (`name/...`).
         """
-        parameters = {"incarnation": incarnation, "subscription": subscription}
-        return [CursorBacklog(*row) for row in self._execute(_BACKLOGS, parameters, prepare=True).fetchall()]
+        return self._run(BACKLOGS, incarnation=incarnation, subscription=subscription)
 
     def usage(self, *, incarnation: int, subscription: str | None = None) -> Sequence[CursorUsage]:
         """Return byte backlogs and claim counts for the same cursors as `backlogs`."""
-        parameters = {"incarnation": incarnation, "subscription": subscription}
-        return [CursorUsage(*row) for row in self._execute(_USAGE, parameters, prepare=False).fetchall()]
+        return self._run(USAGE, incarnation=incarnation, subscription=subscription)
+
+    def producers(self, *, incarnation: int, limit: int, offset: int = 0) -> Sequence[ProducerRecord]:
+        """Return a page of the producers that have deduplication state, sorted by name and role."""
+        return self._run(PRODUCERS, incarnation=incarnation, limit=limit, offset=offset)
 
     def lags(self, *, incarnations: Sequence[int]) -> Sequence[SegmentLag]:
         """Return the lag of every subscription of these topics, in each segment."""

@@ -5,13 +5,17 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 import httpx
+import psycopg
 import pytest
+from pytest_django import Settings
 
 from scalable.api.core.handler import RestHandler
 from scalable.asgi import django_application
+from scalable.node import executor
 from scalable.services.access.authorization import mint_token
-from scalable.utils import log_context
+from scalable.utils import log_context, prepared
 from tests.support.rest.client import NAMESPACE
+from tests.support.ws.peers import run_sync
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -73,3 +77,30 @@ async def test_fallback_serves_other_paths_and_overflow() -> None:
         release.set()
         assert (await slow).status_code == 204
         assert (await client.get(NAMESPACE)).status_code == 200
+
+
+async def test_get_and_stats_take_one_round_trip_even_after_a_lost_connection(
+    settings: Settings, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # On a slow machine, these timers would add round trips.
+    settings.SCALABLE_ACCESS_RESYNC_SECONDS = 3_600
+    monkeypatch.setattr(executor, "HEALTH_CHECK_IDLE_SECONDS", 3_600)
+    execute, pids = psycopg.Cursor.execute, []
+
+    def record(cursor: Any, *args: Any, **kwargs: Any) -> Any:
+        pids.append(cursor.connection.info.backend_pid)
+        return execute(cursor, *args, **kwargs)
+
+    async with connect(RestHandler(teapot)) as client:
+        topic = f"{NAMESPACE}/orders"
+        await client.put(f"{topic}?numInitialSegments=4")
+        for kind in ("STREAM", "QUEUE", "CHECKPOINT"):
+            (await client.put(f"{topic}/subscriptions/{kind}?type={kind}")).raise_for_status()
+        await client.get(topic)
+        monkeypatch.setattr(psycopg.Cursor, "execute", record)  # This also sees the pool's checks.
+        for path in (topic, f"{topic}/stats"):
+            pids.clear()
+            assert (await client.get(path)).status_code == 200
+            assert len(pids) == 1
+        await run_sync(prepared.execute, "SELECT pg_terminate_backend(%s, 60000)", pids[:1])
+        assert (await client.get(topic)).status_code == 200

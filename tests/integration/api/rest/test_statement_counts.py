@@ -48,7 +48,7 @@ def test_statements_per_request(segments: int, monkeypatch: pytest.MonkeyPatch) 
         "create": 13,
         "subscribe": 10 + segments,
         "get": 1,
-        "stats": 15,
+        "stats": 1,
         "split": 32,
         "merge": 34,
         "delete": 14,

@@ -1,0 +1,64 @@
+-- Sizes and producers of one topic. These queries take longer to plan than to run, so functions keep their plans.
+
+CREATE FUNCTION segment_sizes(p_incarnation bigint) RETURNS TABLE (segment bigint, size_bytes bigint)
+LANGUAGE plpgsql STABLE
+SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off SET plan_cache_mode = force_generic_plan AS $$
+BEGIN
+    RETURN QUERY
+    SELECT l.segment_id, l.kept_bytes + segment_bytes_from(l.log_id, l.start_offset)
+    FROM segment_log l WHERE l.incarnation = p_incarnation;
+END
+$$;
+
+-- Return the byte backlogs of the same cursors as segment_backlogs. The size of the pending messages is
+-- extrapolated from the first 1,000 ranges.
+CREATE FUNCTION segment_usage(p_incarnation bigint, p_subscription text)
+RETURNS TABLE (
+    segment bigint, cursor_name text, next_batch bigint, bytes_ahead bigint, claimed bigint, pending_messages bigint,
+    pending_bytes bigint
+)
+LANGUAGE plpgsql STABLE
+SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off SET plan_cache_mode = force_generic_plan AS $$
+BEGIN
+    RETURN QUERY
+    SELECT l.segment_id, c.subscription::text, ahead, segment_bytes_from(l.log_id, ahead),
+           CASE WHEN at.pending = 0 THEN 0 ELSE coalesce((
+               SELECT sum(p.end_offset - p.first_offset) FROM segment_pending p
+               WHERE p.cursor_id = c.cursor_id AND p.first_offset >= at.position
+                 AND p.session IS NOT NULL AND p.due_at > clock_timestamp()), 0) END::bigint,
+           at.pending,
+           CASE WHEN at.pending = 0 THEN 0 ELSE (
+               SELECT coalesce(sum(p.messages * b.message_bytes) * at.pending / sum(p.messages), 0) FROM (
+                   SELECT batch_offset, end_offset - first_offset AS messages FROM segment_pending
+                   WHERE cursor_id = c.cursor_id AND first_offset >= at.position ORDER BY first_offset LIMIT 1000
+               ) p, LATERAL (
+                   SELECT coalesce(entry_bytes, octet_length(payload))::numeric / count AS message_bytes
+                   FROM segment_batch WHERE log_id = l.log_id AND base_offset = p.batch_offset LIMIT 1) b
+           ) END::bigint
+    FROM segment_log l
+    -- OFFSET 0 forces one index lookup per log, however small the tables were when this was planned.
+    CROSS JOIN LATERAL (SELECT * FROM segment_cursor WHERE log_id = l.log_id OFFSET 0) AS c
+    CROSS JOIN LATERAL segment_current_position(c.cursor_id) AS at
+    CROSS JOIN LATERAL greatest(l.start_offset, segment_batch_at(l.log_id, at.frontier)) AS ahead
+    WHERE l.incarnation = p_incarnation
+      AND (p_subscription IS NULL OR split_part(c.subscription, '/', 1) = p_subscription)
+    ORDER BY l.segment_id, c.subscription;
+END
+$$;
+
+-- Return a page of the producers that have deduplication state, sorted by name and role.
+CREATE FUNCTION segment_producers(p_incarnation bigint, p_limit bigint, p_offset bigint)
+RETURNS TABLE (producer_name text, producer_role text, last_sequence bigint, expires text, used_at_ms bigint)
+LANGUAGE plpgsql STABLE
+SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off SET plan_cache_mode = force_generic_plan AS $$
+BEGIN
+    RETURN QUERY
+    SELECT p.name::text, p.role::text,
+           (SELECT coalesce(max(segment_last_sequence(s)), -1) FROM segment_sequence s
+            WHERE s.producer_id = p.producer_id),
+           p.expiry::text, floor(extract(epoch FROM p.used_at) * 1000)::bigint
+    FROM (SELECT * FROM segment_producer WHERE incarnation = p_incarnation
+          ORDER BY name, role LIMIT p_limit OFFSET p_offset) p
+    ORDER BY p.name, p.role;
+END
+$$;
