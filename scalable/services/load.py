@@ -340,7 +340,11 @@ def _roll_up_next(now_ms: int) -> bool:
 @transaction.atomic
 def report_pipeline_status(*, batch: ReportedStatus) -> None:
     """Record a micro-batch whose partitions have all been reported. A repeated one is not counted again."""
-    load_metadata.record_batch(batch, now_ms=milliseconds(database_now()))
+    now_ms = milliseconds(database_now())
+    if batch.batch_id is None:
+        load_metadata.record_idle(batch.query, watermark_ms=batch.watermark_ms, now_ms=now_ms)
+    else:
+        load_metadata.record_batch(batch, now_ms=now_ms)
     if batch.query == "rates" and batch.watermark_ms is not None:
         advance_watermark(reporter=batch.reporter, watermark_ms=batch.watermark_ms)
 

@@ -138,14 +138,15 @@ class ReportedRollup(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw
 class ReportedStatus(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_only=True, rename="camel"):
     """A completed micro-batch. The query's results are complete up to `watermarkMs`.
 
-    The counts cover this micro-batch. `missing` counts sample messages that were lost before it.
+    The counts cover this micro-batch. `missing` counts sample messages that were lost before it. A report
+    without `batchId` only moves the watermark: the query had no work.
     """
 
     reporter: Name
     query: Literal["rates", "minutes"]
-    query_id: Name
-    batch_id: Identifier
-    duration_ms: Count
+    query_id: Name = "unknown"
+    batch_id: Identifier | None = None
+    duration_ms: Count = 0
     watermark_ms: TimeMs | None = None
     malformed: Count = 0
     late: Count = 0

@@ -22,7 +22,7 @@ from pyspark.sql.streaming.query import StreamingQuery
 
 from scalable.client import TokenFile
 from scalable.domain.errors import DatabaseRolledBack, ScalableError
-from spark.connector.options import FORMAT, DriverTokenFile
+from spark.connector.options import DriverTokenFile
 from spark.connector.source import TopicChanged
 from spark.errors import summarize_error
 from spark.history import History
@@ -34,6 +34,7 @@ from spark.streaming.options import ReportOptions, parse_options
 from spark.streaming.rates import RatesSink, report_rates
 from spark.streaming.samples import parse_messages
 from spark.streaming.server import Server
+from spark.streaming.source import FORMAT, SampleSource
 
 logger = logging.getLogger("spark.streaming.load_report")
 
@@ -60,6 +61,7 @@ class Pipeline:
         self._server = _server(options)
         self._generation = open_checkpoint(options.checkpoint, partitions=options.partitions, reset=reset)
         self._rates_sink = RatesSink(self._server, self._generation, options.directory / "status.json")
+        session.dataSource.register(SampleSource)
 
     def run(self, stop: threading.Event) -> Exception | None:
         """Start the queries and wait until `stop` is set or a query ends. Return that query's error."""
@@ -86,7 +88,7 @@ class Pipeline:
 
     def start_rates(self) -> None:
         summaries = report_rates(
-            self._read("rates"),
+            self._read("rates", statusFile=str(self._rates_sink.status_file)),
             self._server,
             shards=self._options.partitions * SHARDS_PER_PARTITION,
             change_threshold=self._options.change_threshold,
@@ -108,13 +110,16 @@ class Pipeline:
         for query in self.queries.values():
             query.stop()
 
-    def _read(self, name: str) -> DataFrame:
+    def _read(self, name: str, **options: str) -> DataFrame:
         records = self._session.readStream.format(FORMAT).options(
             url=self._options.url,
             topic=self._options.topic,
             tokenFile=str(self._options.token_file),
             subscription=f"load-{name}",
             maxMessagesPerSegment=self._options.max_messages,
+            query=name,
+            reporter=self._options.reporter,
+            **options,
         )
         return parse_messages(records.load())
 

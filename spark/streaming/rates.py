@@ -9,6 +9,7 @@ from pathlib import Path
 from threading import Event
 from typing import Any
 
+import msgspec
 import pandas as pd
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as sf
@@ -25,7 +26,9 @@ _MESSAGE_FAULTS = ("duplicates", "future", "missing")
 _SHARD_COUNTS = ("malformed", "late", "segments", "loads")
 _REPORTED_FAULTS = ("malformed", "late", "future", "missing")
 _SUMMARY_NUMBERS = ("watermarkMs", *_MESSAGE_FAULTS, *_SHARD_COUNTS)
-_SUMMARY_SCHEMA = ", ".join([*(f"{name} bigint" for name in _SUMMARY_NUMBERS), "ahead array<string>"])
+_SUMMARY_SCHEMA = ", ".join(
+    [*(f"{name} bigint" for name in _SUMMARY_NUMBERS), "ahead array<string>", "settled string"]
+)
 
 
 def shard_rows(messages: DataFrame, shards: int) -> DataFrame:
@@ -71,7 +74,8 @@ def report_rates(messages: DataFrame, server: Server, *, shards: int, change_thr
         counts = update.message_faults + update.sample_faults
         counts.update(watermarkMs=update.watermark_ms, segments=len(shard.segments), loads=len(update.loads))
         summary = {name: counts[name] for name in _SUMMARY_NUMBERS}
-        yield pd.DataFrame([{**summary, "ahead": list(shard.completeness.ahead)}])
+        settled = msgspec.json.encode(shard.completeness).decode() if shard.is_settled else ""
+        yield pd.DataFrame([{**summary, "ahead": list(shard.completeness.ahead), "settled": settled}])
 
     groups = shard_rows(messages, shards).groupBy("shard")
     return groups.applyInPandasWithState(
@@ -108,7 +112,16 @@ class RatesSink:
             logger.warning("Load reports are paused. Correct the clock of these nodes: %s", ", ".join(ahead))
         if found := [f"{name}={count}" for name, count in faults.items() if count]:
             logger.warning("Micro-batch %d had faulty load samples: %s", batch_id, " ".join(found))
-        self._write_status({**progress, **counts, "ahead": ahead, "atMs": time.time_ns() // 1_000_000})
+        is_settled = shards and not ahead and all(shard["settled"] for shard in shards)
+        self._write_status(
+            {
+                **progress,
+                **counts,
+                "ahead": ahead,
+                "settled": json.loads(shards[0]["settled"]) if is_settled else None,
+                "atMs": time.time_ns() // 1_000_000,
+            }
+        )
 
     def _write_status(self, status: Mapping[str, object]) -> None:
         partial = self.status_file.with_suffix(".partial")

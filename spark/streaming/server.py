@@ -41,6 +41,12 @@ class Server:
             {"reporter": self.reporter, "query": query, "queryId": query_id, **progress}
         )
 
+    def post_watermark(self, query: str, watermark_ms: int) -> None:
+        """Report that a query is complete up to a later time, without another micro-batch."""
+        self.admin.report_load_progress(
+            {"reporter": self.reporter, "query": query, "watermarkMs": watermark_ms}
+        )
+
 
 @lru_cache(maxsize=8)
 def _connect(url: str, token: Token) -> Admin:

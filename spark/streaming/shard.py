@@ -143,6 +143,13 @@ class Shard:
         )
         return ShardUpdate(watermark_ms, loads, message_faults, sample_faults)
 
+    @property
+    def is_settled(self) -> bool:
+        """Whether heartbeats alone can change no load: every window is empty, and was refreshed since."""
+        sampled = self.segments[self.segments["polled"] == 0]  # A polled window moves only with its samples.
+        idle_ms = sampled["complete_ms"] - sampled["seen_ms"]
+        return bool(np.all(idle_ms >= sampled["window_ms"] + REFRESH_MS))
+
     def _accept(self, headers: pd.DataFrame, faults: Counter[str], now_ms: int) -> dict[int, str]:
         """Return the node of each message that is neither a duplicate nor dated in the future."""
         names = ("node", "sequence", "message", "atMs", "heartbeatMs", "complete")

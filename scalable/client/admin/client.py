@@ -564,7 +564,7 @@ class Admin(
         """Record a completed micro-batch and advance the watermark. Requires the system role.
 
         Args:
-            progress: The micro-batch, in its REST representation.
+            progress: The micro-batch in its REST form. Without `batchId`, only the watermark moves.
         """
         self._call("POST", f"{LOAD_ROOT}/progress", json=dict(progress))
 

@@ -50,7 +50,7 @@ class Reporter:
         self._published = 0
         # The system role can only read topics of the system tenant.
         name = TopicName(SYSTEM_TENANT, "load", "samples-of-a-test")
-        self._samples: TopicRecord = topics.create_topic(
+        self.samples: TopicRecord = topics.create_topic(
             name=name, initial_segments=SAMPLES_SEGMENTS, actor="test"
         )
         self._token_file = directory / "system-token"
@@ -63,7 +63,7 @@ class Reporter:
 
     def publish_raw(self, values: Sequence[bytes], segment_id: int = 0) -> None:
         """Publish arbitrary bytes to the samples topic."""
-        append_values(self._samples, segment_id, values)
+        append_values(self.samples, segment_id, values)
         self._published += len(values)
 
     def start(self, *arguments: str, **environment: str) -> ManagedProcess:
@@ -81,7 +81,7 @@ class Reporter:
     def _arguments(self) -> list[str]:
         return [
             *("--url", self.node.url, "--token-file", str(self._token_file)),
-            *("--directory", str(self.directory), "--topic", str(self._samples.name)),
+            *("--directory", str(self.directory), "--topic", str(self.samples.name)),
             *("--trigger-ms", "200", "--rollup-trigger-ms", "200", "--change-threshold", "0"),
         ]
 

@@ -22,6 +22,7 @@ from launch.services import web_spec
 from scalable.client import Admin
 from scalable.domain.autoscale.decision import GuardCode
 from scalable.domain.autoscale.policy import CHANGE_THRESHOLD_SETTING
+from scalable.models import LoadProgress
 from scalable.services.autoscale import evaluate as autoscaler
 from scalable.services.topics.lifecycle import TopicRecord
 from spark.history import read_history
@@ -110,6 +111,34 @@ def test_results_are_exact_despite_faulty_samples(
     for row in rows:
         assert (row.hash_start, row.hash_end - 99, row.active_segments) == (*[row.segment_id * 100] * 2, 4)
         assert [tuple(entry) for entry in row.hot_keys] == [("hot", row.keys_seen)]
+
+
+def test_idle_topic_goes_cold_and_then_needs_no_micro_batch(
+    session: SparkSession, reporter: Reporter, topic: TopicRecord
+) -> None:
+    start_ms = (int(time.time()) - 120) * 1000
+    own = {"topic": str(topic.name), "incarnation": topic.incarnation}
+
+    def read_minutes_ms() -> int | None:
+        return LoadProgress.objects.get(query="minutes").watermark_ms
+
+    with transaction.atomic():
+        reporter.publish([make_message(start_ms, 0, own), make_message(start_ms + 60_000, 1)])
+    with reporter.configured(session) as options:
+        pipeline = Pipeline(session, options)
+        pipeline.start_rates()
+        pipeline.start_minutes()
+        reporter.wait_until_committed(pipeline)
+        assert reporter.rates(topic)[0].msg_rate_in == 0
+        reporter.publish([make_message(start_ms + 70_000, 2)])
+        wait_until(
+            lambda: reporter.watermark_ms(topic) == read_minutes_ms() == start_ms + 70_000, "both watermarks"
+        )
+        assert reporter.read_messages("offsets") == [2, 2]
+        reporter.publish([make_message(start_ms + 80_000, 3, own)])
+        reporter.wait_until_committed(pipeline)
+    assert reporter.rates(topic)[0].msg_rate_in == pytest.approx(2)
+    assert not any(reporter.faults().values())
 
 
 def unknown_load(topic: TopicRecord, *, window_seconds: float) -> str | None:
