@@ -195,7 +195,7 @@ SCALABLE_LOGIN_ATTEMPTS_PER_ADDRESS = env.int(
 SCALABLE_LOGIN_WINDOW_SECONDS = env.int("SCALABLE_LOGIN_WINDOW_SECONDS", 300, validate=_POSITIVE_INT)
 """The length of that window."""
 SCALABLE_MAX_SOCKETS = env.int("SCALABLE_MAX_SOCKETS", 50_000, validate=_POSITIVE_INT)
-"""Open WebSockets per node."""
+"""Open WebSockets per node. Each producer on a shared socket also counts as one."""
 SCALABLE_MAX_SOCKETS_PER_ROLE = env.int("SCALABLE_MAX_SOCKETS_PER_ROLE", 20_000, validate=_POSITIVE_INT)
 """Open WebSockets per node for one role."""
 SCALABLE_MAX_GRANTS = env.int("SCALABLE_MAX_GRANTS", 100_000, validate=_NON_NEGATIVE_INT)
@@ -220,7 +220,7 @@ SCALABLE_REQUEST_BODY_SECONDS = env.float("SCALABLE_REQUEST_BODY_SECONDS", 30, v
 SCALABLE_RESPONSE_TIMEOUT_SECONDS = env.float("SCALABLE_RESPONSE_TIMEOUT_SECONDS", 30, validate=_POSITIVE)
 """Disconnect a client that reads nothing for this long while more than 64 KiB is pending."""
 SCALABLE_PRODUCE_PERMITS = env.int("SCALABLE_PRODUCE_PERMITS", 256, validate=_POSITIVE_INT)
-"""Unacknowledged batches per producer connection."""
+"""Unacknowledged batches per producer and node."""
 SCALABLE_TAIL_CACHE_BYTES = env.int("SCALABLE_TAIL_CACHE_BYTES", 32 * 1024 * 1024, validate=_POSITIVE_INT)
 """Memory per node for new batches, which stream consumers then read without a query."""
 SCALABLE_CONSUME_MAX_PERMITS = env.int("SCALABLE_CONSUME_MAX_PERMITS", 10_000, validate=_POSITIVE_INT)

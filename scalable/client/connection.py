@@ -177,6 +177,19 @@ class ServiceAddress:
         address.credentials = self.credentials
         return address
 
+    def advertised(self, url: str) -> ServiceAddress:
+        """Return the address of a node that the cluster has advertised.
+
+        Raises ValueError if the URL is invalid or may not receive the token: it would drop TLS, or it leads
+        from a remote cluster to this machine.
+        """
+        node = ServiceAddress([url], self.token, tls=self.tls)
+        drops_tls = self.url.lower().startswith("https:") and not node.url.lower().startswith("https:")
+        is_misdirected = node.is_loopback and not self.is_loopback
+        if node.url not in self.urls and (drops_tls or is_misdirected):
+            raise ValueError(f"The token for {self.url} must not be sent to {node.url}.")
+        return node
+
     def socket_url(self, kind: str, resource: TopicName | NamespaceName | None, *suffix: str) -> str:
         """Build a URL such as `ws://host/ws/v2/scalable/lookup/tenant/namespace/topic`."""
         parts = urlsplit(self.url)
@@ -269,14 +282,14 @@ class Connection:
         self._socket = socket
         self._resource = resource
         self._on_lost = on_lost
-        self._history = history or ObservedHistory()
+        self._history = history
         self.renews_token = False
         self._last_error: ScalableError | None = None
         self.welcome = Welcome(protocol=0, node="", max_frame_bytes=0, max_message_bytes=0)
 
     async def handshake(self, hello: Hello) -> Welcome:
         """Send `hello` and return the server's `welcome`, or raise the error that it sends instead."""
-        observed = self._history.snapshot()
+        observed = self._history.snapshot() if self._history else None
         await self.send(replace(hello, observed=observed))
         async with time_limit(OPEN_TIMEOUT_SECONDS):
             frame = await self._read_frame()
@@ -288,7 +301,8 @@ class Connection:
         if not isinstance(frame, Welcome):
             raise ConnectionLost(1002, f"expected a welcome frame, got {type(frame).__name__}")
         self.welcome = frame
-        self._history.adopt(frame.timeline, observed)
+        if self._history is not None:
+            self._history.adopt(frame.timeline, observed)
         self._observe(frame)
         return frame
 
@@ -301,8 +315,8 @@ class Connection:
         """Send a control frame, waiting if the send buffer is full."""
         await self._send(encode(frame))
 
-    async def send_data(self, data: bytes) -> None:
-        """Send a binary data frame, waiting if the send buffer is full."""
+    async def send_data(self, data: str | bytes) -> None:
+        """Send an encoded frame, waiting if the send buffer is full."""
         await self._send(data)
 
     async def _send(self, data: str | bytes) -> None:
@@ -318,6 +332,8 @@ class Connection:
         return frame
 
     def _observe(self, frame: Frame | Deliveries | QueueDeliveries) -> None:
+        if self._history is None:
+            return
         if self.welcome.timeline != self._history.timeline:
             raise ConnectionLost(1006, "the database was restarted")
         self._history.record(frame)
@@ -355,7 +371,7 @@ class Connection:
             return FrameOverLimit()
         last = self._last_error
         if isinstance(last, UnrecognisedError):
-            known = received.reason == last.original_code and _is_final(received.code)
+            known = received.reason == last.original_code and is_final(received.code)
             return last if known else ConnectionLost(received.code, received.reason)
         if last is not None and received.reason == last.code:
             return last
@@ -369,7 +385,7 @@ class Connection:
         await self._socket.close()
 
 
-def _is_final(close_code: int) -> bool:
+def is_final(close_code: int) -> bool:
     """Return whether a close code rules out reconnecting (see docs/reference/protocol.md)."""
     return 4400 <= close_code <= 4499 and close_code not in RETRIABLE_CLOSE_CODES
 
@@ -414,7 +430,7 @@ async def open_connection(
     return connection
 
 
-async def _authorization(credentials: Credentials) -> dict[str, str]:
+async def authorization_headers(credentials: Credentials) -> dict[str, str]:
     if not credentials.renewable:
         return credentials.headers()
     async with time_limit(OPEN_TIMEOUT_SECONDS):
@@ -426,7 +442,7 @@ async def _connect(address: ServiceAddress, url: str) -> ClientConnection:
         return await connect(
             url,
             subprotocols=[Subprotocol(SUBPROTOCOL)],
-            additional_headers=await _authorization(address.credentials),
+            additional_headers=await authorization_headers(address.credentials),
             ssl=address.tls if url.startswith("wss:") else None,
             compression=None,
             proxy=None if address.is_loopback else True,
@@ -450,7 +466,7 @@ def _handshake_error(rejection: InvalidStatus) -> Exception:
         parsed = None
     if isinstance(parsed, dict) and parsed.get("code"):
         error = error_from_json(parsed)
-        if not isinstance(error, UnrecognisedError) or _is_final(4000 + status):
+        if not isinstance(error, UnrecognisedError) or is_final(4000 + status):
             return error
     if status == 401:
         return Unauthenticated(problem="the server rejected the token")

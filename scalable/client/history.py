@@ -10,8 +10,9 @@ from scalable.wire.frames import (
     Delta,
     EndOfSegment,
     Frame,
+    ProducerOpened,
     QueueDeliveries,
-    Receipts,
+    Receipt,
     SendError,
     Skipped,
     Snapshot,
@@ -50,11 +51,17 @@ class ObservedHistory:
             self.timeline, self.timeline_changed = timeline, bool(self.timeline)
 
     def record(self, frame: Frame | Deliveries | QueueDeliveries) -> None:
-        if isinstance(frame, Welcome | Assignment | Snapshot):
+        if isinstance(frame, Welcome | ProducerOpened | Assignment | Snapshot):
             self._incarnation = self._incarnation or frame.incarnation
         if isinstance(frame, Welcome | Assignment):
             self._subscription_id = self._subscription_id or frame.subscription_id
-        for name, value in _counters(frame, self._subscription_id).items():
+        self._raise(_counters(frame, self._subscription_id))
+
+    def record_receipt(self, receipt: Receipt) -> None:
+        self._raise(offset_counters({receipt.segment_id: receipt.base_offset + 1}))
+
+    def _raise(self, counters: Counters) -> None:
+        for name, value in counters.items():
             if value > self._counters.get(name, -1):
                 self._counters[name] = value
                 self._counters.move_to_end(name)
@@ -65,9 +72,6 @@ class ObservedHistory:
 def _counters(frame: Frame | Deliveries | QueueDeliveries, subscription_id: int) -> Counters:
     counters: dict[str, int] = {}
     match frame:
-        case Receipts():
-            receipts = sorted(frame.receipts, key=lambda receipt: receipt.base_offset)
-            counters = offset_counters({each.segment_id: each.base_offset + 1 for each in receipts})
         case QueueDeliveries():
             # A batch is stored atomically, so its first message stands for all of them. The last batch of a
             # segment has the highest offset.

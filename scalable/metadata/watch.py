@@ -29,14 +29,17 @@ TRIM_BATCH_SIZE = 10_000
 
 
 _HEAD = """
+WITH node AS (
+    SELECT id, url FROM scalable_node WHERE heartbeat_at > clock_timestamp() - make_interval(secs => %s)
+)
 SELECT namespace.tenant, namespace.name, topic.name, topic.epoch, topic.revision, topic.next_segment_id,
        coalesce(lease.term, 0), node.url,
-       (SELECT count(*) FROM scalable_segment AS segment WHERE segment.topic_id = topic.id)
+       (SELECT count(*) FROM scalable_segment AS segment WHERE segment.topic_id = topic.id),
+       ARRAY(SELECT url FROM node)
   FROM scalable_topic AS topic
   JOIN scalable_namespace AS namespace ON namespace.id = topic.namespace_id
   LEFT JOIN scalable_controllerlease AS lease ON lease.topic_id = topic.id
-  LEFT JOIN scalable_node AS node
-    ON node.id = lease.node_id AND node.heartbeat_at > clock_timestamp() - make_interval(secs => %s)
+  LEFT JOIN node ON node.id = lease.node_id
  WHERE topic.id = %s
 """
 
@@ -88,7 +91,7 @@ DELETE FROM scalable_topicchange
 
 @dataclass(frozen=True, slots=True)
 class TopicHead:
-    """A topic's versions, leader and segment count."""
+    """A topic's versions, leader and segment count, and the URLs of the live nodes."""
 
     name: TopicName
     epoch: int
@@ -97,6 +100,7 @@ class TopicHead:
     term: int
     controller_url: str | None
     segment_count: int
+    node_urls: list[str]
 
 
 @contextmanager

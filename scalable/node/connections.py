@@ -52,7 +52,7 @@ class Credentials:
 
 
 class Connection(Protocol):
-    """An open socket."""
+    """An open socket, or a producer on a shared one."""
 
     def evict(self, error: ScalableError) -> None:
         """Close the socket immediately with this error."""
@@ -146,6 +146,18 @@ class ConnectionRegistry:
     def _evict(self, connection: Connection, error: ScalableError) -> None:
         logger.info("Evicting a WebSocket client: %s", error.reason)
         connection.evict(error)
+
+
+async def load_rules(credentials: Credentials, call: Call) -> None:
+    """Load the ACL cache. Refresh it before a denial, in case the permission was just granted."""
+    subject, permission = credentials.subject, credentials.permission
+    depends = authorization.needs_rules(subject, permission)
+    if rules.fresh is None and (subject.token_id or depends):
+        await call(rules.current)
+    elif depends and not authorization.has_permission(
+        subject=subject, permission=permission, scope=credentials.scope, known=rules.latest
+    ):
+        await call(rules.refresh)
 
 
 def _check(credentials: Credentials, known: AccessRules) -> None:

@@ -30,7 +30,7 @@ ACTOR_KEY = "scalable.actor"
 OTHER = "other"
 REQUEST_ID_HEADER = b"x-request-id"
 SOCKETS = frozenset(
-    {"lookup", "topics", "produce", "consume", "queue", "controller", "transactions", "holds"}
+    {"lookup", "topics", "produce", "producers", "consume", "queue", "controller", "transactions", "holds"}
 )
 _REQUEST_ID = re.compile(r"[A-Za-z0-9._-]{1,64}")
 _METHODS = frozenset({"GET", "HEAD", "PUT", "POST", "DELETE", "OPTIONS", "PATCH"})

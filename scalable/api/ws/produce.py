@@ -1,314 +1,325 @@
-"""The produce endpoint: stores batches and sends a receipt for each after the commit.
+"""The produce endpoints: a socket for one producer, and a socket that many producers share.
 
-The node's appender stores the batches of all sockets together. A socket gives it one request per segment at
-a time, which preserves their order. Permits limit the number of batches in flight.
+Both pass the batches to a `ProducerSession` and send its responses as frames.
 """
 
 import asyncio
-import uuid
-from collections import deque
-from dataclasses import dataclass, field
-from functools import partial
+from collections import defaultdict
 
-import msgspec
 from django.conf import settings
 
-from scalable.api.core.errors import internal_error
-from scalable.api.ws.core.consumer import TopicSocket
+from scalable.api.core.producer_session import (
+    MAX_QUEUED_BYTES,
+    Accepted,
+    Invalid,
+    ProducerSession,
+    known_error,
+    validate_all,
+)
+from scalable.api.ws.core.consumer import MAX_CONCURRENT_CALLS, NORMAL, DataSocket
 from scalable.api.ws.core.send_queue import HEADROOM_FRAMES, SendQueue
 from scalable.domain.access import Permission
 from scalable.domain.errors import (
-    BatchInvalid,
-    BatchPartlyDuplicate,
-    DiskFull,
+    FrameInvalid,
     PermitsExceeded,
-    QuotaExceeded,
     ScalableError,
-    StreamBroken,
+    TooManyRequests,
     TopicDeleted,
-    TransactionSequenceUsed,
 )
-from scalable.domain.names import validate_part
-from scalable.domain.producers import DeduplicationExpiry
-from scalable.node.appender import Outcome, PendingAppend
+from scalable.domain.names import TopicName
+from scalable.node.connections import RETRY_AFTER_SECONDS
 from scalable.node.runtime import node
-from scalable.node.sampling import sampler
-from scalable.services import transactions
-from scalable.services.messages import appends, streams
-from scalable.storage.types import AppendRequest, AppendResult, NewBatch
+from scalable.node.watch.topics import TopicFeed, feeds, verify_timeline
+from scalable.services.topics.watch import find_incarnation
+from scalable.storage.types import AppendResult
 from scalable.wire.frames import (
+    MAX_PRODUCERS,
     Close,
+    CloseProducer,
+    Frame,
     Hello,
+    OpenProducer,
+    ProducerClosed,
+    ProducerOpened,
+    ProducersClientFrame,
     Publish,
     Receipt,
     Receipts,
     SendError,
+    TopicDeletedFrame,
     decode_publish,
+    decoder,
 )
-from scalable.wire.records.header import peek_uncompressed_bytes
-from scalable.wire.records.validation import validate_batch
-
-MAX_REQUEST_BATCHES = 128
-MAX_REQUEST_BYTES = 4 * 1024 * 1024
-MAX_QUEUED_BYTES = 32 * 1024 * 1024
-MAX_STREAMS = 4_096
-BATCH_OVERHEAD_BYTES = 1024 * 1024
-"""Space for keys, properties and small messages in a batch that holds a message of the maximum size."""
-TURN_BYTES = 64 * 1024
-"""After validating this much of a frame, uncompressed, a socket lets the node do other work."""
-BATCH_ERRORS = (BatchInvalid, BatchPartlyDuplicate, TransactionSequenceUsed, QuotaExceeded, DiskFull)
-"""Errors that may apply to only some batches of a request."""
 
 
-class Accepted(msgspec.Struct):
-    publish: Publish
-    batch: NewBatch
-
-
-class Invalid(msgspec.Struct):
-    """A batch that failed validation. It waits for its turn, so that the responses stay in order."""
-
-    publish: Publish
-    error: ScalableError
-
-
-@dataclass(slots=True)
-class SegmentStream:
-    """The pending batches of one segment. `storing` holds those that the appender has.
-
-    An error breaks the stream, and `broken_by` keeps its code. Later batches are rejected until one has the
-    restart flag. `retry_singly` is the number of batches to store individually after their request failed.
-    """
-
-    segment_id: int
-    pending: deque[Accepted | Invalid] = field(default_factory=deque)
-    storing: list[Accepted] = field(default_factory=list)
-    broken_by: str | None = None
-    retry_singly: int = 0
-
-    def start_request(self) -> None:
-        """Move the leading valid batches to `storing`, as long as they have the same transaction."""
-        limit, size_bytes = (1 if self.retry_singly else MAX_REQUEST_BATCHES), 0
-        transaction_id = self.pending[0].publish.transaction_id
-        while self.pending and len(self.storing) < limit and size_bytes < MAX_REQUEST_BYTES:
-            first = self.pending[0]
-            if isinstance(first, Invalid) or first.publish.transaction_id != transaction_id:
-                break
-            self.pending.popleft()
-            self.storing.append(first)
-            size_bytes += len(first.publish.batch)
-        self.retry_singly = max(0, self.retry_singly - 1)
-
-
-class ProduceSocket(TopicSocket):
-    """The connection of one producer."""
-
-    permission = Permission.PRODUCE
-    producer: str = ""
-    expiry: DeduplicationExpiry = "close"
+class PublishSocket(DataSocket):
+    """Sends the responses to batches in order, with one frame for all receipts of a commit."""
 
     def __init__(self) -> None:
         super().__init__()
-        self._permits = int(settings.SCALABLE_PRODUCE_PERMITS)
-        self._in_flight = 0
-        self._queued_bytes = 0
-        self._capacity_freed = asyncio.Event()
-        self._streams: dict[int, SegmentStream] = {}
-        self._changed: dict[int, SegmentStream] = {}
         self._receipts: list[Receipt] = []
-        self._uncounted: list[Accepted] = []
+
+    def confirm(self, publish: Publish, result: AppendResult) -> None:
+        if not self._receipts:
+            asyncio.get_running_loop().call_soon(self.send_receipts)
+        self._receipts.append(
+            Receipt(
+                publish.request_id,
+                publish.segment_id,
+                result.base_offset,
+                result.duplicate,
+                publish.producer_id,
+            )
+        )
+
+    def reject(self, publish: Publish, error: ScalableError) -> None:
+        self.send_receipts()
+        self.push(
+            SendError(
+                request_id=publish.request_id,
+                segment_id=publish.segment_id,
+                producer_id=publish.producer_id,
+                **error.to_json(),
+            )
+        )
+
+    def send_receipts(self) -> None:
+        if self._receipts:
+            receipts, self._receipts = self._receipts, []
+            self.push(Receipts(receipts=receipts))
+
+
+class ProduceSocket(PublishSocket):
+    """The connection of one producer. It applies backpressure by not reading."""
+
+    permission = Permission.PRODUCE
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._session: ProducerSession | None = None
+        self._responded = asyncio.Event()
 
     def make_send_queue(self) -> SendQueue:
         """Size the queue for one response per permit."""
         return SendQueue(max_frames=settings.SCALABLE_PRODUCE_PERMITS, headroom=HEADROOM_FRAMES)
 
     async def opened(self, hello: Hello) -> None:
-        """Send the producer's name, last sequence id and permits. Raises TopicNotFound or TopicDeleted."""
-        if hello.producer is not None:
-            validate_part(hello.producer, "producer")
-        state = await node.call(
-            streams.producer_state, name=self.topic, producer=hello.producer, role=self.subject.role
-        )
-        if hello.incarnation not in {None, state.incarnation}:
-            raise TopicDeleted(topic=str(self.topic))
-        self.producer = hello.producer or f"producer-{uuid.uuid4().hex}"
-        await node.presence.add(self, name=self.producer, incarnation=state.incarnation)
-        self.expiry = hello.deduplication_expiry or ("idle" if hello.producer else "close")
-        self.follow(state.incarnation)
+        session = self._session = ProducerSession(self, self.subject, self.topic)
+        last_sequence = await session.open(hello.producer, hello.incarnation, hello.deduplication_expiry)
         self.welcome(
-            permits=self._permits,
-            producer=self.producer,
-            last_sequence=state.last_sequence,
-            incarnation=state.incarnation,
+            permits=session.permits,
+            producer=session.producer,
+            last_sequence=last_sequence,
+            incarnation=session.incarnation,
         )
-
-    async def close_requested(self, frame: Close) -> None:
-        if frame.final and self.expiry == "close" and not self._in_flight:
-            await node.call(
-                appends.close_producer,
-                incarnation=self.incarnation,
-                producer=self.producer,
-                role=self.subject.role,
-            )
 
     async def data_received(self, data: bytes) -> None:
-        """Queue each batch for its segment. Raises FrameInvalid or PermitsExceeded."""
+        """Queue the batches of a frame. Raises FrameInvalid or PermitsExceeded."""
         batches = decode_publish(data)
-        if self._in_flight + len(batches) > self._permits:
-            raise PermitsExceeded(limit=self._permits)
-        self._in_flight += len(batches)
-        for validated in await _validate_all(batches):
-            publish = validated.publish
-            stream = self._changed[publish.segment_id] = self._stream(publish.segment_id)
-            stream.pending.append(validated)
-            self._queued_bytes += len(publish.batch)
-        self._advance()
-        while self._queued_bytes > MAX_QUEUED_BYTES:  # Apply backpressure by not reading.
-            self._capacity_freed.clear()
-            await self._capacity_freed.wait()
+        if self._session is None or any(publish.producer_id for publish in batches):
+            raise FrameInvalid(problem="this endpoint does not accept a producer ID")
+        self._session.publish(await validate_all(batches))
+        while self._session.queued_bytes > MAX_QUEUED_BYTES and self.send_queue.close_request is None:
+            self._responded.clear()
+            await self._responded.wait()
 
-    def _stream(self, segment_id: int) -> SegmentStream:
-        stream = self._streams.get(segment_id)
-        if stream is None:
-            if len(self._streams) >= MAX_STREAMS:
-                self._evict_oldest()
-            stream = self._streams[segment_id] = SegmentStream(segment_id)
-        return stream
+    def send_receipts(self) -> None:
+        super().send_receipts()
+        self._responded.set()
 
-    def _evict_oldest(self) -> None:
-        """Evict the oldest idle stream. Every sealed segment leaves a broken stream behind."""
-        idle = (key for key, stream in self._streams.items() if not stream.storing)
-        oldest = next((key for key in idle if key not in self._changed), None)
-        if oldest is not None:
-            del self._streams[oldest]
-
-    def _advance(self) -> None:
-        """Send the new receipts, and submit the next request of each stream that has changed."""
-        self._send_receipts()
-        changed, self._changed = self._changed, {}
-        requests = []
-        for stream in changed.values():
-            if stream.storing:
-                continue
-            self._reject_leading(stream)
-            if stream.pending:
-                stream.start_request()
-                request = self._build_request(stream.storing)
-                requests.append(PendingAppend(self.topic, request, partial(self._on_outcome, stream)))
-            elif stream.broken_by is None:
-                del self._streams[stream.segment_id]
-        if requests and not self._is_torn_down:
-            node.appender.submit(requests)
-        self._capacity_freed.set()
-
-    def _build_request(self, storing: list[Accepted]) -> AppendRequest:
-        batches, transaction = [accepted.batch for accepted in storing], None
-        if transaction_id := storing[0].publish.transaction_id:
-            transaction = transactions.build_reference(self.subject, uuid.UUID(bytes=transaction_id))
-        return AppendRequest(
-            self.incarnation, batches, self.producer, self.expiry, transaction, self.subject.role
-        )
-
-    def _reject_leading(self, stream: SegmentStream) -> None:
-        """Reject batches until the first one can be stored."""
-        while stream.pending:
-            first = stream.pending[0]
-            if stream.broken_by is not None and not first.publish.restart:
-                error = StreamBroken(
-                    producer=self.producer, segment_id=stream.segment_id, problem=stream.broken_by
-                )
-                self._reject(first.publish, error)
-            elif isinstance(first, Invalid):
-                self._break(stream, first.publish, first.error)
-            else:
-                stream.broken_by = None
-                return
-            stream.pending.popleft()
-
-    def _on_outcome(self, stream: SegmentStream, outcome: Outcome) -> None:
-        if not self._changed:  # One frame covers all outcomes of the commit.
-            asyncio.get_running_loop().call_soon(self._advance)
-        self._changed[stream.segment_id] = stream
-        batches, stream.storing = stream.storing, []
-        if isinstance(outcome, list):
-            for accepted, result in zip(batches, outcome, strict=True):
-                self._confirm(accepted, result)
-        elif len(batches) > 1 and isinstance(outcome, BATCH_ERRORS):
-            stream.pending.extendleft(reversed(batches))
-            stream.retry_singly = len(batches)
+    def end_producer(self, error: ScalableError) -> None:
+        self.send_receipts()
+        if isinstance(error, TopicDeleted) and self._session is not None:
+            self.push(TopicDeletedFrame(topic=str(self.topic), incarnation=self._session.incarnation))
+            self.end_with_error(error)
         else:
-            stream.pending.extendleft(reversed(batches[1:]))
-            error = outcome if isinstance(outcome, ScalableError) else internal_error(outcome)
-            self._break(stream, batches[0].publish, error)
+            self.fail(error)
 
-    def _confirm(self, accepted: Accepted, result: AppendResult) -> None:
-        publish = accepted.publish
-        if not result.duplicate:
-            self._uncounted.append(accepted)
-        self._release(publish)
-        self._receipts.append(
-            Receipt(publish.request_id, publish.segment_id, result.base_offset, result.duplicate)
+    async def close_requested(self, frame: Close) -> None:
+        if frame.final and self._session is not None:
+            await self._session.finish()
+
+    async def closed(self) -> None:
+        if self._session is not None:
+            await self._session.close()
+
+
+class ProducersSocket(PublishSocket):
+    """A connection that the producers of one token share, for any topics.
+
+    No producer may delay the others. The socket therefore never waits for one, and closes only that producer
+    after an error.
+    """
+
+    permission = Permission.AUTHENTICATED
+    frames = decoder(ProducersClientFrame)
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._producers: dict[int, SharedProducer] = {}
+        self._lifetimes: set[asyncio.Task[None]] = set()
+        self.call_slots = asyncio.Semaphore(MAX_CONCURRENT_CALLS)
+
+    def make_send_queue(self) -> SendQueue:
+        """Allow one response per permit. The socket stops reading long before that."""
+        permits = settings.SCALABLE_PRODUCE_PERMITS
+        return SendQueue(max_frames=permits, headroom=permits * MAX_PRODUCERS + HEADROOM_FRAMES)
+
+    def parse_path(self) -> None:
+        """Do nothing, because the path has no parameters."""
+
+    async def opened(self, hello: Hello) -> None:
+        self.welcome()
+
+    async def frame_received(self, frame: Frame) -> None:
+        await self.send_queue.wait_until_ready()
+        if isinstance(frame, OpenProducer):
+            self._open(frame)
+        elif isinstance(frame, CloseProducer) and (producer := self._producers.get(frame.producer_id)):
+            producer.close(final=frame.final)
+
+    def _open(self, request: OpenProducer) -> None:
+        if request.producer_id in self._producers:
+            raise FrameInvalid(problem=f"producer ID {request.producer_id} is in use")
+        try:
+            if len(self._producers) >= MAX_PRODUCERS:
+                raise TooManyRequests(limit=MAX_PRODUCERS, retry_after_seconds=RETRY_AFTER_SECONDS)
+            self._producers[request.producer_id] = SharedProducer(self, request)
+        except ScalableError as error:
+            self.push(_closed_frame(request.producer_id, error))
+        else:
+            task = self.spawn_detached(self._run(request.producer_id))
+            self._lifetimes.add(task)
+            task.add_done_callback(self._lifetimes.discard)
+
+    async def _run(self, producer_id: int) -> None:
+        try:
+            await self._producers[producer_id].run()
+        finally:
+            del self._producers[producer_id]
+
+    async def data_received(self, data: bytes) -> None:
+        """Pass each batch to its producer. Ignore those of a producer that has just been closed."""
+        await self.send_queue.wait_until_ready()
+        by_producer: defaultdict[int, list[Accepted | Invalid]] = defaultdict(list)
+        for validated in await validate_all(decode_publish(data)):
+            by_producer[validated.publish.producer_id].append(validated)
+        if 0 in by_producer:
+            raise FrameInvalid(problem="each batch needs a producer ID")
+        for producer_id, batches in by_producer.items():
+            if producer := self._producers.get(producer_id):
+                producer.publish(batches)
+
+    async def closed(self) -> None:
+        for producer in self._producers.values():
+            producer.close(final=False)
+        if self._lifetimes:
+            await asyncio.wait(self._lifetimes)
+
+
+class SharedProducer:
+    """One producer on a shared socket. It responds for its session and watches the topic's layout."""
+
+    def __init__(self, socket: ProducersSocket, request: OpenProducer) -> None:
+        self._socket, self._request = socket, request
+        self._session = ProducerSession(self, socket.subject, TopicName.parse(request.topic))
+        self._feed: TopicFeed | None = None
+        self._is_open = self._is_final = self._is_reported = False
+        self._ended = asyncio.Event()
+
+    async def run(self) -> None:
+        """Open the session, and release it once the producer has ended."""
+        try:
+            async with self._socket.call_slots:
+                if not self._ended.is_set():
+                    await self._open()
+            await self._ended.wait()
+            if self._is_final:
+                async with self._socket.call_slots:
+                    await self._session.finish()
+        except Exception as error:
+            self.end_producer(known_error(error))
+        finally:
+            if self._feed is not None:
+                feeds.leave(self, self._feed)
+            async with self._socket.call_slots:
+                await self._session.close()
+            self._report(None)
+
+    async def _open(self) -> None:
+        request, session = self._request, self._session
+        await session.authorize()
+        await verify_timeline(session.topic, request.observed)
+        if request.primary and request.incarnation is None:
+            await node.call(find_incarnation, name=session.topic)  # Like a lookup, it may create the topic.
+        last_sequence = await session.open(
+            request.producer, request.incarnation, request.deduplication_expiry, listed=request.primary
         )
-
-    def _send_receipts(self) -> None:
-        if self._receipts:
-            self.push(Receipts(receipts=self._receipts))
-            self._receipts = []
-            asyncio.get_running_loop().call_soon(self._count_stored)  # Let the writer task run first.
-
-    def _count_stored(self) -> None:
-        stored, self._uncounted = self._uncounted, []
-        for accepted in stored:
-            sampler.count_in(self.topic, self.incarnation, accepted.publish, accepted.batch.header)
-
-    def _break(self, stream: SegmentStream, publish: Publish, error: ScalableError) -> None:
-        stream.broken_by = error.code
-        self._reject(publish, error)
-        if isinstance(error, TopicDeleted):
-            self.end_with_topic()
-
-    def _reject(self, publish: Publish, error: ScalableError) -> None:
-        self._send_receipts()
-        self._release(publish)
-        self.push(
-            SendError(
-                request_id=publish.request_id,
-                segment_id=publish.segment_id,
-                code=error.code,
-                reason=error.reason,
-                fields=dict(error.fields),
-                hint=error.hint,
+        if self._ended.is_set():
+            return
+        self._is_open = True
+        self._socket.push(
+            ProducerOpened(
+                producer_id=request.producer_id,
+                producer=session.producer,
+                last_sequence=last_sequence,
+                incarnation=session.incarnation,
+                permits=session.permits,
+                permit_bytes=MAX_QUEUED_BYTES,
             )
         )
+        if request.primary:
+            self._feed = feeds.join_incarnation(
+                self, session.incarnation, session_id=str(request.producer_id)
+            )
 
-    def _release(self, publish: Publish) -> None:
-        self._in_flight -= 1
-        self._queued_bytes -= len(publish.batch)
+    def publish(self, batches: list[Accepted | Invalid]) -> None:
+        if self._ended.is_set():
+            return
+        try:
+            if not self._is_open:
+                raise FrameInvalid(problem="a batch arrived before producer_opened was sent")
+            self._session.publish(batches)
+            if self._session.queued_bytes - len(batches[-1].publish.batch) >= MAX_QUEUED_BYTES:
+                raise PermitsExceeded(limit=MAX_QUEUED_BYTES)
+        except ScalableError as error:
+            self.end_producer(error)
+
+    def close(self, *, final: bool) -> None:
+        if not self._ended.is_set():
+            self._is_final = final
+            self._session.stop()
+            self._ended.set()
+
+    def _report(self, error: ScalableError | None) -> None:
+        if not self._is_reported:
+            self._is_reported = True
+            self._socket.send_receipts()
+            self._socket.push(_closed_frame(self._request.producer_id, error))
+
+    # Responder
+
+    def confirm(self, publish: Publish, result: AppendResult) -> None:
+        self._socket.confirm(publish, result)
+
+    def reject(self, publish: Publish, error: ScalableError) -> None:
+        self._socket.reject(publish, error)
+
+    def end_producer(self, error: ScalableError) -> None:
+        self.close(final=False)
+        self._report(error)
+
+    # Watcher
+
+    def push(self, frame: str) -> None:
+        if not self._ended.is_set():
+            self._socket.push(frame)
+
+    def topic_deleted(self, incarnation: int) -> None:
+        self.end_producer(TopicDeleted(topic=str(self._session.topic)))
 
 
-async def _validate_all(batches: list[Publish]) -> list[Accepted | Invalid]:
-    """Validate on the event loop. A thread would hold the same interpreter lock, and cost two switches."""
-    validated, size_bytes = [], 0
-    for publish in batches:
-        size_bytes += peek_uncompressed_bytes(publish.batch)
-        if size_bytes > TURN_BYTES:
-            size_bytes = 0
-            async with node.appender.validation_turn:
-                await asyncio.sleep(0)
-        validated.append(_validate(publish))
-    return validated
-
-
-def _validate(publish: Publish) -> Accepted | Invalid:
-    limit = settings.SCALABLE_MAX_MESSAGE_BYTES
-    try:
-        header = validate_batch(
-            publish.batch, max_message_bytes=limit, max_batch_bytes=limit + BATCH_OVERHEAD_BYTES
-        )
-    except ScalableError as error:
-        error.__traceback__ = error.__cause__ = error.__context__ = None  # They hold the decompressed batch.
-        return Invalid(publish, error)
-    if publish.parts is not None and sum(publish.parts) != header.count:
-        problem = f"its part counts add up to {sum(publish.parts)} records, not {header.count}"
-        return Invalid(publish, BatchInvalid(problem=problem))
-    return Accepted(publish, NewBatch(publish.segment_id, publish.batch, header))
+def _closed_frame(producer_id: int, error: ScalableError | None) -> ProducerClosed:
+    if error is None:
+        return ProducerClosed(producer_id=producer_id, close_code=NORMAL)
+    return ProducerClosed(producer_id=producer_id, close_code=error.close_code, error=error.to_json())

@@ -9,7 +9,7 @@ from scalable.api.core.errors import no_such_path
 from scalable.api.ws.controller import ControllerSocket
 from scalable.api.ws.core.consumer import Socket
 from scalable.api.ws.core.handshake import deny
-from scalable.api.ws.produce import ProduceSocket
+from scalable.api.ws.produce import ProducersSocket, ProduceSocket
 from scalable.api.ws.queue.consumer import QueueSocket
 from scalable.api.ws.stream.consumer import ConsumeSocket
 from scalable.api.ws.transactions import HoldsSocket, TransactionSocket
@@ -41,6 +41,7 @@ endpoints: list[Any] = [
     endpoint(f"lookup/{TOPIC}", TopicWatchConsumer),
     endpoint(f"topics/{NAMESPACE}", NamespaceWatchConsumer),
     endpoint(f"produce/{TOPIC}", ProduceSocket),
+    endpoint("producers", ProducersSocket),
     endpoint(f"consume/{TOPIC}/<str:subscription>", ConsumeSocket),
     endpoint(f"queue/{TOPIC}/<str:subscription>", QueueSocket),
     endpoint(f"controller/{TOPIC}/<str:subscription>", ControllerSocket),

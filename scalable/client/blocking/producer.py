@@ -31,8 +31,8 @@ from scalable.client.producer.producer import (
 from scalable.client.producer.shutdown import exit_flusher
 from scalable.client.producer.validation import (
     OutgoingMessages,
-    make_entries,
     make_entry,
+    make_submitted,
     require_no_inherited_sequence,
 )
 from scalable.client.serializers import Serializer, validate_serializer
@@ -374,7 +374,7 @@ class Producer:
             One future that resolves to all message ids, or fails with the first error.
         """
         portal, _, submitter = self._client.get()
-        entries = make_entries(submitter.buffer.limits, self._serializer, messages)
+        entries = make_submitted(submitter.buffer.limits, self._serializer, messages)
         if self._process != current_process():
             require_no_inherited_sequence(self._name, entries)
         future: Future[list[MessageId]] = LightFuture(portal.callbacks)

@@ -1,38 +1,46 @@
 """Batch a producer's pending messages and decide which batch to send next. Performs no I/O.
 
-Four rules preserve the order of each key:
+Five rules preserve the order of each key:
 
 1. A sequence id is assigned when a message is first batched and never changes.
 2. A segment's batches are sent in sequence order. An error pauses it until nothing is in flight.
 3. A sealed segment's messages are rerouted only when none of its batches is in flight.
 4. Its successors send nothing until then.
+5. A segment moves to another node only when none of its batches is in flight.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_right
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from heapq import heapreplace
-from itertools import count
+from itertools import accumulate, count
 from math import inf
 from typing import Any
 
 import msgspec
 
 from scalable.client.producer.batches import (
+    MIN_RUN_MESSAGES,
     TRANSIENT_ERROR_CODES,
     Batch,
     BatchLimits,
     Entry,
     MessageId,
+    Run,
     batch_length,
     fills_batch,
     is_duplicate,
     make_batches,
+    runs_fill_batch,
+    take_runs,
 )
 from scalable.client.watch import Topology
 from scalable.domain.errors import StreamBroken, error_from_json
+from scalable.wire.records.batch import group_positions, pick
 from scalable.wire.records.deduplication import SequenceRange
 
 # Spread messages without a key over the active segments
@@ -117,6 +125,8 @@ class Pacer:
 
 # Accumulator
 
+HOME = ""
+"""The node of the segments that have no entry in `MessageAccumulator.nodes`."""
 MIN_RETRY_SECONDS = 0.05
 MAX_RETRY_SECONDS = 2.0
 RESUME_GAP = 1 << 24
@@ -128,21 +138,26 @@ _RESEND_CODES = frozenset({"stream_broken", "batch_partly_duplicate"})
 
 
 class SendResult(msgspec.Struct, frozen=True, gc=False):
-    """The final result of sending an entry: its message id or an error."""
+    """The final result of sending an entry or a run: the id of its first message, or an error."""
 
-    entry: Entry
+    entry: Entry | Run
     result: MessageId | Exception
 
 
 class SegmentStream:
-    """The unsent entries, in-flight batches and pending retries of one segment."""
+    """The unsent messages, in-flight batches and pending retries of one segment.
+
+    The messages in `runs` are newer than those in `keyed`.
+    """
 
     def __init__(self, segment_id: int, start: int, end: int) -> None:
         self.segment_id, self.start, self.end = segment_id, start, end
         self.keyed: list[Entry] = []
+        self.runs: deque[Run] = deque()
         self.keyless: list[Entry] = []
         self.retries: list[Batch] = []
         self.in_flight: dict[int, Batch] = {}
+        self.node = HOME  # Where the in-flight batches are.
         self.broken = False
         self.restart = False
         self.terminated = False
@@ -152,7 +167,7 @@ class SegmentStream:
 
     @property
     def has_unsent(self) -> bool:
-        return bool(self.keyed or self.keyless or self.retries)
+        return bool(self.keyed or self.runs or self.keyless or self.retries)
 
     @property
     def retry_entries(self) -> Iterator[Entry]:
@@ -165,6 +180,10 @@ class SegmentStream:
     def queue(self, *, keyless: bool) -> list[Entry]:
         return self.keyless if keyless else self.keyed
 
+    def expand_runs(self) -> None:
+        while self.runs:
+            self.keyed += self.runs.popleft().expand()
+
     def requeue(self, batches: list[Batch]) -> None:
         """Queue batches for retry, in sequence order."""
         pending = [batch for batch in (*self.retries, *batches) if batch.entries]
@@ -172,10 +191,11 @@ class SegmentStream:
 
     def abandon(self) -> list[Entry]:
         """Remove and return all entries. In-flight batches stay, empty, until their permits return."""
+        self.expand_runs()
         entries = _all_entries(self)
         self.retries, self.keyed, self.keyless = [], [], []
         for batch in self.in_flight.values():
-            batch.entries = []
+            batch.clear()
         return entries
 
     def back_off(self, now: float) -> None:
@@ -186,24 +206,31 @@ class SegmentStream:
     def reset_backoff(self) -> None:
         self._failures = 0
 
-    def ready_queue(self, now: float, flush_before: float, limits: BatchLimits) -> list[Entry] | None:
+    def ready_queue(
+        self, now: float, flush_before: float, limits: BatchLimits
+    ) -> list[Entry] | deque[Run] | None:
         """Return the oldest queue that is full, being flushed, or was due while nothing was in flight."""
         if not self.in_flight:
             self._idle_at = now
         due_before = max(flush_before, self._idle_at - limits.linger_seconds)
-        queues = self.keyed, self.keyless
-        if self.keyed and self.keyless and self.keyless[0].added_at < self.keyed[0].added_at:
-            queues = self.keyless, self.keyed
-        for queue in queues:
-            if queue and (queue[0].added_at <= due_before or fills_batch(queue, limits)):
-                return queue
-        return None
+        keyed = self.keyed or self.runs
+        is_keyed_ready = keyed and (
+            keyed[0].added_at <= due_before
+            or fills_batch(self.keyed, limits)
+            or runs_fill_batch(self.runs, limits)
+        )
+        keyless = self.keyless
+        is_keyless_ready = keyless and (keyless[0].added_at <= due_before or fills_batch(keyless, limits))
+        if is_keyless_ready and not (is_keyed_ready and keyed[0].added_at <= keyless[0].added_at):
+            return keyless
+        return keyed if is_keyed_ready else None
 
     def due_at(self, limits: BatchLimits) -> float:
         """Return when a batch becomes ready without a further message or response, or infinity."""
         if self.retries:
             return self.paused_until
-        oldest = [queue[0].added_at for queue in (self.keyed, self.keyless) if queue and not self.in_flight]
+        queues = self.keyed, self.runs, self.keyless
+        oldest = [queue[0].added_at for queue in queues if queue and not self.in_flight]
         return max(self.paused_until, min(oldest, default=inf) + limits.linger_seconds)
 
 
@@ -225,6 +252,7 @@ class MessageAccumulator:
         self._active_ids: list[int] = []
         self._keyless = KeylessRouter([])
         self._flush_before = float("-inf")
+        self.nodes: Mapping[int, str] = {}
         self.in_flight_count = 0
 
     def limit_batch_size(self, max_bytes: int) -> None:
@@ -260,8 +288,8 @@ class MessageAccumulator:
 
     # Sending
 
-    def add(self, entries: Iterable[Entry]) -> None:
-        """Queue entries for their segments.
+    def add(self, entries: Iterable[Entry | Run]) -> None:
+        """Queue entries and runs for their segments.
 
         Entries with explicit sequence ids all use the keyed queue, because a segment requires increasing
         ids.
@@ -269,21 +297,37 @@ class MessageAccumulator:
         starts = self._starts
         keyed_queues: dict[int, list[Entry]] = {}
         for entry in entries:
-            if entry.key is None and not entry.explicit_sequence:
+            if isinstance(entry, Run):
+                self._add_run(entry)
+                keyed_queues.clear()
+            elif entry.key is None and not entry.explicit_sequence:
                 entry.hash16 = self._keyless.choose_hash(entry.size, self._limits)
                 self._route(entry.hash16).keyless.append(entry)
             else:
                 index = bisect_right(starts, entry.hash16)
                 if index not in keyed_queues:
-                    keyed_queues[index] = self._route(entry.hash16).keyed
+                    stream = self._route(entry.hash16)
+                    stream.expand_runs()
+                    keyed_queues[index] = stream.keyed
                 keyed_queues[index].append(entry)
+
+    def _add_run(self, run: Run) -> None:
+        if len(self._starts) == 1:
+            self._route(0).runs += run.pieces()
+        elif len(run.keys) < MIN_RUN_MESSAGES * len(self._starts):
+            self.add(run.expand())
+        else:
+            groups = group_positions(run.hashes, [start << 16 for start in self._starts])
+            for start, positions in zip(self._starts, groups, strict=True):
+                if positions:
+                    self._route(start).runs += run.select(partial(pick, positions=positions)).pieces()
 
     def flush(self, now: float) -> None:
         """Make all entries added up to `now` ready to send."""
         self._flush_before = now
 
-    def take(self, now: float, permits: int) -> Iterator[Batch]:
-        """Yield the ready batches while permits are free, and mark each as in flight.
+    def take(self, now: float, node: str = HOME) -> Iterator[Batch]:
+        """Yield the ready batches for a node, and mark each as in flight.
 
         The segments take turns. Any other call invalidates the iterator.
         """
@@ -291,14 +335,12 @@ class MessageAccumulator:
         while turns:
             streams, turns = turns, []
             for stream in streams:
-                if self.in_flight_count >= permits:
-                    return
                 if (
                     stream.has_unsent
-                    and self._may_send(stream, now)
+                    and self._may_send(stream, now, node)
                     and (batch := self._next_batch(stream, now))
                 ):
-                    self._send(stream, batch)
+                    self._send(stream, batch, node)
                     turns.append(stream)
                     yield batch
 
@@ -306,14 +348,20 @@ class MessageAccumulator:
     def has_unsent(self) -> bool:
         return any(stream.has_unsent for stream in self._streams.values())
 
-    def next_due(self) -> float:
-        """Return the time at which a linger time or a backoff ends, or infinity."""
-        waiting = (stream for stream in self._streams.values() if stream.has_unsent)
-        return min(
-            (stream.due_at(self._limits) for stream in waiting if self._may_send(stream, inf)), default=inf
-        )
+    def has_in_flight(self, node: str) -> bool:
+        return any(stream.in_flight and stream.node == node for stream in self._streams.values())
 
-    def _may_send(self, stream: SegmentStream, now: float) -> bool:
+    def next_due(self, node: str) -> float:
+        """Return the time at which a linger time or a backoff ends, or infinity."""
+        due_at = inf
+        for stream in self._streams.values():
+            if stream.has_unsent and self._may_send(stream, inf, node):
+                due_at = min(due_at, stream.due_at(self._limits))
+        return due_at
+
+    def _may_send(self, stream: SegmentStream, now: float, node: str) -> bool:
+        if self.nodes.get(stream.segment_id, HOME) != node or (stream.in_flight and stream.node != node):
+            return False
         if stream.broken or stream.terminated or now < stream.paused_until:
             return False
         return not (self._sealed and any(map(stream.overlaps, self._sealed)))
@@ -324,6 +372,12 @@ class MessageAccumulator:
         queue = stream.ready_queue(now, self._flush_before, self._limits)
         if queue is None:
             return None
+        if isinstance(queue, deque):
+            runs = take_runs(queue, self._limits)
+            for run in runs:
+                run.sequence = self._next_sequence
+                self._next_sequence += len(run.keys)
+            return Batch(stream.segment_id, [], runs)
         entries = queue[: batch_length(queue, self._limits)]
         del queue[: len(entries)]
         if not entries[0].explicit_sequence:
@@ -336,7 +390,8 @@ class MessageAccumulator:
                 entry.hash16 = stream.start
         return Batch(stream.segment_id, entries)
 
-    def _send(self, stream: SegmentStream, batch: Batch) -> None:
+    def _send(self, stream: SegmentStream, batch: Batch, node: str) -> None:
+        stream.node = node
         batch.request_id = next(self._request_ids) & 0xFFFFFFFF
         batch.restart, stream.restart = stream.restart, False
         stream.in_flight[batch.request_id] = batch
@@ -360,6 +415,12 @@ class MessageAccumulator:
             raise self._name_conflict(stream, batch)
         stream.reset_backoff()
         self._after_response(stream)
+        if batch.runs:
+            indexes = accumulate([len(run.keys) for run in batch.runs], initial=0)
+            return [
+                SendResult(run, MessageId(segment_id, base_offset + index, index))
+                for run, index in zip(batch.runs, indexes, strict=False)
+            ]
         known = base_offset >= 0
         return [
             SendResult(entry, MessageId(segment_id, base_offset + index if known else -1, index, duplicate))
@@ -431,7 +492,7 @@ class MessageAccumulator:
             stream.requeue(list(stream.in_flight.values()))
             stream.in_flight.clear()
             stream.broken = stream.restart = False
-        self.in_flight_count = 0
+        self.in_flight_count, self.nodes = 0, {}
         self._reroute_sealed()
 
     def _pop_in_flight(self, segment_id: int, request_id: int) -> tuple[SegmentStream | None, Batch | None]:
@@ -472,6 +533,7 @@ class MessageAccumulator:
         sealed = [stream for stream in self._streams.values() if self._is_sealed(stream)]
         for stream in [stream for stream in sealed if not stream.in_flight]:
             del self._streams[stream.segment_id]
+            stream.expand_runs()
             self._requeue_explicit(stream)
             self._move_sent(stream)
             for keyless in (False, True):

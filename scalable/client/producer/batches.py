@@ -2,22 +2,23 @@
 
 from __future__ import annotations
 
-import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from bisect import bisect_right
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import islice
+from itertools import accumulate, count, islice, repeat
 from math import inf
+from operator import itemgetter
 from types import MappingProxyType
-from typing import Any
+from typing import Any, ClassVar
 
 import msgspec
 
 from scalable.client.transactions.work import TransactionWork
 from scalable.domain.errors import StreamBroken
-from scalable.domain.keyspace import HashRange
-from scalable.wire.frames import PARTS, Publish, SegmentFrame, count_parts, encode_publish
-from scalable.wire.frames.data import MAX_PUBLISH_BATCHES, PUBLISH_OVERHEAD_BYTES
-from scalable.wire.records.batch import NO_SEQUENCE, Codec, encode_batch
+from scalable.domain.keyspace import HashRange, segment_hash
+from scalable.wire.frames import PARTS, Publish, SegmentFrame, count_parts
+from scalable.wire.records.batch import MAX_RECORDS, NO_SEQUENCE, Codec, encode_batch, encode_pairs
 from scalable.wire.records.deduplication import SequenceRange, bounds
 from scalable.wire.records.slices import sub_block_starts
 
@@ -27,6 +28,9 @@ LENGTH_BYTES = 2
 """The length prefix of each property name and value."""
 ENTRY_OVERHEAD_BYTES = 200
 """The estimated memory used by an entry in addition to its key, value and properties."""
+MIN_RUN_MESSAGES = 4
+"""Fewer messages cost less as entries than as a run."""
+MAX_RUN_MESSAGES = 1_000
 MAX_SPAN = 2**32 - 1
 """The largest allowed difference between sequence ids in one batch."""
 TRANSIENT_ERROR_CODES = frozenset(
@@ -117,14 +121,90 @@ class Entry(msgspec.Struct, eq=False, gc=False):
         return self.key is None
 
 
-@dataclass(slots=True, eq=False)
-class Batch:
-    """Entries sent together to one segment. `restart` resumes the stream after a send error."""
+class Run(msgspec.Struct, eq=False):
+    """Keyed messages without options from one `submit_batch` call, as columns instead of entries.
 
-    segment_id: int
-    entries: list[Entry]
-    request_id: int = 0
-    restart: bool = False
+    A run serves only the first attempt to send its messages. Any retry or rerouting expands it to entries.
+    The other attributes are those of `Entry`, and `sequence` belongs to the first message.
+
+    Attributes:
+        hashes: The full hash of each key.
+        sizes: The `Entry.size` of each message.
+        result_indexes: The position of each message in the call.
+    """
+
+    keys: Sequence[bytes]
+    values: Sequence[bytes]
+    hashes: Sequence[int]
+    sizes: Sequence[int]
+    result_indexes: Sequence[int]
+    size: int
+    handle: Any = None
+    added_at: float = 0.0
+    transaction: TransactionWork | None = None
+    sequence: int = NO_SEQUENCE
+
+    explicit_sequence: ClassVar[bool] = False
+
+    def select(self, choose: Callable[[Sequence[Any]], Sequence[Any]]) -> Run:
+        """Return a run with the items that `choose` takes from each column."""
+        keys, values, hashes, sizes, indexes = map(
+            choose, (self.keys, self.values, self.hashes, self.sizes, self.result_indexes)
+        )
+        return Run(
+            keys, values, hashes, sizes, indexes, sum(sizes), self.handle, self.added_at, self.transaction
+        )
+
+    def pieces(self) -> list[Run]:
+        """Cut a long run, so that taking a batch from it does not copy all the remaining messages."""
+        if len(self.keys) <= MAX_RUN_MESSAGES:
+            return [self]
+        starts = range(0, len(self.keys), MAX_RUN_MESSAGES)
+        return [self.select(itemgetter(slice(start, start + MAX_RUN_MESSAGES))) for start in starts]
+
+    def expand(self) -> list[Entry]:
+        sequences = repeat(NO_SEQUENCE) if self.sequence == NO_SEQUENCE else count(self.sequence)
+        columns = self.keys, self.values, self.hashes, self.sizes, self.result_indexes, sequences
+        return [
+            Entry(
+                key.decode(),
+                value,
+                segment_hash(hash32),
+                size,
+                self.handle,
+                added_at=self.added_at,
+                sequence=sequence,
+                transaction=self.transaction,
+                result_index=index,
+            )
+            for key, value, hash32, size, index, sequence in zip(*columns, strict=False)
+        ]
+
+
+Submitted = Sequence[Entry] | tuple[Run]
+"""The messages of one call."""
+
+
+class Batch:
+    """Messages sent together to one segment. `restart` resumes the stream after a send error.
+
+    A batch has either `runs` or entries. Reading `entries` expands the runs.
+    """
+
+    __slots__ = ("_entries", "request_id", "restart", "runs", "segment_id")
+
+    def __init__(self, segment_id: int, entries: list[Entry], runs: Sequence[Run] = ()) -> None:
+        self.segment_id, self._entries, self.runs = segment_id, entries, runs
+        self.request_id, self.restart = 0, False
+
+    @property
+    def entries(self) -> list[Entry]:
+        if self.runs:
+            self._entries, self.runs = [entry for run in self.runs for entry in run.expand()], ()
+        return self._entries
+
+    def clear(self) -> None:
+        self._entries, self.runs = [], ()
 
     def halves(self) -> list[Batch]:
         """Split the batch in two."""
@@ -189,6 +269,8 @@ class BatchLimits:
 
 def batch_length(entries: Sequence[Entry], limits: BatchLimits) -> int:
     """Return how many of the leading unsent entries belong in the next batch."""
+    if len(entries) == 1:
+        return 1
     first, length, size = entries[0], 0, 0
     for entry in islice(entries, limits.max_records):
         size += entry.size
@@ -205,6 +287,35 @@ def batch_length(entries: Sequence[Entry], limits: BatchLimits) -> int:
 
 def fills_batch(entries: Sequence[Entry], limits: BatchLimits) -> bool:
     return len(entries) >= limits.max_records or sum([entry.size for entry in entries]) >= limits.max_bytes
+
+
+def runs_fill_batch(runs: Iterable[Run], limits: BatchLimits) -> bool:
+    messages = size = 0
+    for run in runs:
+        messages, size = messages + len(run.keys), size + run.size
+        if messages >= limits.max_records or size >= limits.max_bytes:
+            return True
+    return False
+
+
+def take_runs(runs: deque[Run], limits: BatchLimits) -> list[Run]:
+    """Remove the leading messages that belong in the next batch, dividing a run if necessary."""
+    taken: list[Run] = []
+    free_records, free_bytes = min(limits.max_records, MAX_RECORDS), limits.max_bytes
+    while runs and (not taken or runs[0].transaction is taken[0].transaction):
+        run = runs[0]
+        length = min(len(run.keys), free_records)
+        if run.size > free_bytes:
+            length = bisect_right(list(accumulate(run.sizes[:length])), free_bytes)
+        length = length if taken else max(length, 1)
+        if length < len(run.keys):
+            if length:
+                taken.append(run.select(itemgetter(slice(length))))
+                runs[0] = run.select(itemgetter(slice(length, None)))
+            break
+        taken.append(runs.popleft())
+        free_records, free_bytes = free_records - length, free_bytes - run.size
+    return taken
 
 
 def is_duplicate(entry: Entry, last_sequences: Sequence[SequenceRange]) -> bool:
@@ -261,29 +372,45 @@ def _overlaps_stored(first: Entry, span: HashRange, last_sequences: Sequence[Seq
     return bool(last_sequences) and bounds(last_sequences, span)[1] >= first.sequence
 
 
-# Encode a producer's batches as publish frames
-
-TARGET_FRAME_BYTES = 1024 * 1024
+# Encoding
 
 
-def encode_frames(
-    batches: Iterator[Batch], segments: Mapping[int, SegmentFrame], *, codec: Codec, max_frame_bytes: int
-) -> list[bytes]:
-    """Consume batches until a frame is full. If the last one does not fit, it gets a second frame."""
-    now_ms, size_bytes = time.time_ns() // 1_000_000, 0
-    encoded: list[Publish] = []
-    for batch in batches:
-        publish = _encode(batch, segments[batch.segment_id], codec, now_ms)
-        size_bytes += len(publish.batch) + PUBLISH_OVERHEAD_BYTES
-        if encoded and size_bytes > max_frame_bytes:
-            return [encode_publish(*encoded), encode_publish(publish)]
-        encoded.append(publish)
-        if size_bytes >= TARGET_FRAME_BYTES or len(encoded) == MAX_PUBLISH_BATCHES:
-            break
-    return [encode_publish(*encoded)] if encoded else []
+def make_publish(batch: Batch, segment: SegmentFrame, codec: Codec, now_ms: int, producer_id: int) -> Publish:
+    if batch.runs:
+        work, (data, parts) = batch.runs[0].transaction, _encode_runs(batch.runs, segment, codec, now_ms)
+    else:
+        work, (data, parts) = batch.entries[0].transaction, _encode_entries(batch, segment, codec, now_ms)
+    transaction_id = work.id_bytes if work else None
+    return Publish(
+        batch.request_id, batch.segment_id, batch.restart, data, parts, transaction_id, producer_id
+    )
 
 
-def _encode(batch: Batch, segment: SegmentFrame, codec: Codec, now_ms: int) -> Publish:
+Encoded = tuple[bytes, tuple[int, ...] | None]
+"""A batch and its `Publish.parts`."""
+
+
+def _encode_runs(runs: Sequence[Run], segment: SegmentFrame, codec: Codec, now_ms: int) -> Encoded:
+    keys: list[bytes] = []
+    values: list[bytes] = []
+    hashes: list[int] = []
+    for run in runs:
+        keys += run.keys
+        values += run.values
+        hashes += run.hashes
+    data = encode_pairs(
+        keys,
+        values,
+        hashes,
+        first_sequence=runs[0].sequence,
+        published_at_ms=now_ms,
+        codec=codec,
+        bucket_starts=sub_block_starts(segment.entryBucketSplits, len(keys)),
+    )
+    return data, count_parts(HashRange(segment.start, segment.end), [hash32 >> 16 for hash32 in hashes])
+
+
+def _encode_entries(batch: Batch, segment: SegmentFrame, codec: Codec, now_ms: int) -> Encoded:
     entries, keyless_hash = batch.entries, batch.keyless_hash
     data = encode_batch(
         entries,
@@ -293,13 +420,9 @@ def _encode(batch: Batch, segment: SegmentFrame, codec: Codec, now_ms: int) -> P
         keyless_hash=keyless_hash,
         deliver_at_ms=batch.deliver_at_ms,
     )
-    if keyless_hash is None:
-        parts = count_parts(HashRange(segment.start, segment.end), [entry.hash16 for entry in entries])
-    else:
+    if keyless_hash is not None:
         per_part, remainder = divmod(len(entries), PARTS)
-        parts = (per_part + 1,) * remainder + (per_part,) * (PARTS - remainder)
-    if (work := entries[0].transaction) is not None:
-        return Publish(
-            batch.request_id, batch.segment_id, batch.restart, data, parts, transaction_id=work.id_bytes
-        )
-    return Publish(batch.request_id, batch.segment_id, batch.restart, data, parts)
+        return data, (per_part + 1,) * remainder + (per_part,) * (PARTS - remainder)
+    if len(entries) == 1:  # The header has the message's hash, so a histogram would add nothing.
+        return data, None
+    return data, count_parts(HashRange(segment.start, segment.end), [entry.hash16 for entry in entries])

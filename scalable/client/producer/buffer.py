@@ -8,11 +8,12 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Future, InvalidStateError
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import count, repeat
 from time import monotonic
 from typing import Any
 
 from scalable.client.producer.accumulator import SendResult
-from scalable.client.producer.batches import Entry, MessageId
+from scalable.client.producer.batches import Entry, MessageId, Run, Submitted
 from scalable.client.producer.validation import MessageLimits, SequenceValidator
 
 _ALREADY_DONE = (asyncio.InvalidStateError, InvalidStateError)
@@ -20,23 +21,41 @@ _ALREADY_DONE = (asyncio.InvalidStateError, InvalidStateError)
 
 
 class BatchResults:
-    """Collects the message ids of a `submit_batch` call for its single future."""
+    """Tracks all messages of a `submit_batch` call, and collects their ids for its single future.
 
-    def __init__(self, entries: Sequence[Entry], future: asyncio.Future[Any] | Future[Any]) -> None:
+    An entry or a run refers to this object. A reference back would be a cycle that is never collected.
+    """
+
+    def __init__(self, entries: Submitted, future: asyncio.Future[Any] | Future[Any]) -> None:
         self.future = future
-        # An entry refers to this object. A reference back would be a cycle that is never collected.
-        self._ids: list[MessageId | None] = [None] * len(entries)
-        for index, entry in enumerate(entries):
-            entry.result_index = index
-        self._remaining = len(entries)
+        self.remaining = len(entries[0].keys) if entries and isinstance(entries[0], Run) else len(entries)
+        self.remaining_bytes = sum([entry.size for entry in entries])
+        self.added_at = 0.0
+        self._ids: list[MessageId | None] = [None] * self.remaining
         if not entries:
             future.set_result([])
 
-    def record(self, entry: Entry, message_id: MessageId) -> None:
-        self._ids[entry.result_index] = message_id
-        self._remaining -= 1
-        if not self._remaining:
-            self.future.set_result(self._ids)
+    def record(self, entry: Entry | Run, result: MessageId | Exception) -> int:
+        """Record the result of an entry or a run, and return its number of messages."""
+        messages = len(entry.keys) if isinstance(entry, Run) else 1
+        self.remaining -= messages
+        self.remaining_bytes -= entry.size
+        if not isinstance(result, MessageId):
+            _fail_future(self.future, result)
+            return messages
+        if isinstance(entry, Entry):
+            self._ids[entry.result_index] = result
+        else:
+            ids = map(MessageId, repeat(result.segment_id), count(result.offset), count(result.index))
+            for index, message_id in zip(entry.result_indexes, ids, strict=False):
+                self._ids[index] = message_id
+        if not self.remaining:
+            with suppress(*_ALREADY_DONE):
+                self.future.set_result(self._ids)
+        return messages
+
+
+Pending = Entry | BatchResults
 
 
 @dataclass(slots=True)
@@ -62,7 +81,7 @@ class SendBuffer:
     """
 
     def __init__(
-        self, on_entries: Callable[[list[Entry]], None], *, max_bytes: int, max_messages: int
+        self, on_entries: Callable[[list[Entry | Run]], None], *, max_bytes: int, max_messages: int
     ) -> None:
         if min(max_bytes, max_messages) < 1:
             raise ValueError("max_pending_bytes and max_pending_messages must be at least 1.")
@@ -74,9 +93,9 @@ class SendBuffer:
         self.added_messages = self._added_bytes = 0
         self._released_messages = self._released_bytes = 0
         self._sequences = SequenceValidator()
-        self._inbox: deque[tuple[Sequence[Entry], Rejection | None]] = deque()
+        self._inbox: deque[tuple[Submitted, Rejection | None]] = deque()
         self._is_collect_scheduled = False
-        self._pending: dict[Entry, None] = {}
+        self._pending: dict[Pending, None] = {}
         self._progress = asyncio.Event()
         self._turn = asyncio.Lock()
         self._waiting = 0
@@ -91,12 +110,16 @@ class SendBuffer:
 
     def count_pending(self, until: float) -> int:
         """Count the entries that were added up to a monotonic time. Any thread may call this."""
-        entries = {entry for entries, _ in list(self._inbox) for entry in entries}
-        return sum(entry.added_at <= until for entry in entries.union(list(self._pending)))
+        calls = {_pending_of(entries[0]) for entries, _ in list(self._inbox)}.union(list(self._pending))
+        return sum(
+            call.remaining if isinstance(call, BatchResults) else 1
+            for call in calls
+            if call.added_at <= until
+        )
 
     # Adding
 
-    def try_add(self, entries: Sequence[Entry], handle: Any, call_soon: Callable[..., object]) -> bool:
+    def try_add(self, entries: Submitted, handle: Any, call_soon: Callable[..., object]) -> bool:
         """Accept all entries, or return False if the caller must wait with `add`.
 
         `call_soon` schedules a function on the event loop. Raises BatchInvalid for a wrong sequence id, an
@@ -112,7 +135,7 @@ class SendBuffer:
             raise self.failure
         return True
 
-    async def add(self, entries: Sequence[Entry], handle: Any) -> None:
+    async def add(self, entries: Submitted, handle: Any) -> None:
         """Wait for space and accept all entries. Callers are served in order."""
         self.report_rejection()
         earlier_rejection = self.rejection
@@ -129,25 +152,27 @@ class SendBuffer:
             self._waiting -= 1
         self.collect()
 
-    def _accept(self, entries: Sequence[Entry], handle: Any) -> bool:
+    def _accept(self, entries: Submitted, handle: Any) -> bool:
         if self.failure is not None:
             raise self.failure
         if (rejection := self.rejection) is not None and not rejection.rewound:
             self.report_rejection()
             self._sequences.rewind(rejection.first_sequence)
             rejection.rewound = True
-        now, added_bytes = monotonic(), self._added_bytes
+        now, added_bytes, messages = monotonic(), self._added_bytes, 1
+        if type(handle) is BatchResults:
+            handle.added_at, messages = now, handle.remaining
         for entry in entries:
             entry.handle, entry.added_at = handle, now
             added_bytes += entry.size
         used_messages = self.added_messages - self._released_messages
         # An empty buffer accepts anything, because an oversized call would otherwise wait forever.
         if used_messages > 0 and (
-            used_messages + len(entries) > self._max_messages
+            used_messages + messages > self._max_messages
             or added_bytes - self._released_bytes > self._max_bytes
         ):
             return False
-        state = self._sequences.check(entries), self.added_messages + len(entries), added_bytes
+        state = self._sequences.check(entries), self.added_messages + messages, added_bytes
         inbox, item = self._inbox, (entries, rejection)
         # One line without a call, so that an interrupt cannot use up ids or space for unsent messages.
         self._sequences.state, self.added_messages, self._added_bytes = state; inbox += [item]  # noqa: E702 # fmt: skip
@@ -156,11 +181,10 @@ class SendBuffer:
     def collect(self) -> None:
         """Take over the accepted entries on the event loop."""
         self._is_collect_scheduled = False
-        collected: list[Entry] = []
+        collected: list[Entry | Run] = []
         for _ in range(len(self._inbox)):
             entries, known_rejection = self._inbox[0]
-            for entry in entries:
-                self._pending[entry] = None
+            self._pending[_pending_of(entries[0])] = None
             self._inbox.popleft()  # Only now, so that `count_pending` cannot miss the entries.
             if self.rejection is None or self.rejection is known_rejection:
                 collected += entries
@@ -175,22 +199,25 @@ class SendBuffer:
 
     def complete(self, outcomes: Sequence[SendResult]) -> None:
         """Free the entries' space and resolve their futures."""
-        self._released_messages += len(outcomes)
         self._released_bytes += sum([outcome.entry.size for outcome in outcomes])
         for outcome in outcomes:
-            entry, result = outcome.entry, outcome.result
-            try:
-                if not isinstance(result, MessageId):
-                    _fail_future(entry, result)
-                elif type(entry.handle) is BatchResults:
-                    entry.handle.record(entry, result)
-                else:
-                    entry.handle.set_result(result)
-            except _ALREADY_DONE:
-                pass
+            entry, result, handle = outcome.entry, outcome.result, outcome.entry.handle
+            if type(handle) is BatchResults:
+                self._released_messages += handle.record(entry, result)
+                if not handle.remaining:
+                    del self._pending[handle]
+            elif isinstance(entry, Entry):
+                self._released_messages += 1
+                try:
+                    if isinstance(result, MessageId):
+                        handle.set_result(result)
+                    else:
+                        _fail_future(handle, result)
+                except _ALREADY_DONE:
+                    pass
+                del self._pending[entry]
             # An error's traceback can refer to the entry, which would be a cycle.
             entry.handle = entry.transaction = None
-            del self._pending[entry]
         self._progress.set()
         self._progress.clear()
 
@@ -214,17 +241,23 @@ class SendBuffer:
     def expire(self, added_before: float, make_error: Callable[[], Exception]) -> None:
         """Fail overdue futures. Their messages stay queued, so that no key has a gap."""
         self.collect()
-        for entry in self._pending:
-            if entry.added_at > added_before:
+        for call in self._pending:
+            if call.added_at > added_before:
                 break
-            if not _future(entry).done():
-                _fail_future(entry, make_error())
+            future = call.future if isinstance(call, BatchResults) else call.handle
+            if not future.done():
+                _fail_future(future, make_error())
 
     def fail(self, error: Exception) -> None:
         """Fail all entries and waiters, now and in the future."""
         self.failure = self.failure or error
         self.collect()
-        self.complete([SendResult(entry, error) for entry in self._pending])
+        for call in [call for call in self._pending if isinstance(call, BatchResults)]:
+            self._released_messages += call.remaining
+            self._released_bytes += call.remaining_bytes
+            _fail_future(call.future, error)
+            del self._pending[call], call.future  # The error's traceback can refer to the call's entries.
+        self.complete([SendResult(entry, error) for entry in self._pending if isinstance(entry, Entry)])
 
     async def wait_for_results(self) -> None:
         """Wait until the entries that have been collected so far are complete."""
@@ -233,11 +266,12 @@ class SendBuffer:
             await self._progress.wait()
 
 
-def _future(entry: Entry) -> Any:
-    return entry.handle.future if isinstance(entry.handle, BatchResults) else entry.handle
+def _pending_of(entry: Any) -> Pending:
+    handle = entry.handle
+    return handle if type(handle) is BatchResults else entry
 
 
-def _fail_future(entry: Entry, error: Exception) -> None:
+def _fail_future(future: asyncio.Future[Any] | Future[Any], error: Exception) -> None:
     with suppress(*_ALREADY_DONE):
-        _future(entry).set_exception(error)
-        _future(entry).exception()  # The producer logs the failure, so asyncio need not log it per message.
+        future.set_exception(error)
+        future.exception()  # The producer logs the failure, so asyncio need not log it per message.

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 import uuid
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from datetime import datetime, timedelta
 from math import inf
@@ -13,18 +13,13 @@ from time import monotonic
 from types import TracebackType
 from typing import Any, Literal, get_args
 
-import msgspec
-
 from scalable.client._utils import Yielder, require_new, time_limit
 from scalable.client.connection import (
     Backoff,
-    Connection,
     ConnectionLost,
     ServiceAddress,
     Urls,
-    error_from_frame,
     logger,
-    open_connection,
     race,
     run_with_retries,
 )
@@ -32,43 +27,32 @@ from scalable.client.credentials import Token
 from scalable.client.errors import SendTimeout
 from scalable.client.fork import current_process
 from scalable.client.history import ObservedHistory
-from scalable.client.producer.accumulator import NO_SPACE_CODES, MessageAccumulator, Pacer, SendResult
-from scalable.client.producer.batches import BatchLimits, Entry, MessageId, encode_frames
+from scalable.client.producer.accumulator import MessageAccumulator
+from scalable.client.producer.batches import BatchLimits, Entry, MessageId, Run, Submitted
 from scalable.client.producer.buffer import BatchResults, SendBuffer
+from scalable.client.producer.sender import Sender
 from scalable.client.producer.shutdown import FLUSH_SECONDS, OpenProducer, describe_unconfirmed, exit_flusher
 from scalable.client.producer.validation import (
-    MessageLimits,
     OutgoingMessages,
-    make_entries,
     make_entry,
+    make_submitted,
     parse_codec,
     require_no_inherited_sequence,
     require_unused_sequence,
 )
 from scalable.client.serializers import Serializer, validate_serializer
 from scalable.client.transactions.work import BaseTransaction, work_of
-from scalable.client.watch import AsyncTopologyWatch, Topology, with_successors
+from scalable.client.watch import Topology
 from scalable.domain.errors import (
     DiskFull,
-    PermitsExceeded,
     QuotaExceeded,
     TopicDeleted,
     TopicNotFound,
-    error_from_json,
 )
-from scalable.domain.names import TopicName
+from scalable.domain.names import TopicName, validate_part
 from scalable.domain.producers import DeduplicationExpiry
 from scalable.domain.subscriptions.checkpoint import Checkpoint
-from scalable.wire.frames import (
-    PROTOCOL_VERSION,
-    ErrorFrame,
-    Hello,
-    Receipt,
-    Receipts,
-    SegmentFrame,
-    SendError,
-)
-from scalable.wire.records.batch import NO_SEQUENCE
+from scalable.wire import frames
 
 DEFAULT_MAX_PENDING_BYTES = 32 * 1024 * 1024
 DEFAULT_MAX_PENDING_MESSAGES = 50_000
@@ -116,7 +100,6 @@ class AsyncProducer:
                 f"deduplication_expiry must be 'close', 'idle' or 'never', not {self._expiry!r}."
             )
         self._history = ObservedHistory()
-        self._left_batches_in_flight = False
         self._codec = parse_codec(compression)
         self._send_timeout_seconds = send_timeout_seconds
         self._batch_limits = limits or BatchLimits()
@@ -132,16 +115,26 @@ class AsyncProducer:
         self._process = current_process()
         self._starting = asyncio.Lock()
         self._exit_flusher = exit_flusher.get()
-        self._pacer = Pacer()
         self._accumulator = MessageAccumulator(self._batch_limits, producer=self.name)
         self._buffer = SendBuffer(
             self._accumulate, max_bytes=self._max_pending_bytes, max_messages=self._max_pending_messages
         )
-        self._watch = AsyncTopologyWatch(self._address, self.topic, client=self.name, on_change=self._reroute)
-        self._routes: Topology | None = None
-        self._wake = asyncio.Event()
+        request = frames.OpenProducer(
+            producer_id=0,
+            topic=str(self.topic),
+            producer=validate_part(self.name, "producer"),
+            deduplication_expiry=self._expiry,
+        )
+        self._sender = Sender(
+            self._address,
+            request,
+            self._accumulator,
+            self._buffer,
+            codec=self._codec,
+            history=self._history,
+            on_ready=self._on_ready,
+        )
         self._backoff = Backoff()
-        self._last_sequence = NO_SEQUENCE
         self._yielder = Yielder()
         self._task: asyncio.Task[None] | None = None
         self._welcomed: asyncio.Future[None] | None = None
@@ -151,7 +144,7 @@ class AsyncProducer:
     @property
     def topology(self) -> Topology | None:
         """The layout currently used to route messages."""
-        return self._routes
+        return self._sender.routes
 
     @property
     def stopped(self) -> bool:
@@ -177,7 +170,7 @@ class AsyncProducer:
 
         See `Producer.last_sequence`.
         """
-        return self._last_sequence
+        return self._sender.last_sequence
 
     def checkpoint(self) -> Checkpoint:
         """Return a checkpoint that covers the confirmed batches. See `Producer.checkpoint`."""
@@ -201,7 +194,6 @@ class AsyncProducer:
         """
         self._detach_from_parent()
         require_new("producer", started=self._task is not None, ended=self._closing)
-        await self._watch.start(timeout_seconds)
         self._loop = asyncio.get_running_loop()
         self._welcomed = self._loop.create_future()
         self._task = asyncio.create_task(self._run(), name=f"producer {self.name}")
@@ -221,8 +213,8 @@ class AsyncProducer:
         if self._process != current_process():
             started, closing = self._needs_start or self._task is not None, self._closing
             self._inherited.append(dict(vars(self)))  # The parent's tasks must not be finalized here.
-            self._reset(None)
             self._expiry = "close"
+            self._reset(None)
             self._needs_start, self._closing = started and not closing, closing
 
     async def _ensure_open(self) -> None:
@@ -271,7 +263,6 @@ class AsyncProducer:
             if self._task is not None:
                 self._task.cancel()
                 await asyncio.gather(self._task, return_exceptions=True)
-            await self._watch.close()
         finally:
             self._fail(self._closed_error)
 
@@ -359,7 +350,7 @@ class AsyncProducer:
     ) -> asyncio.Future[list[MessageId]]:
         """Queue messages without waiting for them to be stored. See `Producer.submit_batch`."""
         await self._ensure_open()
-        entries = make_entries(self._buffer.limits, self._serializer, messages)
+        entries = make_submitted(self._buffer.limits, self._serializer, messages)
         future: asyncio.Future[list[MessageId]] = self._loop.create_future()
         results = BatchResults(entries, future)
         if entries:
@@ -368,7 +359,7 @@ class AsyncProducer:
         return future
 
     async def _add(
-        self, entries: Sequence[Entry], handle: object, transaction: BaseTransaction | None = None
+        self, entries: Submitted, handle: object, transaction: BaseTransaction | None = None
     ) -> None:
         if transaction is not None:
             with self._enlist(entries, handle, transaction):
@@ -382,7 +373,7 @@ class AsyncProducer:
             await self.flush(FLUSH_SECONDS)
 
     @contextmanager
-    def _enlist(self, entries: Sequence[Entry], handle: Any, transaction: BaseTransaction) -> Iterator[None]:
+    def _enlist(self, entries: Submitted, handle: Any, transaction: BaseTransaction) -> Iterator[None]:
         """Make a transaction depend on the entries that the block adds. Any thread may call this."""
         work = work_of(transaction)
         future = handle.future if isinstance(handle, BatchResults) else handle
@@ -390,7 +381,7 @@ class AsyncProducer:
         try:
             work.on_flush(self._send_soon)
             if not work.is_joined:
-                require_unused_sequence(entries[0], self._last_sequence)
+                require_unused_sequence(entries[0], self._sender.last_sequence)
             for entry in entries:
                 entry.transaction = work
             yield
@@ -400,7 +391,7 @@ class AsyncProducer:
             future.cancel()
             raise
 
-    async def _add_when_ready(self, entries: Sequence[Entry], handle: object, started_at: float) -> None:
+    async def _add_when_ready(self, entries: Submitted, handle: object, started_at: float) -> None:
         timeout_seconds = self._send_timeout_seconds
         try:
             async with time_limit(timeout_seconds and started_at + timeout_seconds - monotonic()):
@@ -408,9 +399,9 @@ class AsyncProducer:
         except TimeoutError:
             raise self._timeout("The buffer stayed full, so this message was not sent") from None
 
-    def _accumulate(self, entries: list[Entry]) -> None:
+    def _accumulate(self, entries: list[Entry | Run]) -> None:
         self._accumulator.add(entries)
-        self._wake.set()
+        self._sender.wake()
 
     async def flush(self, timeout_seconds: float | None = None) -> None:
         """Wait until every message submitted so far is stored or rejected. See `Producer.flush`."""
@@ -427,9 +418,7 @@ class AsyncProducer:
 
     def _send_now(self) -> None:
         self._buffer.collect()
-        self._accumulator.flush(monotonic())
-        self._pacer.on_flush()
-        self._wake.set()
+        self._sender.flush()
 
     def _send_soon(self) -> None:
         with suppress(RuntimeError):  # The loop is closed, so the futures have failed.
@@ -437,7 +426,7 @@ class AsyncProducer:
 
     @property
     def _label(self) -> str:
-        return f"Producer {self.name} on {self.topic}"
+        return self._sender.label
 
     def _timeout(self, problem: str) -> SendTimeout:
         count = self._buffer.used_messages
@@ -469,12 +458,9 @@ class AsyncProducer:
             if self._buffer.used_messages:
                 with suppress(Exception):  # `_fail` reports the unconfirmed messages.
                     async with time_limit(FLUSH_SECONDS):
-                        await self._watch.close()
-                        await self._watch.start()
                         await race(self._serve(), self.flush(FLUSH_SECONDS))
         finally:
             self._fail(self._closed_error)
-            await self._watch.close()
 
     async def _serve(self) -> None:
         try:
@@ -486,129 +472,12 @@ class AsyncProducer:
             self._fail(error)
 
     async def _session(self) -> None:
-        known = self._watch.current
-        incarnation = None if known is None else known.incarnation
-        hello = Hello(
-            protocol=PROTOCOL_VERSION,
-            client="python",
-            producer=self.name,
-            incarnation=incarnation,
-            deduplication_expiry=self._expiry,
-        )
-        connection = await open_connection(
-            self._address, "produce", self.topic, hello=hello, history=self._history
-        )
-        try:
-            self._on_welcome(connection)
-            await race(
-                self._send_batches(connection),
-                self._receive_responses(connection),
-                self._propagate_watch_failure(),
-            )
-        finally:
-            # A stalled node may still store such a batch. The server must then recognize it as a duplicate.
-            self._left_batches_in_flight |= self._accumulator.in_flight_count > 0
-            self._accumulator.on_connection_lost()
-            await connection.close(
-                final=self._closing and not self._buffer.used_messages and not self._left_batches_in_flight
-            )
+        await self._sender.run(is_closing=lambda: self._closing)
 
-    def _on_welcome(self, connection: Connection) -> None:
-        welcome = connection.welcome
-        self._buffer.limits = MessageLimits(welcome.max_message_bytes, welcome.max_frame_bytes)
-        self._accumulator.limit_batch_size(welcome.max_message_bytes)
+    def _on_ready(self) -> None:
         if self._welcomed is not None and not self._welcomed.done():
-            self._last_sequence = welcome.last_sequence
-            self._accumulator.resume_after(welcome.last_sequence)
             self._welcomed.set_result(None)
-        self._accumulator.check_name_conflict(welcome.last_sequence)
         self._backoff.reset()
-
-    async def _propagate_watch_failure(self) -> None:
-        """Raise when the topology watch fails, since routing depends on it."""
-        await self._watch.wait_for(lambda _: False, None)
-
-    async def _send_batches(self, connection: Connection) -> None:
-        while True:
-            self._wake.clear()
-            due_at = await self._send_ready_batches(connection)
-            timer = None if due_at == inf else self._loop.call_later(due_at - monotonic(), self._wake.set)
-            try:
-                await self._wake.wait()
-            finally:
-                if timer is not None:
-                    timer.cancel()
-
-    async def _send_ready_batches(self, connection: Connection) -> float:
-        """Send what is ready, and return the time at which more will be, or infinity."""
-        if self._routes is None or not self._accumulator.has_unsent:
-            return inf
-        now, welcome = monotonic(), connection.welcome
-        held_until = self._pacer.hold_until(
-            now, submitted_messages=self._buffer.added_messages, segments=len(self._routes.active)
-        )
-        if held_until is not None:
-            return held_until
-        while frames := encode_frames(
-            self._accumulator.take(now, welcome.permits),
-            self._routes.segments,
-            codec=self._codec,
-            max_frame_bytes=welcome.max_frame_bytes,
-        ):
-            self._pacer.on_sent(monotonic())
-            for frame in frames:
-                await connection.send_data(frame)
-        return self._accumulator.next_due() if self._accumulator.in_flight_count < welcome.permits else inf
-
-    async def _receive_responses(self, connection: Connection) -> None:
-        while True:
-            frame = await connection.receive()
-            if isinstance(frame, Receipts):
-                for receipt in frame.receipts:
-                    self._buffer.complete(self._on_receipt(receipt))
-            elif isinstance(frame, SendError):
-                self._buffer.complete(self._on_send_error(frame))
-            elif isinstance(frame, ErrorFrame):
-                # If the error is fatal, the server closes the socket next.
-                logger.warning("producer %s: %s", self.name, error_from_frame(frame))
-            self._pacer.on_response(monotonic())
-            if self._accumulator.has_unsent:
-                self._wake.set()
-
-    def _on_receipt(self, frame: Receipt) -> list[SendResult]:
-        return self._accumulator.on_receipt(
-            frame.segment_id, frame.request_id, frame.base_offset, duplicate=frame.duplicate
-        )
-
-    def _on_send_error(self, frame: SendError) -> list[SendResult]:
-        body = {"code": frame.code, "reason": frame.reason, "fields": frame.fields, "hint": frame.hint}
-        if frame.code == PermitsExceeded.code:
-            raise error_from_json(body)
-        self._buffer.collect()
-        completed = self._accumulator.on_send_error(
-            frame.segment_id, frame.request_id, frame.code, body, monotonic()
-        )
-        if rejected := sum(isinstance(outcome.result, Exception) for outcome in completed):
-            logger.warning("%s could not store %d messages: %s", self._label, rejected, frame.reason)
-        if completed and frame.code in NO_SPACE_CODES:
-            self._buffer.reject(error_from_json(body), completed)
-        if frame.fields.get("successors"):
-            self._route_to_successors(frame.fields)
-        return completed
-
-    def _route_to_successors(self, fields: Mapping[str, Any]) -> None:
-        """Route to the successors named in a send error, without waiting for the watch."""
-        successors = msgspec.convert(fields["successors"], list[SegmentFrame])
-        updated = with_successors(self._routes, fields["epoch"], successors) if self._routes else None
-        if updated is not None:
-            self._reroute(updated)
-
-    def _reroute(self, topology: Topology) -> None:
-        """Apply a layout, unless a send error has already supplied a newer one."""
-        if self._routes is None or topology.epoch >= self._routes.epoch:
-            self._routes = topology
-            self._accumulator.set_topology(topology)
-            self._wake.set()
 
     def _fail(self, error: Exception) -> None:
         """Stop permanently and fail all pending messages with `error`."""
@@ -638,9 +507,7 @@ class ThreadSubmitter:
         self._loop_thread = threading.get_ident()
         self._lock = threading.RLock()
 
-    def add(
-        self, entries: Sequence[Entry], handle: object, transaction: BaseTransaction | None = None
-    ) -> None:
+    def add(self, entries: Submitted, handle: object, transaction: BaseTransaction | None = None) -> None:
         if transaction is not None:
             with self._producer._enlist(entries, handle, transaction):
                 self.add(entries, handle)

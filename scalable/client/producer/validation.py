@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime, timedelta
 from operator import index
 from typing import Any
@@ -11,7 +11,14 @@ from typing import Any
 import msgspec
 
 from scalable.client.errors import UsedAfterFork
-from scalable.client.producer.batches import ENTRY_OVERHEAD_BYTES, LENGTH_BYTES, Entry
+from scalable.client.producer.batches import (
+    ENTRY_OVERHEAD_BYTES,
+    LENGTH_BYTES,
+    MIN_RUN_MESSAGES,
+    Entry,
+    Run,
+    Submitted,
+)
 from scalable.client.serializers import Serializer, serialize
 from scalable.domain.errors import BatchInvalid, MessageTooLarge
 from scalable.domain.keyspace import encoded_key_hash, key_hash, segment_hash
@@ -62,7 +69,7 @@ class SequenceValidator:
         self.state: tuple[bool | None, int] = None, NO_SEQUENCE
         """Whether the ids are explicit, and the last one."""
 
-    def check(self, entries: Sequence[Entry]) -> tuple[bool | None, int]:
+    def check(self, entries: Submitted) -> tuple[bool | None, int]:
         """Return the `state` after all entries, or raise BatchInvalid."""
         explicit, last = self.state
         if explicit is None:
@@ -84,7 +91,7 @@ class SequenceValidator:
             self.state = explicit, min(last, sequence - 1)
 
 
-def require_no_inherited_sequence(name: str | None, entries: Sequence[Entry]) -> None:
+def require_no_inherited_sequence(name: str | None, entries: Submitted) -> None:
     """Reject a sequence id in a forked child, which does not send under the parent's producer name."""
     if name and any(entry.explicit_sequence for entry in entries):
         raise UsedAfterFork(
@@ -93,7 +100,7 @@ def require_no_inherited_sequence(name: str | None, entries: Sequence[Entry]) ->
         )
 
 
-def require_unused_sequence(entry: Entry, last_sequence: int) -> None:
+def require_unused_sequence(entry: Entry | Run, last_sequence: int) -> None:
     """Reject an id that an aborted transaction may have used, because the server would drop the message."""
     if entry.explicit_sequence and entry.sequence <= last_sequence:
         raise BatchInvalid(
@@ -102,21 +109,52 @@ def require_unused_sequence(entry: Entry, last_sequence: int) -> None:
         )
 
 
-def make_entries(
+def make_submitted(
     limits: MessageLimits, serializer: Serializer | None, messages: OutgoingMessages
-) -> list[Entry]:
-    """Build an entry for each message. See `make_entry`."""
-    entries = []
-    for message in messages:
-        if isinstance(message, (tuple, list)) and len(message) == 2:
-            entries.append(make_entry(limits, serializer, message[0], message[1]))
-        elif isinstance(message, OutgoingMessage):
-            entries.append(make_entry(limits, serializer, *msgspec.structs.astuple(message)))
-        else:
-            raise BatchInvalid(
-                problem=f"item {len(entries)} must be a (key, value) pair or an OutgoingMessage"
-            )
+) -> Submitted:
+    """Validate the messages of a batch call. Keyed pairs become one run, and anything else entries."""
+    if type(messages) is list and serializer is None and (run := _make_run(limits, messages)):
+        return (run,)
+    # An iterator may reuse an object, so each message is encoded before the next one is requested.
+    encoded = [
+        _encode_message(limits, serializer, message, position) for position, message in enumerate(messages)
+    ]
+    if run := _make_run(limits, encoded):
+        return (run,)
+    entries = [each if isinstance(each, Entry) else make_entry(limits, None, *each) for each in encoded]
+    for position, entry in enumerate(entries):
+        entry.result_index = position
     return entries
+
+
+def _encode_message(
+    limits: MessageLimits, serializer: Serializer | None, message: object, position: int
+) -> Entry | tuple[Any, bytes | None]:
+    if isinstance(message, (tuple, list)) and len(message) == 2:
+        key, value = message
+        is_encoded = serializer is None and type(value) is bytes
+        return key, value if is_encoded else _to_bytes(serialize(value, serializer))
+    if isinstance(message, OutgoingMessage):
+        return make_entry(limits, serializer, *msgspec.structs.astuple(message))
+    raise BatchInvalid(problem=f"item {position} must be a (key, value) pair or an OutgoingMessage")
+
+
+def _make_run(limits: MessageLimits, messages: list[Any]) -> Run | None:
+    """Check a column at a time. Return None unless all messages are valid pairs of a string and bytes."""
+    if len(messages) < MIN_RUN_MESSAGES or set(map(type, messages)) != {tuple}:
+        return None
+    try:
+        keys = [str.encode(key) for key, _ in messages]
+    except (TypeError, ValueError):
+        return None
+    values = [value for _, value in messages]
+    if set(map(type, values)) != {bytes}:
+        return None
+    sizes = [ENTRY_OVERHEAD_BYTES + len(key) + len(value) for key, value in zip(keys, values, strict=True)]
+    largest_bytes = max(sizes) - ENTRY_OVERHEAD_BYTES
+    if largest_bytes > min(MAX_TEXT_BYTES, limits.message_bytes, limits.record_bytes):
+        return None
+    return Run(keys, values, list(map(encoded_key_hash, keys)), sizes, range(len(keys)), sum(sizes))
 
 
 def make_entry(

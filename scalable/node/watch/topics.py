@@ -11,13 +11,16 @@ from typing import Protocol
 import msgspec
 from django.conf import settings
 
+from scalable.domain.errors import FrameInvalid, Unavailable
 from scalable.domain.names import TopicName
 from scalable.node.coalescing import ReadCoalescer
-from scalable.node.notifier import activity_key, notifier, topology_key
+from scalable.node.notifier import activity_key, notifier, topic_key, topology_key
 from scalable.node.runtime import node
+from scalable.services import timelines
 from scalable.services.topics import watch as watch_service
 from scalable.services.topics.watch import Topology
 from scalable.wire.frames import Delta, Snapshot, encode
+from scalable.wire.frames.base import Observed
 
 logger = logging.getLogger(__name__)
 
@@ -140,6 +143,11 @@ class TopicFeeds:
         incarnation = await self._names.read(
             name, lambda: node.call(watch_service.find_incarnation, name=name)
         )
+        return self.join_incarnation(watcher, incarnation, detail=detail, session_id=session_id)
+
+    def join_incarnation(
+        self, watcher: Watcher, incarnation: int, *, detail: bool = False, session_id: str
+    ) -> TopicFeed:
         feed = self._feeds.setdefault((incarnation, detail), TopicFeed(incarnation, detail=detail))
         feed.join(watcher, session_id=session_id)
         return feed
@@ -152,3 +160,31 @@ class TopicFeeds:
 
 
 feeds = TopicFeeds()
+
+
+# Checks for the sessions of producers and consumers
+
+DELETION_RECHECK_SECONDS = 30.0
+
+
+async def wait_for_deletion(incarnation: int) -> None:
+    with notifier.watch(topic_key(incarnation)) as watch:
+        while await node.coalesced.topic_exists(incarnation):
+            await watch.wait(DELETION_RECHECK_SECONDS)
+
+
+async def verify_timeline(topic: TopicName | None, observed: Observed | None) -> None:
+    """Raise DatabaseRolledBack if the database has lost something that the client saw of the topic."""
+    if node.changing_timeline:
+        raise Unavailable(reference=f"timeline {node.timeline}")
+    if observed is None or observed.timeline == node.timeline:
+        return
+    if topic is None:
+        raise FrameInvalid(problem="only the endpoints of a topic accept observed")
+    await node.call(
+        timelines.verify_counters,
+        name=topic,
+        timeline=observed.timeline,
+        incarnation=observed.incarnation,
+        counters=observed.counters,
+    )

@@ -4,8 +4,8 @@ A topic watcher receives a snapshot of the topology followed by deltas. A namesp
 list of topics followed by changes to it.
 """
 
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, replace
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
 
 from django.conf import settings
 from django.utils import timezone
@@ -14,7 +14,7 @@ from scalable.domain.access import SYSTEM_TENANT
 from scalable.domain.attached import is_attached
 from scalable.domain.errors import NamespaceNotFound, TopicNotFound
 from scalable.domain.names import TopicName
-from scalable.domain.segments import Segment
+from scalable.domain.segments import Segment, place_segments
 from scalable.metadata import attached, autoscale, operations
 from scalable.metadata import watch as watch_metadata
 from scalable.metadata.clock import milliseconds
@@ -45,6 +45,8 @@ class Topology:
     controller_url: str | None
     segments: Mapping[int, SegmentFrame]
     detail: TopicDetail | None = None
+    node_urls: frozenset[str] = field(default=frozenset(), compare=False)
+    """The nodes on which the segments were placed."""
 
     @property
     def controller_url_tls(self) -> str | None:
@@ -81,7 +83,7 @@ def topology(*, incarnation: int, detail: bool = False, known: Topology | None =
     """
     if known is not None and not detail:
         head = _read_head(incarnation)
-        if head is not None and head.epoch == known.epoch:
+        if head is not None and (head.epoch, _node_urls(head)) == (known.epoch, known.node_urls):
             return _state(incarnation, head, known.segments, None)
     with watch_metadata.consistent_snapshot():
         head = _read_head(incarnation)
@@ -167,24 +169,31 @@ def _state(
         controller_url=head.controller_url,
         segments=segments,
         detail=detail,
+        node_urls=_node_urls(head),
     )
 
 
+def _node_urls(head: TopicHead) -> frozenset[str]:
+    return frozenset([*head.node_urls, settings.SCALABLE_NODE_URL])
+
+
 def _segments(incarnation: int, head: TopicHead, known: Topology | None) -> Mapping[int, SegmentFrame]:
-    if known is not None and known.epoch == head.epoch:
-        return known.segments
-    if known is not None:
-        changed = _frames(watch_metadata.read_segments(incarnation, since_epoch=known.epoch))
-        segments = {**known.segments, **changed}
-        if len(segments) == head.segment_count:  # Pruning changes the count and needs a full read.
-            return segments
-    return _frames(watch_metadata.read_segments(incarnation))
+    node_urls = _node_urls(head)
+    if known is not None and known.node_urls == node_urls:
+        if known.epoch == head.epoch:
+            return known.segments
+        if len(node_urls) == 1:  # With more nodes, a new segment can move the others.
+            changed = watch_metadata.read_segments(incarnation, since_epoch=known.epoch)
+            segments = {**known.segments, **_frames(incarnation, changed, node_urls)}
+            if len(segments) == head.segment_count:  # Pruning changes the count and needs a full read.
+                return segments
+    return _frames(incarnation, watch_metadata.read_segments(incarnation), node_urls)
 
 
-def _frames(segments: Iterable[Segment]) -> dict[int, SegmentFrame]:
-    # Every node can serve every segment, so advertise this one.
-    url = settings.SCALABLE_NODE_URL
-    return {segment.segment_id: segment_frame(segment, node_url=url) for segment in segments}
+def _frames(incarnation: int, segments: list[Segment], node_urls: frozenset[str]) -> dict[int, SegmentFrame]:
+    """Name the node that serves each segment's stream reads, so that producers can write there."""
+    urls = place_segments([each for each in segments if each.is_active], node_urls, seed=incarnation)
+    return {each.segment_id: segment_frame(each, node_url=urls.get(each.segment_id, "")) for each in segments}
 
 
 def _detail(incarnation: int, head: TopicHead) -> TopicDetail:

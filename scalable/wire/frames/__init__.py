@@ -59,7 +59,16 @@ from scalable.wire.frames.data import (
     encode_delivery,
     encode_publish,
 )
-from scalable.wire.frames.produce import Receipt, Receipts, SendError
+from scalable.wire.frames.produce import (
+    MAX_PRODUCERS,
+    CloseProducer,
+    OpenProducer,
+    ProducerClosed,
+    ProducerOpened,
+    Receipt,
+    Receipts,
+    SendError,
+)
 from scalable.wire.frames.queue import (
     MAX_ATTACHED,
     MAX_RANGES,
@@ -104,6 +113,7 @@ from scalable.wire.frames.watch import (
 __all__ = [
     "DELIVERY",
     "MAX_ATTACHED",
+    "MAX_PRODUCERS",
     "MAX_RANGES",
     "PARTS",
     "PROTOCOL_VERSION",
@@ -120,6 +130,7 @@ __all__ = [
     "BeginTransaction",
     "CheckpointBody",
     "Close",
+    "CloseProducer",
     "Commit",
     "Committed",
     "Confirmations",
@@ -147,7 +158,11 @@ __all__ = [
     "NamespaceClientFrame",
     "NegativeAck",
     "Number",
+    "OpenProducer",
     "ProduceClientFrame",
+    "ProducerClosed",
+    "ProducerOpened",
+    "ProducersClientFrame",
     "Publish",
     "QueueAck",
     "QueueAcked",
@@ -203,6 +218,7 @@ ControllerClientFrame = (
     Hello | Register | Released | SegmentEnded | Commit | Restore | Heartbeat | Leave | Close
 )
 ProduceClientFrame = Hello | Close
+ProducersClientFrame = Hello | OpenProducer | CloseProducer | Close
 ConsumeClientFrame = Hello | Attach | Detach | Flow | Window | Ack | Requests | Close
 QueueClientFrame = Hello | QueueRequest | QueueBatch | Close
 HoldsClientFrame = Hello | Hold | Redeliver | Close
@@ -217,6 +233,8 @@ ServerFrame = (
     | TopicsDiff
     | Assignment
     | Committed
+    | ProducerOpened
+    | ProducerClosed
     | Receipts
     | SendError
     | Detached

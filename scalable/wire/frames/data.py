@@ -14,12 +14,15 @@ DELIVERY = 0x02
 FLAG_RESTART = 0x01
 FLAG_PARTS = 0x02
 FLAG_TRANSACTION = 0x04
+FLAG_PRODUCER = 0x08
+_KNOWN_FLAGS = FLAG_RESTART | FLAG_PARTS | FLAG_TRANSACTION | FLAG_PRODUCER
 TRANSACTION_ID_BYTES = 16
 PARTS = 32
 MAX_PUBLISH_BATCHES = 1_024
 _PUBLISH = struct.Struct(">BIQI")
+_PRODUCER_ID = struct.Struct(">I")
 _PARTS = struct.Struct(f">{PARTS}H")
-PUBLISH_OVERHEAD_BYTES = 1 + _PUBLISH.size + _PARTS.size + TRANSACTION_ID_BYTES
+PUBLISH_OVERHEAD_BYTES = 1 + _PUBLISH.size + _PARTS.size + TRANSACTION_ID_BYTES + _PRODUCER_ID.size
 """The most that a publish frame adds to the size of each batch."""
 _DELIVERY = struct.Struct(">BHQQQQI")
 
@@ -29,7 +32,7 @@ class Publish(msgspec.Struct, frozen=True):
 
     `parts` is a histogram of the records over 32 equal parts of the segment's range, used for load
     metrics. Without it, the server assumes an even spread between the batch's minimum and maximum hash.
-    `transaction_id` holds the 16 bytes of the transaction's UUID.
+    `transaction_id` holds the 16 bytes of the transaction's UUID. `producer_id` is set on a shared socket.
     """
 
     request_id: int
@@ -38,6 +41,7 @@ class Publish(msgspec.Struct, frozen=True):
     batch: bytes
     parts: tuple[int, ...] | None = None
     transaction_id: bytes | None = None
+    producer_id: int = 0
 
 
 class Delivery(msgspec.Struct, frozen=True):
@@ -73,17 +77,18 @@ def encode_publish(*batches: Publish) -> bytes:
     """Encode a publish frame: the kind (u8), then the batches.
 
     Each has flags (u8), request ID (u32), segment ID (u64), length (u32), optional parts (32 u16),
-    an optional transaction ID (16 bytes) and data.
+    an optional transaction ID (16 bytes), an optional producer ID (u32) and data.
     """
     pieces = [bytes([PUBLISH])]
     for each in batches:
         flags = (FLAG_RESTART if each.restart else 0) | (FLAG_PARTS if each.parts else 0)
-        flags |= FLAG_TRANSACTION if each.transaction_id else 0
+        flags |= (FLAG_TRANSACTION if each.transaction_id else 0) | (FLAG_PRODUCER if each.producer_id else 0)
         header = _PUBLISH.pack(flags, each.request_id, each.segment_id, len(each.batch))
         pieces += (
             header,
             _PARTS.pack(*each.parts) if each.parts else b"",
             each.transaction_id or b"",
+            _PRODUCER_ID.pack(each.producer_id) if each.producer_id else b"",
             each.batch,
         )
     return b"".join(pieces)
@@ -103,16 +108,20 @@ def decode_publish(data: bytes) -> list[Publish]:
         if len(data) < end + _PUBLISH.size:
             raise FrameInvalid(problem="the publish frame is truncated")
         flags, request_id, segment_id, length = _PUBLISH.unpack_from(data, end)
-        if flags & ~(FLAG_RESTART | FLAG_PARTS | FLAG_TRANSACTION) or segment_id > MAX_BIGINT:
+        if flags & ~_KNOWN_FLAGS or segment_id > MAX_BIGINT:
             raise FrameInvalid(problem=f"invalid flags ({flags:#04x}) or segment ID ({segment_id})")
         parts_end = end + _PUBLISH.size + (_PARTS.size if flags & FLAG_PARTS else 0)
-        start = parts_end + (TRANSACTION_ID_BYTES if flags & FLAG_TRANSACTION else 0)
+        transaction_end = parts_end + (TRANSACTION_ID_BYTES if flags & FLAG_TRANSACTION else 0)
+        start = transaction_end + (_PRODUCER_ID.size if flags & FLAG_PRODUCER else 0)
         end = start + length
         if len(data) < end:
             raise FrameInvalid(problem="the publish frame is truncated")
         parts = _PARTS.unpack_from(data, parts_end - _PARTS.size) if flags & FLAG_PARTS else None
-        restart, transaction_id = bool(flags & FLAG_RESTART), data[parts_end:start] or None
-        batches.append(Publish(request_id, segment_id, restart, data[start:end], parts, transaction_id))
+        restart, transaction_id = bool(flags & FLAG_RESTART), data[parts_end:transaction_end] or None
+        producer_id = int.from_bytes(data[transaction_end:start])
+        batches.append(
+            Publish(request_id, segment_id, restart, data[start:end], parts, transaction_id, producer_id)
+        )
     return batches
 
 

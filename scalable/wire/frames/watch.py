@@ -26,7 +26,7 @@ class SegmentFrame(msgspec.Struct, frozen=True, kw_only=True):
     sealedAtMs: int
     entryBucketSplits: list[int] = []
     nodeUrl: str | None = None
-    """The URL of one of the nodes that can serve the segment, or None if it is sealed."""
+    """The URL of the node that serves the segment's stream reads, or None if it is sealed."""
 
 
 class TopicDetail(msgspec.Struct, frozen=True, kw_only=True):

@@ -8,6 +8,7 @@ is compressed and checksummed separately and can be decoded on its own.
 import struct
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from functools import lru_cache
 from io import BytesIO
 from itertools import accumulate, chain
@@ -57,6 +58,7 @@ __all__ = [
     "decode_header",
     "decode_keys",
     "encode_batch",
+    "encode_pairs",
     "publish_order",
 ]
 
@@ -145,35 +147,102 @@ def encode_batch(
     Raises:
         BatchInvalid: The records cannot be represented in the batch format.
     """
+    if len(records) == 1 and codec is Codec.NONE and not (bucket_starts or deliver_at_ms):
+        with suppress(struct.error, UnicodeEncodeError):  # The general path explains the error.
+            if single := _encode_single(records[0], published_at_ms):
+                return single
     mode = _check_records(records)
     if deliver_at_ms < 0:
         raise BatchInvalid(problem=f"the delivery time {deliver_at_ms} is before 1970")
     first, last = records[0].sequence, records[-1].sequence
-    blocks, entries, uncompressed_bytes = [], [], 0
     try:
         keys = [] if mode is Mode.KEYLESS else [(record.key or "").encode() for record in records]
         hashes = None if mode is Mode.KEYLESS else list(map(encoded_key_hash, keys))
-        for start, end, positions in _group(hashes, len(records), bucket_starts):
-            plain = _pack_block(_pick(records, positions), _pick(keys, positions), positions, first)
-            stored = compress(plain, codec)
-            blocks.append(stored)
-            uncompressed_bytes += len(plain)
-            entries.append(BucketEntry(start, end, len(positions), len(stored), len(plain), crc32c(stored)))
-        header = encode_header(
-            codec=codec,
-            mode=mode,
-            hashes=_hash_bounds(hashes, keyless_hash),
-            sequences=(first, last),
-            published_at_ms=published_at_ms,
-            buckets=entries,
-            deliver_at_ms=deliver_at_ms,
-        )
+        blocks = [
+            (start, end, len(at), _pack_records(pick(records, at), pick(keys, at), at, first))
+            for start, end, at in _group(hashes, len(records), bucket_starts)
+        ]
+        bounds = _hash_bounds(hashes, keyless_hash)
+        return _join_blocks(blocks, codec, mode, bounds, (first, last), published_at_ms, deliver_at_ms)
     except (struct.error, UnicodeEncodeError) as error:
         raise BatchInvalid(
             problem=find_oversized_text((record.key, record.properties) for record in records)
             or f"a field cannot be encoded: {error}"
         ) from error
-    return _check_size(b"".join([header, *blocks]), uncompressed_bytes)
+
+
+def encode_pairs(
+    keys: Sequence[bytes],
+    values: Sequence[bytes],
+    hashes: Sequence[int],
+    *,
+    first_sequence: int,
+    published_at_ms: int,
+    codec: Codec = Codec.NONE,
+    bucket_starts: Sequence[int] = (),
+) -> bytes:
+    """Like `encode_batch`, for valid records that have only a key, a value and consecutive sequence ids.
+
+    It takes columns, so that it needs no object per record. `hashes` has the `key_hash` of each key.
+    """
+    blocks = []
+    for start, end, at in _group(hashes, len(keys), bucket_starts):
+        own_values = pick(values, at)
+        block = _pack_block(at, pick(keys, at), own_values, map(len, own_values), at)
+        blocks.append((start, end, len(at), block))
+    sequences = first_sequence, first_sequence + len(keys) - 1
+    return _join_blocks(blocks, codec, Mode.KEYED, _hash_bounds(hashes, None), sequences, published_at_ms)
+
+
+SINGLE_COLUMNS = struct.Struct(">BHqIIH")
+"""The flags and columns of a sub-block whose only record has a key and a sequence id, but no properties."""
+
+
+def _encode_single(record: RecordFields, published_at_ms: int) -> bytes | None:
+    """Encode the usual batch of a producer that waits for each send. Return None for another record."""
+    value, sequence = record.value, record.sequence
+    if record.key is None or value is None or sequence < 0 or record.properties:
+        return None
+    key = record.key.encode()
+    block = SINGLE_COLUMNS.pack(0, 0, record.event_time_ms, len(value), 0, len(key)) + key + value
+    hash16 = encoded_key_hash(key) >> 16
+    header = encode_header(
+        codec=Codec.NONE,
+        mode=Mode.KEYED,
+        hashes=(hash16, hash16),
+        sequences=(sequence, sequence),
+        published_at_ms=published_at_ms,
+        buckets=[BucketEntry(0, MAX_HASH, 1, len(block), len(block), crc32c(block))],
+    )
+    return _check_size(header + block, len(block))
+
+
+def _join_blocks(
+    blocks: Sequence[tuple[int, int, int, bytes]],
+    codec: Codec,
+    mode: Mode,
+    hashes: tuple[int, int],
+    sequences: tuple[int, int],
+    published_at_ms: int,
+    deliver_at_ms: int = 0,
+) -> bytes:
+    """Build a batch from the (start hash, end hash, count, uncompressed bytes) of each sub-block."""
+    stored_blocks, entries, uncompressed_bytes = [], [], 0
+    for start, end, count, plain in blocks:
+        stored = compress(plain, codec)
+        stored_blocks.append(stored)
+        uncompressed_bytes += len(plain)
+        entries.append(BucketEntry(start, end, count, len(stored), len(plain), crc32c(stored)))
+    header = encode_header(
+        codec=codec,
+        mode=mode,
+        hashes=hashes,
+        sequences=sequences,
+        published_at_ms=published_at_ms,
+        buckets=entries,
+        deliver_at_ms=deliver_at_ms,
+    )
+    return _check_size(b"".join([header, *stored_blocks]), uncompressed_bytes)
 
 
 def decode_batch(data: bytes | memoryview) -> list[Record]:
@@ -279,14 +348,24 @@ def _group(
     if hashes is None or starts is None:
         return [(0, MAX_HASH, range(count))]
     ends = [*(start - 1 for start in starts[1:]), MAX_HASH]
-    members: list[list[int]] = [[] for _ in starts]
-    for position, key_hash32 in enumerate(hashes):
-        members[bisect_right(starts, key_hash32 & 0xFFFF) - 1].append(position)
+    members = group_positions([key_hash32 & 0xFFFF for key_hash32 in hashes], starts)
     return [(start, end, group) for start, end, group in zip(starts, ends, members, strict=True) if group]
 
 
-def _pick(column: Sequence[Item], positions: Sequence[int]) -> Sequence[Item]:
-    return column if len(positions) >= len(column) else [column[position] for position in positions]
+def group_positions(numbers: Sequence[int], starts: Sequence[int]) -> list[list[int]]:
+    """Return the positions of the numbers in each range. `starts` ascend from 0."""
+    members: list[list[int]] = [[] for _ in starts]
+    boundaries = starts[1:]
+    for position, number in enumerate(numbers):
+        members[bisect_right(boundaries, number)].append(position)
+    return members
+
+
+def pick(column: Sequence[Item], positions: Sequence[int]) -> Sequence[Item]:
+    """Return the items at one or more ascending positions."""
+    if len(positions) >= len(column):
+        return column
+    return itemgetter(*positions)(column) if len(positions) > 1 else [column[positions[0]]]
 
 
 def _hash_bounds(hashes: Sequence[int] | None, keyless_hash: int | None) -> tuple[int, int]:
@@ -304,7 +383,7 @@ def column_formats(count: int) -> tuple[struct.Struct, struct.Struct, struct.Str
     return struct.Struct(f">{count}H"), struct.Struct(f">{count}I"), struct.Struct(f">{count}q")
 
 
-def _pack_block(
+def _pack_records(
     records: Sequence[RecordFields], keys: Sequence[bytes], positions: Sequence[int], first_sequence: int
 ) -> bytes:
     values, value_lengths, event_times, deltas, has_properties = [], [], [], [], False
@@ -317,13 +396,26 @@ def _pack_block(
         if record.properties:
             has_properties = True
     properties = [_pack_properties(record.properties) for record in records] if has_properties else []
-    u16, u32, i64 = column_formats(len(records))
+    own_deltas = () if first_sequence == NO_SEQUENCE else deltas
+    return _pack_block(positions, keys, values, value_lengths, own_deltas, event_times, properties)
+
+
+def _pack_block(
+    positions: Sequence[int],
+    keys: Sequence[bytes],
+    values: Sequence[bytes],
+    value_lengths: Iterable[int],
+    deltas: Sequence[int],
+    event_times: Sequence[int] = (),
+    properties: Sequence[bytes] = (),
+) -> bytes:
+    u16, u32, i64 = column_formats(len(positions))
     columns = (
         bytes([HAS_PROPERTIES if properties else 0]),
         u16.pack(*positions),
-        i64.pack(*event_times),
+        i64.pack(*event_times) if event_times else bytes(i64.size),
         u32.pack(*value_lengths),
-        u32.pack(*deltas) if first_sequence != NO_SEQUENCE else b"",
+        u32.pack(*deltas) if deltas else b"",
         u16.pack(*map(len, keys)) if keys else b"",
         u32.pack(*map(len, properties)) if properties else b"",
     )

@@ -15,6 +15,7 @@ from scalable.wire.records.batch import (
     HAS_PROPERTIES,
     MAX_PROPERTIES,
     NULL_LENGTH,
+    SINGLE_COLUMNS,
     TOO_MANY_PROPERTIES,
     ColumnReader,
     column_formats,
@@ -45,6 +46,8 @@ def validate_batch(
     BatchTooLarge or MessageTooLarge.
     """
     header = check_batch(data)
+    if header.count == 1 and len(data) <= min(max_message_bytes, max_batch_bytes) and _is_plain(data, header):
+        return header
     validator, start = _Validator(header, max_message_bytes, max_batch_bytes), header.size
     for entry in header.buckets:
         plain = decompress(data[start : start + entry.stored_bytes], entry, header.codec)
@@ -55,6 +58,25 @@ def validate_batch(
             raise BatchInvalid(problem=f"a sub-block cannot be decoded: {error}") from error
     validator.check_order()
     return header
+
+
+def _is_plain(data: bytes, header: BatchHeader) -> bool:
+    """Quickly accept the usual batch of one record. The validator decides about any other."""
+    (entry,) = header.buckets
+    key_start = len(data) - entry.stored_bytes + SINGLE_COLUMNS.size
+    if header.codec or header.mode or key_start > len(data) or entry.stored_bytes != entry.uncompressed_bytes:
+        return False
+    flags, position, _, value_bytes, delta, key_bytes = SINGLE_COLUMNS.unpack_from(data, -entry.stored_bytes)
+    key = data[key_start : key_start + key_bytes]
+    hash32 = encoded_key_hash(key)
+    return (
+        not (flags or position or delta)
+        and NO_SEQUENCE != header.first_sequence == header.last_sequence
+        and key_start + key_bytes + value_bytes == len(data)
+        and key.isascii()
+        and header.hash_min <= hash32 >> 16 <= header.hash_max
+        and entry.start <= hash32 & MAX_HASH <= entry.end
+    )
 
 
 class _Validator:

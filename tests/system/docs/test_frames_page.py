@@ -8,7 +8,8 @@ import msgspec
 import pytest
 from django.conf import settings
 
-from scalable.api.ws import controller, produce
+from scalable.api.core import producer_session
+from scalable.api.ws import controller
 from scalable.api.ws.stream import acks
 from scalable.client import connection
 from scalable.services.messages import appends
@@ -31,6 +32,7 @@ FRAMES: dict[str, set[type[Frame]]] = {
     "lookup": {frames.Snapshot, frames.Delta},
     "topics": {frames.WatchTopics, frames.TopicsSnapshot, frames.TopicsDiff},
     "produce": {frames.Receipts, frames.SendError},
+    "producers": {frames.OpenProducer, frames.CloseProducer, frames.ProducerOpened, frames.ProducerClosed},
     "holds": {frames.Hold, frames.Redeliver, frames.Accepted},
     "transactions": {frames.BeginTransaction, frames.EndTransaction, frames.TransactionStatus},
     "controller": {
@@ -100,6 +102,7 @@ def test_every_frame_has_a_section() -> None:
         *(frames.ProduceClientFrame, frames.ConsumeClientFrame, frames.QueueClientFrame, frames.ServerFrame),
         frames.TransactionClientFrame,
         frames.HoldsClientFrame,
+        frames.ProducersClientFrame,
     ]
     assert set().union(*FRAMES.values()) == {kind for union in unions for kind in get_args(union)}
 
@@ -152,9 +155,10 @@ def test_limits_match_code() -> None:
         "Encoded batch": {header.MAX_BATCH_BYTES},
         "Uncompressed batch": {
             settings.SCALABLE_MAX_MESSAGE_BYTES,
-            produce.BATCH_OVERHEAD_BYTES,
+            producer_session.BATCH_OVERHEAD_BYTES,
             header.MAX_UNCOMPRESSED_BYTES,
         },
+        "Producers per shared socket": {frames.MAX_PRODUCERS},
         "Attached segments per queue socket": {frames.MAX_ATTACHED},
         "Ranges per frame": {consume.MAX_ACK_RANGES, frames.MAX_RANGES},
         "Successors in a send error": {appends.MAX_SUCCESSORS},
@@ -174,7 +178,7 @@ def test_backpressure_and_frame_sizes_match_code() -> None:
     for sentence in (
         f"{controller.MAX_WAITING_FRAMES:,} controller frames",
         f"acknowledgements for {acks.MAX_WAITING_ACKS:,} segments or buckets",
-        f"{produce.MAX_QUEUED_BYTES >> 20} MiB of batches",
+        f"{producer_session.MAX_QUEUED_BYTES >> 20} MiB of batches",
         f"adds {delivery} bytes to its batch",
         f"adds {one - range_bytes} bytes plus {range_bytes} per range",
         f"Python client accepts {connection.MAX_RECEIVED_BYTES >> 20} MiB",

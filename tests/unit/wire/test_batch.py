@@ -9,7 +9,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from scalable.domain.errors import BatchInvalid
-from scalable.domain.keyspace import bucket_hash, segment_hash
+from scalable.domain.keyspace import bucket_hash, key_hash, segment_hash
 from scalable.wire.records.batch import (
     MAX_BATCH_BYTES,
     MAX_UNCOMPRESSED_BYTES,
@@ -21,6 +21,7 @@ from scalable.wire.records.batch import (
     decode_block,
     decode_header,
     encode_batch,
+    encode_pairs,
 )
 from tests.support.paths import ROOT
 from tests.unit.wire.strategies import BUCKET_STARTS, record_lists
@@ -42,6 +43,16 @@ def test_records_round_trip_in_order(
     assert (header.published_at_ms, header.count) == (7, len(records))
     assert decode_batch(batch) == records
     assert decode_batch(memoryview(batch)) == records
+
+
+@given(st.lists(st.tuples(st.text(), st.binary()), min_size=1), st.sampled_from(Codec), BUCKET_STARTS)
+@example([("k", b"v")], Codec.NONE, [])
+def test_columns_encode_like_records(pairs: list[tuple[str, bytes]], codec: Codec, starts: list[int]) -> None:
+    records = [Record(key, value, sequence) for sequence, (key, value) in enumerate(pairs, 5)]
+    keys, values = [key for key, _ in pairs], [value for _, value in pairs]
+    columns = [key.encode() for key in keys], values, list(map(key_hash, keys))
+    batch = encode_pairs(*columns, first_sequence=5, published_at_ms=7, codec=codec, bucket_starts=starts)
+    assert batch == encode_batch(records, published_at_ms=7, codec=codec, bucket_starts=starts)
 
 
 @given(record_lists(), st.sampled_from(Codec), BUCKET_STARTS)

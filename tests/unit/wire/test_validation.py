@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from scalable.domain.errors import BatchInvalid, BatchTooLarge, MessageTooLarge
 from scalable.domain.keyspace import FULL_RANGE
 from scalable.wire.records.batch import MAX_PROPERTIES, Codec, Record, decode_batch, encode_batch
-from scalable.wire.records.header import BatchHeader, decode_header, encode_header
+from scalable.wire.records.header import BatchHeader, Mode, decode_header, encode_header
 from scalable.wire.records.slices import decode_slice, select_records
 from scalable.wire.records.validation import validate_batch
 
@@ -64,6 +64,35 @@ def test_every_reader_decodes_a_valid_batch(batch: bytes, index: int, byte: int)
         assert sequences == [7, sequences[1], 10] == sorted(set(sequences))
         assert len(decode_slice(changed, FULL_RANGE, base_offset=0).records) == 3
         assert len(decode_batch(select_records(changed, [(1, 3)]))) == 2
+
+
+def is_valid(batch: bytes) -> bool:
+    with suppress(BatchInvalid):
+        return bool(validate_batch(batch))
+    return False
+
+
+def test_short_path_for_one_record_accepts_nothing_more(monkeypatch: pytest.MonkeyPatch) -> None:
+    batch = encode_batch([Record("key", b"value", 7)], published_at_ms=1)
+    header = decode_header(batch)
+    body, (entry,) = batch[header.size :], header.buckets
+    bodies = [
+        body[:at] + bytes([byte]) + body[at + 1 :] for at in range(len(body)) for byte in (0, 1, 4, 0xFF)
+    ]
+    headers = [
+        replace(header, hash_min=0, hash_max=0),
+        replace(header, last_sequence=8),
+        replace(header, first_sequence=-1, last_sequence=-1),
+        replace(header, codec=Codec.ZSTD),
+        replace(header, mode=Mode.KEYLESS),
+        replace(header, buckets=(replace(entry, end=1),)),
+        replace(header, buckets=(replace(entry, uncompressed_bytes=1),)),
+    ]
+    batches = [seal(replace(header, hash_min=0, hash_max=0xFFFF), each) for each in bodies]
+    batches += [seal(each, body) for each in headers]
+    verdicts = list(map(is_valid, batches))
+    monkeypatch.setattr("scalable.wire.records.validation._is_plain", lambda *_: False)
+    assert list(map(is_valid, batches)) == verdicts
 
 
 @pytest.mark.parametrize(

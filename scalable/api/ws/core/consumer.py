@@ -37,13 +37,11 @@ from scalable.domain.errors import (
     TopicDeleted,
     TopicNotFound,
     Unauthenticated,
-    Unavailable,
 )
 from scalable.domain.names import TopicName
 from scalable.node.connections import connection_registry
-from scalable.node.notifier import notifier, topic_key
 from scalable.node.runtime import node
-from scalable.services import timelines
+from scalable.node.watch.topics import verify_timeline, wait_for_deletion
 from scalable.utils import log_context
 from scalable.wire.frames import (
     PROTOCOL_VERSION,
@@ -65,7 +63,6 @@ Message = dict[str, Any]
 NORMAL = 1000
 EVICTION_TIMEOUT_SECONDS = 2.0
 EXPIRY_RECHECK_SECONDS = 60.0
-RECHECK_SECONDS = 30.0
 DISCONNECT_ERRORS = (OSError, RuntimeError)
 """Raised by ASGI servers on a send to a closed connection. A disconnect message follows."""
 PROTOCOL_ERRORS = (
@@ -293,21 +290,8 @@ class Socket(AsyncWebsocketConsumer):
             self.fail(error)
 
     async def _verify_timeline(self, hello: Hello) -> None:
-        """Raise DatabaseRolledBack if the database has lost something that the client saw."""
-        if node.changing_timeline:
-            raise Unavailable(reference=f"timeline {node.timeline}")
-        observed = hello.observed
-        if observed is None or observed.timeline == node.timeline:
-            return
-        if "topic" not in self.scope["url_route"]["kwargs"]:
-            raise FrameInvalid(problem="only the endpoints of a topic accept observed")
-        await node.call(
-            timelines.verify_counters,
-            name=self.topic,
-            timeline=observed.timeline,
-            incarnation=observed.incarnation,
-            counters=observed.counters,
-        )
+        has_topic = "topic" in self.scope["url_route"]["kwargs"]
+        await verify_timeline(self.topic if has_topic else None, hello.observed)
 
     async def _write_frames(self) -> None:
         while True:
@@ -483,9 +467,7 @@ class TopicSocket(DataSocket):
             self.end_with_topic()
 
     async def _watch_topic(self) -> None:
-        with notifier.watch(topic_key(self.incarnation)) as watch:
-            while await node.coalesced.topic_exists(self.incarnation):
-                await watch.wait(RECHECK_SECONDS)
+        await wait_for_deletion(self.incarnation)
         self.end_with_topic()
 
 

@@ -17,10 +17,9 @@ from scalable.domain.access import Permission, Subject
 from scalable.domain.access import Scope as AccessScope
 from scalable.domain.errors import Forbidden, InvalidParameter, ScalableError, Unauthenticated
 from scalable.domain.names import TopicName
-from scalable.node.connections import Credentials, Login
+from scalable.node.connections import Credentials, Login, load_rules
 from scalable.node.runtime import node
 from scalable.services.access import authorization
-from scalable.services.access.authorization import rules
 from scalable.wire.frames import SUBPROTOCOL, TOKEN_SUBPROTOCOL_PREFIX
 
 Scope = Mapping[str, Any]
@@ -41,7 +40,7 @@ async def authenticate(scope: Scope, *, permission: Permission) -> Credentials:
     else:
         credentials = await _authenticate_session(scope, permission, access_scope)
     check_origin(scope, credentials.subject)
-    await _load_acls(credentials)
+    await load_rules(credentials, node.call)
     return credentials
 
 
@@ -55,18 +54,6 @@ async def deny(scope: Scope, send: Send, error: ScalableError) -> None:
     headers = [(name.lower().encode(), value.encode()) for name, value in response_headers.items()]
     await send({"type": "websocket.http.response.start", "status": status, "headers": headers})
     await send({"type": "websocket.http.response.body", "body": json.dumps(error.to_json()).encode()})
-
-
-async def _load_acls(credentials: Credentials) -> None:
-    """Load the ACL cache. Refresh it before a denial, in case the permission was just granted."""
-    subject, permission = credentials.subject, credentials.permission
-    depends = authorization.needs_rules(subject, permission)
-    if rules.fresh is None and (subject.token_id or depends):
-        await node.call(rules.current)
-    elif depends and not authorization.has_permission(
-        subject=subject, permission=permission, scope=credentials.scope, known=rules.latest
-    ):
-        await node.call(rules.refresh)
 
 
 def check_host(scope: Scope) -> None:

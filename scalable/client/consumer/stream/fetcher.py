@@ -80,20 +80,11 @@ class NodeRoute:
     async def _try_preferred(self, open_at: Open) -> Connection | None:
         known = self._fallback()
         try:
-            preferred = ServiceAddress([self.url], known.token, tls=known.tls)
-            if _may_receive_token(preferred, known):
-                async with time_limit(CONNECT_SECONDS):
-                    return await open_at(preferred)
+            async with time_limit(CONNECT_SECONDS):
+                return await open_at(known.advertised(self.url))
         except Exception as error:  # If the error is not specific to this node, the fallback reports it too.
             logger.info("Cannot read from %s, using %s instead: %r", self.url, known.url, error)
         return None
-
-
-def _may_receive_token(advertised: ServiceAddress, known: ServiceAddress) -> bool:
-    """Reject an address that would drop TLS, or that leads from a remote cluster to this machine."""
-    drops_tls = known.url.lower().startswith("https:") and not advertised.url.lower().startswith("https:")
-    is_misdirected = advertised.is_loopback and not known.is_loopback
-    return advertised.url in known.urls or not (drops_tls or is_misdirected)
 
 
 # Fetcher

@@ -50,7 +50,7 @@ def test_every_socket_route_has_a_metric_label() -> None:
 
 
 def wait_until_closed(http: httpx.Client) -> None:
-    wait_until(lambda: read_metrics(http)["scalable_sockets", (("socket", "produce"),)] == 0)
+    wait_until(lambda: read_metrics(http)["scalable_sockets", (("socket", "producers"),)] == 0)
 
 
 def test_response_has_request_id(http: httpx.Client) -> None:
@@ -89,11 +89,11 @@ async def test_messages_and_sockets_are_counted(live_node: LiveNode, http: httpx
         for number in range(5):
             await producer.send("key", str(number).encode())
         during = read_metrics(http)
-        assert during["scalable_sockets", (("socket", "produce"),)] == 1
-        assert during["scalable_sockets", (("socket", "lookup"),)] == 2
+        assert during["scalable_sockets", (("socket", "producers"),)] == 1
+        assert during["scalable_sockets", (("socket", "lookup"),)] == 1
     assert during["scalable_messages_in_total", ()] - before["scalable_messages_in_total", ()] == 5
     await asyncio.to_thread(wait_until_closed, http)
-    closes = read_metrics(http)["scalable_socket_closes_total", (("code", "1000"), ("socket", "produce"))]
+    closes = read_metrics(http)["scalable_socket_closes_total", (("code", "1000"), ("socket", "producers"))]
     assert closes == 1
 
 

@@ -1,11 +1,8 @@
 """The produce endpoint on a real node: order, permits, errors and stream restarts."""
 
-import asyncio
-import threading
 from dataclasses import dataclass
 
 import pytest
-from django.db import connection, transaction
 from msgspec import convert
 
 from scalable.domain.keyspace import FULL_RANGE, HashRange
@@ -34,6 +31,7 @@ from tests.support.services.transactions import begin
 from tests.support.topology import ACTOR, drive, make_topic
 from tests.support.values import non_null
 from tests.support.waiting import eventually
+from tests.support.ws.locks import locked_log
 from tests.support.ws.peers import Peer, batch, keys_in, run_sync, socket
 from tools.sandbox import LiveNode, ProcessFactory
 
@@ -116,34 +114,19 @@ async def test_frames_span_segments(live_node: LiveNode, topic: TopicRecord) -> 
 async def test_exceeding_permits_closes(processes: ProcessFactory) -> None:
     node = processes.node(SCALABLE_PRODUCE_PERMITS="4")
     topic = await run_sync(make_topic, "orders", segments=2)
-    async with socket(node, PATH, producer="p") as peer, asyncio.TaskGroup() as group:
+    async with socket(node, PATH, producer="p") as peer, locked_log(topic):
         assert (await peer.expect(Welcome)).permits == 4
-        held, done = threading.Event(), threading.Event()
-        group.create_task(run_sync(lock_log, topic, held, done))
-        await asyncio.to_thread(held.wait)
         sender = Sender(peer)
         for _ in range(5):
             await sender.send()
         assert (await peer.wait_for(ErrorFrame)).code == "permits_exceeded"
         assert await peer.close_code() == 4429
-        done.set()
     async with socket(node, PATH, producer="q") as peer:
         await peer.expect(Welcome)
         sender = Sender(peer)
         for number in range(20):
             await sender.send()
             assert (await peer.expect(Receipt)).request_id == number
-
-
-def lock_log(topic: TopicRecord, held: threading.Event, done: threading.Event) -> None:
-    """Keep the log of segment 0 locked until the test is done with it."""
-    with transaction.atomic(), connection.cursor() as cursor:
-        cursor.execute(
-            "SELECT 1 FROM segment_log WHERE incarnation = %s AND segment_id = 0 FOR UPDATE",
-            [topic.incarnation],
-        )
-        held.set()
-        done.wait(90)
 
 
 async def test_rejected_batch_breaks_stream_until_restart(live_node: LiveNode, topic: TopicRecord) -> None:

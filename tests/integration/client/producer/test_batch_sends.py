@@ -25,6 +25,23 @@ def test_ids_follow_the_input_across_segments(live_node: LiveNode) -> None:
     assert [(each.segment_id, each.offset) for each in first.result() + second] == expected
 
 
+async def test_pairs_are_checked_and_keep_their_order_among_other_messages(
+    live_node: LiveNode, admin: Admin, topic: str
+) -> None:
+    pairs, limits = [("k", b"%d" % number) for number in range(1_100)], BatchLimits(max_bytes=100_000)
+    invalid: list[Any] = [("k",), (b"k", b"v"), ("\ud800", b"v"), ("k" * 65_536, b"v"), ("k", 5)]
+    async with AsyncProducer(live_node.url, topic, live_node.admin_token, limits=limits) as producer:
+        for message in invalid:
+            with pytest.raises(BatchInvalid):
+                await producer.send_batch([*pairs[:10], message])
+        first = await producer.submit_batch(pairs[:20])
+        single = await producer.submit(*pairs[20])
+        ids = await producer.send_batch(pairs[21:])
+        assert (producer.pending_messages, producer.pending_bytes) == (0, 0)
+    assert [each.offset for each in (*first.result(), single.result(), *ids)] == list(range(len(pairs)))
+    assert [(each.key, each.value) for each in await asyncio.to_thread(stored_records, admin, topic)] == pairs
+
+
 async def test_invalid_message_rejects_the_whole_call(live_node: LiveNode, admin: Admin, topic: str) -> None:
     valid = OutgoingMessage("k", [1], properties={"unit": "kg"}, event_time_ms=5, sequence=7)
     invalid: list[Any] = ["kv", ("k",), (5, "v"), ("k", "no sequence"), valid]

@@ -169,7 +169,7 @@ async def test_key_order_survives_ten_layout_changes(
         stored = values_by_key(await asyncio.to_thread(stored_records, admin, topic))
     assert stored == {key: values for key, values in sent.items() if values}
     assert len(sent["the one key"]) > 50
-    assert connections == 2, "neither the watch nor the producer reconnected"
+    assert connections == 1, "the producer did not reconnect"
     own = [record for record in caplog.records if record.name == "scalable.client"]
     assert len(own) <= 10, "logging must not grow with the message count"
 

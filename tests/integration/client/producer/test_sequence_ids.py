@@ -125,7 +125,7 @@ async def test_split_under_load_needs_no_lookups_and_logs_little(
         await asyncio.to_thread(admin.split, topic, 0)
         proxy.resume_responses()
         await asyncio.gather(*sends)
-        assert proxy.connections == 2, "the watch supplies the layout without extra connections"
+        assert proxy.connections == 1, "the layout arrives on the producer's connection"
     own = [record for record in caplog.records if record.name == "scalable.client"]
     assert len(own) <= 5
     records = await asyncio.to_thread(stored_records, admin, topic)

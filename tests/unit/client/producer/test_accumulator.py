@@ -11,9 +11,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from scalable.client.producer.accumulator import MessageAccumulator, SendResult
-from scalable.client.producer.batches import Batch, BatchLimits, Entry, MessageId
-from scalable.client.producer.validation import MessageLimits, make_entry
+from scalable.client.producer.accumulator import HOME, MessageAccumulator, SendResult
+from scalable.client.producer.batches import Batch, BatchLimits, Entry, MessageId, Run
+from scalable.client.producer.validation import MessageLimits, make_entry, make_submitted
 from scalable.client.watch import Topology, with_successors
 from scalable.domain.errors import BatchTooLarge, ScalableError, SegmentTerminated, StreamBroken
 from scalable.domain.keyspace import key_hash, segment_hash
@@ -37,6 +37,7 @@ class Simulation:
         self.routes = self.server.topology()
         self.accumulator.set_topology(self.routes)
         self.permits = permits
+        self.node = HOME
         self.to_server: deque[Batch] = deque()
         self.to_client: deque[tuple[Batch, int | ScalableError]] = deque()
         self.sent: dict[str | None, list[bytes]] = {}
@@ -55,10 +56,10 @@ class Simulation:
         self.accumulator.add([Entry(key=key, value=value, hash16=hash16, added_at=self.now)])
 
     def take(self) -> None:
-        batch = next(self.accumulator.take(self.now, self.permits), None)
-        if batch is not None:
+        if self.accumulator.in_flight_count < self.permits and (
+            batch := next(self.accumulator.take(self.now, self.node), None)
+        ):
             self.to_server.append(batch)
-        assert self.accumulator.in_flight_count <= self.permits
 
     def serve(self) -> None:
         if self.to_server:
@@ -90,7 +91,8 @@ class Simulation:
     def _record(self, outcomes: list[SendResult]) -> None:
         for completed in outcomes:
             assert isinstance(completed.result, MessageId)
-            self.completed[non_null(completed.entry.value)] += 1
+            sent = completed.entry
+            self.completed.update(sent.values if isinstance(sent, Run) else [non_null(sent.value)])
 
     def change_layout(self) -> None:
         active = [segment.segment_id for segment in self.server.layout.active]
@@ -161,6 +163,61 @@ def test_no_loss_duplicates_or_reordering(seed: int, steps: int, max_records: in
     sim.check()
 
 
+class RoutedSimulation(Simulation):
+    """Batch calls among single messages, and segments that move between connections of different speeds."""
+
+    def __init__(self, seed: int) -> None:
+        super().__init__(seed)
+        self.links = {HOME: (self.to_server, self.to_client, self.server.broken)}
+        self.links["other"] = deque(), deque(), set()
+
+    def add_call(self) -> None:
+        pairs = []
+        for key in self.random.choices(KEYS, k=self.random.randint(1, 20)):
+            pairs.append((key, b"%d" % self.number))
+            self.sent.setdefault(key, []).append(pairs[-1][1])
+            self.number += 1
+        self.accumulator.add(make_submitted(MessageLimits(100, 1_000), None, pairs))
+
+    def move_segments(self) -> None:
+        nodes = list(self.links)
+        self.accumulator.nodes = {each.segmentId: self.random.choice(nodes) for each in self.routes.active}
+
+    def use(self, node: str) -> None:
+        self.node = node
+        self.to_server, self.to_client, self.server.broken = self.links[node]
+
+    def take(self) -> None:
+        self.use(self.random.choice(list(self.links)))
+        super().take()
+        if self.to_server and (runs := (batch := self.to_server[-1]).runs):
+            # The server reads entries, which must not expand the accumulator's own batch.
+            copy = self.to_server[-1] = Batch(batch.segment_id, [], runs)
+            copy.request_id, copy.restart = batch.request_id, batch.restart
+
+    def disconnect(self) -> None:
+        for node in self.links:
+            self.use(node)
+            super().disconnect()
+
+
+@settings(max_examples=100, deadline=None)
+@given(seed=st.integers(0, 2**32), steps=st.integers(1, 600), max_records=st.integers(3, 6))
+def test_order_holds_for_batch_calls_and_moving_segments(seed: int, steps: int, max_records: int) -> None:
+    sim = RoutedSimulation(seed)
+    sim.server.max_records = max_records
+    weights: dict[Callable[..., None], int] = {
+        **STEPS,
+        Simulation.add: 4,
+        RoutedSimulation.add_call: 4,
+        RoutedSimulation.move_segments: 4,
+    }
+    for step in sim.random.choices(list(weights), weights=list(weights.values()), k=steps):
+        getattr(sim, step.__name__)()
+    sim.finish()
+    sim.check()
+
+
 class ExplicitSequenceSimulation(Simulation):
     """An application that sets sequence ids, crashes and resends its unconfirmed messages."""
 
@@ -227,9 +284,7 @@ def test_seal_rejects_each_in_flight_batch_once() -> None:
         rejected += isinstance(sim.to_client[-1][1], ScalableError)
         sim.reply()
     assert rejected == 64
-    assert next(sim.accumulator.take(sim.now, 64), None) is None, (
-        "nothing is sent before the new layout is known"
-    )
+    assert next(sim.accumulator.take(sim.now), None) is None, "nothing is sent before the new layout is known"
     sim.finish()
     sim.check()
 
@@ -243,7 +298,7 @@ def test_duplicate_receipt_after_seal_is_name_conflict() -> None:
     sim.serve()
     sim.reply()
     sim.update_layout()
-    batch = next(sim.accumulator.take(sim.now, 8), None)
+    batch = next(sim.accumulator.take(sim.now), None)
     assert batch is not None
     with pytest.raises(StreamBroken):
         sim.accumulator.on_receipt(batch.segment_id, batch.request_id, -1, duplicate=True)
@@ -266,13 +321,13 @@ def test_uncertain_group_commit_accepts_duplicate_receipts(code: str) -> None:
     sim = Simulation(seed=3)
     for _ in range(11):
         sim.add()
-    first, second = next(sim.accumulator.take(0.0, 8), None), next(sim.accumulator.take(0.0, 8), None)
+    first, second = next(sim.accumulator.take(0.0), None), next(sim.accumulator.take(0.0), None)
     assert first is not None
     assert second is not None
     sim.accumulator.on_send_error(0, first.request_id, code, {"fields": {}}, 0.0)
     sim.accumulator.on_send_error(0, second.request_id, "stream_broken", {"fields": {"problem": code}}, 0.0)
     for batch in (first, second):
-        assert next(sim.accumulator.take(60.0, 8), None) is batch
+        assert next(sim.accumulator.take(60.0), None) is batch
         completed = sim.accumulator.on_receipt(0, batch.request_id, 0, duplicate=True)
         assert [one.entry for one in completed] == batch.entries
 
@@ -288,7 +343,7 @@ def test_keyless_messages_are_spread_evenly_in_full_batches(count: int) -> None:
     sim.sent[None] = [str(number).encode() for number in range(200)]
     sim.number = 200
     batches = []
-    while (batch := next(sim.accumulator.take(0.0, 1_000), None)) is not None:
+    while (batch := next(sim.accumulator.take(0.0), None)) is not None:
         batches.append(batch)
     per_segment = Counter(batch.segment_id for batch in batches)
     assert len(per_segment) == count
@@ -302,7 +357,7 @@ def test_oversized_batch_is_split_before_failing() -> None:
         sim.add()
     body = BatchTooLarge(size_bytes=2, limit_bytes=1).to_json()
     sizes = []
-    while (batch := next(sim.accumulator.take(0.0, 8), None)) is not None:
+    while (batch := next(sim.accumulator.take(0.0), None)) is not None:
         sizes.append(len(batch.entries))
         failed = sim.accumulator.on_send_error(0, batch.request_id, "batch_too_large", body, 0.0)
         assert [one.entry for one in failed] == (batch.entries if len(batch.entries) == 1 else [])
@@ -315,16 +370,16 @@ def test_invalid_batch_does_not_fail_later_batches() -> None:
     sim = Simulation(seed=3)
     for _ in range(11):
         sim.add()
-    first, second = next(sim.accumulator.take(0.0, 8), None), next(sim.accumulator.take(0.0, 8), None)
+    first, second = next(sim.accumulator.take(0.0), None), next(sim.accumulator.take(0.0), None)
     assert first is not None
     assert second is not None
     body = {"code": "batch_invalid", "fields": {"problem": "malformed"}}
     failed = sim.accumulator.on_send_error(0, first.request_id, "batch_invalid", body, 0.0)
     assert [completed.entry for completed in failed] == first.entries
     assert all(isinstance(completed.result, ScalableError) for completed in failed)
-    assert next(sim.accumulator.take(0.0, 8), None) is None, "sending resumes only when nothing is in flight"
+    assert next(sim.accumulator.take(0.0), None) is None, "sending resumes only when nothing is in flight"
     sim.accumulator.on_send_error(0, second.request_id, "stream_broken", {}, 0.0)
-    again = next(sim.accumulator.take(0.0, 8), None)
+    again = next(sim.accumulator.take(0.0), None)
     assert again is second
     assert again.restart
 
@@ -338,7 +393,7 @@ def test_keyless_spread_does_not_depend_on_timing(bursts: list[int]) -> None:
     counts = {segment.segmentId: 0 for segment in sim.routes.active}
     for burst in bursts:
         sim.accumulator.add([Entry(None, b"", 0) for _ in range(burst)])
-        for batch in list(sim.accumulator.take(0.0, 1_000)):
+        for batch in list(sim.accumulator.take(0.0)):
             counts[batch.segment_id] += len(batch.entries)
     assert sum(counts.values()) == sum(bursts)
     assert max(counts.values()) - min(counts.values()) <= 5
@@ -349,8 +404,8 @@ def test_partial_batch_grows_while_another_is_in_flight() -> None:
     sent: list[Batch] = []
     for now in range(8):
         accumulator.add([Entry("k", b"", 0, added_at=now)])
-        sent += accumulator.take(now, 8)
+        sent += accumulator.take(now)
     assert [len(batch.entries) for batch in sent] == [1, 5]
     for batch in sent:
         accumulator.on_receipt(0, batch.request_id, 0)
-    assert [len(batch.entries) for batch in accumulator.take(8, 8)] == [2]
+    assert [len(batch.entries) for batch in accumulator.take(8)] == [2]

@@ -6,7 +6,7 @@ from concurrent.futures import Future
 import pytest
 
 from scalable.client.producer.accumulator import SendResult
-from scalable.client.producer.batches import Entry, MessageId
+from scalable.client.producer.batches import Entry, MessageId, Run
 from scalable.client.producer.buffer import SendBuffer
 from scalable.domain.errors import DiskFull
 
@@ -15,7 +15,7 @@ class Harness:
     """A buffer of 10 bytes."""
 
     def __init__(self) -> None:
-        self.entries: list[Entry] = []
+        self.entries: list[Entry | Run] = []
         self.buffer = SendBuffer(self.entries.extend, max_bytes=10, max_messages=100)
 
     async def add(self, size: int) -> asyncio.Task[None]:

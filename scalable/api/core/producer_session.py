@@ -1,0 +1,356 @@
+"""The server's side of one producer, whichever protocol or connection carries its batches.
+
+The node's appender stores the batches of all sessions together. A session gives it one request per segment
+at a time, which preserves their order. Permits limit the number of batches in flight.
+"""
+
+import asyncio
+import uuid
+from collections import deque
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Protocol
+
+import msgspec
+from django.conf import settings
+
+from scalable.api.core.errors import internal_error
+from scalable.domain.access import Permission, Scope, Subject
+from scalable.domain.attached import require_local
+from scalable.domain.errors import (
+    BatchInvalid,
+    BatchPartlyDuplicate,
+    DiskFull,
+    PermitsExceeded,
+    QuotaExceeded,
+    ScalableError,
+    StreamBroken,
+    TopicDeleted,
+    TransactionSequenceUsed,
+)
+from scalable.domain.names import TopicName, validate_part
+from scalable.domain.producers import DeduplicationExpiry
+from scalable.node.appender import Outcome, PendingAppend
+from scalable.node.connections import Credentials, connection_registry, load_rules
+from scalable.node.runtime import node
+from scalable.node.sampling import sampler
+from scalable.node.watch.topics import wait_for_deletion
+from scalable.services import transactions
+from scalable.services.messages import appends, streams
+from scalable.storage.types import AppendRequest, AppendResult, NewBatch
+from scalable.wire.frames import Publish
+from scalable.wire.records.header import peek_uncompressed_bytes
+from scalable.wire.records.validation import validate_batch
+
+MAX_REQUEST_BATCHES = 128
+MAX_REQUEST_BYTES = 4 * 1024 * 1024
+MAX_QUEUED_BYTES = 32 * 1024 * 1024
+MAX_STREAMS = 4_096
+BATCH_OVERHEAD_BYTES = 1024 * 1024
+"""Space for keys, properties and small messages in a batch that holds a message of the maximum size."""
+TURN_BYTES = 64 * 1024
+"""After validating this much of a frame, uncompressed, a connection lets the node do other work."""
+BATCH_ERRORS = (BatchInvalid, BatchPartlyDuplicate, TransactionSequenceUsed, QuotaExceeded, DiskFull)
+"""Errors that may apply to only some batches of a request."""
+
+
+class Accepted(msgspec.Struct):
+    publish: Publish
+    batch: NewBatch
+
+
+class Invalid(msgspec.Struct):
+    """A batch that failed validation. It waits for its turn, so that the responses stay in order."""
+
+    publish: Publish
+    error: ScalableError
+
+
+@dataclass(slots=True)
+class SegmentStream:
+    """The pending batches of one segment. `storing` holds those that the appender has.
+
+    An error breaks the stream, and `broken_by` keeps its code. Later batches are rejected until one has the
+    restart flag. `retry_singly` is the number of batches to store individually after their request failed.
+    """
+
+    segment_id: int
+    pending: deque[Accepted | Invalid] = field(default_factory=deque)
+    storing: list[Accepted] = field(default_factory=list)
+    broken_by: str | None = None
+    retry_singly: int = 0
+
+    def start_request(self) -> None:
+        """Move the leading valid batches to `storing`, as long as they have the same transaction."""
+        limit, size_bytes = (1 if self.retry_singly else MAX_REQUEST_BATCHES), 0
+        transaction_id = self.pending[0].publish.transaction_id
+        while self.pending and len(self.storing) < limit and size_bytes < MAX_REQUEST_BYTES:
+            first = self.pending[0]
+            if isinstance(first, Invalid) or first.publish.transaction_id != transaction_id:
+                break
+            self.pending.popleft()
+            self.storing.append(first)
+            size_bytes += len(first.publish.batch)
+        self.retry_singly = max(0, self.retry_singly - 1)
+
+
+class Responder(Protocol):
+    """The protocol adapter of a session. Its methods must not block."""
+
+    def confirm(self, publish: Publish, result: AppendResult) -> None:
+        """Report that a batch has been committed."""
+
+    def reject(self, publish: Publish, error: ScalableError) -> None:
+        """Report that a batch was not stored."""
+
+    def end_producer(self, error: ScalableError) -> None:
+        """Report that the producer cannot continue. The adapter must then call `close`."""
+
+
+class ProducerSession:
+    """Stores a producer's batches in order. Each gets one response, unless the session has stopped."""
+
+    def __init__(self, responder: Responder, subject: Subject, topic: TopicName) -> None:
+        self._responder, self._subject, self.topic = responder, subject, topic
+        self.producer, self.incarnation = "", 0
+        self.expiry: DeduplicationExpiry = "close"
+        self.permits = int(settings.SCALABLE_PRODUCE_PERMITS)
+        self.queued_bytes = 0
+        self._in_flight = 0
+        self._streams: dict[int, SegmentStream] = {}
+        self._changed: dict[int, SegmentStream] = {}
+        self._uncounted: list[Accepted] = []
+        self._watcher: asyncio.Task[None] | None = None
+        self._is_stopped = False
+        self._closed = asyncio.Event()
+
+    # Lifecycle
+
+    async def authorize(self) -> None:
+        """Check the permission to produce, now and after each change, unless the connection does that.
+
+        Raises Unauthenticated, Forbidden, TooManyRequests or OwnedByPulsar.
+        """
+        scope = Scope(self.topic.tenant, self.topic.namespace, self.topic.name)
+        credentials = Credentials(self._subject, Permission.PRODUCE, scope)
+        await load_rules(credentials, node.call)
+        connection_registry.admit(self, credentials)
+        require_local(self.topic.tenant)
+
+    async def open(
+        self,
+        producer: str | None,
+        incarnation: int | None,
+        expiry: DeduplicationExpiry | None,
+        *,
+        listed: bool = True,
+    ) -> int:
+        """Return the producer's last sequence id. Raises InvalidName, TopicNotFound or TopicDeleted.
+
+        `incarnation` is that of the producer's previous session. The statistics show `listed` producers.
+        """
+        if producer is not None:
+            validate_part(producer, "producer")
+        state = await node.call(
+            streams.producer_state, name=self.topic, producer=producer, role=self._subject.role
+        )
+        if incarnation not in {None, state.incarnation}:
+            raise TopicDeleted(topic=str(self.topic))
+        self.producer, self.incarnation = producer or f"producer-{uuid.uuid4().hex}", state.incarnation
+        self.expiry = expiry or ("idle" if producer else "close")
+        if listed:
+            await node.presence.add(self, name=self.producer, incarnation=state.incarnation)
+        self._watcher = asyncio.create_task(self._watch_topic())
+        return state.last_sequence
+
+    async def _watch_topic(self) -> None:
+        try:
+            await wait_for_deletion(self.incarnation)
+            raise TopicDeleted(topic=str(self.topic))
+        except Exception as error:
+            self.evict(known_error(error))
+
+    def evict(self, error: ScalableError) -> None:
+        """Stop, and tell the producer why."""
+        if not self._is_stopped:
+            self.stop()
+            self._responder.end_producer(error)
+
+    def stop(self) -> None:
+        """Discard the waiting batches and respond no more. Those in the appender may still be stored."""
+        self._is_stopped = True
+
+    async def finish(self) -> None:
+        """Delete deduplication state that expires on close. No batch of the producer may arrive again."""
+        if self._watcher is not None and self.expiry == "close" and not self._in_flight:
+            await node.call(
+                appends.close_producer,
+                incarnation=self.incarnation,
+                producer=self.producer,
+                role=self._subject.role,
+            )
+
+    async def close(self) -> None:
+        """Release the session's resources, even if it never opened."""
+        self.stop()
+        if self._watcher is not None:
+            self._watcher.cancel()
+        try:
+            await node.presence.remove(self)
+        finally:
+            connection_registry.remove(self)
+            self._closed.set()
+
+    async def wait_closed(self) -> None:
+        await self._closed.wait()
+
+    # Batches
+
+    def publish(self, batches: Sequence[Accepted | Invalid]) -> None:
+        """Queue results of `validate_all` for their segments. Raises PermitsExceeded."""
+        if self._in_flight + len(batches) > self.permits:
+            raise PermitsExceeded(limit=self.permits)
+        self._in_flight += len(batches)
+        for validated in batches:
+            publish = validated.publish
+            stream = self._changed[publish.segment_id] = self._stream(publish.segment_id)
+            stream.pending.append(validated)
+            self.queued_bytes += len(publish.batch)
+        self._advance()
+
+    def _stream(self, segment_id: int) -> SegmentStream:
+        stream = self._streams.get(segment_id)
+        if stream is None:
+            if len(self._streams) >= MAX_STREAMS:
+                self._evict_oldest()
+            stream = self._streams[segment_id] = SegmentStream(segment_id)
+        return stream
+
+    def _evict_oldest(self) -> None:
+        """Evict the oldest idle stream. Every sealed segment leaves a broken stream behind."""
+        idle = (key for key, stream in self._streams.items() if not stream.storing)
+        oldest = next((key for key in idle if key not in self._changed), None)
+        if oldest is not None:
+            del self._streams[oldest]
+
+    def _advance(self) -> None:
+        """Submit the next request of each stream that has changed."""
+        changed, self._changed = self._changed, {}
+        requests = []
+        for stream in changed.values():
+            if stream.storing:
+                continue
+            self._reject_leading(stream)
+            if stream.pending:
+                stream.start_request()
+                request = self._build_request(stream.storing)
+                requests.append(PendingAppend(self.topic, request, partial(self._on_outcome, stream)))
+            elif stream.broken_by is None:
+                del self._streams[stream.segment_id]
+        if requests and not self._is_stopped:
+            node.appender.submit(requests)
+
+    def _build_request(self, storing: list[Accepted]) -> AppendRequest:
+        batches, transaction = [accepted.batch for accepted in storing], None
+        if transaction_id := storing[0].publish.transaction_id:
+            transaction = transactions.build_reference(self._subject, uuid.UUID(bytes=transaction_id))
+        return AppendRequest(
+            self.incarnation, batches, self.producer, self.expiry, transaction, self._subject.role
+        )
+
+    def _reject_leading(self, stream: SegmentStream) -> None:
+        """Reject batches until the first one can be stored."""
+        while stream.pending:
+            first = stream.pending[0]
+            if stream.broken_by is not None and not first.publish.restart:
+                error = StreamBroken(
+                    producer=self.producer, segment_id=stream.segment_id, problem=stream.broken_by
+                )
+                self._reject(first.publish, error)
+            elif isinstance(first, Invalid):
+                self._break(stream, first.publish, first.error)
+            else:
+                stream.broken_by = None
+                return
+            stream.pending.popleft()
+
+    def _on_outcome(self, stream: SegmentStream, outcome: Outcome) -> None:
+        batches, stream.storing = stream.storing, []
+        if isinstance(outcome, list):
+            for accepted, result in zip(batches, outcome, strict=True):
+                self._confirm(accepted, result)
+        elif len(batches) > 1 and isinstance(outcome, BATCH_ERRORS):
+            stream.pending.extendleft(reversed(batches))
+            stream.retry_singly = len(batches)
+        else:
+            stream.pending.extendleft(reversed(batches[1:]))
+            self._break(stream, batches[0].publish, known_error(outcome))
+        if stream.pending:
+            if not self._changed:  # One call covers all outcomes of the commit.
+                asyncio.get_running_loop().call_soon(self._advance)
+            self._changed[stream.segment_id] = stream
+        elif stream.broken_by is None:
+            del self._streams[stream.segment_id]
+
+    def _confirm(self, accepted: Accepted, result: AppendResult) -> None:
+        self._release(accepted.publish)
+        if not self._is_stopped:
+            self._responder.confirm(accepted.publish, result)
+        if not result.duplicate:
+            if not self._uncounted:  # Let the adapter build and send its receipts first.
+                loop = asyncio.get_running_loop()
+                loop.call_soon(loop.call_soon, self._count_stored)
+            self._uncounted.append(accepted)
+
+    def _count_stored(self) -> None:
+        stored, self._uncounted = self._uncounted, []
+        for accepted in stored:
+            sampler.count_in(self.topic, self.incarnation, accepted.publish, accepted.batch.header)
+
+    def _break(self, stream: SegmentStream, publish: Publish, error: ScalableError) -> None:
+        stream.broken_by = error.code
+        self._reject(publish, error)
+        if isinstance(error, TopicDeleted):
+            self.evict(error)
+
+    def _reject(self, publish: Publish, error: ScalableError) -> None:
+        self._release(publish)
+        if not self._is_stopped:
+            self._responder.reject(publish, error)
+
+    def _release(self, publish: Publish) -> None:
+        self._in_flight -= 1
+        self.queued_bytes -= len(publish.batch)
+
+
+def known_error(error: Exception) -> ScalableError:
+    return error if isinstance(error, ScalableError) else internal_error(error)
+
+
+async def validate_all(batches: list[Publish]) -> list[Accepted | Invalid]:
+    """Validate on the event loop. A thread would hold the same interpreter lock, and cost two switches."""
+    validated, size_bytes = [], 0
+    for publish in batches:
+        size_bytes += peek_uncompressed_bytes(publish.batch)
+        if size_bytes > TURN_BYTES:
+            size_bytes = 0
+            async with node.appender.validation_turn:
+                await asyncio.sleep(0)
+        validated.append(_validate(publish))
+    return validated
+
+
+def _validate(publish: Publish) -> Accepted | Invalid:
+    limit = settings.SCALABLE_MAX_MESSAGE_BYTES
+    try:
+        header = validate_batch(
+            publish.batch, max_message_bytes=limit, max_batch_bytes=limit + BATCH_OVERHEAD_BYTES
+        )
+    except ScalableError as error:
+        error.__traceback__ = error.__cause__ = error.__context__ = None  # They hold the decompressed batch.
+        return Invalid(publish, error)
+    if publish.parts is not None and sum(publish.parts) != header.count:
+        problem = f"its part counts add up to {sum(publish.parts)} records, not {header.count}"
+        return Invalid(publish, BatchInvalid(problem=problem))
+    return Accepted(publish, NewBatch(publish.segment_id, publish.batch, header))

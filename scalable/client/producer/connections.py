@@ -1,0 +1,328 @@
+"""The connections that the producers of an event loop share, one for each node and token.
+
+A connection has one task that writes and one that reads. They call the producers' channels directly, so a
+message costs no task switch of its own, and one frame carries the batches of many producers.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+from abc import ABC, abstractmethod
+from collections import deque
+from collections.abc import Callable, Hashable, Iterable, Iterator
+from contextlib import suppress
+from itertools import count, groupby
+from operator import attrgetter
+from typing import Any
+
+from msgspec.structs import replace
+
+from scalable.client._utils import time_limit
+from scalable.client.connection import (
+    CLOSE_TIMEOUT_SECONDS,
+    CLOSE_UNAUTHENTICATED,
+    FAILOVER_ERRORS,
+    OPEN_TIMEOUT_SECONDS,
+    Connection,
+    ConnectionLost,
+    ServiceAddress,
+    authorization_headers,
+    error_from_frame,
+    is_final,
+    logger,
+    open_connection,
+    race,
+)
+from scalable.client.fork import current_process
+from scalable.domain.errors import FrameTooLarge, Unauthenticated, UnrecognisedError, error_from_json
+from scalable.wire.frames import (
+    MAX_PRODUCERS,
+    PROTOCOL_VERSION,
+    CloseProducer,
+    Delta,
+    ErrorFrame,
+    Hello,
+    OpenProducer,
+    ProducerClosed,
+    ProducerOpened,
+    Publish,
+    Receipt,
+    Receipts,
+    SendError,
+    Snapshot,
+    Welcome,
+    encode,
+    encode_publish,
+)
+from scalable.wire.frames.data import MAX_PUBLISH_BATCHES, PUBLISH_OVERHEAD_BYTES
+
+TARGET_FRAME_BYTES = 1024 * 1024
+
+_connections: dict[Hashable, SharedConnection] = {}
+"""The connections that accept more producers. Only the event loop in a key uses its entry."""
+
+
+class Channel(ABC):
+    """One producer's session on a shared connection. It can be opened once.
+
+    If one of the abstract methods raises, only this channel fails.
+    """
+
+    def __init__(self, address: ServiceAddress) -> None:
+        self._address, self._url = address, address.url
+        self.producer_id, self.token = 0, ""
+        self.is_open = False
+        self.error: Exception | None = None
+        self._connection: SharedConnection | None = None
+        self._answered, self._failed, self._closed = asyncio.Event(), asyncio.Event(), asyncio.Event()
+
+    @abstractmethod
+    def on_opened(self, welcome: Welcome, opened: ProducerOpened) -> None: ...
+
+    @abstractmethod
+    def take_batches(self) -> list[Publish]:
+        """Return the batches to send now, up to about TARGET_FRAME_BYTES. Called after `wake`."""
+
+    @abstractmethod
+    def on_receipts(self, receipts: Iterable[Receipt]) -> None: ...
+
+    @abstractmethod
+    def on_send_error(self, frame: SendError) -> None: ...
+
+    @abstractmethod
+    def on_layout(self, frame: Snapshot | Delta) -> None: ...
+
+    async def open(self, request: OpenProducer, tls_files: Hashable) -> None:
+        """Open the session, or raise the reason. Call `close` in either case."""
+        try:
+            # A supplier may return the tokens of different roles, so the token itself selects the connection.
+            headers = await authorization_headers(self._address.credentials)
+            token = self.token = headers.get("Authorization", "").removeprefix("Bearer ")
+            key = current_process(), asyncio.get_running_loop(), self._url, token, tls_files
+            if key not in _connections:
+                node = ServiceAddress([self._url], token, tls=self._address.tls)
+                _connections[key] = SharedConnection(key, node)
+            self._connection = _connections[key]
+            self._connection.add(self, request)
+            async with time_limit(2 * OPEN_TIMEOUT_SECONDS):
+                await self._answered.wait()
+        except (TimeoutError, Unauthenticated) as error:
+            if self._connection is not None:
+                self._connection.retire()  # It may be dead, so the next attempt gets a new one.
+            self._fail_over(error)
+        if self.error is not None:
+            raise self.error
+
+    async def wait(self) -> None:
+        """Raise the error that ends the session."""
+        await self._failed.wait()
+        if self.error is not None:
+            raise self.error
+
+    def wake(self) -> None:
+        if self.is_open and self._connection is not None:
+            self._connection.wake(self)
+
+    def fail(self, error: Exception) -> None:
+        """Stop sending and receiving at once."""
+        self.is_open, self.error = False, self.error or error
+        self._answered.set()
+        self._failed.set()
+
+    async def close(self, *, final: bool = False) -> None:
+        """End the session within a few seconds. The last one also closes the connection."""
+        self.fail(ConnectionLost(1000, "the producer was closed"))
+        connection, self._connection = self._connection, None
+        if connection is None:
+            return
+        try:
+            if not self._closed.is_set():
+                connection.request(self, encode(CloseProducer(producer_id=self.producer_id, final=final)))
+                with suppress(TimeoutError):
+                    async with time_limit(CLOSE_TIMEOUT_SECONDS if connection.is_connected else 0):
+                        await self._closed.wait()
+        finally:
+            await connection.remove(self)
+
+    def accept(self, welcome: Welcome, opened: ProducerOpened) -> None:
+        self._address.credentials.record_acceptance()
+        self.on_opened(welcome, opened)
+        self.is_open = True
+        self._answered.set()
+        self.wake()
+
+    def on_closed(self, error: Exception) -> None:
+        """Handle the end of the session on the node, or of the connection."""
+        self._closed.set()
+        self._fail_over(error)
+
+    def _fail_over(self, error: Exception) -> None:
+        """Fail, and let the next attempt use another node or token if that can help."""
+        if self.error is not None:
+            return
+        if isinstance(error, FAILOVER_ERRORS):
+            self._address.mark_failed(self._url)
+        elif isinstance(error, Unauthenticated):
+            credentials = self._address.credentials
+            if credentials.renewable if self.is_open else credentials.record_rejection():
+                error = ConnectionLost(CLOSE_UNAUTHENTICATED, error.reason)
+        self.fail(error)
+
+
+class SharedConnection:
+    """A socket to one node. It does not reconnect: if it fails, each producer opens a new channel."""
+
+    def __init__(self, key: Hashable, address: ServiceAddress) -> None:
+        self._key = key
+        self._channels: dict[int, Channel] = {}
+        self._ids = count(1)
+        self._requests: deque[tuple[Channel, str]] = deque()
+        self._ready: dict[Channel, None] = {}
+        self._has_work = asyncio.Event()
+        self.is_connected = self._has_ended = False
+        # The connection outlives its first producer, so it must not inherit that one's context.
+        self._task = asyncio.create_task(
+            self._run(address), name=f"producers at {address.url}", context=contextvars.Context()
+        )
+        self._task.add_done_callback(lambda _: self._end(ConnectionLost(1000, "the connection was closed")))
+
+    def add(self, channel: Channel, request: OpenProducer) -> None:
+        channel.producer_id = next(self._ids)
+        self._channels[channel.producer_id] = channel
+        if len(self._channels) >= MAX_PRODUCERS:
+            self.retire()
+        self.request(channel, encode(replace(request, producer_id=channel.producer_id)))
+
+    def retire(self) -> None:
+        """Leave new producers to another connection."""
+        if _connections.get(self._key) is self:
+            del _connections[self._key]
+
+    async def remove(self, channel: Channel) -> None:
+        del self._channels[channel.producer_id]
+        self._ready.pop(channel, None)
+        if not self._channels:
+            self.retire()
+            if not self._has_ended:  # Do not interrupt the closing handshake.
+                self._task.cancel()
+            await asyncio.wait([self._task])
+
+    def request(self, channel: Channel, frame: str) -> None:
+        self._requests.append((channel, frame))
+        self._has_work.set()
+
+    def wake(self, channel: Channel) -> None:
+        self._ready[channel] = None
+        self._has_work.set()
+
+    async def _run(self, address: ServiceAddress) -> None:
+        connection = None
+        try:
+            hello = Hello(protocol=PROTOCOL_VERSION, client="python")
+            connection = await open_connection(address, "producers", None, hello=hello)
+            self.is_connected = True
+            await race(self._write(connection), self._read(connection))
+        except Exception as error:
+            self._end(error)
+        finally:
+            self._end(ConnectionLost(1000, "the connection was closed"))
+            if connection is not None:
+                await connection.close()
+
+    def _end(self, error: Exception) -> None:
+        self._has_ended = True
+        self.retire()
+        for channel in self._channels.values():
+            channel.on_closed(error)
+
+    async def _write(self, connection: Connection) -> None:
+        max_frame_bytes = connection.welcome.max_frame_bytes
+        while True:
+            if self._requests:
+                channel, request = self._requests.popleft()
+                if _fits(channel, len(request.encode()), max_frame_bytes):
+                    await connection.send_data(request)
+            elif self._ready:
+                for frame in _encode_frames(self._take_batches(max_frame_bytes), max_frame_bytes):
+                    await connection.send_data(frame)
+            else:
+                self._has_work.clear()
+                await self._has_work.wait()
+
+    def _take_batches(self, max_frame_bytes: int) -> list[Publish]:
+        """Let the producers take turns until a frame is full."""
+        batches: list[Publish] = []
+        size_bytes = 0
+        while self._ready and size_bytes < TARGET_FRAME_BYTES:
+            channel = next(iter(self._ready))
+            del self._ready[channel]
+            for publish in (channel.is_open and _call(channel, channel.take_batches)) or ():
+                if not _fits(channel, len(publish.batch) + PUBLISH_OVERHEAD_BYTES, max_frame_bytes):
+                    break
+                batches.append(publish)
+                size_bytes += len(publish.batch)
+        return batches
+
+    async def _read(self, connection: Connection) -> None:
+        while True:
+            frame = await connection.receive()
+            if isinstance(frame, Receipts):
+                for producer_id, receipts in groupby(frame.receipts, _producer_id):
+                    if channel := self._find_live(producer_id):
+                        _call(channel, channel.on_receipts, receipts)
+            elif isinstance(frame, ErrorFrame):  # If the error is fatal, the server closes the socket next.
+                logger.warning("Producers at %s: %s", connection.welcome.node, error_from_frame(frame))
+            else:
+                self._dispatch(frame, connection.welcome)
+
+    def _dispatch(self, frame: object, welcome: Welcome) -> None:
+        if isinstance(frame, Snapshot | Delta) and (channel := self._find_live(int(frame.session_id))):
+            _call(channel, channel.on_layout, frame)
+        elif isinstance(frame, SendError) and (channel := self._find_live(frame.producer_id)):
+            _call(channel, channel.on_send_error, frame)
+        elif isinstance(frame, ProducerOpened) and (channel := self._find_live(frame.producer_id)):
+            _call(channel, channel.accept, welcome, frame)
+        elif isinstance(frame, ProducerClosed) and (channel := self._channels.get(frame.producer_id)):
+            channel.on_closed(_close_reason(frame))
+
+    def _find_live(self, producer_id: int) -> Channel | None:
+        channel = self._channels.get(producer_id)
+        return channel if channel is not None and channel.error is None else None
+
+
+_producer_id = attrgetter("producer_id")
+
+
+def _call(channel: Channel, method: Callable[..., Any], *args: object) -> Any:
+    try:
+        return method(*args)
+    except Exception as error:
+        channel.fail(error)
+        return None
+
+
+def _fits(channel: Channel, size_bytes: int, max_frame_bytes: int) -> bool:
+    """Fail the channel of an oversized frame, for which the node would close the whole connection."""
+    if size_bytes > max_frame_bytes:
+        channel.fail(FrameTooLarge(size_bytes=size_bytes, limit_bytes=max_frame_bytes))
+    return size_bytes <= max_frame_bytes
+
+
+def _encode_frames(batches: list[Publish], max_frame_bytes: int) -> Iterator[bytes]:
+    first = size_bytes = 0
+    for index, publish in enumerate(batches):
+        added_bytes = len(publish.batch) + PUBLISH_OVERHEAD_BYTES
+        if size_bytes + added_bytes > max_frame_bytes or index - first == MAX_PUBLISH_BATCHES:
+            yield encode_publish(*batches[first:index])
+            first, size_bytes = index, 0
+        size_bytes += added_bytes
+    if batches:
+        yield encode_publish(*batches[first:])
+
+
+def _close_reason(frame: ProducerClosed) -> Exception:
+    error = error_from_json(frame.error or {})
+    if isinstance(error, UnrecognisedError) and not is_final(frame.close_code):
+        return ConnectionLost(frame.close_code, error.original_code)
+    return error

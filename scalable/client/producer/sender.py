@@ -1,0 +1,331 @@
+"""Send a producer's batches, each to the node that serves its segment, and handle the responses.
+
+A producer always has a session on its *home* node, which is at one of the URLs that it was given. That
+session supplies the layout, and takes every segment whose own node is not connected.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import time
+from collections.abc import Callable, Iterable
+from math import inf
+from time import monotonic
+
+import msgspec
+
+from scalable.client.connection import Backoff, ConnectionLost, ServiceAddress, logger
+from scalable.client.history import ObservedHistory
+from scalable.client.producer.accumulator import HOME, NO_SPACE_CODES, MessageAccumulator, Pacer
+from scalable.client.producer.batches import TRANSIENT_ERROR_CODES, make_publish
+from scalable.client.producer.buffer import SendBuffer
+from scalable.client.producer.connections import TARGET_FRAME_BYTES, Channel
+from scalable.client.producer.validation import MessageLimits
+from scalable.client.watch import RevisionGap, Topology, apply_delta, from_snapshot, with_successors
+from scalable.domain.errors import StreamBroken, TooManyRequests, error_from_json
+from scalable.wire.frames import (
+    Delta,
+    OpenProducer,
+    ProducerOpened,
+    Publish,
+    Receipt,
+    SegmentFrame,
+    SendError,
+    Snapshot,
+    Welcome,
+)
+from scalable.wire.records.batch import NO_SEQUENCE, Codec
+from scalable.wire.transport import TLS_SETTINGS
+
+DRAIN_SECONDS = 5.0
+"""How long a node that no longer serves any segment has to answer its batches. It may have died."""
+MAX_PROBE_INTERVAL_SECONDS = 30.0
+
+
+class Sender:
+    """Moves batches from the accumulator to the nodes, and results from the nodes to the buffer."""
+
+    _home: Welcome
+
+    def __init__(
+        self,
+        address: ServiceAddress,
+        request: OpenProducer,
+        accumulator: MessageAccumulator,
+        buffer: SendBuffer,
+        *,
+        codec: Codec,
+        history: ObservedHistory,
+        on_ready: Callable[[], None],
+    ) -> None:
+        self._address, self._request, self._on_ready = address, request, on_ready
+        self._tls_files = tuple(map(os.environ.get, TLS_SETTINGS.values()))
+        self.accumulator, self.buffer, self.codec, self.history = accumulator, buffer, codec, history
+        self.label = f"Producer {request.producer} on {request.topic}"
+        self.routes: Topology | None = None
+        self.last_sequence = NO_SEQUENCE
+        self._watched: Topology | None = None
+        self._sessions: dict[str, NodeSession] = {}
+        self._connectors: dict[str, asyncio.Task[None]] = {}
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._probes: dict[str, Backoff] = {}
+        self._wanted: set[str] = set()
+        self._left_batches_in_flight = False
+
+    async def run(self, is_closing: Callable[[], bool]) -> None:
+        """Send until the home session fails, and raise its error. Call it again to reconnect."""
+        home = self._sessions[HOME] = NodeSession(self, HOME, self._address)
+        try:
+            request = msgspec.structs.replace(self._request, observed=self.history.snapshot())
+            await home.open(request, self._tls_files)
+            await home.wait()
+        except Exception:
+            for session in self._sessions.values():
+                if isinstance(session.error, StreamBroken):  # A retry would hide the name conflict.
+                    raise session.error from None
+            raise
+        finally:
+            for session in self._sessions.values():
+                session.fail(ConnectionLost(1000, "the producer is reconnecting"))
+            for task in self._connectors.values():
+                task.cancel()
+            self._sessions, self._connectors, self._watched = {}, {}, None
+            # A stalled node may still store such a batch. The server must then recognize it as a duplicate.
+            self._left_batches_in_flight |= self.accumulator.in_flight_count > 0
+            self.accumulator.on_connection_lost()
+            is_final = is_closing() and not self.buffer.used_messages and not self._left_batches_in_flight
+            await home.close(final=is_final)
+            if self._tasks:
+                await asyncio.wait(self._tasks)
+
+    def wake(self) -> None:
+        for session in self._sessions.values():
+            session.wake()
+
+    def flush(self) -> None:
+        """Send everything that the accumulator has without waiting for larger batches."""
+        self.accumulator.flush(monotonic())
+        for session in self._sessions.values():
+            session.pacer.on_flush()
+        self.wake()
+
+    # Frames
+
+    def on_opened(self, node: str, welcome: Welcome, opened: ProducerOpened) -> None:
+        if node != HOME:
+            home = self._home
+            if welcome.timeline != self.history.timeline:
+                raise ConnectionLost(1006, "the database was restarted")
+            if (
+                welcome.max_frame_bytes < home.max_frame_bytes
+                or welcome.max_message_bytes < home.max_message_bytes
+            ):
+                raise ConnectionLost(1000, "the node has lower size limits")
+            return
+        self._home = welcome
+        self.history.adopt(welcome.timeline, self.history.snapshot())
+        self.history.record(opened)
+        self.buffer.limits = MessageLimits(welcome.max_message_bytes, welcome.max_frame_bytes)
+        self.accumulator.limit_batch_size(welcome.max_message_bytes)
+        if self._request.incarnation is None:
+            self._request = msgspec.structs.replace(self._request, incarnation=opened.incarnation)
+            self.last_sequence = opened.last_sequence
+            self.accumulator.resume_after(opened.last_sequence)
+        self.accumulator.check_name_conflict(opened.last_sequence)
+
+    def on_layout(self, frame: Snapshot | Delta) -> None:
+        self.history.record(frame)
+        if isinstance(frame, Snapshot):
+            self._watched = from_snapshot(frame)
+            self._reroute(self._watched)
+            self._on_ready()
+        elif self._watched is not None:
+            try:
+                self._watched = apply_delta(self._watched, frame)
+            except RevisionGap as gap:
+                raise ConnectionLost(1000, str(gap)) from gap
+            self._reroute(self._watched)
+
+    def on_send_error(self, frame: SendError) -> None:
+        self.history.record(frame)
+        body = {"code": frame.code, "reason": frame.reason, "fields": frame.fields, "hint": frame.hint}
+        self.buffer.collect()
+        completed = self.accumulator.on_send_error(
+            frame.segment_id, frame.request_id, frame.code, body, monotonic()
+        )
+        if rejected := sum(isinstance(outcome.result, Exception) for outcome in completed):
+            logger.warning("%s could not store %d messages: %s", self.label, rejected, frame.reason)
+        if completed and frame.code in NO_SPACE_CODES:
+            self.buffer.reject(error_from_json(body), completed)
+        # Route to the successors that the error names, without waiting for the watch.
+        if frame.fields.get("successors") and self.routes and self.routes.is_active(frame.segment_id):
+            successors = msgspec.convert(frame.fields["successors"], list[SegmentFrame])
+            epoch = msgspec.convert(frame.fields["epoch"], int)
+            if updated := with_successors(self.routes, epoch, successors):
+                self._reroute(updated)
+        self.buffer.complete(completed)
+
+    # Routing
+
+    def _reroute(self, topology: Topology) -> None:
+        """Apply a layout, unless a send error has already supplied a newer one."""
+        if self.routes is None or topology.epoch >= self.routes.epoch:
+            self.routes = topology
+            self.accumulator.set_topology(topology)
+        home_urls = {self._home.node, self._address.url}
+        self._wanted = {segment.nodeUrl for segment in self.routes.active if segment.nodeUrl} - home_urls
+        self._probes = {url: probes for url, probes in self._probes.items() if url in self._wanted}
+        for url in self._wanted - self._connectors.keys():
+            task = self._connectors[url] = asyncio.create_task(
+                self._stay_connected(url, self._sessions[HOME].token)
+            )
+            self._tasks.add(task)
+            task.add_done_callback(self._tasks.discard)
+        for url in self._connectors.keys() - self._wanted:
+            asyncio.get_running_loop().call_later(DRAIN_SECONDS, self._disconnect_if_unwanted, url)
+        self._assign_segments()
+
+    def _disconnect_if_unwanted(self, url: str) -> None:
+        if url not in self._wanted and url in self._connectors:
+            self._connectors.pop(url).cancel()
+
+    def _assign_segments(self) -> None:
+        active = self.routes.active if self.routes else ()
+        self.accumulator.nodes = {
+            each.segmentId: each.nodeUrl for each in active if each.nodeUrl and each.nodeUrl in self._sessions
+        }
+        self.wake()
+
+    async def _stay_connected(self, url: str, token: str) -> None:
+        """Keep a session on another node. The home node takes its segments whenever there is none.
+
+        It uses the home session's token, because the server deduplicates within a role.
+        """
+        try:
+            address = ServiceAddress([url], token, tls=self._address.advertised(url).tls)
+        except (ValueError, OSError) as error:
+            logger.info("%s does not use the node at %s: %s", self.label, url, error)
+            return
+        probes = self._probes.setdefault(
+            url, Backoff(first_seconds=1.0, limit_seconds=MAX_PROBE_INTERVAL_SECONDS)
+        )
+        while True:
+            if probes.last_error is not None:
+                await asyncio.sleep(probes.next_seconds())
+            session = NodeSession(self, url, address)
+            try:
+                await session.open(msgspec.structs.replace(self._request, primary=False), self._tls_files)
+                self._sessions[url], probes.last_error = session, None
+                self._assign_segments()
+                await session.wait()
+            except Exception as error:  # If the error is not specific to this node, the home node reports it.
+                logger.info("%s cannot use %s and sends to %s: %r", self.label, url, self._address.url, error)
+                if session.has_stored:
+                    probes.reset()
+                probes.last_error = error
+            finally:
+                self._drop(session)
+                await session.close()
+
+    def _drop(self, session: NodeSession) -> None:
+        if self._sessions.get(session.node) is not session:
+            return
+        if self.accumulator.has_in_flight(session.node):
+            # These batches may be stored. Only a new session shows whether it is still safe to retry them.
+            self._sessions[HOME].fail(ConnectionLost(1006, f"no response from {session.node}"))
+        else:
+            del self._sessions[session.node]
+            self._assign_segments()
+
+
+class NodeSession(Channel):
+    """A producer's session on one node, with its own permits and pace."""
+
+    def __init__(self, sender: Sender, node: str, address: ServiceAddress) -> None:
+        super().__init__(address)
+        self._sender, self.node = sender, node
+        self.pacer = Pacer()
+        self.has_stored = False
+        self._permits = self._free_bytes = 0
+        self._in_flight_bytes: dict[int, int] = {}
+        self._has_more = False
+        self._timer: asyncio.TimerHandle | None = None
+
+    def on_opened(self, welcome: Welcome, opened: ProducerOpened) -> None:
+        self._permits, self._free_bytes = opened.permits, opened.permit_bytes
+        self._sender.on_opened(self.node, welcome, opened)
+
+    def take_batches(self) -> list[Publish]:
+        sender, accumulator = self._sender, self._sender.accumulator
+        is_continued, self._has_more = self._has_more, False
+        if sender.routes is None or not self._has_permit() or not accumulator.has_unsent:
+            return []
+        now = monotonic()
+        if not is_continued and (
+            held_until := self.pacer.hold_until(
+                now, submitted_messages=sender.buffer.added_messages, segments=len(sender.routes.active)
+            )
+        ):
+            self._wake_at(held_until)
+            return []
+        batches, size_bytes, now_ms = [], 0, time.time_ns() // 1_000_000
+        for batch in accumulator.take(now, self.node):
+            segment = sender.routes.segments[batch.segment_id]
+            publish = make_publish(batch, segment, sender.codec, now_ms, self.producer_id)
+            batches.append(publish)
+            self._in_flight_bytes[batch.request_id] = len(publish.batch)
+            self._free_bytes -= len(publish.batch)
+            size_bytes += len(publish.batch)
+            if not self._has_permit():
+                break
+            if size_bytes >= TARGET_FRAME_BYTES:  # Continue after the other producers.
+                self._has_more = True
+                self.wake()
+                break
+        else:
+            self._wake_at(accumulator.next_due(self.node))
+        if batches:
+            self.pacer.on_sent(monotonic())
+        return batches
+
+    def _has_permit(self) -> bool:
+        return len(self._in_flight_bytes) < self._permits and self._free_bytes > 0
+
+    def _wake_at(self, due_at: float) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        if due_at != inf:
+            self._timer = asyncio.get_running_loop().call_later(due_at - monotonic(), self.wake)
+
+    def on_receipts(self, receipts: Iterable[Receipt]) -> None:
+        sender, self.has_stored = self._sender, True
+        for receipt in receipts:
+            self._free_bytes += self._in_flight_bytes.pop(receipt.request_id, 0)
+            sender.history.record_receipt(receipt)
+            sender.buffer.complete(
+                sender.accumulator.on_receipt(
+                    receipt.segment_id, receipt.request_id, receipt.base_offset, duplicate=receipt.duplicate
+                )
+            )
+        self._after_response()
+
+    def on_send_error(self, frame: SendError) -> None:
+        self._free_bytes += self._in_flight_bytes.pop(frame.request_id, 0)
+        self._sender.on_send_error(frame)
+        self._after_response()
+        if self.node != HOME and frame.code in TRANSIENT_ERROR_CODES - {TooManyRequests.code}:
+            raise ConnectionLost(1006, frame.reason)  # The fault may be this node's alone.
+
+    def on_layout(self, frame: Snapshot | Delta) -> None:
+        self._sender.on_layout(frame)
+
+    def _after_response(self) -> None:
+        self.pacer.on_response(monotonic())
+        if self._sender.accumulator.has_unsent:
+            self._sender.wake()  # The response may have freed a segment that moves to another node.
+
+    def fail(self, error: Exception) -> None:
+        super().fail(error)
+        self._wake_at(inf)
