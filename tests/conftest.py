@@ -23,10 +23,12 @@ from tests.support.passwords import use_fast_hashing
 from tests.support.processes import LiveNode, ProcessFactory, Sandbox
 from tests.support.pulsar import PulsarCluster, start_cluster
 from tests.support.scheduling import LongestFirstScheduling, sort_longest_first
+from tests.support.shared_servers import SharedServers, renew_namespaces
 from tests.support.warm_processes import WarmSandbox
 
 SANDBOX = pytest.StashKey[Sandbox]()
 FAILED = pytest.StashKey[bool]()
+shared_servers = SharedServers()
 SMALL_TABLE_BYTES = 256 * 1024
 TABLE_SIZES = """
 SELECT name, pg_relation_size(name::regclass), pg_relation_size(('pristine.' || name)::regclass)
@@ -142,6 +144,11 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
     return report
 
 
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> None:
+    shared_servers.end_test(item, nextitem, failed=item.stash.get(FAILED, False))
+
+
 @pytest.fixture(scope="session")
 def sandbox(pytestconfig: pytest.Config) -> Sandbox:
     """The running PostgreSQL and Valkey servers of this pytest process."""
@@ -197,10 +204,14 @@ def tables(django_db_setup: None, django_db_blocker: DjangoDbBlocker) -> tuple[s
 
 @pytest.fixture
 def reset_database(tables: tuple[str, ...], django_db_blocker: DjangoDbBlocker) -> Iterator[None]:
-    """Restore the freshly migrated state after the test."""
+    """Restore the freshly migrated state after the test, or only the namespaces if its servers live on."""
     from scalable.metadata import timelines  # needs Django to be set up
 
     yield
+    if shared_servers.hand_over():
+        with django_db_blocker.unblock():
+            renew_namespaces()
+        return
     with django_db_blocker.unblock(), transaction.atomic(), connection.cursor() as cursor:
         _restore_tables(cursor, tables)
     # Unlike a real restore, this one leaves the connections open, and each has cached its timeline.
@@ -241,8 +252,9 @@ def _disable_triggers(cursor: CursorWrapper) -> int:
 
 @pytest.fixture
 def redis_url(sandbox: Sandbox) -> str:
-    """The URL of an emptied Valkey."""
-    sandbox.clear_redis()
+    """The URL of Valkey, which is emptied unless shared servers are using it."""
+    if not shared_servers.running:
+        sandbox.clear_redis()
     return sandbox.environment()["REDIS_URL"]
 
 
@@ -271,12 +283,12 @@ def processes(
 
 
 @pytest.fixture
-def live_node(processes: ProcessFactory) -> LiveNode:
-    """A uvicorn node that serves the test database."""
-    return processes.node()
+def live_node(processes: ProcessFactory) -> Iterator[LiveNode]:
+    """A uvicorn node that serves the test database. It may have served the previous tests of this file."""
+    yield from shared_servers.provide("live_node", processes, processes.node)
 
 
 @pytest.fixture
-def celery_worker_process(processes: ProcessFactory) -> ManagedProcess:
-    """A Celery worker on the test database, in its own process group."""
-    return processes.worker()
+def celery_worker_process(processes: ProcessFactory) -> Iterator[ManagedProcess]:
+    """A Celery worker on the test database, in its own process group. It is shared like `live_node`."""
+    yield from shared_servers.provide("celery_worker_process", processes, processes.worker)

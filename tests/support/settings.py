@@ -1,6 +1,7 @@
 """The settings that `scalable/settings.py` declares."""
 
 import ast
+from functools import cache
 
 from tests.support.paths import ROOT
 
@@ -46,6 +47,7 @@ INVALID_VALUES = {
 }
 
 
+@cache
 def declared_settings() -> dict[str, tuple[str, ast.expr | None]]:
     """Return the kind and the default expression of each variable that settings.py reads."""
     found: dict[str, tuple[str, ast.expr | None]] = {}

@@ -1,5 +1,6 @@
 """The tokens, permissions, tenants and audit commands."""
 
+import pytest
 from __future__ import annotations
 
 import json
@@ -143,6 +144,7 @@ def test_audit_filters(command: Command) -> None:
     assert topic in command("audit", "list", "--action", "topic.create").out
 
 
+@pytest.mark.fresh_servers
 def test_audit_export_reads_all_pages(command: Command, tmp_path: Path) -> None:
     events = 1_005
     grants = [("permissions", "grant", "public", f"role-{n % 3}", "consume") for n in range(3)]

@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import AsyncIterator
+from functools import cache
 from typing import Any
 
 import pytest
@@ -35,12 +36,19 @@ def callers(db: None) -> dict[str, str]:
     return make_callers()
 
 
+@cache
+def _anonymous() -> Rest:
+    """Return one client for all requests, because each new client loads the middleware."""
+    return Rest(None)
+
+
 def _request(token: str, method: str, path: str) -> tuple[int, str]:
     """Send a request, roll it back, and return its status and error code."""
     with transaction.atomic():
-        response = Rest(None, token=token or None).call(method, path)
+        response = _anonymous().call(method, path, **({"Authorization": f"Bearer {token}"} if token else {}))
         transaction.set_rollback(True)
-    rules.invalidate()
+    if response.status_code < 400 and method != "GET":  # The rollback may have undone a change of the rules.
+        rules.invalidate()
     body = response.json() if response.status_code >= 400 else {}
     return response.status_code, body.get("code", "")
 
@@ -78,10 +86,11 @@ def test_grantable_permissions_have_a_scope() -> None:
 @each_endpoint(*set(Permission) - {Permission.AUTHENTICATED})
 def test_unauthorized_response_leaks_nothing(db: None, method: str, path: str, endpoint: Endpoint) -> None:
     """The response is the same for valid and malformed requests."""
+    somebody = f"Bearer {mint_token(role='somebody')}"
     for address in (path, path.replace("nothing", "%00"), f"{path}?odd=1"):
         for body in (None, b"{"):
-            assert Rest("somebody").error(method, address, body) == (403, "forbidden")
-            assert Rest(None).error(method, address, body) == (401, "unauthenticated")
+            assert _anonymous().error(method, address, body, Authorization=somebody) == (403, "forbidden")
+            assert _anonymous().error(method, address, body) == (401, "unauthenticated")
 
 
 def test_topic_grant_applies_only_to_that_topic(rest: Rest, orders: Orders) -> None:
