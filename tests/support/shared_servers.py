@@ -17,12 +17,14 @@ def can_share(item: pytest.Item) -> bool:
     """Return whether a test needs only an ordinary node and worker. A shared node would join any other."""
     if not isinstance(item, pytest.Function) or not item.nodeid.startswith("tests/integration/"):
         return False
-    fixtures = item._fixtureinfo
-    others = (found[-1] for name, found in fixtures.name2fixturedefs.items() if name not in SHARED_FIXTURES)
+    info = item._fixtureinfo  # Pytest has no public way to tell who asked for a fixture.
+    others = (
+        found[-1].argnames for name, found in info.name2fixturedefs.items() if name not in SHARED_FIXTURES
+    )
     return (
         not any(map(item.get_closest_marker, UNSHARED_MARKERS))
         and "live_node" in item.fixturenames
-        and all("processes" not in each.argnames for each in (fixtures, *others))
+        and all("processes" not in names for names in (info.argnames, *others))
     )
 
 
@@ -41,9 +43,10 @@ class SharedServers:
         """Choose the servers to keep. Call this before the test's fixtures are torn down."""
         self._stop()  # The test may have ended before it asked for its servers.
         self._wanted = []
-        same_file = isinstance(following, pytest.Function) and following.path == item.path
-        if same_file and not failed and can_share(item) and can_share(following):
-            self._wanted = cast("pytest.Function", following).fixturenames
+        if failed or not isinstance(following, pytest.Function) or following.path != item.path:
+            return
+        if can_share(item) and can_share(following):
+            self._wanted = following.fixturenames
 
     def hand_over(self) -> bool:
         """Return whether the next test gets this test's node. A worker is not kept without it."""

@@ -1,6 +1,5 @@
 """The tokens, permissions, tenants and audit commands."""
 
-import pytest
 from __future__ import annotations
 
 import json
@@ -8,6 +7,7 @@ import stat
 from copy import copy
 from pathlib import Path
 
+import pytest
 from django.contrib.auth.models import User
 from django.utils import timezone
 
