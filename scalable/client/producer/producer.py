@@ -201,7 +201,12 @@ class AsyncProducer:
             async with self._backoff.within(timeout_seconds):
                 await asyncio.shield(self._welcomed)
         except BaseException:
+            was_closed = self._closing
             await self._stop()
+            if not was_closed:  # Nothing has been sent, so the application may call `start` again.
+                starting = self._starting
+                self._reset(self.name)
+                self._starting = starting
             raise
         self._needs_start = False
         self._exit_flusher.add(
@@ -229,7 +234,7 @@ class AsyncProducer:
             raise RuntimeError("The producer is not open. Send only between start() and close().")
 
     def _is_open(self) -> bool:
-        is_started = self._task is not None and not self._needs_start
+        is_started = self._sender.routes is not None and not self._needs_start
         return is_started and not self._closing and self._process == current_process()
 
     async def __aenter__(self) -> AsyncProducer:
@@ -481,11 +486,11 @@ class AsyncProducer:
 
     def _fail(self, error: Exception) -> None:
         """Stop permanently and fail all pending messages with `error`."""
-        if self._buffer.failure is None and not isinstance(error, ConnectionLost):
-            logger.error("Producer %s failed: %s", self.name, error)
-        if self._welcomed is not None and not self._welcomed.done():
+        if self._welcomed is not None and not self._welcomed.done():  # `start` raises the error.
             self._welcomed.set_exception(error)
             self._welcomed.exception()
+        elif self._buffer.failure is None and not isinstance(error, ConnectionLost):
+            logger.error("Producer %s failed: %s", self.name, error)
         if unconfirmed := self._buffer.used_messages:
             logger.error("%s. %s", describe_unconfirmed(self._label, unconfirmed), error)
             self._abandoned = True

@@ -59,6 +59,18 @@ async def test_failures_raise_specific_errors(live_node: LiveNode, admin: Admin,
         await producer.send("a", b"x" * (5 * MIB))
 
 
+async def test_failed_start_can_be_repeated(
+    live_node: LiveNode, admin: Admin, caplog: pytest.LogCaptureFixture
+) -> None:
+    producer = AsyncProducer(live_node.url, "later", live_node.admin_token)
+    with pytest.raises(TopicNotFound):
+        await producer.start()
+    assert not [record for record in caplog.records if record.levelno >= logging.ERROR]
+    await asyncio.to_thread(admin.create_topic, "later")
+    async with producer:
+        assert (await producer.send("k", b"v")).offset == 0
+
+
 INVALID_MESSAGES: dict[str, tuple[Any, Any, dict[str, Any]]] = {
     "surrogate in value": ("k", "\ud800", {}),
     "integer value": ("k", 5, {}),
