@@ -19,6 +19,7 @@ LOCKS: dict[str, tuple[str, tuple[str, ...]]] = {
     "server": ("requirements.txt", ()),
     "local": ("requirements-local.txt", ("server",)),
     "pulsar": ("requirements-pulsar.txt", ("server",)),
+    "peers": ("requirements-peers.txt", ("server",)),
     "dev": ("requirements-dev.txt", ("server", "local")),
 }
 """Maps each lock to its source, and to the locks that are installed with it, whose packages it omits."""

@@ -46,6 +46,8 @@ class Sandbox:
         self._running: list[ManagedProcess] = []
         self._watchdog: Watchdog | None = None
         self._log_count = 0
+        self.postgres_settings: dict[str, str] = {}
+        """What `./run up` adds to the environment for an embedded PostgreSQL. `start` fills it."""
 
     def environment(self) -> dict[str, str]:
         """Return the environment variables that point a process at this sandbox."""
@@ -68,9 +70,9 @@ class Sandbox:
         self._watchdog = Watchdog()
         if self._embeds_postgres:
             directory = self.directory / "postgres"
-            self.run(
-                embedded_postgres(directory=directory, port=self._postgres_port, durable=self._durable).spec
-            )
+            postgres = embedded_postgres(directory=directory, port=self._postgres_port, durable=self._durable)
+            self.postgres_settings = postgres.settings
+            self.run(postgres.spec)
         if self._embeds_valkey:
             directory = self.directory / "valkey"
             self.run(embedded_valkey(directory=directory, port=self._valkey_port, durable=self._durable).spec)

@@ -15,7 +15,7 @@ from tools.bench.runner import log, run_scenario
 def parse(argv: Sequence[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="./run bench", description=__doc__)
     parser.add_argument(
-        "names", nargs="*", metavar="NAME", help="scenarios, `scaling` (the default) or `all`"
+        "names", nargs="*", metavar="NAME", help="scenarios, `scaling` (the default), `pulsar` or `all`"
     )
     parser.add_argument("--json", action="store_true", help="print every round's values as JSON")
     mode = parser.add_mutually_exclusive_group()
@@ -56,7 +56,10 @@ def main(argv: Sequence[str]) -> int:
     if options.list:
         for name in catalog.names():
             print(f"{name:22}{catalog.summary(name)}")
-        print(f"\n`scaling` runs {', '.join(catalog.SCALING)}. `all` runs everything.")
+        print()
+        for group, names in catalog.GROUPS.items():
+            print(f"`{group}` runs {', '.join(names)}.")
+        print("`all` runs everything.")
         return 0
     if options.render:
         report.publish([])

@@ -5,18 +5,23 @@ from collections.abc import Sequence
 from pathlib import Path
 
 DIRECTORY = Path(__file__).with_name("scenarios")
-SCALING = ("segments", "producers", "queues", "transactions", "split-pause", "nodes", "overload")
+PULSAR = ("latency", "throughput", "rest")
+SIDE_BY_SIDE = (*PULSAR, "per-message", "peers")
+GROUPS = {
+    "pulsar": PULSAR,
+    "scaling": ("steady-state", "segments", "producers", "quiet-topic", "two-nodes", "idle"),
+}
 
 
 def names() -> list[str]:
     """Return all scenario names in the order of the documentation."""
     found = sorted(path.stem.replace("_", "-") for path in DIRECTORY.glob("[!_]*.py"))
-    return list(dict.fromkeys(["pulsar", *SCALING, *found]))
+    return list(dict.fromkeys([*SIDE_BY_SIDE, *GROUPS["scaling"], *found]))
 
 
 def select(words: Sequence[str]) -> list[str]:
-    """Expand the groups `scaling` and `all`. Raise ValueError for an unknown name."""
-    known = {"scaling": SCALING, "all": names(), **{name: [name] for name in names()}}
+    """Expand the groups and `all`. Raise ValueError for an unknown name."""
+    known = {**GROUPS, "all": names(), **{name: [name] for name in names()}}
     if unknown := [word for word in words if word not in known]:
         raise ValueError(f"unknown scenario {unknown[0]!r}; choose from {', '.join(known)}")
     return list(dict.fromkeys(name for word in words for name in known[word]))

@@ -1,13 +1,19 @@
 """Start a scenario's servers and run its measurements in interleaved rounds."""
 
+import os
+import shutil
+import subprocess
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from time import perf_counter
 from typing import TypeVar
+from urllib.parse import urlsplit
 
 import psutil
 from django.db import connection
 
+from launch.embedded import embedded_valkey
 from launch.processes.process import LaunchError
 from tools.bench.results import Comparison
 from tools.sandbox import LiveNode, ProcessFactory, Sandbox
@@ -17,6 +23,9 @@ from tools.sandbox import LiveNode, ProcessFactory, Sandbox
 T = TypeVar("T")
 
 ROUNDS = 5
+ROUND_SECONDS = 10.0
+"""Shorter rounds measure buffers and start-up, and differ by a third between runs."""
+MIN_FREE_BYTES = 10e9
 
 
 class Bench:
@@ -24,13 +33,14 @@ class Bench:
 
     Attributes:
         quick: Whether this run only checks that the scenario works. Its results cannot be published.
+        round_seconds: How long a round measures a rate.
         directory: A temporary directory.
         processes: Starts processes that are stopped when the scenario ends.
         report: Prints a line of progress.
     """
 
     def __init__(self, sandbox: Sandbox, *, quick: bool, report: Callable[[str], None]) -> None:
-        environment = sandbox.environment()
+        environment = sandbox.environment() | sandbox.postgres_settings
         del environment["SCALABLE_RETENTION_SECONDS"]  # Measure the default.
         self.environment = environment
         self.database_url = environment["DATABASE_URL"]
@@ -39,7 +49,9 @@ class Bench:
         self.processes = ProcessFactory(sandbox, environment)
         self.quick = quick
         self.rounds = self.size(ROUNDS, quick=1)
+        self.round_seconds = self.size(ROUND_SECONDS, quick=0.3)
         self.report = report
+        self._started = perf_counter()
 
     def size(self, full: T, *, quick: T) -> T:
         """Choose a parameter for a full run or a quick one."""
@@ -48,12 +60,41 @@ class Bench:
     def node(self, **environment: str) -> LiveNode:
         return self.processes.node(**environment)
 
+    def start_background_tasks(self, **environment: str) -> None:
+        """Start a worker and beat, which trim messages and free their space."""
+        self.processes.worker(concurrency=4, **environment)
+        self.processes.beat(**environment)
+
+    def second_installation(self) -> dict[str, str]:
+        """Create another database and Valkey, and return the environment of their nodes."""
+        execute("DROP DATABASE IF EXISTS scalable_bench_peer")
+        execute("CREATE DATABASE scalable_bench_peer")
+        valkey = embedded_valkey(directory=self.directory / "peer-valkey")
+        self.processes.run(valkey.spec)
+        environment = {
+            "DATABASE_URL": urlsplit(self.database_url)._replace(path="/scalable_bench_peer").geturl(),
+            "REDIS_URL": valkey.url,
+        }
+        prepare = [sys.executable, "-m", "scalable", "prepare", str(self.directory)]
+        subprocess.run(prepare, env={**os.environ, **environment}, stdout=subprocess.DEVNULL, check=True)
+        return environment
+
+    def flush_disk(self) -> None:
+        """Write out what earlier rounds left in memory, so that the next round does not pay for it."""
+        if shutil.disk_usage(self.directory).free < MIN_FREE_BYTES and not self.quick:
+            raise LaunchError(
+                f"{self.directory} has less than {MIN_FREE_BYTES / 1e9:.0f} GB free", "free some space"
+            )
+        execute("CHECKPOINT")
+        os.sync()
+
     def interleave(self, label: str, *sides: Callable[[], T], warm_up_rounds: int = 1) -> list[list[T]]:
         """Call every side once per round, and return each side's values without those of the warm-up."""
         values: list[list[T]] = [[] for _ in sides]
         turns = list(zip(sides, values, strict=True))
         for number in range(-self.size(warm_up_rounds, quick=0), self.rounds):
-            self.report(f"  {label}: " + ("warm-up" if number < 0 else f"round {number + 1}/{self.rounds}"))
+            step = "warm-up" if number < 0 else f"round {number + 1}/{self.rounds}"
+            self.report(f"  [{perf_counter() - self._started:3.0f} s] {label}: {step}")
             for side, found in turns:
                 found.append(side())
             turns.reverse()  # A side can leave background work that slows down the next one.
@@ -107,13 +148,13 @@ class CostMeter:
         costs.update({name: total / units for name, total in totals.items()})
 
     def _cpu_ms(self) -> dict[str, float]:
-        return {f"{name}_ms": _cpu_seconds(process) * 1000 for name, process in self._processes.items()}
+        return {f"{name}_ms": cpu_seconds(process) * 1000 for name, process in self._processes.items()}
 
 
-def _cpu_seconds(parent: psutil.Process) -> float:
-    """Return the CPU time of a process and its children, including those that have exited."""
+def cpu_seconds(parent: psutil.Process) -> float:
+    """Return the CPU time of a process and its descendants, including those that have exited."""
     total = 0.0
-    for process in (*parent.children(), parent):
+    for process in (*parent.children(recursive=True), parent):
         with suppress(psutil.NoSuchProcess):
             times = process.cpu_times()
             total += times.user + times.system + times.children_user + times.children_system
@@ -122,17 +163,22 @@ def _cpu_seconds(parent: psutil.Process) -> float:
 
 def _find_postmaster() -> psutil.Process:
     with suppress(psutil.Error):
-        backend = psutil.Process(_select("pg_backend_pid()"))
+        backend = psutil.Process(select("pg_backend_pid()"))
         if backend.name().startswith("postgres"):
             return psutil.Process(backend.ppid())
     raise LaunchError("this scenario needs PostgreSQL on the same machine", "unset DATABASE_URL")
 
 
 def _wal_bytes() -> int:
-    return _select("pg_current_wal_insert_lsn() - '0/0'")
+    return select("pg_current_wal_insert_lsn() - '0/0'")
 
 
-def _select(expression: str) -> int:
+def execute(statement: str) -> None:
+    with connection.cursor() as cursor:
+        cursor.execute(statement)
+
+
+def select(expression: str) -> int:
     with connection.cursor() as cursor:
         cursor.execute(f"SELECT {expression}")
         return int(cursor.fetchone()[0])

@@ -4,7 +4,6 @@ import json
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +13,6 @@ import psutil
 from django.db import connection, transaction
 
 from launch.java import java_environment
-from launch.ports import free_port
 from launch.processes.process import ManagedProcess, ProcessSpec
 from scalable.domain.names import TopicName
 from scalable.services.topics import lifecycle as topics
@@ -150,48 +148,6 @@ class LoadGenerator:
             return condition()
 
         _wait(self._job, sample_and_check)
-
-
-def idle_cpu_percent(
-    processes: ProcessFactory, directory: Path, *, settle_seconds: float, seconds: float
-) -> float:
-    """Start an instance as `./run` does. Return its CPU use without traffic, in percent of one core."""
-    instance = processes.run(
-        ProcessSpec(
-            name="instance",
-            argv=(
-                sys.executable,
-                "-m",
-                "launch",
-                "up",
-                "--no-demo",
-                "--data-dir",
-                str(directory),
-                "--port",
-                str(free_port()),
-            ),
-            excluded_env=("DATABASE_URL", "REDIS_URL", "SCALABLE_DATA_DIR", "SCALABLE_RETENTION_SECONDS"),
-            stop_timeout_seconds=30,
-        )
-    )
-    try:
-        _wait(instance, (directory / "spark" / "load-report" / "status.json").exists)
-        time.sleep(settle_seconds)
-        before = _cpu_seconds(instance.pid)
-        time.sleep(seconds)
-        return (_cpu_seconds(instance.pid) - before) / seconds * 100
-    finally:
-        instance.stop()
-
-
-def _cpu_seconds(pid: int) -> float:
-    """Return the CPU time of a process tree, including the children that have exited."""
-    root, total = psutil.Process(pid), 0.0
-    for process in (root, *root.children(recursive=True)):
-        with suppress(psutil.NoSuchProcess):
-            times = process.cpu_times()
-            total += times.user + times.system + times.children_user + times.children_system
-    return total
 
 
 def _wait(process: ManagedProcess, condition: Callable[[], bool]) -> None:

@@ -1,12 +1,17 @@
 """Messages that carry a stamp, so that a scenario can verify and time their delivery."""
 
 import os
+import random
 import struct
 from collections.abc import Iterable, Sequence
+from functools import cache
 
 KEYS = [f"key-{number}" for number in range(10_007)]
 STAMP = struct.Struct(">HHId")
 """The start of each value: producer, index of the key, message number and send time."""
+
+NOISE_BYTES = 16 * 2**20
+"""The rest of a value is a slice of this many random bytes. That is cheap, and no batch can be compressed."""
 
 Pair = tuple[str, bytes]
 
@@ -15,17 +20,25 @@ class DeliveryError(Exception):
     """Messages were lost, duplicated or reordered, so the measurement is invalid."""
 
 
+@cache
+def _noise() -> bytes:
+    return os.urandom(NOISE_BYTES)
+
+
 class MessageSource:
     """Creates the consecutively numbered messages of one producer."""
 
     def __init__(self, *, producer: int = 0, size_bytes: int = 100) -> None:
         self.count = 0
         self._producer = producer
-        self._padding = os.urandom(size_bytes - STAMP.size)
+        self._noise, self._padding_bytes = _noise(), size_bytes - STAMP.size
+        self._position = random.randrange(NOISE_BYTES)
 
     def one(self, key_index: int, sent_at: float = 0) -> Pair:
         self.count += 1
-        return KEYS[key_index], STAMP.pack(self._producer, key_index, self.count - 1, sent_at) + self._padding
+        start = self._position = (self._position + self._padding_bytes) % (NOISE_BYTES - self._padding_bytes)
+        stamp = STAMP.pack(self._producer, key_index, self.count - 1, sent_at)
+        return KEYS[key_index], stamp + self._noise[start : start + self._padding_bytes]
 
     def take(self, count: int, sent_at: float = 0) -> list[Pair]:
         """Return the next messages, cycling through the keys."""

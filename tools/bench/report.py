@@ -101,6 +101,17 @@ RESULTS = Path("docs/benchmarks")
 PAGE = Path("docs/reference/benchmarks.md")
 README = Path("README.md")
 CAPACITY_GUIDE = Path("docs/how-to/capacity.md")
+HEADLINES = {
+    "Publish latency, median (blocking)": "Publish latency, median",
+    "End-to-end latency, median (blocking)": "End-to-end latency, median",
+    "End-to-end latency without the wait, median (blocking)": "End-to-end latency, median",
+    "Produce 100 B, batch (blocking)": "Produce 100 B messages",
+    "Produce 1 kB, batch (blocking)": "Produce 1 kB messages",
+    "Consume 1 kB, batch (blocking)": "Consume 1 kB messages",
+    "Time to the first batch (blocking)": "Time to a consumer's first batch",
+    "REST split": "Split a segment",
+}
+"""The labels of the rows in the README, and their titles there."""
 UNKNOWN_CAUSE = "The cause has not been analyzed."
 GENERATED = re.compile(
     r"(?<=<!-- begin benchmark results -->\n).*(?=<!-- end benchmark results -->)", re.DOTALL
@@ -123,7 +134,7 @@ def documents(root: Path = ROOT) -> dict[Path, str]:
     causes = tomllib.loads((root / RESULTS / "causes.toml").read_text())
     generated = {
         PAGE: [block for name, result in results.items() for block in _section(result, causes.get(name, {}))],
-        README: _pulsar_summary(results["pulsar"]) if "pulsar" in results else [],
+        README: _summary(results),
     }
     if "pulsar-storage" in results:
         generated[CAPACITY_GUIDE] = _capacity_limits(results["pulsar-storage"])
@@ -152,7 +163,7 @@ def _insert(blocks: Iterable[str], document: str) -> str:
 def _section(result: Result, causes: Mapping[str, str]) -> Iterable[str]:
     name = result.scenario
     yield f"## {name}"
-    yield catalog.description(name)
+    yield result.method
     yield f"![Bar chart of the results below](../benchmarks/{name}.svg)"
     for sides in dict.fromkeys(row.sides for row in result.comparisons):
         rows = (row for row in result.comparisons if row.sides == sides)
@@ -193,19 +204,30 @@ def _status(row: Comparison) -> str:
     return "short of the goal" if row.goal else ""
 
 
-def _pulsar_summary(result: Result) -> list[str]:
-    """Show the blocking client's medians and REST, and every other measure in which Pulsar is faster."""
-    rows = []
-    for row in result.comparisons:
-        speedup = row.ratio if row.higher_is_better else 1 / row.ratio
-        if speedup < 1:
-            rows.append((row.label, *_values(row), f"**{1 / speedup:.2f}x slower**"))
-        elif not re.search("asyncio|p99", row.label):
-            rows.append((row.label, *_values(row), f"{speedup:.2f}x faster"))
+def _summary(results: Mapping[str, Result]) -> list[str]:
+    """Show the `HEADLINES` that have been measured, and the largest loss against any peer."""
+    compared = [results[name] for name in catalog.SIDE_BY_SIDE if name in results]
+    rows = sorted((row for result in compared for row in result.comparisons), key=lambda row: row.speedup)
+    if not rows:
+        return []
+    shown = [(title, row) for label, title in HEADLINES.items() for row in rows if row.label == label]
+    if rows[0].speedup < 1 and all(row is not rows[0] for _, row in shown):
+        shown.append((rows[0].label, rows[0]))
+    losses = sum(row.speedup < 1 for row in rows)
+    measured = " and ".join(sorted({f"{result.date} ({result.machine})" for result in compared}))
     return [
-        _table(("Measure", *result.comparisons[0].sides, "Difference"), rows),
-        f"Measured on {result.date} ({result.machine}). The table includes every measure that Pulsar wins.",
+        _table(
+            ("Measure", "Peer", "Peer's result", "Scalable Topics", "Difference"),
+            ((title, row.sides[0], *_values(row), _difference(row)) for title, row in shown),
+        ),
+        f"Measured on {measured}. Scalable Topics is slower in {losses} of"
+        f" [all {len(rows)} comparisons]({PAGE.as_posix()})."
+        + (" The table includes the largest loss." if losses else ""),
     ]
+
+
+def _difference(row: Comparison) -> str:
+    return f"**{1 / row.speedup:.2f}x slower**" if row.speedup < 1 else f"{row.speedup:.2f}x faster"
 
 
 def _capacity_limits(result: Result) -> list[str]:

@@ -50,6 +50,11 @@ class Comparison(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         condition = self.required or self.goal
         return condition.startswith(">=") if condition else self.unit.endswith("/s")
 
+    @property
+    def speedup(self) -> float:
+        """How many times better the product is than the baseline. Below 1, it is worse."""
+        return self.ratio if self.higher_is_better else 1 / self.ratio
+
     def misses(self, condition: str) -> bool:
         """Return whether the ratio violates a condition. An empty condition always holds."""
         if not condition:
@@ -59,9 +64,10 @@ class Comparison(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class Result(msgspec.Struct, frozen=True, kw_only=True):
-    """One run of a scenario."""
+    """One run of a scenario. `method` is its description at that time, because the scenario may change."""
 
     scenario: str
+    method: str = ""
     date: str
     machine: str
     quick: bool = False

@@ -12,6 +12,7 @@ from datetime import date
 import django
 from django.core.management import call_command
 
+from scalable.storage.postgres import disk
 from tools.bench import catalog
 from tools.bench.harness import Bench
 from tools.bench.results import Result, machine
@@ -31,17 +32,24 @@ def _run(name: str, quick: bool) -> Result:
     os.dup2(sys.stderr.fileno(), sys.stdout.fileno())  # Standard output is reserved for the results.
     sandbox = Sandbox(durable=True)
     try:
+        sandbox.start()
         bench = Bench(sandbox, quick=quick, report=log)
         os.environ.update(bench.environment)
-        sandbox.start()
         django.setup()
         logging.disable(logging.INFO)  # A line per request or split would bury the progress.
         call_command("migrate", verbosity=0)
+        if disk.is_monitored():
+            disk.install_extension()
         scenario = importlib.import_module(f"tools.bench.scenarios.{catalog.module_name(name)}")
         gc.freeze()  # The measured clients should not pay for scanning Django's objects.
         comparisons = list(scenario.run(bench))
     finally:
         sandbox.stop()
     return Result(
-        scenario=name, date=date.today().isoformat(), machine=machine(), quick=quick, comparisons=comparisons
+        scenario=name,
+        method=catalog.description(name),
+        date=date.today().isoformat(),
+        machine=machine(),
+        quick=quick,
+        comparisons=comparisons,
     )

@@ -7,12 +7,14 @@ import socket
 import struct
 import threading
 import time
+from array import array
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ProcessPoolExecutor, ThreadPoolExecutor, wait
 from contextlib import AsyncExitStack, ExitStack, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
+from itertools import cycle
 from typing import Any, Literal, NamedTuple, Self
 from urllib.parse import urlsplit
 from uuid import uuid4
@@ -50,6 +52,7 @@ class Workload:
 
     Attributes:
         method: The producer method. With `submit_batch`, the consumers call `receive_batch`.
+        shared_producer: The threads or tasks that `producers` counts share one producer.
         rate_per_second: The messages that each producer offers. `None` sends as fast as possible.
         chunk_messages: How many messages a producer creates at once, and the size of a submitted batch.
         max_messages: Stops a producer before `duration_seconds` is over.
@@ -59,13 +62,18 @@ class Workload:
     method: Literal["send", "submit", "submit_batch"] = "submit"
     segments: int = 1
     producers: int = 1
+    shared_producer: bool = False
     consumers: int = 1
     kind: Literal["STREAM", "QUEUE"] = "STREAM"
     size_bytes: int = 100
     rate_per_second: float | None = None
     chunk_messages: int = 1
     duration_seconds: float = 1.0
-    max_messages: int = 2_000_000
+    max_messages: int = 20_000_000
+
+    @property
+    def instances(self) -> int:
+        return 1 if self.shared_producer else self.producers
 
 
 # The producers of a workload: threads with the blocking client, tasks with the asyncio client
@@ -78,15 +86,17 @@ def produce(target: Target, workload: Workload) -> list[int]:
         asyncio.run(_run_tasks(target, workload, sources))
     else:
         with ExitStack() as stack, ThreadPoolExecutor(len(sources)) as threads:
-            producers = [stack.enter_context(Producer(*target)) for _ in sources]
-            list(threads.map(partial(_send_blocking, workload), producers, sources))
+            producers = [stack.enter_context(Producer(*target)) for _ in range(workload.instances)]
+            list(threads.map(partial(_send_blocking, workload), cycle(producers), sources))
     return [source.count for source in sources]
 
 
 async def _run_tasks(target: Target, workload: Workload, sources: list[MessageSource]) -> None:
     async with AsyncExitStack() as stack:
-        producers = [await stack.enter_async_context(AsyncProducer(*target)) for _ in sources]
-        await asyncio.gather(*map(partial(_send_async, workload), producers, sources))
+        producers = [
+            await stack.enter_async_context(AsyncProducer(*target)) for _ in range(workload.instances)
+        ]
+        await asyncio.gather(*map(partial(_send_async, workload), cycle(producers), sources))
 
 
 def _schedule(workload: Workload, source: MessageSource) -> Iterator[tuple[float, list[Pair]]]:
@@ -210,7 +220,7 @@ class Outcome:
     """
 
     rate_per_second: float
-    latencies_ms: list[float]
+    latencies_ms: Sequence[float]
     bytes_by_node: list[int]
 
 
@@ -252,6 +262,15 @@ class Driver:
         sides = (partial(self.run, workload) for workload in workloads)
         return self._bench.interleave(label, *sides, warm_up_rounds=warm_up_rounds)
 
+    def rates(self, label: str, *workloads: Workload) -> list[list[float]]:
+        """Run each workload for full rounds after a short warm-up, and return its messages per second."""
+        seconds = self._bench.round_seconds
+        for workload in workloads:
+            self.run(replace(workload, duration_seconds=seconds / 10))
+        full = (replace(workload, duration_seconds=seconds) for workload in workloads)
+        outcomes = self.interleave(label, *full, warm_up_rounds=0)
+        return [[each.rate_per_second for each in rounds] for rounds in outcomes]
+
     def run(self, workload: Workload) -> Outcome:
         stop = threading.Event()
         with (
@@ -277,7 +296,7 @@ class Driver:
         verify(stamps, sent, ordered=workload.kind == "STREAM")
         sends = [STAMP.unpack(stamp)[-1] for stamp in stamps]
         arrivals = [arrival for recorder in recorders for arrival in recorder.arrivals]
-        latencies_ms = [(arrival - send) * 1000 for send, arrival in zip(sends, arrivals, strict=True)]
+        latencies_ms = array("d", ((end - start) * 1000 for start, end in zip(sends, arrivals, strict=True)))
         return Outcome(len(stamps) / (max(arrivals) - min(sends)), latencies_ms, bytes_by_node)
 
     def _received_bytes(self) -> list[int]:

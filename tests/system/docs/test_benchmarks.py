@@ -25,26 +25,39 @@ def test_publishing_shows_losses_and_their_causes(tmp_path: Path) -> None:
     for path in (report.PAGE, report.README):
         shutil.copy(ROOT / path, tmp_path / path)
     (tmp_path / report.RESULTS / "causes.toml").write_text(
-        '[pulsar]\nLatency = "A timer."\nProduce = "Obsolete."'
+        '[latency]\nLatency = "A timer."\nREST = "Obsolete."'
     )
     row = partial(Comparison, baseline=[1, 2, 90], product=[6, 6, 6], sides=("Theirs", "Ours"))
     comparisons = [
-        row(label="Produce", unit="msg/s", required=">= 2"),
+        row(label="REST split", unit="ms", required="<= 1", product=[1, 1, 1]),
+        row(label="A small loss", unit="ms", product=[3, 3, 3]),
         row(label="Latency (asyncio)", unit="ms", required="<= 1"),
     ]
 
     report.publish(
-        [Result(scenario="pulsar", date="2026-01-01", machine="test", comparisons=comparisons)], tmp_path
+        [
+            Result(
+                scenario="latency",
+                method="As it was.",
+                date="2026-01-01",
+                machine="test",
+                comparisons=comparisons,
+            )
+        ],
+        tmp_path,
     )
 
-    assert rows((tmp_path / report.README).read_text(), "Measure", "Theirs", "Ours", "Difference") == [
-        ("Produce", "2 msg/s", "6 msg/s", "3.00x faster"),
-        ("Latency (asyncio)", "2 ms", "6 ms", "**3.00x slower**"),
+    readme = (tmp_path / report.README).read_text()
+    assert rows(readme, "Measure", "Peer", "Peer's result", "Scalable Topics", "Difference") == [
+        ("Split a segment", "Theirs", "2 ms", "1 ms", "2.00x faster"),
+        ("Latency (asyncio)", "Theirs", "2 ms", "6 ms", "**3.00x slower**"),
     ]
+    assert "slower in 2 of [all 3 comparisons]" in readme
     page = (tmp_path / report.PAGE).read_text()
     assert "**Missed: Latency (asyncio).** A timer." in page
     assert "Obsolete." not in page
-    assert "Ours: 6 ms" in (tmp_path / report.RESULTS / "pulsar.svg").read_text()
+    assert "As it was." in page
+    assert "Ours: 6 ms" in (tmp_path / report.RESULTS / "latency.svg").read_text()
 
 
 def test_capacity_limits_divide_budgets_by_measured_costs() -> None:

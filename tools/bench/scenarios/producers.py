@@ -1,7 +1,8 @@
-"""Throughput of 50 producers that wait for each send, compared with one.
+"""Throughput of 50 producers that wait for each send, compared with 50 tasks that share one producer.
 
-The clients cannot batch, so any gain comes from the node's group commit. The producers are threads or asyncio
-tasks of one process, each with its own connection. A stream consumer receives the messages as they are sent.
+A shared producer puts the messages of its tasks into one batch. Separate producers cannot, so they depend on
+the node's group commit. All are in one process. A stream consumer in another process receives the messages as
+they are sent. A round takes ten seconds.
 """
 
 from collections.abc import Iterator
@@ -9,22 +10,26 @@ from dataclasses import replace
 
 from tools.bench.harness import Bench
 from tools.bench.results import Comparison
-from tools.bench.traffic import CLIENTS, Driver, Workload
+from tools.bench.traffic import Client, Driver, Workload
 
 PRODUCERS = 50
 
 
 def run(bench: Bench) -> Iterator[Comparison]:
     with Driver(bench) as driver:
-        for client in CLIENTS:
-            label, workload = f"Throughput with send ({client})", Workload(client=client, method="send")
-            one, many = driver.interleave(label, workload, replace(workload, producers=PRODUCERS))
-            yield Comparison(
-                label=label,
-                unit="msg/s",
-                sides=("1 producer", f"{PRODUCERS} producers"),
-                required=">= 6",
-                goal=">= 15",
-                baseline=[each.rate_per_second for each in one],
-                product=[each.rate_per_second for each in many],
-            )
+        yield throughput(driver, "asyncio")
+
+
+def throughput(driver: Driver, client: Client) -> Comparison:
+    label = f"Throughput of {PRODUCERS} senders ({client})"
+    workload = Workload(client=client, method="send", producers=PRODUCERS)
+    shared, separate = driver.rates(label, replace(workload, shared_producer=True), workload)
+    return Comparison(
+        label=label,
+        unit="msg/s",
+        sides=("1 shared producer", f"{PRODUCERS} producers"),
+        required=">= 0.5",
+        goal=">= 0.9",
+        baseline=shared,
+        product=separate,
+    )

@@ -9,7 +9,6 @@ with it, and both sync to disk. The payloads are not compressed. Every round ver
 * **Attached topic.** The poller reads idle scalable topics from the same standalone.
 """
 
-import os
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -26,7 +25,7 @@ from scalable.services.attached.poller import poll_cluster
 from tools.bench.harness import Bench, CostMeter
 from tools.bench.messages import STAMP, MessageSource, verify
 from tools.bench.results import Comparison
-from tools.bench.side_by_side.sdk import RestApi
+from tools.bench.side_by_side.rest import RestApi
 from tools.bench.traffic import SUBSCRIPTION, WAIT_SECONDS, temporary_topic
 from tools.sandbox import LiveNode
 
@@ -108,7 +107,7 @@ class Backend:
                 self._producer.send("key", bytes(100))
         self._admin.clear_backlog(self._topic, SUBSCRIPTION)
         source = MessageSource(size_bytes=MESSAGE_BYTES)
-        chunks = [_incompressible_batch(source) for _ in range(batches)]
+        chunks = [source.take(BATCH_MESSAGES) for _ in range(batches)]
         megabytes = source.count * MESSAGE_BYTES / 1e6
         with self._meter.measure(megabytes) as written:
             for chunk in chunks:
@@ -129,14 +128,6 @@ class Backend:
                 stamps += [message.value[: STAMP.size] for message in messages]
                 consumer.acknowledge(messages[-1])
         return stamps
-
-
-def _incompressible_batch(source: MessageSource) -> list[tuple[str, bytes]]:
-    """Replace the padding, which the source repeats in every message."""
-    return [
-        (key, value[: STAMP.size] + os.urandom(MESSAGE_BYTES - STAMP.size))
-        for key, value in source.take(BATCH_MESSAGES)
-    ]
 
 
 def measure_polling(bench: Bench, admin_url: str) -> Iterator[Comparison]:

@@ -5,20 +5,13 @@ copies them to a second installation, where the topic has three segments. The in
 and one PostgreSQL server.
 """
 
-import os
-import subprocess
-import sys
 import time
 from collections.abc import Iterator
 from functools import partial
 from typing import NamedTuple
-from urllib.parse import urlsplit
 
 import psutil
-import psycopg
 
-from launch.embedded import embedded_valkey
-from launch.ports import free_port
 from scalable.client import Admin
 from scalable.models import ReplicationLink
 from tools.bench.harness import Bench
@@ -37,7 +30,7 @@ class Round(NamedTuple):
 
 
 def run(bench: Bench) -> Iterator[Comparison]:
-    local, remote = bench.node(), start_peer(bench)
+    local, remote = bench.node(), bench.node(**bench.second_installation())
     with Admin(local.url, local.admin_token) as admin:
         admin.set_peer(PEER, url=remote.url, token=remote.admin_token)
     sizes = bench.size((100_000, 500_000), quick=(40_000, 200_000))
@@ -59,21 +52,6 @@ def run(bench: Bench) -> Iterator[Comparison]:
         baseline=[each.peak_mib for each in small],
         product=[each.peak_mib for each in large],
     )
-
-
-def start_peer(bench: Bench) -> LiveNode:
-    with psycopg.connect(bench.database_url, autocommit=True) as connection:
-        connection.execute("DROP DATABASE IF EXISTS scalable_bench_peer")
-        connection.execute("CREATE DATABASE scalable_bench_peer")
-    valkey = embedded_valkey(directory=bench.directory / "peer-valkey", port=free_port())
-    bench.processes.run(valkey.spec)
-    environment = {
-        "DATABASE_URL": urlsplit(bench.database_url)._replace(path="/scalable_bench_peer").geturl(),
-        "REDIS_URL": valkey.url,
-    }
-    migrate = [sys.executable, "-m", "scalable", "migrate", "--verbosity=0"]
-    subprocess.run(migrate, env={**os.environ, **environment}, check=True)
-    return bench.node(**environment)
 
 
 def measure(bench: Bench, local: LiveNode, remote: LiveNode, messages: int) -> Round:

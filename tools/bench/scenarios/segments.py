@@ -1,7 +1,8 @@
 """Latency and throughput of a topic with 64 segments, compared with one segment.
 
 One producer sends keyed 100-byte messages to one stream consumer in another process. Latency runs from the
-time at which a message is due until the application has it. Throughput counts delivered messages.
+time at which a message is due until the application has it. Throughput counts the messages that are
+delivered in rounds of ten seconds. The periodic tasks run.
 """
 
 from collections.abc import Iterator
@@ -18,25 +19,27 @@ RATE_PER_SECOND = 2_000
 
 
 def run(bench: Bench) -> Iterator[Comparison]:
+    bench.start_background_tasks()
     with Driver(bench) as driver:
         for client in CLIENTS:
-            yield from latency(driver, client)
-        for client in CLIENTS:
-            yield throughput(driver, Workload(client=client, chunk_messages=1_000))
-        yield throughput(driver, Workload(client="blocking", method="submit_batch", chunk_messages=1_000))
+            yield from latency(driver, client, seconds=bench.size(2, quick=1))
+        yield throughput(driver, Workload(client="blocking", chunk_messages=1_000))
 
 
-def latency(driver: Driver, client: Client) -> Iterator[Comparison]:
+def latency(driver: Driver, client: Client, *, seconds: int) -> Iterator[Comparison]:
     label = f"latency at {RATE_PER_SECOND:,} msg/s ({client})"
     workload = Workload(
-        client=client, rate_per_second=RATE_PER_SECOND, max_messages=RATE_PER_SECOND, duration_seconds=60
+        client=client,
+        rate_per_second=RATE_PER_SECOND,
+        max_messages=seconds * RATE_PER_SECOND,
+        duration_seconds=60,
     )
     one, many = driver.interleave(label, workload, replace(workload, segments=SEGMENTS))
     yield Comparison(
         label=f"Median {label}",
         unit="ms",
         sides=SIDES,
-        required="<= 2",
+        required="<= 1.8",
         goal="<= 1.2",
         baseline=[median(each.latencies_ms) for each in one],
         product=[median(each.latencies_ms) for each in many],
@@ -52,14 +55,13 @@ def latency(driver: Driver, client: Client) -> Iterator[Comparison]:
 
 def throughput(driver: Driver, workload: Workload) -> Comparison:
     label = f"Saturated throughput with {workload.method} ({workload.client})"
-    # The latency rounds have warmed up the node.
-    one, many = driver.interleave(label, workload, replace(workload, segments=SEGMENTS), warm_up_rounds=0)
+    one, many = driver.rates(label, workload, replace(workload, segments=SEGMENTS))
     return Comparison(
         label=label,
         unit="msg/s",
         sides=SIDES,
         required=">= 0.8",
         goal=">= 1",
-        baseline=[each.rate_per_second for each in one],
-        product=[each.rate_per_second for each in many],
+        baseline=one,
+        product=many,
     )

@@ -1,1 +1,1 @@
-"""The same work for Apache Pulsar and for Scalable Topics, through their Python clients and REST APIs."""
+"""The same work for Scalable Topics and its peers, through their Python clients and REST APIs."""

@@ -1,10 +1,13 @@
 """The benchmarks refuse measurements that would mislead."""
 
+import zlib
+
 import pytest
 
 from tools.bench.__main__ import parse
 from tools.bench.messages import DeliveryError, MessageSource, verify
 from tools.bench.results import p99
+from tools.bench.side_by_side.rounds import Reading, prepared_batches
 
 
 @pytest.mark.parametrize(
@@ -23,6 +26,21 @@ def test_wrong_delivery_is_detected(order: list[int], error: str) -> None:
         verify([values[index] for index in order], [3])
 
 
+def test_gap_in_a_repeated_backlog_is_detected() -> None:
+    values = [value for batch in prepared_batches(100) for _, value in batch]
+    reading = Reading(2 * len(values))
+    reading.add(values + values[:10])
+    reading.verify()
+    reading.add(values[11:20])
+    with pytest.raises(DeliveryError):
+        reading.verify()
+
+
+def test_payloads_cannot_be_compressed() -> None:
+    batch = b"".join(value for _, value in MessageSource(size_bytes=1_000).take(100))
+    assert len(zlib.compress(batch)) > 0.95 * len(batch)
+
+
 def test_p99_needs_500_samples() -> None:
     assert p99(range(501)) == 495
     with pytest.raises(ValueError, match="500 samples"):
@@ -30,7 +48,8 @@ def test_p99_needs_500_samples() -> None:
 
 
 @pytest.mark.parametrize(
-    ("argv", "error"), [(["--quick", "--publish"], "not allowed with"), (["7"], "choose from scaling")]
+    ("argv", "error"),
+    [(["--quick", "--publish"], "not allowed with"), (["7"], "choose from pulsar, scaling")],
 )
 def test_invalid_arguments_are_refused(
     argv: list[str], error: str, capsys: pytest.CaptureFixture[str]
