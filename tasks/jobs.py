@@ -8,7 +8,17 @@ from typing import ParamSpec
 from celery import shared_task
 from django.conf import settings
 
-from scalable.services import audit, cluster, idempotency, load, quotas, retention, storage, transactions
+from scalable.services import (
+    audit,
+    cluster,
+    idempotency,
+    load,
+    payload_tables,
+    quotas,
+    retention,
+    storage,
+    transactions,
+)
 from scalable.services.attached import poller
 from scalable.services.autoscale import evaluate as autoscaler
 from scalable.services.messages import appends
@@ -96,6 +106,7 @@ def sweep_stores() -> None:
 def sweep_retention() -> None:
     """Apply retention to the topics that are due, within the time budget of one tick."""
     retention.sweep_due_topics(seconds=RETENTION_WORK_SECONDS)
+    payload_tables.sweep(seconds=RETENTION_WORK_SECONDS)
 
 
 @shared_task

@@ -75,7 +75,8 @@ class DiskSpace:
     """A measurement of the database's volume.
 
     Deleting messages leaves reusable space inside PostgreSQL's files. Small batches are stored in the heap
-    and large ones in the TOAST table, and neither can use the other's space.
+    and large ones in a TOAST table, and neither can use the other's space. Only the TOAST table that appends
+    now write to counts.
     """
 
     free_bytes: int
@@ -95,6 +96,11 @@ class DiskSpace:
     def spare_bytes(self) -> int:
         """The free space beyond the reserves. `max_wal_size` is a soft limit, so it counts twice."""
         return self.free_bytes - max(0, 2 * self.max_wal_bytes - self.wal_bytes) - self.margin_bytes
+
+    @property
+    def room_bytes(self) -> int:
+        """The space for a copy whose original is freed afterwards. It may take half of the margin."""
+        return max(0, self.spare_bytes + self.margin_bytes // 2)
 
     @property
     def reclaim_bytes(self) -> int:

@@ -18,6 +18,7 @@ SQL_FILES = (
     _PACKAGE / "models/sql/triggers.sql",
     _PACKAGE / "storage/postgres/sql/visibility.sql",
     _PACKAGE / "storage/postgres/sql/pulsar.sql",
+    _PACKAGE / "storage/postgres/sql/payloads.sql",
     _PACKAGE / "storage/postgres/sql/log.sql",
     _PACKAGE / "storage/postgres/sql/deduplication.sql",
     _PACKAGE / "storage/postgres/sql/append.sql",

@@ -1,11 +1,12 @@
 """Prometheus metrics for the cluster's health and for each of its features."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import get_args
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
 from scalable.domain.names import TOPIC_SCHEME
+from scalable.domain.payload_tables import PayloadTable, State
 from scalable.domain.replication import LinkState
 from scalable.domain.transactions import AbortReason
 from scalable.metadata.attached import ClusterRecord
@@ -125,8 +126,28 @@ def storage_metrics() -> Iterator[Metric]:
     for table, count in stats.dead_rows.items():
         dead_rows.add_metric([table], count)
     yield dead_rows
+    yield from _payload_table_metrics(stats.payload_tables)
     yield from _usage_metrics(stats)
     yield from _loss_metrics(stats)
+
+
+def _payload_table_metrics(tables: Sequence[PayloadTable]) -> Iterator[Metric]:
+    counts = GaugeMetricFamily("scalable_payload_tables", "Payload tables.", labels=["state"])
+    sizes = GaugeMetricFamily("scalable_payload_table_bytes", "Size of the payload tables.", labels=["state"])
+    for state in get_args(State):
+        counts.add_metric([state], sum(table.state == state for table in tables))
+        sizes.add_metric([state], sum(table.size_bytes for table in tables if table.state == state))
+    yield from (counts, sizes)
+    yield CounterMetricFamily(
+        "scalable_payload_table_truncations",
+        "Payload tables that were emptied.",
+        value=sum(table.truncations for table in tables),
+    )
+    yield CounterMetricFamily(
+        "scalable_moved_payload_bytes",
+        "Payloads that were copied to free their table.",
+        value=sum(table.moved_bytes for table in tables),
+    )
 
 
 def node_storage_metrics() -> Iterator[Metric]:

@@ -32,7 +32,7 @@ from scalable.metadata.quotas import QuotaRecord
 from scalable.metadata.subscriptions import SubscriptionRecord, get_incarnation
 from scalable.metadata.topics import namespace_id
 from scalable.pulsar.client import is_configured
-from scalable.services import audit
+from scalable.services import audit, payload_tables
 from scalable.services.access import authorization
 from scalable.services.retention import (
     Batches,
@@ -626,10 +626,10 @@ def reclaim_disk_space() -> None:
     """If the disk is nearly full, recover the space of deleted messages, then trim acknowledged ones."""
     if not disk.is_tight():
         return
-    disk.vacuum()
+    payload_tables.reclaim()
     if size_bytes := disk.measure().reclaim_bytes:
         _trim_topics(get_storage().topic_sizes(), size_bytes)
-        disk.vacuum()
+        payload_tables.reclaim()
 
 
 def _sweep_topic(incarnation: int) -> None:

@@ -29,7 +29,7 @@ STORE_BATCH_SIZE = 500
 """The batch size for creating or deleting all stores of a topic."""
 
 MAX_TRIM_BYTES = 8 * 1024 * 1024
-"""One trim deletes at most this much from PostgreSQL, plus one batch. This bounds its WAL and lock time."""
+"""One step deletes or moves at most this much payload, plus one batch. This bounds its WAL and lock time."""
 
 Ranges = Sequence[tuple[int, int]]
 """Half-open offset ranges [first, end)."""

@@ -5,6 +5,7 @@ import asyncio
 import json
 import math
 import os
+import re
 import time
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping
@@ -133,6 +134,7 @@ _FILES = {
     "spark/results": Bound("the output of 100 jobs"),
     "valkey": Bound("Valkey rewrites its append-only file at 64 MiB"),
 }
+_PAYLOADS = "segment_payload_*"
 _SPARK_STATE = ("spark/load-report/checkpoint", "spark/load-report/temporary")
 _SPARK_CLEAN_UP = "Spark deletes old state and shuffle files periodically"
 BOUNDS: Mapping[str, Mapping[str, Bound]] = {
@@ -144,10 +146,15 @@ BOUNDS: Mapping[str, Mapping[str, Bound]] = {
         "postgres": Bound("each session keeps up to 1,000 table files open (max_files_per_process)"),
     },
     # The next parts swing with the load and with the timing of their clean-up.
-    "table_rows": {**_TABLES, "segment_batch": Bound("a minute of messages, and a sweep", 3_000)},
+    "table_rows": {
+        **_TABLES,
+        "segment_batch": Bound("a minute of messages, and a sweep", 3_000),
+        _PAYLOADS: Bound("a payload per 2 kB of the tables' size", 64 * MIB // 2_000),
+    },
     "table_bytes": {
         **_TABLES,
         "segment_batch": Bound("a minute of messages, a sweep and a vacuum", 32 * MIB),
+        _PAYLOADS: Bound("a minute of messages, an open table per generation and a closed one", 64 * MIB),
     },
     "files": {**_FILES, **dict.fromkeys(_SPARK_STATE, Bound(_SPARK_CLEAN_UP, 1_000))},
     "file_bytes": {**_FILES, **dict.fromkeys(_SPARK_STATE, Bound(_SPARK_CLEAN_UP, 128 * MIB))},
@@ -195,7 +202,8 @@ def _tables(database_url: str) -> Iterator[tuple[str, int, int]]:
         tables = connection.execute("SELECT relname, pg_total_relation_size(relid) FROM pg_stat_user_tables")
         for table, size in tables.fetchall():
             count = SQL("SELECT count(*) FROM {}").format(Identifier(table))
-            yield table, connection.execute(count).fetchall()[0][0], size
+            part = re.sub(r"^segment_payload_\d+$", _PAYLOADS, table)
+            yield part, connection.execute(count).fetchall()[0][0], size
 
 
 def _files(root: Path) -> Iterator[tuple[str, int]]:

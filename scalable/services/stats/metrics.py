@@ -5,6 +5,7 @@ from dataclasses import dataclass
 
 from django.conf import settings
 
+from scalable.domain.payload_tables import PayloadTable
 from scalable.domain.quotas import DiskSpace, QuotaUsage
 from scalable.domain.subscriptions.assignment import SubscriptionType, assignable
 from scalable.metadata import metrics as metric_metadata
@@ -15,7 +16,7 @@ from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.metadata.topics import TopicRecord
 from scalable.services.quotas import TopicUsage, measure_topic
 from scalable.services.subscriptions.backlog import read_backlogs
-from scalable.storage.postgres import disk
+from scalable.storage.postgres import disk, payload_tables
 from scalable.storage.registry import get_storage
 
 # Topics and subscriptions
@@ -133,6 +134,7 @@ class StorageMetrics:
     namespaces: Mapping[str, QuotaUsage]
     disk: DiskSpace | None
     dead_rows: Mapping[str, int]
+    payload_tables: Sequence[PayloadTable]
     losses: Sequence[tuple[str, str, int, int]]
 
 
@@ -152,5 +154,6 @@ def read_storage_metrics() -> StorageMetrics:
         },
         disk=disk.measure() if disk.is_monitored() else None,
         dead_rows=disk.count_dead_rows(),
+        payload_tables=payload_tables.read_all(),
         losses=quotas.list_losses(SUBSCRIPTIONS_PER_TOPIC * count),
     )

@@ -18,6 +18,7 @@ from scalable.domain.keyspace import HashRange
 from scalable.domain.producers import NO_ROLE, DeduplicationExpiry
 from scalable.domain.transactions import rejection_error
 from scalable.storage.postgres.base import PostgresBase, key_parameters, raise_for_error
+from scalable.storage.postgres.disk import TOAST_THRESHOLD_BYTES
 from scalable.storage.pulsar import cluster
 from scalable.storage.pulsar.payloads import get_transfers
 from scalable.storage.types import (
@@ -116,6 +117,7 @@ class BatchRow(msgspec.Struct, omit_defaults=True):
     deliver_at_ms: int
     start: int
     size: int
+    is_large: bool
     transaction_index: int | None = None
     origin: str | None = None
     origin_start: int | None = None
@@ -326,6 +328,7 @@ def group_parameters(requests: Sequence[AppendRequest], *, awaited: AppendReques
                     deliver_at_ms=header.deliver_at_ms,
                     start=start,
                     size=len(batch.payload),
+                    is_large=len(batch.payload) > TOAST_THRESHOLD_BYTES,
                     transaction_index=transaction_index,
                     origin=batch.origin,
                     origin_start=batch.origin_start,

@@ -1,5 +1,6 @@
 """Measure and free space on the database's volume, which SCALABLE_DATABASE_VOLUME names."""
 
+import math
 import shutil
 from dataclasses import replace
 
@@ -9,7 +10,7 @@ from django.db import connection
 from scalable.domain.quotas import DiskSpace
 
 TOAST_THRESHOLD_BYTES = 1_900
-"""The approximate batch size above which PostgreSQL moves the payload to the TOAST table."""
+"""A larger payload is stored in a payload table. PostgreSQL would not leave it in its batch's row either."""
 
 _WAL = "SELECT sum(size)::bigint, pg_size_bytes(current_setting('max_wal_size')) FROM pg_ls_waldir()"
 _WAL_SINCE_CHECKPOINT = "SELECT (pg_current_wal_insert_lsn() - redo_lsn)::bigint FROM pg_control_checkpoint()"
@@ -18,25 +19,28 @@ _EXTENSION_SCHEMA = """
 SELECT coalesce(min(extnamespace::regnamespace::text), 'public')
 FROM pg_extension WHERE extname = 'pg_freespacemap'
 """
+# The heap that takes small batches, and the TOAST table that takes large ones.
+_TARGETS = """
+SELECT 'segment_batch'::regclass::oid, reltoastrelid FROM pg_class
+WHERE oid = coalesce(segment_payload_relation(segment_writable_table(0)), 'segment_batch')
+"""
+_TOAST_TABLE = "SELECT reltoastrelid FROM pg_class WHERE oid = %s::regclass"
 # Sample up to 4,096 pages of each table. A gap of less than 2 KiB may not fit another row.
 _REUSABLE = """
 SELECT (SELECT coalesce(sum(free) * step, 0)::bigint
         FROM generate_series(0, pages - 1, step) AS page, {schema}.pg_freespace(relation, page) AS free
         WHERE free >= 2048)
-FROM pg_class, unnest(ARRAY[oid, reltoastrelid]) WITH ORDINALITY AS tables (relation, number),
+FROM unnest(%s::oid[]) WITH ORDINALITY AS tables (relation, number),
      LATERAL (SELECT pg_relation_size(relation) / current_setting('block_size')::bigint AS pages) AS size,
      LATERAL (SELECT pages / 4096 + 1 AS step) AS sample
-WHERE oid = 'segment_batch'::regclass ORDER BY number
+ORDER BY number
 """
 _IS_VACUUMING = """
-SELECT EXISTS (
-    SELECT FROM pg_stat_progress_vacuum JOIN pg_class ON relid IN (oid, reltoastrelid)
-    WHERE oid = 'segment_batch'::regclass AND phase = 'vacuuming heap'
-)
+SELECT EXISTS (SELECT FROM pg_stat_progress_vacuum WHERE relid = ANY (%s::oid[]) AND phase = 'vacuuming heap')
 """
 _DEAD_ROWS = """
 SELECT relname, n_dead_tup FROM pg_stat_user_tables
-WHERE schemaname = current_schema AND relname ~ '^(segment|transaction)_'
+WHERE schemaname = current_schema AND relname ~ '^(segment|transaction)_' AND relname !~ '^segment_payload_'
 """
 
 
@@ -51,10 +55,10 @@ def install_extension() -> None:
 
 def measure() -> DiskSpace:
     with connection.cursor() as cursor:
-        cursor.execute(_EXTENSION_SCHEMA)
-        cursor.execute(_REUSABLE.format(schema=cursor.fetchone()[0]))
-        (heap_bytes,), (toast_bytes,) = cursor.fetchall()
-        cursor.execute(_IS_VACUUMING)
+        cursor.execute(_TARGETS)
+        relations = list(cursor.fetchone())
+        heap_bytes, toast_bytes = _measure_reusable(relations)
+        cursor.execute(_IS_VACUUMING, [relations])
         (is_vacuuming,) = cursor.fetchone()
     return replace(
         _measure_files(),
@@ -62,6 +66,18 @@ def measure() -> DiskSpace:
         reusable_toast_bytes=toast_bytes,
         is_vacuuming=is_vacuuming,
     )
+
+
+def measure_reusable(payload_table: int | None) -> int:
+    """Return the space for large payloads in the files of a payload table, or else of `segment_batch`."""
+    with connection.cursor() as cursor:
+        cursor.execute(_TOAST_TABLE, [table_name(payload_table)])
+        return _measure_reusable(list(cursor.fetchone()))[0]
+
+
+def measure_room() -> float:
+    """Return how many bytes a copy may take until its original is freed."""
+    return _measure_files().room_bytes if is_monitored() else math.inf
 
 
 def is_tight() -> bool:
@@ -93,10 +109,21 @@ def count_dead_rows() -> dict[str, int]:
         return dict(cursor.fetchall())
 
 
-def vacuum() -> None:
+def table_name(payload_table: int | None) -> str:
+    return "segment_batch" if payload_table is None else f"segment_payload_{payload_table}"
+
+
+def vacuum(payload_table: int | None = None) -> None:
     """Make the space of deleted messages reusable. This cannot run inside a transaction."""
     with connection.cursor() as cursor:
-        cursor.execute("VACUUM (SKIP_LOCKED, INDEX_CLEANUP ON) segment_batch")
+        cursor.execute(f"VACUUM (SKIP_LOCKED, INDEX_CLEANUP ON) {table_name(payload_table)}")
+
+
+def _measure_reusable(relations: list[int]) -> list[int]:
+    with connection.cursor() as cursor:
+        cursor.execute(_EXTENSION_SCHEMA)
+        cursor.execute(_REUSABLE.format(schema=cursor.fetchone()[0]), [relations])
+        return [size_bytes for (size_bytes,) in cursor.fetchall()]
 
 
 def _measure_files() -> DiskSpace:

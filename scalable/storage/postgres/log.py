@@ -25,8 +25,8 @@ FROM segment_read(
     %(max_bytes)s::bigint, %(max_batches)s::integer)
 """
 _FIND_BATCH = """
-SELECT b.base_offset, b.count, coalesce(b.payload, ''), b.origin,
-       segment_location(b.log_id, b.ledger_id, b.entry_id, b.entry_bytes, b.checksum)
+SELECT b.base_offset, b.count, coalesce(b.payload, segment_payload(b.payload_table, b.payload_id), ''),
+       b.origin, segment_location(b.log_id, b.ledger_id, b.entry_id, b.entry_bytes, b.checksum)
 FROM segment_log l CROSS JOIN LATERAL (
     SELECT * FROM segment_batch WHERE log_id = l.log_id AND base_offset <= %(offset)s::bigint
     ORDER BY base_offset DESC LIMIT 1) b
@@ -36,8 +36,8 @@ WHERE l.incarnation = %(incarnation)s AND l.segment_id = %(segment_id)s
 """
 _HIDE_BATCH = "SELECT segment_hide_batch(%(incarnation)s::bigint, %(segment_id)s::bigint, %(offset)s::bigint)"
 _READ_KEPT = """
-SELECT b.base_offset, b.count, coalesce(b.payload, ''), b.origin,
-       segment_location(b.log_id, b.ledger_id, b.entry_id, b.entry_bytes, b.checksum)
+SELECT b.base_offset, b.count, coalesce(b.payload, segment_payload(b.payload_table, b.payload_id), ''),
+       b.origin, segment_location(b.log_id, b.ledger_id, b.entry_id, b.entry_bytes, b.checksum)
 FROM segment_log l CROSS JOIN LATERAL (
     SELECT * FROM segment_batch
     WHERE log_id = l.log_id AND base_offset >= (SELECT segment_batch_at(l.log_id, %(offset)s::bigint))

@@ -17,7 +17,7 @@ from scalable.utils.prepared import Query
 # The same as segment_bytes_from, without a function call for each of a cluster's logs.
 _SIZE = """(l.kept_bytes + coalesce(
     (SELECT b.end_bytes FROM segment_batch b WHERE b.log_id = l.log_id ORDER BY b.base_offset DESC LIMIT 1)
-  - (SELECT b.end_bytes - coalesce(b.entry_bytes, octet_length(b.payload)) FROM segment_batch b
+  - (SELECT b.end_bytes - segment_batch_bytes(b) FROM segment_batch b
      WHERE b.log_id = l.log_id AND b.base_offset >= l.start_offset ORDER BY b.base_offset LIMIT 1), 0))"""
 _SEGMENT_STATS = f"""
 SELECT l.segment_id, l.start_offset, segment_end_offset(l), l.end_offset IS NOT NULL, {_SIZE},

@@ -31,7 +31,9 @@ WAITERS = "SELECT 1 FROM pg_locks WHERE NOT granted AND pg_backend_pid() = ANY(p
 
 def has_payloads_in_pulsar() -> bool:
     with connection.cursor() as cursor:
-        return bool(cursor.execute("SELECT 1 FROM segment_batch WHERE payload IS NULL LIMIT 1").fetchone())
+        return bool(
+            cursor.execute("SELECT 1 FROM segment_batch WHERE ledger_id IS NOT NULL LIMIT 1").fetchone()
+        )
 
 
 def kill_before_commit(start_worker: Callable[[], ManagedProcess], index: int, partition: Partition) -> None:

@@ -12,10 +12,11 @@ SCRIPT = """
 import django
 from tasks.app import app
 django.setup()
-from scalable.services import retention
+from scalable.services import payload_tables, retention
 from tasks import jobs
 worked = []
 retention.sweep_due_topics = lambda *, seconds: worked.append(seconds)
+payload_tables.sweep = lambda *, seconds: None
 jobs.sweep_retention()
 print(*worked, app.conf.beat_schedule["sweep-retention"]["schedule"])
 """

@@ -79,6 +79,10 @@ DECLARE
     kept_sequences  bigint[];
     kept_rows       integer;
     row_count       integer := 0;
+    -- Large payloads go to this table, if there is one. payload_starts has their positions in `payloads`, by row.
+    payload_table   smallint;
+    payload_starts  integer[] := '{}';
+    is_in_table     boolean;
 BEGIN
     IF p_wait = 'fully' THEN
         PERFORM segment_await_logs(logs, transactions);
@@ -108,7 +112,7 @@ BEGIN
             starts_request boolean, log_index integer, stream_index integer, producer text, role text, expiry text,
             count integer, hash_min integer, hash_max integer, first_sequence bigint, last_sequence bigint,
             deliver_at_ms bigint, start integer, size integer, transaction_index integer, origin text,
-            origin_start bigint, location jsonb)) WITH ORDINALITY AS r
+            origin_start bigint, location jsonb, is_large boolean)) WITH ORDINALITY AS r
         LEFT JOIN LATERAL (SELECT log, log.* FROM segment_log log WHERE log.log_id = locked[r.log_index] LIMIT 1) l ON true
         LEFT JOIN LATERAL (
             SELECT b.base_offset + b.count AS next_offset, b.end_bytes, b.end_entry_bytes, b.appended_at FROM segment_batch b
@@ -186,17 +190,24 @@ BEGIN
             IF batch.location IS NOT NULL THEN
                 added_in_pulsar[batch.log_index] := added_in_pulsar[batch.log_index] + batch.size;
             END IF;
+            is_in_table := batch.is_large AND batch.location IS NULL;
+            IF is_in_table THEN
+                payload_table := coalesce(payload_table, segment_writable_table(0));
+                is_in_table := payload_table IS NOT NULL;
+            END IF;
             row_count := row_count + 1;
+            payload_starts[row_count] := batch.start;
             new_rows[row_count] := ROW(
                 batch.log_id, base_offsets[batch.ordinality], batch.count, batch.hash_low, batch.hash_high,
                 state.producer_id, batch.first_sequence, batch.last_sequence,
                 batch.end_bytes + added_bytes[batch.log_index],
-                CASE WHEN batch.location IS NULL THEN substr(payloads, batch.start, batch.size) END,
+                CASE WHEN batch.location IS NULL AND NOT is_in_table THEN substr(payloads, batch.start, batch.size) END,
                 batch.appended_at, nullif(batch.deliver_at_ms, 0),
                 transaction_ids[batch.transaction_index], batch.origin,
                 batch.location[1]::bigint, batch.location[2]::bigint, batch.location[4]::bigint,
                 nullif(batch.end_entry_bytes + added_in_pulsar[batch.log_index], 0), batch.location[3]::integer,
-                batch.origin_start)::segment_batch;
+                batch.origin_start, CASE WHEN is_in_table THEN nextval('segment_payload_id') END,
+                CASE WHEN is_in_table THEN batch.size END, CASE WHEN is_in_table THEN payload_table END)::segment_batch;
             reports[batch.ordinality] := to_jsonb(ARRAY[
                 batch.log_id, batch.hash_start, batch.hash_end, new_rows[row_count].end_bytes,
                 new_rows[row_count].end_entry_bytes, segment_microseconds(batch.appended_at), state.producer_id,
@@ -217,6 +228,9 @@ BEGIN
             row_count := kept_rows;
         END IF;
     END LOOP;
+    IF payload_table IS NOT NULL THEN
+        PERFORM segment_store_payloads(payload_table, new_rows[:row_count], payload_starts, payloads);
+    END IF;
     -- Use subscripts, because unnest would copy every payload.
     INSERT INTO segment_batch SELECT (new_rows[i]).* FROM generate_series(1, row_count) AS i;
     IF transactions IS NOT NULL THEN

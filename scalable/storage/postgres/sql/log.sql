@@ -53,7 +53,7 @@ SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off AS $$
 BEGIN
     RETURN coalesce(
         (SELECT b.end_bytes FROM segment_batch b WHERE b.log_id = p_log_id ORDER BY b.base_offset DESC LIMIT 1)
-      - (SELECT b.end_bytes - coalesce(b.entry_bytes, octet_length(b.payload)) FROM segment_batch b
+      - (SELECT b.end_bytes - segment_batch_bytes(b) FROM segment_batch b
          WHERE b.log_id = p_log_id AND b.base_offset >= p_offset ORDER BY b.base_offset LIMIT 1), 0);
 END
 $$;
@@ -96,8 +96,8 @@ $$;
 -- Return a page of visible batches per request, from one snapshot, until the shared limits are reached.
 --
 -- A page is one row per batch, with its offsets and payload, and then a row without a payload. That row has the
--- offset of the next page and the bounds of the log, or only NULLs if the log is missing. octet_length reads only
--- the TOAST pointer, so payloads beyond max_bytes are not fetched. A batch in Pulsar has an empty payload and a location.
+-- offset of the next page and the bounds of the log, or only NULLs if the log is missing. Payloads beyond
+-- max_bytes are not fetched. A batch in Pulsar has an empty payload and a location.
 CREATE FUNCTION segment_read(
     p_incarnation bigint, segment_ids bigint[], offsets bigint[], max_messages bigint[], max_bytes bigint,
     max_batches integer
@@ -112,6 +112,9 @@ DECLARE
     target        record;
     log           segment_log;
     outcome       text;
+    size_bytes    integer;
+    payload_table smallint;
+    payload_id    bigint;
     first_offset  bigint;
     next_offset   bigint;
     total_bytes   bigint := 0;
@@ -137,8 +140,8 @@ BEGIN
         next_offset := first_offset;
         terminated := log.end_offset IS NOT NULL;
         end_unknown := true;
-        FOR at_offset, end_offset, payload, origin, location, outcome IN
-            SELECT b.base_offset, b.base_offset + b.count, coalesce(b.payload, ''), b.origin,
+        FOR at_offset, end_offset, size_bytes, payload, payload_table, payload_id, origin, location, outcome IN
+            SELECT b.base_offset, b.base_offset + b.count, segment_batch_bytes(b), b.payload, b.payload_table, b.payload_id, b.origin,
                    segment_location(b.log_id, b.ledger_id, b.entry_id, b.entry_bytes, b.checksum),
                    CASE WHEN target.has_aborted THEN segment_batch_outcome(b.log_id, b.base_offset, b.transaction_id) END
             FROM segment_batch b
@@ -150,9 +153,10 @@ BEGIN
         LOOP
             EXIT WHEN at_offset >= target.pin;
             IF outcome IS DISTINCT FROM 'aborted' THEN
-                total_bytes := total_bytes + coalesce(location[3]::integer, octet_length(payload));
+                total_bytes := total_bytes + size_bytes;
                 is_full := total_batches > 0 AND total_bytes > max_bytes;
                 EXIT WHEN is_full;
+                payload := coalesce(payload, segment_payload(payload_table, payload_id), '');
                 RETURN NEXT;
             END IF;
             total_batches := total_batches + 1;

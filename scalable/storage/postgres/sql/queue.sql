@@ -95,7 +95,8 @@ BEGIN
 
         IF target.has_due THEN
             FOR candidate IN
-                SELECT p.first_offset, p.end_offset, p.batch_offset, p.due_at, p.deliveries, b.count, coalesce(b.payload, '') AS payload,
+                SELECT p.first_offset, p.end_offset, p.batch_offset, p.due_at, p.deliveries, b.count,
+                       coalesce(b.payload, segment_payload(b.payload_table, b.payload_id), '') AS payload,
                        segment_location(b.log_id, b.ledger_id, b.entry_id, b.entry_bytes, b.checksum) AS location,
                        p.unreported + (NOT p.reported)::integer AS unreported
                 FROM segment_pending p, LATERAL (
@@ -133,7 +134,8 @@ BEGIN
             delivery_count := 1;
             unreported_count := 0;
             FOR candidate IN
-                SELECT b.base_offset, b.count, coalesce(b.payload, '') AS payload, b.deliver_at_ms,
+                SELECT b.base_offset, b.count, b.deliver_at_ms,
+                       coalesce(b.payload, segment_payload(b.payload_table, b.payload_id), '') AS payload,
                        segment_location(b.log_id, b.ledger_id, b.entry_id, b.entry_bytes, b.checksum) AS location,
                        segment_batch_outcome(b.log_id, b.base_offset, b.transaction_id) AS outcome
                 FROM segment_batch b

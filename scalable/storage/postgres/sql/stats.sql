@@ -32,8 +32,8 @@ BEGIN
                    SELECT batch_offset, end_offset - first_offset AS messages FROM segment_pending
                    WHERE cursor_id = c.cursor_id AND first_offset >= at.position ORDER BY first_offset LIMIT 1000
                ) p, LATERAL (
-                   SELECT coalesce(entry_bytes, octet_length(payload))::numeric / count AS message_bytes
-                   FROM segment_batch WHERE log_id = l.log_id AND base_offset = p.batch_offset LIMIT 1) b
+                   SELECT segment_batch_bytes(b)::numeric / count AS message_bytes
+                   FROM segment_batch b WHERE log_id = l.log_id AND base_offset = p.batch_offset LIMIT 1) b
            ) END::bigint
     FROM segment_log l
     -- OFFSET 0 forces one index lookup per log, however small the tables were when this was planned.

@@ -25,7 +25,7 @@ BEGIN
     high := least(high, segment_stable_offset(log));
     RETURN QUERY
     SELECT int8range(b.base_offset, b.base_offset + b.count), b.appended_at,
-           coalesce(b.entry_bytes, octet_length(b.payload)), coalesce(octet_length(b.payload), 0)
+           segment_batch_bytes(b), coalesce(octet_length(b.payload), 0)
     FROM segment_batch b
     WHERE b.log_id = log.log_id AND b.base_offset >= (SELECT segment_batch_at(log.log_id, low)) AND b.base_offset < high
       AND b.base_offset + b.count > low AND b.base_offset + b.count <= high
@@ -82,12 +82,13 @@ BEGIN
         hidden := segment_aborted_offsets(log.log_id, lower(removed), new_start);
         old_bytes := log.kept_bytes + segment_bytes_from(log.log_id, log.start_offset);
         WITH gone AS (
-            DELETE FROM segment_batch b WHERE b.ctid = ANY (ARRAY(
-                SELECT selected.ctid FROM unnest(removed) AS wanted, LATERAL (
-                    SELECT a.ctid FROM segment_batch a
+            -- Delete by key. A row's ctid changes if its payload is being moved.
+            DELETE FROM segment_batch b WHERE b.log_id = log.log_id AND b.base_offset = ANY (ARRAY(
+                SELECT selected.base_offset FROM unnest(removed) AS wanted, LATERAL (
+                    SELECT a.base_offset FROM segment_batch a
                     WHERE a.log_id = log.log_id AND a.base_offset >= lower(wanted) AND a.base_offset < upper(wanted)
                     OFFSET 0) AS selected))
-            RETURNING b.count, coalesce(b.entry_bytes, octet_length(b.payload)) AS size_bytes
+            RETURNING b.count, segment_batch_bytes(b) AS size_bytes
         )
         SELECT coalesce(sum(gone.count), 0), coalesce(sum(gone.size_bytes), 0) INTO deleted, freed FROM gone;
         visible := segment_count_offsets(removed - hidden);

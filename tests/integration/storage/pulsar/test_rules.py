@@ -101,7 +101,7 @@ def test_first_small_and_oversized_batches_stay_inline(key: SegmentKey, settings
     batches = [encode_batch([Record("k", b"x" * size)], published_at_ms=0) for size in sizes]
     commit(payloads.upload(request(key, *batches)))
     assert [location is not None for location in locations(key)] == [False, False, True, False]
-    assert execute("SELECT base_offset FROM segment_batch WHERE payload IS NULL") == [(2,)]
+    assert execute("SELECT base_offset FROM segment_batch WHERE ledger_id IS NOT NULL") == [(2,)]
     assert catalog.stored_bytes([key.incarnation]) == len(batches[1])
     close_transfers(WAIT_SECONDS)
     assert [len(record.value or b"") for record in read_all(storage, key)] == [1, *sizes]
