@@ -17,7 +17,11 @@ SELECT number, state, generation,
 FROM segment_payload_table ORDER BY number
 """
 _LIVE_BYTES = "SELECT coalesce(sum(payload_bytes), 0) FROM segment_batch WHERE payload_table = %s"
-_STORED_BYTES = "SELECT coalesce(sum(octet_length(payload)), 0) FROM {table}"
+# Include the deleted TOAST rows, of up to 2,000 bytes, that an old snapshot kept from the last vacuum.
+_STORED_BYTES = """
+SELECT (SELECT coalesce(sum(octet_length(payload)), 0) FROM {table}) + 2000 * n_dead_tup
+FROM pg_class c JOIN pg_stat_all_tables ON relid = c.reltoastrelid WHERE c.oid = '{table}'::regclass
+"""
 _RECORD_MEASUREMENT = """
 UPDATE segment_payload_table
 SET measured_at = clock_timestamp(),
@@ -48,7 +52,7 @@ def count_live_bytes(number: int) -> int:
 
 
 def count_unused_bytes(number: int) -> int:
-    """Return the size of the payloads in a table that no batch refers to."""
+    """Return about how much space `purge` can make reusable in a table."""
     stored_bytes = _execute(_STORED_BYTES.format(table=disk.table_name(number)))
     return max(0, int(stored_bytes) - count_live_bytes(number))
 

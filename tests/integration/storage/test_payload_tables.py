@@ -43,7 +43,7 @@ storage = get_storage()
 @pytest.fixture(autouse=True)
 def empty_tables(transactional_db: None, settings: Any) -> None:
     """Remove the dead rows of earlier tests, and measure the tables in every sweep."""
-    execute("TRUNCATE " + ", ".join(map(disk.table_name, range(3))))
+    execute("TRUNCATE " + ", ".join(map(disk.table_name, (None, 0, 1, 2))))
     settings.SCALABLE_RETENTION_SWEEP_SECONDS = 0
     settings.SCALABLE_DATABASE_VOLUME = ""
 
@@ -185,7 +185,7 @@ def test_rejected_request_stores_no_payload(key: SegmentKey) -> None:
     rejected = structs.replace(rejected, batches=[*rejected.batches, *validate_batches(7, [large()])])
     storage.append_group([request(key, first), rejected, request(key, last), rejected], wait="fully")
     assert read(key) == [first, last]
-    assert payload_tables.count_unused_bytes(FIRST) == 0
+    assert execute("SELECT count(*) FROM segment_payload_0") == [2]
 
 
 def test_appends_continue_without_a_sweep(key: SegmentKey) -> None:
@@ -471,12 +471,16 @@ def full_disk(empty_tables: None, settings: Any, monkeypatch: pytest.MonkeyPatch
 
 
 @pytest.mark.usefixtures("full_disk")
-def test_full_disk_reuses_the_gaps_of_a_table(key: SegmentKey) -> None:
+def test_full_disk_reuses_the_gaps_of_a_table(key: SegmentKey, connect: Connect) -> None:
     deleted = new_store(storage)
     append(deleted, 30)
     batches = append(key, 30)
     payload_tables.switch(closed=FIRST, opened=1, generation=APPENDED, limit_bytes=0)
+    dump = open_snapshot(connect)
     remove_store(storage, deleted)
+    service.reclaim()
+    assert len(dump.execute(PAYLOADS).fetchall()) == 60
+    dump.commit()
     sweep_until(lambda: disk.measure().reusable_toast_bytes > 2.5 * MIB, service.reclaim)
     size_bytes = table().size_bytes
     batches += append(key, 20)
