@@ -31,7 +31,7 @@ class Message(BaseMessage, frozen=True):
         message_id: The segment and offset of the message.
         published_at_ms: The publish time, as Unix time in milliseconds.
         event_time_ms: The event time set by the producer, as Unix time in milliseconds; 0 if unset.
-        properties: The properties set by the producer.
+        properties: The properties set by the producer, as a read-only dict.
         generation: The assignment generation. The message can be acknowledged only while it is current.
         bucket: The entry bucket, on a key-shared subscription.
     """

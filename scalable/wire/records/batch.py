@@ -7,13 +7,13 @@ is compressed and checksummed separately and can be decoded on its own.
 
 import struct
 from bisect import bisect_right
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache
-from io import BytesIO
-from itertools import accumulate, chain
-from operator import itemgetter, lt
-from typing import Any, Protocol, Self, TypeVar
+from io import BytesIO, StringIO
+from itertools import accumulate, repeat
+from operator import is_, itemgetter, lt
+from typing import Any, NoReturn, Protocol, Self, TypeVar
 
 import msgspec
 import zstandard
@@ -59,7 +59,7 @@ __all__ = [
     "decode_keys",
     "encode_batch",
     "encode_pairs",
-    "publish_order",
+    "in_publish_order",
 ]
 
 MAX_TEXT_BYTES = 65_535
@@ -79,6 +79,24 @@ NULL_LENGTH = 0xFFFFFFFF
 """The value length that marks a null value."""
 _FIXED_BYTES = 2 + 8 + 4
 """The per-record size of the mandatory columns: position, event time and value length."""
+_MISSING = object()
+
+
+class Properties(dict[str, str]):
+    """The properties of a decoded record. They are read-only, so that records without any can share one."""
+
+    __slots__ = ()
+
+    def _refuse(self, *_: Any, **__: Any) -> NoReturn:
+        raise TypeError("The properties of a message are read-only. Change a copy: dict(message.properties).")
+
+    __setitem__ = __delitem__ = __ior__ = clear = pop = popitem = setdefault = update = _refuse
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return Properties, (dict(self),)
+
+
+_NO_PROPERTIES = Properties()
 
 
 class Record(msgspec.Struct, frozen=True):
@@ -256,30 +274,30 @@ def decode_columns(header: BatchHeader, data: bytes | memoryview) -> Columns:
     blocks = decode_blocks(header, data)
     if len(blocks) == 1:
         return blocks[0]
-    in_order = publish_order(blocks)
-    fields = zip(*map(msgspec.structs.astuple, blocks), strict=True)
-    _, *others = (list(chain.from_iterable(parts)) for parts in fields)
-    return Columns(range(header.count), *map(in_order, others))
+    _, *fields = zip(*map(msgspec.structs.astuple, blocks), strict=True)
+    return Columns(range(header.count), *(in_publish_order(blocks, parts) for parts in fields))
 
 
 def decode_blocks(header: BatchHeader, data: bytes | memoryview) -> list[Columns]:
     """Decode the fields of each sub-block, or raise BatchInvalid."""
-    blocks, start = [], header.size
+    blocks, start, batch = [], header.size, bytes(data)
     for entry in header.buckets:
-        blocks.append(_decode_columns(header, entry, bytes(data[start : start + entry.stored_bytes])))
+        blocks.append(_decode_columns(header, entry, batch, start, start + entry.stored_bytes))
         start += entry.stored_bytes
     return blocks
 
 
-def publish_order(blocks: Sequence[Columns]) -> Callable[[Sequence[Any]], Sequence[Any]]:
-    """Return a function that puts the concatenated records of two or more sub-blocks in publish order.
-
-    Raises BatchInvalid if two records have the same position.
-    """
-    positions = list(chain.from_iterable(block.positions for block in blocks))
-    if len(set(positions)) != len(positions):
+def in_publish_order(blocks: Sequence[Columns], parts: Iterable[Iterable[Item]]) -> list[Item]:
+    """Merge one item per record of each sub-block. Raises BatchInvalid if two have the same position."""
+    if len(blocks) == 1:
+        return list(*parts)
+    merged: list[Any] = [_MISSING] * sum([len(block.positions) for block in blocks])
+    for block, items in zip(blocks, parts, strict=True):
+        for position, item in zip(block.positions, items, strict=True):
+            merged[position] = item
+    if any(map(is_, merged, repeat(_MISSING))):
         raise BatchInvalid(problem="two records have the same position")
-    return itemgetter(*sorted(range(len(positions)), key=positions.__getitem__))
+    return merged
 
 
 def find_oversized_text(texts: Iterable[tuple[str | None, Mapping[str, str]]]) -> str | None:
@@ -458,7 +476,7 @@ def decompress(stored: bytes, entry: BucketEntry, codec: Codec) -> bytes:
 
 def decode_block(header: BatchHeader, index: int, stored: bytes) -> tuple[tuple[int, ...], list[Record]]:
     """Decode a stored sub-block into its batch positions and records, or raise BatchInvalid."""
-    columns = _decode_columns(header, header.buckets[index], stored)
+    columns = _decode_columns(header, header.buckets[index], stored, 0, len(stored))
     return tuple(columns.positions), _to_records(columns, header)
 
 
@@ -469,10 +487,13 @@ def _to_records(columns: Columns, header: BatchHeader) -> list[Record]:
     )
 
 
-def _decode_columns(header: BatchHeader, entry: BucketEntry, stored: bytes) -> Columns:
-    check_block(entry, stored)
+def _decode_columns(header: BatchHeader, entry: BucketEntry, data: bytes, start: int, end: int) -> Columns:
+    """Decode the sub-block in `data[start:end]`. An uncompressed one is read in place."""
+    check_block(entry, memoryview(data)[start:end])
+    if header.codec is not Codec.NONE or end - start != entry.uncompressed_bytes:
+        data, start, end = decompress(data[start:end], entry, header.codec), 0, entry.uncompressed_bytes
     try:
-        return _unpack_block(decompress(stored, entry, header.codec), header, entry.count)
+        return _unpack_block(data[start], ColumnReader(data, offset=start + 1, end=end), header, entry.count)
     except (struct.error, UnicodeDecodeError, IndexError) as error:
         raise BatchInvalid(problem=f"a sub-block cannot be decoded: {error}") from error
 
@@ -495,12 +516,10 @@ def decode_keys(header: BatchHeader, index: int, data: bytes | memoryview) -> li
         raise BatchInvalid(problem=f"a sub-block cannot be decoded: {error}") from error
 
 
-def _unpack_block(plain: bytes, header: BatchHeader, count: int) -> Columns:
-    flags = plain[0]
+def _unpack_block(flags: int, columns: "ColumnReader", header: BatchHeader, count: int) -> Columns:
     if flags & ~HAS_PROPERTIES:
         raise BatchInvalid(problem=f"a sub-block has unknown flags {flags:#04x}")
     u16, u32, i64 = column_formats(count)
-    columns = ColumnReader(plain)
     positions = columns.numbers(u16)
     event_times = columns.numbers(i64)
     value_lengths = columns.numbers(u32)
@@ -510,7 +529,7 @@ def _unpack_block(plain: bytes, header: BatchHeader, count: int) -> Columns:
     keys: Sequence[str | None] = (None,) * count if key_lengths is None else columns.texts(key_lengths)
     values = columns.nullable_slices(value_lengths)
     if property_lengths is None:
-        properties: list[dict[str, str]] = [{} for _ in positions]
+        properties = [_NO_PROPERTIES] * count
     else:
         properties = list(map(_unpack_properties, columns.slices(property_lengths)))
     columns.check_end()
@@ -523,7 +542,7 @@ def _check_order(positions: tuple[int, ...], header: BatchHeader) -> None:
         raise BatchInvalid(problem="the record positions in a sub-block are out of order or out of range")
 
 
-def _unpack_properties(packed: bytes) -> dict[str, str]:
+def _unpack_properties(packed: bytes) -> Properties:
     texts, offset = [], 0
     while offset < len(packed):
         (length,) = struct.unpack_from(">H", packed, offset)
@@ -534,15 +553,16 @@ def _unpack_properties(packed: bytes) -> dict[str, str]:
         offset += 2 + length
     if len(texts) % 2:
         raise BatchInvalid(problem="a property has no value")
-    return dict(zip(texts[::2], texts[1::2], strict=True))
+    return Properties(zip(texts[::2], texts[1::2], strict=True))
 
 
 class ColumnReader:
     """A sequential, bounds-checked reader for the columns of a sub-block."""
 
-    def __init__(self, plain: bytes, *, offset: int = 1) -> None:
+    def __init__(self, plain: bytes, *, offset: int = 1, end: int | None = None) -> None:
         self._plain = plain
         self._offset = offset
+        self._end = len(plain) if end is None else end
 
     def skip(self, column: struct.Struct) -> Self:
         return self.skip_bytes(column.size)
@@ -560,7 +580,7 @@ class ColumnReader:
         stream = BytesIO(self._plain)  # Its `read` cuts the slices without running Python code for each.
         stream.seek(self._offset)
         self._offset += sum(lengths)
-        if self._offset > len(self._plain):
+        if self._offset > self._end:
             raise BatchInvalid(problem="a sub-block is shorter than its declared lengths")
         return list(map(stream.read, lengths))
 
@@ -571,14 +591,17 @@ class ColumnReader:
         return bounds
 
     def nullable_slices(self, lengths: Sequence[int]) -> Sequence[bytes | None]:
-        if NULL_LENGTH not in lengths:
+        if sum(lengths) < NULL_LENGTH:  # Faster than searching.
             return self.slices(lengths)
         present = iter(self.slices([length for length in lengths if length != NULL_LENGTH]))
         return [None if length == NULL_LENGTH else next(present) for length in lengths]
 
     def texts(self, lengths: Sequence[int]) -> list[str]:
-        return list(map(bytes.decode, self.slices(lengths)))
+        (joined,) = self.slices([sum(lengths)])
+        if joined.isascii():  # Each byte is a character, so one call can decode them all.
+            return list(map(StringIO(joined.decode(), newline="").read, lengths))
+        return list(map(bytes.decode, map(BytesIO(joined).read, lengths)))
 
     def check_end(self) -> None:
-        if self._offset != len(self._plain):
+        if self._offset != self._end:
             raise BatchInvalid(problem="a sub-block is longer than its declared lengths")

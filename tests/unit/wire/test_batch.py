@@ -1,5 +1,8 @@
 """Encoding, decoding and validation of record batches."""
 
+import copy
+import json
+import pickle
 import struct
 
 import pytest
@@ -236,3 +239,25 @@ def test_documented_example_matches_encoder() -> None:
     written = encode_batch(records, published_at_ms=1_700_000_000_123, bucket_starts=[0x4000, 0x8000])
     assert written == example
     assert decode_batch(example) == records
+
+
+@pytest.mark.parametrize("keys", [["a\r\nb", "\r", "\n", "", "\0"], ["a", "é", "", "日本"]])
+def test_keys_keep_their_characters(keys: list[str]) -> None:
+    batch = encode_batch([Record(key, b"") for key in keys], published_at_ms=1)
+    assert [record.key for record in decode_batch(batch)] == keys
+
+
+@pytest.mark.parametrize("sent", [{}, {"a": "b"}])
+def test_decoded_properties_are_read_only_but_can_be_copied(sent: dict[str, str]) -> None:
+    (record,) = decode_batch(encode_batch([Record("key", b"", properties=sent)], published_at_ms=1))
+    properties = record.properties
+    assert isinstance(properties, dict)
+    with pytest.raises(TypeError, match="read-only"):
+        properties["c"] = "d"
+    with pytest.raises(TypeError, match="read-only"):
+        properties.update(c="d")
+    assert pickle.loads(pickle.dumps(properties)) == copy.deepcopy(properties) == sent
+    assert json.loads(json.dumps(properties)) == sent
+    changed = properties.copy()
+    changed["c"] = "d"
+    assert properties | {"c": "d"} == changed != properties

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections import OrderedDict, deque
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from itertools import chain, islice, repeat
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from itertools import chain, islice, repeat, starmap
 from operator import add
 from sys import maxsize
 from typing import Protocol, cast
@@ -17,7 +17,14 @@ from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import BucketKey
 from scalable.wire.frames import Ack, Acked, AssignedSegment, Assignment, Delivery
 from scalable.wire.frames.consume import MAX_ACK_RANGES
-from scalable.wire.records.batch import BatchHeader, Record, decode_blocks, decode_header, publish_order
+from scalable.wire.records.batch import (
+    BatchHeader,
+    Columns,
+    Record,
+    decode_blocks,
+    decode_header,
+    in_publish_order,
+)
 from scalable.wire.records.slices import decode_slice
 
 Range = tuple[int, int]
@@ -133,8 +140,7 @@ class OwnedSegment:
 
     def pop_messages(self, limit: int) -> list[Message]:
         """Remove and return up to `limit` messages. The buffer must not be empty."""
-        pop = self.buffer.popleft
-        messages = [pop() for _ in range(min(limit, len(self.buffer)))]
+        messages = list(starmap(self.buffer.popleft, repeat((), min(limit, len(self.buffer)))))
         self._on_consumed(messages[-1], len(messages))
         return messages
 
@@ -262,13 +268,12 @@ class OwnedSegment:
         self.sent = self.durable
 
 
-def _decode_messages(delivery: Delivery, topic: TopicName, header: BatchHeader) -> Sequence[Message]:
+def _decode_messages(delivery: Delivery, topic: TopicName, header: BatchHeader) -> list[Message]:
     """Decode a whole batch. `map` builds the messages without running Python code for each."""
-    blocks, base_offset = decode_blocks(header, delivery.batch), delivery.base_offset
-    messages: list[Message] = []
-    for columns in blocks:
-        offsets = map(add, repeat(base_offset), columns.positions)
-        messages += map(
+
+    def build(columns: Columns) -> Iterator[Message]:
+        offsets = map(add, repeat(delivery.base_offset), columns.positions)
+        return map(
             Message,
             repeat(topic),
             columns.keys,
@@ -279,7 +284,9 @@ def _decode_messages(delivery: Delivery, topic: TopicName, header: BatchHeader) 
             columns.properties,
             repeat(delivery.generation),
         )
-    return messages if len(blocks) == 1 else publish_order(blocks)(messages)
+
+    blocks = decode_blocks(header, delivery.batch)
+    return in_publish_order(blocks, map(build, blocks))
 
 
 def _build_message(
