@@ -17,6 +17,7 @@ from urllib.parse import quote, urlsplit, urlunsplit
 from msgspec.structs import replace
 from websockets.asyncio.client import ClientConnection, connect
 from websockets.exceptions import ConnectionClosed, InvalidStatus, WebSocketException
+from websockets.protocol import State
 from websockets.typing import Subprotocol
 
 from scalable.client._utils import time_limit
@@ -70,6 +71,7 @@ KEEP_ALIVE_SECONDS = 20.0
 SILENT_CHECKS = 4
 """A socket is checked twice per ping interval, and aborted after this many checks without data."""
 MAX_RETRY_AFTER_SECONDS = 60.0
+SPARE_SECONDS = 1.0
 MAX_RECEIVED_BYTES = 64 * 1024 * 1024
 CLOSE_UNAUTHENTICATED = 4401
 CLOSE_TOPIC_DELETED = 4410
@@ -402,15 +404,16 @@ async def open_connection(
     *suffix: str,
     hello: Hello,
     history: ObservedHistory | None = None,
+    socket: ClientConnection | None = None,
 ) -> Connection:
-    """Connect to the current node and perform the handshake.
+    """Connect to the current node, unless a `socket` to it is given, and perform the handshake.
 
     If the node fails, now or later, `address` switches to the next node. Raises DatabaseRolledBack if the
     database has lost anything in `history`.
     """
     url = address.url
     try:
-        socket = await _connect(address, address.socket_url(kind, resource, *suffix))
+        socket = socket or await _connect(address, address.socket_url(kind, resource, *suffix))
         connection = Connection(socket, resource, on_lost=partial(address.mark_failed, url), history=history)
         detach_in_children(connection, socket.transport)
         try:
@@ -455,6 +458,47 @@ async def _connect(address: ServiceAddress, url: str) -> ClientConnection:
         )
     except InvalidStatus as rejection:
         raise _handshake_error(rejection) from rejection
+
+
+class SpareSocket:
+    """A socket that is opened before the client can send its `hello`, to save time afterwards."""
+
+    def __init__(self) -> None:
+        self._opening: dict[str, asyncio.Task[ClientConnection | None]] = {}
+
+    async def hold(self, address: ServiceAddress, kind: str, resource: TopicName, *suffix: str) -> None:
+        """Open a socket to the current node, and close it unless it is taken soon. Never returns."""
+        url = address.url
+        self._opening[url] = asyncio.create_task(self._open(address, kind, resource, *suffix))
+        try:
+            await asyncio.sleep(SPARE_SECONDS)
+        finally:
+            if opening := self._opening.pop(url, None):
+                if opening.cancel():
+                    await asyncio.wait([opening])
+                if not opening.cancelled() and (socket := opening.result()):
+                    await socket.close()
+        await asyncio.Event().wait()
+
+    async def take(self, address: ServiceAddress) -> ClientConnection | None:
+        """Return the socket for `open_connection`, if it leads to the address's current node."""
+        url, opening = address.url, self._opening.pop(address.url, None)
+        socket = None if opening is None else await opening
+        if socket is not None and (socket.state is not State.OPEN or address.url != url):
+            socket.transport.abort()
+            return None
+        return socket
+
+    async def _open(
+        self, address: ServiceAddress, kind: str, resource: TopicName, *suffix: str
+    ) -> ClientConnection | None:
+        try:
+            socket = await _connect(address, address.socket_url(kind, resource, *suffix))
+        except Exception as error:  # If the error persists, the regular attempt reports it.
+            logger.debug("Cannot open a spare socket: %r", error)
+            return None
+        detach_in_children(self, socket.transport)
+        return socket
 
 
 def _handshake_error(rejection: InvalidStatus) -> Exception:

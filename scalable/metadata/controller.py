@@ -70,7 +70,8 @@ def node_exists(node_id: uuid.UUID) -> bool:
 
 
 def is_node_alive(node_id: uuid.UUID, *, timeout_seconds: float) -> bool:
-    return Node.objects.filter(pk=node_id, heartbeat_at__gte=heartbeat_cutoff(timeout_seconds)).exists()
+    statement = f"SELECT 1 FROM scalable_node AS node WHERE id = %(node_id)s AND {_IS_ALIVE}"
+    return bool(prepared.execute(statement, {"node_id": node_id, "node_timeout_seconds": timeout_seconds}))
 
 
 def live_urls(*, timeout_seconds: float) -> frozenset[str]:
@@ -110,6 +111,18 @@ SELECT lease.term, lease.node_id, node.url, coalesce({_IS_ALIVE}, false)
   FROM scalable_controllerlease AS lease LEFT JOIN scalable_node AS node ON node.id = lease.node_id
  WHERE lease.topic_id = %(incarnation)s
 """
+# ON CONFLICT locks the existing row even if the condition rules out the update.
+_LOCK_LEASE = """
+INSERT INTO scalable_controllerlease AS lease (topic_id, term) VALUES (%s, 0)
+ON CONFLICT (topic_id) DO UPDATE SET term = lease.term WHERE false
+"""
+_TAKE_LEASE = """
+UPDATE scalable_controllerlease SET node_id = %s, term = %s, acquired_at = clock_timestamp()
+ WHERE topic_id = %s
+"""
+_REQUIRE_LEASE = """
+SELECT 1 FROM scalable_controllerlease WHERE topic_id = %s AND node_id = %s AND term = %s FOR NO KEY UPDATE
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,22 +155,18 @@ def read_lease(incarnation: int, *, timeout_seconds: float) -> ControllerLeaseRe
 
 def lock_lease(incarnation: int, *, timeout_seconds: float) -> ControllerLeaseRecord:
     """Lock and return a topic's lease, creating it if needed. The caller must hold the topic lock."""
-    ControllerLease.objects.bulk_create([ControllerLease(topic_id=incarnation)], ignore_conflicts=True)
-    ControllerLease.objects.select_for_update(no_key=True).get(topic_id=incarnation)
+    prepared.execute(_LOCK_LEASE, [incarnation])
     return read_lease(incarnation, timeout_seconds=timeout_seconds)
 
 
 def take_lease(incarnation: int, *, node_id: uuid.UUID, term: int) -> None:
     """Make a node the leader for a new term. The caller must hold the lock on the lease."""
-    ControllerLease.objects.filter(topic_id=incarnation).update(
-        node_id=node_id, term=term, acquired_at=ClockTimestamp()
-    )
+    prepared.execute(_TAKE_LEASE, [node_id, term, incarnation])
 
 
 def require_lease(incarnation: int, *, node_id: uuid.UUID, term: int, topic: str) -> None:
     """Lock the lease if the node still holds it in this term, or raise TermSuperseded."""
-    rows = ControllerLease.objects.select_for_update(no_key=True)
-    if not rows.filter(topic_id=incarnation, node_id=node_id, term=term).exists():
+    if not prepared.execute(_REQUIRE_LEASE, [incarnation, node_id, term]):
         current = ControllerLease.objects.filter(topic_id=incarnation).values_list("term", flat=True).first()
         raise TermSuperseded(topic=topic, term=term, current_term=current or 0)
 

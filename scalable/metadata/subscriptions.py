@@ -5,6 +5,7 @@ from collections import defaultdict
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
+from operator import itemgetter
 from typing import Any, NamedTuple
 
 from django.db import connection
@@ -54,6 +55,27 @@ SELECT {", ".join(_KEY_COLUMNS + _OWNER_COLUMNS)} FROM scalable_assignment
 _CONSUMERS = """
 SELECT subscription_id, name FROM scalable_consumerregistration WHERE subscription_id = ANY(%s::bigint[])
 """
+_SESSION_IDS = """
+SELECT name, session_id FROM scalable_consumerregistration
+ WHERE subscription_id = %s AND name = ANY(%s::text[])
+"""
+_WRITE_CONSUMERS = """
+INSERT INTO scalable_consumerregistration (subscription_id, name, session_id, created_at)
+SELECT %s, *, clock_timestamp() FROM unnest(%s::text[], %s::text[])
+ON CONFLICT (subscription_id, name) DO UPDATE SET session_id = excluded.session_id
+"""
+_OWNERSHIP = f"""
+SELECT {", ".join(_OWNER_COLUMNS)} FROM scalable_assignment
+ WHERE subscription_id = %s AND segment_id = %s AND bucket = %s
+"""
+_ASSIGNMENT_VERSION = """
+SELECT coalesce(lease.term, 0), lease.node_id, subscription.assignment_generation, topic.epoch
+  FROM scalable_subscription AS subscription
+  JOIN scalable_topic AS topic ON topic.id = subscription.topic_id
+  LEFT JOIN scalable_controllerlease AS lease ON lease.topic_id = topic.id
+ WHERE subscription.id = %s
+"""
+_MARK_ACTIVE = "UPDATE scalable_subscription SET idle_since = NULL WHERE id = %s AND idle_since IS NOT NULL"
 _INCREMENT_GENERATIONS = """
 UPDATE scalable_subscription SET assignment_generation = assignment_generation + 1
  WHERE id = ANY(%s::bigint[])
@@ -260,30 +282,20 @@ def consumer_records(subscription_id: int) -> list[ConsumerRecord]:
 
 def registrations(incarnation: int) -> list[tuple[int, str]]:
     """Return (subscription id, consumer name) for every consumer of a topic."""
-    rows = ConsumerRegistration.objects.filter(subscription__topic_id=incarnation)
-    return list(rows.order_by("subscription_id", "name").values_list("subscription_id", "name"))
+    rows = prepared.execute(_REGISTRATIONS, {"incarnation": incarnation})
+    return sorted(((key, name) for key, name, _ in rows), key=itemgetter(0))
 
 
 def session_ids(subscription_id: int, names: Collection[str]) -> dict[str, str]:
     """Return the session id of each of these consumers that is registered."""
-    rows = ConsumerRegistration.objects.filter(subscription_id=subscription_id, name__in=names)
-    return dict(rows.values_list("name", "session_id"))
+    return dict(prepared.execute(_SESSION_IDS, [subscription_id, list(names)]))
 
 
 def write_consumers(subscription_id: int, sessions: Mapping[str, str]) -> None:
     """Register consumers, given their session ids by name. The caller must hold the subscription lock."""
     mark_active(subscription_id)
-    ConsumerRegistration.objects.bulk_create(
-        (
-            ConsumerRegistration(
-                subscription_id=subscription_id, name=name, session_id=session_id, created_at=ClockTimestamp()
-            )
-            for name, session_id in sorted(sessions.items())
-        ),
-        update_conflicts=True,
-        unique_fields=["subscription", "name"],
-        update_fields=["session_id"],
-    )
+    names = sorted(sessions)
+    prepared.execute(_WRITE_CONSUMERS, [subscription_id, names, [sessions[name] for name in names]])
 
 
 def remove_consumers(subscription_id: int, names: Collection[str]) -> bool:
@@ -315,11 +327,8 @@ def ownerships_by_subscription(subscription_ids: Collection[int]) -> dict[int, O
 
 def ownership(subscription_id: int, key: BucketKey) -> Ownership | None:
     """Return the ownership of a segment or entry bucket, or None if it was never assigned."""
-    rows = Assignment.objects.filter(
-        subscription_id=subscription_id, segment_id=key.segment_id, bucket=key.bucket
-    )
-    row = rows.values_list(*_OWNER_COLUMNS).first()
-    return None if row is None else _ownership(*row)
+    rows = prepared.execute(_OWNERSHIP, [subscription_id, *key])
+    return _ownership(*rows[0]) if rows else None
 
 
 def write_ownerships(
@@ -360,14 +369,9 @@ def with_undrained_segments(*, above: int, limit: int) -> list[int]:
 
 def assignment_version(subscription_id: int) -> AssignmentVersion:
     """Return the current version of a subscription's assignments, or raise SubscriptionNotFound."""
-    rows = Subscription.objects.filter(pk=subscription_id).values_list(
-        "topic__lease__term", "topic__lease__node_id", "assignment_generation", "topic__epoch"
-    )
-    row = rows.first()
-    if row is None:
-        raise SubscriptionNotFound(subscription=f"#{subscription_id}")
-    term, node_id, generation, epoch = row
-    return AssignmentVersion(term or 0, node_id, generation, epoch)
+    for row in prepared.execute(_ASSIGNMENT_VERSION, [subscription_id]):
+        return AssignmentVersion(*row)
+    raise SubscriptionNotFound(subscription=f"#{subscription_id}")
 
 
 def _select(condition: str, *values: object) -> list[SubscriptionRecord]:
@@ -405,7 +409,7 @@ def _row(subscription_id: int, key: BucketKey, owned: Ownership, drained: bool) 
 
 
 def mark_active(subscription_id: int) -> None:
-    Subscription.objects.filter(pk=subscription_id, idle_since__isnull=False).update(idle_since=None)
+    prepared.execute(_MARK_ACTIVE, [subscription_id])
 
 
 def mark_idle(subscription_id: int) -> None:
@@ -496,9 +500,7 @@ class AssignmentSnapshot:
 
 def read_assignment(subscription_id: int) -> AssignmentSnapshot:
     """Return a consistent snapshot of the assignments, or raise SubscriptionNotFound."""
-    with connection.cursor() as cursor:
-        cursor.execute(_ASSIGNED, [subscription_id])
-        rows: list[tuple[Any, ...]] = cursor.fetchall()
+    rows = prepared.execute(_ASSIGNED, [subscription_id])
     if not rows:
         raise SubscriptionNotFound(subscription=f"#{subscription_id}")
     term, node_id, incarnation, epoch, name, kind, key_shared, generation, restored = rows[0][:9]
@@ -519,8 +521,7 @@ def read_assignment(subscription_id: int) -> AssignmentSnapshot:
 
 def registered_assignment(subscription_id: int) -> frozenset[str]:
     """Return the names of registered consumers, including those in their grace period."""
-    rows = ConsumerRegistration.objects.filter(subscription_id=subscription_id)
-    return frozenset(rows.values_list("name", flat=True))
+    return frozenset(name for _, name in prepared.execute(_CONSUMERS, [[subscription_id]]))
 
 
 def _unit(row: tuple[Any, ...]) -> AssignedUnit:

@@ -38,6 +38,7 @@ _LOCK_NAMESPACE = "SELECT id, deleting FROM scalable_namespace WHERE tenant = %s
 _TOPICS = "scalable_topic AS topic JOIN scalable_namespace AS namespace ON namespace.id = topic.namespace_id"
 _HAS_NAME = "namespace.tenant = %s AND namespace.name = %s AND topic.name = %s"
 _FIND = f"SELECT topic.id FROM {_TOPICS} WHERE {_HAS_NAME}"
+_NAME = f"SELECT namespace.tenant, namespace.name, topic.name FROM {_TOPICS} WHERE topic.id = %s"
 _NAME_USES = f"""
 SELECT EXISTS ({_FIND}), (SELECT source FROM scalable_topicmigration WHERE topic = %s AND ended_at IS NULL)
 """
@@ -114,8 +115,8 @@ def read_incarnation(incarnation: int) -> TopicRecord:
 
 
 def find_name(incarnation: int) -> TopicName | None:
-    topic = TopicRow.objects.select_related("namespace").filter(pk=incarnation).first()
-    return None if topic is None else _name(topic)
+    rows = prepared.execute(_NAME, [incarnation])
+    return TopicName(*rows[0]) if rows else None
 
 
 def has_allocated(incarnation: int, segment_id: int) -> bool:
@@ -354,10 +355,6 @@ def _lock(name: TopicName, strength: str) -> TopicRecord:
         raise TopicNotFound(topic=str(name))
     # Use a second query. The snapshot of the first one predates any wait for the lock.
     return read_incarnation(rows[0][0])
-
-
-def _name(topic: TopicRow) -> TopicName:
-    return TopicName(topic.namespace.tenant, topic.namespace.name, topic.name)
 
 
 def _to_record(row: prepared.Row) -> TopicRecord:

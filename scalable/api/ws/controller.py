@@ -313,11 +313,18 @@ class ControllerSocket(TopicSocket):
         keys = subscription_key(subscription.subscription_id), topic_key(led.leader.incarnation)
         with notifier.watch(*keys) as watch:
             while node.leader.holds(led, self._key, self):
-                version = await node.coalesced.version(led.leader, subscription.subscription_id)
                 node_urls = await node.coalesced.live_node_urls() | {node.url}
-                if (version.generation, version.epoch, node_urls) != self._last_version:
+                if await self._is_outdated(led, subscription, node_urls):
                     await self._push_assignment(led, subscription, node_urls)
                 await watch.wait(settings.SCALABLE_WATCH_RESYNC_SECONDS)
+
+    async def _is_outdated(
+        self, led: LedTopic, subscription: SubscriptionRecord, node_urls: frozenset[str]
+    ) -> bool:
+        if self._last_version is None:
+            return True
+        version = await node.coalesced.version(led.leader, subscription.subscription_id)
+        return (version.generation, version.epoch, node_urls) != self._last_version
 
     async def _push_assignment(
         self, led: LedTopic, subscription: SubscriptionRecord, node_urls: frozenset[str]

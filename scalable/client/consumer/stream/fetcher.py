@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterator
+from contextlib import suppress
 from functools import partial
 from time import monotonic
 
@@ -14,6 +15,7 @@ from scalable.client.connection import (
     Connection,
     ConnectionLost,
     ServiceAddress,
+    SpareSocket,
     error_from_frame,
     logger,
     open_connection,
@@ -22,7 +24,13 @@ from scalable.client.connection import (
 )
 from scalable.client.consumer.base import Membership, Prefetch, ReceiveWindow
 from scalable.client.consumer.stream.receive_queue import OwnedSegment, StreamReceiveQueue
-from scalable.domain.errors import GenerationSuperseded, SegmentNotOwned, SessionSuperseded, StoredBatchLost
+from scalable.domain.errors import (
+    GenerationSuperseded,
+    HelloMissing,
+    SegmentNotOwned,
+    SessionSuperseded,
+    StoredBatchLost,
+)
 from scalable.domain.subscriptions.assignment import BucketKey
 from scalable.wire.frames import (
     Ack,
@@ -113,7 +121,9 @@ class StreamFetcher:
         on_change: Callable[[], None],
         on_urgent: Callable[[], None] = lambda: None,
         count_sockets: Callable[[], int] = lambda: 1,
+        spare: SpareSocket | None = None,
     ) -> None:
+        self._spare = spare or SpareSocket()
         self._route, self._membership = route, membership
         self._count_sockets = count_sockets
         self._url = route.url
@@ -184,9 +194,13 @@ class StreamFetcher:
     async def _open(self, window_bytes: int, address: ServiceAddress) -> Connection:
         member = self._membership
         hello = member.hello(window_bytes=window_bytes)
-        return await open_connection(
-            address, "consume", member.topic, member.subscription, hello=hello, history=member.history
-        )
+        path = "consume", member.topic, member.subscription
+        if socket := await self._spare.take(address):
+            with suppress(HelloMissing):  # The node has stopped waiting.
+                return await open_connection(
+                    address, *path, hello=hello, history=member.history, socket=socket
+                )
+        return await open_connection(address, *path, hello=hello, history=member.history)
 
     async def _session(self) -> None:
         self._window = ReceiveWindow(self._prefetch, self._receive_queue.buffered_bytes, self._count_sockets)

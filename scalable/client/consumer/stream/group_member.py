@@ -13,6 +13,7 @@ from scalable.client.connection import (
     Connection,
     ConnectionLost,
     ServiceAddress,
+    SpareSocket,
     Urls,
     error_from_frame,
     logger,
@@ -84,6 +85,7 @@ class GroupMember(BaseConsumer[Message]):
         )
         self._holds = StreamHolds(self._receive_queue, self._hold_sender, self._notify)
         self._fetchers: dict[str, tuple[StreamFetcher, asyncio.Task[None]]] = {}
+        self._spare = SpareSocket()
         self._backoff = Backoff()
         self._task: asyncio.Task[None] | None = None
         self._closing = self._leave_sent = self._stalled = False
@@ -290,12 +292,15 @@ class GroupMember(BaseConsumer[Message]):
                 await race(self._receive_frames(connection), self._leave_after_flush(connection))
             else:
                 await connection.send(self._registration())
-                await race(
+                work = [
                     self._receive_frames(connection),
                     self._report(connection),
                     self._send_heartbeats(connection),
                     self._close_unused_fetchers(),
-                )
+                ]
+                if self._membership.incarnation is None:  # Connect for reading while the leader registers.
+                    work.append(self._spare.hold(address, "consume", self.topic, self.subscription))
+                await race(*work)
         except NotLeader as redirect:
             self._leader_url = redirect.url
             raise
@@ -382,6 +387,7 @@ class GroupMember(BaseConsumer[Message]):
             on_change=self._notify,
             count_sockets=lambda: len(self._fetchers) or 1,
             on_urgent=self._yielder.make_due,
+            spare=self._spare,
         )
         self._fetchers[url] = fetcher, asyncio.create_task(self._serve(fetcher), name=f"{self.name} at {url}")
 

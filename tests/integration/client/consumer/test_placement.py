@@ -11,6 +11,7 @@ from scalable.wire.records.header import MAGIC, VERSION
 from tests.support.client.proxy import TcpProxy
 from tests.support.client.streams import fill, member, read
 from tests.support.processes import LiveNode, ProcessFactory
+from tests.support.waiting import eventually
 
 TOPIC = "topic://public/default/spread"
 KEYS = 200
@@ -24,6 +25,12 @@ class DeliveryProxy(TcpProxy):
 
     def on_data(self, data: bytes, *, from_node: bool) -> None:
         self.delivered |= from_node and MAGIC + bytes([VERSION]) in data
+
+
+class CountingProxy(TcpProxy):
+    @property
+    def open_connections(self) -> int:
+        return (len(self._tasks) + 1) // 2
 
 
 class Traffic:
@@ -71,3 +78,15 @@ async def test_reads_follow_nodes_that_join_stop_and_die(processes: ProcessFacto
             consumer.acknowledge_all()
             await consumer.flush()
             assert admin.get_stats(TOPIC)["subscriptions"]["group"]["msgBacklog"] == 0
+
+
+async def test_join_leaves_no_spare_socket_at_a_node_that_serves_nothing(
+    live_node: LiveNode, topic: str
+) -> None:
+    await fill(live_node, topic, 0, 1, keys=1)
+    async with (
+        CountingProxy(live_node.url) as proxy,
+        AsyncStreamConsumer(proxy.url, topic, "s", live_node.admin_token) as consumer,
+    ):
+        await read(consumer, 1)
+        await eventually(lambda: proxy.open_connections == 1, "only the controller socket")
