@@ -12,7 +12,6 @@ from datetime import date
 import django
 from django.core.management import call_command
 
-from scalable.storage.postgres import disk
 from tools.bench import catalog
 from tools.bench.harness import Bench
 from tools.bench.results import Result, machine
@@ -38,8 +37,6 @@ def _run(name: str, quick: bool) -> Result:
         django.setup()
         logging.disable(logging.INFO)  # A line per request or split would bury the progress.
         call_command("migrate", verbosity=0)
-        if disk.is_monitored():
-            disk.install_extension()
         scenario = importlib.import_module(f"tools.bench.scenarios.{catalog.module_name(name)}")
         gc.freeze()  # The measured clients should not pay for scanning Django's objects.
         comparisons = list(scenario.run(bench))

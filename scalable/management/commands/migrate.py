@@ -11,6 +11,7 @@ from django.db.migrations.recorder import MigrationRecorder
 
 from scalable.metadata.engine.deadlines import limit_statements
 from scalable.metadata.schema import SchemaUnusable, check_schema, claim_schema, install_functions
+from scalable.storage.postgres import disk
 
 PRE_RELEASE_MIGRATION = ("scalable", "0001_initial")
 INCOMPATIBLE_DATABASE = """\
@@ -38,6 +39,8 @@ class Command(migrate.Command):
         super().handle(*args, **options)
         if is_read_only:
             return
+        if disk.is_monitored():
+            disk.install_extension()
         # The functions are written for the latest tables.
         loader = MigrationLoader(connection)
         is_latest = all(node in loader.applied_migrations for node in loader.graph.leaf_nodes("scalable"))

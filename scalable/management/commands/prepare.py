@@ -8,7 +8,6 @@ from typing import Any
 from django.contrib.auth import get_user_model
 from django.core.management import BaseCommand, CommandError, CommandParser, call_command
 
-from scalable.storage.postgres import disk
 from scalable.utils.files import write_private_file
 
 SUPERUSER = "admin"
@@ -63,8 +62,6 @@ class Command(BaseCommand):
             call_command("migrate", interactive=False, verbosity=1)
         except CommandError as error:
             sys.exit(str(error))
-        if disk.is_monitored():
-            disk.install_extension()
         write_tokens(directory)
         ensure_superuser(directory)
         if login_link:
