@@ -15,7 +15,7 @@ from time import monotonic
 
 import msgspec
 
-from scalable.client.connection import Backoff, ConnectionLost, ServiceAddress, logger
+from scalable.client.connection import Backoff, ConnectionLost, ServiceAddress, logger, race
 from scalable.client.history import ObservedHistory
 from scalable.client.producer.accumulator import HOME, NO_SPACE_CODES, MessageAccumulator, Pacer
 from scalable.client.producer.batches import TRANSIENT_ERROR_CODES, make_publish
@@ -41,6 +41,9 @@ from scalable.wire.transport import TLS_SETTINGS
 DRAIN_SECONDS = 5.0
 """How long a node that no longer serves any segment has to answer its batches. It may have died."""
 MAX_PROBE_INTERVAL_SECONDS = 30.0
+RESPONSE_CHECK_SECONDS = 1.0
+UNANSWERED_CHECKS = 8
+"""Another node is given up after this many checks without a response. Its lock timeout is shorter."""
 
 
 class Sender:
@@ -218,7 +221,7 @@ class Sender:
                 await session.open(msgspec.structs.replace(self._request, primary=False), self._tls_files)
                 self._sessions[url], probes.last_error = session, None
                 self._assign_segments()
-                await session.wait()
+                await race(session.wait(), session.require_responses())
             except Exception as error:  # If the error is not specific to this node, the home node reports it.
                 logger.info("%s cannot use %s and sends to %s: %r", self.label, url, self._address.url, error)
                 if session.has_stored:
@@ -247,7 +250,7 @@ class NodeSession(Channel):
         self._sender, self.node = sender, node
         self.pacer = Pacer()
         self.has_stored = False
-        self._permits = self._free_bytes = 0
+        self._permits = self._free_bytes = self._unanswered_checks = 0
         self._in_flight_bytes: dict[int, int] = {}
         self._has_more = False
         self._timer: asyncio.TimerHandle | None = None
@@ -255,6 +258,16 @@ class NodeSession(Channel):
     def on_opened(self, welcome: Welcome, opened: ProducerOpened) -> None:
         self._permits, self._free_bytes = opened.permits, opened.permit_bytes
         self._sender.on_opened(self.node, welcome, opened)
+
+    async def require_responses(self) -> None:
+        """Raise ConnectionLost once the node leaves batches unanswered, long before its socket times out.
+
+        Counting checks instead of seconds does not blame the node for a blocked event loop.
+        """
+        while self._unanswered_checks < UNANSWERED_CHECKS:
+            self._unanswered_checks += bool(self._in_flight_bytes)
+            await asyncio.sleep(RESPONSE_CHECK_SECONDS)
+        raise ConnectionLost(1006, "the node does not respond")
 
     def take_batches(self) -> list[Publish]:
         sender, accumulator = self._sender, self._sender.accumulator
@@ -322,6 +335,7 @@ class NodeSession(Channel):
         self._sender.on_layout(frame)
 
     def _after_response(self) -> None:
+        self._unanswered_checks = 0
         self.pacer.on_response(monotonic())
         if self._sender.accumulator.has_unsent:
             self._sender.wake()  # The response may have freed a segment that moves to another node.

@@ -5,7 +5,8 @@ import signal
 
 import pytest
 
-from scalable.client import Admin, AsyncProducer
+from scalable.client import Admin, AsyncProducer, connection
+from scalable.client.producer import sender
 from tests.support.client.proxy import TcpProxy
 from tests.support.client.topic_reader import stored_records, values_by_key
 from tests.support.processes import ProcessFactory
@@ -46,7 +47,10 @@ class Traffic:
 
 
 @pytest.mark.slow
-async def test_batches_follow_a_node_that_joins_fails_and_dies(processes: ProcessFactory) -> None:
+async def test_batches_follow_a_node_that_joins_fails_and_dies(
+    processes: ProcessFactory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(connection, "SILENT_CHECKS", 1_000)  # The producer must not depend on this check.
     home = processes.node(**SETTINGS)
     with Admin(home.url, home.admin_token) as admin:
         admin.create_topic(TOPIC, initial_segments=4)
@@ -67,6 +71,13 @@ async def test_batches_follow_a_node_that_joins_fails_and_dies(processes: Proces
             read_at = {int(key): each["nodeUrl"] for key, each in stats["layout"]["segments"].items()}
             assert {each.segmentId: each.nodeUrl for each in non_null(producer.topology).active} == read_at
             assert len(stats["connectedProducers"]) == 1
+
+            proxy.silence()  # Only for this client, so the node keeps its segments.
+            with monkeypatch.context() as patch:
+                patch.setattr(sender, "RESPONSE_CHECK_SECONDS", 0.05)
+                await traffic.submit()
+                await producer.flush()
+            await traffic.send_until_routed(proxy)
 
             proxy.pause_responses()  # The node stores the batches, but the receipts are lost.
             await traffic.submit()
