@@ -271,8 +271,8 @@ class SharedConnection:
                 for producer_id, receipts in groupby(frame.receipts, _producer_id):
                     if channel := self._find_live(producer_id):
                         _call(channel, channel.on_receipts, receipts)
-            elif isinstance(frame, ErrorFrame):  # If the error is fatal, the server closes the socket next.
-                logger.warning("Producers at %s: %s", connection.welcome.node, error_from_frame(frame))
+            elif isinstance(frame, ErrorFrame):  # The socket closes next, and each producer reacts to that.
+                logger.info("Producers at %s: %s", connection.welcome.node, error_from_frame(frame))
             else:
                 self._dispatch(frame, connection.welcome)
 

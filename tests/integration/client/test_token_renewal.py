@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import threading
 from pathlib import Path
 
@@ -13,7 +14,12 @@ from tests.support.processes import LiveNode
 
 @pytest.mark.slow
 def test_clients_keep_their_place_until_renewal_fails(
-    live_node: LiveNode, admin: Admin, topic: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    live_node: LiveNode,
+    admin: Admin,
+    topic: str,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
     admin.grant_on_topic(topic, "app", ["produce", "consume"])
     first, second = admin.mint_token("app"), admin.mint_token("app")
@@ -45,6 +51,8 @@ def test_clients_keep_their_place_until_renewal_fails(
         assert consumer.receive(60).value == b"during"
         assert rest.get_topic(topic)["name"] == topic
         producer.close()
+        warnings = [each.getMessage() for each in caplog.records if each.levelno >= logging.WARNING]
+        assert not [each for each in warnings if each.startswith("Producer")]
 
         monkeypatch.setattr(credentials, "RENEWAL_TIMEOUT_SECONDS", 0)
         admin.revoke_token(second["id"])
