@@ -73,7 +73,7 @@ def receive(consumer: Any, count: int) -> list[bytes]:
 
 
 def test_every_append_and_read_path(start_node: StartNode) -> None:
-    writer, reader = start_node(), start_node()
+    writer = start_node()
     token = writer.admin_token
     with Admin(writer.url, token) as admin:
         create_topic(admin, f"{TOPIC}-queue-DLQ")
@@ -105,6 +105,8 @@ def test_every_append_and_read_path(start_node: StartNode) -> None:
             producer.send("k", b"inline")
             assert admin.get_storage_policy(TOPIC)["postgresBytes"] > inline_bytes
 
+    # Started earlier, it could be given the producer before it has opened the Pulsar topic.
+    reader = start_node()
     expected = [b"socket", b"rest", b"idempotent", b"committed", b"redriven", b"inline"]
     consumers: dict[str, Any] = {"queue": QueueConsumer, "stream": StreamConsumer, "keys": KeySharedConsumer}
     for subscription, kind in consumers.items():
