@@ -8,15 +8,15 @@ from collections import defaultdict
 
 from django.conf import settings
 
-from scalable.api.core.producer_session import (
+from scalable.api.sessions.lifetime import MAX_CONCURRENT_CALLS, known_error
+from scalable.api.sessions.producer import (
     MAX_QUEUED_BYTES,
     Accepted,
     Invalid,
     ProducerSession,
-    known_error,
     validate_all,
 )
-from scalable.api.ws.core.consumer import MAX_CONCURRENT_CALLS, NORMAL, DataSocket
+from scalable.api.ws.core.consumer import NORMAL, DataSocket
 from scalable.api.ws.core.send_queue import HEADROOM_FRAMES, SendQueue
 from scalable.domain.access import Permission
 from scalable.domain.errors import (
@@ -29,7 +29,7 @@ from scalable.domain.errors import (
 from scalable.domain.names import TopicName
 from scalable.node.connections import RETRY_AFTER_SECONDS
 from scalable.node.runtime import node
-from scalable.node.watch.topics import TopicFeed, feeds, verify_timeline
+from scalable.node.watch.topics import TopicFeed, TopicUpdate, feeds, verify_timeline
 from scalable.services.topics.watch import find_incarnation
 from scalable.storage.types import AppendResult
 from scalable.wire.frames import (
@@ -131,7 +131,7 @@ class ProduceSocket(PublishSocket):
         self.send_receipts()
         if isinstance(error, TopicDeleted) and self._session is not None:
             self.push(TopicDeletedFrame(topic=str(self.topic), incarnation=self._session.incarnation))
-            self.end_with_error(error)
+            self.end(error)
         else:
             self.fail(error)
 
@@ -141,7 +141,7 @@ class ProduceSocket(PublishSocket):
 
     async def closed(self) -> None:
         if self._session is not None:
-            await self._session.close()
+            await self._session.release()
 
 
 class ProducersSocket(PublishSocket):
@@ -243,7 +243,7 @@ class SharedProducer:
             if self._feed is not None:
                 feeds.leave(self, self._feed)
             async with self._socket.call_slots:
-                await self._session.close()
+                await self._session.release()
             self._report(None)
 
     async def _open(self) -> None:
@@ -269,9 +269,7 @@ class SharedProducer:
             )
         )
         if request.primary:
-            self._feed = feeds.join_incarnation(
-                self, session.incarnation, session_id=str(request.producer_id)
-            )
+            self._feed = feeds.join_incarnation(self, session.incarnation)
 
     def publish(self, batches: list[Accepted | Invalid]) -> None:
         if self._ended.is_set():
@@ -311,9 +309,9 @@ class SharedProducer:
 
     # Watcher
 
-    def push(self, frame: str) -> None:
+    def topic_changed(self, update: TopicUpdate) -> None:
         if not self._ended.is_set():
-            self._socket.push(frame)
+            self._socket.push(update.text(str(self._request.producer_id)))
 
     def topic_deleted(self, incarnation: int) -> None:
         self.end_producer(TopicDeleted(topic=str(self._session.topic)))

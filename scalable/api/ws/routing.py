@@ -6,13 +6,16 @@ from django.conf import settings
 from django.urls import path, re_path
 
 from scalable.api.core.errors import no_such_path
-from scalable.api.ws.controller import ControllerSocket
 from scalable.api.ws.core.consumer import Socket
 from scalable.api.ws.core.handshake import deny
 from scalable.api.ws.produce import ProducersSocket, ProduceSocket
-from scalable.api.ws.queue.consumer import QueueSocket
-from scalable.api.ws.stream.consumer import ConsumeSocket
-from scalable.api.ws.transactions import HoldsSocket, TransactionSocket
+from scalable.api.ws.sessions import (
+    ConsumeSocket,
+    ControllerSocket,
+    HoldsSocket,
+    QueueSocket,
+    TransactionSocket,
+)
 from scalable.api.ws.watch import NamespaceWatchConsumer, TopicWatchConsumer
 
 ROOT = "ws/v2/scalable"

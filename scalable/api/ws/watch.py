@@ -16,7 +16,7 @@ from scalable.api.ws.core.send_queue import SendQueue
 from scalable.domain.errors import FrameInvalid, ReaderTooSlow, TooManyRequests, TopicDeleted
 from scalable.domain.names import NamespaceName
 from scalable.node.watch.namespaces import NamespaceFeed, NumberedFrame, filter_size_bytes, namespace_feeds
-from scalable.node.watch.topics import TopicFeed, feeds
+from scalable.node.watch.topics import TopicFeed, TopicUpdate, feeds
 from scalable.wire.frames import (
     Frame,
     Hello,
@@ -32,25 +32,28 @@ class TopicWatchConsumer(Socket):
     """Sends a snapshot of a topic, then a delta for each change."""
 
     _feed: TopicFeed | None = None
+    _session_id = ""
 
     def make_send_queue(self) -> SendQueue:
         return SendQueue(max_frames=settings.SCALABLE_WATCH_QUEUE_FRAMES)
 
     async def opened(self, hello: Hello) -> None:
         self.welcome()
-        self._feed = await feeds.join(
-            self, name=self.topic, detail=hello.detail == "full", session_id=hello.session_id
-        )
+        self._session_id = hello.session_id
+        self._feed = await feeds.join(self, name=self.topic, detail=hello.detail == "full")
 
     async def closed(self) -> None:
         if self._feed is not None:
             feeds.leave(self, self._feed)
 
+    def topic_changed(self, update: TopicUpdate) -> None:
+        self.push(update.text(self._session_id))
+
     def topic_deleted(self, incarnation: int) -> None:
         """Send `topic_deleted` and close."""
         error = TopicDeleted(topic=str(self.topic))
         self.push(TopicDeletedFrame(topic=str(self.topic), incarnation=incarnation))
-        self.end_with_error(error)
+        self.end(error)
 
 
 class NamespaceWatchConsumer(Socket):

@@ -51,6 +51,7 @@ class NumberedFrame:
     """A frame that is encoded once. Each socket inserts its own generation."""
 
     def __init__(self, frame: TopicsSnapshot | TopicsDiff) -> None:
+        self.frame = frame
         self._head, self._tail = encode(frame).split(_GENERATION_FIELD, 1)
 
     def text(self, generation: int) -> str:

@@ -6,6 +6,7 @@ It also polls, because the channel layer can lose messages.
 
 import asyncio
 import logging
+from functools import cached_property
 from typing import Protocol
 
 import msgspec
@@ -19,7 +20,7 @@ from scalable.node.runtime import node
 from scalable.services import timelines
 from scalable.services.topics import watch as watch_service
 from scalable.services.topics.watch import Topology
-from scalable.wire.frames import Delta, Snapshot, encode
+from scalable.wire.frames import encode
 from scalable.wire.frames.base import Observed
 
 logger = logging.getLogger(__name__)
@@ -27,29 +28,32 @@ logger = logging.getLogger(__name__)
 _SESSION_FIELD = '"session_id":""'
 
 
-class Watcher(Protocol):
-    """The socket interface that a topic feed needs."""
+class TopicUpdate:
+    """A topic's new `state`. Its frame is a snapshot, or the delta from `before`, and is encoded once."""
 
-    def push(self, frame: str) -> None:
-        """Send a frame without blocking."""
+    def __init__(self, state: Topology, before: Topology | None = None) -> None:
+        self.state, self._before = state, before
+
+    def text(self, session_id: str) -> str:
+        """Return one watcher's copy of the frame."""
+        head, tail = self._parts
+        return f'{head}"session_id":{msgspec.json.encode(session_id).decode()}{tail}'
+
+    @cached_property
+    def _parts(self) -> list[str]:
+        state, before = self.state, self._before
+        frame = watch_service.snapshot(state) if before is None else watch_service.delta(before, state)
+        return encode(frame).split(_SESSION_FIELD, 1)
+
+
+class Watcher(Protocol):
+    """What a topic feed needs of a client. Neither method may block."""
+
+    def topic_changed(self, update: TopicUpdate) -> None:
+        """Send the topic's first or next state."""
 
     def topic_deleted(self, incarnation: int) -> None:
-        """Send `topic_deleted` and close."""
-
-
-class SharedFrame:
-    """A frame that is encoded once. Each watcher's copy differs only in the session id."""
-
-    def __init__(self, frame: Snapshot | Delta) -> None:
-        self._head, self._tail = encode(frame).split(_SESSION_FIELD, 1)
-
-    def text(self, session_field: str) -> str:
-        return f"{self._head}{session_field}{self._tail}"
-
-
-def session_field(session_id: str) -> str:
-    """Encode the `session_id` member of a frame."""
-    return f'"session_id":{msgspec.json.encode(session_id).decode()}'
+        """Report the deletion and end the watch."""
 
 
 class TopicFeed:
@@ -58,23 +62,23 @@ class TopicFeed:
     def __init__(self, incarnation: int, *, detail: bool) -> None:
         self.incarnation = incarnation
         self.detail = detail
-        self._watchers: dict[Watcher, str] = {}
+        self._watchers: dict[Watcher, None] = {}
         self._state: Topology | None = None
-        self._snapshot: SharedFrame | None = None
+        self._snapshot: TopicUpdate | None = None
         self._task: asyncio.Task[None] | None = None
         self._ended = False
 
     def __len__(self) -> int:
         return len(self._watchers)
 
-    def join(self, watcher: Watcher, *, session_id: str) -> None:
+    def join(self, watcher: Watcher) -> None:
         """Add a watcher. It receives a snapshot as soon as the topic is loaded, then deltas."""
         if self._ended:
             watcher.topic_deleted(self.incarnation)
             return
-        field = self._watchers[watcher] = session_field(session_id)
-        if self._state is not None:
-            watcher.push(self._get_snapshot(self._state).text(field))
+        self._watchers[watcher] = None
+        if self._snapshot is not None:
+            watcher.topic_changed(self._snapshot)
         if self._task is None:
             self._task = asyncio.create_task(self._follow(), name=f"watch of topic {self.incarnation}")
 
@@ -110,17 +114,10 @@ class TopicFeed:
         before = self._state
         if before is not None and before.is_equivalent(state):
             return
-        self._state, self._snapshot = state, None
-        shared = (
-            self._get_snapshot(state) if before is None else SharedFrame(watch_service.delta(before, state))
-        )
-        for watcher, field in tuple(self._watchers.items()):
-            watcher.push(shared.text(field))
-
-    def _get_snapshot(self, state: Topology) -> SharedFrame:
-        if self._snapshot is None:
-            self._snapshot = SharedFrame(watch_service.snapshot(state))
-        return self._snapshot
+        self._state, self._snapshot = state, TopicUpdate(state)
+        update = self._snapshot if before is None else TopicUpdate(state, before)
+        for watcher in tuple(self._watchers):
+            watcher.topic_changed(update)
 
     def _end(self) -> None:
         self._ended = True
@@ -138,18 +135,16 @@ class TopicFeeds:
     def __len__(self) -> int:
         return len(self._feeds)
 
-    async def join(self, watcher: Watcher, *, name: TopicName, detail: bool, session_id: str) -> TopicFeed:
+    async def join(self, watcher: Watcher, *, name: TopicName, detail: bool = False) -> TopicFeed:
         """Add a watcher to the topic's feed. Raises TopicNotFound."""
         incarnation = await self._names.read(
             name, lambda: node.call(watch_service.find_incarnation, name=name)
         )
-        return self.join_incarnation(watcher, incarnation, detail=detail, session_id=session_id)
+        return self.join_incarnation(watcher, incarnation, detail=detail)
 
-    def join_incarnation(
-        self, watcher: Watcher, incarnation: int, *, detail: bool = False, session_id: str
-    ) -> TopicFeed:
+    def join_incarnation(self, watcher: Watcher, incarnation: int, *, detail: bool = False) -> TopicFeed:
         feed = self._feeds.setdefault((incarnation, detail), TopicFeed(incarnation, detail=detail))
-        feed.join(watcher, session_id=session_id)
+        feed.join(watcher)
         return feed
 
     def leave(self, watcher: Watcher, feed: TopicFeed) -> None:

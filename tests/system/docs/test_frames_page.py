@@ -8,9 +8,9 @@ import msgspec
 import pytest
 from django.conf import settings
 
-from scalable.api.core import producer_session
-from scalable.api.ws import controller
-from scalable.api.ws.stream import acks
+from scalable.api.sessions import controller
+from scalable.api.sessions import producer as producer_session
+from scalable.api.sessions.stream import acks
 from scalable.client import connection
 from scalable.services.messages import appends
 from scalable.wire import frames

@@ -6,22 +6,22 @@ long work with `spawn`. Send frames with `push` or `push_when_ready`.
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, ClassVar, cast
+from typing import Any, ClassVar
 
 import msgspec
 from channels.exceptions import StopConsumer
 from channels.generic.websocket import AsyncWebsocketConsumer
 from django.conf import settings
 
-from scalable.api.core.errors import internal_error
 from scalable.api.core.request import check_scope
 from scalable.api.server.websocket import RESET_EXTENSION, WATCH_SENDING_EXTENSION
+from scalable.api.sessions.base import error_frame
+from scalable.api.sessions.lifetime import Lifetime, known_error
 from scalable.api.ws.core.handshake import authenticate, deny, parse_topic, select_subprotocol
 from scalable.api.ws.core.send_queue import CloseRequest, Entry, ExpiringFrame, SendQueue
-from scalable.domain.access import Permission, Subject
-from scalable.domain.attached import require_local
+from scalable.domain.access import Permission
 from scalable.domain.errors import (
     FrameInvalid,
     FrameTooLarge,
@@ -30,39 +30,27 @@ from scalable.domain.errors import (
     PermitsExceeded,
     ProtocolUnsupported,
     ReaderTooSlow,
-    ReadOnly,
     ScalableError,
-    SubscriptionNotFound,
-    TermSuperseded,
-    TopicDeleted,
-    TopicNotFound,
-    Unauthenticated,
 )
 from scalable.domain.names import TopicName
-from scalable.node.connections import connection_registry
 from scalable.node.runtime import node
-from scalable.node.watch.topics import verify_timeline, wait_for_deletion
+from scalable.node.watch.topics import verify_timeline
 from scalable.utils import log_context
 from scalable.wire.frames import (
     PROTOCOL_VERSION,
     Close,
-    ErrorFrame,
     Frame,
     Hello,
-    TopicDeletedFrame,
     Welcome,
     decode,
     decoder,
     encode,
 )
 
-# Consumer
-
 Message = dict[str, Any]
 
 NORMAL = 1000
 EVICTION_TIMEOUT_SECONDS = 2.0
-EXPIRY_RECHECK_SECONDS = 60.0
 DISCONNECT_ERRORS = (OSError, RuntimeError)
 """Raised by ASGI servers on a send to a closed connection. A disconnect message follows."""
 PROTOCOL_ERRORS = (
@@ -76,7 +64,7 @@ PROTOCOL_ERRORS = (
 """Errors that close the connection. Other errors only produce an error frame."""
 
 
-class Socket(AsyncWebsocketConsumer):
+class Socket(Lifetime, AsyncWebsocketConsumer):
     """A Channels consumer that speaks the frame protocol.
 
     Subclasses override `opened`, `frame_received`, `data_received` and `closed`. One writer task sends the
@@ -88,18 +76,15 @@ class Socket(AsyncWebsocketConsumer):
 
     scope: Any
     base_send: Any
-    subject: Subject
     topic: TopicName
     hello: Hello | None = None
 
     def __init__(self) -> None:
         super().__init__()
         self.send_queue = self.make_send_queue()
-        self._tasks: set[asyncio.Task[None]] = set()
         self._main: asyncio.Task[Any] | None = None
         self._sending_since: float | None = None
-        self._timers: dict[str, asyncio.TimerHandle] = {}
-        self._dropped = self._evicted = self._is_torn_down = False
+        self._dropped = self._evicted = False
 
     def make_send_queue(self) -> SendQueue:
         return SendQueue()
@@ -120,9 +105,6 @@ class Socket(AsyncWebsocketConsumer):
 
     async def close_requested(self, frame: Close) -> None:
         """Handle the client's close frame."""
-
-    async def closed(self) -> None:
-        """Release resources. Called exactly once, even if the handshake failed."""
 
     def welcome(self, **fields: Any) -> None:
         """Send the welcome frame with additional endpoint-specific fields."""
@@ -150,37 +132,22 @@ class Socket(AsyncWebsocketConsumer):
         """Queue a frame once the send queue has capacity."""
         await self.send_queue.put_when_ready(frame)
 
-    def send_error(
-        self,
-        error: ScalableError,
-        *,
-        segment_id: int | None = None,
-        bucket: int = 0,
-        request_id: int | None = None,
-    ) -> None:
-        """Send an error frame and keep the socket open."""
-        self.push(error_frame(error, segment_id=segment_id, bucket=bucket, request_id=request_id))
-
     def fail(self, error: BaseException) -> None:
         """Send an error frame and close with the error's code."""
-        known = error if isinstance(error, ScalableError) else internal_error(error)
-        self.send_error(known)
-        self.end_with_error(known)
+        known = known_error(error)
+        self.push(error_frame(known))
+        self.end(known)
 
-    def end_with_error(self, error: ScalableError) -> None:
+    def end(self, error: ScalableError | None = None) -> None:
         """Send the queued frames, then close with the error's code."""
-        self.end(error.close_code, error.code)
-
-    def end(self, code: int = NORMAL, reason: str = "") -> None:
-        """Send the queued frames, then close."""
-        self.send_queue.end(CloseRequest(code, reason))
+        self.send_queue.end(CloseRequest(error.close_code, error.code) if error else CloseRequest(NORMAL, ""))
 
     def drop(self, error: ScalableError) -> None:
         """Discard the queued frames and close. Abort the connection if the close times out."""
         if not self._dropped:
             self._dropped = True
             self.send_queue.end(CloseRequest(error.close_code, error.code), drop=True)
-            self._call_later("abort", self._send_timeout_seconds, self._abort)
+            self.call_later("abort", self._send_timeout_seconds, self._abort)
 
     def evict(self, error: ScalableError) -> None:
         """Disconnect a client immediately, discarding its queued frames."""
@@ -192,24 +159,6 @@ class Socket(AsyncWebsocketConsumer):
             # This timer outlives the consumer, because the kernel may still hold unsent data.
             asyncio.get_running_loop().call_later(EVICTION_TIMEOUT_SECONDS, self._abort)
 
-    async def wait_closed(self) -> None:
-        if self._main is not None:
-            await asyncio.wait([self._main])
-
-    def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        """Start a task that is cancelled on disconnect. If the task fails, the socket closes."""
-        task = self.spawn_detached(work)
-        self._tasks.add(task)
-        if self._is_torn_down:  # A detached task can still get here, and nothing else would end this one.
-            task.cancel()
-        return task
-
-    def spawn_detached(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        """Like `spawn`, but the task survives the disconnect. The subclass must stop it in `closed`."""
-        task = asyncio.create_task(work)
-        task.add_done_callback(self._task_done)
-        return task
-
     async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
         self._main = asyncio.current_task()
         try:
@@ -218,7 +167,7 @@ class Socket(AsyncWebsocketConsumer):
             if not self._dropped:
                 raise
         finally:
-            await self._tear_down()
+            await self.release()
 
     async def _serve(self, scope: Any, receive: Any, send: Any) -> None:
         await super().__call__(scope, receive, send)
@@ -227,23 +176,17 @@ class Socket(AsyncWebsocketConsumer):
         """Authenticate and authorize the client, then accept or reject the handshake."""
         try:
             credentials = await authenticate(self.scope, permission=self.permission)
-            connection_registry.admit(self, credentials)
-            self.subject = credentials.subject
-            if settings.SCALABLE_READ_ONLY and self.permission is not Permission.LOOKUP:
-                raise ReadOnly
+            self.admit(credentials)
             log_context.set_actor(self.subject.role)
             check_scope(self.scope)
             self.parse_path()
-            if self.permission is not Permission.LOOKUP:
-                require_local(credentials.scope.tenant)
         except Exception as error:
-            known = error if isinstance(error, ScalableError) else internal_error(error)
-            await deny(self.scope, self.base_send, known)
+            await deny(self.scope, self.base_send, known_error(error))
             raise StopConsumer from error
         await self.accept(select_subprotocol(self.scope))
         self.spawn(self._write_frames())
-        self._call_later("hello", settings.SCALABLE_SOCKET_HELLO_SECONDS, self._check_hello)
-        self._watch_expiry()
+        self.call_later("hello", settings.SCALABLE_SOCKET_HELLO_SECONDS, self._check_hello)
+        self.watch_expiry()
 
     async def receive(self, text_data: str | None = None, bytes_data: bytes | None = None) -> None:
         if self.send_queue.close_request is not None:
@@ -253,7 +196,7 @@ class Socket(AsyncWebsocketConsumer):
         except PROTOCOL_ERRORS as error:
             self.fail(error)
         except ScalableError as error:
-            self.send_error(error)
+            self.push(error_frame(error))
         except Exception as error:
             self.fail(error)
 
@@ -301,7 +244,7 @@ class Socket(AsyncWebsocketConsumer):
                 continue
             self._sending_since = time.monotonic()
             if "send" not in self._timers:
-                self._call_later("send", self._send_timeout_seconds / 10, self._check_send_timeout)
+                self.call_later("send", self._send_timeout_seconds / 10, self._check_send_timeout)
             try:
                 await self.base_send(_message(frame))
             except DISCONNECT_ERRORS:
@@ -323,27 +266,13 @@ class Socket(AsyncWebsocketConsumer):
             self._sending_since = time.monotonic()
         remaining_seconds = self._sending_since + self._send_timeout_seconds - time.monotonic()
         if remaining_seconds > 0:
-            self._call_later("send", remaining_seconds, lambda: self._check_send_timeout(has_sent))
+            self.call_later("send", remaining_seconds, lambda: self._check_send_timeout(has_sent))
         else:
             self.drop(ReaderTooSlow(limit=len(self.send_queue)))
 
     @property
     def _send_timeout_seconds(self) -> float:
         return float(settings.SCALABLE_SOCKET_SEND_SECONDS)
-
-    def _call_later(self, name: str, seconds: float, callback: Callable[[], None]) -> None:
-        self._timers[name] = asyncio.get_running_loop().call_later(seconds, callback)
-
-    def _watch_expiry(self) -> None:
-        """Evict the client when its token expires. Recheck periodically in case the clock is adjusted."""
-        expires_at = self.subject.expires_at_seconds
-        if expires_at is None:
-            return
-        remaining_seconds = expires_at - time.time()
-        if remaining_seconds > 0:
-            self._call_later("expiry", min(remaining_seconds, EXPIRY_RECHECK_SECONDS), self._watch_expiry)
-        else:
-            self.evict(Unauthenticated(problem="the token has expired"))
 
     def _check_hello(self) -> None:
         if self.hello is None:
@@ -358,27 +287,8 @@ class Socket(AsyncWebsocketConsumer):
         reset = self.scope.get("extensions", {}).get(RESET_EXTENSION)
         if reset is not None:
             reset()
-        if not self._is_torn_down:  # Do not interrupt the clean-up in `closed`.
+        if not self.is_released:  # Do not interrupt the clean-up in `closed`.
             self._cancel_main()
-
-    def _task_done(self, task: asyncio.Task[None]) -> None:
-        self._tasks.discard(task)
-        error = None if task.cancelled() else task.exception()
-        if error is not None:
-            self.fail(error)
-
-    async def _tear_down(self) -> None:
-        self._is_torn_down = True
-        for timer in self._timers.values():
-            timer.cancel()
-        tasks = list(self._tasks)
-        for task in tasks:
-            task.cancel()
-        try:
-            await asyncio.gather(*tasks, return_exceptions=True)
-        finally:
-            connection_registry.remove(self)
-            await asyncio.gather(node.presence.remove(self), self.closed())
 
 
 def _message(frame: str | bytes | CloseRequest) -> Message:
@@ -395,25 +305,6 @@ def _size_bytes(text: str | None, data: bytes | None) -> int:
     return len(text) if text.isascii() else len(text.encode())
 
 
-def error_frame(
-    error: ScalableError,
-    *,
-    segment_id: int | None = None,
-    bucket: int = 0,
-    request_id: int | None = None,
-) -> ErrorFrame:
-    fields = cast("dict[str, object]", error.fields)
-    return ErrorFrame(
-        code=error.code,
-        reason=error.reason,
-        fields=fields,
-        hint=error.hint,
-        segment_id=segment_id,
-        bucket=bucket,
-        request_id=request_id,
-    )
-
-
 class DataSocket(Socket):
     """Base of the endpoints on the message path. They receive nothing from the channel layer."""
 
@@ -427,63 +318,3 @@ class DataSocket(Socket):
                 else:
                     await self.receive(message.get("text"), message.get("bytes"))
             await self.disconnect(message["code"])
-
-
-class TopicSocket(DataSocket):
-    """Base of the producer and consumer endpoints. The socket closes when its topic is deleted."""
-
-    incarnation: int = 0
-
-    def follow(self, incarnation: int) -> None:
-        """Bind the socket to a topic incarnation and watch for its deletion."""
-        self.incarnation = incarnation
-        self.spawn(self._watch_topic())
-
-    def end_with_topic(self) -> None:
-        """Send `topic_deleted` and close."""
-        error = TopicDeleted(topic=str(self.topic))
-        self.push(TopicDeletedFrame(topic=str(self.topic), incarnation=self.incarnation))
-        self.end_with_error(error)
-
-    def fail(self, error: BaseException) -> None:
-        """Close with an error. Services report a deleted subscription by id, so substitute its name."""
-        if isinstance(error, SubscriptionNotFound):
-            error = SubscriptionNotFound(subscription=self.scope["url_route"]["kwargs"]["subscription"])
-        super().fail(error)
-
-    async def run_unless_deleted(self, work: Awaitable[None]) -> None:
-        """Await `work`, and send `topic_deleted` if it fails because the topic was deleted.
-
-        A deletion can surface as SubscriptionNotFound, TermSuperseded or TopicNotFound. These errors
-        propagate if the topic still exists. TopicNotFound also propagates if the socket is not bound yet.
-        """
-        try:
-            await work
-        except (SubscriptionNotFound, TermSuperseded, TopicNotFound) as error:
-            if isinstance(error, TopicNotFound) and not self.incarnation:
-                raise
-            if await node.coalesced.topic_exists(self.incarnation):
-                raise
-            self.end_with_topic()
-
-    async def _watch_topic(self) -> None:
-        await wait_for_deletion(self.incarnation)
-        self.end_with_topic()
-
-
-# Limit the concurrent service calls of a socket so that one client cannot fill the executor's queue
-
-MAX_CONCURRENT_CALLS = 16
-"""Enough to keep all executor threads busy."""
-
-
-async def run_limited(calls: Iterable[Callable[[], Awaitable[None]]]) -> list[BaseException]:
-    """Run all calls with limited concurrency and return the exceptions they raised."""
-    semaphore = asyncio.Semaphore(MAX_CONCURRENT_CALLS)
-
-    async def run(call: Callable[[], Awaitable[None]]) -> None:
-        async with semaphore:
-            await call()
-
-    outcomes = await asyncio.gather(*map(run, calls), return_exceptions=True)
-    return [outcome for outcome in outcomes if outcome is not None]

@@ -4,8 +4,10 @@ from typing import Any
 
 import pytest
 
-from scalable.api.ws.controller import ControllerSocket
+from scalable.api.sessions.controller import ControllerSession
 from scalable.api.ws.core.send_queue import CloseRequest
+from scalable.api.ws.sessions import ControllerSocket
+from scalable.domain.access import Subject
 from scalable.domain.errors import (
     ScalableError,
     SubscriptionNotFound,
@@ -76,14 +78,12 @@ class FailingServices:
 
 async def ended(frame: Frame, *, registered: bool) -> tuple[Frame, CloseRequest]:
     """Pass a frame to a session. Return the last frame it sends and its close request."""
-    session = ControllerSocket()
-    session.topic = TopicName("public", "default", "orders")
-    session.scope = {"url_route": {"kwargs": {"subscription": "s"}}}
+    socket = ControllerSocket()
+    session = ControllerSession(socket, Subject("t"), TopicName("public", "default", "orders"), "s")
     session._led, session._subscription = (node.leader, GROUP) if registered else (None, None)  # type: ignore[assignment]
-    await session.opened(Hello(protocol=PROTOCOL_VERSION, client="t", consumer="a", incarnation=INCARNATION))
-    await session.send_queue.take()  # Skip the welcome.
-    await session.frame_received(frame)
-    sent, close_request = await session.send_queue.take(), await session.send_queue.take()
+    await session.open(Hello(protocol=PROTOCOL_VERSION, client="t", consumer="a", incarnation=INCARNATION))
+    await session.receive(frame)
+    sent, close_request = await socket.send_queue.take(), await socket.send_queue.take()
     assert isinstance(sent, str)
     assert isinstance(close_request, CloseRequest)
     return decode(decoder(TopicDeletedFrame | ErrorFrame), sent), close_request

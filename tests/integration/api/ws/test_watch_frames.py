@@ -9,8 +9,8 @@ from scalable.client.watch import Topology as ClientTopology
 from scalable.client.watch import apply_delta, from_snapshot
 from scalable.domain.errors import ScalableError
 from scalable.domain.topics import Layout
-from scalable.node.watch.topics import SharedFrame, session_field
-from scalable.services.topics.watch import Topology, delta, segment_frame, snapshot
+from scalable.node.watch.topics import TopicUpdate
+from scalable.services.topics.watch import Topology, delta, segment_frame
 from scalable.wire.frames import Delta, ServerFrame, Snapshot, TopicDetail, decode, decoder
 
 NODE_URL = "http://node"
@@ -74,16 +74,16 @@ def change(state: Topology, layout: Layout, kind: str, number: int) -> tuple[Top
     return replace(fresh, term=state.term, controller_url=state.controller_url), layout
 
 
-def round_trip(frame: Snapshot | Delta) -> Snapshot | Delta:
+def round_trip(update: TopicUpdate) -> Snapshot | Delta:
     """Encode a frame and decode it as a client would."""
-    read = decode(_decoder, SharedFrame(frame).text(session_field(SESSION)))
+    read = decode(_decoder, update.text(SESSION))
     assert isinstance(read, Snapshot | Delta)
     assert read.session_id == SESSION
     return read
 
 
 def client_state(state: Topology) -> ClientTopology:
-    frame = round_trip(snapshot(state))
+    frame = round_trip(TopicUpdate(state))
     assert isinstance(frame, Snapshot)
     return from_snapshot(frame)
 
@@ -101,7 +101,7 @@ def test_snapshot_plus_deltas_equals_fresh_snapshot(
             fresh = client_state(state)
             assert replace(fresh, revision=held.revision, next_segment_id=held.next_segment_id) == held
             continue
-        frame = round_trip(delta(sent, state))
+        frame = round_trip(TopicUpdate(state, sent))
         assert isinstance(frame, Delta)
         held, sent = apply_delta(held, frame), state
         assert held == client_state(state)

@@ -13,7 +13,7 @@ from scalable.domain.errors import TopicNotFound
 from scalable.domain.names import TopicName
 from scalable.node.notifier import notifier
 from scalable.node.runtime import node
-from scalable.node.watch.topics import TopicFeeds, feeds
+from scalable.node.watch.topics import TopicFeeds, TopicUpdate, feeds
 from scalable.services import policies
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics import watch
@@ -32,13 +32,15 @@ _decoder = decoder(ServerFrame)
 class Listener:
     """A watcher in memory."""
 
-    def __init__(self) -> None:
+    def __init__(self, session_id: str = "s") -> None:
+        self.session_id = session_id
         self.topology: Topology | None = None
         self.texts: list[str] = []
         self.ended_as: int | None = None
         self._changed = asyncio.Event()
 
-    def push(self, frame: str) -> None:
+    def topic_changed(self, update: TopicUpdate) -> None:
+        frame = update.text(self.session_id)
         self.texts.append(frame)
         read = decode(_decoder, frame)
         if isinstance(read, Snapshot):
@@ -118,7 +120,7 @@ async def test_change_during_first_read_is_not_missed(
 
     monkeypatch.setattr(watch, "topology", held_back)
     registry, listener = TopicFeeds(), Listener()
-    feed = await registry.join(listener, name=NAME, detail=False, session_id="s")
+    feed = await registry.join(listener, name=NAME, detail=False)
     await listener.until_epoch(1)
     registry.leave(listener, feed)
 
@@ -126,13 +128,8 @@ async def test_change_during_first_read_is_not_missed(
 async def test_watchers_share_one_read_and_frame(no_polling: None, reads: list[int]) -> None:
     await run_sync(create, NAME)
     registry = TopicFeeds()
-    listeners = [Listener() for _ in range(200)]
-    joined = await asyncio.gather(
-        *(
-            registry.join(each, name=NAME, detail=False, session_id=str(number))
-            for number, each in enumerate(listeners)
-        )
-    )
+    listeners = [Listener(str(number)) for number in range(200)]
+    joined = await asyncio.gather(*(registry.join(each, name=NAME, detail=False) for each in listeners))
     assert len(registry) == 1
     for each in listeners:
         await each.until_epoch(0)
@@ -150,7 +147,7 @@ async def test_watchers_share_one_read_and_frame(no_polling: None, reads: list[i
 async def test_notification_burst_is_coalesced(no_polling: None, reads: list[int]) -> None:
     topic = await run_sync(create, NAME)
     registry, listener = TopicFeeds(), Listener()
-    feed = await registry.join(listener, name=NAME, detail=False, session_id="s")
+    feed = await registry.join(listener, name=NAME, detail=False)
     await listener.until_epoch(0)
     for _ in range(500):
         notifier.fire(f"topology:{topic.incarnation}")
@@ -163,9 +160,9 @@ async def test_notification_burst_is_coalesced(no_polling: None, reads: list[int
 async def test_feed_is_removed_after_last_watcher(no_polling: None) -> None:
     await run_sync(create, NAME)
     registry, one, other = TopicFeeds(), Listener(), Listener()
-    feed = await registry.join(one, name=NAME, detail=False, session_id="1")
-    assert await registry.join(other, name=NAME, detail=False, session_id="2") is feed
-    full = await registry.join(other, name=NAME, detail=True, session_id="2")
+    feed = await registry.join(one, name=NAME, detail=False)
+    assert await registry.join(other, name=NAME, detail=False) is feed
+    full = await registry.join(other, name=NAME, detail=True)
     registry.leave(one, feed)
     registry.leave(one, feed)  # Leaving is idempotent.
     assert len(registry) == 2
@@ -178,14 +175,14 @@ async def test_feed_is_removed_after_last_watcher(no_polling: None) -> None:
 async def test_deletion_closes_current_and_late_watchers(no_polling: None) -> None:
     topic = await run_sync(create, NAME)
     registry, one, late = TopicFeeds(), Listener(), Listener()
-    feed = await registry.join(one, name=NAME, detail=False, session_id="1")
+    feed = await registry.join(one, name=NAME, detail=False)
     await one.until_epoch(0)
     await run_sync(topics.delete_topic, name=NAME, actor=ACTOR)
     assert await one.until_deleted() == topic.incarnation
-    feed.join(late, session_id="2")
+    feed.join(late)
     assert await late.until_deleted() == topic.incarnation
     with pytest.raises(TopicNotFound):
-        await registry.join(late, name=NAME, detail=False, session_id="3")
+        await registry.join(late, name=NAME, detail=False)
     registry.leave(one, feed)
     assert len(registry) == 0
 
@@ -208,10 +205,10 @@ async def test_new_watcher_does_not_join_running_lookup(
 
     monkeypatch.setattr(watch, "find_incarnation", slow)
     registry, early, late = TopicFeeds(), Listener(), Listener()
-    rejected = asyncio.create_task(registry.join(early, name=NAME, detail=False, session_id="1"))
+    rejected = asyncio.create_task(registry.join(early, name=NAME, detail=False))
     await started.wait()
     await run_sync(create, NAME)
-    found = asyncio.create_task(registry.join(late, name=NAME, detail=False, session_id="2"))
+    found = asyncio.create_task(registry.join(late, name=NAME, detail=False))
     await asyncio.sleep(0)
     release.set()
     with pytest.raises(TopicNotFound):
@@ -233,7 +230,7 @@ async def test_failed_read_is_retried(
 
     monkeypatch.setattr(watch, "topology", failing)
     registry, listener = TopicFeeds(), Listener()
-    feed = await registry.join(listener, name=NAME, detail=False, session_id="s")
+    feed = await registry.join(listener, name=NAME, detail=False)
     await listener.until_epoch(0)
     assert caplog.text.count("Cannot read topic") == 2
     registry.leave(listener, feed)
@@ -256,7 +253,7 @@ async def test_slow_reader_is_closed_without_blocking_others(no_polling: None, s
     settings.SCALABLE_WATCH_QUEUE_FRAMES = 8
     await run_sync(create, NAME)
     other, peer = Listener(), StalledPeer(lookup_path(NAME))
-    feed = await feeds.join(other, name=NAME, detail=True, session_id="other")
+    feed = await feeds.join(other, name=NAME, detail=True)
     await stall_after_snapshot(peer)
     await other.until_epoch(0)
     for count in range(1, 21):

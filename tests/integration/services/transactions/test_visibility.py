@@ -7,7 +7,7 @@ from uuid import UUID
 import pytest
 from msgspec.structs import replace
 
-from scalable.api.ws.stream.dispatcher import SegmentReader
+from scalable.api.sessions.stream.dispatcher import SegmentReader
 from scalable.domain.errors import (
     PositionInvalid,
     QuotaExceeded,

@@ -7,7 +7,7 @@ from collections.abc import Callable
 import msgspec
 import pytest
 
-from scalable.api.ws.core.consumer import error_frame
+from scalable.api.sessions.base import error_frame
 from scalable.client import AsyncCheckpointConsumer
 from scalable.client.consumer.base import Prefetch
 from scalable.client.consumer.stream.fetcher import NodeRoute, StreamFetcher

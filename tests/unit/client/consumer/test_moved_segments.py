@@ -10,7 +10,7 @@ from functools import partial
 import msgspec
 import pytest
 
-from scalable.api.ws.core.consumer import error_frame
+from scalable.api.sessions.base import error_frame
 from scalable.client.connection import ServiceAddress
 from scalable.client.consumer.base import Membership, Prefetch
 from scalable.client.consumer.stream.checkpoint import CheckpointSegment

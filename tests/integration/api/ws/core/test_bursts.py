@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from scalable.api.ws.controller import MAX_WAITING_FRAMES
-from scalable.api.ws.stream.acks import MAX_WAITING_ACKS
+from scalable.api.sessions.controller import MAX_WAITING_FRAMES
+from scalable.api.sessions.stream.acks import MAX_WAITING_ACKS
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.wire.frames import (
     Ack,

@@ -5,7 +5,7 @@ from functools import partial
 
 import pytest
 
-from scalable.api.ws.core.consumer import MAX_CONCURRENT_CALLS, run_limited
+from scalable.api.sessions.lifetime import MAX_CONCURRENT_CALLS, run_limited
 
 CALLS = 5_000
 

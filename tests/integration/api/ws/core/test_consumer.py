@@ -12,7 +12,7 @@ from pytest_django import Settings
 from scalable.api.ws.core import send_queue
 from scalable.api.ws.core.consumer import Socket
 from scalable.api.ws.core.send_queue import CloseRequest, ExpiringFrame, SendQueue
-from scalable.domain.errors import ReaderTooSlow
+from scalable.domain.errors import ReaderTooSlow, TopicDeleted
 from scalable.wire.frames import PROTOCOL_VERSION, Frame, Hello, TopicDeletedFrame, encode
 from tools.sandbox import token
 
@@ -153,7 +153,7 @@ async def test_task_spawned_after_the_disconnect_is_cancelled() -> None:
 async def test_queued_frames_are_sent_before_close() -> None:
     async with connection() as (server, socket, _):
         socket.push(TopicDeletedFrame(topic="t", incarnation=1))
-        socket.end(4410, "topic_deleted")
+        socket.end(TopicDeleted(topic="t"))
         socket.push("too late")
         assert (await server.wait_for("websocket.close"))["code"] == 4410
         assert [message["text"] for message in server.sent if "text" in message] == [

@@ -6,7 +6,7 @@ import threading
 import pytest
 from django.db import connection, transaction
 
-from scalable.api.ws.queue.consumer import MAX_WAITING_RANGES
+from scalable.api.sessions.queue.session import MAX_WAITING_RANGES
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.topics import lifecycle as topics

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
+from scalable.api.sessions.queue import reader
 from scalable.api.ws.core import send_queue
-from scalable.api.ws.queue import reader
 from scalable.node.runtime import node
 from scalable.services.messages import queues
 from scalable.storage.types import ClaimResult

@@ -8,9 +8,9 @@ import pytest
 from django.conf import settings
 from django.db import connection, transaction
 
-from scalable.api.ws.core.consumer import MAX_CONCURRENT_CALLS
-from scalable.api.ws.queue.dispatcher import RECHECKS_PER_SECOND, QueueDispatchers
-from scalable.api.ws.queue.reader import Attachment
+from scalable.api.sessions.lifetime import MAX_CONCURRENT_CALLS
+from scalable.api.sessions.queue.dispatcher import RECHECKS_PER_SECOND, QueueDispatchers
+from scalable.api.sessions.queue.reader import Attachment
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.node.executor import WAITING_PER_THREAD

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from scalable.api.ws.core.send_queue import SendQueue
-from scalable.api.ws.stream import dispatcher as module
+from scalable.api.sessions.stream import dispatcher as module
+from scalable.api.ws.sessions import ConsumeSocket
 from scalable.node.notifier import notifier, segment_key
 from scalable.node.tail_cache import tail_cache
 from scalable.services.subscriptions.lifecycle import OwnershipClaim, ReadPosition
@@ -28,11 +28,12 @@ class Socket:
 
     def __init__(self) -> None:
         topic = make_topic("orders", segments=len(SEGMENTS))
-        self.incarnation, self.reads, self.queue = topic.incarnation, 0, SendQueue()
+        sink = ConsumeSocket()
+        self.incarnation, self.reads, self.queue = topic.incarnation, 0, sink.send_queue
         subscription = SimpleNamespace(incarnation=topic.incarnation, replicated=False)
         ownership: Any = SimpleNamespace(subscription=subscription, verify=self.verify)
         self.dispatcher = module.Dispatcher(
-            topic.name, ownership, send_queue=self.queue, on_error=lambda _, error: pytest.fail(str(error))
+            topic.name, ownership, sink=sink, on_error=lambda _, error: pytest.fail(str(error))
         )
         self.append()
 

@@ -5,9 +5,11 @@ from typing import Any
 
 import pytest
 
-from scalable.api.ws.stream.acks import OwnershipVerifier
-from scalable.api.ws.stream.consumer import ConsumeSocket
-from scalable.api.ws.stream.dispatcher import Dispatcher
+from scalable.api.sessions.stream.acks import OwnershipVerifier
+from scalable.api.sessions.stream.dispatcher import Dispatcher
+from scalable.api.sessions.stream.session import StreamSession
+from scalable.api.ws.sessions import ConsumeSocket
+from scalable.domain.access import Subject
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import BucketKey
 from scalable.node.runtime import node
@@ -21,19 +23,20 @@ async def test_mass_reassignment_does_not_overflow_send_queue(monkeypatch: pytes
         return {}
 
     monkeypatch.setattr(node.coalesced, "owned", owned)
-    session: Any = ConsumeSocket()
+    socket = ConsumeSocket()
+    session: Any = StreamSession(socket, Subject("t"), TopicName.resolve("orders"), "s")
     session.subscription = SimpleNamespace(subscription_id=1, incarnation=1, replicated=False)
     session._ownership = OwnershipVerifier(session.subscription, "a", "")
     dispatcher = session._dispatcher = Dispatcher(
         TopicName.resolve("orders"),
         session._ownership,
-        send_queue=session.send_queue,
+        sink=socket,
         on_error=session._detach_with_error,
     )
     for bucket in range(MANY):
         dispatcher.attach(Attach(segment_id=0, bucket=bucket, generation=1, permits=0))
     dropping = session.spawn(session._drop_lost_segments())
-    frames = [await session.send_queue.take() for _ in range(2 * MANY)]
+    frames: list[Any] = [await socket.send_queue.take() for _ in range(2 * MANY)]
     await dropping
-    assert (len(frames), session.send_queue.close_request, dispatcher.readers) == (2 * MANY, None, {})
+    assert (len(frames), socket.send_queue.close_request, dispatcher.readers) == (2 * MANY, None, {})
     assert [text.count('"type":"detached"') for text in frames] == [0, 1] * MANY

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 import msgspec
 
 from scalable.api.core.errors import internal_error
-from scalable.api.ws.core.ack_batch import merge_ranges
+from scalable.api.sessions.ack_batch import merge_ranges
 from scalable.domain.errors import (
     FrameInvalid,
     ScalableError,
@@ -28,7 +28,7 @@ MAX_VERIFIED = 65_536
 
 
 class OwnershipVerifier:
-    """Remembers one socket's successful checks. Fencing by generation catches later changes of owner."""
+    """Remembers one session's successful checks. Fencing by generation catches later changes of owner."""
 
     def __init__(self, subscription: SubscriptionRecord, consumer: str, session_id: str) -> None:
         self.subscription, self.consumer, self._session_id = subscription, consumer, session_id
@@ -73,7 +73,7 @@ class OwnershipVerifier:
 # One write runs at a time. The acknowledgements that arrive meanwhile are merged and form the next write.
 
 MAX_WAITING_ACKS = 4_096
-"""With this many segments or buckets pending, the socket flushes before it reads another frame."""
+"""With this many segments or buckets pending, the session flushes before it takes another frame."""
 MAX_WAITING_RANGES = 16_384
 """The same limit for the ranges of a single segment or bucket."""
 

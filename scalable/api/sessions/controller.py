@@ -1,4 +1,4 @@
-"""The controller endpoint: a consumer's session with the topic's leader."""
+"""A consumer's session with the topic's leader."""
 
 import asyncio
 import logging
@@ -8,8 +8,8 @@ from functools import partial
 
 from django.conf import settings
 
-from scalable.api.ws.core.consumer import TopicSocket
-from scalable.domain.access import Permission
+from scalable.api.sessions.base import Sink, SubscriptionSession
+from scalable.domain.access import Subject
 from scalable.domain.errors import (
     CheckpointSuperseded,
     ConsumerStalled,
@@ -23,7 +23,7 @@ from scalable.domain.errors import (
     SessionSuperseded,
     TopicDeleted,
 )
-from scalable.domain.names import validate_part
+from scalable.domain.names import TopicName, validate_part
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.checkpoint import Checkpoint
 from scalable.metadata.subscriptions import SubscriptionRecord
@@ -43,7 +43,6 @@ from scalable.wire.frames import (
     CheckpointBody,
     Commit,
     Committed,
-    ControllerClientFrame,
     Frame,
     Heartbeat,
     HeldCheckpoint,
@@ -53,26 +52,23 @@ from scalable.wire.frames import (
     Released,
     Restore,
     SegmentEnded,
-    decoder,
 )
 
 logger = logging.getLogger(__name__)
 
 MAX_WAITING_FRAMES = 1_024
-"""At this many unprocessed frames the socket stops reading. Frames are never dropped."""
+"""At this many unprocessed frames `receive` waits. Frames are never dropped."""
 LEAVE_SECONDS = 30.0
 """The time allowed to process a queued leave after a disconnect, before the grace period starts."""
 
 
-class ControllerSocket(TopicSocket):
+class ControllerSession(SubscriptionSession):
     """One consumer session. A background task processes its frames in order."""
 
-    permission = Permission.CONSUME
-    frames = decoder(ControllerClientFrame)
     consumer: str = ""
 
-    def __init__(self) -> None:
-        super().__init__()
+    def __init__(self, sink: Sink, subject: Subject, topic: TopicName, subscription_name: str) -> None:
+        super().__init__(sink, subject, topic, subscription_name)
         self._waiting: asyncio.Queue[Frame] = asyncio.Queue(MAX_WAITING_FRAMES)
         self._lookahead: Frame | None = None
         self._led: LedTopic | None = None
@@ -87,7 +83,7 @@ class ControllerSocket(TopicSocket):
         self._known_incarnation: int | None = None
         self._known_subscription_id: int | None = None
 
-    async def opened(self, hello: Hello) -> None:
+    async def open(self, hello: Hello) -> None:
         self.consumer = validate_part(hello.consumer or "", "consumer")
         if not hello.session_id.isprintable():
             raise FrameInvalid(problem="session_id must contain only printable characters")
@@ -96,9 +92,8 @@ class ControllerSocket(TopicSocket):
         self._known_subscription_id = hello.joined_subscription_id
         self.incarnation = hello.incarnation or 0
         self._handler = self.spawn_detached(self.run_unless_deleted(self._handle_frames()))
-        self.welcome()
 
-    async def frame_received(self, frame: Frame) -> None:
+    async def receive(self, frame: Frame) -> None:
         if isinstance(frame, Heartbeat):  # It bypasses the queue, so that a slow commit cannot delay it.
             self._progress_timeout_seconds = frame.timeout_ms / 1_000
             self._progressed.set()
@@ -195,30 +190,29 @@ class ControllerSocket(TopicSocket):
 
         A reconnecting consumer never recreates a deleted subscription.
         """
-        name = self.scope["url_route"]["kwargs"]["subscription"]
         kind = SubscriptionType(frame.kind)
         if kind is SubscriptionType.CHECKPOINT and frame.checkpoint is not None:
             joining = asyncio.ensure_future(
                 node.call(
                     checkpoints.join,
                     leader=led.leader,
-                    subscription=name,
+                    subscription=self.subscription_name,
                     consumer=self.consumer,
                     checkpoint=_parse_checkpoint(frame.checkpoint),
                     session_id=self.session_id,
                     subscription_id=self._known_subscription_id,
                 )
             )
-            # Create the session even if the socket closes meanwhile, so that the registration can expire.
+            # Track the session even after a disconnect, so that the registration can expire.
             joining.add_done_callback(partial(self._track_session, led))
             group, held = await asyncio.shield(joining)
             if held is not None:
-                self.push(_committed_frame(0, held))
+                self.sink.push(_committed_frame(0, held))
             return group
         return await node.call(
             session_service.find_or_create,
             name=self.topic,
-            subscription=name,
+            subscription=self.subscription_name,
             initial_position=_parse_start(frame),
             kind=kind,
             key_shared=frame.key_shared,
@@ -283,7 +277,7 @@ class ControllerSocket(TopicSocket):
         except (InvalidParameter, PositionInvalid, CheckpointSuperseded, DatabaseRolledBack) as error:
             self.send_error(error, request_id=frame.request_id)
         else:
-            self.push(_committed_frame(frame.request_id, held))
+            self.sink.push(_committed_frame(frame.request_id, held))
 
     @property
     def _registered(self) -> tuple[LedTopic, SubscriptionRecord]:
@@ -304,7 +298,7 @@ class ControllerSocket(TopicSocket):
             if self._known_incarnation in {None, led.leader.incarnation}:
                 key = (self._known_subscription_id, self.consumer)
                 await node.leader.leave_former(led, key, session_id=self.session_id)
-        self.end()
+        self.sink.end()
 
     async def _follow_assignment(self, led: LedTopic, subscription: SubscriptionRecord) -> None:
         await self.run_unless_deleted(self._push_assignments(led, subscription))
@@ -345,7 +339,7 @@ class ControllerSocket(TopicSocket):
         self._last_version = record.generation, record.epoch, node_urls
         if (record.fingerprint, urls) != self._last_sent:
             self._last_sent = record.fingerprint, urls
-            self.push(_assignment_frame(record, led.leader, subscription, urls))
+            self.sink.push(_assignment_frame(record, led.leader, subscription, urls))
 
     @property
     def _session(self) -> ConsumerSession:

@@ -11,7 +11,8 @@ from typing import Any, NamedTuple, Protocol
 
 from django.conf import settings
 
-from scalable.api.ws.core.send_queue import ExpiringFrame, SendQueue, SendWindow
+from scalable.api.sessions.base import Sink
+from scalable.api.sessions.window import SendWindow
 from scalable.domain.errors import BatchInvalid, PulsarUnavailable, ScalableError, StoredBatchLost
 from scalable.domain.names import TopicName
 from scalable.metadata.subscriptions import SubscriptionRecord
@@ -21,7 +22,7 @@ from scalable.services.messages import queues
 from scalable.services.replication.progress import DeliveryFilter
 from scalable.storage.pulsar import payloads
 from scalable.storage.types import ClaimedBatch, ClaimRequest, ClaimResult, Ranges
-from scalable.wire.frames import DeliveredRange, QueueDelivery, encode_queue_delivery
+from scalable.wire.frames import DeliveredRange, QueueDelivery
 from scalable.wire.records.slices import select_records
 
 logger = logging.getLogger(__name__)
@@ -47,12 +48,12 @@ class Attachment:
     """Whether a claim has returned messages, or has failed with an unknown outcome."""
 
 
-class ConsumerSocket(Protocol):
-    """The part of the queue socket that a reader uses."""
+class ReaderOwner(Protocol):
+    """The part of the queue session that a reader uses."""
 
     topic: TopicName
     subscription: SubscriptionRecord
-    send_queue: SendQueue
+    sink: Sink
 
     def segment_drained(self, segment_id: int) -> None: ...
 
@@ -76,8 +77,8 @@ class _Batch(NamedTuple):
 class QueueReader:
     """Delivers the attached segments to one consumer. Calls `on_ready` when it can claim again."""
 
-    def __init__(self, socket: ConsumerSocket, *, consumer: str, on_ready: Callable[[], None]) -> None:
-        self.socket = socket
+    def __init__(self, owner: ReaderOwner, *, consumer: str, on_ready: Callable[[], None]) -> None:
+        self.owner = owner
         self.window = SendWindow()
         self.attachments: dict[int, Attachment] = {}
         self._consumer = consumer
@@ -90,7 +91,7 @@ class QueueReader:
     def can_claim(self) -> bool:
         # A pending return would undo a new claim of the same messages.
         is_busy = self._returning or self._sending
-        return not is_busy and self.window.is_open and self.socket.send_queue.close_request is None
+        return not is_busy and self.window.is_open and not self.owner.sink.is_ended
 
     async def claim(self, attachments: Sequence[Attachment], max_messages: int) -> Mapping[int, ClaimResult]:
         """Claim with one statement and queue one frame. Never waits for the consumer."""
@@ -109,11 +110,11 @@ class QueueReader:
             if claims:
                 self._deliver(claims, claimed_at)
             for error in errors:  # They come last, so that the consumer first gets the readable messages.
-                self.socket.send_error(error)
+                self.owner.send_error(error)
         for attachment in attachments:
             result = results.get(attachment.segment_id)
             if result is not None and result.drained and self._is_attached(attachment):
-                self.socket.segment_drained(attachment.segment_id)
+                self.owner.segment_drained(attachment.segment_id)
         return results
 
     async def return_claims(self, attachment: Attachment, *, count_delivery: bool = True) -> None:
@@ -122,7 +123,7 @@ class QueueReader:
             returning = set(self._returning)
         if returning:
             await asyncio.wait(returning)
-        if attachment.may_hold:  # A socket can have thousands of idle segments.
+        if attachment.may_hold:  # A session can have thousands of idle segments.
             await self._release(attachment, None, count_delivery=count_delivery)
 
     def _is_attached(self, attachment: Attachment) -> bool:
@@ -134,8 +135,8 @@ class QueueReader:
         """Return the claimed batches ready to send, or else uncut if any payload is in Pulsar."""
         claimed_at = monotonic()
         results = queues.claim(
-            topic=self.socket.topic,
-            subscription=self.socket.subscription,
+            topic=self.owner.topic,
+            subscription=self.owner.subscription,
             consumer=self._consumer,
             requests=[
                 ClaimRequest(each.segment_id, each.session, each.permits, each.lease_seconds)
@@ -146,7 +147,7 @@ class QueueReader:
         )
         for segment_id, outcome in results.items():
             if outcome.drained:
-                queues.publish_drained(subscription=self.socket.subscription, segment_id=segment_id)
+                queues.publish_drained(subscription=self.owner.subscription, segment_id=segment_id)
         batches = [
             _Batch(attachment, result.incarnation, batch)
             for attachment in attachments
@@ -159,9 +160,9 @@ class QueueReader:
 
     def _cut_all(self, batches: Sequence[_Batch]) -> list[_Claim]:
         """Build the deliveries. This uses the database if the subscription is replicated."""
-        if self.socket.subscription.replicated:
+        if self.owner.subscription.replicated:
             offsets = [(each.attachment.segment_id, each.batch.base_offset) for each in batches]
-            apply = DeliveryFilter(self.socket.subscription, offsets).filter_claim
+            apply = DeliveryFilter(self.owner.subscription, offsets).filter_claim
             batches = [
                 _Batch(attachment, incarnation, apply(attachment.segment_id, incarnation, batch))
                 for attachment, incarnation, batch in batches
@@ -193,24 +194,24 @@ class QueueReader:
         if unavailable := failed.get(PulsarUnavailable):
             self._pause_for(self._return_unsent(unavailable), self._returning)
             self._pause_for(asyncio.sleep(UNAVAILABLE_RETRY_SECONDS), self._sending)
-        if self.socket.subscription.replicated:
+        if self.owner.subscription.replicated:
             return await node.call(self._cut_all, loaded), errors
         return self._cut_all(loaded), errors
 
     def _deliver(self, claims: Sequence[_Claim], claimed_at: float) -> None:
-        socket, sent, unsent = self.socket, [], []
+        owner, sent, unsent = self.owner, [], []
         for claim in claims:
             attachment, delivery, messages = claim
             attachment.may_hold = True
-            if not (self.window.is_open and self._is_attached(attachment)) or socket.send_queue.close_request:
+            if not (self.window.is_open and self._is_attached(attachment)) or owner.sink.is_ended:
                 unsent.append(claim)
                 continue
             sent.append(claim)
             attachment.permits -= messages
             self.window.on_delivery(delivery.batch)
             sampler.count_out(
-                socket.topic,
-                socket.subscription.incarnation,
+                owner.topic,
+                owner.subscription.incarnation,
                 delivery.segment_id,
                 messages=messages,
                 size=len(delivery.batch),
@@ -220,11 +221,10 @@ class QueueReader:
         if sent:
             # After a long pause, another consumer may hold the messages.
             deadline = claimed_at + min(each.attachment.lease_seconds for each in sent) * MAX_LEASE_FRACTION
-            frame = encode_queue_delivery(*[each.delivery for each in sent])
             on_late = partial(self._on_send_expired, sent, claimed_at)
-            socket.send_queue.put(ExpiringFrame(frame, deadline, on_late), force=True)
-            if not socket.send_queue.has_capacity:
-                self._pause_for(socket.send_queue.wait_until_ready(), self._sending)
+            owner.sink.deliver_claims([each.delivery for each in sent], deadline, on_late)
+            if not owner.sink.has_capacity:
+                self._pause_for(owner.sink.wait_until_ready(), self._sending)
 
     def _on_send_expired(self, claims: Sequence[_Claim], claimed_at: float) -> None:
         """Return the claims of messages that missed their send deadline, and refund their permits.
@@ -257,7 +257,7 @@ class QueueReader:
     ) -> None:
         await node.call(
             queues.release,
-            subscription=self.socket.subscription,
+            subscription=self.owner.subscription,
             segment_id=attachment.segment_id,
             session=attachment.session,
             ranges=ranges,

@@ -1,4 +1,4 @@
-"""The queue endpoint: distributes messages among the consumers of a QUEUE subscription.
+"""Distribute messages among the consumers of a QUEUE subscription.
 
 Any node can serve any segment. A delivered message stays claimed in the database until it is acknowledged,
 it is returned or the claim expires. A disconnect returns all of the consumer's claims.
@@ -11,21 +11,19 @@ from functools import partial
 
 from django.conf import settings
 
-from scalable.api.core.errors import internal_error
-from scalable.api.ws.core.ack_batch import AckBatch, Range, merge_ranges
-from scalable.api.ws.core.consumer import TopicSocket, run_limited
-from scalable.api.ws.core.send_queue import HEADROOM_FRAMES, SendQueue
-from scalable.api.ws.queue.dispatcher import QueueDispatcher, queue_dispatchers
-from scalable.api.ws.queue.reader import Attachment, QueueReader
-from scalable.domain.access import Permission
+from scalable.api.sessions.ack_batch import AckBatch, Range, merge_ranges
+from scalable.api.sessions.base import Sink, SubscriptionSession
+from scalable.api.sessions.lifetime import known_error, run_limited
+from scalable.api.sessions.queue.dispatcher import QueueDispatcher, queue_dispatchers
+from scalable.api.sessions.queue.reader import Attachment, QueueReader
+from scalable.domain.access import Subject
 from scalable.domain.errors import (
     FrameInvalid,
     PermitsExceeded,
-    ScalableError,
     SegmentNotFound,
     TopicDeleted,
 )
-from scalable.domain.names import validate_part
+from scalable.domain.names import TopicName, validate_part
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.node.notifier import notifier, subscription_key
@@ -44,7 +42,6 @@ from scalable.wire.frames import (
     QueueAcked,
     QueueAttach,
     QueueBatch,
-    QueueClientFrame,
     QueueDetach,
     QueueFlow,
     Renew,
@@ -52,27 +49,23 @@ from scalable.wire.frames import (
     SegmentDone,
     SegmentReopened,
     Window,
-    decoder,
 )
 from scalable.wire.frames.queue import group_by_ranges
 
 RECHECK_SECONDS = 30.0
-GOING_AWAY, SERVICE_RESTART = 1001, 1012
 MAX_WAITING_RANGES = 100_000
-"""At this many unwritten ranges the socket flushes before it reads another frame."""
+"""At this many unwritten ranges the session flushes before it takes another frame."""
 
 
-class QueueSocket(TopicSocket):
+class QueueSession(SubscriptionSession):
     """One consumer of a QUEUE subscription."""
 
-    permission = Permission.CONSUME
-    frames = decoder(QueueClientFrame)
     subscription: SubscriptionRecord
     _dispatcher: QueueDispatcher
     _reader: QueueReader
 
-    def __init__(self) -> None:
-        super().__init__()
+    def __init__(self, sink: Sink, subject: Subject, topic: TopicName, subscription_name: str) -> None:
+        super().__init__(sink, subject, topic, subscription_name)
         self._leaving: set[Attachment] = set()
         self._done: set[int] = set()
         self._ack_batches: dict[tuple[int, Attachment | None], AckBatch] = {}
@@ -82,17 +75,15 @@ class QueueSocket(TopicSocket):
         self._waiting_ranges = 0
         self._session = uuid.uuid4().hex
         self._attachments = 0
-        self._node_stopping = False
+        self.is_node_stopping = False
+        """Set before `release`, because a shutdown must not increase delivery counts."""
 
-    def make_send_queue(self) -> SendQueue:
-        return SendQueue(max_frames=64, headroom=HEADROOM_FRAMES)
-
-    async def opened(self, hello: Hello) -> None:
+    async def open(self, hello: Hello) -> None:
         consumer = validate_part(hello.consumer or "", "consumer")
         self.subscription = await node.call(
             subscriptions.find_subscription,
             name=self.topic,
-            subscription=self.scope["url_route"]["kwargs"]["subscription"],
+            subscription=self.subscription_name,
             kind=SubscriptionType.QUEUE,
             incarnation=hello.incarnation,
             subscription_id=hello.joined_subscription_id,
@@ -108,14 +99,8 @@ class QueueSocket(TopicSocket):
         )
         self.follow(self.subscription.incarnation)
         self.spawn(self._watch_subscription())
-        self.welcome(
-            permits=settings.SCALABLE_CONSUME_MAX_PERMITS,
-            ack_timeout_ms=_default_timeout_ms(),
-            incarnation=self.subscription.incarnation,
-            subscription_id=self.subscription.subscription_id,
-        )
 
-    async def frame_received(self, frame: Frame) -> None:
+    async def receive(self, frame: Frame) -> None:
         for request in frame.frames if isinstance(frame, QueueBatch) else [frame]:
             if self._waiting_ranges >= MAX_WAITING_RANGES:
                 await self._flush()
@@ -141,20 +126,15 @@ class QueueSocket(TopicSocket):
             case Renew():
                 self._pending_batch(frame.segment_id, frame.ranges).renew(frame)
 
-    async def disconnect(self, code: int) -> None:
-        """Detect a node shutdown, which must not increase delivery counts."""
-        self._node_stopping = code in {GOING_AWAY, SERVICE_RESTART}
-        self.end()  # Take no more turns.
-
     async def closed(self) -> None:
         """Return the consumer's remaining claims. If this fails, they expire on their own."""
         if self._writer is None:
             return
-        self.end()  # The reader may be waiting for the send queue.
+        self.sink.end()  # The reader may be waiting for the sink.
         attachments = [*self._dispatcher.leave(self._reader), *self._leaving]
         await self._flush()  # Flush first, or acknowledged messages would be redelivered.
         self._writer.cancel()
-        counted = not self._node_stopping
+        counted = not self.is_node_stopping
         await run_limited(
             partial(self._reader.return_claims, each, count_delivery=counted) for each in attachments
         )
@@ -162,7 +142,7 @@ class QueueSocket(TopicSocket):
     def segment_drained(self, segment_id: int) -> None:
         self._dispatcher.detach(self._reader, segment_id)
         self._done.add(segment_id)
-        self.push(SegmentDone(segment_id=segment_id))
+        self.sink.push(SegmentDone(segment_id=segment_id))
 
     def claim_failed(self, error: Exception) -> None:
         if isinstance(error, SegmentNotFound):
@@ -178,7 +158,7 @@ class QueueSocket(TopicSocket):
         if len(self._reader.attachments) >= MAX_ATTACHED:
             raise PermitsExceeded(limit=MAX_ATTACHED)
         self._attachments += 1
-        timeout_ms = frame.ack_timeout_ms or _default_timeout_ms()
+        timeout_ms = frame.ack_timeout_ms or default_ack_timeout_ms()
         attachment = Attachment(frame.segment_id, f"{self._session}-{self._attachments}", timeout_ms / 1_000)
         self._grant(attachment, frame.permits)
         self._done.discard(frame.segment_id)
@@ -192,7 +172,7 @@ class QueueSocket(TopicSocket):
 
     def _detach(self, segment_id: int) -> None:
         if not self._remove_attachment(segment_id, confirm=True):
-            self.push(Detached(segment_id=segment_id))
+            self.sink.push(Detached(segment_id=segment_id))
 
     def _remove_attachment(self, segment_id: int, *, confirm: bool = False) -> bool:
         if segment_id not in self._reader.attachments:
@@ -208,7 +188,7 @@ class QueueSocket(TopicSocket):
         await self._reader.return_claims(attachment)
         self._leaving.discard(attachment)
         if confirm:
-            self.push(Detached(segment_id=attachment.segment_id))
+            self.sink.push(Detached(segment_id=attachment.segment_id))
 
     async def _watch_subscription(self) -> None:
         try:
@@ -228,7 +208,7 @@ class QueueSocket(TopicSocket):
                 )
                 for segment_id in reopened:
                     self._done.discard(segment_id)
-                    self.push(SegmentReopened(segment_id=segment_id))
+                    self.sink.push(SegmentReopened(segment_id=segment_id))
                 await watch.wait(RECHECK_SECONDS)
 
     def _pending_batch(self, segment_id: int, ranges: list[Range]) -> AckBatch:
@@ -278,10 +258,8 @@ class QueueSocket(TopicSocket):
     async def _report_errors(self, segment_id: int, writing: Awaitable[None]) -> None:
         try:
             await writing
-        except ScalableError as error:
-            self.send_error(error, segment_id=segment_id)
         except Exception as error:
-            self.send_error(internal_error(error), segment_id=segment_id)
+            self.send_error(known_error(error), segment_id=segment_id)
 
     async def _acknowledge(self, acks: Sequence[ClaimAck]) -> None:
         if not acks:
@@ -289,8 +267,7 @@ class QueueSocket(TopicSocket):
         try:
             errors = await node.call(queues.acknowledge_all, subscription=self.subscription, acks=acks)
         except Exception as error:
-            known = error if isinstance(error, ScalableError) else internal_error(error)
-            errors = dict.fromkeys(range(len(acks)), known)
+            errors = dict.fromkeys(range(len(acks)), known_error(error))
         for index, rejection in errors.items():
             self.send_error(rejection, segment_id=acks[index].segment_id)
         written = [ack for index, ack in enumerate(acks) if index not in errors]
@@ -301,7 +278,7 @@ class QueueSocket(TopicSocket):
             for start in range(0, len(ranges), MAX_RANGES)
         ]
         for group in group_by_ranges(pages, lambda page: len(page[2])):
-            self.push(QueueAcked(acks=group))
+            self.sink.push(QueueAcked(acks=group))
 
     async def _return_claims(
         self, attachment: Attachment, ranges: list[Range], delay_ms: int, count_delivery: bool, suspect: bool
@@ -333,10 +310,10 @@ class QueueSocket(TopicSocket):
     def _confirm_renewals(self, renewals: list[Renew], *, complete: bool) -> None:
         for frame in renewals:
             if frame.request_id:
-                self.push(
+                self.sink.push(
                     Renewed(segment_id=frame.segment_id, request_id=frame.request_id, complete=complete)
                 )
 
 
-def _default_timeout_ms() -> int:
+def default_ack_timeout_ms() -> int:
     return round(settings.SCALABLE_QUEUE_ACK_TIMEOUT_SECONDS * 1_000)

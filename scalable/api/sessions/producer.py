@@ -15,9 +15,8 @@ from typing import Protocol
 import msgspec
 from django.conf import settings
 
-from scalable.api.core.errors import internal_error
+from scalable.api.sessions.lifetime import Lifetime, known_error
 from scalable.domain.access import Permission, Scope, Subject
-from scalable.domain.attached import require_local
 from scalable.domain.errors import (
     BatchInvalid,
     BatchPartlyDuplicate,
@@ -32,7 +31,7 @@ from scalable.domain.errors import (
 from scalable.domain.names import TopicName, validate_part
 from scalable.domain.producers import DeduplicationExpiry
 from scalable.node.appender import Outcome, PendingAppend
-from scalable.node.connections import Credentials, connection_registry, load_rules
+from scalable.node.connections import Credentials
 from scalable.node.runtime import node
 from scalable.node.sampling import sampler
 from scalable.node.watch.topics import wait_for_deletion
@@ -105,14 +104,15 @@ class Responder(Protocol):
         """Report that a batch was not stored."""
 
     def end_producer(self, error: ScalableError) -> None:
-        """Report that the producer cannot continue. The adapter must then call `close`."""
+        """Report that the producer cannot continue. The adapter must then call `release`."""
 
 
-class ProducerSession:
+class ProducerSession(Lifetime):
     """Stores a producer's batches in order. Each gets one response, unless the session has stopped."""
 
     def __init__(self, responder: Responder, subject: Subject, topic: TopicName) -> None:
-        self._responder, self._subject, self.topic = responder, subject, topic
+        super().__init__()
+        self._responder, self.subject, self.topic = responder, subject, topic
         self.producer, self.incarnation = "", 0
         self.expiry: DeduplicationExpiry = "close"
         self.permits = int(settings.SCALABLE_PRODUCE_PERMITS)
@@ -121,9 +121,7 @@ class ProducerSession:
         self._streams: dict[int, SegmentStream] = {}
         self._changed: dict[int, SegmentStream] = {}
         self._uncounted: list[Accepted] = []
-        self._watcher: asyncio.Task[None] | None = None
-        self._is_stopped = False
-        self._closed = asyncio.Event()
+        self._is_open = self._is_stopped = False
 
     # Lifecycle
 
@@ -133,10 +131,7 @@ class ProducerSession:
         Raises Unauthenticated, Forbidden, TooManyRequests or OwnedByPulsar.
         """
         scope = Scope(self.topic.tenant, self.topic.namespace, self.topic.name)
-        credentials = Credentials(self._subject, Permission.PRODUCE, scope)
-        await load_rules(credentials, node.call)
-        connection_registry.admit(self, credentials)
-        require_local(self.topic.tenant)
+        await self.load_and_admit(Credentials(self.subject, Permission.PRODUCE, scope))
 
     async def open(
         self,
@@ -153,7 +148,7 @@ class ProducerSession:
         if producer is not None:
             validate_part(producer, "producer")
         state = await node.call(
-            streams.producer_state, name=self.topic, producer=producer, role=self._subject.role
+            streams.producer_state, name=self.topic, producer=producer, role=self.subject.role
         )
         if incarnation not in {None, state.incarnation}:
             raise TopicDeleted(topic=str(self.topic))
@@ -161,21 +156,20 @@ class ProducerSession:
         self.expiry = expiry or ("idle" if producer else "close")
         if listed:
             await node.presence.add(self, name=self.producer, incarnation=state.incarnation)
-        self._watcher = asyncio.create_task(self._watch_topic())
+        self._is_open = True
+        self.spawn(self._watch_topic())
         return state.last_sequence
 
     async def _watch_topic(self) -> None:
-        try:
-            await wait_for_deletion(self.incarnation)
-            raise TopicDeleted(topic=str(self.topic))
-        except Exception as error:
-            self.evict(known_error(error))
+        await wait_for_deletion(self.incarnation)
+        self.fail(TopicDeleted(topic=str(self.topic)))
 
-    def evict(self, error: ScalableError) -> None:
+    def fail(self, error: BaseException) -> None:
         """Stop, and tell the producer why."""
+        known = known_error(error)
         if not self._is_stopped:
             self.stop()
-            self._responder.end_producer(error)
+            self._responder.end_producer(known)
 
     def stop(self) -> None:
         """Discard the waiting batches and respond no more. Those in the appender may still be stored."""
@@ -183,27 +177,17 @@ class ProducerSession:
 
     async def finish(self) -> None:
         """Delete deduplication state that expires on close. No batch of the producer may arrive again."""
-        if self._watcher is not None and self.expiry == "close" and not self._in_flight:
+        if self._is_open and self.expiry == "close" and not self._in_flight:
             await node.call(
                 appends.close_producer,
                 incarnation=self.incarnation,
                 producer=self.producer,
-                role=self._subject.role,
+                role=self.subject.role,
             )
 
-    async def close(self) -> None:
-        """Release the session's resources, even if it never opened."""
+    async def release(self) -> None:
         self.stop()
-        if self._watcher is not None:
-            self._watcher.cancel()
-        try:
-            await node.presence.remove(self)
-        finally:
-            connection_registry.remove(self)
-            self._closed.set()
-
-    async def wait_closed(self) -> None:
-        await self._closed.wait()
+        await super().release()
 
     # Batches
 
@@ -254,9 +238,9 @@ class ProducerSession:
     def _build_request(self, storing: list[Accepted]) -> AppendRequest:
         batches, transaction = [accepted.batch for accepted in storing], None
         if transaction_id := storing[0].publish.transaction_id:
-            transaction = transactions.build_reference(self._subject, uuid.UUID(bytes=transaction_id))
+            transaction = transactions.build_reference(self.subject, uuid.UUID(bytes=transaction_id))
         return AppendRequest(
-            self.incarnation, batches, self.producer, self.expiry, transaction, self._subject.role
+            self.incarnation, batches, self.producer, self.expiry, transaction, self.subject.role
         )
 
     def _reject_leading(self, stream: SegmentStream) -> None:
@@ -312,7 +296,7 @@ class ProducerSession:
         stream.broken_by = error.code
         self._reject(publish, error)
         if isinstance(error, TopicDeleted):
-            self.evict(error)
+            self.fail(error)
 
     def _reject(self, publish: Publish, error: ScalableError) -> None:
         self._release(publish)
@@ -322,10 +306,6 @@ class ProducerSession:
     def _release(self, publish: Publish) -> None:
         self._in_flight -= 1
         self.queued_bytes -= len(publish.batch)
-
-
-def known_error(error: Exception) -> ScalableError:
-    return error if isinstance(error, ScalableError) else internal_error(error)
 
 
 async def validate_all(batches: list[Publish]) -> list[Accepted | Invalid]:

@@ -1,11 +1,11 @@
-"""The endpoints for transactions and their acknowledgements."""
+"""The sessions for transactions and their acknowledgements."""
 
 import asyncio
 
-from scalable.api.core.errors import internal_error
-from scalable.api.ws.core.consumer import MAX_CONCURRENT_CALLS, DataSocket, TopicSocket
-from scalable.api.ws.stream.acks import OwnershipVerifier
-from scalable.domain.access import Permission
+from scalable.api.sessions.base import Session, Sink, SubscriptionSession
+from scalable.api.sessions.lifetime import MAX_CONCURRENT_CALLS, known_error
+from scalable.api.sessions.stream.acks import OwnershipVerifier
+from scalable.domain.access import Subject
 from scalable.domain.errors import GenerationSuperseded, ScalableError, SegmentNotOwned
 from scalable.domain.names import validate_part
 from scalable.domain.subscriptions.assignment import BucketKey, SubscriptionType
@@ -22,33 +22,21 @@ from scalable.wire.frames import (
     Frame,
     Hello,
     Hold,
-    HoldsClientFrame,
     Redeliver,
-    TransactionClientFrame,
     TransactionStatus,
-    decoder,
 )
 
-# Begin and end transactions without the cost of an HTTP request. A transaction outlives its socket.
+# Begin and end transactions. A transaction outlives its session.
 
 
-class TransactionSocket(DataSocket):
-    """Runs requests concurrently, and stops reading while too many are in progress."""
+class TransactionSession(Session):
+    """Runs requests concurrently, and makes the next one wait while too many are in progress."""
 
-    permission = Permission.AUTHENTICATED
-    frames = decoder(TransactionClientFrame)
-
-    def __init__(self) -> None:
-        super().__init__()
+    def __init__(self, sink: Sink, subject: Subject) -> None:
+        super().__init__(sink, subject)
         self._slots = asyncio.Semaphore(MAX_CONCURRENT_CALLS)
 
-    def parse_path(self) -> None:
-        """Do nothing, because the path has no parameters."""
-
-    async def opened(self, hello: Hello) -> None:
-        self.welcome()
-
-    async def frame_received(self, frame: Frame) -> None:
+    async def receive(self, frame: Frame) -> None:
         if isinstance(frame, BeginTransaction | EndTransaction):
             await self._slots.acquire()
             self.spawn(self._respond(frame))
@@ -57,10 +45,9 @@ class TransactionSocket(DataSocket):
         try:
             record = await node.call(self._execute, request)
         except Exception as error:
-            known = error if isinstance(error, ScalableError) else internal_error(error)
-            self.send_error(known, request_id=request.request_id)
+            self.send_error(known_error(error), request_id=request.request_id)
         else:
-            self.push(
+            self.sink.push(
                 TransactionStatus(
                     request_id=request.request_id,
                     transaction_id=str(record.transaction_id),
@@ -85,33 +72,28 @@ class TransactionSocket(DataSocket):
         return end(subject=self.subject, transaction_id=parse_transaction_id(request.transaction_id))
 
 
-# The holds endpoint: stores the transactional acknowledgements of a stream or queue consumer
+# Store the transactional acknowledgements of a stream or queue consumer
 
 
-class HoldsSocket(TopicSocket):
-    """Handles one request at a time. Holds outlive the socket."""
+class HoldsSession(SubscriptionSession):
+    """Handles one request at a time. Holds outlive the session."""
 
-    permission = Permission.CONSUME
-    frames = decoder(HoldsClientFrame)
     subscription: SubscriptionRecord
     _ownership: OwnershipVerifier
 
-    async def opened(self, hello: Hello) -> None:
+    async def open(self, hello: Hello) -> None:
         consumer = validate_part(hello.consumer or "", "consumer")
         self.subscription = await node.call(
             find_acknowledging,
             name=self.topic,
-            subscription=self.scope["url_route"]["kwargs"]["subscription"],
+            subscription=self.subscription_name,
             incarnation=hello.incarnation,
             subscription_id=hello.joined_subscription_id,
         )
         self._ownership = OwnershipVerifier(self.subscription, consumer, hello.session_id)
         self.follow(self.subscription.incarnation)
-        self.welcome(
-            incarnation=self.subscription.incarnation, subscription_id=self.subscription.subscription_id
-        )
 
-    async def frame_received(self, frame: Frame) -> None:
+    async def receive(self, frame: Frame) -> None:
         if isinstance(frame, Hold):
             if self.subscription.type is SubscriptionType.STREAM:
                 await self._verify_ownership(frame)
@@ -128,7 +110,7 @@ class HoldsSocket(TopicSocket):
                 consumer=self._ownership.consumer,
                 generations={BucketKey(*entry[:2]): entry[2] for entry in frame.cursors},
             )
-        self.push(Accepted())
+        self.sink.push(Accepted())
 
     async def _verify_ownership(self, frame: Hold) -> None:
         claims = [

@@ -1,4 +1,4 @@
-"""Deliver the segments and entry buckets of one consume socket, subject to flow control.
+"""Deliver the segments and entry buckets of one stream session, subject to flow control.
 
 One task serves all readers in rounds. A round visits only the readers that are ready. It needs at most one
 database statement, for the batches that the tail cache lacks, and sends one delivery frame.
@@ -11,8 +11,9 @@ from itertools import islice
 
 from django.conf import settings
 
-from scalable.api.ws.core.send_queue import SendQueue, SendWindow
-from scalable.api.ws.stream.acks import OwnershipVerifier
+from scalable.api.sessions.base import Sink
+from scalable.api.sessions.stream.acks import OwnershipVerifier
+from scalable.api.sessions.window import SendWindow
 from scalable.domain.errors import BatchInvalid, ScalableError
 from scalable.domain.keyspace import HashRange
 from scalable.domain.names import TopicName
@@ -32,8 +33,6 @@ from scalable.wire.frames import (
     EndOfSegment,
     Frame,
     Skipped,
-    encode,
-    encode_delivery,
 )
 from scalable.wire.records.slices import slice_batch
 
@@ -166,20 +165,20 @@ class _Round:
 
 
 class Dispatcher:
-    """The readers of one socket. `on_error` must detach the reader that has failed."""
+    """The readers of one session. `on_error` must detach the reader that has failed."""
 
     def __init__(
         self,
         topic: TopicName,
         ownership: OwnershipVerifier,
         *,
-        send_queue: SendQueue,
+        sink: Sink,
         on_error: Callable[[SegmentReader, ScalableError], None],
     ) -> None:
         self.readers: dict[BucketKey, SegmentReader] = {}
         self.window = SendWindow()
         self._topic, self._incarnation = topic, ownership.subscription.incarnation
-        self._ownership, self._send_queue, self._on_error = ownership, send_queue, on_error
+        self._ownership, self._sink, self._on_error = ownership, sink, on_error
         self._is_replicated = ownership.subscription.replicated
         self._starting: OrderedDict[SegmentReader, None] = OrderedDict()
         self._ready: OrderedDict[SegmentReader, None] = OrderedDict()
@@ -234,7 +233,7 @@ class Dispatcher:
         while True:
             await self._has_starting.wait()
             while self._starting:
-                await self._send_queue.wait_until_ready()
+                await self._sink.wait_until_ready()
                 await self._start(list(islice(self._starting, ROUND_READERS)))
             self._has_starting.clear()
 
@@ -242,8 +241,8 @@ class Dispatcher:
         """Deliver batches until cancelled."""
         while True:
             await self._has_ready.wait()
-            while self._ready and self._send_queue.close_request is None:
-                await self._send_queue.wait_until_ready()
+            while self._ready and not self._sink.is_ended:
+                await self._sink.wait_until_ready()
                 await self.window.wait_until_open()
                 readers = list(islice(self._ready, ROUND_READERS))
                 misses = [reader for reader in readers if reader.stale or not self._is_cached(reader)]
@@ -259,7 +258,7 @@ class Dispatcher:
             self._has_skipping.clear()
             readers, self._skipping = self._skipping, set()
             for reader in readers:
-                await self._send_queue.wait_until_ready()
+                await self._sink.wait_until_ready()
                 if reader.active and reader.offset > reader.reported_offset:
                     self._send_skipped(reader)
             await asyncio.sleep(SKIPPED_SECONDS)
@@ -357,7 +356,7 @@ class Dispatcher:
                 tail_cache.misses += self._take(reader, page.batches, current)
             served.append(reader)
         if current.deliveries:
-            self._send_queue.put(encode_delivery(*current.deliveries), force=True)
+            self._sink.deliver(current.deliveries)
         for reader in served:
             self._end_turn(reader)
 
@@ -402,4 +401,4 @@ class Dispatcher:
     def _send(self, reader: SegmentReader, frame_type: Callable[..., Frame], **fields: object) -> None:
         segment_id, bucket = reader.key
         frame = frame_type(segment_id=segment_id, bucket=bucket, generation=reader.generation, **fields)
-        self._send_queue.put(encode(frame), force=True)
+        self._sink.push(frame)

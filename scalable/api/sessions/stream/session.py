@@ -1,15 +1,13 @@
-"""The consume endpoint: delivers the segments that are assigned to a consumer."""
+"""Deliver the segments that are assigned to a consumer."""
 
 from time import monotonic
 
 import msgspec
 from django.conf import settings
 
-from scalable.api.ws.core.consumer import TopicSocket, error_frame
-from scalable.api.ws.core.send_queue import HEADROOM_FRAMES, SendQueue
-from scalable.api.ws.stream.acks import Acknowledgements, OwnershipVerifier
-from scalable.api.ws.stream.dispatcher import Dispatcher, SegmentReader
-from scalable.domain.access import Permission
+from scalable.api.sessions.base import SubscriptionSession, error_frame
+from scalable.api.sessions.stream.acks import Acknowledgements, OwnershipVerifier
+from scalable.api.sessions.stream.dispatcher import Dispatcher, SegmentReader
 from scalable.domain.errors import (
     GenerationSuperseded,
     PermitsExceeded,
@@ -27,7 +25,6 @@ from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.wire.frames import (
     Ack,
     Attach,
-    ConsumeClientFrame,
     Detach,
     Detached,
     ErrorFrame,
@@ -36,39 +33,32 @@ from scalable.wire.frames import (
     Hello,
     Requests,
     Window,
-    decoder,
-    encode,
 )
 
 
-class ConsumeSocket(TopicSocket):
-    """The data connection of one stream or checkpoint consumer."""
+class StreamSession(SubscriptionSession):
+    """Delivers to one stream or checkpoint consumer."""
 
-    permission = Permission.CONSUME
-    frames = decoder(ConsumeClientFrame)
     subscription: SubscriptionRecord
     _ownership: OwnershipVerifier
     _acks: Acknowledgements
     _dispatcher: Dispatcher
     _is_open = False
 
-    def make_send_queue(self) -> SendQueue:
-        return SendQueue(max_frames=64, headroom=HEADROOM_FRAMES)
-
-    async def opened(self, hello: Hello) -> None:
+    async def open(self, hello: Hello) -> None:
         consumer = validate_part(hello.consumer or "", "consumer")
         self.subscription = await node.call(
             subscriptions.find_assigned,
             name=self.topic,
-            subscription=self.scope["url_route"]["kwargs"]["subscription"],
+            subscription=self.subscription_name,
             incarnation=hello.incarnation,
             subscription_id=hello.joined_subscription_id,
         )
         self._ownership = OwnershipVerifier(self.subscription, consumer, hello.session_id)
         await self._ownership.verify_session()
-        self._acks = Acknowledgements(self._ownership, push=self.push, send_error=self._reject_ack)
+        self._acks = Acknowledgements(self._ownership, push=self.sink.push, send_error=self._reject_ack)
         self._dispatcher = Dispatcher(
-            self.topic, self._ownership, send_queue=self.send_queue, on_error=self._detach_with_error
+            self.topic, self._ownership, sink=self.sink, on_error=self._detach_with_error
         )
         self._dispatcher.window.set_limit(hello.window_bytes)
         self._is_open = True
@@ -79,21 +69,16 @@ class ConsumeSocket(TopicSocket):
         self.spawn(self._dispatcher.deliver())
         if self.subscription.key_shared:
             self.spawn(self._dispatcher.report_skipped())
-        self.welcome(
-            permits=settings.SCALABLE_CONSUME_MAX_PERMITS,
-            incarnation=self.subscription.incarnation,
-            subscription_id=self.subscription.subscription_id,
-        )
 
     async def closed(self) -> None:
         if self._is_open:
             self._dispatcher.close()
 
-    async def frame_received(self, frame: Frame) -> None:
+    async def receive(self, frame: Frame) -> None:
         match frame:
             case Requests():
                 for request in frame.frames:
-                    await self.frame_received(request)
+                    await self.receive(request)
             case Ack():
                 await self._acks.add(frame)
             case Flow():
@@ -118,7 +103,7 @@ class ConsumeSocket(TopicSocket):
 
     def _detach(self, key: BucketKey) -> None:
         reader = self._dispatcher.detach(key)
-        self.push(_detached(key, 0 if reader is None else reader.generation))
+        self.sink.push(_detached(key, 0 if reader is None else reader.generation))
 
     def _detach_with_error(self, reader: SegmentReader, error: ScalableError) -> None:
         if isinstance(error, TopicDeleted):
@@ -128,7 +113,7 @@ class ConsumeSocket(TopicSocket):
         self._detach(reader.key)
 
     async def _watch_assignment(self) -> None:
-        """Follow changes of ownership. Also poll the logs, however busy the socket is."""
+        """Follow changes of ownership. Also poll the logs, however busy the session is."""
         interval_seconds = settings.SCALABLE_WATCH_RESYNC_SECONDS
         poll_at = monotonic() + interval_seconds
         with notifier.watch(subscription_key(self.subscription.subscription_id)) as watch:
@@ -150,10 +135,11 @@ class ConsumeSocket(TopicSocket):
         revoked = [key for key in lost if self._dispatcher.readers.get(key) is readers[key]]
         for key in revoked:
             self._dispatcher.detach(key)
-        for key in revoked:  # There can be thousands, so wait for capacity in the send queue.
+        for key in revoked:  # There can be thousands, so wait for capacity in the sink.
             generation = generations[key]
-            await self.push_when_ready(encode(_bucket_error(lost[key], key, generation)))
-            await self.push_when_ready(encode(_detached(key, generation)))
+            await self.sink.wait_until_ready()
+            self.sink.push(_bucket_error(lost[key], key, generation))
+            self.sink.push(_detached(key, generation))
 
     def _reject_ack(self, ack: Ack, error: ScalableError) -> None:
         reader = self._dispatcher.readers.get(BucketKey(ack.segment_id, ack.bucket))
@@ -164,9 +150,9 @@ class ConsumeSocket(TopicSocket):
             self._reject(error, BucketKey(ack.segment_id, ack.bucket), ack.generation)
 
     def _reject(self, error: ScalableError, key: BucketKey, generation: int) -> None:
-        self.push(_bucket_error(error, key, generation))
+        self.sink.push(_bucket_error(error, key, generation))
         if isinstance(error, SessionSuperseded):
-            self.end_with_error(error)
+            self.sink.end(error)
 
 
 def _bucket_error(error: ScalableError, key: BucketKey, generation: int) -> ErrorFrame:

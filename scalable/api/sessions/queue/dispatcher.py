@@ -14,7 +14,7 @@ from time import monotonic
 
 from django.conf import settings
 
-from scalable.api.ws.queue.reader import Attachment, ConsumerSocket, QueueReader
+from scalable.api.sessions.queue.reader import Attachment, QueueReader, ReaderOwner
 from scalable.domain.errors import TooManyRequests
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.node.notifier import notifier, queue_key, segment_key, subscription_key
@@ -138,7 +138,7 @@ class QueueDispatcher:
             await asyncio.sleep(error.retry_after_seconds)
             return
         except Exception as error:
-            reader.socket.claim_failed(error)
+            reader.owner.claim_failed(error)
             return
         for segment_id, result in results.items():
             if segment_id in self.attached:
@@ -176,15 +176,15 @@ class QueueDispatchers:
         segments = sum(len(dispatcher.attached) for dispatcher, _ in self._running.values())
         return max(float(settings.SCALABLE_WATCH_RESYNC_SECONDS), segments / RECHECKS_PER_SECOND)
 
-    def join(self, socket: ConsumerSocket, consumer: str) -> tuple[QueueDispatcher, QueueReader]:
-        """Add a reader for the socket. Remove it with `QueueDispatcher.leave`."""
-        key = socket.subscription.subscription_id
+    def join(self, owner: ReaderOwner, consumer: str) -> tuple[QueueDispatcher, QueueReader]:
+        """Add a reader for the session. Remove it with `QueueDispatcher.leave`."""
+        key = owner.subscription.subscription_id
         if key not in self._running:
-            created = QueueDispatcher(socket.subscription, resync_seconds=self.resync_seconds)
-            # The task outlives this socket, so it must not inherit the socket's log context.
+            created = QueueDispatcher(owner.subscription, resync_seconds=self.resync_seconds)
+            # The task outlives this session, so it must not inherit the session's log context.
             self._running[key] = created, asyncio.create_task(self._run(key, created), context=Context())
         dispatcher, _ = self._running[key]
-        reader = QueueReader(socket, consumer=consumer, on_ready=dispatcher.wake)
+        reader = QueueReader(owner, consumer=consumer, on_ready=dispatcher.wake)
         dispatcher.readers[reader] = None
         return dispatcher, reader
 
@@ -193,7 +193,7 @@ class QueueDispatchers:
             await dispatcher.run()
         except Exception as error:
             for reader in dispatcher.readers:
-                reader.socket.claim_failed(error)
+                reader.owner.claim_failed(error)
         finally:
             del self._running[key]
 

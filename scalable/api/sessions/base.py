@@ -1,0 +1,154 @@
+"""The interface between a session and the protocol that carries it.
+
+The protocol's adapter calls `open` once, `receive` for each request in order, and finally `release`.
+The session answers through a `Sink`.
+"""
+
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Protocol, cast
+
+from scalable.api.sessions.lifetime import Lifetime, known_error
+from scalable.domain.access import Permission, Scope, Subject
+from scalable.domain.errors import (
+    ScalableError,
+    SubscriptionNotFound,
+    TermSuperseded,
+    TopicDeleted,
+    TopicNotFound,
+)
+from scalable.domain.names import TopicName
+from scalable.node.connections import Credentials
+from scalable.node.runtime import node
+from scalable.node.watch.topics import wait_for_deletion
+from scalable.wire.frames import Delivery, ErrorFrame, Frame, Hello, QueueDelivery, TopicDeletedFrame
+
+
+class Sink(Protocol):
+    """Takes a session's output, in order. Only `wait_until_ready` may block, and no method may raise."""
+
+    @property
+    def is_ended(self) -> bool:
+        """Whether `end` was called or the client has gone. Further output is discarded."""
+
+    @property
+    def has_capacity(self) -> bool:
+        """Whether the client keeps up with the output."""
+
+    async def wait_until_ready(self) -> None:
+        """Wait until the sink has capacity or has ended."""
+
+    def push(self, frame: Frame) -> None:
+        """Take a control frame."""
+
+    def deliver(self, deliveries: Sequence[Delivery]) -> None:
+        """Take the batches of a stream session."""
+
+    def deliver_claims(
+        self, deliveries: Sequence[QueueDelivery], deadline: float, on_late: Callable[[], None]
+    ) -> None:
+        """Take the batches of a queue session.
+
+        A sink that still holds them at `deadline` (monotonic seconds) discards them and calls `on_late`,
+        unless it renews their claims.
+        """
+
+    def end(self, error: ScalableError | None = None) -> None:
+        """End the session after the earlier output. Only the first call counts."""
+
+
+class Session(Lifetime):
+    """Serves one client's frames."""
+
+    def __init__(self, sink: Sink, subject: Subject) -> None:
+        super().__init__()
+        self.sink, self.subject = sink, subject
+
+    async def open(self, hello: Hello) -> None:
+        """Start the session. After a ScalableError, it can only be released."""
+
+    async def receive(self, frame: Frame) -> None:
+        """Handle a request. It waits while too many are unprocessed. A ScalableError rejects the request."""
+
+    def send_error(
+        self,
+        error: ScalableError,
+        *,
+        segment_id: int | None = None,
+        bucket: int = 0,
+        request_id: int | None = None,
+    ) -> None:
+        """Report an error and continue."""
+        self.sink.push(error_frame(error, segment_id=segment_id, bucket=bucket, request_id=request_id))
+
+    def fail(self, error: BaseException) -> None:
+        known = known_error(error)
+        self.send_error(known)
+        self.sink.end(known)
+
+
+class SubscriptionSession(Session):
+    """Base of a consumer's sessions. They end when the topic is deleted."""
+
+    def __init__(self, sink: Sink, subject: Subject, topic: TopicName, subscription_name: str) -> None:
+        super().__init__(sink, subject)
+        self.topic, self.subscription_name = topic, subscription_name
+        self.incarnation = 0
+
+    async def authorize(self) -> None:
+        """Check the permission to consume, now and after each change, unless the connection does that."""
+        scope = Scope(self.topic.tenant, self.topic.namespace, self.topic.name)
+        await self.load_and_admit(Credentials(self.subject, Permission.CONSUME, scope))
+
+    def follow(self, incarnation: int) -> None:
+        """Bind the session to a topic incarnation and watch for its deletion."""
+        self.incarnation = incarnation
+        self.spawn(self._watch_topic())
+
+    def end_with_topic(self) -> None:
+        """Send `topic_deleted` and end."""
+        self.sink.push(TopicDeletedFrame(topic=str(self.topic), incarnation=self.incarnation))
+        self.sink.end(TopicDeleted(topic=str(self.topic)))
+
+    def fail(self, error: BaseException) -> None:
+        """End with an error. Services report a deleted subscription by id, so substitute its name."""
+        if isinstance(error, SubscriptionNotFound):
+            error = SubscriptionNotFound(subscription=self.subscription_name)
+        super().fail(error)
+
+    async def run_unless_deleted(self, work: Awaitable[None]) -> None:
+        """Await `work`, and send `topic_deleted` if it fails because the topic was deleted.
+
+        A deletion can surface as SubscriptionNotFound, TermSuperseded or TopicNotFound. These errors
+        propagate if the topic still exists. TopicNotFound also propagates if the session is not bound yet.
+        """
+        try:
+            await work
+        except (SubscriptionNotFound, TermSuperseded, TopicNotFound) as error:
+            if isinstance(error, TopicNotFound) and not self.incarnation:
+                raise
+            if await node.coalesced.topic_exists(self.incarnation):
+                raise
+            self.end_with_topic()
+
+    async def _watch_topic(self) -> None:
+        await wait_for_deletion(self.incarnation)
+        self.end_with_topic()
+
+
+def error_frame(
+    error: ScalableError,
+    *,
+    segment_id: int | None = None,
+    bucket: int = 0,
+    request_id: int | None = None,
+) -> ErrorFrame:
+    fields = cast("dict[str, object]", error.fields)
+    return ErrorFrame(
+        code=error.code,
+        reason=error.reason,
+        fields=fields,
+        hint=error.hint,
+        segment_id=segment_id,
+        bucket=bucket,
+        request_id=request_id,
+    )

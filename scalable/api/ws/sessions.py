@@ -1,0 +1,153 @@
+"""The endpoints of consumers and transactions. Each socket carries one session and encodes its frames."""
+
+from collections.abc import Callable, Sequence
+from typing import ClassVar
+
+from django.conf import settings
+
+from scalable.api.sessions.base import Session, SubscriptionSession
+from scalable.api.sessions.controller import ControllerSession
+from scalable.api.sessions.queue.session import QueueSession, default_ack_timeout_ms
+from scalable.api.sessions.stream.session import StreamSession
+from scalable.api.sessions.transactions import HoldsSession, TransactionSession
+from scalable.api.ws.core.consumer import DataSocket
+from scalable.api.ws.core.send_queue import HEADROOM_FRAMES, ExpiringFrame, SendQueue
+from scalable.domain.access import Permission
+from scalable.domain.errors import ScalableError
+from scalable.wire.frames import (
+    ConsumeClientFrame,
+    ControllerClientFrame,
+    Delivery,
+    Frame,
+    Hello,
+    HoldsClientFrame,
+    QueueClientFrame,
+    QueueDelivery,
+    TransactionClientFrame,
+    decoder,
+    encode_delivery,
+    encode_queue_delivery,
+)
+
+GOING_AWAY, SERVICE_RESTART = 1001, 1012
+
+
+class SessionSocket(DataSocket):
+    """Passes the client's frames to a session, and is that session's sink."""
+
+    session: Session | None = None
+
+    def make_session(self) -> Session:
+        raise NotImplementedError
+
+    def welcome_fields(self) -> dict[str, int]:
+        return {}
+
+    async def opened(self, hello: Hello) -> None:
+        self.session = self.make_session()
+        try:
+            await self.session.open(hello)
+        except ScalableError as error:
+            self.session.fail(error)
+        else:
+            self.welcome(**self.welcome_fields())
+
+    async def frame_received(self, frame: Frame) -> None:
+        if self.session is not None:
+            await self.session.receive(frame)
+
+    async def closed(self) -> None:
+        if self.session is not None:
+            await self.session.release()
+
+    @property
+    def is_ended(self) -> bool:
+        return self.send_queue.close_request is not None
+
+    @property
+    def has_capacity(self) -> bool:
+        return self.send_queue.has_capacity
+
+    async def wait_until_ready(self) -> None:
+        await self.send_queue.wait_until_ready()
+
+    def deliver(self, deliveries: Sequence[Delivery]) -> None:
+        self.send_queue.put(encode_delivery(*deliveries), force=True)
+
+    def deliver_claims(
+        self, deliveries: Sequence[QueueDelivery], deadline: float, on_late: Callable[[], None]
+    ) -> None:
+        self.send_queue.put(ExpiringFrame(encode_queue_delivery(*deliveries), deadline, on_late), force=True)
+
+
+class TransactionSocket(SessionSocket):
+    """Begins and ends transactions without the cost of an HTTP request."""
+
+    permission = Permission.AUTHENTICATED
+    frames = decoder(TransactionClientFrame)
+
+    def parse_path(self) -> None:
+        """Do nothing, because the path has no parameters."""
+
+    def make_session(self) -> Session:
+        return TransactionSession(self, self.subject)
+
+
+class SubscriptionSocket(SessionSocket):
+    """Base of the endpoints whose path names a subscription."""
+
+    permission = Permission.CONSUME
+    session_class: ClassVar[type[SubscriptionSession]]
+
+    def make_session(self) -> Session:
+        return self.session_class(
+            self, self.subject, self.topic, self.scope["url_route"]["kwargs"]["subscription"]
+        )
+
+    def welcome_fields(self) -> dict[str, int]:
+        if not isinstance(self.session, StreamSession | QueueSession | HoldsSession):
+            return {}
+        subscription = self.session.subscription
+        return {"incarnation": subscription.incarnation, "subscription_id": subscription.subscription_id}
+
+
+class ControllerSocket(SubscriptionSocket):
+    """A consumer's connection to the topic's leader."""
+
+    frames = decoder(ControllerClientFrame)
+    session_class = ControllerSession
+
+
+class HoldsSocket(SubscriptionSocket):
+    """Takes the transactional acknowledgements of a stream or queue consumer."""
+
+    frames = decoder(HoldsClientFrame)
+    session_class = HoldsSession
+
+
+class ConsumeSocket(SubscriptionSocket):
+    """The data connection of one stream or checkpoint consumer."""
+
+    frames = decoder(ConsumeClientFrame)
+    session_class: ClassVar[type[SubscriptionSession]] = StreamSession
+
+    def make_send_queue(self) -> SendQueue:
+        return SendQueue(max_frames=64, headroom=HEADROOM_FRAMES)
+
+    def welcome_fields(self) -> dict[str, int]:
+        return {**super().welcome_fields(), "permits": settings.SCALABLE_CONSUME_MAX_PERMITS}
+
+
+class QueueSocket(ConsumeSocket):
+    """The data connection of one queue consumer."""
+
+    frames = decoder(QueueClientFrame)
+    session_class = QueueSession
+
+    def welcome_fields(self) -> dict[str, int]:
+        return {**super().welcome_fields(), "ack_timeout_ms": default_ack_timeout_ms()}
+
+    async def disconnect(self, code: int) -> None:
+        if isinstance(self.session, QueueSession):
+            self.session.is_node_stopping = code in {GOING_AWAY, SERVICE_RESTART}
+        self.end()  # Take no more turns.

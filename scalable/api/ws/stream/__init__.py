@@ -1,1 +1,0 @@
-"""The endpoint for stream and checkpoint consumers."""
