@@ -138,6 +138,7 @@ nav:
           - design/rest-api.md
           - design/websockets.md
           - design/access-control.md
+          - design/isolation.md
           - design/console.md
       - Failures:
           - design/timelines.md
