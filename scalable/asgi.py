@@ -18,6 +18,7 @@ from channels.routing import ProtocolTypeRouter, URLRouter  # noqa: E402
 from django.conf import settings  # noqa: E402
 from uvicorn.middleware.proxy_headers import ProxyHeadersMiddleware  # noqa: E402
 
+from scalable.api.binary.listener import listener  # noqa: E402
 from scalable.api.core.access_log import AccessLogMiddleware  # noqa: E402
 from scalable.api.core.handler import RestHandler  # noqa: E402
 from scalable.api.core.request import NodeRequest  # noqa: E402
@@ -51,11 +52,13 @@ async def lifespan(scope: Scope, receive: Receive, send: Send) -> None:
         )
     try:
         await node.start()
+        await listener.start()
     except Exception as error:
         await send({"type": "lifespan.startup.failed", "message": repr(error)})
         raise
     await send({"type": "lifespan.startup.complete"})
     await receive()
+    await listener.stop()
     await node.stop()
     await send({"type": "lifespan.shutdown.complete"})
 

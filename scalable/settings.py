@@ -27,6 +27,7 @@ from scalable.domain.errors import MalformedPolicy, PolicyInvalid
 from scalable.domain.jobs import UTC_OFFSET, history_zone
 from scalable.utils.env import (
     SettingsEnv,
+    listener_url,
     parse_database_url,
     read_libpq_defaults,
     url_scheme,
@@ -143,6 +144,32 @@ SCALABLE_TOPICS_ENABLED = env.bool("SCALABLE_TOPICS_ENABLED", _enabled_by_pulsar
 `scalableTopicEnabled`."""
 SCALABLE_READ_ONLY = env.bool("SCALABLE_READ_ONLY", False)
 """Enable [read-only mode](docs/how-to/audit.md#read-only-mode)."""
+
+# Pulsar's binary protocol
+
+SCALABLE_BINARY_URL = env.str("SCALABLE_BINARY_URL", "", validate=listener_url("pulsar"))
+"""The URL at which Pulsar's clients reach this node, as `pulsar://host:6650`. If unset, the node does not
+listen for them. Set it on all nodes or on none."""
+SCALABLE_BINARY_TLS_URL = env.str("SCALABLE_BINARY_TLS_URL", "", validate=listener_url("pulsar+ssl"))
+"""The same with TLS, as `pulsar+ssl://host:6651`."""
+SCALABLE_BINARY_HOST = env.str("SCALABLE_BINARY_HOST", "127.0.0.1")
+"""The address to listen on. `serve` defaults it to its `--host`."""
+_binary_port = env.int("SCALABLE_BINARY_PORT", 0, validate=validate.Range(0, 65_535))
+"""The port to listen on. 0 means that of the URL."""
+SCALABLE_BINARY_PORT = _binary_port or urlsplit(SCALABLE_BINARY_URL).port or 0
+_binary_tls_port = env.int("SCALABLE_BINARY_TLS_PORT", 0, validate=validate.Range(0, 65_535))
+"""The same for TLS."""
+SCALABLE_BINARY_TLS_PORT = _binary_tls_port or urlsplit(SCALABLE_BINARY_TLS_URL).port or 0
+SCALABLE_BINARY_TLS_CERT = env.file("SCALABLE_BINARY_TLS_CERT")
+"""The certificate file of the TLS port."""
+SCALABLE_BINARY_TLS_KEY = env.file("SCALABLE_BINARY_TLS_KEY")
+"""The key file of that certificate."""
+SCALABLE_BINARY_TLS_CLIENT_CA = env.file("SCALABLE_BINARY_TLS_CLIENT_CA")
+"""Require client certificates from this CA on the TLS port."""
+if SCALABLE_BINARY_TLS_URL and not SCALABLE_BINARY_TLS_CERT:
+    raise EnvError("SCALABLE_BINARY_TLS_URL requires SCALABLE_BINARY_TLS_CERT.")
+SCALABLE_BINARY_ANONYMOUS_ROLE = env.str("SCALABLE_BINARY_ANONYMOUS_ROLE", "")
+"""The role of Pulsar clients that have no credentials. If unset, they are refused."""
 
 # Security
 

@@ -12,7 +12,7 @@ import jwt
 import redis
 
 from launch.embedded import embedded_postgres, embedded_valkey, postgres_url, remove_postgres, valkey_url
-from launch.ports import free_port
+from launch.ports import HOST, PortReservations, free_port
 from launch.processes.logs import RotatingLog
 from launch.processes.process import LaunchError, ManagedProcess, ProcessSpec, Watchdog
 from launch.services import beat_spec, replicator_spec, web_spec, worker_spec
@@ -116,6 +116,7 @@ class LiveNode:
     process: ManagedProcess
     admin_token: str
     system_token: str
+    binary_url: str = ""
 
     @property
     def socket_url(self) -> str:
@@ -133,6 +134,7 @@ class ProcessFactory:
     def __init__(self, sandbox: Sandbox, environment: Mapping[str, str]) -> None:
         self._sandbox = sandbox
         self._environment = dict(environment)
+        self._ports = PortReservations(HOST)
         self.processes: list[ManagedProcess] = []
 
     def run(self, spec: ProcessSpec) -> ManagedProcess:
@@ -143,9 +145,11 @@ class ProcessFactory:
 
     def node(self, **environment: str) -> LiveNode:
         """Start a node on a free port. Keyword arguments are extra environment variables."""
-        port = free_port()
-        process = self.run(web_spec(port=port, environment={**self._environment, **environment}))
-        return LiveNode(f"http://127.0.0.1:{port}", process, token("admin"), token("system"))
+        port, binary_port = self._ports.reserve_free(0), self._ports.reserve_free(0)
+        merged = {"SCALABLE_BINARY_URL": f"pulsar://{HOST}:{binary_port}", **self._environment, **environment}
+        process = self.run(web_spec(port=port, environment=merged))
+        tokens = token("admin"), token("system")
+        return LiveNode(f"http://{HOST}:{port}", process, *tokens, merged["SCALABLE_BINARY_URL"])
 
     def worker(self, *, concurrency: int = 4, **environment: str) -> ManagedProcess:
         """Start a Celery worker. Keyword arguments are extra environment variables."""
@@ -165,3 +169,4 @@ class ProcessFactory:
     def stop(self) -> None:
         for process in reversed(self.processes):
             process.stop()
+        self._ports.release()

@@ -794,6 +794,30 @@ class HelloMissing(InvalidRequest):
     limit_seconds: float
 
 
+class FeatureUnsupported(InvalidRequest):
+    """A Pulsar client has asked for something that only Apache Pulsar has."""
+
+    code = "feature_unsupported"
+    message_template = "Not supported: {feature}."
+    hint_template = "{remedy}"
+    feature: str
+    remedy: str
+
+
+class ProducerBusy(Conflict):
+    code = "producer_busy"
+    message_template = "A producer named {producer} is already connected."
+    hint_template = "Close it, or give each producer its own name."
+    producer: str
+
+
+class ConsumerBusy(Conflict):
+    code = "consumer_busy"
+    message_template = "Subscription {subscription} already has an exclusive consumer."
+    hint_template = "Close it, or use a Failover, Key_Shared or Shared subscription."
+    subscription: str
+
+
 class SessionSuperseded(Conflict):
     """A consumer stops instead of reconnecting."""
 

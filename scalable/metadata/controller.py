@@ -4,7 +4,7 @@ import uuid
 from collections.abc import Collection
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import Any
+from typing import Any, NamedTuple
 
 from django.db.models import (
     BooleanField,
@@ -35,6 +35,16 @@ LIVE_URLS: prepared.Query[frozenset[str]] = prepared.Query(
 )
 
 
+class BinaryUrls(NamedTuple):
+    """The `pulsar://` and `pulsar+ssl://` URLs of a node. An unused one is empty."""
+
+    plain: str = ""
+    tls: str = ""
+
+
+NO_LISTENER = BinaryUrls()
+
+
 @dataclass(frozen=True, slots=True)
 class NodeRecord:
     """A web node. The heartbeat age is measured on the database clock."""
@@ -44,6 +54,7 @@ class NodeRecord:
     started_at_ms: int
     heartbeat_age_seconds: float
     topics_led: int
+    binary_urls: BinaryUrls
 
 
 def heartbeat_cutoff(timeout_seconds: float) -> "ExpressionWrapper[Any]":
@@ -52,9 +63,10 @@ def heartbeat_cutoff(timeout_seconds: float) -> "ExpressionWrapper[Any]":
     return ExpressionWrapper(oldest, output_field=DateTimeField())
 
 
-def write_heartbeat(node_id: uuid.UUID, url: str) -> None:
+def write_heartbeat(node_id: uuid.UUID, url: str, binary_urls: BinaryUrls = NO_LISTENER) -> None:
     """Record a heartbeat, registering the node if it is new."""
     row = Node(id=node_id, url=url, started_at=ClockTimestamp(), heartbeat_at=ClockTimestamp())
+    row.binary_url, row.binary_tls_url = binary_urls
     Node.objects.bulk_create(
         [row], update_conflicts=True, unique_fields=["id"], update_fields=["url", "heartbeat_at"]
     )
@@ -78,6 +90,13 @@ def live_urls(*, timeout_seconds: float) -> frozenset[str]:
     return LIVE_URLS(node_timeout_seconds=timeout_seconds)
 
 
+def live_listeners(*, timeout_seconds: float) -> dict[str, BinaryUrls]:
+    """Return the binary URLs of the live nodes by node URL."""
+    statement = f"SELECT url, binary_url, binary_tls_url FROM scalable_node AS node WHERE {_IS_ALIVE}"
+    rows = prepared.execute(statement, {"node_timeout_seconds": timeout_seconds})
+    return {url: BinaryUrls(*urls) for url, *urls in rows}
+
+
 def list_nodes(*, limit: int, offset: int) -> tuple[list[NodeRecord], int]:
     """Return a page of nodes, oldest first, and the total count."""
     age = ExpressionWrapper(ClockTimestamp() - F("heartbeat_at"), output_field=DurationField())
@@ -86,7 +105,14 @@ def list_nodes(*, limit: int, offset: int) -> tuple[list[NodeRecord], int]:
     led = Coalesce(Subquery(leases.values(number=Count("*"))), 0)
     rows = Node.objects.annotate(age=age, led=led).order_by("started_at", "pk")
     records = [
-        NodeRecord(row.pk, row.url, milliseconds(row.started_at), row.age.total_seconds(), row.led)
+        NodeRecord(
+            row.pk,
+            row.url,
+            milliseconds(row.started_at),
+            row.age.total_seconds(),
+            row.led,
+            BinaryUrls(row.binary_url, row.binary_tls_url),
+        )
         for row in rows[offset : offset + limit]
     ]
     return records, Node.objects.count()

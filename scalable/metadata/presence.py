@@ -18,7 +18,8 @@ from scalable.utils import prepared
 MAX_LISTED = 1_000
 
 _CLIENTS = """
-SELECT client.subscription_id, client.name, min(client.connected_at_ms)
+SELECT client.subscription_id, client.name, min(client.connected_at_ms),
+       max(client.client_version), max(client.address)
   FROM scalable_clientconnection AS client JOIN scalable_node AS node ON node.id = client.node_id
  WHERE node.heartbeat_at >= clock_timestamp() - make_interval(secs => %(node_timeout_seconds)s)
    AND client.incarnation = %(incarnation)s AND {condition}
@@ -28,18 +29,22 @@ SELECT client.subscription_id, client.name, min(client.connected_at_ms)
 
 @dataclass(frozen=True, slots=True)
 class ConnectionRecord:
-    """An open connection. `subscription_id` is None for a producer."""
+    """An open connection. `subscription_id` is None for a producer. Pulsar clients have a version."""
 
     id: uuid.UUID
     incarnation: int
     subscription_id: int | None
     name: str
     connected_at_ms: int
+    client_version: str = ""
+    address: str = ""
 
 
 class ConnectedClient(NamedTuple):
     name: str
     connected_at_ms: int
+    client_version: str = ""
+    address: str = ""
 
 
 class ClientCounts(NamedTuple):

@@ -12,6 +12,8 @@ class Node(models.Model):
 
     id = models.UUIDField(primary_key=True)
     url = models.CharField(max_length=255)
+    binary_url = models.CharField(max_length=255, db_default="", blank=True)
+    binary_tls_url = models.CharField(max_length=255, db_default="", blank=True)
     started_at = models.DateTimeField()
     heartbeat_at = models.DateTimeField(db_index=True)
 
@@ -47,6 +49,8 @@ class ClientConnection(models.Model):
     subscription_id = models.BigIntegerField(null=True)
     name = models.CharField(max_length=255)
     connected_at_ms = models.BigIntegerField()
+    client_version = models.CharField(max_length=255, db_default="", blank=True)
+    address = models.CharField(max_length=255, db_default="", blank=True)
 
     def __str__(self) -> str:
         return self.name

@@ -193,11 +193,24 @@ class PresenceTracker:
         self._connections: dict[object, ConnectionRecord] = {}
 
     async def add(
-        self, socket: object, *, name: str, incarnation: int, subscription_id: int | None = None
+        self,
+        socket: object,
+        *,
+        name: str,
+        incarnation: int,
+        subscription_id: int | None = None,
+        client_version: str = "",
+        address: str = "",
     ) -> None:
         """Record a producer, or a queue consumer if `subscription_id` is set."""
         record = ConnectionRecord(
-            uuid.uuid4(), incarnation, subscription_id, name, round(time.time() * 1_000)
+            uuid.uuid4(),
+            incarnation,
+            subscription_id,
+            name,
+            round(time.time() * 1_000),
+            client_version,
+            address,
         )
         self._connections[socket] = record
         try:

@@ -111,6 +111,15 @@ SOCKETS = Gauge("scalable_sockets", "Open WebSockets.", ["socket"], registry=REG
 SOCKET_CLOSES = Counter(
     "scalable_socket_closes", "Closed WebSockets, by close code.", ["socket", "code"], registry=REGISTRY
 )
+BINARY_CONNECTIONS = Gauge(
+    "scalable_binary_connections", "Open connections of Pulsar clients.", registry=REGISTRY
+)
+BINARY_DISCONNECTS = Counter(
+    "scalable_binary_disconnects", "Pulsar clients that the node disconnected.", ["error"], registry=REGISTRY
+)
+BINARY_REFUSALS = Counter(
+    "scalable_binary_refusals", "Failed requests and sends of Pulsar clients.", ["error"], registry=REGISTRY
+)
 
 
 class ClusterCollector(Collector):

@@ -11,6 +11,7 @@ from typing import ParamSpec, TypeVar
 from django.conf import settings
 
 from scalable.domain.errors import Unavailable
+from scalable.metadata.controller import BinaryUrls
 from scalable.metadata.timelines import current_timeline
 from scalable.node import pubsub
 from scalable.node.appender import Appender
@@ -62,6 +63,11 @@ class Node:
         return str(settings.SCALABLE_NODE_URL)
 
     @property
+    def binary_urls(self) -> BinaryUrls:
+        """The URLs advertised to Pulsar's clients."""
+        return BinaryUrls(settings.SCALABLE_BINARY_URL, settings.SCALABLE_BINARY_TLS_URL)
+
+    @property
     def not_ready_reason(self) -> str | None:
         """The reason why the node is not ready, or None.
 
@@ -91,7 +97,9 @@ class Node:
         self.presence = PresenceTracker(self.id, self.call)
         self._executor = ServiceExecutor(threads=settings.SCALABLE_EXECUTOR_THREADS)
         self.timeline = await self._executor.call(current_timeline, refresh=True)
-        await self.call(session_service.register_node, node_id=self.id, url=self.url)
+        await self.call(
+            session_service.register_node, node_id=self.id, url=self.url, binary_urls=self.binary_urls
+        )
         await self.call(cluster.record_start, "node", self.url)
         self._heartbeat_at, self._not_ready_reason = time.monotonic(), None
         if settings.SCALABLE_TOPICS_ENABLED:
@@ -188,7 +196,9 @@ class Node:
     async def _heartbeat(self) -> None:
         started_at = time.monotonic()
         try:
-            await self.call(session_service.heartbeat_node, node_id=self.id, url=self.url)
+            await self.call(
+                session_service.heartbeat_node, node_id=self.id, url=self.url, binary_urls=self.binary_urls
+            )
         except Exception:
             self._not_ready_reason = "the heartbeat cannot be written"
             raise

@@ -179,6 +179,17 @@ def validate_pulsar_url(url: str) -> None:
         url_scheme("pulsar", "pulsar+ssl")(scheme + separator + address)
 
 
+def listener_url(scheme: str) -> Callable[[str], None]:
+    """Return a validator for the URL of a listener, which has only a host and a port."""
+
+    def validator(url: str) -> None:
+        parts = _split_url(url)
+        if not (parts and parts.hostname and parts.port) or "@" in url or url != f"{scheme}://{parts.netloc}":
+            raise ValidationError(f"Expected {scheme}://host:port.")
+
+    return validator
+
+
 def _suggest(name: str, prefix: str, known: Iterable[str]) -> str:
     # Compare without the prefix, which would make all names look similar.
     by_suffix = {

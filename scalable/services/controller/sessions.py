@@ -17,7 +17,7 @@ from scalable.domain.names import TopicName
 from scalable.domain.retention import resolve
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.metadata import autoscale, controller, subscriptions, topics
-from scalable.metadata.controller import ControllerLeaseRecord, LedTopic, NodeRecord
+from scalable.metadata.controller import NO_LISTENER, BinaryUrls, ControllerLeaseRecord, LedTopic, NodeRecord
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.services.subscriptions.cursors import Start
 from scalable.services.subscriptions.lifecycle import create_subscription, find_subscription
@@ -61,16 +61,16 @@ class ConsumerSession:
 # Nodes and leadership
 
 
-def register_node(*, node_id: uuid.UUID, url: str) -> None:
+def register_node(*, node_id: uuid.UUID, url: str, binary_urls: BinaryUrls = NO_LISTENER) -> None:
     """Register a starting node. It replaces any earlier node with the same URL, which must be dead."""
     with transaction.atomic():
         controller.delete_nodes_at(url)
-        controller.write_heartbeat(node_id, url)
+        controller.write_heartbeat(node_id, url, binary_urls)
 
 
-def heartbeat_node(*, node_id: uuid.UUID, url: str) -> None:
+def heartbeat_node(*, node_id: uuid.UUID, url: str, binary_urls: BinaryUrls = NO_LISTENER) -> None:
     """Record a heartbeat and delete long-dead nodes."""
-    controller.write_heartbeat(node_id, url)
+    controller.write_heartbeat(node_id, url, binary_urls)
     timeout_seconds = settings.SCALABLE_NODE_TIMEOUT_SECONDS * DEAD_NODE_HEARTBEATS
     controller.delete_dead_nodes(timeout_seconds=timeout_seconds, limit=DEAD_NODES_LIMIT)
 

@@ -160,6 +160,7 @@ class BatchRouter:
                 bucket_starts=sub_block_starts(segment.entry_bucket_splits, len(positions)),
                 keyless_hash=keyless_hash,
                 deliver_at_ms=header.deliver_at_ms,
+                attributes=header.attributes,
             )
             parts = None
             if header.mode is Mode.KEYED:

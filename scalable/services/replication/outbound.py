@@ -202,6 +202,7 @@ def _slice(payload: bytes, first: int, count: int) -> bytes:
         codec=header.codec,
         keyless_hash=None if header.unrouted else header.hash_min,
         deliver_at_ms=header.deliver_at_ms,
+        attributes=header.attributes,
     )
 
 

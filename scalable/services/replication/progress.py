@@ -529,7 +529,12 @@ class DeliveryFilter:
         for run in runs:
             selected = records[run.start - base : run.stop - base]
             try:
-                payload = encode_batch(selected, published_at_ms=header.published_at_ms, codec=header.codec)
+                payload = encode_batch(
+                    selected,
+                    published_at_ms=header.published_at_ms,
+                    codec=header.codec,
+                    attributes=header.attributes,
+                )
             except BatchInvalid:
                 return [batch]
             parts.append(StoredBatch(run.start, len(run), payload, batch.origin))

@@ -21,13 +21,16 @@ from crc32c import crc32c
 
 from scalable.domain.errors import BatchInvalid
 from scalable.domain.keyspace import MAX_HASH, encoded_key_hash, key_hash
+from scalable.wire.records import reserved
 from scalable.wire.records.header import (
     MAX_BATCH_BYTES,
     MAX_BUCKETS,
     MAX_RECORDS,
     MAX_UNCOMPRESSED_BYTES,
+    NO_ATTRIBUTES,
     NO_SEQUENCE,
     VERSION,
+    BatchAttributes,
     BatchHeader,
     BucketEntry,
     Codec,
@@ -113,6 +116,11 @@ class Record(msgspec.Struct, frozen=True):
         """The unsigned key hash. Its high 16 bits select the segment and its low 16 the entry bucket."""
         return None if self.key is None else key_hash(self.key)
 
+    @property
+    def is_encrypted(self) -> bool:
+        """Whether the value is the ciphertext of a Pulsar producer."""
+        return reserved.ENCRYPTION in self.properties
+
 
 class Columns(msgspec.Struct, frozen=True):
     """Decoded records, with one sequence per field. Sequence deltas are relative to the batch's first."""
@@ -148,6 +156,7 @@ def encode_batch(
     bucket_starts: Sequence[int] = (),
     keyless_hash: int | None = None,
     deliver_at_ms: int = 0,
+    attributes: BatchAttributes = NO_ATTRIBUTES,
 ) -> bytes:
     """Encode records as a batch, preserving their order.
 
@@ -161,13 +170,14 @@ def encode_batch(
             like a keyed one. With None, any segment accepts the batch.
         deliver_at_ms: The earliest delivery time for QUEUE subscriptions, in Unix milliseconds on the
             server's clock. 0 means no delay.
+        attributes: The producer name and schema version of all records.
 
     Raises:
         BatchInvalid: The records cannot be represented in the batch format.
     """
     if len(records) == 1 and codec is Codec.NONE and not (bucket_starts or deliver_at_ms):
         with suppress(struct.error, UnicodeEncodeError):  # The general path explains the error.
-            if single := _encode_single(records[0], published_at_ms):
+            if single := _encode_single(records[0], published_at_ms, attributes):
                 return single
     mode = _check_records(records)
     if deliver_at_ms < 0:
@@ -181,7 +191,9 @@ def encode_batch(
             for start, end, at in _group(hashes, len(records), bucket_starts)
         ]
         bounds = _hash_bounds(hashes, keyless_hash)
-        return _join_blocks(blocks, codec, mode, bounds, (first, last), published_at_ms, deliver_at_ms)
+        return _join_blocks(
+            blocks, codec, mode, bounds, (first, last), published_at_ms, deliver_at_ms, attributes
+        )
     except (struct.error, UnicodeEncodeError) as error:
         raise BatchInvalid(
             problem=find_oversized_text((record.key, record.properties) for record in records)
@@ -216,7 +228,7 @@ SINGLE_COLUMNS = struct.Struct(">BHqIIH")
 """The flags and columns of a sub-block whose only record has a key and a sequence id, but no properties."""
 
 
-def _encode_single(record: RecordFields, published_at_ms: int) -> bytes | None:
+def _encode_single(record: RecordFields, published_at_ms: int, attributes: BatchAttributes) -> bytes | None:
     """Encode the usual batch of a producer that waits for each send. Return None for another record."""
     value, sequence = record.value, record.sequence
     if record.key is None or value is None or sequence < 0 or record.properties:
@@ -231,6 +243,7 @@ def _encode_single(record: RecordFields, published_at_ms: int) -> bytes | None:
         sequences=(sequence, sequence),
         published_at_ms=published_at_ms,
         buckets=[BucketEntry(0, MAX_HASH, 1, len(block), len(block), crc32c(block))],
+        attributes=attributes,
     )
     return _check_size(header + block, len(block))
 
@@ -243,6 +256,7 @@ def _join_blocks(
     sequences: tuple[int, int],
     published_at_ms: int,
     deliver_at_ms: int = 0,
+    attributes: BatchAttributes = NO_ATTRIBUTES,
 ) -> bytes:
     """Build a batch from the (start hash, end hash, count, uncompressed bytes) of each sub-block."""
     stored_blocks, entries, uncompressed_bytes = [], [], 0
@@ -259,6 +273,7 @@ def _join_blocks(
         published_at_ms=published_at_ms,
         buckets=entries,
         deliver_at_ms=deliver_at_ms,
+        attributes=attributes,
     )
     return _check_size(b"".join([header, *stored_blocks]), uncompressed_bytes)
 

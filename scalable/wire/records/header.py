@@ -6,6 +6,7 @@ and the index contains the checksum of each sub-block, so together they cover th
 
 import struct
 from collections.abc import Sequence
+from contextlib import suppress
 from enum import IntEnum
 from itertools import starmap
 
@@ -19,6 +20,9 @@ MAGIC = b"SB"
 VERSION = 1
 VERSION_DELAYED = 2
 """Version 1 plus a delivery time. Used only for delayed batches."""
+VERSION_ATTRIBUTES = 3
+"""Version 2 plus attributes. Used only for batches that have some. The delivery time can be 0."""
+MAX_PRODUCER_NAME_BYTES = 1_024
 MAX_RECORDS = 65_535
 MAX_BUCKETS = 1_024
 MAX_BATCH_BYTES = 8 * 1024 * 1024
@@ -28,6 +32,7 @@ NO_SEQUENCE = -1
 _FIXED = struct.Struct(">2sBBBBHIHHqqqI")
 _FIXED_DELAYED = struct.Struct(">2sBBBBHIHHqqqqI")
 _ENTRY = struct.Struct(">HHIIII")
+_ATTRIBUTES = struct.Struct(">qH")
 _CRC = struct.Struct(">I")
 _MAX_SPAN = 2**32 - 1
 
@@ -60,6 +65,16 @@ class BucketEntry(msgspec.Struct, frozen=True, gc=False):
     crc: int
 
 
+class BatchAttributes(msgspec.Struct, frozen=True, gc=False):
+    """What a Pulsar producer states about all records of a batch. Schema versions are numbered per topic."""
+
+    producer_name: str = ""
+    schema_version: int | None = None
+
+
+NO_ATTRIBUTES = BatchAttributes()
+
+
 class BatchHeader(msgspec.Struct, frozen=True, gc=False):
     """A decoded batch header.
 
@@ -81,11 +96,15 @@ class BatchHeader(msgspec.Struct, frozen=True, gc=False):
     buckets: tuple[BucketEntry, ...]
     crc: int
     deliver_at_ms: int = 0
+    attributes: BatchAttributes = NO_ATTRIBUTES
 
     @property
     def size(self) -> int:
         """The header length in bytes, which is also the offset of the first sub-block."""
-        return _fixed_struct(self.version).size + len(self.buckets) * _ENTRY.size + _CRC.size
+        size = _fixed_struct(self.version).size + len(self.buckets) * _ENTRY.size + _CRC.size
+        if self.version == VERSION_ATTRIBUTES:
+            size += _ATTRIBUTES.size + len(self.attributes.producer_name.encode())
+        return size
 
     @property
     def unrouted(self) -> bool:
@@ -107,10 +126,13 @@ def encode_header(
     published_at_ms: int,
     buckets: Sequence[BucketEntry],
     deliver_at_ms: int = 0,
+    attributes: BatchAttributes = NO_ATTRIBUTES,
 ) -> bytes:
     """Encode a header, including its index and checksum."""
-    version = VERSION_DELAYED if deliver_at_ms else VERSION
-    times = (published_at_ms, deliver_at_ms) if deliver_at_ms else (published_at_ms,)
+    version, extension = (VERSION_DELAYED if deliver_at_ms else VERSION), b""
+    if attributes != NO_ATTRIBUTES:
+        version, extension = VERSION_ATTRIBUTES, _encode_attributes(attributes)
+    times = (published_at_ms,) if version == VERSION else (published_at_ms, deliver_at_ms)
     index, count, uncompressed = [], 0, 0
     for entry in buckets:
         index.append(_ENTRY.pack(*msgspec.structs.astuple(entry)))
@@ -119,8 +141,26 @@ def encode_header(
     fixed = _fixed_struct(version).pack(
         MAGIC, version, codec, mode, 0, len(buckets), count, *hashes, *sequences, *times, uncompressed
     )
-    head = fixed + b"".join(index)
+    head = fixed + b"".join(index) + extension
     return head + _CRC.pack(crc32c(head))
+
+
+def _encode_attributes(attributes: BatchAttributes) -> bytes:
+    name, version = attributes.producer_name.encode(), attributes.schema_version
+    if len(name) > MAX_PRODUCER_NAME_BYTES:
+        raise BatchInvalid(problem=f"its producer name has more than {MAX_PRODUCER_NAME_BYTES} bytes")
+    return _ATTRIBUTES.pack(-1 if version is None else version, len(name)) + name
+
+
+def _decode_attributes(data: bytes | memoryview, start: int) -> tuple[BatchAttributes, int]:
+    """Return the attributes at `start`, and the offset of the checksum that follows them."""
+    with suppress(struct.error, UnicodeDecodeError):
+        version, name_bytes = _ATTRIBUTES.unpack_from(data, start)
+        end = start + _ATTRIBUTES.size + name_bytes
+        if version >= -1 and name_bytes <= MAX_PRODUCER_NAME_BYTES and end + _CRC.size <= len(data):
+            name = str(data[end - name_bytes : end], "utf-8")
+            return BatchAttributes(name, None if version == -1 else version), end
+    raise BatchInvalid(problem="its attributes are truncated or out of range")
 
 
 def decode_header(data: bytes | memoryview, *, sliced: bool = False) -> BatchHeader:
@@ -138,13 +178,16 @@ def decode_header(data: bytes | memoryview, *, sliced: bool = False) -> BatchHea
         raise BatchInvalid(
             problem=f"the sub-block count {bucket_count} is out of range or the index is truncated"
         )
-    (crc,) = _CRC.unpack_from(data, end)
-    if crc32c(data[:end]) != crc:
+    attributes, crc_at = (
+        _decode_attributes(data, end) if version == VERSION_ATTRIBUTES else (NO_ATTRIBUTES, end)
+    )
+    (crc,) = _CRC.unpack_from(data, crc_at)
+    if crc32c(data[:crc_at]) != crc:
         raise BatchInvalid(problem="the header's checksum does not match")
     entries = tuple(starmap(BucketEntry, _ENTRY.iter_unpack(data[fixed.size : end])))
-    deliver_at_ms = numbers.pop(-2) if version == VERSION_DELAYED else 0
+    deliver_at_ms = 0 if version == VERSION else numbers.pop(-2)
     header = BatchHeader(
-        *(version, _CODECS[codec], _MODES[mode], *numbers, entries, crc, deliver_at_ms),
+        *(version, _CODECS[codec], _MODES[mode], *numbers, entries, crc, deliver_at_ms, attributes),
     )
     problem = _find_header_problem(header) or _find_index_problem(
         header, _total_size(header) if sliced else len(data)
@@ -179,15 +222,15 @@ def peek_uncompressed_bytes(batch: bytes) -> int:
 
 
 def _fixed_struct(version: int) -> struct.Struct:
-    return _FIXED_DELAYED if version == VERSION_DELAYED else _FIXED
+    return _FIXED_DELAYED if VERSION < version <= VERSION_ATTRIBUTES else _FIXED
 
 
 def _check_format(magic: bytes, version: int, codec: int, mode: int, reserved: int) -> None:
     if magic != MAGIC:
         raise BatchInvalid(problem="it does not start with the magic bytes SB")
-    if version not in {VERSION, VERSION_DELAYED}:
+    if not VERSION <= version <= VERSION_ATTRIBUTES:
         raise BatchInvalid(
-            problem=f"version {version} is unknown; supported versions are {VERSION} and {VERSION_DELAYED}"
+            problem=f"version {version} is unknown; supported versions are {VERSION} to {VERSION_ATTRIBUTES}"
         )
     if codec >= len(_CODECS):
         raise BatchInvalid(problem=f"codec {codec} is unknown")

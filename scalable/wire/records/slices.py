@@ -164,7 +164,7 @@ _Row = tuple[int, int, int, bytes, bytes, bytes]
 def select_records(batch: bytes, ranges: Ranges) -> bytes:
     """Return a batch of the records whose positions are in the ascending, disjoint `ranges` [first, end).
 
-    The result keeps the codec. It has one sub-block and no sequence ids, which makes it compress better.
+    The result keeps the codec and attributes. It has one sub-block and no sequence ids, to compress better.
     Raises BatchInvalid if the batch is corrupt or the result would exceed the size limits.
     """
     header = check_batch(batch)
@@ -189,6 +189,7 @@ def select_records(batch: bytes, ranges: Ranges) -> bytes:
         sequences=(NO_SEQUENCE, NO_SEQUENCE),
         published_at_ms=header.published_at_ms,
         buckets=[BucketEntry(0, MAX_HASH, len(rows), len(stored), len(plain), crc32c(stored))],
+        attributes=header.attributes,
     )
     if len(head) + len(stored) > MAX_BATCH_BYTES or len(plain) > MAX_UNCOMPRESSED_BYTES:
         raise BatchInvalid(problem="the selected records exceed the batch size limit")

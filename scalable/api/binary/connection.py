@@ -1,0 +1,292 @@
+"""A client's TCP connection, which carries any number of its producers, consumers and watches."""
+
+import asyncio
+import logging
+import time
+from collections.abc import Coroutine
+from dataclasses import replace
+from typing import Any, Protocol, TypeVar
+
+from django.conf import settings
+
+from scalable.api.binary import commands, frames
+from scalable.api.binary.errors import describe, error_reply, server_error
+from scalable.api.binary.handlers import HANDLERS, handles
+from scalable.api.binary.protobuf import Message
+from scalable.api.binary.writer import FrameWriter
+from scalable.api.server.transport import TURN_SECONDS
+from scalable.api.sessions.lifetime import MAX_CONCURRENT_CALLS, Lifetime, known_error
+from scalable.domain.access import Permission, Scope, Subject
+from scalable.domain.errors import (
+    FrameInvalid,
+    FrameTooLarge,
+    FrameUnknownType,
+    HelloMissing,
+    TemporaryFailure,
+    Unauthenticated,
+)
+from scalable.node import metrics
+from scalable.node.connections import Credentials
+from scalable.node.watch.topics import verify_timeline
+from scalable.services.access import authorization
+from scalable.utils import log_context
+
+logger = logging.getLogger(__name__)
+
+SERVER_VERSION = "Scalable Topics"
+PROTOCOL_VERSION = 21
+MAX_ANONYMOUS_FRAME_BYTES = 16 * 1024
+MAX_CLIENT_VERSION_LENGTH = 100
+MAX_REQUESTS = 64 * MAX_CONCURRENT_CALLS
+"""A connection with this many unanswered requests is not read. Some requests wait for later commands."""
+PING_SECONDS = 15.0
+SILENCE_SECONDS = 60.0
+REFRESH_SECONDS = 30.0
+"""How long before a token expires the client is asked for a new one."""
+FINISH_SECONDS = 10.0
+"""How long the running requests get after a disconnect."""
+
+
+class Resource(Protocol):
+    """A producer, consumer or watch."""
+
+    async def close(self) -> None:
+        """Release everything. The client has disconnected."""
+
+
+R = TypeVar("R", bound=Resource)
+
+
+class Connection(Lifetime):
+    """Authenticates a client, and passes its commands to their handlers."""
+
+    def __init__(self, reader: asyncio.StreamReader, stream: asyncio.StreamWriter) -> None:
+        super().__init__()
+        host, port, *_ = stream.get_extra_info("peername") or ("", 0)
+        self.address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+        self.client_version = ""
+        self._host, self._tls = host, stream.get_extra_info("ssl_object")
+        self._reader, self._writer = reader, FrameWriter(stream, self.fail)
+        self._tables: dict[type, dict[int, Any]] = {}
+        self._requests: set[asyncio.Task[None]] = set()
+        self._ended = asyncio.Event()
+        self._is_authenticated = self._can_refresh = False
+        self._waiting_since: float | None = None
+
+    # For handlers
+
+    @property
+    def is_closed(self) -> bool:
+        return self._ended.is_set()
+
+    @property
+    def is_encrypted(self) -> bool:
+        return self._tls is not None
+
+    @property
+    def has_capacity(self) -> bool:
+        return self._writer.has_capacity
+
+    def send(self, command: Message, entry: bytes = b"") -> None:
+        """Queue a frame without waiting. After a disconnect, do nothing."""
+        self._writer.write(command, entry)
+
+    async def wait_until_ready(self) -> None:
+        """Wait until the client has read enough. Call this before reading more messages for it."""
+        await self._writer.wait_until_ready()
+
+    def table(self, kind: type[R]) -> dict[int, R]:
+        """Return the resources of one kind by the client's ids. Those in it are closed after a disconnect."""
+        return self._tables.setdefault(kind, {})
+
+    def fail(self, error: BaseException) -> None:
+        """Disconnect. The client connects again, and opens its resources anew."""
+        known = known_error(error)
+        if self.is_closed:
+            return
+        logger.info("Disconnecting the Pulsar client at %s: %s", self.address, known.reason)
+        metrics.BINARY_DISCONNECTS.labels(known.code).inc()
+        self._ended.set()
+        # Clients retry after a plain disconnect, but give up after most errors.
+        if not self._is_authenticated and not isinstance(known, TemporaryFailure):
+            code = server_error(known)
+            self.send(commands.Error(request_id=commands.NO_REQUEST, error=code, message=describe(known)))
+        self._writer.close()
+
+    # Lifecycle
+
+    async def serve(self) -> None:
+        """Serve the client until it disconnects, then release its resources."""
+        seconds = settings.SCALABLE_SOCKET_HELLO_SECONDS
+        self.call_later("alive", seconds, lambda: self.fail(HelloMissing(limit_seconds=seconds)))
+        self.spawn(self._read_commands())
+        try:
+            await self._ended.wait()
+        finally:
+            self.disconnect()
+            await self.release()
+
+    def disconnect(self) -> None:
+        if not self.is_closed:
+            self._ended.set()
+            self._writer.close()
+
+    async def closed(self) -> None:
+        # A cancelled request could leave a resource half open, or lose its last acknowledgements.
+        if self._requests:
+            _, late = await asyncio.wait(self._requests, timeout=FINISH_SECONDS)
+            for task in late:
+                task.cancel()
+            await asyncio.gather(*late, return_exceptions=True)
+        resources = [resource for table in self._tables.values() for resource in table.values()]
+        for outcome in await asyncio.gather(*(each.close() for each in resources), return_exceptions=True):
+            if isinstance(outcome, Exception):
+                self.fail(outcome)
+        self._tables.clear()
+
+    # Commands
+
+    async def _read_commands(self) -> None:
+        if (frame := await self._read_frame(MAX_ANONYMOUS_FRAME_BYTES)) is None:
+            return
+        await self._connect(frames.decode_frame(frame)[0])
+        limit_bytes, turn_ends_at = frames.max_entry_bytes() + frames.PADDING_BYTES, 0.0
+        while (frame := await self._read_frame(limit_bytes)) is not None:
+            await self._dispatch(*frames.decode_frame(frame))
+            if time.monotonic() >= turn_ends_at:  # Reading buffered frames never yields.
+                await asyncio.sleep(0)
+                turn_ends_at = time.monotonic() + TURN_SECONDS
+
+    async def _read_frame(self, limit_bytes: int) -> bytes | None:
+        """Return the next frame without its size, or None after a disconnect."""
+        self._waiting_since = time.monotonic()
+        try:
+            size = int.from_bytes(await self._reader.readexactly(frames.SIZE.size))
+            if size > limit_bytes:
+                raise FrameTooLarge(size_bytes=size, limit_bytes=limit_bytes)
+            frame = await self._reader.readexactly(size)
+        except (asyncio.IncompleteReadError, OSError):
+            self.disconnect()
+            return None
+        self._waiting_since = None
+        return None if self.is_closed else frame
+
+    async def _dispatch(self, command: Message, entry: bytes) -> None:
+        kind = type(command)
+        if kind not in HANDLERS:
+            raise FrameUnknownType(problem=f"command {commands.COMMAND_NUMBERS[kind]}")
+        if kind is commands.Send:
+            if work := HANDLERS[kind](self, command, entry):
+                await work
+            return
+        while len(self._requests) >= MAX_REQUESTS:
+            await asyncio.wait(self._requests, return_when=asyncio.FIRST_COMPLETED)
+        try:
+            work = HANDLERS[kind](self, command)
+        except Exception as error:
+            self._refuse(command, error)
+        else:
+            if work is not None:
+                task = self.spawn_detached(self._run_request(command, work))
+                self._requests.add(task)
+                task.add_done_callback(self._requests.discard)
+
+    async def _run_request(self, command: Message, work: Coroutine[Any, Any, None]) -> None:
+        try:
+            await work
+        except Exception as error:
+            self._refuse(command, error)
+
+    def _refuse(self, command: Message, error: Exception) -> None:
+        known = known_error(error)
+        if (reply := error_reply(command, known)) is None:
+            self.fail(known)
+        else:
+            metrics.BINARY_REFUSALS.labels(known.code).inc()
+            self.send(reply)
+
+    def _keep_alive(self) -> None:
+        waited_seconds = 0.0 if self._waiting_since is None else time.monotonic() - self._waiting_since
+        if waited_seconds >= SILENCE_SECONDS:
+            self.fail(FrameInvalid(problem=f"no complete frame arrived within {SILENCE_SECONDS:g} seconds"))
+            return
+        # Also ping a busy client. While its frames are not read, its own pings get no answer.
+        self.send(commands.Ping())
+        self.call_later("alive", PING_SECONDS, self._keep_alive)
+
+    # Authentication
+
+    async def _connect(self, command: Message) -> None:
+        if not isinstance(command, commands.Connect):
+            raise FrameInvalid(problem="the first command must be CONNECT")
+        if command.proxy_to_broker_url or command.original_principal or command.original_auth_data:
+            raise Unauthenticated(problem="Pulsar's proxy is not supported; connect to the nodes directly")
+        await verify_timeline(None, None)
+        self._can_refresh = command.feature_flags.supports_auth_refresh
+        await self._admit(await self._identify(command.auth_method_name, command.auth_data))
+        log_context.set_actor(self.subject.role)
+        self.client_version = "".join(
+            filter(str.isprintable, command.client_version[:MAX_CLIENT_VERSION_LENGTH])
+        )
+        self._is_authenticated = True
+        self.call_later("alive", PING_SECONDS, self._keep_alive)
+        self.send(
+            commands.Connected(
+                server_version=SERVER_VERSION,
+                protocol_version=max(0, min(command.protocol_version, PROTOCOL_VERSION)),
+                max_message_size=frames.max_entry_bytes(),
+                feature_flags=commands.FeatureFlags(
+                    supports_get_partitioned_metadata_without_auto_creation=True,
+                    supports_scalable_topics=True,
+                    supports_tc_metadata_discovery=True,
+                ),
+            )
+        )
+
+    async def _identify(self, method: str, credential: bytes) -> Subject:
+        if method == "token":
+            return authorization.read_token(token=credential.decode(errors="replace").strip())
+        if method not in {"", "none"}:
+            raise Unauthenticated(problem=f"the method {method!r} is not supported; use a token")
+        if not settings.SCALABLE_BINARY_ANONYMOUS_ROLE:
+            raise Unauthenticated(problem="no credentials were provided")
+        return authorization.build_subject(settings.SCALABLE_BINARY_ANONYMOUS_ROLE)
+
+    async def _admit(self, subject: Subject) -> None:
+        await self.load_and_admit(Credentials(subject, Permission.AUTHENTICATED, Scope()))
+        if not self.is_released:
+            self.watch_expiry()
+            self._plan_challenge()
+
+    def _plan_challenge(self) -> None:
+        """Ask for a new token with growing frequency, because the client may have only the old one yet."""
+        if self._can_refresh and self.subject.expires_at_seconds is not None:
+            remaining_seconds = self.subject.expires_at_seconds - time.time()
+            seconds = max(remaining_seconds - REFRESH_SECONDS, remaining_seconds / 2, 0.5)
+            self.call_later("challenge", min(seconds, 86_400), self._challenge)
+
+    def _challenge(self) -> None:
+        challenge = commands.AuthData(auth_method_name="token", auth_data=b"PulsarAuthRefresh")
+        self.send(commands.AuthChallenge(challenge=challenge, protocol_version=PROTOCOL_VERSION))
+
+    async def refresh(self, response: commands.AuthData) -> None:
+        """Replace the token. Refuse another identity, because resources keep theirs."""
+        old, new = self.subject, await self._identify(response.auth_method_name, response.auth_data)
+        if replace(new, token_id=old.token_id, expires_at_seconds=old.expires_at_seconds) != old:
+            raise Unauthenticated(problem="the new token has another identity")
+        await self._admit(new)
+
+
+@handles(commands.AuthResponse)
+async def refresh_token(connection: Connection, command: commands.AuthResponse) -> None:
+    await connection.refresh(command.response)
+
+
+@handles(commands.Ping)
+def ping(connection: Connection, command: commands.Ping) -> None:
+    connection.send(commands.Pong())
+
+
+@handles(commands.Pong)
+def pong(connection: Connection, command: commands.Pong) -> None:
+    """Do nothing. Any frame shows that the client is alive."""

@@ -1,0 +1,202 @@
+"""Convert stored records to Pulsar's entries.
+
+An entry is a checksum, metadata and a payload. The payload of a batch repeats a size (u32), the metadata of a
+message and its value.
+"""
+
+import asyncio
+from base64 import b64decode
+from collections import OrderedDict
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from typing import NamedTuple, ParamSpec, TypeVar
+
+from crc32c import crc32c
+from django.conf import settings
+from google.protobuf.message import DecodeError
+
+from scalable.api.binary.commands import (
+    Compression,
+    Encryption,
+    KeyValue,
+    MessageMetadata,
+    SingleMessageMetadata,
+)
+from scalable.api.binary.frames import SIZE, max_entry_bytes
+from scalable.domain.errors import MessageTooLarge
+from scalable.wire.records import reserved
+from scalable.wire.records.batch import MAX_RECORDS, Record, decode_batch
+from scalable.wire.records.header import MAX_UNCOMPRESSED_BYTES, BatchHeader, decode_header
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+CHECKSUM_MARK = b"\x0e\x01"
+SCHEMA_VERSION_BYTES = 8
+UNKNOWN_PRODUCER = "scalable-topics"
+"""Pulsar requires a producer name, but only its own clients store one."""
+INLINE_BYTES = 512 * 1024
+RECORD_COST_BYTES = 256
+"""Transcoding a record costs about as much time as this many bytes of its value."""
+
+_thread = ThreadPoolExecutor(1, thread_name_prefix="transcoder")
+
+
+class Entry(NamedTuple):
+    """The entry for `records[start:end]`. An encrypted record can contain several `messages`."""
+
+    start: int
+    end: int
+    messages: int
+    data: bytes
+
+
+async def transcode(cost_bytes: int, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+    """Run a small conversion at once, and a large one on a thread, so that the event loop goes on."""
+    if cost_bytes <= INLINE_BYTES:
+        return function(*args, **kwargs)
+    return await asyncio.wrap_future(_thread.submit(function, *args, **kwargs))
+
+
+def transcoding_cost(header: BatchHeader) -> int:
+    return header.uncompressed_bytes + header.count * RECORD_COST_BYTES
+
+
+def encode_entries(header: BatchHeader, records: Sequence[Record]) -> list[Entry]:
+    """Convert records of one batch. The same records always give the same entries.
+
+    That is one entry, except that it ends at the clients' size limit, and an encrypted record has its own.
+    Raises MessageTooLarge if the message limit was lowered below the size of a record.
+    """
+    entries: list[Entry] = []
+    while (start := entries[-1].end if entries else 0) < len(records):
+        entry = _encode_batch(header, records, start) or _encode_single(header, records[start], start)
+        if len(entry.data) > max_entry_bytes():
+            raise MessageTooLarge(size_bytes=len(entry.data), limit_bytes=max_entry_bytes())
+        entries.append(entry)
+    return entries
+
+
+def _encode_batch(header: BatchHeader, records: Sequence[Record], start: int) -> Entry | None:
+    """Return None unless at least two records can share the entry."""
+    if start + 1 == len(records):
+        return None
+    parts: list[bytes] = []
+    free_bytes, end, pack = settings.SCALABLE_MAX_MESSAGE_BYTES, start, SIZE.pack
+    for index in range(start, len(records)):
+        record = records[index]
+        value = record.value or b""
+        fields = SingleMessageMetadata(payload_size=len(value))
+        _describe(fields, record)
+        head = fields.SerializeToString()
+        free_bytes -= SIZE.size + len(head) + len(value)
+        if free_bytes < 0 or reserved.ENCRYPTION in record.properties:
+            break
+        parts += pack(len(head)), head, value
+        end += 1
+    if end - start < 2:
+        return None
+    metadata, payload = _start_metadata(header, records[start]), b"".join(parts)
+    metadata.num_messages_in_batch, metadata.uncompressed_size = end - start, len(payload)
+    return Entry(start, end, end - start, join_entry(metadata, payload))
+
+
+def _encode_single(header: BatchHeader, record: Record, position: int) -> Entry:
+    metadata, payload = _start_metadata(header, record), record.value or b""
+    _describe(metadata, record)
+    metadata.uncompressed_size = len(payload)
+    if header.deliver_at_ms:
+        metadata.deliver_at_time = header.deliver_at_ms
+    if encryption := read_encryption(record.properties):
+        metadata.MergeFromString(encryption.SerializeToString())
+    return Entry(position, position + 1, metadata.num_messages_in_batch, join_entry(metadata, payload))
+
+
+def _start_metadata(header: BatchHeader, first: Record) -> MessageMetadata:
+    metadata = MessageMetadata(
+        producer_name=header.attributes.producer_name or UNKNOWN_PRODUCER,
+        sequence_id=max(first.sequence, 0),
+        publish_time=header.published_at_ms,
+    )
+    if header.attributes.schema_version is not None:
+        metadata.schema_version = header.attributes.schema_version.to_bytes(SCHEMA_VERSION_BYTES)
+    return metadata
+
+
+def _describe(fields: MessageMetadata | SingleMessageMetadata, record: Record) -> None:
+    key = record.key
+    if properties := record.properties:
+        pairs = [
+            KeyValue(key=name, value=properties[name]) for name in properties if name not in reserved.NAMES
+        ]
+        fields.properties.extend(pairs)  # type: ignore[attr-defined]  # It is declared for reading.
+        if reserved.ORDERING_KEY in properties:
+            key, fields.ordering_key = reserved.split_keys(key, properties)
+        if reserved.KEY_IS_BASE64 in properties:
+            fields.partition_key_b64_encoded = True
+    if key is not None:
+        fields.partition_key = key
+    if record.event_time_ms > 0:
+        fields.event_time = record.event_time_ms
+    if record.value is None:
+        fields.null_value = True
+    if record.sequence >= 0:
+        fields.sequence_id = record.sequence
+
+
+def read_encryption(properties: Mapping[str, str]) -> Encryption | None:
+    """Return a record's encryption metadata if it is valid. Any producer can write the property."""
+    if reserved.ENCRYPTION not in properties:
+        return None
+    with suppress(ValueError, DecodeError):
+        found = Encryption.FromString(b64decode(properties[reserved.ENCRYPTION]))
+        found.DiscardUnknownFields()
+        if (
+            found.encryption_keys
+            and found.IsInitialized()
+            and 1 <= found.num_messages_in_batch <= MAX_RECORDS
+            and 0 <= found.uncompressed_size <= MAX_UNCOMPRESSED_BYTES
+            and 0 <= found.compression < len(Compression)
+        ):
+            return found
+    return None
+
+
+def join_entry(metadata: MessageMetadata, payload: bytes) -> bytes:
+    encoded = metadata.SerializeToString()
+    head = SIZE.pack(len(encoded)) + encoded
+    return b"".join((CHECKSUM_MARK, SIZE.pack(crc32c(payload, crc32c(head))), head, payload))
+
+
+# The entries of recent batches, which several subscriptions usually read at about the same time
+
+CACHE_BYTES = 8 * 1024 * 1024
+CACHE_OVERHEAD_BYTES = 400
+
+
+class EntryCache:
+    def __init__(self) -> None:
+        self._entries: OrderedDict[bytes, Sequence[Entry]] = OrderedDict()
+        self._size_bytes = 0
+
+    async def get(self, batch: bytes) -> Sequence[Entry]:
+        """Return the entries of a whole batch. Raises BatchInvalid or MessageTooLarge."""
+        if entries := self._entries.get(batch):
+            return entries
+        header = decode_header(batch)
+        cost_bytes = transcoding_cost(header)
+        entries = await transcode(cost_bytes, lambda: encode_entries(header, decode_batch(batch)))
+        if cost_bytes <= CACHE_BYTES // 4 and batch not in self._entries:
+            self._entries[batch] = entries
+            self._size_bytes += _cached_bytes(batch, entries)
+            while self._size_bytes > CACHE_BYTES:
+                self._size_bytes -= _cached_bytes(*self._entries.popitem(last=False))
+        return entries
+
+
+def _cached_bytes(batch: bytes, entries: Sequence[Entry]) -> int:
+    return len(batch) + sum(len(entry.data) + CACHE_OVERHEAD_BYTES for entry in entries)
+
+
+batch_entries = EntryCache().get

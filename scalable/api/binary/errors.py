@@ -1,0 +1,103 @@
+"""Report errors in the terms of Pulsar's protocol. The code decides whether a client retries."""
+
+from enum import IntEnum
+from typing import Any
+
+from scalable.api.binary import commands
+from scalable.api.binary.protobuf import Message
+from scalable.domain import errors
+from scalable.domain.errors import ScalableError
+
+
+class ServerError(IntEnum):
+    UNKNOWN = 0
+    AUTHENTICATION = 3
+    AUTHORIZATION = 4
+    CONSUMER_BUSY = 5
+    SERVICE_NOT_READY = 6
+    QUOTA_EXCEEDED = 8
+    CHECKSUM = 9
+    TOPIC_NOT_FOUND = 11
+    SUBSCRIPTION_NOT_FOUND = 12
+    CONSUMER_NOT_FOUND = 13
+    TOO_MANY_REQUESTS = 14
+    TOPIC_TERMINATED = 15
+    PRODUCER_BUSY = 16
+    INVALID_TOPIC_NAME = 17
+    INCOMPATIBLE_SCHEMA = 18
+    INVALID_TXN_STATUS = 21
+    NOT_ALLOWED = 22
+    TRANSACTION_CONFLICT = 23
+    TRANSACTION_NOT_FOUND = 24
+
+
+_CODES: dict[type, ServerError] = {
+    errors.Internal: ServerError.UNKNOWN,
+    errors.Unauthenticated: ServerError.AUTHENTICATION,
+    errors.Forbidden: ServerError.AUTHORIZATION,
+    errors.ConsumerBusy: ServerError.CONSUMER_BUSY,
+    errors.SubscriptionInUse: ServerError.CONSUMER_BUSY,
+    errors.TemporaryFailure: ServerError.SERVICE_NOT_READY,
+    errors.NotLeader: ServerError.SERVICE_NOT_READY,
+    errors.TermSuperseded: ServerError.SERVICE_NOT_READY,
+    errors.QuotaExceeded: ServerError.QUOTA_EXCEEDED,
+    errors.DiskFull: ServerError.QUOTA_EXCEEDED,
+    errors.TopicNotFound: ServerError.TOPIC_NOT_FOUND,
+    errors.TopicDeleted: ServerError.TOPIC_NOT_FOUND,
+    errors.NamespaceNotFound: ServerError.TOPIC_NOT_FOUND,
+    errors.SegmentNotFound: ServerError.TOPIC_NOT_FOUND,
+    errors.SubscriptionNotFound: ServerError.SUBSCRIPTION_NOT_FOUND,
+    errors.TooManyRequests: ServerError.TOO_MANY_REQUESTS,
+    errors.SegmentTerminated: ServerError.TOPIC_TERMINATED,
+    errors.ProducerBusy: ServerError.PRODUCER_BUSY,
+    errors.TransactionAborted: ServerError.INVALID_TXN_STATUS,
+    errors.TransactionCommitted: ServerError.INVALID_TXN_STATUS,
+    errors.TransactionExpired: ServerError.INVALID_TXN_STATUS,
+    errors.TransactionConflict: ServerError.TRANSACTION_CONFLICT,
+    errors.TransactionUnknown: ServerError.TRANSACTION_NOT_FOUND,
+}
+
+_RESPONSES: dict[type[Message], type[Any]] = {
+    commands.PartitionedMetadata: commands.PartitionedMetadataResponse,
+    commands.Lookup: commands.LookupResponse,
+    commands.ScalableTopicLookup: commands.ScalableTopicUpdate,
+    commands.WatchScalableTopics: commands.WatchScalableTopicsUpdate,
+    commands.GetSchema: commands.GetSchemaResponse,
+    commands.GetOrCreateSchema: commands.GetOrCreateSchemaResponse,
+    commands.Ack: commands.AckResponse,
+    commands.ScalableTopicSubscribe: commands.ScalableTopicSubscribeResponse,
+    commands.WatchTcAssignments: commands.WatchTcAssignmentsUpdate,
+    commands.TcClientConnect: commands.TcClientConnectResponse,
+    commands.NewTxn: commands.NewTxnResponse,
+    commands.AddPartitionToTxn: commands.AddPartitionToTxnResponse,
+    commands.AddSubscriptionToTxn: commands.AddSubscriptionToTxnResponse,
+    commands.EndTxn: commands.EndTxnResponse,
+    commands.ConsumerStats: commands.ConsumerStatsResponse,
+}
+"""The commands whose own response carries the error. The others get an Error."""
+_ECHOED = ("request_id", "session_id", "watch_id", "consumer_id", "txnid_least_bits", "txnid_most_bits")
+
+
+def server_error(error: ScalableError) -> ServerError:
+    """Return the code of an error. The default makes clients give up and show the reason."""
+    return next((_CODES[kind] for kind in type(error).__mro__ if kind in _CODES), ServerError.NOT_ALLOWED)
+
+
+def describe(error: ScalableError) -> str:
+    return f"{error.reason} {error.hint}".strip()
+
+
+def error_reply(request: Message, error: ScalableError) -> Message | None:
+    """Return the reply that fails a request, or None if the client expects no reply."""
+    ids = {
+        name: getattr(request, name) for name in _ECHOED if hasattr(request, name) and request.HasField(name)
+    }
+    if not ids.keys() & {"request_id", "session_id", "watch_id"}:
+        return None
+    kind = _RESPONSES.get(type(request), commands.Error)
+    fields = ids | {"error": server_error(error), "message": describe(error)}
+    fields |= {"failed": True, "response": commands.LookupType.FAILED}
+    reply: Message = kind(
+        **{name: value for name, value in fields.items() if name in kind.DESCRIPTOR.fields_by_name}
+    )
+    return reply if reply.IsInitialized() else None

@@ -1,0 +1,58 @@
+"""Encode and decode the frames of Pulsar's protocol.
+
+A frame is its size (u32), the size of its envelope (u32), the envelope and, for a message, an entry. The
+envelope's field 1 is the command's number, and the field with that number is the command.
+"""
+
+import struct
+
+from django.conf import settings
+from google.protobuf.message import DecodeError
+
+from scalable.api.binary.commands import COMMAND_NUMBERS
+from scalable.api.binary.protobuf import Message, build_class, optional, required
+from scalable.domain.errors import FrameInvalid, FrameUnknownType
+from scalable.wire.records.batch import MAX_TEXT_BYTES
+
+SIZE = struct.Struct(">I")
+_SIZES = struct.Struct(">II")
+METADATA_BYTES = 2 * MAX_TEXT_BYTES
+"""Space for a message's key and other metadata, which the message limit does not count."""
+PADDING_BYTES = 10 * 1024
+"""By how much a frame may exceed the entry limit. Pulsar's clients have the same value."""
+
+_FIELDS = {number: kind.__name__ for kind, number in COMMAND_NUMBERS.items()}
+_Envelope = build_class(
+    "Envelope",
+    {"type": (int, required(1))}
+    | {kind.__name__: (kind, optional(number)) for kind, number in COMMAND_NUMBERS.items()},
+)
+
+
+def max_entry_bytes() -> int:
+    """Return the size limit that clients are told. They also discard a larger delivery."""
+    return int(settings.SCALABLE_MAX_MESSAGE_BYTES) + METADATA_BYTES
+
+
+def encode_head(command: Message, entry_bytes: int = 0) -> bytes:
+    """Return a frame without its entry."""
+    kind = type(command)
+    envelope: bytes = _Envelope(type=COMMAND_NUMBERS[kind], **{kind.__name__: command}).SerializeToString()
+    return _SIZES.pack(SIZE.size + len(envelope) + entry_bytes, len(envelope)) + envelope
+
+
+def decode_frame(frame: bytes) -> tuple[Message, bytes]:
+    """Return the command and the entry of a frame without its size.
+
+    Raises FrameInvalid or FrameUnknownType.
+    """
+    end = SIZE.size + int.from_bytes(frame[: SIZE.size])
+    if end > len(frame):
+        raise FrameInvalid(problem="its command is longer than the frame")
+    try:
+        envelope = _Envelope.FromString(frame[SIZE.size : end])
+    except DecodeError as error:
+        raise FrameInvalid(problem="its command cannot be decoded") from error
+    if envelope.type not in _FIELDS:
+        raise FrameUnknownType(problem=f"command {envelope.type}")
+    return getattr(envelope, _FIELDS[envelope.type]), frame[end:]

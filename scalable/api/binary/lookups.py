@@ -1,0 +1,78 @@
+"""Tell clients which topics exist, and which node to connect to."""
+
+from scalable.api.binary import commands
+from scalable.api.binary.connection import Connection
+from scalable.api.binary.handlers import handles
+from scalable.api.binary.names import CLASSIC_SCHEME, Target, parse_topic
+from scalable.api.binary.topics import authorize, choose_listener, find_topic, read_listeners
+from scalable.domain.access import Permission, Scope
+from scalable.domain.errors import FeatureUnsupported
+from scalable.domain.names import TOPIC_SCHEME, NamespaceName
+from scalable.metadata.controller import BinaryUrls
+from scalable.metadata.watch import find_incarnation
+from scalable.node.runtime import node
+from scalable.services.controller.sessions import acquire_leadership
+from scalable.services.topics import watch
+
+
+@handles(commands.PartitionedMetadata)
+async def count_partitions(connection: Connection, command: commands.PartitionedMetadata) -> None:
+    target = parse_topic(command.topic)
+    create = command.metadata_auto_creation_enabled and target.segment_id is None
+    await find_topic(connection, target.topic, Permission.LOOKUP, create=create)
+    connection.send(
+        commands.PartitionedMetadataResponse(request_id=command.request_id, partitions=0, failed=False)
+    )
+
+
+@handles(commands.Lookup)
+async def look_up(connection: Connection, command: commands.Lookup) -> None:
+    target = parse_topic(command.topic)
+    name = target.topic
+    await authorize(connection, Permission.LOOKUP, Scope(name.tenant, name.namespace, name.name))
+    urls = choose_listener(connection, await node.call(_find_listener, target))
+    response = commands.LookupResponse(
+        request_id=command.request_id,
+        response=commands.LookupType.CONNECT,
+        authoritative=True,
+        # The C++ client requires the plain URL, even if it uses the other.
+        broker_service_url=urls.plain or urls.tls,
+    )
+    if urls.tls:
+        response.broker_service_url_tls = urls.tls
+    connection.send(response)
+
+
+def _find_listener(target: Target) -> BinaryUrls | None:
+    """Return None if any node will do. The next command then creates a missing topic, or reports it."""
+    listeners = read_listeners()
+    incarnation = find_incarnation(target.topic) if len(listeners) > 1 else None
+    if incarnation is None:
+        return None
+    if target.is_classic:
+        return listeners.get(acquire_leadership(name=target.topic, node_id=node.id).url)
+    topology = watch.topology(incarnation=incarnation) if target.segment_id is not None else None
+    segment = topology.segments.get(target.segment_id or 0) if topology else None
+    return listeners.get(segment.nodeUrl or "") if segment else None
+
+
+@handles(commands.GetTopicsOfNamespace)
+async def list_topics(connection: Connection, command: commands.GetTopicsOfNamespace) -> None:
+    """List all topics. The client applies its pattern, so that no client's expression runs on the node."""
+    name = NamespaceName.parse(command.namespace)
+    await authorize(connection, Permission.LOOKUP, Scope(name.tenant, name.namespace))
+    topics: list[str] = []
+    if command.mode != commands.TopicsMode.NON_PERSISTENT:
+        found = await node.call(watch.topic_list, tenant=name.tenant, namespace=name.namespace, filters={})
+        topics = sorted(CLASSIC_SCHEME + each.removeprefix(TOPIC_SCHEME) for each in found.topics)
+    connection.send(commands.GetTopicsOfNamespaceResponse(request_id=command.request_id, topics=topics))
+
+
+@handles(commands.WatchTopicList)
+def watch_topic_list(connection: Connection, command: commands.WatchTopicList) -> None:
+    raise FeatureUnsupported(feature="watches of topic patterns", remedy="A pattern consumer polls instead.")
+
+
+@handles(commands.ConsumerStats)
+def consumer_stats(connection: Connection, command: commands.ConsumerStats) -> None:
+    raise FeatureUnsupported(feature="consumer statistics", remedy="Read the topic's statistics over REST.")

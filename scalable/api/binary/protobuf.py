@@ -1,0 +1,87 @@
+"""Declare Protocol Buffers messages as annotated classes, without `protoc` or generated code.
+
+`message` replaces a class with the one that the protobuf library builds from its fields. Type checkers keep
+seeing the declaration, so they check field names and require the required fields.
+"""
+
+from collections.abc import Sequence
+from inspect import get_annotations
+from typing import TYPE_CHECKING, Any, NamedTuple, Self, TypeVar, dataclass_transform, get_args, get_origin
+
+from google.protobuf import descriptor_pool, message_factory
+from google.protobuf.descriptor_pb2 import EDITION_2023, FeatureSet, FieldDescriptorProto, FileDescriptorProto
+
+# All integers and enums have the same encoding as int64. A handler must therefore expect any 64-bit value.
+_SCALARS = {
+    int: FieldDescriptorProto.TYPE_INT64,
+    bool: FieldDescriptorProto.TYPE_BOOL,
+    str: FieldDescriptorProto.TYPE_STRING,
+    bytes: FieldDescriptorProto.TYPE_BYTES,
+}
+_pool = descriptor_pool.DescriptorPool()
+
+
+class Field(NamedTuple):
+    number: int
+    is_required: bool = False
+    default: int | None = None
+
+
+def required(number: int) -> Any:
+    """Declare a field that the sender must set, even to zero. Java rejects a message without it."""
+    return Field(number, is_required=True)
+
+
+def optional(number: int, *, default: int | None = None) -> Any:
+    """Declare an optional or repeated field. `HasField` tells whether an optional one is set."""
+    return Field(number, default=default)
+
+
+@dataclass_transform(kw_only_default=True, field_specifiers=(required,))
+class Message:
+    """The base of a declaration. At run time, the declared class is not its subclass."""
+
+    if TYPE_CHECKING:
+
+        @classmethod
+        def FromString(cls, data: bytes | memoryview) -> Self: ...  # noqa: N802
+        def ParseFromString(self, data: bytes | memoryview) -> int: ...  # noqa: N802
+        def SerializeToString(self) -> bytes: ...  # noqa: N802
+        def MergeFromString(self, data: bytes) -> int: ...  # noqa: N802
+        def DiscardUnknownFields(self) -> None: ...  # noqa: N802
+        def IsInitialized(self) -> bool: ...  # noqa: N802
+        def HasField(self, name: str) -> bool: ...  # noqa: N802
+        def ClearField(self, name: str) -> None: ...  # noqa: N802
+
+
+M = TypeVar("M", bound=Message)
+
+
+def message(declaration: type[M]) -> type[M]:
+    kinds = get_annotations(declaration)
+    fields = {name: (kind, getattr(declaration, name)) for name, kind in kinds.items()}
+    built: type[M] = build_class(declaration.__name__, fields)
+    return built
+
+
+def build_class(name: str, fields: dict[str, tuple[Any, Field]]) -> Any:
+    # Unlike proto2, an edition rejects text that is not UTF-8 instead of returning it as bytes.
+    file = FileDescriptorProto(name=name, syntax="editions", edition=EDITION_2023)
+    file.options.features.repeated_field_encoding = FeatureSet.EXPANDED
+    declared = file.message_type.add(name=name)
+    for field_name, (annotation, field) in fields.items():
+        added, kind = declared.field.add(name=field_name, number=field.number), annotation
+        added.label = FieldDescriptorProto.LABEL_OPTIONAL
+        if get_origin(annotation) is Sequence:
+            added.label, (kind,) = FieldDescriptorProto.LABEL_REPEATED, get_args(annotation)
+        if field.is_required:
+            added.options.features.field_presence = FeatureSet.LEGACY_REQUIRED
+        if field.default is not None:
+            added.default_value = str(field.default).lower()
+        added.type = _SCALARS.get(kind, FieldDescriptorProto.TYPE_MESSAGE)
+        if kind not in _SCALARS:
+            added.type_name = f".{kind.__name__}"
+            if kind.__name__ not in file.dependency:
+                file.dependency.append(kind.__name__)
+    _pool.Add(file)
+    return message_factory.GetMessageClass(_pool.FindMessageTypeByName(name))

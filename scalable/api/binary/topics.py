@@ -1,0 +1,54 @@
+"""Find the topic of a command, and the nodes that serve it."""
+
+from django.conf import settings
+
+from scalable.api.binary.connection import Connection
+from scalable.domain.access import Permission, Scope
+from scalable.domain.attached import require_local
+from scalable.domain.errors import ReadOnly
+from scalable.domain.names import TopicName
+from scalable.metadata import controller
+from scalable.metadata.controller import BinaryUrls
+from scalable.metadata.subscriptions import get_incarnation
+from scalable.node.connections import Credentials, load_rules
+from scalable.node.runtime import node
+from scalable.services.access import authorization
+from scalable.services.topics.watch import find_incarnation
+
+
+async def authorize(connection: Connection, permission: Permission, scope: Scope) -> None:
+    """Check a permission once. Raises Forbidden, ReadOnly or OwnedByPulsar."""
+    await load_rules(Credentials(connection.subject, permission, scope), node.call)
+    known = authorization.rules.latest
+    authorization.require(subject=connection.subject, permission=permission, scope=scope, known=known)
+    if settings.SCALABLE_READ_ONLY and permission is not Permission.LOOKUP:
+        raise ReadOnly
+    require_local(scope.tenant)
+
+
+def topic_scope(name: TopicName) -> Scope:
+    return Scope(name.tenant, name.namespace, name.name)
+
+
+async def find_topic(connection: Connection, name: TopicName, permission: Permission, *, create: bool) -> int:
+    """Return a topic's incarnation. With `create`, create a missing topic if the policy allows that.
+
+    Raises TopicNotFound, or an error of `authorize`.
+    """
+    await authorize(connection, permission, topic_scope(name))
+    if create:
+        return await node.call(find_incarnation, name=name)
+    return await node.call(get_incarnation, name)
+
+
+def read_listeners() -> dict[str, BinaryUrls]:
+    """Return the listeners of the live nodes by node URL."""
+    found = controller.live_listeners(timeout_seconds=settings.SCALABLE_NODE_TIMEOUT_SECONDS)
+    return found | {node.url: node.binary_urls}
+
+
+def choose_listener(connection: Connection, found: BinaryUrls | None) -> BinaryUrls:
+    """Return another node's listener if the client can use it, and otherwise this node's."""
+    if found is not None and (found.tls if connection.is_encrypted else found.plain):
+        return found
+    return node.binary_urls

@@ -1,0 +1,104 @@
+"""Write the frames of a connection, and bound what waits for a slow client."""
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+
+from django.conf import settings
+
+from scalable.api.binary.frames import encode_head
+from scalable.api.binary.protobuf import Message
+from scalable.domain.errors import ReaderTooSlow, ScalableError
+from scalable.wire.transport import SendMonitor
+
+HIGH_WATER_BYTES = 1024 * 1024
+"""Deliveries wait while this much is unsent."""
+MAX_BACKLOG_BYTES = 16 * 1024 * 1024
+"""Other commands cannot wait. A client is dropped after this much of them was added above the high water."""
+
+
+class FrameWriter:
+    """Sends all frames of one loop iteration with one system call."""
+
+    def __init__(self, stream: asyncio.StreamWriter, on_stalled: Callable[[ScalableError], None]) -> None:
+        self._stream, self._transport, self._on_stalled = stream, stream.transport, on_stalled
+        self._transport.set_write_buffer_limits(HIGH_WATER_BYTES, HIGH_WATER_BYTES // 2)
+        self._loop = asyncio.get_running_loop()
+        self._parts: list[bytes] = []
+        self._queued_bytes = self._written_bytes = 0
+        self._backlog_bytes = self._backlog_frames = 0
+        self._timer: asyncio.TimerHandle | None = None
+        self.is_closed = False
+
+    @property
+    def has_capacity(self) -> bool:
+        return self._queued_bytes + self._unsent_bytes <= HIGH_WATER_BYTES
+
+    @property
+    def _unsent_bytes(self) -> int:
+        return 0 if self._transport.is_closing() else self._transport.get_write_buffer_size()
+
+    def write(self, command: Message, entry: bytes) -> None:
+        if self.is_closed:
+            return
+        if not self._parts:
+            self._loop.call_soon(self._flush)
+        head = encode_head(command, len(entry))
+        self._parts += head, entry
+        self._queued_bytes += len(head) + len(entry)
+        if self.has_capacity:
+            self._backlog_bytes = self._backlog_frames = 0
+        elif not entry:
+            self._backlog_bytes += len(head)
+            self._backlog_frames += 1
+            if self._backlog_bytes - len(head) > MAX_BACKLOG_BYTES:
+                self._drop()
+
+    async def wait_until_ready(self) -> None:
+        while not self.has_capacity:
+            self._flush()
+            with suppress(OSError):  # The connection's reader reports the disconnect.
+                await self._stream.drain()
+            await asyncio.sleep(0)  # `drain` does not yield unless the transport has paused.
+
+    def close(self) -> None:
+        """Hand the queued frames to the kernel, and discard those that it cannot take."""
+        self._flush()
+        self.is_closed = True
+        if self._timer is not None:
+            self._timer.cancel()
+        if self._unsent_bytes:
+            self._transport.abort()
+        else:
+            self._transport.close()
+
+    def _flush(self) -> None:
+        parts, self._parts, self._queued_bytes = self._parts, [], 0
+        if parts and not self._transport.is_closing():
+            data = b"".join(parts)
+            self._transport.write(data)
+            self._written_bytes += len(data)
+            if self._timer is None:
+                self._watch(None)
+
+    def _watch(self, monitor: SendMonitor | None) -> None:
+        sent_bytes = self._written_bytes - self._unsent_bytes
+        # The first check only finds out whether there is a backlog, so that a fast client costs no monitor.
+        seconds = settings.SCALABLE_SOCKET_SEND_SECONDS / (1 if monitor else 10)
+        self._timer = self._loop.call_later(seconds, self._check_progress, sent_bytes, monitor)
+
+    def _check_progress(self, sent_bytes: int, monitor: SendMonitor | None) -> None:
+        self._timer = None
+        if not self._unsent_bytes:
+            return
+        if monitor is None:
+            monitor = SendMonitor(self._transport.get_extra_info("socket").fileno())
+            monitor.has_advanced()
+        elif not monitor.has_advanced() and self._written_bytes - self._unsent_bytes <= sent_bytes:
+            self._drop()
+            return
+        self._watch(monitor)
+
+    def _drop(self) -> None:
+        self._transport.abort()
+        self._on_stalled(ReaderTooSlow(limit=self._backlog_frames))

@@ -1,0 +1,134 @@
+"""Authentication, limits and malformed input on a connection of Pulsar's protocol."""
+
+import ssl
+from pathlib import Path
+
+import pytest
+
+from launch.ports import free_port
+from scalable.api.binary import commands, frames
+from scalable.api.binary.errors import ServerError
+from scalable.client import Admin
+from scalable.services.access.authorization import mint_token
+from tests.support.binary import RawClient, connect_command
+from tests.support.certificates import LOCAL, Authority
+from tests.support.processes import LiveNode, ProcessFactory, token
+
+
+def refusal(node: LiveNode, command: commands.Connect) -> str:
+    with RawClient(node.binary_url, None) as client:
+        client.send(command)
+        (error,) = client.read_to_end()
+    assert isinstance(error, commands.Error)
+    assert error.error == ServerError.AUTHENTICATION
+    return error.message
+
+
+def test_client_without_a_valid_token_is_told_why(live_node: LiveNode) -> None:
+    proxied = connect_command(token("admin"))
+    proxied.original_principal = "alice"
+
+    assert "malformed" in refusal(live_node, connect_command("nonsense"))
+    assert "no credentials" in refusal(live_node, commands.Connect(client_version="x"))
+    assert "'sasl'" in refusal(live_node, commands.Connect(client_version="x", auth_method_name="sasl"))
+    assert "proxy" in refusal(live_node, proxied)
+
+
+def test_only_a_small_connect_command_is_read_before_authentication(live_node: LiveNode) -> None:
+    for data in (frames.encode_head(commands.Lookup(topic="t", request_id=1)), frames.SIZE.pack(70_000)):
+        with RawClient(live_node.binary_url, None) as client:
+            client.socket.sendall(data)
+
+            assert [type(each) for each in client.read_to_end()] == [commands.Error]
+
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        b"\xff\xff\xff\xff",
+        b"\0\0\0\0",
+        b"\0\0\0\x05\0\0\0\x09x",
+        b"\0\0\0\x06\0\0\0\x02\xff\xff",
+        b"\0\0\0\x06\0\0\0\x02\x08\x7f",
+        frames.encode_head(commands.Success(request_id=1)),
+        frames.encode_head(commands.Lookup(topic="abc", request_id=1)).replace(b"abc", b"a\xffc"),
+    ],
+    ids=["oversized", "empty", "truncated", "garbage", "unknown", "reply", "not-utf-8"],
+)
+def test_bad_frame_closes_only_its_connection(live_node: LiveNode, data: bytes) -> None:
+    with RawClient(live_node.binary_url) as other, RawClient(live_node.binary_url) as client:
+        client.socket.sendall(data)
+
+        assert client.read_to_end() == []
+        other.request(commands.Ping(), commands.Pong)
+    assert " ERROR " not in live_node.process.log.tail(1_000)
+
+
+def test_revoking_the_token_disconnects_the_client(live_node: LiveNode) -> None:
+    with (
+        Admin(live_node.url, live_node.admin_token) as admin,
+        RawClient(live_node.binary_url, None) as client,
+    ):
+        issued = admin.mint_token("alice")
+        client.request(connect_command(issued["token"]), commands.Connected)
+
+        admin.revoke_token(issued["id"])
+
+        assert client.read_to_end() == []
+
+
+def respond(client: RawClient, credential: str) -> None:
+    response = commands.AuthData(auth_method_name="token", auth_data=credential.encode())
+    client.send(commands.AuthResponse(response=response))
+
+
+def test_client_is_asked_for_a_new_token_until_it_expires(live_node: LiveNode) -> None:
+    with RawClient(live_node.binary_url) as client:
+        respond(client, mint_token(role="admin", ttl_seconds=3))
+
+        assert {type(each) for each in client.read_to_end()} <= {commands.AuthChallenge}
+
+
+def test_new_token_replaces_the_old_one(live_node: LiveNode) -> None:
+    with (
+        Admin(live_node.url, live_node.admin_token) as admin,
+        RawClient(live_node.binary_url, "bob") as client,
+    ):
+        issued = admin.mint_token("bob")
+        respond(client, issued["token"])
+        client.request(commands.Ping(), commands.Pong)
+
+        admin.revoke_token(issued["id"])
+
+        assert client.read_to_end() == []
+
+
+def test_new_token_must_have_the_same_identity(live_node: LiveNode) -> None:
+    with RawClient(live_node.binary_url, "alice") as client:
+        respond(client, token("admin"))
+
+        assert client.read_to_end() == []
+
+
+def test_tls_anonymous_role_and_hello_timeout(processes: ProcessFactory, tmp_path: Path) -> None:
+    authority = Authority(tmp_path, "ca")
+    issued, url = authority.issue("node", *LOCAL), f"pulsar+ssl://localhost:{free_port()}"
+    node = processes.node(
+        SCALABLE_BINARY_TLS_URL=url,
+        SCALABLE_BINARY_TLS_CERT=str(issued.cert),
+        SCALABLE_BINARY_TLS_KEY=str(issued.key),
+        SCALABLE_BINARY_ANONYMOUS_ROLE="guest",
+        SCALABLE_SOCKET_HELLO_SECONDS="5",
+    )
+    context = ssl.create_default_context(cafile=authority.file)
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    lookup = commands.Lookup(topic="orders", request_id=1)
+    with RawClient(node.binary_url, None) as silent:
+        with RawClient(url, tls=context) as client:
+            assert client.request(lookup, commands.LookupResponse).broker_service_url_tls == url
+        with RawClient(node.binary_url, None) as client:
+            client.request(commands.Connect(client_version="x"), commands.Connected)
+            denied = client.request(lookup, commands.LookupResponse)
+
+        assert (denied.error, "guest" in denied.message) == (ServerError.AUTHORIZATION, True)
+        assert [type(each) for each in silent.read_to_end()] == [commands.Error]

@@ -1,0 +1,78 @@
+"""A blocking client of Pulsar's protocol that sends and receives single commands."""
+
+import socket
+import ssl
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Self, TypeVar
+from urllib.parse import urlsplit
+
+from scalable.api.binary import commands, frames
+from scalable.api.binary.protobuf import Message
+from tests.support.processes import token
+from tests.support.waiting import TIMEOUT_SECONDS
+
+M = TypeVar("M", bound=Message)
+
+
+class RawClient:
+    """Connects with a token of `role`. With None, the test must send the first command itself."""
+
+    def __init__(self, url: str, role: str | None = "admin", *, tls: ssl.SSLContext | None = None) -> None:
+        address = urlsplit(url)
+        self.socket = socket.create_connection((address.hostname, address.port or 0), TIMEOUT_SECONDS)
+        self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        if tls is not None:
+            self.socket = tls.wrap_socket(self.socket, server_hostname=address.hostname)
+        self._file = self.socket.makefile("rb")
+        if role is not None:
+            self.request(connect_command(token(role)), commands.Connected)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        self._file.close()
+        self.socket.close()
+
+    def send(self, command: Message, entry: bytes = b"") -> None:
+        self.socket.sendall(frames.encode_head(command, len(entry)) + entry)
+
+    def receive(self) -> tuple[Message, bytes]:
+        """Return the next command and its entry. Answer pings. Raises ConnectionError at the end."""
+        while head := self._file.read(frames.SIZE.size):
+            command, entry = frames.decode_frame(self._file.read(int.from_bytes(head)))
+            if not isinstance(command, commands.Ping):
+                return command, entry
+            self.send(commands.Pong())
+        raise ConnectionResetError("The node has closed the connection.")
+
+    def expect(self, kind: type[M]) -> M:
+        command, _ = self.receive()
+        assert isinstance(command, kind), f"Expected {kind.__name__}, got {type(command).__name__}: {command}"
+        return command
+
+    def request(self, command: Message, kind: type[M], entry: bytes = b"") -> M:
+        self.send(command, entry)
+        return self.expect(kind)
+
+    def read_to_end(self) -> Sequence[Message]:
+        """Wait until the node disconnects, and return what it sent before."""
+        received = []
+        with suppress(ConnectionError):
+            while True:
+                received.append(self.receive()[0])
+        return received
+
+
+def connect_command(credential: str) -> commands.Connect:
+    return commands.Connect(
+        client_version="raw-1.0",
+        protocol_version=21,
+        auth_method_name="token",
+        auth_data=credential.encode(),
+        feature_flags=commands.FeatureFlags(supports_auth_refresh=True),
+    )
