@@ -122,6 +122,7 @@ nav:
           - design/subscriptions.md
           - design/controller.md
           - design/stream-reads.md
+          - design/stamps.md
           - design/queues.md
       - Autoscaling:
           - design/autoscaling.md

@@ -59,9 +59,10 @@ _SESSION_IDS = """
 SELECT name, session_id FROM scalable_consumerregistration
  WHERE subscription_id = %s AND name = ANY(%s::text[])
 """
+_SOLE_CONSUMER = "SELECT name FROM scalable_consumerregistration WHERE subscription_id = %s AND is_sole"
 _WRITE_CONSUMERS = """
-INSERT INTO scalable_consumerregistration (subscription_id, name, session_id, created_at)
-SELECT %s, *, clock_timestamp() FROM unnest(%s::text[], %s::text[])
+INSERT INTO scalable_consumerregistration (subscription_id, is_sole, name, session_id, created_at)
+SELECT %s, %s, *, clock_timestamp() FROM unnest(%s::text[], %s::text[])
 ON CONFLICT (subscription_id, name) DO UPDATE SET session_id = excluded.session_id
 """
 _OWNERSHIP = f"""
@@ -291,11 +292,16 @@ def session_ids(subscription_id: int, names: Collection[str]) -> dict[str, str]:
     return dict(prepared.execute(_SESSION_IDS, [subscription_id, list(names)]))
 
 
-def write_consumers(subscription_id: int, sessions: Mapping[str, str]) -> None:
+def sole_consumer(subscription_id: int) -> str | None:
+    """Return the name of the consumer that owns the whole subscription, if there is one."""
+    return next((name for (name,) in prepared.execute(_SOLE_CONSUMER, [subscription_id])), None)
+
+
+def write_consumers(subscription_id: int, sessions: Mapping[str, str], *, is_sole: bool = False) -> None:
     """Register consumers, given their session ids by name. The caller must hold the subscription lock."""
     mark_active(subscription_id)
     names = sorted(sessions)
-    prepared.execute(_WRITE_CONSUMERS, [subscription_id, names, [sessions[name] for name in names]])
+    prepared.execute(_WRITE_CONSUMERS, [subscription_id, is_sole, names, [sessions[name] for name in names]])
 
 
 def remove_consumers(subscription_id: int, names: Collection[str]) -> bool:

@@ -55,12 +55,14 @@ class Subscription(models.Model):
 class ConsumerRegistration(models.Model):
     """A consumer's durable session (PIP-468, Consumer Session Lifecycle).
 
-    `session_id` identifies the consumer instance that holds the name.
+    `session_id` identifies the consumer instance that holds the name. A consumer with `is_sole` reads all
+    segments in commit order, so nobody else can join its subscription.
     """
 
     subscription = models.ForeignKey(Subscription, on_delete=models.CASCADE, related_name="consumers")
     name = models.CharField(max_length=255)
     session_id = models.CharField(max_length=255, db_default="", default="")
+    is_sole = models.BooleanField(db_default=False, default=False)
     created_at = models.DateTimeField()
 
     class Meta:

@@ -304,16 +304,15 @@ class Appender:
 def _notify_readers(group: Sequence[PendingAppend], outcomes: Sequence[Outcome]) -> None:
     """Leave out transactional batches. Their gap in the cache makes readers ask the database."""
     stored = [
-        (pending.request.incarnation, batch, result.base_offset)
+        (pending.request.incarnation, batch, result)
         for pending, outcome in zip(group, outcomes, strict=True)
         if isinstance(outcome, list) and pending.request.transaction is None
         for batch, result in zip(pending.request.batches, outcome, strict=True)
         if not result.duplicate
     ]
-    for incarnation, batch, base_offset in stored:
-        tail_cache.add(
-            incarnation, batch.segment_id, StoredBatch(base_offset, batch.header.count, batch.payload)
-        )
+    for incarnation, batch, result in stored:
+        cached = StoredBatch(result.base_offset, batch.header.count, batch.payload, stamp=result.stamp)
+        tail_cache.add(incarnation, batch.segment_id, cached)
     if keys := {segment_key(incarnation, batch.segment_id) for incarnation, batch, _ in stored}:
         notifier.fire(*keys, skip=tail_cache)
         pubsub.notify_other_nodes(keys)

@@ -7,6 +7,7 @@ from scalable.storage.postgres.appends import Appends, ProducerStore
 from scalable.storage.postgres.cursors import CursorStore
 from scalable.storage.postgres.lifecycle import SegmentLifecycle
 from scalable.storage.postgres.log import SegmentLog
+from scalable.storage.postgres.ordered import OrderedLogs
 from scalable.storage.postgres.queue import QueueDispatch
 from scalable.storage.postgres.replication import ProgressStore
 from scalable.storage.postgres.stats import StorageStats
@@ -18,6 +19,7 @@ class SegmentStorage(
     ProducerStore,
     SegmentLifecycle,
     SegmentLog,
+    OrderedLogs,
     CursorStore,
     QueueDispatch,
     StorageStats,

@@ -122,11 +122,12 @@ class AppendResult(msgspec.Struct, frozen=True):
     """The first offset of an appended batch, and whether it was dropped as a duplicate.
 
     A duplicate has offset -1 if the original was batched differently, trimmed or stored in an ancestor
-    segment.
+    segment. `stamp` is 0 in that case, and on a topic without stamps (see `scalable.domain.entries`).
     """
 
     base_offset: int
     duplicate: bool
+    stamp: int = 0
 
 
 class LogLocked(Exception):
@@ -151,6 +152,8 @@ class StoredBatch(msgspec.Struct, frozen=True, gc=False):
     origin: str | None = None
     location: EntryLocation | None = None
     """Set if the payload is empty because it has yet to be read from Pulsar."""
+    stamp: int = 0
+    """As in `AppendResult`."""
 
 
 class ReadRequest(NamedTuple):
@@ -201,6 +204,29 @@ class ReadResult:
     def at_end(self) -> bool:
         """Whether the segment is terminated and has been read completely."""
         return self.terminated and self.next_offset >= self.end_offset
+
+
+class OrderedLog(NamedTuple):
+    """Where an ordered read starts in a segment. `final_offset` is None until the segment is sealed."""
+
+    offset: int
+    final_offset: int | None
+    cursor_incarnation: int | None
+
+
+class OrderedBatch(NamedTuple):
+    """A batch and its offsets to deliver. One that is aborted or acknowledged has none, and no payload."""
+
+    segment_id: int
+    stored: StoredBatch
+    unread: Ranges
+
+
+class OrderedPage(NamedTuple):
+    """The segments that exist, by id, and their next batches in the order of their entry ids."""
+
+    logs: dict[int, OrderedLog]
+    batches: list[OrderedBatch]
 
 
 @dataclass(frozen=True, slots=True)
@@ -353,6 +379,7 @@ class ClaimedBatch:
     ranges: tuple[ClaimedRange, ...]
     location: EntryLocation | None = None
     """Set if the payload is empty because it has yet to be read from Pulsar."""
+    stamp: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,7 +12,7 @@ from django.conf import settings
 from django.db import transaction
 
 from scalable import events
-from scalable.domain.errors import KeySharingMismatch, NodeNotFound, NoLeader, SessionSuperseded
+from scalable.domain.errors import ConsumerBusy, KeySharingMismatch, NodeNotFound, NoLeader, SessionSuperseded
 from scalable.domain.names import TopicName
 from scalable.domain.retention import resolve
 from scalable.domain.subscriptions.assignment import SubscriptionType
@@ -192,11 +192,13 @@ def register_consumers(
     If another session is using the consumer's name, a new session replaces it, whereas a reconnecting
     session gets SessionSuperseded.
 
-    Raises TermSuperseded or SubscriptionNotFound.
+    Raises ConsumerBusy, TermSuperseded or SubscriptionNotFound.
     """
     with transaction.atomic():
         require_leader(leader)
         locked = subscriptions.lock(subscription_id)
+        if subscriptions.sole_consumer(subscription_id) is not None:
+            raise ConsumerBusy(subscription=locked.name)
         known = subscriptions.session_ids(subscription_id, [session.consumer for session in sessions])
         changed: dict[str, str] = {}
         errors: list[SessionSuperseded | None] = []
@@ -211,6 +213,23 @@ def register_consumers(
             reconcile_locked(locked, replaced=changed.keys() & known.keys())
             _request_evaluation(locked.incarnation)
         return errors
+
+
+def register_sole_consumer(*, leader: Leader, subscription_id: int, session: ConsumerSession) -> None:
+    """Register a consumer that excludes all others. It replaces an earlier one of its kind.
+
+    Raises ConsumerBusy if the subscription has ordinary consumers, TermSuperseded or SubscriptionNotFound.
+    """
+    with transaction.atomic():
+        require_leader(leader)
+        locked = subscriptions.lock(subscription_id)
+        former = subscriptions.consumers(subscription_id)
+        if former and subscriptions.sole_consumer(subscription_id) is None:
+            raise ConsumerBusy(subscription=locked.name)
+        subscriptions.remove_consumers(subscription_id, former)
+        subscriptions.write_consumers(subscription_id, {session.consumer: session.session_id}, is_sole=True)
+        reconcile_locked(locked, replaced=former)
+        _request_evaluation(locked.incarnation)
 
 
 def remove_consumers(*, leader: Leader, subscription_id: int, consumers: Collection[str]) -> None:

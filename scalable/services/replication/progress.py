@@ -537,7 +537,7 @@ class DeliveryFilter:
                 )
             except BatchInvalid:
                 return [batch]
-            parts.append(StoredBatch(run.start, len(run), payload, batch.origin))
+            parts.append(StoredBatch(run.start, len(run), payload, batch.origin, stamp=batch.stamp))
         return parts
 
 

@@ -44,7 +44,7 @@ _LOG_ERRORS = frozenset({"outside_range", "partly_duplicate"})
 
 # Payloads are sent in binary format. As text they would double in size and need parsing.
 APPEND = """
-SELECT errors, base_offsets, duplicates FROM segment_append(
+SELECT errors, base_offsets, duplicates, stamps FROM segment_append(
     %(logs)s::jsonb, %(transactions)s::jsonb, %(batches)s::jsonb, %(payloads)b::bytea, %(wait)s::text)
 """
 _LOG = """
@@ -146,9 +146,13 @@ class AppendGroup:
             self.spans.append((index, request, slice(start, end)))
 
     def read_outcomes(
-        self, errors: Sequence[str | None], offsets: Sequence[int], duplicates: Sequence[bool]
+        self,
+        errors: Sequence[str | None],
+        offsets: Sequence[int],
+        duplicates: Sequence[bool],
+        stamps: Sequence[int],
     ) -> list[AppendOutcome]:
-        results = list(map(AppendResult, offsets, duplicates))
+        results = list(map(AppendResult, offsets, duplicates, stamps))
         outcomes: dict[int, AppendOutcome] = {}
         for index, request, span in self.spans:
             outcomes[index] = results[span]

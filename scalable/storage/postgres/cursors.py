@@ -48,6 +48,12 @@ FROM segment_acknowledge_ranges(
     %(incarnation)s::bigint, %(segment_id)s::bigint, %(subscription)s::text, %(generation)s::bigint,
     %(cursor_incarnation)s::bigint, %(firsts)s::bigint[], %(ends)s::bigint[], %(max_ahead)s::integer)
 """
+_LOCK_CURSORS = """
+SELECT FROM segment_cursor WHERE subscription = %(subscription)s AND log_id = ANY (ARRAY(
+    SELECT log_id FROM segment_log
+    WHERE incarnation = %(incarnation)s AND segment_id = ANY (%(segment_ids)s::bigint[])))
+ORDER BY cursor_id FOR NO KEY UPDATE
+"""
 _COUNT_UNACKNOWLEDGED = """
 SELECT segment_count_unacknowledged(
     %(incarnation)s::bigint, %(segment_id)s::bigint, %(subscription)s::text, %(before)s::bigint)
@@ -84,6 +90,15 @@ class CursorStore(PostgresBase):
     def cursor(self, key: SegmentKey, *, subscription: str) -> CursorState | None:
         """Return one cursor, or None if it does not exist. A shorthand for `cursors`."""
         return next(iter(self.cursors(key, subscription=subscription)), None)
+
+    def lock_cursors(self, *, incarnation: int, segment_ids: Sequence[int], subscription: str) -> None:
+        """Lock cursors in lock order, before a transaction changes several. Missing ones are ignored."""
+        parameters = {
+            "incarnation": incarnation,
+            "segment_ids": list(segment_ids),
+            "subscription": subscription,
+        }
+        self._execute(_LOCK_CURSORS, parameters, prepare=False)
 
     def advance_generations(self, *, incarnation: int, generations: Sequence[tuple[int, str, int]]) -> None:
         """Fence off the previous owners of cursors, given (segment id, cursor name, generation) triples.
@@ -152,12 +167,13 @@ class CursorStore(PostgresBase):
         generation: int | None,
         ranges: Ranges,
         incarnation: int | None = None,
+        max_ahead: int = MAX_BATCHES_AHEAD,
     ) -> CursorState:
         """Atomically acknowledge ranges [first, end), regardless of which session claimed them.
 
         `generation` and `incarnation` are checked as in `acknowledge` unless they are None. Raises
-        PositionInvalid if a range is empty, ends past the log, or starts more than 1,000 batches after the
-        last claimed or acknowledged message.
+        PositionInvalid if a range is empty, ends past the log, or starts more than `max_ahead` batches after
+        the last claimed or acknowledged message.
         """
         rejected, too_far_offset, *state = self._call(
             ACKNOWLEDGE_RANGES,
@@ -165,7 +181,7 @@ class CursorStore(PostgresBase):
             subscription=subscription,
             generation=generation,
             cursor_incarnation=incarnation,
-            max_ahead=MAX_BATCHES_AHEAD,
+            max_ahead=max_ahead,
             **range_parameters(ranges),
         )
         if rejected:
@@ -174,7 +190,7 @@ class CursorStore(PostgresBase):
             error = error or _find_range_error(key, ranges, end_offset=end_offset)
             raise error or _concurrent_change_error(key, subscription)
         if too_far_offset is not None:
-            raise _too_far_ahead_error(key, too_far_offset)
+            raise _too_far_ahead_error(key, too_far_offset, max_ahead)
         return CursorState(subscription, *state)
 
     def count_unacknowledged(self, key: SegmentKey, *, subscription: str, before: int) -> int:
@@ -267,8 +283,8 @@ def _find_position_error(key: SegmentKey, *, position: int, low: int, high: int)
     return PositionInvalid(segment_id=key.segment_id, position=position, problem=problem)
 
 
-def _too_far_ahead_error(key: SegmentKey, position: int) -> PositionInvalid:
-    problem = f"it is more than {MAX_BATCHES_AHEAD} batches past the last delivered message"
+def _too_far_ahead_error(key: SegmentKey, position: int, max_ahead: int) -> PositionInvalid:
+    problem = f"it is more than {max_ahead} batches past the last delivered message"
     return PositionInvalid(segment_id=key.segment_id, position=position, problem=problem)
 
 

@@ -19,7 +19,7 @@ from scalable.storage.types import (
 )
 
 READ = """
-SELECT payload, at_offset, end_offset, terminated, start_offset, stable_offset, origin, location
+SELECT payload, at_offset, end_offset, terminated, start_offset, stable_offset, origin, location, stamp
 FROM segment_read(
     %(incarnation)s::bigint, %(segment_ids)s::bigint[], %(offsets)s::bigint[], %(max_messages)s::bigint[],
     %(max_bytes)s::bigint, %(max_batches)s::integer)
@@ -149,7 +149,7 @@ class SegmentLog(PostgresBase):
             payload, offset, end_offset = row[:3]
             if payload is not None:
                 location = row[7] and EntryLocation(*row[7])
-                batches.append(StoredBatch(offset, end_offset - offset, payload, row[6], location))
+                batches.append(StoredBatch(offset, end_offset - offset, payload, row[6], location, row[8]))
             else:
                 pages.append(None if offset is None else ReadResult(tuple(batches), *row[1:6]))
                 batches = []

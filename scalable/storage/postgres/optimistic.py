@@ -6,7 +6,7 @@ only a check that the log still ends there. See docs/design/storage.md for why t
 
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 from prometheus_client import Counter
@@ -50,6 +50,7 @@ class Tail:
     hash_end: int
     is_contended: bool
     """Set until this node has appended twice in a row, because a refusal costs a commit."""
+    is_stamped: bool = False
     next_offset: int = 0
     end_bytes: int = 0
     end_entry_bytes: int | None = None
@@ -61,7 +62,8 @@ class Tail:
 class Row(msgspec.Struct, omit_defaults=True):
     """A row of `segment_batch`. `start` counts from 1, and locates the payload among the concatenated ones.
 
-    `starts_log` marks the group's first batch for a log.
+    `starts_log` marks the group's first batch for a log. On a topic with stamps, `step_us` is added to the
+    group's time to make them unique.
     """
 
     log_id: int
@@ -80,6 +82,15 @@ class Row(msgspec.Struct, omit_defaults=True):
     producer_id: int | None = None
     role: str | None = None
     expiry: str | None = None
+    step_us: int | None = None
+
+
+class Plan(NamedTuple):
+    """A group's rows, the last one of each log, and the last step of each topic with stamps."""
+
+    rows: list[Row]
+    last_rows: dict[Tail, Row]
+    last_steps: dict[int, int]
 
 
 class OptimisticAppends:
@@ -97,19 +108,23 @@ class OptimisticAppends:
     async def append_group(self, requests: Sequence[AppendRequest]) -> Sequence[AppendOutcome]:
         """Like `Appends.append_group` with `wait="never"`, but an error that needs a lookup is a Refusal."""
         plan = self._plan(requests)
-        if plan is not None and await self._insert(requests, *plan):
-            rows = iter(plan[0])
-            return [[AppendResult(next(rows).base_offset, False) for _ in each.batches] for each in requests]
+        if plan is not None and (stored_at_us := await self._insert(requests, plan)):
+            results = (
+                AppendResult(row.base_offset, False, 0 if row.step_us is None else stored_at_us + row.step_us)
+                for row in plan.rows
+            )
+            return [[next(results) for _ in each.batches] for each in requests]
         group = AppendGroup(requests)
-        *results, reports = await self._call("segment_append", *group.parameters.values(), "never")
-        outcomes = group.read_outcomes(*results)
+        *columns, reports = await self._call("segment_append", *group.parameters.values(), "never")
+        outcomes = group.read_outcomes(*columns)
         self._learn(group, outcomes, reports)
         return outcomes
 
-    def _plan(self, requests: Sequence[AppendRequest]) -> tuple[list[Row], dict[Tail, Row]] | None:
-        """Return the rows and each log's last row, or None unless all batches are ordinary and new."""
+    def _plan(self, requests: Sequence[AppendRequest]) -> Plan | None:
+        """Return None unless all batches are ordinary and new."""
         rows: list[Row] = []
         last_rows: dict[Tail, Row] = {}
+        last_steps: dict[int, int] = {}
         start = 1
         for request in requests:
             for batch in request.batches:
@@ -124,27 +139,32 @@ class OptimisticAppends:
                     # If the batch is not stored after all, this only sends its retry to `segment_append`.
                     tail.sequences[known_id] = row.last_sequence
                     row.producer_id, row.role, row.expiry = known_id, request.role, request.expiry
+                if tail.is_stamped:
+                    row.step_us = last_steps[request.incarnation] = (
+                        last_steps.get(request.incarnation, -1) + 1
+                    )
                 rows.append(row)
                 start += row.size
-        return rows, last_rows
+        return Plan(rows, last_rows, last_steps)
 
-    async def _insert(
-        self, requests: Sequence[AppendRequest], rows: list[Row], last_rows: dict[Tail, Row]
-    ) -> bool:
-        appended_at_us = await self._call(
+    async def _insert(self, requests: Sequence[AppendRequest], plan: Plan) -> int:
+        """Return the group's time in microseconds, or 0 if it was refused."""
+        rows, last_rows, last_steps = plan
+        appended_at_us: int = await self._call(
             "segment_append_optimistic",
             msgspec.json.encode(rows).decode(),
             b"".join([batch.payload for request in requests for batch in request.batches]),
             str(max([tail.appended_at_us for tail in last_rows])),
+            msgspec.json.encode(last_steps).decode() if last_steps else None,
         )
         if not appended_at_us:
             _REFUSED.inc()
-            return False
+            return 0
         _STORED.inc()
         for tail, row in last_rows.items():
             tail.next_offset, tail.end_bytes = row.base_offset + row.count, row.end_bytes
             tail.appended_at_us = appended_at_us
-        return True
+        return appended_at_us
 
     def _learn(self, group: AppendGroup, outcomes: Sequence[AppendOutcome], reports: Sequence[Any]) -> None:
         """Follow the batches in the order in which they were stored."""
@@ -159,15 +179,20 @@ class OptimisticAppends:
             if isinstance(outcome := outcomes[index], list):
                 for batch, result, report in zip(request.batches, outcome, reports[span], strict=True):
                     if not result.duplicate:
-                        self._remember(request, batch, result.base_offset, Stored(*report), known)
+                        self._remember(request, batch, result, Stored(*report), known)
             elif not isinstance(outcome, Refusal):  # A sealed or locked log would refuse the next group too.
                 for batch in request.batches:
                     self._tails.pop((request.incarnation, batch.segment_id), None)
 
     def _remember(
-        self, request: AppendRequest, batch: NewBatch, offset: int, stored: Stored, known: set[Tail | None]
+        self,
+        request: AppendRequest,
+        batch: NewBatch,
+        result: AppendResult,
+        stored: Stored,
+        known: set[Tail | None],
     ) -> None:
-        key = request.incarnation, batch.segment_id
+        key, offset = (request.incarnation, batch.segment_id), result.base_offset
         tail = self._tails.get(key)
         if tail is None or (tail.log_id, tail.next_offset) != (stored.log_id, offset):
             is_contended = tail is not None
@@ -177,6 +202,7 @@ class OptimisticAppends:
             tail.is_contended = False
         tail.next_offset, tail.appended_at_us = offset + batch.header.count, stored.appended_at_us
         tail.end_bytes, tail.end_entry_bytes = stored.end_bytes, stored.end_entry_bytes
+        tail.is_stamped = result.stamp != 0
         if stored.producer_id is not None:
             self._remembered += stored.producer_id not in tail.sequences
             self._producer_ids[request.incarnation, request.producer, request.role] = stored.producer_id

@@ -234,3 +234,27 @@ async def test_memory_is_bounded(node: Node, monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.setattr("scalable.storage.postgres.optimistic.MAX_REMEMBERED", 1)
     await node.store(node.request(batch(0, 1), producer="q"))
     assert (await node.append(batch(4, 5)), node.calls) == (new(5), [CHECKED])
+
+
+async def test_remembered_log_gets_stamps_once_they_start(node: Node) -> None:
+    async def store(*batches: bytes) -> tuple[list[int], list[str]]:
+        results = await node.append(*batches)
+        assert isinstance(results, list)
+        return [result.stamp for result in results], node.calls
+
+    topic = [node.key.incarnation]
+    node.execute("SELECT segment_start_stamps(%s, '{}')", topic)
+    (first,), calls = await store(batch(4, 5))
+    assert calls == [OPTIMISTIC, CHECKED]
+    (second, third), calls = await store(batch(5, 6), batch(6, 7))
+    assert (0 < first < second == third - 1, calls) == (True, [OPTIMISTIC])
+    newest = "SELECT segment_microseconds(stamp) FROM segment_stamp WHERE incarnation = %s"
+    assert node.execute(newest, topic).fetchall() == [(third,)]
+
+    node.execute("BEGIN; SELECT segment_await_stamps(%s)", topic)
+    assert isinstance(await node.append(batch(7, 8)), LogLocked)
+    node.execute("COMMIT")
+    await store(batch(7, 8))
+    node.execute("SELECT segment_save_stamp(%s, now() + '1 h')", topic)  # The clock is then set back.
+    ((ahead,),) = node.execute(newest, topic)
+    assert await store(batch(8, 9)) == ([ahead + 1], [OPTIMISTIC, CHECKED])

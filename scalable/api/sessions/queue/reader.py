@@ -280,6 +280,5 @@ def _cut(attachment: Attachment, incarnation: int, batch: ClaimedBatch) -> _Clai
         with suppress(BatchInvalid):  # Send it whole. The consumer reports a corrupt batch with its location.
             payload = select_records(payload, [(each.first - base, each.end - base) for each in batch.ranges])
     ranges = tuple(DeliveredRange(*each) for each in batch.ranges)
-    return _Claim(
-        attachment, QueueDelivery(attachment.segment_id, incarnation, base, ranges, payload), messages
-    )
+    delivery = QueueDelivery(attachment.segment_id, incarnation, base, ranges, payload, batch.stamp)
+    return _Claim(attachment, delivery, messages)

@@ -117,7 +117,10 @@ class SegmentReader:
         self.permits -= count
         self.reported_offset = self.offset
         segment_id, bucket = self.key
-        return Delivery(segment_id, self.generation, batch.base_offset, first, payload, bucket), count
+        delivery = Delivery(
+            segment_id, self.generation, batch.base_offset, first, payload, bucket, batch.stamp
+        )
+        return delivery, count
 
 
 def _filter_batch(batch: StoredBatch, bucket_range: HashRange) -> tuple[bytes, int]:

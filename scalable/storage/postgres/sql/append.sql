@@ -1,11 +1,13 @@
 -- Append a group of requests to any number of logs. See docs/design/group-commit.md.
 
--- Wait for the locks of the transactions and logs that are marked as awaited.
+-- Wait for the locks of the transactions and logs that are marked as awaited, and for the stamps of those logs.
 CREATE FUNCTION segment_await_logs(logs jsonb, transactions jsonb) RETURNS void
 LANGUAGE plpgsql AS $$
 BEGIN
     PERFORM transaction_use(t.transaction_id, t.owner, true)
     FROM jsonb_to_recordset(transactions) AS t (transaction_id uuid, owner text, awaited boolean) WHERE t.awaited;
+    PERFORM segment_await_stamps((
+        SELECT k.incarnation FROM jsonb_to_recordset(logs) AS k (incarnation bigint, awaited boolean) WHERE k.awaited LIMIT 1));
     PERFORM segment_lock(k.incarnation, k.segment_id)
     FROM jsonb_to_recordset(logs) AS k (incarnation bigint, segment_id bigint, awaited boolean) WHERE k.awaited;
 END
@@ -44,21 +46,23 @@ LANGUAGE sql STABLE AS $$ SELECT (extract(epoch FROM moment) * 1000000)::bigint 
 -- Store each request completely or not at all. No row is updated, because a log's next offset is derived from
 -- its last batch.
 --
--- `logs` is in lock order. `batches` is sorted by producer, to lock those in order too, and then by request.
+-- `logs` is in lock order. `batches` is sorted by topic and producer, to lock those in order too, and then by request.
 -- scalable/storage/postgres/appends.py describes their fields. `transactions` is NULL if no request has one.
 --
 -- Each result has one element per batch. The first faulty batch of a request has an error: missing, terminated,
 -- locked, outside_range, partly_duplicate, sequence_used, or a result of segment_admit_transaction or segment_check_location.
 -- The other results of that request have no meaning. For each new batch, `reports` has what a node must remember
--- to call segment_append_optimistic (`Stored` in scalable/storage/postgres/optimistic.py).
+-- to call segment_append_optimistic (`Stored` in scalable/storage/postgres/optimistic.py). `stamps` are in
+-- microseconds, and 0 on a topic without stamps.
 CREATE FUNCTION segment_append(
     logs jsonb, transactions jsonb, batches jsonb, payloads bytea, p_wait text,
-    OUT errors text[], OUT base_offsets bigint[], OUT duplicates boolean[], OUT reports jsonb[]
+    OUT errors text[], OUT base_offsets bigint[], OUT duplicates boolean[], OUT stamps bigint[], OUT reports jsonb[]
 ) LANGUAGE plpgsql
 SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off SET jit = off
 SET plan_cache_mode = force_generic_plan AS $$
 DECLARE
     batch           record;
+    original        record;
     state           segment_sequence;
     error           text;
     verdict         text;
@@ -83,6 +87,13 @@ DECLARE
     payload_table   smallint;
     payload_starts  integer[] := '{}';
     is_in_table     boolean;
+    stored_at       timestamptz;
+    -- The last topic that had stamps, and its next one. That is NULL if someone else holds its stamp lock.
+    stamped_topic   bigint;
+    next_stamp      timestamptz;
+    -- The topics that have used stamps, and the newest of each.
+    stamped_topics  bigint[] := '{}';
+    newest_stamps   timestamptz[] := '{}';
 BEGIN
     IF p_wait = 'fully' THEN
         PERFORM segment_await_logs(logs, transactions);
@@ -131,6 +142,7 @@ BEGIN
         errors[batch.ordinality] := NULL;
         base_offsets[batch.ordinality] := -1;
         duplicates[batch.ordinality] := false;
+        stamps[batch.ordinality] := 0;
         reports[batch.ordinality] := NULL;
         IF batch.starts_request THEN
             error := NULL;
@@ -142,6 +154,10 @@ BEGIN
         END IF;
         CONTINUE WHEN error IS NOT NULL;
 
+        IF batch.stamped AND batch.incarnation IS DISTINCT FROM stamped_topic THEN
+            stamped_topic := batch.incarnation;
+            next_stamp := segment_next_stamp(stamped_topic);
+        END IF;
         state := batch.state;
         IF rejections[batch.transaction_index] IS NOT NULL THEN
             verdict := rejections[batch.transaction_index];
@@ -151,6 +167,8 @@ BEGIN
             verdict := CASE WHEN FOUND THEN 'locked' ELSE 'missing' END;
         ELSIF batch.end_offset IS NOT NULL THEN
             verdict := 'terminated';
+        ELSIF batch.stamped AND next_stamp IS NULL THEN
+            verdict := 'locked';
         ELSIF batch.hash_low < batch.hash_start OR batch.hash_high > batch.hash_end THEN
             verdict := 'outside_range';
         ELSIF batch.location_error IS NOT NULL THEN
@@ -195,6 +213,16 @@ BEGIN
                 payload_table := coalesce(payload_table, segment_writable_table(0));
                 is_in_table := payload_table IS NOT NULL;
             END IF;
+            stored_at := batch.appended_at;
+            IF batch.stamped THEN
+                stored_at := greatest(stored_at, next_stamp);
+                next_stamp := stored_at + interval '1 microsecond';
+                stamps[batch.ordinality] := segment_microseconds(stored_at);
+                IF stamped_topic <> ALL (stamped_topics) THEN
+                    stamped_topics := stamped_topics || stamped_topic;
+                END IF;
+                newest_stamps[cardinality(stamped_topics)] := stored_at;
+            END IF;
             row_count := row_count + 1;
             payload_starts[row_count] := batch.start;
             new_rows[row_count] := ROW(
@@ -202,7 +230,7 @@ BEGIN
                 state.producer_id, batch.first_sequence, batch.last_sequence,
                 batch.end_bytes + added_bytes[batch.log_index],
                 CASE WHEN batch.location IS NULL AND NOT is_in_table THEN substr(payloads, batch.start, batch.size) END,
-                batch.appended_at, nullif(batch.deliver_at_ms, 0),
+                stored_at, nullif(batch.deliver_at_ms, 0),
                 transaction_ids[batch.transaction_index], batch.origin,
                 batch.location[1]::bigint, batch.location[2]::bigint, batch.location[4]::bigint,
                 nullif(batch.end_entry_bytes + added_in_pulsar[batch.log_index], 0), batch.location[3]::integer,
@@ -210,14 +238,17 @@ BEGIN
                 CASE WHEN is_in_table THEN batch.size END, CASE WHEN is_in_table THEN payload_table END)::segment_batch;
             reports[batch.ordinality] := to_jsonb(ARRAY[
                 batch.log_id, batch.hash_start, batch.hash_end, new_rows[row_count].end_bytes,
-                new_rows[row_count].end_entry_bytes, segment_microseconds(batch.appended_at), state.producer_id,
+                new_rows[row_count].end_entry_bytes, segment_microseconds(stored_at), state.producer_id,
                 greatest(batch.last_sequence, state.ancestor_sequence)]);
         ELSIF verdict = 'duplicate' THEN
             duplicates[batch.ordinality] := true;
-            base_offsets[batch.ordinality] := coalesce((
-                SELECT b.base_offset FROM segment_batch b
-                WHERE b.log_id = batch.log_id AND b.producer_id = state.producer_id
-                  AND b.last_sequence = batch.last_sequence AND b.first_sequence = batch.first_sequence), -1);
+            SELECT b.base_offset, b.appended_at INTO original FROM segment_batch b
+            WHERE b.log_id = batch.log_id AND b.producer_id = state.producer_id
+              AND b.last_sequence = batch.last_sequence AND b.first_sequence = batch.first_sequence;
+            IF FOUND THEN
+                base_offsets[batch.ordinality] := original.base_offset;
+                stamps[batch.ordinality] := CASE WHEN batch.stamped THEN segment_microseconds(original.appended_at) ELSE 0 END;
+            END IF;
         ELSE
             error := verdict;
             errors[batch.ordinality] := error;
@@ -227,6 +258,9 @@ BEGIN
             added_sequences := kept_sequences;
             row_count := kept_rows;
         END IF;
+    END LOOP;
+    FOR i IN 1 .. cardinality(stamped_topics) LOOP
+        PERFORM segment_save_stamp(stamped_topics[i], newest_stamps[i]);
     END LOOP;
     IF payload_table IS NOT NULL THEN
         PERFORM segment_store_payloads(payload_table, new_rows[:row_count], payload_starts, payloads);

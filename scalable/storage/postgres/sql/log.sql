@@ -67,14 +67,16 @@ LANGUAGE sql STABLE AS $$
 $$;
 
 -- Create any missing logs and cursors. New cursors start at the earliest retained offset.
+-- On an existing topic, the caller holds the topic lock, so that its stamps cannot start meanwhile.
 CREATE FUNCTION segment_create(
     p_incarnation bigint, segment_ids bigint[], hash_starts integer[], hash_ends integer[],
     cursor_segment_ids bigint[], subscriptions text[]
 ) RETURNS void
 LANGUAGE plpgsql AS $$
 BEGIN
-    INSERT INTO segment_log (incarnation, segment_id, hash_start, hash_end)
-    SELECT p_incarnation, requested.segment_id, requested.hash_start, requested.hash_end
+    INSERT INTO segment_log (incarnation, segment_id, hash_start, hash_end, stamped)
+    SELECT p_incarnation, requested.segment_id, requested.hash_start, requested.hash_end,
+           segment_newest_stamp(p_incarnation) IS NOT NULL
     FROM unnest(segment_ids, hash_starts, hash_ends) AS requested (segment_id, hash_start, hash_end)
     ORDER BY requested.segment_id  -- A consistent order prevents deadlocks.
     ON CONFLICT ON CONSTRAINT segment_log_key DO NOTHING;
@@ -103,7 +105,7 @@ CREATE FUNCTION segment_read(
     max_batches integer
 ) RETURNS TABLE (
     payload bytea, at_offset bigint, end_offset bigint, terminated boolean, start_offset bigint, stable_offset bigint,
-    origin text, location jsonb
+    origin text, location jsonb, stamp bigint
 )
 LANGUAGE plpgsql STABLE
 SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off
@@ -129,7 +131,7 @@ BEGIN
                EXISTS (SELECT FROM segment_aborted a WHERE a.log_id = l.log_id AND a.end_offset > offsets[i]) AS has_aborted
         INTO target FROM segment_log l WHERE l.incarnation = p_incarnation AND l.segment_id = segment_ids[i];
         IF NOT FOUND THEN
-            RETURN QUERY SELECT NULL::bytea, NULL::bigint, NULL::bigint, NULL::boolean, NULL::bigint, NULL::bigint, NULL::text, NULL::jsonb;
+            RETURN QUERY SELECT NULL::bytea, NULL::bigint, NULL::bigint, NULL::boolean, NULL::bigint, NULL::bigint, NULL::text, NULL::jsonb, NULL::bigint;
             CONTINUE;
         END IF;
         log := target.log;
@@ -140,9 +142,10 @@ BEGIN
         next_offset := first_offset;
         terminated := log.end_offset IS NOT NULL;
         end_unknown := true;
-        FOR at_offset, end_offset, size_bytes, payload, payload_table, payload_id, origin, location, outcome IN
+        FOR at_offset, end_offset, size_bytes, payload, payload_table, payload_id, origin, location, stamp, outcome IN
             SELECT b.base_offset, b.base_offset + b.count, segment_batch_bytes(b), b.payload, b.payload_table, b.payload_id, b.origin,
                    segment_location(b.log_id, b.ledger_id, b.entry_id, b.entry_bytes, b.checksum),
+                   CASE WHEN log.stamped THEN segment_microseconds(b.appended_at) ELSE 0 END,
                    CASE WHEN target.has_aborted THEN segment_batch_outcome(b.log_id, b.base_offset, b.transaction_id) END
             FROM segment_batch b
             WHERE b.log_id = log.log_id AND b.base_offset + b.count > first_offset AND b.base_offset >= coalesce((
@@ -270,5 +273,7 @@ BEGIN
     DELETE FROM segment_batch WHERE log_id = ANY (logs);
     DELETE FROM segment_aborted WHERE log_id = ANY (logs);
     DELETE FROM segment_log WHERE log_id = ANY (logs);
+    DELETE FROM segment_stamp
+    WHERE incarnation = p_incarnation AND NOT EXISTS (SELECT FROM segment_log WHERE incarnation = p_incarnation);
 END
 $$;

@@ -5,7 +5,10 @@
 -- The node has made the checks of segment_append against what it remembers. This function only verifies that the
 -- memory is current. scalable/storage/postgres/optimistic.py describes the fields. It never waits for a lock, so the
 -- order of the batches does not matter.
-CREATE FUNCTION segment_append_optimistic(batches jsonb, payloads bytea, not_before_us bigint) RETURNS bigint
+--
+-- `stamped_topics` maps the incarnation of each topic with stamps to the highest `step_us` of its batches, or is NULL.
+CREATE FUNCTION segment_append_optimistic(batches jsonb, payloads bytea, not_before_us bigint, stamped_topics jsonb)
+RETURNS bigint
 LANGUAGE plpgsql
 SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off SET plan_cache_mode = force_generic_plan AS $$
 DECLARE
@@ -14,7 +17,7 @@ BEGIN
     -- The lock rechecks its conditions on the latest version of the row. The producer comes first, because a refusal
     -- that has locked nothing needs no commit record.
     PERFORM FROM jsonb_to_recordset(batches) AS r (
-        log_id bigint, base_offset bigint, starts_log boolean, producer_id bigint, role text, expiry text)
+        log_id bigint, base_offset bigint, starts_log boolean, producer_id bigint, role text, expiry text, step_us integer)
     WHERE CASE
         WHEN r.producer_id IS NOT NULL AND (
             SELECT p.role = r.role AND segment_producer_is_current(p, r.expiry) FROM segment_producer p
@@ -22,24 +25,39 @@ BEGIN
         WHEN r.starts_log THEN (
             SELECT l.log_id FROM segment_log l
             WHERE l.log_id = r.log_id AND l.end_offset IS NULL AND l.start_offset <= r.base_offset
+              AND l.stamped = (r.step_us IS NOT NULL)
             FOR NO KEY UPDATE SKIP LOCKED) IS NULL END
     LIMIT 1;
     stored_at := clock_timestamp();
     IF FOUND OR segment_microseconds(stored_at) < not_before_us THEN
         RETURN 0;
     END IF;
+    IF stamped_topics IS NOT NULL THEN
+        PERFORM FROM jsonb_object_keys(stamped_topics) AS topic
+        WHERE (segment_next_stamp(topic::bigint) <= stored_at) IS NOT TRUE LIMIT 1;
+        IF FOUND THEN
+            RETURN 0;
+        END IF;
+    END IF;
     INSERT INTO segment_batch (
         log_id, base_offset, count, hash_min, hash_max, producer_id, first_sequence, last_sequence, end_bytes,
         end_entry_bytes, deliver_at_ms, payload, appended_at)
     SELECT r.log_id, r.base_offset, r.count, r.hash_min, r.hash_max, r.producer_id, r.first_sequence, r.last_sequence,
-           r.end_bytes, r.end_entry_bytes, r.deliver_at_ms, substr(payloads, r.start, r.size), stored_at
+           r.end_bytes, r.end_entry_bytes, r.deliver_at_ms, substr(payloads, r.start, r.size),
+           coalesce(stored_at + r.step_us * interval '1 microsecond', stored_at)
     FROM jsonb_to_recordset(batches) AS r (
         log_id bigint, base_offset bigint, count integer, hash_min integer, hash_max integer, producer_id bigint,
         first_sequence bigint, last_sequence bigint, end_bytes bigint, end_entry_bytes bigint, deliver_at_ms bigint,
-        start integer, size integer)
+        start integer, size integer, step_us integer)
     WHERE NOT EXISTS (
         SELECT FROM jsonb_to_recordset(batches) AS k (log_id bigint, base_offset bigint, starts_log boolean)
         WHERE k.starts_log AND (SELECT true FROM segment_batch b WHERE b.log_id = k.log_id AND b.base_offset = k.base_offset));
-    RETURN CASE WHEN FOUND THEN segment_microseconds(stored_at) ELSE 0 END;
+    IF NOT FOUND THEN
+        RETURN 0;
+    ELSIF stamped_topics IS NOT NULL THEN
+        PERFORM segment_save_stamp(key::bigint, stored_at + value::integer * interval '1 microsecond')
+        FROM jsonb_each_text(stamped_topics);
+    END IF;
+    RETURN segment_microseconds(stored_at);
 END
 $$;

@@ -40,7 +40,7 @@ CREATE FUNCTION segment_claim(
     max_messages bigint, max_bytes bigint, max_ranges integer, max_ahead integer
 ) RETURNS TABLE (
     claimed_segment_id bigint, batch_base bigint, batch_count integer, batch_payload bytea, batch_location jsonb,
-    claim_first bigint, claim_end bigint, delivery_count integer, unreported_count integer,
+    batch_stamp bigint, claim_first bigint, claim_end bigint, delivery_count integer, unreported_count integer,
     cursor_incarnation bigint, at_end boolean, drained boolean, next_due_seconds float8, has_more boolean
 ) LANGUAGE plpgsql
 SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off SET jit = off
@@ -95,7 +95,7 @@ BEGIN
 
         IF target.has_due THEN
             FOR candidate IN
-                SELECT p.first_offset, p.end_offset, p.batch_offset, p.due_at, p.deliveries, b.count,
+                SELECT p.first_offset, p.end_offset, p.batch_offset, p.due_at, p.deliveries, b.count, b.appended_at,
                        coalesce(b.payload, segment_payload(b.payload_table, b.payload_id), '') AS payload,
                        segment_location(b.log_id, b.ledger_id, b.entry_id, b.entry_bytes, b.checksum) AS location,
                        p.unreported + (NOT p.reported)::integer AS unreported
@@ -112,6 +112,7 @@ BEGIN
                 bytes := bytes - coalesce(batch_location[3]::integer, octet_length(batch_payload), 0);
                 batch_base := candidate.batch_offset;
                 batch_count := candidate.count;
+                batch_stamp := CASE WHEN log.stamped THEN segment_microseconds(candidate.appended_at) ELSE 0 END;
                 claim_first := candidate.first_offset;
                 claim_end := least(candidate.end_offset, claim_first + remaining);
                 delivery_count := candidate.deliveries + 1;
@@ -134,7 +135,7 @@ BEGIN
             delivery_count := 1;
             unreported_count := 0;
             FOR candidate IN
-                SELECT b.base_offset, b.count, b.deliver_at_ms,
+                SELECT b.base_offset, b.count, b.deliver_at_ms, b.appended_at,
                        coalesce(b.payload, segment_payload(b.payload_table, b.payload_id), '') AS payload,
                        segment_location(b.log_id, b.ledger_id, b.entry_id, b.entry_bytes, b.checksum) AS location,
                        segment_batch_outcome(b.log_id, b.base_offset, b.transaction_id) AS outcome
@@ -166,6 +167,7 @@ BEGIN
                     bytes := bytes - coalesce(batch_location[3]::integer, octet_length(batch_payload), 0);
                     batch_base := candidate.base_offset;
                     batch_count := candidate.count;
+                    batch_stamp := CASE WHEN log.stamped THEN segment_microseconds(candidate.appended_at) ELSE 0 END;
                     claim_end := least(claim_end, claim_first + remaining);
                     new_pending := new_pending || ROW(
                         state.cursor_id, claim_first, claim_end, batch_base, lease_end, 1,

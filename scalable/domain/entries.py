@@ -1,0 +1,41 @@
+"""The ids that Pulsar's clients know stored batches by. See docs/design/stamps.md."""
+
+import re
+from collections.abc import Iterator
+from typing import NamedTuple, Self
+
+OFFSET_BITS = 40
+MAX_ID_PART = 2**63 - 1
+
+
+class EntryId(NamedTuple):
+    """Pulsar's ledger id and entry id. Ids of one topic compare in commit order.
+
+    `stamp` is when the batch was stored, in Unix microseconds, or 0 for a client of a single segment.
+    `entry` holds the segment's id and the offset of the first record.
+    """
+
+    stamp: int
+    entry: int
+
+    @classmethod
+    def of(cls, stamp: int, segment_id: int, offset: int) -> Self:
+        return cls(stamp, segment_id << OFFSET_BITS | offset)
+
+    @property
+    def segment_id(self) -> int:
+        return self.entry >> OFFSET_BITS
+
+    @property
+    def offset(self) -> int:
+        return self.entry & (1 << OFFSET_BITS) - 1
+
+
+EARLIEST = EntryId(-1, -1)
+LATEST = EntryId(MAX_ID_PART, MAX_ID_PART)
+
+
+def bit_ranges(bits: int, count: int) -> Iterator[tuple[int, int]]:
+    """Yield the ranges [first, end) of set bits among the lowest `count`."""
+    digits = f"{bits & (1 << count) - 1:b}"[::-1]
+    return (match.span() for match in re.finditer("1+", digits))

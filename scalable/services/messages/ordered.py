@@ -1,0 +1,185 @@
+"""Read and acknowledge all segments of a topic as one log. See docs/design/stamps.md."""
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from typing import NamedTuple
+
+from django.db import transaction
+
+from scalable.domain.entries import EntryId, bit_ranges
+from scalable.domain.errors import (
+    SegmentStoreMissing,
+    SessionSuperseded,
+    SubscriptionNotFound,
+    TopicDeleted,
+)
+from scalable.domain.names import TopicName
+from scalable.domain.replication import unite_ranges
+from scalable.metadata import subscriptions, topics
+from scalable.metadata.subscriptions import SubscriptionRecord
+from scalable.services.controller.sessions import ConsumerSession
+from scalable.services.messages.appends import not_found_error
+from scalable.services.subscriptions.reconcile import reconcile_drained
+from scalable.storage.registry import get_storage
+from scalable.storage.types import MAX_PENDING_RANGES, OrderedPage, SegmentKey
+
+PAGE_BYTES = 1024 * 1024
+PAGE_BATCHES = 512
+
+
+class EntryAck(NamedTuple):
+    """An acknowledgement of one entry. `count` is its number of records, or None if it is a whole batch.
+
+    Bit i of `excluded` is set if the entry's message i stays unacknowledged.
+    """
+
+    id: EntryId
+    excluded: int = 0
+    count: int | None = None
+
+
+def start_stamps(*, name: TopicName) -> None:
+    """Make a topic's entry ids ascend in commit order from now on. Raises TopicNotFound."""
+    storage = get_storage()
+    if not storage.has_stamps(incarnation=subscriptions.get_incarnation(name)):
+        with transaction.atomic():
+            topic = topics.lock(name)
+            parents = {key: segment.parent_ids for key, segment in topic.layout.segments.items()}
+            storage.start_stamps(incarnation=topic.incarnation, parents=parents)
+
+
+def read(
+    *,
+    name: TopicName,
+    incarnation: int,
+    segment_id: int | None,
+    subscription: str | None,
+    offsets: Mapping[int, int],
+    max_messages: int,
+) -> OrderedPage:
+    """See `OrderedLogs.read_ordered`. Raises TopicDeleted, SegmentNotFound or SubscriptionNotFound."""
+    page = get_storage().read_ordered(
+        incarnation=incarnation,
+        segment_id=segment_id,
+        subscription=subscription,
+        offsets=offsets,
+        max_messages=max_messages,
+        max_bytes=PAGE_BYTES,
+        max_batches=PAGE_BATCHES,
+    )
+    if not page.logs and segment_id is not None:
+        raise not_found_error(name, incarnation, segment_id)
+    if not page.logs:
+        raise TopicDeleted(topic=str(name))
+    if subscription is not None and any(log.cursor_incarnation is None for log in page.logs.values()):
+        raise SubscriptionNotFound(subscription=subscription)
+    return page
+
+
+def locate(target: EntryId, *, incarnation: int, segment_id: int | None, by_stamp: bool) -> dict[int, int]:
+    """See `OrderedLogs.locate`."""
+    return get_storage().locate(target, incarnation=incarnation, segment_id=segment_id, by_stamp=by_stamp)
+
+
+def exists(target: EntryId, *, incarnation: int) -> bool:
+    """Return whether a stored batch has an id's stamp and offset."""
+    return bool(get_storage().find_entries([target], incarnation=incarnation))
+
+
+def last_entry(*, incarnation: int, segment_id: int | None) -> EntryId | None:
+    return get_storage().last_entry(incarnation=incarnation, segment_id=segment_id)
+
+
+def first_entry(*, incarnation: int, offsets: Mapping[int, int]) -> EntryId | None:
+    """Return the id of the first batch at these offsets, whether or not it is visible."""
+    heads = get_storage().list_batches(incarnation=incarnation, positions=offsets, backward=False, limit=1)
+    return min(
+        (EntryId.of(each.stored_at_us, each.segment_id, each.base_offset) for each in heads), default=None
+    )
+
+
+def cursor_positions(subscription: SubscriptionRecord) -> dict[int, int]:
+    """Return the first unacknowledged offset of each segment."""
+    positions: dict[int, int] = {}
+    for row in get_storage().backlogs(incarnation=subscription.incarnation, subscription=subscription.name):
+        positions[row.segment_id] = min(row.next_offset, positions.get(row.segment_id, row.next_offset))
+    return positions
+
+
+def is_held(subscription: SubscriptionRecord) -> bool:
+    """Return whether an earlier owner's open transaction may still move a cursor."""
+    return bool(get_storage().inherited_holds(subscription.subscription_id))
+
+
+def acknowledge(
+    *,
+    subscription: SubscriptionRecord,
+    owner: ConsumerSession | None,
+    cursor_incarnations: Mapping[int, int],
+    entries: Sequence[EntryAck],
+    cumulative: Sequence[EntryAck],
+) -> None:
+    """Atomically acknowledge entries, and also all those before the `cumulative` ones.
+
+    Ids that name no stored entry are ignored, as in Pulsar. Raises SessionSuperseded unless `owner` is
+    registered, CursorReset if a cursor has another incarnation, SubscriptionNotFound or PositionInvalid.
+    """
+    storage, incarnation = get_storage(), subscription.incarnation
+    reached = {}
+    with transaction.atomic():
+        subscriptions.lock(subscription.subscription_id)
+        if owner is not None:
+            known = subscriptions.session_ids(subscription.subscription_id, [owner.consumer])
+            if known.get(owner.consumer) != owner.session_id:
+                raise SessionSuperseded(consumer=owner.consumer)
+        found = _find_ranges(subscription, entries, cumulative)
+        if len(found) > 1:
+            storage.lock_cursors(
+                incarnation=incarnation, segment_ids=list(found), subscription=subscription.name
+            )
+        for segment_id, ranges in found.items():
+            with suppress(SegmentStoreMissing):  # Retention has just pruned it.
+                reached[segment_id] = storage.acknowledge_ranges(
+                    SegmentKey(incarnation, segment_id),
+                    subscription=subscription.name,
+                    generation=None,
+                    ranges=unite_ranges(ranges),
+                    incarnation=cursor_incarnations.get(segment_id),
+                    max_ahead=MAX_PENDING_RANGES,
+                ).position
+    # Look for seals after the commit. The worker that commits a later seal sees these acknowledgements.
+    for segment_id in storage.find_ended(incarnation=incarnation, positions=reached):
+        reconcile_drained(subscription=subscription, segment_id=segment_id, position=reached[segment_id])
+
+
+def _find_ranges(
+    subscription: SubscriptionRecord, entries: Sequence[EntryAck], cumulative: Sequence[EntryAck]
+) -> dict[int, list[tuple[int, int]]]:
+    storage, incarnation = get_storage(), subscription.incarnation
+    acks = [*entries, *cumulative]
+    batches = storage.find_entries({ack.id for ack in acks}, incarnation=incarnation)
+    ranges = defaultdict(list)
+    for ack in acks:
+        for part in _acknowledged_parts(ack, batches.get(ack.id)):
+            ranges[ack.id.segment_id].append(part)
+    if cumulative:
+        last = max(cumulative, key=lambda ack: ack.id)
+        ends = storage.find_unacknowledged(last.id, incarnation=incarnation, subscription=subscription.name)
+        if last.count is not None and last.id.segment_id in ends:  # The entry can start within its batch.
+            ends[last.id.segment_id] = min(ends[last.id.segment_id], last.id.offset)
+        for segment_id, end in ends.items():
+            if end:
+                ranges[segment_id].append((0, end))
+    return ranges
+
+
+def _acknowledged_parts(ack: EntryAck, batch: range | None) -> Iterator[tuple[int, int]]:
+    first = ack.id.offset
+    if batch is None or (ack.count is None and first != batch.start):
+        return
+    count = ack.count or len(batch)
+    if not ack.excluded:
+        yield first, first + count
+    elif ack.excluded.bit_length() <= count:  # Otherwise it is an encrypted batch, which is one record.
+        yield from ((first + start, first + end) for start, end in bit_ranges(~ack.excluded, count))

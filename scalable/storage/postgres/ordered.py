@@ -1,0 +1,142 @@
+"""Give a topic's batches stamps, and read them in that order. See docs/design/stamps.md.
+
+A `segment_id` of None means all segments of the topic.
+"""
+
+from collections.abc import Collection, Mapping, Sequence
+
+import msgspec
+
+from scalable.domain.entries import EntryId
+from scalable.storage.postgres.base import PostgresBase
+from scalable.storage.types import EntryLocation, OrderedBatch, OrderedLog, OrderedPage, StoredBatch
+
+MAX_STAMP = 2**53 - 2
+"""A time in the year 2255. PostgreSQL multiplies an interval by a float, which is exact up to here."""
+
+_HAS_STAMPS = "SELECT segment_newest_stamp(%(incarnation)s::bigint) IS NOT NULL"
+_START_STAMPS = "SELECT segment_start_stamps(%(incarnation)s::bigint, %(parents)s::jsonb)"
+_READ = """
+SELECT * FROM segment_read_ordered(
+    %(incarnation)s::bigint, %(segment_id)s::bigint, %(subscription)s::text, %(offsets)s::jsonb,
+    %(max_messages)s::bigint, %(max_bytes)s::bigint, %(max_batches)s::integer)
+"""
+_LOCATE = """
+SELECT l.segment_id, segment_offset_of(
+    l, 'epoch'::timestamptz + %(stamp)s::bigint * interval '1 microsecond', %(id_segment)s::bigint,
+    %(id_offset)s::bigint, bounds.low), bounds.low
+FROM segment_log l, LATERAL (
+    SELECT greatest(l.start_offset, (
+        SELECT (segment_current_position(c.cursor_id)).position FROM segment_cursor c
+        WHERE c.log_id = l.log_id AND c.subscription = %(subscription)s::text)) AS low OFFSET 0) AS bounds
+WHERE l.incarnation = %(incarnation)s AND l.segment_id = coalesce(%(segment_id)s::bigint, l.segment_id)
+"""
+_LAST_ENTRY = "SELECT * FROM segment_last_entry(%(incarnation)s::bigint, %(segment_id)s::bigint)"
+_FIND_ENTRIES = """
+SELECT wanted.stamp, l.segment_id, wanted.at_offset, b.base_offset, b.count
+FROM unnest(%(stamps)s::bigint[], %(segment_ids)s::bigint[], %(offsets)s::bigint[])
+     AS wanted (stamp, segment_id, at_offset),
+LATERAL (SELECT * FROM segment_log WHERE incarnation = %(incarnation)s AND segment_id = wanted.segment_id
+         LIMIT 1) AS l,
+LATERAL (SELECT * FROM segment_batch WHERE log_id = l.log_id AND base_offset <= wanted.at_offset
+         ORDER BY base_offset DESC LIMIT 1) AS b
+WHERE b.base_offset + b.count > wanted.at_offset AND segment_microseconds(b.appended_at) = wanted.stamp
+"""
+
+
+class OrderedLogs(PostgresBase):
+    def has_stamps(self, *, incarnation: int) -> bool:
+        ((found,),) = self._execute(_HAS_STAMPS, {"incarnation": incarnation}, prepare=True).fetchall()
+        return bool(found)
+
+    def start_stamps(self, *, incarnation: int, parents: Mapping[int, Sequence[int]]) -> None:
+        """Stamp all further batches of a topic. The caller holds the topic lock. Idempotent."""
+        parameters = {"incarnation": incarnation, "parents": msgspec.json.encode(parents).decode()}
+        self._execute(_START_STAMPS, parameters, prepare=False)
+
+    def read_ordered(
+        self,
+        *,
+        incarnation: int,
+        segment_id: int | None,
+        subscription: str | None,
+        offsets: Mapping[int, int],
+        max_messages: int,
+        max_bytes: int,
+        max_batches: int,
+    ) -> OrderedPage:
+        """Read the next batches from one snapshot. Only the first may exceed the limits.
+
+        Several segments are in commit order only if the topic has stamps. A segment that `offsets` lacks
+        starts at the cursor of `subscription`, or at its first message. A batch in Pulsar has a location
+        instead of its payload.
+        """
+        parameters = {
+            "incarnation": incarnation,
+            "segment_id": segment_id,
+            "subscription": subscription,
+            "offsets": msgspec.json.encode(offsets).decode(),
+            "max_messages": max_messages,
+            "max_bytes": max_bytes,
+            "max_batches": max_batches,
+        }
+        page = OrderedPage({}, [])
+        for row in self._execute(_READ, parameters, prepare=True).fetchall():
+            key, stamp, offset, end, cursor_incarnation, unread, payload, location = row
+            if stamp is None:
+                page.logs[key] = OrderedLog(offset, end, cursor_incarnation)
+            else:
+                location = location and EntryLocation(*location)
+                batch = StoredBatch(offset, end - offset, payload or b"", None, location, stamp)
+                page.batches.append(OrderedBatch(key, batch, [(each.lower, each.upper) for each in unread]))
+        return page
+
+    def locate(
+        self, target: EntryId, *, incarnation: int, segment_id: int | None, by_stamp: bool = True
+    ) -> dict[int, int]:
+        """Return the offset of each segment's first batch whose id is at least `target`.
+
+        No result exceeds the stable offset. Without `by_stamp`, the target's stamp is ignored.
+        """
+        rows = self._locate(target, incarnation, segment_id, None, by_stamp)
+        return {key: offset for key, offset, _ in rows}
+
+    def find_unacknowledged(self, before: EntryId, *, incarnation: int, subscription: str) -> dict[int, int]:
+        """Like `locate`, but return only the offsets that are above the subscription's cursors."""
+        rows = self._locate(before, incarnation, None, subscription, True)
+        return {key: offset for key, offset, position in rows if offset > position}
+
+    def find_entries(self, ids: Collection[EntryId], *, incarnation: int) -> dict[EntryId, range]:
+        """Return the offsets of the batch that has each id's stamp and offset. Unknown ids are left out."""
+        parameters = {
+            "incarnation": incarnation,
+            "stamps": [each.stamp for each in ids],
+            "segment_ids": [each.segment_id for each in ids],
+            "offsets": [each.offset for each in ids],
+        }
+        rows = self._execute(_FIND_ENTRIES, parameters, prepare=False).fetchall()
+        return {EntryId.of(*parts): range(base, base + count) for *parts, base, count in rows}
+
+    def last_entry(self, *, incarnation: int, segment_id: int | None) -> EntryId | None:
+        """Return the id of the last batch that `read_ordered` can deliver now."""
+        parameters = {"incarnation": incarnation, "segment_id": segment_id}
+        row = self._execute(_LAST_ENTRY, parameters, prepare=True).fetchone()
+        return None if row is None else EntryId.of(*row)
+
+    def _locate(
+        self,
+        target: EntryId,
+        incarnation: int,
+        segment_id: int | None,
+        subscription: str | None,
+        by_stamp: bool,
+    ) -> Sequence[tuple[int, ...]]:
+        parameters = {
+            "incarnation": incarnation,
+            "segment_id": segment_id,
+            "subscription": subscription,
+            "stamp": min(max(target.stamp, 0), MAX_STAMP) if by_stamp else None,
+            "id_segment": target.segment_id,
+            "id_offset": target.offset,
+        }
+        return self._execute(_LOCATE, parameters, prepare=False).fetchall()

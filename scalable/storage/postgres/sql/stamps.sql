@@ -1,0 +1,83 @@
+-- Stamps: on a topic that has them, appended_at is unique and ascends in commit order across all logs.
+-- See docs/design/stamps.md.
+--
+-- A topic has two advisory locks. An append holds the stamp lock from choosing its stamps until it commits. The start lock
+-- keeps stamps from starting while an append waits for a log, because it would then need the stamp lock out of order.
+
+-- Return a topic's newest stamp, or NULL if it has no stamps.
+CREATE FUNCTION segment_newest_stamp(p_incarnation bigint) RETURNS timestamptz
+LANGUAGE plpgsql STABLE
+SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off AS $$
+BEGIN
+    RETURN (SELECT s.stamp FROM segment_stamp s WHERE s.incarnation = p_incarnation ORDER BY s.stamp DESC LIMIT 1);
+END
+$$;
+
+-- Wait for a topic's stamp lock, if it has stamps. Call this before waiting for one of its logs.
+CREATE FUNCTION segment_await_stamps(p_incarnation bigint) RETURNS void
+LANGUAGE plpgsql AS $$
+BEGIN
+    PERFORM pg_advisory_xact_lock_shared('segment_log'::regclass::integer, p_incarnation::bit(32)::integer);
+    IF segment_newest_stamp(p_incarnation) IS NOT NULL THEN
+        PERFORM pg_advisory_xact_lock('segment_stamp'::regclass::integer, p_incarnation::bit(32)::integer);
+    END IF;
+END
+$$;
+
+-- Take a topic's stamp lock and return the lowest free stamp, or return NULL if someone else has the lock.
+CREATE FUNCTION segment_next_stamp(p_incarnation bigint) RETURNS timestamptz
+LANGUAGE plpgsql AS $$
+BEGIN
+    IF NOT pg_try_advisory_xact_lock('segment_stamp'::regclass::integer, p_incarnation::bit(32)::integer) THEN
+        RETURN NULL;
+    END IF;
+    RETURN coalesce(segment_newest_stamp(p_incarnation) + interval '1 microsecond', '-infinity');
+END
+$$;
+
+-- Replace a topic's newest stamp with a higher one. The caller holds the stamp lock.
+CREATE FUNCTION segment_save_stamp(p_incarnation bigint, p_stamp timestamptz) RETURNS void
+LANGUAGE plpgsql
+SET enable_seqscan = off SET enable_bitmapscan = off AS $$
+DECLARE
+    previous timestamptz := segment_newest_stamp(p_incarnation);
+BEGIN
+    INSERT INTO segment_stamp VALUES (p_incarnation, p_stamp);
+    DELETE FROM segment_stamp s WHERE s.incarnation = p_incarnation AND s.stamp = previous;
+END
+$$;
+
+-- Make all further appends to a topic stamp their batches. The caller holds the topic lock, so no log is being added.
+--
+-- The earlier batches keep their times, which already ascend within each log. If the clock was set back, a child can
+-- have batches that seem older than its parents'. These are moved forward. `parents` maps segment ids to their parents.
+CREATE FUNCTION segment_start_stamps(p_incarnation bigint, parents jsonb) RETURNS void
+LANGUAGE plpgsql
+SET enable_seqscan = off SET enable_bitmapscan = off AS $$
+DECLARE
+    log    segment_log;
+    newest jsonb := '{}';  -- By segment id, including the segment's ancestors.
+    floor  timestamptz;
+BEGIN
+    IF segment_newest_stamp(p_incarnation) IS NOT NULL THEN
+        RETURN;
+    END IF;
+    -- Wait for the running appends. Later ones see the flag when they lock a log.
+    PERFORM pg_advisory_xact_lock('segment_log'::regclass::integer, p_incarnation::bit(32)::integer);
+    PERFORM FROM segment_log WHERE incarnation = p_incarnation ORDER BY segment_id FOR NO KEY UPDATE;
+    UPDATE segment_log SET stamped = true WHERE incarnation = p_incarnation;
+    FOR log IN SELECT * FROM segment_log WHERE incarnation = p_incarnation ORDER BY segment_id LOOP
+        SELECT max((newest ->> parent)::timestamptz) INTO floor
+        FROM jsonb_array_elements_text(parents -> log.segment_id::text) AS parent;
+        IF floor IS NOT NULL THEN
+            UPDATE segment_batch b SET appended_at = floor WHERE b.log_id = log.log_id AND b.base_offset < coalesce((
+                SELECT later.base_offset FROM segment_batch later WHERE later.log_id = log.log_id AND later.appended_at >= floor
+                ORDER BY later.base_offset LIMIT 1), segment_end_offset(log));
+        END IF;
+        newest := newest || jsonb_build_object(log.segment_id, greatest(floor, (
+            SELECT b.appended_at FROM segment_batch b WHERE b.log_id = log.log_id ORDER BY b.base_offset DESC LIMIT 1)));
+    END LOOP;
+    INSERT INTO segment_stamp
+    SELECT p_incarnation, greatest(clock_timestamp(), max(value::timestamptz)) FROM jsonb_each_text(newest);
+END
+$$;
