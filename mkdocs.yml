@@ -55,6 +55,7 @@ nav:
           - how-to/consume.md
           - how-to/work-queues.md
           - how-to/transactions.md
+          - how-to/schemas.md
           - how-to/handle-errors.md
           - how-to/spark-connector.md
       - Manage topics:

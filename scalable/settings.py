@@ -596,6 +596,7 @@ REST_TAGS = (
     "Autoscaler",
     "Subscriptions",
     "Messages",
+    "Schemas",
     "Transactions",
     "Migrations",
     "Replication",

@@ -23,6 +23,7 @@ from scalable.cli.commands import (
     operations,
     produce,
     replication,
+    schemas,
     segments,
     settings,
     stats,
@@ -147,6 +148,7 @@ command.add_command(namespaces.namespaces)
 command.add_command(cluster.nodes)
 command.add_command(stats.stats)
 command.add_command(messages.producers)
+command.add_command(schemas.schemas)
 command.add_command(operations.operations)
 command.add_command(access.permissions)
 command.add_command(produce.produce)

@@ -37,6 +37,7 @@ from scalable.client.producer.batches import BatchLimits, MessageId
 from scalable.client.producer.producer import AsyncProducer
 from scalable.client.producer.shutdown import install_sigterm_handler
 from scalable.client.producer.validation import OutgoingMessage
+from scalable.client.schemas import SchemaDecoder
 from scalable.client.serializers import JSON, TEXT, Serializer
 from scalable.client.transactions.client import AsyncTransaction, AsyncTransactionClient
 from scalable.client.watch import AsyncNamespaceWatch, AsyncTopologyWatch, TopicsChange, Topology
@@ -84,6 +85,7 @@ __all__ = [
     "Producer",
     "QueueConsumer",
     "QueueMessage",
+    "SchemaDecoder",
     "SendTimeout",
     "SerializationError",
     "Serializer",

@@ -1012,6 +1012,48 @@ class TooManyRequests(ScalableError):
     retry_after_seconds: float
 
 
+# Schemas
+
+
+class SchemaInvalid(ScalableError):
+    code = "schema_invalid"
+    http_status = 422
+    message_template = "Invalid schema: {problem}."
+    hint_template = "Correct the schema's type or definition."
+    problem: str
+
+
+class SchemaIncompatible(Conflict):
+    code = "schema_incompatible"
+    message_template = "The topic's schema has type {current_type}, not {requested_type}."
+    hint_template = "Use a schema of that type, or delete the topic's schemas first."
+    current_type: str
+    requested_type: str
+
+
+class SchemaNotFound(NotFound):
+    code = "schema_not_found"
+    message_template = "Topic {topic} has no {wanted}."
+    hint_template = "List the topic's schemas, or register one."
+    topic: str
+    wanted: str
+
+
+class SchemaLimitExceeded(PreconditionFailed):
+    code = "schema_limit_exceeded"
+    message_template = "{resource} has reached its limit of {limit}."
+    hint_template = "Use an existing version. Only the deletion of a topic frees its schemas."
+    resource: str
+    limit: str
+
+
+class ValueUndecodable(InvalidRequest):
+    code = "value_undecodable"
+    message_template = "Cannot decode the value with its schema: {problem}."
+    hint_template = "Check that the producer uses this schema, or read the value as bytes."
+    problem: str
+
+
 # Transactions
 
 

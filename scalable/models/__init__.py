@@ -24,6 +24,7 @@ from scalable.models.replication import (
     ReplicationSource,
     SubscriptionReplication,
 )
+from scalable.models.schemas import TopicSchema
 from scalable.models.stats import SubscriptionDelta, SubscriptionStats, TopicDelta, TopicStats
 from scalable.models.subscriptions import Assignment, ConsumerRegistration, Subscription
 from scalable.models.topics import Namespace, PrunedSegment, Segment, Topic, TopicTombstone
@@ -75,6 +76,7 @@ __all__ = [
     "Topic",
     "TopicDelta",
     "TopicMigration",
+    "TopicSchema",
     "TopicStats",
     "TopicTombstone",
 ]

@@ -1026,6 +1026,38 @@ class RetentionHold(TypedDict):
     skippedSegmentIds: list[int]
 
 
+# Schemas. These responses have the shapes of Pulsar's admin API.
+
+
+class SchemaInfo(TypedDict):
+    """A version of a topic's schema. `data` is the definition, and `timestamp` its Unix time in ms."""
+
+    version: int
+    type: str
+    timestamp: int
+    data: str
+    properties: dict[str, str]
+
+
+class SchemaPage(Page):
+    getSchemaResponses: list[SchemaInfo]
+
+
+class SchemaNumber(TypedDict):
+    version: int
+
+
+class RegisteredSchema(TypedDict):
+    version: SchemaNumber
+
+
+class SchemaCompatibility(TypedDict):
+    """`compatibility` is false if the types of the schemas differ. Definitions are not compared."""
+
+    compatibility: bool
+    schemaCompatibilityStrategy: Literal["ALWAYS_COMPATIBLE"]
+
+
 # Transactions
 
 

@@ -18,6 +18,7 @@ from scalable.api.rest import (
     namespaces,
     operations,
     replication,
+    schemas,
     segments,
     settings,
     stats,
@@ -39,6 +40,7 @@ SUBJECTS = (
     load,
     transactions,
     autoscale,
+    schemas,
     settings,
     replication,
     migration,
@@ -66,7 +68,7 @@ def is_topic_route(entry: URLPattern) -> bool:
     """Return whether SCALABLE_TOPICS_ENABLED=false disables this route."""
     route = str(entry.pattern)
     has_topic_prefix = not route.startswith(cluster.CLUSTER) and route.startswith(
-        (TOPICS, transactions.TRANSACTIONS, "admin/v2/segments")
+        (TOPICS, transactions.TRANSACTIONS, schemas.SCHEMAS, "admin/v2/segments")
     )
     return (
         has_topic_prefix

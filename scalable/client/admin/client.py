@@ -28,6 +28,7 @@ from scalable.client.admin.jobs import JobAdmin
 from scalable.client.admin.messages import MessageAdmin
 from scalable.client.admin.migration import MigrationAdmin
 from scalable.client.admin.replication import ReplicationAdmin
+from scalable.client.admin.schemas import SchemaAdmin
 from scalable.client.admin.segments import LayoutAdmin, SegmentAdmin, TopologyAdmin
 from scalable.client.admin.settings import SettingsAdmin
 from scalable.client.admin.stats import StatsAdmin
@@ -84,6 +85,7 @@ class Admin(
     TopologyAdmin,
     SegmentAdmin,
     MessageAdmin,
+    SchemaAdmin,
     MigrationAdmin,
     JobAdmin,
     TransactionAdmin,

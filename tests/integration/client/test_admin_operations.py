@@ -22,6 +22,7 @@ TODAY = datetime.now(UTC).date().isoformat()
 BODY = (
     b'{"operations": [], "decisions": [], "rollups": [], "subscriptions": [], "messages": [], "tokens": [], '
     b'"users": [], "clusters": [], "peers": [], "grants": [], "transactions": [], '
+    b'"getSchemaResponses": [], "version": {"version": 0}, '
     b'"redriven": 0, "skipped": 0, "remaining": 0, "schedules": [], "migrations": [], '
     b'"events": [], "segments": [], "nodes": [], "producers": [], "topics": [], "jobs": [], "namespaces": []}'
 )
@@ -119,6 +120,11 @@ CALLS: dict[str, Call] = {
     "getLoads": lambda admin: admin.get_loads(TOPIC),
     "getLoadHistory": lambda admin: admin.get_load_history(TOPIC, from_ms=0, to_ms=1),
     "verifyCheckpoint": lambda admin: admin.verify_checkpoint(TOPIC, Checkpoint(1, {0: 1}, timeline=1)),
+    "getLatestSchema": lambda admin: admin.get_schema(TOPIC),
+    "getSchemaVersion": lambda admin: admin.get_schema(TOPIC, 0),
+    "listSchemas": lambda admin: admin.list_schemas(TOPIC),
+    "registerSchema": lambda admin: admin.register_schema(TOPIC, "STRING"),
+    "deleteSchemas": lambda admin: admin.delete_schemas(TOPIC),
     "listProducers": lambda admin: admin.list_producers(TOPIC),
     "deleteProducer": lambda admin: admin.delete_producer(TOPIC, "p"),
     "getPositions": lambda admin: admin.get_positions(TOPIC),

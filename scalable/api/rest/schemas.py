@@ -1,0 +1,118 @@
+"""The schemas of topics, at the paths of Pulsar's admin API."""
+
+from scalable.api.core.parsing import Body, Query
+from scalable.api.rest.common import PageQuery
+from scalable.api.rest.router import Router
+from scalable.domain.access import Permission, Subject
+from scalable.domain.errors import (
+    InvalidParameter,
+    SchemaIncompatible,
+    SchemaInvalid,
+    SchemaLimitExceeded,
+    SchemaNotFound,
+    TopicNotFound,
+)
+from scalable.domain.names import TopicName
+from scalable.domain.schemas import Schema, SchemaType, SchemaVersion, parse_type
+from scalable.services import schemas
+from scalable.wire import rest
+
+api = Router("Schemas")
+
+SCHEMAS = "admin/v2/schemas"
+_TOPIC = f"{SCHEMAS}/<str:tenant>/<str:namespace>/<str:topic>"
+
+
+class SchemaBody(Body):
+    """`type` is a name such as `AVRO`. `schema` is its definition, which a primitive type does not have."""
+
+    type: str
+    schema: str = ""
+    properties: dict[str, str] | None = None
+
+    def to_schema(self) -> Schema:
+        if (kind := parse_type(self.type)) is SchemaType.KEY_VALUE:
+            raise SchemaInvalid(problem="only a Pulsar producer can register a KEY_VALUE schema")
+        return Schema(kind, self.schema.encode(), self.properties or {})
+
+
+def serialize_schema(found: SchemaVersion) -> rest.SchemaInfo:
+    return {
+        "version": found.version,
+        "type": found.schema.type.name,
+        "timestamp": found.created_at_ms,
+        "data": found.schema.data.decode(errors="replace"),
+        "properties": dict(found.schema.properties),
+    }
+
+
+@api.get(f"{_TOPIC}/schema", Permission.LOOKUP, errors=[TopicNotFound, SchemaNotFound])
+def get_latest_schema(topic: TopicName) -> rest.SchemaInfo:
+    """Get a topic's latest schema."""
+    return serialize_schema(schemas.get_schema(topic=topic))
+
+
+@api.get(f"{_TOPIC}/schema/<str:version>", Permission.LOOKUP, errors=[TopicNotFound, SchemaNotFound])
+def get_schema_version(topic: TopicName, version: str) -> rest.SchemaInfo:
+    """Get one version of a topic's schema, even if it is deleted."""
+    if not (version.isascii() and version.isdigit() and len(version) <= 19):
+        raise InvalidParameter(parameter="version", value=version[:100], problem="it must be a number")
+    return serialize_schema(schemas.get_schema(topic=topic, version=int(version)))
+
+
+@api.get(f"{_TOPIC}/schemas", Permission.LOOKUP, errors=[TopicNotFound])
+def list_schemas(topic: TopicName, query: PageQuery) -> rest.SchemaPage:
+    """List the versions of a topic's schema, oldest first."""
+    found = schemas.list_schemas(topic=topic, limit=query.fetch_limit, offset=query.offset)
+    return {"getSchemaResponses": query.page(found, serialize_schema), "nextOffset": query.next_offset(found)}
+
+
+@api.post(
+    f"{_TOPIC}/schema",
+    Permission.PRODUCE,
+    errors=[TopicNotFound, SchemaInvalid, SchemaIncompatible, SchemaLimitExceeded],
+    audit="schema.register",
+)
+def register_schema(topic: TopicName, body: SchemaBody, subject: Subject) -> rest.RegisteredSchema:
+    """Add a version to a topic's schema, unless it has an equal one."""
+    version = schemas.register_schema(topic=topic, schema=body.to_schema(), role=subject.role)
+    return {"version": {"version": version}}
+
+
+@api.post(
+    f"{_TOPIC}/version",
+    Permission.LOOKUP,
+    errors=[TopicNotFound, SchemaInvalid, SchemaNotFound],
+    read_only=True,
+    tag="Pulsar tools",
+)
+def find_schema_version(topic: TopicName, body: SchemaBody) -> rest.SchemaNumber:
+    """Find the version that equals a schema."""
+    return {"version": schemas.get_version(topic=topic, schema=body.to_schema())}
+
+
+@api.post(
+    f"{_TOPIC}/compatibility",
+    Permission.LOOKUP,
+    errors=[TopicNotFound, SchemaInvalid],
+    read_only=True,
+    tag="Pulsar tools",
+)
+def check_schema(topic: TopicName, body: SchemaBody) -> rest.SchemaCompatibility:
+    """Check that a schema has the type of the topic's latest one."""
+    is_compatible = schemas.is_compatible(topic=topic, schema=body.to_schema())
+    return {"compatibility": is_compatible, "schemaCompatibilityStrategy": "ALWAYS_COMPATIBLE"}
+
+
+class DeleteSchemasQuery(Query):
+    """Pulsar's admin client sends `force`. It has no effect."""
+
+    force: bool = False
+
+
+@api.delete(
+    f"{_TOPIC}/schema", Permission.ADMIN, errors=[TopicNotFound, SchemaNotFound], audit="schema.delete"
+)
+def delete_schemas(topic: TopicName, query: DeleteSchemasQuery) -> rest.SchemaNumber:
+    """Delete all versions of a topic's schema. Stored messages stay readable."""
+    return {"version": schemas.delete_schemas(topic=topic)}

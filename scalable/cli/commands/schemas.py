@@ -1,0 +1,72 @@
+"""The `schemas` commands."""
+
+from __future__ import annotations
+
+from typing import TextIO
+
+import click
+
+from scalable.cli.invocation import Invocation, fetch_all, with_admin
+from scalable.cli.params import limit_option, topic_argument, yes_option
+from scalable.client import Admin
+from scalable.domain.names import TopicName
+from scalable.domain.schemas import SchemaType
+
+COLUMNS = ("version", "type", "createdAtMs")
+
+
+@click.group()
+def schemas() -> None:
+    """Manage the schemas that describe a topic's values."""
+
+
+@schemas.command("list")
+@topic_argument
+@limit_option
+@with_admin
+def list_schemas(invocation: Invocation, admin: Admin, topic: TopicName, limit: int | None) -> None:
+    """List the versions of a topic's schema."""
+    found = fetch_all(lambda size, offset: admin.list_schemas(topic, limit=size, offset=offset), limit)
+    rows = [{**each, "createdAtMs": each["timestamp"]} for each in found]
+    invocation.output.rows(rows, COLUMNS, empty="No schemas.")
+
+
+@schemas.command()
+@topic_argument
+@click.option("--version", type=click.IntRange(0), help="The default is the latest version.")
+@with_admin
+def get(invocation: Invocation, admin: Admin, topic: TopicName, version: int | None) -> None:
+    """Show a schema."""
+    invocation.output.document(admin.get_schema(topic, version))
+
+
+@schemas.command()
+@topic_argument
+@click.option(
+    "--type",
+    "schema_type",
+    type=click.Choice(list(SchemaType.__members__), case_sensitive=False),
+    metavar="TYPE",
+    required=True,
+    help="One of Pulsar's types, such as AVRO, JSON, PROTOBUF_NATIVE or STRING.",
+)
+@click.option("-f", "--file", "source", type=click.File(), help="The definition, or - for stdin.")
+@with_admin
+def register(
+    invocation: Invocation, admin: Admin, topic: TopicName, schema_type: str, source: TextIO | None
+) -> None:
+    """Add a version to a topic's schema."""
+    version = admin.register_schema(topic, schema_type, source.read() if source else "")
+    invocation.output.done(f"The schema has version {version}", version=version)
+
+
+@schemas.command()
+@topic_argument
+@yes_option
+@with_admin
+def delete(invocation: Invocation, admin: Admin, topic: TopicName, yes: bool) -> None:
+    """Delete all versions, so that the next schema may have any type."""
+    if not yes:
+        click.confirm(f"Delete the schemas of {topic.path}?", abort=True, err=True)
+    admin.delete_schemas(topic)
+    invocation.output.done(f"Deleted the schemas of {topic.path}", topic=str(topic))

@@ -1,0 +1,66 @@
+"""Admin operations for schemas."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from scalable.client.admin.http import ROOT, RestClient, page_items, topic_path
+from scalable.domain.names import TopicName
+from scalable.wire import rest
+
+
+class SchemaAdmin(RestClient):
+    """Schema methods of `Admin`."""
+
+    def get_schema(self, topic: TopicName | str, version: int | None = None) -> rest.SchemaInfo:
+        """Return a topic's latest schema, or the given version even if it is deleted.
+
+        Raises:
+            SchemaNotFound: The topic has no schema, or not this version.
+        """
+        parts = () if version is None else (str(version),)
+        return self._result(rest.SchemaInfo, "GET", _path(topic, "schema", *parts))
+
+    def list_schemas(
+        self, topic: TopicName | str, *, limit: int = 100, offset: int = 0
+    ) -> list[rest.SchemaInfo]:
+        """Return a page of the versions of a topic's schema, oldest first."""
+        page = self._json("GET", _path(topic, "schemas"), params={"limit": limit, "offset": offset})
+        return page_items(page, "getSchemaResponses")
+
+    def register_schema(
+        self,
+        topic: TopicName | str,
+        schema_type: str,
+        definition: str = "",
+        *,
+        properties: Mapping[str, str] | None = None,
+    ) -> int:
+        """Add a version to a topic's schema, unless it has an equal one. Return the version.
+
+        Args:
+            topic: The topic name.
+            schema_type: One of Pulsar's types, such as `AVRO`, `JSON`, `PROTOBUF_NATIVE` or `STRING`.
+            definition: The definition in Pulsar's format. `AVRO` and `JSON` take an Avro schema in JSON.
+            properties: Stored with the schema.
+
+        Raises:
+            SchemaInvalid: The type is unknown, or the definition is malformed or larger than 256 KiB.
+            SchemaIncompatible: The topic's latest schema has another type.
+            SchemaLimitExceeded: The topic or the tenant has too many schemas.
+        """
+        body = {"type": schema_type, "schema": definition, "properties": dict(properties or {})}
+        registered = self._result(rest.RegisteredSchema, "POST", _path(topic, "schema"), json=body)
+        return registered["version"]["version"]
+
+    def delete_schemas(self, topic: TopicName | str) -> None:
+        """Delete all versions, so that the next schema may have any type. Stored messages stay readable.
+
+        Raises:
+            SchemaNotFound: The topic has no schema.
+        """
+        self._json("DELETE", _path(topic, "schema"))
+
+
+def _path(topic: TopicName | str, *parts: str) -> str:
+    return "/admin/v2/schemas" + topic_path(topic, *parts).removeprefix(ROOT)

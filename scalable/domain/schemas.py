@@ -1,0 +1,127 @@
+"""Schemas, which describe the values of a topic's messages. The types are those of Apache Pulsar."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from enum import IntEnum
+
+from scalable.domain.errors import SchemaIncompatible, SchemaInvalid, SchemaLimitExceeded
+from scalable.domain.names import TopicName
+
+MAX_SCHEMA_BYTES = 256 * 1024
+MAX_VERSIONS = 1_000
+MAX_TOPIC_BYTES = 4 * 1024 * 1024
+MAX_TENANT_BYTES = 256 * 1024 * 1024
+ROW_BYTES = 256
+"""What a version occupies apart from its definition and properties."""
+
+
+class SchemaType(IntEnum):
+    """The numbers are those of Pulsar's binary protocol, and the names those of its REST API."""
+
+    NONE = 0
+    STRING = 1
+    JSON = 2
+    PROTOBUF = 3
+    AVRO = 4
+    BOOLEAN = 5
+    INT8 = 6
+    INT16 = 7
+    INT32 = 8
+    INT64 = 9
+    FLOAT = 10
+    DOUBLE = 11
+    DATE = 12
+    TIME = 13
+    TIMESTAMP = 14
+    KEY_VALUE = 15
+    INSTANT = 16
+    LOCAL_DATE = 17
+    LOCAL_TIME = 18
+    LOCAL_DATE_TIME = 19
+    PROTOBUF_NATIVE = 20
+    EXTERNAL = 22
+
+
+DEFINED_IN_JSON = frozenset(
+    {SchemaType.JSON, SchemaType.PROTOBUF, SchemaType.AVRO, SchemaType.PROTOBUF_NATIVE}
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Schema:
+    """A type and its definition, such as an Avro schema in JSON. A primitive type has empty `data`."""
+
+    type: SchemaType
+    data: bytes = b""
+    properties: Mapping[str, str] = field(default_factory=dict)
+
+    @property
+    def size_bytes(self) -> int:
+        return ROW_BYTES + len(self.data) + len(json.dumps(dict(self.properties)))
+
+    @property
+    def digest(self) -> bytes:
+        """Equal for equal schemas."""
+        head = json.dumps([self.type, dict(self.properties)], sort_keys=True)
+        return hashlib.sha256(head.encode() + self.data).digest()
+
+
+@dataclass(frozen=True, slots=True)
+class SchemaVersion:
+    """A schema of a topic. Versions count from 0, and a number is never reused."""
+
+    version: int
+    schema: Schema
+    created_at_ms: int
+
+
+@dataclass(frozen=True, slots=True)
+class Usage:
+    """What the schemas of a topic and of its tenant occupy, including deleted versions."""
+
+    versions: int
+    topic_bytes: int
+    tenant_bytes: int
+
+
+def parse_type(name_or_number: str | int) -> SchemaType:
+    """Return a type by its name or number, or raise SchemaInvalid."""
+    for kind in SchemaType:
+        if name_or_number in (kind.name, kind.value):
+            return kind
+    raise SchemaInvalid(problem=f"the type must be one of {', '.join(SchemaType.__members__)}")
+
+
+def validate(schema: Schema) -> None:
+    """Raise SchemaInvalid if a schema cannot be stored."""
+    if schema.size_bytes > MAX_SCHEMA_BYTES:
+        raise SchemaInvalid(problem=f"it is larger than {MAX_SCHEMA_BYTES} bytes")
+    if any("\0" in text for pair in schema.properties.items() for text in pair):
+        raise SchemaInvalid(problem="a property contains a NUL character")
+    if schema.type in DEFINED_IN_JSON:
+        try:
+            json.loads(schema.data)
+        except (ValueError, RecursionError) as error:
+            raise SchemaInvalid(problem=f"the definition is not JSON: {error}") from error
+
+
+def check_room(topic: TopicName, schema: Schema, usage: Usage) -> None:
+    """Raise SchemaLimitExceeded if a topic cannot have one more version."""
+    if usage.versions >= MAX_VERSIONS:
+        raise SchemaLimitExceeded(resource=f"Topic {topic.path}", limit=f"{MAX_VERSIONS} schema versions")
+    for resource, used_bytes, limit_bytes in (
+        (f"Topic {topic.path}", usage.topic_bytes, MAX_TOPIC_BYTES),
+        (f"Tenant {topic.tenant}", usage.tenant_bytes, MAX_TENANT_BYTES),
+    ):
+        if used_bytes + schema.size_bytes > limit_bytes:
+            raise SchemaLimitExceeded(resource=resource, limit=f"{limit_bytes} bytes of schemas")
+
+
+def check_compatible(schema: Schema, latest: Schema | None) -> None:
+    """Raise SchemaIncompatible if `schema` may not follow `latest`. Definitions are not compared."""
+    if latest is not None and latest.type is not schema.type:
+        raise SchemaIncompatible(current_type=latest.type.name, requested_type=schema.type.name)

@@ -1,0 +1,64 @@
+"""Queries on the schemas of topics. Writers must hold the topic's lock."""
+
+from django.db.models import Count, Q, QuerySet, Sum
+
+from scalable.domain.schemas import Schema, SchemaType, SchemaVersion, Usage
+from scalable.metadata.clock import milliseconds
+from scalable.models import TopicSchema
+
+
+def find_version(incarnation: int, schema: Schema, *, deleted_too: bool = False) -> int | None:
+    """Return the newest version that equals `schema`."""
+    rows = _all(incarnation) if deleted_too else _current(incarnation)
+    return rows.filter(digest=schema.digest).values_list("version", flat=True).last()
+
+
+def find(incarnation: int, version: int | None) -> SchemaVersion | None:
+    """Return a version even if it is deleted, or for None the latest one that is not."""
+    row = (_current(incarnation) if version is None else _all(incarnation).filter(version=version)).last()
+    return None if row is None else _to_version(row)
+
+
+def page(incarnation: int, *, limit: int, offset: int) -> list[SchemaVersion]:
+    """Return the versions that are not deleted, oldest first."""
+    return [_to_version(row) for row in _current(incarnation)[offset : offset + limit]]
+
+
+def usage(incarnation: int, tenant: str) -> Usage:
+    in_topic = Q(topic_id=incarnation)
+    totals = TopicSchema.objects.filter(topic__namespace__tenant=tenant).aggregate(
+        versions=Count("pk", filter=in_topic),
+        topic_bytes=Sum("size_bytes", filter=in_topic, default=0),
+        tenant_bytes=Sum("size_bytes", default=0),
+    )
+    return Usage(**totals)
+
+
+def insert(incarnation: int, version: int, schema: Schema, *, deleted: bool) -> None:
+    TopicSchema.objects.create(
+        topic_id=incarnation,
+        version=version,
+        type=schema.type,
+        data=schema.data,
+        properties=dict(schema.properties),
+        digest=schema.digest,
+        size_bytes=schema.size_bytes,
+        deleted=deleted,
+    )
+
+
+def mark_deleted(incarnation: int) -> None:
+    _current(incarnation).update(deleted=True)
+
+
+def _all(incarnation: int) -> QuerySet[TopicSchema]:
+    return TopicSchema.objects.filter(topic_id=incarnation).order_by("version")
+
+
+def _current(incarnation: int) -> QuerySet[TopicSchema]:
+    return _all(incarnation).filter(deleted=False)
+
+
+def _to_version(row: TopicSchema) -> SchemaVersion:
+    schema = Schema(SchemaType(row.type), bytes(row.data), row.properties)
+    return SchemaVersion(row.version, schema, milliseconds(row.created_at))

@@ -1,0 +1,31 @@
+"""The schemas of topics."""
+
+from django.db import models
+from django.db.models.functions import Now
+
+from scalable.models.topics import Topic
+
+
+class TopicSchema(models.Model):
+    """One version of a topic's schema. A deleted version stays, because stored messages refer to it."""
+
+    topic = models.ForeignKey(Topic, on_delete=models.CASCADE, related_name="schemas", db_index=False)
+    version = models.PositiveIntegerField()
+    type = models.PositiveSmallIntegerField()
+    data = models.BinaryField()
+    properties = models.JSONField()
+    digest = models.BinaryField()
+    size_bytes = models.PositiveIntegerField()
+    deleted = models.BooleanField(default=False)
+    created_at = models.DateTimeField(db_default=Now())
+
+    class Meta:
+        constraints = [
+            models.UniqueConstraint(fields=["topic", "version"], name="schema_version_unique"),
+            models.UniqueConstraint(
+                fields=["topic", "digest"], condition=models.Q(deleted=False), name="schema_digest_unique"
+            ),
+        ]
+
+    def __str__(self) -> str:
+        return f"Schema {self.version} of topic #{self.topic_id}"

@@ -1,0 +1,98 @@
+"""The schema versions of a topic."""
+
+from typing import Any
+
+import pytest
+
+from scalable.domain import schemas
+from tests.support.rest.client import NAMESPACE, Rest
+from tests.support.schemas import ORDER, PRICED_ORDER
+
+TOPIC = f"{NAMESPACE}/orders"
+SCHEMAS = "/admin/v2/schemas/public/default/orders"
+SCHEMA = f"{SCHEMAS}/schema"
+
+
+@pytest.fixture(autouse=True)
+def topic(rest: Rest) -> None:
+    assert rest.call("PUT", TOPIC).status_code == 204
+
+
+def avro(definition: str) -> dict[str, Any]:
+    return {"type": "AVRO", "schema": definition, "properties": {"owner": "shop"}}
+
+
+def register(rest: Rest, body: object, path: str = SCHEMA) -> Any:
+    response = rest.call("POST", path, body)
+    assert response.status_code == 200, response.content
+    return response.json()["version"]["version"]
+
+
+def test_equal_schema_keeps_its_version(rest: Rest) -> None:
+    assert [register(rest, avro(each)) for each in (ORDER, PRICED_ORDER, ORDER)] == [0, 1, 0]
+
+    latest = rest.json(SCHEMA)
+    assert (latest["version"], latest["type"], latest["data"]) == (1, "AVRO", PRICED_ORDER)
+    assert latest["properties"] == {"owner": "shop"}
+    assert rest.json(f"{SCHEMAS}/schemas")["getSchemaResponses"] == [rest.json(f"{SCHEMA}/0"), latest]
+    assert rest.call("POST", f"{SCHEMAS}/version", avro(ORDER)).json() == {"version": 0}
+
+
+def test_missing_schema_is_not_found(rest: Rest) -> None:
+    for path in (SCHEMA, f"{SCHEMA}/0", f"{SCHEMA}/{2**63 - 1}"):
+        assert rest.error("GET", path) == (404, "schema_not_found")
+    assert rest.error("DELETE", SCHEMA) == (404, "schema_not_found")
+    assert rest.error("POST", f"{SCHEMAS}/version", avro(ORDER)) == (404, "schema_not_found")
+
+
+def test_type_changes_only_after_a_deletion_that_keeps_old_versions_readable(rest: Rest) -> None:
+    text = {"type": "STRING"}
+    register(rest, avro(ORDER))
+    assert rest.error("POST", SCHEMA, text) == (409, "schema_incompatible")
+    assert rest.call("POST", f"{SCHEMAS}/compatibility", text).json()["compatibility"] is False
+
+    assert rest.call("DELETE", f"{SCHEMA}?force=false").json() == {"version": 0}
+
+    assert rest.json(f"{SCHEMAS}/schemas")["getSchemaResponses"] == []
+    assert rest.call("POST", f"{SCHEMAS}/compatibility", text).json()["compatibility"] is True
+    assert register(rest, text) == 1
+    assert rest.json(f"{SCHEMA}/0")["data"] == ORDER
+
+
+def test_recreated_topic_has_no_schema(rest: Rest) -> None:
+    register(rest, avro(ORDER))
+    assert rest.call("DELETE", TOPIC).status_code == 204
+    assert rest.call("PUT", TOPIC).status_code == 204
+    assert rest.error("GET", f"{SCHEMA}/0") == (404, "schema_not_found")
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        {"type": "XML"},
+        {"type": "KEY_VALUE"},
+        avro("not JSON"),
+        avro(f'"{"x" * schemas.MAX_SCHEMA_BYTES}"'),
+        {"type": "STRING", "properties": {"a": "\0"}},
+    ],
+    ids=["type", "binary", "malformed", "large", "nul"],
+)
+def test_invalid_schema_is_refused(rest: Rest, body: object) -> None:
+    assert rest.error("POST", SCHEMA, body) == (422, "schema_invalid")
+
+
+@pytest.mark.parametrize(
+    ("limit", "value", "other_topic_has_room"),
+    [("MAX_VERSIONS", 1, True), ("MAX_TOPIC_BYTES", 600, True), ("MAX_TENANT_BYTES", 600, False)],
+)
+def test_schemas_are_bounded(
+    rest: Rest, monkeypatch: pytest.MonkeyPatch, limit: str, value: int, other_topic_has_room: bool
+) -> None:
+    monkeypatch.setattr(schemas, limit, value)
+    register(rest, avro(ORDER))
+
+    assert rest.error("POST", SCHEMA, avro(PRICED_ORDER)) == (412, "schema_limit_exceeded")
+    assert register(rest, avro(ORDER)) == 0
+    assert rest.call("PUT", f"{TOPIC}-2").status_code == 204
+    response = rest.call("POST", f"{SCHEMAS}-2/schema", avro(ORDER))
+    assert response.status_code == (200 if other_topic_has_room else 412)
