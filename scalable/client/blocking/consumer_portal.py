@@ -9,6 +9,8 @@ task of the consumer continues, the loop withdraws the offer and applies what th
 from __future__ import annotations
 
 import asyncio
+import sys
+import threading
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
@@ -23,7 +25,7 @@ from scalable.client.blocking.portal import MAX_WAIT_SECONDS, Portal, require_ap
 from scalable.client.consumer.base import BaseConsumer
 from scalable.client.errors import DeserializationError
 from scalable.client.fork import require_process
-from scalable.client.serializers import deserialize_batch
+from scalable.client.serializers import Serializer, deserialize_batch
 from scalable.client.transactions.work import aborts, acting_for, current_caller
 
 P = ParamSpec("P")
@@ -80,6 +82,27 @@ class _Request:
     abandoned: bool = False
 
 
+def _deserialize(messages: list[T], serializer: Serializer) -> list[T]:
+    """Decode messages without losing a Ctrl-C.
+
+    Decoding creates many objects, so it often starts the garbage collector. If the signal arrives during a
+    collection, Python raises KeyboardInterrupt in the next finalizer, and reports it as unraisable.
+    """
+    if threading.current_thread() is not threading.main_thread():
+        return deserialize_batch(messages, serializer)
+    report = sys.unraisablehook
+    unraisables: list[sys.UnraisableHookArgs] = []
+    try:
+        sys.unraisablehook = unraisables.append
+        return deserialize_batch(messages, serializer)
+    finally:
+        sys.unraisablehook = report
+        for each in unraisables:
+            if isinstance(each.exc_value, KeyboardInterrupt):
+                raise each.exc_value
+            report(each)
+
+
 class ConsumerPortal(Portal):
     """The portal of one consumer. Most receive calls and acknowledgements do not wait for its event loop."""
 
@@ -116,7 +139,7 @@ class ConsumerPortal(Portal):
                 raw = batch = offer.messages[start : start + batch_size]
                 if serializer is not None:
                     try:
-                        batch, error = deserialize_batch(raw, serializer), None
+                        batch, error = _deserialize(raw, serializer), None
                     except DeserializationError as undecodable:
                         batch, error = [], undecodable
                     raw = raw[: len(batch) or 1]

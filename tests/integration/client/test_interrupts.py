@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import linecache
+import signal
 import sys
 from collections.abc import Callable
 from functools import partial
@@ -41,7 +42,7 @@ def interrupt_at(step: int, call: Callable[[], Any]) -> Any:
             raise Interrupt
         return trace
 
-    previous = sys.gettrace()
+    previous, hook = sys.gettrace(), sys.unraisablehook
     sys.settrace(trace)
     try:
         return call()
@@ -49,6 +50,7 @@ def interrupt_at(step: int, call: Callable[[], Any]) -> Any:
         return INTERRUPTED
     finally:
         sys.settrace(previous)
+        sys.unraisablehook = hook  # Unlike a signal, a trace function can skip an assignment in `finally`.
 
 
 def interrupt_each_line(call: Callable[[], Any], check: Callable[[], None] = lambda: None) -> Any:
@@ -185,3 +187,23 @@ def test_interrupted_send_uses_its_sequence_only_if_it_is_stored(
                 producer.flush()
         assert (producer.pending_messages, producer.pending_bytes) == (0, 0)
     assert len(stored_records(admin, topic)) == step + 1
+
+
+class InterruptedFinalizer:
+    def __del__(self) -> None:
+        signal.default_int_handler(signal.SIGINT, None)
+
+
+def test_interrupt_during_a_garbage_collection_is_not_lost(live_node: LiveNode, topic: str) -> None:
+    garbage = [InterruptedFinalizer()]
+
+    def decode(value: bytes) -> Any:
+        garbage.clear()
+        return JSON.decode(value)
+
+    fill(live_node, topic, 3)
+    serializer = Serializer(JSON.encode, decode)
+    with StreamConsumer(live_node.url, topic, "s", live_node.admin_token, serializer=serializer) as consumer:
+        with pytest.raises(KeyboardInterrupt):
+            consumer.receive(WAIT_SECONDS)
+        assert consumer.receive(WAIT_SECONDS).value == 0
