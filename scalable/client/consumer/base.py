@@ -430,26 +430,41 @@ class ReceiveWindow:
 
     The server delivers until the total for the socket reaches `limit_bytes`. Send the first limit in `hello`
     and later ones in `window` frames. The limit is absolute, so discarded deliveries cannot leak capacity.
+
+    With `start_small`, the limit stays low until a batch has arrived. Otherwise the application would wait
+    for its first batch while the event loop decodes a whole buffer.
     """
 
+    SMALL_START_BYTES = 16 * 1024
+
     def __init__(
-        self, prefetch: Prefetch, buffered_bytes: int, count_sockets: Callable[[], int] = lambda: 1
+        self,
+        prefetch: Prefetch,
+        buffered_bytes: int,
+        count_sockets: Callable[[], int] = lambda: 1,
+        *,
+        start_small: bool = False,
     ) -> None:
         self._count_sockets = count_sockets
         self._prefetch = prefetch
         self._received_bytes = 0
         self.limit_bytes = max(0, ceil((prefetch.bytes_per_topic - buffered_bytes) / count_sockets()))
+        self._is_small = start_small and self.limit_bytes > self.SMALL_START_BYTES
+        if self._is_small:
+            self.limit_bytes = self.SMALL_START_BYTES
 
     def on_delivery(self, batch: bytes) -> None:
         self._received_bytes += peek_uncompressed_bytes(batch)
 
     def update(self, buffered_bytes: int) -> bool:
         """Move the limit if it is off by half of this socket's share. Return whether it moved."""
+        if self._is_small and not self._received_bytes:
+            return False
         budget_bytes, sockets = self._prefetch.bytes_per_topic, self._count_sockets()
         target_bytes = max(0, self._received_bytes + ceil((budget_bytes - buffered_bytes) / sockets))
-        if abs(target_bytes - self.limit_bytes) * 2 * sockets < budget_bytes:
+        if not self._is_small and abs(target_bytes - self.limit_bytes) * 2 * sockets < budget_bytes:
             return False
-        self.limit_bytes = target_bytes
+        self.limit_bytes, self._is_small = target_bytes, False
         return True
 
 

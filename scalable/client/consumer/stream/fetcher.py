@@ -203,7 +203,9 @@ class StreamFetcher:
         return await open_connection(address, *path, hello=hello, history=member.history)
 
     async def _session(self) -> None:
-        self._window = ReceiveWindow(self._prefetch, self._receive_queue.buffered_bytes, self._count_sockets)
+        self._window = ReceiveWindow(
+            self._prefetch, self._receive_queue.buffered_bytes, self._count_sockets, start_small=True
+        )
         open_at = partial(self._open, self._window.limit_bytes)
         connection = await self._route.connect(open_at)
         self._backoff.reset()
