@@ -705,6 +705,11 @@ class BatchInvalid(InvalidRequest):
         return BatchInvalid(problem=f"{self.problem} (in segment {segment_id} at offset {offset}). {remedy}")
 
 
+class TooManyProperties(BatchInvalid):
+    code = "too_many_properties"
+    hint_template = "Put large data in the message value."
+
+
 class BatchPartlyDuplicate(Conflict):
     """See [Deduplication](docs/reference/batch-format.md#deduplication)."""
 
@@ -744,6 +749,15 @@ class MessageTooLarge(TooLarge):
     hint_template = "Store large payloads elsewhere and send a reference."
     size_bytes: int
     limit_bytes: int
+
+
+class ShipmentTooLarge(TooLarge):
+    code = "shipment_too_large"
+    message_template = (
+        "Decoding a shipment may take {limit_seconds} seconds of CPU time, and this one needs more."
+    )
+    hint_template = "Nothing was stored. The replicator continues with smaller shipments."
+    limit_seconds: int
 
 
 class PositionInvalid(InvalidRequest):

@@ -47,11 +47,15 @@ class Levels(NamedTuple):
 
 
 class SubscriptionLevels(NamedTuple):
-    """A subscription's backlog and lag, and its count of acknowledged messages by segment id."""
+    """A subscription's backlog and lag, and its count of acknowledged messages by segment id.
+
+    Unless `backlog_exact` is set, the backlog is an upper bound.
+    """
 
     backlog: int
     lag_ms: int
     acknowledged: Mapping[str, int]
+    backlog_exact: bool = True
 
     def acknowledged_since(self, earlier: Mapping[str, int]) -> int:
         """Return the number of messages acknowledged since the `earlier` counts.

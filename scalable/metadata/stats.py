@@ -150,6 +150,7 @@ class SubscriptionSummary:
     key_shared: bool
     consumers: int
     backlog: int | None
+    backlog_exact: bool
     lag_ms: int | None
     ack_rate: float | None
     consumer_capacity: float
@@ -273,6 +274,7 @@ def _to_summary(row: Subscription, consumers: int) -> SubscriptionSummary:
         key_shared=row.key_shared,
         consumers=consumers,
         backlog=stats.backlog if stats else None,
+        backlog_exact=stats.backlog_exact if stats else True,
         lag_ms=local.lag_ms if local else None,
         ack_rate=local.ack_rate if local else None,
         consumer_capacity=stats.consumer_capacity if stats else 0,
@@ -293,6 +295,10 @@ def count_segments(incarnations: Collection[int]) -> tuple[dict[int, int], dict[
     )
     local = {key: count for key, count, tenant in rows if not is_attached(tenant)}
     return local, {key: count for key, count, _ in rows if key not in local}
+
+
+def read_tenants(incarnations: Collection[int]) -> dict[int, str]:
+    return dict(Topic.objects.filter(pk__in=incarnations).values_list("pk", "namespace__tenant"))
 
 
 @transaction.atomic

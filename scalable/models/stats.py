@@ -33,6 +33,7 @@ class SubscriptionStats(models.Model):
         Subscription, on_delete=models.CASCADE, primary_key=True, related_name="stats"
     )
     backlog = models.PositiveBigIntegerField(default=0)
+    backlog_exact = models.BooleanField(default=True, db_default=True)
     lag_ms = models.PositiveBigIntegerField(default=0)
     ack_rate = models.FloatField(default=0)
     consumer_capacity = models.FloatField(default=0, db_default=0)

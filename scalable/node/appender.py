@@ -131,8 +131,6 @@ class Appender:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._direct: tuple[LoopConnection, OptimisticAppends] | None = None
         self._cannot_connect = False
-        self.validation_turn = asyncio.Lock()
-        """Lets one socket at a time validate a large batch, so that they cannot fill one loop iteration."""
 
     @property
     def is_started(self) -> bool:
@@ -166,7 +164,7 @@ class Appender:
 
     def start(self) -> None:
         """Accept requests from other threads too."""
-        self._loop, self.validation_turn = asyncio.get_running_loop(), asyncio.Lock()
+        self._loop = asyncio.get_running_loop()
 
     def stop(self) -> None:
         """Fail all unfinished requests with Unavailable. Those of a running statement may still be stored."""

@@ -17,6 +17,7 @@ from scalable.domain.names import TopicName
 from scalable.domain.stats import STEP_MS, Traffic
 from scalable.node.executor import Call
 from scalable.node.notifier import Watch, notifier, policy_key, topic_key
+from scalable.services.decoding import pacer
 from scalable.services.messages import load_samples
 from scalable.services.messages.load_samples import NewSegment, TopicSampling
 from scalable.services.stats.collector import record_traffic
@@ -40,6 +41,8 @@ MAX_KEY_RECORDS = 4_000
 MAX_KEY_BATCH_BYTES = 1024 * 1024
 BATCH_COST_RECORDS = 20
 """The fixed cost of sampling a batch, in records."""
+BYTES_PER_RECORD = 4_096
+"""Decompressing this much costs about as much as one record."""
 MAX_WAITING_BATCHES = 32
 MAX_WAITING_BYTES = 64 * 1024
 """Small batches are sampled together and later, so that this does not delay the delivery of each one."""
@@ -69,7 +72,7 @@ class HotKeySampler:
         except BatchInvalid:  # Consumers report the error. The attempt still uses up budget.
             keys.clear()
             self._budget -= min(header.count, MAX_KEY_RECORDS)
-        self._budget -= len(keys) + BATCH_COST_RECORDS
+        self._budget -= len(keys) + BATCH_COST_RECORDS + header.uncompressed_bytes // BYTES_PER_RECORD
         return keys
 
     def _has_budget(self) -> bool:
@@ -320,6 +323,7 @@ class Sampler:
             traffic.messages_in += header.count
             traffic.bytes_in += len(publish.batch)
         if topic.tenant != SYSTEM_TENANT:
+            pacer.note_traffic(topic.tenant)
             counts = self._get_counts(incarnation, publish.segment_id)
             self._waiting.append((counts, publish, header))
             self._waiting_bytes += len(publish.batch)
@@ -342,6 +346,7 @@ class Sampler:
             traffic.messages_out += messages
             traffic.bytes_out += size
         if topic.tenant != SYSTEM_TENANT:
+            pacer.note_traffic(topic.tenant)
             self._get_counts(incarnation, segment_id).add_out(messages, size)
 
     async def run(self, publisher: SamplePublisher, call: Call) -> None:

@@ -41,6 +41,7 @@ from scalable.metadata.replication import links
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.metadata.topics import TopicRecord
 from scalable.services import audit
+from scalable.services.decoding import Scan
 from scalable.services.policies import resolve_retention
 from scalable.services.replication.progress import preserve
 from scalable.services.subscriptions.backlog import count_key_shared, read_backlog
@@ -302,9 +303,10 @@ def _remove_segments(topic: TopicRecord, pruning: Pruning) -> None:
 def _count_missed(topic: TopicRecord, locked: Sequence[SubscriptionRecord], pruned: Sequence[int]) -> None:
     cursors = get_storage().backlogs(incarnation=topic.incarnation)
     behind = {each.cursor.partition("/")[0] for each in cursors if each.segment_id in pruned and each.backlog}
+    scan = Scan()
     for subscription in locked:
         if subscription.name in behind:
-            pending = read_backlog(subscription, topic.layout).pending
+            pending = read_backlog(subscription, topic.layout, scan).pending
             quotas.add_missed(
                 topic.incarnation, {subscription.name: sum(pending.get(key, 0) for key in pruned)}
             )
@@ -393,11 +395,12 @@ def count_key_shared_losses(
 ) -> dict[tuple[str, int], int]:
     """Count what deleting batches would cost key-shared subscriptions, by name and segment id."""
     ends = {key: ranges[-1][1] for key, ranges in batches.items()}
+    scan = Scan()
     return {
         (record.name, key): count
         for record in records
         if record.key_shared
-        for key, count in count_key_shared(record, subscriptions.read_layout(incarnation), ends).items()
+        for key, count in count_key_shared(record, subscriptions.read_layout(incarnation), ends, scan).items()
     }
 
 

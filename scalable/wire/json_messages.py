@@ -1,6 +1,7 @@
 """The JSON form of a message, shared by the REST API and the CLI's export files."""
 
 import base64
+from contextlib import suppress
 from typing import Annotated
 
 import msgspec
@@ -8,6 +9,12 @@ from msgspec import UNSET, Meta, Raw, UnsetType
 
 from scalable.wire.records.batch import Record
 from scalable.wire.rest import MessageValue
+
+MAX_PAGE_BYTES = 4 * 1024 * 1024
+"""A response with messages ends with the one that reaches this `page_bytes`."""
+MAX_CONTROL_CHARACTERS = 1_024
+"""JSON needs six bytes for each. Text with more uses Base64 if they would double its size."""
+_NOT_CONTROL = bytes([*b"\b\t\n\f\r", *range(0x20, 0x100)])
 
 
 class JsonMessage(msgspec.Struct, forbid_unknown_fields=True, kw_only=True, rename="camel"):
@@ -46,8 +53,14 @@ def value_to_json(value: bytes | None, *, max_bytes: int | None = None) -> Messa
     """
     if value is None:
         return {"value": None}
-    try:
-        value.decode()
-    except UnicodeDecodeError:
-        return {"valueBase64": base64.b64encode(value[:max_bytes]).decode()}
-    return {"value": value[:max_bytes].decode(errors="ignore")}
+    shown = value[:max_bytes]
+    if len(shown.translate(None, _NOT_CONTROL)) <= max(MAX_CONTROL_CHARACTERS, len(shown) // 5):
+        with suppress(UnicodeDecodeError):
+            value.decode()
+            return {"value": shown.decode(errors="ignore")}
+    return {"valueBase64": base64.b64encode(shown).decode()}
+
+
+def page_bytes(record: Record) -> int:
+    """Return the size of a record's value, plus that of its key and properties in JSON."""
+    return len(record.value or b"") + len(msgspec.json.encode([record.key, dict(record.properties)]))

@@ -838,6 +838,7 @@ class SubscriptionSummary(TypedDict):
 
     It is `lagging` from 30 seconds. The stats are null until the first measurement.
     `suggestedConsumers` would handle the incoming rate and clear the backlog in five minutes.
+    If `backlogExact` is false, `msgBacklog` is an upper bound.
     """
 
     name: str
@@ -846,6 +847,7 @@ class SubscriptionSummary(TypedDict):
     keyShared: bool
     consumerCount: int
     msgBacklog: int | None
+    backlogExact: bool
     lagMs: int | None
     lagSeconds: float | None
     suggestedConsumers: int

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Iterator, Mapping, Sequence, Set
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cache
@@ -34,6 +34,7 @@ from scalable.client.credentials import Token
 from scalable.domain.errors import BatchInvalid, ReadOnly, SegmentNotFound, TopicDeleted
 from scalable.domain.keyspace import HashRange
 from scalable.domain.subscriptions.checkpoint import Checkpoint, SegmentExtent, resume
+from scalable.utils.budget import Budget
 from scalable.wire.records.batch import Record, decode_batch, decode_header
 from scalable.wire.rest import SegmentNode
 from spark.connector.options import FORMAT, SourceOptions, parse_offset, sink_options, source_options
@@ -246,7 +247,7 @@ class TopicStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
 
 
 def read_slice(options: SourceOptions, part: SegmentSlice) -> Iterator[pa.RecordBatch]:
-    """Read a slice, yielding one Arrow batch per request.
+    """Read a slice, as Arrow batches of a bounded size.
 
     After a crash Spark replays a planned slice without validating it again. Raises TopicChanged if the topic
     was recreated, DatabaseRolledBack if a restore lost the slice's messages, or DataLoss.
@@ -274,7 +275,7 @@ def read_slice(options: SourceOptions, part: SegmentSlice) -> Iterator[pa.Record
             raise RuntimeError(f"Segment {part.segment_id} returned no messages at offset {offset}.")
         if page.start_offset > offset:
             _report_gap(options, part.segment_id, offset)
-        yield _arrow_batch(part, page.batches)
+        yield from _arrow_batches(part, page.batches)
         offset = page.next_offset
 
 
@@ -365,9 +366,22 @@ def _max_messages(limit: ReadLimit) -> int | None:
     raise ValueError(f"The {FORMAT} format does not support the read limit {type(limit).__name__}.")
 
 
-def _arrow_batch(part: SegmentSlice, batches: Sequence[tuple[int, bytes]]) -> pa.RecordBatch:
-    rows = [row for base_offset, data in batches for row in _rows(part, base_offset, data)]
-    columns = list(zip(*rows, strict=True)) or [()] * len(ARROW_SCHEMA)
+def _arrow_batches(part: SegmentSlice, batches: Iterable[tuple[int, bytes]]) -> Iterator[pa.RecordBatch]:
+    """Decode in steps, because a page of compressed batches can hold more than an executor's memory."""
+    rows: list[tuple[Any, ...]] = []
+    budget = Budget()
+    for base_offset, data in batches:
+        budget.charge(data)
+        rows += _rows(part, base_offset, data)
+        if rows and budget.is_spent:
+            yield _to_arrow(rows)
+            rows, budget = [], Budget()
+    if rows:
+        yield _to_arrow(rows)
+
+
+def _to_arrow(rows: Sequence[tuple[Any, ...]]) -> pa.RecordBatch:
+    columns = zip(*rows, strict=True)
     arrays = [pa.array(column, field.type) for column, field in zip(columns, ARROW_SCHEMA, strict=True)]
     return pa.RecordBatch.from_arrays(arrays, schema=ARROW_SCHEMA)
 

@@ -1,5 +1,6 @@
 """Publish and browse messages as JSON, and manage the deduplication state of producers."""
 
+from functools import partial
 from typing import Annotated, Literal
 
 from asgiref.sync import async_to_sync
@@ -22,6 +23,7 @@ from scalable.domain.errors import (
     SegmentStoreMissing,
     SegmentTerminated,
     StoredBatchLost,
+    TooManyProperties,
     TopicDeleted,
     TopicNotFound,
     TransactionAborted,
@@ -37,6 +39,7 @@ from scalable.node.runtime import node
 from scalable.node.sampling import sampler
 from scalable.services import segments as segment_service
 from scalable.services import transactions
+from scalable.services.decoding import SMALL_BYTES, Work, pacer
 from scalable.services.messages import appends
 from scalable.services.messages.browse import BrowsedMessage, Filters, MessagePage, browse
 from scalable.services.messages.publish import NewMessage, append_in_transaction, publish
@@ -91,7 +94,8 @@ def browse_messages(topic: TopicName, query: BrowseQuery) -> rest.MessagePage:
         backward=query.order == "newest",
         cursor=query.cursor,
     )
-    return serialize_page(page, max_value_bytes=query.max_value_bytes)
+    serialize = partial(serialize_page, page, max_value_bytes=query.max_value_bytes)
+    return pacer.run(topic.tenant, Work.SCAN, serialize)
 
 
 def serialize_page(page: MessagePage, *, max_value_bytes: int) -> rest.MessagePage:
@@ -135,6 +139,7 @@ class PublishQuery(Query):
         TopicNotFound,
         TopicDeleted,
         BatchInvalid,
+        TooManyProperties,
         SegmentTerminated,
         SegmentStoreMissing,
         QuotaExceeded,
@@ -161,8 +166,14 @@ def publish_messages(
     # An idempotency key must commit with its messages, so such a request cannot join a group.
     can_join = node.appender.is_started and "Idempotency-Key" not in request.headers
     append = node.appender.append_from_thread if can_join else append_in_transaction
-    messages = _parse_messages(request._request.body)
-    published = publish(name=topic, messages=messages, append=append, transaction=transaction)
+    body = request._request.body
+    store = partial(publish, name=topic, append=append, transaction=transaction)
+    if len(body) <= SMALL_BYTES:
+        published = store(messages=_parse_messages(body))
+    else:
+        with pacer.turn(topic.tenant, Work.APPEND):
+            messages = pacer.run(topic.tenant, Work.APPEND, partial(_parse_messages, body))
+        published = pacer.run(topic.tenant, Work.APPEND, partial(store, messages=messages))
     async_to_sync(count_load)(topic, published.incarnation, published.batches)
     return {"messageIds": [{"segmentId": key, "offset": offset} for key, offset in published.message_ids]}
 

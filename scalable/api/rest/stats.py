@@ -149,6 +149,7 @@ def serialize_subscription_summary(summary: SubscriptionSummary) -> rest.Subscri
         "keyShared": summary.key_shared,
         "consumerCount": summary.consumers,
         "msgBacklog": summary.backlog,
+        "backlogExact": summary.backlog_exact,
         "lagMs": summary.lag_ms,
         "lagSeconds": summary.lag_seconds,
         "suggestedConsumers": summary.suggested_consumers,

@@ -30,12 +30,14 @@ from scalable.domain.errors import (
 )
 from scalable.domain.names import TopicName, validate_part
 from scalable.domain.producers import DeduplicationExpiry
+from scalable.node import decoding
 from scalable.node.appender import Outcome, PendingAppend
 from scalable.node.connections import Credentials
 from scalable.node.runtime import node
 from scalable.node.sampling import sampler
 from scalable.node.watch.topics import wait_for_deletion
 from scalable.services import transactions
+from scalable.services.decoding import Work, pacer
 from scalable.services.messages import appends, streams
 from scalable.storage.types import AppendRequest, AppendResult, NewBatch
 from scalable.wire.frames import Publish
@@ -308,16 +310,17 @@ class ProducerSession(Lifetime):
         self.queued_bytes -= len(publish.batch)
 
 
-async def validate_all(batches: list[Publish]) -> list[Accepted | Invalid]:
-    """Validate on the event loop. A thread would hold the same interpreter lock, and cost two switches."""
-    validated, size_bytes = [], 0
+async def validate_all(batches: list[Publish], tenant: str) -> list[Accepted | Invalid]:
+    """Validate a frame's batches. Small ones need no turn, unless the tenant has exceeded its share."""
+    validated, unbroken_bytes = [], 0
     for publish in batches:
-        size_bytes += peek_uncompressed_bytes(publish.batch)
-        if size_bytes > TURN_BYTES:
-            size_bytes = 0
-            async with node.appender.validation_turn:
-                await asyncio.sleep(0)
-        validated.append(_validate(publish))
+        validate, size_bytes = partial(_validate, publish), peek_uncompressed_bytes(publish.batch)
+        unbroken_bytes += size_bytes
+        if unbroken_bytes > TURN_BYTES or pacer.delay_seconds(tenant, Work.APPEND):
+            unbroken_bytes = 0
+            validated.append(await decoding.run(tenant, Work.APPEND, validate, size_bytes=size_bytes))
+        else:
+            validated.append(pacer.run(tenant, Work.APPEND, validate))
     return validated
 
 

@@ -118,7 +118,7 @@ class ProduceSocket(PublishSocket):
         batches = decode_publish(data)
         if self._session is None or any(publish.producer_id for publish in batches):
             raise FrameInvalid(problem="this endpoint does not accept a producer ID")
-        self._session.publish(await validate_all(batches))
+        self._session.publish(await validate_all(batches, self.topic.tenant))
         while self._session.queued_bytes > MAX_QUEUED_BYTES and self.send_queue.close_request is None:
             self._responded.clear()
             await self._responded.wait()
@@ -201,11 +201,14 @@ class ProducersSocket(PublishSocket):
     async def data_received(self, data: bytes) -> None:
         """Pass each batch to its producer. Ignore those of a producer that has just been closed."""
         await self.send_queue.wait_until_ready()
-        by_producer: defaultdict[int, list[Accepted | Invalid]] = defaultdict(list)
-        for validated in await validate_all(decode_publish(data)):
-            by_producer[validated.publish.producer_id].append(validated)
-        if 0 in by_producer:
+        received = decode_publish(data)
+        if not all(publish.producer_id for publish in received):
             raise FrameInvalid(problem="each batch needs a producer ID")
+        if not (received := [publish for publish in received if publish.producer_id in self._producers]):
+            return
+        by_producer: defaultdict[int, list[Accepted | Invalid]] = defaultdict(list)
+        for validated in await validate_all(received, self._producers[received[0].producer_id].tenant):
+            by_producer[validated.publish.producer_id].append(validated)
         for producer_id, batches in by_producer.items():
             if producer := self._producers.get(producer_id):
                 producer.publish(batches)
@@ -226,6 +229,10 @@ class SharedProducer:
         self._feed: TopicFeed | None = None
         self._is_open = self._is_final = self._is_reported = False
         self._ended = asyncio.Event()
+
+    @property
+    def tenant(self) -> str:
+        return self._session.topic.tenant
 
     async def run(self) -> None:
         """Open the session, and release it once the producer has ended."""

@@ -20,12 +20,13 @@ from scalable.client.producer.batches import (
     Submitted,
 )
 from scalable.client.serializers import Serializer, serialize
-from scalable.domain.errors import BatchInvalid, MessageTooLarge
+from scalable.domain.errors import BatchInvalid, MessageTooLarge, TooManyProperties
 from scalable.domain.keyspace import encoded_key_hash, key_hash, segment_hash
 from scalable.wire.records.batch import (
     MAX_PROPERTIES,
     MAX_TEXT_BYTES,
     NO_SEQUENCE,
+    TOO_MANY_PROPERTIES,
     Codec,
     describe_if_oversized,
     find_oversized_text,
@@ -206,11 +207,12 @@ def _copy_properties(properties: object) -> dict[str, str]:
 
 
 def _measure_properties(properties: Mapping[str, str]) -> int:
+    if len(properties) > MAX_PROPERTIES:
+        raise TooManyProperties(problem=TOO_MANY_PROPERTIES)
     size = 0
     for name, value in properties.items():
         size += len(_encode_utf8(name, "property")) + len(_encode_utf8(value, "property"))
-    is_large = size > MAX_TEXT_BYTES or len(properties) > MAX_PROPERTIES
-    if is_large and (problem := find_oversized_text([(None, properties)])):
+    if size > MAX_TEXT_BYTES and (problem := find_oversized_text([(None, properties)])):
         raise BatchInvalid(problem=problem)
     return size
 

@@ -18,9 +18,11 @@ from scalable.domain.timelines import offset_counters
 from scalable.metadata import topics
 from scalable.metadata.timelines import current_timeline
 from scalable.metadata.topics import TopicRecord
+from scalable.services.decoding import Scan
 from scalable.services.timelines import verify_counters
 from scalable.storage.registry import get_storage
 from scalable.storage.types import BatchSummary, SegmentKey
+from scalable.wire.json_messages import MAX_PAGE_BYTES, page_bytes
 from scalable.wire.records.batch import BatchHeader, Record, decode_batch, decode_header
 
 # Cursors
@@ -63,10 +65,8 @@ def invalid_cursor(text: str, problem: str) -> InvalidParameter:
 
 # Pages
 
-# A page ends when it reaches any of these limits.
-MAX_SCAN_BYTES = 16 * 1024 * 1024
 MAX_SCAN_BATCHES = 2_000
-MAX_SCAN_MESSAGES = 200_000
+"""A page ends after this many batches, even if it decoded none of them."""
 SUMMARIES_PER_QUERY = 100
 
 
@@ -120,17 +120,17 @@ def browse(
     # Read the layout first, so that the end offset of every sealed segment is final.
     topic = topics.read(name)
     retained, growing = _read_visible(topic, filters)
-    scan = _Scan(topic, filters, growing, _select(topic, filters, retained), backward)
-    ends = {segment_id: range(span.stop, span.stop) for segment_id, span in scan.unread.items()}
+    page = _Page(topic, filters, growing, _select(topic, filters, retained), backward)
+    ends = {segment_id: range(span.stop, span.stop) for segment_id, span in page.unread.items()}
     if cursor is not None:
-        scan.resume(cursor, retained)
-    scan.run(count)
+        page.resume(cursor, retained)
+    page.run(count)
     return MessagePage(
-        messages=scan.messages,
-        cursor=scan.cursor(),
-        tail_cursor=_Scan(topic, filters, growing, ends, backward=False).cursor(),
-        has_more=any(scan.unread.values()),
-        skipped=scan.skipped,
+        messages=page.messages,
+        cursor=page.cursor(),
+        tail_cursor=_Page(topic, filters, growing, ends, backward=False).cursor(),
+        has_more=any(page.unread.values()),
+        skipped=page.skipped,
     )
 
 
@@ -168,7 +168,7 @@ def _select(topic: TopicRecord, filters: Filters, retained: Mapping[int, range])
 
 
 @dataclass(slots=True)
-class _Scan:
+class _Page:
     """The state of one request. Each range in `unread` shrinks from the side that is being read."""
 
     topic: TopicRecord
@@ -178,8 +178,6 @@ class _Scan:
     backward: bool
     messages: list[BrowsedMessage] = field(default_factory=list)
     skipped: bool = False
-    scanned_bytes: int = 0
-    scanned_messages: int = 0
 
     def cursor(self) -> str:
         topic = self.topic
@@ -223,21 +221,19 @@ class _Scan:
                 del self.unread[segment_id]
 
     def run(self, count: int) -> None:
+        budget, size_bytes = Scan(tenant=self.topic.name.tenant), 0
         for number, batch in enumerate(self._merge(), start=1):
             span = self.unread[batch.segment_id]
             offsets = range(max(span.start, batch.base_offset), min(span.stop, batch.end_offset))
             self.skipped |= not self.backward and offsets.start > span.start
-            for message in self._read(batch, offsets):
+            for message in self._read(batch, offsets, budget):
                 self.messages.append(message)
-                if len(self.messages) == count:
+                size_bytes += page_bytes(message.record)
+                if len(self.messages) == count or size_bytes >= MAX_PAGE_BYTES:
                     self._advance(batch.segment_id, message.offset if self.backward else message.offset + 1)
                     return
             self._advance(batch.segment_id, offsets.start if self.backward else offsets.stop)
-            if (
-                number >= MAX_SCAN_BATCHES
-                or self.scanned_bytes >= MAX_SCAN_BYTES
-                or self.scanned_messages >= MAX_SCAN_MESSAGES
-            ):
+            if number >= MAX_SCAN_BATCHES or budget.is_spent:
                 return
 
     def _position(self, segment_id: int) -> int:
@@ -296,10 +292,10 @@ class _Scan:
             queues[batch.segment_id].append(batch)
         return queues
 
-    def _read(self, batch: BatchSummary, offsets: range) -> Iterator[BrowsedMessage]:
+    def _read(self, batch: BatchSummary, offsets: range, budget: Scan) -> Iterator[BrowsedMessage]:
         if batch.aborted or not self.filters.may_match(batch.hash_min, batch.hash_max):
             return
-        decoded = self._decode(batch)
+        decoded = self._decode(batch, budget)
         if decoded is None:
             self.skipped = True
             return
@@ -309,7 +305,7 @@ class _Scan:
             if self.filters.key in (None, record.key):
                 yield BrowsedMessage(batch.segment_id, offset, record, header, batch.stored_at_us // 1_000)
 
-    def _decode(self, batch: BatchSummary) -> tuple[BatchHeader, list[Record]] | None:
+    def _decode(self, batch: BatchSummary, budget: Scan) -> tuple[BatchHeader, list[Record]] | None:
         """Return None if the batch is corrupt or was deleted after it was listed."""
         key = SegmentKey(self.topic.incarnation, batch.segment_id)
         try:
@@ -321,10 +317,7 @@ class _Scan:
             if not stored or stored[0].base_offset != batch.base_offset:
                 return None
             payload = stored[0].payload
-            self.scanned_bytes += len(payload)
-            header = decode_header(payload)
-            self.scanned_bytes += max(0, header.uncompressed_bytes - len(payload))
-            self.scanned_messages += header.count
-            return header, decode_batch(payload)
+            with budget.decoding(payload):
+                return decode_header(payload), decode_batch(payload)
         except (BatchInvalid, SegmentStoreMissing):
             return None

@@ -19,6 +19,7 @@ from scalable.metadata import topics
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.subscriptions import get_incarnation
 from scalable.services import audit, quotas
+from scalable.services.decoding import Scan
 from scalable.services.messages import appends
 from scalable.services.messages.publish import NewMessage, publish
 from scalable.services.subscriptions import lifecycle as subscriptions
@@ -101,7 +102,9 @@ class _Attempt:
         total = sum(
             get_storage().count_visible_many(incarnation=self._incarnation, spans=self._unread).values()
         )
-        records, self._page = _read_page(self._incarnation, self._unread, max_messages)
+        records, self._page = _read_page(
+            self._incarnation, self._unread, max_messages, Scan(tenant=source.tenant)
+        )
         self._messages = [
             _restore(record) for record in records if _came_from(record, name, subscription, source)
         ]
@@ -168,12 +171,12 @@ class _Attempt:
 
 
 def _read_page(
-    incarnation: int, unread: Mapping[int, range], max_messages: int
+    incarnation: int, unread: Mapping[int, range], max_messages: int, scan: Scan
 ) -> tuple[list[Record], dict[int, range]]:
     """Return the records for one request, and the offsets that they span in each segment."""
     records, size_bytes = [], 0
     spans: dict[int, range] = {}
-    for segment_id, offset, record in _scan(incarnation, unread):
+    for segment_id, offset, record in _read_records(incarnation, unread, scan):
         records.append(record)
         spans[segment_id] = range(spans[segment_id].start if segment_id in spans else offset, offset + 1)
         size_bytes += NewMessage(record).size_bytes + len(record.key or "")
@@ -182,15 +185,20 @@ def _read_page(
     return records, spans
 
 
-def _scan(incarnation: int, unread: Mapping[int, range]) -> Iterator[tuple[int, int, Record]]:
+def _read_records(
+    incarnation: int, unread: Mapping[int, range], scan: Scan
+) -> Iterator[tuple[int, int, Record]]:
     for segment_id, offsets in unread.items():
         key = SegmentKey(incarnation, segment_id)
         page = get_storage().read(key, offset=offsets.start, max_bytes=MAX_BYTES, max_batches=MAX_MESSAGES)
         for batch in page.batches:
             if batch.base_offset >= offsets.stop:
                 break
+            if scan.is_spent:
+                return
             try:
-                records = decode_batch(batch.payload)
+                with scan.decoding(batch.payload):
+                    records = decode_batch(batch.payload)
             except BatchInvalid as error:
                 raise error.stored_at(segment_id, batch.base_offset) from error
             for offset, record in enumerate(records, start=batch.base_offset):

@@ -4,6 +4,7 @@ from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
+from math import inf
 from sys import maxsize
 from typing import NamedTuple
 
@@ -21,6 +22,7 @@ from scalable.domain.errors import (
     ReplicationSourceTaken,
     SegmentNotFound,
     SegmentTerminated,
+    ShipmentTooLarge,
     TopicExists,
     TopicNotFound,
 )
@@ -34,6 +36,7 @@ from scalable.metadata.replication.peers import get_installation
 from scalable.metadata.replication.sources import OriginStarts, SourceRecord
 from scalable.metadata.topics import TopicRecord
 from scalable.services import audit, quotas
+from scalable.services.decoding import Scan, Work
 from scalable.services.messages import appends
 from scalable.services.messages.publish import NewMessage
 from scalable.services.topics.lifecycle import create_topic
@@ -191,6 +194,8 @@ def _decode_records(batch: SourceBatch, header: BatchHeader) -> list[Record]:
 # Shipments
 
 MAX_INITIAL_SEGMENTS = 64
+MAX_CPU_SECONDS = 10
+"""Far more than the smallest shipments need, with which a replicator starts again after any error."""
 
 
 class Received(NamedTuple):
@@ -236,8 +241,8 @@ def open_replica(
 def receive(*, name: TopicName, shipment: Shipment, role: str) -> Received:
     """Store all of a shipment or none of it.
 
-    Raises ReplicationRejected, BatchInvalid, MessageTooLarge, QuotaExceeded, DiskFull or an error of
-    `authorize`.
+    Raises ReplicationRejected, BatchInvalid, MessageTooLarge, ShipmentTooLarge, QuotaExceeded, DiskFull or
+    an error of `authorize`.
     """
     topic, source = topics.read(name), shipment.source
     record = authorize_source(
@@ -294,14 +299,26 @@ def _store(
 ) -> Received:
     source, router = shipment.source, BatchRouter(topic.layout)
     routed, batches = [], []
+    scan = Scan(
+        tenant=topic.name.tenant,
+        work=Work.SHIPMENT,
+        size_bytes=maxsize,  # The caller has checked the size, which also bounds the records.
+        records=maxsize,
+        cpu_seconds=MAX_CPU_SECONDS,
+        elapsed_seconds=inf,
+    )
     for batch, header in zip(shipment.batches, headers, strict=True):
+        if scan.is_spent:
+            raise ShipmentTooLarge(limit_seconds=MAX_CPU_SECONDS)
+        with scan.decoding(batch.payload):
+            parts = router.route(batch, header)
         origin = str(Origin(source.installation_id, source.incarnation, batch.segment_id))
         first = shipment.starts.get(batch.segment_id, maxsize)
         if batch.base_offset >= first:
             starts = origin_starts.setdefault(batch.segment_id, {})
         else:  # A gap may follow, so the batch stands only for itself.
             starts, first = {}, batch.base_offset
-        for part in router.route(batch, header):
+        for part in parts:
             routed.append(part)
             part_header, start = decode_header(part.batch), starts.get(part.segment_id, first)
             batches.append(NewBatch(part.segment_id, part.batch, part_header, origin, start))

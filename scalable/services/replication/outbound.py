@@ -43,6 +43,7 @@ from scalable.storage.types import (
     SegmentKey,
     StoredBatch,
 )
+from scalable.utils.budget import Budget
 from scalable.wire.records.batch import decode_batch, encode_batch
 from scalable.wire.records.header import decode_header, peek_uncompressed_bytes
 from scalable.wire.replication import MAX_SHIPMENT_BATCHES, ReplicaState, SourceBatch, SourceState
@@ -53,11 +54,12 @@ logger = logging.getLogger(__name__)
 # Shipments
 
 MAX_SCALE = 8
-"""A link that has a backlog multiplies the next three limits by up to this factor."""
+"""A link that has a backlog multiplies the next four limits by up to this factor."""
 READ_BYTES = 1024 * 1024
 READ_BATCHES = MAX_SHIPMENT_BATCHES // MAX_SCALE
 UNCOMPRESSED_BYTES = 4 * 1024 * 1024
-"""Bounds the peer's work for one shipment. A larger batch travels alone."""
+RECORDS = 125_000
+"""These two bound the peer's work for one shipment. A larger batch travels alone."""
 ENVELOPE_BYTES = 512
 ENTRY_BYTES = 32
 """The most that a shipment needs to describe one batch or one stream."""
@@ -68,13 +70,12 @@ class Outbound:
     """The batches of the next shipment, and the peer's position once it has stored them."""
 
     reached: LinkPosition
-    max_uncompressed_bytes: int
+    budget: Budget
     batches: list[SourceBatch] = field(default_factory=list)
     starts: dict[int, int] = field(default_factory=dict)
     """See `Shipment`."""
     messages: int = 0
     size_bytes: int = 0
-    uncompressed_bytes: int = 0
     has_more: bool = False
 
 
@@ -106,12 +107,12 @@ def read_outbound(
     ]
     entries = 2 * len(readable) + len(reached.offsets) + len(reached.finished)
     limit_bytes = max_request_bytes - ENVELOPE_BYTES - ENTRY_BYTES * entries
-    outbound = Outbound(reached, scale * UNCOMPRESSED_BYTES)
     starts = {
         key: max(reached.offsets.get(key, 0), cursors[key].position, cursors[key].start_offset)
         for key in readable
     }
     pages = _read_pages(topic.incarnation, requests, scale) if requests else []
+    outbound = Outbound(reached, Budget(size_bytes=scale * UNCOMPRESSED_BYTES, records=scale * RECORDS))
     for (key, offset, _), page in zip(requests, pages, strict=False):
         if page is not None:
             starts[key] = _find_start(topic.incarnation, key, starts[key], page)
@@ -160,17 +161,20 @@ def _add_page(outbound: Outbound, segment: Segment, page: ReadResult, wanted: ra
         span = range(max(wanted.start, batch.base_offset), min(wanted.stop, batch.base_offset + batch.count))
         if batch.origin is not None or not span:  # Sending a replicated batch on would create a loop.
             continue
+        if outbound.budget.is_spent:
+            return span.start
         payload, count = _fit(segment.segment_id, batch, span, limit_bytes - ENTRY_BYTES)
         size_bytes = outbound.size_bytes + len(payload) + ENTRY_BYTES
-        uncompressed_bytes = outbound.uncompressed_bytes + peek_uncompressed_bytes(payload)
-        if outbound.batches and (
-            size_bytes > limit_bytes or uncompressed_bytes > outbound.max_uncompressed_bytes
-        ):
+        is_too_large = (
+            size_bytes > limit_bytes or peek_uncompressed_bytes(payload) > outbound.budget.size_bytes
+        )
+        if outbound.batches and is_too_large:
             return span.start
         routing_hash = keyless_hash(segment.hash_range, batch.base_offset)
         outbound.batches.append(SourceBatch(segment.segment_id, span.start, routing_hash, payload))
         outbound.messages += count
-        outbound.size_bytes, outbound.uncompressed_bytes = size_bytes, uncompressed_bytes
+        outbound.size_bytes = size_bytes
+        outbound.budget.charge(payload)
         if count < len(span):
             return span.start + count
     return min(page.next_offset, wanted.stop)

@@ -6,6 +6,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from contextlib import suppress
 from dataclasses import replace
 from functools import cached_property
+from itertools import takewhile
 from operator import attrgetter
 from sys import maxsize
 from typing import NamedTuple
@@ -49,6 +50,7 @@ from scalable.metadata.replication.progress import ReplicationState
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.metadata.timelines import current_timeline, read_end
 from scalable.services import timelines
+from scalable.services.decoding import Scan
 from scalable.storage.registry import get_storage
 from scalable.storage.types import (
     BatchOrigin,
@@ -61,7 +63,8 @@ from scalable.storage.types import (
     Span,
     StoredBatch,
 )
-from scalable.wire.records.batch import decode_batch, decode_columns, encode_batch
+from scalable.utils.budget import Budget
+from scalable.wire.records.batch import decode_batch, decode_blocks, encode_batch, in_publish_order
 from scalable.wire.records.header import decode_header
 from scalable.wire.records.slices import record_bucket_hashes
 from scalable.wire.replication import PortableCheckpoint, SourceState, decode_progress, encode_progress
@@ -73,9 +76,19 @@ SCAN_MESSAGES = 500_000
 PASS_BATCHES = 20_000
 PASS_PAYLOADS = 1_000
 PASS_PAYLOAD_BYTES = 32 * 1024 * 1024
+PASS_CPU_SECONDS = 2.0
 """`pass_covered` and `find_covered` return early once they have listed or decoded this much."""
 LOOKAHEAD_BATCHES = 256
 """`find_covered` gives up after about this many batches in a row that are newer than all progress."""
+
+
+def _pass_budget() -> Scan:
+    return Scan(
+        size_bytes=PASS_PAYLOAD_BYTES,
+        records=SCAN_MESSAGES,
+        batches=PASS_PAYLOADS,
+        cpu_seconds=PASS_CPU_SECONDS,
+    )
 
 
 class TopicStreams:
@@ -83,7 +96,7 @@ class TopicStreams:
 
     def __init__(self, incarnation: int) -> None:
         self.incarnation = incarnation
-        self._payloads = self._payload_bytes = 0
+        self._budget = _pass_budget()
 
     @cached_property
     def installation(self) -> InstallationRecord:
@@ -112,7 +125,9 @@ class TopicStreams:
         """Return the (hash, source offset) of each message, or nothing if the batch is corrupt."""
         try:
             header = decode_header(payload)
-            columns = decode_columns(header, payload)
+            blocks = decode_blocks(header, payload, properties=False)
+            keys = in_publish_order(blocks, [block.keys for block in blocks])
+            sequence_deltas = in_publish_order(blocks, [block.sequence_deltas for block in blocks])
         except BatchInvalid:
             return []
         routing_hash = header.hash_min
@@ -121,10 +136,10 @@ class TopicStreams:
                 return []
             routing_hash = keyless_hash(self.layout.get(batch.segment_id).hash_range, batch.base_offset)
         is_local = batch.stream == self.local_stream(batch.segment_id)
-        deltas = range(header.count) if is_local else columns.sequence_deltas
+        deltas = range(header.count) if is_local else sequence_deltas
         return [
             (routing_hash if key is None else segment_hash(key_hash(key)), batch.first_source + delta)
-            for key, delta in zip(columns.keys, deltas, strict=True)
+            for key, delta in zip(keys, deltas, strict=True)
         ]
 
     def read_and_identify(self, batch: SourceBatch) -> list[tuple[int, int]]:
@@ -133,9 +148,12 @@ class TopicStreams:
         page = get_storage().read(key, offset=batch.base_offset, max_bytes=1, max_batches=1, kept=True)
         if not page.batches or page.batches[0].base_offset != batch.base_offset:  # It has just been trimmed.
             return []
-        self._payloads += 1
-        self._payload_bytes += len(page.batches[0].payload)
-        return self.identify(batch, page.batches[0].payload)
+        with self._budget.decoding(page.batches[0].payload):
+            return self.identify(batch, page.batches[0].payload)
+
+    def identify_within_budget(self, batch: SourceBatch) -> list[tuple[int, int]]:
+        """Like `read_and_identify`, but return nothing once the budget is spent. A later pass tries again."""
+        return [] if self._budget.is_spent else self.read_and_identify(batch)
 
     def scan(
         self, acknowledged: Mapping[int, Ranges], done: Mapping[int, Ranges], identify: Identify
@@ -190,8 +208,8 @@ class TopicStreams:
         """
         positions = {key: span.start for key, span in unread.items()}
         todo, limit, listed = [key for key in unread if unread[key]], 4, 0
-        self._payloads = self._payload_bytes = 0
-        while todo and listed < PASS_BATCHES and not self._has_decoded_enough:
+        self._budget = _pass_budget()
+        while todo and listed < PASS_BATCHES and not self._budget.is_spent:
             pages = self.list_batches(
                 [(key, range(positions[key], unread[key].stop)) for key in todo], limit=limit
             )
@@ -200,7 +218,7 @@ class TopicStreams:
                 listed += len(page)
                 for batch in page:
                     positions[key] = pass_covered(progress, positions[key], [batch], self.read_and_identify)
-                    if positions[key] < batch.end_offset or self._has_decoded_enough:
+                    if positions[key] < batch.end_offset or self._budget.is_spent:
                         break
                 if batch.end_offset <= positions[key] < unread[key].stop:
                     todo.append(key)
@@ -213,8 +231,8 @@ class TopicStreams:
         """Like `pass_covered`, but look beyond uncovered messages. Return the covered offsets it finds."""
         covered: dict[int, list[tuple[int, int]]] = defaultdict(list)
         todo = [(key, range(*each)) for key, ranges in unread.items() for each in ranges]
-        self._payloads = self._payload_bytes = listed = 0
-        while todo and listed < PASS_BATCHES and not self._has_decoded_enough:
+        self._budget, listed = _pass_budget(), 0
+        while todo and listed < PASS_BATCHES and not self._budget.is_spent:
             spans, todo = todo, []
             pages = self.list_batches(spans, limit=min(LOOKAHEAD_BATCHES, PASS_BATCHES // len(spans) + 1))
             progress = load({batch.stream for page in pages.values() for batch in page})
@@ -223,19 +241,12 @@ class TopicStreams:
                 page = list(_overlapping(pages.get(key, []), span))
                 listed += len(page)
                 for batch in page:
-                    runs = find_uncovered(progress, batch, self._identify_within_limit)
+                    runs = find_uncovered(progress, batch, self.identify_within_budget)
                     offsets = max(batch.base_offset, span.start), min(batch.end_offset, span.stop)
                     covered[key] += subtract_ranges([offsets], tuple((run.start, run.stop) for run in runs))
                 if any(batch.first_source < ends.get(batch.stream, 0) for batch in page):
                     todo += [(key, rest)] if (rest := range(page[-1].end_offset, span.stop)) else []
         return {key: unite_ranges(ranges) for key, ranges in covered.items() if ranges}
-
-    def _identify_within_limit(self, batch: SourceBatch) -> list[tuple[int, int]]:
-        return [] if self._has_decoded_enough else self.read_and_identify(batch)
-
-    @property
-    def _has_decoded_enough(self) -> bool:
-        return self._payloads >= PASS_PAYLOADS or self._payload_bytes >= PASS_PAYLOAD_BYTES
 
     def _group(self, rows: Iterable[BatchOrigin]) -> dict[int, list[SourceBatch]]:
         batches: dict[int, list[SourceBatch]] = {}
@@ -481,22 +492,30 @@ class DeliveryFilter:
         }
         streams = {batch.stream for batch in self._sources.values()}
         self._progress = progress_metadata.read(subscription.subscription_id, streams)
+        self.budget = Budget()
 
     def filter_page(self, request: ReadRequest, page: ReadResult) -> ReadResult:
-        """Remove the covered messages. Readers pass the resulting gaps like those of aborted transactions."""
+        """Remove the covered messages. Readers pass the resulting gaps like those of aborted transactions.
+
+        The page ends early if the budget is spent.
+        """
         kept: list[StoredBatch] = []
         for batch in page.batches:
-            runs = [
-                run for run in self._find_uncovered(request.segment_id, batch) if run.stop > request.offset
-            ]
+            uncovered = self._find_uncovered(request.segment_id, batch, may_decode=True)
+            runs = [run for run in uncovered if run.stop > request.offset]
             kept += self._cut(batch, runs[:MAX_PAGE_BATCHES])
             if len(kept) >= MAX_PAGE_BATCHES:
                 return replace(page, batches=tuple(kept), next_offset=kept[-1].base_offset + kept[-1].count)
+            if self.budget.is_spent:
+                return replace(page, batches=tuple(kept), next_offset=batch.base_offset + batch.count)
         return replace(page, batches=tuple(kept))
 
     def filter_claim(self, segment_id: int, cursor_incarnation: int, batch: ClaimedBatch) -> ClaimedBatch:
-        """Acknowledge the covered messages, and return the batch with its remaining ranges, if any."""
-        runs = self._find_uncovered(segment_id, batch)
+        """Acknowledge the covered messages, and return the batch with its remaining ranges, if any.
+
+        Once the budget is spent, a batch that only decoding could divide is delivered again in full.
+        """
+        runs = self._find_uncovered(segment_id, batch, may_decode=not self.budget.is_spent)
         parts = [part for claimed in batch.ranges for part in _divide(claimed, runs)]
         if covered := [(part.first, part.end) for part, is_covered in parts if is_covered]:
             with suppress(CursorReset, SegmentStoreMissing, SubscriptionNotFound):  # The claims are gone too.
@@ -509,16 +528,25 @@ class DeliveryFilter:
                 )
         return replace(batch, ranges=tuple(part for part, is_covered in parts if not is_covered))
 
-    def _find_uncovered(self, segment_id: int, batch: StoredBatch | ClaimedBatch) -> list[range]:
+    def _find_uncovered(
+        self, segment_id: int, batch: StoredBatch | ClaimedBatch, *, may_decode: bool
+    ) -> list[range]:
         source = self._sources.get((segment_id, batch.base_offset))
         if source is None:
             return [range(batch.base_offset, batch.base_offset + batch.count)]
-        return find_uncovered(self._progress, source, lambda each: self._topic.identify(each, batch.payload))
+        return find_uncovered(
+            self._progress, source, lambda each: self._identify(each, batch.payload) if may_decode else []
+        )
+
+    def _identify(self, source: SourceBatch, payload: bytes) -> list[tuple[int, int]]:
+        self.budget.charge(payload)
+        return self._topic.identify(source, payload)
 
     def _cut(self, batch: StoredBatch, runs: Sequence[range]) -> list[StoredBatch]:
         """Return one batch per run, or the whole batch if it cannot be cut."""
         if not runs or len(runs[0]) == batch.count:
             return [batch] if runs else []
+        self.budget.charge(batch.payload)
         base, header, records = batch.base_offset, decode_header(batch.payload), decode_batch(batch.payload)
         if self._subscription.key_shared:
             # A keyless message's entry bucket depends on its batch. All owners must agree on the bucket.
@@ -560,7 +588,7 @@ def filter_pages(
     requests: Sequence[ReadRequest],
     pages: Sequence[ReadResult | ScalableError],
 ) -> list[ReadResult | ScalableError]:
-    """Filter the result of a stream read."""
+    """Filter the result of a stream read. Like the read, this can leave out the last pages."""
     pairs = list(zip(requests, pages, strict=False))
     batches = [
         (request.segment_id, batch.base_offset)
@@ -568,8 +596,11 @@ def filter_pages(
         if isinstance(page, ReadResult)
         for batch in page.batches
     ]
-    apply = DeliveryFilter(subscription, batches).filter_page
-    return [apply(request, page) if isinstance(page, ReadResult) else page for request, page in pairs]
+    delivery = DeliveryFilter(subscription, batches)
+    return [
+        delivery.filter_page(request, page) if isinstance(page, ReadResult) else page
+        for request, page in takewhile(lambda _: not delivery.budget.is_spent, pairs)
+    ]
 
 
 # Portable checkpoints

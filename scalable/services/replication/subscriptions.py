@@ -102,7 +102,7 @@ def _synchronize(subscription: SubscriptionRecord) -> None:
     if state is None:
         return
     progress, scans, cursors, acknowledged = collect(
-        topic, subscription, state.scans, topic.read_and_identify
+        topic, subscription, state.scans, topic.identify_within_budget
     )
     load, is_queue = (
         partial(progress_metadata.read, subscription_id),

@@ -33,6 +33,7 @@ from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.stats import SubscriptionFilter, SubscriptionSummary, Totals
 from scalable.metadata.subscriptions import AssignedConsumer, SubscriptionRecord
 from scalable.services.access.authorization import visible_scopes
+from scalable.services.decoding import Scan
 from scalable.services.subscriptions.backlog import (
     WAITS_LIMIT,
     Backlog,
@@ -47,6 +48,31 @@ from scalable.storage.types import CursorBacklog, SegmentLag
 
 TOPICS_PER_BATCH = 200
 WORK_SECONDS = 5.0
+TENANT_SCAN_SECONDS = 2.0
+"""How long one run counts a tenant's key-shared backlogs. The rest are estimates."""
+
+
+class KeySharedCounter:
+    """Counts key-shared backlogs within a budget per topic, and a time limit per tenant."""
+
+    def __init__(self) -> None:
+        self._seconds: dict[str, float] = defaultdict(float)
+
+    def count(
+        self, tenant: str, incarnation: int, records: Sequence[SubscriptionRecord]
+    ) -> dict[int, Backlog]:
+        """Return the backlogs of those of a topic's subscriptions that fit, by subscription id."""
+        deadline = time.monotonic() + TENANT_SCAN_SECONDS - self._seconds[tenant]
+        scan, backlogs = Scan(tenant=tenant, elapsed_seconds=deadline - time.monotonic()), {}
+        with suppress(TopicNotFound, SegmentStoreMissing):
+            for record in records:
+                if scan.is_spent or (started_at := time.monotonic()) >= deadline:
+                    break
+                backlogs[record.subscription_id] = read_backlog(
+                    record, subscriptions.read_layout(incarnation), scan
+                )
+                self._seconds[tenant] += time.monotonic() - started_at
+        return backlogs
 
 
 @transaction.atomic
@@ -61,17 +87,19 @@ def collect_stats(*, seconds: float = WORK_SECONDS) -> int:
     stats_schedule.discover_topics()
     started_at_ms = milliseconds(database_now())
     stats.expire_history(started_at_ms)
-    deadline, count = time.monotonic() + seconds, 0
+    deadline, count, counter = time.monotonic() + seconds, 0, KeySharedCounter()
     while batch := stats_schedule.claim_due(now_ms=started_at_ms, limit=TOPICS_PER_BATCH):
         now_ms = milliseconds(database_now())
-        stats.store_measurements(measure(batch, now_ms=now_ms), at_ms=now_ms)
+        stats.store_measurements(measure(batch, now_ms=now_ms, counter=counter), at_ms=now_ms)
         count += len(batch)
         if time.monotonic() >= deadline:
             break
     return count
 
 
-def measure(incarnations: list[int], *, now_ms: int) -> dict[int, Measurement]:
+def measure(
+    incarnations: list[int], *, now_ms: int, counter: KeySharedCounter | None = None
+) -> dict[int, Measurement]:
     """Measure the topics that exist. Only key-shared backlogs need queries of their own."""
     until_ms = reported_until_ms(now_ms)
     traffic = stats.sum_traffic(
@@ -82,11 +110,18 @@ def measure(incarnations: list[int], *, now_ms: int) -> dict[int, Measurement]:
     lags = defaultdict(list)
     for lag in get_storage().lags(incarnations=incarnations):
         lags[lag.incarnation, lag.subscription].append(lag)
+    # The cursors of entry buckets give only an upper bound, because the buckets share offsets.
+    key_shared = [
+        record
+        for record in records
+        if record.key_shared and any(lag.backlog for lag in lags[record.incarnation, record.name])
+    ]
+    counted = _count_key_shared(key_shared, counter or KeySharedCounter()) if key_shared else {}
     by_subscription: dict[int, dict[int, SubscriptionLevels]] = defaultdict(dict)
     for record in records:
         segments = lags[record.incarnation, record.name]
         by_subscription[record.incarnation][record.subscription_id] = _subscription_levels(
-            record, segments, now_ms
+            record, segments, counted.get(record.subscription_id), now_ms
         )
     counts, attached_counts = stats.count_segments(incarnations)
     return measure_attached(attached_counts, records) | {
@@ -103,14 +138,23 @@ def measure(incarnations: list[int], *, now_ms: int) -> dict[int, Measurement]:
     }
 
 
+def _count_key_shared(records: Sequence[SubscriptionRecord], counter: KeySharedCounter) -> dict[int, Backlog]:
+    by_topic = defaultdict(list)
+    for record in records:
+        by_topic[record.incarnation].append(record)
+    backlogs: dict[int, Backlog] = {}
+    for incarnation, tenant in stats.read_tenants(list(by_topic)).items():
+        backlogs |= counter.count(tenant, incarnation, by_topic[incarnation])
+    return backlogs
+
+
 def _subscription_levels(
-    record: SubscriptionRecord, segments: Sequence[SegmentLag], now_ms: int
+    record: SubscriptionRecord, segments: Sequence[SegmentLag], counted: Backlog | None, now_ms: int
 ) -> SubscriptionLevels:
     pending = {segment.segment_id: segment.backlog for segment in segments}
-    if record.key_shared and any(pending.values()):
-        # The cursors of entry buckets give only an upper bound, because the buckets share offsets.
-        with suppress(TopicNotFound, SegmentStoreMissing):
-            pending |= read_backlog(record, subscriptions.read_layout(record.incarnation)).pending
+    is_exact = not (record.key_shared and any(pending.values()))
+    if counted is not None:
+        pending, is_exact = pending | counted.pending, counted.exact
     is_queue = record.type == SubscriptionType.QUEUE
     ages_ms = [
         now_ms - since_ms
@@ -118,7 +162,7 @@ def _subscription_levels(
         if pending[each.segment_id] and (since_ms := each.due_at_ms if is_queue else each.oldest_at_ms)
     ]
     acknowledged = {str(each.segment_id): each.stable_offset - pending[each.segment_id] for each in segments}
-    return SubscriptionLevels(sum(pending.values()), max([0, *ages_ms]), acknowledged)
+    return SubscriptionLevels(sum(pending.values()), max([0, *ages_ms]), acknowledged, is_exact)
 
 
 # Attached topics
@@ -287,7 +331,7 @@ def topic_summary(*, name: TopicName) -> StatsSummary:
     if measured is None:
         raise TopicNotFound(topic=str(name))
     current = [
-        replace(each, backlog=levels.backlog, lag_ms=levels.lag_ms)
+        replace(each, backlog=levels.backlog, backlog_exact=levels.backlog_exact, lag_ms=levels.lag_ms)
         for each in stored
         if (levels := measured.subscriptions.get(each.subscription_id))
     ]

@@ -4,7 +4,7 @@ One query reads the cursors and end offsets of a whole topic. Batches are scanne
 buckets of a segment are at different offsets, and that scan is bounded.
 """
 
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -18,14 +18,12 @@ from scalable.domain.topics import Layout, Segment
 from scalable.metadata import subscriptions as subscription_metadata
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.metadata.topics import TopicRecord
+from scalable.services.decoding import Scan
 from scalable.storage.pulsar import payloads
 from scalable.storage.registry import get_storage
 from scalable.storage.types import CursorBacklog, CursorUsage, SegmentKey, StoredBatch
-from scalable.wire.records.batch import Record, decode_batch
 from scalable.wire.records.slices import record_bucket_hashes
 
-MAX_SCAN_BYTES = 16 * 1024 * 1024
-"""The maximum number of bytes scanned to count a key-shared backlog."""
 PAGE_BYTES = 4 * 1024 * 1024
 PAGE_BATCHES = 1_000
 WAITS_LIMIT = 20
@@ -112,9 +110,10 @@ class Backlog:
         return {key: count for key, count in self.pending.items() if key not in self.held_back}
 
 
-def read_backlog(subscription: SubscriptionRecord, layout: Layout) -> Backlog:
+def read_backlog(subscription: SubscriptionRecord, layout: Layout, scan: Scan | None = None) -> Backlog:
+    """Pass a `scan` to pace a request, or to share one budget between several calls."""
     rows = get_storage().backlogs(incarnation=subscription.incarnation, subscription=subscription.name)
-    return _backlog(subscription, layout, _index_backlogs(rows), _ended([subscription]))
+    return _backlog(subscription, layout, _index_backlogs(rows), _ended([subscription]), scan or Scan())
 
 
 def read_backlogs(topic: TopicRecord, subscriptions: Sequence[SubscriptionRecord]) -> list[Backlog]:
@@ -130,8 +129,8 @@ def build_backlogs(
     ended: Mapping[int, frozenset[int]],
 ) -> list[Backlog]:
     """Like `read_backlogs`, for a caller that has read the cursors and the `ENDED_SEGMENTS`."""
-    indexed = _index_backlogs(rows)
-    return [_backlog(subscription, topic.layout, indexed, ended) for subscription in subscriptions]
+    indexed, scan = _index_backlogs(rows), Scan(tenant=topic.name.tenant)
+    return [_backlog(subscription, topic.layout, indexed, ended, scan) for subscription in subscriptions]
 
 
 def _ended(subscriptions: Sequence[SubscriptionRecord]) -> Mapping[int, frozenset[int]]:
@@ -150,13 +149,14 @@ def _backlog(
     layout: Layout,
     rows: Mapping[tuple[int, str], CursorBacklog],
     ended: Mapping[int, frozenset[int]],
+    scan: Scan,
 ) -> Backlog:
-    segments, scanner = {}, BatchScanner(MAX_SCAN_BYTES)
+    segments = {}
     for segment_id, segment in sorted(layout.segments.items()):
         names = cursor_names(subscription.name, subscription.key_shared, segment.entry_bucket_splits)
         cursors = tuple(rows[segment_id, name] for name in names if (segment_id, name) in rows)
         if len(cursors) == len(names):  # A concurrent deletion may have removed cursors.
-            segments[segment_id] = _segment_backlog(subscription.incarnation, segment, cursors, scanner)
+            segments[segment_id] = _segment_backlog(subscription.incarnation, segment, cursors, scan)
     pending = {key: segment.messages for key, segment in segments.items()}
     pinned = {key for key, segment in segments.items() if segment.stable_offset < segment.end_offset}
     drained = drained_segments(layout, pending) - pinned
@@ -170,7 +170,7 @@ def _backlog(
 
 
 def _segment_backlog(
-    incarnation: int, segment: Segment, cursors: tuple[CursorBacklog, ...], scanner: "BatchScanner"
+    incarnation: int, segment: Segment, cursors: tuple[CursorBacklog, ...], scan: Scan
 ) -> SegmentBacklog:
     if len(cursors) == 1:
         return SegmentBacklog(segment, cursors, cursors[0].backlog)
@@ -183,25 +183,24 @@ def _segment_backlog(
     if any(cursor.aborted for cursor in cursors):
         count = storage.count_visible(key, first=high, end=stable_offset)
     with payloads.optional(), suppress(PulsarUnavailable, StoredBatchLost):  # The count is then inexact.
-        for batch in scanner.batches(key, low, before=high):
-            count += sum(offset < high for offset, _ in pending_in(batch, segment, ack_states))
+        for batch in read_batches(key, range(low, high), scan):
+            with scan.decoding(batch.payload):
+                count += bisect_left(pending_offsets(batch, segment, ack_states), high)
             scanned_to = batch.base_offset + batch.count
     unscanned = storage.count_visible(key, first=scanned_to, end=high)
     return SegmentBacklog(segment, cursors, count + unscanned, ack_states, exact=not unscanned)
 
 
 def count_key_shared(
-    subscription: SubscriptionRecord, layout: Layout, ends: Mapping[int, int]
+    subscription: SubscriptionRecord, layout: Layout, ends: Mapping[int, int], scan: Scan
 ) -> dict[int, int]:
     """Count the backlog below a stable offset in each segment of `ends` that has several entry buckets."""
     rows = get_storage().backlogs(incarnation=subscription.incarnation, subscription=subscription.name)
-    scanner, counts = BatchScanner(MAX_SCAN_BYTES), {}
+    counts = {}
     for key, end in ends.items():
         cursors = tuple(replace(row, stable_offset=end) for row in rows if row.segment_id == key)
         if len(cursors) > 1 and key in layout.segments:
-            counts[key] = _segment_backlog(
-                subscription.incarnation, layout.get(key), cursors, scanner
-            ).messages
+            counts[key] = _segment_backlog(subscription.incarnation, layout.get(key), cursors, scan).messages
     return counts
 
 
@@ -210,60 +209,45 @@ def _read_ack_state(key: SegmentKey, cursor: CursorBacklog) -> AckState:
     return AckState(cursor.next_offset, () if state is None else state.acknowledged)
 
 
-def pending_in(
-    batch: StoredBatch, segment: Segment, ack_states: Sequence[AckState]
-) -> Iterator[tuple[int, Record | None]]:
-    """Yield (offset, record) for each message that its entry bucket has not acknowledged.
+def pending_offsets(batch: StoredBatch, segment: Segment, ack_states: Sequence[AckState]) -> list[int]:
+    """Return the offsets of the messages that their entry buckets have not acknowledged.
 
-    A faulty client can store an undecodable batch with valid checksums. Its records are yielded as None
-    until every bucket has acknowledged them.
+    The messages of a corrupt batch are pending until every bucket has acknowledged them.
     """
-    try:
-        records: Sequence[Record | None] = decode_batch(batch.payload)
-        states_by_record: list[tuple[AckState, ...]] = [
-            (state,) for state in _record_ack_states(batch, segment, ack_states)
-        ]
-    except BatchInvalid:
-        records, states_by_record = [None] * batch.count, [tuple(ack_states)] * batch.count
-    for offset, (record, states) in enumerate(zip(records, states_by_record, strict=True), batch.base_offset):
-        if any(state.is_pending(offset) for state in states):
-            yield offset, record
+    offsets = range(batch.base_offset, batch.base_offset + batch.count)
+    if len(ack_states) > 1:
+        with suppress(BatchInvalid):
+            hashes = record_bucket_hashes(batch.payload, base_offset=batch.base_offset)
+            return [
+                offset
+                for offset, hash16 in zip(offsets, hashes, strict=True)
+                if ack_states[bisect_right(segment.entry_bucket_splits, hash16)].is_pending(offset)
+            ]
+    return [offset for offset in offsets if any(state.is_pending(offset) for state in ack_states)]
 
 
-def _record_ack_states(
-    batch: StoredBatch, segment: Segment, ack_states: Sequence[AckState]
-) -> Sequence[AckState]:
-    """Return the acknowledgement state of each record's entry bucket. Raises BatchInvalid."""
-    if len(ack_states) == 1:
-        return [ack_states[0]] * batch.count
-    rows = record_bucket_hashes(batch.payload, base_offset=batch.base_offset)
-    return [ack_states[bisect_right(segment.entry_bucket_splits, bucket_hash)] for bucket_hash in rows]
-
-
-class BatchScanner:
-    """Reads stored batches until it has read about `max_bytes` in total."""
-
-    def __init__(
-        self, max_bytes: int, *, page_bytes: int = PAGE_BYTES, page_batches: int = PAGE_BATCHES
-    ) -> None:
-        self.remaining_bytes = max_bytes
-        self._page_bytes, self._page_batches = page_bytes, page_batches
-
-    def batches(self, key: SegmentKey, offset: int, *, before: int) -> Iterator[StoredBatch]:
-        """Yield the batches that overlap the offsets [offset, before)."""
-        while offset < before and self.remaining_bytes > 0:
-            size = min(self._page_bytes, self.remaining_bytes)
-            page = get_storage().read(
-                key, offset=offset, max_bytes=size, max_batches=self._page_batches, kept=True
-            )
-            if not page.batches:
+def read_batches(
+    key: SegmentKey,
+    offsets: range,
+    scan: Scan,
+    *,
+    page_bytes: int = PAGE_BYTES,
+    page_batches: int = PAGE_BATCHES,
+) -> Iterator[StoredBatch]:
+    """Yield the batches that overlap the offsets, until the caller has spent the scan's budget on them."""
+    offset = offsets.start
+    while offset < offsets.stop and not scan.is_spent:
+        size_bytes = min(page_bytes, scan.size_bytes)
+        page = get_storage().read(
+            key, offset=offset, max_bytes=size_bytes, max_batches=page_batches, kept=True
+        )
+        if not page.batches:
+            return
+        for batch in page.batches:
+            if batch.base_offset >= offsets.stop or scan.is_spent:
                 return
-            for batch in page.batches:
-                if batch.base_offset >= before:
-                    return
-                self.remaining_bytes -= len(batch.payload)
-                yield batch
-            offset = page.next_offset
+            yield batch
+        offset = page.next_offset
 
 
 @dataclass(frozen=True, slots=True)

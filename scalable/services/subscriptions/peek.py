@@ -2,50 +2,51 @@
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from itertools import islice
+from itertools import chain, starmap
 from typing import NamedTuple
 
-from scalable.domain.errors import SubscriptionNotFound
+from msgspec.structs import replace
+
+from scalable.domain.errors import BatchInvalid, SubscriptionNotFound
 from scalable.domain.names import TopicName, validate_part
 from scalable.domain.subscriptions.backlog import next_messages
 from scalable.metadata import subscriptions, topics
 from scalable.metadata.subscriptions import SubscriptionRecord
+from scalable.services.decoding import Scan
 from scalable.services.subscriptions.backlog import (
     AckState,
-    BatchScanner,
     SegmentBacklog,
-    pending_in,
+    pending_offsets,
     read_backlog,
+    read_batches,
 )
 from scalable.storage.registry import get_storage
-from scalable.storage.types import SegmentKey
-from scalable.wire.records.batch import Record, decode_header
+from scalable.storage.types import SegmentKey, StoredBatch
+from scalable.wire.json_messages import MAX_PAGE_BYTES, page_bytes
+from scalable.wire.records.batch import Record, decode_batch, decode_header
 
 MAX_SCAN_BYTES = 32 * 1024 * 1024
-"""The maximum number of bytes read for one request."""
 PAGE_BYTES = 256 * 1024
 VALUE_BYTES = 4_096
 """Longer values are truncated to this size."""
 
 
 class PeekedMessage(NamedTuple):
-    """A message and its position. `deliver_at_ms` is 0 if delivery is not delayed."""
+    """A message and its position. `deliver_at_ms` is 0 if delivery is not delayed.
+
+    The record's value is truncated to VALUE_BYTES, and `size_bytes` is its size before that.
+    """
 
     segment_id: int
     offset: int
     record: Record
+    size_bytes: int
     published_at_ms: int
     deliver_at_ms: int
 
     @property
     def value(self) -> bytes | None:
-        """The value, truncated to VALUE_BYTES."""
-        return self.record.value and self.record.value[:VALUE_BYTES]
-
-    @property
-    def size_bytes(self) -> int:
-        """The size of the value before truncation."""
-        return len(self.record.value or b"")
+        return self.record.value
 
     @property
     def truncated(self) -> bool:
@@ -54,7 +55,7 @@ class PeekedMessage(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class PeekResult:
-    """The next messages. `complete` is False if the scan limit or a corrupt batch left some out."""
+    """The next messages. `complete` is False if a limit or a corrupt batch left some out."""
 
     messages: tuple[PeekedMessage, ...]
     complete: bool
@@ -70,37 +71,51 @@ def peek(*, name: TopicName, subscription: str, count: int) -> PeekResult:
     found = subscriptions.find(topic.incarnation, subscription)
     if found is None:
         raise SubscriptionNotFound(subscription=subscription)
-    backlog = read_backlog(found, topic.layout)
+    backlog = read_backlog(found, topic.layout, Scan(tenant=name.tenant))
     counts = next_messages(topic.layout, backlog.reachable, count)
-    scanner = BatchScanner(
-        MAX_SCAN_BYTES, page_bytes=PAGE_BYTES, page_batches=max(counts.values(), default=1)
-    )
-    messages = [
-        message
-        for segment_id, share in counts.items()
-        for message in islice(_messages(found, backlog.segments[segment_id], scanner), share)
-    ]
+    scan = Scan(tenant=name.tenant, size_bytes=MAX_SCAN_BYTES)
+    messages, size_bytes = [], 0
+    for message in chain.from_iterable(
+        _messages(found, backlog.segments[segment_id], share, scan) for segment_id, share in counts.items()
+    ):
+        messages.append(message)
+        if (size_bytes := size_bytes + page_bytes(message.record)) >= MAX_PAGE_BYTES:
+            break
     return PeekResult(tuple(messages), complete=len(messages) >= sum(counts.values()))
 
 
 def _messages(
-    subscription: SubscriptionRecord, backlog: SegmentBacklog, scanner: BatchScanner
+    subscription: SubscriptionRecord, backlog: SegmentBacklog, count: int, scan: Scan
 ) -> Iterator[PeekedMessage]:
     key = SegmentKey(subscription.incarnation, backlog.segment.segment_id)
     ack_states = backlog.ack_states or (AckState(backlog.position),)
-    for begin, end in _gaps(key, subscription, backlog):
-        for batch in scanner.batches(key, begin, before=end):
-            found = [
-                (offset, record)
-                for offset, record in pending_in(batch, backlog.segment, ack_states)
-                if record is not None and begin <= offset < end
-            ]
-            if found:  # A batch without readable records may also have a corrupt header.
-                header = decode_header(batch.payload)
-                for offset, record in found:
-                    yield PeekedMessage(
-                        key.segment_id, offset, record, header.published_at_ms, header.deliver_at_ms
-                    )
+    for gap in starmap(range, _gaps(key, subscription, backlog)):
+        for batch in read_batches(key, gap, scan, page_bytes=PAGE_BYTES, page_batches=count):
+            with scan.decoding(batch.payload):
+                offsets = [
+                    each for each in pending_offsets(batch, backlog.segment, ack_states) if each in gap
+                ]
+                found = _decode(key.segment_id, batch, offsets[:count]) if offsets else []
+            yield from found
+            if not (count := count - len(found)):
+                return
+
+
+def _decode(segment_id: int, batch: StoredBatch, offsets: Sequence[int]) -> list[PeekedMessage]:
+    """Return the messages at these offsets, or none if the batch is corrupt."""
+    try:
+        header, records = decode_header(batch.payload), decode_batch(batch.payload)
+    except BatchInvalid:
+        return []
+    messages = []
+    for offset in offsets:
+        record = records[offset - batch.base_offset]
+        shown = replace(record, value=record.value and record.value[:VALUE_BYTES])
+        size_bytes = len(record.value or b"")
+        messages.append(
+            PeekedMessage(segment_id, offset, shown, size_bytes, header.published_at_ms, header.deliver_at_ms)
+        )
+    return messages
 
 
 def _gaps(

@@ -4,6 +4,7 @@ The lock order is topic, subscription, then cursors by segment. Owners get a new
 delivered before the change can no longer be acknowledged.
 """
 
+from bisect import bisect_left
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 
@@ -22,14 +23,15 @@ from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.metadata.topics import TopicRecord
 from scalable.pulsar.client import is_configured
 from scalable.services import audit
+from scalable.services.decoding import Scan, Work, pacer
 from scalable.services.replication import progress
 from scalable.services.subscriptions.backlog import (
     Backlog,
-    BatchScanner,
     SegmentBacklog,
     count_key_shared,
-    pending_in,
+    pending_offsets,
     read_backlog,
+    read_batches,
 )
 from scalable.services.subscriptions.cursors import (
     AtTime,
@@ -47,7 +49,9 @@ from scalable.storage.registry import get_storage
 from scalable.storage.types import Ranges, SegmentKey
 
 SKIP_BYTES = 64 * 1024 * 1024
-"""The maximum number of bytes scanned to find the target of a skip in a key-shared segment."""
+SKIP_RECORDS = 1_000_000
+SKIP_CPU_SECONDS = 2.0
+"""The budget for finding the targets of a skip in key-shared segments. Beyond it, fewer are skipped."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,7 +128,8 @@ def skip(*, name: TopicName, subscription: str, count: int, preview: bool = Fals
     """
 
     def plan(topic: TopicRecord, record: SubscriptionRecord, backlog: Backlog) -> _Plan:
-        return _plan_skip(record, backlog, next_messages(topic.layout, backlog.reachable, count))
+        counts = next_messages(topic.layout, backlog.reachable, count)
+        return _plan_skip(name.tenant, record, backlog, counts)
 
     return _move(name, subscription, plan, verb="skip", preview=preview)
 
@@ -174,13 +179,15 @@ def _plan_and_move(
     if preview:
         topic = topics.read(name)
         record = _require_seekable(subscriptions.find(topic.incarnation, subscription), subscription)
-        backlog = read_backlog(record, topic.layout)
+        backlog = read_backlog(record, topic.layout, Scan(tenant=name.tenant))
         return _build_result(topic, backlog, planner(topic, record, backlog), applied=False)
+    with pacer.turn(name.tenant, Work.SCAN):
+        pass  # The scans cannot wait for their turns while they hold locks.
     with transaction.atomic():
         topic = topics.lock(name)
         record = _require_seekable(subscriptions.find(topic.incarnation, subscription), subscription)
         locked = subscriptions.lock(record.subscription_id)
-        backlog = read_backlog(locked, topic.layout)
+        backlog = read_backlog(locked, topic.layout, Scan(tenant=name.tenant))
         plan = planner(topic, locked, backlog)
         progress.store_locked(locked, replay_ends=_replay_ends(plan, backlog))
         quotas.add_skipped(locked.subscription_id, _count_skipped(topic, locked, plan, backlog))
@@ -211,7 +218,7 @@ def _count_skipped(
         count = get_storage().count_unacknowledged(cursor.key, subscription=cursor.name, before=ends[key])
         counts[key] = min(count, move.skip_count or count)
     if subscription.key_shared:
-        counts |= count_key_shared(subscription, topic.layout, ends)
+        counts |= count_key_shared(subscription, topic.layout, ends, Scan(tenant=topic.name.tenant))
     return sum(counts.values())
 
 
@@ -253,8 +260,18 @@ def _plan_seek(
     return _Plan(moves, get_storage().count_visible_many(incarnation=subscription.incarnation, spans=spans))
 
 
-def _plan_skip(subscription: SubscriptionRecord, backlog: Backlog, counts: Mapping[int, int]) -> _Plan:
+def _plan_skip(
+    tenant: str, subscription: SubscriptionRecord, backlog: Backlog, counts: Mapping[int, int]
+) -> _Plan:
     moves: dict[Cursor, Move] = {}
+    remaining = {key: entry.messages - counts.get(key, 0) for key, entry in backlog.segments.items()}
+    scan = Scan(
+        tenant=tenant,
+        size_bytes=SKIP_BYTES,
+        records=SKIP_RECORDS,
+        batches=SKIP_RECORDS,
+        cpu_seconds=SKIP_CPU_SECONDS,
+    )
     for segment_id, count in counts.items():
         entry = backlog.segments[segment_id]
         cursors = cursors_in(subscription, entry.segment)
@@ -263,8 +280,9 @@ def _plan_skip(subscription: SubscriptionRecord, backlog: Backlog, counts: Mappi
         elif len(cursors) == 1:
             moves[cursors[0]] = Move(_position_after_skip(cursors[0], entry, count), skip_count=count)
         else:
-            moves |= _skip_in_buckets(cursors, entry, count)
-    remaining = {key: entry.messages - counts.get(key, 0) for key, entry in backlog.segments.items()}
+            frontier, unskipped = _offset_after_skip(cursors[0].key, entry, count, scan)
+            moves |= _skip_in_buckets(cursors, entry, frontier)
+            remaining[segment_id] += unskipped
     return _Plan(moves, remaining)
 
 
@@ -282,9 +300,7 @@ def _aborted_ahead(key: SegmentKey, entry: SegmentBacklog) -> Ranges:
     return get_storage().aborted_ranges(key, first=entry.position, end=entry.stable_offset)
 
 
-def _skip_in_buckets(cursors: list[Cursor], entry: SegmentBacklog, count: int) -> dict[Cursor, Move]:
-    """Move each entry bucket past the segment's oldest `count` unacknowledged messages."""
-    frontier = _offset_after_skip(cursors[0].key, entry, count)
+def _skip_in_buckets(cursors: list[Cursor], entry: SegmentBacklog, frontier: int) -> dict[Cursor, Move]:
     return {
         cursor: Move(frontier, forward_only=True)
         for cursor, state in zip(cursors, entry.ack_states, strict=True)
@@ -292,20 +308,19 @@ def _skip_in_buckets(cursors: list[Cursor], entry: SegmentBacklog, count: int) -
     }
 
 
-def _offset_after_skip(key: SegmentKey, entry: SegmentBacklog, count: int) -> int:
+def _offset_after_skip(key: SegmentKey, entry: SegmentBacklog, count: int, scan: Scan) -> tuple[int, int]:
+    """Return the offset after the oldest `count` unacknowledged messages, and how many it falls short."""
     scanned_to = min(state.position for state in entry.ack_states)
     high = max(state.frontier for state in entry.ack_states)
-    for batch in BatchScanner(SKIP_BYTES).batches(key, scanned_to, before=high):
-        for offset, _ in pending_in(batch, entry.segment, entry.ack_states):
-            if offset >= high:
-                break
-            count -= 1
-            if not count:
-                return offset + 1
-        scanned_to = batch.base_offset + batch.count
+    for batch in read_batches(key, range(scanned_to, high), scan):
+        with scan.decoding(batch.payload):
+            offsets = pending_offsets(batch, entry.segment, entry.ack_states)
+        if count <= (found := bisect_left(offsets, high)):
+            return offsets[count - 1] + 1, 0
+        count, scanned_to = count - found, batch.base_offset + batch.count
     if get_storage().count_visible(key, first=scanned_to, end=high):  # The scan reached its limit.
-        return scanned_to
-    return min(position_after(high, _aborted_ahead(key, entry), count), entry.stable_offset)
+        return scanned_to, count
+    return min(position_after(high, _aborted_ahead(key, entry), count), entry.stable_offset), 0
 
 
 def _build_result(topic: TopicRecord, backlog: Backlog, plan: _Plan, *, applied: bool) -> SeekResult:

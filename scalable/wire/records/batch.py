@@ -19,7 +19,7 @@ import msgspec
 import zstandard
 from crc32c import crc32c
 
-from scalable.domain.errors import BatchInvalid
+from scalable.domain.errors import BatchInvalid, TooManyProperties
 from scalable.domain.keyspace import MAX_HASH, encoded_key_hash, key_hash
 from scalable.wire.records import reserved
 from scalable.wire.records.header import (
@@ -69,9 +69,7 @@ MAX_TEXT_BYTES = 65_535
 """The maximum UTF-8 size of a key, property name or property value. The length field has two bytes."""
 
 MAX_PROPERTIES = 1_000
-TOO_MANY_PROPERTIES = (
-    f"a message has more than {MAX_PROPERTIES} properties; put large data in the message value"
-)
+TOO_MANY_PROPERTIES = f"a message has more than {MAX_PROPERTIES} properties"
 
 MAX_SHOWN_CHARACTERS = 100
 """Property names are truncated to this length in error messages."""
@@ -293,11 +291,11 @@ def decode_columns(header: BatchHeader, data: bytes | memoryview) -> Columns:
     return Columns(range(header.count), *(in_publish_order(blocks, parts) for parts in fields))
 
 
-def decode_blocks(header: BatchHeader, data: bytes | memoryview) -> list[Columns]:
-    """Decode the fields of each sub-block, or raise BatchInvalid."""
+def decode_blocks(header: BatchHeader, data: bytes | memoryview, *, properties: bool = True) -> list[Columns]:
+    """Decode the fields of each sub-block, or raise BatchInvalid. Leaving out properties saves time."""
     blocks, start, batch = [], header.size, bytes(data)
     for entry in header.buckets:
-        blocks.append(_decode_columns(header, entry, batch, start, start + entry.stored_bytes))
+        blocks.append(_decode_columns(header, entry, batch, start, start + entry.stored_bytes, properties))
         start += entry.stored_bytes
     return blocks
 
@@ -457,7 +455,7 @@ def _pack_block(
 
 def _pack_properties(properties: Mapping[str, str]) -> bytes:
     if len(properties) > MAX_PROPERTIES:
-        raise BatchInvalid(problem=TOO_MANY_PROPERTIES)
+        raise TooManyProperties(problem=TOO_MANY_PROPERTIES)
     parts = []
     for name, value in properties.items():
         for text in (name.encode(), value.encode()):
@@ -502,13 +500,16 @@ def _to_records(columns: Columns, header: BatchHeader) -> list[Record]:
     )
 
 
-def _decode_columns(header: BatchHeader, entry: BucketEntry, data: bytes, start: int, end: int) -> Columns:
+def _decode_columns(
+    header: BatchHeader, entry: BucketEntry, data: bytes, start: int, end: int, properties: bool = True
+) -> Columns:
     """Decode the sub-block in `data[start:end]`. An uncompressed one is read in place."""
     check_block(entry, memoryview(data)[start:end])
     if header.codec is not Codec.NONE or end - start != entry.uncompressed_bytes:
         data, start, end = decompress(data[start:end], entry, header.codec), 0, entry.uncompressed_bytes
     try:
-        return _unpack_block(data[start], ColumnReader(data, offset=start + 1, end=end), header, entry.count)
+        columns = ColumnReader(data, offset=start + 1, end=end)
+        return _unpack_block(data[start], columns, header, entry.count, properties)
     except (struct.error, UnicodeDecodeError, IndexError) as error:
         raise BatchInvalid(problem=f"a sub-block cannot be decoded: {error}") from error
 
@@ -531,7 +532,9 @@ def decode_keys(header: BatchHeader, index: int, data: bytes | memoryview) -> li
         raise BatchInvalid(problem=f"a sub-block cannot be decoded: {error}") from error
 
 
-def _unpack_block(flags: int, columns: "ColumnReader", header: BatchHeader, count: int) -> Columns:
+def _unpack_block(
+    flags: int, columns: "ColumnReader", header: BatchHeader, count: int, with_properties: bool
+) -> Columns:
     if flags & ~HAS_PROPERTIES:
         raise BatchInvalid(problem=f"a sub-block has unknown flags {flags:#04x}")
     u16, u32, i64 = column_formats(count)
@@ -540,13 +543,14 @@ def _unpack_block(flags: int, columns: "ColumnReader", header: BatchHeader, coun
     value_lengths = columns.numbers(u32)
     deltas = (0,) * count if header.first_sequence == NO_SEQUENCE else columns.numbers(u32)
     key_lengths = columns.numbers(u16) if header.mode is Mode.KEYED else None
-    property_lengths = columns.numbers(u32) if flags else None
+    property_lengths = columns.numbers(u32) if flags else ()
     keys: Sequence[str | None] = (None,) * count if key_lengths is None else columns.texts(key_lengths)
     values = columns.nullable_slices(value_lengths)
-    if property_lengths is None:
-        properties = [_NO_PROPERTIES] * count
-    else:
+    if property_lengths and with_properties:
         properties = list(map(_unpack_properties, columns.slices(property_lengths)))
+    else:
+        properties = [_NO_PROPERTIES] * count
+        columns.skip_bytes(sum(property_lengths))
     columns.check_end()
     _check_order(positions, header)
     return Columns(positions, keys, values, deltas, event_times, properties)

@@ -34,6 +34,7 @@ _FIXED_DELAYED = struct.Struct(">2sBBBBHIHHqqqqI")
 _ENTRY = struct.Struct(">HHIIII")
 _ATTRIBUTES = struct.Struct(">qH")
 _CRC = struct.Struct(">I")
+_COUNT_BYTES = slice(8, 12)
 _MAX_SPAN = 2**32 - 1
 
 
@@ -219,6 +220,11 @@ def peek_uncompressed_bytes(batch: bytes) -> int:
         return int(_fixed_struct(batch[len(MAGIC)]).unpack_from(batch)[-1])
     except (IndexError, struct.error):
         return len(batch)
+
+
+def peek_count(batch: bytes) -> int:
+    """Return a batch's number of records without validating it."""
+    return int.from_bytes(batch[_COUNT_BYTES])
 
 
 def _fixed_struct(version: int) -> struct.Struct:

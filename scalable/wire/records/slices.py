@@ -4,7 +4,7 @@ import struct
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from itertools import pairwise
+from itertools import accumulate, pairwise
 
 from crc32c import crc32c
 
@@ -18,7 +18,9 @@ from scalable.wire.records.batch import (
     column_formats,
     compress,
     decode_block,
+    decode_blocks,
     decompress,
+    in_publish_order,
 )
 from scalable.wire.records.header import (
     MAX_BATCH_BYTES,
@@ -80,8 +82,10 @@ def slice_batch(batch: bytes, bucket_range: HashRange, *, base_offset: int) -> B
         return BatchSlice(batch, header.count)
     if not indexes:
         return None
-    blocks = (slice(*header.block_bounds(index)) for index in indexes)
-    payload = b"".join([batch[: header.size], *(batch[block] for block in blocks)])
+    starts = list(accumulate([entry.stored_bytes for entry in header.buckets], initial=header.size))
+    payload = b"".join(
+        [batch[: header.size], *(batch[starts[index] : starts[index + 1]] for index in indexes)]
+    )
     return BatchSlice(payload, sum(header.buckets[index].count for index in indexes))
 
 
@@ -106,12 +110,12 @@ def decode_slice(payload: bytes, bucket_range: HashRange, *, base_offset: int) -
 def record_bucket_hashes(batch: bytes, *, base_offset: int) -> list[int]:
     """Return the bucket hash of each record in publish order, or raise BatchInvalid."""
     header = decode_header(batch)
-    decoded: dict[int, int] = {}
-    for index, entry in enumerate(header.buckets):
-        block = decode_block(header, index, batch[slice(*header.block_bounds(index))])
-        for position, record in zip(*block, strict=True):
-            decoded[position] = _record_bucket_hash(record, entry, base_offset)
-    return [decoded[position] for position in sorted(decoded)]
+    blocks = decode_blocks(header, batch, properties=False)
+    hashes = (
+        [_key_bucket_hash(key, entry, base_offset) for key in block.keys]
+        for entry, block in zip(header.buckets, blocks, strict=True)
+    )
+    return in_publish_order(blocks, hashes)
 
 
 def _decode_bucket_records(
@@ -121,16 +125,19 @@ def _decode_bucket_records(
     block = zip(*decode_block(header, index, stored), strict=True)
     if bucket_range.start <= entry.start and entry.end <= bucket_range.end:
         return block
-    return (pair for pair in block if bucket_range.contains(_record_bucket_hash(pair[1], entry, base_offset)))
+    return (
+        pair for pair in block if bucket_range.contains(_key_bucket_hash(pair[1].key, entry, base_offset))
+    )
 
 
 def _overlapping(header: BatchHeader, bucket_range: HashRange, base_offset: int) -> list[int]:
     """Return the indexes of the sub-blocks that can contain records of the bucket."""
     if header.mode is Mode.KEYLESS:
+        hash16 = _keyless_hash(base_offset)
         return [
             index
             for index, entry in enumerate(header.buckets)
-            if bucket_range.contains(_clamp(_keyless_hash(base_offset), entry))
+            if bucket_range.contains(_clamp(hash16, entry))
         ]
     return [
         index
@@ -139,9 +146,8 @@ def _overlapping(header: BatchHeader, bucket_range: HashRange, base_offset: int)
     ]
 
 
-def _record_bucket_hash(record: Record, entry: BucketEntry, base_offset: int) -> int:
-    hash32 = record.key_hash
-    return _clamp(_keyless_hash(base_offset) if hash32 is None else bucket_hash(hash32), entry)
+def _key_bucket_hash(key: str | None, entry: BucketEntry, base_offset: int) -> int:
+    return _clamp(_keyless_hash(base_offset) if key is None else bucket_hash(key_hash(key)), entry)
 
 
 def _clamp(hash16: int, entry: BucketEntry) -> int:

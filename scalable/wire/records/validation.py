@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from itertools import chain
 from operator import lt
 
-from scalable.domain.errors import BatchInvalid, BatchTooLarge, MessageTooLarge
+from scalable.domain.errors import BatchInvalid, BatchTooLarge, MessageTooLarge, TooManyProperties
 from scalable.domain.keyspace import MAX_HASH, encoded_key_hash, segment_hash
 from scalable.wire.records.batch import (
     HAS_PROPERTIES,
@@ -165,7 +165,7 @@ def _count_properties(packed: bytes) -> int:
     count, end, is_ascii = 0, 0, packed.isascii()
     while end < len(packed):
         if (count := count + 1) > MAX_PROPERTIES:
-            raise BatchInvalid(problem=TOO_MANY_PROPERTIES)
+            raise TooManyProperties(problem=TOO_MANY_PROPERTIES)
         start = end
         middle = start + 2 + (packed[start] << 8 | packed[start + 1])
         end = middle + 2 + (packed[middle] << 8 | packed[middle + 1])

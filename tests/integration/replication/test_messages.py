@@ -18,7 +18,7 @@ from scalable.models import AuditEvent
 from scalable.services import retention
 from scalable.services.access.authorization import mint_token
 from scalable.services.messages.publish import NewMessage, publish
-from scalable.services.replication import outbound, rules
+from scalable.services.replication import inbound, outbound, rules
 from scalable.services.replication.inbound import BatchRouter
 from scalable.services.segments import skip_corrupt_batch
 from scalable.storage.registry import get_storage
@@ -44,6 +44,29 @@ def test_missing_topic_is_created_like_the_source(east: Site, west: Site) -> Non
     link.drain()
     assert (link.row.state, link.row.reason, link.row.replicated_messages) == ("replicating", "", 50)
     assert (len(west.topic.layout.active), west.topic.properties) == (3, {"team": "shop"})
+    assert west.messages() == by_key(sent)
+
+
+def test_shipments_are_bounded_by_records(
+    east: Site, west: Site, link: Link, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(outbound, "RECORDS", 3)
+    sent = [message for _ in range(3) for message in east.produce(2)]
+    link.step()
+    assert west.messages() == by_key(sent[:4])
+    link.drain()
+    assert west.messages() == by_key(sent)
+
+
+def test_peer_refuses_a_shipment_that_takes_too_long(
+    east: Site, west: Site, link: Link, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(inbound, "MAX_CPU_SECONDS", 0)
+    sent = east.produce(2) + east.produce(2)
+    link.step()
+    assert ("CPU time" in link.row.reason, west.messages()) == (True, [])
+    monkeypatch.setattr(outbound, "RECORDS", 0)
+    link.drain()
     assert west.messages() == by_key(sent)
 
 

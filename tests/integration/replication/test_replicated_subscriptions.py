@@ -1,5 +1,6 @@
 """A subscription that moves between two installations skips nothing and repeats nothing that was reported."""
 
+from functools import partial
 from typing import Any
 
 import pytest
@@ -20,6 +21,7 @@ from scalable.services.segments import skip_corrupt_batch
 from scalable.services.subscriptions import seek
 from scalable.storage.registry import get_storage
 from scalable.storage.types import ReadRequest, ReadResult, SegmentKey
+from scalable.utils.budget import Budget
 from scalable.wire.records.batch import decode_batch
 from tests.support.replication import NAMESPACE, TOPIC, Link, Message, Site, by_key
 from tests.support.rest.client import NAMESPACE as REST_NAMESPACE
@@ -145,6 +147,30 @@ def test_slow_stream_does_not_cause_repeats_of_the_others(east: Site, west: Site
         retention.trim_topic(incarnation=east.topic.incarnation)
     run(back)
     assert backlog(west) == 0
+
+
+def test_filter_ends_a_page_when_its_budget_is_spent(
+    east: Site, west: Site, link: Link, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    west.create_topic()
+    subscribe(east)
+    west.produce(1)
+    east.produce(4)
+    east.produce(4)
+    consume(east, {0: 2})
+    run(link)
+    monkeypatch.setattr(progress, "Budget", partial(Budget, batches=1))
+    subscription, request = record(west), ReadRequest(0, 0)
+    with west:
+        stored = get_storage().read(
+            SegmentKey(subscription.incarnation, 0), offset=0, max_bytes=2**20, max_batches=9
+        )
+        (page,) = filter_pages(subscription, [request, request], [stored, stored])
+    assert isinstance(page, ReadResult)
+    assert ([(each.base_offset, each.count) for each in page.batches], page.next_offset) == (
+        [(0, 1), (3, 2)],
+        5,
+    )
 
 
 def test_progress_applies_to_later_messages_without_the_peer(east: Site, west: Site, link: Link) -> None:

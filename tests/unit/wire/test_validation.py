@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from scalable.domain.errors import BatchInvalid, BatchTooLarge, MessageTooLarge
+from scalable.domain.errors import BatchInvalid, BatchTooLarge, MessageTooLarge, TooManyProperties
 from scalable.domain.keyspace import FULL_RANGE
 from scalable.wire.records.batch import MAX_PROPERTIES, Codec, Record, decode_batch, encode_batch
 from scalable.wire.records.header import BatchHeader, Mode, decode_header, encode_header
@@ -121,9 +121,9 @@ def test_properties_are_limited_per_message_and_per_batch(monkeypatch: pytest.Mo
     validate_batch(encode_batch([full], published_at_ms=1), max_batch_bytes=2**20)
     with pytest.raises(BatchTooLarge):
         validate_batch(encode_batch([full] * 11, published_at_ms=1), max_batch_bytes=2**20)
-    with pytest.raises(BatchInvalid, match="properties"):
+    with pytest.raises(TooManyProperties):
         encode_batch(excess, published_at_ms=1)
     monkeypatch.setattr("scalable.wire.records.batch.MAX_PROPERTIES", MAX_PROPERTIES + 1)
     batch = encode_batch(excess, published_at_ms=1)
-    with pytest.raises(BatchInvalid, match="properties"):
+    with pytest.raises(TooManyProperties):
         validate_batch(batch)

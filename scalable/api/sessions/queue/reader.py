@@ -16,13 +16,17 @@ from scalable.api.sessions.window import SendWindow
 from scalable.domain.errors import BatchInvalid, PulsarUnavailable, ScalableError, StoredBatchLost
 from scalable.domain.names import TopicName
 from scalable.metadata.subscriptions import SubscriptionRecord
+from scalable.node import decoding
 from scalable.node.runtime import node
 from scalable.node.sampling import sampler
+from scalable.services.decoding import Work, pacer
 from scalable.services.messages import queues
 from scalable.services.replication.progress import DeliveryFilter
 from scalable.storage.pulsar import payloads
 from scalable.storage.types import ClaimedBatch, ClaimRequest, ClaimResult, Ranges
+from scalable.utils.budget import Budget
 from scalable.wire.frames import DeliveredRange, QueueDelivery
+from scalable.wire.records.header import peek_uncompressed_bytes
 from scalable.wire.records.slices import select_records
 
 logger = logging.getLogger(__name__)
@@ -95,6 +99,7 @@ class QueueReader:
 
     async def claim(self, attachments: Sequence[Attachment], max_messages: int) -> Mapping[int, ClaimResult]:
         """Claim with one statement and queue one frame. Never waits for the consumer."""
+        await decoding.wait_for_share(self.owner.topic.tenant, Work.DELIVERY)  # No lease is running yet.
         async with self._claiming:
             try:
                 claimed_at, results, claims, incomplete = await node.call(
@@ -132,7 +137,7 @@ class QueueReader:
     def _claim_in_thread(
         self, attachments: Sequence[Attachment], max_messages: int
     ) -> tuple[float, Mapping[int, ClaimResult], list[_Claim], list[_Batch]]:
-        """Return the claimed batches ready to send, or else uncut if any payload is in Pulsar."""
+        """Return the claimed batches ready to send, or else uncut if they are in Pulsar or large."""
         claimed_at = monotonic()
         results = queues.claim(
             topic=self.owner.topic,
@@ -154,23 +159,25 @@ class QueueReader:
             if (result := results.get(attachment.segment_id))
             for batch in result.batches
         ]
-        if any(each.batch.location for each in batches):
+        if any(each.batch.location for each in batches) or _bytes_to_cut(batches) > decoding.LOOP_BYTES:
             return claimed_at, results, [], batches
-        return claimed_at, results, self._cut_all(batches), []
+        cut = partial(_cut_all, self._filter(batches))
+        return claimed_at, results, pacer.run(self.owner.topic.tenant, Work.DELIVERY, cut), []
 
-    def _cut_all(self, batches: Sequence[_Batch]) -> list[_Claim]:
-        """Build the deliveries. This uses the database if the subscription is replicated."""
-        if self.owner.subscription.replicated:
-            offsets = [(each.attachment.segment_id, each.batch.base_offset) for each in batches]
-            apply = DeliveryFilter(self.owner.subscription, offsets).filter_claim
-            batches = [
-                _Batch(attachment, incarnation, apply(attachment.segment_id, incarnation, batch))
-                for attachment, incarnation, batch in batches
-            ]
-        return [_cut(*each) for each in batches if each.batch.ranges]
+    def _filter(self, batches: Sequence[_Batch]) -> Sequence[_Batch]:
+        """Leave out what a replica has acknowledged. Only a replicated subscription uses the database."""
+        if not self.owner.subscription.replicated:
+            return batches
+        offsets = [(each.attachment.segment_id, each.batch.base_offset) for each in batches]
+        apply = DeliveryFilter(self.owner.subscription, offsets).filter_claim
+        filtered = (
+            _Batch(attachment, incarnation, apply(attachment.segment_id, incarnation, batch))
+            for attachment, incarnation, batch in batches
+        )
+        return pacer.run(self.owner.topic.tenant, Work.DELIVERY, lambda: list(filtered))
 
     async def _download(self, batches: Sequence[_Batch]) -> tuple[list[_Claim], list[ScalableError]]:
-        """Read payloads from Pulsar. Return the claims of unreadable batches without counting a delivery."""
+        """Read any payloads from Pulsar, and cut. Return unreadable claims without counting a delivery."""
         wait_seconds = min(each.attachment.lease_seconds for each in batches) * DOWNLOAD_LEASE_FRACTION
         entries = await payloads.download_async(
             [each.batch.location for each in batches if each.batch.location],
@@ -186,7 +193,7 @@ class QueueReader:
             except ScalableError as error:
                 if type(error) not in failed:
                     errors.append(error)
-                failed.setdefault(type(error), []).append(_cut(attachment, incarnation, batch))
+                failed.setdefault(type(error), []).extend(_cut_all([_Batch(attachment, incarnation, batch)]))
             else:
                 loaded.append(_Batch(attachment, incarnation, replace(batch, payload=payload)))
         if lost := failed.get(StoredBatchLost):
@@ -194,9 +201,9 @@ class QueueReader:
         if unavailable := failed.get(PulsarUnavailable):
             self._pause_for(self._return_unsent(unavailable), self._returning)
             self._pause_for(asyncio.sleep(UNAVAILABLE_RETRY_SECONDS), self._sending)
-        if self.owner.subscription.replicated:
-            return await node.call(self._cut_all, loaded), errors
-        return self._cut_all(loaded), errors
+        kept = await node.call(self._filter, loaded) if self.owner.subscription.replicated else loaded
+        tenant, cut = self.owner.topic.tenant, partial(_cut_all, kept)
+        return await decoding.run_now(tenant, Work.DELIVERY, cut, size_bytes=_bytes_to_cut(kept)), errors
 
     def _deliver(self, claims: Sequence[_Claim], claimed_at: float) -> None:
         owner, sent, unsent = self.owner, [], []
@@ -272,11 +279,25 @@ class QueueReader:
         task.add_done_callback(lambda _: self._on_ready())
 
 
-def _cut(attachment: Attachment, incarnation: int, batch: ClaimedBatch) -> _Claim:
-    """Reduce a stored batch to the claimed messages."""
-    base, payload = batch.base_offset, batch.payload
-    messages = sum(each.end - each.first for each in batch.ranges)
-    if messages < batch.count:
+def _count_claimed(batch: ClaimedBatch) -> int:
+    return sum(each.end - each.first for each in batch.ranges)
+
+
+def _bytes_to_cut(batches: Sequence[_Batch]) -> int:
+    partly_claimed = (each.batch for each in batches if _count_claimed(each.batch) < each.batch.count)
+    return sum(peek_uncompressed_bytes(batch.payload) for batch in partly_claimed)
+
+
+def _cut_all(batches: Sequence[_Batch]) -> list[_Claim]:
+    budget = Budget()
+    return [_cut(*each, budget) for each in batches if each.batch.ranges]
+
+
+def _cut(attachment: Attachment, incarnation: int, batch: ClaimedBatch, budget: Budget) -> _Claim:
+    """Reduce a stored batch to the claimed messages. Once the budget is spent, the consumer must do that."""
+    base, payload, messages = batch.base_offset, batch.payload, _count_claimed(batch)
+    if messages < batch.count and not budget.is_spent:
+        budget.charge(payload)
         with suppress(BatchInvalid):  # Send it whole. The consumer reports a corrupt batch with its location.
             payload = select_records(payload, [(each.first - base, each.end - base) for each in batch.ranges])
     ranges = tuple(DeliveredRange(*each) for each in batch.ranges)

@@ -7,7 +7,9 @@ database statement, for the batches that the tail cache lacks, and sends one del
 import asyncio
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from itertools import islice
+from sys import maxsize
 
 from django.conf import settings
 
@@ -18,14 +20,17 @@ from scalable.domain.errors import BatchInvalid, ScalableError
 from scalable.domain.keyspace import HashRange
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import BucketKey
+from scalable.node import decoding
 from scalable.node.runtime import node
 from scalable.node.sampling import sampler
 from scalable.node.tail_cache import tail_cache
+from scalable.services.decoding import Work, pacer
 from scalable.services.messages import streams
 from scalable.services.replication.progress import filter_pages
 from scalable.services.subscriptions.lifecycle import OwnershipClaim, ReadPosition
 from scalable.storage.pulsar import payloads
 from scalable.storage.types import ReadRequest, ReadResult, StoredBatch
+from scalable.utils.budget import Budget
 from scalable.wire.frames import (
     Acked,
     Attach,
@@ -140,6 +145,8 @@ def _filter_batch(batch: StoredBatch, bucket_range: HashRange) -> tuple[bytes, i
 ROUND_BYTES = 1024 * 1024
 ROUND_BATCHES = 1_024
 ROUND_READERS = 256
+ROUND_CPU_SECONDS = 0.02
+"""For slicing batches by entry bucket. That reads only their indexes, but an index can be long."""
 SKIPPED_SECONDS = 1.0
 """How often idle entry buckets report the offsets that they have skipped."""
 
@@ -150,6 +157,7 @@ class _Round:
     def __init__(self, window: SendWindow) -> None:
         self.deliveries: list[Delivery] = []
         self.scanned_batches = 0
+        self.budget = Budget(size_bytes=maxsize, records=maxsize, cpu_seconds=ROUND_CPU_SECONDS)
         self._size_bytes = 0
         self._window = window
 
@@ -159,6 +167,7 @@ class _Round:
             self._size_bytes >= ROUND_BYTES
             or self.scanned_batches >= ROUND_BATCHES
             or not self._window.is_open
+            or self.budget.is_spent
         )
 
     def add(self, delivery: Delivery) -> None:
@@ -247,6 +256,7 @@ class Dispatcher:
             while self._ready and not self._sink.is_ended:
                 await self._sink.wait_until_ready()
                 await self.window.wait_until_open()
+                await decoding.wait_for_share(self._topic.tenant, Work.DELIVERY)
                 readers = list(islice(self._ready, ROUND_READERS))
                 misses = [reader for reader in readers if reader.stale or not self._is_cached(reader)]
                 self._deliver_round(readers, await self._read(misses) if misses else {})
@@ -336,8 +346,9 @@ class Dispatcher:
                     except ScalableError as error:
                         pages[index] = error
         if self._is_replicated:
+            apply = partial(filter_pages, self._ownership.subscription, requests, pages)
             try:
-                return await node.call(filter_pages, self._ownership.subscription, requests, pages)
+                return await node.call(pacer.run, self._topic.tenant, Work.DELIVERY, apply)
             except ScalableError as error:
                 return [error] * len(requests)
         return pages
@@ -372,7 +383,12 @@ class Dispatcher:
         before = current.scanned_batches
         for batch in batches:
             current.scanned_batches += 1
-            if taken := reader.take(batch):
+            if reader.bucket_range is None:
+                taken = reader.take(batch)
+            else:
+                current.budget.charge(batch.payload)
+                taken = pacer.run(self._topic.tenant, Work.DELIVERY, partial(reader.take, batch))
+            if taken:
                 delivery, count = taken
                 current.add(delivery)
                 size = len(delivery.batch)

@@ -1,6 +1,7 @@
 """Publish and browse messages as JSON."""
 
 from collections.abc import Iterator
+from functools import partial
 from typing import Any
 from urllib.parse import urlencode
 
@@ -10,6 +11,7 @@ from django.db import connection
 from scalable.domain.names import TopicName
 from scalable.metadata import topics
 from scalable.node.sampling import sampler
+from scalable.services.decoding import Scan
 from scalable.services.messages import browse
 from scalable.storage.registry import get_storage
 from scalable.storage.types import SegmentKey
@@ -151,13 +153,20 @@ def test_filters_and_truncation(rest: Rest) -> None:
     assert rest.error("GET", f"{MESSAGES}?segmentId=9")[1] == "segment_not_found"
 
 
-@pytest.mark.parametrize("limit", ["MAX_SCAN_BYTES", "MAX_SCAN_BATCHES", "MAX_SCAN_MESSAGES"])
+@pytest.mark.parametrize("limit", ["size_bytes", "records", "batches", "cpu_seconds", "elapsed_seconds"])
 def test_bounded_scan_continues(rest: Rest, monkeypatch: pytest.MonkeyPatch, limit: str) -> None:
-    monkeypatch.setattr(browse, limit, 1)
+    limits: dict[str, Any] = {limit: 0}
+    monkeypatch.setattr(browse, "Scan", partial(Scan, **limits))
     for value in "abc":
         publish_round(rest, value)
     found = [[each["value"] for each in page["messages"]] for page in pages(rest, key=KEYS[0])]
     assert found == [["a"], ["b"], ["c"]]
+
+
+def test_too_many_properties_are_refused(rest: Rest) -> None:
+    properties = dict.fromkeys(map(str, range(1_001)), "")
+    response = rest.call("POST", MESSAGES, [{"value": "a"}, {"value": "b", "properties": properties}])
+    assert (response.status_code, response.json()["code"], read(rest)) == (400, "too_many_properties", [])
 
 
 def test_deleted_and_corrupt_messages_are_reported(rest: Rest, incarnation: int) -> None:

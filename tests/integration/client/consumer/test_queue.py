@@ -17,12 +17,18 @@ from launch.processes.process import ManagedProcess
 from scalable.client import Admin, AsyncQueueConsumer, Producer, QueueConsumer, QueueMessage
 from scalable.client.consumer.queue import receive_queue
 from scalable.domain.errors import SubscriptionNotFound, SubscriptionTypeMismatch, TopicDeleted, TopicNotFound
+from scalable.domain.names import TopicName
+from scalable.metadata.subscriptions import get_incarnation
+from scalable.storage.registry import get_storage
+from scalable.storage.types import SegmentKey
+from scalable.wire.records.batch import Codec, Record, encode_batch
 from tests.support.client.proxy import TcpProxy
 from tests.support.client.queues import LONG_ACK_TIMEOUT, WAIT_SECONDS, member, numbers, take
 from tests.support.client.streams import fill
 from tests.support.client.topic_reader import active_ids
 from tests.support.processes import LiveNode, ProcessFactory
 from tests.support.waiting import eventually
+from tests.support.ws.peers import run_sync
 
 
 class Group:
@@ -217,6 +223,24 @@ async def test_paused_process_discards_expired_messages(live_node: LiveNode, top
         others_take_all()  # blocks the event loop, like SIGSTOP
         with pytest.raises(TimeoutError):
             await slow.receive(timeout_seconds=2)
+
+
+async def test_parts_of_compressed_batches_arrive_beyond_the_decoding_budget(
+    live_node: LiveNode, topic: str
+) -> None:
+    async with member(live_node, topic, "a") as consumer:
+        records = [Record("k", b"small"), Record("k", bytes(4_000_000))]
+        batches = [encode_batch(records, published_at_ms=1, codec=Codec.ZSTD)] * 7
+        incarnation = await run_sync(get_incarnation, TopicName.parse(topic))
+        await run_sync(get_storage().append, SegmentKey(incarnation, 0), batches, producer=None)
+        messages = await take(consumer, 14)
+        for message in messages[1::2]:
+            consumer.acknowledge(message)
+    async with member(live_node, topic, "b") as consumer:
+        again = await take(consumer, 7)
+    assert sorted((each.message_id.offset, each.value) for each in again) == [
+        (each, b"small") for each in range(0, 14, 2)
+    ]
 
 
 async def test_negative_ack_delay_grows(live_node: LiveNode, topic: str) -> None:

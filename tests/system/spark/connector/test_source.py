@@ -40,7 +40,7 @@ from spark.connector.source import (
     SegmentSlice,
     TopicChanged,
     TopicStreamReader,
-    _arrow_batch,
+    _arrow_batches,
 )
 from tests.support.processes import LiveNode
 from tests.support.services.aged_topics import split
@@ -412,10 +412,18 @@ def test_reader_fails_over_to_next_node(live_node: LiveNode, stream: Stream, top
     assert reader.initialOffset()["incarnation"] == topic.incarnation
 
 
+def test_compressed_page_is_decoded_in_steps() -> None:
+    part = SegmentSlice(incarnation=1, segment_id=3, first=1, end=9)
+    batch = encode_batch([Record("k", bytes(5_000_000))], published_at_ms=1, codec=Codec.ZSTD)
+    steps = [each["offset"].to_pylist() for each in _arrow_batches(part, enumerate([batch] * 9))]
+    assert max(map(len, steps)) <= 4
+    assert [offset for step in steps for offset in step] == list(range(1, 9))
+
+
 def test_extreme_times_are_null_and_a_corrupt_batch_is_located() -> None:
     part = SegmentSlice(incarnation=1, segment_id=3, first=0, end=9)
     batch = encode_batch([Record("k", b"", event_time_ms=2**62)], published_at_ms=-(2**62))
-    (row,) = _arrow_batch(part, [(7, batch)]).to_pylist()
+    (row,) = next(_arrow_batches(part, [(7, batch)])).to_pylist()
     assert (row["event_time"], row["published_at"], row["timestamp"]) == (None, None, None)
     with pytest.raises(BatchInvalid, match="skip-corrupt TOPIC 3 7"):
-        _arrow_batch(part, [(7, batch[:-1])])
+        next(_arrow_batches(part, [(7, batch[:-1])]))

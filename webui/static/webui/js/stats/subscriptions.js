@@ -44,7 +44,10 @@ export const subscriptionColumns = {
     sort: "backlog",
     numeric: true,
     value: (row) => row.msgBacklog,
-    cell: (row) => format.number(row.msgBacklog),
+    cell: ({ msgBacklog, backlogExact }) =>
+      backlogExact === false
+        ? h("span", { title: "An estimate: too many messages to count" }, `≤ ${format.number(msgBacklog)}`)
+        : format.number(msgBacklog),
   },
   lag: { label: "Lag", sort: "lag", numeric: true, value: (row) => row.lagMs, cell: lagLabel },
 };

@@ -1,0 +1,187 @@
+"""Small batches that decode to a lot end a step early. No step skips a message or fails to advance."""
+
+from collections.abc import Sequence
+from functools import partial
+from typing import Any
+
+import pytest
+from django.db import connection
+
+from scalable.domain.operations import OperationKind
+from scalable.domain.subscriptions import dead_letters
+from scalable.domain.subscriptions.assignment import bucket_ranges, cursor_name
+from scalable.services import decoding
+from scalable.services.decoding import Pacer, Scan, Work
+from scalable.services.messages import browse, redrive
+from scalable.services.stats import collector
+from scalable.services.stats.subscriptions import topic_stats
+from scalable.services.subscriptions import peek, seek
+from scalable.services.topics.lifecycle import TopicRecord
+from scalable.storage.registry import get_storage
+from scalable.storage.types import AppendRequest, NewBatch, SegmentKey
+from scalable.wire.records.batch import Codec, Record, check_batch, encode_batch
+from tests.support.rest.client import NAMESPACE, Rest
+from tests.support.services.subscriptions import QUEUE, backlog, create
+from tests.support.topology import drive, make_topic, read_layout, request
+
+pytestmark = pytest.mark.django_db
+
+ZEROS = [Record("k", bytes(5_000_000))]
+SMALL = [Record("k", b"v")]
+
+
+def store(topic: TopicRecord, records: Sequence[Record], *, batches: int) -> SegmentKey:
+    (segment,) = read_layout(topic).active
+    payload = encode_batch(records, published_at_ms=1, codec=Codec.ZSTD)
+    batch = NewBatch(segment.segment_id, payload, check_batch(payload))
+    get_storage().append_group([AppendRequest(topic.incarnation, [batch] * batches)], wait="fully")
+    return SegmentKey(topic.incarnation, segment.segment_id)
+
+
+def lagging_topic(name: str, records: Sequence[Record], *, batches: int) -> TopicRecord:
+    """Create a key-shared subscription whose buckets have acknowledged all, except one without messages."""
+    topic = make_topic(name, segments=1)
+    drive(request(OperationKind.REBUCKET, topic))
+    create(topic, key_shared=True)
+    key, (segment,) = store(topic, records, batches=batches), read_layout(topic).active
+    buckets = bucket_ranges(segment.entry_bucket_splits)
+    idle = next(each for each in buckets if not each.contains((records[0].key_hash or 0) & 0xFFFF))
+    for name in (cursor_name("s", each) for each in buckets if each != idle):
+        get_storage().acknowledge(key, subscription=name, generation=0, position=batches * len(records))
+    return topic
+
+
+def measured(rest: Rest) -> dict[str, Any]:
+    collector.collect_stats(seconds=600)
+    found = rest.json("/admin/v2/scalable-subscriptions")["subscriptions"]
+    return {each["topic"].rpartition("/")[2]: (each["msgBacklog"], each["backlogExact"]) for each in found}
+
+
+@pytest.mark.parametrize("records", [ZEROS, SMALL * 60_000], ids=["zeros", "tiny records"])
+def test_expensive_backlog_is_an_upper_bound(records: Sequence[Record]) -> None:
+    topic = lagging_topic("bombs", records, batches=6)
+    (stats,) = topic_stats(name=topic.name).subscriptions
+    assert not stats.backlog.exact
+    assert 2 * len(records) <= stats.backlog.messages < 6 * len(records)
+
+
+def test_expensive_topic_leaves_the_others_exact(rest: Rest, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(collector, "TENANT_SCAN_SECONDS", 600)
+    lagging_topic("bombs", ZEROS, batches=6)
+    lagging_topic("orders", SMALL, batches=6)
+    found = measured(rest)
+    assert (found["bombs"][1], found["orders"]) == (False, (0, True))
+
+
+def test_tenant_without_time_gets_estimates(rest: Rest, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(collector, "TENANT_SCAN_SECONDS", 0)
+    lagging_topic("orders", SMALL, batches=6)
+    assert measured(rest)["orders"] == (6, False)
+
+
+def test_bounded_skip_reports_what_it_left(monkeypatch: pytest.MonkeyPatch) -> None:
+    topic = lagging_topic("orders", SMALL, batches=6)
+    key = store(topic, SMALL, batches=3)
+    monkeypatch.setattr(seek, "SKIP_RECORDS", 4)
+    for left in (3, 1):  # The first skip only passes acknowledged messages.
+        result = seek.skip(name=topic.name, subscription="s", count=2)
+        assert sum(each.backlog_after for each in result.segments) == left == backlog(topic)[key.segment_id]
+
+
+def test_browse_response_is_bounded(rest: Rest) -> None:
+    store(make_topic("bombs", segments=1), ZEROS, batches=3)
+    url, cursor, offsets = f"{NAMESPACE}/bombs/messages?maxValueBytes=33554432", "", []
+    for _ in range(3):
+        response = rest.call("GET", url + cursor)
+        assert len(response.content) < 7_000_000
+        offsets += [each["offset"] for each in response.json()["messages"]]
+        cursor = f"&cursor={response.json()['cursor']}"
+    assert (offsets, response.json()["hasMore"]) == ([0, 1, 2], False)
+
+
+@pytest.mark.parametrize(
+    "records",
+    [ZEROS, [Record("k", b"", properties=dict.fromkeys("abcdefgh", "\0" * 60_000))]],
+    ids=["decoded size", "response size"],
+)
+def test_peek_ends_early(records: Sequence[Record]) -> None:
+    topic = make_topic(segments=1)
+    create(topic)
+    store(topic, records, batches=9)
+    found = peek.peek(name=topic.name, subscription="s", count=9)
+    assert found.messages
+    assert not found.complete
+    assert [each.offset for each in found.messages] == list(range(len(found.messages)))
+
+
+def test_bounded_redrive_continues(monkeypatch: pytest.MonkeyPatch) -> None:
+    topic = make_topic("jobs", segments=1)
+    create(topic, kind=QUEUE)
+    letters = make_topic(dead_letters.default_topic(topic.name, "s").name, segments=1)
+    store(letters, SMALL * 2, batches=2)
+    monkeypatch.setattr(redrive, "Scan", partial(Scan, cpu_seconds=0))
+    for remaining in (2, 0):
+        result = redrive.redrive(name=topic.name, subscription="s", dead_letter_topic=letters.name)
+        assert (result.redriven, result.remaining) == (2, remaining)
+    assert backlog(topic) == {0: 4}
+
+
+def test_stored_batch_with_too_many_properties_stays_readable(monkeypatch: pytest.MonkeyPatch) -> None:
+    topic, properties = make_topic(segments=1), dict.fromkeys(map(str, range(2_000)), "")
+    with monkeypatch.context() as patch:
+        patch.setattr("scalable.wire.records.batch.MAX_PROPERTIES", len(properties))
+        store(topic, [Record("k", b"", properties=properties)], batches=1)
+    (message,) = browse.browse(name=topic.name, filters=browse.Filters(), count=1).messages
+    assert message.record.properties == properties
+
+
+# Pacing
+
+
+class Clock:
+    now = 0.0
+
+    def __call__(self) -> float:
+        return self.now
+
+
+def test_tenant_pauses_only_while_it_has_neighbours() -> None:
+    pacer = Pacer(clock := Clock())
+    pacer.note_traffic("noisy")
+    pacer.charge("noisy", Work.SCAN, 1.1)
+    assert pacer.delay_seconds("noisy", Work.SCAN) == 0
+
+    pacer.note_traffic("quiet")
+    pacer.note_traffic("noisy")
+    pacer.charge("noisy", Work.SCAN, 1.1)
+    pacer.charge("quiet", Work.SCAN, decoding.BURST_CPU_SECONDS)
+    assert pacer.delay_seconds("noisy", Work.SCAN) == pytest.approx(2.9)
+    assert pacer.delay_seconds("noisy", Work.APPEND) == pacer.delay_seconds("quiet", Work.SCAN) == 0
+
+    clock.now += decoding.NEIGHBOUR_SECONDS
+    pacer.charge("noisy", Work.SCAN, 1.1)
+    assert pacer.delay_seconds("noisy", Work.SCAN) == 0
+
+
+@pytest.mark.django_db(transaction=True)
+def test_scan_waits_and_decodes_without_a_connection(monkeypatch: pytest.MonkeyPatch) -> None:
+    topic, pacer = make_topic(segments=1), Pacer(Clock())
+    store(topic, SMALL, batches=1)
+    store(topic, ZEROS, batches=1)
+    steps: list[tuple[str, bool]] = []
+
+    def note(step: str, _: object) -> list[Record]:
+        steps.append((step, connection.connection is not None))
+        return SMALL
+
+    monkeypatch.setattr(decoding, "pacer", pacer)
+    monkeypatch.setattr(decoding, "sleep", partial(note, "wait"))
+    monkeypatch.setattr(browse, "decode_batch", partial(note, "decode"))
+    browse.browse(name=topic.name, filters=browse.Filters(), count=2)
+    assert steps == [("decode", True), ("decode", False)]
+
+    steps.clear()
+    pacer.note_traffic("another tenant")
+    pacer.charge(topic.name.tenant, Work.SCAN, 1)
+    browse.browse(name=topic.name, filters=browse.Filters(), count=1)
+    assert steps == [("wait", False), ("decode", False)]
