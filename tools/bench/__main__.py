@@ -1,4 +1,4 @@
-"""Run benchmark scenarios on temporary servers. A missed target does not change the exit status."""
+"""Run benchmark scenarios on temporary servers. Only a missed correctness target changes the exit status."""
 
 import argparse
 import sys
@@ -67,7 +67,12 @@ def main(argv: Sequence[str]) -> int:
     results = [result for name in options.names if (result := measure(name, options))]
     if options.json:
         print(to_json(results), end="")
-    return 0 if len(results) == len(options.names) else 1
+    failures = [
+        f"{each.scenario}: {row.label}" for each in results for row in each.comparisons if row.is_failure
+    ]
+    for failure in failures:
+        log(f"error: missed a correctness target in {failure}")
+    return 0 if len(results) == len(options.names) and not failures else 1
 
 
 if __name__ == "__main__":

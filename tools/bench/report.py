@@ -145,7 +145,8 @@ def plain_text(result: Result) -> str:
     lines = [f"\n{result.scenario}" + (" (quick run: the values are not reliable)" if result.quick else "")]
     for row in result.comparisons:
         baseline, product = _values(row)
-        verdict = f" (required {row.required}: {_status(row)})" if row.required and not result.quick else ""
+        is_judged = row.required and (row.correctness or not result.quick)
+        verdict = f" (required {row.required}: {_status(row)})" if is_judged else ""
         lines.append(f"  {row.label}: {format_value(row.ratio)}x{verdict}")
         lines.append(f"      {row.sides[0]}: {baseline}; {row.sides[1]}: {product}. {row.note}".rstrip())
     return "\n".join(lines) + "\n"

@@ -17,6 +17,7 @@ class Comparison(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     Attributes:
         required: A condition on the ratio, such as `<= 2` or `>= 0.8`. Empty if there is none.
+        correctness: Whether missing `required` is a fault on any machine, and fails the run.
         goal: A stricter condition that the project aims for.
         sides: The names of the baseline and of the product in tables and charts.
     """
@@ -26,6 +27,7 @@ class Comparison(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     baseline: Sequence[float]
     product: Sequence[float]
     required: str = ""
+    correctness: bool = False
     goal: str = ""
     sides: tuple[str, str] = ("Baseline", "Result")
     note: str = ""
@@ -54,6 +56,10 @@ class Comparison(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     def speedup(self) -> float:
         """How many times better the product is than the baseline. Below 1, it is worse."""
         return self.ratio if self.higher_is_better else 1 / self.ratio
+
+    @property
+    def is_failure(self) -> bool:
+        return self.correctness and self.misses(self.required)
 
     def misses(self, condition: str) -> bool:
         """Return whether the ratio violates a condition. An empty condition always holds."""

@@ -9,7 +9,7 @@ import threading
 import time
 from array import array
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ProcessPoolExecutor, ThreadPoolExecutor, wait
 from contextlib import AsyncExitStack, ExitStack, contextmanager
 from dataclasses import dataclass, replace
@@ -247,9 +247,9 @@ def temporary_topic(
 class Driver:
     """Starts nodes, then runs consumers in this process and producers in another."""
 
-    def __init__(self, bench: Bench, *, nodes: int = 1) -> None:
+    def __init__(self, bench: Bench, *, nodes: int = 1, environment: Mapping[str, str] | None = None) -> None:
         self._bench = bench
-        self.nodes = [bench.node() for _ in range(nodes)]
+        self.nodes = [bench.node(**environment or {}) for _ in range(nodes)]
         self._producers = ProcessPoolExecutor(1, multiprocessing.get_context("spawn"))
 
     def __enter__(self) -> Self:

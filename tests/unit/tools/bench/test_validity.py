@@ -4,9 +4,10 @@ import zlib
 
 import pytest
 
+from tools.bench import __main__ as command
 from tools.bench.__main__ import parse
 from tools.bench.messages import DeliveryError, MessageSource, verify
-from tools.bench.results import p99
+from tools.bench.results import Comparison, Result, p99
 from tools.bench.side_by_side.rounds import Reading, prepared_batches
 
 
@@ -39,6 +40,18 @@ def test_gap_in_a_repeated_backlog_is_detected() -> None:
 def test_payloads_cannot_be_compressed() -> None:
     batch = b"".join(value for _, value in MessageSource(size_bytes=1_000).take(100))
     assert len(zlib.compress(batch)) > 0.95 * len(batch)
+
+
+@pytest.mark.parametrize(("correctness", "errors", "status"), [(True, 0, 0), (True, 1, 1), (False, 1, 0)])
+def test_only_a_correctness_target_fails_a_run(
+    monkeypatch: pytest.MonkeyPatch, correctness: bool, errors: int, status: int
+) -> None:
+    row = Comparison(
+        label="Errors", unit="", baseline=[0], product=[errors], required="<= 1", correctness=correctness
+    )
+    result = Result(scenario="noisy-neighbour", date="", machine="", quick=True, comparisons=[row])
+    monkeypatch.setattr(command, "run_scenario", lambda *_, **__: result)
+    assert command.main(["noisy-neighbour", "--quick"]) == status
 
 
 def test_p99_needs_500_samples() -> None:
