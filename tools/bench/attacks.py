@@ -293,7 +293,7 @@ async def _store_behind_one_bucket(attacker: Attacker, topic: str, batch: bytes,
         async with socket(f"consume/{topic}/s") as consumer:
             ack = {"segment_id": 0, "bucket": unit["bucket"], "generation": unit["generation"]}
             response = await exchange(consumer, type="ack", position=batches * peek_count(batch), **ack)
-            _require(response["type"], "acked")
+            _require(response["type"], "confirmations")
 
 
 def _require(outcome: str, expected: str) -> None:
