@@ -29,14 +29,14 @@ PAGE_BATCHES = 512
 
 
 class EntryAck(NamedTuple):
-    """An acknowledgement of one entry. `count` is its number of records, or None if it is a whole batch.
+    """An acknowledgement of one entry, which has this many `records`, or is a whole batch if that is None.
 
     Bit i of `excluded` is set if the entry's message i stays unacknowledged.
     """
 
     id: EntryId
     excluded: int = 0
-    count: int | None = None
+    records: int | None = None
 
 
 def start_stamps(*, name: TopicName) -> None:
@@ -166,7 +166,7 @@ def _find_ranges(
     if cumulative:
         last = max(cumulative, key=lambda ack: ack.id)
         ends = storage.find_unacknowledged(last.id, incarnation=incarnation, subscription=subscription.name)
-        if last.count is not None and last.id.segment_id in ends:  # The entry can start within its batch.
+        if last.records is not None and last.id.segment_id in ends:  # The entry can start within its batch.
             ends[last.id.segment_id] = min(ends[last.id.segment_id], last.id.offset)
         for segment_id, end in ends.items():
             if end:
@@ -176,9 +176,9 @@ def _find_ranges(
 
 def _acknowledged_parts(ack: EntryAck, batch: range | None) -> Iterator[tuple[int, int]]:
     first = ack.id.offset
-    if batch is None or (ack.count is None and first != batch.start):
+    if batch is None or (ack.records is None and first != batch.start):
         return
-    count = ack.count or len(batch)
+    count = ack.records or len(batch)
     if not ack.excluded:
         yield first, first + count
     elif ack.excluded.bit_length() <= count:  # Otherwise it is an encrypted batch, which is one record.

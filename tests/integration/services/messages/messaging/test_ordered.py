@@ -62,7 +62,7 @@ def read_from(topic: TopicRecord, target: EntryId) -> list[str]:
 
 def acknowledge(topic: TopicRecord, **arguments: Any) -> list[str]:
     """Acknowledge for `s`, and return what it has yet to read."""
-    defaults = {"owner": None, "cursor_incarnations": {}, "entries": [], "cumulative": []}
+    defaults: dict[str, Any] = {"owner": None, "cursor_incarnations": {}, "entries": [], "cumulative": []}
     subscription = non_null(subscriptions.find(topic.incarnation, "s"))
     ordered.acknowledge(subscription=subscription, **defaults | arguments)
     return OrderedLog(topic, "s").catch_up()
