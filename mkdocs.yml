@@ -62,6 +62,7 @@ nav:
           - how-to/manage-topics.md
           - how-to/messages.md
           - how-to/quotas.md
+          - how-to/limits.md
       - Scale with load:
           - how-to/autoscaling.md
           - how-to/scale-consumers.md

@@ -16,6 +16,7 @@ from urllib.parse import urlsplit
 from csp.constants import NONE, SELF
 from environs import EnvError, validate
 
+from scalable.domain import limits
 from scalable.domain.autoscale.policy import (
     CHANGE_THRESHOLD_SETTING,
     SETTINGS,
@@ -23,7 +24,7 @@ from scalable.domain.autoscale.policy import (
     policy_defaults,
 )
 from scalable.domain.autoscale.policy import SETTING_PREFIX as POLICY_PREFIX
-from scalable.domain.errors import MalformedPolicy, PolicyInvalid
+from scalable.domain.errors import InvalidParameter, MalformedPolicy, PolicyInvalid
 from scalable.domain.jobs import UTC_OFFSET, history_zone
 from scalable.utils.env import (
     SettingsEnv,
@@ -105,6 +106,13 @@ def _read_broker_settings(read: Callable[[Mapping[str, str]], T]) -> T:
         if isinstance(error, MalformedPolicy):
             names = [name for name in names if error.field in {name, SETTINGS.get(name)}]
         raise EnvError(f"Invalid {', '.join(names)}: {error}") from None
+
+
+def _parse_limits(name: str, entries: list[str], known: limits.Values) -> limits.Values:
+    try:
+        return limits.parse_setting(entries, known)
+    except InvalidParameter as error:
+        raise EnvError(f"Invalid {name}: {error}") from None
 
 
 # Servers and addresses
@@ -221,6 +229,15 @@ SCALABLE_LOGIN_ATTEMPTS_PER_ADDRESS = env.int(
 """Login attempts per window from one address."""
 SCALABLE_LOGIN_WINDOW_SECONDS = env.int("SCALABLE_LOGIN_WINDOW_SECONDS", 300, validate=_POSITIVE_INT)
 """The length of that window."""
+_tenant_limits = env.csv("SCALABLE_TENANT_LIMITS", "")
+"""Other [default limits](docs/how-to/limits.md) for tenants, such as `topics=500,connections=unlimited`.
+`unlimited` alone lifts them all."""
+SCALABLE_TENANT_LIMITS = _parse_limits("SCALABLE_TENANT_LIMITS", _tenant_limits, limits.TENANT_DEFAULTS)
+_namespace_limits = env.csv("SCALABLE_NAMESPACE_LIMITS", "")
+"""The same for namespaces."""
+SCALABLE_NAMESPACE_LIMITS = _parse_limits(
+    "SCALABLE_NAMESPACE_LIMITS", _namespace_limits, limits.NAMESPACE_DEFAULTS
+)
 SCALABLE_MAX_SOCKETS = env.int("SCALABLE_MAX_SOCKETS", 50_000, validate=_POSITIVE_INT)
 """Open WebSockets per node. Each producer on a shared socket also counts as one."""
 SCALABLE_MAX_SOCKETS_PER_ROLE = env.int("SCALABLE_MAX_SOCKETS_PER_ROLE", 20_000, validate=_POSITIVE_INT)

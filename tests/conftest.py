@@ -130,6 +130,17 @@ def clear_acl_cache() -> None:
 
 
 @pytest.fixture(autouse=True)
+def clear_limits() -> None:
+    """Keep cached limits and their use from leaking between tests."""
+    from scalable.metadata.limits import cache
+    from scalable.services.audit import budgets
+    from scalable.services.limits import client_counts
+
+    for state in (cache, budgets, client_counts):
+        state.clear()
+
+
+@pytest.fixture(autouse=True)
 def clear_log_context() -> None:
     """Keep the current actor from leaking between tests."""
     from scalable.utils import log_context

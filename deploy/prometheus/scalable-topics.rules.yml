@@ -127,6 +127,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.resource }} uses over 80% of its {{ $labels.quota }} quota"
+      - alert: ScalableLimitNearlyReached
+        expr: max by (resource, limit) (scalable_limit_usage_ratio) > 0.8
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.resource }} uses over 80% of its {{ $labels.limit }} limit"
       - alert: ScalableProducersRejected
         expr: sum by (quota) (rate(scalable_rejected_appends_total[5m])) > 0
         labels: {severity: critical}

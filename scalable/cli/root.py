@@ -17,6 +17,7 @@ from scalable.cli.commands import (
     cluster,
     consume,
     jobs,
+    limits,
     messages,
     migration,
     namespaces,
@@ -155,6 +156,7 @@ command.add_command(produce.produce)
 command.add_command(settings.retention)
 command.add_command(settings.session_grace)
 command.add_command(settings.quotas)
+command.add_command(limits.limits)
 command.add_command(settings.storage)
 command.add_command(replication.peers)
 command.add_command(replication.replication)

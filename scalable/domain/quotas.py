@@ -15,7 +15,7 @@ RECLAIM_TO_FRACTION = 0.9
 """Deletion continues to this fraction of a quota, so that the next write does not trigger it again."""
 
 QuotaAction = Literal["reject", "drop_oldest"]
-QuotaLimit = Literal["storage", "backlog", "total_storage", "disk"]
+QuotaLimit = Literal["storage", "backlog", "total_storage", "tenant_storage", "disk"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,7 +47,7 @@ class Quota:
 class QuotaUsage:
     """The usage of one byte limit."""
 
-    quota: Literal["storage", "backlog", "total_storage"]
+    quota: Literal["storage", "backlog", "total_storage", "tenant_storage"]
     used_bytes: int
     limit_bytes: int
 

@@ -13,6 +13,7 @@ from scalable.domain.names import TopicName
 from scalable.domain.quotas import Quota
 from scalable.domain.storage import StoragePolicy, resolve_storage
 from scalable.domain.subscriptions import dead_letters
+from scalable.metadata import limits as limit_metadata
 from scalable.metadata.clock import optional_milliseconds
 from scalable.models import Namespace, RetiredCount, Subscription, Topic
 
@@ -37,11 +38,19 @@ class QuotaRecord:
     unsubscribed_at_ms: int | None
     storage: StoragePolicy
     """Part of this record so that an append needs no second query."""
+    tenant_storage_bytes: int | None = None
 
     @property
     def namespace_limit_bytes(self) -> int | None:
         """The size of the namespace at which this topic rejects producers."""
-        total_bytes = self.quota.total_storage_bytes
+        return self._add_reserve(self.quota.total_storage_bytes)
+
+    @property
+    def tenant_limit_bytes(self) -> int | None:
+        """The size of the tenant at which this topic rejects producers."""
+        return self._add_reserve(self.tenant_storage_bytes)
+
+    def _add_reserve(self, total_bytes: int | None) -> int | None:
         if total_bytes is not None and dead_letters.is_dead_letter_topic(self.name):
             return total_bytes + dead_letters.RESERVE_BYTES
         return total_bytes
@@ -140,6 +149,7 @@ def _to_records(rows: QuerySet[Topic]) -> list[QuotaRecord]:
                 namespace=row.namespace.storage_backend,
                 server=settings.SCALABLE_STORAGE_BACKEND,
             ),
+            tenant_storage_bytes=limit_metadata.cache.latest.get_storage_bytes(row.namespace.tenant),
         )
         for row in rows.select_related("namespace")
     ]

@@ -12,10 +12,14 @@ ACTIONS = ["produce", "consume", "lookup", "admin", "replicate"]
 
 
 class Tenant(models.Model):
-    """A tenant. Its admin roles can create, manage and delete its namespaces."""
+    """A tenant. Its admin roles can create, manage and delete its namespaces.
+
+    `limits` has the limits that an operator has set, by name.
+    """
 
     name = models.CharField(max_length=255, unique=True)
     admin_roles = ArrayField(models.CharField(max_length=255), default=list)
+    limits = models.JSONField(null=True)
     created_at = models.DateTimeField()
 
     class Meta:

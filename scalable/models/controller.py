@@ -8,7 +8,10 @@ from scalable.models.topics import Topic
 
 
 class Node(models.Model):
-    """A running web process. It gets a new id on every start."""
+    """A running web process. It gets a new id on every start.
+
+    `limit_use` has its rates and connections, by tenant or namespace and by the name of their limit.
+    """
 
     id = models.UUIDField(primary_key=True)
     url = models.CharField(max_length=255)
@@ -16,6 +19,7 @@ class Node(models.Model):
     binary_tls_url = models.CharField(max_length=255, db_default="", blank=True)
     started_at = models.DateTimeField()
     heartbeat_at = models.DateTimeField(db_index=True)
+    limit_use = models.JSONField(null=True)
 
     def __str__(self) -> str:
         return self.url

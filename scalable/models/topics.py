@@ -27,6 +27,7 @@ class Namespace(models.Model):
     session_grace_seconds = models.FloatField(null=True)
     retention_seconds = models.BigIntegerField(null=True)
     quota = models.JSONField(null=True)
+    limits = models.JSONField(null=True)
     storage_backend = models.TextField(blank=True, db_default="", default="")
     deleting = models.BooleanField(default=False)
     created_at = models.DateTimeField()
@@ -52,7 +53,8 @@ class Topic(models.Model):
     """A scalable topic. Its primary key, called the incarnation, is never reused.
 
     The segment counts and `msg_rate_in` are denormalized so that topic lists can be sorted by index.
-    `unsubscribed_at` is when a subscription that retained messages was last deleted.
+    `unsubscribed_at` is when a subscription that retained messages was last deleted. `uses_reserve` marks a
+    dead-letter topic that was created although a limit had been reached.
     """
 
     namespace = models.ForeignKey(Namespace, on_delete=models.PROTECT, related_name="topics")
@@ -80,6 +82,7 @@ class Topic(models.Model):
     trimmed_messages = models.PositiveBigIntegerField(db_default=0)
     expired_subscriptions = models.PositiveBigIntegerField(db_default=0)
     unsubscribed_at = models.DateTimeField(null=True)
+    uses_reserve = models.BooleanField(db_default=False, default=False)
 
     class Meta:
         constraints = [

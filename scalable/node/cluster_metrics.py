@@ -13,7 +13,8 @@ from scalable.metadata.attached import ClusterRecord
 from scalable.metadata.replication import links as link_metadata
 from scalable.metadata.replication import peers
 from scalable.metadata.replication.progress import list_stalest
-from scalable.services import cluster, quotas, transactions
+from scalable.node.limits import throttled
+from scalable.services import audit, cluster, limits, quotas, transactions
 from scalable.services.attached.clusters import list_clusters
 from scalable.services.migration.requests import list_unfinished
 from scalable.services.stats.collector import most_lagging_subscriptions
@@ -326,4 +327,32 @@ def attached_metrics() -> Iterator[Metric]:
         "scalable_attached_managed_topics",
         "Topics taken over from Pulsar's autoscaler.",
         lambda each: each.managed_topics,
+    )
+
+
+# Limits of tenants and namespaces
+
+MAX_LIMIT_SERIES = 200
+
+
+def limit_metrics() -> Iterator[Metric]:
+    labels = ["resource", "limit"]
+    used = GaugeMetricFamily("scalable_limit_used", "Use of a tenant's or namespace's limit.", labels=labels)
+    ratio = GaugeMetricFamily("scalable_limit_usage_ratio", "Used fraction of a limit.", labels=labels)
+    for each in limits.list_fullest(MAX_LIMIT_SERIES):
+        used.add_metric([each.path, each.name], each.used)
+        ratio.add_metric([each.path, each.name], each.ratio)
+    yield from (used, ratio)
+
+
+def node_limit_metrics() -> Iterator[Metric]:
+    hits = CounterMetricFamily("scalable_limit_hits", "Refusals and waits at a limit.", labels=["limit"])
+    counts = {**limits.refusals, **throttled, "auditBytesPerDay": audit.budgets.refusals["changes"]}
+    for name, count in counts.items():
+        hits.add_metric([name], count)
+    yield hits
+    yield CounterMetricFamily(
+        "scalable_audit_omitted_denials",
+        "Denied requests that the audit log only counted.",
+        value=audit.budgets.refusals["denials"],
     )

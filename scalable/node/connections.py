@@ -17,6 +17,7 @@ from scalable.metadata import presence
 from scalable.metadata.access import AccessRules, LoginState, find_valid_logins
 from scalable.metadata.presence import ConnectionRecord
 from scalable.node.executor import Call
+from scalable.node.limits import ConnectionCounts
 from scalable.node.notifier import access_key, notifier
 from scalable.services.access import authorization
 from scalable.services.access.authorization import rules
@@ -68,6 +69,7 @@ class ConnectionRegistry:
         self._connections: dict[Connection, Credentials] = {}
         self._role_counts: Counter[str] = Counter()
         self._checked: AccessRules | None = None
+        self.counts = ConnectionCounts()
 
     def __len__(self) -> int:
         return len(self._connections)
@@ -81,10 +83,15 @@ class ConnectionRegistry:
         _check(credentials, rules.latest)
         _check_limit(len(self._connections), settings.SCALABLE_MAX_SOCKETS)
         _check_limit(self._role_counts[credentials.subject.role], settings.SCALABLE_MAX_SOCKETS_PER_ROLE)
+        subject, scope = credentials.subject, credentials.scope
+        if scope.tenant or not (subject.superuser or subject.system):
+            granted = rules.latest.grants.get(subject.role, {})
+            self.counts.add(connection, scope, granted=granted, total=len(self._connections))
         self._connections[connection] = credentials
         self._role_counts[credentials.subject.role] += 1
 
     def remove(self, connection: Connection) -> None:
+        self.counts.remove(connection)
         credentials = self._connections.pop(connection, None)
         if credentials is not None:
             self._role_counts[credentials.subject.role] -= 1

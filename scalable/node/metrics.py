@@ -146,6 +146,7 @@ class ClusterCollector(Collector):
             self._metrics = [
                 *_metrics(read_metrics()),
                 *cluster_metrics.storage_metrics(),
+                *cluster_metrics.limit_metrics(),
                 *cluster_metrics.transaction_metrics(),
                 *cluster_metrics.migration_metrics(),
                 *cluster_metrics.attached_metrics(),
@@ -261,6 +262,7 @@ class NodeCollector(Collector):
     def collect(self) -> Iterator[Metric]:
         yield from _gauges()
         yield from cluster_metrics.node_storage_metrics()
+        yield from cluster_metrics.node_limit_metrics()
         yield from cluster_metrics.node_transaction_metrics()
         for metric in (
             appender.GROUP_BATCHES,

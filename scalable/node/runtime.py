@@ -11,9 +11,10 @@ from typing import ParamSpec, TypeVar
 from django.conf import settings
 
 from scalable.domain.errors import Unavailable
+from scalable.metadata import limits as limit_metadata
 from scalable.metadata.controller import BinaryUrls
 from scalable.metadata.timelines import current_timeline
-from scalable.node import pubsub
+from scalable.node import limits, pubsub
 from scalable.node.appender import Appender
 from scalable.node.coalescing import CoalescedServices
 from scalable.node.connections import PRESENCE_RECONCILE_SECONDS, PresenceTracker, connection_registry
@@ -101,6 +102,7 @@ class Node:
             session_service.register_node, node_id=self.id, url=self.url, binary_urls=self.binary_urls
         )
         await self.call(cluster.record_start, "node", self.url)
+        await self.call(limit_metadata.cache.refresh)
         self._heartbeat_at, self._not_ready_reason = time.monotonic(), None
         if settings.SCALABLE_TOPICS_ENABLED:
             self._sample_publisher = SamplePublisher(node_id=str(self.id))
@@ -115,6 +117,8 @@ class Node:
         self._start_task("pubsub", pubsub.run)
         self._start_task("connection_registry", partial(connection_registry.run, self.call))
         self._start_task("heartbeat", self._heartbeat, every_seconds=settings.SCALABLE_NODE_HEARTBEAT_SECONDS)
+        limit_sync = limits.LimitSync(self.id, connection_registry.counts, self.call)
+        self._start_task("limits", limit_sync.run_once, every_seconds=limits.SYNC_SECONDS)
         if self._sample_publisher is not None:
             self._start_topic_tasks(self._sample_publisher)
 

@@ -2,13 +2,24 @@
 
 from __future__ import annotations
 
+import json
 import logging
+import threading
+from collections import Counter
+from dataclasses import dataclass, field
 from datetime import timedelta
+from time import monotonic
 
+from cachetools import TTLCache
 from django.conf import settings
 from django.db import Error, transaction
 
+from scalable.domain import limits
+from scalable.domain.errors import Throttled
+from scalable.domain.limits import Meter
+from scalable.domain.names import TOPIC_SCHEME
 from scalable.metadata import audit as audit_metadata
+from scalable.metadata import limits as limit_metadata
 from scalable.metadata.audit import AuditFilter, AuditRecord, Json
 from scalable.metadata.clock import database_now
 from scalable.services import idempotency
@@ -35,11 +46,15 @@ def record(
 
     The caller in the log context takes precedence over `actor`. This also marks the request's idempotency
     key as used, and raises IdempotencyKeyBusy if another request has taken the key.
+
+    Raises Throttled if the caller has written too much to the log. That rolls the change back.
     """
-    idempotency.mark_done()
     context = log_context.current()
+    actor = context.actor or actor or ANONYMOUS_ACTOR
+    budgets.charge_change(actor, action, str(target), [before, after])
+    idempotency.mark_done()
     audit_metadata.insert(
-        actor=context.actor or actor or ANONYMOUS_ACTOR,
+        actor=actor,
         action=action,
         target=str(target),
         before=before,
@@ -50,16 +65,20 @@ def record(
 
 
 def record_denied(*, action: str, target: str, outcome: str, actor: str = "") -> None:
-    """Record a denied request. A database error is logged instead of raised."""
+    """Record a denied request, unless its actor has had too many. A database error is logged, not raised."""
     context = log_context.current()
+    actor = context.actor or actor or ANONYMOUS_ACTOR
+    omitted = budgets.charge_denial(actor)
+    if omitted is None:
+        return
     try:
         with transaction.atomic():
             audit_metadata.insert(
-                actor=context.actor or actor or ANONYMOUS_ACTOR,
+                actor=actor,
                 action=action,
                 target=target,
                 before=None,
-                after=None,
+                after={"omittedDenials": omitted} if omitted else None,
                 request_id=context.request_id,
                 outcome=outcome,
             )
@@ -79,3 +98,113 @@ def delete_expired() -> int:
     retention = max(timedelta(days=settings.SCALABLE_AUDIT_RETENTION_DAYS), MIN_RETENTION)
     with transaction.atomic():
         return audit_metadata.delete_expired(before=database_now() - retention, limit=DELETE_BATCH_SIZE)
+
+
+# Budgets
+#
+# No change may go unrecorded or be recorded in part, so a caller beyond its budget cannot make changes. Each
+# process keeps its own budgets.
+
+DAY_SECONDS = 86_400
+ROW_BYTES = 200
+"""What an event occupies in the table and its indexes, apart from its texts."""
+DENIALS_PER_HOUR = 300
+MAX_BUDGETS = 100_000
+TENANT_SUBJECTS = frozenset(
+    {"namespace", "topic", "subscription", "operation", "producer", "schema", "grant", "replication"}
+)
+"""The actions on these subjects have a target that starts with a tenant."""
+ALWAYS_ALLOWED = frozenset(
+    {
+        "grant.remove",
+        "namespace.delete",
+        "namespace.limits",
+        "operation.merge",
+        "subscription.delete",
+        "subscription.expire",
+        "topic.delete",
+    }
+)
+"""These remove access or free resources. Only an operator can repeat one without creating something first."""
+
+
+@dataclass(slots=True)
+class _Denials:
+    meter: Meter = field(default_factory=lambda: Meter(DENIALS_PER_HOUR, period_seconds=3_600))
+    omitted: int = 0
+
+
+class Budgets:
+    """What each tenant, namespace and role has recently written to the log."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._changes: TTLCache[tuple[str, str], Meter] = TTLCache(MAX_BUDGETS, DAY_SECONDS)
+        """By tenant or namespace, and by role. An empty role stands for all."""
+        self._denials: TTLCache[str, _Denials] = TTLCache(MAX_BUDGETS, DAY_SECONDS)
+        self.refusals = Counter(changes=0, denials=0)
+
+    def clear(self) -> None:
+        with self._lock:
+            self._changes.clear()
+            self._denials.clear()
+
+    def charge_change(self, actor: str, action: str, target: str, values: object) -> None:
+        """Raise Throttled if a budget is used up. A role may use half of one, to leave room for others."""
+        if action in ALWAYS_ALLOWED or actor in settings.SCALABLE_SUPERUSER_ROLES:
+            return
+        keys = _find_budgets(actor, action, target)
+        size_bytes = ROW_BYTES + len(actor) + len(target) + len(json.dumps(values, default=dict))
+        with self._lock:
+            now, meters = monotonic(), [self._get_meter(*key) for key in keys]
+            for (path, role), meter in zip(keys, meters, strict=True):
+                if seconds := meter.wait_seconds(now):
+                    self.refusals["changes"] += 1
+                    resource = f"role {role} in {path}" if role else path
+                    limit = int(meter.capacity)
+                    raise Throttled(
+                        resource=resource, name="auditBytesPerDay", limit=limit, retry_after_seconds=seconds
+                    )
+            for meter in meters:
+                meter.add(size_bytes, now)
+
+    def _get_meter(self, path: str, role: str) -> Meter:
+        # Storing a meter again postpones its expiry.
+        meter = self._changes[path, role] = self._changes.get((path, role)) or Meter(1, DAY_SECONDS)
+        limit = limit_metadata.cache.latest.get(path, "auditBytesPerDay")
+        meter.capacity = limit / 2 if role else limit
+        return meter
+
+    def charge_denial(self, actor: str) -> int | None:
+        """Return the number of denials omitted since the actor's last event, or None to omit this one."""
+        with self._lock:
+            denials = self._denials[actor] = self._denials.get(actor) or _Denials()
+            if denials.meter.wait_seconds(now := monotonic()):
+                denials.omitted += 1
+                self.refusals["denials"] += 1
+                return None
+            denials.meter.add(1, now)
+            omitted, denials.omitted = denials.omitted, 0
+            return omitted
+
+    def measure(self) -> dict[str, int]:
+        """Return the used bytes of each tenant's and namespace's budget."""
+        with self._lock:
+            now = monotonic()
+            levels = {path: meter.level(now) for (path, role), meter in self._changes.items() if not role}
+        return {path: round(level) for path, level in levels.items() if level}
+
+
+def _find_budgets(actor: str, action: str, target: str) -> list[tuple[str, str]]:
+    subject = action.partition(".")[0]
+    if subject == "transaction":  # It belongs to no tenant, so its role has a budget of the default size.
+        return [("all transactions", actor)]
+    if subject not in TENANT_SUBJECTS:  # The server limits logins, and only operators can do the rest.
+        return []
+    tenant, *rest = target.removeprefix(TOPIC_SCHEME).split("/")
+    is_tenant_grant = subject == "grant" and len(rest) == 2
+    paths = limits.paths(tenant, rest[0] if rest and not is_tenant_grant else "")
+    return [(paths[0], actor), *((path, "") for path in paths)]
+
+
+budgets = Budgets()

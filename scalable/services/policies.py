@@ -17,7 +17,7 @@ from scalable.domain.names import SettingScope, TopicName
 from scalable.domain.retention import INFINITE_RETENTION_SECONDS, Resolved, SettingSource, resolve
 from scalable.metadata import autoscale, namespaces, overrides, retention, topics
 from scalable.metadata.overrides import Overrides
-from scalable.services import audit
+from scalable.services import audit, limits
 
 # Resolve autoscale policies against the server's defaults
 
@@ -60,16 +60,17 @@ def preview_policy(*, scope: SettingScope, override: object) -> EffectivePolicy:
 
 
 def set_auto_scale_policy(
-    *, scope: SettingScope, override: object, expected_epoch: int | None = None
+    *, scope: SettingScope, override: object, expected_epoch: int | None = None, limited: bool = False
 ) -> None:
     """Replace the policy override, a JSON object of policy fields. It applies from the next evaluation.
 
     A topic whose own override conflicts with its namespace's new one stops scaling until that is resolved.
-    Only a topic has an epoch.
+    Only a topic has an epoch. A `limited` caller cannot raise `maxSegments` past the namespace's limit.
 
-    Raises TopicNotFound, NamespaceNotFound, EpochMismatch, UnknownField, MalformedPolicy or PolicyInvalid.
+    Raises TopicNotFound, NamespaceNotFound, EpochMismatch, UnknownField, MalformedPolicy, PolicyInvalid or
+    LimitExceeded.
     """
-    _write_policy(scope, parse_override(override), expected_epoch)
+    _write_policy(scope, parse_override(override), expected_epoch, limited=limited)
 
 
 def remove_auto_scale_policy(*, scope: SettingScope, expected_epoch: int | None = None) -> None:
@@ -78,12 +79,16 @@ def remove_auto_scale_policy(*, scope: SettingScope, expected_epoch: int | None 
 
 
 @transaction.atomic
-def _write_policy(scope: SettingScope, override: dict[str, Any] | None, expected_epoch: int | None) -> None:
+def _write_policy(
+    scope: SettingScope, override: dict[str, Any] | None, expected_epoch: int | None, *, limited: bool = False
+) -> None:
     stored = overrides.lock(scope, "auto_scale_policy")
     if isinstance(scope, TopicName) and expected_epoch is not None:
         topics.read(scope).check_epoch(expected_epoch)
     if override is not None:
-        _resolve_valid(stored.with_own(override))
+        max_segments = _resolve_valid(stored.with_own(override)).policy.max_segments
+        if limited and max_segments > _find_max_segments(stored):
+            limits.check_max_segments(scope, max_segments)
     audit.record(f"{stored.level}.policy", scope, before=stored.own, after=override)
     overrides.write(stored, override)
     if isinstance(scope, TopicName):
@@ -92,6 +97,13 @@ def _write_policy(scope: SettingScope, override: dict[str, Any] | None, expected
     else:
         autoscale.schedule_namespace(stored.key)
         events.publish(events.NamespacePolicyChanged(scope.tenant, scope.namespace))
+
+
+def _find_max_segments(stored: Overrides) -> int:
+    try:
+        return int(resolve_auto_scale_policy(stored.topic, stored.namespace).policy.max_segments)
+    except MALFORMED_POLICY_ERRORS:  # A corrupt policy must remain replaceable.
+        return 0
 
 
 def _resolve_valid(stored: Overrides) -> EffectivePolicy:

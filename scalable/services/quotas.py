@@ -24,6 +24,7 @@ from scalable.domain.quotas import Quota, QuotaLimit, QuotaUsage
 from scalable.domain.replication import is_reserved
 from scalable.domain.storage import StorageBackend
 from scalable.domain.subscriptions.dead_letters import REDRIVE_PREFIX
+from scalable.metadata import limits as limit_metadata
 from scalable.metadata import overrides, presence, subscriptions, topics
 from scalable.metadata import quotas as quota_metadata
 from scalable.metadata.clock import database_now, milliseconds
@@ -34,6 +35,7 @@ from scalable.metadata.topics import namespace_id
 from scalable.pulsar.client import is_configured
 from scalable.services import audit, payload_tables
 from scalable.services.access import authorization
+from scalable.services.limits import list_storage_limits, measure_tenant
 from scalable.services.retention import (
     Batches,
     count_key_shared_losses,
@@ -157,6 +159,7 @@ def get_quota(*, name: TopicName) -> TopicReport:
     if (total_bytes := topic.namespace_limit_bytes) is not None:
         used_bytes = sum(measure_namespace(topic.namespace_id).values())
         limits.append(QuotaUsage("total_storage", used_bytes, total_bytes))
+    limits += _compare_tenant(name.tenant, topic.tenant_limit_bytes)
     return TopicReport(topic, usage, quota_metadata.read_missed(topic.incarnation), _blocked_by(limits))
 
 
@@ -166,10 +169,18 @@ def get_namespace_quota(*, tenant: str, namespace: str) -> NamespaceReport:
     override, sizes = quota_metadata.read_namespace_override(namespace_id), measure_namespace(namespace_id)
     used_bytes, total_bytes = sum(sizes.values()), Quota.resolve(None, override).total_storage_bytes
     limits = [] if total_bytes is None else [QuotaUsage("total_storage", used_bytes, total_bytes)]
+    limits += _compare_tenant(tenant, limit_metadata.cache.latest.get_storage_bytes(tenant))
     largest = quota_metadata.read_many(list(sizes)[:LARGEST_TOPICS])
     largest.sort(key=lambda topic: -sizes[topic.incarnation])
     by_name = {str(topic.name): sizes[topic.incarnation] for topic in largest}
     return NamespaceReport(override, used_bytes, by_name, _blocked_by(limits))
+
+
+def _compare_tenant(tenant: str, limit_bytes: int | None, *, staged_bytes: int = 0) -> list[QuotaUsage]:
+    """Return the usage of a tenant's storage limit, if it has one."""
+    if limit_bytes is None:
+        return []
+    return [QuotaUsage("tenant_storage", staged_bytes + sum(measure_tenant(tenant).values()), limit_bytes)]
 
 
 @transaction.atomic
@@ -220,7 +231,7 @@ ACTIVE_SECONDS = 30.0
 """How long after its last append a topic's allowances are renewed."""
 MAX_ACTIVE_TOPICS = 256
 
-rejections = Counter(storage=0, backlog=0, total_storage=0, disk=0)
+rejections = Counter(storage=0, backlog=0, total_storage=0, tenant_storage=0, disk=0)
 """The number of appends that this process rejected, keyed by the limit that was reached."""
 
 
@@ -266,6 +277,9 @@ def admit_staged(name: TopicName, batches: Sequence[bytes], *, staged_bytes: int
         _require_space(
             f"{name.tenant}/{name.namespace}", QuotaUsage("total_storage", used_bytes, total_bytes)
         )
+    tenant_bytes = limit_metadata.read(name.tenant)[0].get_storage_bytes(name.tenant)
+    for limit in _compare_tenant(name.tenant, tenant_bytes, staged_bytes=staged_bytes):
+        _require_space(name.tenant, limit)
     if disk.is_monitored():
         for is_large in {len(batch) > disk.TOAST_THRESHOLD_BYTES for batch in batches}:
             _disk_space(is_large=is_large)
@@ -315,6 +329,11 @@ def _limits(
         yield ("topic", topic.incarnation, local_only), partial(_topic_space, topic, local_only=local_only)
     if (total_bytes := topic.namespace_limit_bytes) is not None:
         yield ("namespace", topic.namespace_id, total_bytes), partial(_namespace_space, topic, total_bytes)
+    if (tenant_bytes := topic.tenant_limit_bytes) is not None:
+        yield (
+            ("tenant", topic.name.tenant, tenant_bytes),
+            partial(_tenant_space, topic.name.tenant, tenant_bytes),
+        )
     if disk.is_monitored():
         for is_large in {size_bytes > disk.TOAST_THRESHOLD_BYTES for size_bytes in batch_sizes}:
             yield ("disk", is_large), partial(_disk_space, is_large=is_large)
@@ -399,6 +418,12 @@ def _tightest_limit(topic: QuotaRecord, *, local_only: bool) -> QuotaUsage:
 def _namespace_space(topic: QuotaRecord, limit_bytes: int) -> int:
     limit = QuotaUsage("total_storage", sum(measure_namespace(topic.namespace_id).values()), limit_bytes)
     _require_space(f"{topic.name.tenant}/{topic.name.namespace}", limit)
+    return limit.remaining_bytes
+
+
+def _tenant_space(tenant: str, limit_bytes: int) -> int:
+    (limit,) = _compare_tenant(tenant, limit_bytes)
+    _require_space(tenant, limit)
     return limit.remaining_bytes
 
 
@@ -610,6 +635,9 @@ def sweep_quotas(*, seconds: float) -> None:
         partial(_sweep_topic, key) for key in quota_metadata.limited_topic_ids()
     ]
     steps += [partial(_sweep_namespace, key, limit) for key, _, limit in quota_metadata.limited_namespaces()]
+    steps += [
+        partial(_sweep_tenant, *each) for each in list_storage_limits(limit_metadata.cache.refresh()).items()
+    ]
     random.shuffle(steps)
     for step in steps:
         try:
@@ -644,6 +672,11 @@ def _sweep_topic(incarnation: int) -> None:
 def _sweep_namespace(namespace_id: int, limit_bytes: int) -> None:
     sizes = measure_namespace(namespace_id)
     _trim_topics(sizes, QuotaUsage("total_storage", sum(sizes.values()), limit_bytes).reclaim_bytes)
+
+
+def _sweep_tenant(tenant: str, limit_bytes: int) -> None:
+    sizes = measure_tenant(tenant)
+    _trim_topics(sizes, QuotaUsage("tenant_storage", sum(sizes.values()), limit_bytes).reclaim_bytes)
 
 
 def _trim_topics(sizes: Mapping[int, int], size_bytes: int) -> None:

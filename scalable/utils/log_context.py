@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
+from http import HTTPStatus
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,11 +76,11 @@ class StripQueryFilter(logging.Filter):
 
 
 class ClientErrorFilter(logging.Filter):
-    """Logs 4xx responses as warnings without a traceback, because any client can cause them."""
+    """Logs 4xx responses and quota refusals as warnings without a traceback. Any client can cause them."""
 
     def filter(self, record: logging.LogRecord) -> bool:
         status = getattr(record, "status_code", 0)
-        if 400 <= status < 500:
+        if 400 <= status < 500 or status == HTTPStatus.INSUFFICIENT_STORAGE:
             record.exc_info = record.exc_text = None
             if record.levelno > logging.WARNING:
                 record.levelno, record.levelname = logging.WARNING, "WARNING"

@@ -434,6 +434,23 @@ class NamespaceQuotaStatus(TypedDict):
     blockedBy: list[QuotaLimit]
 
 
+class LimitUse(TypedDict):
+    """A limit and its use. `limit` is null if there is none, and `isDefault` is false if it was set here.
+
+    The use of a limit that applies per node is that of the busiest node.
+    """
+
+    limit: int | None
+    used: int
+    isDefault: bool
+
+
+class Limits(TypedDict):
+    """The limits of a tenant or namespace, by name."""
+
+    limits: dict[str, LimitUse]
+
+
 # Load
 
 

@@ -2,10 +2,14 @@
 
 from collections.abc import Iterable
 
+from scalable.domain.autoscale.policy import AutoScalePolicy
+from scalable.domain.keyspace import KEYSPACE_SIZE
 from scalable.domain.names import TopicName
 from scalable.domain.operations import OperationKind
+from scalable.domain.quotas import UNLIMITED
 from scalable.domain.topics import Layout
 from scalable.metadata.operations import read
+from scalable.models import Namespace
 from scalable.services.operations import executor
 from scalable.services.operations import requests as operation_requests
 from scalable.services.operations.requests import OperationRecord
@@ -24,7 +28,16 @@ def topic_name(name: str) -> TopicName:
     return TopicName("public", "default", name)
 
 
+def allow_segments(name: TopicName, segments: int) -> None:
+    """Raise the limits of a topic's namespace, if the defaults do not allow a topic with so many segments."""
+    if segments > AutoScalePolicy().max_segments:
+        Namespace.objects.filter(tenant=name.tenant, name=name.namespace).update(
+            auto_scale_policy={"maxSegments": KEYSPACE_SIZE}, limits={"segments": UNLIMITED}
+        )
+
+
 def make_topic(name: str = "reshaped", *, segments: int = 2, **properties: str) -> TopicRecord:
+    allow_segments(topic_name(name), segments)
     return topics.create_topic(
         name=topic_name(name), initial_segments=segments, properties=properties, actor=ACTOR
     )

@@ -13,6 +13,7 @@ from scalable.api.rest.router import Reply, Router
 from scalable.domain.access import Grants, Level, Permission, Scope, Subject, user_role
 from scalable.domain.errors import (
     AccessQuotaExceeded,
+    LimitExceeded,
     NamespaceDeleting,
     NamespaceNotFound,
     TenantNotFound,
@@ -33,7 +34,7 @@ api = Router("Access")
 
 USER = "admin/v2/users/<str:username>"
 
-GRANT_ERRORS = (NamespaceDeleting, TenantProtected, AccessQuotaExceeded)
+GRANT_ERRORS = (NamespaceDeleting, TenantProtected, AccessQuotaExceeded, LimitExceeded)
 MIN_TTL_SECONDS = 0.001
 MAX_TTL_SECONDS = 100 * 366 * 24 * 3600
 

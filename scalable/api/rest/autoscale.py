@@ -20,6 +20,7 @@ from scalable.domain.autoscale.decision import DecisionKind
 from scalable.domain.autoscale.policy import EffectivePolicy
 from scalable.domain.errors import (
     EpochMismatch,
+    LimitExceeded,
     MalformedPolicy,
     NamespaceNotFound,
     PolicyInvalid,
@@ -159,13 +160,15 @@ def get_policy(topic: TopicName) -> dict[str, Any] | None:
 @api.post(
     f"{TOPIC}/autoScalePolicy",
     Permission.ADMIN,
-    errors=[TopicNotFound, MalformedPolicy, PolicyInvalid, EpochMismatch],
+    errors=[TopicNotFound, MalformedPolicy, PolicyInvalid, EpochMismatch, LimitExceeded],
     audit="topic.policy",
     attached=True,
 )
-def set_policy(topic: TopicName, query: EpochQuery, body: dict[str, Any]) -> None:
+def set_policy(topic: TopicName, query: EpochQuery, body: dict[str, Any], subject: Subject) -> None:
     """Replace a topic's autoscale policy override."""
-    policies.set_auto_scale_policy(scope=topic, override=body, expected_epoch=query.epoch)
+    policies.set_auto_scale_policy(
+        scope=topic, override=body, expected_epoch=query.epoch, limited=not subject.superuser
+    )
 
 
 @api.delete(
@@ -195,13 +198,13 @@ def get_namespace_policy(namespace: NamespaceName) -> dict[str, Any] | None:
 @api.post(
     NAMESPACE_POLICY,
     Permission.ADMIN,
-    errors=[NamespaceNotFound, MalformedPolicy, PolicyInvalid],
+    errors=[NamespaceNotFound, MalformedPolicy, PolicyInvalid, LimitExceeded],
     audit="namespace.policy",
     attached=True,
 )
-def set_namespace_policy(namespace: NamespaceName, body: dict[str, Any]) -> None:
+def set_namespace_policy(namespace: NamespaceName, body: dict[str, Any], subject: Subject) -> None:
     """Replace a namespace's autoscale policy override."""
-    policies.set_auto_scale_policy(scope=namespace, override=body)
+    policies.set_auto_scale_policy(scope=namespace, override=body, limited=not subject.superuser)
 
 
 @api.delete(

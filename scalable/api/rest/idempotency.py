@@ -11,7 +11,7 @@ from rest_framework.response import Response
 from rest_framework.utils.encoders import JSONEncoder
 
 from scalable.api.core.authentication import get_subject
-from scalable.domain.errors import InvalidParameter, TooManyRequests
+from scalable.domain.errors import InvalidParameter, Throttled, TooManyRequests
 from scalable.metadata.idempotency import RequestRecord
 from scalable.services import idempotency
 
@@ -20,7 +20,7 @@ logger = logging.getLogger(__name__)
 HEADER = "Idempotency-Key"
 REPLAYED = "Idempotency-Replayed"
 _STORED_HEADERS = ("Location", "Preference-Applied", "X-Scalable-Total")
-_THROTTLED_CODE = TooManyRequests.code
+_THROTTLED_CODES = (TooManyRequests.code, Throttled.code)
 
 
 class Replay(Exception):
@@ -66,7 +66,7 @@ def finish(row_id: int, response: Any) -> None:
     out.
     """
     data = getattr(response, "data", None)
-    throttled = isinstance(data, dict) and data.get("code") == _THROTTLED_CODE
+    throttled = isinstance(data, dict) and data.get("code") in _THROTTLED_CODES
     try:
         idempotency.finish(
             row_id,

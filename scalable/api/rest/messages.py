@@ -35,6 +35,7 @@ from scalable.domain.errors import (
 )
 from scalable.domain.names import TopicName, validate_part
 from scalable.domain.transactions import parse_transaction_id
+from scalable.node.limits import Throttle
 from scalable.node.runtime import node
 from scalable.node.sampling import sampler
 from scalable.services import segments as segment_service
@@ -42,7 +43,7 @@ from scalable.services import transactions
 from scalable.services.decoding import SMALL_BYTES, Work, pacer
 from scalable.services.messages import appends
 from scalable.services.messages.browse import BrowsedMessage, Filters, MessagePage, browse
-from scalable.services.messages.publish import NewMessage, append_in_transaction, publish
+from scalable.services.messages.publish import NewMessage, Published, append_in_transaction, publish
 from scalable.storage.types import ProducerRecord
 from scalable.wire import rest
 from scalable.wire.frames import Publish
@@ -167,7 +168,12 @@ def publish_messages(
     can_join = node.appender.is_started and "Idempotency-Key" not in request.headers
     append = node.appender.append_from_thread if can_join else append_in_transaction
     body = request._request.body
-    store = partial(publish, name=topic, append=append, transaction=transaction)
+
+    def store(messages: list[NewMessage]) -> Published:
+        size_bytes = sum(message.size_bytes + len(message.record.key or "") for message in messages)
+        Throttle.for_publishing(topic).admit(len(messages), size_bytes)
+        return publish(name=topic, messages=messages, append=append, transaction=transaction)
+
     if len(body) <= SMALL_BYTES:
         published = store(messages=_parse_messages(body))
     else:

@@ -12,6 +12,7 @@ from scalable.api.rest.router import Accepted, Router
 from scalable.domain.access import Permission, Subject
 from scalable.domain.errors import (
     CopyMismatch,
+    LimitExceeded,
     MigrationNotFound,
     MigrationStateConflict,
     NamespaceDeleting,
@@ -68,6 +69,7 @@ class MigrateBody(Body):
     Permission.SUPERUSER,
     errors=[
         *SOURCE_ERRORS,
+        LimitExceeded,
         NamespaceNotFound,
         NamespaceDeleting,
         NamespaceProtected,
@@ -167,7 +169,7 @@ class CutOverBody(Body):
 @api.post(
     f"{TOPIC}/migration/cutOver",
     Permission.SUPERUSER,
-    errors=[*SOURCE_ERRORS, *STATE_ERRORS, SourceInUse, CopyMismatch],
+    errors=[*SOURCE_ERRORS, *STATE_ERRORS, SourceInUse, CopyMismatch, LimitExceeded],
     audit="migration.cut_over",
 )
 def cut_over_migration(topic: TopicName, body: CutOverBody, subject: Subject) -> Accepted[rest.Migration]:

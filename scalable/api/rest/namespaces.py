@@ -13,6 +13,7 @@ from scalable.domain.access import Level, Permission, Subject
 from scalable.domain.errors import (
     ClusterNotFound,
     InvalidParameter,
+    LimitExceeded,
     NamespaceDeleting,
     NamespaceNotEmpty,
     NamespaceNotFound,
@@ -158,7 +159,7 @@ def get_namespace(namespace: NamespaceName) -> rest.Namespace:
     NAMESPACE,
     Permission.ADMIN,
     level=Level.TENANT,
-    errors=[TenantNotFound, NamespaceProtected, NamespaceDeleting, ClusterNotFound],
+    errors=[TenantNotFound, NamespaceProtected, NamespaceDeleting, ClusterNotFound, LimitExceeded],
     audit="namespace.create",
 )
 def create_namespace(namespace: NamespaceName, body: NamespacePolicies | None) -> None:

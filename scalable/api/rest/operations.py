@@ -21,6 +21,7 @@ from scalable.domain.errors import (
     InvalidBoundaries,
     InvalidBucketCount,
     LayoutCorrupt,
+    LimitExceeded,
     OperationAborted,
     OperationNotAbortable,
     OperationNotFound,
@@ -87,7 +88,7 @@ class SplitBody(Body):
 @api.post(
     f"{TOPIC}/split/<str:segment_id>",
     Permission.ADMIN,
-    errors=[*CHANGE_ERRORS, SegmentTooNarrow, TooManyParts, InvalidBoundaries],
+    errors=[*CHANGE_ERRORS, SegmentTooNarrow, TooManyParts, InvalidBoundaries, LimitExceeded],
     audit="operation.split",
     attached=True,
     headers=CHANGE_HEADERS,
@@ -213,7 +214,7 @@ class RebucketQuery(LayoutChangeQuery):
 @api.post(
     f"{TOPIC}/rebucket/<str:segment_id>",
     Permission.ADMIN,
-    errors=[*CHANGE_ERRORS, InvalidBucketCount, BucketCountUnchanged, TooManyBuckets],
+    errors=[*CHANGE_ERRORS, InvalidBucketCount, BucketCountUnchanged, TooManyBuckets, LimitExceeded],
     audit="operation.rebucket",
     attached=True,
     headers=CHANGE_HEADERS,
@@ -312,6 +313,7 @@ def abort_operation(topic: TopicName, operation_id: str, subject: Subject) -> re
         SegmentsNotAdjacent,
         InvalidBucketCount,
         BucketCountUnchanged,
+        LimitExceeded,
     ],
     audit="operation.retry",
     attached=True,

@@ -24,6 +24,7 @@ from scalable.domain.errors import (
     DeadLetterFailed,
     DiskFull,
     InvalidParameter,
+    LimitExceeded,
     MessageTooLarge,
     NamespaceDeleting,
     PositionInvalid,
@@ -127,7 +128,7 @@ class SeekQuery(Query):
 @api.put(
     SUBSCRIPTION,
     Permission.CONSUME,
-    errors=[TopicNotFound, SubscriptionTypeMismatch, *POSITION_ERRORS],
+    errors=[TopicNotFound, SubscriptionTypeMismatch, LimitExceeded, *POSITION_ERRORS],
     audit="subscription.create",
 )
 def create_subscription(
@@ -480,6 +481,7 @@ def hold_checkpoint(topic: TopicName, subscription: str, body: ReaderCheckpointB
         SubscriptionNotFound,
         SubscriptionTypeMismatch,
         AccessQuotaExceeded,
+        LimitExceeded,
         DeadLetterFailed,
     ],
     audit="topic.create",
@@ -518,6 +520,7 @@ class RedriveQuery(Query):
         DiskFull,
         PulsarUnavailable,
         StoredBatchLost,
+        LimitExceeded,
     ],
     audit="subscription.redrive",
 )

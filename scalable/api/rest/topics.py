@@ -30,6 +30,7 @@ from scalable.domain.errors import (
     InvalidFilter,
     InvalidInitialSegments,
     InvalidParameter,
+    LimitExceeded,
     NamespaceDeleting,
     NamespaceNotFound,
     ReplicationPending,
@@ -194,6 +195,7 @@ class CreateTopicQuery(Query):
         TopicNameReserved,
         TopicDeleted,
         InvalidInitialSegments,
+        LimitExceeded,
     ],
     audit="topic.create",
 )
@@ -272,7 +274,10 @@ def get_properties(topic: TopicName) -> Properties:
 
 
 @api.put(
-    f"{TOPIC}/properties", Permission.ADMIN, errors=[TopicNotFound, EpochMismatch], audit="topic.properties"
+    f"{TOPIC}/properties",
+    Permission.ADMIN,
+    errors=[TopicNotFound, EpochMismatch, LimitExceeded],
+    audit="topic.properties",
 )
 def set_properties(topic: TopicName, query: EpochQuery, body: Properties) -> None:
     """Replace all properties of a topic."""

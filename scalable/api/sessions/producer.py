@@ -33,6 +33,7 @@ from scalable.domain.producers import DeduplicationExpiry
 from scalable.node import decoding
 from scalable.node.appender import Outcome, PendingAppend
 from scalable.node.connections import Credentials
+from scalable.node.limits import Throttle
 from scalable.node.runtime import node
 from scalable.node.sampling import sampler
 from scalable.node.watch.topics import wait_for_deletion
@@ -82,18 +83,25 @@ class SegmentStream:
     broken_by: str | None = None
     retry_singly: int = 0
 
-    def start_request(self) -> None:
-        """Move the leading valid batches to `storing`, as long as they have the same transaction."""
-        limit, size_bytes = (1 if self.retry_singly else MAX_REQUEST_BATCHES), 0
+    def start_request(self, max_messages: int, max_bytes: int) -> tuple[int, int]:
+        """Move the leading valid batches of one transaction to `storing`. Return their messages and bytes.
+
+        The batch that reaches a maximum is included.
+        """
+        limit, messages, size_bytes = (1 if self.retry_singly else MAX_REQUEST_BATCHES), 0, 0
         transaction_id = self.pending[0].publish.transaction_id
-        while self.pending and len(self.storing) < limit and size_bytes < MAX_REQUEST_BYTES:
+        while (
+            self.pending and len(self.storing) < limit and messages < max_messages and size_bytes < max_bytes
+        ):
             first = self.pending[0]
             if isinstance(first, Invalid) or first.publish.transaction_id != transaction_id:
                 break
             self.pending.popleft()
             self.storing.append(first)
+            messages += first.batch.header.count
             size_bytes += len(first.publish.batch)
         self.retry_singly = max(0, self.retry_singly - 1)
+        return messages, size_bytes
 
 
 class Responder(Protocol):
@@ -123,7 +131,8 @@ class ProducerSession(Lifetime):
         self._streams: dict[int, SegmentStream] = {}
         self._changed: dict[int, SegmentStream] = {}
         self._uncounted: list[Accepted] = []
-        self._is_open = self._is_stopped = False
+        self._throttle = Throttle.for_publishing(topic)
+        self._is_open = self._is_stopped = self._is_throttled = False
 
     # Lifecycle
 
@@ -221,20 +230,47 @@ class ProducerSession(Lifetime):
             del self._streams[oldest]
 
     def _advance(self) -> None:
-        """Submit the next request of each stream that has changed."""
-        changed, self._changed = self._changed, {}
-        requests = []
-        for stream in changed.values():
+        """Serve the streams that have changed, as fast as the rate limits allow.
+
+        A batch that waits keeps its permit, which is what slows the producer down.
+        """
+        if self._is_throttled or self._is_stopped:
+            return
+        if self._throttle.is_open:
+            self._submit()
+        if self._changed:
+            self._is_throttled = True
+            self.spawn(self._submit_in_turns())
+
+    async def _submit_in_turns(self) -> None:
+        while self._changed and not self._is_stopped:
+            await self._throttle.wait()
+            if not self._is_stopped:
+                self._submit()
+        self._is_throttled = False
+
+    def _submit(self) -> None:
+        """Submit the next request of each changed stream. Those without room stay changed."""
+        max_messages, max_bytes = self._throttle.measure_room()
+        requests, messages, size_bytes = [], 0, 0
+        for stream in list(self._changed.values()):
+            if messages >= max_messages or size_bytes >= max_bytes:
+                break
+            del self._changed[stream.segment_id]
             if stream.storing:
                 continue
             self._reject_leading(stream)
             if stream.pending:
-                stream.start_request()
+                taken = stream.start_request(
+                    max_messages - messages, min(max_bytes - size_bytes, MAX_REQUEST_BYTES)
+                )
+                messages, size_bytes = messages + taken[0], size_bytes + taken[1]
                 request = self._build_request(stream.storing)
                 requests.append(PendingAppend(self.topic, request, partial(self._on_outcome, stream)))
             elif stream.broken_by is None:
                 del self._streams[stream.segment_id]
         if requests and not self._is_stopped:
+            self._throttle.spend(messages, size_bytes)
             node.appender.submit(requests)
 
     def _build_request(self, storing: list[Accepted]) -> AppendRequest:

@@ -25,6 +25,7 @@ from scalable.client.admin.http import (
     topic_path,
 )
 from scalable.client.admin.jobs import JobAdmin
+from scalable.client.admin.limits import LimitAdmin
 from scalable.client.admin.messages import MessageAdmin
 from scalable.client.admin.migration import MigrationAdmin
 from scalable.client.admin.replication import ReplicationAdmin
@@ -79,6 +80,7 @@ class Admin(
     LayoutAdmin,
     TenantAdmin,
     SettingsAdmin,
+    LimitAdmin,
     ReplicationAdmin,
     AutoscaleAdmin,
     StatsAdmin,
@@ -102,7 +104,8 @@ class Admin(
 
     In addition to the errors that it lists, any method can raise `Unauthenticated`, `Forbidden`,
     `InvalidName` or `ConnectionLost`. A missing topic raises `TopicNotFound`, and a missing namespace
-    `NamespaceNotFound`.
+    `NamespaceNotFound`. A change that a limit of the tenant or namespace forbids raises `LimitExceeded`. At a
+    rate limit, a method waits for up to `timeout_seconds`, or else raises `Throttled`.
 
     Example:
         ```python
@@ -150,6 +153,7 @@ class Admin(
             TopicDeleted: The topic was deleted and `recreate` is false.
             NamespaceNotFound: The namespace does not exist.
             InvalidInitialSegments: `initial_segments` is out of range.
+            LimitExceeded: `initial_segments` is above the namespace's `maxSegments`, or a limit is reached.
         """
         params = {"numInitialSegments": initial_segments, "recreate": recreate}
         self._call("PUT", topic_path(topic), params=params, json=dict(properties) if properties else None)

@@ -16,7 +16,13 @@ import httpx
 from scalable.client.connection import CLOSE_TOO_BIG, ConnectionLost, ServiceAddress, Urls
 from scalable.client.credentials import Token
 from scalable.client.fork import PerProcess
-from scalable.domain.errors import IdempotencyKeyBusy, IdempotencyKeysFull, InvalidName, error_from_json
+from scalable.domain.errors import (
+    IdempotencyKeyBusy,
+    IdempotencyKeysFull,
+    InvalidName,
+    Throttled,
+    error_from_json,
+)
 from scalable.domain.names import NamespaceName, SettingScope, TopicName
 from scalable.domain.strict_json import load_json, load_shallow_json
 from scalable.wire.transport import MIN_BYTES_PER_SECOND
@@ -101,9 +107,13 @@ class RestClient:
         return decode_body(self._call(method, path, **request))
 
     def _call(self, method: str, path: str, **request: Any) -> httpx.Response:
-        response = self._send_with_backoff(method, path, request)
-        if response.is_error:
-            raise _to_exception(response)
+        """Send a request. Repeat it while it is throttled, if the limit will have room within the timeout."""
+        deadline = time.monotonic() + max(self._timeout_seconds, self._retry_timeout_seconds)
+        while (response := self._send_with_backoff(method, path, request)).is_error:
+            error = _to_exception(response)
+            if not isinstance(error, Throttled) or time.monotonic() + error.retry_after_seconds > deadline:
+                raise error
+            time.sleep(min(max(error.retry_after_seconds, MIN_BACKOFF_SECONDS), MAX_BACKOFF_SECONDS))
         return response
 
     def _send_with_backoff(self, method: str, path: str, request: Json) -> httpx.Response:

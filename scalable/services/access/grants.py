@@ -10,7 +10,7 @@ from scalable.domain.errors import AccessQuotaExceeded, InvalidParameter, Namesp
 from scalable.domain.names import NamespaceName, validate_part
 from scalable.metadata import access, namespaces, topics
 from scalable.metadata.topics import Page, TopicFilter
-from scalable.services import audit
+from scalable.services import audit, limits
 from scalable.services.access import authorization
 from scalable.services.access.authorization import rules, visible_scopes
 
@@ -53,13 +53,14 @@ def check_grantor(*, subject: Subject, scope: Scope, role: str, actions: Collect
         authorization.require(subject=subject, permission=permission, scope=scope)
 
 
-def grant(*, scope: Scope, role: str, actions: Collection[str], actor: str) -> None:
+def grant(*, scope: Scope, role: str, actions: Collection[str], actor: str, limited: bool = True) -> None:
     """Replace a role's permissions on a scope.
 
-    Nested scopes inherit the grant. A topic does not have to exist yet.
+    Nested scopes inherit the grant. A topic does not have to exist yet. Unless `limited` is set, the grant
+    may exceed the limits of its tenant and namespace.
 
     Raises InvalidName, InvalidParameter, TenantNotFound, NamespaceNotFound, NamespaceDeleting,
-    TenantProtected or AccessQuotaExceeded.
+    TenantProtected, AccessQuotaExceeded or LimitExceeded.
     """
     permissions = _parse_actions(actions)
     _check_names(scope, role)
@@ -68,7 +69,7 @@ def grant(*, scope: Scope, role: str, actions: Collection[str], actor: str) -> N
     with transaction.atomic():
         _lock_scopes(scope)
         if not access.has_grant(scope, role):
-            _check_quota(scope)
+            _check_quota(scope, limited=limited)
         before = access.grants_at(scope).get(role)
         _put(scope, role, permissions, before, actor)
         authorization.publish_rules_change()
@@ -179,11 +180,14 @@ def _lock_scopes(*scopes: Scope) -> None:
             raise NamespaceDeleting(namespace=str(namespace))
 
 
-def _check_quota(scope: Scope) -> None:
+def _check_quota(scope: Scope, *, limited: bool) -> None:
     if access.count_grants_at(scope) >= ROLES_PER_SCOPE:
         raise AccessQuotaExceeded(kind="grants per scope", limit=ROLES_PER_SCOPE)
-    if access.count_grants() >= settings.SCALABLE_MAX_GRANTS:
+    free = settings.SCALABLE_MAX_GRANTS - access.count_grants()
+    if free <= 0:
         raise AccessQuotaExceeded(kind="grants", limit=settings.SCALABLE_MAX_GRANTS)
+    if limited:
+        limits.check_grant(scope, free=free)
 
 
 def _parse_actions(actions: Collection[str]) -> frozenset[Permission]:

@@ -173,7 +173,8 @@ def _evaluate(incarnations: Collection[int]) -> list[_Evaluation]:
     results = [
         _decide(topic_inputs, begun[topic_inputs.topic.incarnation], now_ms) for topic_inputs in inputs
     ]
-    for result in results:
+    # A split locks its tenant's limits, so all workers visit the tenants in the same order.
+    for result in sorted(results, key=lambda result: result.topic.name.tenant):
         if not result.inputs.advisory:
             _act(result)
     _record_decisions([result for result in results if result.is_new])

@@ -30,10 +30,13 @@ from scalable.replay.traces import Series
 from scalable.services.load import MAX_ROLLUPS_READ
 from scalable.services.policies import resolve_auto_scale_policy, resolve_retention
 
-MAX_CONCURRENT = 2
+MAX_CONCURRENT = 3
+MAX_CONCURRENT_PER_TENANT = 2
 MAX_CPU_SECONDS = 10.0
 
-_slots = threading.BoundedSemaphore(MAX_CONCURRENT)
+_lock = threading.Lock()
+_running: list[str] = []
+"""The tenant of each running simulation."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +64,7 @@ def simulate_policy(*, name: TopicName, override: object, window_seconds: int) -
     validate(proposed)
     if is_attached(name.tenant):
         current, proposed = restrict_policy(current), restrict_policy(proposed)
-    with _cpu_budget(window_seconds) as check_budget:
+    with _cpu_budget(name.tenant, window_seconds) as check_budget:
         history = _read_rollups(topic.incarnation, window_seconds)
         if not history:
             return None
@@ -73,7 +76,7 @@ def simulate_policy(*, name: TopicName, override: object, window_seconds: int) -
 
 
 @contextmanager
-def _cpu_budget(window_seconds: int) -> Iterator[Callable[[], None]]:
+def _cpu_budget(tenant: str, window_seconds: int) -> Iterator[Callable[[], None]]:
     """Limit the CPU time that simulations take from the node's message traffic."""
     deadline = time.thread_time() + MAX_CPU_SECONDS
 
@@ -82,12 +85,19 @@ def _cpu_budget(window_seconds: int) -> Iterator[Callable[[], None]]:
             problem = "the simulation takes too long, so choose a shorter window or a lower maxSegments"
             raise InvalidParameter(parameter="windowSeconds", value=window_seconds, problem=problem)
 
-    if not _slots.acquire(blocking=False):
-        raise TooManyRequests(limit=MAX_CONCURRENT, retry_after_seconds=MAX_CPU_SECONDS)
+    with _lock:
+        for count, limit in (
+            (len(_running), MAX_CONCURRENT),
+            (_running.count(tenant), MAX_CONCURRENT_PER_TENANT),
+        ):
+            if count >= limit:
+                raise TooManyRequests(limit=limit, retry_after_seconds=MAX_CPU_SECONDS)
+        _running.append(tenant)
     try:
         yield check
     finally:
-        _slots.release()
+        with _lock:
+            _running.remove(tenant)
 
 
 def _read_rollups(incarnation: int, window_seconds: int) -> Sequence[RollupRecord]:

@@ -19,6 +19,7 @@ from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.metadata import autoscale, controller, subscriptions, topics
 from scalable.metadata.controller import NO_LISTENER, BinaryUrls, ControllerLeaseRecord, LedTopic, NodeRecord
 from scalable.metadata.subscriptions import SubscriptionRecord
+from scalable.services import limits
 from scalable.services.subscriptions.cursors import Start
 from scalable.services.subscriptions.lifecycle import create_subscription, find_subscription
 from scalable.services.subscriptions.reconcile import reconcile_locked
@@ -151,9 +152,10 @@ def find_or_create(
     It is created if necessary, unless `subscription_id` is set.
 
     Raises TopicNotFound, InvalidName, SubscriptionTypeMismatch, KeySharingMismatch, TopicDeleted,
-    SubscriptionNotFound or InvalidParameter.
+    SubscriptionNotFound, InvalidParameter or LimitExceeded.
     """
     if subscription_id is None:
+        limits.check_client(name, "consumerSessions")
         found = create_subscription(
             name=name,
             subscription=subscription,

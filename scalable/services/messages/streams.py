@@ -14,6 +14,7 @@ from scalable.domain.segments import Segment
 from scalable.metadata import subscriptions, topics
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.metadata.timelines import current_timeline
+from scalable.services import limits
 from scalable.services.messages import appends
 from scalable.services.messages.appends import not_found_error
 from scalable.services.subscriptions.reconcile import find_cursor_name, reconcile_drained
@@ -188,11 +189,16 @@ def topic_exists(*, incarnation: int) -> bool:
 
 
 def producer_state(*, name: TopicName, producer: str | None, role: str) -> ProducerState:
-    """Return the state that a producer needs before it sends its first batch. Raises TopicNotFound."""
+    """Return the state that a producer needs before it sends its first batch.
+
+    Raises TopicNotFound or LimitExceeded.
+    """
     incarnation = subscriptions.get_incarnation(name)
-    if producer is None:
-        return ProducerState(incarnation, NO_SEQUENCE)
-    last_sequence = get_storage().last_sequence(incarnation=incarnation, producer=producer, role=role)
+    last_sequence = NO_SEQUENCE
+    if producer is not None:
+        last_sequence = get_storage().last_sequence(incarnation=incarnation, producer=producer, role=role)
+    if last_sequence == NO_SEQUENCE:
+        limits.check_client(name, "producerNames")
     return ProducerState(incarnation, last_sequence)
 
 

@@ -33,7 +33,7 @@ from scalable.metadata.namespaces import NamespaceRecord
 from scalable.pulsar.admin import PulsarAdmin
 from scalable.pulsar.client import PulsarConfig, import_pulsar
 from scalable.pulsar.source import SUBSCRIPTION_PREFIX, Partition, SourceTopic
-from scalable.services import audit
+from scalable.services import audit, limits
 from scalable.services.topics.lifecycle import check_dead_letter_names
 
 # Requests
@@ -59,7 +59,7 @@ def plan_migration(
     """Check that a migration can start, without changing anything.
 
     Raises a namespace or Pulsar error, TopicExists, TopicMigrating, TopicNameReserved, SourceNotFound,
-    SourceNotMigratable or SubscriptionNotFound.
+    SourceNotMigratable, SubscriptionNotFound or LimitExceeded.
     """
     namespace = namespaces.read(name.tenant, name.namespace)
     _check_names(namespace, name, source)
@@ -75,6 +75,7 @@ def plan_migration(
         warnings=warnings,
         partitions=[],
     )
+    limits.check_new_topic(name, segments=details.segments, properties={})
     observe(details, partitions)
     _request_modes(details, modes)
     return Plan(name, source, sum(partition.size_bytes for partition in partitions), details)
@@ -89,6 +90,7 @@ def start_migration(plan: Plan) -> MigrationRecord:
         migration_metadata.insert(
             namespace_id=namespace.namespace_id, topic=plan.topic, source=plan.source, details=plan.details
         )
+        limits.check_migration(plan.topic)
         audit.record("migration.start", plan.topic, after={"source": source_name(plan.source)})
         return migration_metadata.read(plan.topic)
 
@@ -161,6 +163,8 @@ def cancel_migration(*, name: TopicName) -> MigrationRecord:
 def _submit(migration: MigrationRecord, action: str) -> MigrationRecord:
     migration.details.error = None
     migration_metadata.save(migration, due_in_seconds=0)
+    if action == "cut_over":  # The source may have grown, and this is the last time to refuse.
+        limits.check_migration(migration.topic)
     audit.record(f"migration.{action}", migration.topic, after={"source": source_name(migration.source)})
     return migration_metadata.reload(migration)
 

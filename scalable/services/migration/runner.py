@@ -337,7 +337,11 @@ def complete(migration: MigrationRecord, partitions: Sequence[Partition]) -> Non
         for name, mode in modes.items():
             kind = SubscriptionType.QUEUE if mode == "QUEUE" else SubscriptionType.STREAM
             create_subscription(
-                name=migration.topic, subscription=name, kind=kind, key_shared=mode == "KEY_SHARED"
+                name=migration.topic,
+                subscription=name,
+                kind=kind,
+                key_shared=mode == "KEY_SHARED",
+                limited=False,
             )
         for index, partition in enumerate(partitions):
             key = SegmentKey(migration.incarnation, index)

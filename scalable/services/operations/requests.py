@@ -1,7 +1,7 @@
 """Request, list, retry and abort layout operations.
 
 A request that is identical to an unfinished operation returns that operation. A request for an attached
-topic can also raise TopicNotManaged or ChangeUnsupported.
+topic can also raise TopicNotManaged or ChangeUnsupported, and a split or rebucket LimitExceeded.
 """
 
 from collections.abc import Callable, Sequence
@@ -27,7 +27,7 @@ from scalable.metadata import operations as operation_metadata
 from scalable.metadata.operations import OperationRecord
 from scalable.metadata.retention import trim_operations
 from scalable.metadata.topics import TopicRecord
-from scalable.services import audit
+from scalable.services import audit, limits
 
 __all__ = [
     "OperationRecord",
@@ -187,8 +187,9 @@ def _running(topic: TopicRecord, plan: LayoutChange) -> OperationRecord | None:
 
 def _begin(topic: TopicRecord, plan: LayoutChange, *, actor: str, reason: str) -> OperationRecord:
     """Store the operation and reserve its child ids. Ids are never reused, even after an abort."""
+    pending = [] if plan.kind is OperationKind.MERGE else _pending_plans(topic)
     if plan.kind is OperationKind.REBUCKET:
-        topic.layout.check_buckets(plan, _pending_plans(topic))
+        topic.layout.check_buckets(plan, pending)
     if is_attached(topic.name.tenant):
         _check_attached(topic, plan)
         revision = topics.increment_revision(topic.incarnation)  # Pulsar allocates the ids.
@@ -197,6 +198,11 @@ def _begin(topic: TopicRecord, plan: LayoutChange, *, actor: str, reason: str) -
     operation = operation_metadata.insert(
         incarnation=topic.incarnation, topic=topic.name, plan=plan, actor=actor, reason=reason
     )
+    if plan.kind is not OperationKind.MERGE:  # A merge adds a segment too, but is the way to have fewer.
+        # Pending merges are left out, because they can still be aborted.
+        splits = [each for each in (plan, *pending) if each.kind is plan.kind is OperationKind.SPLIT]
+        added = sum(len(each.children) - 1 for each in splits)
+        limits.check_operation(topic, active_segments=len(topic.layout.active) + added)
     audit.record(
         f"operation.{operation.kind.value.lower()}",
         topic.name,

@@ -35,7 +35,7 @@ from scalable.metadata.replication import progress, sources
 from scalable.metadata.replication.peers import get_installation
 from scalable.metadata.replication.sources import OriginStarts, SourceRecord
 from scalable.metadata.topics import TopicRecord
-from scalable.services import audit, quotas
+from scalable.services import audit, limits, quotas
 from scalable.services.decoding import Scan, Work
 from scalable.services.messages import appends
 from scalable.services.messages.publish import NewMessage
@@ -229,7 +229,7 @@ def open_replica(
     except TopicNotFound:
         with suppress(TopicExists):
             recreate = recreate and not topics.has_recent_tombstone(name, seconds=link_age_seconds)
-            count = min(segments, MAX_INITIAL_SEGMENTS)
+            count = min(segments, MAX_INITIAL_SEGMENTS, limits.get_max_initial_segments(name))
             create_topic(
                 name=name, initial_segments=count, properties=properties, recreate=recreate, actor=role
             )

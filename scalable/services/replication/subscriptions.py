@@ -14,10 +14,12 @@ from django.db import transaction
 from scalable import events
 from scalable.domain.errors import (
     InvalidParameter,
+    LimitExceeded,
     MalformedBody,
     ScalableError,
     SegmentStoreMissing,
     SubscriptionNotFound,
+    Throttled,
     TopicNotFound,
 )
 from scalable.domain.names import TopicName, validate_part
@@ -282,7 +284,7 @@ def _receive(
         if entry.create and entry.name not in local:
             try:
                 local[entry.name] = _create(name, topic, entry)
-            except InvalidParameter as error:
+            except (InvalidParameter, LimitExceeded, Throttled) as error:
                 conflicts[entry.name] = f"The peer cannot create the subscription. {error}"
         if entry.name in local and (conflict := _pair(topic, local[entry.name], report.lineage_id, entry)):
             conflicts[entry.name] = conflict

@@ -25,7 +25,7 @@ from scalable.metadata import presence, subscriptions, topics
 from scalable.metadata.replication import progress
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.metadata.topics import TopicRecord
-from scalable.services import audit
+from scalable.services import audit, limits
 from scalable.services.replication.progress import TopicStreams, cover_deleted
 from scalable.services.subscriptions.cursors import (
     Start,
@@ -85,13 +85,15 @@ def create_subscription(
     holds_pruning: bool = True,
     replicated: bool = False,
     incarnation: int | None = None,
+    limited: bool = True,
 ) -> SubscriptionRecord:
     """Create a subscription with cursors in every segment, or return the existing one.
 
-    Only `replicated` changes an existing one. If `incarnation` is set, the topic must match it.
+    Only `replicated` changes an existing one. If `incarnation` is set, the topic must match it. Pass
+    `limited=False` if the subscription already counts towards the limits.
 
     Raises TopicNotFound, InvalidName, InvalidParameter, SubscriptionTypeMismatch, TopicDeleted,
-    SegmentNotFound or PositionInvalid.
+    SegmentNotFound, PositionInvalid or LimitExceeded.
     """
     reject_reserved(validate_part(subscription, "subscription"))
     if key_shared and kind is not SubscriptionType.STREAM:
@@ -105,7 +107,7 @@ def create_subscription(
         with transaction.atomic():
             topic = topics.lock(name)
             _check_incarnation(topic.incarnation, name, incarnation)
-            found = _create(topic, subscription, kind, start, key_shared, holds_pruning)
+            found = _create(topic, subscription, kind, start, key_shared, holds_pruning, limited=limited)
             if replicated and found.type is kind:
                 found = set_replicated(name=name, subscription=subscription, replicated=True)
     subscriptions.check_type(found, kind)
@@ -357,6 +359,8 @@ def _create(
     start: Start,
     key_shared: bool,
     holds_pruning: bool,
+    *,
+    limited: bool,
 ) -> SubscriptionRecord:
     """Create the subscription unless a concurrent request did. The caller holds the topic lock."""
     found = subscriptions.find(topic.incarnation, subscription)
@@ -369,6 +373,8 @@ def _create(
         create_cursors(found, topic.layout, positions)
         if any(position > extents[key].start_offset for key, position in positions.items()):
             progress.write_pairing(found.subscription_id, Pairing(exclusive=True))
+        if limited:
+            limits.check_subscription(topic.name)
         audit.record(
             "subscription.create",
             f"{topic.name}/subscriptions/{subscription}",

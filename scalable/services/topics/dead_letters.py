@@ -35,7 +35,8 @@ def create_default_topic(*, name: TopicName, subscription: str, subject: Subject
     An existing topic gets no grant. The caller chooses the subscription's name, so it may be someone else's.
 
     Raises TopicNotFound, SubscriptionNotFound, SubscriptionTypeMismatch, TopicDeleted, TopicNameReserved,
-    AccessQuotaExceeded or DeadLetterFailed, which includes a name that belongs to another topic.
+    AccessQuotaExceeded, LimitExceeded or DeadLetterFailed, which includes a name that belongs to another
+    topic.
     """
     find_subscription(name=name, subscription=subscription, kind=SubscriptionType.QUEUE)
     topic = dead_letters.default_topic(name, subscription)
@@ -61,7 +62,7 @@ def _create(topic: TopicName, source: TopicName, subject: Subject) -> None:
     is_admin = authorization.has_permission(subject=subject, permission=Permission.ADMIN, scope=scope)
     with transaction.atomic():
         # The grant locks the namespace, so concurrent requests cannot exceed the limit or take the name.
-        grants.grant(scope=scope, role=role, actions=[Permission.PRODUCE], actor=subject.role)
+        grants.grant(scope=scope, role=role, actions=[Permission.PRODUCE], actor=subject.role, limited=False)
         properties = {dead_letters.TOPIC_PROPERTY: "true"}
         create_topic(name=topic, properties=properties, recreate=False, actor=subject.role)
         _check_name_is_free(topic, source, _exists_or_is_migrating)

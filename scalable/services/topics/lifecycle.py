@@ -24,7 +24,7 @@ from scalable.metadata import operations, subscriptions, topics
 from scalable.metadata.access import list_role_topics
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.topics import Page, TopicFilter, TopicRecord, TopicSummaryRecord
-from scalable.services import audit
+from scalable.services import audit, limits
 from scalable.services.access import grants
 from scalable.services.policies import extend_default_retention
 from scalable.services.replication import links
@@ -61,15 +61,16 @@ def create_topic(
 ) -> TopicRecord:
     """Create a topic whose initial segments divide the hash space evenly.
 
-    Raises NamespaceNotFound, NamespaceDeleting, TopicExists, TopicMigrating, TopicNameReserved or
-    InvalidInitialSegments. If `recreate` is false and a topic with this name was deleted, raises
-    TopicDeleted.
+    Raises NamespaceNotFound, NamespaceDeleting, TopicExists, TopicMigrating, TopicNameReserved,
+    InvalidInitialSegments or LimitExceeded. If `recreate` is false and a topic with this name was deleted,
+    raises TopicDeleted.
     """
     with transaction.atomic():
         now = database_now()
         layout = Layout.initial(
             initial_segments, milliseconds(now), bucket_budget=settings.SCALABLE_ENTRY_BUCKET_BUDGET
         )
+        limits.check_new_topic(name, segments=initial_segments, properties=properties or {})
         return insert_topic(
             name=name,
             layout=layout,
@@ -92,7 +93,8 @@ def insert_topic(
 ) -> TopicRecord:
     """Like `create_topic`, for any layout and in the caller's transaction.
 
-    The stores of sealed segments must already exist under a reserved `incarnation`.
+    The stores of sealed segments must already exist under a reserved `incarnation`. Such a topic has counted
+    towards the limits since it was reserved.
     """
     topic = topics.insert(
         name=name, layout=layout, properties=properties, created_at=created_at, incarnation=incarnation
@@ -104,8 +106,10 @@ def insert_topic(
     create_stores(topic, layout.active)
     links.create_links(topic)
     has_marker = properties.get(dead_letters.TOPIC_PROPERTY) == "true"
-    if has_marker or dead_letters.is_dead_letter_topic(name):
+    if is_for_dead_letters := has_marker or dead_letters.is_dead_letter_topic(name):
         extend_default_retention(incarnation=topic.incarnation, seconds=dead_letters.RETENTION_SECONDS)
+    if incarnation is None:
+        limits.check_topic(topic, is_for_dead_letters=is_for_dead_letters)
     audit.record(
         "topic.create",
         name,
@@ -131,7 +135,8 @@ def check_dead_letter_names(name: TopicName) -> None:
 def ensure_topic(*, name: TopicName, actor: str) -> int:
     """Return a topic's incarnation, creating the topic with one segment if it has never existed.
 
-    Raises TopicNotFound, TopicMigrating, TopicNameReserved, NamespaceNotFound or NamespaceDeleting.
+    Raises TopicNotFound, TopicMigrating, TopicNameReserved, NamespaceNotFound, NamespaceDeleting or
+    LimitExceeded.
     """
     try:
         return create_topic(name=name, recreate=False, actor=actor).incarnation
@@ -221,10 +226,11 @@ def delete_topic(
 def set_properties(
     *, name: TopicName, properties: Mapping[str, str], expected_epoch: int | None = None
 ) -> None:
-    """Replace all properties of a topic. Raises TopicNotFound or EpochMismatch."""
+    """Replace all properties of a topic. Raises TopicNotFound, EpochMismatch or LimitExceeded."""
     with transaction.atomic():
         topic = topics.lock(name)
         topic.check_epoch(expected_epoch)
+        limits.check_properties(topic, properties)
         revision = topics.write_properties(topic.incarnation, properties)
         audit.record("topic.properties", name, before=topic.properties, after=dict(properties))
         events.publish(events.TopicChanged(topic.incarnation, str(name), revision))

@@ -22,7 +22,7 @@ from scalable.domain.names import validate_part
 from scalable.metadata import access, migration
 from scalable.metadata import namespaces as namespace_metadata
 from scalable.metadata.namespaces import NamespaceRecord
-from scalable.services import audit
+from scalable.services import audit, limits
 from scalable.services.access import grants
 from scalable.services.topics.lifecycle import delete_topic
 
@@ -39,7 +39,7 @@ NAMESPACES_PER_SWEEP = 10
 def create_namespace(*, tenant: str, namespace: str) -> None:
     """Create a namespace if it does not exist.
 
-    Raises InvalidName, NamespaceProtected, TenantNotFound or NamespaceDeleting.
+    Raises InvalidName, NamespaceProtected, TenantNotFound, NamespaceDeleting or LimitExceeded.
     """
     validate_part(tenant, "tenant")
     validate_part(namespace, "namespace")
@@ -49,6 +49,7 @@ def create_namespace(*, tenant: str, namespace: str) -> None:
         access.prevent_tenant_deletion(tenant)
         found, is_new = namespace_metadata.insert(tenant, namespace)
         if is_new:
+            limits.check_namespace(tenant)
             audit.record("namespace.create", found)
     if found.deleting:
         raise NamespaceDeleting(namespace=str(found))

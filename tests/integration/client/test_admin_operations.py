@@ -96,6 +96,12 @@ CALLS: dict[str, Call] = {
     "rebindNamespaceReplicationSource": lambda admin: admin.rebind_replication_source(
         NAMESPACE, "ab12", "east"
     ),
+    "getTenantLimits": lambda admin: admin.get_limits("public"),
+    "setTenantLimits": lambda admin: admin.set_limits("public", {"topics": 5_000}),
+    "removeTenantLimits": lambda admin: admin.remove_limits("public"),
+    "getNamespaceLimits": lambda admin: admin.get_limits(NAMESPACE),
+    "setNamespaceLimits": lambda admin: admin.set_limits(NAMESPACE, {"topics": 5_000}),
+    "removeNamespaceLimits": lambda admin: admin.remove_limits(NAMESPACE),
     "getQuota": lambda admin: admin.get_quota(TOPIC),
     "setQuota": lambda admin: admin.set_quota(TOPIC, storage_bytes=2**30),
     "removeQuota": lambda admin: admin.remove_quota(TOPIC),

@@ -17,6 +17,7 @@ from scalable.services.operations import requests as operation_requests
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics.lifecycle import TopicRecord, create_stores
 from scalable.wire.frames import PROTOCOL_VERSION, Delta, Frame, Hello, Snapshot, Welcome
+from tests.support.topology import allow_segments
 from tests.support.ws.peers import Peer, raw_socket
 from tools.sandbox import LiveNode
 
@@ -90,6 +91,7 @@ def lookup_path(name: TopicName) -> str:
 
 
 def create(name: TopicName, *, segments: int = 1) -> TopicRecord:
+    allow_segments(name, segments)
     return topics.create_topic(name=name, initial_segments=segments, actor=ACTOR)
 
 

@@ -40,6 +40,9 @@ async def test_create_configure_and_delete_tenant_and_namespace(console: Console
     await click(page, "Create namespace")
     await submit(page, namespace="shop")
     await expect(page.locator("#namespaces")).to_contain_text("acme/shop")
+    await click(page, "Edit limit: Namespaces")
+    await submit(page, value="2")
+    await expect(page.locator("#limits [data-key=namespaces]")).to_contain_text("(set here)1 of 2 (50%)")
     await console.check_accessibility()
     await console.screenshot("tenants")
 
@@ -56,6 +59,7 @@ async def test_create_configure_and_delete_tenant_and_namespace(console: Console
     await submit(page, totalStorageBytes="100 kB")
     await expect(page.locator("#usage")).to_contain_text("of 100 kB")
     await expect(page.locator("#usage a")).to_have_text("orders")
+    await expect(page.locator("#limits [data-key=topics]")).to_contain_text("1 of 10,000")
     await console.check_accessibility()
     await console.screenshot("namespace")
 

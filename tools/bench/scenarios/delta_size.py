@@ -2,7 +2,8 @@
 
 from collections.abc import Iterator
 
-from scalable.domain.names import TopicName
+from scalable.domain.names import NamespaceName, TopicName
+from scalable.services import policies
 from scalable.services.topics import lifecycle as topics
 from tools.bench.harness import Bench
 from tools.bench.listeners import ACTOR, HELLO, ListenerGroup, Loop, split_and_wait, watch_url
@@ -14,6 +15,8 @@ LARGE_TOPIC_SEGMENTS = 1_000
 def run(bench: Bench) -> Iterator[Comparison]:
     """Compare the delta for one split with the snapshot that a new watcher receives."""
     name = TopicName("public", "default", "large")
+    namespace = NamespaceName(name.tenant, name.namespace)
+    policies.set_auto_scale_policy(scope=namespace, override={"maxSegments": 2 * LARGE_TOPIC_SEGMENTS})
     topics.create_topic(name=name, initial_segments=LARGE_TOPIC_SEGMENTS, actor=ACTOR)
     node = bench.node()
 

@@ -39,6 +39,8 @@ def create_topic(node: LiveNode, segments: int) -> Topic:
     """Create a topic with a subscription and an hour of load in every segment."""
     url = f"{node.url}/admin/v2/scalable/public/default/console-{segments}"
     with httpx.Client(headers=node.headers, timeout=120, trust_env=False) as client:
+        policy = f"{node.url}/admin/v2/namespaces/public/default/scalableTopicAutoScalePolicy"
+        client.post(policy, json={"maxSegments": MANY_SEGMENTS}).raise_for_status()
         client.put(url, params={"numInitialSegments": segments}).raise_for_status()
         client.put(f"{url}/subscriptions/billing").raise_for_status()
         topic: Topic = client.get(url).json()

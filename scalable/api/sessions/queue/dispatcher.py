@@ -123,6 +123,9 @@ class QueueDispatcher:
         if not self._ready:
             self._shares.clear()
             return False
+        # Wait before claiming, so that no lease runs meanwhile. All readers have the same limits.
+        if not (throttle := next(iter(self.readers)).throttle).is_open:
+            await throttle.wait()
         for reader in self.readers:
             permitted = (each for each in map(reader.attachments.get, self._ready) if each and each.permits)
             if reader.can_claim and (attachments := list(islice(permitted, MAX_SEGMENTS))):

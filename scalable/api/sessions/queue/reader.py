@@ -17,6 +17,7 @@ from scalable.domain.errors import BatchInvalid, PulsarUnavailable, ScalableErro
 from scalable.domain.names import TopicName
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.node import decoding
+from scalable.node.limits import Throttle
 from scalable.node.runtime import node
 from scalable.node.sampling import sampler
 from scalable.services.decoding import Work, pacer
@@ -85,6 +86,7 @@ class QueueReader:
         self.owner = owner
         self.window = SendWindow()
         self.attachments: dict[int, Attachment] = {}
+        self.throttle = Throttle.for_delivery(owner.topic)
         self._consumer = consumer
         self._on_ready = on_ready
         self._claiming = asyncio.Lock()
@@ -101,9 +103,10 @@ class QueueReader:
         """Claim with one statement and queue one frame. Never waits for the consumer."""
         await decoding.wait_for_share(self.owner.topic.tenant, Work.DELIVERY)  # No lease is running yet.
         async with self._claiming:
+            room, room_bytes = self.throttle.measure_room()
             try:
                 claimed_at, results, claims, incomplete = await node.call(
-                    self._claim_in_thread, attachments, max_messages
+                    self._claim_in_thread, attachments, min(max_messages, room), min(PAGE_BYTES, room_bytes)
                 )
             except Exception:
                 for attachment in attachments:
@@ -135,7 +138,7 @@ class QueueReader:
         return self.attachments.get(attachment.segment_id) is attachment
 
     def _claim_in_thread(
-        self, attachments: Sequence[Attachment], max_messages: int
+        self, attachments: Sequence[Attachment], max_messages: int, max_bytes: int
     ) -> tuple[float, Mapping[int, ClaimResult], list[_Claim], list[_Batch]]:
         """Return the claimed batches ready to send, or else uncut if they are in Pulsar or large."""
         claimed_at = monotonic()
@@ -148,7 +151,7 @@ class QueueReader:
                 for each in attachments
             ],
             max_messages=max_messages,
-            max_bytes=PAGE_BYTES,
+            max_bytes=max_bytes,
         )
         for segment_id, outcome in results.items():
             if outcome.drained:
@@ -226,6 +229,9 @@ class QueueReader:
         if unsent:
             self._pause_for(self._return_unsent(unsent), self._returning)
         if sent:
+            self.throttle.spend(
+                sum(each.messages for each in sent), sum(len(each.delivery.batch) for each in sent)
+            )
             # After a long pause, another consumer may hold the messages.
             deadline = claimed_at + min(each.attachment.lease_seconds for each in sent) * MAX_LEASE_FRACTION
             on_late = partial(self._on_send_expired, sent, claimed_at)

@@ -21,6 +21,7 @@ from scalable.domain.keyspace import HashRange
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import BucketKey
 from scalable.node import decoding
+from scalable.node.limits import Throttle
 from scalable.node.runtime import node
 from scalable.node.sampling import sampler
 from scalable.node.tail_cache import tail_cache
@@ -154,25 +155,29 @@ SKIPPED_SECONDS = 1.0
 class _Round:
     """The deliveries of one frame."""
 
-    def __init__(self, window: SendWindow) -> None:
+    def __init__(self, window: SendWindow, throttle: Throttle) -> None:
         self.deliveries: list[Delivery] = []
         self.scanned_batches = 0
         self.budget = Budget(size_bytes=maxsize, records=maxsize, cpu_seconds=ROUND_CPU_SECONDS)
-        self._size_bytes = 0
+        self.messages = self.size_bytes = 0
         self._window = window
+        self._max_messages, room_bytes = throttle.measure_room()
+        self._max_bytes = min(room_bytes, ROUND_BYTES)
 
     @property
     def is_full(self) -> bool:
         return (
-            self._size_bytes >= ROUND_BYTES
+            self.size_bytes >= self._max_bytes
+            or self.messages >= self._max_messages
             or self.scanned_batches >= ROUND_BATCHES
             or not self._window.is_open
             or self.budget.is_spent
         )
 
-    def add(self, delivery: Delivery) -> None:
+    def add(self, delivery: Delivery, messages: int) -> None:
         self.deliveries.append(delivery)
-        self._size_bytes += len(delivery.batch)
+        self.messages += messages
+        self.size_bytes += len(delivery.batch)
         self._window.on_delivery(delivery.batch)
 
 
@@ -189,6 +194,7 @@ class Dispatcher:
     ) -> None:
         self.readers: dict[BucketKey, SegmentReader] = {}
         self.window = SendWindow()
+        self._throttle = Throttle.for_delivery(topic)
         self._topic, self._incarnation = topic, ownership.subscription.incarnation
         self._ownership, self._sink, self._on_error = ownership, sink, on_error
         self._is_replicated = ownership.subscription.replicated
@@ -254,6 +260,8 @@ class Dispatcher:
         while True:
             await self._has_ready.wait()
             while self._ready and not self._sink.is_ended:
+                if not self._throttle.is_open:
+                    await self._throttle.wait()
                 await self._sink.wait_until_ready()
                 await self.window.wait_until_open()
                 await decoding.wait_for_share(self._topic.tenant, Work.DELIVERY)
@@ -357,7 +365,7 @@ class Dispatcher:
         self, readers: Sequence[SegmentReader], pages: Mapping[SegmentReader, ReadResult]
     ) -> None:
         """Serve readers in order until the round is full. The others stay at the front of the line."""
-        current, served = _Round(self.window), []
+        current, served = _Round(self.window, self._throttle), []
         for reader in readers:
             if current.is_full:
                 break
@@ -370,6 +378,7 @@ class Dispatcher:
                 tail_cache.misses += self._take(reader, page.batches, current)
             served.append(reader)
         if current.deliveries:
+            self._throttle.spend(current.messages, current.size_bytes)
             self._sink.deliver(current.deliveries)
         for reader in served:
             self._end_turn(reader)
@@ -390,7 +399,7 @@ class Dispatcher:
                 taken = pacer.run(self._topic.tenant, Work.DELIVERY, partial(reader.take, batch))
             if taken:
                 delivery, count = taken
-                current.add(delivery)
+                current.add(delivery, count)
                 size = len(delivery.batch)
                 sampler.count_out(
                     self._topic, self._incarnation, delivery.segment_id, messages=count, size=size

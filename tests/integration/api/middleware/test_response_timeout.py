@@ -45,6 +45,8 @@ def make_large(node: LiveNode) -> None:
     with httpx.Client(
         base_url=node.url, headers=node.headers, timeout=WAIT_SECONDS, trust_env=False
     ) as client:
+        policy = "/admin/v2/namespaces/public/default/scalableTopicAutoScalePolicy"
+        assert client.post(policy, json={"maxSegments": SEGMENTS}).status_code == 204
         assert client.put(TOPIC, params={"numInitialSegments": SEGMENTS}).status_code == 204
 
 

@@ -52,6 +52,13 @@ def test_simulation_rejects_bad_input_and_excess_work(rest: Rest, monkeypatch: p
         assert rest.error("POST", SIMULATE, {}) == (400, "invalid_parameter")
 
 
+def test_one_tenant_leaves_a_simulation_slot_for_others(rest: Rest, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(simulation, "_running", ["other"] * simulation.MAX_CONCURRENT_PER_TENANT)
+    assert rest.call("POST", SIMULATE, {}).status_code == 204
+    monkeypatch.setattr(simulation, "_running", ["public"] * simulation.MAX_CONCURRENT_PER_TENANT)
+    assert rest.error("POST", SIMULATE, {}) == (429, "too_many_requests")
+
+
 def test_simulation_includes_bursts_within_a_minute(rest: Rest) -> None:
     record_history("orders", [5_000] * 3, peak_factor=4)
     current = rest.call("POST", SIMULATE, {}).json()["current"]

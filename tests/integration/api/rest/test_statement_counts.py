@@ -45,11 +45,11 @@ def test_statements_per_request(segments: int, monkeypatch: pytest.MonkeyPatch) 
         "merge": count("POST", f"/merge/{segments}/{segments + 1}"),
         "delete": count("DELETE", "?force=true"),
     } == {
-        "create": 13,
-        "subscribe": 10 + segments,
+        "create": 15 + (segments > 1),
+        "subscribe": 12 + segments,
         "get": 1,
         "stats": 1,
-        "split": 32,
+        "split": 35,
         "merge": 34,
         "delete": 14,
     }

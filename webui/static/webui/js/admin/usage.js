@@ -9,23 +9,19 @@ const BLOCK_REASONS = {
   storage: "The topic is at its storage limit. Raise the limit or consume the backlog.",
   backlog: "A subscription is at its backlog limit. Raise the limit, or consume or clear the backlog.",
   total_storage: "The namespace is at its storage limit. Raise the limit, consume backlogs or delete topics.",
+  tenant_storage: "The tenant is at its storage limit. Raise the limit, consume backlogs or delete topics.",
   disk: "The disk is nearly full. Consume backlogs or delete topics.",
 };
 
-/** A size, with a bar if it has a positive limit. */
-export function usageMeter(usedBytes, limitBytes) {
-  const used = h("b", {}, format.bytes(usedBytes));
-  if (!(limitBytes > 0)) return h("p", {}, used, h("span", { class: "muted" }, " (no limit)"));
-  const ratio = usedBytes / limitBytes;
+/** An amount, with a bar if it has a positive limit. */
+export function usageMeter(amount, limit, formatAmount = format.bytes) {
+  const used = h("b", {}, formatAmount(amount));
+  if (!(limit > 0)) return h("p", {}, used, h("span", { class: "muted" }, " (no limit)"));
+  const ratio = amount / limit;
   return h(
     "div",
     { class: "usage" },
-    h(
-      "p",
-      {},
-      used,
-      h("span", { class: "muted" }, ` of ${format.bytes(limitBytes)} (${format.percent(ratio)})`),
-    ),
+    h("p", {}, used, h("span", { class: "muted" }, ` of ${formatAmount(limit)} (${format.percent(ratio)})`)),
     meter(ratio, ratio >= 1 ? "danger" : ratio >= WARNING_RATIO ? "warning" : ""),
   );
 }

@@ -1,6 +1,7 @@
 /** A namespace's settings, usage and grants. */
 
 import { showPermissions } from "../admin/grants.js";
+import { showLimits } from "../admin/limits.js";
 import { showSettings } from "../admin/settings.js";
 import { openDeleteNamespace } from "../admin/tenants.js";
 import { button, byId, config, pageUrl, render } from "../kit/index.js";
@@ -28,5 +29,6 @@ if (!config.attached) {
     }),
   );
   showSettings(namespace);
+  if (tenant !== "system") showLimits(namespace);
 }
 showPermissions(namespace);

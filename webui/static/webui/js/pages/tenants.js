@@ -1,6 +1,7 @@
 /** The tenants, and the namespaces, admin roles and grants of the selected one. */
 
 import { showPermissions } from "../admin/grants.js";
+import { showLimits } from "../admin/limits.js";
 import { scopePath, scopeUrl } from "../admin/scopes.js";
 import { openAdminRoles, openCreateNamespace, openCreateTenant, openDeleteTenant } from "../admin/tenants.js";
 import { DURATION } from "../admin/units.js";
@@ -161,6 +162,7 @@ function showTenant(tenant) {
   if (can("admin", tenant)) showAdminRoles(tenant);
   showNamespaces(tenant);
   showPermissions(tenant);
+  if (can("admin", tenant) && !disabledReason && !isAttached(tenant)) showLimits(tenant);
 }
 
 render(

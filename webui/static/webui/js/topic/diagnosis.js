@@ -10,6 +10,7 @@ const QUOTAS = {
   storage: "The topic has reached its storage quota.",
   backlog: "A subscription has reached the backlog quota.",
   total_storage: "The namespace has reached its storage quota.",
+  tenant_storage: "The tenant has reached its storage limit.",
 };
 /** The button label and tab for guards that block a split. */
 const GUARDS = {
@@ -41,10 +42,12 @@ export function diagnose({ state, stats, quota }) {
 function rejectedProducers(quota) {
   const limit = quota?.blockedBy[0];
   if (!limit) return null;
-  const href =
-    limit === "total_storage"
-      ? pageUrl(api.path("namespaces", ...topic.name.split("/", 2)))
-      : topic.url("settings");
+  const [tenant, namespace] = topic.name.split("/");
+  const pages = {
+    total_storage: pageUrl(api.path("namespaces", tenant, namespace)),
+    tenant_storage: pageUrl("tenants", { tenant }),
+  };
+  const href = pages[limit] ?? topic.url("settings");
   const text = QUOTAS[limit] ?? "The database's disk is nearly full.";
   return {
     tone: "danger",

@@ -1,0 +1,67 @@
+"""Commands for the limits of tenants and namespaces."""
+
+from __future__ import annotations
+
+import click
+
+from scalable.cli.commands.settings import SIZE
+from scalable.cli.invocation import Invocation, with_admin
+from scalable.client import Admin
+from scalable.domain.quotas import UNLIMITED
+
+scope_argument = click.argument("scope", metavar="TENANT[/NAMESPACE]")
+
+
+@click.group("limits")
+def limits() -> None:
+    """Limit the objects, connections and rates of tenants and namespaces."""
+
+
+@limits.command("get")
+@scope_argument
+@with_admin
+def get_limits(invocation: Invocation, admin: Admin, scope: str) -> None:
+    """Show each limit and its use."""
+    found = admin.get_limits(scope)
+    if invocation.output.as_json:
+        invocation.output.document(found)
+        return
+    rows = [
+        {"name": name, **each, "limit": each["limit"] or "unlimited"}
+        for name, each in found["limits"].items()
+    ]
+    invocation.output.rows(rows, ["name", "used", "limit", "isDefault"], empty="No limits.")
+
+
+@limits.command("set")
+@scope_argument
+@click.argument("assignments", metavar="NAME=VALUE...", nargs=-1, required=True)
+@with_admin
+def set_limits(invocation: Invocation, admin: Admin, scope: str, assignments: tuple[str, ...]) -> None:
+    """Change limits, such as topics=100 or publishBytesPerSecond=10M.
+
+    Omitted limits are unchanged, and the value "unlimited" disables one. Size units are powers of 1024.
+    """
+    admin.set_limits(scope, dict(map(_parse_assignment, assignments)))
+    invocation.output.done(f"Set the limits of {scope}", scope=scope)
+
+
+def _parse_assignment(text: str) -> tuple[str, int]:
+    name, _, value = text.partition("=")
+    if value == "unlimited":
+        return name, UNLIMITED
+    if "Bytes" in name:
+        return name, SIZE.convert(value, None, None)
+    if not (value.isascii() and value.isdigit() and len(value) < 20):
+        raise click.UsageError(f"Expected NAME=NUMBER or NAME=unlimited, got {text!r}.")
+    return name, int(value)
+
+
+@limits.command("remove")
+@scope_argument
+@click.option("--only", multiple=True, help="Restore only this limit, such as topics. Repeatable.")
+@with_admin
+def remove_limits(invocation: Invocation, admin: Admin, scope: str, only: tuple[str, ...]) -> None:
+    """Restore the default limits."""
+    admin.remove_limits(scope, only=only or None)
+    invocation.output.done(f"Restored {', '.join(only) or 'the limits'} of {scope}", scope=scope)

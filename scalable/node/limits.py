@@ -1,0 +1,221 @@
+"""The limits that each node enforces by itself, on rates and connections."""
+
+import asyncio
+import threading
+import uuid
+from collections import Counter, defaultdict
+from collections.abc import Collection
+from dataclasses import dataclass, field
+from time import monotonic
+from weakref import WeakValueDictionary
+
+from django.conf import settings
+
+from scalable.domain import limits
+from scalable.domain.access import SYSTEM_TENANT, Scope
+from scalable.domain.errors import Throttled
+from scalable.domain.limits import MAX_VALUE, Limit, Meter
+from scalable.domain.names import TopicName
+from scalable.domain.subscriptions.dead_letters import TOPIC_SUFFIX
+from scalable.metadata import limits as limit_metadata
+from scalable.metadata.limits import Use
+from scalable.node.executor import Call
+from scalable.services import audit
+from scalable.services.limits import share
+
+SYNC_SECONDS = 2.0
+RETRY_AFTER_SECONDS = 1.0
+
+throttled: Counter[str] = Counter()
+"""How often this node has made a client wait, by limit."""
+
+
+# Rates
+
+RECHECK_SECONDS = 1.0
+"""A waiting client checks this often whether its limit has been raised."""
+ROOM_SECONDS = 0.1
+"""A client waits this much longer than necessary, so that its turn has room for more than one batch."""
+
+_Key = tuple[str, Limit]
+
+
+class _Meters(dict[_Key, Meter]):
+    def __missing__(self, key: _Key) -> Meter:
+        return self.setdefault(key, Meter(_get_limit(*key)))
+
+
+@dataclass
+class _Line:
+    """The clients of a namespace that wait for a rate limit, in the order of their arrival."""
+
+    turn: asyncio.Lock = field(default_factory=asyncio.Lock)
+    has_free_turn: bool = False
+    """Requests cannot wait in line, and would never find room. One may follow each client that waited."""
+
+
+_lock = threading.RLock()
+"""Guards changes of the meters, because REST requests use them from their threads."""
+_meters = _Meters()
+_lines: WeakValueDictionary[_Key, _Line] = WeakValueDictionary()
+
+
+class Throttle:
+    """A client's access to the publish or delivery rates of a topic's namespace and tenant.
+
+    Check `is_open` or `wait` before handling messages, and call `spend` with their amount.
+    """
+
+    def __init__(self, topic: TopicName, messages: Limit, size: Limit) -> None:
+        paths = limits.paths(topic.tenant, topic.namespace)
+        self._message_keys: list[_Key] = [(path, messages) for path in paths]
+        self._size_keys: list[_Key] = [(path, size) for path in paths]
+        self._keys = self._message_keys + self._size_keys
+        with _lock:
+            self._line = _lines.get(self._keys[0]) or _lines.setdefault(self._keys[0], _Line())
+
+    @classmethod
+    def for_publishing(cls, topic: TopicName) -> "Throttle":
+        return cls(topic, "publishMessagesPerSecond", "publishBytesPerSecond")
+
+    @classmethod
+    def for_delivery(cls, topic: TopicName) -> "Throttle":
+        return cls(topic, "deliveryMessagesPerSecond", "deliveryBytesPerSecond")
+
+    @property
+    def is_open(self) -> bool:
+        """Whether a client may go ahead without `wait`."""
+        return not self._line.turn.locked() and self._find_full() is None
+
+    def measure_room(self) -> tuple[int, int]:
+        """Return the messages and bytes after which a client should stop. Both are at least 1."""
+        now = monotonic()
+        messages, size_bytes = (
+            max(1, min([int(_meters[key].capacity - _meters[key].level(now)) for key in keys]))
+            for keys in (self._message_keys, self._size_keys)
+        )
+        return messages, size_bytes
+
+    def spend(self, messages: int, size_bytes: int) -> None:
+        with _lock:
+            now = monotonic()
+            for key in self._message_keys:
+                _meters[key].add(messages, now)
+            for key in self._size_keys:
+                _meters[key].add(size_bytes, now)
+
+    async def wait(self) -> None:
+        """Return when it is this client's turn and the rates have room."""
+        async with self._line.turn:
+            if full := self._find_full():
+                throttled[full[1]] += 1
+            while full:
+                seconds = _meters[full].wait_seconds(monotonic()) + ROOM_SECONDS
+                await asyncio.sleep(min(seconds, RECHECK_SECONDS))
+                full = self._find_full()
+                self._line.has_free_turn = True
+
+    def admit(self, messages: int, size_bytes: int) -> None:
+        """Spend for a request, which cannot wait. Raises Throttled."""
+        with _lock:
+            if full := self._find_full():
+                if not (self._line.has_free_turn and self._line.turn.locked()):
+                    meter = _meters[full]
+                    raise _refuse(*full, int(meter.capacity), meter.wait_seconds(monotonic()))
+                self._line.has_free_turn = False
+            self.spend(messages, size_bytes)
+
+    def _find_full(self) -> _Key | None:
+        now = monotonic()
+        for key in self._keys:
+            if _meters[key].wait_seconds(now):
+                return key
+        return None
+
+
+def _get_limit(path: str, name: Limit) -> int:
+    is_system = path.partition("/")[0] == SYSTEM_TENANT
+    return MAX_VALUE if is_system else limit_metadata.cache.latest.get(path, name)
+
+
+def _refuse(path: str, name: Limit, limit: int, seconds: float = RETRY_AFTER_SECONDS) -> Throttled:
+    throttled[name] += 1
+    return Throttled(
+        resource=path or "roles without a grant", name=name, limit=limit, retry_after_seconds=seconds
+    )
+
+
+# Connections
+
+
+class ConnectionCounts:
+    """The open connections of each tenant and namespace."""
+
+    def __init__(self) -> None:
+        self.by_path: Counter[str] = Counter()
+        self._paths: dict[object, tuple[str, ...]] = {}
+
+    def add(self, connection: object, scope: Scope, *, granted: Collection[Scope], total: int) -> None:
+        """Count a connection, or raise Throttled. `total` is the number that the node already has.
+
+        A connection without a scope counts for one of the tenants in which its role has the `granted` scopes.
+        It takes the emptiest, or a tenant could lock a foreign role out by granting it something.
+        """
+        free = settings.SCALABLE_MAX_SOCKETS - total
+        if scope.tenant:
+            paths = limits.paths(scope.tenant, scope.namespace)
+        else:
+            tenants = sorted({each.tenant for each in granted}) or [""]
+            paths = (min(tenants, key=lambda path: self.by_path[path] / _get_limit(path, "connections")),)
+        for path in paths:
+            limit = _get_limit(path, "connections")
+            # A dead-letter producer also needs a shared socket, which has no scope.
+            if limit < MAX_VALUE and (not scope.tenant or scope.topic.endswith(TOPIC_SUFFIX)):
+                limit = limits.with_reserve(limit)
+            if self.by_path[path] >= (limit := share(limit, free)):
+                raise _refuse(path, "connections", limit)
+        self._paths[connection] = paths
+        self.by_path.update(paths)
+
+    def remove(self, connection: object) -> None:
+        for path in self._paths.pop(connection, ()):
+            self.by_path[path] -= 1
+            if not self.by_path[path]:
+                del self.by_path[path]
+
+
+# Exchange with the database
+
+
+class LimitSync:
+    """Reads the settings, and reports this node's use so that every node can show it."""
+
+    def __init__(self, node_id: uuid.UUID, connections: ConnectionCounts, call: Call) -> None:
+        self._node_id, self._connections, self._call = node_id, connections, call
+        self._measured_at = monotonic()
+        self._reported: Use = {}
+
+    async def run_once(self) -> None:
+        await self._call(limit_metadata.cache.refresh)
+        use = self._measure()
+        if use or self._reported:
+            await self._call(limit_metadata.write_node_use, self._node_id, use)
+            self._reported = use
+
+    def _measure(self) -> Use:
+        now, use = monotonic(), defaultdict[str, dict[Limit, int]](dict)
+        seconds, self._measured_at = max(now - self._measured_at, SYNC_SECONDS), now
+        for (path, name), meter in list(_meters.items()):
+            with _lock:
+                meter.add(0, monotonic())  # The time so far drains at the old rate.
+                if meter.total:
+                    use[path][name] = round(meter.total / seconds)
+                elif not meter.level(monotonic()):
+                    del _meters[path, name]
+                meter.total, meter.capacity = 0, _get_limit(path, name)
+        for path, count in self._connections.by_path.items():
+            use[path]["connections"] = count
+        for path, size_bytes in audit.budgets.measure().items():
+            use[path]["auditBytesPerDay"] = size_bytes
+        # A socket is counted before its path is validated, and JSON columns cannot hold every character.
+        return {path: amounts for path, amounts in use.items() if path.isprintable()}

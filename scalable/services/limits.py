@@ -1,0 +1,295 @@
+"""Set, report and enforce the limits of tenants and namespaces. See docs/design/isolation.md.
+
+`scalable/node/limits.py` enforces the limits on rates and connections, and the audit log enforces its own.
+"""
+
+import threading
+from collections import Counter
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from cachetools import TTLCache, cached
+from django.conf import settings
+from django.db import transaction
+
+from scalable.domain import limits
+from scalable.domain.access import SYSTEM_TENANT, Scope
+from scalable.domain.attached import is_attached
+from scalable.domain.autoscale import policy as policy_rules
+from scalable.domain.errors import LimitExceeded, TenantProtected
+from scalable.domain.limits import MAX_VALUE, Limit
+from scalable.domain.names import NamespaceName, SettingScope, TopicName
+from scalable.domain.quotas import UNLIMITED
+from scalable.domain.subscriptions import dead_letters
+from scalable.metadata import access, namespaces
+from scalable.metadata import limits as limit_metadata
+from scalable.metadata.limits import LimitSettings, Use
+from scalable.metadata.topics import TopicRecord
+from scalable.services import audit
+from scalable.storage.registry import get_storage
+
+# Settings and reports
+
+
+@dataclass(frozen=True, slots=True)
+class LimitUse:
+    """One limit of a tenant or namespace. `limit` is None if there is none."""
+
+    path: str
+    name: Limit
+    limit: int | None
+    used: int
+    is_default: bool
+
+    @property
+    def ratio(self) -> float:
+        return self.used / self.limit if self.limit else 0.0
+
+
+def get_limits(*, tenant: str, namespace: str = "") -> list[LimitUse]:
+    """Return the limits of a namespace, or else of the tenant. Raises TenantNotFound or NamespaceNotFound."""
+    if namespace:
+        namespaces.read(tenant, namespace)
+    else:
+        access.read_tenant(tenant)
+    path, (stored, _) = limits.paths(tenant, namespace)[0], limit_metadata.read(tenant, namespace)
+    used = limit_metadata.count(limit_metadata.COUNTED, tenant=tenant)[path]
+    if not namespace:
+        used["storageBytes"] = sum(measure_tenant(tenant).values())
+    return _compare(stored, path, used | limit_metadata.read_node_use()[path])
+
+
+def list_fullest(count: int) -> list[LimitUse]:
+    """Return the limits in the installation that are closest to being reached."""
+    stored, use = limit_metadata.cache.refresh(), limit_metadata.count(limit_metadata.COUNTED, tenant=None)
+    for path, amounts in limit_metadata.read_node_use().items():
+        use[path] |= amounts
+    for tenant in list_storage_limits(stored):
+        use[tenant]["storageBytes"] = sum(measure_tenant(tenant).values())
+    limited = (path for path in use if _is_limited(path.partition("/")[0]))
+    found = [each for path in limited for each in _compare(stored, path, use[path]) if each.ratio]
+    return sorted(found, key=lambda each: -each.ratio)[:count]
+
+
+def list_storage_limits(stored: LimitSettings) -> dict[str, int]:
+    """Return the `storageBytes` of each tenant that has this limit."""
+    tenants = limit_metadata.list_tenants()
+    return {tenant: limit for tenant in tenants if (limit := stored.get_storage_bytes(tenant))}
+
+
+def measure_tenant(tenant: str) -> Mapping[int, int]:
+    """Return the stored bytes of each topic in a tenant, by incarnation."""
+    return get_storage().topic_sizes(incarnations=limit_metadata.list_topic_ids(tenant))
+
+
+def _compare(stored: LimitSettings, path: str, used: limits.Values) -> list[LimitUse]:
+    own, found = stored.own.get(path, {}), []
+    for name in limit_metadata.get_defaults(path):
+        limit = stored.get(path, name) if _is_limited(path.partition("/")[0]) else MAX_VALUE
+        found.append(
+            LimitUse(path, name, limit if limit < MAX_VALUE else None, used.get(name, 0), name not in own)
+        )
+    return found
+
+
+@transaction.atomic
+def set_limits(*, tenant: str, namespace: str = "", changes: Mapping[str, int | None] | None) -> None:
+    """Change limits of a namespace, or else of the tenant. None restores the default, of one limit or of all.
+
+    Raises TenantNotFound, NamespaceNotFound, TenantProtected or InvalidParameter.
+    """
+    if tenant == SYSTEM_TENANT:
+        raise TenantProtected(tenant=tenant)
+    if namespace:
+        namespaces.lock(tenant, namespace)
+    else:
+        access.lock_tenant(tenant)
+    path = limits.paths(tenant, namespace)[0]
+    before, after = limit_metadata.read(tenant, namespace)[0].own[path], {}
+    if changes is not None:
+        named = {name: UNLIMITED if value is None else value for name, value in changes.items()}
+        merged = {**before, **limits.validate(named, limit_metadata.get_defaults(path))}
+        after = {name: value for name, value in merged.items() if changes.get(name, value) is not None}
+    limit_metadata.write(tenant, namespace, after)
+    level = "namespace" if namespace else "tenant"
+    audit.record(f"{level}.limits", path, before=_to_json(before), after=_to_json(after))
+    transaction.on_commit(limit_metadata.cache.refresh, robust=True)
+
+
+def _to_json(values: limits.Values) -> dict[str, int]:
+    return {str(name): value for name, value in values.items()}
+
+
+# Counts
+#
+# A transaction makes its change, takes the tenant's lock and counts. The lock lasts until the commit, so the
+# next transaction counts this change too. A refusal rolls the change back.
+
+RESERVE_TOPICS = 100
+"""The reserve's room for dead-letter topics whose subscriptions have been deleted."""
+RECOUNT_SECONDS = 5
+MAX_SEGMENTS_REMEDY = "Use fewer segments, or first raise maxSegments in the namespace's autoscale policy."
+
+refusals: Counter[str] = Counter()
+"""The number of requests that this process refused with LimitExceeded, by limit."""
+
+
+def check_namespace(tenant: str) -> None:
+    """Raise LimitExceeded if the namespace that this transaction has created is one too many."""
+    _check_counts(tenant, "", "namespaces")
+
+
+def check_new_topic(name: TopicName, *, segments: int, properties: Mapping[str, str]) -> None:
+    """Raise LimitExceeded if one topic may not start with these. This takes no lock."""
+    if (segments > 1 or properties) and _is_limited(name.tenant):
+        stored, policy = limit_metadata.read(name.tenant, name.namespace)
+        _check_property_bytes(stored, name, properties)
+        if segments > 1:
+            max_segments = _resolve_max_segments(None, policy)
+            _check(name, "maxSegments", segments, max_segments, remedy=MAX_SEGMENTS_REMEDY)
+            _check(name, "segmentsPerTopic", segments, _get_segment_limit(stored, name, max_segments))
+
+
+def get_max_initial_segments(name: TopicName) -> int:
+    """Return the most segments that `check_new_topic` accepts."""
+    stored, policy = limit_metadata.read(name.tenant, name.namespace)
+    max_segments = _resolve_max_segments(None, policy)
+    return min(max_segments, _get_segment_limit(stored, name, max_segments))
+
+
+def check_topic(topic: TopicRecord, *, is_for_dead_letters: bool) -> None:
+    """Raise LimitExceeded if the topic that this transaction has created does not fit.
+
+    A queue cannot move past a failing message without its dead-letter topic, so each has one in reserve.
+    """
+    name = topic.name
+    try:
+        _check_counts(name.tenant, name.namespace, "topics", "segments")
+    except LimitExceeded:
+        if not is_for_dead_letters or len(topic.layout.segments) > 1:
+            raise
+        taken, queues = limit_metadata.count_reserve(name.tenant, name.namespace)
+        if not queues or taken >= queues + RESERVE_TOPICS:
+            raise
+        limit_metadata.mark_reserve(topic.incarnation)
+
+
+def check_migration(name: TopicName) -> None:
+    """Raise LimitExceeded if the topic of the migration that this transaction has saved does not fit."""
+    _check_counts(name.tenant, name.namespace, "topics", "segments", "subscriptions", "cursors")
+
+
+def check_subscription(name: TopicName) -> None:
+    """Raise LimitExceeded if the subscription that this transaction has created does not fit."""
+    _check_counts(name.tenant, name.namespace, "subscriptions", "cursors")
+
+
+def check_operation(topic: TopicRecord, *, active_segments: int) -> None:
+    """Raise LimitExceeded if the split or rebucket that this transaction has requested does not fit.
+
+    `active_segments` is the topic's number once all its operations have finished.
+    """
+    name = topic.name
+    stored = _check_counts(name.tenant, name.namespace, "segments", "cursors")
+    if stored and active_segments > max(len(topic.layout.active), _get_segment_limit(stored, name, 0)):
+        max_segments = _resolve_max_segments(topic.auto_scale_policy, topic.namespace_policy)
+        _check(name, "segmentsPerTopic", active_segments, _get_segment_limit(stored, name, max_segments))
+
+
+def check_grant(scope: Scope, *, free: int) -> None:
+    """Raise LimitExceeded unless one more grant fits. The installation has room for `free` more."""
+    if _is_limited(scope.tenant):
+        stored, _ = limit_metadata.read(scope.tenant, scope.namespace, lock=True)
+        use = limit_metadata.count(["grants"], tenant=scope.tenant)
+        for path in limits.paths(scope.tenant, scope.namespace):
+            _check(path, "grants", use[path].get("grants", 0) + 1, share(stored.get(path, "grants"), free))
+
+
+def share(limit: int, free: int) -> int:
+    """Lower a limit as something that all tenants share runs out, unless an operator has lifted it."""
+    return limit if limit == MAX_VALUE else min(limit, limits.SHARED_LIMIT_FACTOR * free)
+
+
+def check_properties(topic: TopicRecord, properties: Mapping[str, str]) -> None:
+    """Raise LimitExceeded if a topic's properties would grow beyond the limit."""
+    name = topic.name
+    if _measure_properties(properties) > _measure_properties(topic.properties) and _is_limited(name.tenant):
+        _check_property_bytes(limit_metadata.read(name.tenant, name.namespace)[0], name, properties)
+
+
+def check_max_segments(scope: SettingScope, max_segments: int) -> None:
+    """Raise LimitExceeded if only an operator may raise `maxSegments` this far."""
+    if _is_limited(scope.tenant):
+        stored, _ = limit_metadata.read(scope.tenant, scope.namespace)
+        _check(scope, "segmentsPerTopic", max_segments, _get_segment_limit(stored, scope, 0))
+
+
+def check_client(name: TopicName, limit: Limit) -> None:
+    """Raise LimitExceeded if there is no room for the state of a new producer or consumer.
+
+    Clients connect too often to lock and count each time, so this uses a count that is a few seconds old.
+    """
+    if _is_limited(name.tenant):
+        use = _count_clients(name.tenant, limit)
+        for path in limits.paths(name.tenant, name.namespace):
+            allowed = limit_metadata.cache.latest.get(path, limit)
+            if limit == "producerNames" and dead_letters.is_dead_letter_topic(name):
+                allowed = limits.with_reserve(allowed)
+            _check(path, limit, use.get(path, {}).get(limit, 0) + 1, allowed)
+
+
+client_counts: TTLCache[Any, Use] = TTLCache(1_000, RECOUNT_SECONDS)
+
+
+@cached(client_counts, lock=threading.Lock())
+def _count_clients(tenant: str, limit: Limit) -> Use:
+    return limit_metadata.count([limit], tenant=tenant)
+
+
+def _check_counts(tenant: str, namespace: str, *names: Limit) -> LimitSettings | None:
+    if not _is_limited(tenant):
+        return None
+    stored, _ = limit_metadata.read(tenant, namespace, lock=True)
+    use = limit_metadata.count(names, tenant=tenant)  # A second statement sees what the lock has waited for.
+    for name in names:
+        for path in limits.paths(tenant, namespace):
+            _check(path, name, use[path].get(name, 0), stored.get(path, name))
+    return stored
+
+
+def _get_segment_limit(stored: LimitSettings, scope: TopicName | NamespaceName, max_segments: int) -> int:
+    """Return `segmentsPerTopic`. Its default yields to a higher `max_segments`, which an operator has set."""
+    of_namespace, of_tenant = limits.paths(scope.tenant, scope.namespace)
+    limit = stored.get(of_namespace, "segmentsPerTopic")
+    if stored.find_chosen(of_namespace, "segmentsPerTopic") is None:
+        limit = max(limit, max_segments)
+    return min(limit, stored.get(of_tenant, "segmentsPerTopic"))
+
+
+def _resolve_max_segments(topic: Mapping[str, Any] | None, namespace: Mapping[str, Any] | None) -> int:
+    return policy_rules.resolve(
+        topic, namespace, defaults=settings.SCALABLE_POLICY_DEFAULTS
+    ).policy.max_segments
+
+
+def _check_property_bytes(stored: LimitSettings, name: TopicName, properties: Mapping[str, str]) -> None:
+    limit = min(
+        stored.get(path, "propertyBytesPerTopic") for path in limits.paths(name.tenant, name.namespace)
+    )
+    _check(name, "propertyBytesPerTopic", _measure_properties(properties), limit)
+
+
+def _measure_properties(properties: Mapping[str, str]) -> int:
+    return sum(len(f"{key}{value}".encode()) for key, value in properties.items())
+
+
+def _check(resource: object, name: str, needed: int, limit: int, **remedy: str) -> None:
+    if needed > limit:
+        refusals[name] += 1
+        raise LimitExceeded(resource=str(resource), name=name, limit=limit, needed=needed, **remedy)
+
+
+def _is_limited(tenant: str) -> bool:
+    """The server fills the system tenant itself, and Pulsar decides what an attached one holds."""
+    return bool(tenant) and tenant != SYSTEM_TENANT and not is_attached(tenant)

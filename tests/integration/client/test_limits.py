@@ -1,0 +1,116 @@
+"""Clients of a running node at the limits on rates and connections."""
+
+from concurrent.futures import ThreadPoolExecutor
+
+import httpx
+import pytest
+
+from scalable.client import (
+    Admin,
+    BatchLimits,
+    LimitExceeded,
+    Producer,
+    QueueConsumer,
+    StreamConsumer,
+    Throttled,
+)
+from tests.support.processes import LiveNode
+from tests.support.waiting import wait_until
+
+pytestmark = pytest.mark.django_db(transaction=True)
+NAMESPACE = "public/default"
+MESSAGES = 400
+"""At one per second, these take longer than any wait in a test."""
+VALUES = [b"%d" % number for number in range(MESSAGES)]
+
+
+def count_hits(node: LiveNode, name: str) -> float:
+    """Return how often the node has made a client wait for a limit."""
+    text = httpx.get(f"{node.url}/metrics", headers=node.headers, timeout=60, trust_env=False).text
+    prefix = f'scalable_limit_hits_total{{limit="{name}"}} '
+    return sum(float(line.removeprefix(prefix)) for line in text.splitlines() if line.startswith(prefix))
+
+
+def limit_to_one(admin: Admin, scope: str, name: str, node: LiveNode, topic: str) -> None:
+    """Set a rate limit, and wait for two reports of the node. It reads the limits before each."""
+
+    def is_connected() -> bool:
+        return admin.get_limits(scope)["limits"]["connections"]["used"] > 0
+
+    wait_until(lambda: not is_connected())
+    admin.set_limits(scope, {name: 1})
+    with Producer(node.url, topic, node.admin_token):
+        wait_until(is_connected)
+    wait_until(lambda: not is_connected())
+
+
+def submit_all(producer: Producer) -> None:
+    for value in VALUES:
+        producer.submit("key", value)
+
+
+def test_publish_limit_slows_producers_and_requests_and_loses_nothing(
+    live_node: LiveNode, admin: Admin, topic: str
+) -> None:
+    url, token, name = live_node.url, live_node.admin_token, "publishMessagesPerSecond"
+    limit_to_one(admin, "public", name, live_node, topic)
+    before = count_hits(live_node, name)
+    admin.publish_messages(topic, [{"key": "other", "value": "burst"}] * MESSAGES)
+    with pytest.raises(Throttled, match=name):
+        admin.publish_messages(topic, [{"key": "other", "value": "refused"}])
+    limits = BatchLimits(max_records=10)
+    with (
+        Producer(url, topic, token, limits=limits) as producer,
+        Admin(url, token, timeout_seconds=3_600) as patient,
+        ThreadPoolExecutor(1) as pool,
+    ):
+        submit_all(producer)
+        wait_until(lambda: count_hits(live_node, name) == before + 2)
+        request = pool.submit(patient.publish_messages, topic, [{"key": "other", "value": "retried"}])
+        wait_until(lambda: count_hits(live_node, name) > before + 2)
+        assert (producer.pending_messages, request.done()) == (MESSAGES, False)
+        admin.remove_limits("public")
+        request.result()
+    with StreamConsumer(url, topic, "reader", token) as consumer:
+        messages = [consumer.receive(timeout_seconds=60) for _ in range(2 * MESSAGES + 1)]
+    assert [each.value for each in messages if each.key == "key"] == VALUES
+    assert [each.value for each in messages if each.key == "other"] == [b"burst"] * MESSAGES + [b"retried"]
+
+
+@pytest.mark.parametrize(
+    ("consumer_class", "name", "burst"),
+    [
+        (StreamConsumer, "deliveryMessagesPerSecond", VALUES),
+        (QueueConsumer, "deliveryBytesPerSecond", [b"".join(VALUES)]),
+    ],
+    ids=["stream", "queue"],
+)
+def test_delivery_limit_slows_consumers_and_loses_nothing(
+    live_node: LiveNode,
+    admin: Admin,
+    topic: str,
+    consumer_class: type[StreamConsumer | QueueConsumer],
+    name: str,
+    burst: list[bytes],
+) -> None:
+    """The first batch passes although it is larger than the limit. The second waits for that excess."""
+    for batch in (burst, [b"last"]):
+        admin.publish_messages(topic, [{"key": "key", "value": value.decode()} for value in batch])
+    limit_to_one(admin, NAMESPACE, name, live_node, topic)
+    with consumer_class(live_node.url, topic, "reader", live_node.admin_token) as consumer:
+        assert [consumer.receive(timeout_seconds=60).value for _ in burst] == burst
+        wait_until(lambda: count_hits(live_node, name))
+        with pytest.raises(TimeoutError):
+            consumer.receive(timeout_seconds=0.1)
+        admin.remove_limits(NAMESPACE)
+        assert consumer.receive(timeout_seconds=60).value == b"last"
+
+
+def test_consumer_cannot_create_a_subscription_beyond_the_limit(
+    live_node: LiveNode, admin: Admin, topic: str
+) -> None:
+    admin.create_subscription(topic, "first")
+    admin.set_limits(NAMESPACE, {"subscriptions": 1})
+    with pytest.raises(LimitExceeded, match="subscriptions"):
+        StreamConsumer(live_node.url, topic, "second", live_node.admin_token)
+    StreamConsumer(live_node.url, topic, "first", live_node.admin_token).close()

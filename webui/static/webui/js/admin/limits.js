@@ -1,0 +1,119 @@
+/** The limits of a tenant or namespace, and their use. */
+
+import { actionDialog, api, button, byId, format, h, poll, render } from "../kit/index.js";
+import { scopePath } from "./scopes.js";
+import { SIZE } from "./units.js";
+import { usageMeter } from "./usage.js";
+
+const UNLIMITED = -1;
+const COUNT = {
+  example: "5000",
+  format: String,
+  parse(text) {
+    if (!/^\d{1,15}$/.test(text.trim())) throw new Error("Enter a whole number.");
+    return Number(text);
+  },
+};
+const PER_NODE = "Applies on each node. The use is that of the busiest.";
+
+/** The label, the function that formats an amount, and the help text of each limit. */
+const LIMITS = {
+  namespaces: ["Namespaces", format.number],
+  topics: ["Topics", format.number, "Queues still get their dead-letter topics at the limit."],
+  segments: ["Segments", format.number, "Sealed segments count until retention removes them."],
+  subscriptions: ["Subscriptions", format.number],
+  cursors: ["Cursors", format.number, "A subscription has one in each segment, or in each entry bucket."],
+  grants: ["Grants", format.number],
+  producerNames: ["Producer names", format.number, "Producers that have deduplication state."],
+  consumerSessions: ["Consumer sessions", format.number, "Includes consumers in their grace period."],
+  storageBytes: ["Storage", format.bytes, "Rejects producers when all namespaces together reach this size."],
+  segmentsPerTopic: [
+    "Segments per topic",
+    format.number,
+    "Also the highest maxSegments that admins can set.",
+  ],
+  propertyBytesPerTopic: ["Properties per topic", format.bytes],
+  connections: ["Connections per node", format.number, PER_NODE],
+  publishMessagesPerSecond: ["Published messages per node", format.rate, PER_NODE],
+  publishBytesPerSecond: ["Published bytes per node", format.byteRate, PER_NODE],
+  deliveryMessagesPerSecond: ["Delivered messages per node", format.rate, PER_NODE],
+  deliveryBytesPerSecond: ["Delivered bytes per node", format.byteRate, PER_NODE],
+  auditBytesPerDay: ["Audit events per day and node", format.bytes, PER_NODE],
+};
+
+/** Fill admin/limits.html. */
+export function showLimits(scope) {
+  const element = byId("limits");
+  byId("limits-card").hidden = false;
+  poll({
+    element,
+    intervalMs: 15_000,
+    load: () => api.get(scopePath(scope, "limits")),
+    show: ({ limits }) =>
+      render(
+        element,
+        Object.entries(limits).map(([name, status]) => limitCell(scope, name, status)),
+      ),
+  });
+}
+
+function limitCell(scope, name, status) {
+  const [label, formatAmount] = LIMITS[name];
+  return h(
+    "div",
+    { class: "row nowrap", key: name },
+    h(
+      "div",
+      { class: "grow" },
+      h("h3", { class: "muted" }, label, !status.isDefault && " (set here)"),
+      usageMeter(status.used, status.limit, formatAmount),
+    ),
+    button("", {
+      icon: "pencil",
+      variant: "quiet",
+      "aria-label": `Edit limit: ${label}`,
+      permission: "superuser",
+      onclick: () => openEditor(scope, name, status),
+    }),
+  );
+}
+
+function openEditor(scope, name, { limit }) {
+  const [label, , help] = LIMITS[name];
+  const unit = name.includes("Bytes") ? SIZE : COUNT;
+  const chosen = ({ mode, value }) => ({ custom: value, unlimited: UNLIMITED, default: null })[mode];
+  actionDialog({
+    title: label,
+    submitLabel: "Save",
+    description: help,
+    fields: [
+      {
+        name: "mode",
+        label: "Limit",
+        type: "select",
+        options: { custom: "Set a value", unlimited: "No limit", default: "Use the server's default" },
+        value: "custom",
+      },
+      {
+        name: "value",
+        label: "Value",
+        required: true,
+        when: ({ mode }) => mode === "custom",
+        value: limit === null ? "" : unit.format(limit),
+        help: `For example, ${unit.example}.`,
+        errorCodes: ["invalid_parameter"],
+        parse: (text) => Math.ceil(unit.parse(text)),
+      },
+    ],
+    request: (values) => ({
+      method: "POST",
+      path: scopePath(scope, "limits"),
+      body: { [name]: chosen(values) },
+    }),
+    cli: (values) =>
+      values.mode === "default"
+        ? ["limits", "remove", scope, "--only", name]
+        : ["limits", "set", scope, `${name}=${values.mode === "custom" ? values.value : "unlimited"}`],
+    successMessage: "Saved the limit.",
+  });
+}
