@@ -40,6 +40,8 @@ SECRETS = {"SCALABLE_SECRET_KEY": "secret-key", "SCALABLE_TOKEN_SECRET": "token-
 """Maps each signing key setting to the file that stores its generated default."""
 FILE_SETTINGS = (
     *(f"{name}_FILE" for name in (*SECRETS, "SCALABLE_TOKEN_PUBLIC_KEY", "PULSAR_TOKEN")),
+    *(f"{name}_FALLBACK_FILE" for name in SECRETS),
+    *("SCALABLE_OIDC_CLIENT_SECRET_FILE", "SCALABLE_OIDC_TLS_CA"),
     *("PULSAR_TLS_CA", "PULSAR_TLS_CERT", "PULSAR_TLS_KEY"),
     *("SCALABLE_TLS_CA", "SCALABLE_TLS_CERT", "SCALABLE_TLS_KEY"),
 )

@@ -27,6 +27,7 @@ from scalable.api.middleware.body_limits import (  # noqa: E402
     IgnoreDisconnectMiddleware,
     ReleaseConnectionMiddleware,
 )
+from scalable.api.middleware.provider_keys import ProviderKeysMiddleware  # noqa: E402
 from scalable.api.ws.routing import websocket_urlpatterns  # noqa: E402
 from scalable.node.runtime import node  # noqa: E402
 
@@ -39,7 +40,10 @@ Send = Callable[[dict[str, Any]], Awaitable[None]]
 
 django_application.request_class = NodeRequest
 http_handler = RestHandler(fallback=ReleaseConnectionMiddleware(django_application))
-http_application = AccessLogMiddleware(BodyLimitMiddleware(IgnoreDisconnectMiddleware(http_handler)))
+_limited = BodyLimitMiddleware(IgnoreDisconnectMiddleware(http_handler))
+http_application = AccessLogMiddleware(
+    ProviderKeysMiddleware(_limited) if settings.SCALABLE_OIDC_ISSUER else _limited
+)
 socket_application: Any = URLRouter(websocket_urlpatterns)
 
 

@@ -34,6 +34,20 @@ def check_lengths(app_configs: Any, **options: Any) -> list[CheckMessage]:
     return [CheckWarning(message, hint="Generate one with `openssl rand -hex 32`.", id="scalable.W005")]
 
 
+def check_issuer(app_configs: Any, **options: Any) -> list[CheckMessage]:
+    """Warn if a token that the same key signed for another service would be accepted."""
+    if not settings.SCALABLE_TOKEN_PUBLIC_KEY or (
+        settings.SCALABLE_TOKEN_ISSUER and settings.SCALABLE_TOKEN_AUDIENCE
+    ):
+        return []
+    message = "The issuer or the audience of the tokens that SCALABLE_TOKEN_PUBLIC_KEY verifies is not set."
+    return [
+        CheckWarning(
+            message, hint="Set SCALABLE_TOKEN_ISSUER and SCALABLE_TOKEN_AUDIENCE.", id="scalable.W006"
+        )
+    ]
+
+
 def check_encryption(app_configs: Any, **options: Any) -> list[CheckMessage]:
     """Warn if tokens and cookies would be sent unencrypted."""
     if settings.SCALABLE_NODE_URL.startswith("https:"):

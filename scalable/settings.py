@@ -37,6 +37,7 @@ from scalable.utils.env import (
     validate_networks,
     validate_node_url,
     validate_origins,
+    validate_provider_url,
     validate_pulsar_url,
 )
 from scalable.wire.records.header import MAX_BATCH_BYTES
@@ -192,8 +193,38 @@ _token_secret = env.secret("SCALABLE_TOKEN_SECRET")
 """Signs tokens (HS256). Random if unset."""
 SCALABLE_TOKEN_SECRET = _token_secret or secrets.token_urlsafe(48)
 SCALABLE_TOKEN_SECRET_CONFIGURED = bool(_token_secret)
+SCALABLE_TOKEN_SECRET_FALLBACK = env.secret("SCALABLE_TOKEN_SECRET_FALLBACK")
+"""A second secret that is accepted while you
+[rotate the token secret](docs/how-to/access-control.md#rotate-the-token-secret)."""
 SCALABLE_TOKEN_PUBLIC_KEY = env.public_key("SCALABLE_TOKEN_PUBLIC_KEY")
-"""A PEM key that verifies externally issued tokens (RS256)."""
+"""A PEM key that verifies [the tokens of your own issuer](docs/how-to/single-sign-on.md#use-your-own-issuer)
+(RS256)."""
+SCALABLE_TOKEN_ISSUER = env.str("SCALABLE_TOKEN_ISSUER", "")
+"""The `iss` claim that those tokens must have."""
+SCALABLE_TOKEN_AUDIENCE = env.str("SCALABLE_TOKEN_AUDIENCE", "")
+"""The `aud` claim that those tokens must have. If unset, they must have none."""
+SCALABLE_TOKEN_ROLE_CLAIM = env.str("SCALABLE_TOKEN_ROLE_CLAIM", "sub")
+"""The claim of those tokens that names the role."""
+SCALABLE_OIDC_ISSUER = env.str("SCALABLE_OIDC_ISSUER", "", validate=validate_provider_url)
+"""The issuer URL of an OpenID Connect provider, for [single sign-on](docs/how-to/single-sign-on.md)."""
+SCALABLE_OIDC_CLIENT_ID = env.str("SCALABLE_OIDC_CLIENT_ID", "")
+"""The console's client id at the provider. Without it, only the API accepts the provider's users."""
+SCALABLE_OIDC_CLIENT_SECRET = env.secret("SCALABLE_OIDC_CLIENT_SECRET")
+"""The secret of that client."""
+SCALABLE_OIDC_AUDIENCE = env.str("SCALABLE_OIDC_AUDIENCE", SCALABLE_OIDC_CLIENT_ID)
+"""The `aud` claim that the API requires in the provider's tokens. Defaults to the client id."""
+if bool(SCALABLE_OIDC_ISSUER) != bool(SCALABLE_OIDC_AUDIENCE):
+    raise EnvError(
+        "Set SCALABLE_OIDC_ISSUER together with SCALABLE_OIDC_CLIENT_ID or SCALABLE_OIDC_AUDIENCE."
+    )
+SCALABLE_OIDC_SCOPES = env.csv("SCALABLE_OIDC_SCOPES", "openid,profile,email")
+"""The scopes that the console requests. Some providers send groups only for the scope `groups`."""
+SCALABLE_OIDC_USER_CLAIM = env.str("SCALABLE_OIDC_USER_CLAIM", "sub")
+"""The claim that identifies a user. It must be unique, and users must be unable to change it."""
+SCALABLE_OIDC_GROUPS_CLAIM = env.str("SCALABLE_OIDC_GROUPS_CLAIM", "groups")
+"""The claim that lists a user's groups. Dots select a nested claim, as in `realm_access.roles`."""
+SCALABLE_OIDC_TLS_CA = env.file("SCALABLE_OIDC_TLS_CA")
+"""The CA file for connecting to the provider."""
 SCALABLE_SUPERUSER_ROLES = env.csv("SCALABLE_SUPERUSER_ROLES", "admin")
 """The superuser roles."""
 SCALABLE_ACCESS_RESYNC_SECONDS = env.float("SCALABLE_ACCESS_RESYNC_SECONDS", 2, validate=_POSITIVE)
@@ -541,6 +572,7 @@ LOGOUT_REDIRECT_URL = f"{_node.path}/login"
 AUTHENTICATION_BACKENDS = [
     "django.contrib.auth.backends.ModelBackend",
     "scalable.api.core.login_links.LoginLinkBackend",
+    *(["scalable.api.core.single_sign_on.ProviderBackend"] if SCALABLE_OIDC_CLIENT_ID else []),
 ]
 AUTH_PASSWORD_VALIDATORS = [
     {"NAME": "django.contrib.auth.password_validation.MinimumLengthValidator", "OPTIONS": {"min_length": 12}},

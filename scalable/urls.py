@@ -66,6 +66,11 @@ urlpatterns: list[URLPattern | URLResolver] = [
     path("livez", livez, name="livez"),
     path("readyz", readyz, name="readyz"),
     *(entry for entry in api_urlpatterns if settings.SCALABLE_TOPICS_ENABLED or not is_topic_route(entry)),
+    *(
+        [path("oidc/", include("scalable.api.core.single_sign_on"))]
+        if settings.SCALABLE_OIDC_CLIENT_ID
+        else []
+    ),
     path("manage/", admin_routes),
     path("", include("webui.urls")),
 ]

@@ -20,6 +20,7 @@ from scalable.admin.base import CappedPaginator, NoAddAdmin, ReadOnlyAdmin, Stri
 from scalable.admin.site import get_actor, site
 from scalable.domain.access import Scope, user_role
 from scalable.domain.errors import ScalableError
+from scalable.domain.identity import is_external_user
 from scalable.metadata.audit import IndexedColumn, distinct_values
 from scalable.models.access import ACTIONS, Grant, ServiceToken, Tenant
 from scalable.models.audit import AuditEvent
@@ -84,6 +85,11 @@ class AuditedUserAdmin(AuditedAdmin, BaseUserAdmin):
     add_form = themed_forms.UserCreationForm
     add_fieldsets = UserAdmin.add_fieldsets
     change_password_form = themed_forms.AdminPasswordChangeForm
+
+    def has_change_permission(self, request: HttpRequest, obj: Any = None) -> bool:
+        """A password or a new name would turn an external user into a local one."""
+        is_external = obj is not None and is_external_user(obj.get_username())
+        return not is_external and super().has_change_permission(request, obj)
 
     def save_model(self, request: HttpRequest, obj: User, form: Any, change: bool) -> None:
         previous = _lock_roles(User.objects.filter(pk=obj.pk))
@@ -249,7 +255,7 @@ class OutcomeFilter(DistinctValueFilter):
 @admin.register(AuditEvent, site=site)
 class AuditEventAdmin(ReadOnlyAdmin):
     creation_hint = "The server writes audit events. They cannot be added manually."
-    list_display = ("at", "actor", "action", "target", "outcome", "request_id")
+    list_display = ("at", "actor", "action", "target", "outcome", "address", "request_id")
     list_filter = (ActionFilter, OutcomeFilter)
     paginator = CappedPaginator
     ordering = ("-id",)

@@ -11,10 +11,13 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 from scalable.domain.errors import InvalidName
+from scalable.domain.identity import RoleMapping
 from scalable.domain.names import validate_part
 
 SYSTEM_TENANT = "system"
 """The tenant reserved for internal topics."""
+ADMIN_ROLE = "admin"
+SYSTEM_ROLE = "system"
 
 
 def user_role(name: str) -> str:
@@ -39,6 +42,13 @@ def validate_role(role: str) -> str:
     if role != role.strip():
         raise InvalidName(field="role", value=role, problem="it begins or ends with a space")
     return validate_part(role, "role")
+
+
+def validate_mapped_role(role: str) -> str:
+    """Return `role`, or raise InvalidName if an external name cannot stand for it."""
+    if role.startswith(user_role("")):
+        raise InvalidName(field="role", value=role, problem="it belongs to a user")
+    return reject_workers_role(validate_role(role))
 
 
 class Permission(StrEnum):
@@ -118,7 +128,14 @@ class Subject:
     token_id: str = ""
     """The token's `jti` claim. A token without one cannot be revoked individually."""
     expires_at_seconds: float | None = None
-    """The token's expiry in Unix seconds, or None if it never expires."""
+    """The expiry of the token or certificate in Unix seconds, or None if it never expires."""
+    mappings: frozenset[RoleMapping] = frozenset()
+    """The mappings that gave the caller a role. Removing one revokes the subject."""
+
+    @property
+    def roles(self) -> frozenset[str]:
+        """The roles whose permissions the caller has. Only `role` owns things and appears in the audit log."""
+        return frozenset((self.role, *(mapping.role for mapping in self.mappings)))
 
 
 def allowed(subject: Subject, permission: Permission, scope: Scope, grants: Grants) -> bool:

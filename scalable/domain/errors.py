@@ -1271,6 +1271,42 @@ class UserProtected(Conflict):
     username: str
 
 
+class ExternalUser(Conflict):
+    code = "external_user"
+    message_template = "User {username} logs in through the identity provider, so {problem}."
+    hint_template = "Change passwords at the provider. To make a superuser, map a group to the role admin."
+    username: str
+    problem: str
+
+
+class LoginRefused(NotAllowed):
+    code = "login_refused"
+    message_template = "User {username} cannot log in: {problem}."
+    hint_template = "Ask an administrator for access."
+    username: str
+    problem: str
+
+
+class ProviderUnavailable(TemporaryFailure):
+    code = "provider_unavailable"
+    message_template = "The identity provider is unreachable or busy."
+    hint_template = "Try again shortly. The node's log has the cause."
+
+
+class MappingNotFound(NotFound):
+    code = "mapping_not_found"
+    message_template = "The {kind} {name} is not mapped to a role."
+    hint_template = "List the role mappings to check the name."
+    kind: str
+    name: str
+
+
+class WrongPassword(NotAllowed):
+    code = "wrong_password"
+    message_template = "The current password is incorrect."
+    hint_template = "If you have forgotten it, ask a superuser to set a new one."
+
+
 class WeakPassword(InvalidRequest):
     code = "weak_password"
     message_template = "The password was rejected. {problem}."

@@ -12,10 +12,12 @@ from django.contrib.sessions.models import Session
 from django.db.models import Q, QuerySet, Value
 from django.db.models.functions import Concat
 
-from scalable.domain.access import SYSTEM_TENANT, Grants, Permission, Scope, user_role
+from scalable.domain.access import SYSTEM_TENANT, Grants, Permission, Scope, Subject, user_role
 from scalable.domain.errors import TenantNotFound, TokenNotFound, UserExists, UserNotFound
+from scalable.domain.identity import EXTERNAL_USER_PREFIX, ExternalName, RoleMapping, is_external_user
 from scalable.domain.names import NamespaceName, TopicName
 from scalable.metadata.clock import ClockTimestamp, milliseconds, optional_milliseconds, seconds_from_now
+from scalable.metadata.identity import read_mappings
 from scalable.models import LoginLink, Namespace, Topic
 from scalable.models.access import AccessStamp, Grant, ServiceToken, Tenant
 
@@ -123,6 +125,17 @@ class AccessRules:
     """Grants by role. A tenant's admin roles have the admin permission on that tenant."""
     revoked: frozenset[str] = frozenset()
     """The ids of revoked tokens that have not expired."""
+    mappings: dict[ExternalName, RoleMapping] = field(default_factory=dict, kw_only=True)
+
+    def grants_of(self, subject: Subject) -> Grants:
+        """Return the combined grants of all the subject's roles."""
+        if not subject.mappings:
+            return self.grants.get(subject.role, {})
+        combined: dict[Scope, frozenset[Permission]] = {}
+        for role in subject.roles:
+            for scope, permissions in self.grants.get(role, {}).items():
+                combined[scope] = combined.get(scope, frozenset()) | permissions
+        return combined
 
 
 @dataclass(frozen=True, slots=True)
@@ -154,7 +167,7 @@ def read_rules() -> AccessRules:
         for role in roles:
             scopes = granted[role]
             scopes[Scope(tenant)] = scopes.get(Scope(tenant), frozenset()) | {Permission.ADMIN}
-    return AccessRules(stamp, dict(granted), _revoked_token_ids())
+    return AccessRules(stamp, dict(granted), _revoked_token_ids(), mappings=read_mappings())
 
 
 def _revoked_token_ids() -> frozenset[str]:
@@ -352,6 +365,9 @@ class UserRecord:
     active: bool
     created_at_ms: int
     last_login_at_ms: int | None
+    display_name: str = ""
+    groups: tuple[str, ...] = ()
+    """An external user's groups at the last login."""
 
 
 def insert_user(username: str, *, password_hash: str, superuser: bool) -> UserRecord:
@@ -371,6 +387,14 @@ def lock_user(username: str) -> UserRecord:
     return _user_record(row)
 
 
+def read_password_hash(username: str) -> str:
+    """Return a user's password hash, or raise UserNotFound."""
+    found = User.objects.filter(username=username).values_list("password", flat=True).first()
+    if found is None:
+        raise UserNotFound(username=username)
+    return found
+
+
 def update_user(user: UserRecord, *, password_hash: str | None) -> None:
     """Store the user's flags, and the password hash unless it is None."""
     password = {} if password_hash is None else {"password": password_hash}
@@ -383,23 +407,27 @@ def delete_user(username: str) -> None:
     User.objects.filter(username=username).delete()
 
 
-def count_users() -> int:
-    return User.objects.count()
+def count_local_users() -> int:
+    return User.objects.exclude(username__startswith=EXTERNAL_USER_PREFIX).count()
 
 
 def list_users(*, search: str, limit: int, offset: int) -> tuple[list[UserRecord], int]:
     """Return a page of the users whose name contains `search`, and their total."""
-    rows = User.objects.filter(username__icontains=search).order_by("username")
+    matches = Q(username__icontains=search) | Q(profile__display_name__icontains=search)
+    rows = User.objects.select_related("profile").filter(matches).order_by("username")
     return [_user_record(row) for row in rows[offset : offset + limit]], rows.count()
 
 
 def _user_record(row: User) -> UserRecord:
+    profile = getattr(row, "profile", None) if is_external_user(row.username) else None
     return UserRecord(
         row.username,
         row.is_superuser,
         row.is_active,
         milliseconds(row.date_joined),
         optional_milliseconds(row.last_login),
+        profile.display_name if profile else row.username,
+        tuple(profile.groups) if profile else (),
     )
 
 

@@ -32,8 +32,8 @@ SELECT value FROM found WHERE value IS NOT NULL LIMIT %s
 """
 
 _INSERT = """
-INSERT INTO scalable_auditevent (at, actor, action, target, before, after, request_id, outcome)
-VALUES (clock_timestamp(), %s, %s, %s, %s, %s, %s, %s)
+INSERT INTO scalable_auditevent (at, actor, action, target, before, after, request_id, outcome, address)
+VALUES (clock_timestamp(), %s, %s, %s, %s, %s, %s, %s, %s)
 """
 
 
@@ -50,6 +50,7 @@ class AuditRecord:
     after: Any
     request_id: str
     outcome: str
+    address: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -74,11 +75,13 @@ def insert(
     after: Json | None,
     request_id: str,
     outcome: str,
+    address: str = "",
 ) -> None:
-    """Append an event, truncating the actor, action and target to fit their columns."""
+    """Append an event, truncating the actor, action, target and address to fit their columns."""
     target = target.replace("\x00", "%00")  # PostgreSQL text cannot contain NUL.
     values = (None if value is None else Jsonb(value) for value in (before, after))
-    prepared.execute(_INSERT, [actor[:300], action[:64], target[:1024], *values, request_id, outcome])
+    columns = [actor[:300], action[:64], target[:1024], *values, request_id, outcome, address[:64]]
+    prepared.execute(_INSERT, columns)
 
 
 def page(criteria: AuditFilter, *, limit: int, offset: int = 0) -> list[AuditRecord]:
@@ -126,4 +129,5 @@ def _to_record(row: AuditEvent) -> AuditRecord:
         row.after,
         row.request_id,
         row.outcome,
+        row.address,
     )

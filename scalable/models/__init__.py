@@ -10,6 +10,7 @@ from scalable.models.audit import AuditEvent, IdempotentRequest
 from scalable.models.autoscale import Decision, Evaluation, RetiredCount
 from scalable.models.cluster import Heartbeat, Process, Schedule
 from scalable.models.controller import ClientConnection, ControllerLease, Node
+from scalable.models.identity import ExternalProfile, MappedRole
 from scalable.models.jobs import SparkJob
 from scalable.models.load import LoadProgress, LoadRollup, LoadWatermark, PendingRollup, SegmentLoad
 from scalable.models.migration import MigrationPage, TopicMigration
@@ -40,6 +41,7 @@ __all__ = [
     "ControllerLease",
     "Decision",
     "Evaluation",
+    "ExternalProfile",
     "Grant",
     "Heartbeat",
     "IdempotentRequest",
@@ -48,6 +50,7 @@ __all__ = [
     "LoadRollup",
     "LoadWatermark",
     "LoginLink",
+    "MappedRole",
     "MigrationPage",
     "Namespace",
     "Node",

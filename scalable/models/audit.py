@@ -18,6 +18,7 @@ class AuditEvent(models.Model):
     after = models.JSONField(null=True)
     request_id = models.CharField(max_length=64, default="", blank=True)
     outcome = models.CharField(max_length=64)
+    address = models.CharField(max_length=64, db_default="", blank=True)
 
     class Meta:
         indexes = [

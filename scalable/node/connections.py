@@ -5,6 +5,7 @@ import logging
 import time
 import uuid
 from collections import Counter
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -19,8 +20,9 @@ from scalable.metadata.presence import ConnectionRecord
 from scalable.node.executor import Call
 from scalable.node.limits import ConnectionCounts
 from scalable.node.notifier import access_key, notifier
-from scalable.services.access import authorization
+from scalable.services.access import authorization, identity
 from scalable.services.access.authorization import rules
+from scalable.services.access.provider import WAIT_SECONDS, provider
 
 logger = logging.getLogger(__name__)
 
@@ -143,9 +145,10 @@ class ConnectionRegistry:
         credentials = self._connections.get(connection)
         if credentials is None:
             return
+        subject = credentials.subject
         if state is None or state.auth_hash != login.auth_hash:
             self._evict(connection, Unauthenticated(problem="the login session has ended"))
-        elif (state.role, state.superuser) != (credentials.subject.role, credentials.subject.superuser):
+        elif state.role != subject.role or (state.superuser != subject.superuser and not subject.mappings):
             self._evict(
                 connection, Unauthenticated(problem="the user's name or superuser status has changed")
             )
@@ -153,6 +156,36 @@ class ConnectionRegistry:
     def _evict(self, connection: Connection, error: ScalableError) -> None:
         logger.info("Evicting a WebSocket client: %s", error.reason)
         connection.evict(error)
+
+
+async def identify(*, call: Call, token: str | None = None, certificate: bytes | None = None) -> Subject:
+    """Return the subject of a token, or else of a DER certificate that the TLS handshake verified.
+
+    `ConnectionRegistry.admit` checks for revocation. Raises Unauthenticated or ProviderUnavailable.
+    """
+    if token is not None:
+        await load_provider_keys(token)
+        claims = identity.read_token(token)
+    elif certificate is not None:
+        claims = identity.read_certificate(certificate)
+    else:
+        raise Unauthenticated(problem="no credentials were provided")
+    return (
+        await call(authorization.build_subject, claims)
+        if claims.names
+        else authorization.build_subject(claims)
+    )
+
+
+async def load_provider_keys(token: str) -> None:
+    """Wait for the identity provider's keys if the token names one that this node does not have."""
+    if identity.needs_provider_keys(token):
+        await refresh_provider_keys()
+
+
+async def refresh_provider_keys() -> None:
+    with suppress(TimeoutError):  # The download logs its failure, and the old keys stay in use.
+        await asyncio.wait_for(asyncio.wrap_future(provider.refresh()), WAIT_SECONDS)
 
 
 async def load_rules(credentials: Credentials, call: Call) -> None:

@@ -10,12 +10,14 @@ from django.conf import settings
 from rest_framework.request import Request
 
 from scalable.node.runtime import node
+from scalable.services.access.authorization import mint_token
 from scalable.wire.transport import client_context
 
 logger = logging.getLogger(__name__)
 
 FORWARDED_HEADER = "X-Scalable-Forwarded"
 TIMEOUT_SECONDS = 2.0
+TOKEN_SECONDS = 60
 _CREDENTIAL_HEADERS = ("Authorization", "Cookie")
 
 
@@ -28,6 +30,8 @@ def forward_to_leader(request: Request, url: str | None) -> Any:
     if url in {None, node.url} or FORWARDED_HEADER in request.headers:
         return None
     headers = {name: request.headers[name] for name in _CREDENTIAL_HEADERS if name in request.headers}
+    if isinstance(request.auth, bytes):  # A client certificate cannot be passed on.
+        headers = {"Authorization": f"Bearer {mint_token(role=str(request.user), ttl_seconds=TOKEN_SECONDS)}"}
     try:
         response = httpx.get(
             f"{url}{request.get_full_path_info()}",

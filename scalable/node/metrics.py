@@ -30,6 +30,7 @@ from scalable.node import appender, cluster_metrics, pubsub
 from scalable.node.runtime import node
 from scalable.node.sampling import sampler
 from scalable.node.tail_cache import tail_cache
+from scalable.services.access.provider import provider
 from scalable.services.stats.metrics import (
     ClusterMetrics,
     SubscriptionMetrics,
@@ -120,6 +121,11 @@ BINARY_DISCONNECTS = Counter(
 BINARY_REFUSALS = Counter(
     "scalable_binary_refusals", "Failed requests and sends of Pulsar clients.", ["error"], registry=REGISTRY
 )
+Gauge(
+    "scalable_identity_provider_failing",
+    "1 if the identity provider's keys could not be downloaded.",
+    registry=REGISTRY,
+).set_function(lambda: bool(settings.SCALABLE_OIDC_ISSUER) and not provider.is_reachable)
 
 
 class ClusterCollector(Collector):

@@ -17,12 +17,18 @@ from scalable.metadata.timelines import current_timeline
 from scalable.node import limits, pubsub
 from scalable.node.appender import Appender
 from scalable.node.coalescing import CoalescedServices
-from scalable.node.connections import PRESENCE_RECONCILE_SECONDS, PresenceTracker, connection_registry
+from scalable.node.connections import (
+    PRESENCE_RECONCILE_SECONDS,
+    PresenceTracker,
+    connection_registry,
+    refresh_provider_keys,
+)
 from scalable.node.executor import ServiceExecutor
 from scalable.node.leader import SessionTracker
 from scalable.node.sampling import FINISH_SECONDS, SamplePublisher, sampler
 from scalable.node.tail_cache import tail_cache
 from scalable.services import cluster, quotas, timelines
+from scalable.services.access import provider
 from scalable.services.controller import sessions as session_service
 from scalable.services.subscriptions import reconcile
 from scalable.storage.pulsar.payloads import close_transfers
@@ -119,6 +125,8 @@ class Node:
         self._start_task("heartbeat", self._heartbeat, every_seconds=settings.SCALABLE_NODE_HEARTBEAT_SECONDS)
         limit_sync = limits.LimitSync(self.id, connection_registry.counts, self.call)
         self._start_task("limits", limit_sync.run_once, every_seconds=limits.SYNC_SECONDS)
+        if settings.SCALABLE_OIDC_ISSUER:
+            self._start_task("provider_keys", refresh_provider_keys, every_seconds=provider.REFRESH_SECONDS)
         if self._sample_publisher is not None:
             self._start_topic_tasks(self._sample_publisher)
 

@@ -61,6 +61,7 @@ def record(
         after=after,
         request_id=context.request_id,
         outcome=DONE,
+        address=context.address,
     )
 
 
@@ -81,6 +82,7 @@ def record_denied(*, action: str, target: str, outcome: str, actor: str = "") ->
                 after={"omittedDenials": omitted} if omitted else None,
                 request_id=context.request_id,
                 outcome=outcome,
+                address=context.address,
             )
     except Error:
         logger.warning(

@@ -361,7 +361,7 @@ def _owner_filter(subject: Subject) -> str | None:
 
 
 def _administered_topics(subject: Subject) -> list[int]:
-    grants = {} if subject.superuser else rules.current().grants.get(subject.role, {})
+    grants = {} if subject.superuser else rules.current().grants_of(subject)
     scopes = [scope for scope, permissions in grants.items() if Permission.ADMIN in permissions]
     return list(access.visible_topics(scopes).values_list("pk", flat=True)) if scopes else []
 

@@ -112,6 +112,18 @@ def validate_node_url(url: str) -> None:
         raise ValidationError("Expected a path prefix like /mq, of letters, digits, '-', '_', '.' and '~'.")
 
 
+def validate_provider_url(url: str) -> None:
+    """Require TLS, which is all that proves that the provider's keys are its own."""
+    parts = _split_url(url)
+    is_local = parts is not None and parts.hostname in {"127.0.0.1", "::1", "localhost"}
+    if (
+        parts is None
+        or not parts.hostname
+        or parts.scheme not in ({"http", "https"} if is_local else {"https"})
+    ):
+        raise ValidationError("Expected an https URL. Only a provider on this machine may use http.")
+
+
 def validate_origins(value: str) -> None:
     for url in _split_csv(value):
         validate_origin(url)

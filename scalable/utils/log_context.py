@@ -20,6 +20,8 @@ class LogContext:
     request_id: str = ""
     operation_id: str = ""
     actor: str = ""
+    address: str = ""
+    """The client's IP address."""
 
 
 _current: ContextVar[LogContext] = ContextVar("scalable_log_context", default=LogContext())  # noqa: B039  (it is frozen)
@@ -30,9 +32,11 @@ def current() -> LogContext:
 
 
 @contextmanager
-def bind(*, request_id: str = "", operation_id: str = "", actor: str = "") -> Iterator[None]:
+def bind(
+    *, request_id: str = "", operation_id: str = "", actor: str = "", address: str = ""
+) -> Iterator[None]:
     """Add values to the current context for the duration of a block."""
-    values = {"request_id": request_id, "operation_id": operation_id, "actor": actor}
+    values = {"request_id": request_id, "operation_id": operation_id, "actor": actor, "address": address}
     token = _current.set(replace(_current.get(), **{key: value for key, value in values.items() if value}))
     try:
         yield

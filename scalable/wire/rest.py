@@ -19,6 +19,7 @@ ComponentKind = Literal[
 ]
 ComponentStatus = Literal["healthy", "stalled", "down", "paused", "failing", "full"]
 LinkState = Literal["replicating", "unreachable", "stopped", "waiting", "paused", "gap"]
+MappingKind = Literal["group", "certificate", "token"]
 ProcessKind = Literal["node", "worker", "beat", "replicator", "spark", "postgres", "valkey", "pulsar"]
 RateBasis = Literal["history", "width", "unknown"]
 SegmentState = Literal["ACTIVE", "SEALED"]
@@ -1375,9 +1376,13 @@ class EffectiveGrant(TypedDict):
 
 
 class Identity(TypedDict):
-    """The caller. A superuser needs no grants. `readOnly` is true if the node rejects all changes."""
+    """The caller. A superuser needs no grants. `readOnly` is true if the node rejects all changes.
+
+    `roles` has `role` and the roles of the caller's groups. `grants` combines their permissions.
+    """
 
     role: str
+    roles: list[str]
     superuser: bool
     readOnly: bool
     grants: list[EffectiveGrant]
@@ -1390,10 +1395,16 @@ class NamespacePage(Page):
 
 
 class User(TypedDict):
-    """A console user. Grants refer to `role`. Only an active user can log in."""
+    """A console user. Grants refer to `role`. Only an active user can log in.
+
+    An `external` user logs in through the identity provider, which sent `groups` at the last login.
+    """
 
     username: str
     role: str
+    displayName: str
+    external: bool
+    groups: list[str]
     superuser: bool
     active: bool
     createdAtMs: int
@@ -1407,8 +1418,26 @@ class UserPage(Page):
     total: int
 
 
+class RoleMapping(TypedDict):
+    """Gives a role to the members of a group, or to the holder of a certificate or an external token."""
+
+    kind: MappingKind
+    name: str
+    role: str
+
+
+class RoleMappingPage(Page):
+    """A page of role mappings, ordered by kind and name."""
+
+    mappings: list[RoleMapping]
+    total: int
+
+
 class AuditEvent(TypedDict):
-    """A change or a denied attempt. `outcome` is `done` or an error code."""
+    """A change or a denied attempt. `outcome` is `done` or an error code.
+
+    `address` is the client's IP address, or empty for the server's own actions.
+    """
 
     eventId: int
     atMs: int
@@ -1419,6 +1448,7 @@ class AuditEvent(TypedDict):
     after: Any
     requestId: str
     outcome: str
+    address: str
 
 
 class AuditEventPage(Page):

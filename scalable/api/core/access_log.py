@@ -45,7 +45,8 @@ class AccessLogMiddleware:
         self._application = application
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        with log_context.bind(request_id=get_request_id(scope)):
+        address, _ = scope.get("client") or ("", 0)
+        with log_context.bind(request_id=get_request_id(scope), address=address):
             observer_class = _RequestObserver if scope["type"] == "http" else _SocketObserver
             observer = observer_class(scope, receive, send)
             try:

@@ -1,6 +1,6 @@
-"""Authenticate REST requests by bearer token or session, and check their permissions."""
+"""Authenticate REST requests by bearer token, session or client certificate, and check their permissions."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, MutableMapping
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from django.conf import settings
@@ -16,8 +16,8 @@ from scalable.api.core.endpoint import Endpoint
 from scalable.api.core.errors import AUTHENTICATE_HEADER
 from scalable.api.core.throttling import address_key, request_buckets
 from scalable.domain.access import Scope, Subject, user_role
-from scalable.domain.errors import Unauthenticated
-from scalable.services.access import authorization
+from scalable.domain.errors import ProviderUnavailable, Unauthenticated
+from scalable.services.access import authorization, identity
 from scalable.services.access.authorization import rules
 from scalable.utils import log_context
 
@@ -28,10 +28,24 @@ if TYPE_CHECKING:
 SCHEME = b"bearer"
 API_PREFIX = "/admin/v2/"
 """Every view under this prefix authenticates before it reads the body."""
+CERTIFICATE_KEY = "scalable.certificate"
+"""The key in the ASGI scope's state for the client's verified certificate, as DER."""
+REJECTION_KEY = "scalable.rejection"
+INDIRECT_HEADERS = frozenset(
+    {
+        b"origin",
+        b"sec-fetch-site",
+        b"forwarded",
+        b"x-forwarded-for",
+        b"x-forwarded-proto",
+        b"x-scalable-forwarded",
+    }
+)
+"""Browsers, proxies and forwarding nodes send at least one of these."""
 
 
 class TokenUser:
-    """The `request.user` of a request with a bearer token."""
+    """The `request.user` of a request with a bearer token or a client certificate."""
 
     is_authenticated: ClassVar[bool] = True
     is_active: ClassVar[bool] = True
@@ -51,9 +65,11 @@ class BearerAuthentication(BaseAuthentication):
         if not parts or parts[0].lower() != SCHEME:
             return None
         try:
+            if (rejection := getattr(request._request, "scope", {}).get(REJECTION_KEY)) is not None:
+                raise rejection
             return _authenticate_header(parts)
-        except Unauthenticated:
-            request_buckets.take(f"address {address_key(request.META.get('REMOTE_ADDR', ''))}")
+        except (Unauthenticated, ProviderUnavailable):
+            _count_failure(request)
             raise
 
     def authenticate_header(self, request: Request) -> str:
@@ -67,10 +83,29 @@ def _authenticate_header(header: list[bytes]) -> tuple[TokenUser, str]:
     return TokenUser(authorization.authenticate(token=token)), token
 
 
+class CertificateAuthentication(BaseAuthentication):
+    """Gives a request without a token or a session the role that its certificate is mapped to."""
+
+    def authenticate(self, request: Request) -> tuple[TokenUser, bytes] | None:
+        certificate = get_certificate(getattr(request._request, "scope", {}))
+        if certificate is None:
+            return None
+        try:
+            return TokenUser(authorization.accept(identity.read_certificate(certificate))), certificate
+        except Unauthenticated:
+            _count_failure(request)
+            raise
+
+
+def _count_failure(request: Request) -> None:
+    request_buckets.take(f"address {address_key(request.META.get('REMOTE_ADDR', ''))}")
+
+
 def user_to_subject(user: "TokenUser | AbstractBaseUser | AnonymousUser") -> Subject | None:
     """Return the user's subject, or None for an anonymous or inactive user."""
-    if isinstance(user, TokenUser):
-        return user.subject
+    subject: Subject | None = getattr(user, "subject", None)  # `ProviderBackend` also sets this.
+    if subject is not None or isinstance(user, TokenUser):
+        return subject
     if not user.is_authenticated or not user.is_active:
         return None
     role = user_role(user.get_username())
@@ -123,26 +158,46 @@ def has_bearer_token(scope: Mapping[str, Any]) -> bool:
     return _get_header(scope, b"authorization").lower().split()[:1] == [SCHEME]
 
 
-def is_unauthenticated(scope: Mapping[str, Any]) -> bool:
+def get_bearer_token(scope: Mapping[str, Any]) -> str | None:
+    """Return the token of a well-formed Authorization header."""
+    parts = _get_header(scope, b"authorization").split()
+    return parts[1].decode("latin-1") if len(parts) == 2 and parts[0].lower() == SCHEME else None
+
+
+def get_certificate(scope: Mapping[str, Any]) -> bytes | None:
+    """Return the connection's client certificate, unless the request may be someone else's.
+
+    A browser presents its certificate for any site that asks it to send a request, and a proxy presents its
+    own for all clients.
+    """
+    certificate: bytes | None = scope.get("state", {}).get(CERTIFICATE_KEY)
+    if certificate is None or any(name in INDIRECT_HEADERS for name, _ in scope["headers"]):
+        return None
+    return certificate
+
+
+def is_unauthenticated(scope: MutableMapping[str, Any]) -> bool:
     """Return whether the headers alone show that authentication will fail.
 
-    This runs on the event loop and cannot query the database, so any session cookie passes.
+    This runs on the event loop and cannot query the database, so any session cookie or certificate passes.
+    The caller may discard the body. A token's rejection is therefore final, even if the keys or rules change.
     """
     if not scope["path"].startswith(API_PREFIX):
         return False
-    parts = _get_header(scope, b"authorization").split()
-    if parts and parts[0].lower() == SCHEME:
-        return len(parts) != 2 or not _is_valid_token(parts[1].decode("latin-1"))
-    return settings.SESSION_COOKIE_NAME not in parse_cookie(_get_header(scope, b"cookie").decode("latin-1"))
-
-
-def _is_valid_token(token: str) -> bool:
-    """Check a token's signature and expiry, and look it up in the cached revocations."""
+    if not has_bearer_token(scope):
+        cookies = parse_cookie(_get_header(scope, b"cookie").decode("latin-1"))
+        return settings.SESSION_COOKIE_NAME not in cookies and get_certificate(scope) is None
+    if (token := get_bearer_token(scope)) is None:
+        return True
     try:
-        authorization.check_revoked(subject=authorization.read_token(token=token), known=rules.latest)
-    except Unauthenticated:
-        return False
-    return True
+        claims = identity.read_token(token)
+        authorization.check_revoked(
+            subject=Subject(claims.role, token_id=claims.token_id), known=rules.latest
+        )
+    except (Unauthenticated, ProviderUnavailable) as error:
+        scope[REJECTION_KEY] = error
+        return True
+    return False
 
 
 def _get_header(scope: Mapping[str, Any], name: bytes) -> bytes:

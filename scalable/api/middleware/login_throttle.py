@@ -12,20 +12,16 @@ from django.conf import settings
 from django.contrib.auth.signals import user_login_failed
 from django.http import HttpRequest, HttpResponse, HttpResponseBase
 from django.shortcuts import render, resolve_url
-from limits import RateLimitItem, RateLimitItemPerSecond
 from limits.errors import StorageError
-from limits.storage import RedisStorage
-from limits.strategies import FixedWindowRateLimiter
-from redis.backoff import NoBackoff
-from redis.retry import Retry
 
+from scalable.api.core.logins import get_limiter, per_window
 from scalable.api.core.throttling import address_key
 from scalable.domain.errors import TooManyRequests, Unauthenticated
 from scalable.services import audit
 
 logger = logging.getLogger(__name__)
 
-REDIS_TIMEOUT_SECONDS = 0.5
+PROVIDER_LOGIN_PATH = "/oidc/login"
 MAX_USERNAME_LENGTH = 255
 
 
@@ -38,47 +34,39 @@ class LoginThrottleMiddleware:
 
     def __init__(self, get_response: Callable[[HttpRequest], HttpResponseBase]) -> None:
         self._get_response = get_response
-        storage = RedisStorage(
-            settings.SCALABLE_REDIS_URL,
-            key_prefix=f"{settings.SCALABLE_REDIS_PREFIX}login",
-            wrap_exceptions=True,
-            socket_timeout=REDIS_TIMEOUT_SECONDS,
-            socket_connect_timeout=REDIS_TIMEOUT_SECONDS,
-            retry=Retry(NoBackoff(), 1),  # type: ignore[arg-type]
-        )
-        self._limiter = FixedWindowRateLimiter(storage)
+        self._limiter = get_limiter()
 
     def __call__(self, request: HttpRequest) -> HttpResponseBase:
-        if request.method != "POST" or request.path != resolve_url(settings.LOGIN_URL):
+        is_password = request.method == "POST" and request.path == resolve_url(settings.LOGIN_URL)
+        if not is_password and request.path_info != PROVIDER_LOGIN_PATH:
             return self._get_response(request)
         username = request.POST.get("username", "")
         address = address_key(str(request.META.get("REMOTE_ADDR", "")))
         try:
-            if wait_seconds := self._count_attempt(username, address):
+            if wait_seconds := self._count_attempt(username, address, is_password=is_password):
                 return _throttled_response(request, wait_seconds)
         except StorageError as error:
             logger.warning("Could not count a login attempt: %s", error.storage_error)
         response = self._get_response(request)
-        if response.status_code == 302:
+        if is_password and response.status_code == 302:
             try:
                 self._limiter.clear(
-                    _per_window(settings.SCALABLE_LOGIN_ATTEMPTS), _user_key(username, address)
+                    per_window(settings.SCALABLE_LOGIN_ATTEMPTS), _user_key(username, address)
                 )
             except StorageError as error:
                 logger.warning("Could not reset a login counter: %s", error.storage_error)
         return response
 
-    def _count_attempt(self, username: str, address: str) -> int:
+    def _count_attempt(self, username: str, address: str, *, is_password: bool) -> int:
         """Return the seconds until the next attempt is allowed, or 0 if this one is."""
-        counters = (
-            (_per_window(settings.SCALABLE_LOGIN_ATTEMPTS_PER_ADDRESS), f"address:{address}"),
-            (_per_window(settings.SCALABLE_LOGIN_ATTEMPTS), _user_key(username, address)),
-        )
+        counters = [(per_window(settings.SCALABLE_LOGIN_ATTEMPTS_PER_ADDRESS), f"address:{address}")]
+        if is_password:
+            counters.append((per_window(settings.SCALABLE_LOGIN_ATTEMPTS), _user_key(username, address)))
         exceeded = {key: limit for limit, key in counters if not self._limiter.hit(limit, key)}
         if not exceeded:
             return 0
         # Audit once per window. The address comes first, so trying more usernames cannot flood the log.
-        if self._limiter.hit(_per_window(1), "audit", next(iter(exceeded))):
+        if self._limiter.hit(per_window(1), "audit", next(iter(exceeded))):
             _record_denied(username, TooManyRequests.code)
         reset_at = max(
             self._limiter.get_window_stats(limit, key).reset_time for key, limit in exceeded.items()
@@ -98,10 +86,6 @@ def _on_login_failed(*, credentials: Mapping[str, Any], **_: Any) -> None:
 def _record_denied(username: str, outcome: str) -> None:
     printable = "".join(filter(str.isprintable, username))
     audit.record_denied(action="login", target=f"users/{printable}", outcome=outcome)
-
-
-def _per_window(attempts: int) -> RateLimitItem:
-    return RateLimitItemPerSecond(attempts, settings.SCALABLE_LOGIN_WINDOW_SECONDS)
 
 
 def _user_key(username: str, address: str) -> str:

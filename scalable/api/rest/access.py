@@ -14,6 +14,7 @@ from scalable.domain.access import Grants, Level, Permission, Scope, Subject, us
 from scalable.domain.errors import (
     AccessQuotaExceeded,
     LimitExceeded,
+    ExternalUser,
     NamespaceDeleting,
     NamespaceNotFound,
     TenantNotFound,
@@ -24,6 +25,7 @@ from scalable.domain.errors import (
     UserProtected,
     WeakPassword,
 )
+from scalable.domain.identity import is_external_user
 from scalable.domain.names import NamespaceName, TopicName, validate_part
 from scalable.metadata.access import GrantRecord, TokenRecord, UserRecord
 from scalable.services.access import grants, tokens, users
@@ -53,6 +55,7 @@ def get_identity(subject: Subject) -> rest.Identity:
 def serialize_identity(subject: Subject, grants: Grants) -> rest.Identity:
     return {
         "role": subject.role,
+        "roles": sorted(subject.roles),
         "superuser": subject.superuser,
         "readOnly": settings.SCALABLE_READ_ONLY,
         "grants": [
@@ -285,7 +288,7 @@ def revoke_token(token_id: str, query: RevokeQuery, subject: Subject) -> None:
 
 
 class ListUsersQuery(PageQuery):
-    """`search` matches part of the username, ignoring case."""
+    """`search` matches part of the username or the display name, ignoring case."""
 
     search: FilterText = ""
 
@@ -305,6 +308,9 @@ def serialize_user(user: UserRecord) -> rest.User:
     return {
         "username": user.username,
         "role": user_role(user.username),
+        "displayName": user.display_name,
+        "external": is_external_user(user.username),
+        "groups": list(user.groups),
         "superuser": user.superuser,
         "active": user.active,
         "createdAtMs": user.created_at_ms,
@@ -335,7 +341,12 @@ class UpdateUserBody(Body):
     active: bool | None = None
 
 
-@api.post(USER, Permission.SUPERUSER, errors=[UserNotFound, UserProtected, WeakPassword], audit="user.change")
+@api.post(
+    USER,
+    Permission.SUPERUSER,
+    errors=[UserNotFound, UserProtected, WeakPassword, ExternalUser],
+    audit="user.change",
+)
 def update_user(username: str, body: UpdateUserBody, subject: Subject) -> None:
     """Change a user's password or status."""
     users.update_user(username=username, actor=subject.role, **structs.asdict(body))

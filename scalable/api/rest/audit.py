@@ -51,4 +51,5 @@ def serialize_event(event: AuditRecord) -> rest.AuditEvent:
         "after": event.after,
         "requestId": event.request_id,
         "outcome": event.outcome,
+        "address": event.address,
     }

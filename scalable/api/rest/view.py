@@ -14,7 +14,12 @@ from rest_framework.response import Response
 from rest_framework.views import APIView
 
 from scalable.api.core.access_log import ROUTE_KEY
-from scalable.api.core.authentication import BearerAuthentication, HasPermission, RoleThrottle
+from scalable.api.core.authentication import (
+    BearerAuthentication,
+    CertificateAuthentication,
+    HasPermission,
+    RoleThrottle,
+)
 from scalable.api.core.endpoint import Endpoint
 from scalable.api.core.parsing import Query, read_query
 from scalable.api.core.request import check_path, check_query
@@ -46,7 +51,7 @@ class IgnoreAcceptHeader(BaseContentNegotiation):
 class EndpointView(APIView):
     """Serves the endpoints of one route. `build_pattern` creates a subclass for each route."""
 
-    authentication_classes = [BearerAuthentication, SessionAuthentication]
+    authentication_classes = [BearerAuthentication, SessionAuthentication, CertificateAuthentication]
     permission_classes = [HasPermission]
     throttle_classes = [RoleThrottle]
     content_negotiation_class = IgnoreAcceptHeader

@@ -10,6 +10,7 @@ from django.conf import settings
 from uvicorn._types import ASGI3Application
 from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol, RequestResponseCycle
 
+from scalable.api.core.authentication import CERTIFICATE_KEY
 from scalable.api.server.transport import PacedTransport
 from scalable.api.server.websocket import BoundedSocket
 
@@ -34,6 +35,9 @@ class BoundedHttp(HttpToolsProtocol):
     _paced: PacedTransport
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
+        if (tls := transport.get_extra_info("ssl_object")) is not None:
+            # Uvicorn copies this into the scope of each request and WebSocket on the connection.
+            self.app_state = {**self.app_state, CERTIFICATE_KEY: tls.getpeercert(binary_form=True)}
         self._paced = PacedTransport(transport, self.loop, self._parse)
         super().connection_made(cast(asyncio.Transport, self._paced))
         self._start_header_timer()

@@ -1,4 +1,4 @@
-"""Commands for tenants, permissions, tokens and users."""
+"""Commands for tenants, permissions, tokens, users and role mappings."""
 
 from __future__ import annotations
 
@@ -303,7 +303,7 @@ password_option = click.option(
 
 @click.group()
 def users() -> None:
-    """Manage console users (superusers only)."""
+    """Manage console users."""
 
 
 @users.command("list")
@@ -355,6 +355,19 @@ def set_password(invocation: Invocation, admin: Admin, username: str, password_f
     invocation.output.done(f"Set the password of {username}", username=username)
 
 
+@users.command("change-password")
+@with_admin
+def change_password(invocation: Invocation, admin: Admin) -> None:
+    """Change your own password.
+
+    Needs a token for your role user:NAME. The other user commands need a superuser.
+    """
+    current = click.prompt("Current password", hide_input=True, err=True)
+    new = click.prompt("New password", hide_input=True, confirmation_prompt=True, err=True)
+    admin.change_password(current, new)
+    invocation.output.done("Changed your password")
+
+
 @users.command("delete")
 @username_argument
 @yes_option
@@ -374,3 +387,48 @@ def _read_password(file: TextIO | None) -> str:
         return file.readline(MAX_LINE_LENGTH).rstrip("\r\n")
     except UnicodeDecodeError as error:
         raise click.UsageError("The password file must contain UTF-8 text.") from error
+
+
+# The `mappings` commands
+
+kind_argument = click.argument("kind", type=click.Choice(get_args(rest.MappingKind)))
+
+
+@click.group()
+def mappings() -> None:
+    """Map external identities to roles (superusers only).
+
+    NAME is a group at the identity provider, the subject of a client certificate such as CN=orders,O=Acme,
+    or the role claim of a token from your own issuer.
+    """
+
+
+@mappings.command("list")
+@click.option("--search", default="", help="Filter by part of the name or the role.")
+@limit_option
+@with_admin
+def list_mappings(invocation: Invocation, admin: Admin, search: str, limit: int | None) -> None:
+    """List role mappings."""
+    rows = fetch_all(lambda size, offset: admin.list_role_mappings(search, limit=size, offset=offset), limit)
+    invocation.output.rows(rows, ("kind", "name", "role"), empty="No role mappings.")
+
+
+@mappings.command("set")
+@kind_argument
+@click.argument("name")
+@click.argument("role")
+@with_admin
+def set_mapping(invocation: Invocation, admin: Admin, kind: rest.MappingKind, name: str, role: str) -> None:
+    """Map a name to a role, replacing its previous role."""
+    admin.set_role_mapping(kind, name, role)
+    invocation.output.done(f"Mapped the {kind} {name} to {role}", kind=kind, name=name, role=role)
+
+
+@mappings.command("remove")
+@kind_argument
+@click.argument("name")
+@with_admin
+def remove_mapping(invocation: Invocation, admin: Admin, kind: rest.MappingKind, name: str) -> None:
+    """Remove a mapping and close its connections."""
+    admin.remove_role_mapping(kind, name)
+    invocation.output.done(f"Removed the mapping of the {kind} {name}", kind=kind, name=name)

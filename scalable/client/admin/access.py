@@ -188,10 +188,11 @@ def _tenant_path(tenant: str, *role: str) -> str:
 # Users who log in to the console
 
 USER_ROOT = "/admin/v2/users"
+MAPPINGS_PATH = "/admin/v2/roleMappings"
 
 
 class UserAdmin(RestClient):
-    """User methods of `Admin`. They require a superuser."""
+    """User methods of `Admin`. All but `change_password` require a superuser."""
 
     def list_users(self, search: str = "", *, limit: int = 100, offset: int = 0) -> list[rest.User]:
         """Return the console's users, ordered by name.
@@ -250,6 +251,52 @@ class UserAdmin(RestClient):
             UserProtected: The user is the caller.
         """
         self._call("DELETE", _user_path(username))
+
+    def change_password(self, current_password: str, new_password: str) -> None:
+        """Change the caller's own password and log the user out. The caller's role must be `user:NAME`.
+
+        Raises:
+            WrongPassword: The current password is incorrect.
+            WeakPassword: The new password is too short or too common.
+            ExternalUser: The user logs in through the identity provider.
+        """
+        body = {"currentPassword": current_password, "newPassword": new_password}
+        self._call("POST", "/admin/v2/identity/password", json=body)
+
+    def list_role_mappings(
+        self, search: str = "", *, limit: int = 100, offset: int = 0
+    ) -> list[rest.RoleMapping]:
+        """Return the role mappings, ordered by kind and name.
+
+        Args:
+            search: Filter by part of the name or the role, ignoring case.
+            limit: The page size.
+            offset: The number of results to skip.
+        """
+        params: Json = {"search": search, "limit": limit, "offset": offset}
+        return page_items(self._json("GET", MAPPINGS_PATH, params=params), "mappings")
+
+    def set_role_mapping(self, kind: rest.MappingKind, name: str, role: str) -> None:
+        """Give a role to the callers that have an external name, replacing its previous role.
+
+        Args:
+            kind: `group`, `certificate` or `token`.
+            name: A group at the identity provider, a certificate's subject such as `CN=orders,O=Acme`, or the
+                role claim of a token from your own issuer.
+            role: Any role that does not begin with `user:` or `topic:`.
+
+        Raises:
+            AccessQuotaExceeded: The limit on mappings has been reached.
+        """
+        self._call("PUT", MAPPINGS_PATH, json={"kind": kind, "name": name, "role": role})
+
+    def remove_role_mapping(self, kind: rest.MappingKind, name: str) -> None:
+        """Remove a mapping and close the connections that got a role through it.
+
+        Raises:
+            MappingNotFound: The name is not mapped.
+        """
+        self._call("DELETE", MAPPINGS_PATH, params={"kind": kind, "name": name})
 
 
 def _user_path(username: str) -> str:

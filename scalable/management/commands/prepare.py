@@ -8,6 +8,7 @@ from typing import Any
 from django.contrib.auth import get_user_model
 from django.core.management import BaseCommand, CommandError, CommandParser, call_command
 
+from scalable.domain.access import ADMIN_ROLE, SYSTEM_ROLE
 from scalable.utils.files import write_private_file
 
 SUPERUSER = "admin"
@@ -20,9 +21,9 @@ ACTOR = "./run"
 def write_tokens(directory: Path) -> None:
     """Write the admin and system token files. Valid tokens are kept and invalid ones are replaced."""
     # The launcher imports this module for its constants, without the django.setup() that the services need.
-    from scalable.services.access import authorization, tokens
+    from scalable.services.access import tokens
 
-    for role in (authorization.ADMIN_ROLE, authorization.SYSTEM_ROLE):
+    for role in (ADMIN_ROLE, SYSTEM_ROLE):
         file = directory / f"{role}-token"
         subject = tokens.find_issued(token=file.read_text().strip()) if file.exists() else None
         if subject is None or subject.role != role:

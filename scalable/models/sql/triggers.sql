@@ -180,6 +180,9 @@ FOR EACH ROW EXECUTE FUNCTION scalable_update_access_stamp();
 CREATE TRIGGER access_changed AFTER INSERT OR UPDATE OR DELETE ON scalable_grant
 FOR EACH ROW EXECUTE FUNCTION scalable_update_access_stamp();
 
+CREATE TRIGGER access_changed AFTER INSERT OR UPDATE OR DELETE ON scalable_mappedrole
+FOR EACH ROW EXECUTE FUNCTION scalable_update_access_stamp();
+
 CREATE TRIGGER access_changed AFTER UPDATE OR DELETE ON scalable_servicetoken
 FOR EACH ROW EXECUTE FUNCTION scalable_update_access_stamp();
 

@@ -1,10 +1,8 @@
-"""Authenticate bearer tokens (JWT, HS256 or RS256) and check the permissions of their roles."""
+"""Give verified callers their roles, and check the permissions of those roles."""
 
 import threading
 import time
-from collections.abc import Mapping
 from copy import copy
-from functools import lru_cache
 from typing import Any
 
 import jwt
@@ -14,6 +12,7 @@ from django.db import Error
 from scalable import events
 from scalable.domain.access import (
     GRANTABLE,
+    SYSTEM_ROLE,
     Permission,
     Scope,
     Subject,
@@ -22,10 +21,11 @@ from scalable.domain.access import (
     reject_workers_role,
     validate_role,
 )
-from scalable.domain.errors import Forbidden, InvalidName, Unauthenticated
-from scalable.domain.names import validate_part
+from scalable.domain.errors import Forbidden, Unauthenticated
 from scalable.metadata import access
 from scalable.metadata.access import AccessRules
+from scalable.services.access import identity
+from scalable.services.access.identity import LOCAL_ALGORITHM, Claims
 
 # Rule cache
 #
@@ -117,77 +117,53 @@ def handle_event(event: events.Event) -> None:
 
 # Tokens and permissions
 
-LOCAL_ALGORITHM = "HS256"
-EXTERNAL_ALGORITHM = "RS256"
-ADMIN_ROLE = "admin"
-SYSTEM_ROLE = "system"
 ANYWHERE = Scope()
-MAX_CACHED_TOKENS = 1_024
-EXPIRED = "the token has expired"
 
 
-def build_subject(role: str, *, token_id: str = "", expires_at_seconds: float | None = None) -> Subject:
-    return Subject(
-        role,
-        superuser=role in settings.SCALABLE_SUPERUSER_ROLES,
-        system=role == SYSTEM_ROLE,
-        token_id=token_id,
-        expires_at_seconds=expires_at_seconds,
-    )
+def build_subject(claims: Claims, *, known: AccessRules | None = None) -> Subject:
+    """Give a caller its roles. Pass the rules as `known` to avoid a query.
 
+    Otherwise the cache is refreshed before a caller is rejected, so a new mapping applies immediately.
 
-def read_token(*, token: str) -> Subject:
-    """Verify a token's signature and expiry, and return its subject.
-
-    This does not check for revocation. See `check_revoked`.
-
-    Raises Unauthenticated.
+    Raises Unauthenticated if the caller needs a mapping and has none.
     """
-    claims = _verify(token, settings.SCALABLE_TOKEN_SECRET, settings.SCALABLE_TOKEN_PUBLIC_KEY)
-    if "exp" in claims and int(claims["exp"]) <= time.time():  # PyJWT's rule.
-        raise Unauthenticated(problem=EXPIRED)
-    return _parse_claims(claims)
-
-
-@lru_cache(maxsize=MAX_CACHED_TOKENS)
-def _verify(token: str, secret: str, public_key: str) -> Mapping[str, Any]:
-    """Return a token's claims. A rejection is not cached, so forged tokens cannot evict the valid ones."""
-    try:
-        algorithm = jwt.get_unverified_header(token).get("alg")
-        key = _verification_key(algorithm, secret, public_key)
-        return jwt.decode(token, key, algorithms=[str(algorithm)], options={"require": ["sub"]})
-    except jwt.ExpiredSignatureError as error:
-        raise Unauthenticated(problem=EXPIRED) from error
-    except jwt.InvalidSignatureError as error:
-        raise Unauthenticated(problem="the token signature is invalid") from error
-    except jwt.InvalidTokenError as error:
-        raise Unauthenticated(problem=f"the token is malformed ({error})") from error
-
-
-def _parse_claims(claims: Mapping[str, Any]) -> Subject:
-    """Validate the claims. An external issuer can sign arbitrary values."""
-    expiry = claims.get("exp")
-    try:
-        return build_subject(
-            reject_workers_role(validate_part(claims["sub"], "role")),
-            token_id=str(claims.get("jti", "")),
-            expires_at_seconds=None if expiry is None else float(expiry),
-        )
-    except InvalidName as error:
-        raise Unauthenticated(problem="the token's 'sub' claim is not a valid role name") from error
-    except OverflowError as error:
-        raise Unauthenticated(problem="the token's 'exp' claim is not a valid timestamp") from error
+    mapped = (known or rules.current()).mappings if claims.names else {}
+    mappings = frozenset(mapped[name] for name in claims.names if name in mapped)
+    roles = [role for role in (claims.role, *(mapping.role for mapping in mappings)) if role]
+    if not roles:
+        if known is None:
+            return build_subject(claims, known=rules.refresh())
+        ((kind, name),) = claims.names
+        raise Unauthenticated(problem=f"the {kind} name {name!r} is not mapped to a role")
+    return Subject(
+        roles[0],
+        superuser=any(role in settings.SCALABLE_SUPERUSER_ROLES for role in roles),
+        system=SYSTEM_ROLE in roles,
+        token_id=claims.token_id,
+        expires_at_seconds=claims.expires_at_seconds,
+        mappings=mappings,
+    )
 
 
 def check_revoked(*, subject: Subject, known: AccessRules | None = None) -> None:
     """Raise Unauthenticated if the token is revoked. Pass the rules as `known` to avoid a query."""
     if subject.token_id and subject.token_id in (known or rules.current()).revoked:
         raise Unauthenticated(problem="the token was revoked")
+    for mapping in subject.mappings:
+        if (known or rules.current()).mappings.get((mapping.kind, mapping.name)) != mapping:
+            raise Unauthenticated(
+                problem=f"the {mapping.kind} {mapping.name} has lost the role {mapping.role}"
+            )
 
 
 def authenticate(*, token: str) -> Subject:
-    """Return the subject of a valid, unrevoked token. Raises Unauthenticated."""
-    subject = read_token(token=token)
+    """Return the subject of a valid, unrevoked token. Raises Unauthenticated or ProviderUnavailable."""
+    return accept(identity.read_token(token))
+
+
+def accept(claims: Claims) -> Subject:
+    """Return the subject of a verified credential. Raises Unauthenticated if it is revoked or has no role."""
+    subject = build_subject(claims)
     check_revoked(subject=subject)
     return subject
 
@@ -197,10 +173,10 @@ def has_permission(
 ) -> bool:
     """Return whether the subject has a permission. Pass the rules as `known` to avoid a query."""
     if needs_rules(subject, permission):
-        by_role = (known or rules.current()).grants
-        grants = by_role.get(subject.role, {})
+        known = known or rules.current()
+        grants = known.grants_of(subject)
         return allowed(subject, permission, scope, grants) or allowed_as_worker(
-            permission, scope, grants, by_role
+            permission, scope, grants, known.grants
         )
     return allowed(subject, permission, scope, {})
 
@@ -237,7 +213,7 @@ def visible_scopes(*, subject: Subject) -> frozenset[Scope] | None:
     """Return the scopes in which the subject has a grant, or None if it can see all scopes."""
     if subject.superuser or subject.system:
         return None
-    return frozenset(rules.current().grants.get(subject.role, {}))
+    return frozenset(rules.current().grants_of(subject))
 
 
 def sign(claims: dict[str, Any]) -> str:
@@ -258,12 +234,3 @@ def mint_token(*, role: str, ttl_seconds: float | None = None, token_id: str = "
     if token_id:
         claims["jti"] = token_id
     return sign(claims)
-
-
-def _verification_key(algorithm: str | None, secret: str, public_key: str) -> str:
-    """Return the key for an algorithm. Separate keys prevent algorithm confusion attacks."""
-    if algorithm == LOCAL_ALGORITHM:
-        return secret
-    if algorithm == EXTERNAL_ALGORITHM and public_key:
-        return public_key
-    raise jwt.InvalidAlgorithmError(f"algorithm {algorithm} is not supported")

@@ -204,7 +204,7 @@ def _parse_actions(actions: Collection[str]) -> frozenset[Permission]:
 
 def own_grants(*, subject: Subject) -> Grants:
     """Return the subject's current grants, including implied permissions."""
-    granted = rules.refresh().grants.get(subject.role, {})
+    granted = rules.refresh().grants_of(subject)
     return {scope: implied(permissions) for scope, permissions in granted.items()}
 
 

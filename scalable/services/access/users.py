@@ -7,16 +7,25 @@ import unicodedata
 from collections.abc import Collection, Mapping
 from dataclasses import replace
 
-from django.contrib.auth.hashers import make_password
+from django.contrib.auth.hashers import check_password, make_password
 from django.contrib.auth.models import User
 from django.contrib.auth.password_validation import validate_password
 from django.core.exceptions import ValidationError
 from django.db import transaction
 
 from scalable.domain.access import user_role
-from scalable.domain.errors import AccessQuotaExceeded, InvalidParameter, UserProtected, WeakPassword
+from scalable.domain.errors import (
+    AccessQuotaExceeded,
+    ExternalUser,
+    InvalidParameter,
+    UserNotFound,
+    UserProtected,
+    WeakPassword,
+    WrongPassword,
+)
+from scalable.domain.identity import MAX_USERNAME_LENGTH, is_external_user
 from scalable.domain.names import validate_part
-from scalable.metadata import access, idempotency
+from scalable.metadata import access, idempotency, identity
 from scalable.metadata.access import UserRecord
 from scalable.services import audit
 from scalable.services.access import grants, tenants, tokens
@@ -40,7 +49,7 @@ def create_user(*, username: str, password: str, superuser: bool = False) -> Non
         raise InvalidParameter(parameter="username", value=username, problem=problem)
     password_hash = _hash_password(password)
     with transaction.atomic():
-        if access.count_users() >= MAX_USERS:
+        if access.count_local_users() >= MAX_USERS:
             raise AccessQuotaExceeded(kind="users", limit=MAX_USERS)
         user = access.insert_user(username, password_hash=password_hash, superuser=superuser)
         audit.record("user.create", f"users/{username}", after=_flags(user))
@@ -56,13 +65,18 @@ def update_user(
 ) -> None:
     """Change the values that are not None. A new password or a deactivation logs the user out.
 
-    Raises InvalidName, WeakPassword, UserNotFound or UserProtected.
+    Raises InvalidName, WeakPassword, UserNotFound, UserProtected or ExternalUser.
     """
+    is_external = is_external_user(validate_part(username, "username"))
+    if is_external and (password is not None or superuser):
+        raise ExternalUser(username=username, problem="it cannot have a password or be made a superuser")
     if superuser is False or active is False:
         _prevent_lockout(username, actor)
     password_hash = None if password is None else _hash_password(password)
     with transaction.atomic():
-        before = access.lock_user(validate_part(username, "username"))
+        if is_external and active is False and len(username) <= MAX_USERNAME_LENGTH:
+            identity.lock_external_user(username)  # A user of the API may never have logged in.
+        before = access.lock_user(username)
         after = replace(
             before,
             superuser=before.superuser if superuser is None else superuser,
@@ -78,6 +92,29 @@ def update_user(
             before=_flags(before),
             after=_flags(after) | {"passwordChanged": password is not None},
         )
+
+
+def change_password(*, role: str, current: str, new: str) -> str:
+    """Change the password of the user that has this role, and return its hash. This ends all sessions.
+
+    Raises UserNotFound, ExternalUser, WrongPassword or WeakPassword.
+    """
+    username = role.removeprefix(user_role(""))
+    if username == role:
+        raise UserNotFound(username=role)
+    if is_external_user(username):
+        raise ExternalUser(username=username, problem="it has no password here")
+    old_hash = access.read_password_hash(username)
+    if not check_password(current, old_hash):
+        raise WrongPassword
+    new_hash = _hash_password(new)
+    with transaction.atomic():
+        user = access.lock_user(username)
+        if access.read_password_hash(username) != old_hash:  # Do not undo a concurrent reset.
+            raise WrongPassword
+        access.update_user(user, password_hash=new_hash)
+        audit.record("user.password", f"users/{username}", actor=role)
+    return new_hash
 
 
 def delete_user(*, username: str, actor: str) -> None:

@@ -1,4 +1,4 @@
-"""Authenticate a WebSocket handshake by bearer token or console session."""
+"""Authenticate a WebSocket handshake by bearer token, console session or client certificate."""
 
 import json
 from collections.abc import Awaitable, Callable, Mapping
@@ -10,16 +10,15 @@ from django.contrib.auth import SESSION_KEY, get_user
 from django.http import HttpRequest, parse_cookie
 from django.http.request import split_domain_port, validate_host
 
-from scalable.api.core.authentication import user_to_subject
+from scalable.api.core.authentication import get_certificate, user_to_subject
 from scalable.api.core.errors import headers_for
 from scalable.api.core.sessions import SessionStore
 from scalable.domain.access import Permission, Subject
 from scalable.domain.access import Scope as AccessScope
 from scalable.domain.errors import Forbidden, InvalidParameter, ScalableError, Unauthenticated
 from scalable.domain.names import TopicName
-from scalable.node.connections import Credentials, Login, load_rules
+from scalable.node.connections import Credentials, Login, identify, load_rules
 from scalable.node.runtime import node
-from scalable.services.access import authorization
 from scalable.wire.frames import SUBPROTOCOL, TOKEN_SUBPROTOCOL_PREFIX
 
 Scope = Mapping[str, Any]
@@ -30,13 +29,14 @@ ORIGIN_PERMISSION = "cross-origin WebSocket"
 async def authenticate(scope: Scope, *, permission: Permission) -> Credentials:
     """Identify the client and load the ACLs needed to authorize it without another query.
 
-    Raises InvalidParameter, Unauthenticated or Forbidden.
+    Raises InvalidParameter, Unauthenticated, ProviderUnavailable or Forbidden.
     """
     check_host(scope)
     access_scope = AccessScope.from_path(scope["url_route"]["kwargs"])
-    token = get_token(scope)
-    if token is not None:
-        credentials = Credentials(authorization.read_token(token=token), permission, access_scope)
+    token, certificate = get_token(scope), get_certificate(scope)
+    if token is not None or certificate is not None:
+        subject = await identify(call=node.call, token=token, certificate=certificate)
+        credentials = Credentials(subject, permission, access_scope)
     else:
         credentials = await _authenticate_session(scope, permission, access_scope)
     check_origin(scope, credentials.subject)

@@ -16,6 +16,7 @@ export function openDetails(event) {
       facts({
         Time: format.dateTime(event.atMs),
         Actor: event.actor,
+        "Client address": event.address || "–",
         Target: event.target,
         Outcome: outcomePill(event),
         "Request ID": event.requestId || "–",

@@ -17,6 +17,7 @@ import {
 } from "../kit/index.js";
 import { openGrant } from "./grants.js";
 
+const SHOWN_GROUPS = 3;
 const PASSWORD_FIELD = {
   name: "password",
   label: "Password",
@@ -49,7 +50,13 @@ export function showUsers(element) {
     columns: [
       {
         label: "User",
-        cell: (user) => [h("b", {}, user.username), " ", user.role === config.identity.role && pill("You")],
+        cell: (user) => [
+          h("b", {}, user.displayName),
+          " ",
+          user.external && pill("Single sign-on", "accent"),
+          " ",
+          user.role === config.identity.role && pill("You"),
+        ],
       },
       { label: "Role", cell: (user) => h("code", {}, user.role) },
       { label: "Access", cell: accessCell },
@@ -70,7 +77,13 @@ export function showUsers(element) {
   });
 }
 
-function accessCell({ superuser, role }) {
+function accessCell({ superuser, role, groups }) {
+  if (groups.length)
+    return h(
+      "a",
+      { href: pageUrl("access", { tab: "mappings" }), title: groups.join(", ") },
+      `In ${groups.slice(0, SHOWN_GROUPS).join(", ")}${groups.length > SHOWN_GROUPS ? ", …" : ""}`,
+    );
   return superuser
     ? pill("Superuser", "warning")
     : h("a", { href: pageUrl("access", { tab: "grants", search: role }) }, "View grants");
@@ -82,7 +95,12 @@ function userMenu(user) {
     user.role === config.identity.role && "Ask another superuser to change your own account.";
   return menu("Manage", [
     button("Add grant", { icon: "plus", permission, onclick: () => openGrant({ role: user.role }) }),
-    button("Set password", { icon: "key-round", permission, onclick: () => openSetPassword(user) }),
+    button("Set password", {
+      icon: "key-round",
+      permission,
+      disabledReason: user.external && "The identity provider manages the password.",
+      onclick: () => openSetPassword(user),
+    }),
     button("Change status", {
       icon: "shield",
       permission,
@@ -141,7 +159,7 @@ function openChangeStatus(user) {
         value: user.active,
         help: "An inactive user cannot log in. Grants and tokens remain valid.",
       },
-      { ...SUPERUSER_FIELD, value: user.superuser },
+      { ...SUPERUSER_FIELD, value: user.superuser, when: () => !user.external },
     ],
     request: (body) => userRequest("POST", user.username, body),
     cli: ({ active, superuser }) => [

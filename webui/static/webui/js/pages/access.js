@@ -1,6 +1,7 @@
-/** Users, grants and tokens, each on its own tab. */
+/** Users, grants, tokens and role mappings, each on its own tab. */
 
 import { actionPills, grantButtons, openGrant } from "../admin/grants.js";
+import { openSetMapping, showMappings } from "../admin/mappings.js";
 import { scopeLevel, scopeUrl } from "../admin/scopes.js";
 import { openCreateToken, showTokens } from "../admin/tokens.js";
 import { openAddUser, showUsers } from "../admin/users.js";
@@ -42,6 +43,14 @@ const TABS = [
     action: "Create token",
     open: openCreateToken,
     note: "A token is shown only once, when you create it.",
+  },
+  {
+    slug: "mappings",
+    title: "Role mappings",
+    show: showMappings,
+    action: "Add mapping",
+    open: openSetMapping,
+    note: "A user in several groups has the permissions of all their roles.",
   },
 ];
 

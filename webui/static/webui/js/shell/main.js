@@ -3,6 +3,7 @@
 import { byId, h, live, params, render, TIME_RANGES, timeRange } from "../kit/index.js";
 import { watchCounts } from "./counts.js";
 import { watchHealth } from "./health.js";
+import { openChangePassword } from "./password.js";
 import { openNamespaceSwitcher, openSearch } from "./search.js";
 
 const STATUSES = {
@@ -43,6 +44,7 @@ live.addEventListener("change", showLiveStatus);
 byId("pause").addEventListener("click", () => live.setPaused(!live.paused));
 byId("switch-namespace").addEventListener("click", openNamespaceSwitcher);
 byId("open-search").addEventListener("click", openSearch);
+document.getElementById("change-password")?.addEventListener("click", openChangePassword);
 addEventListener("keydown", (event) => {
   if (!(event.ctrlKey || event.metaKey) || event.key.toLowerCase() !== "k") return;
   event.preventDefault();

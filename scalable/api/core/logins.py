@@ -1,0 +1,89 @@
+"""Audit logins and logouts, and count password attempts across all nodes."""
+
+import logging
+import math
+import time
+from functools import cache
+from typing import Any
+
+from django.conf import settings
+from django.contrib.auth import BACKEND_SESSION_KEY
+from django.contrib.auth.models import User
+from django.contrib.auth.signals import user_logged_in, user_logged_out
+from django.http import HttpRequest
+from limits import RateLimitItem, RateLimitItemPerSecond
+from limits.errors import StorageError
+from limits.storage import RedisStorage
+from limits.strategies import FixedWindowRateLimiter
+from redis.backoff import NoBackoff
+from redis.retry import Retry
+
+from scalable.domain.access import user_role
+from scalable.domain.errors import TooManyRequests
+from scalable.services import audit
+
+logger = logging.getLogger(__name__)
+
+# Audit
+
+METHODS = {"ModelBackend": "password", "ProviderBackend": "oidc"}
+"""By backend. The service that redeems a login link records its own event."""
+
+
+def audit_logins() -> None:
+    """Record this process's logins and logouts in the audit log."""
+    user_logged_in.connect(_on_login, dispatch_uid="scalable_logins")
+    user_logged_out.connect(_on_logout, dispatch_uid="scalable_logouts")
+
+
+def _on_login(*, request: HttpRequest, user: User, **_: Any) -> None:
+    if method := METHODS.get(request.session[BACKEND_SESSION_KEY].rpartition(".")[2]):
+        _record("login", request, user, after={"method": method})
+
+
+def _on_logout(*, request: HttpRequest, user: User | None, **_: Any) -> None:
+    if user is not None:
+        _record("logout", request, user)
+
+
+def _record(action: str, request: HttpRequest, user: User, after: dict[str, str] | None = None) -> None:
+    if request.resolver_match is not None:  # Code can also create a session without any client.
+        audit.record(action, f"users/{user.username}", actor=user_role(user.username), after=after)
+
+
+# Attempts
+
+REDIS_TIMEOUT_SECONDS = 0.5
+
+
+def get_limiter() -> FixedWindowRateLimiter:
+    """Return the counters in Redis. Their methods raise StorageError while it is down."""
+    return _create_limiter(settings.SCALABLE_REDIS_URL)
+
+
+@cache
+def _create_limiter(url: str) -> FixedWindowRateLimiter:
+    storage = RedisStorage(
+        url,
+        key_prefix=f"{settings.SCALABLE_REDIS_PREFIX}login",
+        wrap_exceptions=True,
+        socket_timeout=REDIS_TIMEOUT_SECONDS,
+        socket_connect_timeout=REDIS_TIMEOUT_SECONDS,
+        retry=Retry(NoBackoff(), 1),  # type: ignore[arg-type]
+    )
+    return FixedWindowRateLimiter(storage)
+
+
+def per_window(attempts: int) -> RateLimitItem:
+    return RateLimitItemPerSecond(attempts, settings.SCALABLE_LOGIN_WINDOW_SECONDS)
+
+
+def count_password_change(role: str) -> None:
+    """Raise TooManyRequests after too many attempts, so that a stolen session cannot guess the password."""
+    limiter, limit, key = get_limiter(), per_window(settings.SCALABLE_LOGIN_ATTEMPTS), f"password:{role}"
+    try:
+        if not limiter.hit(limit, key):
+            wait_seconds = math.ceil(limiter.get_window_stats(limit, key).reset_time - time.time())
+            raise TooManyRequests(limit=limit.amount, retry_after_seconds=max(1, wait_seconds))
+    except StorageError as error:
+        logger.warning("Could not count a password change: %s", error.storage_error)

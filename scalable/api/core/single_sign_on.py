@@ -1,0 +1,180 @@
+"""Log in to the console through the OpenID Connect provider, with mozilla-django-oidc.
+
+The library runs the authorization code flow with PKCE. We add the discovery of endpoints, and the checks of
+the ID token's issuer and audience, which it omits.
+"""
+
+import logging
+import threading
+from typing import Any
+
+import jwt
+from django.conf import settings
+from django.contrib.auth.models import User
+from django.db import close_old_connections
+from django.http import HttpRequest, HttpResponse
+from django.shortcuts import render
+from django.urls import path
+from mozilla_django_oidc.auth import OIDCAuthenticationBackend
+from mozilla_django_oidc.views import OIDCAuthenticationCallbackView, OIDCAuthenticationRequestView
+
+from scalable.domain.errors import ProviderUnavailable, ScalableError, Unauthenticated
+from scalable.domain.identity import is_external_name
+from scalable.services import audit
+from scalable.services.access import external_users, identity
+from scalable.services.access.provider import TIMEOUT_SECONDS, Metadata, provider
+
+logger = logging.getLogger(__name__)
+
+UNFINISHED_LOGIN_SECONDS = 900
+DISPLAY_CLAIMS = ("preferred_username", "email", "name")
+_exchanges = threading.BoundedSemaphore(16)
+"""Anyone can start a login, and each exchange of a code holds a thread until the provider responds."""
+
+
+def _get_setting(name: str, *default: Any) -> Any:
+    """Return a setting of the library. This never waits, because each request creates the backend."""
+    known = provider.metadata or Metadata(issuer="", jwks_uri="")
+    values = {
+        "OIDC_OP_AUTHORIZATION_ENDPOINT": known.authorization_endpoint,
+        "OIDC_OP_TOKEN_ENDPOINT": known.token_endpoint,
+        "OIDC_OP_USER_ENDPOINT": known.userinfo_endpoint,
+        "OIDC_RP_CLIENT_ID": settings.SCALABLE_OIDC_CLIENT_ID,
+        "OIDC_RP_CLIENT_SECRET": settings.SCALABLE_OIDC_CLIENT_SECRET,
+        "OIDC_RP_SCOPES": " ".join(dict.fromkeys(["openid", *settings.SCALABLE_OIDC_SCOPES])),
+        "OIDC_AUTHENTICATION_CALLBACK_URL": "oidc:callback",
+        # The library does not encode the secret for Basic authentication, so prefer the form.
+        "OIDC_TOKEN_USE_BASIC_AUTH": "client_secret_post" not in known.token_endpoint_auth_methods_supported,
+        "OIDC_USE_PKCE": True,
+        "OIDC_TIMEOUT": TIMEOUT_SECONDS,
+        "OIDC_VERIFY_SSL": settings.SCALABLE_OIDC_TLS_CA or True,
+    }
+    return values[name] if name in values else getattr(settings, name, *default)
+
+
+def _discover() -> None:
+    if provider.metadata is None:
+        provider.wait_for_refresh()
+
+
+class ProviderBackend(OIDCAuthenticationBackend):  # type: ignore[misc]
+    """Accepts the provider's users. It never matches a local user, whatever the name or email address."""
+
+    get_settings = staticmethod(_get_setting)
+
+    def authenticate(self, request: HttpRequest | None, **credentials: Any) -> User | None:
+        """Exchange the code in the request. Raises ScalableError, so that the user learns the reason."""
+        if not credentials.get("nonce"):  # Django also calls this backend for a wrong password.
+            return None
+        if not _exchanges.acquire(blocking=False):
+            raise ProviderUnavailable
+        try:
+            close_old_connections()  # Return the connection to the pool while the provider responds.
+            user: User | None = super().authenticate(request, **credentials)
+        except OSError as error:  # The base of the errors of `requests`.
+            logger.warning("The identity provider did not complete a login: %.500s", error)
+            raise Unauthenticated(problem="the identity provider did not confirm the login") from error
+        finally:
+            _exchanges.release()
+        return user
+
+    def verify_token(self, token: str | None, **expected: Any) -> dict[str, Any]:
+        """Verify an ID token. The library also calls this for signed user info, without a nonce."""
+        try:
+            if provider.keys.find(jwt.get_unverified_header(token or "")) is None:
+                provider.wait_for_refresh()
+            payload = identity.decode_from_provider(token or "", provider.keys, self.OIDC_RP_CLIENT_ID)
+        except (jwt.InvalidTokenError, identity.UnknownKeyError) as error:
+            raise Unauthenticated(problem=f"the ID token is invalid ({error!r})") from error
+        is_ours = payload.get("azp", self.OIDC_RP_CLIENT_ID) == self.OIDC_RP_CLIENT_ID
+        if not is_ours or ("nonce" in expected and payload.get("nonce") != expected["nonce"]):
+            raise Unauthenticated(problem="the ID token belongs to another login")
+        return payload
+
+    def get_or_create_user(self, access_token: str, id_token: str, payload: dict[str, Any]) -> User:
+        needed = (settings.SCALABLE_OIDC_USER_CLAIM, settings.SCALABLE_OIDC_GROUPS_CLAIM)
+        if self.OIDC_OP_USER_ENDPOINT and any(identity.find_claim(payload, name) is None for name in needed):
+            details = self.get_userinfo(access_token, id_token, payload)
+            if not isinstance(details, dict) or details.get("sub") != payload["sub"]:
+                raise Unauthenticated(problem="the identity provider described another user")
+            payload = details | payload
+        username = identity.read_username(payload)
+        return external_users.log_in(
+            username=username,
+            display_name=next(filter(is_external_name, map(payload.get, DISPLAY_CLAIMS)), None) or username,
+            groups=identity.read_groups(payload),
+        )
+
+    def get_user(self, user_id: int) -> User | None:
+        """Return the session's user with the attributes `subject` and `display_name`."""
+        found = external_users.find_logged_in(user_id=user_id)
+        if found is None:
+            return None
+        user: Any
+        user, user.subject, user.display_name = found
+        return found[0]
+
+
+class StartView(OIDCAuthenticationRequestView):  # type: ignore[misc]
+    """Redirects to the provider. The login throttle counts these requests."""
+
+    get_settings = staticmethod(_get_setting)
+
+    def get(self, request: HttpRequest) -> HttpResponse:
+        try:
+            _discover()
+        except ProviderUnavailable as error:
+            return _show_error(request, error)
+        self.OIDC_OP_AUTH_ENDPOINT = _get_setting("OIDC_OP_AUTHORIZATION_ENDPOINT")
+        if not request.user.is_authenticated:
+            external_users.delete_expired_sessions()
+            request.session.set_expiry(UNFINISHED_LOGIN_SECONDS)
+        response: HttpResponse = super().get(request)
+        return response
+
+
+class CallbackView(OIDCAuthenticationCallbackView):  # type: ignore[misc]
+    """Completes a login that this browser started."""
+
+    get_settings = staticmethod(_get_setting)
+
+    def get(self, request: HttpRequest) -> HttpResponse:
+        # Without this check, any site could log the user out, and anyone could fill the audit log.
+        if request.GET.get("state") not in request.session.get("oidc_states", {}):
+            return self.login_failure()
+        try:
+            _discover()
+            response: HttpResponse = super().get(request)
+            if request.GET.get("error"):
+                raise Unauthenticated(problem="the identity provider denied the login")
+        except ScalableError as error:
+            target = f"users/{error.fields.get('username', '')}"
+            audit.record_denied(action="login", target=target, outcome=error.code)
+            return _show_error(request, error)
+        return response
+
+    def login_success(self) -> HttpResponse:
+        self.request.session.set_expiry(None)
+        # The library would keep the session of a user who is logged in, but new groups have ended it.
+        self.request.user = None
+        response: HttpResponse = super().login_success()
+        return response
+
+    def login_failure(self) -> HttpResponse:
+        return _show_error(
+            self.request, Unauthenticated(problem="this login has expired or was already used")
+        )
+
+
+def _show_error(request: HttpRequest, error: ScalableError) -> HttpResponse:
+    hint = "" if isinstance(error, Unauthenticated) else error.hint  # That hint is about tokens.
+    context = {"problem": f"{error.reason} {hint}", "next": request.session.get("oidc_login_next") or ""}
+    status = 403 if isinstance(error, Unauthenticated) else error.http_status
+    return render(request, "webui/login.html", context, status=status)
+
+
+app_name = "oidc"
+urlpatterns = [
+    path("login", StartView.as_view(), name="login"),
+    path("callback", CallbackView.as_view(), name="callback"),
+]

@@ -1,0 +1,41 @@
+"""Names that another system vouches for, and their mapping to roles."""
+
+from dataclasses import dataclass
+from enum import StrEnum
+
+EXTERNAL_USER_PREFIX = "oidc:"
+"""Begins the username of each user of the identity provider. A local username cannot contain a colon."""
+MAX_USERNAME_LENGTH = 150
+MAX_EXTERNAL_NAME_LENGTH = 512
+
+
+class MappingKind(StrEnum):
+    """Where an external name comes from."""
+
+    GROUP = "group"
+    """A group at the identity provider."""
+    CERTIFICATE = "certificate"
+    """The subject of a client certificate, as an RFC 4514 string."""
+    TOKEN = "token"
+    """The role claim of a token that `SCALABLE_TOKEN_PUBLIC_KEY` verifies."""
+
+
+ExternalName = tuple[MappingKind, str]
+
+
+@dataclass(frozen=True, slots=True, order=True)
+class RoleMapping:
+    """Gives a role to every caller that has an external name."""
+
+    kind: MappingKind
+    name: str
+    role: str
+
+
+def is_external_user(username: str) -> bool:
+    return username.startswith(EXTERNAL_USER_PREFIX)
+
+
+def is_external_name(name: object) -> bool:
+    """Return whether a value can be stored and mapped as an external name."""
+    return isinstance(name, str) and 0 < len(name) <= MAX_EXTERNAL_NAME_LENGTH and name.isprintable()

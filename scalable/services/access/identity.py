@@ -1,0 +1,271 @@
+"""Verify tokens and read client certificates. Nothing here waits for the database or the network."""
+
+import time
+from collections.abc import Mapping
+from dataclasses import dataclass
+from functools import lru_cache
+from typing import Any, NamedTuple
+
+import jwt
+from cryptography import x509
+from cryptography.x509.oid import NameOID
+from django.conf import settings
+
+from scalable.domain.access import (
+    ADMIN_ROLE,
+    SYSTEM_ROLE,
+    reject_workers_role,
+    user_role,
+    validate_mapped_role,
+)
+from scalable.domain.errors import InvalidName, ProviderUnavailable, Unauthenticated
+from scalable.domain.identity import (
+    EXTERNAL_USER_PREFIX,
+    MAX_USERNAME_LENGTH,
+    ExternalName,
+    MappingKind,
+    is_external_name,
+)
+from scalable.domain.names import validate_part
+from scalable.services.access.provider import KeySet, provider
+
+LOCAL_ALGORITHM = "HS256"
+PUBLIC_KEY_ALGORITHM = "RS256"
+MAX_CACHED = 1_024
+MAX_GROUPS = 1_000
+CLOCK_SKEW_SECONDS = 60
+"""How far an issuer's clock may be ahead. The expiry gets no such allowance."""
+
+
+@dataclass(frozen=True, slots=True)
+class Claims:
+    """What a credential proves. `role` is empty if only a mapping of `names` can give the caller one."""
+
+    role: str
+    names: frozenset[ExternalName] = frozenset()
+    token_id: str = ""
+    expires_at_seconds: float | None = None
+
+
+def _check_expiry(claims: Claims, credential: str) -> Claims:
+    if claims.expires_at_seconds is not None and int(claims.expires_at_seconds) <= time.time():
+        raise Unauthenticated(problem=f"the {credential} has expired")
+    return claims
+
+
+# Tokens
+
+
+class UnknownKeyError(Exception):
+    """A token names a key that the provider did not have at the last download."""
+
+
+class _Trust(NamedTuple):
+    """The keys and roles that a verified token depends on. A change makes every token miss the cache."""
+
+    secret: str
+    fallback_secret: str
+    public_key: str
+    provider_keys: KeySet
+    superuser_roles: tuple[str, ...]
+
+
+def read_token(token: str) -> Claims:
+    """Verify a token's signature, issuer, audience and expiry. This does not check for revocation.
+
+    Raises Unauthenticated, or ProviderUnavailable if the token's key could not be downloaded.
+    """
+    try:
+        return _check_expiry(_verify(token, _current_trust()), "token")
+    except UnknownKeyError:
+        if not provider.is_reachable:
+            raise ProviderUnavailable from None
+        raise Unauthenticated(problem="the identity provider has no key for the token's signature") from None
+
+
+def needs_provider_keys(token: str) -> bool:
+    """Return whether `provider.refresh` could make this token valid."""
+    if not settings.SCALABLE_OIDC_ISSUER:
+        return False
+    try:
+        _verify(token, _current_trust())
+    except (UnknownKeyError, Unauthenticated) as error:
+        return isinstance(error, UnknownKeyError)
+    return False
+
+
+def _current_trust() -> _Trust:
+    return _Trust(
+        settings.SCALABLE_TOKEN_SECRET,
+        settings.SCALABLE_TOKEN_SECRET_FALLBACK,
+        settings.SCALABLE_TOKEN_PUBLIC_KEY,
+        provider.keys,
+        tuple(settings.SCALABLE_SUPERUSER_ROLES),
+    )
+
+
+@lru_cache(maxsize=MAX_CACHED)
+def _verify(token: str, trust: _Trust) -> Claims:
+    """Return a token's claims. A rejection is not cached, so forged tokens cannot evict the valid ones.
+
+    Each kind of token has its own keys and algorithms, which prevents algorithm confusion attacks.
+    """
+    try:
+        unverified = jwt.decode_complete(token, options={"verify_signature": False})
+        algorithm, issuer = unverified["header"].get("alg"), unverified["payload"].get("iss")
+        if algorithm == LOCAL_ALGORITHM:
+            return _verify_local(token, trust)
+        if issuer and issuer == settings.SCALABLE_OIDC_ISSUER:
+            payload = decode_from_provider(token, trust.provider_keys, settings.SCALABLE_OIDC_AUDIENCE)
+            return _token_claims(
+                payload, user_role(read_username(payload)), group_names(read_groups(payload))
+            )
+        if algorithm == PUBLIC_KEY_ALGORITHM and trust.public_key:
+            return _verify_with_public_key(token, trust)
+        raise Unauthenticated(problem="the token's issuer or algorithm is not accepted")
+    except jwt.ExpiredSignatureError as error:
+        raise Unauthenticated(problem="the token has expired") from error
+    except jwt.InvalidSignatureError as error:
+        raise Unauthenticated(problem="the token signature is invalid") from error
+    except (jwt.InvalidAudienceError, jwt.InvalidIssuerError) as error:
+        raise Unauthenticated(problem=f"the token is not meant for this server ({error})") from error
+    except (jwt.InvalidTokenError, OverflowError, TypeError, UnicodeError) as error:
+        raise Unauthenticated(problem=f"the token is malformed ({error})") from error
+
+
+def _verify_local(token: str, trust: _Trust) -> Claims:
+    try:
+        payload = jwt.decode(token, trust.secret, [LOCAL_ALGORITHM], {"require": ["sub"]})
+    except jwt.InvalidSignatureError:
+        if not trust.fallback_secret:
+            raise
+        payload = jwt.decode(token, trust.fallback_secret, [LOCAL_ALGORITHM], {"require": ["sub"]})
+    try:
+        return _token_claims(payload, reject_workers_role(validate_part(payload["sub"], "role")))
+    except InvalidName as error:
+        raise Unauthenticated(problem="the token's 'sub' claim is not a valid role name") from error
+
+
+def _verify_with_public_key(token: str, trust: _Trust) -> Claims:
+    """The role claim is the role, unless it names a built-in role or a user. Those need a mapping."""
+    payload = jwt.decode(
+        token,
+        trust.public_key,
+        [PUBLIC_KEY_ALGORITHM],
+        {"require": ["exp"]},
+        issuer=settings.SCALABLE_TOKEN_ISSUER or None,
+        audience=settings.SCALABLE_TOKEN_AUDIENCE or None,
+        leeway=CLOCK_SKEW_SECONDS,
+    )
+    name = _read_name(payload, settings.SCALABLE_TOKEN_ROLE_CLAIM)
+    try:
+        role = "" if name in {ADMIN_ROLE, SYSTEM_ROLE, *trust.superuser_roles} else validate_mapped_role(name)
+    except InvalidName:
+        role = ""
+    return _token_claims(payload, role, frozenset({(MappingKind.TOKEN, name)}))
+
+
+def _token_claims(
+    payload: Mapping[str, Any], role: str, names: frozenset[ExternalName] = frozenset()
+) -> Claims:
+    expiry = payload.get("exp")
+    return Claims(role, names, str(payload.get("jti", "")), None if expiry is None else float(expiry))
+
+
+# The identity provider's claims
+
+
+def decode_from_provider(token: str, keys: KeySet, audience: str) -> dict[str, Any]:
+    """Verify an access token or an ID token. Raises UnknownKeyError or PyJWT's InvalidTokenError."""
+    key = keys.find(jwt.get_unverified_header(token))
+    if key is None:
+        raise UnknownKeyError
+    return jwt.decode(
+        token,
+        key.public_key,
+        key.algorithms,
+        {"require": ["exp", "sub"]},
+        issuer=settings.SCALABLE_OIDC_ISSUER,
+        audience=audience,
+        leeway=CLOCK_SKEW_SECONDS,
+    )
+
+
+def read_username(payload: Mapping[str, Any]) -> str:
+    """Return the username under which the provider's user is known here. Raises Unauthenticated."""
+    claim = settings.SCALABLE_OIDC_USER_CLAIM
+    if claim == "email" and payload.get("email_verified") is not True:
+        raise Unauthenticated(problem="the identity provider has not verified the email address")
+    username = EXTERNAL_USER_PREFIX + _read_name(payload, claim)
+    if len(username) > MAX_USERNAME_LENGTH or "/" in username or username != username.strip():
+        raise Unauthenticated(
+            problem=f"the token's '{claim}' claim is too long or has a slash or outer space"
+        )
+    return username
+
+
+def read_groups(payload: Mapping[str, Any]) -> list[str]:
+    """Return the groups that a mapping could name, in order. Raises Unauthenticated."""
+    claim = settings.SCALABLE_OIDC_GROUPS_CLAIM
+    value = find_claim(payload, claim) or []
+    groups = [value] if isinstance(value, str) else value
+    if not isinstance(groups, list) or len(groups) > MAX_GROUPS:
+        raise Unauthenticated(
+            problem=f"the token's '{claim}' claim is not a list of at most {MAX_GROUPS} groups"
+        )
+    return sorted(set(filter(is_external_name, groups)))
+
+
+def group_names(groups: list[str]) -> frozenset[ExternalName]:
+    return frozenset((MappingKind.GROUP, group) for group in groups)
+
+
+def find_claim(payload: Mapping[str, Any], name: str) -> Any:
+    """Return a claim or None. If no claim has the whole name, its dots lead into nested objects."""
+    if name in payload:
+        return payload[name]
+    value: Any = payload
+    for part in name.split("."):
+        value = value.get(part) if isinstance(value, Mapping) else None
+    return value
+
+
+def _read_name(payload: Mapping[str, Any], claim: str) -> str:
+    name = find_claim(payload, claim)
+    if not is_external_name(name):
+        raise Unauthenticated(problem=f"the token's '{claim}' claim is missing or is not a name")
+    return str(name)
+
+
+# Client certificates
+
+ATTRIBUTE_NAMES = {NameOID.EMAIL_ADDRESS: "emailAddress", NameOID.SERIAL_NUMBER: "serialNumber"}
+"""RFC 4514 has no names for these common attributes, so use OpenSSL's."""
+
+
+def read_certificate(certificate: bytes) -> Claims:
+    """Read a DER certificate that a TLS handshake has verified. Raises Unauthenticated.
+
+    A connection can outlive its certificate, so the expiry is checked on every use.
+    """
+    return _check_expiry(_parse_certificate(certificate), "client certificate")
+
+
+@lru_cache(maxsize=MAX_CACHED)
+def _parse_certificate(certificate: bytes) -> Claims:
+    try:
+        parsed = x509.load_der_x509_certificate(certificate)
+        name = (MappingKind.CERTIFICATE, parsed.subject.rfc4514_string(ATTRIBUTE_NAMES))
+    except (ValueError, x509.InvalidVersion) as error:
+        raise Unauthenticated(problem="the client certificate is malformed") from error
+    return Claims("", frozenset({name}), expires_at_seconds=parsed.not_valid_after_utc.timestamp())
+
+
+def normalize_subject(text: str) -> str:
+    """Spell a certificate's subject as `read_certificate` does. Raises InvalidName."""
+    attributes = {name: oid for oid, name in ATTRIBUTE_NAMES.items()}
+    try:
+        return x509.Name.from_rfc4514_string(text, attributes).rfc4514_string(ATTRIBUTE_NAMES)
+    except ValueError as error:
+        problem = "it is not a certificate subject like CN=orders,O=Acme"
+        raise InvalidName(field="name", value=text, problem=problem) from error

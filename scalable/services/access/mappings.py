@@ -1,0 +1,63 @@
+"""Map groups, certificate subjects and the names in external tokens to roles."""
+
+from django.db import transaction
+
+from scalable.domain.access import SYSTEM_ROLE, validate_mapped_role
+from scalable.domain.errors import AccessQuotaExceeded, InvalidName, MappingNotFound
+from scalable.domain.identity import MAX_EXTERNAL_NAME_LENGTH, MappingKind, RoleMapping, is_external_name
+from scalable.metadata import identity as identity_metadata
+from scalable.services import audit
+from scalable.services.access import authorization, identity
+
+MAX_MAPPINGS = 10_000
+
+
+def set_mapping(*, kind: MappingKind, name: str, role: str, actor: str) -> None:
+    """Give a role to the callers with this name. They lose the role that it was mapped to before.
+
+    Raises InvalidName or AccessQuotaExceeded.
+    """
+    mapping = RoleMapping(kind, _normalize(kind, name), validate_mapped_role(role))
+    if kind is MappingKind.GROUP and role == SYSTEM_ROLE:
+        raise InvalidName(field="role", value=role, problem="it is for the server's own components")
+    with transaction.atomic():
+        before = identity_metadata.put_mapping(mapping)
+        if before is None and identity_metadata.count_mappings() > MAX_MAPPINGS:
+            raise AccessQuotaExceeded(kind="role mappings", limit=MAX_MAPPINGS)
+        if before != role:
+            previous = None if before is None else {"role": before}
+            target = _audit_target(kind, mapping.name)
+            audit.record("mapping.set", target, actor=actor, before=previous, after={"role": role})
+            authorization.publish_rules_change()
+
+
+def remove_mapping(*, kind: MappingKind, name: str, actor: str) -> None:
+    """Remove a mapping. The nodes then close the connections that got a role through it.
+
+    Raises InvalidName or MappingNotFound.
+    """
+    name = _normalize(kind, name)
+    with transaction.atomic():
+        role = identity_metadata.delete_mapping(kind, name)
+        if role is None:
+            raise MappingNotFound(kind=kind.value, name=name)
+        audit.record("mapping.remove", _audit_target(kind, name), actor=actor, before={"role": role})
+        authorization.publish_rules_change()
+
+
+def list_mappings(*, search: str = "", limit: int, offset: int = 0) -> tuple[list[RoleMapping], int]:
+    """Return a page of the mappings whose name or role contains `search`, and their total."""
+    return identity_metadata.list_mappings(search=search, limit=limit, offset=offset)
+
+
+def _normalize(kind: MappingKind, name: str) -> str:
+    if kind is MappingKind.CERTIFICATE and is_external_name(name):
+        name = identity.normalize_subject(name)
+    if not is_external_name(name):
+        problem = f"it must have 1 to {MAX_EXTERNAL_NAME_LENGTH} printable characters"
+        raise InvalidName(field="name", value=name[:MAX_EXTERNAL_NAME_LENGTH], problem=problem)
+    return name
+
+
+def _audit_target(kind: MappingKind, name: str) -> str:
+    return f"roleMappings/{kind}/{name}"
