@@ -46,12 +46,17 @@ def _passes(name: str, commands: Sequence[str]) -> bool:
     return not any(statuses)
 
 
+def install_node() -> Path:
+    """Return the folder of Node.js and TypeScript. The tests run their identity provider with it too."""
+    return install("typescript", "typescript==5.9.3", "nodejs==24.16.0")
+
+
 def _locate(program: str) -> list[Path]:
     """Return the command that starts a program. The JavaScript tools are installed on first use."""
     if program == "biome":
         return [install("biome", "biome==2.4.10") / "bin/biome"]
     if program == "tsc":
-        prefix = install("typescript", "typescript==5.9.3", "nodejs==24.16.0")
+        prefix = install_node()
         # The package's own `tsc` script works only in an activated conda environment.
         return [prefix / "bin/node", prefix / "lib/node_modules/typescript/bin/tsc"]
     return [Path(sys.executable).parent / program]

@@ -129,6 +129,14 @@ def clear_acl_cache() -> None:
     rules.clear()
 
 
+@pytest.fixture
+def issuers(settings: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make this process trust the external tokens of `tests/support/issuers.py`."""
+    from tests.support.issuers import trust  # needs Django to be set up
+
+    trust(settings, monkeypatch)
+
+
 @pytest.fixture(autouse=True)
 def clear_limits() -> None:
     """Keep cached limits and their use from leaking between tests."""

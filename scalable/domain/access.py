@@ -134,7 +134,7 @@ class Subject:
 
     @property
     def roles(self) -> frozenset[str]:
-        """The roles whose permissions the caller has. Only `role` owns things and appears in the audit log."""
+        """The roles whose permissions the caller has. Only `role` appears in the audit log."""
         return frozenset((self.role, *(mapping.role for mapping in self.mappings)))
 
 

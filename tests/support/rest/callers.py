@@ -1,10 +1,21 @@
 """The kinds of caller in the authorization tests, and the permissions that each has."""
 
+import ssl
 import uuid
 from collections.abc import Mapping
+from io import BytesIO
+from pathlib import Path
+from typing import Any
 
+from django.urls import resolve
+
+from scalable.api.core.authentication import CERTIFICATE_KEY
+from scalable.api.core.request import NodeRequest
 from scalable.domain.access import Level, Permission, Scope
-from scalable.services.access import authorization, grants, tenants, tokens
+from scalable.domain.identity import MappingKind
+from scalable.services.access import authorization, grants, mappings, tenants, tokens
+from tests.support.certificates import Authority
+from tests.support.issuers import issuer_token, provider_token
 
 NAMESPACE = Scope("public", "default")
 GRANTED = {
@@ -61,3 +72,53 @@ def make_callers() -> dict[str, str]:
 def make_token(role: str) -> str:
     """Create a token with an id, like the tokens that the API issues."""
     return authorization.mint_token(role=role, token_id=str(uuid.uuid4()))
+
+
+EXTERNAL = {
+    "member of two groups": {"producer", "consumer"},
+    "member of the superusers' group": {"superuser"},
+    "member of a group called admin": {"outsider"},
+    "token of an own issuer": {"consumer"},
+    "token that calls itself admin": set(),
+    "certificate": {"namespace admin"},
+    "certificate that calls itself admin": set(),
+    "certificate in a browser": set(),
+}
+"""External callers, and the callers whose permissions they combine. An empty set fails to authenticate."""
+
+
+def make_external_callers(directory: Path) -> dict[str, dict[str, Any]]:
+    """Return each external caller's part of an ASGI scope. Needs `make_callers` and the `issuers` fixture."""
+    for kind, name, role in (
+        (MappingKind.GROUP, "writers", "producer"),
+        (MappingKind.GROUP, "readers", "consumer"),
+        (MappingKind.GROUP, "operators", "admin"),
+        (MappingKind.CERTIFICATE, "CN=orders", "namespace admin"),
+    ):
+        mappings.set_mapping(kind=kind, name=name, role=role, actor="test")
+    authority = Authority(directory, "authority")
+
+    def bearer(token: str) -> dict[str, Any]:
+        return {"headers": [(b"authorization", f"Bearer {token}".encode())]}
+
+    def certificate(name: str, *headers: tuple[bytes, bytes]) -> dict[str, Any]:
+        der = ssl.PEM_cert_to_DER_cert(authority.issue(name).cert.read_text())
+        return {"headers": list(headers), "state": {CERTIFICATE_KEY: der}}
+
+    return {
+        "member of two groups": bearer(provider_token(groups=["writers", "readers"])),
+        "member of the superusers' group": bearer(provider_token(groups=["operators"])),
+        "member of a group called admin": bearer(provider_token("admin", groups=["admin", "system"])),
+        "token of an own issuer": bearer(issuer_token("consumer")),
+        "token that calls itself admin": bearer(issuer_token("admin")),
+        "certificate": certificate("orders"),
+        "certificate that calls itself admin": certificate("admin"),
+        "certificate in a browser": certificate("orders", (b"origin", b"https://evil.example")),
+    }
+
+
+def respond(method: str, path: str, scope: Mapping[str, Any]) -> Any:
+    """Call an endpoint with parts of an ASGI scope, which Django's test client cannot set."""
+    request = NodeRequest({"type": "http", "method": method, "path": path, **scope}, BytesIO())
+    match = request.resolver_match = resolve(path)
+    return match.func(request, **match.kwargs)

@@ -175,3 +175,19 @@ async def test_configure_and_force_delete_topic(console: Console) -> None:
         await page.check("[name=force]")
         await submit(page)
         await expect(page.get_by_text("No topics yet")).to_be_visible()
+
+
+async def test_user_changes_own_password(console: Console) -> None:
+    page, new = console.page, "another password for one test"
+    await console.log_in("bob", password=PASSWORD)
+    await console.open("/docs")
+    await click(page, "Change password")
+    await submit(page, currentPassword="forgotten", newPassword=new, repeated=new)
+    await expect(field_error(page, "currentPassword")).to_contain_text("incorrect")
+    await console.screenshot("change-password")
+    await submit(page, currentPassword=PASSWORD)
+    await page.wait_for_url("**/login?*")
+    await page.fill("[name=username]", "bob")
+    await page.fill("[name=password]", new)
+    await click(page, "Log in")
+    await expect(page.locator(".account")).to_contain_text("bob")

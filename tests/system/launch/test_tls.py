@@ -2,14 +2,19 @@
 
 import asyncio
 import datetime
+import os
 import ssl
+import subprocess
+import sys
 from pathlib import Path
+from urllib.parse import quote
 
 import httpx
 import pytest
 from cryptography import x509
 from websockets.asyncio.client import connect
 from websockets.exceptions import InvalidStatus
+from websockets.typing import Origin
 
 from launch import commands
 from launch.addresses import LOCAL_ONLY
@@ -17,12 +22,13 @@ from launch.ports import free_port
 from launch.processes.process import LaunchError
 from launch.services import web_spec
 from launch.tls import Tls
-from scalable.client import Admin, AsyncProducer
+from scalable.client import Admin, AsyncProducer, AsyncStreamConsumer
 from scalable.client.connection import ConnectionLost
-from scalable.domain.errors import PeerInvalid
+from scalable.domain.errors import PeerInvalid, Unauthenticated
 from scalable.domain.names import NamespaceName
+from scalable.services.access.identity import read_certificate
 from scalable.services.replication.remote import PeerConnection, RemotePeer
-from scalable.wire.transport import client_context
+from scalable.wire.transport import client_context, environment_context
 from spark.connector.options import source_options
 from spark.connector.source import TopicReader
 from tests.support.certificates import LOCAL, Authority, Issued
@@ -145,3 +151,58 @@ def test_certificate_outside_validity_period_is_rejected(authority: Authority, d
     node = authority.issue("node", *LOCAL, later=datetime.timedelta(days=days))
     with pytest.raises(LaunchError, match=r"is only valid from .* to "):
         Tls(node.cert, node.key).check()
+
+
+async def test_client_certificate_has_the_role_that_its_subject_is_mapped_to(
+    processes: ProcessFactory,
+    service_environment: dict[str, str],
+    authority: Authority,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    node, client = authority.issue("node", *LOCAL), authority.issue("orders")
+    url = start(processes, service_environment, Tls(node.cert, node.key, authority.file))
+    for name, file in {"CA": authority.file, "CERT": client.cert, "KEY": client.key}.items():
+        monkeypatch.setenv(f"SCALABLE_TLS_{name}", str(file))
+    context = environment_context(os.environ)
+    with Admin(url, token("admin")) as admin, Admin(url) as by_certificate:
+        with pytest.raises(Unauthenticated, match="'CN=orders' is not mapped"):
+            by_certificate.get_identity()
+        admin.set_role_mapping("certificate", "CN=orders", "shop")
+        admin.grant_on_namespace("public/default", "shop", ["admin"])
+        by_certificate.create_topic(ORDERS, num_initial_segments=2)
+        assert len(by_certificate.get_topic(ORDERS)["segments"]) == 2
+        assert admin.list_audit_events(action="topic.create")[0]["actor"] == "shop"
+        async with (
+            AsyncStreamConsumer(url, ORDERS, "billing") as consumer,
+            AsyncProducer(url, ORDERS) as producer,
+        ):
+            await producer.send("key", b"value")
+            assert (await anext(aiter(consumer))).value == b"value"
+        whoami = [sys.executable, "-m", "scalable.cli", "--url", url, "permissions", "whoami"]
+        assert b"shop" in await asyncio.to_thread(subprocess.check_output, whoami, timeout=120)
+
+        async with httpx.AsyncClient(verify=context, trust_env=False, timeout=25) as session:
+            for header in ("Origin", "Sec-Fetch-Site", "X-Forwarded-For", "X-Scalable-Forwarded"):
+                path = f"{url}/admin/v2/scalable/public/default/forged"
+                assert (await session.put(path, headers={header: url})).status_code == 401, header
+        as_node = client_context(
+            ca_file=str(authority.file), cert_file=str(node.cert), key_file=str(node.key)
+        )
+        claimed = {"X-SSL-Client-DN": "CN=orders", "X-Client-Cert": quote(client.cert.read_text())}
+        async with httpx.AsyncClient(verify=as_node, trust_env=False, timeout=25) as session:
+            assert (await session.get(f"{url}/admin/v2/identity", headers=claimed)).status_code == 401
+
+        watch = f"{url.replace('http', 'ws', 1)}/ws/v2/scalable/lookup/public/default/orders"
+        with pytest.raises(InvalidStatus, match="401"):
+            await connect(watch, ssl=context, proxy=None, origin=Origin("https://evil.example"))
+        async with connect(watch, ssl=context, proxy=None) as socket:
+            await socket.send('{"type": "hello", "protocol": 1}')
+            admin.remove_role_mapping("certificate", "CN=orders")
+            await socket.wait_closed()
+        assert socket.close_code == 4401
+
+
+def test_certificate_that_expired_after_the_handshake_is_rejected(authority: Authority) -> None:
+    expired = authority.issue("orders", later=datetime.timedelta(days=-2))
+    with pytest.raises(Unauthenticated, match="certificate has expired"):
+        read_certificate(ssl.PEM_cert_to_DER_cert(expired.cert.read_text()))

@@ -1,20 +1,17 @@
 """Bearer tokens and the permissions of built-in roles."""
 
 import base64
-import hmac
 import json
 from types import SimpleNamespace
 
 import jwt
 import pytest
-from cryptography.hazmat.primitives.asymmetric import rsa
-from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
 from django.conf import settings
 from pytest_django.fixtures import Settings
 
 from scalable.domain.access import GRANTABLE, Permission, Scope
-from scalable.domain.errors import Forbidden, InvalidName, TokenNotFound, Unauthenticated
-from scalable.services.access import authorization, tokens
+from scalable.domain.errors import Forbidden, InvalidName, Unauthenticated
+from scalable.services.access import identity, tokens
 from scalable.services.access.authorization import authenticate, mint_token, require
 
 
@@ -120,7 +117,7 @@ def test_unexpired_token_is_accepted() -> None:
 def test_verified_token_is_rejected_from_its_expiry_on(monkeypatch: pytest.MonkeyPatch) -> None:
     token = mint_token(role="admin", ttl_seconds=3_600)
     expires_at = authenticate(token=token).expires_at_seconds
-    monkeypatch.setattr(authorization, "time", SimpleNamespace(time=lambda: expires_at))
+    monkeypatch.setattr(identity, "time", SimpleNamespace(time=lambda: expires_at))
     with pytest.raises(Unauthenticated, match="expired"):
         authenticate(token=token)
 
@@ -139,59 +136,18 @@ def test_verified_token_follows_revocation_and_settings(db: None, settings: Sett
         authenticate(token=token)
 
 
-# Externally signed tokens.
-
-
-@pytest.fixture(scope="module")
-def key_pair() -> tuple[str, str]:
-    """A private and a public key, as PEM."""
-    key = rsa.generate_private_key(public_exponent=65537, key_size=2048)
-    private = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
-    public = key.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo)
-    return private.decode(), public.decode()
-
-
-def test_external_token_requires_public_key(db: None, settings: Settings, key_pair: tuple[str, str]) -> None:
-    private, public = key_pair
-    token = jwt.encode({"sub": "admin", "jti": "theirs"}, private, "RS256")
-    with pytest.raises(Unauthenticated):
-        authenticate(token=token)
-    settings.SCALABLE_TOKEN_PUBLIC_KEY = public
-    assert authenticate(token=token).superuser
-    assert authenticate(token=mint_token(role="system")).system
-    with pytest.raises(Unauthenticated, match="expired"):
-        authenticate(token=jwt.encode({"sub": "admin", "exp": 1}, private, "RS256"))
-
-
-def test_external_token_is_revoked_by_id_and_role(
-    db: None, settings: Settings, key_pair: tuple[str, str]
-) -> None:
-    private, settings.SCALABLE_TOKEN_PUBLIC_KEY = key_pair
-    token, other = (jwt.encode({"sub": "admin", "jti": each}, private, "RS256") for each in ("one", "other"))
-    with pytest.raises(TokenNotFound):
-        tokens.revoke_token(token_id="one", actor="test")
-    with pytest.raises(InvalidName):
-        tokens.revoke_token(token_id="one", role="a/b", actor="test")
-    assert authenticate(token=token).superuser
-    for _ in range(2):
-        assert tokens.revoke_token(token_id="one", role="admin", actor="test").revoked_at_ms
-    with pytest.raises(Unauthenticated, match="revoked"):
-        authenticate(token=token)
-    assert authenticate(token=other).superuser
-    listed, total = tokens.list_tokens(limit=10)
-    assert [(each.token_id, each.role) for each in listed] == [("one", "admin")]
-    assert total == 1
-
-
-def test_public_key_cannot_be_used_as_hmac_secret(settings: Settings, key_pair: tuple[str, str]) -> None:
-    _, public = key_pair
-    settings.SCALABLE_TOKEN_PUBLIC_KEY = public
-    head = base64.urlsafe_b64encode(json.dumps({"alg": "HS256", "typ": "JWT"}).encode()).rstrip(b"=")
-    body = base64.urlsafe_b64encode(json.dumps({"sub": "admin"}).encode()).rstrip(b"=")
-    seal = hmac.digest(public.encode(), head + b"." + body, "sha256")
-    forged = b".".join((head, body, base64.urlsafe_b64encode(seal).rstrip(b"="))).decode()
-    with pytest.raises(Unauthenticated):
-        authenticate(token=forged)
+def test_token_secret_is_rotated_with_an_overlap(settings: Settings) -> None:
+    old_secret, new_secret = settings.SCALABLE_TOKEN_SECRET, "the next secret, which is longer than 32 bytes"
+    old = mint_token(role="admin")
+    settings.SCALABLE_TOKEN_SECRET, settings.SCALABLE_TOKEN_SECRET_FALLBACK = new_secret, old_secret
+    new = mint_token(role="admin")
+    assert authenticate(token=old).superuser
+    with pytest.raises(Unauthenticated, match="signature"):
+        authenticate(token=jwt.encode({"sub": "admin"}, "k" * 40, "HS256"))
+    settings.SCALABLE_TOKEN_SECRET_FALLBACK = ""
+    assert authenticate(token=new).superuser
+    with pytest.raises(Unauthenticated, match="signature"):
+        authenticate(token=old)
 
 
 def test_superuser_roles_are_configurable(settings: Settings) -> None:

@@ -3,6 +3,7 @@
 import re
 from collections.abc import AsyncIterator
 from functools import cache
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -17,7 +18,16 @@ from scalable.asgi import socket_application
 from scalable.domain.access import GRANTABLE, Permission
 from scalable.node.runtime import node
 from scalable.services.access.authorization import mint_token, rules
-from tests.support.rest.callers import AUTHORIZED, INVALID, VALID, authorized_callers, make_callers
+from tests.support.rest.callers import (
+    AUTHORIZED,
+    EXTERNAL,
+    INVALID,
+    VALID,
+    authorized_callers,
+    make_callers,
+    make_external_callers,
+    respond,
+)
 from tests.support.rest.client import NAMESPACE, Orders, Rest
 from tests.support.rest.endpoints import ENDPOINTS, PUBLIC, _path
 from tests.support.ws.communicator import Session, socket_scope
@@ -64,6 +74,23 @@ def test_endpoint_authorization(callers: dict[str, str], method: str, path: str,
         assert _request(callers[caller], method, path) == (403, "forbidden"), caller
     for caller in authorized:
         assert _request(callers[caller], method, path)[0] in AUTHORIZED_STATUSES, caller
+
+
+@pytest.mark.parametrize("caller", EXTERNAL)
+def test_external_caller_is_authorized_like_its_roles(
+    callers: dict[str, str], issuers: None, tmp_path: Path, caller: str
+) -> None:
+    scope = make_external_callers(tmp_path)[caller]
+    for name, (method, path, endpoint) in ENDPOINTS.items():
+        with transaction.atomic():
+            status = respond(method, path, scope).status_code
+            transaction.set_rollback(True)
+        if status < 400 and method != "GET":
+            rules.invalidate()
+        is_authorized = EXTERNAL[caller] & authorized_callers(endpoint.permission, endpoint.level)
+        assert status in (AUTHORIZED_STATUSES if is_authorized else {403} if EXTERNAL[caller] else {401}), (
+            name
+        )
 
 
 @each_endpoint(*GRANTABLE)
@@ -135,6 +162,9 @@ EXPECTED_PERMISSIONS = {
     "enableNamespaceReplication": Permission.REPLICATE,
     "updateUser": Permission.SUPERUSER,
     "deleteUser": Permission.SUPERUSER,
+    "listRoleMappings": Permission.SUPERUSER,
+    "setRoleMapping": Permission.SUPERUSER,
+    "removeRoleMapping": Permission.SUPERUSER,
     "mintToken": Permission.SUPERUSER,
     "reportLoads": Permission.SYSTEM,
     "reportLoadProgress": Permission.SYSTEM,
@@ -247,7 +277,10 @@ async def threads(transactional_db: None) -> AsyncIterator[None]:
 
 
 async def _handshake(path: str, *subprotocols: str, **headers: str) -> tuple[bool, int | None]:
-    scope = socket_scope(path, headers=headers, subprotocols=list(subprotocols))
+    return await _connect(socket_scope(path, headers=headers, subprotocols=list(subprotocols)))
+
+
+async def _connect(scope: dict[str, Any]) -> tuple[bool, int | None]:
     application: Any = socket_application
     session = Session(application, scope)
     await session.send(type="websocket.connect")
@@ -274,6 +307,19 @@ async def test_websocket_authorization(threads: None, path: str, socket: type[So
         expected = (True, None) if caller in system_callers else (False, 4403)
         assert await _handshake(within, authorization=f"Bearer {callers[caller]}") == expected, caller
     assert await _handshake(path, authorization="Basic forged") == (False, 4401)
+
+
+async def test_websocket_authorization_of_external_callers(
+    threads: None, issuers: None, tmp_path: Path
+) -> None:
+    await node.call(make_callers)
+    for caller, parts in (await node.call(make_external_callers, tmp_path)).items():
+        for path, socket in SOCKETS.values():
+            scope = socket_scope(path, headers={}, subprotocols=[])
+            outcome = await _connect(scope | parts | {"headers": scope["headers"] + parts["headers"]})
+            denied = (False, 4403 if EXTERNAL[caller] else 4401)
+            is_authorized = EXTERNAL[caller] & AUTHORIZED[socket.permission]
+            assert outcome == ((True, None) if is_authorized else denied), (caller, path)
 
 
 def test_websockets_require_expected_permissions() -> None:

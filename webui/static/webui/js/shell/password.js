@@ -1,13 +1,13 @@
 /** The dialog in which users change their own password. */
 
-import { actionDialog, api } from "../kit/index.js";
+import { actionDialog, api, pageUrl } from "../kit/index.js";
 
 const request = (body) => ({ method: "POST", path: "identity/password", body });
 
 export function openChangePassword() {
   actionDialog({
     title: "Change password",
-    description: "This logs you out everywhere else.",
+    description: "You then log in again with the new password. Your other logins end too.",
     fields: [
       {
         name: "currentPassword",
@@ -40,6 +40,7 @@ export function openChangePassword() {
     request: () => request({ currentPassword: "CURRENT", newPassword: "NEW" }),
     send: ({ currentPassword, newPassword }) => api.send(request({ currentPassword, newPassword })),
     cli: () => ["users", "change-password"],
-    successMessage: "Changed your password.",
+    // The page's sockets and pending requests use the old session, which has ended.
+    onSuccess: () => location.assign(pageUrl("login", { next: location.pathname + location.search })),
   });
 }

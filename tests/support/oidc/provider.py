@@ -1,0 +1,113 @@
+"""An independent OpenID Connect provider: the npm package oidc-provider."""
+
+import fcntl
+import hashlib
+import json
+import os
+import shutil
+import subprocess
+from collections.abc import Mapping
+from pathlib import Path
+
+import httpx
+
+from launch.check import install_node
+from launch.ports import free_port
+from launch.processes.process import ProcessSpec
+from launch.programs import INSTALL_TIMEOUT_SECONDS, MARKER, programs_home
+from launch.services import is_healthy, web_spec
+from tests.support.processes import LiveNode, ProcessFactory, token
+
+SOURCE = Path(__file__).parent
+API = "https://topics.example"
+SECRET = "a+client/secret=with%special characters"
+Account = Mapping[str, object]
+
+
+def _install(node: Path) -> Path:
+    """Install the locked packages unless they are present, and return their folder."""
+    digest = hashlib.sha256((SOURCE / "package-lock.json").read_bytes()).hexdigest()[:12]
+    directory = programs_home() / f"oidc-provider-{digest}"
+    directory.mkdir(exist_ok=True)
+    with (directory / "lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not (directory / MARKER).exists():
+            for name in ("package.json", "package-lock.json"):
+                shutil.copy(SOURCE / name, directory)
+            subprocess.run(
+                [node / "bin/npm", "ci", "--ignore-scripts", "--no-audit", "--no-fund"],
+                cwd=directory,
+                env={**os.environ, "PATH": f"{node / 'bin'}{os.pathsep}{os.environ['PATH']}"},
+                timeout=INSTALL_TIMEOUT_SECONDS,
+                check=True,
+            )
+            (directory / MARKER).touch()
+    return directory
+
+
+class IdentityProvider:
+    """A provider and a node that trusts it. Each account is both a person and a service with these claims."""
+
+    def __init__(
+        self,
+        processes: ProcessFactory,
+        environment: Mapping[str, str],
+        directory: Path,
+        accounts: Mapping[str, Account],
+    ) -> None:
+        self._processes, self._file, self._node_port = processes, directory / "provider.json", free_port()
+        # For a browser, this is another site than the node's 127.0.0.1.
+        self.issuer = f"http://localhost:{free_port()}"
+        self._accounts = dict(accounts)
+        self._save()
+        self.start()
+        self.node = self._start_node(environment)
+
+    def start(self) -> None:
+        """Start the provider with a new signing key."""
+        node = install_node()
+        spec = ProcessSpec(
+            name="provider",
+            argv=[str(node / "bin/node"), str(SOURCE / "provider.js"), str(self._file)],
+            directory=_install(node),
+            ready=lambda: is_healthy(f"{self.issuer}/key-downloads", None),
+        )
+        self._process = self._processes.run(spec)
+
+    def stop(self) -> None:
+        self._process.stop()
+
+    def set_account(self, name: str, **claims: object) -> None:
+        self._accounts[name] = claims
+        self._save()
+
+    def token(self, account: str, *, audience: str = API) -> str:
+        """Get an access token with the client credentials grant."""
+        form = {"grant_type": "client_credentials", "client_id": account, "client_secret": SECRET}
+        response = httpx.post(f"{self.issuer}/token", data=form | {"resource": audience}, timeout=60)
+        return str(response.raise_for_status().json()["access_token"])
+
+    def count_key_downloads(self) -> int:
+        return int(httpx.get(f"{self.issuer}/key-downloads", timeout=60).text)
+
+    def _save(self) -> None:
+        common = {"client_secret": SECRET, "token_endpoint_auth_method": "client_secret_post"}
+        console = {
+            "client_id": "console",
+            "redirect_uris": [f"http://127.0.0.1:{self._node_port}/oidc/callback"],
+        }
+        service = {"grant_types": ["client_credentials"], "redirect_uris": [], "response_types": []}
+        clients = [common | console, *({"client_id": name, **common, **service} for name in self._accounts)]
+        self._file.write_text(
+            json.dumps({"issuer": self.issuer, "clients": clients, "accounts": self._accounts})
+        )
+
+    def _start_node(self, environment: Mapping[str, str]) -> LiveNode:
+        trust = {
+            "SCALABLE_OIDC_ISSUER": self.issuer,
+            "SCALABLE_OIDC_CLIENT_ID": "console",
+            "SCALABLE_OIDC_CLIENT_SECRET": SECRET,
+            "SCALABLE_OIDC_AUDIENCE": API,
+        }
+        process = self._processes.run(web_spec(port=self._node_port, environment={**environment, **trust}))
+        return LiveNode(f"http://127.0.0.1:{self._node_port}", process, token("admin"), token("system"))
