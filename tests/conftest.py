@@ -130,7 +130,7 @@ def clear_acl_cache() -> None:
 
 
 @pytest.fixture
-def issuers(settings: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def issuers(settings: object, monkeypatch: pytest.MonkeyPatch) -> None:
     """Make this process trust the external tokens of `tests/support/issuers.py`."""
     from tests.support.issuers import trust  # needs Django to be set up
 

@@ -26,9 +26,10 @@ from scalable.domain.errors import (
     Unauthenticated,
 )
 from scalable.node import metrics
-from scalable.node.connections import Credentials
+from scalable.node.connections import Credentials, identify
 from scalable.node.watch.topics import verify_timeline
 from scalable.services.access import authorization
+from scalable.services.access.identity import Claims
 from scalable.utils import log_context
 
 logger = logging.getLogger(__name__)
@@ -245,12 +246,13 @@ class Connection(Lifetime):
 
     async def _identify(self, method: str, credential: bytes) -> Subject:
         if method == "token":
-            return authorization.read_token(token=credential.decode(errors="replace").strip())
-        if method not in {"", "none"}:
-            raise Unauthenticated(problem=f"the method {method!r} is not supported; use a token")
-        if not settings.SCALABLE_BINARY_ANONYMOUS_ROLE:
-            raise Unauthenticated(problem="no credentials were provided")
-        return authorization.build_subject(settings.SCALABLE_BINARY_ANONYMOUS_ROLE)
+            return await identify(call=node.call, token=credential.decode(errors="replace").strip())
+        if method not in {"", "none", "tls"}:
+            raise Unauthenticated(problem=f"the method {method!r} is not supported; use a token or tls")
+        if method != "tls" and settings.SCALABLE_BINARY_ANONYMOUS_ROLE:
+            return authorization.build_subject(Claims(settings.SCALABLE_BINARY_ANONYMOUS_ROLE))
+        certificate = self._tls and self._tls.getpeercert(binary_form=True)
+        return await identify(call=node.call, certificate=certificate)
 
     async def _admit(self, subject: Subject) -> None:
         await self.load_and_admit(Credentials(subject, Permission.AUTHENTICATED, Scope()))

@@ -186,7 +186,10 @@ async def test_user_changes_own_password(console: Console) -> None:
     await expect(field_error(page, "currentPassword")).to_contain_text("incorrect")
     await console.screenshot("change-password")
     await submit(page, currentPassword=PASSWORD)
-    await page.wait_for_url("**/login?*")
+    await expect(page.locator("dialog[open]")).to_contain_text("Password changed")
+    async with page.expect_navigation():
+        await page.keyboard.press("Escape")
+    await click(page, "Log out")
     await page.fill("[name=username]", "bob")
     await page.fill("[name=password]", new)
     await click(page, "Log in")

@@ -169,7 +169,7 @@ async def test_client_certificate_has_the_role_that_its_subject_is_mapped_to(
             by_certificate.get_identity()
         admin.set_role_mapping("certificate", "CN=orders", "shop")
         admin.grant_on_namespace("public/default", "shop", ["admin"])
-        by_certificate.create_topic(ORDERS, num_initial_segments=2)
+        by_certificate.create_topic(ORDERS, initial_segments=2)
         assert len(by_certificate.get_topic(ORDERS)["segments"]) == 2
         assert admin.list_audit_events(action="topic.create")[0]["actor"] == "shop"
         async with (

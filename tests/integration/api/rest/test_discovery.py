@@ -41,7 +41,7 @@ def test_results_follow_grants(
         "role": "vera",
         "superuser": False,
         "readOnly": False,
-        "roles": ["worker"],
+        "roles": ["vera"],
         "grants": [{"scope": scope, "permissions": ["consume", "lookup"]}],
     }
 

@@ -1,13 +1,13 @@
 /** The dialog in which users change their own password. */
 
-import { actionDialog, api, pageUrl } from "../kit/index.js";
+import { actionDialog, api, openDialog } from "../kit/index.js";
 
 const request = (body) => ({ method: "POST", path: "identity/password", body });
 
 export function openChangePassword() {
   actionDialog({
     title: "Change password",
-    description: "You then log in again with the new password. Your other logins end too.",
+    description: "This logs you out everywhere else.",
     fields: [
       {
         name: "currentPassword",
@@ -40,7 +40,10 @@ export function openChangePassword() {
     request: () => request({ currentPassword: "CURRENT", newPassword: "NEW" }),
     send: ({ currentPassword, newPassword }) => api.send(request({ currentPassword, newPassword })),
     cli: () => ["users", "change-password"],
-    // The page's sockets and pending requests use the old session, which has ended.
-    onSuccess: () => location.assign(pageUrl("login", { next: location.pathname + location.search })),
+    onSuccess() {
+      const dialog = openDialog({ title: "Password changed", content: "Use the new one from now on." });
+      // The session has been replaced, which closed the page's sockets.
+      dialog.addEventListener("close", () => location.reload());
+    },
   });
 }

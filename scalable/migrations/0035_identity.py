@@ -7,7 +7,7 @@ from django.db import migrations, models
 
 class Migration(migrations.Migration):
     dependencies = [
-        ("scalable", "0031_payload_tables"),
+        ("scalable", "0034_schemas"),
         migrations.swappable_dependency(settings.AUTH_USER_MODEL),
     ]
 
