@@ -73,6 +73,7 @@ nav:
           - how-to/nginx.md
           - how-to/pgbouncer.md
           - how-to/access-control.md
+          - how-to/single-sign-on.md
           - how-to/audit.md
           - how-to/cluster-health.md
           - how-to/backup-and-restore.md
@@ -141,6 +142,7 @@ nav:
           - design/rest-api.md
           - design/websockets.md
           - design/access-control.md
+          - design/identity.md
           - design/isolation.md
           - design/console.md
       - Failures:

@@ -35,6 +35,10 @@ async def watch(provider: IdentityProvider, token: str) -> ClientConnection:
     return socket
 
 
+def http_client(provider: IdentityProvider) -> httpx.AsyncClient:
+    return httpx.AsyncClient(base_url=provider.node.url, headers={"Connection": "close"}, timeout=60)
+
+
 async def get_status(client: httpx.AsyncClient, token: str, path: str = "identity") -> int:
     return (await client.get(f"/admin/v2/{path}", headers={"Authorization": f"Bearer {token}"})).status_code
 
@@ -45,7 +49,7 @@ async def test_token_has_the_permissions_of_its_groups_until_they_are_revoked(
     url, token = provider.node.url, provider.token("shop")
     async with (
         AsyncAdmin(url, provider.node.admin_token) as admin,
-        httpx.AsyncClient(base_url=url, timeout=60) as client,
+        http_client(provider) as client,
     ):
         await admin.create_topic(ORDERS)
         await admin.grant_on_topic(ORDERS, "writer", ["produce"])
@@ -68,9 +72,10 @@ async def test_token_has_the_permissions_of_its_groups_until_they_are_revoked(
         assert await get_status(client, token, "scalable/public/default/orders") == 200
 
 
+@pytest.mark.expected_errors("Service Unavailable: /admin/v2/identity")
 async def test_keys_rotate_and_forged_tokens_cannot_flood_the_provider(provider: IdentityProvider) -> None:
     old = provider.token("shop")
-    async with httpx.AsyncClient(base_url=provider.node.url, timeout=60) as client:
+    async with http_client(provider) as client:
         assert await get_status(client, old) == 200
         provider.stop()
         _, claims, signature = old.split(".")

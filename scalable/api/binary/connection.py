@@ -27,6 +27,7 @@ from scalable.domain.errors import (
 )
 from scalable.node import metrics
 from scalable.node.connections import Credentials, identify
+from scalable.node.runtime import node
 from scalable.node.watch.topics import verify_timeline
 from scalable.services.access import authorization
 from scalable.services.access.identity import Claims
@@ -120,7 +121,8 @@ class Connection(Lifetime):
         """Serve the client until it disconnects, then release its resources."""
         seconds = settings.SCALABLE_SOCKET_HELLO_SECONDS
         self.call_later("alive", seconds, lambda: self.fail(HelloMissing(limit_seconds=seconds)))
-        self.spawn(self._read_commands())
+        with log_context.bind(address=self._host):
+            self.spawn(self._read_commands())
         try:
             await self._ended.wait()
         finally:

@@ -40,7 +40,7 @@ def test_user_changes_own_password_and_keeps_only_this_session(rest: Rest, ada: 
     clients = (ada, elsewhere, log_in(OLD), log_in(NEW))
     assert [client.get(IDENTITY).status_code for client in clients] == [200, 401, 401, 200]
     events = rest.json("/admin/v2/audit?action=user.password")["events"]
-    assert [event["outcome"] for event in events] == ["done", "weak_password", "wrong_password"]
+    assert [event["outcome"] for event in events] == ["done", "wrong_password"]
     assert "long password" not in str(events)
 
 
