@@ -37,18 +37,19 @@ def audit_logins() -> None:
 
 
 def _on_login(*, request: HttpRequest, user: User, **_: Any) -> None:
-    if method := METHODS.get(request.session[BACKEND_SESSION_KEY].rpartition(".")[2]):
-        _record("login", request, user, after={"method": method})
+    method = METHODS.get(request.session[BACKEND_SESSION_KEY].rpartition(".")[2])
+    if method and _is_from_client(request):
+        audit.record("login", f"users/{user}", actor=user_role(user.username), after={"method": method})
 
 
 def _on_logout(*, request: HttpRequest, user: User | None, **_: Any) -> None:
-    if user is not None:
-        _record("logout", request, user)
+    if user is not None and _is_from_client(request):
+        audit.record("logout", f"users/{user}", actor=user_role(user.username))
 
 
-def _record(action: str, request: HttpRequest, user: User, after: dict[str, str] | None = None) -> None:
-    if request.resolver_match is not None:  # Code can also create a session without any client.
-        audit.record(action, f"users/{user.username}", actor=user_role(user.username), after=after)
+def _is_from_client(request: HttpRequest) -> bool:
+    """Code can also start or end a session, with a request that no view has handled."""
+    return request.resolver_match is not None
 
 
 # Attempts

@@ -21,7 +21,7 @@ NODE = "00000000-0000-4000-8000-000000000001"
 TODAY = datetime.now(UTC).date().isoformat()
 BODY = (
     b'{"operations": [], "decisions": [], "rollups": [], "subscriptions": [], "messages": [], "tokens": [], '
-    b'"users": [], "clusters": [], "peers": [], "grants": [], "transactions": [], '
+    b'"users": [], "clusters": [], "peers": [], "grants": [], "mappings": [], "transactions": [], '
     b'"getSchemaResponses": [], "version": {"version": 0}, '
     b'"redriven": 0, "skipped": 0, "remaining": 0, "schedules": [], "migrations": [], '
     b'"events": [], "segments": [], "nodes": [], "producers": [], "topics": [], "jobs": [], "namespaces": []}'

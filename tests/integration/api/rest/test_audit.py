@@ -161,6 +161,8 @@ PREVIEWS = {
     "simulatePolicy",
     "previewNamespacePolicy",
     "previewDecision",
+    "findSchemaVersion",
+    "checkSchema",
 }
 
 

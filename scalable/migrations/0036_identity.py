@@ -7,7 +7,7 @@ from django.db import migrations, models
 
 class Migration(migrations.Migration):
     dependencies = [
-        ("scalable", "0034_schemas"),
+        ("scalable", "0035_backlog_exact"),
         migrations.swappable_dependency(settings.AUTH_USER_MODEL),
     ]
 
