@@ -87,7 +87,7 @@ class ConnectionRegistry:
         _check_limit(self._role_counts[credentials.subject.role], settings.SCALABLE_MAX_SOCKETS_PER_ROLE)
         subject, scope = credentials.subject, credentials.scope
         if scope.tenant or not (subject.superuser or subject.system):
-            granted = rules.latest.grants.get(subject.role, {})
+            granted = rules.latest.grants_of(subject)
             self.counts.add(connection, scope, granted=granted, total=len(self._connections))
         self._connections[connection] = credentials
         self._role_counts[credentials.subject.role] += 1

@@ -13,8 +13,8 @@ from scalable.api.rest.router import Reply, Router
 from scalable.domain.access import Grants, Level, Permission, Scope, Subject, user_role
 from scalable.domain.errors import (
     AccessQuotaExceeded,
-    LimitExceeded,
     ExternalUser,
+    LimitExceeded,
     NamespaceDeleting,
     NamespaceNotFound,
     TenantNotFound,

@@ -7,7 +7,7 @@ from django.db import migrations, models
 
 class Migration(migrations.Migration):
     dependencies = [
-        ("scalable", "0035_backlog_exact"),
+        ("scalable", "0036_limits"),
         migrations.swappable_dependency(settings.AUTH_USER_MODEL),
     ]
 
