@@ -29,7 +29,7 @@ from scalable.domain.keyspace import MAX_HASH
 from scalable.wire.frames import Publish, encode_publish
 from scalable.wire.records.batch import Record, compress, encode_batch
 from scalable.wire.records.header import MAX_RECORDS, BucketEntry, Codec, Mode, encode_header, peek_count
-from tools.bench.traffic import Target, Workload, produce
+from tools.bench.traffic import Target, Workload, run_producers
 
 MIB = 1024 * 1024
 WARM_UP_SECONDS = 1.0
@@ -192,7 +192,7 @@ async def flood_messages(attacker: Attacker) -> None:
     workload = Workload(
         method="submit_batch", producers=4, chunk_messages=1_000, duration_seconds=attacker.start()
     )
-    sent = await asyncio.to_thread(produce, Target(attacker.url, attacker.topic, attacker.token), workload)
+    sent = await run_producers(Target(attacker.url, attacker.topic, attacker.token), workload)
     attacker.outcomes["messages"] = sum(sent)
 
 

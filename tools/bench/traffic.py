@@ -81,22 +81,28 @@ class Workload:
 
 def produce(target: Target, workload: Workload) -> list[int]:
     """Connect all producers, run them and return how many messages each one sent."""
-    sources = [MessageSource(producer=n, size_bytes=workload.size_bytes) for n in range(workload.producers)]
     if workload.client == "asyncio":
-        asyncio.run(_run_tasks(target, workload, sources))
-    else:
-        with ExitStack() as stack, ThreadPoolExecutor(len(sources)) as threads:
-            producers = [stack.enter_context(Producer(*target)) for _ in range(workload.instances)]
-            list(threads.map(partial(_send_blocking, workload), cycle(producers), sources))
+        return asyncio.run(run_producers(target, workload))
+    sources = _make_sources(workload)
+    with ExitStack() as stack, ThreadPoolExecutor(len(sources)) as threads:
+        producers = [stack.enter_context(Producer(*target)) for _ in range(workload.instances)]
+        list(threads.map(partial(_send_blocking, workload), cycle(producers), sources))
     return [source.count for source in sources]
 
 
-async def _run_tasks(target: Target, workload: Workload, sources: list[MessageSource]) -> None:
+def _make_sources(workload: Workload) -> list[MessageSource]:
+    return [MessageSource(producer=n, size_bytes=workload.size_bytes) for n in range(workload.producers)]
+
+
+async def run_producers(target: Target, workload: Workload) -> list[int]:
+    """Like `produce`, with the asyncio client on the running event loop."""
+    sources = _make_sources(workload)
     async with AsyncExitStack() as stack:
         producers = [
             await stack.enter_async_context(AsyncProducer(*target)) for _ in range(workload.instances)
         ]
         await asyncio.gather(*map(partial(_send_async, workload), cycle(producers), sources))
+    return [source.count for source in sources]
 
 
 def _schedule(workload: Workload, source: MessageSource) -> Iterator[tuple[float, list[Pair]]]:

@@ -55,15 +55,14 @@ class Neighbour:
     errors: Counter[str] = field(default_factory=Counter)
     unready: Counter[str] = field(default_factory=Counter)
 
-    def send(self) -> None:
-        with Producer(self.node.url, f"{self.namespace}/target", self.token) as producer:
-            while not self.stop.wait(SEND_INTERVAL_SECONDS):
-                started_at = time.monotonic()
-                try:
-                    producer.send("key", bytes(100))
-                except (ScalableError, TimeoutError) as error:
-                    self.errors[type(error).__name__] += 1
-                self.sends.append((started_at, time.monotonic() - started_at))
+    def send(self, producer: Producer) -> None:
+        while not self.stop.wait(SEND_INTERVAL_SECONDS):
+            started_at = time.monotonic()
+            try:
+                producer.send("key", bytes(100))
+            except (ScalableError, TimeoutError) as error:
+                self.errors[type(error).__name__] += 1
+            self.sends.append((started_at, time.monotonic() - started_at))
 
     def probe(self) -> None:
         path, headers = (
@@ -129,8 +128,9 @@ def measure(
     namespace, attacker_token = create_tenant(node)
     attacker = Attacker(node.url, namespace, attacker_token, token("nobody"), bench.size(10, quick=2))
     bench.flush_disk()
-    with ThreadPoolExecutor(2) as threads:
-        running = threads.submit(neighbour.send), threads.submit(neighbour.probe)
+    target = node.url, f"{neighbour.namespace}/target", neighbour.token
+    with Producer(*target) as producer, ThreadPoolExecutor(2) as threads:
+        running = threads.submit(neighbour.send, producer), threads.submit(neighbour.probe)
         try:
             time.sleep(bench.size(1, quick=0.5) + quiet_seconds)
             quiet_until, quiet_mb = time.monotonic(), peak_memory_mb(node.process.pid)
