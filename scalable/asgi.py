@@ -9,10 +9,10 @@ from typing import Any
 
 os.environ.setdefault("DJANGO_SETTINGS_MODULE", "scalable.settings")
 
-from django.core.asgi import get_asgi_application
+import django
 
 # Django must be set up before the imports below.
-django_application = get_asgi_application()
+django.setup(set_prefix=False)
 
 from channels.routing import ProtocolTypeRouter, URLRouter  # noqa: E402
 from django.conf import settings  # noqa: E402
@@ -20,13 +20,9 @@ from uvicorn.middleware.proxy_headers import ProxyHeadersMiddleware  # noqa: E40
 
 from scalable.api.binary.listener import listener  # noqa: E402
 from scalable.api.core.access_log import AccessLogMiddleware  # noqa: E402
-from scalable.api.core.handler import RestHandler  # noqa: E402
-from scalable.api.core.request import NodeRequest  # noqa: E402
-from scalable.api.middleware.body_limits import (  # noqa: E402
-    BodyLimitMiddleware,
-    IgnoreDisconnectMiddleware,
-    ReleaseConnectionMiddleware,
-)
+from scalable.api.core.handler import HttpHandler  # noqa: E402
+from scalable.api.middleware.admission import AdmissionMiddleware, MeteringMiddleware  # noqa: E402
+from scalable.api.middleware.body_limits import BodyLimitMiddleware, IgnoreDisconnectMiddleware  # noqa: E402
 from scalable.api.middleware.provider_keys import ProviderKeysMiddleware  # noqa: E402
 from scalable.api.ws.routing import websocket_urlpatterns  # noqa: E402
 from scalable.node.runtime import node  # noqa: E402
@@ -38,12 +34,9 @@ Scope = dict[str, Any]
 Receive = Callable[[], Awaitable[dict[str, Any]]]
 Send = Callable[[dict[str, Any]], Awaitable[None]]
 
-django_application.request_class = NodeRequest
-http_handler = RestHandler(fallback=ReleaseConnectionMiddleware(django_application))
-_limited = BodyLimitMiddleware(IgnoreDisconnectMiddleware(http_handler))
-http_application = AccessLogMiddleware(
-    ProviderKeysMiddleware(_limited) if settings.SCALABLE_OIDC_ISSUER else _limited
-)
+http_application: Any = IgnoreDisconnectMiddleware(AdmissionMiddleware(BodyLimitMiddleware(HttpHandler())))
+if settings.SCALABLE_OIDC_ISSUER:
+    http_application = ProviderKeysMiddleware(http_application)
 socket_application: Any = URLRouter(websocket_urlpatterns)
 
 
@@ -68,7 +61,11 @@ async def lifespan(scope: Scope, receive: Receive, send: Send) -> None:
 
 
 application: Any = ProtocolTypeRouter(
-    {"http": http_application, "websocket": AccessLogMiddleware(socket_application), "lifespan": lifespan}
+    {
+        "http": MeteringMiddleware(AccessLogMiddleware(http_application)),
+        "websocket": MeteringMiddleware(AccessLogMiddleware(AdmissionMiddleware(socket_application))),
+        "lifespan": lifespan,
+    }
 )
 if settings.SCALABLE_BEHIND_PROXY:
     # Any client can forge `X-Forwarded-For`, so trust it only from the configured proxies.

@@ -309,7 +309,17 @@ SCALABLE_SOCKET_SEND_SECONDS = env.float("SCALABLE_SOCKET_SEND_SECONDS", 10, val
 SCALABLE_EXECUTOR_THREADS = env.int("SCALABLE_EXECUTOR_THREADS", 8, validate=_POSITIVE_INT)
 """Database threads for WebSockets. Each keeps a connection."""
 SCALABLE_REQUEST_CONNECTIONS = env.int("SCALABLE_REQUEST_CONNECTIONS", 8, validate=_POSITIVE_INT)
-"""Extra database connections for HTTP requests. The pool size is this plus the executor threads."""
+"""HTTP requests that run at once, each with a database connection."""
+SCALABLE_TENANT_BUFFER_BYTES = env.int(
+    "SCALABLE_TENANT_BUFFER_BYTES", 24 * MIB, validate=validate.Range(MIB, 2**40)
+)
+"""One tenant's [memory](docs/design/isolation.md#bounded-memory) per node for incoming frames and bodies. The
+limits of its other buffers, of a role and of the node follow from it."""
+SCALABLE_TENANT_TIME_FRACTION = env.float(
+    "SCALABLE_TENANT_TIME_FRACTION", 0.25, validate=validate.Range(0.01, 1)
+)
+"""The part of a node's time that a busy tenant gets while a quiet one is publishing. 1 turns this
+[pacing](docs/design/isolation.md#pacing) off."""
 _uses_pooler = env.bool("SCALABLE_TRANSACTION_POOLING", False)
 """`DATABASE_URL` points to a pooler such as [PgBouncer](docs/how-to/pgbouncer.md)."""
 _prepares_statements = env.bool("SCALABLE_PREPARED_STATEMENTS", not _uses_pooler)
@@ -538,7 +548,8 @@ TEMPLATES = [
 
 # Executor threads keep their connections, so request threads need additional ones. Without DATABASE_URL there
 # is no pool, because it would make development tools wait for a database.
-_pool_size = SCALABLE_EXECUTOR_THREADS + SCALABLE_REQUEST_CONNECTIONS
+_RESERVED_THREADS = 3  # See VITAL_SHARES in scalable/node/runtime.py.
+_pool_size = SCALABLE_EXECUTOR_THREADS + SCALABLE_REQUEST_CONNECTIONS + _RESERVED_THREADS
 DATABASES = {
     "default": _database(
         _database_url or "postgresql://127.0.0.1/scalable", pool_size=_pool_size if _database_url else 0

@@ -1020,10 +1020,11 @@ class CrossSiteRequest(NotAllowed):
 class TooManyRequests(ScalableError):
     code = "too_many_requests"
     http_status = 429
-    message_template = "Too many requests: the limit is {limit}."
+    message_template = "Too many requests: the limit on {limit_name} is {limit}."
     hint_template = "Try again in {retry_after_seconds:.1f} seconds."
     limit: int
     retry_after_seconds: float
+    limit_name: str = "requests"
 
 
 class Throttled(TooManyRequests):

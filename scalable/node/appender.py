@@ -6,10 +6,8 @@ separate lanes and service threads. See docs/design/group-commit.md.
 """
 
 import asyncio
-import contextvars
 import logging
 import random
-from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field
@@ -19,15 +17,16 @@ from typing import NamedTuple
 
 import psycopg
 from django.conf import settings
-from django.db import DEFAULT_DB_ALIAS, OperationalError, connection
+from django.db import DEFAULT_DB_ALIAS, OperationalError
 from prometheus_client import Counter, Histogram
 
-from scalable.domain.errors import TooManyRequests, Unavailable
+from scalable.domain.errors import Unavailable
 from scalable.domain.names import TopicName
 from scalable.metadata.engine.deadlines import SHORT_STATEMENT_SECONDS
-from scalable.node import pubsub
+from scalable.node import fairness, pubsub
 from scalable.node.database import LoopConnection
-from scalable.node.executor import RETRY_AFTER_SECONDS, Call
+from scalable.node.executor import Call
+from scalable.node.fairness import Caller, FairQueue, Share
 from scalable.node.notifier import notifier, segment_key
 from scalable.node.tail_cache import tail_cache
 from scalable.services import quotas
@@ -36,13 +35,19 @@ from scalable.storage.postgres.appends import Refusal
 from scalable.storage.postgres.optimistic import OptimisticAppends
 from scalable.storage.pulsar.payloads import upload_async
 from scalable.storage.types import AppendRequest, AppendResult, LockWait, LogLocked, StoredBatch
+from scalable.utils.threads import step_aside
 
 logger = logging.getLogger(__name__)
 
 MAX_GROUP_BATCHES = 1_024
 MAX_GROUP_BYTES = 4 * 1024 * 1024
 """A group ends with the request that reaches either limit."""
+CONTENDED_GROUP_BYTES = 256 * 1024
+"""A group ends sooner while a quiet tenant is publishing, whose next request must wait for the statement."""
+COMMIT_BYTES = 64 * 1024
+"""A commit takes about as long as storing this much. No tenant is charged for it."""
 MAX_LANE_BYTES = 64 * 1024 * 1024
+"""Per tenant. Producers wait before they reach this, unless they disconnect and leave their requests."""
 BATCH_MEMORY_BYTES = 1_024
 """The estimated memory of a waiting batch in addition to its payload."""
 LOCK_RETRY_SECONDS = 0.01
@@ -69,9 +74,16 @@ Outcome = list[AppendResult] | Exception
 class PendingAppend:
     """A request and the callback that receives its outcome on the event loop, after the commit."""
 
-    __slots__ = ("lock_deadline", "name", "on_done", "rejection", "request", "size_bytes")
+    __slots__ = ("caller", "lock_deadline", "name", "on_done", "rejection", "request", "size_bytes")
 
-    def __init__(self, name: TopicName, request: AppendRequest, on_done: Callable[[Outcome], None]) -> None:
+    def __init__(
+        self,
+        name: TopicName,
+        request: AppendRequest,
+        on_done: Callable[[Outcome], None],
+        caller: Caller | None = None,
+    ) -> None:
+        self.caller = caller or fairness.current()
         self.name, self.request, self.on_done = name, request, on_done
         self.size_bytes = sum([len(batch.payload) + BATCH_MEMORY_BYTES for batch in request.batches])
         self.lock_deadline: float | None = None
@@ -87,34 +99,45 @@ class PendingAppend:
 class LaneKey(NamedTuple):
     """`unmeasured` is the incarnation of the topic whose quotas the lane checks before each append.
 
-    The lane whose `wait` is None stores nothing. It explains the rejections of the others.
+    A lane whose `wait` is None stores nothing. It explains the rejections of the others. Each `share` has its
+    own lanes for locks and rejections, because those can be slow.
     """
 
     wait: LockWait | None
     unmeasured: int | None = None
+    share: Share | None = None
 
 
 MAIN_LANE = LaneKey("never")
-LOCK_LANE = LaneKey("briefly")
-REJECTION_LANE = LaneKey(None)
 
 
 @dataclass(slots=True)
 class Lane:
     task: asyncio.Task[None]
-    waiting: deque[PendingAppend] = field(default_factory=deque)
-    waiting_bytes: int = 0
+    waiting: FairQueue[PendingAppend] = field(default_factory=FairQueue)
+    waiting_bytes: dict[Share, int] = field(default_factory=dict)
     group: list[PendingAppend] = field(default_factory=list)
 
     def start_group(self) -> None:
-        """Replace the current group with the oldest waiting requests."""
-        self.group, batches, size_bytes = [], 0, 0
-        while self.waiting and batches < MAX_GROUP_BATCHES and size_bytes < MAX_GROUP_BYTES:
-            pending = self.waiting.popleft()
+        """Replace the current group with the oldest waiting requests, taken from the tenants in turn."""
+        self.group, batches, size_bytes, limit_bytes = [], 0, 0, MAX_GROUP_BYTES
+        if any(share.is_contended for share in self.waiting_bytes):
+            limit_bytes = CONTENDED_GROUP_BYTES
+        while self.waiting and batches < MAX_GROUP_BATCHES and size_bytes < limit_bytes:
+            pending = self.waiting.pop()
             self.group.append(pending)
             batches += len(pending.request.batches)
             size_bytes += pending.size_bytes
-        self.waiting_bytes -= size_bytes
+            fairness.add_count(self.waiting_bytes, pending.caller.share, -pending.size_bytes)
+
+    def charge_group(self, seconds: float) -> None:
+        """Divide the duration of the group's statement among its tenants, by size."""
+        sizes: dict[Share, int] = {}
+        for pending in self.group:
+            sizes[pending.caller.share] = sizes.get(pending.caller.share, 0) + pending.size_bytes
+        total_bytes = COMMIT_BYTES + sum(sizes.values())
+        for share, size_bytes in sizes.items():
+            share.charge(seconds * size_bytes / total_bytes)
 
 
 class Appender:
@@ -181,6 +204,7 @@ class Appender:
     def submit(self, requests: Sequence[PendingAppend]) -> None:
         """Queue one or more requests for the same topic. A full lane fails them with TooManyRequests."""
         incarnation = requests[0].request.incarnation
+        requests[0].caller.share.note_publish()
         payloads = [batch.payload for pending in requests for batch in pending.request.batches]
         backend = quotas.admit_from_memory(incarnation, payloads)
         key = MAIN_LANE if backend else LaneKey("never", unmeasured=incarnation)
@@ -197,7 +221,7 @@ class Appender:
         """
         if (loop := self._loop) is None:
             raise Unavailable(reference="append interrupted")
-        connection.close()  # Waiting threads must leave a connection in the pool for the lane.
+        step_aside()  # Waiting threads must leave a connection in the pool for the lane.
         result: Future[Outcome] = Future()
         loop.call_soon_threadsafe(self.submit, [PendingAppend(name, request, result.set_result)])
         try:
@@ -223,29 +247,37 @@ class Appender:
             self._uploads.pop(pending, None)
 
     def _enqueue(self, key: LaneKey, pending: PendingAppend) -> None:
-        lane = self._lanes.get(key)
+        lane, share = self._lanes.get(key), pending.caller.share
         if lane is None:
-            # The lane serves everyone, so it must not inherit the log context of its first caller.
-            task = asyncio.create_task(self._run(key), name="append", context=contextvars.Context())
-            lane = self._lanes[key] = Lane(task)
-        if lane.waiting_bytes >= MAX_LANE_BYTES:
-            pending.finish(TooManyRequests(limit=len(lane.waiting), retry_after_seconds=RETRY_AFTER_SECONDS))
+            context = fairness.shared_context(fairness.NODE.share if key == MAIN_LANE else share)
+            lane = self._lanes[key] = Lane(
+                asyncio.create_task(self._run(key), name="append", context=context)
+            )
+        if lane.waiting_bytes.get(share, 0) >= MAX_LANE_BYTES:
+            pending.finish(
+                fairness.refusal(
+                    pending.caller, "append lanes", "queued append bytes per tenant", MAX_LANE_BYTES
+                )
+            )
         else:
-            lane.waiting.append(pending)
-            lane.waiting_bytes += pending.size_bytes
+            lane.waiting.put(pending.caller, pending)
+            fairness.add_count(lane.waiting_bytes, share, pending.size_bytes)
 
     async def _run(self, key: LaneKey) -> None:
         lane = self._lanes[key]
         while lane.waiting:
             lane.start_group()
-            if key == LOCK_LANE:
+            if key.wait == "briefly":
                 random.shuffle(lane.group)  # Only the first request waits, so each must get its turn.
+            started_at = monotonic()
             outcomes = await self._store(key, lane.group)
+            if key == MAIN_LANE:  # The executor charges for the other lanes.
+                lane.charge_group(monotonic() - started_at)
             group, lane.group = lane.group, []
             self._finish(key, group, outcomes)
             # Let the callers add the requests that waited for these outcomes. A statement does not wait for
             # a locked producer, so the lock lane must.
-            is_stuck = key == LOCK_LANE and all(isinstance(each, LogLocked) for each in outcomes)
+            is_stuck = key.wait == "briefly" and all(isinstance(each, LogLocked) for each in outcomes)
             await asyncio.sleep(LOCK_RETRY_SECONDS if is_stuck else 0)
         del self._lanes[key]
 
@@ -268,17 +300,17 @@ class Appender:
 
     def _finish(self, key: LaneKey, group: Sequence[PendingAppend], outcomes: Sequence[Outcome]) -> None:
         for pending, outcome in zip(group, outcomes, strict=True):
-            if isinstance(outcome, list) or key == REJECTION_LANE:
+            if isinstance(outcome, list) or key.wait is None:
                 pending.finish(outcome)
             elif isinstance(outcome, LogLocked):
                 self._wait_for_lock(pending)
             elif isinstance(outcome, Refusal):  # Nothing was stored, so a service thread can start again.
-                self._enqueue(LOCK_LANE, pending)
+                self._enqueue(LaneKey("briefly", share=pending.caller.share), pending)
             elif isinstance(outcome, appends.AdmissionDeferred):
                 self._enqueue(key, pending)
             elif isinstance(outcome, appends.Unexplained):
                 pending.rejection = appends.Rejection(pending.name, pending.request.incarnation, outcome)
-                self._enqueue(REJECTION_LANE, pending)
+                self._enqueue(LaneKey(None, share=pending.caller.share), pending)
             elif isinstance(outcome, appends.UploadRequired):
                 self._start_upload(pending)
             else:
@@ -292,7 +324,7 @@ class Appender:
             timeout_ms = settings.DATABASES[DEFAULT_DB_ALIAS]["TIMEOUTS_MS"]["lock_timeout"]
             pending.lock_deadline = monotonic() + (timeout_ms / 1000 or inf)
         if monotonic() < pending.lock_deadline:
-            self._enqueue(LOCK_LANE, pending)
+            self._enqueue(LaneKey("briefly", share=pending.caller.share), pending)
         else:
             pending.finish(
                 OperationalError(f"An append to {pending.name} was blocked beyond the lock timeout.")

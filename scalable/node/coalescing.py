@@ -1,4 +1,7 @@
-"""Coalesce concurrent reads and batch concurrent writes."""
+"""Coalesce concurrent reads and batch concurrent writes.
+
+Only the calls of one caller are combined. A shared call would wait in another caller's queue.
+"""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
@@ -6,7 +9,9 @@ from typing import Generic, TypeVar
 
 from scalable.domain.errors import SessionSuperseded
 from scalable.metadata.subscriptions import AssignmentVersion, SubscriptionRecord
+from scalable.node import fairness
 from scalable.node.executor import Call
+from scalable.node.fairness import Caller
 from scalable.services.controller import assignment
 from scalable.services.controller import sessions as session_service
 from scalable.services.controller.assignment import Assignments, Release, ReleaseError
@@ -29,60 +34,64 @@ class ReadCoalescer(Generic[K, T]):
     """
 
     def __init__(self) -> None:
-        self._running: dict[K, asyncio.Task[T]] = {}
-        self._waiting: dict[K, asyncio.Task[T]] = {}
+        self._running: dict[tuple[Caller, K], asyncio.Task[T]] = {}
+        self._waiting: dict[tuple[Caller, K], asyncio.Task[T]] = {}
 
     async def read(self, key: K, read: Callable[[], Awaitable[T]]) -> T:
         """Return the result of a read that starts after this call."""
-        waiting = self._waiting.get(key)
+        line = fairness.current(), key
+        waiting = self._waiting.get(line)
         if waiting is None:
-            waiting = asyncio.create_task(self._read(key, read, self._running.get(key)))
-            self._waiting[key] = waiting
+            waiting = asyncio.create_task(self._read(line, read, self._running.get(line)))
+            self._waiting[line] = waiting
             # Retrieve the exception so that asyncio does not log it when all callers were cancelled.
             waiting.add_done_callback(lambda task: task.cancelled() or task.exception())
         return await asyncio.shield(waiting)
 
-    async def _read(self, key: K, read: Callable[[], Awaitable[T]], before: asyncio.Task[T] | None) -> T:
+    async def _read(
+        self, line: tuple[Caller, K], read: Callable[[], Awaitable[T]], before: asyncio.Task[T] | None
+    ) -> T:
         if before is not None:
             await asyncio.wait([before])
-        this = self._running[key] = self._waiting.pop(key)
+        this = self._running[line] = self._waiting.pop(line)
         try:
             return await read()
         finally:
-            if self._running.get(key) is this:
-                del self._running[key]
+            if self._running.get(line) is this:
+                del self._running[line]
 
 
 class WriteBatcher(Generic[K, T, R]):
-    """Runs one write per key at a time, and collects new values for the next write.
+    """Runs one write per key and caller at a time, and collects new values for the next write.
 
     `write` must return one result per value, in order.
     """
 
     def __init__(self, write: Callable[[K, Sequence[T]], Awaitable[Sequence[R]]]) -> None:
         self._write = write
-        self._waiting: dict[K, list[tuple[T, asyncio.Future[R]]]] = {}
+        self._waiting: dict[tuple[Caller, K], list[tuple[T, asyncio.Future[R]]]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def write(self, key: K, value: T) -> R:
         """Add a value to the next batch and return its result. Cancellation does not stop the write."""
         result: asyncio.Future[R] = asyncio.get_running_loop().create_future()
-        if key in self._waiting:
-            self._waiting[key].append((value, result))
+        line = fairness.current(), key
+        if line in self._waiting:
+            self._waiting[line].append((value, result))
         else:
-            self._waiting[key] = [(value, result)]
-            task = asyncio.create_task(self._drain(key))
+            self._waiting[line] = [(value, result)]
+            task = asyncio.create_task(self._drain(line))
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
         return await result
 
-    async def _drain(self, key: K) -> None:
+    async def _drain(self, line: tuple[Caller, K]) -> None:
         try:
-            while waiting := self._waiting[key]:
-                self._waiting[key] = waiting[MAX_BATCH_SIZE:]
-                await self._write_batch(key, waiting[:MAX_BATCH_SIZE])
+            while waiting := self._waiting[line]:
+                self._waiting[line] = waiting[MAX_BATCH_SIZE:]
+                await self._write_batch(line[1], waiting[:MAX_BATCH_SIZE])
         finally:
-            for _, future in self._waiting.pop(key):  # Only non-empty during shutdown.
+            for _, future in self._waiting.pop(line):  # Only non-empty during shutdown.
                 future.cancel()
 
     async def _write_batch(self, key: K, batch: Sequence[tuple[T, asyncio.Future[R]]]) -> None:

@@ -17,6 +17,7 @@ from scalable.domain.errors import ScalableError, TooManyRequests, Unauthenticat
 from scalable.metadata import presence
 from scalable.metadata.access import AccessRules, LoginState, find_valid_logins
 from scalable.metadata.presence import ConnectionRecord
+from scalable.node import callers, fairness
 from scalable.node.executor import Call
 from scalable.node.limits import ConnectionCounts
 from scalable.node.notifier import access_key, notifier
@@ -189,8 +190,12 @@ async def refresh_provider_keys() -> None:
 
 
 async def load_rules(credentials: Credentials, call: Call) -> None:
-    """Load the ACL cache. Refresh it before a denial, in case the permission was just granted."""
+    """Load the ACL cache, and make the subject the caller of this task.
+
+    The cache is refreshed before a denial, in case the permission was just granted.
+    """
     subject, permission = credentials.subject, credentials.permission
+    fairness.bind(callers.of(subject))
     depends = authorization.needs_rules(subject, permission)
     if rules.fresh is None and (subject.token_id or depends):
         await call(rules.current)
@@ -198,6 +203,7 @@ async def load_rules(credentials: Credentials, call: Call) -> None:
         subject=subject, permission=permission, scope=credentials.scope, known=rules.latest
     ):
         await call(rules.refresh)
+    fairness.bind(callers.of(subject))
 
 
 def _check(credentials: Credentials, known: AccessRules) -> None:

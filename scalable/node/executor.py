@@ -3,30 +3,28 @@
 import asyncio
 import select
 import threading
-from collections import deque
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
 from queue import SimpleQueue
-from time import monotonic
+from time import monotonic, thread_time
 from typing import Any, ParamSpec, Protocol, TypeVar
 
 from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
-from scalable.domain.errors import TooManyRequests
 from scalable.metadata.engine.deadlines import SHORT_STATEMENT_SECONDS, limit_statements
+from scalable.node.fairness import FairPool, Reservation
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
 WAITING_PER_THREAD = 256
-RETRY_AFTER_SECONDS = 1.0
+"""For each role."""
 HEALTH_CHECK_IDLE_SECONDS = 1.0
 """A thread that was idle for this long tests its connection, because it may have missed a restart."""
 
-Job = tuple[asyncio.Future[Any], Callable[[], Any]]
+Job = tuple[asyncio.Future[Any], Callable[[], Any], Reservation]
 
 
 class Call(Protocol):
@@ -37,7 +35,7 @@ class Call(Protocol):
 
 
 class ServiceExecutor:
-    """A bounded thread pool. Each thread keeps its database connection and reconnects after an error.
+    """A fair, bounded thread pool. Each thread keeps its database connection and reconnects after an error.
 
     Every message passes through here. The threads complete asyncio futures directly, because the second
     future and the locks of `run_in_executor` cost more than the thread switch itself.
@@ -45,44 +43,45 @@ class ServiceExecutor:
     A call goes to the thread that finished last. Its PostgreSQL process is still in the CPU caches.
     """
 
-    def __init__(self, *, threads: int) -> None:
-        self._max_threads = threads
-        self._limit = threads * WAITING_PER_THREAD
+    def __init__(self, *, threads: int, name: str = "service threads") -> None:
+        self._slots = FairPool(name, total=threads, waiting_per_role=threads * WAITING_PER_THREAD)
         self._threads: list[threading.Thread] = []
         self._idle: list[SimpleQueue[Job | None]] = []
-        self._waiting: deque[Job] = deque()
-        self._unfinished: set[asyncio.Future[Any]] = set()
         self._lock = threading.Lock()
         self._closed = False
 
     @property
     def unfinished(self) -> int:
         """The number of running and queued calls."""
-        return len(self._unfinished)
+        return self._slots.used + self._slots.waiting
 
     async def call(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-        """Run `function` on a worker thread. Cancellation skips the call unless it has started.
+        """Run `function` on a thread, in the caller's turn. Cancellation skips a call that has not started.
 
-        Raises TooManyRequests if the queue is full, or RuntimeError after `close`.
+        Raises TooManyRequests if the caller has too many calls waiting, or RuntimeError after `close`.
         """
-        if self.unfinished >= self._limit:
-            raise TooManyRequests(limit=self._limit, retry_after_seconds=RETRY_AFTER_SECONDS)
+        slot = self._slots.reservation()
+        await slot.acquire()
+        return await self._submit(partial(function, *args, **kwargs), slot)
+
+    async def call_now(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+        """Like `call`, for a caller that has had its turn and knows that a thread is free."""
+        slot = self._slots.reservation()
+        slot.resize(1)
+        return await self._submit(partial(function, *args, **kwargs), slot)
+
+    def _submit(self, call: Callable[[], T], slot: Reservation) -> asyncio.Future[T]:
+        """Hand a call to a thread. Its slot stays taken until it returns, even if the caller has gone."""
         future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
-        job = future, partial(copy_context().run, partial(function, *args, **kwargs))
-        with self._lock:
-            if self._closed:
-                raise RuntimeError("The service executor is closed.")
-            if not self._idle and len(self._threads) < self._max_threads:
-                self._start_thread()
-            self._unfinished.add(future)
-            if self._idle:
-                self._idle.pop().put(job)
-            else:
-                self._waiting.append(job)
-        return await future
+        try:
+            self._find_thread().put((future, partial(copy_context().run, call), slot))
+        except RuntimeError:
+            slot.release()
+            raise
+        return future
 
     def close(self) -> None:
-        """Cancel the queued calls, wait for the running ones and close the database connections."""
+        """Wait for the running calls and close the database connections. The queued calls fail."""
         with self._lock:
             self._closed = True
             for jobs in self._idle:
@@ -90,14 +89,18 @@ class ServiceExecutor:
         for thread in self._threads:
             thread.join()
 
-    def _start_thread(self) -> None:
-        jobs: SimpleQueue[Job | None] = SimpleQueue()
-        thread = threading.Thread(
-            target=self._work, args=[jobs], name=f"service_{len(self._threads)}", daemon=True
-        )
-        thread.start()
-        self._threads.append(thread)
-        self._idle.append(jobs)
+    def _find_thread(self) -> SimpleQueue[Job | None]:
+        with self._lock:
+            if self._closed:
+                raise RuntimeError("The service executor is closed.")
+            if self._idle:
+                return self._idle.pop()
+            jobs: SimpleQueue[Job | None] = SimpleQueue()
+            name = f"{self._slots.name} {len(self._threads)}"
+            thread = threading.Thread(target=self._work, args=[jobs], name=name, daemon=True)
+            thread.start()
+            self._threads.append(thread)
+            return jobs
 
     @limit_statements(SHORT_STATEMENT_SECONDS)  # One stuck append would hold up all the others.
     def _work(self, jobs: SimpleQueue[Job | None]) -> None:
@@ -111,26 +114,33 @@ class ServiceExecutor:
         connection.close()
 
     def _run(self, connection: BaseDatabaseWrapper, job: Job, jobs: SimpleQueue[Job | None]) -> None:
-        future, call = job
+        future, call, slot = job
         complete: Callable[[], object] = future.cancel
-        if not (self._closed or future.cancelled()):
+        started_at = thread_time()
+        if not future.cancelled():
             try:
                 complete = partial(future.set_result, _call_with(connection, call))
             except BaseException as error:
                 complete = partial(future.set_exception, error)
-        self._unfinished.discard(future)
-        self._request_job(jobs)  # Do this first, so that the caller's next call can use this thread.
-        with suppress(RuntimeError):  # The loop is closed, so no task is waiting.
-            future.get_loop().call_soon_threadsafe(lambda: future.cancelled() or complete())
-
-    def _request_job(self, jobs: SimpleQueue[Job | None]) -> None:
-        with self._lock:
-            if self._waiting:
-                jobs.put(self._waiting.popleft())
-            elif self._closed:
+        cpu_seconds = thread_time() - started_at
+        with self._lock:  # Do this first, so that the next call in this slot finds the thread idle.
+            if self._closed:
                 jobs.put(None)
             else:
                 self._idle.append(jobs)
+        try:
+            future.get_loop().call_soon_threadsafe(_finish, future, complete, slot, cpu_seconds)
+        except RuntimeError:  # The loop is closed, so no task is waiting.
+            slot.release()
+
+
+def _finish(
+    future: asyncio.Future[Any], complete: Callable[[], object], slot: Reservation, cpu_seconds: float
+) -> None:
+    if not future.cancelled():
+        complete()
+    slot.caller.share.charge(cpu_seconds)
+    slot.release()
 
 
 def _call_with(connection: BaseDatabaseWrapper, call: Callable[[], T]) -> T:

@@ -244,12 +244,12 @@ class SessionTracker:
 
     async def _expire(self, led: LedTopic, key: SessionKey, grace_seconds: float | None) -> None:
         session = led.sessions.get(key)
-        if session is None or not self._is_expired(session, grace_seconds):
-            return
-        async with session.lock:
-            # The consumer may have reconnected or registered again while we waited for the lock.
-            if led.sessions.get(key) is session and self._is_expired(session, grace_seconds):
-                await self._try_to_remove(led, key)
+        # A client that has the lock may be waiting for its turn. The next sweep looks at its session again.
+        if session is not None and self._is_expired(session, grace_seconds) and not session.lock.locked():
+            async with session.lock:
+                # A client that was next in line for the lock may have reconnected.
+                if led.sessions.get(key) is session and self._is_expired(session, grace_seconds):
+                    await self._try_to_remove(led, key)
 
     def _is_expired(self, session: Session, grace_seconds: float | None) -> bool:
         if session.connection is not None or grace_seconds is None:

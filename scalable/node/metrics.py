@@ -26,7 +26,7 @@ from prometheus_client import (
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from scalable.node import appender, cluster_metrics, pubsub
+from scalable.node import appender, cluster_metrics, fairness, pubsub
 from scalable.node.runtime import node
 from scalable.node.sampling import sampler
 from scalable.node.tail_cache import tail_cache
@@ -267,6 +267,7 @@ class NodeCollector(Collector):
 
     def collect(self) -> Iterator[Metric]:
         yield from _gauges()
+        yield from _pool_gauges()
         yield from cluster_metrics.node_storage_metrics()
         yield from cluster_metrics.node_limit_metrics()
         yield from cluster_metrics.node_transaction_metrics()
@@ -275,6 +276,8 @@ class NodeCollector(Collector):
             appender.GROUP_SECONDS,
             appender.LOCK_WAITS,
             optimistic.GROUPS,
+            fairness.PAUSED_SECONDS,
+            fairness.REFUSALS,
         ):
             yield from metric.collect()
         totals = sampler.totals
@@ -285,6 +288,17 @@ class NodeCollector(Collector):
             ("scalable_bytes_out", "Bytes of batches delivered by this node.", totals.bytes_out),
         ):
             yield CounterMetricFamily(name, text, value=value)
+
+
+def _pool_gauges() -> Iterator[Metric]:
+    used = GaugeMetricFamily("scalable_pool_used", "Threads or bytes in use.", labels=["pool"])
+    size = GaugeMetricFamily("scalable_pool_size", "Threads or bytes in the pool.", labels=["pool"])
+    waiting = GaugeMetricFamily("scalable_pool_waiting", "Calls and connections that wait.", labels=["pool"])
+    for pool in tuple(fairness.pools.values()):
+        used.add_metric([pool.name], pool.used)
+        size.add_metric([pool.name], pool.total)
+        waiting.add_metric([pool.name], pool.waiting)
+    yield from (used, size, waiting)
 
 
 def _gauges() -> Iterator[Metric]:

@@ -14,7 +14,7 @@ from scalable.domain.errors import Unavailable
 from scalable.metadata import limits as limit_metadata
 from scalable.metadata.controller import BinaryUrls
 from scalable.metadata.timelines import current_timeline
-from scalable.node import limits, pubsub
+from scalable.node import fairness, limits, pubsub
 from scalable.node.appender import Appender
 from scalable.node.coalescing import CoalescedServices
 from scalable.node.connections import (
@@ -24,11 +24,13 @@ from scalable.node.connections import (
     refresh_provider_keys,
 )
 from scalable.node.executor import ServiceExecutor
+from scalable.node.fairness import Share
 from scalable.node.leader import SessionTracker
 from scalable.node.sampling import FINISH_SECONDS, SamplePublisher, sampler
 from scalable.node.tail_cache import tail_cache
 from scalable.services import cluster, quotas, timelines
 from scalable.services.access import provider
+from scalable.services.access.authorization import rules
 from scalable.services.controller import sessions as session_service
 from scalable.services.subscriptions import reconcile
 from scalable.storage.pulsar.payloads import close_transfers
@@ -43,6 +45,11 @@ SESSIONS_SECONDS = 1.0
 CANCEL_SECONDS = 5.0
 TIMELINE_SECONDS = 1.0
 
+VITAL_SHARES = HEARTBEAT, ACCESS, SESSIONS = tuple(
+    Share(name, paced=False) for name in ("heartbeat", "access", "sessions")
+)
+"""The work that must never wait behind clients. Each has its own thread and database connection."""
+
 
 class Node:
     """The node of this process. It gets a new id each time it starts."""
@@ -54,6 +61,7 @@ class Node:
         self.presence = PresenceTracker(self.id, self.call)
         self.appender = Appender(self.call)
         self._executor: ServiceExecutor | None = None
+        self._reserved: dict[Share, ServiceExecutor] = {}
         self._sample_publisher: SamplePublisher | None = None
         self._reconciled_up_to = 0
         self.timeline = 0
@@ -103,17 +111,21 @@ class Node:
         self.coalesced = CoalescedServices(self.call)
         self.presence = PresenceTracker(self.id, self.call)
         self._executor = ServiceExecutor(threads=settings.SCALABLE_EXECUTOR_THREADS)
+        self._reserved = {
+            share: ServiceExecutor(threads=1, name=f"{share.name} threads") for share in VITAL_SHARES
+        }
         self.timeline = await self._executor.call(current_timeline, refresh=True)
         await self.call(
             session_service.register_node, node_id=self.id, url=self.url, binary_urls=self.binary_urls
         )
         await self.call(cluster.record_start, "node", self.url)
         await self.call(limit_metadata.cache.refresh)
+        await self.call(rules.refresh)  # They decide whose share the first requests use.
         self._heartbeat_at, self._not_ready_reason = time.monotonic(), None
         if settings.SCALABLE_TOPICS_ENABLED:
             self._sample_publisher = SamplePublisher(node_id=str(self.id))
         self._start_tasks()
-        follow = partial(self._follow_timeline, self._executor)
+        follow = partial(self._follow_timeline, self._reserved[HEARTBEAT])
         self._timeline_task = asyncio.create_task(
             _forever("timeline", follow, TIMELINE_SECONDS), name="timeline"
         )
@@ -121,8 +133,13 @@ class Node:
     def _start_tasks(self) -> None:
         self.appender.start()
         self._start_task("pubsub", pubsub.run)
-        self._start_task("connection_registry", partial(connection_registry.run, self.call))
-        self._start_task("heartbeat", self._heartbeat, every_seconds=settings.SCALABLE_NODE_HEARTBEAT_SECONDS)
+        self._start_task("connection_registry", partial(connection_registry.run, self.call), share=ACCESS)
+        self._start_task(
+            "heartbeat",
+            self._heartbeat,
+            every_seconds=settings.SCALABLE_NODE_HEARTBEAT_SECONDS,
+            share=HEARTBEAT,
+        )
         limit_sync = limits.LimitSync(self.id, connection_registry.counts, self.call)
         self._start_task("limits", limit_sync.run_once, every_seconds=limits.SYNC_SECONDS)
         if settings.SCALABLE_OIDC_ISSUER:
@@ -137,7 +154,7 @@ class Node:
         )
         self._start_task("presence", self.presence.reconcile, every_seconds=PRESENCE_RECONCILE_SECONDS)
         self._start_task("balance", self._balance_groups, every_seconds=SESSIONS_SECONDS)
-        self._start_task("sessions", self._sweep_sessions, every_seconds=SESSIONS_SECONDS)
+        self._start_task("sessions", self._sweep_sessions, every_seconds=SESSIONS_SECONDS, share=SESSIONS)
         self._start_task(
             "reconcile", self._reconcile_next_page, every_seconds=settings.SCALABLE_WATCH_RESYNC_SECONDS
         )
@@ -193,17 +210,20 @@ class Node:
             await executor.call(session_service.remove_node, node_id=self.id)
         except Exception:
             logger.warning("Could not deregister the node. Its leases will expire", exc_info=True)
-        await asyncio.to_thread(executor.close)
+        reserved, self._reserved = self._reserved, {}
+        for each in (executor, *reserved.values()):
+            await asyncio.to_thread(each.close)
         await asyncio.to_thread(close_transfers)
 
     async def call(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-        """Run a synchronous service on the executor. Raises TooManyRequests if its queue is full."""
+        """Run a synchronous service in the caller's turn. Raises TooManyRequests if its queue is full."""
         if self._executor is None:
             self._executor = ServiceExecutor(threads=settings.SCALABLE_EXECUTOR_THREADS)
+        executor = self._reserved.get(fairness.current().share, self._executor)
         if self.timeline:
             work = partial(function, *args, **kwargs)
-            return await self._executor.call(timelines.run_on_timeline, self.timeline, work)
-        return await self._executor.call(function, *args, **kwargs)
+            return await executor.call(timelines.run_on_timeline, self.timeline, work)
+        return await executor.call(function, *args, **kwargs)
 
     async def _heartbeat(self) -> None:
         started_at = time.monotonic()
@@ -228,9 +248,17 @@ class Node:
         self._reconciled_up_to = await self.call(reconcile.sweep, above=self._reconciled_up_to)
 
     def _start_task(
-        self, name: str, step: Callable[[], Awaitable[None]], *, every_seconds: float | None = None
+        self,
+        name: str,
+        step: Callable[[], Awaitable[None]],
+        *,
+        every_seconds: float | None = None,
+        share: Share = fairness.NODE.share,
     ) -> None:
-        self._tasks.append(asyncio.create_task(_forever(name, step, every_seconds), name=name))
+        context = fairness.shared_context(share)
+        self._tasks.append(
+            asyncio.create_task(_forever(name, step, every_seconds), name=name, context=context)
+        )
 
 
 async def _forever(name: str, step: Callable[[], Awaitable[None]], every_seconds: float | None) -> None:

@@ -20,6 +20,7 @@ from scalable.storage.pulsar.namespace import StorageNamespace
 from scalable.storage.pulsar.payloads import find_recent_problem
 from scalable.storage.pulsar.sweep import sweep
 from scalable.storage.registry import get_storage
+from scalable.utils.threads import step_aside
 
 # Read and change storage policies. A change affects only new batches.
 
@@ -94,7 +95,7 @@ def is_pulsar_used() -> bool:
 
 def find_pulsar_problem() -> str | None:
     """Return a sentence that says why this process cannot use Pulsar safely, or None."""
-    catalog.release_connection()
+    step_aside()
     try:
         import_pulsar()
         with PulsarAdmin(PulsarConfig.from_settings(), timeout_seconds=HEALTH_TIMEOUT_SECONDS) as admin:
@@ -114,7 +115,7 @@ def sweep_storage() -> None:
     """Restore the namespace's policies, and free the space that no backup needs. Raises Pulsar's errors."""
     if not is_pulsar_used():
         return
-    catalog.release_connection()
+    step_aside()
     with PulsarAdmin(
         PulsarConfig.from_settings(), timeout_seconds=settings.SCALABLE_PULSAR_TIMEOUT_SECONDS
     ) as admin:

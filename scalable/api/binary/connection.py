@@ -14,7 +14,7 @@ from scalable.api.binary.errors import describe, error_reply, server_error
 from scalable.api.binary.handlers import HANDLERS, handles
 from scalable.api.binary.protobuf import Message
 from scalable.api.binary.writer import FrameWriter
-from scalable.api.server.transport import TURN_SECONDS
+from scalable.api.core.throttling import address_key
 from scalable.api.sessions.lifetime import MAX_CONCURRENT_CALLS, Lifetime, known_error
 from scalable.domain.access import Permission, Scope, Subject
 from scalable.domain.errors import (
@@ -25,7 +25,7 @@ from scalable.domain.errors import (
     TemporaryFailure,
     Unauthenticated,
 )
-from scalable.node import metrics
+from scalable.node import callers, fairness, memory, metrics
 from scalable.node.connections import Credentials, identify
 from scalable.node.runtime import node
 from scalable.node.watch.topics import verify_timeline
@@ -38,6 +38,8 @@ logger = logging.getLogger(__name__)
 SERVER_VERSION = "Scalable Topics"
 PROTOCOL_VERSION = 21
 MAX_ANONYMOUS_FRAME_BYTES = 16 * 1024
+READ_AHEAD_BYTES = 256 * 1024
+"""How much of a frame the event loop may have read before the connection asks for it."""
 MAX_CLIENT_VERSION_LENGTH = 100
 MAX_REQUESTS = 64 * MAX_CONCURRENT_CALLS
 """A connection with this many unanswered requests is not read. Some requests wait for later commands."""
@@ -74,6 +76,7 @@ class Connection(Lifetime):
         self._ended = asyncio.Event()
         self._is_authenticated = self._can_refresh = False
         self._waiting_since: float | None = None
+        self._frame_memory = memory.incoming.reservation()
 
     # For handlers
 
@@ -150,29 +153,43 @@ class Connection(Lifetime):
     # Commands
 
     async def _read_commands(self) -> None:
-        if (frame := await self._read_frame(MAX_ANONYMOUS_FRAME_BYTES)) is None:
-            return
-        await self._connect(frames.decode_frame(frame)[0])
-        limit_bytes, turn_ends_at = frames.max_entry_bytes() + frames.PADDING_BYTES, 0.0
-        while (frame := await self._read_frame(limit_bytes)) is not None:
-            await self._dispatch(*frames.decode_frame(frame))
-            if time.monotonic() >= turn_ends_at:  # Reading buffered frames never yields.
-                await asyncio.sleep(0)
-                turn_ends_at = time.monotonic() + TURN_SECONDS
+        fairness.bind(callers.anonymous(address_key(self._host)))
+        try:
+            if (frame := await self._read_frame(MAX_ANONYMOUS_FRAME_BYTES)) is None:
+                return
+            await self._connect(frames.decode_frame(frame)[0])
+            limit_bytes = frames.max_entry_bytes() + frames.PADDING_BYTES
+            while (frame := await self._read_frame(limit_bytes)) is not None:
+                await self._dispatch(*frames.decode_frame(frame))
+                del frame  # An idle connection must not keep it in memory.
+        finally:
+            self._frame_memory.release()
 
     async def _read_frame(self, limit_bytes: int) -> bytes | None:
         """Return the next frame without its size, or None after a disconnect."""
+        self._frame_memory.release()
         self._waiting_since = time.monotonic()
         try:
             size = int.from_bytes(await self._reader.readexactly(frames.SIZE.size))
             if size > limit_bytes:
                 raise FrameTooLarge(size_bytes=size, limit_bytes=limit_bytes)
+            if size > memory.FREE_BYTES:
+                await self._reserve_frame(size)
             frame = await self._reader.readexactly(size)
         except (asyncio.IncompleteReadError, OSError):
             self.disconnect()
             return None
         self._waiting_since = None
+        await fairness.current().wait_for_turn()
         return None if self.is_closed else frame
+
+    async def _reserve_frame(self, size_bytes: int) -> None:
+        """Wait for the memory of a frame. Raises TooManyRequests if too many connections are waiting."""
+        self._waiting_since, self._frame_memory = None, memory.incoming.reservation()
+        with memory.unread.reservation() as unread:
+            unread.resize_or_refuse(min(size_bytes, READ_AHEAD_BYTES))
+            await self._frame_memory.acquire(size_bytes)
+        self._waiting_since = time.monotonic()
 
     async def _dispatch(self, command: Message, entry: bytes) -> None:
         kind = type(command)
@@ -193,6 +210,9 @@ class Connection(Lifetime):
                 task = self.spawn_detached(self._run_request(command, work))
                 self._requests.add(task)
                 task.add_done_callback(self._requests.discard)
+                if self._frame_memory.amount:  # The request keeps its command.
+                    kept, self._frame_memory = self._frame_memory, memory.incoming.reservation()
+                    task.add_done_callback(lambda _: kept.release())
 
     async def _run_request(self, command: Message, work: Coroutine[Any, Any, None]) -> None:
         try:
@@ -232,6 +252,7 @@ class Connection(Lifetime):
             filter(str.isprintable, command.client_version[:MAX_CLIENT_VERSION_LENGTH])
         )
         self._is_authenticated = True
+        self._writer.reservation = memory.outgoing.reservation()
         self.call_later("alive", PING_SECONDS, self._keep_alive)
         self.send(
             commands.Connected(

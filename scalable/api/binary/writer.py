@@ -9,12 +9,15 @@ from django.conf import settings
 from scalable.api.binary.frames import encode_head
 from scalable.api.binary.protobuf import Message
 from scalable.domain.errors import ReaderTooSlow, ScalableError
+from scalable.node import memory
 from scalable.wire.transport import SendMonitor
 
 HIGH_WATER_BYTES = 1024 * 1024
 """Deliveries wait while this much is unsent."""
 MAX_BACKLOG_BYTES = 16 * 1024 * 1024
 """Other commands cannot wait. A client is dropped after this much of them was added above the high water."""
+RECOUNT_SECONDS = 0.05
+"""A transport does not report that its buffer has become empty."""
 
 
 class FrameWriter:
@@ -28,6 +31,9 @@ class FrameWriter:
         self._queued_bytes = self._written_bytes = 0
         self._backlog_bytes = self._backlog_frames = 0
         self._timer: asyncio.TimerHandle | None = None
+        self._recount: asyncio.TimerHandle | None = None
+        self.reservation = memory.outgoing.reservation()
+        """Counts the unsent bytes against the client's limits."""
         self.is_closed = False
 
     @property
@@ -46,6 +52,8 @@ class FrameWriter:
         head = encode_head(command, len(entry))
         self._parts += head, entry
         self._queued_bytes += len(head) + len(entry)
+        if self._queued_bytes > memory.FREE_BYTES:
+            self.reservation.resize(self._queued_bytes + self._unsent_bytes)
         if self.has_capacity:
             self._backlog_bytes = self._backlog_frames = 0
         elif not entry:
@@ -65,8 +73,10 @@ class FrameWriter:
         """Hand the queued frames to the kernel, and discard those that it cannot take."""
         self._flush()
         self.is_closed = True
-        if self._timer is not None:
-            self._timer.cancel()
+        self.reservation.release()
+        for timer in (self._timer, self._recount):
+            if timer is not None:
+                timer.cancel()
         if self._unsent_bytes:
             self._transport.abort()
         else:
@@ -80,11 +90,23 @@ class FrameWriter:
             self._written_bytes += len(data)
             if self._timer is None:
                 self._watch(None)
+        self._count_unsent()
+
+    def _count_unsent(self) -> None:
+        self.reservation.resize(self._queued_bytes + self._unsent_bytes)
+        if self.reservation.amount and self._recount is None:
+            self._recount = self._loop.call_later(RECOUNT_SECONDS, self._count_again)
+
+    def _count_again(self) -> None:
+        self._recount = None
+        self._count_unsent()
 
     def _watch(self, monitor: SendMonitor | None) -> None:
         sent_bytes = self._written_bytes - self._unsent_bytes
         # The first check only finds out whether there is a backlog, so that a fast client costs no monitor.
         seconds = settings.SCALABLE_SOCKET_SEND_SECONDS / (1 if monitor else 10)
+        if not memory.outgoing.has_room(self.reservation.caller):
+            seconds = min(seconds, memory.STALL_SECONDS)
         self._timer = self._loop.call_later(seconds, self._check_progress, sent_bytes, monitor)
 
     def _check_progress(self, sent_bytes: int, monitor: SendMonitor | None) -> None:

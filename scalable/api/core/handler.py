@@ -1,13 +1,15 @@
-"""Serve a REST request with one switch from the event loop to a thread.
+"""Serve an HTTP request with one switch from the event loop to a thread, fairly between tenants.
 
 Django's ASGI handler starts a thread for each request, and switches to it for every signal, middleware hook
-and view. That takes longer than most REST views do.
+and view. That takes longer than most REST views do, and nothing limits those threads.
 """
 
-from collections.abc import Awaitable, Callable
+import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
+from functools import partial
 from io import BytesIO
+from time import thread_time
 from typing import IO, Any
 
 from asgiref.sync import sync_to_async
@@ -20,15 +22,22 @@ from django.core.handlers.asgi import ASGIHandler
 from django.core.handlers.base import BaseHandler
 from django.core.handlers.exception import convert_exception_to_response
 from django.db import DEFAULT_DB_ALIAS, connections
-from django.http import HttpRequest, HttpResponseBase
+from django.http import HttpRequest, HttpResponse, HttpResponseBase, StreamingHttpResponse
 from django.urls import set_script_prefix
 from django.utils.module_loading import import_string
 
 from scalable.api.core.authentication import API_PREFIX, has_bearer_token
-from scalable.api.core.request import NodeRequest, has_body
-from scalable.node.executor import ServiceExecutor, drop_if_hung_up
+from scalable.api.core.request import NodeRequest, has_body, is_probe
+from scalable.node import fairness, memory
+from scalable.node.executor import WAITING_PER_THREAD, ServiceExecutor, drop_if_hung_up
+from scalable.node.fairness import FairPool, Reservation
+from scalable.utils.threads import on_step_aside
 
-THREADS = 32
+BROWSING_PATHS = ("/messages", "/peek")
+"""Building one of their responses can take tens of megabytes."""
+BROWSING_REQUESTS_PER_TENANT = 2
+SLEEPING_THREADS = 512
+SLEEPING_THREADS_PER_TENANT = 128
 BROWSER_MIDDLEWARE = frozenset(
     {
         "whitenoise.middleware.WhiteNoiseMiddleware",
@@ -62,70 +71,131 @@ class TokenHandler(BaseHandler):
         return response
 
 
-class RestHandler(ASGIHandler):
+class HttpHandler(ASGIHandler):
     """Runs the middleware and the view synchronously on a pooled thread, as a WSGI server does.
 
-    `fallback` serves other paths, which may stream their responses. It also takes over while all threads are
-    busy, so that requests that wait for an operation cannot delay the others.
+    As many requests run at once as there are database connections for them. The others wait on the event
+    loop, where the tenants take turns. A request that sleeps, as for an operation, steps aside.
 
     One more thread, the reader, keeps its database connection. It serves the reads that have a bearer token,
     unless it is busy. They save taking a connection from the pool, which tests it with a round trip.
+    The probes have a thread of their own.
     """
 
     request_class = NodeRequest
 
-    def __init__(
-        self, fallback: Callable[[Any, Any, Any], Awaitable[None]], *, threads: int = THREADS
-    ) -> None:
+    def __init__(self) -> None:
         self.load_middleware(is_async=False)
         self._token_handler = TokenHandler()
-        self._fallback = fallback
-        self._pool = ThreadPoolExecutor(threads, thread_name_prefix="rest")
-        self._free_threads = threads
-        self._reader = ServiceExecutor(threads=1)
+        threads = settings.SCALABLE_REQUEST_CONNECTIONS
+        self._running = FairPool(
+            "request threads", total=threads, waiting_per_role=threads * WAITING_PER_THREAD
+        )
+        self._sleeping = FairPool(
+            "sleeping requests", total=SLEEPING_THREADS, per_tenant=SLEEPING_THREADS_PER_TENANT
+        )
+        self._browsing = FairPool(
+            "browsing requests",
+            total=4 * BROWSING_REQUESTS_PER_TENANT,
+            per_tenant=BROWSING_REQUESTS_PER_TENANT,
+        )
+        self._pool = ThreadPoolExecutor(threads + SLEEPING_THREADS, thread_name_prefix="http")
+        self._reader = ServiceExecutor(threads=1, name="reader threads")
+        self._prober = ServiceExecutor(threads=1, name="probe threads")
 
     async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
-        if not self._free_threads or not scope["path"].startswith(API_PREFIX):
-            await self._fallback(scope, receive, send)
-        elif self._suits_reader(scope):
-            await self.send_response(await self._reader.call(self._read, scope), send)
-        else:
-            await self._serve_from_pool(scope, receive, send)
+        """Raises TooManyRequests before the request has started."""
+        if is_probe(scope):
+            await self.send_response(await self._prober.call(self._get_response_to, scope, BytesIO()), send)
+            return
+        try:
+            body = await self.read_body(receive) if has_body(scope) else BytesIO()
+        except RequestAborted:
+            return
+        with body:
+            response = await self._run(scope, body)
+        with memory.outgoing.reservation() as unsent:
+            unsent.resize(len(response.content))
+            await self.send_response(response, send)
+
+    async def _run(self, scope: Any, body: IO[bytes]) -> HttpResponse:
+        if _is_browsing(scope):
+            with self._browsing.reservation() as browsing:
+                await browsing.acquire()
+                return await self._run_in_turn(scope, body)
+        if self._suits_reader(scope) and memory.outgoing.has_room(fairness.current()):
+            return await self._reader.call_now(self._read, scope)
+        return await self._run_in_turn(scope, body)
+
+    async def _run_in_turn(self, scope: Any, body: IO[bytes]) -> HttpResponse:
+        with self._running.reservation() as running, self._sleeping.reservation() as sleeping:
+            await running.acquire()
+            # A response's size is unknown in advance. Start none while the caller's clients do not read.
+            while not memory.outgoing.has_room(running.caller):
+                running.release()
+                await memory.outgoing.wait_for_room()
+                await running.acquire()
+            return await self._run_on_pool(scope, body, running, sleeping)
 
     def _suits_reader(self, scope: Any) -> bool:
-        is_read = scope["method"] == "GET" and has_bearer_token(scope) and not has_body(scope)
+        is_read = scope["method"] == "GET" and _is_token_request(scope) and not has_body(scope)
         # The reader must leave a connection for the other requests.
         return is_read and not self._reader.unfinished and settings.SCALABLE_REQUEST_CONNECTIONS > 1
 
-    async def _serve_from_pool(self, scope: Any, receive: Any, send: Any) -> None:
-        # With its own context, a request cannot pass its actor to the next one on the same connection.
-        respond = sync_to_async(
-            self._respond, thread_sensitive=False, executor=self._pool, context=copy_context()
-        )
-        self._free_threads -= 1
-        try:
-            with await self.read_body(receive) as body:
-                response = await respond(scope, body)
-        except RequestAborted:
-            return
-        finally:
-            self._free_threads += 1
-        await self.send_response(response, send)
+    async def _run_on_pool(
+        self, scope: Any, body: IO[bytes], running: Reservation, sleeping: Reservation
+    ) -> HttpResponse:
+        def step_aside() -> None:
+            if running.amount and self._sleeping.has_room(sleeping.caller):
+                sleeping.resize(1)
+                running.release()
 
-    def _respond(self, scope: Any, body: IO[bytes]) -> HttpResponseBase:
+        # With its own context, a request cannot pass its actor to the next one on the same connection.
+        context = copy_context()
+        context.run(on_step_aside.set, partial(asyncio.get_running_loop().call_soon_threadsafe, step_aside))
+        respond = sync_to_async(self._respond, thread_sensitive=False, executor=self._pool, context=context)
+        response, cpu_seconds = await respond(scope, body)
+        running.caller.share.charge(cpu_seconds)
+        return response
+
+    def _respond(self, scope: Any, body: IO[bytes]) -> tuple[HttpResponse, float]:
+        started_at = thread_time()
         signals.request_started.send(sender=type(self), scope=scope)
         response = self._get_response_to(scope, body)
         response.close()  # This releases the database connection before a slow client can hold it.
-        return response
+        return response, thread_time() - started_at
 
-    def _read(self, scope: Any) -> HttpResponseBase:
+    def _read(self, scope: Any) -> HttpResponse:
         drop_if_hung_up(connections[DEFAULT_DB_ALIAS])
         return self._get_response_to(scope, BytesIO())
 
-    def _get_response_to(self, scope: Any, body: IO[bytes]) -> HttpResponseBase:
+    def _get_response_to(self, scope: Any, body: IO[bytes]) -> HttpResponse:
         set_script_prefix(settings.FORCE_SCRIPT_NAME or scope.get("root_path", ""))
         request, rejection = self.create_request(scope, body)
-        handler = self._token_handler if has_bearer_token(scope) else self
+        handler = self._token_handler if _is_token_request(scope) or is_probe(scope) else self
         response = rejection if request is None else handler.get_response(request)
-        assert response is not None
+        if isinstance(response, StreamingHttpResponse):
+            return _read_whole(response)
+        assert isinstance(response, HttpResponse)
         return response
+
+
+def _is_browsing(scope: Any) -> bool:
+    path: str = scope["path"]
+    return (
+        scope["method"] in {"GET", "HEAD"} and path.startswith(API_PREFIX) and path.endswith(BROWSING_PATHS)
+    )
+
+
+def _is_token_request(scope: Any) -> bool:
+    return bool(scope["path"].startswith(API_PREFIX)) and has_bearer_token(scope)
+
+
+def _read_whole(response: StreamingHttpResponse) -> HttpResponse:
+    """Read a static file on this thread, because the event loop must not wait for the disk."""
+    try:
+        whole = HttpResponse(b"".join(response), status=response.status_code)
+    finally:
+        response.close()
+    whole.headers, whole.cookies = response.headers, response.cookies
+    return whole

@@ -13,6 +13,8 @@ from django.utils.http import parse_header_parameters
 
 from scalable.domain.errors import InvalidName, InvalidParameter
 
+CALLER_EXTENSION = "scalable.attribute"
+"""The ASGI scope extension that tells the server whose request it is reading."""
 _QUOTED_SLASH = b"%2f"
 MAX_EXCERPT_LENGTH = 255
 UTF_8 = frozenset({"utf-8", "utf8"})
@@ -84,6 +86,10 @@ class NodeRequest(Utf8Request):
             # Django expects the prefix in the scope, and would remove `/topics` from `/topics/a/b/c`.
             self.path_info = self.META["PATH_INFO"] = scope["path"]
             self.path = settings.FORCE_SCRIPT_NAME + scope["path"]
+
+
+def is_probe(scope: Mapping[str, Any]) -> bool:
+    return scope["type"] == "http" and scope["path"] in {"/livez", "/readyz"}
 
 
 def has_body(scope: Mapping[str, Any]) -> bool:

@@ -52,7 +52,11 @@ class TokenBuckets:
         with self._lock:
             missing = self._take(caller, per_second)
         if missing > 0:
-            raise TooManyRequests(limit=round(per_second), retry_after_seconds=missing / per_second)
+            raise TooManyRequests(
+                limit=round(per_second),
+                limit_name="requests per second",
+                retry_after_seconds=missing / per_second,
+            )
 
     def _take(self, caller: str, per_second: float) -> float:
         """Take a token and return 0, or return the fraction of a token that is missing."""

@@ -7,13 +7,14 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from asgiref.sync import sync_to_async
 from django.conf import settings
-from django.db import close_old_connections
 
 from scalable.api.core.authentication import is_unauthenticated
+from scalable.api.core.errors import headers_for
 from scalable.api.core.request import has_body
 from scalable.domain.errors import BodyTooSlow, MessageTooLarge, ScalableError
+from scalable.node import callers, memory
+from scalable.node.fairness import Reservation
 from scalable.wire.transport import MIN_BYTES_PER_SECOND
 
 Message = dict[str, Any]
@@ -22,6 +23,9 @@ Send = Callable[[Message], Awaitable[None]]
 Application = Callable[[Any, Any, Any], Awaitable[None]]
 
 logger = logging.getLogger(__name__)
+
+ANONYMOUS_BODY_BYTES = 8_192
+"""Enough for the login form."""
 
 
 def body_limit_seconds(size_bytes: int) -> float:
@@ -33,6 +37,7 @@ class BodyLimitMiddleware:
     """Responds with 413 to an oversized body and with 408 to a slow one.
 
     An unauthenticated request reaches Django at once with an empty body, so it cannot tie up the server.
+    A large body is read only once its memory is reserved.
     """
 
     def __init__(self, application: Application) -> None:
@@ -40,23 +45,30 @@ class BodyLimitMiddleware:
 
     async def __call__(self, scope: Any, receive: Receive, send: Send) -> None:
         limit_bytes: int = settings.DATA_UPLOAD_MAX_MEMORY_SIZE
-        content_length = _content_length(scope)
-        if content_length > limit_bytes:
-            await _send_error(send, MessageTooLarge(size_bytes=content_length, limit_bytes=limit_bytes))
-        elif has_body(scope) and is_unauthenticated(scope):
+        if (content_length := _content_length(scope)) > limit_bytes:
+            await send_error(scope, send, MessageTooLarge(size_bytes=content_length, limit_bytes=limit_bytes))
+        elif not has_body(scope):
+            await self._application(scope, receive, send)
+        elif is_unauthenticated(scope):
             await self._application(scope, _DiscardedBody(receive).receive, send)
         else:
-            body = _LimitedBody(receive, limit_bytes)
-            await self._application(scope, body.receive, send)
+            with memory.incoming.reservation() as reservation:
+                if reservation.caller.share in {callers.ANONYMOUS, callers.PROBES}:
+                    limit_bytes = ANONYMOUS_BODY_BYTES
+                body = _LimitedBody(receive, limit_bytes, content_length, reservation)
+                await self._application(scope, body.receive, send)
             if body.error is not None:
-                await _send_error(send, body.error)
+                await send_error(scope, send, body.error)
 
 
 class _LimitedBody:
     """Enforces the limits while a body arrives. Django sees a violation as a client disconnect."""
 
-    def __init__(self, receive: Receive, limit_bytes: int) -> None:
+    def __init__(
+        self, receive: Receive, limit_bytes: int, content_length: int, reservation: Reservation
+    ) -> None:
         self._receive = receive
+        self._content_length, self._reservation = content_length, reservation
         self._limit_bytes = limit_bytes
         self._size_bytes = 0
         self._started_at = time.monotonic()
@@ -66,6 +78,14 @@ class _LimitedBody:
     async def receive(self) -> Message:
         if self._complete:
             return await self._receive()
+        if self._content_length > self._limit_bytes:
+            return self._abort(
+                MessageTooLarge(size_bytes=self._content_length, limit_bytes=self._limit_bytes)
+            )
+        if not self._reservation.amount and max(self._content_length, self._size_bytes) > memory.FREE_BYTES:
+            waiting_since = time.monotonic()
+            await self._reservation.acquire(self._content_length or self._limit_bytes)
+            self._started_at += time.monotonic() - waiting_since
         try:
             async with asyncio.timeout(self._limit_seconds - (time.monotonic() - self._started_at)):
                 message = await self._receive()
@@ -76,6 +96,8 @@ class _LimitedBody:
         if self._size_bytes > self._limit_bytes:
             return self._abort(MessageTooLarge(size_bytes=self._size_bytes, limit_bytes=self._limit_bytes))
         self._complete = not message.get("more_body", False)
+        if self._complete:
+            self._reservation.resize(self._size_bytes)
         return message
 
     @property
@@ -111,33 +133,27 @@ def _content_length(scope: Any) -> int:
     return 0
 
 
-async def _send_error(send: Send, error: ScalableError) -> None:
+def body_size_bytes(scope: Any) -> int:
+    """Return the most that a request's body can have. A chunked one does not announce its size."""
+    is_chunked = any(name == b"transfer-encoding" for name, _ in scope["headers"])
+    return int(settings.DATA_UPLOAD_MAX_MEMORY_SIZE) if is_chunked else _content_length(scope)
+
+
+async def send_error(scope: Any, send: Send, error: ScalableError) -> None:
+    """Reject a request or a handshake that Django has not seen, and close the connection."""
     body = json.dumps(error.to_json()).encode()
     headers = [
         (b"content-type", b"application/json"),
         (b"content-length", str(len(body)).encode()),
         (b"connection", b"close"),
+        *(
+            (name.lower().encode(), value.encode())
+            for name, value in headers_for(error, error.http_status).items()
+        ),
     ]
-    await send({"type": "http.response.start", "status": error.http_status, "headers": headers})
-    await send({"type": "http.response.body", "body": body})
-
-
-class ReleaseConnectionMiddleware:
-    """Releases a request's database connection before the response is sent.
-
-    Django would hold it until the client has read everything, so slow readers could exhaust the pool.
-    """
-
-    def __init__(self, application: Application) -> None:
-        self._application = application
-
-    async def __call__(self, scope: Any, receive: Receive, send: Send) -> None:
-        async def release_and_send(message: Message) -> None:
-            if message["type"] == "http.response.start":
-                await sync_to_async(close_old_connections)()  # Runs in the view's thread.
-            await send(message)
-
-        await self._application(scope, receive, release_and_send)
+    response = "http.response" if scope["type"] == "http" else "websocket.http.response"
+    await send({"type": f"{response}.start", "status": error.http_status, "headers": headers})
+    await send({"type": f"{response}.body", "body": body})
 
 
 class IgnoreDisconnectMiddleware:

@@ -35,6 +35,7 @@ from scalable.domain.errors import (
 )
 from scalable.domain.names import TopicName, validate_part
 from scalable.domain.transactions import parse_transaction_id
+from scalable.node import fairness
 from scalable.node.limits import Throttle
 from scalable.node.runtime import node
 from scalable.node.sampling import sampler
@@ -164,6 +165,7 @@ def publish_messages(
     transaction = None
     if query.transaction_id is not UNSET:
         transaction = transactions.build_reference(subject, parse_transaction_id(query.transaction_id))
+    fairness.current().share.note_publish()
     # An idempotency key must commit with its messages, so such a request cannot join a group.
     can_join = node.appender.is_started and "Idempotency-Key" not in request.headers
     append = node.appender.append_from_thread if can_join else append_in_transaction

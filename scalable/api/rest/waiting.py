@@ -2,12 +2,12 @@
 
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 
 from django.conf import settings
-from django.db import connections
 from rest_framework.request import Request
 from rest_framework.reverse import reverse
 
@@ -17,25 +17,27 @@ from scalable.domain.errors import (
     OperationNotFound,
     SegmentClaimed,
     SubscriptionInUse,
-    TooManyRequests,
     TopicDeleted,
     TopicInUse,
     error_from_json,
 )
 from scalable.domain.names import TopicName
 from scalable.domain.operations import Outcome
+from scalable.node import fairness
 from scalable.node.notifier import notifier, operation_key
 from scalable.services.operations import requests as operation_requests
 from scalable.services.operations.requests import OperationRecord
+from scalable.utils.threads import step_aside
 from scalable.wire import rest
 
 IN_USE_DELAYS_SECONDS = (0.05, 0.2, 0.5, 1.0)
 WAITING_REQUESTS_MAX = 64
-RETRY_AFTER_SECONDS = 1.0
+"""Per tenant."""
 PREFERENCE_HEADER = "Preference-Applied"
 RESPOND_ASYNC = "respond-async"
 
-_wait_slots = threading.BoundedSemaphore(WAITING_REQUESTS_MAX)
+_waiting: Counter[fairness.Share] = Counter()
+_lock = threading.Lock()
 
 
 def run_operation(request: Request, start: Callable[[], OperationRecord]) -> Accepted[rest.Operation] | None:
@@ -69,7 +71,7 @@ def retry_while_in_use(delete: Callable[[], None]) -> None:
     for delay_seconds in IN_USE_DELAYS_SECONDS:
         with suppress(TopicInUse, SubscriptionInUse):
             return delete()
-        connections.close_all()
+        step_aside()
         with _wait_slot():
             time.sleep(delay_seconds)
     return delete()
@@ -104,19 +106,24 @@ def _is_finished_or_deleted(name: TopicName, operation_id: str) -> bool | None:
     except OperationNotFound:  # The topic was deleted.
         return True
     finally:
-        connections.close_all()
+        step_aside()
     return operation.outcome is not None or None
 
 
 @contextmanager
 def _wait_slot() -> Iterator[None]:
     # Callers take a slot before they create the operation, so a rejected request changes nothing.
-    if not _wait_slots.acquire(blocking=False):
-        raise TooManyRequests(limit=WAITING_REQUESTS_MAX, retry_after_seconds=RETRY_AFTER_SECONDS)
+    caller = fairness.current()
+    with _lock:
+        if _waiting[caller.share] >= WAITING_REQUESTS_MAX:
+            name = "requests that wait for an operation"
+            raise fairness.refusal(caller, "sleeping requests", f"{name} per tenant", WAITING_REQUESTS_MAX)
+        _waiting[caller.share] += 1
     try:
         yield
     finally:
-        _wait_slots.release()
+        with _lock:
+            fairness.add_count(_waiting, caller.share, -1)
 
 
 def _wait_until_finished(started: OperationRecord) -> OperationRecord:
@@ -131,7 +138,7 @@ def _wait_until_finished(started: OperationRecord) -> OperationRecord:
 
 def _get_if_finished(started: OperationRecord) -> OperationRecord | None:
     operation = operation_requests.get_operation(name=started.topic, operation_id=started.operation_id)
-    connections.close_all()
+    step_aside()
     return operation if operation.outcome is not None else None
 
 

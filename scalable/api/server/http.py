@@ -4,21 +4,56 @@ Uvicorn alone waits indefinitely for an incomplete request and buffers all of it
 """
 
 import asyncio
-from typing import cast
+import json
+from typing import Any, cast
 
 from django.conf import settings
 from uvicorn._types import ASGI3Application
 from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol, RequestResponseCycle
 
 from scalable.api.core.authentication import CERTIFICATE_KEY
+from scalable.api.core.request import CALLER_EXTENSION
 from scalable.api.server.transport import PacedTransport
 from scalable.api.server.websocket import BoundedSocket
+from scalable.domain.errors import TooManyRequests
+from scalable.node import fairness, memory
 
 MAX_HEADER_BYTES = 65_536
 """The size limit for request headers and trailers."""
 
+MAX_HEADERS = 256
+PIPELINED_REQUEST_BYTES = 4_096
+"""The estimated memory of a request that waits behind another on its connection."""
+MAX_UNSTARTED_HEADS_BYTES = 8 * 1024 * 1024
+"""For all connections together. Their clients are not known yet, so the oldest gives way."""
+
 MAX_LATE_CHUNKS = 4_096
 """Body chunks tolerated after the response. A rejected client may already have sent them."""
+
+
+class UnstartedHeads:
+    """The connections with large incomplete headers or with pipelined requests, oldest first."""
+
+    def __init__(self) -> None:
+        self._sizes: dict[BoundedHttp, int] = {}
+        self._total_bytes = 0
+
+    def record(self, connection: "BoundedHttp", size_bytes: int) -> None:
+        if size_bytes <= memory.FREE_BYTES:
+            self._total_bytes -= self._sizes.pop(connection, 0)
+            return
+        self._total_bytes += size_bytes - self._sizes.get(connection, 0)
+        self._sizes[connection] = size_bytes
+        while self._total_bytes > MAX_UNSTARTED_HEADS_BYTES:
+            oldest = next(iter(self._sizes))
+            self._total_bytes -= self._sizes.pop(oldest)
+            name = "header bytes"
+            oldest.refuse(
+                fairness.refusal(fairness.NODE, name, f"{name} per node", MAX_UNSTARTED_HEADS_BYTES)
+            )
+
+
+_unstarted_heads = UnstartedHeads()
 
 
 class BoundedHttp(HttpToolsProtocol):
@@ -32,18 +67,20 @@ class BoundedHttp(HttpToolsProtocol):
     _active_cycle: RequestResponseCycle | None = None
     _header_bytes = 0
     _late_chunks = 0
+    _is_reading_body = False
     _paced: PacedTransport
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         if (tls := transport.get_extra_info("ssl_object")) is not None:
             # Uvicorn copies this into the scope of each request and WebSocket on the connection.
             self.app_state = {**self.app_state, CERTIFICATE_KEY: tls.getpeercert(binary_form=True)}
-        self._paced = PacedTransport(transport, self.loop, self._parse)
+        self._paced = PacedTransport(transport, self.loop, self._parse, on_overflow=self.refuse)
         super().connection_made(cast(asyncio.Transport, self._paced))
         self._start_header_timer()
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._paced.release()
+        _unstarted_heads.record(self, 0)
         self._cancel_header_timer()
         self._cancel_response_timer()
         self.pipeline.clear()
@@ -69,10 +106,35 @@ class BoundedHttp(HttpToolsProtocol):
         super().data_received(data)
         if self._header_bytes > MAX_HEADER_BYTES and not self.transport.is_closing():
             self.send_400_response("The request headers are too large.")
+        self._count_heads()
+
+    def _count_heads(self) -> None:
+        size_bytes = self._header_bytes + PIPELINED_REQUEST_BYTES * len(self.pipeline)
+        _unstarted_heads.record(self, 0 if self.transport.is_closing() else size_bytes)
+
+    def refuse(self, error: TooManyRequests) -> None:
+        """Close the connection. Respond with the error if no request can be running."""
+        cycle = self._active_cycle
+        is_idle = cycle is None or (cycle.response_complete and not self._is_reading_body)
+        if is_idle or (cycle is not None and cycle.more_body and not cycle.response_started):
+            body = json.dumps(error.to_json())
+            headers = f"content-type: application/json\r\ncontent-length: {len(body)}\r\nretry-after: 1"
+            response = f"HTTP/1.1 429 Too Many Requests\r\n{headers}\r\nconnection: close\r\n\r\n{body}"
+            self.transport.write(response.encode())
+        if cycle is not None:
+            cycle.disconnected = True
+        self._close_now()
+
+    def on_header(self, name: bytes, value: bytes) -> None:
+        if len(self.headers) >= MAX_HEADERS:
+            raise ValueError("The request has too many headers.")  # Uvicorn responds with 400.
+        super().on_header(name, value)
 
     def on_headers_complete(self) -> None:
         self._header_bytes = self._late_chunks = 0
+        self._is_reading_body = True
         self._cancel_header_timer()
+        cast("dict[str, Any]", self.scope)["extensions"] = {CALLER_EXTENSION: self._paced.attribute}
         super().on_headers_complete()
 
     def on_body(self, body: bytes) -> None:
@@ -84,13 +146,21 @@ class BoundedHttp(HttpToolsProtocol):
                 self.transport.abort()
 
     def on_message_complete(self) -> None:
-        self._header_bytes = 0
+        self._header_bytes, self._is_reading_body = 0, False
         super().on_message_complete()
+        self._forget_caller()
 
     def on_response_complete(self) -> None:
         super().on_response_complete()
+        self._count_heads()
+        self._forget_caller()
         if self.cycle.response_complete:  # No pipelined request is pending.
             self._start_header_timer(idle_seconds=self.timeout_keep_alive)
+
+    def _forget_caller(self) -> None:
+        """Behind a proxy, the next request may be anyone's."""
+        if not self._is_reading_body and self.cycle is not None and self.cycle.response_complete:
+            self._paced.attribute(fairness.NODE)
 
     def _should_upgrade(self) -> bool:
         """Ignore an upgrade unless the connection is idle and the request has no body.
@@ -122,9 +192,9 @@ class BoundedHttp(HttpToolsProtocol):
     def _start_header_timer(self, *, idle_seconds: float = 0) -> None:
         self._cancel_header_timer()
         limit_seconds = idle_seconds + settings.SCALABLE_HEADER_TIMEOUT_SECONDS
-        self._header_timer = self.loop.call_later(limit_seconds, self._on_header_timeout)
+        self._header_timer = self.loop.call_later(limit_seconds, self._close_now)
 
-    def _on_header_timeout(self) -> None:
+    def _close_now(self) -> None:
         """Close the connection. Abort it if data is unsent, because `close` would wait for the client."""
         if self.transport.get_write_buffer_size():
             self.transport.abort()

@@ -1,6 +1,7 @@
 """Parse incoming data in slices so that one connection cannot monopolize the event loop.
 
 Uvicorn alone parses everything it has read, even 50,000 empty frames, before it serves another connection.
+The connections of one tenant also share their turns, so that many of them get no more time than one.
 """
 
 import asyncio
@@ -8,8 +9,12 @@ import socket
 import struct
 from collections.abc import Callable
 from contextlib import suppress
+from time import monotonic
 from typing import Any
 
+from scalable.domain.errors import TooManyRequests
+from scalable.node import fairness, memory
+from scalable.node.fairness import Caller
 from scalable.wire.transport import SendMonitor
 
 SLICE_BYTES = 8_192
@@ -22,7 +27,8 @@ NO_LINGERING = struct.pack("ii", 1, 0)
 class PacedTransport:
     """Wraps a transport and passes the data given to `receive` to a callback in slices.
 
-    If `close_timeout_seconds` is set, a close that takes longer aborts the connection.
+    If `close_timeout_seconds` is set, a close that takes longer aborts the connection. `on_overflow` must
+    end the connection when its caller has too much unread input. By default, the connection is aborted.
     """
 
     def __init__(
@@ -32,6 +38,7 @@ class PacedTransport:
         on_data: Callable[[bytes], None],
         *,
         close_timeout_seconds: float | None = None,
+        on_overflow: Callable[[TooManyRequests], None] | None = None,
     ) -> None:
         self.raw = transport
         self.write = transport.write  # Avoid `__getattr__` on the hot path.
@@ -40,7 +47,9 @@ class PacedTransport:
         """How many of the next bytes the callback only has to copy. They do not count towards a slice."""
         self._loop, self._on_data, self._close_timeout_seconds = loop, on_data, close_timeout_seconds
         self._buffer = bytearray()
-        self._is_paused = self._is_raw_paused = False
+        self._on_overflow = on_overflow or (lambda _: transport.abort())
+        self._unread = memory.unread.reservation(fairness.NODE)
+        self._is_paused = self._is_raw_paused = self._is_held = self._awaits_turn = False
         self._next_read: asyncio.Handle | None = None
         self._abort_timer: asyncio.TimerHandle | None = None
 
@@ -49,15 +58,43 @@ class PacedTransport:
 
     @property
     def is_paused(self) -> bool:
-        return self._is_paused
+        return self._is_paused or self._is_held
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether the connection waits for memory or for its turn, and not for the client or the callback."""
+        return self._is_held or self._awaits_turn
+
+    @property
+    def caller(self) -> Caller:
+        return self._unread.caller
+
+    def attribute(self, caller: Caller) -> None:
+        """Charge `caller` for the unread input and for the time that parsing takes."""
+        self._unread.release()
+        self._unread.caller = caller
+        self._count_unread()
 
     def receive(self, data: bytes) -> None:
-        if self._buffer or self._is_paused or len(data) > self.opaque_bytes + SLICE_BYTES:
+        share = self.caller.share
+        if self._buffer or self.is_paused or len(data) > self.opaque_bytes + SLICE_BYTES or share.must_wait:
             self._buffer += data
             if self._next_read is None:
                 self._read()
+            else:
+                self._update_flow_control()
         else:
+            started_at = monotonic()
             self._on_data(data)
+            share.charge_loop(started_at)
+
+    def hold(self) -> None:
+        """Pause parsing until `proceed`, whatever `pause_reading` and `resume_reading` ask for."""
+        self._is_held = True
+
+    def proceed(self) -> None:
+        self._is_held = False
+        self._resume()
 
     def pause_reading(self) -> None:
         """Pause parsing. Reading from the network stops only when more data arrives.
@@ -68,6 +105,9 @@ class PacedTransport:
 
     def resume_reading(self) -> None:
         self._is_paused = False
+        self._resume()
+
+    def _resume(self) -> None:
         self.resumed_at = self._loop.time()
         if self._buffer:
             self._schedule()
@@ -97,31 +137,56 @@ class PacedTransport:
     def release(self) -> None:
         """Discard buffered input and cancel timers after a disconnect or a protocol upgrade."""
         self._buffer.clear()
+        self._unread.release()
         for handle in (self._next_read, self._abort_timer):
             if handle is not None:
                 handle.cancel()
 
     def _read(self) -> None:
         self._next_read = None
-        ends_at = self._loop.time() + TURN_SECONDS
-        while self._buffer and not self._is_paused:
+        if not (self._awaits_turn or self.is_paused):
+            if self._buffer and self.caller.share.must_wait:
+                self._awaits_turn = True
+                self.caller.share.call_in_turn(self.caller, self._take_turn)
+            else:
+                self._parse_slices()
+        self._update_flow_control()
+
+    def _take_turn(self) -> None:
+        self._awaits_turn, self.resumed_at = False, self._loop.time()
+        self._parse_slices()
+        self._update_flow_control()
+
+    def _parse_slices(self) -> None:
+        share, started_at = self.caller.share, monotonic()
+        while self._buffer and not self.is_paused:
             if self.raw.is_closing():
                 self._buffer.clear()
-                return
+                break
             piece = bytes(memoryview(self._buffer)[: self.opaque_bytes + SLICE_BYTES])
             del self._buffer[: len(piece)]
             self._on_data(piece)
-            if self._loop.time() >= ends_at:
+            if monotonic() - started_at >= TURN_SECONDS:
                 break
-        self._update_flow_control()
+        share.charge_loop(started_at)
 
     def _update_flow_control(self) -> None:
         if self._buffer:
             self._pause_raw()
-            if not self._is_paused:
+            if not (self.is_paused or self._awaits_turn):
                 self._schedule()
-        elif not self._is_paused:
+        elif not self.is_paused:
             self._resume_raw()
+        self._count_unread()
+
+    def _count_unread(self) -> None:
+        is_counted = len(self._buffer) > memory.FREE_BYTES and self.caller is not fairness.NODE
+        try:
+            self._unread.resize_or_refuse(len(self._buffer) if is_counted else 0)
+        except TooManyRequests as error:
+            self._buffer.clear()
+            self._unread.release()
+            self._on_overflow(error)
 
     def _schedule(self) -> None:
         if self._next_read is None:

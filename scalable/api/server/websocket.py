@@ -10,13 +10,17 @@ from collections.abc import Callable
 from typing import Any, cast
 
 from django.conf import settings
-from uvicorn._types import ASGISendEvent
+from uvicorn._types import ASGIReceiveEvent, ASGISendEvent
 from uvicorn.protocols.websockets.websockets_sansio_impl import WebSocketsSansIOProtocol
 from websockets.exceptions import InvalidState
 from websockets.frames import CloseCode, Frame
 
 from scalable.api.middleware.body_limits import body_limit_seconds
 from scalable.api.server.transport import PacedTransport
+from scalable.domain.errors import FrameTooLarge, ScalableError, TooManyRequests
+from scalable.node import fairness, memory
+from scalable.node.fairness import Reservation
+from scalable.wire.frames import ErrorFrame, encode
 
 FRAGMENTS_MAX = 4_096
 """Per message. Even an empty fragment uses memory."""
@@ -34,10 +38,14 @@ WATCH_SENDING_EXTENSION = "scalable.watch_sending"
 
 
 class BoundedSocket(WebSocketsSansIOProtocol):
-    """Limits fragments, control frames and the time to receive a message."""
+    """Limits fragments, control frames, and the memory and time that a message takes."""
 
     _paced: PacedTransport
     _message_timer: asyncio.TimerHandle | None = None
+    _stall_timer: asyncio.TimerHandle | None = None
+    _arriving: Reservation | None = None
+    """The memory of the incomplete message."""
+    _is_refused = False
     _pong = b""
     _partial_header = b""
     _message_bytes = 0
@@ -49,16 +57,35 @@ class BoundedSocket(WebSocketsSansIOProtocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         raw, limit_seconds = cast(asyncio.Transport, transport), settings.SCALABLE_SOCKET_SEND_SECONDS
-        self._paced = PacedTransport(raw, self.loop, self._parse, close_timeout_seconds=limit_seconds)
+        self._paced = PacedTransport(
+            raw, self.loop, self._parse, close_timeout_seconds=limit_seconds, on_overflow=self._refuse
+        )
+        self._unsent = memory.outgoing.reservation()
+        self._queued: list[Reservation] = []
+        self._handled: list[Reservation] = []
         super().connection_made(cast(asyncio.Transport, self._paced))
 
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
         self._cancel_message_timer()
         self._paced.release()
+        self._end_stall()
+        self._discard_message()
+        self.conn.parser.close()
+
+    async def run_asgi(self) -> None:
+        try:
+            await super().run_asgi()
+        finally:
+            _release_all(self._queued)
+            _release_all(self._handled)
+
+    def _discard_message(self) -> None:
+        if self._arriving is not None:
+            self._arriving.release()
+            self._arriving = None
         # The parser has reference cycles. Free partial messages now instead of at the next full collection.
         self.frames.clear()
-        self.conn.parser.close()
         self.conn.reader.buffer.clear()
 
     def data_received(self, data: bytes) -> None:
@@ -69,8 +96,10 @@ class BoundedSocket(WebSocketsSansIOProtocol):
             self._parse_handshake(data)
 
     def start_keepalive(self) -> None:
-        """Start parsing frames. Uvicorn calls this once the handshake is accepted."""
+        """Start parsing frames. Uvicorn calls this in the task that has accepted the handshake."""
         super().start_keepalive()
+        self._unsent = memory.outgoing.reservation()
+        self._paced.attribute(fairness.current())
         self._paced.resume_reading()
 
     def send_keepalive_ping(self) -> None:
@@ -79,10 +108,20 @@ class BoundedSocket(WebSocketsSansIOProtocol):
 
     def keepalive_timeout(self) -> None:
         """Ping again if data is moving, because the ping or its pong may be behind a large frame."""
-        if self._has_received or self._has_sent():
+        if self._has_received or self._has_sent() or self._paced.is_waiting:
             self.send_keepalive_ping()
         else:
             super().keepalive_timeout()
+
+    async def receive(self) -> ASGIReceiveEvent:
+        """Return the next message in the caller's turn. The application has finished with the last one."""
+        _release_all(self._handled)
+        message = await super().receive()
+        if self.queue.empty():
+            self._handled, self._queued = self._queued, self._handled
+        if message["type"] == "websocket.receive":
+            await self._paced.caller.wait_for_turn()
+        return message
 
     async def send(self, message: ASGISendEvent) -> None:
         """Mark a rejected handshake as complete, which uvicorn does not do for a custom response."""
@@ -90,8 +129,27 @@ class BoundedSocket(WebSocketsSansIOProtocol):
         if message["type"] == "websocket.http.response.body" and not message.get("more_body"):
             self.handshake_complete = True
 
+    def pause_writing(self) -> None:
+        super().pause_writing()
+        self._unsent.resize(self.transport.get_write_buffer_size())
+        self._stall_timer = self.loop.call_later(
+            memory.STALL_SECONDS, self._check_stall, self._paced.watch_sending()
+        )
+
+    def _check_stall(self, has_sent: Callable[[], bool]) -> None:
+        if has_sent() or memory.outgoing.has_room(self._unsent.caller):
+            self._stall_timer = self.loop.call_later(memory.STALL_SECONDS, self._check_stall, has_sent)
+        else:
+            self._paced.reset()
+
+    def _end_stall(self) -> None:
+        self._unsent.release()
+        if self._stall_timer is not None:
+            self._stall_timer.cancel()
+
     def resume_writing(self) -> None:
         super().resume_writing()
+        self._end_stall()
         if self._pong and not self.close_sent and not self.transport.is_closing():
             self.transport.write(self._pong)
         self._pong = b""
@@ -132,6 +190,9 @@ class BoundedSocket(WebSocketsSansIOProtocol):
 
     def send_receive_event_to_app(self) -> None:
         self._begin_message()
+        if self._arriving is not None and not self.close_sent:
+            self._queued.append(self._arriving)
+            self._arriving = None
         if self.curr_msg_data_type == "text" and not self.close_sent and not _is_utf8(self.frames):
             self.frames.clear()
             self._fail(CloseCode.INVALID_DATA, "invalid UTF-8")
@@ -153,14 +214,59 @@ class BoundedSocket(WebSocketsSansIOProtocol):
         self._partial_header, self._paced.opaque_bytes = skip_frames(
             self._partial_header + data, self._paced.opaque_bytes
         )
+        if self._is_refused:
+            self._hang_up_between_frames()
+            return
         super().data_received(data)
-        if self.frames or self.conn.reader.buffer:
+        if self.frames or self.conn.reader.buffer or self._paced.opaque_bytes:
             self._message_bytes += len(data)
             if self._message_timer is None:
                 self._begin_message()
                 self._check_message_timeout()
+            try:
+                self._reserve_message()
+            except (FrameTooLarge, TooManyRequests) as error:
+                self._refuse(error)
         elif self._message_timer is not None:
             self._cancel_message_timer()
+
+    def _reserve_message(self) -> None:
+        """Read no more of a message until its announced size is reserved.
+
+        A fragmented message cannot wait to grow, because two of them could wait for each other.
+        """
+        size_bytes = (self.conn.current_size or 0) + len(self.conn.reader.buffer) + self._paced.opaque_bytes
+        if size_bytes > settings.SCALABLE_MAX_FRAME_BYTES + MASK_BYTES:  # The application checks exactly.
+            raise FrameTooLarge(size_bytes=size_bytes, limit_bytes=settings.SCALABLE_MAX_FRAME_BYTES)
+        if self._arriving is not None:
+            self._arriving.resize_or_refuse(max(size_bytes, self._arriving.amount))
+        elif size_bytes > memory.FREE_BYTES and not self.disconnected:
+            self._arriving = memory.incoming.reservation(self._paced.caller)
+            if not self._arriving.request(size_bytes, self._paced.proceed):
+                self._paced.hold()
+
+    def _refuse(self, error: ScalableError) -> None:
+        """Send an error frame and close. Discard the input meanwhile, so that the client gets to read it."""
+        self._is_refused = True
+        self._cancel_message_timer()
+        self._discard_message()
+        if self.close_sent or self.transport.is_closing():
+            self.transport.close()
+            return
+        self.conn.send_text(encode(ErrorFrame(**error.to_json())).encode())
+        self.conn.send_close(error.close_code, error.code)
+        self.transport.write(b"".join(self.conn.data_to_send()))
+        self.queue.put_nowait(
+            {"type": "websocket.disconnect", "code": error.close_code, "reason": error.code}
+        )
+        self.close_sent, self.read_paused = True, False
+        self.close_timer = self.loop.call_later(self.close_timeout, self.transport.close)
+        self._paced.resume_reading()
+        self._paced.proceed()
+
+    def _hang_up_between_frames(self) -> None:
+        if not self._paced.opaque_bytes and self.transport.can_write_eof():
+            self.transport.write_eof()
 
     def _begin_message(self) -> None:
         self._message_bytes, self._message_since = 0, self.loop.time()
@@ -170,7 +276,9 @@ class BoundedSocket(WebSocketsSansIOProtocol):
         started_at = max(self._message_since, self._paced.resumed_at)
         limit_seconds = body_limit_seconds(self._message_bytes)
         remaining_seconds = (
-            limit_seconds if self._paced.is_paused else started_at + limit_seconds - self.loop.time()
+            limit_seconds
+            if self._paced.is_paused or self._paced.is_waiting
+            else started_at + limit_seconds - self.loop.time()
         )
         if remaining_seconds > 0:
             self._message_timer = self.loop.call_later(remaining_seconds, self._check_message_timeout)
@@ -212,6 +320,11 @@ def skip_frames(data: bytes, position: int) -> tuple[bytes, int]:
             size_bytes = int.from_bytes(data[position + 2 : end], "big")
         position = end + MASK_BYTES * is_masked + size_bytes
     return data[position:], max(0, position - len(data))
+
+
+def _release_all(reservations: list[Reservation]) -> None:
+    while reservations:
+        reservations.pop().release()
 
 
 def _is_utf8(pieces: list[bytes]) -> bool:

@@ -12,6 +12,7 @@ from scalable.domain.access import Permission, Subject
 from scalable.domain.attached import require_local
 from scalable.domain.errors import ReadOnly, ScalableError, Unauthenticated
 from scalable.node.connections import Credentials, connection_registry, load_rules
+from scalable.node.fairness import Metered
 from scalable.node.runtime import node
 
 EXPIRY_RECHECK_SECONDS = 60.0
@@ -90,7 +91,7 @@ class Lifetime:
 
     def spawn_detached(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Like `spawn`, but the task survives `release`. The subclass must stop it in `closed`."""
-        task = asyncio.create_task(work)
+        task = asyncio.create_task(Metered(work))
         task.add_done_callback(self._task_done)
         return task
 

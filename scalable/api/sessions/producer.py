@@ -30,8 +30,8 @@ from scalable.domain.errors import (
 )
 from scalable.domain.names import TopicName, validate_part
 from scalable.domain.producers import DeduplicationExpiry
-from scalable.node import decoding
-from scalable.node.appender import Outcome, PendingAppend
+from scalable.node import decoding, memory
+from scalable.node.appender import BATCH_MEMORY_BYTES, Outcome, PendingAppend
 from scalable.node.connections import Credentials
 from scalable.node.limits import Throttle
 from scalable.node.runtime import node
@@ -47,7 +47,8 @@ from scalable.wire.records.validation import validate_batch
 
 MAX_REQUEST_BATCHES = 128
 MAX_REQUEST_BYTES = 4 * 1024 * 1024
-MAX_QUEUED_BYTES = 32 * 1024 * 1024
+MAX_QUEUED_BYTES = 8 * 1024 * 1024
+"""Enough for one request that is being stored and the next."""
 MAX_STREAMS = 4_096
 BATCH_OVERHEAD_BYTES = 1024 * 1024
 """Space for keys, properties and small messages in a batch that holds a message of the maximum size."""
@@ -127,6 +128,7 @@ class ProducerSession(Lifetime):
         self.expiry: DeduplicationExpiry = "close"
         self.permits = int(settings.SCALABLE_PRODUCE_PERMITS)
         self.queued_bytes = 0
+        self._memory = memory.appends.reservation()
         self._in_flight = 0
         self._streams: dict[int, SegmentStream] = {}
         self._changed: dict[int, SegmentStream] = {}
@@ -198,6 +200,7 @@ class ProducerSession(Lifetime):
 
     async def release(self) -> None:
         self.stop()
+        self._memory.release()
         await super().release()
 
     # Batches
@@ -213,6 +216,10 @@ class ProducerSession(Lifetime):
             stream.pending.append(validated)
             self.queued_bytes += len(publish.batch)
         self._advance()
+
+    def _count_queued(self) -> None:
+        if not self._is_stopped:
+            self._memory.resize(self.queued_bytes + self._in_flight * BATCH_MEMORY_BYTES)
 
     def _stream(self, segment_id: int) -> SegmentStream:
         stream = self._streams.get(segment_id)
@@ -266,9 +273,12 @@ class ProducerSession(Lifetime):
                 )
                 messages, size_bytes = messages + taken[0], size_bytes + taken[1]
                 request = self._build_request(stream.storing)
-                requests.append(PendingAppend(self.topic, request, partial(self._on_outcome, stream)))
+                requests.append(
+                    PendingAppend(self.topic, request, partial(self._on_outcome, stream), self._memory.caller)
+                )
             elif stream.broken_by is None:
                 del self._streams[stream.segment_id]
+        self._count_queued()
         if requests and not self._is_stopped:
             self._throttle.spend(messages, size_bytes)
             node.appender.submit(requests)
@@ -308,6 +318,7 @@ class ProducerSession(Lifetime):
         else:
             stream.pending.extendleft(reversed(batches[1:]))
             self._break(stream, batches[0].publish, known_error(outcome))
+        self._count_queued()
         if stream.pending:
             if not self._changed:  # One call covers all outcomes of the commit.
                 asyncio.get_running_loop().call_soon(self._advance)
@@ -348,6 +359,7 @@ class ProducerSession(Lifetime):
 
 async def validate_all(batches: list[Publish], tenant: str) -> list[Accepted | Invalid]:
     """Validate a frame's batches. Small ones need no turn, unless the tenant has exceeded its share."""
+    await memory.appends.wait_for_room()
     validated, unbroken_bytes = [], 0
     for publish in batches:
         validate, size_bytes = partial(_validate, publish), peek_uncompressed_bytes(publish.batch)

@@ -15,6 +15,7 @@ from django.conf import settings
 from scalable.domain.errors import NamespaceNotFound, TooManyRequests
 from scalable.domain.names import NamespaceName
 from scalable.domain.topics import TopicListDiff, diff_topic_lists, hash_topic_list, matches_filters
+from scalable.node.fairness import shared_context
 from scalable.node.notifier import Watch, namespace_key, notifier
 from scalable.node.runtime import node
 from scalable.services.topics import watch as watch_service
@@ -190,7 +191,9 @@ class NamespaceFeed:
         if self._watch is not None:
             self._watch.notify(_NEW_WATCHER)
         if self._task is None:
-            self._task = asyncio.create_task(self._follow(), name=f"watch of namespace {self.name}")
+            self._task = asyncio.create_task(
+                self._follow(), name=f"watch of namespace {self.name}", context=shared_context()
+            )
 
     def leave(self, watcher: ListWatcher) -> None:
         """Remove a watcher. The feed stops after the last one."""

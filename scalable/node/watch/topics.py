@@ -15,6 +15,7 @@ from django.conf import settings
 from scalable.domain.errors import FrameInvalid, Unavailable
 from scalable.domain.names import TopicName
 from scalable.node.coalescing import ReadCoalescer
+from scalable.node.fairness import shared_context
 from scalable.node.notifier import activity_key, notifier, topic_key, topology_key
 from scalable.node.runtime import node
 from scalable.services import timelines
@@ -80,7 +81,9 @@ class TopicFeed:
         if self._snapshot is not None:
             watcher.topic_changed(self._snapshot)
         if self._task is None:
-            self._task = asyncio.create_task(self._follow(), name=f"watch of topic {self.incarnation}")
+            self._task = asyncio.create_task(
+                self._follow(), name=f"watch of topic {self.incarnation}", context=shared_context()
+            )
 
     def leave(self, watcher: Watcher) -> None:
         """Remove a watcher. The feed stops after the last one."""

@@ -11,7 +11,6 @@ from urllib.parse import urlsplit
 
 import httpx
 import msgspec
-from django import db
 
 from scalable.client.admin.http import namespace_path, topic_path
 from scalable.client.admin.replication import INSTALLATION_PATH, PEERS_PATH, rule_path
@@ -23,6 +22,7 @@ from scalable.metadata import topics
 from scalable.metadata.replication import peers
 from scalable.metadata.replication.peers import PeerRecord, get_installation
 from scalable.metadata.topics import TopicRecord
+from scalable.utils.threads import step_aside
 
 # Connections
 
@@ -187,8 +187,7 @@ class RemotePeer:
         return content
 
     def _exchange(self, method: str, path: str, body: object) -> tuple[int, bytes]:
-        if not db.connection.in_atomic_block:
-            db.connection.close()  # The peer may call back, and that request needs a connection too.
+        step_aside()  # The peer may call back, and that request needs a connection too.
         deadline, content = time.monotonic() + TIMEOUT_SECONDS, bytearray()
         with httpx.stream(
             method,

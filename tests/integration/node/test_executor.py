@@ -11,7 +11,9 @@ from django.db import DatabaseError, connection
 
 from scalable.domain.errors import TooManyRequests
 from scalable.node import executor as module
+from scalable.node import fairness
 from scalable.node.executor import ServiceExecutor
+from scalable.node.fairness import Caller, Share
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -39,7 +41,7 @@ async def test_a_thread_keeps_its_connection(executor: ServiceExecutor) -> None:
 
 
 async def test_sequential_calls_stay_on_one_connection_after_a_burst() -> None:
-    executor, barrier = ServiceExecutor(threads=4), threading.Barrier(4)
+    executor, barrier = ServiceExecutor(threads=8), threading.Barrier(4)
     try:
         await asyncio.gather(*(executor.call(barrier.wait, 60) for _ in range(4)))
         assert len({await executor.call(backend_pid) for _ in range(8)}) == 1
@@ -90,17 +92,20 @@ def write_read_only() -> None:
         cursor.execute("CREATE TABLE never (id int)")
 
 
-async def test_full_queue_rejects_calls(executor: ServiceExecutor, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(executor, "_limit", 3)
+async def test_full_queue_rejects_calls(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(module, "WAITING_PER_THREAD", 2)
+    executor = ServiceExecutor(threads=1)
+    fairness.bind(Caller("app", Share("acme")))
     go_on = threading.Event()
     calls = [asyncio.create_task(executor.call(go_on.wait, 10)) for _ in range(3)]
     await asyncio.sleep(0)
     with pytest.raises(TooManyRequests) as rejected:
         await executor.call(backend_pid)
-    assert rejected.value.retry_after_seconds == module.RETRY_AFTER_SECONDS
+    assert (rejected.value.limit_name, rejected.value.limit) == ("waits for service threads per role", 2)
     go_on.set()
     assert await asyncio.gather(*calls) == [True, True, True]
     await executor.call(backend_pid)
+    await asyncio.to_thread(executor.close)
 
 
 def test_pool_discards_dead_connections(service_environment: dict[str, str]) -> None:

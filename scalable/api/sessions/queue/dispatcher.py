@@ -8,7 +8,6 @@ import asyncio
 import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
-from contextvars import Context
 from itertools import islice
 from time import monotonic
 
@@ -17,6 +16,7 @@ from django.conf import settings
 from scalable.api.sessions.queue.reader import Attachment, QueueReader, ReaderOwner
 from scalable.domain.errors import TooManyRequests
 from scalable.metadata.subscriptions import SubscriptionRecord
+from scalable.node.fairness import Metered, shared_context
 from scalable.node.notifier import notifier, queue_key, segment_key, subscription_key
 from scalable.services.messages.queues import MAX_SEGMENTS
 from scalable.storage.types import ClaimResult
@@ -185,7 +185,10 @@ class QueueDispatchers:
         if key not in self._running:
             created = QueueDispatcher(owner.subscription, resync_seconds=self.resync_seconds)
             # The task outlives this session, so it must not inherit the session's log context.
-            self._running[key] = created, asyncio.create_task(self._run(key, created), context=Context())
+            self._running[key] = (
+                created,
+                asyncio.create_task(Metered(self._run(key, created)), context=shared_context()),
+            )
         dispatcher, _ = self._running[key]
         reader = QueueReader(owner, consumer=consumer, on_ready=dispatcher.wake)
         dispatcher.readers[reader] = None

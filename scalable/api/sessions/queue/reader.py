@@ -16,7 +16,7 @@ from scalable.api.sessions.window import SendWindow
 from scalable.domain.errors import BatchInvalid, PulsarUnavailable, ScalableError, StoredBatchLost
 from scalable.domain.names import TopicName
 from scalable.metadata.subscriptions import SubscriptionRecord
-from scalable.node import decoding
+from scalable.node import decoding, memory
 from scalable.node.limits import Throttle
 from scalable.node.runtime import node
 from scalable.node.sampling import sampler
@@ -89,6 +89,7 @@ class QueueReader:
         self.throttle = Throttle.for_delivery(owner.topic)
         self._consumer = consumer
         self._on_ready = on_ready
+        self._page_memory = memory.outgoing.reservation()
         self._claiming = asyncio.Lock()
         self._returning: set[asyncio.Task[None]] = set()
         self._sending: set[asyncio.Task[None]] = set()
@@ -103,11 +104,16 @@ class QueueReader:
         """Claim with one statement and queue one frame. Never waits for the consumer."""
         await decoding.wait_for_share(self.owner.topic.tenant, Work.DELIVERY)  # No lease is running yet.
         async with self._claiming:
-            room, room_bytes = self.throttle.measure_room()
             try:
-                claimed_at, results, claims, incomplete = await node.call(
-                    self._claim_in_thread, attachments, min(max_messages, room), min(PAGE_BYTES, room_bytes)
-                )
+                with self._page_memory:  # The sink counts the deliveries afterwards.
+                    await self._page_memory.acquire(PAGE_BYTES)
+                    room, room_bytes = self.throttle.measure_room()
+                    claimed_at, results, claims, incomplete = await node.call(
+                        self._claim_in_thread,
+                        attachments,
+                        min(max_messages, room),
+                        min(PAGE_BYTES, room_bytes),
+                    )
             except Exception:
                 for attachment in attachments:
                     attachment.may_hold = True

@@ -20,7 +20,7 @@ from scalable.domain.errors import BatchInvalid, ScalableError
 from scalable.domain.keyspace import HashRange
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import BucketKey
-from scalable.node import decoding
+from scalable.node import decoding, memory
 from scalable.node.limits import Throttle
 from scalable.node.runtime import node
 from scalable.node.sampling import sampler
@@ -204,6 +204,7 @@ class Dispatcher:
         self._held: set[SegmentReader] = set()
         """The readers that wait for the transaction of an earlier owner."""
         self._retries = 0
+        self._round_memory = memory.outgoing.reservation()
         self._has_starting = asyncio.Event()
         self._has_ready = asyncio.Event()
         self._has_skipping = asyncio.Event()
@@ -265,9 +266,11 @@ class Dispatcher:
                 await self._sink.wait_until_ready()
                 await self.window.wait_until_open()
                 await decoding.wait_for_share(self._topic.tenant, Work.DELIVERY)
-                readers = list(islice(self._ready, ROUND_READERS))
-                misses = [reader for reader in readers if reader.stale or not self._is_cached(reader)]
-                self._deliver_round(readers, await self._read(misses) if misses else {})
+                with self._round_memory:  # The sink counts the deliveries afterwards.
+                    await self._round_memory.acquire(ROUND_BYTES)
+                    readers = list(islice(self._ready, ROUND_READERS))
+                    misses = [reader for reader in readers if reader.stale or not self._is_cached(reader)]
+                    self._deliver_round(readers, await self._read(misses) if misses else {})
                 if self._ready:
                     await asyncio.sleep(0)  # Rounds from the cache never suspend.
             self._has_ready.clear()
@@ -345,6 +348,7 @@ class Dispatcher:
         except ScalableError as error:
             return [error] * len(requests)
         if locations := payloads.find_locations(pages):
+            self._round_memory.release()  # An outage of Pulsar must not stop the role's other topics.
             timeout_seconds = settings.SCALABLE_PULSAR_TIMEOUT_SECONDS
             entries = await payloads.download_async(locations, timeout_seconds=timeout_seconds)
             for index, page in enumerate(pages):

@@ -33,6 +33,7 @@ from scalable.domain.errors import (
     ScalableError,
 )
 from scalable.domain.names import TopicName
+from scalable.node import memory
 from scalable.node.runtime import node
 from scalable.node.watch.topics import verify_timeline
 from scalable.utils import log_context
@@ -167,6 +168,7 @@ class Socket(Lifetime, AsyncWebsocketConsumer):
             if not self._dropped:
                 raise
         finally:
+            self.send_queue.end(CloseRequest(NORMAL, ""), drop=True)
             await self.release()
 
     async def _serve(self, scope: Any, receive: Any, send: Any) -> None:
@@ -183,6 +185,7 @@ class Socket(Lifetime, AsyncWebsocketConsumer):
         except Exception as error:
             await deny(self.scope, self.base_send, known_error(error))
             raise StopConsumer from error
+        self.send_queue.reservation = memory.outgoing.reservation()
         await self.accept(select_subprotocol(self.scope))
         self.spawn(self._write_frames())
         self.call_later("hello", settings.SCALABLE_SOCKET_HELLO_SECONDS, self._check_hello)

@@ -6,18 +6,16 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from django.conf import settings
-from django.contrib.auth import SESSION_KEY, get_user
-from django.http import HttpRequest, parse_cookie
 from django.http.request import split_domain_port, validate_host
 
-from scalable.api.core.authentication import get_certificate, user_to_subject
+from scalable.api.core.authentication import get_certificate
 from scalable.api.core.errors import headers_for
-from scalable.api.core.sessions import SessionStore
+from scalable.api.core.sessions import get_session_key, read_login
 from scalable.domain.access import Permission, Subject
 from scalable.domain.access import Scope as AccessScope
 from scalable.domain.errors import Forbidden, InvalidParameter, ScalableError, Unauthenticated
 from scalable.domain.names import TopicName
-from scalable.node.connections import Credentials, Login, identify, load_rules
+from scalable.node.connections import Credentials, identify, load_rules
 from scalable.node.runtime import node
 from scalable.wire.frames import SUBPROTOCOL, TOKEN_SUBPROTOCOL_PREFIX
 
@@ -131,22 +129,11 @@ def _page_scheme(scope: Scope) -> str:
 async def _authenticate_session(
     scope: Scope, permission: Permission, access_scope: AccessScope
 ) -> Credentials:
-    key = parse_cookie(get_header(scope, b"cookie") or "").get(settings.SESSION_COOKIE_NAME)
-    found = await node.call(_read_session, session_key=key) if key else None
+    key = get_session_key(scope)
+    found = await node.call(read_login, session_key=key) if key else None
     if found is None:
         raise Unauthenticated(problem="no credentials were provided")
     subject, session = found
     if not is_own_origin(scope):  # Browsers always send Origin. Other clients must use a token.
         raise Forbidden(role=subject.role, permission=ORIGIN_PERMISSION)
     return Credentials(subject, permission, access_scope, session)
-
-
-def _read_session(*, session_key: str) -> tuple[Subject, Login] | None:
-    request = HttpRequest()
-    request.session = SessionStore(session_key)
-    user = get_user(request)
-    subject = user_to_subject(user)
-    if subject is None or user.is_anonymous:
-        return None
-    session = Login(session_key, str(request.session[SESSION_KEY]), user.get_session_auth_hash())
-    return subject, session

@@ -8,6 +8,8 @@ from time import monotonic
 from typing import NamedTuple
 
 from scalable.domain.errors import ReaderTooSlow
+from scalable.node import memory
+from scalable.node.fairness import Reservation
 
 DEFAULT_MAX_FRAMES = 256
 DEFAULT_MAX_BYTES = 4 * 1024 * 1024
@@ -55,6 +57,8 @@ class SendQueue:
         self._hard_frames = max_frames + headroom
         self._frames: deque[Entry] = deque()
         self._bytes = 0
+        self.reservation: Reservation | None = None
+        """Counts the queued bytes against the limits of the client, once that is known."""
         self._close_request: CloseRequest | None = None
         self._taker: asyncio.Future[None] | None = None
         self._waiters: deque[asyncio.Future[None]] = deque()
@@ -78,7 +82,7 @@ class SendQueue:
         if not force and len(self._frames) >= self._hard_frames:
             raise ReaderTooSlow(limit=self._hard_frames)
         self._frames.append(frame)
-        self._bytes += len(frame)
+        self._resize(self._bytes + len(frame))
         self._wake_taker()
 
     async def put_when_ready(self, frame: Entry) -> None:
@@ -97,7 +101,7 @@ class SendQueue:
         """Close after the queued frames, or discard them if `drop` is set. The first close code wins."""
         if drop:
             self._frames.clear()
-            self._bytes = 0
+            self._resize(0)
         if self._close_request is None:
             self._close_request = close_request
         self._wake_taker()
@@ -108,7 +112,7 @@ class SendQueue:
         """Replace the queued frames with `frame`, then close."""
         self.end(close_request, drop=True)
         self._frames.append(frame)
-        self._bytes = len(frame)
+        self._resize(len(frame))
 
     async def take(self) -> Entry | CloseRequest:
         """Wait for the next frame. After the last one, return the close request."""
@@ -118,10 +122,15 @@ class SendQueue:
             self._taker = asyncio.get_running_loop().create_future()
             await self._taker
         frame = self._frames.popleft()
-        self._bytes -= len(frame)
+        self._resize(self._bytes - len(frame))
         if self._waiters and self.has_capacity:
             self._wake_waiter()
         return frame
+
+    def _resize(self, size_bytes: int) -> None:
+        self._bytes = size_bytes
+        if self.reservation is not None:
+            self.reservation.resize(size_bytes if size_bytes > memory.FREE_BYTES else 0)
 
     async def _wait_for_capacity(self) -> None:
         waiter = asyncio.get_running_loop().create_future()

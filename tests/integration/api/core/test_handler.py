@@ -1,4 +1,4 @@
-"""The REST handler responds exactly as Django's handler does, and never queues a request."""
+"""The HTTP handler responds exactly as Django's handler does."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -7,10 +7,10 @@ from typing import Any
 import httpx
 import psycopg
 import pytest
+from django.core.handlers.asgi import ASGIHandler
 from pytest_django import Settings
 
-from scalable.api.core.handler import RestHandler
-from scalable.asgi import django_application
+from scalable.api.core.handler import HttpHandler
 from scalable.node import executor
 from scalable.services.access.authorization import mint_token
 from scalable.utils import log_context, prepared
@@ -18,11 +18,6 @@ from tests.support.rest.client import NAMESPACE
 from tests.support.ws.peers import run_sync
 
 pytestmark = pytest.mark.django_db(transaction=True)
-
-
-async def teapot(scope: Any, receive: Any, send: Any) -> None:
-    await send({"type": "http.response.start", "status": 418})
-    await send({"type": "http.response.body"})
 
 
 def connect(application: Any, role: str = "admin") -> httpx.AsyncClient:
@@ -44,7 +39,7 @@ def connect(application: Any, role: str = "admin") -> httpx.AsyncClient:
     ],
 )
 async def test_response_matches_django(role: str, path: str, headers: dict[str, str], status: int) -> None:
-    async with connect(RestHandler(teapot), role) as pooled, connect(django_application, role) as standard:
+    async with connect(HttpHandler(), role) as pooled, connect(ASGIHandler(), role) as standard:
         actual = await pooled.get(path, headers=headers)
         assert not log_context.current().actor
         expected = await standard.get(path, headers=headers)
@@ -56,12 +51,13 @@ async def test_response_matches_django(role: str, path: str, headers: dict[str, 
 
 
 async def test_error_page_renders_without_a_session() -> None:
-    async with connect(RestHandler(teapot)) as client:
+    async with connect(HttpHandler()) as client:
         response = await client.get("/admin/v2/unknown", headers={"Accept": "text/html"})
     assert (response.status_code, response.headers["Vary"]) == (404, "origin")
 
 
-async def test_fallback_serves_other_paths_and_overflow() -> None:
+async def test_slow_body_holds_no_thread(settings: Settings) -> None:
+    settings.SCALABLE_REQUEST_CONNECTIONS = 1
     reading, release = asyncio.Event(), asyncio.Event()
 
     async def slow_body() -> AsyncIterator[bytes]:
@@ -69,14 +65,12 @@ async def test_fallback_serves_other_paths_and_overflow() -> None:
         await release.wait()
         yield b"{}"
 
-    async with connect(RestHandler(teapot, threads=1)) as client:
-        assert (await client.get("/livez")).status_code == 418
+    async with connect(HttpHandler()) as client:
         slow = asyncio.create_task(client.put(f"{NAMESPACE}/orders", content=slow_body()))
         await reading.wait()
-        assert (await client.get(NAMESPACE)).status_code == 418
+        assert (await client.get(NAMESPACE)).status_code == 200
         release.set()
         assert (await slow).status_code == 204
-        assert (await client.get(NAMESPACE)).status_code == 200
 
 
 async def test_get_and_stats_take_one_round_trip_even_after_a_lost_connection(
@@ -91,7 +85,7 @@ async def test_get_and_stats_take_one_round_trip_even_after_a_lost_connection(
         pids.append(cursor.connection.info.backend_pid)
         return execute(cursor, *args, **kwargs)
 
-    async with connect(RestHandler(teapot)) as client:
+    async with connect(HttpHandler()) as client:
         topic = f"{NAMESPACE}/orders"
         await client.put(f"{topic}?numInitialSegments=4")
         for kind in ("STREAM", "QUEUE", "CHECKPOINT"):

@@ -1,0 +1,131 @@
+"""Attribute each request and handshake to its caller before it does any work, and make it wait its turn."""
+
+from collections import OrderedDict
+from collections.abc import Mapping
+from time import monotonic
+from typing import Any
+
+from django.db import Error
+
+from scalable.api.core.authentication import get_bearer_token, get_certificate
+from scalable.api.core.errors import internal_error
+from scalable.api.core.request import CALLER_EXTENSION, is_probe
+from scalable.api.core.sessions import get_session_key, read_login
+from scalable.api.core.throttling import address_key
+from scalable.api.middleware.body_limits import (
+    ANONYMOUS_BODY_BYTES,
+    Application,
+    Receive,
+    Send,
+    body_size_bytes,
+    send_error,
+)
+from scalable.domain.access import Subject
+from scalable.domain.errors import ScalableError
+from scalable.node import callers, fairness, memory
+from scalable.node.fairness import Caller, Metered
+from scalable.node.runtime import node
+from scalable.services.access import authorization, identity
+from scalable.services.access.authorization import rules
+
+REQUEST_BYTES = 8_192
+"""The estimated memory of a waiting request, in addition to its headers and the start of its body."""
+BODY_START_BYTES = 65_536
+"""Uvicorn reads this much of a body before the application asks for it."""
+MAX_SESSIONS = 10_000
+SESSION_SECONDS = 60.0
+
+
+class MeteringMiddleware:
+    """Charges the caller for the time that its request or socket takes on the event loop."""
+
+    def __init__(self, application: Application) -> None:
+        self._application = application
+
+    async def __call__(self, scope: Any, receive: Receive, send: Send) -> None:
+        await Metered(self._serve(scope, receive, send))
+
+    async def _serve(self, scope: Any, receive: Receive, send: Send) -> None:
+        await self._application(scope, receive, send)
+
+
+class AdmissionMiddleware:
+    """Binds the caller, and responds with 429 if the caller has too much waiting.
+
+    This grants no access. The view or the socket still authenticates the client.
+    """
+
+    def __init__(self, application: Application) -> None:
+        self._application = application
+        self._sessions: OrderedDict[str, tuple[Subject, float]] = OrderedDict()
+
+    async def __call__(self, scope: Any, receive: Receive, send: Send) -> None:
+        try:
+            caller = await self._identify(scope)
+            with memory.unread.reservation(caller) as waiting:
+                waiting.resize_or_refuse(_estimate_bytes(scope))
+                if attribute := scope.get("extensions", {}).get(CALLER_EXTENSION):
+                    attribute(caller)
+                await caller.wait_for_turn()
+                if scope["type"] == "http":
+                    await self._application(scope, receive, send)
+        except ScalableError as error:
+            await send_error(scope, send, error)
+        else:
+            if scope["type"] == "websocket":  # The limits on open sockets take over.
+                await self._application(scope, receive, send)
+
+    async def _identify(self, scope: Any) -> Caller:
+        address = address_key(scope["client"][0]) if scope.get("client") else ""
+        caller = callers.anonymous(address, callers.PROBES if is_probe(scope) else callers.ANONYMOUS)
+        fairness.bind(caller)
+        if caller.share is callers.ANONYMOUS and (subject := await self._find_subject(scope)):
+            fairness.bind(caller := callers.of(subject))
+        return caller
+
+    async def _find_subject(self, scope: Any) -> Subject | None:
+        try:
+            if (token := get_bearer_token(scope)) is not None:
+                return _accept(identity.read_token(token))
+            if (certificate := get_certificate(scope)) is not None:
+                return _accept(identity.read_certificate(certificate))
+        except ScalableError:
+            return None
+        key = get_session_key(scope)
+        return None if key is None else await self._find_user(scope, key)
+
+    async def _find_user(self, scope: Any, key: str) -> Subject | None:
+        """Look a console session up now and then. Its user pays for that once it is known."""
+        subject, read_at = self._sessions.get(key, (None, 0.0))
+        if subject is not None:
+            if monotonic() - read_at < SESSION_SECONDS:
+                return subject
+            fairness.bind(callers.of(subject))
+        try:
+            with memory.unread.reservation() as waiting:
+                waiting.resize_or_refuse(_estimate_bytes(scope))
+                found = await node.call(read_login, session_key=key)
+        except Error as error:
+            if body_size_bytes(scope) > ANONYMOUS_BODY_BYTES:
+                raise internal_error(error) from error
+            return subject  # Static files and error pages need no database.
+        self._sessions.pop(key, None)
+        if found is None:
+            return None
+        self._sessions[key] = found[0], monotonic()
+        if len(self._sessions) > MAX_SESSIONS:
+            self._sessions.popitem(last=False)
+        return found[0]
+
+
+def _accept(claims: identity.Claims) -> Subject:
+    """Use only the cached rules, because the event loop must not query the database."""
+    subject = authorization.build_subject(claims, known=rules.latest)
+    authorization.check_revoked(subject=subject, known=rules.latest)
+    return subject
+
+
+def _estimate_bytes(scope: Mapping[str, Any]) -> int:
+    head_bytes = sum([len(name) + len(value) for name, value in scope["headers"]])
+    url_bytes = len(scope["path"]) + len(scope.get("query_string", b""))
+    return REQUEST_BYTES + head_bytes + url_bytes + min(body_size_bytes(scope), BODY_START_BYTES)
