@@ -127,6 +127,7 @@ nav:
           - design/stream-reads.md
           - design/stamps.md
           - design/queues.md
+          - design/pulsar-consumers.md
       - Autoscaling:
           - design/autoscaling.md
           - design/load-pipeline.md

@@ -832,6 +832,13 @@ class ConsumerBusy(Conflict):
     subscription: str
 
 
+class ConsumerClosed(Conflict):
+    code = "consumer_closed"
+    message_template = "Consumer {consumer_id} is not open on this connection."
+    hint_template = "The client subscribes again. Unacknowledged messages are then delivered again."
+    consumer_id: int
+
+
 class SessionSuperseded(Conflict):
     """A consumer stops instead of reconnecting."""
 

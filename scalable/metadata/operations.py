@@ -4,9 +4,10 @@ Every write by a worker compares the lease token in its WHERE clause and raises 
 expired lease stays valid until another worker takes it over.
 """
 
+import json
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 from uuid import UUID, uuid4
 
 from django.db import connection
@@ -231,6 +232,26 @@ def backoffs(
             backoff = FailureBackoff(Outcome(outcome), count, milliseconds(at))
             by_topic.setdefault(topic_id, {})[kind, segment_id] = backoff
     return by_topic
+
+
+class NewestOperation(NamedTuple):
+    plan: LayoutChange
+    reason: str
+    outcome: Outcome | None
+    error: str | None
+
+
+NEWEST = prepared.Query(
+    """
+    SELECT plan::text, reason, outcome, error ->> 'reason' FROM scalable_operation
+     WHERE topic_id = %(incarnation)s ORDER BY created_at DESC LIMIT 1
+    """,
+    lambda rows: [
+        NewestOperation(LayoutChange.from_json(json.loads(plan)), reason, outcome and Outcome(outcome), error)
+        for plan, reason, outcome, error in rows
+    ],
+)
+"""A list of the topic's newest operation, if it has one."""
 
 
 def list_stalled(*, idle_seconds: float, limit: int) -> list[str]:

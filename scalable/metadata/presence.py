@@ -1,10 +1,10 @@
-"""Queries for the producers and queue consumers that are connected to any node.
+"""Queries for the producers, queue consumers and Pulsar consumers that are connected to any node.
 
 Connections with the same name count as one client, because a client can have several sockets.
 """
 
 import uuid
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from dataclasses import asdict, dataclass
 from typing import NamedTuple
 
@@ -16,14 +16,18 @@ from scalable.models import ClientConnection
 from scalable.utils import prepared
 
 MAX_LISTED = 1_000
+NO_SUBSCRIPTION = 0
+"""The subscription id of Pulsar's readers, which keep their own positions."""
 
 _CLIENTS = """
 SELECT client.subscription_id, client.name, min(client.connected_at_ms),
-       max(client.client_version), max(client.address)
+       max(client.client_version), max(client.address), client.reader_group,
+       array_remove(array_agg(DISTINCT segment.id), NULL)
   FROM scalable_clientconnection AS client JOIN scalable_node AS node ON node.id = client.node_id
+  LEFT JOIN LATERAL unnest(client.segment_ids) AS segment (id) ON true
  WHERE node.heartbeat_at >= clock_timestamp() - make_interval(secs => %(node_timeout_seconds)s)
    AND client.incarnation = %(incarnation)s AND {condition}
- GROUP BY 1, 2 ORDER BY 2 LIMIT {limit}
+ GROUP BY 1, 2, client.reader_group ORDER BY 2 LIMIT {limit}
 """
 
 
@@ -38,6 +42,8 @@ class ConnectionRecord:
     connected_at_ms: int
     client_version: str = ""
     address: str = ""
+    reader_group: str = ""
+    segment_ids: Sequence[int] = ()
 
 
 class ConnectedClient(NamedTuple):
@@ -45,6 +51,8 @@ class ConnectedClient(NamedTuple):
     connected_at_ms: int
     client_version: str = ""
     address: str = ""
+    reader_group: str = ""
+    segment_ids: Sequence[int] = ()
 
 
 class ClientCounts(NamedTuple):
@@ -84,7 +92,7 @@ def count_clients(incarnation: int, *, subscription_id: int | None = None) -> Cl
     return ClientCounts(**counts)
 
 
-def _to_queue_consumers(rows: list[prepared.Row]) -> dict[int, list[ConnectedClient]]:
+def _to_consumers(rows: list[prepared.Row]) -> dict[int, list[ConnectedClient]]:
     consumers: dict[int, list[ConnectedClient]] = {}
     for key, *client in rows:
         consumers.setdefault(key, []).append(ConnectedClient(*client))
@@ -95,11 +103,11 @@ PRODUCERS = prepared.Query(
     _CLIENTS.format(condition="subscription_id IS NULL", limit=MAX_LISTED),
     lambda rows: [ConnectedClient(*client) for _, *client in rows],
 )
-QUEUE_CONSUMERS = prepared.Query(
+CONSUMERS = prepared.Query(
     _CLIENTS.format(
         condition="subscription_id = coalesce(%(subscription_id)s, subscription_id)", limit=MAX_LISTED
     ),
-    _to_queue_consumers,
+    _to_consumers,
 )
 
 
@@ -108,15 +116,21 @@ def list_producers(incarnation: int) -> list[ConnectedClient]:
     return PRODUCERS(incarnation=incarnation, node_timeout_seconds=settings.SCALABLE_NODE_TIMEOUT_SECONDS)
 
 
-def list_queue_consumers(
+def list_consumers(
     incarnation: int, *, subscription_id: int | None = None
 ) -> dict[int, list[ConnectedClient]]:
-    """Return the first `MAX_LISTED` connected queue consumers by name, grouped by subscription id."""
-    return QUEUE_CONSUMERS(
+    """Return the first `MAX_LISTED` connected consumers by name, grouped by subscription id."""
+    return CONSUMERS(
         incarnation=incarnation,
         subscription_id=subscription_id,
         node_timeout_seconds=settings.SCALABLE_NODE_TIMEOUT_SECONDS,
     )
+
+
+def list_open_segments(incarnation: int, *, subscription_id: int, name: str) -> set[int]:
+    """Return the segments that a consumer of Pulsar's V5 client has open, on any node."""
+    rows = _select(incarnation, subscription_id).filter(name=name).values_list("segment_ids", flat=True)
+    return {segment_id for segment_ids in rows for segment_id in segment_ids}
 
 
 def _select(incarnation: int, subscription_id: int | None = None) -> QuerySet[ClientConnection]:

@@ -1,5 +1,6 @@
 """Web nodes, their leases and their client connections."""
 
+from django.contrib.postgres.fields import ArrayField
 from django.db import models
 
 from scalable.models.topics import Topic
@@ -43,8 +44,9 @@ class ControllerLease(models.Model):
 class ClientConnection(models.Model):
     """A connection to a node. It counts only while that node is alive.
 
-    `subscription_id` is null for a producer. The topic and the subscription are not foreign keys, so that
-    connecting never waits for their locks. Deleting either closes the connection, which removes the row.
+    `subscription_id` is null for a producer, and 0 for a reader, which has a `reader_group` instead.
+    The topic and the subscription are not foreign keys, so that connecting never waits for their locks.
+    Deleting either closes the connection, which removes the row.
     """
 
     id = models.UUIDField(primary_key=True)
@@ -55,6 +57,8 @@ class ClientConnection(models.Model):
     connected_at_ms = models.BigIntegerField()
     client_version = models.CharField(max_length=255, db_default="", blank=True)
     address = models.CharField(max_length=255, db_default="", blank=True)
+    segment_ids = ArrayField(models.BigIntegerField(), db_default=[], blank=True)
+    reader_group = models.CharField(max_length=255, db_default="", blank=True)
 
     def __str__(self) -> str:
         return self.name

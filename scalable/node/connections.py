@@ -5,6 +5,7 @@ import logging
 import time
 import uuid
 from collections import Counter
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Protocol
@@ -223,7 +224,7 @@ connection_registry = ConnectionRegistry()
 
 # Presence
 #
-# The database lists this node's producers and queue consumers, so that every node can see them.
+# The database lists this node's clients, so that every node can see them.
 
 PRESENCE_RECONCILE_SECONDS = 5.0
 
@@ -247,8 +248,10 @@ class PresenceTracker:
         subscription_id: int | None = None,
         client_version: str = "",
         address: str = "",
+        reader_group: str = "",
+        segment_ids: Sequence[int] = (),
     ) -> None:
-        """Record a producer, or a queue consumer if `subscription_id` is set."""
+        """Record a producer, or a consumer if `subscription_id` is set."""
         record = ConnectionRecord(
             uuid.uuid4(),
             incarnation,
@@ -257,6 +260,8 @@ class PresenceTracker:
             round(time.time() * 1_000),
             client_version,
             address,
+            reader_group,
+            list(segment_ids),
         )
         self._connections[socket] = record
         try:

@@ -43,6 +43,11 @@ def subscription_key(subscription_id: int) -> str:
     return f"subscription:{subscription_id}"
 
 
+def creation_key(incarnation: int, subscription: str) -> str:
+    """Fires when a Pulsar consumer on this node may have created a subscription."""
+    return f"creation:{incarnation}:{subscription}"
+
+
 def queue_key(subscription_id: int, segment_id: int) -> str:
     """Fires when a queue's claimable messages change other than by an append."""
     return f"queue:{subscription_id}:{segment_id}"

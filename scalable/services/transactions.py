@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
-from uuid import UUID
+from uuid import UUID, uuid4
 
 from django.conf import settings
 from django.db import OperationalError, transaction
@@ -70,10 +70,11 @@ def begin(
     label: str | None = None,
     epoch: int | None = None,
     attempt_key: str | None = None,
+    transaction_id: UUID | None = None,
 ) -> TransactionRecord:
     """Begin a transaction. With an epoch, first abort the open attempt of the same role and label.
 
-    If that attempt has the same epoch and `attempt_key`, return it instead.
+    If that attempt has the same epoch and `attempt_key`, return it instead. The id is random by default.
 
     Raises InvalidParameter, TransactionLimitExceeded or TransactionEpochCommitted.
     """
@@ -83,12 +84,12 @@ def begin(
     if epoch is None and attempt_key is not None:
         raise InvalidParameter(parameter="attempt_key", value=attempt_key, problem="it requires an epoch")
     if epoch is None:
-        return _insert(subject.role, timeout_seconds, label, epoch)
+        return _insert(transaction_id, subject.role, timeout_seconds, label, epoch)
     if label is None:
         raise InvalidParameter(parameter="epoch", value=epoch, problem="it requires a label")
     with transaction.atomic():
         joined = _join_or_fence(subject.role, label, epoch, attempt_key)
-        return joined or _insert(subject.role, timeout_seconds, label, epoch, attempt_key)
+        return joined or _insert(transaction_id, subject.role, timeout_seconds, label, epoch, attempt_key)
 
 
 def commit(*, subject: Subject, transaction_id: UUID) -> TransactionRecord:
@@ -151,10 +152,16 @@ def _resolve_timeout(timeout_seconds: float | None) -> float:
 
 
 def _insert(
-    owner: str, timeout_seconds: float, label: str | None, epoch: int | None, attempt_key: str | None = None
+    transaction_id: UUID | None,
+    owner: str,
+    timeout_seconds: float,
+    label: str | None,
+    epoch: int | None,
+    attempt_key: str | None = None,
 ) -> TransactionRecord:
     limit = settings.SCALABLE_MAX_OPEN_TRANSACTIONS
     record = get_storage().begin_transaction(
+        transaction_id=transaction_id or uuid4(),
         owner=owner,
         timeout_seconds=timeout_seconds,
         label=label,

@@ -549,8 +549,8 @@ class ConsumerConnection(TypedDict):
     registeredAtMs: int
 
 
-class ConsumerStats(ConsumerConnection):
-    """A registered consumer, or a connected queue consumer, which has no assigned segments.
+class ConsumerSegments(ConsumerConnection):
+    """A registered consumer, or a connected queue consumer or reader.
 
     `connected` is null if the topic's leader could not be reached. A `standby` consumer has no current or
     pending assignment. For key-shared subscriptions, `entryBuckets` lists the buckets that the consumer
@@ -562,6 +562,13 @@ class ConsumerStats(ConsumerConnection):
     entryBuckets: dict[str, list[str]] | None
 
 
+class ConsumerStats(ConsumerSegments):
+    """A consumer in the statistics. Only a Pulsar client has a version and an address."""
+
+    clientVersion: str | None
+    address: str | None
+
+
 class SubscriptionStats(SubscriptionSettings):
     """A subscription's backlog and consumers.
 
@@ -569,8 +576,12 @@ class SubscriptionStats(SubscriptionSettings):
     far apart to count. `backlogSize` and `unackedMessages` are totals over all segments.
     `missedMessages` counts the unacknowledged messages that were ever deleted, and `skippedMessages` those
     that a skip or a seek has passed.
+
+    As in Pulsar, a topic's statistics also list its connected readers, as subscriptions that are not
+    `durable`. The server does not know their positions, so those and their backlogs are 0.
     """
 
+    durable: bool
     msgBacklog: int
     backlogExact: bool
     backlogSize: int
@@ -599,10 +610,17 @@ class LayoutSegmentLoad(TypedDict):
 
 
 class LayoutSegment(TypedDict):
-    """A segment in the layout. `storageSize` is in bytes. `nodeUrl` serves its stream reads."""
+    """A segment in the layout. `storageSize` is in bytes. `nodeUrl` serves its stream reads.
+
+    `ownerBroker` is Pulsar's name for `nodeUrl`. The times are in ISO 8601 format.
+    """
 
     name: str
     state: SegmentState
+    terminated: bool
+    createdAt: str
+    sealedAt: str | None
+    ownerBroker: str | None
     parentIds: list[int]
     childIds: list[int]
     entryBuckets: int
@@ -611,10 +629,29 @@ class LayoutSegment(TypedDict):
     load: LayoutSegmentLoad | None
 
 
+class LastOperation(TypedDict):
+    """The newest split, merge or rebucket, in Pulsar's terms. `segmentIds` are its parents."""
+
+    operation: str
+    trigger: Literal["manual", "auto"]
+    status: Literal["running", "success", "failure"]
+    segmentIds: list[int]
+    error: str | None
+
+
+class AutoScaleStats(EffectivePolicy):
+    """The effective policy, and the time of the last layout change of each kind in ISO 8601 format."""
+
+    lastSplitAt: str | None
+    lastMergeAt: str | None
+    lastRebucketAt: str | None
+
+
 class Layout(TypedDict):
     """The current layout, with its segments keyed by id."""
 
     epoch: int
+    lastOperation: LastOperation | None
     segments: dict[str, LayoutSegment]
 
 
@@ -642,7 +679,7 @@ class TopicStats(TypedDict):
 
     layout: Layout
     controllerBroker: str | None
-    autoScale: EffectivePolicy
+    autoScale: AutoScaleStats
     loadKnown: bool
     msgRateIn: float
     byteRateIn: float
@@ -670,7 +707,7 @@ class AssignmentUnit(TypedDict):
     releaseDeadlineMs: int | None
 
 
-class AssignedConsumer(ConsumerStats):
+class AssignedConsumer(ConsumerSegments):
     """A consumer and its assigned segments or entry buckets."""
 
     units: list[AssignmentUnit]
@@ -768,7 +805,7 @@ class SegmentStats(TypedDict):
     """A segment's hash range, offsets, size in bytes, load and subscriptions.
 
     The rates come from the last load report. `loadKnown` is false if that report is stale.
-    `nodeUrl` is the node that serves the segment's stream reads.
+    `nodeUrl`, or `ownerBroker` in Pulsar's terms, is the node that serves the segment's stream reads.
     """
 
     name: str
@@ -790,6 +827,7 @@ class SegmentStats(TypedDict):
     loadKnown: bool
     loadModifiedAtMs: int
     nodeUrl: str | None
+    ownerBroker: str | None
     subscriptions: dict[str, SegmentSubscriptionStats]
 
 

@@ -36,6 +36,7 @@ _CODES: dict[type, ServerError] = {
     errors.Unauthenticated: ServerError.AUTHENTICATION,
     errors.Forbidden: ServerError.AUTHORIZATION,
     errors.ConsumerBusy: ServerError.CONSUMER_BUSY,
+    errors.ConsumerClosed: ServerError.CONSUMER_NOT_FOUND,
     errors.SubscriptionInUse: ServerError.CONSUMER_BUSY,
     errors.TemporaryFailure: ServerError.SERVICE_NOT_READY,
     errors.NotLeader: ServerError.SERVICE_NOT_READY,

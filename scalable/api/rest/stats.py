@@ -2,6 +2,7 @@
 
 import time
 from collections import defaultdict
+from datetime import UTC, datetime
 from typing import Annotated, Literal
 
 from msgspec import Meta
@@ -11,14 +12,16 @@ from scalable.api.core.parsing import Query
 from scalable.api.rest.autoscale import serialize_policy
 from scalable.api.rest.common import TOPIC, Identifier, NamespaceText, PageQuery
 from scalable.api.rest.router import Router
-from scalable.api.rest.subscriptions import serialize_subscription_stats, session_lookup
+from scalable.api.rest.subscriptions import serialize_readers, serialize_subscription_stats, session_lookup
 from scalable.api.rest.topics import serialize_range
 from scalable.domain.access import Permission, Subject
 from scalable.domain.errors import SegmentNotFound, SegmentStoreMissing, SubscriptionNotFound, TopicNotFound
 from scalable.domain.load import LoadRecord
 from scalable.domain.names import NamespaceName, SegmentName, TopicName
+from scalable.domain.operations import Outcome
 from scalable.domain.stats import MAX_WINDOW_MS, Levels, Rates
 from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.metadata.operations import NewestOperation
 from scalable.metadata.stats import SubscriptionFilter, SubscriptionSummary, Totals
 from scalable.node.forwarding import forward_to_leader
 from scalable.services.stats import collector
@@ -50,6 +53,10 @@ def serialize_topic_stats(stats: TopicStats) -> rest.TopicStats:
         str(key): {
             "name": str(SegmentName(topic.name, segment.hash_range, key)),
             "state": segment.state.value,
+            "terminated": not segment.is_active,
+            "createdAt": _format_time(segment.created_at_ms),
+            "sealedAt": None if segment.is_active else _format_time(segment.sealed_at_ms),
+            "ownerBroker": stats.node_urls.get(key),
             "parentIds": list(segment.parent_ids),
             "childIds": list(segment.child_ids),
             "entryBuckets": len(segment.entry_bucket_splits) + 1,
@@ -60,9 +67,18 @@ def serialize_topic_stats(stats: TopicStats) -> rest.TopicStats:
         for key, segment in sorted(topic.layout.segments.items())
     }
     return {
-        "layout": {"epoch": topic.epoch, "segments": segments},
+        "layout": {
+            "epoch": topic.epoch,
+            "lastOperation": _serialize_operation(stats.newest_operation),
+            "segments": segments,
+        },
         "controllerBroker": stats.leader_url,
-        "autoScale": serialize_policy(stats.policy),
+        "autoScale": {
+            **serialize_policy(stats.policy),
+            "lastSplitAt": _format_time(topic.last_split_at_ms) if topic.last_split_at_ms else None,
+            "lastMergeAt": _format_time(topic.last_merge_at_ms) if topic.last_merge_at_ms else None,
+            "lastRebucketAt": _format_time(topic.last_rebucket_at_ms) if topic.last_rebucket_at_ms else None,
+        },
         "loadKnown": stats.loads.known,
         "msgRateIn": _total_rate(stats, "msgRateIn"),
         "byteRateIn": _total_rate(stats, "bytesRateIn"),
@@ -78,10 +94,30 @@ def serialize_topic_stats(stats: TopicStats) -> rest.TopicStats:
             {"producerName": each.name, "connectedAtMs": each.connected_at_ms}
             for each in stats.connected_producers
         ],
-        "subscriptions": {
+        "subscriptions": serialize_readers(stats.readers)
+        | {
             each.subscription.name: serialize_subscription_stats(each, session_lookup(each.subscription))
             for each in stats.subscriptions
         },
+    }
+
+
+def _format_time(time_ms: int) -> str:
+    return (
+        datetime.fromtimestamp(time_ms / 1_000, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
+    )
+
+
+def _serialize_operation(newest: NewestOperation | None) -> rest.LastOperation | None:
+    if newest is None:
+        return None
+    outcome = newest.outcome
+    return {
+        "operation": newest.plan.kind.value.lower(),
+        "trigger": "manual" if newest.reason == "manual" else "auto",
+        "status": "running" if outcome is None else "success" if outcome is Outcome.SUCCEEDED else "failure",
+        "segmentIds": list(newest.plan.parent_ids),
+        "error": newest.error,
     }
 
 
@@ -337,6 +373,7 @@ def serialize_segment_stats(stats: SegmentDetails) -> rest.SegmentStats:
         "hashRange": serialize_range(segment.hash_range),
         "state": segment.state.value,
         "nodeUrl": stats.node_url,
+        "ownerBroker": stats.node_url,
         "terminated": store.terminated,
         "startOffset": store.start_offset,
         "stableOffset": store.stable_offset,

@@ -46,6 +46,7 @@ from scalable.domain.keyspace import HashRange
 from scalable.domain.names import TopicName, validate_part
 from scalable.domain.subscriptions.assignment import SubscriptionType, bucket_ranges
 from scalable.domain.subscriptions.dead_letters import default_topic
+from scalable.metadata.presence import ConnectedClient
 from scalable.metadata.subscriptions import AssignedConsumer, SubscriptionRecord
 from scalable.node import metrics
 from scalable.node.forwarding import forward_to_leader
@@ -175,27 +176,21 @@ def get_subscription(topic: TopicName, subscription: str, request: Request) -> r
 
 
 def serialize_subscription_stats(stats: SubscriptionStats, sessions: SessionLookup) -> rest.SubscriptionStats:
-    ranges = _bucket_ranges(stats)
+    ranges, clients = _bucket_ranges(stats), {each.name: each for each in stats.clients}
     registered: list[rest.ConsumerStats] = [
         {
             **_serialize_session(each.name, sessions(each.name), each.registered_at_ms),
+            "clientVersion": clients[each.name].client_version if each.name in clients else None,
+            "address": clients[each.name].address if each.name in clients else None,
             "standby": each.standby,
             "segmentIds": list(each.segment_ids),
             "entryBuckets": _entry_buckets(stats, each, ranges),
         }
         for each in stats.consumers
     ]
-    queue_consumers: list[rest.ConsumerStats] = [
-        {
-            **_serialize_session(each.name, SessionState.CONNECTED, each.connected_at_ms),
-            "standby": False,
-            "segmentIds": [],
-            "entryBuckets": None,
-        }
-        for each in stats.queue_consumers
-    ]
     return {
         **_serialize_settings(stats.subscription),
+        "durable": True,
         "msgBacklog": stats.backlog.messages,
         "backlogExact": stats.backlog.exact,
         "backlogSize": sum(each.backlog_bytes for each in stats.usage.values()),
@@ -203,7 +198,57 @@ def serialize_subscription_stats(stats: SubscriptionStats, sessions: SessionLook
         "missedMessages": stats.subscription.missed_messages,
         "skippedMessages": stats.subscription.skipped_messages,
         "segments": _serialize_segments(stats),
-        "consumers": registered + queue_consumers,
+        "consumers": registered + list(map(_serialize_client, stats.queue_consumers)),
+    }
+
+
+def _serialize_client(client: ConnectedClient) -> rest.ConsumerStats:
+    return {
+        **_serialize_session(client.name, SessionState.CONNECTED, client.connected_at_ms),
+        "clientVersion": client.client_version or None,
+        "address": client.address or None,
+        "standby": False,
+        "segmentIds": list(client.segment_ids),
+        "entryBuckets": None,
+    }
+
+
+def serialize_readers(readers: Sequence[ConnectedClient]) -> dict[str, rest.SubscriptionStats]:
+    """Describe each group of Pulsar's readers as a subscription that is not durable."""
+    groups: dict[str, list[ConnectedClient]] = {}
+    for reader in readers:
+        groups.setdefault(reader.reader_group, []).append(reader)
+    return {name: _serialize_reader_group(group) for name, group in groups.items()}
+
+
+def _serialize_reader_group(readers: Sequence[ConnectedClient]) -> rest.SubscriptionStats:
+    counts = Counter(segment_id for reader in readers for segment_id in reader.segment_ids)
+    return {
+        "type": "CHECKPOINT",
+        "keyShared": False,
+        "holdsPruning": False,
+        "replicated": False,
+        "createdAtMs": min(reader.connected_at_ms for reader in readers),
+        "durable": False,
+        "msgBacklog": 0,
+        "backlogExact": False,
+        "backlogSize": 0,
+        "unackedMessages": None,
+        "missedMessages": 0,
+        "skippedMessages": 0,
+        "segments": {
+            str(segment_id): {
+                "msgBacklog": 0,
+                "backlogSize": 0,
+                "unackedMessages": None,
+                "position": 0,
+                "endOffset": 0,
+                "consumerCount": count,
+                "waitsFor": [],
+            }
+            for segment_id, count in sorted(counts.items())
+        },
+        "consumers": list(map(_serialize_client, readers)),
     }
 
 

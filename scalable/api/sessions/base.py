@@ -15,6 +15,7 @@ from scalable.domain.errors import (
     TermSuperseded,
     TopicDeleted,
     TopicNotFound,
+    error_from_json,
 )
 from scalable.domain.names import TopicName
 from scalable.node.connections import Credentials
@@ -24,12 +25,20 @@ from scalable.wire.frames import Delivery, ErrorFrame, Frame, Hello, QueueDelive
 
 
 class Sink(Protocol):
-    """Takes a session's output, in order. Only `wait_until_ready` may block, and no method may raise."""
+    """Takes a session's output, in order. No method may raise."""
 
     @property
     def is_ended(self) -> bool:
         """Whether `end` was called or the client has gone. Further output is discarded."""
 
+    def push(self, frame: Frame) -> None:
+        """Take a control frame."""
+
+    def end(self, error: ScalableError | None = None) -> None:
+        """End the session after the earlier output. Only the first call counts."""
+
+
+class DeliverySink(Sink, Protocol):
     @property
     def has_capacity(self) -> bool:
         """Whether the client keeps up with the output."""
@@ -37,23 +46,21 @@ class Sink(Protocol):
     async def wait_until_ready(self) -> None:
         """Wait until the sink has capacity or has ended."""
 
-    def push(self, frame: Frame) -> None:
-        """Take a control frame."""
 
+class StreamSink(DeliverySink, Protocol):
     def deliver(self, deliveries: Sequence[Delivery]) -> None:
-        """Take the batches of a stream session."""
+        """Take the batches of one round."""
 
+
+class QueueSink(DeliverySink, Protocol):
     def deliver_claims(
         self, deliveries: Sequence[QueueDelivery], deadline: float, on_late: Callable[[], None]
     ) -> None:
-        """Take the batches of a queue session.
+        """Take the batches of one claim.
 
         A sink that still holds them at `deadline` (monotonic seconds) discards them and calls `on_late`,
         unless it renews their claims.
         """
-
-    def end(self, error: ScalableError | None = None) -> None:
-        """End the session after the earlier output. Only the first call counts."""
 
 
 class Session(Lifetime):
@@ -151,4 +158,10 @@ def error_frame(
         segment_id=segment_id,
         bucket=bucket,
         request_id=request_id,
+    )
+
+
+def error_from_frame(frame: ErrorFrame) -> ScalableError:
+    return error_from_json(
+        {"code": frame.code, "reason": frame.reason, "fields": frame.fields, "hint": frame.hint}
     )

@@ -149,5 +149,5 @@ class QueueSocket(ConsumeSocket):
 
     async def disconnect(self, code: int) -> None:
         if isinstance(self.session, QueueSession):
-            self.session.is_node_stopping = code in {GOING_AWAY, SERVICE_RESTART}
+            self.session.counts_on_release = code not in {GOING_AWAY, SERVICE_RESTART}
         self.end()  # Take no more turns.

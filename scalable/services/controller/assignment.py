@@ -181,6 +181,12 @@ def release_segments(
     """
     with transaction.atomic():
         require_leader(leader)
+        return release_owned(subscription_id=subscription_id, releases=releases)
+
+
+def release_owned(*, subscription_id: int, releases: Sequence[Release]) -> list[ReleaseError | None]:
+    """Like `release_segments`, on any node. The owner's name and generation fence each release."""
+    with transaction.atomic(savepoint=False):
         subscription = subscriptions.lock(subscription_id)
         known = subscriptions.ownerships(subscription_id)
         layout = subscriptions.read_layout(subscription.incarnation)

@@ -16,6 +16,7 @@ from scalable.domain.load import (
     build_load_map_rows,
 )
 from scalable.domain.names import TopicName
+from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.topics import Segment
 from scalable.metadata import load, presence, subscriptions, topics
 from scalable.metadata import segments as segment_metadata
@@ -68,7 +69,12 @@ def get_segment_details(*, name: TopicName, segment_id: int) -> SegmentDetails:
     store = get_storage().stats(SegmentKey(topic.incarnation, segment_id))
     records = subscriptions.list_for_topic(topic.incarnation)
     consumers = subscriptions.list_consumers(topic.incarnation)
-    queue_consumers = presence.list_queue_consumers(topic.incarnation)
+    connected = presence.list_consumers(topic.incarnation)
+    queue_consumers = {
+        each.subscription_id: connected.get(each.subscription_id, ())
+        for each in records
+        if each.type is SubscriptionType.QUEUE
+    }
     subscription_stats = tuple(
         SegmentSubscription(
             subscription,

@@ -9,7 +9,8 @@ from scalable.domain.attached import RemoteStats, is_attached
 from scalable.domain.autoscale.policy import EffectivePolicy
 from scalable.domain.errors import SubscriptionNotFound
 from scalable.domain.names import TopicName, validate_part
-from scalable.metadata import attached, controller, load, presence, topics
+from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.metadata import attached, controller, load, operations, presence, topics
 from scalable.metadata import subscriptions as subscription_metadata
 from scalable.metadata.clock import NOW, milliseconds
 from scalable.metadata.controller import ControllerLeaseRecord
@@ -39,8 +40,9 @@ _TOPIC_QUERIES = (
     controller.LIVE_URLS,
     load.ACTIVE_LOADS,
     load.NEWEST_WATERMARK_MS,
+    operations.NEWEST,
     presence.PRODUCERS,
-    presence.QUEUE_CONSUMERS,
+    presence.CONSUMERS,
     subscription_metadata.OF_TOPIC,
     subscription_metadata.CONSUMERS,
     subscription_metadata.ENDED_SEGMENTS,
@@ -59,8 +61,13 @@ class SubscriptionStats:
     backlog: Backlog
     usage: Mapping[int, SegmentUsage]
     consumers: tuple[AssignedConsumer, ...]
-    queue_consumers: Sequence[ConnectedClient]
+    clients: Sequence[ConnectedClient]
+    """The connected queue consumers, or those of `consumers` that are Pulsar clients."""
     leader_url: str | None
+
+    @property
+    def queue_consumers(self) -> Sequence[ConnectedClient]:
+        return self.clients if self.subscription.type is SubscriptionType.QUEUE else ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,6 +94,8 @@ class TopicStats:
     last_sequences: Mapping[str, int]
     connected_producers: Sequence[ConnectedClient]
     subscriptions: tuple[SubscriptionStats, ...]
+    readers: Sequence[ConnectedClient]
+    newest_operation: operations.NewestOperation | None
 
 
 def topic_stats(*, name: TopicName) -> TopicStats:
@@ -104,7 +113,7 @@ def topic_stats(*, name: TopicName) -> TopicStats:
         offset=0,
     )
     found, consumers = read[subscription_metadata.OF_TOPIC], read[subscription_metadata.CONSUMERS]
-    lease, queue_consumers = read[controller.LEASE], read[presence.QUEUE_CONSUMERS]
+    lease, clients = read[controller.LEASE], read[presence.CONSUMERS]
     sizes, usages = read[storage_stats.SIZES], by_cursor(read[storage_stats.USAGE])
     backlogs = build_backlogs(
         topic, found, read[storage_stats.BACKLOGS], read[subscription_metadata.ENDED_SEGMENTS]
@@ -127,13 +136,15 @@ def topic_stats(*, name: TopicName) -> TopicStats:
         node_urls=current_placement(topic, read[controller.LIVE_URLS]),
         last_sequences={each.name: each.last_sequence for each in read[storage_stats.PRODUCERS]},
         connected_producers=read[presence.PRODUCERS],
+        readers=clients.get(presence.NO_SUBSCRIPTION, ()),
+        newest_operation=next(iter(read[operations.NEWEST]), None),
         subscriptions=tuple(
             SubscriptionStats(
                 subscription,
                 backlog,
                 compute_usage(subscription, backlog, usages),
                 consumers.get(subscription.subscription_id, ()),
-                queue_consumers.get(subscription.subscription_id, ()),
+                clients.get(subscription.subscription_id, ()),
                 _url(lease),
             )
             for subscription, backlog in zip(found, backlogs, strict=True)
@@ -169,7 +180,7 @@ def subscription_stats(*, name: TopicName, subscription: str) -> SubscriptionSta
     if is_attached(name.tenant):
         return _from_pulsar(topic, found, attached.read_observation(topic.incarnation).stats)
     consumers = subscription_metadata.list_consumers(topic.incarnation)
-    queue_consumers = presence.list_queue_consumers(topic.incarnation, subscription_id=found.subscription_id)
+    clients = presence.list_consumers(topic.incarnation, subscription_id=found.subscription_id)
     backlog = read_backlog(found, topic.layout, Scan(tenant=name.tenant))
     usages = get_storage().usage(incarnation=topic.incarnation, subscription=found.name)
     return SubscriptionStats(
@@ -177,7 +188,7 @@ def subscription_stats(*, name: TopicName, subscription: str) -> SubscriptionSta
         backlog,
         compute_usage(found, backlog, by_cursor(usages)),
         consumers.get(found.subscription_id, ()),
-        queue_consumers.get(found.subscription_id, ()),
+        clients.get(found.subscription_id, ()),
         _url(_lease(topic)),
     )
 

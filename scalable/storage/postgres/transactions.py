@@ -22,7 +22,8 @@ from scalable.storage.types import (
 from scalable.utils.prepared import Row
 
 _BEGIN = (
-    "SELECT * FROM transaction_begin(%(owner)s, %(timeout)s, %(label)s, %(epoch)s, %(key)s, %(max_open)s)"
+    "SELECT * FROM "
+    "transaction_begin(%(id)s, %(owner)s, %(timeout)s, %(label)s, %(epoch)s, %(key)s, %(max_open)s)"
 )
 _LOCK_LABEL = "SELECT * FROM transaction_lock_label(%(owner)s, %(label)s)"
 _LOCK = "SELECT * FROM transaction_header WHERE transaction_id = %(id)s FOR NO KEY UPDATE"
@@ -109,6 +110,7 @@ class TransactionStore(PostgresBase):
     def begin_transaction(
         self,
         *,
+        transaction_id: UUID,
         owner: str,
         timeout_seconds: float,
         label: str | None,
@@ -121,6 +123,7 @@ class TransactionStore(PostgresBase):
         Without an epoch, the caller's database transaction commits without waiting for the disk.
         """
         parameters = {
+            "id": transaction_id,
             "owner": owner,
             "timeout": timeout_seconds,
             "label": label,

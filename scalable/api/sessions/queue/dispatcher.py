@@ -40,6 +40,7 @@ class QueueDispatcher:
         """The next in line comes first."""
         self.attached: Counter[int] = Counter()
         """The number of readers of each segment."""
+        self.has_priorities = False
         self._subscription = subscription
         self._resync_seconds = resync_seconds
         self._seek_key = subscription_key(subscription.subscription_id)
@@ -126,7 +127,7 @@ class QueueDispatcher:
         # Wait before claiming, so that no lease runs meanwhile. All readers have the same limits.
         if not (throttle := next(iter(self.readers)).throttle).is_open:
             await throttle.wait()
-        for reader in self.readers:
+        for reader in sorted(self.readers, key=_priority) if self.has_priorities else self.readers:
             permitted = (each for each in map(reader.attachments.get, self._ready) if each and each.permits)
             if reader.can_claim and (attachments := list(islice(permitted, MAX_SEGMENTS))):
                 await self._serve(reader, attachments)
@@ -168,6 +169,10 @@ class QueueDispatcher:
             self._due_at[segment_id] = monotonic() + result.next_due_seconds
 
 
+def _priority(reader: QueueReader) -> int:
+    return reader.owner.priority
+
+
 class QueueDispatchers:
     """This node's dispatchers, by subscription id. Each one runs for as long as it has readers."""
 
@@ -192,6 +197,7 @@ class QueueDispatchers:
         dispatcher, _ = self._running[key]
         reader = QueueReader(owner, consumer=consumer, on_ready=dispatcher.wake)
         dispatcher.readers[reader] = None
+        dispatcher.has_priorities |= owner.priority != 0
         return dispatcher, reader
 
     async def _run(self, key: int, dispatcher: QueueDispatcher) -> None:

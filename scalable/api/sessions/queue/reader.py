@@ -11,7 +11,7 @@ from typing import Any, NamedTuple, Protocol
 
 from django.conf import settings
 
-from scalable.api.sessions.base import Sink
+from scalable.api.sessions.base import QueueSink
 from scalable.api.sessions.window import SendWindow
 from scalable.domain.errors import BatchInvalid, PulsarUnavailable, ScalableError, StoredBatchLost
 from scalable.domain.names import TopicName
@@ -58,7 +58,8 @@ class ReaderOwner(Protocol):
 
     topic: TopicName
     subscription: SubscriptionRecord
-    sink: Sink
+    sink: QueueSink
+    priority: int
 
     def segment_drained(self, segment_id: int) -> None: ...
 
@@ -87,6 +88,8 @@ class QueueReader:
         self.window = SendWindow()
         self.attachments: dict[int, Attachment] = {}
         self.throttle = Throttle.for_delivery(owner.topic)
+        self.shared_permits: int | None = None
+        """A limit for all attachments together."""
         self._consumer = consumer
         self._on_ready = on_ready
         self._page_memory = memory.outgoing.reservation()
@@ -98,11 +101,14 @@ class QueueReader:
     def can_claim(self) -> bool:
         # A pending return would undo a new claim of the same messages.
         is_busy = self._returning or self._sending
-        return not is_busy and self.window.is_open and not self.owner.sink.is_ended
+        has_permits = self.shared_permits is None or self.shared_permits > 0
+        return has_permits and not is_busy and self.window.is_open and not self.owner.sink.is_ended
 
     async def claim(self, attachments: Sequence[Attachment], max_messages: int) -> Mapping[int, ClaimResult]:
         """Claim with one statement and queue one frame. Never waits for the consumer."""
         await decoding.wait_for_share(self.owner.topic.tenant, Work.DELIVERY)  # No lease is running yet.
+        if self.shared_permits is not None:
+            max_messages = min(max_messages, self.shared_permits)
         async with self._claiming:
             try:
                 with self._page_memory:  # The sink counts the deliveries afterwards.
@@ -223,7 +229,7 @@ class QueueReader:
                 unsent.append(claim)
                 continue
             sent.append(claim)
-            attachment.permits -= messages
+            self._charge(attachment, messages)
             self.window.on_delivery(delivery.batch)
             sampler.count_out(
                 owner.topic,
@@ -245,13 +251,18 @@ class QueueReader:
             if not owner.sink.has_capacity:
                 self._pause_for(owner.sink.wait_until_ready(), self._sending)
 
+    def _charge(self, attachment: Attachment, messages: int) -> None:
+        attachment.permits -= messages
+        if self.shared_permits is not None:
+            self.shared_permits -= messages
+
     def _on_send_expired(self, claims: Sequence[_Claim], claimed_at: float) -> None:
         """Return the claims of messages that missed their send deadline, and refund their permits.
 
         An expired claim is not returned, because this reader may have claimed the same messages again.
         """
         for attachment, delivery, messages in claims:
-            attachment.permits += messages
+            self._charge(attachment, -messages)
             self.window.on_discarded(delivery.batch)
         held = [each for each in claims if monotonic() < claimed_at + each.attachment.lease_seconds]
         self._pause_for(self._return_unsent(held), self._returning)

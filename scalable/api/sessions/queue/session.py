@@ -12,7 +12,7 @@ from functools import partial
 from django.conf import settings
 
 from scalable.api.sessions.ack_batch import AckBatch, Range, merge_ranges
-from scalable.api.sessions.base import Sink, SubscriptionSession
+from scalable.api.sessions.base import QueueSink, SubscriptionSession
 from scalable.api.sessions.lifetime import known_error, run_limited
 from scalable.api.sessions.queue.dispatcher import QueueDispatcher, queue_dispatchers
 from scalable.api.sessions.queue.reader import Attachment, QueueReader
@@ -50,6 +50,7 @@ from scalable.wire.frames import (
     SegmentReopened,
     Window,
 )
+from scalable.wire.frames.base import MAX_BIGINT
 from scalable.wire.frames.queue import group_by_ranges
 
 RECHECK_SECONDS = 30.0
@@ -60,11 +61,12 @@ MAX_WAITING_RANGES = 100_000
 class QueueSession(SubscriptionSession):
     """One consumer of a QUEUE subscription."""
 
+    sink: QueueSink
     subscription: SubscriptionRecord
     _dispatcher: QueueDispatcher
     _reader: QueueReader
 
-    def __init__(self, sink: Sink, subject: Subject, topic: TopicName, subscription_name: str) -> None:
+    def __init__(self, sink: QueueSink, subject: Subject, topic: TopicName, subscription_name: str) -> None:
         super().__init__(sink, subject, topic, subscription_name)
         self._leaving: set[Attachment] = set()
         self._done: set[int] = set()
@@ -75,8 +77,12 @@ class QueueSession(SubscriptionSession):
         self._waiting_ranges = 0
         self._session = uuid.uuid4().hex
         self._attachments = 0
-        self.is_node_stopping = False
-        """Set before `release`, because a shutdown must not increase delivery counts."""
+        self.counts_on_release = True
+        """Whether the claims that `release` returns count as deliveries. A node's shutdown must not."""
+        self.priority = 0
+        """Among a node's consumers, those with the lowest number claim first."""
+        self.is_listed = True
+        """False if the adapter records the consumer's presence itself."""
 
     async def open(self, hello: Hello) -> None:
         consumer = validate_part(hello.consumer or "", "consumer")
@@ -91,20 +97,27 @@ class QueueSession(SubscriptionSession):
         self._dispatcher, self._reader = queue_dispatchers.join(self, consumer)
         self._reader.window.set_limit(hello.window_bytes)
         self._writer = self.spawn_detached(self._flush_loop())
-        await node.presence.add(
-            self,
-            name=consumer,
-            incarnation=self.subscription.incarnation,
-            subscription_id=self.subscription.subscription_id,
-        )
+        if self.is_listed:
+            await node.presence.add(
+                self,
+                name=consumer,
+                incarnation=self.subscription.incarnation,
+                subscription_id=self.subscription.subscription_id,
+            )
         self.follow(self.subscription.incarnation)
         self.spawn(self._watch_subscription())
 
     async def receive(self, frame: Frame) -> None:
         for request in frame.frames if isinstance(frame, QueueBatch) else [frame]:
             if self._waiting_ranges >= MAX_WAITING_RANGES:
-                await self._flush()
+                await self.flush()
             self._apply(request)
+
+    def share_permits(self, permits: int) -> None:
+        """Allow this many more messages from all segments together. Call it before the first attach."""
+        before, self._reader.shared_permits = self._reader.shared_permits, permits
+        if permits > max(before or 0, 0):
+            self._dispatcher.wake()
 
     def _apply(self, frame: Frame) -> None:
         match frame:
@@ -132,11 +145,11 @@ class QueueSession(SubscriptionSession):
             return
         self.sink.end()  # The reader may be waiting for the sink.
         attachments = [*self._dispatcher.leave(self._reader), *self._leaving]
-        await self._flush()  # Flush first, or acknowledged messages would be redelivered.
+        await self.flush()  # Flush first, or acknowledged messages would be redelivered.
         self._writer.cancel()
-        counted = not self.is_node_stopping
         await run_limited(
-            partial(self._reader.return_claims, each, count_delivery=counted) for each in attachments
+            partial(self._reader.return_claims, each, count_delivery=self.counts_on_release)
+            for each in attachments
         )
 
     def segment_drained(self, segment_id: int) -> None:
@@ -161,6 +174,8 @@ class QueueSession(SubscriptionSession):
         timeout_ms = frame.ack_timeout_ms or default_ack_timeout_ms()
         attachment = Attachment(frame.segment_id, f"{self._session}-{self._attachments}", timeout_ms / 1_000)
         self._grant(attachment, frame.permits)
+        if self._reader.shared_permits is not None:
+            attachment.permits = MAX_BIGINT
         self._done.discard(frame.segment_id)
         self._dispatcher.attach(self._reader, attachment)
 
@@ -184,7 +199,7 @@ class QueueSession(SubscriptionSession):
 
     async def _close_attachment(self, attachment: Attachment, *, confirm: bool) -> None:
         # Finish writing pending acknowledgements before returning the remaining claims.
-        await asyncio.shield(self.spawn_detached(self._flush()))
+        await asyncio.shield(self.spawn_detached(self.flush()))
         await self._reader.return_claims(attachment)
         self._leaving.discard(attachment)
         if confirm:
@@ -223,9 +238,10 @@ class QueueSession(SubscriptionSession):
     async def _flush_loop(self) -> None:
         while True:
             await self._has_pending.wait()
-            await self._flush()
+            await self.flush()
 
-    async def _flush(self) -> None:
+    async def flush(self) -> None:
+        """Wait until the acknowledgements so far are committed or rejected."""
         async with self._writing:
             self._has_pending.clear()
             acks, self._ack_batches = self._ack_batches, {}

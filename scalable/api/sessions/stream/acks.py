@@ -102,7 +102,7 @@ class Acknowledgements:
             raise FrameInvalid(problem="this subscription only supports cumulative acknowledgements")
         key = BucketKey(ack.segment_id, ack.bucket)
         if not self._has_capacity(key):
-            await self._flush()
+            await self.flush()
         previous = self._waiting.get(key)
         if previous is not None and previous.generation == ack.generation:
             ack = _merged(previous, ack)
@@ -119,9 +119,10 @@ class Acknowledgements:
         """Flush acknowledgements until cancelled."""
         while True:
             await self._has_pending.wait()
-            await self._flush()
+            await self.flush()
 
-    async def _flush(self) -> None:
+    async def flush(self) -> None:
+        """Wait until the acknowledgements so far are committed or rejected."""
         async with self._writing:
             self._has_pending.clear()
             acks, self._waiting = list(self._waiting.values()), {}

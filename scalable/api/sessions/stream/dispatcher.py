@@ -13,7 +13,7 @@ from sys import maxsize
 
 from django.conf import settings
 
-from scalable.api.sessions.base import Sink
+from scalable.api.sessions.base import StreamSink
 from scalable.api.sessions.stream.acks import OwnershipVerifier
 from scalable.api.sessions.window import SendWindow
 from scalable.domain.errors import BatchInvalid, ScalableError
@@ -189,7 +189,7 @@ class Dispatcher:
         topic: TopicName,
         ownership: OwnershipVerifier,
         *,
-        sink: Sink,
+        sink: StreamSink,
         on_error: Callable[[SegmentReader, ScalableError], None],
     ) -> None:
         self.readers: dict[BucketKey, SegmentReader] = {}

@@ -1,11 +1,12 @@
 """Deliver the segments that are assigned to a consumer."""
 
+from collections.abc import Mapping
 from time import monotonic
 
 import msgspec
 from django.conf import settings
 
-from scalable.api.sessions.base import SubscriptionSession, error_frame
+from scalable.api.sessions.base import StreamSink, SubscriptionSession, error_frame
 from scalable.api.sessions.stream.acks import Acknowledgements, OwnershipVerifier
 from scalable.api.sessions.stream.dispatcher import Dispatcher, SegmentReader
 from scalable.domain.errors import (
@@ -39,6 +40,7 @@ from scalable.wire.frames import (
 class StreamSession(SubscriptionSession):
     """Delivers to one stream or checkpoint consumer."""
 
+    sink: StreamSink
     subscription: SubscriptionRecord
     _ownership: OwnershipVerifier
     _acks: Acknowledgements
@@ -69,6 +71,14 @@ class StreamSession(SubscriptionSession):
         self.spawn(self._dispatcher.deliver())
         if self.subscription.key_shared:
             self.spawn(self._dispatcher.report_skipped())
+
+    @property
+    def readers(self) -> Mapping[BucketKey, SegmentReader]:
+        return self._dispatcher.readers
+
+    async def flush(self) -> None:
+        """Wait until the acknowledgements so far are committed or rejected."""
+        await self._acks.flush()
 
     async def closed(self) -> None:
         if self._is_open:

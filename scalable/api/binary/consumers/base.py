@@ -1,0 +1,186 @@
+"""What all of Pulsar's consumers share: permits, sending entries and closing."""
+
+import asyncio
+import logging
+import secrets
+from collections.abc import Coroutine, Sequence
+from typing import Any
+
+from scalable.api.binary import commands
+from scalable.api.binary.connection import Connection
+from scalable.api.binary.names import Target
+from scalable.api.sessions.lifetime import Lifetime, known_error
+from scalable.domain.errors import FeatureUnsupported, FrameInvalid, ScalableError
+from scalable.metadata.presence import NO_SUBSCRIPTION
+from scalable.node.runtime import node
+from scalable.services.subscriptions.cursors import Edge
+
+logger = logging.getLogger(__name__)
+
+MAX_NAME_LENGTH = 255
+MAX_PERMITS = 2**31 - 1
+MAX_ACK_SET_WORDS = 1_024
+_WORD = (1 << 64) - 1
+
+Id = tuple[int, int]
+"""An entry's ledger id and entry id."""
+Pending = Coroutine[Any, Any, None] | None
+"""The rest of a request, if it cannot finish at once."""
+
+
+class Consumer(Lifetime):
+    """One SUBSCRIBE. A subclass overrides `open`, `granted`, `acknowledge`, `redeliver` and `closed`.
+
+    After `fail`, the client gets CLOSE_CONSUMER. It then drops its buffer and subscribes again.
+    """
+
+    def __init__(self, connection: Connection, command: commands.Subscribe, target: Target) -> None:
+        super().__init__()
+        self.connection, self.command, self.subject = connection, command, connection.subject
+        self.topic, self.segment_id = target.topic, target.segment_id
+        self.name = command.consumer_name or f"consumer-{secrets.token_hex(4)}"
+        self.permits = 0
+        """Entries are sent whole, so this can be negative."""
+        self.epoch = command.consumer_epoch if command.HasField("consumer_epoch") else None
+        self.error: ScalableError | None = None
+        self._opening = asyncio.Lock()
+        self._is_open = False
+        self._closing: asyncio.Task[None] | None = None
+
+    # For subclasses
+
+    async def open(self) -> None:
+        """Authorize the consumer and start its tasks. After an error, `closed` is called."""
+
+    def granted(self) -> None:
+        """React to new permits."""
+
+    def acknowledge(self, command: commands.Ack) -> Pending:
+        """Apply an ACK. The client gets its response when the returned work has finished."""
+        return None
+
+    def redeliver(self, ids: Sequence[Id]) -> None:
+        """Send these unacknowledged entries again, or all of them if `ids` is empty."""
+
+    async def finish(self) -> None:
+        """Store the last acknowledgements. The consumer has opened, and its tasks still run."""
+
+    async def unsubscribe(self, *, force: bool) -> None:
+        """Close the consumer and delete its subscription, if it has one."""
+        await self.close()
+
+    @property
+    def is_closing(self) -> bool:
+        return self._closing is not None
+
+    @property
+    def member_name(self) -> str:
+        """The application's name for the consumer. The V5 client adds the segment to it."""
+        return self.name.removesuffix(f"-seg-{self.segment_id}")
+
+    async def announce(self, incarnation: int, subscription_id: int = NO_SUBSCRIPTION) -> None:
+        """List the consumer, or a reader without a subscription, in the statistics until it closes."""
+        await node.presence.add(
+            self,
+            name=_printable(self.member_name),
+            incarnation=incarnation,
+            subscription_id=subscription_id,
+            client_version=self.connection.client_version,
+            address=self.connection.address,
+            reader_group="" if subscription_id else _printable(self.command.subscription),
+            segment_ids=() if self.segment_id is None else [self.segment_id],
+        )
+
+    @property
+    def initial_position(self) -> Edge:
+        is_earliest = self.command.initial_position == commands.InitialPosition.EARLIEST
+        return "earliest" if is_earliest else "latest"
+
+    def send_entry(
+        self, entry_id: Id, data: bytes, *, messages: int, pending: int | None = None, redeliveries: int = 0
+    ) -> None:
+        """Send an entry and charge its permits. The client takes message i if bit i of `pending` is set."""
+        deliver = commands.Deliver(
+            consumer_id=self.command.consumer_id,
+            message_id=commands.MessageId(ledger_id=entry_id[0], entry_id=entry_id[1]),
+            ack_set=() if pending in {None, (1 << messages) - 1} else encode_ack_set(pending or 0),
+        )
+        if redeliveries:
+            deliver.redelivery_count = redeliveries
+        if self.epoch is not None:
+            deliver.consumer_epoch = self.epoch
+        self.permits -= messages if pending is None else pending.bit_count()
+        self.connection.send(deliver, data)
+
+    # For the handlers of commands
+
+    async def subscribe(self, previous: "Consumer | None") -> None:
+        """Open and confirm the consumer. It replaces the `previous` one with the same id."""
+        try:
+            async with self._opening:
+                if previous is not None:
+                    await previous.close()
+                if self.command.read_compacted:
+                    raise FeatureUnsupported(feature="compaction", remedy="Do not set readCompacted.")
+                await self.open()
+                if self.error is not None:
+                    raise self.error
+                self._is_open = True
+                self.connection.send(commands.Success(request_id=self.command.request_id))
+        except Exception:
+            await self.close()
+            raise
+
+    def grant(self, permits: int) -> None:
+        self.permits = min(self.permits + max(permits, 0), MAX_PERMITS)
+        if self._is_open:
+            self.granted()
+
+    @property
+    def is_active(self) -> bool:
+        return self._is_open and self._closing is None
+
+    def fail(self, error: BaseException) -> None:
+        known = known_error(error)
+        if self._closing is None:
+            logger.info("Closing the Pulsar consumer %r of %s: %s", self.name, self.topic, known.reason)
+            self.error = known
+            self._closing = asyncio.create_task(self._close())
+
+    async def close(self) -> None:
+        """Close without telling the client. Never call this from one of the consumer's own tasks."""
+        if self._closing is None:
+            self._closing = asyncio.create_task(self._close())
+        await asyncio.shield(self._closing)
+
+    async def _close(self) -> None:
+        async with self._opening:
+            for step in (self.finish, self.release) if self._is_open else (self.release,):
+                try:
+                    await step()
+                except Exception as error:
+                    logger.info("Could not close %r cleanly: %s", self.name, known_error(error).reason)
+        table, consumer_id = self.connection.table(Consumer), self.command.consumer_id
+        if table.get(consumer_id) is self:
+            del table[consumer_id]
+            if self.error is not None and self._is_open:
+                self.connection.send(
+                    commands.CloseConsumer(consumer_id=consumer_id, request_id=commands.NO_REQUEST)
+                )
+
+
+def _printable(name: str) -> str:
+    return "".join(filter(str.isprintable, name[:MAX_NAME_LENGTH]))
+
+
+def decode_ack_set(words: Sequence[int]) -> int:
+    """Return an ack set as one bit mask. A set bit marks a message that is *not* acknowledged."""
+    if len(words) > MAX_ACK_SET_WORDS:
+        raise FrameInvalid(problem=f"an ack set has more than {MAX_ACK_SET_WORDS} words")
+    return sum((word & _WORD) << 64 * index for index, word in enumerate(words))
+
+
+def encode_ack_set(bits: int) -> list[int]:
+    """Return the signed 64-bit words of a bit mask."""
+    words = (bits >> shift & _WORD for shift in range(0, bits.bit_length(), 64))
+    return [word - (word >> 63 << 64) for word in words]

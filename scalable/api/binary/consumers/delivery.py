@@ -1,0 +1,345 @@
+"""The base of the consumers that read through a session and remember each entry until it is acknowledged."""
+
+import asyncio
+import time
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from dataclasses import dataclass
+from typing import Generic, TypeVar
+from uuid import UUID
+
+from scalable.api.binary import commands
+from scalable.api.binary.connection import Connection
+from scalable.api.binary.consumers.base import Consumer, Id, Pending, decode_ack_set
+from scalable.api.binary.names import Target, transaction_id
+from scalable.api.server.transport import TURN_SECONDS
+from scalable.api.sessions.ack_batch import Range, merge_ranges
+from scalable.api.sessions.queue.session import QueueSession
+from scalable.api.sessions.stream.session import StreamSession
+from scalable.api.sessions.transactions import HoldsSession
+from scalable.domain.entries import EntryId, bit_ranges
+from scalable.domain.errors import FeatureUnsupported, ScalableError, SubscriptionInUse
+from scalable.domain.subscriptions.assignment import BucketKey
+from scalable.domain.transactions import conflict_error
+from scalable.node.runtime import node
+from scalable.services.subscriptions import lifecycle as subscriptions
+from scalable.wire.frames import PROTOCOL_VERSION, Frame, HeldMessages, Hello, Hold
+
+S = TypeVar("S", QueueSession, StreamSession)
+
+MAX_UNACKNOWLEDGED_ENTRIES = 100_000
+MAX_KEPT_BYTES = 64 * 1024 * 1024
+MAX_WAITING_REQUESTS = 10_000
+"""A consumer that reaches one of these limits receives nothing new."""
+
+
+@dataclass(slots=True, eq=False)
+class DeliveredEntry:
+    """An entry that is sent or about to be sent.
+
+    Bit i of `pending` is set until message i is acknowledged, and bit i of `held` while a transaction holds
+    it. `fence` is the generation of a stream's delivery, or the cursor incarnation of a queue's.
+    """
+
+    id: Id
+    key: BucketKey
+    fence: int
+    offsets: Sequence[int]
+    messages: int
+    data: bytes
+    pending: int
+    redeliveries: int = 0
+    held: int = 0
+    is_sent: bool = False
+
+    @property
+    def first_pending_offset(self) -> int:
+        return self.offsets[min((self.pending & -self.pending).bit_length(), len(self.offsets)) - 1]
+
+    def ranges(self, bits: int) -> list[Range]:
+        """Return the offsets of these pending messages. An encrypted batch has one offset for all of them."""
+        offsets = self.offsets
+        if len(offsets) != self.messages:
+            return [(offsets[0], offsets[0] + 1)] if bits and bits == self.pending else []
+        ranges: list[Range] = []
+        for first, end in bit_ranges(bits, self.messages):
+            if offsets[end - 1] - offsets[first] == end - 1 - first:
+                ranges.append((offsets[first], offsets[end - 1] + 1))
+            else:
+                ranges += [(offset, offset + 1) for offset in offsets[first:end]]
+        return ranges
+
+
+Selection = list[tuple[DeliveredEntry, int]]
+"""Entries, each with the bits of some of its pending messages."""
+
+
+class SessionConsumer(Consumer, Generic[S]):
+    """The sink of a queue or stream session. It serves one segment, or all if `segment_id` is None.
+
+    The session's output waits in an inbox, and is converted only as fast as the client takes it.
+    """
+
+    session: S
+    keeps_data = False
+    """Whether a sent entry keeps its data, so that it can be sent again without a read."""
+
+    def __init__(self, connection: Connection, command: commands.Subscribe, target: Target) -> None:
+        super().__init__(connection, command, target)
+        self.entries: dict[Id, DeliveredEntry] = {}
+        self.outbox: deque[DeliveredEntry] = deque()
+        self._inbox: deque[Callable[[], Awaitable[None]]] = deque()
+        self._kept_bytes = 0
+        self._requests: deque[Frame] = deque()
+        self._holds: HoldsSession | None = None
+        self._changed, self._ready, self._has_requests = asyncio.Event(), asyncio.Event(), asyncio.Event()
+        self._requesting, self._holding = asyncio.Lock(), asyncio.Lock()
+
+    # For subclasses
+
+    def refill(self) -> None:
+        """Pass the permits on to the session. Everything that it has delivered has been sent."""
+        raise NotImplementedError
+
+    def settle(self, chosen: Selection) -> None:
+        """Have the session store an acknowledgement, and `clear` its messages."""
+        raise NotImplementedError
+
+    def hold(self, transaction: UUID, command: commands.Ack) -> Pending:
+        """Acknowledge in a transaction, with `store_hold`."""
+        raise NotImplementedError
+
+    def prepare(self, entry: DeliveredEntry) -> bool:
+        """Return whether to send an entry now. If not, the subclass must put it back in the outbox later."""
+        return True
+
+    def make_id(self, stamp: int, fence: int, segment_id: int, offset: int) -> Id:
+        """Return the id of the entry whose first record has this offset."""
+        return EntryId.of(stamp if self.segment_id is None else 0, segment_id, offset)
+
+    async def start_session(self, subscription_id: int, incarnation: int) -> None:
+        self._hello = Hello(
+            protocol=PROTOCOL_VERSION,
+            consumer=self.member_name,
+            incarnation=incarnation,
+            subscription_id=subscription_id,
+        )
+        await self.session.open(self._hello)
+        await self.announce(incarnation, subscription_id)
+        self.spawn(self._send_entries())
+        self.spawn(self._pass_requests())
+
+    def enqueue(self, step: Callable[[], Awaitable[None]]) -> None:
+        """Run a step after the session's earlier output has been sent."""
+        self._inbox.append(step)
+        self._changed.set()
+
+    def add(self, entry: DeliveredEntry) -> None:
+        self.entries[entry.id] = entry
+        self._kept_bytes += len(entry.data)
+        self.outbox.append(entry)
+
+    def clear(self, entry: DeliveredEntry, bits: int) -> None:
+        """Mark messages as no longer pending, and forget the entry after its last one."""
+        entry.pending &= ~bits
+        if not entry.pending and self.entries.get(entry.id) is entry:
+            del self.entries[entry.id]
+            self._drop_data(entry)
+            self._changed.set()
+
+    def request(self, frame: Frame) -> None:
+        """Pass a frame to the session, in order and without waiting."""
+        self._requests.append(frame)
+        self._has_requests.set()
+
+    async def flush(self) -> None:
+        """Wait until the acknowledgements so far are committed or rejected."""
+        await self._drain_requests()
+        await self.session.flush()
+
+    def select(self, ids: Iterable[commands.MessageId]) -> Selection:
+        """Return the messages that an individual ACK covers. Unknown entries will be delivered again."""
+        covered: dict[DeliveredEntry, int] = {}
+        for each in ids:
+            if entry := self.entries.get((each.ledger_id, each.entry_id)):
+                covered[entry] = covered.get(entry, 0) | ~decode_ack_set(each.ack_set)
+        return [
+            (entry, bits) for entry, mask in covered.items() if (bits := mask & entry.pending & ~entry.held)
+        ]
+
+    def select_all(self, transaction: UUID, ids: Sequence[commands.MessageId]) -> Selection:
+        """Like `select`, but raise TransactionConflict unless every id names a pending message."""
+        chosen = self.select(ids)
+        if len(chosen) < len({(each.ledger_id, each.entry_id) for each in ids}):
+            raise conflict_error(transaction, self.segment_id or 0, "superseded")
+        return chosen
+
+    async def store_hold(self, transaction: UUID, cursors: list[HeldMessages]) -> None:
+        async with self._holding:
+            if self._holds is None:
+                self._holds = HoldsSession(self, self.subject, self.topic, self.command.subscription)
+                try:
+                    await self._holds.open(self._hello)
+                except BaseException:
+                    self._holds = None
+                    raise
+            await self._holds.receive(Hold(transaction_id=str(transaction), cursors=cursors))
+
+    # Commands
+
+    def granted(self) -> None:
+        self._changed.set()
+
+    def acknowledge(self, command: commands.Ack) -> Pending:
+        if command.HasField("txnid_least_bits"):
+            return self.hold(transaction_id(command), command)
+        if command.cumulative:
+            remedy = "Acknowledge each message of a shared subscription."
+            raise FeatureUnsupported(feature="cumulative acknowledgements here", remedy=remedy)
+        self.settle(self.select(command.message_ids))
+        return self.confirm() if command.HasField("request_id") else None
+
+    async def confirm(self) -> None:
+        """Wait for the commit of an ACK, or raise the reason why it may have failed."""
+        await self.flush()
+        if self.error is not None:
+            raise self.error
+
+    async def finish(self) -> None:
+        await self.flush()
+
+    async def closed(self) -> None:
+        self._ready.set()
+        async with self._holding:
+            if self._holds is not None:
+                await self._holds.release()
+        await self.session.release()
+
+    async def unsubscribe(self, *, force: bool) -> None:
+        subscription = self.session.subscription
+        if not force and (others := await node.call(self._describe_others)):
+            raise SubscriptionInUse(subscription=subscription.name, clients=others)
+        await self.close()
+        await node.call(
+            subscriptions.delete_subscription,
+            name=self.topic,
+            subscription=subscription.name,
+            force=True,
+        )
+
+    def _describe_others(self) -> str:
+        subscription = self.session.subscription
+        return subscriptions.describe_clients(
+            subscription.incarnation,
+            subscription_id=subscription.subscription_id,
+            ignored={self.member_name},
+        )
+
+    # Sink
+
+    @property
+    def is_ended(self) -> bool:
+        return self.is_closing
+
+    @property
+    def has_capacity(self) -> bool:
+        return (
+            not self._inbox
+            and len(self.entries) < MAX_UNACKNOWLEDGED_ENTRIES
+            and self._kept_bytes < MAX_KEPT_BYTES
+            and len(self._requests) < MAX_WAITING_REQUESTS
+        )
+
+    async def wait_until_ready(self) -> None:
+        while not self.has_capacity and not self.is_ended:
+            self._ready.clear()
+            await self._ready.wait()
+
+    def push(self, frame: Frame) -> None:
+        raise NotImplementedError
+
+    def end(self, error: ScalableError | None = None) -> None:
+        if error is not None:
+            self.fail(error)
+
+    # Tasks
+
+    async def _send_entries(self) -> None:
+        turn_ends_at = 0.0
+        while not self.is_closing:
+            if self.outbox and self.permits > 0:
+                if self.connection.has_capacity:
+                    self._send(self.outbox.popleft())
+                else:
+                    await self.connection.wait_until_ready()
+                    turn_ends_at = 0.0
+            elif self._inbox and not self.outbox:
+                await self._inbox[0]()
+                self._inbox.popleft()
+            else:
+                self._changed.clear()
+                if self.has_capacity:
+                    self._ready.set()
+                    if not self.outbox:
+                        self.refill()
+                await self._changed.wait()
+                turn_ends_at = time.monotonic() + TURN_SECONDS
+            if time.monotonic() >= turn_ends_at:
+                await asyncio.sleep(0)
+                turn_ends_at = time.monotonic() + TURN_SECONDS
+
+    def _send(self, entry: DeliveredEntry) -> None:
+        if not entry.pending or not self.prepare(entry):
+            return
+        entry.is_sent = True
+        self.send_entry(
+            entry.id,
+            entry.data,
+            messages=entry.messages,
+            pending=entry.pending,
+            redeliveries=entry.redeliveries,
+        )
+        if not self.keeps_data:
+            self._drop_data(entry)
+
+    def _drop_data(self, entry: DeliveredEntry) -> None:
+        self._kept_bytes -= len(entry.data)
+        entry.data = b""
+
+    async def _pass_requests(self) -> None:
+        while True:
+            await self._has_requests.wait()
+            await self._drain_requests()
+
+    async def _drain_requests(self) -> None:
+        async with self._requesting:
+            self._has_requests.clear()
+            while self._requests:
+                await self.session.receive(self._requests.popleft())
+            self._changed.set()
+
+
+def group_ranges(chosen: Selection) -> dict[tuple[BucketKey, int], list[Range]]:
+    """Return the offsets of pending messages by segment or bucket, and fence."""
+    grouped: dict[tuple[BucketKey, int], list[Range]] = {}
+    for entry, bits in chosen:
+        grouped.setdefault((entry.key, entry.fence), []).extend(entry.ranges(bits))
+    return {key: merge_ranges(ranges) for key, ranges in grouped.items() if ranges}
+
+
+def build_holds(chosen: Selection, *, cumulative: bool = False) -> list[HeldMessages]:
+    """Raises FeatureUnsupported for a part of an encrypted batch, which has no offset of its own."""
+    if not all(entry.ranges(bits) for entry, bits in chosen):
+        raise FeatureUnsupported(
+            feature="transactions on part of an encrypted batch", remedy="Turn off the producer's batching."
+        )
+    return [
+        HeldMessages(
+            segment_id=key.segment_id,
+            bucket=key.bucket,
+            fence=fence,
+            ranges=ranges,
+            position=ranges[-1][1] if cumulative else 0,
+        )
+        for (key, fence), ranges in group_ranges(chosen).items()
+    ]

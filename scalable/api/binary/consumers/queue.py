@@ -1,0 +1,217 @@
+"""A Shared consumer: a V5 queue consumer's reader of one segment, or a classic consumer of all segments."""
+
+import asyncio
+import logging
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from uuid import UUID
+
+from scalable.api.binary import commands
+from scalable.api.binary.connection import Connection
+from scalable.api.binary.consumers.base import Id, Pending
+from scalable.api.binary.consumers.delivery import (
+    DeliveredEntry,
+    Selection,
+    SessionConsumer,
+    build_holds,
+    group_ranges,
+)
+from scalable.api.binary.entries import Entry, batch_entries, encode_entries, transcode, transcoding_cost
+from scalable.api.binary.names import Target
+from scalable.api.binary.topics import find_topic
+from scalable.api.sessions.ack_batch import Range
+from scalable.api.sessions.base import error_from_frame
+from scalable.api.sessions.queue.reader import LOST_RETRY_SECONDS
+from scalable.api.sessions.queue.session import QueueSession, default_ack_timeout_ms
+from scalable.domain.access import Permission
+from scalable.domain.errors import BatchInvalid, MessageTooLarge, SegmentNotFound
+from scalable.domain.subscriptions.assignment import BucketKey, SubscriptionType
+from scalable.node.runtime import node
+from scalable.node.watch.topics import TopicFeed, TopicUpdate, feeds
+from scalable.services.subscriptions import lifecycle as subscriptions
+from scalable.wire.frames import (
+    ErrorFrame,
+    Frame,
+    HeldMessages,
+    NegativeAck,
+    QueueAck,
+    QueueAttach,
+    QueueDelivery,
+    Renew,
+    SegmentReopened,
+)
+from scalable.wire.records.batch import decode_batch
+from scalable.wire.records.header import BatchHeader, decode_header
+
+logger = logging.getLogger(__name__)
+
+RENEWALS_PER_LEASE = 3
+
+
+class QueueConsumer(SessionConsumer[QueueSession]):
+    """Renews its claims for as long as it is connected, because Pulsar's clients never do.
+
+    It does not report the end of a segment. The V5 client would close it, and miss a seek back into it.
+    """
+
+    def __init__(self, connection: Connection, command: commands.Subscribe, target: Target) -> None:
+        super().__init__(connection, command, target)
+        self.session = QueueSession(self, self.subject, self.topic, command.subscription)
+        self.session.is_listed = False
+        self.session.priority = command.priority_level
+        self.session.counts_on_release = False  # In Pulsar, a disconnect does not count as a redelivery.
+        self._feed: TopicFeed | None = None
+        self._segment_ids: set[int] = set()
+        self._claimed_ends: dict[int, int] = {}
+        """By segment, an offset above all claims."""
+
+    async def open(self) -> None:
+        await self.session.authorize()
+        may_create = self.segment_id is None and self.command.force_topic_creation
+        incarnation = await find_topic(self.connection, self.topic, Permission.CONSUME, create=may_create)
+        subscription = await node.call(
+            subscriptions.create_subscription,
+            name=self.topic,
+            subscription=self.command.subscription,
+            kind=SubscriptionType.QUEUE,
+            start=self.initial_position,
+            replicated=self.command.replicate_subscription_state,
+            incarnation=incarnation,
+        )
+        await self.start_session(subscription.subscription_id, incarnation)
+        self.refill()
+        self.spawn(self._renew_claims())
+        if self.segment_id is None:
+            self._feed = feeds.join_incarnation(self, incarnation)
+        else:
+            self._attach([self.segment_id])
+
+    async def closed(self) -> None:
+        if self._feed is not None:
+            feeds.leave(self, self._feed)
+        await super().closed()
+
+    def topic_changed(self, update: TopicUpdate) -> None:
+        known, self._segment_ids = self._segment_ids, set(update.state.segments)
+        self._attach(sorted(self._segment_ids - known))
+
+    def topic_deleted(self, incarnation: int) -> None:
+        self.session.end_with_topic()
+
+    def _attach(self, segment_ids: Iterable[int]) -> None:
+        for segment_id in segment_ids:
+            self.request(QueueAttach(segment_id=segment_id, permits=0))
+
+    def push(self, frame: Frame) -> None:
+        if isinstance(frame, SegmentReopened):
+            self._attach([frame.segment_id])
+        elif isinstance(frame, ErrorFrame) and frame.segment_id is not None:
+            error = error_from_frame(frame)
+            if not isinstance(error, SegmentNotFound):  # A failed write. Closing returns its claims.
+                self.fail(error)
+
+    # Deliveries
+
+    def refill(self) -> None:
+        self.session.share_permits(self.permits)
+
+    def deliver_claims(
+        self, deliveries: Sequence[QueueDelivery], deadline: float, on_late: Callable[[], None]
+    ) -> None:
+        for delivery in deliveries:
+            segment_id = delivery.segment_id
+            end = max(claimed.end for claimed in delivery.ranges)
+            self._claimed_ends[segment_id] = max(end, self._claimed_ends.get(segment_id, 0))
+            self.enqueue(partial(self._convert, delivery))
+
+    async def _convert(self, delivery: QueueDelivery) -> None:
+        segment_id, fence = delivery.segment_id, delivery.incarnation
+        try:
+            converted = await _to_entries(delivery)
+        except (BatchInvalid, MessageTooLarge) as error:
+            where = f"offset {delivery.base_offset} of segment {segment_id} of {self.topic}"
+            logger.warning("Cannot deliver the batch at %s: %s", where, error.reason)
+            ranges = [(claimed.first, claimed.end) for claimed in delivery.ranges]
+            delay_ms = round(LOST_RETRY_SECONDS * 1_000)
+            self.request(
+                NegativeAck(segment_id=segment_id, ranges=ranges, delay_ms=delay_ms, count_delivery=False)
+            )
+            return
+        for (first, _, deliveries, unreported), entries in zip(delivery.ranges, converted, strict=True):
+            for start, end, messages, data in entries:
+                ledger_id, entry_id = self.make_id(delivery.stamp, fence, segment_id, first + start)
+                # Part of an entry can return while the rest is pending. One ACK must not cover both.
+                while (ledger_id, entry_id) in self.entries:
+                    ledger_id += 1
+                self.add(
+                    DeliveredEntry(
+                        id=(ledger_id, entry_id),
+                        key=BucketKey(segment_id),
+                        fence=fence,
+                        offsets=range(first + start, first + end),
+                        messages=messages,
+                        data=data,
+                        pending=(1 << messages) - 1,
+                        redeliveries=max(deliveries - unreported - 1, 0),
+                    )
+                )
+
+    async def _renew_claims(self) -> None:
+        while True:
+            await asyncio.sleep(default_ack_timeout_ms() / 1_000 / RENEWALS_PER_LEASE)
+            if self.has_capacity:  # No delivery waits for its conversion, so the table names every claim.
+                held = {entry.key.segment_id for entry in self.entries.values()}
+                self._claimed_ends = {key: end for key, end in self._claimed_ends.items() if key in held}
+            for segment_id, end in self._claimed_ends.items():
+                self.request(Renew(segment_id=segment_id, ranges=[(0, end)]))
+
+    # Acknowledgements
+
+    def settle(self, chosen: Selection) -> None:
+        for (key, fence), ranges in self._take(chosen).items():
+            self.request(QueueAck(segment_id=key.segment_id, incarnation=fence, ranges=ranges))
+
+    def redeliver(self, ids: Sequence[Id]) -> None:
+        found = [self.entries[each] for each in ids if each in self.entries] if ids else self.entries.values()
+        chosen = [(entry, entry.pending) for entry in found if entry.is_sent]
+        for (key, _), ranges in self._take(chosen).items():
+            self.request(NegativeAck(segment_id=key.segment_id, ranges=ranges))
+
+    def _take(self, chosen: Selection) -> dict[tuple[BucketKey, int], list[Range]]:
+        grouped = group_ranges(chosen)
+        for entry, bits in chosen:
+            self.clear(entry, bits)
+        return grouped
+
+    def hold(self, transaction: UUID, command: commands.Ack) -> Pending:
+        """Pass the claims to the transaction. After an abort, the messages arrive as new entries."""
+        chosen = self.select_all(transaction, command.message_ids)
+        cursors = build_holds(chosen)
+        self._take(chosen)
+        return self._hold_or_return(transaction, cursors)
+
+    async def _hold_or_return(self, transaction: UUID, cursors: list[HeldMessages]) -> None:
+        try:
+            await self.store_hold(transaction, cursors)
+        except Exception:
+            for held in cursors:
+                self.request(NegativeAck(segment_id=held.segment_id, ranges=held.ranges))
+            raise
+
+
+async def _to_entries(delivery: QueueDelivery) -> Sequence[Sequence[Entry]]:
+    """Return the entries of each claimed range."""
+    header = decode_header(delivery.batch)
+    if [claimed.end - claimed.first for claimed in delivery.ranges] == [header.count]:
+        return [await batch_entries(delivery.batch)]
+    return await transcode(transcoding_cost(header), _encode_ranges, delivery, header)
+
+
+def _encode_ranges(delivery: QueueDelivery, header: BatchHeader) -> list[list[Entry]]:
+    records, converted, start = decode_batch(delivery.batch), [], 0
+    is_cut = len(records) == sum(claimed.end - claimed.first for claimed in delivery.ranges)
+    for first, end, *_ in delivery.ranges:
+        start = start if is_cut else first - delivery.base_offset
+        converted.append(encode_entries(header, records[start : start + end - first]))
+        start += end - first
+    return converted

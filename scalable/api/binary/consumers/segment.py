@@ -1,0 +1,217 @@
+"""A V5 stream consumer's reader of one segment."""
+
+import asyncio
+import time
+from collections.abc import Sequence
+from itertools import takewhile
+from uuid import UUID
+
+from scalable.api.binary import commands
+from scalable.api.binary.connection import Connection
+from scalable.api.binary.consumers.base import Id, Pending, decode_ack_set
+from scalable.api.binary.consumers.delivery import DeliveredEntry, Selection, build_holds
+from scalable.api.binary.consumers.stream import Cursor, StreamConsumer
+from scalable.api.binary.names import Target
+from scalable.domain.entries import EntryId
+from scalable.domain.errors import ConsumerBusy, FeatureUnsupported
+from scalable.domain.names import TopicName
+from scalable.domain.subscriptions.assignment import BucketKey, SubscriptionType
+from scalable.domain.transactions import conflict_error
+from scalable.node.notifier import creation_key, notifier
+from scalable.node.runtime import node
+from scalable.services import transactions
+from scalable.services.subscriptions import lifecycle as subscriptions
+from scalable.wire.frames import Ack, HeldMessages
+
+OUTCOME_POLL_SECONDS = 0.25
+
+_by_name: dict[tuple[TopicName, str, str], "SegmentConsumer"] = {}
+"""This node's consumers by topic, subscription and name."""
+
+
+class SegmentConsumer(StreamConsumer):
+    """Delivers the segment while the controller assigns it to the consumer, and is idle otherwise.
+
+    The client acknowledges cumulatively, by comparing ids, so they must ascend. On a plain subscription, the
+    ledger id is the generation. It rises with every replay, which fences the ids of earlier deliveries.
+    The buckets of a key-shared subscription are read independently, so there it is the time of delivery.
+    """
+
+    def __init__(self, connection: Connection, command: commands.Subscribe, target: Target) -> None:
+        super().__init__(connection, command, target)
+        self._is_key_shared = command.sub_type == commands.SubType.KEY_SHARED
+        self._key = self.topic, command.subscription, self.name
+        self._last_ledger_id = 0
+        self._last_cumulative: tuple[int, int, int] | None = None
+        self._held: dict[UUID, Selection] = {}
+        self._has_held = asyncio.Event()
+        self._outcome_watcher: asyncio.Task[None] | None = None
+
+    async def open(self) -> None:
+        if self.name == self.member_name or self.command.sub_type == commands.SubType.FAILOVER:
+            remedy = "Use a V5 consumer, or subscribe to the topic's persistent:// name."
+            raise FeatureUnsupported(feature="classic subscriptions to one segment", remedy=remedy)
+        await self.session.authorize()
+        # Only this command has the start position, so the controller session waits for it.
+        subscription = await node.call(
+            subscriptions.create_subscription,
+            name=self.topic,
+            subscription=self.command.subscription,
+            kind=SubscriptionType.STREAM,
+            start=self.initial_position,
+            replicated=self.command.replicate_subscription_state,
+        )
+        notifier.fire(creation_key(subscription.incarnation, subscription.name))
+        while previous := _by_name.get(self._key):
+            if not previous.is_closing and not previous.connection.is_closed:
+                raise ConsumerBusy(subscription=subscription.name)
+            await previous.close()  # It stores its last acknowledgements.
+        if subscription.key_shared != self._is_key_shared:  # The client retries with its next assignment.
+            raise ConsumerBusy(subscription=subscription.name)
+        _by_name[self._key] = self
+        await self.follow(subscription)
+
+    async def finish(self) -> None:
+        await self._settle_committed()
+        await super().finish()
+        if self._outcome_watcher is not None:
+            await self._start_new_generation()
+
+    async def _start_new_generation(self) -> None:
+        """Fence this consumer's deliveries, so that no transaction can take both a message and its repeat."""
+        await node.call(
+            transactions.redeliver_owned,
+            subscription=self.session.subscription,
+            consumer=self.member_name,
+            generations={key: cursor.generation for key, cursor in self.cursors.items() if cursor.entries},
+        )
+
+    async def closed(self) -> None:
+        try:
+            await super().closed()
+        finally:
+            if _by_name.get(self._key) is self:
+                del _by_name[self._key]
+
+    def make_id(self, stamp: int, fence: int, segment_id: int, offset: int) -> Id:
+        return EntryId.of(fence, segment_id, offset)
+
+    def prepare(self, entry: DeliveredEntry) -> bool:
+        if not super().prepare(entry):
+            return False
+        if self._is_key_shared:
+            self._last_ledger_id = max(self._last_ledger_id + 1, time.time_ns() // 1_000)
+            del self.entries[entry.id]
+            entry.id = self._last_ledger_id, entry.id[1]
+            self.entries[entry.id] = entry
+        return True
+
+    def redeliver(self, ids: Sequence[Id]) -> None:
+        self.fail(FeatureUnsupported(feature="redelivery to a stream consumer", remedy="It starts again."))
+
+    # Cumulative acknowledgements
+
+    def acknowledge(self, command: commands.Ack) -> Pending:
+        if not command.cumulative or self._is_key_shared or command.HasField("txnid_least_bits"):
+            return super().acknowledge(command)
+        for each in command.message_ids:
+            cursor, named = self._cursor, EntryId(each.ledger_id, each.entry_id)
+            if cursor and (cursor.generation, cursor.key.segment_id) == (each.ledger_id, named.segment_id):
+                kept = decode_ack_set(each.ack_set)
+                self._last_cumulative = each.ledger_id, each.entry_id, kept
+                if each.entry_id >= cursor.through[0]:
+                    cursor.through = each.entry_id, kept
+                self.settle(_select_through(cursor, each))
+                if not cursor.entries:
+                    self.store(cursor, at_least=named.offset)
+        return self.confirm() if command.HasField("request_id") else None
+
+    @property
+    def _cursor(self) -> Cursor | None:
+        return self.cursors.get(BucketKey(self.segment_id or 0))
+
+    # Transactions
+
+    def hold(self, transaction: UUID, command: commands.Ack) -> Pending:
+        if self._is_key_shared:
+            return self._reserve(transaction, self.select_all(transaction, command.message_ids))
+        if not command.cumulative or len(command.message_ids) != 1:
+            remedy = "Acknowledge cumulatively."
+            raise FeatureUnsupported(feature="individual acknowledgements of a stream", remedy=remedy)
+        last, cursor = command.message_ids[0], self._cursor
+        named = last.ledger_id, last.entry_id, decode_ack_set(last.ack_set)
+        is_known = (last.ledger_id, last.entry_id) in self.entries
+        if cursor and is_known and (chosen := _select_through(cursor, last)):
+            self._last_cumulative = named
+            return self._reserve(transaction, chosen)
+        # Each ACK of the client names the last message of every segment, also of those with nothing new.
+        if named == self._last_cumulative:
+            return self.store_hold(transaction, [])
+        return self._require_earlier(transaction, last)
+
+    async def _require_earlier(self, transaction: UUID, last: commands.MessageId) -> None:
+        """Raise TransactionConflict unless the message was acknowledged before this consumer opened."""
+        cursor = self._cursor
+        if cursor is not None and cursor.start is None:  # An empty acknowledgement returns the position.
+            self.request(Ack(segment_id=cursor.key.segment_id, generation=cursor.generation, position=0))
+            await self.flush()
+        start = -1 if cursor is None else cursor.stored if cursor.start is None else cursor.start
+        if _acknowledged_end(last) > start:
+            raise conflict_error(transaction, self.segment_id or 0, "superseded")
+
+    def _reserve(self, transaction: UUID, chosen: Selection) -> Pending:
+        cursors = build_holds(chosen, cumulative=not self._is_key_shared)
+        for entry, bits in chosen:
+            entry.held |= bits
+        if self._outcome_watcher is None:
+            self._outcome_watcher = self.spawn(self._watch_outcomes())
+        return self._hold(transaction, chosen, cursors)
+
+    async def _hold(self, transaction: UUID, chosen: Selection, cursors: list[HeldMessages]) -> None:
+        try:
+            await self.flush()  # An abort must not undo the ordinary acknowledgements.
+            await self.store_hold(transaction, cursors)
+        except Exception as error:
+            self.fail(error)  # Start again at the cursor, or a later ACK would skip these messages.
+            raise
+        self._held.setdefault(transaction, []).extend(chosen)
+        self._has_held.set()
+
+    async def _watch_outcomes(self) -> None:
+        """Poll the transactions, because they can end on any node."""
+        while True:
+            await self._has_held.wait()
+            await asyncio.sleep(OUTCOME_POLL_SECONDS)
+            await self._settle_committed()
+            if not self._held:
+                self._has_held.clear()
+
+    async def _settle_committed(self) -> None:
+        """Forget the messages of committed transactions. An abort starts a new generation instead."""
+        for transaction in list(self._held):
+            record = await node.call(
+                transactions.get_transaction, subject=self.subject, transaction_id=transaction
+            )
+            chosen = [] if record.state == "OPEN" else self._held.pop(transaction, [])
+            if record.state == "COMMITTED":
+                self.settle([(entry, bits & entry.pending) for entry, bits in chosen if entry.pending])
+
+    async def confirm(self) -> None:
+        await self._settle_committed()
+        await super().confirm()
+
+
+def _select_through(cursor: Cursor, last: commands.MessageId) -> Selection:
+    """Return the pending messages up to and including `last`, except those that a transaction holds."""
+    entries = takewhile(lambda entry: entry.id[1] <= last.entry_id, cursor.entries.values())
+    kept = {last.entry_id: decode_ack_set(last.ack_set)}
+    return [
+        (each, bits) for each in entries if (bits := each.pending & ~each.held & ~kept.get(each.id[1], 0))
+    ]
+
+
+def _acknowledged_end(last: commands.MessageId) -> int:
+    """Return the offset after the last message that a cumulative ACK covers."""
+    kept = decode_ack_set(last.ack_set)
+    count = (kept & -kept).bit_length() - 1 if kept else last.batch_size or 1
+    return EntryId(last.ledger_id, last.entry_id).offset + count

@@ -1,0 +1,95 @@
+"""Choose the consumer for a SUBSCRIBE, and pass the later commands to it."""
+
+from scalable.api.binary import commands
+from scalable.api.binary.connection import Connection
+from scalable.api.binary.consumers.base import Consumer, Pending
+from scalable.api.binary.consumers.queue import QueueConsumer
+from scalable.api.binary.consumers.segment import SegmentConsumer
+from scalable.api.binary.handlers import handles
+from scalable.api.binary.names import Target, parse_topic
+from scalable.domain.errors import ConsumerClosed, FeatureUnsupported, ScalableError
+
+
+def _choose(command: commands.Subscribe, target: Target) -> type[Consumer]:
+    if not command.durable:
+        raise FeatureUnsupported(feature="readers", remedy="Use a subscription.")
+    if target.segment_id is None:
+        raise FeatureUnsupported(feature="classic consumers", remedy="Use the V5 client.")
+    return QueueConsumer if command.sub_type == commands.SubType.SHARED else SegmentConsumer
+
+
+@handles(commands.Subscribe)
+def subscribe(connection: Connection, command: commands.Subscribe) -> Pending:
+    target, table = parse_topic(command.topic), connection.table(Consumer)
+    consumer = _choose(command, target)(connection, command, target)
+    previous, table[command.consumer_id] = table.get(command.consumer_id), consumer
+    return consumer.subscribe(previous)
+
+
+def find_consumer(connection: Connection, consumer_id: int) -> Consumer | None:
+    """Return an open consumer. A command can arrive just after the node has closed it."""
+    consumer = connection.table(Consumer).get(consumer_id)
+    return consumer if consumer is not None and consumer.is_active else None
+
+
+def require_consumer(connection: Connection, consumer_id: int) -> Consumer:
+    if consumer := find_consumer(connection, consumer_id):
+        return consumer
+    raise ConsumerClosed(consumer_id=consumer_id)
+
+
+@handles(commands.Flow)
+def flow(connection: Connection, command: commands.Flow) -> None:
+    if consumer := find_consumer(connection, command.consumer_id):
+        consumer.grant(command.message_permits)
+
+
+@handles(commands.Ack)
+def acknowledge(connection: Connection, command: commands.Ack) -> Pending:
+    if command.HasField("request_id"):
+        storing = require_consumer(connection, command.consumer_id).acknowledge(command)
+        return _confirm(connection, command, storing)
+    consumer = find_consumer(connection, command.consumer_id)
+    try:
+        return None if consumer is None else consumer.acknowledge(command)
+    except ScalableError as error:  # There is no response, and the connection's other consumers may go on.
+        require_consumer(connection, command.consumer_id).fail(error)
+        return None
+
+
+async def _confirm(connection: Connection, command: commands.Ack, storing: Pending) -> None:
+    if storing is not None:
+        await storing
+    connection.send(
+        commands.AckResponse(
+            consumer_id=command.consumer_id,
+            request_id=command.request_id,
+            txnid_least_bits=command.txnid_least_bits,
+            txnid_most_bits=command.txnid_most_bits,
+        )
+    )
+
+
+@handles(commands.Redeliver)
+def redeliver(connection: Connection, command: commands.Redeliver) -> None:
+    if consumer := find_consumer(connection, command.consumer_id):
+        if command.HasField("consumer_epoch"):
+            consumer.epoch = command.consumer_epoch
+        consumer.redeliver([(each.ledger_id, each.entry_id) for each in command.message_ids])
+
+
+@handles(commands.CloseConsumer)
+def close(connection: Connection, command: commands.CloseConsumer) -> Pending:
+    return _close(connection, command, connection.table(Consumer).get(command.consumer_id))
+
+
+async def _close(connection: Connection, command: commands.CloseConsumer, consumer: Consumer | None) -> None:
+    if consumer is not None:
+        await consumer.close()
+    connection.send(commands.Success(request_id=command.request_id))
+
+
+@handles(commands.Unsubscribe)
+async def unsubscribe(connection: Connection, command: commands.Unsubscribe) -> None:
+    await require_consumer(connection, command.consumer_id).unsubscribe(force=command.force)
+    connection.send(commands.Success(request_id=command.request_id))
