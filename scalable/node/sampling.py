@@ -17,7 +17,6 @@ from scalable.domain.names import TopicName
 from scalable.domain.stats import STEP_MS, Traffic
 from scalable.node.executor import Call
 from scalable.node.notifier import Watch, notifier, policy_key, topic_key
-from scalable.services.decoding import pacer
 from scalable.services.messages import load_samples
 from scalable.services.messages.load_samples import NewSegment, TopicSampling
 from scalable.services.stats.collector import record_traffic
@@ -323,7 +322,6 @@ class Sampler:
             traffic.messages_in += header.count
             traffic.bytes_in += len(publish.batch)
         if topic.tenant != SYSTEM_TENANT:
-            pacer.note_traffic(topic.tenant)
             counts = self._get_counts(incarnation, publish.segment_id)
             self._waiting.append((counts, publish, header))
             self._waiting_bytes += len(publish.batch)
@@ -346,7 +344,6 @@ class Sampler:
             traffic.messages_out += messages
             traffic.bytes_out += size
         if topic.tenant != SYSTEM_TENANT:
-            pacer.note_traffic(topic.tenant)
             self._get_counts(incarnation, segment_id).add_out(messages, size)
 
     async def run(self, publisher: SamplePublisher, call: Call) -> None:

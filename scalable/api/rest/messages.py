@@ -1,6 +1,5 @@
 """Publish and browse messages as JSON, and manage the deduplication state of producers."""
 
-from functools import partial
 from typing import Annotated, Literal
 
 from asgiref.sync import async_to_sync
@@ -41,10 +40,9 @@ from scalable.node.runtime import node
 from scalable.node.sampling import sampler
 from scalable.services import segments as segment_service
 from scalable.services import transactions
-from scalable.services.decoding import SMALL_BYTES, Work, pacer
 from scalable.services.messages import appends
 from scalable.services.messages.browse import BrowsedMessage, Filters, MessagePage, browse
-from scalable.services.messages.publish import NewMessage, Published, append_in_transaction, publish
+from scalable.services.messages.publish import NewMessage, append_in_transaction, publish
 from scalable.storage.types import ProducerRecord
 from scalable.wire import rest
 from scalable.wire.frames import Publish
@@ -96,8 +94,7 @@ def browse_messages(topic: TopicName, query: BrowseQuery) -> rest.MessagePage:
         backward=query.order == "newest",
         cursor=query.cursor,
     )
-    serialize = partial(serialize_page, page, max_value_bytes=query.max_value_bytes)
-    return pacer.run(topic.tenant, Work.SCAN, serialize)
+    return serialize_page(page, max_value_bytes=query.max_value_bytes)
 
 
 def serialize_page(page: MessagePage, *, max_value_bytes: int) -> rest.MessagePage:
@@ -169,19 +166,10 @@ def publish_messages(
     # An idempotency key must commit with its messages, so such a request cannot join a group.
     can_join = node.appender.is_started and "Idempotency-Key" not in request.headers
     append = node.appender.append_from_thread if can_join else append_in_transaction
-    body = request._request.body
-
-    def store(messages: list[NewMessage]) -> Published:
-        size_bytes = sum(message.size_bytes + len(message.record.key or "") for message in messages)
-        Throttle.for_publishing(topic).admit(len(messages), size_bytes)
-        return publish(name=topic, messages=messages, append=append, transaction=transaction)
-
-    if len(body) <= SMALL_BYTES:
-        published = store(messages=_parse_messages(body))
-    else:
-        with pacer.turn(topic.tenant, Work.APPEND):
-            messages = pacer.run(topic.tenant, Work.APPEND, partial(_parse_messages, body))
-        published = pacer.run(topic.tenant, Work.APPEND, partial(store, messages=messages))
+    messages = _parse_messages(request._request.body)
+    size_bytes = sum(message.size_bytes + len(message.record.key or "") for message in messages)
+    Throttle.for_publishing(topic).admit(len(messages), size_bytes)
+    published = publish(name=topic, messages=messages, append=append, transaction=transaction)
     async_to_sync(count_load)(topic, published.incarnation, published.batches)
     return {"messageIds": [{"segmentId": key, "offset": offset} for key, offset in published.message_ids]}
 

@@ -30,7 +30,7 @@ from scalable.domain.errors import (
 )
 from scalable.domain.names import TopicName, validate_part
 from scalable.domain.producers import DeduplicationExpiry
-from scalable.node import decoding, memory
+from scalable.node import decoding, fairness, memory
 from scalable.node.appender import BATCH_MEMORY_BYTES, Outcome, PendingAppend
 from scalable.node.connections import Credentials
 from scalable.node.limits import Throttle
@@ -38,7 +38,6 @@ from scalable.node.runtime import node
 from scalable.node.sampling import sampler
 from scalable.node.watch.topics import wait_for_deletion
 from scalable.services import transactions
-from scalable.services.decoding import Work, pacer
 from scalable.services.messages import appends, streams
 from scalable.storage.types import AppendRequest, AppendResult, NewBatch
 from scalable.wire.frames import Publish
@@ -53,7 +52,7 @@ MAX_STREAMS = 4_096
 BATCH_OVERHEAD_BYTES = 1024 * 1024
 """Space for keys, properties and small messages in a batch that holds a message of the maximum size."""
 TURN_BYTES = 64 * 1024
-"""After validating this much of a frame, uncompressed, a connection lets the node do other work."""
+"""After validating this much of a frame, uncompressed, a connection waits for its next turn."""
 BATCH_ERRORS = (BatchInvalid, BatchPartlyDuplicate, TransactionSequenceUsed, QuotaExceeded, DiskFull)
 """Errors that may apply to only some batches of a request."""
 
@@ -357,18 +356,16 @@ class ProducerSession(Lifetime):
         self.queued_bytes -= len(publish.batch)
 
 
-async def validate_all(batches: list[Publish], tenant: str) -> list[Accepted | Invalid]:
-    """Validate a frame's batches. Small ones need no turn, unless the tenant has exceeded its share."""
-    await memory.appends.wait_for_room()
-    validated, unbroken_bytes = [], 0
+async def validate_all(batches: list[Publish]) -> list[Accepted | Invalid]:
+    """Validate the batches of a frame, and let other tenants run between them."""
+    validated, turn_bytes = [], 0
     for publish in batches:
-        validate, size_bytes = partial(_validate, publish), peek_uncompressed_bytes(publish.batch)
-        unbroken_bytes += size_bytes
-        if unbroken_bytes > TURN_BYTES or pacer.delay_seconds(tenant, Work.APPEND):
-            unbroken_bytes = 0
-            validated.append(await decoding.run(tenant, Work.APPEND, validate, size_bytes=size_bytes))
-        else:
-            validated.append(pacer.run(tenant, Work.APPEND, validate))
+        if turn_bytes > TURN_BYTES:
+            turn_bytes = 0
+            await fairness.current().wait_for_turn()
+        size_bytes = peek_uncompressed_bytes(publish.batch)
+        turn_bytes += size_bytes
+        validated.append(await decoding.run(partial(_validate, publish), size_bytes=size_bytes))
     return validated
 
 

@@ -118,7 +118,7 @@ class ProduceSocket(PublishSocket):
         batches = decode_publish(data)
         if self._session is None or any(publish.producer_id for publish in batches):
             raise FrameInvalid(problem="this endpoint does not accept a producer ID")
-        self._session.publish(await validate_all(batches, self.topic.tenant))
+        self._session.publish(await validate_all(batches))
         while self._session.queued_bytes > MAX_QUEUED_BYTES and self.send_queue.close_request is None:
             self._responded.clear()
             await self._responded.wait()
@@ -204,10 +204,8 @@ class ProducersSocket(PublishSocket):
         received = decode_publish(data)
         if not all(publish.producer_id for publish in received):
             raise FrameInvalid(problem="each batch needs a producer ID")
-        if not (received := [publish for publish in received if publish.producer_id in self._producers]):
-            return
         by_producer: defaultdict[int, list[Accepted | Invalid]] = defaultdict(list)
-        for validated in await validate_all(received, self._producers[received[0].producer_id].tenant):
+        for validated in await validate_all(received):
             by_producer[validated.publish.producer_id].append(validated)
         for producer_id, batches in by_producer.items():
             if producer := self._producers.get(producer_id):
@@ -229,10 +227,6 @@ class SharedProducer:
         self._feed: TopicFeed | None = None
         self._is_open = self._is_final = self._is_reported = False
         self._ended = asyncio.Event()
-
-    @property
-    def tenant(self) -> str:
-        return self._session.topic.tenant
 
     async def run(self) -> None:
         """Open the session, and release it once the producer has ended."""

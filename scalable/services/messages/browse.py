@@ -221,7 +221,7 @@ class _Page:
                 del self.unread[segment_id]
 
     def run(self, count: int) -> None:
-        budget, size_bytes = Scan(tenant=self.topic.name.tenant), 0
+        budget, size_bytes = Scan(), 0
         for number, batch in enumerate(self._merge(), start=1):
             span = self.unread[batch.segment_id]
             offsets = range(max(span.start, batch.base_offset), min(span.stop, batch.end_offset))
@@ -317,7 +317,7 @@ class _Page:
             if not stored or stored[0].base_offset != batch.base_offset:
                 return None
             payload = stored[0].payload
-            with budget.decoding(payload):
-                return decode_header(payload), decode_batch(payload)
+            budget.charge(payload)
+            return decode_header(payload), decode_batch(payload)
         except (BatchInvalid, SegmentStoreMissing):
             return None

@@ -102,9 +102,7 @@ class _Attempt:
         total = sum(
             get_storage().count_visible_many(incarnation=self._incarnation, spans=self._unread).values()
         )
-        records, self._page = _read_page(
-            self._incarnation, self._unread, max_messages, Scan(tenant=source.tenant)
-        )
+        records, self._page = _read_page(self._incarnation, self._unread, max_messages)
         self._messages = [
             _restore(record) for record in records if _came_from(record, name, subscription, source)
         ]
@@ -171,12 +169,12 @@ class _Attempt:
 
 
 def _read_page(
-    incarnation: int, unread: Mapping[int, range], max_messages: int, scan: Scan
+    incarnation: int, unread: Mapping[int, range], max_messages: int
 ) -> tuple[list[Record], dict[int, range]]:
     """Return the records for one request, and the offsets that they span in each segment."""
     records, size_bytes = [], 0
     spans: dict[int, range] = {}
-    for segment_id, offset, record in _read_records(incarnation, unread, scan):
+    for segment_id, offset, record in _read_records(incarnation, unread):
         records.append(record)
         spans[segment_id] = range(spans[segment_id].start if segment_id in spans else offset, offset + 1)
         size_bytes += NewMessage(record).size_bytes + len(record.key or "")
@@ -185,9 +183,8 @@ def _read_page(
     return records, spans
 
 
-def _read_records(
-    incarnation: int, unread: Mapping[int, range], scan: Scan
-) -> Iterator[tuple[int, int, Record]]:
+def _read_records(incarnation: int, unread: Mapping[int, range]) -> Iterator[tuple[int, int, Record]]:
+    scan = Scan()
     for segment_id, offsets in unread.items():
         key = SegmentKey(incarnation, segment_id)
         page = get_storage().read(key, offset=offsets.start, max_bytes=MAX_BYTES, max_batches=MAX_MESSAGES)
@@ -196,9 +193,9 @@ def _read_records(
                 break
             if scan.is_spent:
                 return
+            scan.charge(batch.payload)
             try:
-                with scan.decoding(batch.payload):
-                    records = decode_batch(batch.payload)
+                records = decode_batch(batch.payload)
             except BatchInvalid as error:
                 raise error.stored_at(segment_id, batch.base_offset) from error
             for offset, record in enumerate(records, start=batch.base_offset):

@@ -36,7 +36,7 @@ from scalable.metadata.replication.peers import get_installation
 from scalable.metadata.replication.sources import OriginStarts, SourceRecord
 from scalable.metadata.topics import TopicRecord
 from scalable.services import audit, limits, quotas
-from scalable.services.decoding import Scan, Work
+from scalable.services.decoding import Scan
 from scalable.services.messages import appends
 from scalable.services.messages.publish import NewMessage
 from scalable.services.topics.lifecycle import create_topic
@@ -300,8 +300,6 @@ def _store(
     source, router = shipment.source, BatchRouter(topic.layout)
     routed, batches = [], []
     scan = Scan(
-        tenant=topic.name.tenant,
-        work=Work.SHIPMENT,
         size_bytes=maxsize,  # The caller has checked the size, which also bounds the records.
         records=maxsize,
         cpu_seconds=MAX_CPU_SECONDS,
@@ -310,15 +308,14 @@ def _store(
     for batch, header in zip(shipment.batches, headers, strict=True):
         if scan.is_spent:
             raise ShipmentTooLarge(limit_seconds=MAX_CPU_SECONDS)
-        with scan.decoding(batch.payload):
-            parts = router.route(batch, header)
+        scan.charge(batch.payload)
         origin = str(Origin(source.installation_id, source.incarnation, batch.segment_id))
         first = shipment.starts.get(batch.segment_id, maxsize)
         if batch.base_offset >= first:
             starts = origin_starts.setdefault(batch.segment_id, {})
         else:  # A gap may follow, so the batch stands only for itself.
             starts, first = {}, batch.base_offset
-        for part in parts:
+        for part in router.route(batch, header):
             routed.append(part)
             part_header, start = decode_header(part.batch), starts.get(part.segment_id, first)
             batches.append(NewBatch(part.segment_id, part.batch, part_header, origin, start))

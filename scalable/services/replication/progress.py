@@ -148,8 +148,8 @@ class TopicStreams:
         page = get_storage().read(key, offset=batch.base_offset, max_bytes=1, max_batches=1, kept=True)
         if not page.batches or page.batches[0].base_offset != batch.base_offset:  # It has just been trimmed.
             return []
-        with self._budget.decoding(page.batches[0].payload):
-            return self.identify(batch, page.batches[0].payload)
+        self._budget.charge(page.batches[0].payload)
+        return self.identify(batch, page.batches[0].payload)
 
     def identify_within_budget(self, batch: SourceBatch) -> list[tuple[int, int]]:
         """Like `read_and_identify`, but return nothing once the budget is spent. A later pass tries again."""

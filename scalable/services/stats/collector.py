@@ -63,7 +63,7 @@ class KeySharedCounter:
     ) -> dict[int, Backlog]:
         """Return the backlogs of those of a topic's subscriptions that fit, by subscription id."""
         deadline = time.monotonic() + TENANT_SCAN_SECONDS - self._seconds[tenant]
-        scan, backlogs = Scan(tenant=tenant, elapsed_seconds=deadline - time.monotonic()), {}
+        scan, backlogs = Scan(elapsed_seconds=deadline - time.monotonic()), {}
         with suppress(TopicNotFound, SegmentStoreMissing):
             for record in records:
                 if scan.is_spent or (started_at := time.monotonic()) >= deadline:

@@ -18,7 +18,6 @@ from scalable.metadata.presence import ConnectedClient
 from scalable.metadata.subscriptions import AssignedConsumer, SubscriptionRecord
 from scalable.metadata.topics import TopicRecord
 from scalable.services.controller.assignment import Membership, current_placement, membership
-from scalable.services.decoding import Scan
 from scalable.services.load import TopicLoads, load_known
 from scalable.services.policies import resolve_auto_scale_policy
 from scalable.services.stats import collector
@@ -181,7 +180,7 @@ def subscription_stats(*, name: TopicName, subscription: str) -> SubscriptionSta
         return _from_pulsar(topic, found, attached.read_observation(topic.incarnation).stats)
     consumers = subscription_metadata.list_consumers(topic.incarnation)
     clients = presence.list_consumers(topic.incarnation, subscription_id=found.subscription_id)
-    backlog = read_backlog(found, topic.layout, Scan(tenant=name.tenant))
+    backlog = read_backlog(found, topic.layout)
     usages = get_storage().usage(incarnation=topic.incarnation, subscription=found.name)
     return SubscriptionStats(
         found,

@@ -111,7 +111,7 @@ class Backlog:
 
 
 def read_backlog(subscription: SubscriptionRecord, layout: Layout, scan: Scan | None = None) -> Backlog:
-    """Pass a `scan` to pace a request, or to share one budget between several calls."""
+    """Pass a `scan` to share one budget between several calls."""
     rows = get_storage().backlogs(incarnation=subscription.incarnation, subscription=subscription.name)
     return _backlog(subscription, layout, _index_backlogs(rows), _ended([subscription]), scan or Scan())
 
@@ -129,7 +129,7 @@ def build_backlogs(
     ended: Mapping[int, frozenset[int]],
 ) -> list[Backlog]:
     """Like `read_backlogs`, for a caller that has read the cursors and the `ENDED_SEGMENTS`."""
-    indexed, scan = _index_backlogs(rows), Scan(tenant=topic.name.tenant)
+    indexed, scan = _index_backlogs(rows), Scan()
     return [_backlog(subscription, topic.layout, indexed, ended, scan) for subscription in subscriptions]
 
 
@@ -184,8 +184,8 @@ def _segment_backlog(
         count = storage.count_visible(key, first=high, end=stable_offset)
     with payloads.optional(), suppress(PulsarUnavailable, StoredBatchLost):  # The count is then inexact.
         for batch in read_batches(key, range(low, high), scan):
-            with scan.decoding(batch.payload):
-                count += bisect_left(pending_offsets(batch, segment, ack_states), high)
+            scan.charge(batch.payload)
+            count += bisect_left(pending_offsets(batch, segment, ack_states), high)
             scanned_to = batch.base_offset + batch.count
     unscanned = storage.count_visible(key, first=scanned_to, end=high)
     return SegmentBacklog(segment, cursors, count + unscanned, ack_states, exact=not unscanned)

@@ -71,9 +71,9 @@ def peek(*, name: TopicName, subscription: str, count: int) -> PeekResult:
     found = subscriptions.find(topic.incarnation, subscription)
     if found is None:
         raise SubscriptionNotFound(subscription=subscription)
-    backlog = read_backlog(found, topic.layout, Scan(tenant=name.tenant))
+    backlog = read_backlog(found, topic.layout)
     counts = next_messages(topic.layout, backlog.reachable, count)
-    scan = Scan(tenant=name.tenant, size_bytes=MAX_SCAN_BYTES)
+    scan = Scan(size_bytes=MAX_SCAN_BYTES)
     messages, size_bytes = [], 0
     for message in chain.from_iterable(
         _messages(found, backlog.segments[segment_id], share, scan) for segment_id, share in counts.items()
@@ -91,11 +91,9 @@ def _messages(
     ack_states = backlog.ack_states or (AckState(backlog.position),)
     for gap in starmap(range, _gaps(key, subscription, backlog)):
         for batch in read_batches(key, gap, scan, page_bytes=PAGE_BYTES, page_batches=count):
-            with scan.decoding(batch.payload):
-                offsets = [
-                    each for each in pending_offsets(batch, backlog.segment, ack_states) if each in gap
-                ]
-                found = _decode(key.segment_id, batch, offsets[:count]) if offsets else []
+            scan.charge(batch.payload)
+            offsets = [each for each in pending_offsets(batch, backlog.segment, ack_states) if each in gap]
+            found = _decode(key.segment_id, batch, offsets[:count]) if offsets else []
             yield from found
             if not (count := count - len(found)):
                 return

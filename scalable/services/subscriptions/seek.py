@@ -23,7 +23,7 @@ from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.metadata.topics import TopicRecord
 from scalable.pulsar.client import is_configured
 from scalable.services import audit
-from scalable.services.decoding import Scan, Work, pacer
+from scalable.services.decoding import Scan
 from scalable.services.replication import progress
 from scalable.services.subscriptions.backlog import (
     Backlog,
@@ -128,8 +128,7 @@ def skip(*, name: TopicName, subscription: str, count: int, preview: bool = Fals
     """
 
     def plan(topic: TopicRecord, record: SubscriptionRecord, backlog: Backlog) -> _Plan:
-        counts = next_messages(topic.layout, backlog.reachable, count)
-        return _plan_skip(name.tenant, record, backlog, counts)
+        return _plan_skip(record, backlog, next_messages(topic.layout, backlog.reachable, count))
 
     return _move(name, subscription, plan, verb="skip", preview=preview)
 
@@ -179,15 +178,13 @@ def _plan_and_move(
     if preview:
         topic = topics.read(name)
         record = _require_seekable(subscriptions.find(topic.incarnation, subscription), subscription)
-        backlog = read_backlog(record, topic.layout, Scan(tenant=name.tenant))
+        backlog = read_backlog(record, topic.layout)
         return _build_result(topic, backlog, planner(topic, record, backlog), applied=False)
-    with pacer.turn(name.tenant, Work.SCAN):
-        pass  # The scans cannot wait for their turns while they hold locks.
     with transaction.atomic():
         topic = topics.lock(name)
         record = _require_seekable(subscriptions.find(topic.incarnation, subscription), subscription)
         locked = subscriptions.lock(record.subscription_id)
-        backlog = read_backlog(locked, topic.layout, Scan(tenant=name.tenant))
+        backlog = read_backlog(locked, topic.layout)
         plan = planner(topic, locked, backlog)
         progress.store_locked(locked, replay_ends=_replay_ends(plan, backlog))
         quotas.add_skipped(locked.subscription_id, _count_skipped(topic, locked, plan, backlog))
@@ -218,7 +215,7 @@ def _count_skipped(
         count = get_storage().count_unacknowledged(cursor.key, subscription=cursor.name, before=ends[key])
         counts[key] = min(count, move.skip_count or count)
     if subscription.key_shared:
-        counts |= count_key_shared(subscription, topic.layout, ends, Scan(tenant=topic.name.tenant))
+        counts |= count_key_shared(subscription, topic.layout, ends, Scan())
     return sum(counts.values())
 
 
@@ -260,13 +257,10 @@ def _plan_seek(
     return _Plan(moves, get_storage().count_visible_many(incarnation=subscription.incarnation, spans=spans))
 
 
-def _plan_skip(
-    tenant: str, subscription: SubscriptionRecord, backlog: Backlog, counts: Mapping[int, int]
-) -> _Plan:
+def _plan_skip(subscription: SubscriptionRecord, backlog: Backlog, counts: Mapping[int, int]) -> _Plan:
     moves: dict[Cursor, Move] = {}
     remaining = {key: entry.messages - counts.get(key, 0) for key, entry in backlog.segments.items()}
     scan = Scan(
-        tenant=tenant,
         size_bytes=SKIP_BYTES,
         records=SKIP_RECORDS,
         batches=SKIP_RECORDS,
@@ -313,8 +307,8 @@ def _offset_after_skip(key: SegmentKey, entry: SegmentBacklog, count: int, scan:
     scanned_to = min(state.position for state in entry.ack_states)
     high = max(state.frontier for state in entry.ack_states)
     for batch in read_batches(key, range(scanned_to, high), scan):
-        with scan.decoding(batch.payload):
-            offsets = pending_offsets(batch, entry.segment, entry.ack_states)
+        scan.charge(batch.payload)
+        offsets = pending_offsets(batch, entry.segment, entry.ack_states)
         if count <= (found := bisect_left(offsets, high)):
             return offsets[count - 1] + 1, 0
         count, scanned_to = count - found, batch.base_offset + batch.count

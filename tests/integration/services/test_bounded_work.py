@@ -10,8 +10,7 @@ from django.db import connection
 from scalable.domain.operations import OperationKind
 from scalable.domain.subscriptions import dead_letters
 from scalable.domain.subscriptions.assignment import bucket_ranges, cursor_name
-from scalable.services import decoding
-from scalable.services.decoding import Pacer, Scan, Work
+from scalable.services.decoding import Scan
 from scalable.services.messages import browse, redrive
 from scalable.services.stats import collector
 from scalable.services.stats.subscriptions import topic_stats
@@ -19,7 +18,7 @@ from scalable.services.subscriptions import peek, seek
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.registry import get_storage
 from scalable.storage.types import AppendRequest, NewBatch, SegmentKey
-from scalable.wire.records.batch import Codec, Record, check_batch, encode_batch
+from scalable.wire.records.batch import Codec, Record, check_batch, decode_batch, encode_batch
 from tests.support.rest.client import NAMESPACE, Rest
 from tests.support.services.subscriptions import QUEUE, backlog, create
 from tests.support.topology import drive, make_topic, read_layout, request
@@ -135,53 +134,16 @@ def test_stored_batch_with_too_many_properties_stays_readable(monkeypatch: pytes
     assert message.record.properties == properties
 
 
-# Pacing
-
-
-class Clock:
-    now = 0.0
-
-    def __call__(self) -> float:
-        return self.now
-
-
-def test_tenant_pauses_only_while_it_has_neighbours() -> None:
-    pacer = Pacer(clock := Clock())
-    pacer.note_traffic("noisy")
-    pacer.charge("noisy", Work.SCAN, 1.1)
-    assert pacer.delay_seconds("noisy", Work.SCAN) == 0
-
-    pacer.note_traffic("quiet")
-    pacer.note_traffic("noisy")
-    pacer.charge("noisy", Work.SCAN, 1.1)
-    pacer.charge("quiet", Work.SCAN, decoding.BURST_CPU_SECONDS)
-    assert pacer.delay_seconds("noisy", Work.SCAN) == pytest.approx(2.9)
-    assert pacer.delay_seconds("noisy", Work.APPEND) == pacer.delay_seconds("quiet", Work.SCAN) == 0
-
-    clock.now += decoding.NEIGHBOUR_SECONDS
-    pacer.charge("noisy", Work.SCAN, 1.1)
-    assert pacer.delay_seconds("noisy", Work.SCAN) == 0
-
-
 @pytest.mark.django_db(transaction=True)
-def test_scan_waits_and_decodes_without_a_connection(monkeypatch: pytest.MonkeyPatch) -> None:
-    topic, pacer = make_topic(segments=1), Pacer(Clock())
+def test_large_batch_is_decoded_without_a_connection(monkeypatch: pytest.MonkeyPatch) -> None:
+    topic, connected = make_topic(segments=1), []
     store(topic, SMALL, batches=1)
     store(topic, ZEROS, batches=1)
-    steps: list[tuple[str, bool]] = []
 
-    def note(step: str, _: object) -> list[Record]:
-        steps.append((step, connection.connection is not None))
-        return SMALL
+    def decode(batch: bytes) -> list[Record]:
+        connected.append(connection.connection is not None)
+        return decode_batch(batch)
 
-    monkeypatch.setattr(decoding, "pacer", pacer)
-    monkeypatch.setattr(decoding, "sleep", partial(note, "wait"))
-    monkeypatch.setattr(browse, "decode_batch", partial(note, "decode"))
-    browse.browse(name=topic.name, filters=browse.Filters(), count=2)
-    assert steps == [("decode", True), ("decode", False)]
-
-    steps.clear()
-    pacer.note_traffic("another tenant")
-    pacer.charge(topic.name.tenant, Work.SCAN, 1)
-    browse.browse(name=topic.name, filters=browse.Filters(), count=1)
-    assert steps == [("wait", False), ("decode", False)]
+    monkeypatch.setattr(browse, "decode_batch", decode)
+    assert len(browse.browse(name=topic.name, filters=browse.Filters(), count=2).messages) == 2
+    assert connected == [True, False]

@@ -20,7 +20,6 @@ from scalable.node import decoding, memory
 from scalable.node.limits import Throttle
 from scalable.node.runtime import node
 from scalable.node.sampling import sampler
-from scalable.services.decoding import Work, pacer
 from scalable.services.messages import queues
 from scalable.services.replication.progress import DeliveryFilter
 from scalable.storage.pulsar import payloads
@@ -106,7 +105,6 @@ class QueueReader:
 
     async def claim(self, attachments: Sequence[Attachment], max_messages: int) -> Mapping[int, ClaimResult]:
         """Claim with one statement and queue one frame. Never waits for the consumer."""
-        await decoding.wait_for_share(self.owner.topic.tenant, Work.DELIVERY)  # No lease is running yet.
         if self.shared_permits is not None:
             max_messages = min(max_messages, self.shared_permits)
         async with self._claiming:
@@ -176,8 +174,7 @@ class QueueReader:
         ]
         if any(each.batch.location for each in batches) or _bytes_to_cut(batches) > decoding.LOOP_BYTES:
             return claimed_at, results, [], batches
-        cut = partial(_cut_all, self._filter(batches))
-        return claimed_at, results, pacer.run(self.owner.topic.tenant, Work.DELIVERY, cut), []
+        return claimed_at, results, _cut_all(self._filter(batches)), []
 
     def _filter(self, batches: Sequence[_Batch]) -> Sequence[_Batch]:
         """Leave out what a replica has acknowledged. Only a replicated subscription uses the database."""
@@ -185,11 +182,10 @@ class QueueReader:
             return batches
         offsets = [(each.attachment.segment_id, each.batch.base_offset) for each in batches]
         apply = DeliveryFilter(self.owner.subscription, offsets).filter_claim
-        filtered = (
+        return [
             _Batch(attachment, incarnation, apply(attachment.segment_id, incarnation, batch))
             for attachment, incarnation, batch in batches
-        )
-        return pacer.run(self.owner.topic.tenant, Work.DELIVERY, lambda: list(filtered))
+        ]
 
     async def _download(self, batches: Sequence[_Batch]) -> tuple[list[_Claim], list[ScalableError]]:
         """Read any payloads from Pulsar, and cut. Return unreadable claims without counting a delivery."""
@@ -217,8 +213,7 @@ class QueueReader:
             self._pause_for(self._return_unsent(unavailable), self._returning)
             self._pause_for(asyncio.sleep(UNAVAILABLE_RETRY_SECONDS), self._sending)
         kept = await node.call(self._filter, loaded) if self.owner.subscription.replicated else loaded
-        tenant, cut = self.owner.topic.tenant, partial(_cut_all, kept)
-        return await decoding.run_now(tenant, Work.DELIVERY, cut, size_bytes=_bytes_to_cut(kept)), errors
+        return await decoding.run(partial(_cut_all, kept), size_bytes=_bytes_to_cut(kept)), errors
 
     def _deliver(self, claims: Sequence[_Claim], claimed_at: float) -> None:
         owner, sent, unsent = self.owner, [], []

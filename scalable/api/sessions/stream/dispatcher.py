@@ -7,7 +7,6 @@ database statement, for the batches that the tail cache lacks, and sends one del
 import asyncio
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from functools import partial
 from itertools import islice
 from sys import maxsize
 
@@ -20,12 +19,11 @@ from scalable.domain.errors import BatchInvalid, ScalableError
 from scalable.domain.keyspace import HashRange
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import BucketKey
-from scalable.node import decoding, memory
+from scalable.node import memory
 from scalable.node.limits import Throttle
 from scalable.node.runtime import node
 from scalable.node.sampling import sampler
 from scalable.node.tail_cache import tail_cache
-from scalable.services.decoding import Work, pacer
 from scalable.services.messages import streams
 from scalable.services.replication.progress import filter_pages
 from scalable.services.subscriptions.lifecycle import OwnershipClaim, ReadPosition
@@ -265,7 +263,6 @@ class Dispatcher:
                     await self._throttle.wait()
                 await self._sink.wait_until_ready()
                 await self.window.wait_until_open()
-                await decoding.wait_for_share(self._topic.tenant, Work.DELIVERY)
                 with self._round_memory:  # The sink counts the deliveries afterwards.
                     await self._round_memory.acquire(ROUND_BYTES)
                     readers = list(islice(self._ready, ROUND_READERS))
@@ -358,9 +355,8 @@ class Dispatcher:
                     except ScalableError as error:
                         pages[index] = error
         if self._is_replicated:
-            apply = partial(filter_pages, self._ownership.subscription, requests, pages)
             try:
-                return await node.call(pacer.run, self._topic.tenant, Work.DELIVERY, apply)
+                return await node.call(filter_pages, self._ownership.subscription, requests, pages)
             except ScalableError as error:
                 return [error] * len(requests)
         return pages
@@ -396,12 +392,9 @@ class Dispatcher:
         before = current.scanned_batches
         for batch in batches:
             current.scanned_batches += 1
-            if reader.bucket_range is None:
-                taken = reader.take(batch)
-            else:
+            if reader.bucket_range is not None:
                 current.budget.charge(batch.payload)
-                taken = pacer.run(self._topic.tenant, Work.DELIVERY, partial(reader.take, batch))
-            if taken:
+            if taken := reader.take(batch):
                 delivery, count = taken
                 current.add(delivery, count)
                 size = len(delivery.batch)
