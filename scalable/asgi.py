@@ -23,7 +23,6 @@ from scalable.api.core.access_log import AccessLogMiddleware  # noqa: E402
 from scalable.api.core.handler import HttpHandler  # noqa: E402
 from scalable.api.middleware.admission import AdmissionMiddleware, MeteringMiddleware  # noqa: E402
 from scalable.api.middleware.body_limits import BodyLimitMiddleware, IgnoreDisconnectMiddleware  # noqa: E402
-from scalable.api.middleware.provider_keys import ProviderKeysMiddleware  # noqa: E402
 from scalable.api.ws.routing import websocket_urlpatterns  # noqa: E402
 from scalable.node.runtime import node  # noqa: E402
 
@@ -34,9 +33,7 @@ Scope = dict[str, Any]
 Receive = Callable[[], Awaitable[dict[str, Any]]]
 Send = Callable[[dict[str, Any]], Awaitable[None]]
 
-http_application: Any = IgnoreDisconnectMiddleware(AdmissionMiddleware(BodyLimitMiddleware(HttpHandler())))
-if settings.SCALABLE_OIDC_ISSUER:
-    http_application = ProviderKeysMiddleware(http_application)
+http_application = IgnoreDisconnectMiddleware(AdmissionMiddleware(BodyLimitMiddleware(HttpHandler())))
 socket_application: Any = URLRouter(websocket_urlpatterns)
 
 

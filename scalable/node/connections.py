@@ -166,7 +166,8 @@ async def identify(*, call: Call, token: str | None = None, certificate: bytes |
     `ConnectionRegistry.admit` checks for revocation. Raises Unauthenticated or ProviderUnavailable.
     """
     if token is not None:
-        await load_provider_keys(token)
+        if identity.needs_provider_keys(token):
+            await refresh_provider_keys()
         claims = identity.read_token(token)
     elif certificate is not None:
         claims = identity.read_certificate(certificate)
@@ -179,13 +180,8 @@ async def identify(*, call: Call, token: str | None = None, certificate: bytes |
     )
 
 
-async def load_provider_keys(token: str) -> None:
-    """Wait for the identity provider's keys if the token names one that this node does not have."""
-    if identity.needs_provider_keys(token):
-        await refresh_provider_keys()
-
-
 async def refresh_provider_keys() -> None:
+    """Wait for the next download of the identity provider's keys, without holding a thread."""
     with suppress(TimeoutError):  # The download logs its failure, and the old keys stay in use.
         await asyncio.wait_for(asyncio.wrap_future(provider.refresh()), WAIT_SECONDS)
 

@@ -11,7 +11,7 @@ from websockets.asyncio.client import ClientConnection, connect
 
 from scalable.client import AsyncAdmin, AsyncProducer, AsyncStreamConsumer
 from scalable.services.access.provider import PAUSE_SECONDS
-from tests.support.oidc.provider import IdentityProvider
+from tests.support.oidc.provider import LOGINS_PER_ADDRESS, IdentityProvider
 from tests.support.processes import ProcessFactory
 
 pytestmark = pytest.mark.slow
@@ -93,3 +93,15 @@ async def test_keys_rotate_and_forged_tokens_cannot_flood_the_provider(provider:
         assert statuses == [*[401] * len(forged), 200]
         assert provider.count_key_downloads() <= (time.monotonic() - started_at) / PAUSE_SECONDS + 1
         assert await get_status(client, old) == 401
+
+
+async def test_anonymous_client_can_start_only_so_many_logins(provider: IdentityProvider) -> None:
+    async with http_client(provider) as client:
+        foreign = await client.get("/oidc/login", headers={"Sec-Fetch-Site": "cross-site"})
+        assert foreign.headers["Location"] == "/login"
+        state = httpx.URL((await client.get("/oidc/login")).headers["Location"]).params["state"]
+        callback = f"/oidc/callback?code=guess&state={state}"
+        assert "did not confirm" in (await client.get(callback)).text
+        assert "already used" in (await client.get(callback)).text
+        statuses = [(await client.get("/oidc/login")).status_code for _ in range(LOGINS_PER_ADDRESS)]
+        assert statuses == [*[302] * (LOGINS_PER_ADDRESS - 1), 429]

@@ -1,4 +1,4 @@
-"""Audit logins and logouts, and count password attempts across all nodes."""
+"""Audit logins and logouts, and count attempts across all nodes."""
 
 import logging
 import math
@@ -79,12 +79,12 @@ def per_window(attempts: int) -> RateLimitItem:
     return RateLimitItemPerSecond(attempts, settings.SCALABLE_LOGIN_WINDOW_SECONDS)
 
 
-def count_password_change(role: str) -> None:
-    """Raise TooManyRequests after too many attempts, so that a stolen session cannot guess the password."""
-    limiter, limit, key = get_limiter(), per_window(settings.SCALABLE_LOGIN_ATTEMPTS), f"password:{role}"
+def count_attempt(key: str, *, allowed: int) -> None:
+    """Raise TooManyRequests after `allowed` attempts in one window, unless Redis is down."""
+    limiter, limit = get_limiter(), per_window(allowed)
     try:
         if not limiter.hit(limit, key):
             wait_seconds = math.ceil(limiter.get_window_stats(limit, key).reset_time - time.time())
-            raise TooManyRequests(limit=limit.amount, retry_after_seconds=max(1, wait_seconds))
+            raise TooManyRequests(limit=allowed, retry_after_seconds=max(1, wait_seconds))
     except StorageError as error:
-        logger.warning("Could not count a password change: %s", error.storage_error)
+        logger.warning("Could not count an attempt: %s", error.storage_error)

@@ -6,6 +6,8 @@ the ID token's issuer and audience, which it omits.
 
 import logging
 import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import jwt
@@ -13,23 +15,25 @@ from django.conf import settings
 from django.contrib.auth.models import User
 from django.db import close_old_connections
 from django.http import HttpRequest, HttpResponse
-from django.shortcuts import render
+from django.shortcuts import redirect, render
 from django.urls import path
 from mozilla_django_oidc.auth import OIDCAuthenticationBackend
 from mozilla_django_oidc.views import OIDCAuthenticationCallbackView, OIDCAuthenticationRequestView
 
+from scalable.api.core.logins import count_attempt
+from scalable.api.core.throttling import address_key
 from scalable.domain.errors import ProviderUnavailable, ScalableError, Unauthenticated
 from scalable.domain.identity import is_external_name
 from scalable.services import audit
 from scalable.services.access import external_users, identity
 from scalable.services.access.provider import TIMEOUT_SECONDS, Metadata, provider
+from scalable.utils.threads import step_aside
 
 logger = logging.getLogger(__name__)
 
 UNFINISHED_LOGIN_SECONDS = 900
 DISPLAY_CLAIMS = ("preferred_username", "email", "name")
-_exchanges = threading.BoundedSemaphore(16)
-"""Anyone can start a login, and each exchange of a code holds a thread until the provider responds."""
+_waiting_logins = threading.BoundedSemaphore(16)
 
 
 def _get_setting(name: str, *default: Any) -> Any:
@@ -52,9 +56,19 @@ def _get_setting(name: str, *default: Any) -> Any:
     return values[name] if name in values else getattr(settings, name, *default)
 
 
-def _discover() -> None:
-    if provider.metadata is None:
-        provider.wait_for_refresh()
+@contextmanager
+def _waiting_for_provider() -> Iterator[None]:
+    """Limit the threads that wait, because anyone can start a login. Raises ProviderUnavailable."""
+    if not _waiting_logins.acquire(blocking=False):
+        raise ProviderUnavailable
+    try:
+        close_old_connections()  # This returns the connection to the pool.
+        step_aside()
+        if provider.metadata is None:
+            provider.wait_for_refresh()
+        yield
+    finally:
+        _waiting_logins.release()
 
 
 class ProviderBackend(OIDCAuthenticationBackend):  # type: ignore[misc]
@@ -66,16 +80,12 @@ class ProviderBackend(OIDCAuthenticationBackend):  # type: ignore[misc]
         """Exchange the code in the request. Raises ScalableError, so that the user learns the reason."""
         if not credentials.get("nonce"):  # Django also calls this backend for a wrong password.
             return None
-        if not _exchanges.acquire(blocking=False):
-            raise ProviderUnavailable
         try:
-            close_old_connections()  # Return the connection to the pool while the provider responds.
+            close_old_connections()  # The view has used the database since it began to wait.
             user: User | None = super().authenticate(request, **credentials)
         except OSError as error:  # The base of the errors of `requests`.
             logger.warning("The identity provider did not complete a login: %.500s", error)
             raise Unauthenticated(problem="the identity provider did not confirm the login") from error
-        finally:
-            _exchanges.release()
         return user
 
     def verify_token(self, token: str | None, **expected: Any) -> dict[str, Any]:
@@ -116,16 +126,20 @@ class ProviderBackend(OIDCAuthenticationBackend):  # type: ignore[misc]
 
 
 class StartView(OIDCAuthenticationRequestView):  # type: ignore[misc]
-    """Redirects to the provider. The login throttle counts these requests."""
+    """Redirects to the provider."""
 
     get_settings = staticmethod(_get_setting)
 
     def get(self, request: HttpRequest) -> HttpResponse:
+        if request.headers.get("Sec-Fetch-Site") in {"cross-site", "same-site"}:
+            return redirect(settings.LOGIN_URL)  # Another site must not use up the visitor's attempts.
+        address = address_key(request.META.get("REMOTE_ADDR", ""))
         try:
-            _discover()
-        except ProviderUnavailable as error:
+            count_attempt(f"provider:{address}", allowed=settings.SCALABLE_LOGIN_ATTEMPTS_PER_ADDRESS)
+            with _waiting_for_provider():
+                self.OIDC_OP_AUTH_ENDPOINT = _get_setting("OIDC_OP_AUTHORIZATION_ENDPOINT")
+        except ScalableError as error:
             return _show_error(request, error)
-        self.OIDC_OP_AUTH_ENDPOINT = _get_setting("OIDC_OP_AUTHORIZATION_ENDPOINT")
         if not request.user.is_authenticated:
             external_users.delete_expired_sessions()
             request.session.set_expiry(UNFINISHED_LOGIN_SECONDS)
@@ -143,8 +157,8 @@ class CallbackView(OIDCAuthenticationCallbackView):  # type: ignore[misc]
         if request.GET.get("state") not in request.session.get("oidc_states", {}):
             return self.login_failure()
         try:
-            _discover()
-            response: HttpResponse = super().get(request)
+            with _waiting_for_provider():
+                response: HttpResponse = super().get(request)
             if request.GET.get("error"):
                 raise Unauthenticated(problem="the identity provider denied the login")
         except ScalableError as error:

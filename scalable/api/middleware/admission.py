@@ -23,6 +23,7 @@ from scalable.api.middleware.body_limits import (
 from scalable.domain.access import Subject
 from scalable.domain.errors import ScalableError
 from scalable.node import callers, fairness, memory
+from scalable.node.connections import refresh_provider_keys
 from scalable.node.fairness import Caller, Metered
 from scalable.node.runtime import node
 from scalable.services.access import authorization, identity
@@ -84,8 +85,14 @@ class AdmissionMiddleware:
         return caller
 
     async def _find_subject(self, scope: Any) -> Subject | None:
+        token = get_bearer_token(scope)
+        if token is not None and identity.needs_provider_keys(token):
+            # Wait here, so that forged tokens and a slow provider cannot occupy the threads.
+            with memory.unread.reservation() as waiting:
+                waiting.resize_or_refuse(_estimate_bytes(scope))
+                await refresh_provider_keys()
         try:
-            if (token := get_bearer_token(scope)) is not None:
+            if token is not None:
                 return _accept(identity.read_token(token))
             if (certificate := get_certificate(scope)) is not None:
                 return _accept(identity.read_certificate(certificate))

@@ -21,7 +21,6 @@ from scalable.services import audit
 
 logger = logging.getLogger(__name__)
 
-PROVIDER_LOGIN_PATH = "/oidc/login"
 MAX_USERNAME_LENGTH = 255
 
 
@@ -37,18 +36,17 @@ class LoginThrottleMiddleware:
         self._limiter = get_limiter()
 
     def __call__(self, request: HttpRequest) -> HttpResponseBase:
-        is_password = request.method == "POST" and request.path == resolve_url(settings.LOGIN_URL)
-        if not is_password and request.path_info != PROVIDER_LOGIN_PATH:
+        if request.method != "POST" or request.path != resolve_url(settings.LOGIN_URL):
             return self._get_response(request)
         username = request.POST.get("username", "")
         address = address_key(str(request.META.get("REMOTE_ADDR", "")))
         try:
-            if wait_seconds := self._count_attempt(username, address, is_password=is_password):
+            if wait_seconds := self._count_attempt(username, address):
                 return _throttled_response(request, wait_seconds)
         except StorageError as error:
             logger.warning("Could not count a login attempt: %s", error.storage_error)
         response = self._get_response(request)
-        if is_password and response.status_code == 302:
+        if response.status_code == 302:
             try:
                 self._limiter.clear(
                     per_window(settings.SCALABLE_LOGIN_ATTEMPTS), _user_key(username, address)
@@ -57,11 +55,12 @@ class LoginThrottleMiddleware:
                 logger.warning("Could not reset a login counter: %s", error.storage_error)
         return response
 
-    def _count_attempt(self, username: str, address: str, *, is_password: bool) -> int:
+    def _count_attempt(self, username: str, address: str) -> int:
         """Return the seconds until the next attempt is allowed, or 0 if this one is."""
-        counters = [(per_window(settings.SCALABLE_LOGIN_ATTEMPTS_PER_ADDRESS), f"address:{address}")]
-        if is_password:
-            counters.append((per_window(settings.SCALABLE_LOGIN_ATTEMPTS), _user_key(username, address)))
+        counters = (
+            (per_window(settings.SCALABLE_LOGIN_ATTEMPTS_PER_ADDRESS), f"address:{address}"),
+            (per_window(settings.SCALABLE_LOGIN_ATTEMPTS), _user_key(username, address)),
+        )
         exceeded = {key: limit for limit, key in counters if not self._limiter.hit(limit, key)}
         if not exceeded:
             return 0

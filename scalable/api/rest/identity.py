@@ -1,13 +1,14 @@
 """Role mappings and the caller's own password."""
 
-from typing import Annotated, cast
+from typing import Annotated
 
+from django.conf import settings
 from django.contrib.auth import update_session_auth_hash
 from django.contrib.auth.models import User
 from msgspec import Meta
 from rest_framework.request import Request
 
-from scalable.api.core.logins import count_password_change
+from scalable.api.core.logins import count_attempt
 from scalable.api.core.parsing import Body, Query
 from scalable.api.rest.access import Password
 from scalable.api.rest.common import FilterText, PageQuery
@@ -48,7 +49,7 @@ def list_role_mappings(query: ListMappingsQuery) -> rest.RoleMappingPage:
 
 
 def serialize_mapping(mapping: RoleMapping) -> rest.RoleMapping:
-    return {"kind": cast("rest.MappingKind", mapping.kind.value), "name": mapping.name, "role": mapping.role}
+    return {"kind": mapping.kind.value, "name": mapping.name, "role": mapping.role}
 
 
 class SetMappingBody(Body):
@@ -93,7 +94,8 @@ class ChangePasswordBody(Body):
 )
 def change_password(body: ChangePasswordBody, subject: Subject, request: Request) -> None:
     """Change the caller's own password and end the caller's other sessions."""
-    count_password_change(subject.role)
+    # Otherwise a stolen session could guess the password.
+    count_attempt(f"password:{subject.role}", allowed=settings.SCALABLE_LOGIN_ATTEMPTS)
     password_hash = users.change_password(
         role=subject.role, current=body.current_password, new=body.new_password
     )

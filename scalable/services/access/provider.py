@@ -36,6 +36,14 @@ ALGORITHMS = {
     "OKP": ("EdDSA",),
 }
 """By key type. Symmetric keys are left out, because anyone who read one could sign with it."""
+DOWNLOAD_ERRORS = (
+    httpx.HTTPError,
+    httpx.InvalidURL,
+    msgspec.DecodeError,
+    OSError,
+    ValueError,
+    ValidationError,
+)
 
 
 class Metadata(msgspec.Struct, frozen=True):
@@ -131,7 +139,7 @@ class Provider:
             try:
                 self._download()
                 self.is_reachable = True
-            except (httpx.HTTPError, httpx.InvalidURL, OSError, ValueError, ValidationError) as error:
+            except DOWNLOAD_ERRORS as error:
                 self.is_reachable = False
                 logger.warning("Could not read the keys of %s: %s", settings.SCALABLE_OIDC_ISSUER, error)
             finally:

@@ -21,6 +21,7 @@ from tests.support.processes import LiveNode, ProcessFactory, token
 SOURCE = Path(__file__).parent
 API = "https://topics.example"
 SECRET = "a+client/secret=with%special characters"
+LOGINS_PER_ADDRESS = 8
 Account = Mapping[str, object]
 
 
@@ -108,6 +109,7 @@ class IdentityProvider:
             "SCALABLE_OIDC_CLIENT_ID": "console",
             "SCALABLE_OIDC_CLIENT_SECRET": SECRET,
             "SCALABLE_OIDC_AUDIENCE": API,
+            "SCALABLE_LOGIN_ATTEMPTS_PER_ADDRESS": str(LOGINS_PER_ADDRESS),
         }
         process = self._processes.run(web_spec(port=self._node_port, environment={**environment, **trust}))
         return LiveNode(f"http://127.0.0.1:{self._node_port}", process, token("admin"), token("system"))

@@ -6,12 +6,14 @@ import os
 import ssl
 import subprocess
 import sys
+from io import BytesIO
 from pathlib import Path
 from urllib.parse import quote
 
 import httpx
 import pytest
 from cryptography import x509
+from rest_framework.request import Request
 from websockets.asyncio.client import connect
 from websockets.exceptions import InvalidStatus
 from websockets.typing import Origin
@@ -22,17 +24,25 @@ from launch.ports import free_port
 from launch.processes.process import LaunchError
 from launch.services import web_spec
 from launch.tls import Tls
+from scalable.api.binary import commands as binary
+from scalable.api.core.authentication import CERTIFICATE_KEY, CertificateAuthentication
+from scalable.api.core.request import NodeRequest
 from scalable.client import Admin, AsyncProducer, AsyncStreamConsumer
 from scalable.client.connection import ConnectionLost
 from scalable.domain.errors import PeerInvalid, Unauthenticated
+from scalable.domain.identity import MappingKind
 from scalable.domain.names import NamespaceName
+from scalable.node.forwarding import forward_to_leader
+from scalable.services.access import mappings
 from scalable.services.access.identity import read_certificate
 from scalable.services.replication.remote import PeerConnection, RemotePeer
 from scalable.wire.transport import client_context, environment_context
 from spark.connector.options import source_options
 from spark.connector.source import TopicReader
+from tests.support.binary import RawClient
 from tests.support.certificates import LOCAL, Authority, Issued
-from tools.sandbox import ProcessFactory, token
+from tests.support.waiting import wait_until
+from tools.sandbox import LiveNode, ProcessFactory, token
 
 pytestmark = pytest.mark.slow
 
@@ -206,3 +216,41 @@ def test_certificate_that_expired_after_the_handshake_is_rejected(authority: Aut
     expired = authority.issue("orders", later=datetime.timedelta(days=-2))
     with pytest.raises(Unauthenticated, match="certificate has expired"):
         read_certificate(ssl.PEM_cert_to_DER_cert(expired.cert.read_text()))
+
+
+def test_read_is_forwarded_with_the_role_of_the_certificate(
+    live_node: LiveNode, authority: Authority
+) -> None:
+    mappings.set_mapping(kind=MappingKind.CERTIFICATE, name="CN=orders", role="shop", actor="test")
+    state = {CERTIFICATE_KEY: ssl.PEM_cert_to_DER_cert(authority.issue("orders").cert.read_text())}
+    scope = {"method": "GET", "path": "/admin/v2/identity", "headers": [], "state": state}
+    request = Request(NodeRequest(scope, BytesIO()), authenticators=[CertificateAuthentication()])
+    assert wait_until(lambda: forward_to_leader(request, live_node.url))["role"] == "shop"
+
+
+def test_pulsar_client_is_identified_by_its_certificate(
+    processes: ProcessFactory, authority: Authority
+) -> None:
+    node, client = authority.issue("node", *LOCAL), authority.issue("orders")
+    url = f"pulsar+ssl://localhost:{free_port()}"
+    processes.node(
+        SCALABLE_BINARY_TLS_URL=url,
+        SCALABLE_BINARY_TLS_CERT=str(node.cert),
+        SCALABLE_BINARY_TLS_KEY=str(node.key),
+        SCALABLE_BINARY_TLS_CLIENT_CA=str(authority.file),
+    )
+    context = client_context(
+        ca_file=str(authority.file), cert_file=str(client.cert), key_file=str(client.key)
+    )
+    hello = binary.Connect(client_version="x", auth_method_name="tls")
+    with RawClient(url, None, tls=context) as unmapped:
+        assert "not mapped" in unmapped.request(hello, binary.Error).message
+    mappings.set_mapping(kind=MappingKind.CERTIFICATE, name="CN=orders", role="shop", actor="test")
+    with RawClient(url, None, tls=context) as mapped:
+        mapped.request(hello, binary.Connected)
+        assert (
+            "shop"
+            in mapped.request(binary.Lookup(topic="orders", request_id=1), binary.LookupResponse).message
+        )
+        mappings.remove_mapping(kind=MappingKind.CERTIFICATE, name="CN=orders", actor="test")
+        mapped.read_to_end()

@@ -9,9 +9,11 @@ from typing import Any
 
 import jwt
 import pytest
+from django.test import RequestFactory
 from pytest_django.fixtures import Settings
 
 from scalable.api.core.authentication import is_unauthenticated
+from scalable.api.core.single_sign_on import ProviderBackend
 from scalable.domain.access import Permission, Scope
 from scalable.domain.errors import InvalidName, ProviderUnavailable, TokenNotFound, Unauthenticated
 from scalable.domain.identity import MappingKind
@@ -32,26 +34,25 @@ each_issuer = pytest.mark.parametrize("sign", [provider_token, issuer_token])
 @each_issuer
 def test_issuer_audience_and_expiry_are_checked(sign: Callable[..., str]) -> None:
     assert authenticate(token=sign(aud=["another", AUDIENCE], iat=time.time() + 30)).expires_at_seconds
-    invalid: list[dict[str, object]] = [
-        *({name: None} for name in ("iss", "aud", "exp", "sub")),
-        *({"iss": value} for value in ("https://other.example", PROVIDER[:-1], "")),
-        *({"aud": value} for value in ("another", AUDIENCE[:-1], [], 7)),
-        *({"exp": value} for value in (time.time() - 1, "never", [], 10**400)),
-        *({"sub": value} for value in ("", "a\0", 7, "a" * 600)),
-        {"nbf": time.time() + 3_000},
-        {"key": "stranger"},
-        {"key": "issuer" if sign is provider_token else "provider"},
-    ]
-    for claims in invalid:
-        with pytest.raises(Unauthenticated):
-            authenticate(token=sign(**claims))
+    invalid: dict[str, list[object]] = {
+        "iss": [None, "https://other.example", PROVIDER[:-1], ""],
+        "aud": [None, "another", AUDIENCE[:-1], [], 7],
+        "exp": [None, time.time() - 1, "never", [], 10**400],
+        "nbf": [time.time() + 3_000],
+        "sub": [None, "", "a\0", 7, "a" * 600],
+        "key": ["stranger", "issuer" if sign is provider_token else "provider"],
+    }
+    for name, values in invalid.items():
+        for value in values:
+            with pytest.raises(Unauthenticated):
+                authenticate(token=sign(**{name: value}))
 
 
 @pytest.mark.parametrize("name", ["admin", "system", "boss", "user:ada", "user:oidc:ada", "topic:orders"])
 def test_name_alone_gives_no_built_in_role_or_user(settings: Settings, name: str) -> None:
     settings.SCALABLE_SUPERUSER_ROLES = ["admin", "boss"]
     subject = authenticate(token=provider_token(name, groups=[name], role=name))
-    assert (subject.roles, subject.superuser, subject.system) == ({f"user:oidc:{name}"}, False, False)
+    assert (set(subject.roles), subject.superuser, subject.system) == ({f"user:oidc:{name}"}, False, False)
     with pytest.raises(Unauthenticated, match="not mapped"):
         authenticate(token=issuer_token(name))
     mappings.set_mapping(kind=MappingKind.TOKEN, name=name, role="admin", actor="test")
@@ -143,6 +144,18 @@ def test_verified_token_ends_with_its_key(settings: Settings) -> None:
     provider.is_reachable = False
     with pytest.raises(ProviderUnavailable):
         authenticate(token=by_provider)
+
+
+def test_id_token_must_belong_to_this_client_and_login(settings: Settings) -> None:
+    settings.SCALABLE_OIDC_CLIENT_ID = "console"
+    backend = ProviderBackend()
+    valid: dict[str, Any] = {"aud": "console", "nonce": "ours"}
+    assert backend.verify_token(provider_token(**valid), nonce="ours")["sub"] == "ada"
+    for name in ("iss", "aud", "azp", "nonce", "exp"):
+        with pytest.raises(Unauthenticated):
+            backend.verify_token(provider_token(**valid | {name: "other"}), nonce="ours")
+    # A code that is added to the password form has no nonce to check.
+    assert backend.authenticate(RequestFactory().post("/login?code=a&state=b"), username="ada") is None
 
 
 def test_request_whose_body_was_discarded_fails_even_if_its_key_arrives() -> None:
