@@ -13,7 +13,6 @@ from typing import Any
 import jwt
 from django.conf import settings
 from django.contrib.auth.models import User
-from django.db import close_old_connections
 from django.http import HttpRequest, HttpResponse
 from django.shortcuts import redirect, render
 from django.urls import path
@@ -62,7 +61,6 @@ def _waiting_for_provider() -> Iterator[None]:
     if not _waiting_logins.acquire(blocking=False):
         raise ProviderUnavailable
     try:
-        close_old_connections()  # This returns the connection to the pool.
         step_aside()
         if provider.metadata is None:
             provider.wait_for_refresh()
@@ -81,7 +79,7 @@ class ProviderBackend(OIDCAuthenticationBackend):  # type: ignore[misc]
         if not credentials.get("nonce"):  # Django also calls this backend for a wrong password.
             return None
         try:
-            close_old_connections()  # The view has used the database since it began to wait.
+            step_aside()  # The library has taken a database connection to save the session.
             user: User | None = super().authenticate(request, **credentials)
         except OSError as error:  # The base of the errors of `requests`.
             logger.warning("The identity provider did not complete a login: %.500s", error)
