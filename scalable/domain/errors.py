@@ -818,6 +818,15 @@ class FeatureUnsupported(InvalidRequest):
     remedy: str
 
 
+class ProducerFenced(Conflict):
+    """Only a Pulsar client that cannot fail a single send gets this."""
+
+    code = "producer_fenced"
+    message_template = "The producer was closed after a message that cannot be stored. {problem}"
+    hint_template = "Create a new producer."
+    problem: str
+
+
 class ProducerBusy(Conflict):
     code = "producer_busy"
     message_template = "A producer named {producer} is already connected."

@@ -9,9 +9,12 @@ from scalable.metadata import namespaces, topics
 from scalable.metadata.subscriptions import get_incarnation
 from scalable.models import Namespace, Topic
 
-Column = Literal[
-    "auto_scale_policy", "quota", "retention_seconds", "session_grace_seconds", "storage_backend"
-]
+Switch = Literal["auto_create_topics", "deduplication"]
+"""The columns that only namespaces have."""
+Column = (
+    Switch
+    | Literal["auto_scale_policy", "quota", "retention_seconds", "session_grace_seconds", "storage_backend"]
+)
 
 
 @dataclass(frozen=True, slots=True)

@@ -29,6 +29,8 @@ class Namespace(models.Model):
     quota = models.JSONField(null=True)
     limits = models.JSONField(null=True)
     storage_backend = models.TextField(blank=True, db_default="", default="")
+    auto_create_topics = models.BooleanField(null=True)
+    deduplication = models.BooleanField(null=True)
     deleting = models.BooleanField(default=False)
     created_at = models.DateTimeField()
 

@@ -13,10 +13,10 @@ from scalable import events
 from scalable.domain.autoscale import policy as policy_rules
 from scalable.domain.autoscale.policy import EffectivePolicy, parse_override, validate
 from scalable.domain.errors import InvalidParameter
-from scalable.domain.names import SettingScope, TopicName
+from scalable.domain.names import NamespaceName, SettingScope, TopicName
 from scalable.domain.retention import INFINITE_RETENTION_SECONDS, Resolved, SettingSource, resolve
 from scalable.metadata import autoscale, namespaces, overrides, retention, topics
-from scalable.metadata.overrides import Overrides
+from scalable.metadata.overrides import Overrides, Switch
 from scalable.services import audit, limits
 
 # Resolve autoscale policies against the server's defaults
@@ -193,3 +193,20 @@ def extend_default_retention(*, incarnation: int, seconds: int) -> None:
     current = RETENTION.resolve(stored)
     if current.source is SettingSource.DEFAULT and 0 < current.value < seconds:
         overrides.write(stored, seconds)
+
+
+# Switches of a namespace
+
+
+def get_switch(*, name: NamespaceName, switch: Switch) -> bool | None:
+    """Return None if the server's default applies. Raises NamespaceNotFound."""
+    value: bool | None = overrides.read(name, switch).own
+    return value
+
+
+@transaction.atomic
+def set_switch(*, name: NamespaceName, switch: Switch, value: bool | None) -> None:
+    """Raises NamespaceNotFound."""
+    stored = overrides.lock(name, switch)
+    audit.record(f"namespace.{switch}", name, before={"enabled": stored.own}, after={"enabled": value})
+    overrides.write(stored, value)

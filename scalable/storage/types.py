@@ -95,6 +95,18 @@ class NewBatch(msgspec.Struct, frozen=True):
     """See `scalable.domain.replication.SourceBatch`."""
     location: EntryLocation | None = None
     """Set after an upload. The database then stores it in place of the payload."""
+    continues: bool = False
+    """The batch has no sequence, and is a duplicate if the previous batch of its request is one."""
+
+
+class SequenceUse(NamedTuple):
+    """Whether a producer has a batch that ends with a sequence, and is committed or in the same transaction.
+
+    The sequence `is_hidden` if a batch that covers it was aborted, or belongs to another open transaction.
+    """
+
+    is_stored: bool
+    is_hidden: bool
 
 
 class TransactionRef(NamedTuple):

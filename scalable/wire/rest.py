@@ -663,10 +663,12 @@ class ProducerStats(TypedDict):
 
 
 class ConnectedProducer(TypedDict):
-    """A producer that is connected to any node."""
+    """A producer that is connected to any node. Only a Pulsar client has a version and an address."""
 
     producerName: str
     connectedAtMs: int
+    clientVersion: str | None
+    address: str | None
 
 
 class TopicStats(TypedDict):

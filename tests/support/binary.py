@@ -18,7 +18,14 @@ M = TypeVar("M", bound=Message)
 class RawClient:
     """Connects with a token of `role`. With None, the test must send the first command itself."""
 
-    def __init__(self, url: str, role: str | None = "admin", *, tls: ssl.SSLContext | None = None) -> None:
+    def __init__(
+        self,
+        url: str,
+        role: str | None = "admin",
+        *,
+        tls: ssl.SSLContext | None = None,
+        version: str = "raw-1.0",
+    ) -> None:
         address = urlsplit(url)
         self.socket = socket.create_connection((address.hostname, address.port or 0), TIMEOUT_SECONDS)
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -26,7 +33,7 @@ class RawClient:
             self.socket = tls.wrap_socket(self.socket, server_hostname=address.hostname)
         self._file = self.socket.makefile("rb")
         if role is not None:
-            self.request(connect_command(token(role)), commands.Connected)
+            self.request(connect_command(token(role), version), commands.Connected)
 
     def __enter__(self) -> Self:
         return self
@@ -68,9 +75,9 @@ class RawClient:
         return received
 
 
-def connect_command(credential: str) -> commands.Connect:
+def connect_command(credential: str, version: str = "raw-1.0") -> commands.Connect:
     return commands.Connect(
-        client_version="raw-1.0",
+        client_version=version,
         protocol_version=21,
         auth_method_name="token",
         auth_data=credential.encode(),

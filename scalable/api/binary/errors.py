@@ -23,12 +23,12 @@ class ServerError(IntEnum):
     TOO_MANY_REQUESTS = 14
     TOPIC_TERMINATED = 15
     PRODUCER_BUSY = 16
-    INVALID_TOPIC_NAME = 17
     INCOMPATIBLE_SCHEMA = 18
     INVALID_TXN_STATUS = 21
     NOT_ALLOWED = 22
     TRANSACTION_CONFLICT = 23
     TRANSACTION_NOT_FOUND = 24
+    PRODUCER_FENCED = 25
 
 
 _CODES: dict[type, ServerError] = {
@@ -51,6 +51,9 @@ _CODES: dict[type, ServerError] = {
     errors.TooManyRequests: ServerError.TOO_MANY_REQUESTS,
     errors.SegmentTerminated: ServerError.TOPIC_TERMINATED,
     errors.ProducerBusy: ServerError.PRODUCER_BUSY,
+    errors.ProducerFenced: ServerError.PRODUCER_FENCED,
+    errors.SchemaIncompatible: ServerError.INCOMPATIBLE_SCHEMA,
+    errors.SchemaNotFound: ServerError.TOPIC_NOT_FOUND,
     errors.TransactionAborted: ServerError.INVALID_TXN_STATUS,
     errors.TransactionCommitted: ServerError.INVALID_TXN_STATUS,
     errors.TransactionExpired: ServerError.INVALID_TXN_STATUS,

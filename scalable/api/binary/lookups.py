@@ -7,7 +7,7 @@ from scalable.api.binary.names import CLASSIC_SCHEME, Target, parse_topic
 from scalable.api.binary.topics import authorize, choose_listener, find_topic, read_listeners
 from scalable.domain.access import Permission, Scope
 from scalable.domain.errors import FeatureUnsupported
-from scalable.domain.names import TOPIC_SCHEME, NamespaceName
+from scalable.domain.names import NamespaceName
 from scalable.metadata.controller import BinaryUrls
 from scalable.metadata.watch import find_incarnation
 from scalable.node.runtime import node
@@ -64,7 +64,7 @@ async def list_topics(connection: Connection, command: commands.GetTopicsOfNames
     topics: list[str] = []
     if command.mode != commands.TopicsMode.NON_PERSISTENT:
         found = await node.call(watch.topic_list, tenant=name.tenant, namespace=name.namespace, filters={})
-        topics = sorted(CLASSIC_SCHEME + each.removeprefix(TOPIC_SCHEME) for each in found.topics)
+        topics = sorted(f"{CLASSIC_SCHEME}{name}/{each}" for each in found.topics)
     connection.send(commands.GetTopicsOfNamespaceResponse(request_id=command.request_id, topics=topics))
 
 

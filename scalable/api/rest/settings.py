@@ -2,13 +2,13 @@
 
 from dataclasses import asdict
 from math import ceil
-from typing import Annotated, Any, cast
+from typing import Annotated, Any, Literal, cast
 
 from msgspec import UNSET, Meta, UnsetType, field, structs
 
 from scalable.api.core.parsing import Body
 from scalable.api.rest.common import MAX_BIGINT, NAMESPACE, TOPIC
-from scalable.api.rest.router import Router
+from scalable.api.rest.router import Options, Router
 from scalable.domain.access import Permission, Subject
 from scalable.domain.errors import InvalidParameter, NamespaceNotFound, PulsarNotConfigured, TopicNotFound
 from scalable.domain.names import NamespaceName, SettingScope, TopicName
@@ -266,6 +266,59 @@ def set_namespace_quota(namespace: NamespaceName, body: NamespaceQuotaBody, subj
 def remove_namespace_quota(namespace: NamespaceName, subject: Subject) -> None:
     """Remove all quota settings of a namespace."""
     quota_service.set_quota(scope=namespace, changes=None, subject=subject)
+
+
+# Switches of a namespace, with Pulsar's paths
+
+AUTO_CREATION, DEDUPLICATION = f"{NAMESPACE}/autoTopicCreation", f"{NAMESPACE}/deduplication"
+_SWITCH: Options = {"errors": [NamespaceNotFound], "tag": "Tenants and namespaces"}
+_SET_AUTO_CREATION: Options = {**_SWITCH, "audit": "namespace.auto_create_topics"}
+_SET_DEDUPLICATION: Options = {**_SWITCH, "audit": "namespace.deduplication"}
+
+
+class AutoCreationBody(Body):
+    """Pulsar's AutoTopicCreationOverride. A new topic always has one segment and no partitions."""
+
+    allow_auto_topic_creation: bool
+    topic_type: Literal["non-partitioned"] | None = "non-partitioned"
+    default_num_partitions: Literal[0] | None = None
+
+
+@api.get(AUTO_CREATION, Permission.LOOKUP, **_SWITCH)
+def get_auto_creation(namespace: NamespaceName) -> AutoCreationBody | None:
+    """Get whether a client's lookup creates a missing topic (204 if the server's default applies)."""
+    enabled = policies.get_switch(name=namespace, switch="auto_create_topics")
+    return None if enabled is None else AutoCreationBody(allow_auto_topic_creation=enabled)
+
+
+@api.post(AUTO_CREATION, Permission.ADMIN, **_SET_AUTO_CREATION)
+def set_auto_creation(namespace: NamespaceName, body: AutoCreationBody) -> None:
+    """Set whether a client's lookup creates a missing topic."""
+    policies.set_switch(name=namespace, switch="auto_create_topics", value=body.allow_auto_topic_creation)
+
+
+@api.delete(AUTO_CREATION, Permission.ADMIN, **_SET_AUTO_CREATION)
+def remove_auto_creation(namespace: NamespaceName) -> None:
+    """Let the server's default decide whether topics are created automatically."""
+    policies.set_switch(name=namespace, switch="auto_create_topics", value=None)
+
+
+@api.get(DEDUPLICATION, Permission.LOOKUP, **_SWITCH)
+def get_deduplication(namespace: NamespaceName) -> bool | None:
+    """Get whether Pulsar producers are deduplicated by sequence id (204 if it is not set)."""
+    return policies.get_switch(name=namespace, switch="deduplication")
+
+
+@api.post(DEDUPLICATION, Permission.ADMIN, **_SET_DEDUPLICATION)
+def set_deduplication(namespace: NamespaceName, body: bool) -> None:
+    """Set whether Pulsar producers that connect from now on are deduplicated by sequence id."""
+    policies.set_switch(name=namespace, switch="deduplication", value=body)
+
+
+@api.delete(DEDUPLICATION, Permission.ADMIN, **_SET_DEDUPLICATION)
+def remove_deduplication(namespace: NamespaceName) -> None:
+    """Remove a namespace's deduplication policy, which turns it off."""
+    policies.set_switch(name=namespace, switch="deduplication", value=None)
 
 
 # Endpoints that only Apache Pulsar's admin client and CLI need

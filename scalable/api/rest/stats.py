@@ -91,7 +91,12 @@ def serialize_topic_stats(stats: TopicStats) -> rest.TopicStats:
             {"producerName": name, "lastSequence": last} for name, last in stats.last_sequences.items()
         ],
         "connectedProducers": [
-            {"producerName": each.name, "connectedAtMs": each.connected_at_ms}
+            {
+                "producerName": each.name,
+                "connectedAtMs": each.connected_at_ms,
+                "clientVersion": each.client_version or None,
+                "address": each.address or None,
+            }
             for each in stats.connected_producers
         ],
         "subscriptions": serialize_readers(stats.readers)

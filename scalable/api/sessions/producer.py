@@ -7,7 +7,7 @@ at a time, which preserves their order. Permits limit the number of batches in f
 import asyncio
 import uuid
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Protocol
@@ -117,25 +117,19 @@ class Responder(Protocol):
         """Report that the producer cannot continue. The adapter must then call `release`."""
 
 
-class ProducerSession(Lifetime):
-    """Stores a producer's batches in order. Each gets one response, unless the session has stopped."""
+class BaseProducerSession(Lifetime):
+    """A producer's permission, name and presence. After `on_end`, the adapter must call `release`."""
 
-    def __init__(self, responder: Responder, subject: Subject, topic: TopicName) -> None:
+    def __init__(self, on_end: Callable[[ScalableError], None], subject: Subject, topic: TopicName) -> None:
         super().__init__()
-        self._responder, self.subject, self.topic = responder, subject, topic
+        self._on_end, self.subject, self.topic = on_end, subject, topic
         self.producer, self.incarnation = "", 0
         self.expiry: DeduplicationExpiry = "close"
-        self.permits = int(settings.SCALABLE_PRODUCE_PERMITS)
         self.queued_bytes = 0
         self._memory = memory.appends.reservation()
         self._in_flight = 0
-        self._streams: dict[int, SegmentStream] = {}
-        self._changed: dict[int, SegmentStream] = {}
-        self._uncounted: list[Accepted] = []
         self._throttle = Throttle.for_publishing(topic)
-        self._is_open = self._is_stopped = self._is_throttled = False
-
-    # Lifecycle
+        self._is_open = self._is_stopped = False
 
     async def authorize(self) -> None:
         """Check the permission to produce, now and after each change, unless the connection does that.
@@ -152,6 +146,8 @@ class ProducerSession(Lifetime):
         expiry: DeduplicationExpiry | None,
         *,
         listed: bool = True,
+        client_version: str = "",
+        address: str = "",
     ) -> int:
         """Return the producer's last sequence id. Raises InvalidName, TopicNotFound or TopicDeleted.
 
@@ -167,7 +163,13 @@ class ProducerSession(Lifetime):
         self.producer, self.incarnation = producer or f"producer-{uuid.uuid4().hex}", state.incarnation
         self.expiry = expiry or ("idle" if producer else "close")
         if listed:
-            await node.presence.add(self, name=self.producer, incarnation=state.incarnation)
+            await node.presence.add(
+                self,
+                name=self.producer,
+                incarnation=state.incarnation,
+                client_version=client_version,
+                address=address,
+            )
         self._is_open = True
         self.spawn(self._watch_topic())
         return state.last_sequence
@@ -181,7 +183,7 @@ class ProducerSession(Lifetime):
         known = known_error(error)
         if not self._is_stopped:
             self.stop()
-            self._responder.end_producer(known)
+            self._on_end(known)
 
     def stop(self) -> None:
         """Discard the waiting batches and respond no more. Those in the appender may still be stored."""
@@ -202,7 +204,54 @@ class ProducerSession(Lifetime):
         self._memory.release()
         await super().release()
 
-    # Batches
+    def _build_request(self, storing: Sequence[Accepted]) -> AppendRequest:
+        batches, transaction = [accepted.batch for accepted in storing], None
+        if transaction_id := storing[0].publish.transaction_id:
+            transaction = transactions.build_reference(self.subject, uuid.UUID(bytes=transaction_id))
+        return AppendRequest(
+            self.incarnation, batches, self.producer, self.expiry, transaction, self.subject.role
+        )
+
+
+class AtomicProducerSession(BaseProducerSession):
+    """Stores batches for several segments at once. The adapter keeps the order by awaiting each call."""
+
+    def count_queued(self, size_bytes: int) -> None:
+        """Add to the memory that the adapter holds for unanswered messages. A negative size frees it."""
+        self.queued_bytes += size_bytes
+        if not self._is_stopped:
+            self._memory.resize(self.queued_bytes)
+
+    async def store(self, batches: Sequence[Accepted]) -> list[AppendResult]:
+        """Store all batches or none. They must have the same transaction. Raises any error of an append."""
+        done: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
+        if not self._throttle.is_open:
+            await self._throttle.wait()
+        self._throttle.spend(
+            sum(each.batch.header.count for each in batches), sum(len(each.publish.batch) for each in batches)
+        )
+        request = self._build_request(batches)
+        node.appender.submit([PendingAppend(self.topic, request, done.set_result, self._memory.caller)])
+        outcome = await asyncio.shield(done)
+        if isinstance(outcome, Exception):
+            raise known_error(outcome)
+        for accepted, result in zip(batches, outcome, strict=True):
+            if not result.duplicate:
+                sampler.count_in(self.topic, self.incarnation, accepted.publish, accepted.batch.header)
+        return outcome
+
+
+class ProducerSession(BaseProducerSession):
+    """Stores a producer's batches in order. Each gets one response, unless the session has stopped."""
+
+    def __init__(self, responder: Responder, subject: Subject, topic: TopicName) -> None:
+        super().__init__(responder.end_producer, subject, topic)
+        self._responder = responder
+        self.permits = int(settings.SCALABLE_PRODUCE_PERMITS)
+        self._streams: dict[int, SegmentStream] = {}
+        self._changed: dict[int, SegmentStream] = {}
+        self._uncounted: list[Accepted] = []
+        self._is_throttled = False
 
     def publish(self, batches: Sequence[Accepted | Invalid]) -> None:
         """Queue results of `validate_all` for their segments. Raises PermitsExceeded."""
@@ -282,14 +331,6 @@ class ProducerSession(Lifetime):
             self._throttle.spend(messages, size_bytes)
             node.appender.submit(requests)
 
-    def _build_request(self, storing: list[Accepted]) -> AppendRequest:
-        batches, transaction = [accepted.batch for accepted in storing], None
-        if transaction_id := storing[0].publish.transaction_id:
-            transaction = transactions.build_reference(self.subject, uuid.UUID(bytes=transaction_id))
-        return AppendRequest(
-            self.incarnation, batches, self.producer, self.expiry, transaction, self.subject.role
-        )
-
     def _reject_leading(self, stream: SegmentStream) -> None:
         """Reject batches until the first one can be stored."""
         while stream.pending:
@@ -365,11 +406,11 @@ async def validate_all(batches: list[Publish]) -> list[Accepted | Invalid]:
             await fairness.current().wait_for_turn()
         size_bytes = peek_uncompressed_bytes(publish.batch)
         turn_bytes += size_bytes
-        validated.append(await decoding.run(partial(_validate, publish), size_bytes=size_bytes))
+        validated.append(await decoding.run(partial(validate, publish), size_bytes=size_bytes))
     return validated
 
 
-def _validate(publish: Publish) -> Accepted | Invalid:
+def validate(publish: Publish) -> Accepted | Invalid:
     limit = settings.SCALABLE_MAX_MESSAGE_BYTES
     try:
         header = validate_batch(

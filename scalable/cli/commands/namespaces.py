@@ -74,4 +74,30 @@ def delete(invocation: Invocation, admin: Admin, namespace: str, force: bool, ye
     invocation.output.done(message, namespace=namespace, finished=finished)
 
 
+SWITCH = {"on": True, "off": False, "default": None}
+switch_argument = click.argument("state", type=click.Choice(list(SWITCH)), required=False)
+
+
+@namespaces.command("auto-creation")
+@namespace_argument
+@switch_argument
+@with_admin
+def auto_creation(invocation: Invocation, admin: Admin, namespace: str, state: str | None) -> None:
+    """Show or set whether a client's lookup creates a missing topic."""
+    if state is not None:
+        admin.set_auto_creation(namespace, SWITCH[state])
+    invocation.output.document({"autoCreation": admin.get_auto_creation(namespace)})
+
+
+@namespaces.command()
+@namespace_argument
+@switch_argument
+@with_admin
+def deduplication(invocation: Invocation, admin: Admin, namespace: str, state: str | None) -> None:
+    """Show or set whether Pulsar producers are deduplicated by sequence id."""
+    if state is not None:
+        admin.set_deduplication(namespace, SWITCH[state])
+    invocation.output.document({"deduplication": admin.get_deduplication(namespace)})
+
+
 namespaces.add_command(watch_namespace)

@@ -57,6 +57,27 @@ class SettingsAdmin(RestClient):
         """Make a topic or namespace inherit its session grace."""
         self._call("DELETE", scope_path(scope, "sessionGrace"))
 
+    # Switches of a namespace
+
+    def get_auto_creation(self, namespace: str) -> bool | None:
+        """Return whether a client's lookup creates a missing topic. None is the server's default."""
+        response = self._call("GET", namespace_path(namespace, "autoTopicCreation"))
+        return decode_body(response).get("allowAutoTopicCreation") if response.content else None
+
+    def set_auto_creation(self, namespace: str, enabled: bool | None) -> None:
+        """Set whether a client's lookup creates a missing topic. None restores the server's default."""
+        body = None if enabled is None else {"allowAutoTopicCreation": enabled}
+        self._call("POST" if body else "DELETE", namespace_path(namespace, "autoTopicCreation"), json=body)
+
+    def get_deduplication(self, namespace: str) -> bool:
+        """Return whether Pulsar producers are deduplicated by sequence id. The SDK's producers always are."""
+        return self._call("GET", namespace_path(namespace, "deduplication")).content == b"true"
+
+    def set_deduplication(self, namespace: str, enabled: bool | None) -> None:
+        """Set whether Pulsar producers are deduplicated by sequence id. None removes the policy."""
+        method = "DELETE" if enabled is None else "POST"
+        self._call(method, namespace_path(namespace, "deduplication"), json=enabled)
+
     # Quotas, message TTL and subscription expiry
 
     def get_quota(self, topic: TopicName | str) -> rest.QuotaStatus:

@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from itertools import accumulate, compress
 from typing import NamedTuple
+from uuid import UUID
 
 from django.conf import settings
 from django.db import Error, connection, transaction
@@ -37,6 +38,7 @@ from scalable.storage.types import (
     LockWait,
     ProducerRecord,
     SegmentKey,
+    SequenceUse,
 )
 
 # Appends
@@ -192,6 +194,18 @@ MAX_DELETES_PER_SWEEP = 100
 def list_producers(*, name: TopicName, limit: int, offset: int) -> Sequence[ProducerRecord]:
     """Return a page of producers, sorted by name and role. Raises TopicNotFound."""
     return get_storage().producers(incarnation=get_incarnation(name), limit=limit, offset=offset)
+
+
+def find_sequence(
+    *, incarnation: int, producer: str, role: str, sequence: int, transaction_id: UUID | None
+) -> SequenceUse:
+    return get_storage().find_sequence(
+        incarnation=incarnation,
+        producer=producer,
+        role=role,
+        sequence=sequence,
+        transaction_id=transaction_id,
+    )
 
 
 def delete_producer(*, name: TopicName, producer: str, role: str | None) -> None:

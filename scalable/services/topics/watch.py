@@ -5,6 +5,7 @@ list of topics followed by changes to it.
 """
 
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 
 from django.conf import settings
@@ -13,7 +14,7 @@ from django.utils import timezone
 from scalable.domain.access import SYSTEM_TENANT
 from scalable.domain.attached import is_attached
 from scalable.domain.errors import NamespaceNotFound, TopicNotFound
-from scalable.domain.names import TopicName
+from scalable.domain.names import NamespaceName, TopicName
 from scalable.domain.segments import Segment, place_segments
 from scalable.metadata import attached, autoscale, operations
 from scalable.metadata import watch as watch_metadata
@@ -21,7 +22,7 @@ from scalable.metadata.clock import milliseconds
 from scalable.metadata.operations import OperationRecord
 from scalable.metadata.watch import Change, Changes, Position, TopicHead, TopicList
 from scalable.services import load
-from scalable.services.policies import resolve_auto_scale_policy
+from scalable.services.policies import get_switch, resolve_auto_scale_policy
 from scalable.services.topics.lifecycle import ensure_topic
 from scalable.wire.frames import Delta, SegmentFrame, Snapshot, TopicDetail
 
@@ -70,10 +71,18 @@ def find_incarnation(*, name: TopicName) -> int:
     incarnation = watch_metadata.find_incarnation(name)
     if incarnation is not None:
         return incarnation
-    may_create = settings.SCALABLE_AUTO_CREATE_TOPICS and not settings.SCALABLE_READ_ONLY
-    if may_create and name.tenant != SYSTEM_TENANT and not is_attached(name.tenant):
+    if _may_create(name):
         return ensure_topic(name=name, actor=LOOKUP_ACTOR)
     raise TopicNotFound(topic=str(name))
+
+
+def _may_create(name: TopicName) -> bool:
+    if settings.SCALABLE_READ_ONLY or name.tenant == SYSTEM_TENANT or is_attached(name.tenant):
+        return False
+    policy = None
+    with suppress(NamespaceNotFound):
+        policy = get_switch(name=NamespaceName(name.tenant, name.namespace), switch="auto_create_topics")
+    return bool(settings.SCALABLE_AUTO_CREATE_TOPICS) if policy is None else policy
 
 
 def topology(*, incarnation: int, detail: bool = False, known: Topology | None = None) -> Topology | None:

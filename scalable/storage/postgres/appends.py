@@ -31,6 +31,7 @@ from scalable.storage.types import (
     NewBatch,
     ProducerSequence,
     SegmentKey,
+    SequenceUse,
     TransactionRef,
 )
 from scalable.wire.records.deduplication import SequenceRange, flatten
@@ -60,6 +61,19 @@ WHERE l.log_id = %(log_id)s AND p.incarnation = l.incarnation AND p.name = %(pro
 """
 _LAST_SEQUENCE = """
 SELECT coalesce(max(segment_last_sequence(s)), -1) FROM segment_sequence s WHERE s.producer_id = (
+    SELECT segment_find_producer(%(incarnation)s::bigint, %(producer)s::text, %(role)s::text))
+"""
+_SEQUENCE_USE = """
+SELECT coalesce(bool_or(EXISTS (
+           SELECT FROM segment_batch b
+           WHERE b.log_id = s.log_id AND b.producer_id = s.producer_id
+             AND b.last_sequence = %(sequence)s::bigint
+             AND (b.transaction_id = %(transaction_id)s::uuid
+                  OR segment_is_uncommitted(b.log_id, b.base_offset, b.transaction_id) IS NOT TRUE))), false),
+       coalesce(bool_or(segment_repeats_hidden(
+           s, %(transaction_id)s::uuid, s.hash_start, s.hash_end,
+           %(sequence)s::bigint, %(sequence)s::bigint)), false)
+FROM segment_sequence s WHERE s.producer_id = (
     SELECT segment_find_producer(%(incarnation)s::bigint, %(producer)s::text, %(role)s::text))
 """
 _DELETE_PRODUCER = """
@@ -122,6 +136,7 @@ class BatchRow(msgspec.Struct, omit_defaults=True):
     origin: str | None = None
     origin_start: int | None = None
     location: EntryLocation | None = None
+    continues: bool = False
 
 
 class Refusal(Exception):
@@ -269,6 +284,14 @@ class ProducerStore(PostgresBase):
         ((sequence,),) = self._execute(_LAST_SEQUENCE, parameters, prepare=False).fetchall()
         return int(sequence)
 
+    def find_sequence(
+        self, *, incarnation: int, producer: str, role: str, sequence: int, transaction_id: UUID | None
+    ) -> SequenceUse:
+        parameters = {"incarnation": incarnation, "producer": producer, "role": role}
+        use = {"sequence": sequence, "transaction_id": transaction_id}
+        (row,) = self._execute(_SEQUENCE_USE, parameters | use, prepare=False).fetchall()
+        return SequenceUse(*row)
+
     def delete_producer(
         self, *, incarnation: int, producer: str, role: str | None, expiry: DeduplicationExpiry | None = None
     ) -> bool:
@@ -337,6 +360,7 @@ def group_parameters(requests: Sequence[AppendRequest], *, awaited: AppendReques
                     origin=batch.origin,
                     origin_start=batch.origin_start,
                     location=batch.location,
+                    continues=batch.continues,
                 )
             )
             if batch.location is None:

@@ -123,7 +123,7 @@ BEGIN
             starts_request boolean, log_index integer, stream_index integer, producer text, role text, expiry text,
             count integer, hash_min integer, hash_max integer, first_sequence bigint, last_sequence bigint,
             deliver_at_ms bigint, start integer, size integer, transaction_index integer, origin text,
-            origin_start bigint, location jsonb, is_large boolean)) WITH ORDINALITY AS r
+            origin_start bigint, location jsonb, is_large boolean, continues boolean)) WITH ORDINALITY AS r
         LEFT JOIN LATERAL (SELECT log, log.* FROM segment_log log WHERE log.log_id = locked[r.log_index] LIMIT 1) l ON true
         LEFT JOIN LATERAL (
             SELECT b.base_offset + b.count AS next_offset, b.end_bytes, b.end_entry_bytes, b.appended_at FROM segment_batch b
@@ -173,6 +173,8 @@ BEGIN
             verdict := 'outside_range';
         ELSIF batch.location_error IS NOT NULL THEN
             verdict := batch.location_error;
+        ELSIF batch.continues AND duplicates[batch.ordinality - 1] THEN
+            verdict := 'duplicate';
         ELSIF batch.producer IS NULL THEN
             verdict := 'new';
         ELSE

@@ -1,0 +1,409 @@
+"""Serve the producers of Pulsar's clients. V5 has one per segment, and a classic client one per topic.
+
+A producer has one atomic append in flight, with all its waiting entries. This keeps their order, and stores
+an entry completely or not at all.
+"""
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Coroutine, Sequence
+from itertools import islice
+from typing import Any, NamedTuple
+from uuid import UUID
+
+from scalable.api.binary import commands, schemas
+from scalable.api.binary.connection import Connection
+from scalable.api.binary.deduplication import (
+    Deduplicator,
+    SequenceDeduplicator,
+    apply_mark,
+    choose_deduplicator,
+    generate_name,
+)
+from scalable.api.binary.entries import INLINE_BYTES, transcode
+from scalable.api.binary.errors import ServerError, describe
+from scalable.api.binary.handlers import handles
+from scalable.api.binary.names import parse_topic, transaction_id
+from scalable.api.binary.protobuf import Message
+from scalable.api.binary.records import Route, split_entry, to_batches
+from scalable.api.binary.topics import find_topic
+from scalable.api.sessions.producer import (
+    MAX_QUEUED_BYTES,
+    MAX_REQUEST_BYTES,
+    Accepted,
+    AtomicProducerSession,
+)
+from scalable.domain import errors
+from scalable.domain.access import Permission
+from scalable.domain.entries import EARLIEST, EntryId
+from scalable.domain.errors import ScalableError
+from scalable.domain.names import NamespaceName, validate_part
+from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.metadata import presence, topics
+from scalable.node import memory, metrics
+from scalable.node.appender import BATCH_MEMORY_BYTES
+from scalable.node.runtime import node
+from scalable.services import policies, quotas
+from scalable.services.messages import ordered, streams
+from scalable.services.subscriptions.lifecycle import create_subscription
+from scalable.storage.postgres.disk import TOAST_THRESHOLD_BYTES
+from scalable.storage.types import AppendResult
+
+logger = logging.getLogger(__name__)
+
+MAX_REQUEST_BATCHES = 512
+ENTRY_COST_BYTES = 8 * 1024
+"""Converting an entry costs about as much time as this many bytes of its values."""
+ENTRY_ERRORS = (
+    errors.InvalidRequest,
+    errors.TooLarge,
+    errors.TransactionAborted,
+    errors.TransactionCommitted,
+    errors.TransactionExpired,
+    errors.TransactionSequenceUsed,
+    errors.TransactionTooLarge,
+    errors.TransactionUnknown,
+)
+"""Errors that fail one send, because sending it again cannot succeed. Others make the client reconnect."""
+
+_by_name: dict[tuple[int, str], "Producer"] = {}
+"""This node's producers by incarnation and name."""
+
+
+class Waiting(NamedTuple):
+    command: commands.Send
+    entry: bytes
+
+    @property
+    def sequence_id(self) -> int:
+        return max(self.command.sequence_id, self.command.highest_sequence_id)
+
+    @property
+    def transaction_id(self) -> UUID | None:
+        command = self.command
+        return transaction_id(command) if command.txnid_least_bits or command.txnid_most_bits else None
+
+    @property
+    def size_bytes(self) -> int:
+        return len(self.entry) + BATCH_MEMORY_BYTES
+
+
+class Producer:
+    """Converts a producer's entries and stores them through its session."""
+
+    _route: Route
+    _deduplicator: Deduplicator
+
+    def __init__(self, connection: Connection, command: commands.Producer) -> None:
+        self._connection, self._id = connection, command.producer_id
+        self._target = parse_topic(command.topic)
+        self._session = AtomicProducerSession(self.end_producer, connection.subject, self._target.topic)
+        self._waiting: deque[Waiting] = deque()
+        self._retry_singly = 0
+        self._arrived, self._answered, self._opened = asyncio.Event(), asyncio.Event(), asyncio.Event()
+        self._is_ready = False
+        self._key: tuple[int, str] | None = None
+        self._closing: asyncio.Task[None] | None = None
+        self.fenced_by: ScalableError | None = None
+        """The failed send after which the client must not open this producer again."""
+
+    # Lifecycle
+
+    async def open(self, command: commands.Producer, previous: "Producer | None") -> None:
+        try:
+            if previous is not None:
+                await previous.close()
+                if previous.fenced_by is not None:
+                    raise errors.ProducerFenced(problem=describe(previous.fenced_by))
+            reply = await self._open(command)
+            if self._closing is not None:
+                raise errors.Unavailable(reference="producer closed while opening")
+        except BaseException:
+            self._start_closing()
+            raise
+        finally:
+            self._opened.set()
+        self._is_ready = True
+        self._session.spawn(self._store_entries())
+        self._connection.send(reply)
+
+    async def _open(self, command: commands.Producer) -> commands.ProducerSuccess:
+        connection, session, (topic, segment_id, _) = self._connection, self._session, self._target
+        if command.producer_access_mode:
+            remedy = "Use the access mode Shared. Two producers cannot have the same name."
+            raise errors.FeatureUnsupported(feature="exclusive producers", remedy=remedy)
+        await session.authorize()
+        incarnation = await find_topic(connection, topic, Permission.PRODUCE, create=segment_id is None)
+        record, has_policy = await node.call(self._prepare_topic)
+        name = validate_part(command.producer_name or generate_name(has_policy=has_policy), "producer")
+        is_named = bool(command.producer_name) and command.user_provided_producer_name
+        # Each segment's producer counts on its own, so it must not share the sequence ids of another.
+        suffix = "" if segment_id is None else f"-seg-{segment_id}"
+        stored_name = name.removesuffix(suffix) + suffix
+        kind = choose_deduplicator(name, has_policy=has_policy)
+        await self._claim(
+            incarnation, stored_name, is_named=is_named, everywhere=kind is SequenceDeduplicator
+        )
+        if command.initial_subscription_name:
+            await self._create_subscription(command.initial_subscription_name)
+        version = await schemas.register(connection, topic, command.schema)
+        stored = await session.open(
+            stored_name,
+            incarnation,
+            "idle" if is_named else "close",
+            client_version=connection.client_version,
+            address=connection.address,
+        )
+        self._route, self._deduplicator = Route(record.layout, segment_id, name), kind(session, stored)
+        return commands.ProducerSuccess(
+            request_id=command.request_id,
+            producer_name=name,
+            last_sequence_id=self._deduplicator.last_sequence_id,
+            schema_version=version,
+        )
+
+    def _prepare_topic(self) -> tuple[topics.TopicRecord, bool]:
+        """Return the topic and whether it has the deduplication policy. Raise what would fail each send."""
+        name, segment_id, _ = self._target
+        record = topics.read(name)
+        if segment_id is not None and not record.layout.get(segment_id).is_active:
+            raise errors.SegmentTerminated(segment_id=segment_id, epoch=record.epoch)
+        quotas.admit(
+            record.incarnation, [b"", bytes(TOAST_THRESHOLD_BYTES + 1)]
+        )  # They can be on different disks.
+        if segment_id is None:
+            ordered.start_stamps(name=name)
+        return record, bool(
+            policies.get_switch(name=NamespaceName(name.tenant, name.namespace), switch="deduplication")
+        )
+
+    async def _claim(self, incarnation: int, name: str, *, is_named: bool, everywhere: bool) -> None:
+        """Take the name on this node. Check `everywhere` if two producers would drop each other's entries."""
+        while (other := _by_name.get((incarnation, name))) is not None:
+            is_own = not is_named and other._connection.subject.role == self._connection.subject.role
+            if not (is_own or other._connection.is_closed or other._closing):
+                raise errors.ProducerBusy(producer=name)
+            other.end_producer(errors.ProducerBusy(producer=name))
+            await other.close()
+        _by_name[incarnation, name] = self
+        self._key = incarnation, name
+        if everywhere and is_named:
+            connected = await node.call(presence.list_producers, incarnation)
+            if any(each.name == name for each in connected):
+                raise errors.ProducerBusy(producer=name)
+
+    async def _create_subscription(self, subscription: str) -> None:
+        """Keep the messages of a dead-letter topic until its first consumer connects."""
+        topic = self._target.topic
+        await find_topic(self._connection, topic, Permission.CONSUME, create=False)
+        await node.call(
+            create_subscription, name=topic, subscription=subscription, kind=SubscriptionType.QUEUE
+        )
+
+    async def finish(self) -> None:
+        """Answer the waiting entries, then close for good."""
+        await self._wait_until(0)
+        try:
+            if self._is_ready:
+                await self._session.finish()
+        finally:
+            await self.close()
+
+    async def close(self) -> None:
+        await asyncio.shield(self._start_closing())
+
+    def _start_closing(self) -> asyncio.Task[None]:
+        self._stop()
+        if self._closing is None:
+            self._closing = self._connection.spawn_detached(self._release())
+        return self._closing
+
+    def _stop(self) -> None:
+        """Discard the waiting entries. They have no receipt, so the client sends them again or fails them."""
+        self._is_ready = False
+        self._session.stop()
+        self._answered.set()
+
+    async def _release(self) -> None:
+        await self._opened.wait()
+        try:
+            await self._session.release()
+        finally:
+            if self._key is not None:
+                del _by_name[self._key]
+            if (table := self._connection.table(Producer)).get(self._id) is self:
+                del table[self._id]
+
+    def end_producer(self, error: ScalableError) -> None:
+        """Make the client open the producer again. If the error lasts, that request reports it."""
+        if self._is_ready:
+            logger.info("Closing the producer %s: %s", self._session.producer, error.reason)
+            self._connection.send(
+                commands.CloseProducer(producer_id=self._id, request_id=commands.NO_REQUEST)
+            )
+        self._start_closing()
+
+    # Entries
+
+    def send(self, waiting: Waiting) -> Coroutine[Any, Any, None] | None:
+        """Queue an entry. Return a coroutine that waits until there is room for more."""
+        if not self._is_ready:
+            return None
+        self._waiting.append(waiting)
+        self._session.count_queued(waiting.size_bytes)
+        self._arrived.set()
+        return self._wait_for_room()
+
+    async def _wait_for_room(self) -> None:
+        await self._wait_until(MAX_QUEUED_BYTES)
+        await memory.appends.wait_for_room()
+
+    async def _wait_until(self, max_waiting_bytes: int) -> None:
+        while self._is_ready and self._session.queued_bytes > max_waiting_bytes:
+            self._answered.clear()
+            await self._answered.wait()
+
+    async def _store_entries(self) -> None:
+        while self._is_ready:
+            if self._waiting:
+                await self._store_next()
+            else:
+                self._arrived.clear()
+                await self._arrived.wait()
+
+    async def _store_next(self) -> None:
+        """Try to store the leading entries. They stay in the queue until they are answered."""
+        group: list[Sequence[Accepted]] = []
+        try:
+            await self._convert(group)
+            batches = [batch for entry in group for batch in entry]
+            results = await self._session.store(batches) if batches else []
+        except ScalableError as error:
+            self._deduplicator.rewind()
+            await self._recover(error, len(group))
+        else:
+            self._deduplicator.commit()
+            self._send_receipts(group, results)
+
+    async def _convert(self, group: list[Sequence[Accepted]]) -> None:
+        """Add the batches of each leading entry to `group`. A duplicate has none."""
+        transaction = self._waiting[0].transaction_id
+        batches = cost_bytes = turn_bytes = 0
+        for waiting in list(islice(self._waiting, 1 if self._retry_singly else MAX_REQUEST_BATCHES)):
+            if (
+                waiting.transaction_id != transaction
+                or batches >= MAX_REQUEST_BATCHES
+                or cost_bytes >= MAX_REQUEST_BYTES
+            ):
+                break
+            group.append(())
+            entry = split_entry(waiting.entry)
+            mark = await self._deduplicator.mark(waiting.sequence_id, entry.checksum, transaction)
+            if mark is not None:
+                cost = entry.cost_bytes
+                group[-1] = await transcode(
+                    cost, to_batches, entry, self._route, transaction and transaction.bytes
+                )
+                apply_mark(group[-1], mark)
+                batches, cost_bytes = batches + len(group[-1]), cost_bytes + cost
+                if (turn_bytes := turn_bytes + cost + ENTRY_COST_BYTES) > INLINE_BYTES:
+                    turn_bytes = 0
+                    await asyncio.sleep(0)
+
+    async def _recover(self, error: ScalableError, entries: int) -> None:
+        """Prepare another attempt or fail an entry. Raise the error if the client must reconnect."""
+        session, route = self._session, self._route
+        if isinstance(error, errors.SegmentTerminated) and route.segment_id is not None:
+            # The client has all earlier receipts, so it sends exactly the rest to the children.
+            while self._waiting:
+                self._send_error(self._pop(), ServerError.TOPIC_TERMINATED, error)
+        elif isinstance(error, errors.SegmentTerminated | errors.SegmentNotFound):
+            record = await node.call(topics.read, session.topic)
+            if record.incarnation != session.incarnation or record.layout.epoch == route.layout.epoch:
+                raise error
+            self._route = route._replace(layout=record.layout)
+        elif isinstance(error, errors.BatchPartlyDuplicate):  # An earlier connection was still storing.
+            state = await node.call(
+                streams.producer_state,
+                name=session.topic,
+                producer=session.producer,
+                role=session.subject.role,
+            )
+            if state.last_sequence <= self._deduplicator.stored:
+                raise error
+            self._deduplicator.stored = state.last_sequence
+        elif not isinstance(error, ENTRY_ERRORS):
+            raise error
+        elif entries > 1:
+            self._retry_singly = entries
+        else:
+            self._refuse(self._pop(), error)
+
+    def _pop(self) -> Waiting:
+        waiting = self._waiting.popleft()
+        self._session.count_queued(-waiting.size_bytes)
+        self._retry_singly = max(0, self._retry_singly - 1)
+        self._answered.set()
+        return waiting
+
+    def _send_receipts(self, group: Sequence[Sequence[Accepted]], results: Sequence[AppendResult]) -> None:
+        position = 0
+        for batches in group:
+            command, entry_id = self._pop().command, EARLIEST  # Pulsar confirms a duplicate with this id.
+            if batches and (first := results[position]).base_offset >= 0:
+                stamp = first.stamp if self._route.segment_id is None else 0
+                entry_id = EntryId.of(stamp, batches[0].batch.segment_id, first.base_offset)
+            position += len(batches)
+            receipt = commands.SendReceipt(
+                producer_id=self._id,
+                sequence_id=command.sequence_id,
+                highest_sequence_id=command.highest_sequence_id,
+                message_id=commands.MessageId(ledger_id=entry_id.stamp, entry_id=entry_id.entry),
+            )
+            self._reply(receipt)
+
+    def _refuse(self, waiting: Waiting, error: ScalableError) -> None:
+        """Fail one send in the only way that keeps this kind of client from sending it forever."""
+        logger.info("Refusing a message of the producer %s: %s", self._session.producer, error.reason)
+        metrics.BINARY_REFUSALS.labels(error.code).inc()
+        if self._connection.client_version.startswith("Pulsar-Java"):
+            self._send_error(waiting, ServerError.NOT_ALLOWED, error)
+        elif self._connection.client_version.startswith("Pulsar-CPP"):
+            self._send_error(waiting, ServerError.CHECKSUM, error)
+        else:  # The Go client cannot fail a single send. It fails all of them if its producer is fenced.
+            self._reply(commands.CloseProducer(producer_id=self._id, request_id=commands.NO_REQUEST))
+            self.fenced_by, self._is_ready = error, False
+
+    def _send_error(self, waiting: Waiting, code: ServerError, error: ScalableError) -> None:
+        # Java knows a batch by its highest id, and C++ by the only one that it sends.
+        self._reply(
+            commands.SendError(
+                producer_id=self._id, sequence_id=waiting.sequence_id, error=code, message=describe(error)
+            )
+        )
+
+    def _reply(self, command: Message) -> None:
+        if self._is_ready:  # Otherwise the id may belong to the producer's successor.
+            self._connection.send(command)
+
+
+@handles(commands.Producer)
+def open_producer(connection: Connection, command: commands.Producer) -> Coroutine[Any, Any, None]:
+    table, producer = connection.table(Producer), Producer(connection, command)
+    previous, table[command.producer_id] = table.get(command.producer_id), producer
+    return producer.open(command, previous)
+
+
+@handles(commands.Send)
+def send(connection: Connection, command: commands.Send, entry: bytes) -> Coroutine[Any, Any, None] | None:
+    """Ignore the entries of a closed producer. The client sends them again when it has reopened it."""
+    producer = connection.table(Producer).get(command.producer_id)
+    return producer.send(Waiting(command, entry)) if producer else None
+
+
+@handles(commands.CloseProducer)
+async def close_producer(connection: Connection, command: commands.CloseProducer) -> None:
+    if producer := connection.table(Producer).get(command.producer_id):
+        await producer.finish()
+    connection.send(commands.Success(request_id=command.request_id))

@@ -1,0 +1,58 @@
+"""Register and return the schemas of Pulsar's clients."""
+
+from scalable.api.binary import commands
+from scalable.api.binary.connection import Connection
+from scalable.api.binary.entries import SCHEMA_VERSION_BYTES
+from scalable.api.binary.handlers import handles
+from scalable.api.binary.names import parse_topic
+from scalable.api.binary.topics import authorize, topic_scope
+from scalable.domain.access import Permission
+from scalable.domain.errors import FeatureUnsupported
+from scalable.domain.names import TopicName
+from scalable.domain.schemas import Schema, SchemaType, parse_type
+from scalable.node.runtime import node
+from scalable.services import schemas
+
+AUTO_CONSUME = 21
+
+
+async def register(connection: Connection, topic: TopicName, schema: commands.Schema) -> bytes:
+    """Return the version of a producer's schema, which is empty for plain bytes."""
+    if schema.type in {SchemaType.NONE, AUTO_CONSUME}:
+        return b""
+    if schema.type == SchemaType.EXTERNAL:
+        raise FeatureUnsupported(feature="external schema registries", remedy="Use a built-in schema type.")
+    properties = {pair.key: pair.value for pair in schema.properties}
+    parsed = Schema(parse_type(schema.type), schema.schema_data, properties)
+    version = await node.call(
+        schemas.register_schema, topic=topic, schema=parsed, role=connection.subject.role
+    )
+    return version.to_bytes(SCHEMA_VERSION_BYTES)
+
+
+@handles(commands.GetOrCreateSchema)
+async def get_or_create_schema(connection: Connection, command: commands.GetOrCreateSchema) -> None:
+    topic = parse_topic(command.topic).topic
+    await authorize(connection, Permission.PRODUCE, topic_scope(topic))
+    version = await register(connection, topic, command.schema)
+    connection.send(commands.GetOrCreateSchemaResponse(request_id=command.request_id, schema_version=version))
+
+
+@handles(commands.GetSchema)
+async def get_schema(connection: Connection, command: commands.GetSchema) -> None:
+    topic = parse_topic(command.topic).topic
+    await authorize(connection, Permission.LOOKUP, topic_scope(topic))
+    wanted = int.from_bytes(command.schema_version[:SCHEMA_VERSION_BYTES]) if command.schema_version else None
+    found = await node.call(schemas.get_schema, topic=topic, version=wanted)
+    schema = commands.Schema(
+        name=topic.name,
+        type=found.schema.type,
+        schema_data=found.schema.data,
+        properties=[
+            commands.KeyValue(key=key, value=value) for key, value in found.schema.properties.items()
+        ],
+    )
+    version = found.version.to_bytes(SCHEMA_VERSION_BYTES)
+    connection.send(
+        commands.GetSchemaResponse(request_id=command.request_id, schema=schema, schema_version=version)
+    )

@@ -1,0 +1,218 @@
+"""Send the layout of a topic (PIP-468) and the topics of a namespace (PR-25648) to V5 clients."""
+
+import asyncio
+from collections.abc import Coroutine, Mapping, Sequence
+from typing import Any
+
+from scalable.api.binary import commands
+from scalable.api.binary.connection import Connection
+from scalable.api.binary.errors import error_reply
+from scalable.api.binary.handlers import handles
+from scalable.api.binary.names import parse_topic
+from scalable.api.binary.protobuf import Message
+from scalable.api.binary.topics import choose_listener, find_topic, read_listeners, topic_scope
+from scalable.api.sessions.lifetime import Lifetime, known_error
+from scalable.domain.access import Permission, Scope
+from scalable.domain.errors import FrameInvalid, NotFound, TopicDeleted
+from scalable.domain.names import NamespaceName
+from scalable.metadata.controller import BinaryUrls
+from scalable.node.connections import Credentials
+from scalable.node.runtime import node
+from scalable.node.watch.namespaces import NamespaceFeed, NumberedFrame, filter_size_bytes, namespace_feeds
+from scalable.node.watch.topics import TopicFeed, TopicUpdate, feeds
+from scalable.services.topics.watch import Topology
+from scalable.wire.frames import SegmentFrame
+from scalable.wire.frames.watch import MAX_FILTER_BYTES, TopicsDiff
+
+
+class Watch(Lifetime):
+    """Runs from its request until the client closes it or it fails."""
+
+    def __init__(self, connection: Connection, request: Message, watch_id: int) -> None:
+        super().__init__()
+        self._connection, self._request, self._id = connection, request, watch_id
+        self._is_answered = False
+        self._ended = asyncio.Event()
+
+    async def open(self) -> None:
+        """Authorize the watch and join its feed."""
+        raise NotImplementedError
+
+    def start(self) -> Coroutine[Any, Any, None]:
+        """Return a coroutine that ends when the watch has opened or failed."""
+        table = self._connection.table(type(self))
+        if previous := table.get(self._id):
+            previous.end()
+        table[self._id] = self
+        self._running = self._connection.spawn_detached(self._release_at_end())
+        return _wait_for(self.spawn(self.open()))
+
+    async def _release_at_end(self) -> None:
+        await self._ended.wait()
+        await self.release()
+        if (table := self._connection.table(type(self))).get(self._id) is self:
+            del table[self._id]
+
+    def end(self) -> None:
+        self._ended.set()
+
+    async def close(self) -> None:
+        self.end()
+        await self.wait_closed()
+
+    def fail(self, error: BaseException) -> None:
+        known = known_error(error)
+        if self._ended.is_set():
+            return
+        if self._is_answered and not isinstance(known, NotFound):
+            self._connection.fail(known)  # A client ignores a late error, and would keep an outdated state.
+        elif reply := error_reply(self._request, known):
+            self._connection.send(reply)
+        self.end()
+
+    def _send(self, update: Message) -> None:
+        if not self._ended.is_set():
+            self._is_answered = True
+            self._connection.send(update)
+
+
+async def _wait_for(task: asyncio.Task[None]) -> None:
+    await asyncio.wait([task])
+
+
+class DagWatch(Watch):
+    """Sends the whole layout after each change. A slow client skips to the newest."""
+
+    _request: commands.ScalableTopicLookup
+    _state: Topology
+    _feed: TopicFeed | None = None
+
+    async def open(self) -> None:
+        connection, topic = self._connection, parse_topic(self._request.topic).topic
+        self._changed = asyncio.Event()
+        await self.load_and_admit(Credentials(connection.subject, Permission.LOOKUP, topic_scope(topic)))
+        create = self._request.create_if_missing
+        self._feed = feeds.join_incarnation(
+            self, await find_topic(connection, topic, Permission.LOOKUP, create=create)
+        )
+        self.spawn(self._send_changes())
+
+    async def _send_changes(self) -> None:
+        while True:
+            await self._changed.wait()
+            await self._connection.wait_until_ready()
+            self._changed.clear()
+            state = self._state
+            listeners = await node.call(read_listeners) if len(state.node_urls) > 1 else {}
+            dag = self._build_dag(state, listeners)
+            self._send(
+                commands.ScalableTopicUpdate(session_id=self._id, dag=dag, resolved_topic_name=state.topic)
+            )
+
+    def topic_changed(self, update: TopicUpdate) -> None:
+        self._state = update.state
+        self._changed.set()
+
+    def topic_deleted(self, incarnation: int) -> None:
+        self.fail(TopicDeleted(topic=self._request.topic))
+
+    async def closed(self) -> None:
+        if self._feed is not None:
+            feeds.leave(self, self._feed)
+
+    def _build_dag(self, state: Topology, listeners: Mapping[str, BinaryUrls]) -> commands.ScalableTopicDag:
+        addresses = []
+        for segment in state.segments.values():
+            if segment.nodeUrl is not None:
+                urls = choose_listener(self._connection, listeners.get(segment.nodeUrl))
+                addresses.append(
+                    commands.SegmentBrokerAddress(
+                        segment_id=segment.segmentId, broker_url=urls.plain or urls.tls
+                    )
+                )
+                if urls.tls:
+                    addresses[-1].broker_url_tls = urls.tls
+        # Without a leader, this node takes over when the first consumer registers.
+        leader = choose_listener(self._connection, listeners.get(state.controller_url or ""))
+        dag = commands.ScalableTopicDag(
+            epoch=state.epoch,
+            segments=[_describe(segment) for segment in state.segments.values()],
+            segment_brokers=addresses,
+            controller_broker_url=leader.plain or leader.tls,
+        )
+        if leader.tls:
+            dag.controller_broker_url_tls = leader.tls
+        return dag
+
+
+def _describe(segment: SegmentFrame) -> commands.SegmentInfo:
+    info = commands.SegmentInfo(
+        segment_id=segment.segmentId,
+        hash_start=segment.start,
+        hash_end=segment.end,
+        sealed=segment.state == "SEALED",
+        parent_ids=segment.parentIds,
+        child_ids=segment.childIds,
+        created_at_epoch=segment.createdAtEpoch,
+        created_at_ms=segment.createdAtMs,
+        entry_bucket_splits=segment.entryBucketSplits,
+    )
+    if info.sealed:
+        info.sealed_at_epoch, info.sealed_at_ms = segment.sealedAtEpoch, segment.sealedAtMs
+    return info
+
+
+class NamespaceWatch(Watch):
+    _request: commands.WatchScalableTopics
+    _feed: NamespaceFeed | None = None
+
+    async def open(self) -> None:
+        name = NamespaceName.parse(self._request.namespace)
+        filters = {pair.key: pair.value for pair in self._request.property_filters}
+        if (size := filter_size_bytes(filters)) > MAX_FILTER_BYTES:
+            raise FrameInvalid(problem=f"the filters take {size} bytes but the limit is {MAX_FILTER_BYTES}")
+        scope = Scope(name.tenant, name.namespace)
+        await self.load_and_admit(Credentials(self._connection.subject, Permission.LOOKUP, scope))
+        known_hash = self._request.current_hash or None
+        self._is_answered = known_hash is not None  # The client has reconnected, and may get no snapshot.
+        self._feed = namespace_feeds.join(self, name=name, filters=filters, known_hash=known_hash)
+
+    def push_update(self, frames: Sequence[NumberedFrame]) -> None:
+        names: list[str] = []
+        for frame in (each.frame for each in frames):
+            if isinstance(frame, TopicsDiff):
+                diff = commands.ScalableTopicsDiff(added=frame.added, removed=frame.removed)
+                self._send(commands.WatchScalableTopicsUpdate(watch_id=self._id, diff=diff))
+                continue
+            names += frame.topics
+            if not frame.remaining:
+                snapshot = commands.ScalableTopicsSnapshot(topics=names)
+                self._send(commands.WatchScalableTopicsUpdate(watch_id=self._id, snapshot=snapshot))
+
+    async def closed(self) -> None:
+        if self._feed is not None:
+            namespace_feeds.leave(self, self._feed)
+
+
+@handles(commands.ScalableTopicLookup)
+def watch_dag(connection: Connection, command: commands.ScalableTopicLookup) -> Coroutine[Any, Any, None]:
+    return DagWatch(connection, command, command.session_id).start()
+
+
+@handles(commands.ScalableTopicClose)
+def close_dag_watch(connection: Connection, command: commands.ScalableTopicClose) -> None:
+    if watch := connection.table(DagWatch).get(command.session_id):
+        watch.end()
+
+
+@handles(commands.WatchScalableTopics)
+def watch_namespace(
+    connection: Connection, command: commands.WatchScalableTopics
+) -> Coroutine[Any, Any, None]:
+    return NamespaceWatch(connection, command, command.watch_id).start()
+
+
+@handles(commands.WatchScalableTopicsClose)
+def close_namespace_watch(connection: Connection, command: commands.WatchScalableTopicsClose) -> None:
+    if watch := connection.table(NamespaceWatch).get(command.watch_id):
+        watch.end()

@@ -1,0 +1,101 @@
+"""Lookups and watches of Pulsar's protocol."""
+
+from scalable.api.binary import commands
+from scalable.api.binary.errors import ServerError
+from scalable.client import Admin
+from scalable.domain.operations import OperationKind
+from tests.support.binary import RawClient
+from tests.support.processes import LiveNode, ProcessFactory
+from tests.support.topology import drive, make_topic, request
+
+NAMESPACE = "public/default"
+CLASSIC = "persistent://public/default/orders"
+WATCH = commands.ScalableTopicLookup(session_id=4, topic="topic://public/default/orders")
+
+
+def test_topics_are_created_only_under_the_policy(live_node: LiveNode) -> None:
+    def error(*, create: bool) -> int:
+        command = commands.PartitionedMetadata(
+            topic=CLASSIC, request_id=1, metadata_auto_creation_enabled=create
+        )
+        return client.request(command, commands.PartitionedMetadataResponse).error
+
+    with Admin(live_node.url, live_node.admin_token) as admin, RawClient(live_node.binary_url) as client:
+        assert (admin.get_auto_creation(NAMESPACE), error(create=True)) == (None, ServerError.TOPIC_NOT_FOUND)
+        admin.set_auto_creation(NAMESPACE, True)
+        assert (admin.get_auto_creation(NAMESPACE), error(create=False)) == (
+            True,
+            ServerError.TOPIC_NOT_FOUND,
+        )
+
+        assert not error(create=True)
+
+        listing = commands.GetTopicsOfNamespace(request_id=2, namespace=NAMESPACE)
+        assert list(client.request(listing, commands.GetTopicsOfNamespaceResponse).topics) == [CLASSIC]
+
+
+def test_dag_watch_follows_a_split_and_the_deletion(live_node: LiveNode) -> None:
+    topic = make_topic("orders", segments=1)
+    with Admin(live_node.url, live_node.admin_token) as admin, RawClient(live_node.binary_url) as client:
+        first = client.request(WATCH, commands.ScalableTopicUpdate)
+        drive(request(OperationKind.SPLIT, topic))
+        dag = client.expect(commands.ScalableTopicUpdate).dag
+        admin.delete_topic(topic.name)
+
+        assert client.expect(commands.ScalableTopicUpdate).error == ServerError.TOPIC_NOT_FOUND
+
+    assert (first.session_id, first.resolved_topic_name, len(first.dag.segments)) == (4, WATCH.topic, 1)
+    children = {each.segment_id: (each.sealed, list(each.child_ids)) for each in dag.segments}
+    assert children == {0: (True, [1, 2]), 1: (False, []), 2: (False, [])}
+    assert {each.segment_id: each.broker_url for each in dag.segment_brokers} == dict.fromkeys(
+        (1, 2), live_node.binary_url
+    )
+
+
+def test_namespace_watch_reports_matching_topics(live_node: LiveNode) -> None:
+    make_topic("a", team="x")
+    filters = [commands.KeyValue(key="team", value="x")]
+    with RawClient(live_node.binary_url) as client:
+        watch = commands.WatchScalableTopics(watch_id=1, namespace=NAMESPACE, property_filters=filters)
+        snapshot = client.request(watch, commands.WatchScalableTopicsUpdate).snapshot
+        make_topic("b", team="y")
+        make_topic("c", team="x")
+
+        diff = client.expect(commands.WatchScalableTopicsUpdate).diff
+
+    assert [*snapshot.topics, *diff.added] == [f"topic://{NAMESPACE}/a", f"topic://{NAMESPACE}/c"]
+
+
+def test_watches_need_their_grant_throughout(live_node: LiveNode) -> None:
+    make_topic("orders")
+    names = commands.WatchScalableTopics(watch_id=1, namespace=NAMESPACE)
+    with (
+        Admin(live_node.url, live_node.admin_token) as admin,
+        RawClient(live_node.binary_url, "bob") as client,
+    ):
+        assert client.request(WATCH, commands.ScalableTopicUpdate).error == ServerError.AUTHORIZATION
+        assert client.request(names, commands.WatchScalableTopicsUpdate).error == ServerError.AUTHORIZATION
+        admin.grant_on_namespace(NAMESPACE, "bob", ["consume"])
+        assert client.request(WATCH, commands.ScalableTopicUpdate).HasField("dag")
+
+        admin.revoke_on_namespace(NAMESPACE, "bob")
+
+        assert client.read_to_end() == []
+
+
+def test_every_node_names_the_same_leader_and_placement(processes: ProcessFactory) -> None:
+    nodes = [processes.node(SCALABLE_NODE_TIMEOUT_SECONDS="120") for _ in range(2)]
+    make_topic("orders", segments=8)
+    answers = []
+    for node in nodes:
+        with RawClient(node.binary_url) as client:
+            leader = client.request(commands.Lookup(topic=CLASSIC, request_id=1), commands.LookupResponse)
+            dag = client.request(WATCH, commands.ScalableTopicUpdate).dag
+            placement = {each.segment_id: each.broker_url for each in dag.segment_brokers}
+            lookup = commands.Lookup(topic="segment://public/default/orders/0000-1fff-0", request_id=2)
+            assert client.request(lookup, commands.LookupResponse).broker_service_url == placement[0]
+            answers.append((leader.broker_service_url, dag.controller_broker_url, placement))
+
+    assert answers[0] == answers[1]
+    assert answers[0][:2] == (nodes[0].binary_url,) * 2
+    assert set(answers[0][2].values()) == {node.binary_url for node in nodes}

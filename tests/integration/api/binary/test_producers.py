@@ -1,0 +1,278 @@
+"""Producers of Pulsar's protocol: routing, deduplication, refusals and failures."""
+
+import uuid
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from scalable.api.binary import commands
+from scalable.api.binary.deduplication import apply_mark
+from scalable.api.binary.errors import ServerError
+from scalable.api.binary.records import Route, split_entry, to_batches
+from scalable.client import Admin
+from scalable.domain.access import Subject
+from scalable.domain.entries import EntryId
+from scalable.domain.operations import OperationKind
+from scalable.metadata.topics import TopicRecord
+from scalable.services import transactions
+from scalable.services.messages import appends
+from scalable.storage.types import AppendRequest
+from tests.support.binary import RawClient
+from tests.support.binary_producer import (
+    batch_entry,
+    open_producer,
+    producer_command,
+    send,
+    send_command,
+    single_entry,
+)
+from tests.support.processes import LiveNode
+from tests.support.topology import drive, make_topic, read_all, request
+from tests.support.waiting import wait_until
+
+NAMESPACE = "public/default"
+CLASSIC = "persistent://public/default/orders"
+SEGMENT = "segment://public/default/orders/0000-ffff-0"
+JAVA, CPP = "Pulsar-Java-v5.0.1", "Pulsar-CPP-v4.0.0"
+
+
+@pytest.fixture
+def topic(live_node: LiveNode) -> TopicRecord:
+    return make_topic("orders", segments=1)
+
+
+@pytest.fixture
+def admin(live_node: LiveNode) -> Iterator[Admin]:
+    with Admin(live_node.url, live_node.admin_token) as admin:
+        yield admin
+
+
+@pytest.fixture
+def client(live_node: LiveNode) -> Iterator[RawClient]:
+    with RawClient(live_node.binary_url, version=JAVA) as client:
+        yield client
+
+
+def keyed(first: int, count: int = 20) -> bytes:
+    return batch_entry([(f"k{number % 7}", b"%d" % number) for number in range(first, first + count)], first)
+
+
+def close(client: RawClient) -> None:
+    client.request(commands.CloseProducer(producer_id=1, request_id=9), commands.Success)
+
+
+def refusal(client: RawClient, name: str, **fields: Any) -> commands.Error:
+    return client.request(producer_command(name, **fields), commands.Error)
+
+
+def test_classic_producer_follows_a_split_unnoticed(client: RawClient, topic: TopicRecord) -> None:
+    open_producer(client, CLASSIC)
+    first = send(client, keyed(0))
+    drive(request(OperationKind.SPLIT, topic))
+
+    for start in (20, 40, 60):
+        client.send(send_command(start), keyed(start))
+    receipts = [client.expect(commands.SendReceipt) for _ in range(3)]
+
+    assert [each.sequence_id for each in receipts] == [20, 40, 60]
+    stamps = [first.ledger_id, *(each.message_id.ledger_id for each in receipts)]
+    assert 0 < stamps[0] < stamps[1] < stamps[2] < stamps[3]
+    stored = list(map(int, read_all(topic)))
+    assert stored != sorted(stored) == list(range(80))
+    assert all((own := [each for each in stored if each % 7 == key]) == sorted(own) for key in range(7))
+
+
+def test_segment_producer_is_told_of_the_seal(client: RawClient, topic: TopicRecord) -> None:
+    open_producer(client, SEGMENT)
+    send(client, keyed(0))
+    second = send(client, keyed(20), 20)
+    drive(request(OperationKind.SPLIT, topic))
+
+    error = client.request(send_command(40), commands.SendError, keyed(40))
+
+    assert (second.ledger_id, second.entry_id) == EntryId.of(0, 0, 20)
+    assert error.error == refusal(client, SEGMENT, producer_id=2).error == ServerError.TOPIC_TERMINATED
+    assert len(read_all(topic)) == 40
+
+
+def test_keyed_and_keyless_messages_keep_their_order(client: RawClient, topic: TopicRecord) -> None:
+    open_producer(client, SEGMENT)
+
+    send(client, batch_entry([("a", b"0"), (None, b"1"), ("", b"2"), (None, b"3")]))
+
+    assert read_all(topic) == ["0", "1", "2", "3"]
+
+
+def test_all_batches_of_a_repeated_entry_are_duplicates(topic: TopicRecord) -> None:
+    """Two connections of one producer can race, so the database must decide."""
+    entry = split_entry(batch_entry([("a", b"0"), (None, b"1"), ("b", b"2")]))
+    batches = to_batches(entry, Route(topic.layout, 0, "p"), None)
+    apply_mark(batches, 2)
+
+    for _ in range(2):
+        appends.append(topic.name, AppendRequest(topic.incarnation, [each.batch for each in batches], "p"))
+
+    assert read_all(topic) == ["0", "1", "2"]
+
+
+def test_unnamed_producer_drops_only_what_it_sends_again(live_node: LiveNode, topic: TopicRecord) -> None:
+    with RawClient(live_node.binary_url) as first, RawClient(live_node.binary_url) as second:
+        name = open_producer(first, CLASSIC).producer_name
+        send(first, single_entry(b"a", 5), 5)
+        send(first, single_entry(b"b", 5), 5)
+        send(first, single_entry(b"c", 9), 9)
+        drive(request(OperationKind.SPLIT, topic))
+        open_producer(second, CLASSIC, producer_name=name, user_provided_producer_name=False)
+
+        send(second, single_entry(b"d", 3), 3)
+        send(second, single_entry(b"c", 9), 9)
+        send(second, single_entry(b"e", 9), 9)
+
+        first.expect(commands.CloseProducer)
+    assert read_all(topic) == list("abcde")
+
+
+@pytest.mark.parametrize(("enabled", "last_id", "stored"), [(True, 7, "ac"), (False, -1, "abbc")])
+def test_policy_deduplicates_named_producers(
+    client: RawClient, admin: Admin, topic: TopicRecord, enabled: bool, last_id: int, stored: str
+) -> None:
+    admin.set_deduplication(NAMESPACE, enabled)
+    open_producer(client, CLASSIC, producer_name="p")
+    send(client, single_entry(b"a", 7), 7)
+    send(client, single_entry(b"b", 6), 6)
+    close(client)
+
+    assert open_producer(client, CLASSIC, producer_name="p").last_sequence_id == last_id
+    send(client, single_entry(b"b", 7), 7)
+    send(client, single_entry(b"c", 8), 8)
+
+    assert read_all(topic) == list(stored)
+    assert admin.get_deduplication(NAMESPACE) is enabled
+
+
+def test_aborted_sequence_id_is_not_confirmed(client: RawClient, admin: Admin, topic: TopicRecord) -> None:
+    admin.set_deduplication(NAMESPACE, True)
+    subject = Subject("admin", superuser=True)
+    begun = transactions.begin(subject=subject).transaction_id
+    most, least = (int.from_bytes(half, signed=True) for half in (begun.bytes[:8], begun.bytes[8:]))
+    open_producer(client, SEGMENT, producer_name="p")
+    send(client, single_entry(b"a"), txnid_most_bits=most, txnid_least_bits=least)
+    transactions.abort(subject=subject, transaction_id=begun)
+
+    repeated = client.request(send_command(), commands.SendError, single_entry(b"a"))
+    late = send_command(1, txnid_most_bits=most, txnid_least_bits=least)
+    assert "aborted" in client.request(late, commands.SendError, single_entry(b"b", 1)).message
+    send(client, single_entry(b"c", 2), 2)
+
+    assert repeated.error == ServerError.NOT_ALLOWED
+    assert read_all(topic) == ["c"]
+
+
+def test_unsupported_producers_are_refused_with_a_reason(client: RawClient, topic: TopicRecord) -> None:
+    for name, fields, reason in (
+        ("non-persistent://public/default/orders", {}, "non-persistent"),
+        (f"{CLASSIC}-partition-0", {}, "partitions"),
+        (CLASSIC, {"producer_access_mode": 1}, "exclusive"),
+    ):
+        error = refusal(client, name, **fields)
+        assert (error.error, reason in error.message) == (ServerError.NOT_ALLOWED, True)
+    assert refusal(client, f"{CLASSIC}2").error == ServerError.TOPIC_NOT_FOUND
+    open_producer(client, CLASSIC, producer_name="p")
+    assert refusal(client, CLASSIC, producer_name="p", producer_id=2).error == ServerError.PRODUCER_BUSY
+
+
+@pytest.mark.parametrize(("version", "code"), [(JAVA, ServerError.NOT_ALLOWED), (CPP, ServerError.CHECKSUM)])
+def test_bad_entry_fails_only_its_send(
+    live_node: LiveNode, topic: TopicRecord, version: str, code: int
+) -> None:
+    bad = [
+        single_entry(b"x", num_chunks_from_msg=2),
+        single_entry(b"x", replicate_to=["east"]),
+        single_entry(b"x")[:-1] + b"y",
+        single_entry(bytes(5 * 1024 * 1024 + 1), compression=commands.Compression.LZ4),
+    ]
+    with RawClient(live_node.binary_url, version=version) as client:
+        open_producer(client, CLASSIC)
+        for number, entry in enumerate([single_entry(b"a"), *bad, single_entry(b"b")]):
+            client.send(send_command(number), entry)
+
+        client.expect(commands.SendReceipt)
+        errors = [client.expect(commands.SendError) for _ in bad]
+        client.expect(commands.SendReceipt)
+
+    assert [(each.sequence_id, each.error) for each in errors] == [(number, code) for number in (1, 2, 3, 4)]
+    assert "chunked" in errors[0].message
+    assert read_all(topic) == ["a", "b"]
+
+
+def test_other_clients_are_fenced_after_a_bad_entry(live_node: LiveNode, topic: TopicRecord) -> None:
+    with RawClient(live_node.binary_url, version="Pulsar Go v0.20.0") as client:
+        open_producer(client, CLASSIC)
+        client.send(send_command(), single_entry(b"x", num_chunks_from_msg=2))
+        client.request(send_command(1), commands.CloseProducer, single_entry(b"y"))
+
+        error = refusal(client, CLASSIC)
+
+    assert (error.error, "chunked" in error.message) == (ServerError.PRODUCER_FENCED, True)
+    assert read_all(topic) == []
+
+
+def test_full_quota_closes_the_producer_and_refuses_it(
+    client: RawClient, admin: Admin, topic: TopicRecord
+) -> None:
+    admin.set_quota(topic.name, storage_bytes=10)
+    open_producer(client, CLASSIC)
+
+    def is_closed() -> bool:
+        client.send(send_command(), single_entry(bytes(100)))
+        return isinstance(client.receive()[0], commands.CloseProducer)
+
+    wait_until(is_closed)
+    assert refusal(client, CLASSIC).error == ServerError.QUOTA_EXCEEDED
+
+
+def test_producer_needs_its_grant_throughout(live_node: LiveNode, admin: Admin, topic: TopicRecord) -> None:
+    role = f"writer-{uuid.uuid4().hex}"
+    with RawClient(live_node.binary_url, role) as client:
+        assert refusal(client, CLASSIC).error == ServerError.AUTHORIZATION
+        admin.grant_on_namespace(NAMESPACE, role, ["produce"])
+        assert refusal(client, CLASSIC, initial_subscription_name="s").error == ServerError.AUTHORIZATION
+        open_producer(client, CLASSIC)
+        send(client, single_entry(b"a"))
+
+        admin.revoke_on_namespace(NAMESPACE, role)
+
+        client.expect(commands.CloseProducer)
+        client.send(send_command(1), single_entry(b"b"))
+        assert refusal(client, CLASSIC).error == ServerError.AUTHORIZATION
+    assert read_all(topic) == ["a"]
+
+
+def test_statistics_list_the_producer_until_it_disconnects(
+    client: RawClient, admin: Admin, topic: TopicRecord
+) -> None:
+    open_producer(client, CLASSIC, producer_name="p")
+
+    (listed,) = admin.get_stats(topic.name)["connectedProducers"]
+
+    assert (listed["producerName"], listed["clientVersion"]) == ("p", JAVA)
+    assert listed["address"] == f"127.0.0.1:{client.socket.getsockname()[1]}"
+    client.close()
+    wait_until(lambda: not admin.get_stats(topic.name)["connectedProducers"])
+
+
+def test_schemas_are_registered_and_returned(client: RawClient, topic: TopicRecord) -> None:
+    first, second = (commands.Schema(name="", type=2, schema_data=data) for data in (b"{}", b"[]"))
+    missing = client.request(commands.GetSchema(request_id=1, topic=CLASSIC), commands.GetSchemaResponse)
+
+    version = open_producer(client, SEGMENT, schema=first).schema_version
+    register = commands.GetOrCreateSchema(request_id=2, topic=CLASSIC, schema=second)
+    added = client.request(register, commands.GetOrCreateSchemaResponse)
+    get = commands.GetSchema(request_id=3, topic=SEGMENT, schema_version=version)
+
+    assert missing.error == ServerError.TOPIC_NOT_FOUND
+    assert (version, added.schema_version) == (bytes(8), (1).to_bytes(8))
+    assert client.request(get, commands.GetSchemaResponse).schema.schema_data == b"{}"
+    text = commands.Schema(name="", type=1, schema_data=b"")
+    assert refusal(client, CLASSIC, producer_id=2, schema=text).error == ServerError.INCOMPATIBLE_SCHEMA
