@@ -399,6 +399,7 @@ class ProducerSession(BaseProducerSession):
 
 async def validate_all(batches: list[Publish]) -> list[Accepted | Invalid]:
     """Validate the batches of a frame, and let other tenants run between them."""
+    await memory.appends.wait_for_room()
     validated, turn_bytes = [], 0
     for publish in batches:
         if turn_bytes > TURN_BYTES:
