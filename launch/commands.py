@@ -12,7 +12,7 @@ from typing import NoReturn, TextIO
 
 from launch import check, demo, pulsar_storage, testing
 from launch.addresses import LOCAL_ONLY, Addresses, resolve_addresses
-from launch.data_directory import DataDirectory
+from launch.data_directory import LOGIN_LINK_FILE, DataDirectory
 from launch.instance import Instance
 from launch.ports import HOST
 from launch.processes.process import ROOT, LaunchError
@@ -21,6 +21,7 @@ from launch.supervisor import Report
 from launch.tls import Tls
 from scalable.management.commands.prepare import LOGIN_LINK_SECONDS, PASSWORD_FILE, SUPERUSER
 from scalable.replay import command
+from scalable.utils.files import write_private_file
 from webui import vendor
 
 DEFAULT_DATA = ROOT / ".data"
@@ -185,11 +186,17 @@ def _print_banner(
 ) -> None:
     services = instance.running
     directory = services.data_directory
-    password = new_password or f"(in {directory / PASSWORD_FILE}, unless you changed it)"
+    password = f"(in {directory / PASSWORD_FILE}, unless you changed it)"
     url, *more = services.display_urls
+    sign_in = f"{url}/login#token={login_token}"
+    if sys.stdout.isatty():
+        password = new_password or password
+    elif login_token:  # Other people may read the file or the journal that receives the output.
+        write_private_file(directory / LOGIN_LINK_FILE, f"{sign_in}\n")
+        sign_in = f"with the link in {directory / LOGIN_LINK_FILE}"
     others = "".join(f"              {each}/\n" for each in more)
     link = (
-        f"  Sign in     {url}/login#token={login_token}\n"
+        f"  Sign in     {sign_in}\n"
         f"              (works once, within {LOGIN_LINK_SECONDS // 60} minutes of startup)\n"
         if login_token
         else ""

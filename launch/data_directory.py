@@ -13,10 +13,11 @@ from typing import Any
 from launch.embedded.service import get_or_create_secret
 from launch.processes.process import LaunchError
 from launch.processes.watchdog import has_exited
-from scalable.utils.files import write_private_file
+from scalable.utils.files import make_private_directory, write_private_file
 
 CLEAN_UP_SECONDS = 90
 LOCK_POLL_SECONDS = 0.1
+LOGIN_LINK_FILE = "login-link"
 
 
 @dataclass(frozen=True)
@@ -90,7 +91,10 @@ class DataDirectory:
 
     def _open_lock(self) -> int:
         try:
-            self.path.mkdir(mode=0o755, parents=True, exist_ok=True)
+            # Under root, PostgreSQL runs as another account, which must reach its cluster in this directory.
+            make_private_directory(self.path, mode=0o711 if os.geteuid() == 0 else 0o700)
+            make_private_directory(self.logs)
+            make_private_directory(self.path / "spark")
             return os.open(self.path / "lock", os.O_RDWR | os.O_CREAT, 0o600)
         except OSError as error:
             raise LaunchError(

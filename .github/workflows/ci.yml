@@ -4,12 +4,15 @@ on:
   push:
     branches: [main]
   pull_request:
+  schedule:
+    - cron: "17 5 * * 1" # Advisories also appear while the code does not change.
 
 permissions:
   contents: read
 
 jobs:
   test:
+    if: github.event_name != 'schedule'
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     steps:
@@ -18,3 +21,21 @@ jobs:
         with:
           python-version: "3.11"
       - run: .ci/run
+
+  audit:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
+      - run: pipx install pip-audit==2.10.1
+      - name: Look for known vulnerabilities in the locked packages
+        run: |
+          status=0
+          for lock in locks/*.txt; do
+            echo "$lock"
+            pip-audit --strict --require-hashes --disable-pip --requirement "$lock" || status=1
+          done
+          exit $status

@@ -1,8 +1,8 @@
 """Choose the account and the cluster's location for the embedded PostgreSQL server.
 
 PostgreSQL does not run as root, so a launcher started as root uses the `nobody` account. If that account
-cannot reach the data directory, the cluster is placed under `STATE_HOME`. The permissions of the user's
-directories are never changed.
+cannot reach the data directory, the cluster is placed under `STATE_HOME`. The user's directories are never
+opened to it.
 """
 
 import os

@@ -15,6 +15,7 @@ from launch.ports import HOST, PortReservations
 from launch.processes.process import LaunchError, ProcessSpec
 from launch.programs import cache_home
 from launch.services import is_healthy
+from scalable.utils.files import make_private_directory
 
 VERSION = "5.0.1"
 MINIMUM_JAVA_VERSION = 21
@@ -86,7 +87,7 @@ def embedded_pulsar(
     """
     libraries = find_libraries(report)
     java = java_environment(minimum_version=MINIMUM_JAVA_VERSION)
-    directory.mkdir(parents=True, exist_ok=True)
+    make_private_directory(directory)
     broker_port, web_port, bookie_port = _choose_ports(directory / "ports")
     merged = {**SETTINGS, **(settings or {}), "brokerServicePort": broker_port, "webServicePort": web_port}
     (directory / "standalone.conf").write_text("".join(f"{key}={value}\n" for key, value in merged.items()))

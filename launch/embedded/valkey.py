@@ -9,7 +9,7 @@ from launch.embedded.service import EmbeddedService, get_or_create_secret
 from launch.ports import HOST, free_port
 from launch.processes.process import ProcessSpec
 from launch.programs import install
-from scalable.utils.files import write_private_file
+from scalable.utils.files import make_private_directory, write_private_file
 
 PACKAGE = "valkey-server==9.1.0"
 
@@ -33,7 +33,7 @@ def _escape_glob(path: Path) -> str:
 def embedded_valkey(*, directory: Path, port: int = 0, durable: bool = True) -> EmbeddedService:
     """Write the config and return the service definition. With `durable`, queued tasks survive restarts."""
     programs = install("valkey", PACKAGE, alternative="set REDIS_URL") / "bin"
-    directory.mkdir(parents=True, exist_ok=True)
+    make_private_directory(directory)
     port = free_port(port)
     password = get_or_create_secret(directory / "password")
     configuration = directory / "valkey.conf"

@@ -6,6 +6,7 @@ import threading
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 
 MAX_LOG_BYTES = 10 * 1024 * 1024
@@ -94,7 +95,7 @@ class RotatingLog:
         text = b"".join((line if line.startswith(JSON_PREFIX) else prefix + line) + b"\n" for line in lines)
         if self.path.exists() and self.path.stat().st_size + len(text) > self._limit:
             self.path.replace(self.path.with_name(self.path.name + ".1"))
-        with self.path.open("ab") as file:
+        with open(self.path, "ab", opener=partial(os.open, mode=0o600)) as file:
             file.write(text)
         if self._echo:
             print(text.decode(errors="replace"), end="", flush=True)

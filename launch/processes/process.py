@@ -189,6 +189,7 @@ class ManagedProcess:
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             start_new_session=True,
+            umask=0o077,
             user=self.spec.user,
             group=self.spec.group,
             extra_groups=[] if self.spec.user is not None else None,

@@ -18,9 +18,10 @@ from unfold import widgets
 
 from scalable.admin.base import CappedPaginator, NoAddAdmin, ReadOnlyAdmin, StrictModelAdmin
 from scalable.admin.site import get_actor, site
-from scalable.domain.access import Scope, user_role
+from scalable.domain.access import Scope, find_username, user_role
 from scalable.domain.errors import ScalableError
 from scalable.domain.identity import is_external_user
+from scalable.metadata.access import find_user, lock_user
 from scalable.metadata.audit import IndexedColumn, distinct_values
 from scalable.models.access import ACTIONS, Grant, ServiceToken, Tenant
 from scalable.models.audit import AuditEvent
@@ -79,7 +80,7 @@ def _changed_fields(message: Any) -> list[str]:
 
 @admin.register(User, site=site)
 class AuditedUserAdmin(AuditedAdmin, BaseUserAdmin):
-    """Keeps a user's grants in sync when the user is renamed or deleted."""
+    """Keeps a user's grants in sync and tokens in sync when the user is renamed, deactivated or deleted."""
 
     form = themed_forms.UserChangeForm
     add_form = themed_forms.UserCreationForm
@@ -93,11 +94,13 @@ class AuditedUserAdmin(AuditedAdmin, BaseUserAdmin):
 
     def save_model(self, request: HttpRequest, obj: User, form: Any, change: bool) -> None:
         previous = _lock_roles(User.objects.filter(pk=obj.pk))
+        before = find_user(str(find_username(previous[0]))) if previous else None
         super().save_model(request, obj, form, change)
-        name = user_role(obj.get_username())
-        for role in previous:
-            if role != name:
-                users.rename_role(role=role, to=name, actor=get_actor(request))
+        if before is not None:
+            after = lock_user(obj.get_username())
+            if after.username != before.username:
+                users.rename_role(role=previous[0], to=user_role(after.username), actor=get_actor(request))
+            users.apply_status(before=before, after=after, actor=get_actor(request))
 
     def delete_model(self, request: HttpRequest, obj: User) -> None:
         self.delete_queryset(request, User.objects.filter(pk=obj.pk))

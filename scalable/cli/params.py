@@ -96,8 +96,11 @@ class NamespaceType(click.ParamType[str]):
         return str(value)
 
 
+INSTALLATION = "/"
+
+
 class ScopeType(click.ParamType["TopicName | NamespaceName | str"]):
-    """A topic or namespace name, or also a tenant name if `tenants` is true."""
+    """A topic or namespace name, or also a tenant name or `INSTALLATION` if `tenants` is true."""
 
     def __init__(self, *, tenants: bool) -> None:
         self._tenants = tenants
@@ -110,7 +113,7 @@ class ScopeType(click.ParamType["TopicName | NamespaceName | str"]):
             return value  # type: ignore[no-any-return]
         slashes = value.removeprefix(TOPIC_SCHEME).count("/")
         try:
-            if slashes == 0 and self._tenants and value:
+            if self._tenants and value and (slashes == 0 or value == INSTALLATION):
                 return value
             return NamespaceName.parse(value) if slashes == 1 else TOPIC.convert(value, param, ctx)
         except ScalableError as error:

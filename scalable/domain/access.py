@@ -6,7 +6,7 @@ check compares names only, so it never reveals whether a resource exists.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from enum import StrEnum
 
@@ -18,11 +18,19 @@ SYSTEM_TENANT = "system"
 """The tenant reserved for internal topics."""
 ADMIN_ROLE = "admin"
 SYSTEM_ROLE = "system"
+EVERY_ROLE = "*"
+"""Among the roles of a subscription, this stands for every role that may consume the topic."""
+MAX_SUBSCRIPTION_ROLES = 32
 
 
 def user_role(name: str) -> str:
     """Return the role that represents a console user in grants."""
     return f"user:{name}"
+
+
+def find_username(role: str) -> str | None:
+    """Return the name in a `user_role`, or None for any other role."""
+    return role.removeprefix(user_role("")) if role.startswith(user_role("")) else None
 
 
 def workers_role(topic: str) -> str:
@@ -56,28 +64,43 @@ class Permission(StrEnum):
 
     PRODUCE = "produce"
     CONSUME = "consume"
+    READ = "read"
+    """Read messages without a subscription, and peek at any subscription."""
     LOOKUP = "lookup"
     ADMIN = "admin"
     REPLICATE = "replicate"
     """Configure replication, and write messages on behalf of a peer. Admin does not imply it."""
     SUPERUSER = "superuser"
     SYSTEM = "system"
-    OBSERVE = "observe"
-    """Read instance-wide metrics. Held by superusers and system components."""
+    METRICS = "metrics"
+    """Read the installation's metrics and health. It is the only permission granted on `INSTALLATION`."""
+    TRANSACT = "produce or consume"
+    """Held by a role that may produce or consume anywhere. For requests that name no topic."""
     AUTHENTICATED = "authenticated"
     """Held by any authenticated caller. For responses that are not sensitive or are filtered per caller."""
 
 
 GRANTABLE = frozenset(
-    {Permission.PRODUCE, Permission.CONSUME, Permission.LOOKUP, Permission.ADMIN, Permission.REPLICATE}
+    {
+        Permission.PRODUCE,
+        Permission.CONSUME,
+        Permission.READ,
+        Permission.LOOKUP,
+        Permission.ADMIN,
+        Permission.REPLICATE,
+    }
 )
+"""The permissions that can be granted on a tenant, a namespace or a topic."""
+FROM_GRANTS = GRANTABLE | {Permission.METRICS, Permission.TRANSACT}
 
 _IMPLIED = {
     Permission.PRODUCE: frozenset({Permission.PRODUCE, Permission.LOOKUP}),
-    Permission.CONSUME: frozenset({Permission.CONSUME, Permission.LOOKUP}),
+    Permission.CONSUME: frozenset({Permission.CONSUME, Permission.READ, Permission.LOOKUP}),
+    Permission.READ: frozenset({Permission.READ, Permission.LOOKUP}),
     Permission.LOOKUP: frozenset({Permission.LOOKUP}),
     Permission.ADMIN: GRANTABLE - {Permission.REPLICATE},
     Permission.REPLICATE: frozenset({Permission.REPLICATE, Permission.LOOKUP}),
+    Permission.METRICS: frozenset({Permission.METRICS}),
 }
 
 
@@ -114,6 +137,9 @@ class Scope:
         return tuple(Scope(*parts[:depth]) for depth in (1, 2, 3) if parts[depth - 1])
 
 
+INSTALLATION = Scope(SYSTEM_TENANT)
+"""Holds the grants of the metrics permission. They give no access to the tenant itself."""
+
 Grants = Mapping[Scope, frozenset[Permission]]
 """A role's granted permissions by scope."""
 
@@ -147,8 +173,11 @@ def allowed(subject: Subject, permission: Permission, scope: Scope, grants: Gran
             return subject.superuser
         case Permission.SYSTEM:
             return subject.system
-        case Permission.OBSERVE:
-            return subject.superuser or subject.system
+        case Permission.METRICS:
+            return subject.superuser or subject.system or permission in grants.get(INSTALLATION, ())
+        case Permission.TRANSACT:
+            writing = {Permission.PRODUCE, Permission.CONSUME, Permission.ADMIN}
+            return subject.superuser or subject.system or any(held & writing for held in grants.values())
     if scope.is_system:
         return subject.system or (subject.superuser and permission is Permission.LOOKUP)
     if subject.superuser or (subject.system and permission is Permission.LOOKUP):
@@ -182,6 +211,11 @@ def allowed_as_worker(
     return any(permission in implied(by_role.get(role, {}).get(scope, frozenset())) for role in roles)
 
 
+def is_among(subject: Subject, roles: Collection[str]) -> bool:
+    """Return whether the roles of a subscription include the subject."""
+    return EVERY_ROLE in roles or not subject.roles.isdisjoint(roles)
+
+
 def implied(actions: frozenset[Permission]) -> frozenset[Permission]:
-    """Expand granted permissions: admin implies produce and consume, and all of them imply lookup."""
+    """Expand granted permissions: admin implies produce and consume, consume implies read, and so on."""
     return frozenset().union(*(_IMPLIED[action] for action in actions))

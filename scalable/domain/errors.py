@@ -1015,6 +1015,17 @@ class Forbidden(NotAllowed):
     permission: str
 
 
+class SubscriptionForbidden(Forbidden):
+    code = "subscription_forbidden"
+    message_template = "Subscription {subscription} does not belong to role {role}."
+    hint_template = (
+        "Use another subscription. Alternatively, one of its roles or an administrator can run "
+        "`scalable-topics subscriptions set-roles`."
+    )
+    permission: str = "admin"
+    subscription: str
+
+
 class BodyTooSlow(ScalableError):
     code = "body_too_slow"
     http_status = 408

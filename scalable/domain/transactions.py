@@ -15,7 +15,7 @@ from scalable.domain.errors import (
 )
 
 TransactionState = Literal["OPEN", "COMMITTED", "ABORTED"]
-AbortReason = Literal["client", "admin", "timeout", "fenced", "conflict"]
+AbortReason = Literal["client", "admin", "timeout", "fenced", "conflict", "revoked"]
 
 DEFAULT_TIMEOUT_SECONDS = 60.0
 MAX_LABEL_LENGTH = 255
@@ -36,6 +36,7 @@ _ABORT_PROBLEMS = {
     "client": "its owner requested the abort",
     "admin": "an administrator requested the abort",
     "fenced": "a later attempt began with the same label",
+    "revoked": "its owner lost a token or a permission that it depends on",
 }
 
 

@@ -4,9 +4,9 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
-from uuid import UUID
+from uuid import UUID, uuid4
 
-from django.contrib.auth import get_user_model
+from django.contrib.auth import SESSION_KEY, get_user_model
 from django.contrib.auth.models import User
 from django.contrib.sessions.models import Session
 from django.db.models import Q, QuerySet, Value
@@ -125,6 +125,8 @@ class AccessRules:
     """Grants by role. A tenant's admin roles have the admin permission on that tenant."""
     revoked: frozenset[str] = frozenset()
     """The ids of revoked tokens that have not expired."""
+    inactive: frozenset[str] = frozenset()
+    """The roles of the deactivated users."""
     mappings: dict[ExternalName, RoleMapping] = field(default_factory=dict, kw_only=True)
 
     def grants_of(self, subject: Subject) -> Grants:
@@ -152,6 +154,11 @@ def read_rules_stamp() -> UUID | None:
     return AccessStamp.objects.values_list("stamp", flat=True).first()
 
 
+def change_rules_stamp() -> None:
+    """Make every process reload the rules after a change that no trigger observes."""
+    AccessStamp.objects.update(stamp=uuid4())
+
+
 def read_rules() -> AccessRules:
     """Read all access rules.
 
@@ -167,7 +174,14 @@ def read_rules() -> AccessRules:
         for role in roles:
             scopes = granted[role]
             scopes[Scope(tenant)] = scopes.get(Scope(tenant), frozenset()) | {Permission.ADMIN}
-    return AccessRules(stamp, dict(granted), _revoked_token_ids(), mappings=read_mappings())
+    inactive = User.objects.filter(is_active=False).values_list("username", flat=True)
+    return AccessRules(
+        stamp,
+        dict(granted),
+        _revoked_token_ids(),
+        inactive=frozenset(map(user_role, inactive)),
+        mappings=read_mappings(),
+    )
 
 
 def _revoked_token_ids() -> frozenset[str]:
@@ -286,11 +300,14 @@ class TokenRecord:
     revoked_at_ms: int | None
 
 
-def insert_token(token_id: str, *, role: str, created_by: str, expires_at: datetime | None) -> None:
+def insert_token(
+    token_id: str, *, role: str, created_by: str, expires_at: datetime | None, issuer: str = ""
+) -> None:
     ServiceToken.objects.create(
         token_id=token_id,
         role=role,
         created_by=created_by,
+        issuer=issuer,
         created_at=ClockTimestamp(),
         expires_at=expires_at,
     )
@@ -329,10 +346,17 @@ def revoke_token(token_id: str) -> tuple[TokenRecord, bool]:
     return _token_record(row), bool(revoked)
 
 
-def lock_tokens_for_roles(roles: Collection[str]) -> list[str]:
-    """Lock the unrevoked tokens of these roles and return their ids."""
-    rows = ServiceToken.objects.select_for_update().filter(role__in=list(roles), revoked_at=None)
-    return list(rows.order_by("pk").values_list("token_id", flat=True))
+def lock_tokens(
+    *, token_ids: Collection[str] = (), roles: Collection[str] = (), issuers: Collection[str] = ()
+) -> list[TokenRecord]:
+    """Lock and return the tokens that match any argument."""
+    matches = Q(token_id__in=list(token_ids)) | Q(role__in=list(roles)) | Q(issuer__in=list(issuers))
+    rows = ServiceToken.objects.select_for_update().filter(matches)
+    return [_token_record(row) for row in rows.order_by("pk")]
+
+
+def replace_issuer(issuers: Collection[str], new_issuer: str) -> None:
+    ServiceToken.objects.filter(issuer__in=list(issuers)).update(issuer=new_issuer)
 
 
 def delete_expired_tokens(*, before: datetime) -> int:
@@ -381,10 +405,16 @@ def insert_user(username: str, *, password_hash: str, superuser: bool) -> UserRe
 
 def lock_user(username: str) -> UserRecord:
     """Lock a user, or raise UserNotFound."""
-    row = User.objects.select_for_update().filter(username=username).first()
-    if row is None:
+    user = find_user(username, lock=True)
+    if user is None:
         raise UserNotFound(username=username)
-    return _user_record(row)
+    return user
+
+
+def find_user(username: str, *, lock: bool = False) -> UserRecord | None:
+    rows = User.objects.filter(username=username)
+    row = (rows.select_for_update() if lock else rows).first()
+    return None if row is None else _user_record(row)
 
 
 def read_password_hash(username: str) -> str:
@@ -462,6 +492,15 @@ class LoginState:
     role: str
     superuser: bool
     auth_hash: str
+
+
+def delete_logins(username: str) -> None:
+    """Delete a user's sessions and login link. Django does not index sessions by user, so this reads all."""
+    user_id = str(User.objects.get(username=username).pk)
+    unexpired = Session.objects.filter(expire_date__gt=ClockTimestamp()).iterator()
+    keys = [row.pk for row in unexpired if row.get_decoded().get(SESSION_KEY) == user_id]
+    Session.objects.filter(pk__in=keys).delete()
+    LoginLink.objects.filter(user_id=user_id).delete()
 
 
 def find_valid_logins(users: Mapping[str, str]) -> dict[str, LoginState]:

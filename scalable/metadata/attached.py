@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from typing import Any, cast
 
 import msgspec
+from django.conf import settings
 from django.db import transaction
 from django.db.models import Count, F, Q
 
@@ -116,7 +117,10 @@ def read_config(name: str, *, token: str | None = None) -> PulsarConfig:
         raise AttachedClusterNotFound(cluster=name)
     if token is None:
         token = row.token.reveal() if row.token else ""
-    return PulsarConfig(admin_url=row.admin_url, token=token, tls_ca_pem=row.ca_certificate)
+    hosts = tuple(settings.PULSAR_BROKER_HOSTS)
+    return PulsarConfig(
+        admin_url=row.admin_url, token=token, tls_ca_pem=row.ca_certificate, broker_hosts=hosts
+    )
 
 
 def lock_settings() -> None:

@@ -7,10 +7,12 @@ from dataclasses import dataclass
 from typing import Any
 from uuid import UUID, uuid4
 
+import msgspec
 from django.db import DataError, IntegrityError, transaction
 from django.db.models import F, Q, Value
 from django.db.models.functions import Greatest
 
+from scalable.domain.access import Subject
 from scalable.domain.errors import JobNotFound, LeaseLost
 from scalable.domain.jobs import UNFINISHED, Counts, JobKind, JobState
 from scalable.metadata.clock import ClockTimestamp, milliseconds, optional_milliseconds, seconds_from_now
@@ -34,13 +36,16 @@ class JobRecord:
     counts: Counts
     result: Mapping[str, Any] | None
     error: str
+    subject: Subject | None
 
 
-def insert(kind: JobKind, options: Mapping[str, Any], *, actor: str) -> JobRecord | None:
+def insert(
+    kind: JobKind, options: Mapping[str, Any], *, actor: str, subject: Subject | None
+) -> JobRecord | None:
     """Queue a job. Return None if a job of this kind is already queued or running."""
     row = SparkJob(
         id=uuid4(), kind=kind, state=JobState.QUEUED, options=dict(options), actor=actor[:300],
-        created_at=ClockTimestamp(),
+        subject=msgspec.to_builtins(subject), created_at=ClockTimestamp(),
     )  # fmt: skip
     try:
         with transaction.atomic():
@@ -200,4 +205,5 @@ def _to_record(row: SparkJob) -> JobRecord:
         counts=Counts(row.stages_done, row.stages_total, row.tasks_done, row.tasks_total),
         result=row.result,
         error=row.error,
+        subject=msgspec.convert(row.subject, Subject | None),
     )

@@ -9,6 +9,7 @@ import msgspec
 from django.db import transaction
 from django.db.models import F, Q, Sum
 
+from scalable.domain.access import Subject
 from scalable.domain.errors import LeaseLost, MigrationNotFound, TopicMigrating
 from scalable.domain.migration import (
     MigrationState,
@@ -41,6 +42,8 @@ class MigrationDetails:
     consumers: int = 0
     force: bool = False
     error: dict[str, Any] | None = None
+    subject: Subject | None = None
+    """The caller who last started, resumed or cut over the migration. It stops if they lose their access."""
 
     @property
     def probe(self) -> str:

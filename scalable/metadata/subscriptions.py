@@ -45,7 +45,7 @@ _OWNER_COLUMNS = ("owner", "next_owner", "generation", "release_deadline")
 
 _SUBSCRIPTIONS = """
 SELECT id, topic_id, name, type, assignment_generation, created_at, key_shared, holds_pruning,
-       restored_generation, multi_topic, replicated, missed_messages, skipped_messages
+       restored_generation, multi_topic, replicated, missed_messages, skipped_messages, roles
   FROM scalable_subscription
 """
 _OWNERSHIPS = f"""
@@ -85,6 +85,13 @@ _INCARNATION = """
 SELECT id FROM scalable_topic
  WHERE namespace_id = (SELECT id FROM scalable_namespace WHERE tenant = %s AND name = %s) AND name = %s
 """
+_ROLES = """
+SELECT wanted.*, s.roles
+  FROM unnest(%s::text[], %s::text[], %s::text[], %s::text[]) AS wanted (tenant, namespace, topic, name)
+  JOIN scalable_namespace n ON n.tenant = wanted.tenant AND n.name = wanted.namespace
+  JOIN scalable_topic t ON t.namespace_id = n.id AND t.name = wanted.topic
+  JOIN scalable_subscription s ON s.topic_id = t.id AND s.name = wanted.name
+"""
 _LAYOUT = f"SELECT epoch, next_segment_id, {LAYOUT_SEGMENTS} FROM scalable_topic AS topic WHERE id = %s"
 
 
@@ -105,6 +112,7 @@ class SubscriptionRecord:
     replicated: bool = False
     missed_messages: int = 0
     skipped_messages: int = 0
+    roles: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -219,6 +227,7 @@ def insert(
     *,
     key_shared: bool = False,
     holds_pruning: bool = True,
+    roles: Collection[str] = (),
 ) -> SubscriptionRecord:
     """Create a subscription. The caller must hold the topic lock and have checked that the name is free."""
     row = Subscription.objects.create(
@@ -227,6 +236,7 @@ def insert(
         type=kind.value,
         key_shared=key_shared,
         holds_pruning=holds_pruning,
+        roles=list(roles),
         created_at=ClockTimestamp(),
     )
     schedule_measurement_on_commit(incarnation)
@@ -255,6 +265,35 @@ def increment_generations(subscription_ids: Collection[int]) -> None:
 
 def mark_multi_topic(subscription_id: int) -> None:
     Subscription.objects.filter(pk=subscription_id).update(multi_topic=True)
+
+
+# Roles
+
+
+class SubscriptionPath(NamedTuple):
+    """A subscription by name."""
+
+    tenant: str
+    namespace: str
+    topic: str
+    subscription: str
+
+
+def write_roles(subscription_id: int, roles: Collection[str]) -> None:
+    """Replace a subscription's roles. The caller must hold its lock."""
+    Subscription.objects.filter(pk=subscription_id).update(roles=list(roles))
+
+
+def read_roles(paths: Collection[SubscriptionPath]) -> dict[SubscriptionPath, list[str]]:
+    """Return the roles of those subscriptions that exist. The names need not be valid."""
+    paths = [path for path in paths if "\0" not in "".join(path)]
+    rows = prepared.execute(_ROLES, [list(column) for column in zip(*paths, strict=True)]) if paths else []
+    return {SubscriptionPath(*path): roles for *path, roles in rows}
+
+
+def lock_for_roles(roles: Collection[str]) -> list[SubscriptionRecord]:
+    """Lock, in id order, the subscriptions that have any of these roles."""
+    return _select("roles && %s::varchar[] ORDER BY id FOR NO KEY UPDATE", list(roles))
 
 
 # Consumers
@@ -387,9 +426,15 @@ def _select(condition: str, *values: object) -> list[SubscriptionRecord]:
 def _to_records(rows: list[prepared.Row]) -> list[SubscriptionRecord]:
     return [
         SubscriptionRecord(
-            key, incarnation, name, SubscriptionType(kind), generation, milliseconds(at), *rest
+            key,
+            incarnation,
+            name,
+            SubscriptionType(kind),
+            generation,
+            milliseconds(at),
+            *(*rest, tuple(roles)),
         )
-        for key, incarnation, name, kind, generation, at, *rest in rows
+        for key, incarnation, name, kind, generation, at, *rest, roles in rows
     ]
 
 

@@ -8,7 +8,7 @@ from django.db.models.functions import MD5, Concat
 
 # Tenants, grants and service tokens
 
-ACTIONS = ["produce", "consume", "lookup", "admin", "replicate"]
+ACTIONS = ["produce", "consume", "read", "lookup", "admin", "replicate"]
 
 
 class Tenant(models.Model):
@@ -35,7 +35,10 @@ class Tenant(models.Model):
 
 
 class Grant(models.Model):
-    """A role's permissions on a tenant, namespace or topic. The namespace and topic need not exist yet."""
+    """A role's permissions on a tenant, namespace or topic. The namespace and topic need not exist yet.
+
+    The metrics permission applies to the installation, and is the only one granted on the system tenant.
+    """
 
     tenant = models.CharField(max_length=255)
     namespace = models.CharField(max_length=255, default="", blank=True)
@@ -53,12 +56,16 @@ class Grant(models.Model):
                 name="grant_unique",
             ),
             models.CheckConstraint(
-                condition=~Q(actions=[]) & Q(actions__contained_by=ACTIONS), name="grant_actions"
+                condition=~Q(actions=[]) & Q(actions__contained_by=[*ACTIONS, "metrics"]),
+                name="grant_actions",
             ),
             models.CheckConstraint(
                 condition=~Q(tenant="") & ~Q(role="") & (Q(topic="") | ~Q(namespace="")), name="grant_scope"
             ),
-            models.CheckConstraint(condition=~Q(tenant="system"), name="grant_never_in_system"),
+            models.CheckConstraint(
+                condition=~Q(tenant="system") | Q(namespace="", actions=["metrics"]),
+                name="grant_never_in_system",
+            ),
         ]
         indexes = [models.Index(fields=["tenant", "namespace"], name="grant_by_scope")]
 
@@ -67,11 +74,15 @@ class Grant(models.Model):
 
 
 class ServiceToken(models.Model):
-    """Metadata of an issued or revoked token, identified by its `jti` claim. The token is not stored."""
+    """Metadata of an issued or revoked token, identified by its `jti` claim. The token is not stored.
+
+    `issuer` is the token id or the user's role whose revocation also revokes this token, or else empty.
+    """
 
     token_id = models.CharField(max_length=64, unique=True)
     role = models.CharField(max_length=255)
     created_by = models.CharField(max_length=255)
+    issuer = models.CharField(max_length=255, default="", db_default="", blank=True)
     created_at = models.DateTimeField()
     expires_at = models.DateTimeField(null=True)
     revoked_at = models.DateTimeField(null=True)
@@ -85,7 +96,8 @@ class ServiceToken(models.Model):
             ),
         ]
         indexes = [
-            models.Index(fields=["token_id"], condition=Q(revoked_at__isnull=False), name="revoked_tokens")
+            models.Index(fields=["token_id"], condition=Q(revoked_at__isnull=False), name="revoked_tokens"),
+            models.Index(fields=["issuer"], name="token_by_issuer"),
         ]
 
     def __str__(self) -> str:
@@ -95,7 +107,8 @@ class ServiceToken(models.Model):
 class AccessStamp(models.Model):
     """The version of the access rules, which nodes compare to invalidate their caches.
 
-    Triggers update this single row whenever a tenant, grant or existing token changes.
+    Triggers update this single row whenever a tenant, grant or existing token changes, or a subscription
+    loses a role. The services update it when a user's status changes.
     """
 
     stamp = models.UUIDField()

@@ -11,7 +11,8 @@ UNFINISHED = ["QUEUED", "RUNNING"]
 class SparkJob(models.Model):
     """A batch job. While it runs, `runner` owns it and updates `seen_at` as a heartbeat.
 
-    Only one job runs at a time, and each kind has at most one unfinished job.
+    Only one job runs at a time, and each kind has at most one unfinished job. `subject` is the caller
+    who started it, or null for a scheduled job.
     """
 
     id = models.UUIDField(primary_key=True)
@@ -19,6 +20,7 @@ class SparkJob(models.Model):
     state = models.CharField(max_length=16)
     options = models.JSONField()
     actor = models.CharField(max_length=300)
+    subject = models.JSONField(null=True)
     created_at = models.DateTimeField()
     started_at = models.DateTimeField(null=True)
     ended_at = models.DateTimeField(null=True)

@@ -1,5 +1,6 @@
 """Subscriptions, their consumers and segment assignments."""
 
+from django.contrib.postgres.fields import ArrayField
 from django.db import models
 from django.db.models import Q
 
@@ -13,7 +14,8 @@ class Subscription(models.Model):
     `holds_pruning` is set, retention may delete messages that the group has not read. Checkpoints from
     before `restored_generation` cannot be committed. `multi_topic` is set once a multi-topic consumer joins.
     `remote_consumers` is the consumer count that Pulsar reports for an attached topic. `pairing` is a
-    `scalable.domain.replication.Pairing`. It stays when the replication is disabled.
+    `scalable.domain.replication.Pairing`. It stays when the replication is disabled. `roles` may use the
+    subscription. Its database default keeps subscriptions from before that column open to every consumer.
     """
 
     topic = models.ForeignKey(Topic, on_delete=models.CASCADE, related_name="subscriptions")
@@ -21,6 +23,7 @@ class Subscription(models.Model):
     type = models.CharField(
         max_length=10, choices=[(kind, kind) for kind in ("STREAM", "QUEUE", "CHECKPOINT")]
     )
+    roles = ArrayField(models.CharField(max_length=255), default=list, db_default=["*"])
     key_shared = models.BooleanField(default=False)
     multi_topic = models.BooleanField(db_default=False, default=False)
     replicated = models.BooleanField(db_default=False, default=False)

@@ -7,17 +7,18 @@ import uuid
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import astuple, dataclass
 from typing import Protocol
 
 from django.conf import settings
 from django.db import Error
 
-from scalable.domain.access import Permission, Scope, Subject
-from scalable.domain.errors import ScalableError, TooManyRequests, Unauthenticated
+from scalable.domain.access import Permission, Scope, Subject, find_username
+from scalable.domain.errors import ScalableError, SubscriptionForbidden, TooManyRequests, Unauthenticated
 from scalable.metadata import presence
 from scalable.metadata.access import AccessRules, LoginState, find_valid_logins
 from scalable.metadata.presence import ConnectionRecord
+from scalable.metadata.subscriptions import SubscriptionPath, read_roles
 from scalable.node import callers, fairness
 from scalable.node.executor import Call
 from scalable.node.limits import ConnectionCounts
@@ -25,6 +26,7 @@ from scalable.node.notifier import access_key, notifier
 from scalable.services.access import authorization, identity
 from scalable.services.access.authorization import rules
 from scalable.services.access.provider import WAIT_SECONDS, provider
+from scalable.services.subscriptions.roles import may_use
 
 logger = logging.getLogger(__name__)
 
@@ -48,12 +50,16 @@ class Login:
 
 @dataclass(frozen=True, slots=True)
 class Credentials:
-    """A client's identity and the permission its socket needs. `login` is None for a token."""
+    """A client's identity and the permission its socket needs. `login` is None for a token.
+
+    A consumer names its `subscription`, and is evicted if the subscription is taken from its role.
+    """
 
     subject: Subject
     permission: Permission
     scope: Scope
     login: Login | None = None
+    subscription: str = ""
 
 
 class Connection(Protocol):
@@ -122,6 +128,7 @@ class ConnectionRegistry:
         known = await call(rules.refresh)
         if known is not self._checked:
             await self._check_rules(known)
+            await self._check_subscriptions(known, call)
             self._checked = known
         logins = {
             connection: credentials.login
@@ -142,6 +149,19 @@ class ConnectionRegistry:
                 self._evict(connection, error)
             if number % CHECKS_PER_YIELD == 0:
                 await asyncio.sleep(0)
+
+    async def _check_subscriptions(self, known: AccessRules, call: Call) -> None:
+        paths = {
+            connection: SubscriptionPath._make((*astuple(credentials.scope), credentials.subscription))
+            for connection, credentials in self._connections.items()
+            if credentials.subscription and not credentials.subject.superuser
+        }
+        found = await call(read_roles, set(paths.values())) if paths else {}
+        for connection, path in paths.items():
+            credentials, roles = self._connections.get(connection), found.get(path)
+            if credentials and roles and not may_use(credentials.subject, credentials.scope, roles, known):
+                role = credentials.subject.role
+                self._evict(connection, SubscriptionForbidden(role=role, subscription=path.subscription))
 
     def _check_login(self, connection: Connection, login: Login, state: LoginState | None) -> None:
         credentials = self._connections.get(connection)
@@ -194,7 +214,7 @@ async def load_rules(credentials: Credentials, call: Call) -> None:
     subject, permission = credentials.subject, credentials.permission
     fairness.bind(callers.of(subject))
     depends = authorization.needs_rules(subject, permission)
-    if rules.fresh is None and (subject.token_id or depends):
+    if rules.fresh is None and (subject.token_id or depends or find_username(subject.role)):
         await call(rules.current)
     elif depends and not authorization.has_permission(
         subject=subject, permission=permission, scope=credentials.scope, known=rules.latest

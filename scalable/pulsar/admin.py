@@ -3,11 +3,12 @@
 import ssl
 import time
 from collections.abc import Collection, Mapping
-from contextlib import closing
+from contextlib import closing, suppress
 from http import HTTPStatus
 from typing import Any, Self
 
 import httpx
+from django.http.request import split_domain_port, validate_host
 
 from scalable.domain.errors import PulsarNotConfigured, PulsarRefused, PulsarUnavailable, ScalableError
 from scalable.pulsar.client import PulsarConfig
@@ -35,6 +36,8 @@ class PulsarAdmin:
     def __init__(self, config: PulsarConfig, *, timeout_seconds: float = 10) -> None:
         self._config = config
         self._timeout_seconds = timeout_seconds
+        self._root = f"{config.admin_url.rstrip('/')}/admin/v2/"
+        self._listed_hosts: frozenset[str] = frozenset()
         # A compressed response could expand far beyond the size limit.
         self._headers = {"Accept-Encoding": "identity"}
         if config.token:
@@ -75,7 +78,7 @@ class PulsarAdmin:
                 still have taken effect.
             PulsarRefused: The response had any other error status.
         """
-        url = f"{self._config.admin_url.rstrip('/')}/admin/v2/{path.lstrip('/')}"
+        url = self._root + path.lstrip("/")
         try:
             target = httpx.URL(url, params=params) if params else httpx.URL(url)
             response = self._follow_redirects(method, target, json)
@@ -98,8 +101,31 @@ class PulsarAdmin:
             target = url.join(response.headers["Location"])
             if target.scheme != url.scheme:  # A redirect must not expose the token on a plain connection.
                 raise httpx.UnsupportedProtocol(f"redirected from {url.scheme} to {target.scheme}")
+            if "/admin/v2/" not in target.path:
+                raise httpx.InvalidURL("redirected to a path outside the admin API")
+            if not self._is_broker(target, deadline):
+                raise httpx.InvalidURL(
+                    f"redirected to {target.host}, which the cluster does not list as a broker. "
+                    "If it is one, add it to PULSAR_BROKER_HOSTS"
+                )
             url = target
         raise httpx.TooManyRedirects("too many redirects")
+
+    def _is_broker(self, url: httpx.URL, deadline: float) -> bool:
+        """Return whether a server may receive the credentials."""
+        if url.netloc == httpx.URL(self._root).netloc or validate_host(url.host, self._config.broker_hosts):
+            return True
+        if url.host not in self._listed_hosts:
+            self._listed_hosts = self._list_broker_hosts(deadline)
+        return url.host in self._listed_hosts
+
+    def _list_broker_hosts(self, deadline: float) -> frozenset[str]:
+        """Return no hosts if the cluster refuses, as it does unless the token is a superuser's."""
+        response = self._send(httpx.Request("GET", f"{self._root}brokers", headers=self._headers), deadline)
+        if response.is_success:
+            with suppress(ValueError, TypeError):
+                return frozenset(split_domain_port(str(each))[0].strip("[]") for each in response.json())
+        return frozenset()
 
     def _send(self, request: httpx.Request, deadline: float) -> httpx.Response:
         request.extensions["timeout"] = httpx.Timeout(_remaining_seconds(deadline)).as_dict()

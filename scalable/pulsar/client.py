@@ -24,6 +24,7 @@ class PulsarConfig:
         tls_ca_pem: Trusted CA certificates as text. Only the admin client supports this form.
         tls_cert: The path of a client certificate.
         tls_key: The path of that certificate's key.
+        broker_hosts: Hosts to which the cluster may redirect, besides the brokers that it lists itself.
     """
 
     admin_url: str
@@ -33,6 +34,7 @@ class PulsarConfig:
     tls_ca_pem: str = field(default="", repr=False)
     tls_cert: str = ""
     tls_key: str = ""
+    broker_hosts: tuple[str, ...] = ()
 
     @classmethod
     def from_settings(cls) -> Self:
@@ -46,6 +48,7 @@ class PulsarConfig:
             tls_ca=settings.PULSAR_TLS_CA,
             tls_cert=settings.PULSAR_TLS_CERT,
             tls_key=settings.PULSAR_TLS_KEY,
+            broker_hosts=tuple(settings.PULSAR_BROKER_HOSTS),
         )
 
 

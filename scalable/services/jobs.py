@@ -17,13 +17,15 @@ from django.conf import settings
 from django.db import transaction
 
 from scalable import events
-from scalable.domain.errors import JobBusy, JobEnded, JobFileNotFound, LeaseLost
+from scalable.domain.access import Subject
+from scalable.domain.errors import JobBusy, JobEnded, JobFileNotFound, LeaseLost, Unauthenticated
 from scalable.domain.jobs import Counts, JobKind, JobState, check_options
 from scalable.events import JobRequested
 from scalable.metadata import jobs as job_metadata
 from scalable.metadata.clock import database_now
 from scalable.metadata.jobs import JobRecord
 from scalable.services import audit
+from scalable.services.access import authorization
 
 LEASE_SECONDS = 60.0
 MAX_ATTEMPTS = 3
@@ -42,14 +44,16 @@ class JobAction(StrEnum):
 
 
 @transaction.atomic
-def start_job(*, kind: JobKind, options: Mapping[str, Any], actor: str) -> JobRecord:
-    """Validate the options and queue a job.
+def start_job(
+    *, kind: JobKind, options: Mapping[str, Any], actor: str, subject: Subject | None = None
+) -> JobRecord:
+    """Validate the options and queue a job. It is cancelled if `subject` loses its access.
 
     Raises JobBusy if a job of this kind is unfinished, and the errors of `check_options`.
     """
     today = database_now().astimezone(settings.SCALABLE_HISTORY_ZONE).date()
     checked = check_options(kind, options, today=today)
-    job = job_metadata.insert(kind, checked, actor=actor)
+    job = job_metadata.insert(kind, checked, actor=actor, subject=subject)
     if job is None:
         busy = job_metadata.unfinished(kind)
         raise JobBusy(kind=kind.value, job_id=busy.job_id if busy else "")
@@ -69,7 +73,7 @@ def get_job(*, job_id: str) -> JobRecord:
 
 
 @transaction.atomic
-def cancel_job(*, job_id: str) -> JobRecord:
+def cancel_job(*, job_id: str, actor: str = "") -> JobRecord:
     """Cancel a queued job, or ask the worker to cancel a running job. Raises JobNotFound or JobEnded."""
     job = job_metadata.read(job_id, lock=True)
     if job.state.is_finished:
@@ -77,7 +81,7 @@ def cancel_job(*, job_id: str) -> JobRecord:
     if job.state is JobState.QUEUED:
         job_metadata.force_finish(job_id, JobState.CANCELLED)
     job_metadata.request_cancel(job_id)
-    audit.record("job.cancel", f"job://{job.kind}/{job.job_id}")
+    audit.record("job.cancel", f"job://{job.kind}/{job.job_id}", actor=actor)
     return job_metadata.read(job_id)
 
 
@@ -87,6 +91,9 @@ def claim_job(*, job_id: str, runner: str) -> JobRecord | None:
 
     Raises JobNotFound.
     """
+    if _cancel_if_revoked(job_metadata.read(job_id, lock=True)):
+        _enqueue_next()
+        return None
     return job_metadata.read(job_id) if job_metadata.claim(job_id, runner=runner) else None
 
 
@@ -94,7 +101,20 @@ def claim_job(*, job_id: str, runner: str) -> JobRecord | None:
 def report_job(*, job_id: str, runner: str, counts: Counts) -> JobAction:
     """Record a job's counts, renew its lease and return the next action. Raises JobNotFound or LeaseLost."""
     job_metadata.heartbeat(job_id, runner=runner, counts=counts)
-    return JobAction.CANCEL if job_metadata.read(job_id).cancel_requested else JobAction.CONTINUE
+    job = job_metadata.read(job_id)
+    return JobAction.CANCEL if job.cancel_requested or _cancel_if_revoked(job) else JobAction.CONTINUE
+
+
+def _cancel_if_revoked(job: JobRecord) -> bool:
+    """Cancel a job whose subject has lost its access, and return whether this call did."""
+    if job.subject is None or job.state.is_finished or job.cancel_requested:
+        return False
+    try:
+        authorization.check_current(subject=job.subject, known=authorization.rules.refresh())
+    except Unauthenticated:
+        cancel_job(job_id=job.job_id, actor=job.actor)
+        return True
+    return False
 
 
 @transaction.atomic

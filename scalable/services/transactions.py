@@ -20,6 +20,7 @@ from scalable.domain.errors import (
     TransactionEpochCommitted,
     TransactionLimitExceeded,
     TransactionUnknown,
+    Unauthenticated,
 )
 from scalable.domain.subscriptions.assignment import BucketKey, SubscriptionType
 from scalable.domain.transactions import (
@@ -31,10 +32,13 @@ from scalable.domain.transactions import (
     validate_label,
 )
 from scalable.metadata import access, subscriptions
+from scalable.metadata.access import AccessRules
 from scalable.metadata.clock import database_now
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.services import audit
+from scalable.services.access import authorization
 from scalable.services.access.authorization import rules, visible_scopes
+from scalable.services.subscriptions import roles
 from scalable.services.subscriptions.reconcile import (
     find_cursor_name,
     reconcile_after_abort,
@@ -45,6 +49,7 @@ from scalable.storage.types import (
     HoldRequest,
     ResolvedHold,
     TopicUse,
+    TransactionAccess,
     TransactionEnd,
     TransactionRecord,
     TransactionRef,
@@ -76,20 +81,21 @@ def begin(
 
     If that attempt has the same epoch and `attempt_key`, return it instead. The id is random by default.
 
-    Raises InvalidParameter, TransactionLimitExceeded or TransactionEpochCommitted.
+    Raises Forbidden, InvalidParameter, TransactionLimitExceeded or TransactionEpochCommitted.
     """
+    authorization.require(subject=subject, permission=Permission.TRANSACT)
     timeout_seconds = _resolve_timeout(timeout_seconds)
     validate_label(label, "label")
     validate_label(attempt_key, "attempt_key")
     if epoch is None and attempt_key is not None:
         raise InvalidParameter(parameter="attempt_key", value=attempt_key, problem="it requires an epoch")
     if epoch is None:
-        return _insert(transaction_id, subject.role, timeout_seconds, label, epoch)
+        return _insert(transaction_id, subject, timeout_seconds, label, epoch)
     if label is None:
         raise InvalidParameter(parameter="epoch", value=epoch, problem="it requires a label")
     with transaction.atomic():
         joined = _join_or_fence(subject.role, label, epoch, attempt_key)
-        return joined or _insert(transaction_id, subject.role, timeout_seconds, label, epoch, attempt_key)
+        return joined or _insert(transaction_id, subject, timeout_seconds, label, epoch, attempt_key)
 
 
 def commit(*, subject: Subject, transaction_id: UUID) -> TransactionRecord:
@@ -97,6 +103,9 @@ def commit(*, subject: Subject, transaction_id: UUID) -> TransactionRecord:
 
     Raises TransactionUnknown, TransactionExpired, TransactionAborted or TransactionConflict.
     """
+    # The sweep would come too late for a transaction that has just lost its access.
+    if not subject.superuser and _find_revoked(transaction_id):
+        force_abort(transaction_id, reason="revoked")
     try:
         end = get_storage().commit_transaction(transaction_id, owner=subject.role)
     except TransactionUnknown:
@@ -153,7 +162,7 @@ def _resolve_timeout(timeout_seconds: float | None) -> float:
 
 def _insert(
     transaction_id: UUID | None,
-    owner: str,
+    subject: Subject,
     timeout_seconds: float,
     label: str | None,
     epoch: int | None,
@@ -162,7 +171,7 @@ def _insert(
     limit = settings.SCALABLE_MAX_OPEN_TRANSACTIONS
     record = get_storage().begin_transaction(
         transaction_id=transaction_id or uuid4(),
-        owner=owner,
+        subject=subject,
         timeout_seconds=timeout_seconds,
         label=label,
         epoch=epoch,
@@ -170,7 +179,7 @@ def _insert(
         max_open=limit,
     )
     if record is None:
-        raise TransactionLimitExceeded(role=owner, limit=limit, resource="open transactions")
+        raise TransactionLimitExceeded(role=subject.role, limit=limit, resource="open transactions")
     return record
 
 
@@ -197,6 +206,30 @@ def _commit_as_admin(subject: Subject, transaction_id: UUID) -> TransactionEnd:
         if end.changed:
             _audit("commit", end.record)
     return end
+
+
+def _find_revoked(transaction_id: UUID | None = None) -> set[UUID]:
+    """Return the open transactions whose subjects may no longer do what they did. An id selects just one."""
+    needed = get_storage().transaction_access(transaction_id)
+    doubtful = [each for each in needed if not _is_allowed(each, rules.current())]
+    if not doubtful:
+        return set()
+    known = rules.refresh()  # Another node may have accepted a grant that this process has not seen yet.
+    return {key for each in doubtful if not _is_allowed(each, known) for key in each.transaction_ids}
+
+
+def _is_allowed(needed: TransactionAccess, known: AccessRules) -> bool:
+    subject, topic, held_roles, _ = needed
+    try:
+        authorization.check_current(subject=subject, known=known)
+    except Unauthenticated:
+        return False
+    if topic is None:
+        return authorization.has_permission(subject=subject, permission=Permission.TRANSACT, known=known)
+    permission = Permission.PRODUCE if held_roles is None else Permission.CONSUME
+    return authorization.has_permission(
+        subject=subject, permission=permission, scope=topic, known=known
+    ) and (not held_roles or roles.may_use(subject, topic, held_roles, known))
 
 
 def _audit(action: str, record: TransactionRecord) -> None:
@@ -384,11 +417,13 @@ LABEL_RETENTION_SECONDS = 90 * 86_400
 
 
 def abort_failed() -> None:
-    """Abort transactions that have timed out, or that use a deleted segment or a reset cursor."""
+    """Abort transactions that have timed out, or lost their access, a segment or a cursor."""
     deadline = time.monotonic() + ABORT_WORK_SECONDS
-    for transaction_id in get_storage().failed_transactions(limit=ABORTS_PER_SWEEP):
+    failed = get_storage().failed_transactions(limit=ABORTS_PER_SWEEP)
+    for transaction_id in [*failed, *_find_revoked().difference(failed)]:
         try:
-            record = force_abort(transaction_id, reason="conflict")  # Storage recognizes a timeout itself.
+            # Storage recognizes a timeout itself.
+            record = force_abort(transaction_id, reason="conflict" if transaction_id in failed else "revoked")
         except OperationalError as error:  # One locked subscription must not delay the other transactions.
             logger.warning("Could not abort transaction %s: %s", transaction_id, error)
         else:

@@ -8,6 +8,7 @@ from uuid import UUID
 
 import msgspec
 
+from scalable.domain.access import Scope, Subject
 from scalable.domain.keyspace import HashRange
 from scalable.domain.producers import NO_ROLE, DeduplicationExpiry
 from scalable.domain.transactions import AbortReason, TransactionState
@@ -453,6 +454,20 @@ class TransactionRecord(NamedTuple):
     ended_at: datetime | None
     incarnations: list[int] | None
     attempt_key: str | None = None
+    subject: object = None
+    """The caller who began it, as JSON."""
+
+
+class TransactionAccess(NamedTuple):
+    """What open transactions need: their subject must be valid, and may use `topic` unless that is None.
+
+    `subscription_roles` is None for a write.
+    """
+
+    subject: Subject
+    topic: Scope | None
+    subscription_roles: list[str] | None
+    transaction_ids: list[UUID]
 
 
 class ResolvedHold(NamedTuple):

@@ -5,6 +5,7 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta, Struct
 
+from scalable.domain.access import EVERY_ROLE, MAX_SUBSCRIPTION_ROLES
 from scalable.domain.keyspace import MAX_HASH
 from scalable.domain.replication import Coverage, LinkPosition, Origin, Pairing, Progress
 
@@ -102,7 +103,7 @@ class SubscriptionProgress(_Document, kw_only=True):
 
     Each stream has steps [first hash, end, first, end, ...], whose first range of offsets starts at 0.
     Versions are comparable only while `stateId` stays the same. With `create`, the receiver creates the
-    subscription if it is missing. `pairingId`, `exclusive` and `partners` decide who may follow it.
+    subscription if it is missing. `pairingId`, `exclusive`, `partners` and `roles` decide who may follow it.
     """
 
     name: Text
@@ -115,6 +116,7 @@ class SubscriptionProgress(_Document, kw_only=True):
     exclusive: bool
     partners: dict[Identifier, Identifier]
     streams: Streams
+    roles: Annotated[tuple[Text, ...], Meta(max_length=MAX_SUBSCRIPTION_ROLES)] = (EVERY_ROLE,)
 
     def __post_init__(self) -> None:
         decode_progress(self.streams)

@@ -12,7 +12,7 @@ from scalable.domain.quotas import QuotaAction, QuotaLimit
 from scalable.domain.storage import StorageBackend, StorageSource
 from scalable.domain.transactions import AbortReason, TransactionState
 
-Action = Literal["produce", "consume", "lookup", "admin", "replicate"]
+Action = Literal["produce", "consume", "read", "lookup", "admin", "replicate", "metrics"]
 ClusterState = Literal["CONNECTING", "CONNECTED", "STALE", "DETACHING"]
 ComponentKind = Literal[
     "node", "worker", "beat", "autoscaler", "task", "spark", "postgres", "valkey", "pulsar", "disk"
@@ -496,9 +496,14 @@ class ReportOutcome(TypedDict):
 
 
 class SubscriptionSettings(TypedDict):
-    """The settings of a subscription."""
+    """The settings of a subscription.
+
+    Only its `roles` and the topic's administrators may consume or change it. `*` stands for every role with
+    the consume permission. Without roles, it goes to the first role that consumes it.
+    """
 
     type: SubscriptionKind
+    roles: list[str]
     keyShared: bool
     holdsPruning: bool
     replicated: bool

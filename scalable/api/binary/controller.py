@@ -189,7 +189,7 @@ class GroupMember(Member):
     _segment_ids: Sequence[int] = ()
 
     def credentials(self) -> Credentials:
-        return Credentials(self.subject, Permission.CONSUME, topic_scope(self.topic))
+        return Credentials(self.subject, Permission.READ, topic_scope(self.topic))
 
     def group_name(self) -> str:
         return f"{self.subject.role}/{self.command.subscription}"
@@ -240,7 +240,7 @@ class StreamMember(Member):
 
     def credentials(self) -> Credentials:
         scope = topic_scope(self.topic)
-        return Credentials(self.subject, Permission.CONSUME, scope)
+        return Credentials(self.subject, Permission.CONSUME, scope, subscription=self.command.subscription)
 
     async def serve(self, leader: Leader) -> None:
         while subscription := await self._wait_for_subscription(leader.incarnation):
@@ -282,6 +282,7 @@ class StreamMember(Member):
                         subscription=self.command.subscription,
                         kind=SubscriptionType.STREAM,
                         incarnation=incarnation,
+                        subject=self.subject,
                     )
                 layout = await node.call(read_layout, incarnation)
                 active = [

@@ -198,7 +198,11 @@ class Producer:
         topic = self._target.topic
         await find_topic(self._connection, topic, Permission.CONSUME, create=False)
         await node.call(
-            create_subscription, name=topic, subscription=subscription, kind=SubscriptionType.QUEUE
+            create_subscription,
+            name=topic,
+            subscription=subscription,
+            kind=SubscriptionType.QUEUE,
+            subject=self._connection.subject,
         )
 
     async def finish(self) -> None:

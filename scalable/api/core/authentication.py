@@ -145,6 +145,12 @@ class HasPermission(BasePermission):
         return True
 
 
+def authorize_again(request: Request) -> None:
+    """Repeat a request's authorization after it has waited. Raises Unauthenticated or Forbidden."""
+    authorization.check_current(subject=get_subject(request), known=rules.refresh())
+    HasPermission().has_permission(request, request.parser_context["view"])
+
+
 def get_subject(request: Request) -> Subject:
     """Return the request's subject. Raises Unauthenticated if it has none."""
     subject = user_to_subject(request.user)

@@ -46,7 +46,7 @@ class LoginThrottleMiddleware:
         except StorageError as error:
             logger.warning("Could not count a login attempt: %s", error.storage_error)
         response = self._get_response(request)
-        if response.status_code == 302:
+        if response.status_code == 302 and _is_logged_in_as(request, username):
             try:
                 self._limiter.clear(
                     per_window(settings.SCALABLE_LOGIN_ATTEMPTS), _user_key(username, address)
@@ -88,9 +88,17 @@ def _record_denied(username: str, outcome: str) -> None:
 
 
 def _user_key(username: str, address: str) -> str:
-    # Normalize like Django's login form, so that equivalent spellings share a counter.
-    normalized = unicodedata.normalize("NFKC", username.strip()[:MAX_USERNAME_LENGTH])
-    return f"user:{hashlib.sha256(normalized.encode()).hexdigest()}:{address}"
+    return f"user:{hashlib.sha256(_normalize(username).encode()).hexdigest()}:{address}"
+
+
+def _is_logged_in_as(request: HttpRequest, username: str) -> bool:
+    """A redirect alone proves nothing, because any user who is already logged in can get one."""
+    return "link_token" not in request.POST and request.user.get_username() == _normalize(username)
+
+
+def _normalize(username: str) -> str:
+    """Normalize like Django's login form, so that equivalent spellings share a counter."""
+    return unicodedata.normalize("NFKC", username.strip()[:MAX_USERNAME_LENGTH])
 
 
 def _throttled_response(request: HttpRequest, wait_seconds: int) -> HttpResponse:

@@ -10,7 +10,16 @@ from msgspec import Meta, structs
 from scalable.api.core.parsing import Body, Query
 from scalable.api.rest.common import NAMESPACE, TENANT, TOPIC, FilterText, PageQuery
 from scalable.api.rest.router import Reply, Router
-from scalable.domain.access import Grants, Level, Permission, Scope, Subject, user_role
+from scalable.domain.access import (
+    GRANTABLE,
+    INSTALLATION,
+    Grants,
+    Level,
+    Permission,
+    Scope,
+    Subject,
+    user_role,
+)
 from scalable.domain.errors import (
     AccessQuotaExceeded,
     ExternalUser,
@@ -42,7 +51,7 @@ MAX_TTL_SECONDS = 100 * 366 * 24 * 3600
 
 Permissions = dict[str, list[rest.Action]]
 """The granted actions, by role."""
-Actions = Annotated[list[rest.Action], Meta(min_length=1, max_length=5)]
+Actions = Annotated[list[rest.Action], Meta(min_length=1, max_length=len(GRANTABLE))]
 Password = Annotated[str, Meta(max_length=1024, pattern=r"^[^\x00]*$")]
 
 
@@ -59,13 +68,37 @@ def serialize_identity(subject: Subject, grants: Grants) -> rest.Identity:
         "superuser": subject.superuser,
         "readOnly": settings.SCALABLE_READ_ONLY,
         "grants": [
-            {"scope": "/".join(filter(None, astuple(scope))), "permissions": sorted(grants[scope])}
+            {"scope": _serialize_scope(scope), "permissions": sorted(grants[scope])}
             for scope in sorted(grants)
         ],
     }
 
 
+def _serialize_scope(scope: Scope) -> str:
+    return "/" if scope == INSTALLATION else "/".join(filter(None, astuple(scope)))
+
+
 # Grants
+
+
+@api.get("admin/v2/permissions", Permission.SUPERUSER)
+def get_installation_permissions() -> Permissions:
+    """List the permissions on the installation."""
+    return _serialize_permissions(grants.list_grants(scope=INSTALLATION))
+
+
+@api.post(
+    "admin/v2/permissions/<str:role>", Permission.SUPERUSER, errors=[AccessQuotaExceeded], audit="grant.set"
+)
+def grant_on_installation(role: str, body: Actions, subject: Subject) -> None:
+    """Replace a role's permissions on the installation (only metrics)."""
+    _grant(INSTALLATION, role, body, subject)
+
+
+@api.delete("admin/v2/permissions/<str:role>", Permission.SUPERUSER, audit="grant.remove")
+def revoke_on_installation(role: str, subject: Subject) -> None:
+    """Revoke a role's permissions on the installation."""
+    _revoke(INSTALLATION, role, subject)
 
 
 @api.get(
@@ -212,8 +245,11 @@ def search_grants(query: SearchGrantsQuery) -> rest.GrantPage:
 
 
 def serialize_grant(grant: GrantRecord) -> rest.RoleGrant:
-    scope = "/".join(filter(None, astuple(grant.scope)))
-    return {"role": grant.role, "scope": scope, "actions": _serialize_actions(grant.actions)}
+    return {
+        "role": grant.role,
+        "scope": _serialize_scope(grant.scope),
+        "actions": _serialize_actions(grant.actions),
+    }
 
 
 # Tokens
@@ -235,7 +271,9 @@ class CreateTokenBody(Body):
 )
 def mint_token(body: CreateTokenBody, subject: Subject) -> Reply[rest.IssuedToken]:
     """Create a token for a role."""
-    issued = tokens.issue_token(role=body.role, ttl_seconds=body.ttl_seconds, actor=subject.role)
+    issued = tokens.issue_token(
+        role=body.role, ttl_seconds=body.ttl_seconds, actor=subject.role, issuer=subject
+    )
     return Reply(serialize_issued_token(issued), {"Cache-Control": "no-store"})
 
 
@@ -271,17 +309,27 @@ def serialize_token(record: TokenRecord) -> rest.TokenInfo:
 
 
 class RevokeQuery(Query):
-    """`role` is required to revoke a token that this server has no record of."""
+    """`role` is required to revoke a token that this server has no record of.
+
+    `keepIssued` keeps the tokens that were issued with this one.
+    """
 
     role: str = ""
+    keep_issued: bool = False
 
 
 @api.delete(
     "admin/v2/tokens/<str:token_id>", Permission.SUPERUSER, errors=[TokenNotFound], audit="token.revoke"
 )
 def revoke_token(token_id: str, query: RevokeQuery, subject: Subject) -> None:
-    """Revoke a token and close its WebSockets."""
-    tokens.revoke_token(token_id=token_id, role=query.role, actor=subject.role)
+    """Revoke a token and those issued with it, and end their work."""
+    tokens.revoke_token(
+        token_id=token_id,
+        role=query.role,
+        actor=subject.role,
+        keep_issued=query.keep_issued,
+        caller_token_id=subject.token_id,
+    )
 
 
 # Console users
@@ -334,11 +382,16 @@ def create_user(username: str, body: CreateUserBody) -> None:
 
 
 class UpdateUserBody(Body):
-    """Changes to a user. An omitted or null field is unchanged."""
+    """Changes to a user. An omitted or null field is unchanged.
+
+    A user who is deactivated or loses superuser status also loses the tokens that they issued for other
+    roles, unless `keepIssued` is set.
+    """
 
     password: Password | None = None
     superuser: bool | None = None
     active: bool | None = None
+    keep_issued: bool = False
 
 
 @api.post(

@@ -33,7 +33,7 @@ SCHEDULE = "admin/v2/schedules/<str:schedule>"
 @api.get(f"{CLUSTER}/health", Permission.AUTHENTICATED)
 def get_health(subject: Subject) -> rest.Health:
     """Get the health of the cluster's components."""
-    detailed = authorization.has_permission(subject=subject, permission=Permission.OBSERVE)
+    detailed = authorization.has_permission(subject=subject, permission=Permission.METRICS)
     return serialize_health(cluster_service.check_health(), detailed=detailed)
 
 
@@ -194,7 +194,7 @@ def serialize_led_topic(led: LedTopic) -> rest.LedTopic:
     return {"topic": str(led.name), "term": led.term, "sinceMs": led.since_ms}
 
 
-@api.get("metrics", Permission.OBSERVE)
+@api.get("metrics", Permission.METRICS)
 def get_metrics() -> TextResponse:
     """Get this node's metrics in the Prometheus text format."""
     return TextResponse(metrics.exposition(), content_type=CONTENT_TYPE_LATEST)

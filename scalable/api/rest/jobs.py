@@ -119,7 +119,7 @@ class StartJobBody(Body):
 )
 def start_job(body: StartJobBody, subject: Subject) -> Accepted[rest.Job]:
     """Start a batch job (only one of each kind can run at a time)."""
-    job = jobs.start_job(kind=JobKind(body.kind), options=body.options(), actor=subject.role)
+    job = jobs.start_job(kind=JobKind(body.kind), options=body.options(), actor=subject.role, subject=subject)
     return Accepted(serialize_job(job), {"Location": reverse("job", args=[job.job_id])})
 
 

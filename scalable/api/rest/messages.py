@@ -72,7 +72,7 @@ class BrowseQuery(Query):
 
 @api.get(
     f"{TOPIC}/messages",
-    Permission.CONSUME,
+    Permission.READ,
     errors=[
         TopicNotFound,
         TopicDeleted,

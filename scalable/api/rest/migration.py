@@ -95,7 +95,7 @@ def migrate(
     if query.preview:
         return serialize_plan(plan)
     headers = {"Location": reverse("migration", args=astuple(topic))}
-    return Accepted(serialize_migration(requests.start_migration(plan)), headers)
+    return Accepted(serialize_migration(requests.start_migration(plan, subject=subject)), headers)
 
 
 def serialize_plan(plan: Plan) -> rest.MigrationPreview:
@@ -180,14 +180,15 @@ def cut_over_migration(topic: TopicName, body: CutOverBody, subject: Subject) ->
         force=body.force,
         modes=body.subscription_types,
         actor=subject.role,
+        subject=subject,
     )
     return Accepted(serialize_migration(migration))
 
 
 @api.post(f"{TOPIC}/migration/resume", Permission.SUPERUSER, errors=STATE_ERRORS, audit="migration.resume")
-def resume_migration(topic: TopicName) -> rest.Migration:
+def resume_migration(topic: TopicName, subject: Subject) -> rest.Migration:
     """Resume a blocked migration."""
-    return serialize_migration(requests.resume_migration(name=topic))
+    return serialize_migration(requests.resume_migration(name=topic, subject=subject))
 
 
 @api.post(f"{TOPIC}/migration/cancel", Permission.SUPERUSER, errors=STATE_ERRORS, audit="migration.cancel")

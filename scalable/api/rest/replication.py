@@ -33,6 +33,7 @@ from scalable.domain.errors import (
     SecretKeyRequired,
     SegmentStoreMissing,
     ShipmentTooLarge,
+    SubscriptionForbidden,
     SubscriptionNotFound,
     SubscriptionReserved,
     SubscriptionTypeMismatch,
@@ -329,25 +330,31 @@ def get_subscription_replication(topic: TopicName, subscription: str) -> rest.Su
 @api.put(
     f"{SUBSCRIPTION}/replication",
     Permission.CONSUME,
-    errors=[TopicNotFound, SubscriptionNotFound, SubscriptionTypeMismatch, SubscriptionReserved],
+    errors=[
+        TopicNotFound,
+        SubscriptionNotFound,
+        SubscriptionForbidden,
+        SubscriptionTypeMismatch,
+        SubscriptionReserved,
+    ],
     audit="subscription.replication",
     tag="Subscriptions",
 )
-def enable_subscription_replication(topic: TopicName, subscription: str) -> None:
+def enable_subscription_replication(topic: TopicName, subscription: str, subject: Subject) -> None:
     """Share a subscription's acknowledgements with the topic's peers."""
-    lifecycle.set_replicated(name=topic, subscription=subscription, replicated=True)
+    lifecycle.set_replicated(name=topic, subscription=subscription, replicated=True, subject=subject)
 
 
 @api.delete(
     f"{SUBSCRIPTION}/replication",
     Permission.CONSUME,
-    errors=[TopicNotFound, SubscriptionNotFound, SubscriptionReserved],
+    errors=[TopicNotFound, SubscriptionNotFound, SubscriptionForbidden, SubscriptionReserved],
     audit="subscription.replication",
     tag="Subscriptions",
 )
-def disable_subscription_replication(topic: TopicName, subscription: str) -> None:
+def disable_subscription_replication(topic: TopicName, subscription: str, subject: Subject) -> None:
     """Stop sending and applying a subscription's acknowledgements."""
-    lifecycle.set_replicated(name=topic, subscription=subscription, replicated=False)
+    lifecycle.set_replicated(name=topic, subscription=subscription, replicated=False, subject=subject)
 
 
 @api.post(
@@ -364,7 +371,7 @@ def exchange_progress(topic: TopicName, body: ProgressRequest, subject: Subject)
 
 @api.post(
     f"{TOPIC}/exportCheckpoint",
-    Permission.CONSUME,
+    Permission.READ,
     errors=CHECKPOINT_ERRORS,
     read_only=True,
     tag="Subscriptions",
@@ -383,7 +390,7 @@ class ImportCheckpointBody(Body):
 
 @api.post(
     f"{TOPIC}/importCheckpoint",
-    Permission.CONSUME,
+    Permission.READ,
     errors=CHECKPOINT_ERRORS,
     read_only=True,
     tag="Subscriptions",

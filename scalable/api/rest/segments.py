@@ -225,7 +225,7 @@ class BatchesQuery(Query):
 
 @api.get(
     f"{TOPIC}/segments/<str:segment_id>/batches",
-    Permission.CONSUME,
+    Permission.READ,
     errors=[
         PulsarUnavailable,
         StoredBatchLost,

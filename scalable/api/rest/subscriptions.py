@@ -15,7 +15,7 @@ from scalable.api.rest.common import MAX_BIGINT, SUBSCRIPTION, TOPIC, Identifier
 from scalable.api.rest.router import Router
 from scalable.api.rest.segments import ReaderCheckpointBody
 from scalable.api.rest.waiting import retry_while_in_use
-from scalable.domain.access import Permission, Scope, Subject
+from scalable.domain.access import MAX_SUBSCRIPTION_ROLES, Permission, Scope, Subject
 from scalable.domain.attached import require_local
 from scalable.domain.errors import (
     AccessQuotaExceeded,
@@ -34,6 +34,7 @@ from scalable.domain.errors import (
     SegmentStoreMissing,
     SegmentTerminated,
     StoredBatchLost,
+    SubscriptionForbidden,
     SubscriptionInUse,
     SubscriptionNotFound,
     SubscriptionTypeMismatch,
@@ -71,7 +72,7 @@ from scalable.wire import rest
 api = Router("Subscriptions")
 
 POSITION_ERRORS = (SegmentNotFound, PositionInvalid, DatabaseRolledBack, SegmentStoreMissing)
-SEEK_ERRORS = (TopicNotFound, SubscriptionNotFound, SubscriptionTypeMismatch)
+SEEK_ERRORS = (TopicNotFound, SubscriptionNotFound, SubscriptionForbidden, SubscriptionTypeMismatch)
 MAX_PEEKED = 100
 SESSION_NAMES: Mapping[SessionState, rest.SessionName] = {
     SessionState.CONNECTED: "CONNECTED",
@@ -93,6 +94,7 @@ def list_subscriptions(topic: TopicName) -> rest.SubscriptionList:
 def _serialize_settings(record: SubscriptionRecord) -> rest.SubscriptionSettings:
     return {
         "type": record.type.value,
+        "roles": list(record.roles),
         "keyShared": record.key_shared,
         "holdsPruning": record.holds_pruning,
         "replicated": record.replicated,
@@ -101,9 +103,14 @@ def _serialize_settings(record: SubscriptionRecord) -> rest.SubscriptionSettings
 
 
 class CreateSubscriptionQuery(Query):
-    """The start position is one of `initialPosition`, `timestamp` or the positions in the body."""
+    """The start position is one of `initialPosition`, `timestamp` or the positions in the body.
+
+    Each `role` may use the subscription, and so may a caller without the admin permission. If an
+    administrator names no role, the subscription goes to the first role that consumes it.
+    """
 
     type: rest.SubscriptionKind = "STREAM"
+    role: list[str] = []
     key_shared: bool = False
     holds_pruning: bool = True
     replicated: bool = False
@@ -129,11 +136,15 @@ class SeekQuery(Query):
 @api.put(
     SUBSCRIPTION,
     Permission.CONSUME,
-    errors=[TopicNotFound, SubscriptionTypeMismatch, LimitExceeded, *POSITION_ERRORS],
+    errors=[TopicNotFound, SubscriptionForbidden, SubscriptionTypeMismatch, LimitExceeded, *POSITION_ERRORS],
     audit="subscription.create",
 )
 def create_subscription(
-    topic: TopicName, subscription: str, query: CreateSubscriptionQuery, body: StartPositionsBody | None
+    topic: TopicName,
+    subscription: str,
+    query: CreateSubscriptionQuery,
+    body: StartPositionsBody | None,
+    subject: Subject,
 ) -> None:
     """Create a subscription if it does not exist."""
     lifecycle.create_subscription(
@@ -144,7 +155,23 @@ def create_subscription(
         key_shared=query.key_shared,
         holds_pruning=query.holds_pruning,
         replicated=query.replicated,
+        roles=query.role,
+        subject=subject,
     )
+
+
+Roles = Annotated[list[str], Meta(min_length=1, max_length=MAX_SUBSCRIPTION_ROLES)]
+
+
+@api.put(
+    f"{SUBSCRIPTION}/roles",
+    Permission.CONSUME,
+    errors=[TopicNotFound, SubscriptionNotFound, SubscriptionForbidden],
+    audit="subscription.roles",
+)
+def set_subscription_roles(topic: TopicName, subscription: str, body: Roles, subject: Subject) -> None:
+    """Replace the roles that may use a subscription."""
+    lifecycle.set_roles(name=topic, subscription=subscription, roles=body, subject=subject)
 
 
 def _parse_start(query: CreateSubscriptionQuery | SeekQuery, body: StartPositionsBody | None) -> Start | None:
@@ -225,6 +252,7 @@ def _serialize_reader_group(readers: Sequence[ConnectedClient]) -> rest.Subscrip
     counts = Counter(segment_id for reader in readers for segment_id in reader.segment_ids)
     return {
         "type": "CHECKPOINT",
+        "roles": [],
         "keyShared": False,
         "holdsPruning": False,
         "replicated": False,
@@ -325,13 +353,21 @@ class DeleteSubscriptionQuery(Query):
 @api.delete(
     SUBSCRIPTION,
     Permission.CONSUME,
-    errors=[TopicNotFound, SubscriptionNotFound, SubscriptionInUse],
+    errors=[TopicNotFound, SubscriptionNotFound, SubscriptionForbidden, SubscriptionInUse],
     audit="subscription.delete",
 )
-def delete_subscription(topic: TopicName, subscription: str, query: DeleteSubscriptionQuery) -> None:
+def delete_subscription(
+    topic: TopicName, subscription: str, query: DeleteSubscriptionQuery, subject: Subject, request: Request
+) -> None:
     """Delete a subscription."""
-    delete = partial(lifecycle.delete_subscription, name=topic, subscription=subscription, force=query.force)
-    retry_while_in_use(delete)
+    delete = partial(
+        lifecycle.delete_subscription,
+        name=topic,
+        subscription=subscription,
+        force=query.force,
+        subject=subject,
+    )
+    retry_while_in_use(request, delete)
 
 
 @api.get(f"{SUBSCRIPTION}/assignments", Permission.ADMIN, errors=[TopicNotFound, SubscriptionNotFound])
@@ -390,7 +426,7 @@ def _serialize_unit(unit: Unit) -> rest.AssignmentUnit:
     audit="subscription.seek",
 )
 def seek(
-    topic: TopicName, subscription: str, query: SeekQuery, body: StartPositionsBody | None
+    topic: TopicName, subscription: str, query: SeekQuery, body: StartPositionsBody | None, subject: Subject
 ) -> rest.SeekPreview | None:
     """Seek to a timestamp or to positions, atomically across all segments."""
     start = _parse_start(query, body)
@@ -399,7 +435,9 @@ def seek(
             parameter="timestamp", value=None, problem="it is required unless the body has positions"
         )
     return _seek_response(
-        seek_service.seek(name=topic, subscription=subscription, start=start, preview=query.preview)
+        seek_service.seek(
+            name=topic, subscription=subscription, start=start, preview=query.preview, subject=subject
+        )
     )
 
 
@@ -434,10 +472,14 @@ class PreviewQuery(Query):
 @api.post(
     f"{SUBSCRIPTION}/skip-all", Permission.CONSUME, errors=SEEK_ERRORS, audit="subscription.clear_backlog"
 )
-def clear_backlog(topic: TopicName, subscription: str, query: PreviewQuery) -> rest.SeekPreview | None:
+def clear_backlog(
+    topic: TopicName, subscription: str, query: PreviewQuery, subject: Subject
+) -> rest.SeekPreview | None:
     """Clear the backlog."""
     return _seek_response(
-        seek_service.clear_backlog(name=topic, subscription=subscription, preview=query.preview)
+        seek_service.clear_backlog(
+            name=topic, subscription=subscription, preview=query.preview, subject=subject
+        )
     )
 
 
@@ -454,10 +496,12 @@ class SkipQuery(Query):
     errors=[*SEEK_ERRORS, PulsarUnavailable, StoredBatchLost],
     audit="subscription.skip",
 )
-def skip(topic: TopicName, subscription: str, query: SkipQuery) -> rest.SeekPreview | None:
+def skip(topic: TopicName, subscription: str, query: SkipQuery, subject: Subject) -> rest.SeekPreview | None:
     """Skip the next messages, starting with ancestor segments."""
     return _seek_response(
-        seek_service.skip(name=topic, subscription=subscription, count=query.count, preview=query.preview)
+        seek_service.skip(
+            name=topic, subscription=subscription, count=query.count, preview=query.preview, subject=subject
+        )
     )
 
 
@@ -467,7 +511,7 @@ class PeekQuery(Query):
 
 @api.get(
     f"{SUBSCRIPTION}/peek",
-    Permission.CONSUME,
+    Permission.READ,
     errors=[TopicNotFound, SubscriptionNotFound, PulsarUnavailable, StoredBatchLost],
 )
 def peek(topic: TopicName, subscription: str, query: PeekQuery) -> rest.PeekResult:
@@ -502,12 +546,16 @@ def _serialize_peeked(message: PeekedMessage) -> rest.PeekedMessage:
 @api.put(
     f"{SUBSCRIPTION}/checkpoint",
     Permission.CONSUME,
-    errors=[TopicNotFound, TopicDeleted, SubscriptionTypeMismatch, DatabaseRolledBack],
+    errors=[TopicNotFound, TopicDeleted, SubscriptionForbidden, SubscriptionTypeMismatch, DatabaseRolledBack],
     audit="subscription.create",
 )
-def hold_checkpoint(topic: TopicName, subscription: str, body: ReaderCheckpointBody) -> rest.RetentionHold:
+def hold_checkpoint(
+    topic: TopicName, subscription: str, body: ReaderCheckpointBody, subject: Subject
+) -> rest.RetentionHold:
     """Retain the messages after a checkpoint, in a CHECKPOINT subscription without consumers."""
-    skipped = checkpoints.hold(name=topic, subscription=subscription, checkpoint=body.to_checkpoint())
+    skipped = checkpoints.hold(
+        name=topic, subscription=subscription, checkpoint=body.to_checkpoint(), subject=subject
+    )
     return {"skippedSegmentIds": skipped}
 
 
@@ -524,6 +572,7 @@ def hold_checkpoint(topic: TopicName, subscription: str, body: ReaderCheckpointB
         TopicNameReserved,
         NamespaceDeleting,
         SubscriptionNotFound,
+        SubscriptionForbidden,
         SubscriptionTypeMismatch,
         AccessQuotaExceeded,
         LimitExceeded,
@@ -556,6 +605,7 @@ class RedriveQuery(Query):
         TopicNotFound,
         TopicDeleted,
         SubscriptionNotFound,
+        SubscriptionForbidden,
         SubscriptionTypeMismatch,
         BatchInvalid,
         MessageTooLarge,
@@ -584,6 +634,7 @@ def redrive(topic: TopicName, subscription: str, query: RedriveQuery, subject: S
         dead_letter_topic=source,
         max_messages=query.max_messages,
         before_ms=None if query.before_ms is UNSET else query.before_ms,
+        subject=subject,
     )
     metrics.REDRIVEN.inc(result.redriven)
     return {

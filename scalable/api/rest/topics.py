@@ -264,7 +264,7 @@ def delete_topic(topic: TopicName, query: DeleteTopicQuery, subject: Subject, re
         expected_epoch=query.epoch,
         actor=subject.role,
     )
-    retry_while_claimed(request, topic, partial(retry_while_in_use, delete))
+    retry_while_claimed(request, topic, partial(retry_while_in_use, request, delete))
 
 
 @api.get(f"{TOPIC}/properties", Permission.LOOKUP, errors=[TopicNotFound], attached=True)

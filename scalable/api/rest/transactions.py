@@ -79,7 +79,7 @@ class BeginTransactionBody(Body):
 
 @api.post(
     TRANSACTIONS,
-    Permission.AUTHENTICATED,
+    Permission.TRANSACT,
     errors=[TransactionLimitExceeded, TransactionEpochCommitted],
     audit="transaction.begin",
 )

@@ -11,6 +11,7 @@ from django.conf import settings
 from rest_framework.request import Request
 from rest_framework.reverse import reverse
 
+from scalable.api.core.authentication import authorize_again
 from scalable.api.rest.router import Accepted
 from scalable.domain.errors import (
     OperationAborted,
@@ -54,6 +55,7 @@ def run_operation(request: Request, start: Callable[[], OperationRecord]) -> Acc
             latest = _wait_until_finished(operation)
         except OperationNotFound:
             raise TopicDeleted(topic=str(operation.topic)) from None
+    authorize_again(request)
     if latest.outcome is None:
         return _accepted(request, latest)
     _raise_failure(latest)
@@ -66,7 +68,7 @@ def prefers_async(request: Request) -> bool:
     return any(each.partition(";")[0].strip().lower() == RESPOND_ASYNC for each in preferences)
 
 
-def retry_while_in_use(delete: Callable[[], None]) -> None:
+def retry_while_in_use(request: Request, delete: Callable[[], None]) -> None:
     """Retry a deletion briefly, because a node records a disconnect only after the client has closed."""
     for delay_seconds in IN_USE_DELAYS_SECONDS:
         with suppress(TopicInUse, SubscriptionInUse):
@@ -74,6 +76,7 @@ def retry_while_in_use(delete: Callable[[], None]) -> None:
         step_aside()
         with _wait_slot():
             time.sleep(delay_seconds)
+        authorize_again(request)
     return delete()
 
 
@@ -98,6 +101,7 @@ def retry_while_claimed(request: Request, name: TopicName, action: Callable[[], 
                     timeout_seconds=remaining_seconds,
                     predicate=partial(_is_finished_or_deleted, name, claimed.operation_id),
                 )
+            authorize_again(request)
 
 
 def _is_finished_or_deleted(name: TopicName, operation_id: str) -> bool | None:

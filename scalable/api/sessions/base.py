@@ -104,7 +104,9 @@ class SubscriptionSession(Session):
     async def authorize(self) -> None:
         """Check the permission to consume, now and after each change, unless the connection does that."""
         scope = Scope(self.topic.tenant, self.topic.namespace, self.topic.name)
-        await self.load_and_admit(Credentials(self.subject, Permission.CONSUME, scope))
+        await self.load_and_admit(
+            Credentials(self.subject, Permission.CONSUME, scope, subscription=self.subscription_name)
+        )
 
     def follow(self, incarnation: int) -> None:
         """Bind the session to a topic incarnation and watch for its deletion."""

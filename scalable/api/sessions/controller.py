@@ -21,6 +21,7 @@ from scalable.domain.errors import (
     SegmentNotOwned,
     SegmentStoreMissing,
     SessionSuperseded,
+    SubscriptionNotFound,
     TopicDeleted,
 )
 from scalable.domain.names import TopicName, validate_part
@@ -37,6 +38,7 @@ from scalable.services.controller.assignment import AssignmentRecord, OwnedSegme
 from scalable.services.controller.checkpoints import CheckpointResult
 from scalable.services.controller.sessions import ConsumerSession, Leader
 from scalable.services.subscriptions.cursors import AtPositions, AtTime, Start
+from scalable.services.subscriptions.lifecycle import find_assigned
 from scalable.wire.frames import (
     AssignedSegment,
     Assignment,
@@ -120,9 +122,11 @@ class ControllerSession(SubscriptionSession):
         A client may disconnect right after sending `leave`, so its queued frames are processed first.
         """
         if self._handler is not None:
-            if self._leaving:
-                await asyncio.wait({self._handler}, timeout=LEAVE_SECONDS)
-            self._handler.cancel()
+            try:
+                if self._leaving:
+                    await asyncio.wait({self._handler}, timeout=LEAVE_SECONDS)
+            finally:
+                self._handler.cancel()
         if self._led is not None and self._subscription is not None:
             node.leader.disconnect(self._led, self._key, self)
 
@@ -201,6 +205,7 @@ class ControllerSession(SubscriptionSession):
                     checkpoint=_parse_checkpoint(frame.checkpoint),
                     session_id=self.session_id,
                     subscription_id=self._known_subscription_id,
+                    subject=self.subject,
                 )
             )
             # Track the session even after a disconnect, so that the registration can expire.
@@ -220,6 +225,7 @@ class ControllerSession(SubscriptionSession):
             replicated=frame.replicated,
             incarnation=led.leader.incarnation,
             subscription_id=self._known_subscription_id,
+            subject=self.subject,
         )
 
     def _track_session(
@@ -296,9 +302,20 @@ class ControllerSession(SubscriptionSession):
         elif self._known_subscription_id:
             led = await node.leader.lead(self.topic, node_id=node.id)
             if self._known_incarnation in {None, led.leader.incarnation}:
-                key = (self._known_subscription_id, self.consumer)
-                await node.leader.leave_former(led, key, session_id=self.session_id)
+                with suppress(SubscriptionNotFound):
+                    await self._leave_former(led, self._known_subscription_id)
         self.sink.end()
+
+    async def _leave_former(self, led: LedTopic, subscription_id: int) -> None:
+        # The client chose the id, which may be that of another role's subscription.
+        await node.call(
+            find_assigned,
+            name=self.topic,
+            subscription=self.subscription_name,
+            subscription_id=subscription_id,
+            subject=self.subject,
+        )
+        await node.leader.leave_former(led, (subscription_id, self.consumer), session_id=self.session_id)
 
     async def _follow_assignment(self, led: LedTopic, subscription: SubscriptionRecord) -> None:
         await self.run_unless_deleted(self._push_assignments(led, subscription))

@@ -89,6 +89,7 @@ class HoldsSession(SubscriptionSession):
             subscription=self.subscription_name,
             incarnation=hello.incarnation,
             subscription_id=hello.joined_subscription_id,
+            subject=self.subject,
         )
         self._ownership = OwnershipVerifier(self.subscription, consumer, hello.session_id)
         self.follow(self.subscription.incarnation)

@@ -151,7 +151,7 @@ class ProducersSocket(PublishSocket):
     after an error.
     """
 
-    permission = Permission.AUTHENTICATED
+    permission = Permission.TRANSACT
     frames = decoder(ProducersClientFrame)
 
     def __init__(self) -> None:

@@ -83,7 +83,7 @@ class SessionSocket(DataSocket):
 class TransactionSocket(SessionSocket):
     """Begins and ends transactions without the cost of an HTTP request."""
 
-    permission = Permission.AUTHENTICATED
+    permission = Permission.TRANSACT
     frames = decoder(TransactionClientFrame)
 
     def parse_path(self) -> None:

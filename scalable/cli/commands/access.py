@@ -13,6 +13,7 @@ from scalable.cli.invocation import Invocation, fetch_all, with_admin
 from scalable.cli.output import format_timestamp, private_file, replace_private_file
 from scalable.cli.params import (
     DURATION,
+    INSTALLATION,
     SCOPE,
     limit_option,
     yes_option,
@@ -103,7 +104,8 @@ scope_argument = click.argument("scope", type=SCOPE)
 def permissions() -> None:
     """Grant and revoke permissions.
 
-    SCOPE is tenant, tenant/namespace or tenant/namespace/topic. ROLE is a token's subject or user:NAME.
+    SCOPE is tenant, tenant/namespace or tenant/namespace/topic. For the metrics permission it is /, the
+    installation. ROLE is a token's subject or user:NAME.
     """
 
 
@@ -145,7 +147,9 @@ def _granted(admin: Admin, scope: Scope) -> Permissions:
         return admin.get_topic_permissions(scope)
     if isinstance(scope, NamespaceName):
         return admin.get_namespace_permissions(str(scope))
-    return admin.get_tenant_permissions(scope)
+    return (
+        admin.get_installation_permissions() if scope == INSTALLATION else admin.get_tenant_permissions(scope)
+    )
 
 
 @permissions.command("grant")
@@ -164,6 +168,8 @@ def grant_permissions(
         admin.grant_on_topic(scope, role, actions)
     elif isinstance(scope, NamespaceName):
         admin.grant_on_namespace(str(scope), role, actions)
+    elif scope == INSTALLATION:
+        admin.grant_on_installation(role, actions)
     else:
         admin.grant_on_tenant(scope, role, actions)
     message = f"Granted {', '.join(actions)} on {scope} to {role}"
@@ -183,6 +189,8 @@ def revoke_permissions(invocation: Invocation, admin: Admin, scope: Scope, role:
         admin.revoke_on_topic(scope, role)
     elif isinstance(scope, NamespaceName):
         admin.revoke_on_namespace(str(scope), role)
+    elif scope == INSTALLATION:
+        admin.revoke_on_installation(role)
     else:
         admin.revoke_on_tenant(scope, role)
     invocation.output.done(f"Revoked the grant of {role} on {scope}", scope=str(scope), role=role)
@@ -191,6 +199,9 @@ def revoke_permissions(invocation: Invocation, admin: Admin, scope: Scope, role:
 # The `tokens` commands
 
 TOKEN_COLUMNS = ("id", "role", "created by", "created", "expires", "revoked")
+keep_issued_option = click.option(
+    "--keep-issued", is_flag=True, help="Keep the tokens that it issued for others, instead of revoking them."
+)
 
 
 @click.group()
@@ -256,13 +267,13 @@ def _row(token: rest.TokenInfo) -> dict[str, Any]:
 @click.option("--ttl", type=DURATION, help="Lifetime, such as 30d. By default the new token does not expire.")
 @with_admin
 def rotate_token(invocation: Invocation, admin: Admin, path: str, ttl: float | None) -> None:
-    """Replace the token in a file and revoke the old one."""
+    """Replace the token in a file and revoke the old one. Tokens that the old one issued remain valid."""
     old_claims = _read_claims(path)
     issued = admin.mint_token(old_claims["sub"], ttl_seconds=ttl)
     replace_private_file(path, issued["token"] + "\n")
     if "jti" in old_claims:
         with suppress(TokenNotFound):  # An external token's id may be too long to store.
-            admin.revoke_token(old_claims["jti"], role=old_claims["sub"])
+            admin.revoke_token(old_claims["jti"], role=old_claims["sub"], keep_issued=True)
     invocation.output.done(
         f"Rotated {path} to token {issued['id']} for {issued['role']}", **_without_secret(issued), file=path
     )
@@ -281,10 +292,13 @@ def _read_claims(path: str) -> dict[str, str]:
 @tokens.command("revoke")
 @click.argument("token_id")
 @click.option("--role", help="Role of an externally issued token. TOKEN_ID is then its jti claim.")
+@keep_issued_option
 @with_admin
-def revoke_token(invocation: Invocation, admin: Admin, token_id: str, role: str | None) -> None:
-    """Revoke a token and close its connections."""
-    admin.revoke_token(token_id, role=role)
+def revoke_token(
+    invocation: Invocation, admin: Admin, token_id: str, role: str | None, keep_issued: bool
+) -> None:
+    """Revoke a token and those issued with it, and end their work."""
+    admin.revoke_token(token_id, role=role, keep_issued=keep_issued)
     invocation.output.done(f"Revoked {token_id}", id=token_id)
 
 
@@ -333,15 +347,21 @@ def create_user(
 @users.command("update")
 @username_argument
 @click.option("--superuser/--no-superuser", default=None, help="Give or remove superuser status.")
-@click.option("--active/--inactive", default=None, help="Allow or block logins.")
+@click.option("--active/--inactive", default=None, help="Allow or end all access.")
+@keep_issued_option
 @with_admin
 def update_user(
-    invocation: Invocation, admin: Admin, username: str, superuser: bool | None, active: bool | None
+    invocation: Invocation,
+    admin: Admin,
+    username: str,
+    superuser: bool | None,
+    active: bool | None,
+    keep_issued: bool,
 ) -> None:
     """Change a user's status."""
     if superuser is None and active is None:
         raise click.UsageError("Pass --superuser, --no-superuser, --active or --inactive.")
-    admin.update_user(username, superuser=superuser, active=active)
+    admin.update_user(username, superuser=superuser, active=active, keep_issued=keep_issued)
     invocation.output.done(f"Updated {username}", username=username)
 
 

@@ -37,7 +37,7 @@ def list_subscriptions(invocation: Invocation, admin: Admin, topic: TopicName) -
     """List a topic's subscriptions."""
     rows = admin.list_subscriptions(topic)
     invocation.output.rows(
-        rows, ("name", "type", "keyShared", "holdsPruning", "replicated"), empty="No subscriptions."
+        rows, ("name", "type", "keyShared", "holdsPruning", "replicated", "roles"), empty="No subscriptions."
     )
 
 
@@ -62,6 +62,12 @@ def get(invocation: Invocation, admin: Admin, topic: TopicName, subscription: st
     help="Keep messages until this subscription has read them (the default).",
 )
 @click.option("--replicated", is_flag=True, help="Share acknowledgements with the topic's peers.")
+@click.option(
+    "--role",
+    "roles",
+    multiple=True,
+    help="Role that may use it. Repeatable. Default: yours or, for an admin, the first to consume it.",
+)
 @with_admin
 def create(
     invocation: Invocation,
@@ -73,6 +79,7 @@ def create(
     key_shared: bool,
     holds_pruning: bool,
     replicated: bool,
+    roles: tuple[str, ...],
 ) -> None:
     """Create a subscription if it does not exist."""
     admin.create_subscription(
@@ -83,10 +90,28 @@ def create(
         key_shared=key_shared,
         holds_pruning=holds_pruning,
         replicated=replicated,
+        roles=roles,
     )
     invocation.output.done(
         f"Subscription {subscription} is ready", topic=str(topic), subscription=subscription
     )
+
+
+@subscriptions.command("set-roles")
+@topic_argument
+@subscription_option
+@click.argument("roles", nargs=-1, required=True)
+@with_admin
+def set_roles(
+    invocation: Invocation, admin: Admin, topic: TopicName, subscription: str, roles: tuple[str, ...]
+) -> None:
+    """Replace the roles that may use a subscription.
+
+    They also need the consume permission. '*' stands for every role that has it.
+    """
+    admin.set_subscription_roles(topic, subscription, roles)
+    message = f"Gave {subscription} to {', '.join(roles)}"
+    invocation.output.done(message, topic=str(topic), subscription=subscription, roles=list(roles))
 
 
 @subscriptions.command()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Collection
-from typing import Literal
 
 from scalable.client.admin.http import (
     TENANT_ROOT,
@@ -19,10 +18,11 @@ from scalable.wire import rest
 
 # Permissions, tokens and the audit log
 
-Action = Literal["produce", "consume", "lookup", "admin", "replicate"]
+Action = rest.Action
 Permissions = dict[str, list[Action]]
 
 TOKEN_ROOT = "/admin/v2/tokens"
+PERMISSIONS_PATH = "/admin/v2/permissions"
 AUDIT_PATH = "/admin/v2/audit"
 
 
@@ -43,6 +43,18 @@ class AccessAdmin(RestClient):
         """
         params: Json = {"search": search, "limit": limit, "offset": offset}
         return page_items(self._json("GET", "/admin/v2/grants", params=params), "grants")
+
+    def get_installation_permissions(self) -> Permissions:
+        """Return the actions granted on the installation, by role. Requires a superuser."""
+        return self._object("GET", PERMISSIONS_PATH)
+
+    def grant_on_installation(self, role: str, actions: Collection[Action]) -> None:
+        """Like `grant_on_tenant`, for the installation. Its only action is `metrics`. Needs a superuser."""
+        self._call("POST", f"{PERMISSIONS_PATH}/{join_path(role)}", json=list(actions))
+
+    def revoke_on_installation(self, role: str) -> None:
+        """Remove a role's grant on the installation. Requires a superuser."""
+        self._call("DELETE", f"{PERMISSIONS_PATH}/{join_path(role)}")
 
     def get_tenant_permissions(self, tenant: str) -> Permissions:
         """Return the actions granted on a tenant, by role.
@@ -127,17 +139,20 @@ class AccessAdmin(RestClient):
         """
         return page_items(self._json("GET", TOKEN_ROOT, params={"limit": limit, "offset": offset}), "tokens")
 
-    def revoke_token(self, token_id: str, *, role: str | None = None) -> None:
-        """Revoke a token permanently and close its connections.
+    def revoke_token(self, token_id: str, *, role: str | None = None, keep_issued: bool = False) -> None:
+        """Revoke a token permanently, close its connections, and end its transactions and jobs.
 
         Args:
             token_id: The `id` of the token.
             role: The token's role. Required if the token was signed externally.
+            keep_issued: Keep the tokens that were issued with this one. By default they are revoked too.
 
         Raises:
             TokenNotFound: The token does not exist.
         """
-        params = {} if role is None else {"role": role}
+        params: Json = {} if role is None else {"role": role}
+        if keep_issued:
+            params["keepIssued"] = "true"
         self._call("DELETE", f"{TOKEN_ROOT}/{join_path(token_id)}", params=params)
 
     def list_audit_events(
@@ -226,6 +241,7 @@ class UserAdmin(RestClient):
         password: str | None = None,
         superuser: bool | None = None,
         active: bool | None = None,
+        keep_issued: bool = False,
     ) -> None:
         """Change a user. Omitted values are unchanged.
 
@@ -233,18 +249,20 @@ class UserAdmin(RestClient):
             username: The user's name.
             password: A new password. Setting it logs the user out.
             superuser: Whether the user has all permissions without grants.
-            active: Whether the user can log in. Grants and tokens are not affected.
+            active: Whether the user has access. False ends all logins and tokens, but keeps the grants.
+            keep_issued: Keep the tokens that the user issued for other roles. By default, they are revoked
+                when the user is deactivated or loses superuser status.
 
         Raises:
             UserNotFound: The user does not exist.
             UserProtected: The change would lock the caller out.
             WeakPassword: The password is too short or too common.
         """
-        changes = {"password": password, "superuser": superuser, "active": active}
+        changes = {"password": password, "superuser": superuser, "active": active, "keepIssued": keep_issued}
         self._call("POST", _user_path(username), json=changes)
 
     def delete_user(self, username: str) -> None:
-        """Delete a user, and revoke the grants and tokens of the user's role.
+        """Delete a user, and revoke the user's grants and tokens, and the tokens that the user issued.
 
         Raises:
             UserNotFound: The user does not exist.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Literal, cast
 
 from scalable.client.admin.http import Json, RestClient, decode_body, page_items, topic_path
@@ -31,8 +31,9 @@ class SubscriptionAdmin(RestClient):
         key_shared: bool = False,
         holds_pruning: bool = True,
         replicated: bool = False,
+        roles: Collection[str] = (),
     ) -> None:
-        """Create a subscription. Only `replicated` changes an existing subscription.
+        """Create a subscription. Only `replicated` and `roles` change an existing subscription.
 
         Args:
             topic: The topic name.
@@ -43,8 +44,11 @@ class SubscriptionAdmin(RestClient):
             key_shared: Whether a STREAM subscription is consumed by key-shared consumers.
             holds_pruning: Whether messages are retained until this subscription has consumed them.
             replicated: Share acknowledgements with the topic's peers. False leaves the setting unchanged.
+            roles: The roles that may use it, besides a caller who is not an administrator. If an
+                administrator names none, it goes to the first role that consumes it.
 
         Raises:
+            SubscriptionForbidden: The existing subscription belongs to other roles.
             SubscriptionTypeMismatch: The existing subscription has an incompatible type.
             SegmentNotFound: The segment does not exist.
             PositionInvalid: A checkpoint position is outside its segment.
@@ -58,8 +62,26 @@ class SubscriptionAdmin(RestClient):
             params["holdsPruning"] = "false"
         if replicated:
             params["replicated"] = "true"
+        if roles:
+            params["role"] = list(roles)
         params |= _timestamp_params(initial_position)
         self._call("PUT", _path(topic, subscription), params=params, json=_checkpoint_body(initial_position))
+
+    def set_subscription_roles(
+        self, topic: TopicName | str, subscription: str, roles: Collection[str]
+    ) -> None:
+        """Replace the roles that may consume or change a subscription, and disconnect all others.
+
+        Args:
+            topic: The topic name.
+            subscription: The subscription name.
+            roles: The roles, which also need the consume permission. `"*"` stands for all that have it.
+
+        Raises:
+            SubscriptionForbidden: The caller is neither one of the current roles nor an administrator.
+            SubscriptionNotFound: The subscription does not exist.
+        """
+        self._call("PUT", _path(topic, subscription, "roles"), json=list(roles))
 
     def list_subscriptions(self, topic: TopicName | str) -> list[rest.Subscription]:
         """Return the name, type and settings of each subscription of a topic."""

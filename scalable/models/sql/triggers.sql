@@ -186,6 +186,9 @@ FOR EACH ROW EXECUTE FUNCTION scalable_update_access_stamp();
 CREATE TRIGGER access_changed AFTER UPDATE OR DELETE ON scalable_servicetoken
 FOR EACH ROW EXECUTE FUNCTION scalable_update_access_stamp();
 
+CREATE TRIGGER access_changed AFTER UPDATE OF roles ON scalable_subscription
+FOR EACH ROW WHEN (NOT OLD.roles <@ NEW.roles) EXECUTE FUNCTION scalable_update_access_stamp();
+
 -- Revocation is permanent.
 CREATE FUNCTION scalable_check_token_immutable() RETURNS trigger
 LANGUAGE plpgsql AS $$

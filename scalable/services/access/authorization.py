@@ -11,13 +11,15 @@ from django.db import Error
 
 from scalable import events
 from scalable.domain.access import (
-    GRANTABLE,
+    FROM_GRANTS,
+    INSTALLATION,
     SYSTEM_ROLE,
     Permission,
     Scope,
     Subject,
     allowed,
     allowed_as_worker,
+    find_username,
     reject_workers_role,
     validate_role,
 )
@@ -146,7 +148,9 @@ def build_subject(claims: Claims, *, known: AccessRules | None = None) -> Subjec
 
 
 def check_revoked(*, subject: Subject, known: AccessRules | None = None) -> None:
-    """Raise Unauthenticated if the token is revoked. Pass the rules as `known` to avoid a query."""
+    """Raise Unauthenticated if the token is revoked or the user inactive. `known` rules avoid a query."""
+    if find_username(subject.role) and subject.role in (known or rules.current()).inactive:
+        raise Unauthenticated(problem="the user is deactivated")
     if subject.token_id and subject.token_id in (known or rules.current()).revoked:
         raise Unauthenticated(problem="the token was revoked")
     for mapping in subject.mappings:
@@ -183,7 +187,7 @@ def has_permission(
 
 def needs_rules(subject: Subject, permission: Permission) -> bool:
     """Return whether the check depends on grants. Superusers and the system role need none."""
-    return permission in GRANTABLE and not (subject.superuser or subject.system)
+    return permission in FROM_GRANTS and not (subject.superuser or subject.system)
 
 
 def require(
@@ -209,11 +213,25 @@ def require(
     raise Forbidden(role=subject.role, permission=permission.value)
 
 
+def check_current(*, subject: Subject, known: AccessRules) -> None:
+    """Raise Unauthenticated unless a subject that authenticated earlier would still be the same today.
+
+    Background work outlives the request that started it, and calls this to stop with its caller's access.
+    A token that has merely expired passes, because its holder is expected to renew it.
+    """
+    check_revoked(subject=subject, known=known)
+    username = find_username(subject.role)
+    if username and subject.superuser and subject.roles.isdisjoint(settings.SCALABLE_SUPERUSER_ROLES):
+        user = access.find_user(username)
+        if user is None or not user.superuser:
+            raise Unauthenticated(problem="the user is no longer a superuser")
+
+
 def visible_scopes(*, subject: Subject) -> frozenset[Scope] | None:
     """Return the scopes in which the subject has a grant, or None if it can see all scopes."""
     if subject.superuser or subject.system:
         return None
-    return frozenset(rules.current().grants_of(subject))
+    return frozenset(rules.current().grants_of(subject)) - {INSTALLATION}
 
 
 def sign(claims: dict[str, Any]) -> str:

@@ -5,7 +5,16 @@ from collections.abc import Collection
 from django.conf import settings
 from django.db import transaction
 
-from scalable.domain.access import GRANTABLE, Grants, Permission, Scope, Subject, implied, validate_role
+from scalable.domain.access import (
+    GRANTABLE,
+    INSTALLATION,
+    Grants,
+    Permission,
+    Scope,
+    Subject,
+    implied,
+    validate_role,
+)
 from scalable.domain.errors import AccessQuotaExceeded, InvalidParameter, NamespaceDeleting, TenantProtected
 from scalable.domain.names import NamespaceName, validate_part
 from scalable.metadata import access, namespaces, topics
@@ -47,7 +56,12 @@ def search_grants(*, search: str, limit: int, offset: int = 0) -> tuple[list[acc
 
 
 def check_grantor(*, subject: Subject, scope: Scope, role: str, actions: Collection[str]) -> None:
-    """Raise Forbidden if the subject lacks `replicate` and would add it to a role's grant."""
+    """Raise Forbidden if the subject lacks `replicate` and would add it to a role's grant.
+
+    Only a superuser can grant `metrics`.
+    """
+    if Permission.METRICS in actions:
+        authorization.require(subject=subject, permission=Permission.SUPERUSER)
     permission = Permission.REPLICATE
     if permission in actions and permission not in access.grants_at(scope).get(role, ()):
         authorization.require(subject=subject, permission=permission, scope=scope)
@@ -62,9 +76,9 @@ def grant(*, scope: Scope, role: str, actions: Collection[str], actor: str, limi
     Raises InvalidName, InvalidParameter, TenantNotFound, NamespaceNotFound, NamespaceDeleting,
     TenantProtected, AccessQuotaExceeded or LimitExceeded.
     """
-    permissions = _parse_actions(actions)
+    permissions = _parse_actions(actions, scope)
     _check_names(scope, role)
-    if scope.is_system:
+    if scope.is_system and permissions != {Permission.METRICS}:
         raise TenantProtected(tenant=scope.tenant)
     with transaction.atomic():
         _lock_scopes(scope)
@@ -190,7 +204,12 @@ def _check_quota(scope: Scope, *, limited: bool) -> None:
         limits.check_grant(scope, free=free)
 
 
-def _parse_actions(actions: Collection[str]) -> frozenset[Permission]:
+def _parse_actions(actions: Collection[str], scope: Scope) -> frozenset[Permission]:
+    if Permission.METRICS in actions:
+        if scope != INSTALLATION or len(set(actions)) > 1:
+            problem = "metrics is granted on its own, on the installation (/)"
+            raise InvalidParameter(parameter="actions", value=sorted(actions), problem=problem)
+        return frozenset({Permission.METRICS})
     known = {permission.value for permission in GRANTABLE}
     unknown = sorted(set(actions) - known)
     if unknown or not actions:

@@ -2,13 +2,14 @@
 
 import time
 import uuid
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from datetime import timedelta
 
 from django.conf import settings
 from django.db import transaction
 
-from scalable.domain.access import Subject, reject_workers_role, validate_role
+from scalable.domain.access import Subject, find_username, reject_workers_role, validate_role
 from scalable.domain.errors import AccessQuotaExceeded, TokenNotFound, Unauthenticated
 from scalable.domain.names import validate_part
 from scalable.metadata import access
@@ -32,24 +33,32 @@ class IssuedToken:
 
 
 def issue_token(
-    *, role: str, ttl_seconds: float | None = None, actor: str, enforce_quota: bool = True
+    *,
+    role: str,
+    ttl_seconds: float | None = None,
+    actor: str,
+    issuer: Subject | None = None,
+    enforce_quota: bool = True,
 ) -> IssuedToken:
     """Issue a revocable token. Without `ttl_seconds` it never expires.
 
-    `enforce_quota=False` is for the tokens that the server needs to start.
+    It is revoked together with the token or the user of `issuer`. `enforce_quota=False` is for the tokens
+    that the server needs to start.
 
-    Raises InvalidName or AccessQuotaExceeded.
+    Raises InvalidName, Unauthenticated or AccessQuotaExceeded.
     """
     reject_workers_role(validate_role(role))
     token_id = str(uuid.uuid4())
     expires_at = None if ttl_seconds is None else int(time.time() + ttl_seconds)
     with transaction.atomic():
+        issuer_name = "" if issuer is None else _lock_issuer(issuer)
         if enforce_quota:
             _enforce_quota()
         access.insert_token(
             token_id,
             role=role,
             created_by=actor,
+            issuer=issuer_name,
             expires_at=None if expires_at is None else to_datetime(expires_at * 1000),
         )
         audit.record(
@@ -59,6 +68,20 @@ def issue_token(
     return IssuedToken(
         token_id, role, authorization.sign(claims), None if expires_at is None else expires_at * 1000
     )
+
+
+def _lock_issuer(subject: Subject) -> str:
+    """Return the name under which the subject issues tokens, or raise Unauthenticated.
+
+    The locks make a concurrent revocation either find the new token, or come first and prevent it.
+    """
+    if username := find_username(subject.role):
+        access.find_user(username, lock=True)
+    is_recorded = bool(access.lock_tokens(token_ids=[subject.token_id]))
+    authorization.check_current(subject=subject, known=authorization.rules.refresh())
+    # A deactivation finds the user's recorded tokens, but not those from an external issuer.
+    is_revocable = is_recorded or (not username and 0 < len(subject.token_id) <= MAX_TOKEN_ID_LENGTH)
+    return subject.token_id if is_revocable else subject.role
 
 
 def find_issued(*, token: str) -> Subject | None:
@@ -75,10 +98,13 @@ def list_tokens(*, limit: int, offset: int = 0) -> tuple[list[TokenRecord], int]
     return access.list_tokens(limit=limit, offset=offset), access.count_tokens()
 
 
-def revoke_token(*, token_id: str, role: str = "", actor: str) -> TokenRecord:
-    """Revoke a token. The nodes then close the connections that use it.
+def revoke_token(
+    *, token_id: str, role: str = "", actor: str, keep_issued: bool = False, caller_token_id: str = ""
+) -> TokenRecord:
+    """Revoke a token and, unless `keep_issued` is set, those issued with it. Their connections then close.
 
-    Pass `role` to revoke a token from an external issuer. That revocation is kept indefinitely.
+    Pass `role` to revoke a token from an external issuer. That revocation is kept indefinitely. The caller's
+    own token is kept, so that a new token can revoke the one that issued it.
 
     Raises TokenNotFound or InvalidName.
     """
@@ -88,10 +114,36 @@ def revoke_token(*, token_id: str, role: str = "", actor: str) -> TokenRecord:
         if role and not access.token_exists(token_id):
             validate_part(role, "role")
             access.insert_external_token(token_id, role=role, created_by=actor)
-        revoked, is_new = access.revoke_token(token_id)
-        if is_new:
-            audit.record("token.revoke", f"tokens/{token_id}", actor=actor, before={"role": revoked.role})
-            authorization.publish_rules_change()
+        access.lock_tokens(token_ids=[token_id])
+        issued = lock_issued(issuers=[token_id], except_id=caller_token_id)
+        if keep_issued:
+            access.replace_issuer([token_id], "")
+        else:
+            revoke_locked(issued, actor=actor)
+        return _revoke(token_id, actor)
+
+
+def lock_issued(*, issuers: Collection[str], except_id: str = "") -> list[TokenRecord]:
+    """Lock and return the tokens that these tokens or users have issued, directly or through other tokens."""
+    found: dict[str, TokenRecord] = {}
+    while issuers:
+        level = {each.token_id: each for each in access.lock_tokens(issuers=issuers)}
+        issuers = level.keys() - found.keys() - {except_id}
+        found |= {token_id: level[token_id] for token_id in sorted(issuers)}
+    return list(found.values())
+
+
+def revoke_locked(records: Iterable[TokenRecord], *, actor: str) -> None:
+    for record in records:
+        if record.revoked_at_ms is None:
+            _revoke(record.token_id, actor)
+
+
+def _revoke(token_id: str, actor: str) -> TokenRecord:
+    revoked, is_new = access.revoke_token(token_id)
+    if is_new:
+        audit.record("token.revoke", f"tokens/{token_id}", actor=actor, before={"role": revoked.role})
+        authorization.publish_rules_change()
     return revoked
 
 

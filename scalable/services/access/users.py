@@ -13,7 +13,7 @@ from django.contrib.auth.password_validation import validate_password
 from django.core.exceptions import ValidationError
 from django.db import transaction
 
-from scalable.domain.access import user_role
+from scalable.domain.access import SYSTEM_ROLE, user_role
 from scalable.domain.errors import (
     AccessQuotaExceeded,
     ExternalUser,
@@ -25,10 +25,10 @@ from scalable.domain.errors import (
 )
 from scalable.domain.identity import MAX_USERNAME_LENGTH, is_external_user
 from scalable.domain.names import validate_part
-from scalable.metadata import access, idempotency, identity
+from scalable.metadata import access, idempotency, identity, subscriptions
 from scalable.metadata.access import UserRecord
 from scalable.services import audit
-from scalable.services.access import grants, tenants, tokens
+from scalable.services.access import authorization, grants, tenants, tokens
 from scalable.storage.registry import get_storage
 
 # Users
@@ -61,9 +61,10 @@ def update_user(
     password: str | None = None,
     superuser: bool | None = None,
     active: bool | None = None,
+    keep_issued: bool = False,
     actor: str,
 ) -> None:
-    """Change the values that are not None. A new password or a deactivation logs the user out.
+    """Change the values that are not None. A new password logs the user out. See also `apply_status`.
 
     Raises InvalidName, WeakPassword, UserNotFound, UserProtected or ExternalUser.
     """
@@ -85,6 +86,7 @@ def update_user(
         if after == before and password is None:
             return
         access.update_user(after, password_hash=password_hash)
+        apply_status(before=before, after=after, keep_issued=keep_issued, actor=actor)
         audit.record(
             "user.change",
             f"users/{username}",
@@ -92,6 +94,27 @@ def update_user(
             before=_flags(before),
             after=_flags(after) | {"passwordChanged": password is not None},
         )
+
+
+def apply_status(*, before: UserRecord, after: UserRecord, keep_issued: bool = False, actor: str) -> None:
+    """End what a user's previous status allowed. The caller has locked and changed the user.
+
+    A deactivation ends the user's logins and tokens. Like the loss of superuser status, it also revokes the
+    tokens that the user has issued, unless `keep_issued` is set.
+    """
+    role, is_deactivated = user_role(after.username), before.active and not after.active
+    if is_deactivated or (before.superuser and not after.superuser):
+        own = access.lock_tokens(roles=[role] if is_deactivated else [])
+        issuers = [role, *(token.token_id for token in own)]
+        issued = tokens.lock_issued(issuers=issuers)
+        if keep_issued:
+            access.replace_issuer(issuers, "")
+        tokens.revoke_locked(own if keep_issued else own + issued, actor=actor)
+    if before.active != after.active:
+        # A reactivation does this too, because a login may have been in progress during the deactivation.
+        access.delete_logins(after.username)
+        access.change_rules_stamp()
+        authorization.publish_rules_change()
 
 
 def change_password(*, role: str, current: str, new: str) -> str:
@@ -118,7 +141,7 @@ def change_password(*, role: str, current: str, new: str) -> str:
 
 
 def delete_user(*, username: str, actor: str) -> None:
-    """Delete a user, and revoke the grants and tokens of the user's role.
+    """Delete a user, and revoke the grants and tokens of the user's role and the tokens that it issued.
 
     Raises InvalidName, UserNotFound or UserProtected.
     """
@@ -161,7 +184,7 @@ def delete_role(*, roles: Collection[str], actor: str) -> None:
 
 
 def rename_role(*, role: str, to: str, actor: str) -> None:
-    """Transfer a role's grants, tenant administration, producers and idempotency keys to another role.
+    """Transfer a role's grants, tenants, subscriptions, producers and idempotency keys to another role.
 
     Its tokens contain the old name and are revoked.
 
@@ -175,8 +198,12 @@ def _replace_roles(replacements: Mapping[str, str | None], actor: str) -> None:
         # Lock all rows first. Any write locks the row that holds the version of the access rules, and locking
         # another row after that can deadlock.
         locked_tenants = access.lock_tenants_for_roles(replacements)
+        owned = subscriptions.lock_for_roles(replacements)
         rows = access.lock_role_grants({*replacements, *filter(None, replacements.values())})
-        token_ids = access.lock_tokens_for_roles(replacements)
+        own_tokens = access.lock_tokens(roles=replacements)
+        removed = [role for role, new_role in replacements.items() if new_role is None]
+        issued = tokens.lock_issued(issuers=[*removed, *(token.token_id for token in own_tokens)])
+        access.lock_tokens(issuers=replacements)
         for tenant in locked_tenants:
             if not replacements.keys().isdisjoint(tenant.admin_roles):
                 admin_roles = [
@@ -186,9 +213,15 @@ def _replace_roles(replacements: Mapping[str, str | None], actor: str) -> None:
         for scope, role in rows:
             if role in replacements:
                 grants.transfer(scope=scope, role=role, to_role=replacements[role], actor=actor)
-        for token_id in token_ids:
-            tokens.revoke_token(token_id=token_id, actor=actor)
+        for subscription in owned:
+            roles = {new_role for role in subscription.roles if (new_role := replacements.get(role, role))}
+            # A subscription without roles would go to the next role that consumes it.
+            subscriptions.write_roles(subscription.subscription_id, sorted(roles) or [SYSTEM_ROLE])
+        tokens.revoke_locked(own_tokens + issued, actor=actor)
+        access.change_rules_stamp()  # The rules list the inactive users by role.
+        authorization.publish_rules_change()
         for role, new_role in sorted(replacements.items()):
+            access.replace_issuer([role], new_role or "")
             get_storage().transfer_producers(role, new_role=new_role)
         # Idempotency keys come last in the lock order.
         for role, new_role in sorted(replacements.items()):

@@ -5,6 +5,7 @@ from dataclasses import replace
 from typing import Any
 
 import httpx
+from django.conf import settings
 from django.db import transaction
 
 from scalable.domain.attached import Attachment, Mode, is_attached, validate_cluster
@@ -53,7 +54,12 @@ def attach_cluster(
     """
     validate_cluster(name)
     selected = _parse_namespaces(namespaces)
-    config = PulsarConfig(admin_url=_parse_url(admin_url), token=token, tls_ca_pem=ca_certificate)
+    config = PulsarConfig(
+        admin_url=_parse_url(admin_url),
+        token=token,
+        tls_ca_pem=ca_certificate,
+        broker_hosts=tuple(settings.PULSAR_BROKER_HOSTS),
+    )
     _check_connection(config, selected)
     with transaction.atomic():
         attached.lock_settings()

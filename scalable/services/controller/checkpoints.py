@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from django.db import transaction
 
 from scalable import events
+from scalable.domain.access import Subject
 from scalable.domain.errors import (
     CheckpointSuperseded,
     GenerationSuperseded,
@@ -35,7 +36,7 @@ from scalable.services.controller.sessions import (
     require_leader,
 )
 from scalable.services.subscriptions.cursors import Cursor, Move, move_cursors, validate_position
-from scalable.services.subscriptions.lifecycle import create_subscription, verify_session
+from scalable.services.subscriptions.lifecycle import verify_session
 from scalable.services.subscriptions.reconcile import reconcile_after_seek, reconcile_locked
 from scalable.storage.registry import get_storage
 from scalable.storage.types import SegmentKey
@@ -147,13 +148,14 @@ def join(
     checkpoint: Checkpoint,
     subscription_id: int | None = None,
     session_id: str = "",
+    subject: Subject | None = None,
 ) -> tuple[SubscriptionRecord, CheckpointResult | None]:
     """Register a consumer. If it is the only member, restore its checkpoint in the same transaction.
 
     The group is created if necessary, unless `subscription_id` is set.
 
     Raises TopicNotFound, TermSuperseded, InvalidName, SubscriptionNotFound, SubscriptionTypeMismatch,
-    SessionSuperseded or InvalidParameter.
+    SubscriptionForbidden, SessionSuperseded or InvalidParameter.
     """
     with transaction.atomic():
         topics.lock(leader.topic)
@@ -163,6 +165,7 @@ def join(
             subscription=subscription,
             kind=SubscriptionType.CHECKPOINT,
             subscription_id=subscription_id,
+            subject=subject,
         )
         locked = subscriptions.lock(group.subscription_id)
         if subscription_id is not None:
@@ -178,13 +181,15 @@ def join(
 
 
 @transaction.atomic
-def hold(*, name: TopicName, subscription: str, checkpoint: Checkpoint) -> list[int]:
+def hold(
+    *, name: TopicName, subscription: str, checkpoint: Checkpoint, subject: Subject | None = None
+) -> list[int]:
     """Move a group without consumers to a checkpoint, in either direction. Create it if necessary.
 
     Returns the checkpoint's segments in which unread messages have been deleted.
 
-    Raises TopicNotFound, TopicDeleted, InvalidName, SubscriptionTypeMismatch, DatabaseRolledBack or
-    InvalidParameter.
+    Raises TopicNotFound, TopicDeleted, InvalidName, SubscriptionTypeMismatch, DatabaseRolledBack,
+    SubscriptionForbidden or InvalidParameter.
     """
     topic = topics.lock(name)
     timelines.verify_positions(
@@ -193,11 +198,12 @@ def hold(*, name: TopicName, subscription: str, checkpoint: Checkpoint) -> list[
         incarnation=checkpoint.incarnation,
         positions=checkpoint.positions,
     )
-    group = create_subscription(
+    group = find_or_create(
         name=name,
         subscription=subscription,
         kind=SubscriptionType.CHECKPOINT,
         incarnation=checkpoint.incarnation,
+        subject=subject,
     )
     locked = subscriptions.lock(group.subscription_id)
     if subscriptions.consumers(locked.subscription_id):

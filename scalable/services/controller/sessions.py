@@ -12,6 +12,7 @@ from django.conf import settings
 from django.db import transaction
 
 from scalable import events
+from scalable.domain.access import Subject
 from scalable.domain.errors import ConsumerBusy, KeySharingMismatch, NodeNotFound, NoLeader, SessionSuperseded
 from scalable.domain.names import TopicName
 from scalable.domain.retention import resolve
@@ -20,6 +21,7 @@ from scalable.metadata import autoscale, controller, subscriptions, topics
 from scalable.metadata.controller import NO_LISTENER, BinaryUrls, ControllerLeaseRecord, LedTopic, NodeRecord
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.services import limits
+from scalable.services.subscriptions import roles
 from scalable.services.subscriptions.cursors import Start
 from scalable.services.subscriptions.lifecycle import create_subscription, find_subscription
 from scalable.services.subscriptions.reconcile import reconcile_locked
@@ -146,13 +148,14 @@ def find_or_create(
     kind: SubscriptionType = SubscriptionType.STREAM,
     incarnation: int | None = None,
     subscription_id: int | None = None,
+    subject: Subject | None = None,
 ) -> SubscriptionRecord:
     """Return the subscription for a joining consumer.
 
     It is created if necessary, unless `subscription_id` is set.
 
     Raises TopicNotFound, InvalidName, SubscriptionTypeMismatch, KeySharingMismatch, TopicDeleted,
-    SubscriptionNotFound, InvalidParameter or LimitExceeded.
+    SubscriptionNotFound, SubscriptionForbidden, InvalidParameter or LimitExceeded.
     """
     if subscription_id is None:
         limits.check_client(name, "consumerSessions")
@@ -164,6 +167,8 @@ def find_or_create(
             key_shared=key_shared,
             replicated=replicated,
             incarnation=incarnation,
+            subject=subject,
+            joining=True,
         )
     else:
         found = find_subscription(
@@ -175,6 +180,7 @@ def find_or_create(
         )
     if found.key_shared is not key_shared:
         raise KeySharingMismatch(subscription=subscription, key_shared=found.key_shared)
+    found = roles.claim(subject, name, found)
     if multi_topic and not found.multi_topic:
         subscriptions.mark_multi_topic(found.subscription_id)
     return found

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from django.db import transaction
 
-from scalable.domain.access import workers_role
+from scalable.domain.access import SYSTEM_ROLE, Subject, workers_role
 from scalable.domain.errors import BatchInvalid, InvalidParameter, TooManyRequests
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions import dead_letters
@@ -23,6 +23,7 @@ from scalable.services.decoding import Scan
 from scalable.services.messages import appends
 from scalable.services.messages.publish import NewMessage, publish
 from scalable.services.subscriptions import lifecycle as subscriptions
+from scalable.services.subscriptions import roles
 from scalable.services.topics.dead_letters import find_other_writer
 from scalable.storage.registry import get_storage
 from scalable.storage.types import AppendRequest, AppendResult, SegmentKey
@@ -48,13 +49,14 @@ def redrive(
     dead_letter_topic: TopicName,
     max_messages: int = MAX_MESSAGES,
     before_ms: int | None = None,
+    subject: Subject | None = None,
 ) -> RedriveResult:
     """Redrive the next dead letters that were stored before `before_ms` (default: now).
 
     Dead letters of other subscriptions are skipped, and count towards `max_messages`.
 
-    Raises TopicNotFound, SubscriptionNotFound, SubscriptionTypeMismatch, InvalidParameter or any error of
-    `publish`.
+    Raises TopicNotFound, SubscriptionNotFound, SubscriptionForbidden, SubscriptionTypeMismatch,
+    InvalidParameter or any error of `publish`.
     """
     if dead_letter_topic == name:
         raise InvalidParameter(
@@ -65,7 +67,7 @@ def redrive(
         before_ms = milliseconds(database_now()) + 1
     for _ in range(MAX_ATTEMPTS):
         with suppress(_CursorMoved):
-            return _Attempt(name, subscription, dead_letter_topic, before_ms, max_messages).run()
+            return _Attempt(name, subscription, dead_letter_topic, before_ms, max_messages, subject).run()
     raise TooManyRequests(limit=MAX_ATTEMPTS, retry_after_seconds=1.0)
 
 
@@ -85,12 +87,19 @@ class _Attempt:
     """Redrives one page. It reads and uploads before its transaction, because both may wait for Pulsar."""
 
     def __init__(
-        self, name: TopicName, subscription: str, source: TopicName, before_ms: int, max_messages: int
+        self,
+        name: TopicName,
+        subscription: str,
+        source: TopicName,
+        before_ms: int,
+        max_messages: int,
+        subject: Subject | None,
     ) -> None:
         self._name, self._subscription, self._source = name, subscription, source
         self._origin = subscriptions.find_subscription(
             name=name, subscription=subscription, kind=SubscriptionType.QUEUE
         )
+        roles.require(subject, name, self._origin)
         self._incarnation = get_incarnation(source)
         self._redrive_subscription = dead_letters.redrive_subscription(name, subscription)
         ends = get_storage().offsets_at(incarnation=self._incarnation, time_ms=before_ms)
@@ -161,6 +170,7 @@ class _Attempt:
             kind=SubscriptionType.QUEUE,
             holds_pruning=False,
             incarnation=self._incarnation,
+            roles=[SYSTEM_ROLE],  # The consumers of the dead-letter topic must not move it.
         )
         positions = self._read_positions()
         for segment_id, offsets in self._page.items():

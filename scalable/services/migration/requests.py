@@ -9,7 +9,7 @@ from typing import NamedTuple
 from django.conf import settings
 from django.db import transaction
 
-from scalable.domain.access import SYSTEM_TENANT
+from scalable.domain.access import SYSTEM_TENANT, Subject
 from scalable.domain.errors import (
     CopyMismatch,
     InvalidName,
@@ -81,8 +81,9 @@ def plan_migration(
     return Plan(name, source, sum(partition.size_bytes for partition in partitions), details)
 
 
-def start_migration(plan: Plan) -> MigrationRecord:
+def start_migration(plan: Plan, *, subject: Subject | None = None) -> MigrationRecord:
     """Reserve the topic's name and leave the copy to the workers. See `plan_migration` for errors."""
+    plan.details.subject = subject
     with transaction.atomic():
         migration_metadata.lock_creation()
         namespace = namespaces.lock(plan.topic.tenant, plan.topic.namespace)
@@ -110,7 +111,13 @@ def list_unfinished() -> list[MigrationRecord]:
 
 
 def request_cut_over(
-    *, name: TopicName, terminate: TopicName, force: bool, modes: Mapping[str, SubscriptionMode], actor: str
+    *,
+    name: TopicName,
+    terminate: TopicName,
+    force: bool,
+    modes: Mapping[str, SubscriptionMode],
+    actor: str,
+    subject: Subject | None = None,
 ) -> MigrationRecord:
     """Ask the workers to finish and verify the copy, terminate the source and create the topic.
 
@@ -134,15 +141,17 @@ def request_cut_over(
         for copy in details.partitions:
             copy.verified_messages = copy.verified_checksum = 0
         migration.state = MigrationState.VERIFYING
+        details.subject = subject
         return _submit(migration, "cut_over")
 
 
-def resume_migration(*, name: TopicName) -> MigrationRecord:
+def resume_migration(*, name: TopicName, subject: Subject | None = None) -> MigrationRecord:
     """Retry a blocked migration. Raises MigrationNotFound or MigrationStateConflict."""
     with transaction.atomic():
         migration = migration_metadata.take_over(migration_metadata.read(name).incarnation)
         if not migration.is_blocked:
             raise _conflict(migration, "resume")
+        migration.details.subject = subject
         return _submit(migration, "resume")
 
 

@@ -36,6 +36,7 @@ from scalable.pulsar.client import PulsarConfig, shared_client
 from scalable.pulsar.source import EARLIEST, Partition, SourceCursor, SourceTopic
 from scalable.pulsar.source_reader import PAGE_BYTES, Entry, PartitionReader, SourceMessage
 from scalable.services import audit, quotas
+from scalable.services.access import authorization
 from scalable.services.messages import appends
 from scalable.services.migration.requests import observe, open_source, require_no_clients
 from scalable.services.storage import resolve_policy
@@ -85,6 +86,7 @@ def _run_and_record(migration: MigrationRecord) -> None:
             _clean_up(migration)
             pause_seconds = None
         else:
+            _check_access(migration)
             with open_source(migration.source) as source:
                 _advance(migration, source)
             pause_seconds = POLL_SECONDS if migration.state is MigrationState.READY else 0
@@ -101,6 +103,12 @@ def _run_and_record(migration: MigrationRecord) -> None:
         if migration.state.is_cutting_over or (migration.details.error or {}).get("code") != SourceInUse.code:
             migration.details.error = None
         migration_metadata.save(migration, due_in_seconds=pause_seconds)
+
+
+def _check_access(migration: MigrationRecord) -> None:
+    # Once partitions are terminated, only finishing lets the applications continue.
+    if migration.details.subject is not None and migration.state is not MigrationState.TERMINATING:
+        authorization.check_current(subject=migration.details.subject, known=authorization.rules.refresh())
 
 
 def _record_failure(migration: MigrationRecord, error: ScalableError) -> None:

@@ -33,7 +33,7 @@ from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.services.replication import progress as replication_progress
 from scalable.services.replication.inbound import authorize_source
 from scalable.services.replication.progress import TopicStreams, collect, cover_deleted
-from scalable.services.subscriptions import lifecycle
+from scalable.services.subscriptions import lifecycle, roles
 from scalable.services.subscriptions.reconcile import reconcile_subscription
 from scalable.storage.registry import get_storage
 from scalable.storage.types import CursorBacklog
@@ -258,6 +258,7 @@ def _build_report(topic: TopicStreams, since: Mapping[str, int], conflicts: dict
                 exclusive=pairing.exclusive,
                 partners=dict(pairing.partners),
                 streams=encode_progress(changes),
+                roles=subscription.roles,
             )
         )
     return ProgressReport(
@@ -288,6 +289,8 @@ def _receive(
                 conflicts[entry.name] = f"The peer cannot create the subscription. {error}"
         if entry.name in local and (conflict := _pair(topic, local[entry.name], report.lineage_id, entry)):
             conflicts[entry.name] = conflict
+        elif entry.name in local and entry.roles and not local[entry.name].roles:
+            roles.adopt(name, local[entry.name], entry.roles)
     for key, subscription in local.items():
         if subscription.replicated:
             _store(topic, subscription, report, None if key in conflicts else entries.get(key), is_trusted)
@@ -305,6 +308,7 @@ def _create(name: TopicName, topic: TopicStreams, entry: SubscriptionProgress) -
         kind=SubscriptionType(entry.type),
         key_shared=entry.key_shared,
         incarnation=topic.incarnation,
+        roles=entry.roles,
     )
     progress_metadata.write_pairing(created.subscription_id, Pairing(entry.pairing_id, inherited=True))
     return lifecycle.set_replicated(name=name, subscription=entry.name, replicated=True, created_by_peer=True)
@@ -329,6 +333,10 @@ def _pair(
             "The two subscriptions were created separately, and one started after the earliest message. "
             "Delete one of the two."
         )
+    is_new_partner = theirs.id not in {ours.id, ours.partners.get(lineage_id)}
+    if is_new_partner and subscription.roles and entry.roles and set(subscription.roles) != set(entry.roles):
+        # Otherwise any consumer could acknowledge a subscription's messages by using its name on a peer.
+        return "The two subscriptions were created separately and have different roles. Give them the same."
     if ours.partners.get(lineage_id) == theirs.id and ours.exclusive >= theirs.exclusive:
         return None
     with transaction.atomic():

@@ -1,4 +1,8 @@
-"""Create, find and delete subscriptions, and verify segment ownership."""
+"""Create, find and delete subscriptions, and verify segment ownership.
+
+A function that acts for a client takes its `subject`, and raises SubscriptionForbidden if the subscription
+belongs to other roles.
+"""
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -6,6 +10,7 @@ from dataclasses import dataclass, replace
 from django.db import transaction
 
 from scalable import events
+from scalable.domain.access import Subject
 from scalable.domain.errors import (
     GenerationSuperseded,
     InvalidParameter,
@@ -27,6 +32,7 @@ from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.metadata.topics import TopicRecord
 from scalable.services import audit, limits
 from scalable.services.replication.progress import TopicStreams, cover_deleted
+from scalable.services.subscriptions import roles as subscription_roles
 from scalable.services.subscriptions.cursors import (
     Start,
     create_cursors,
@@ -86,11 +92,16 @@ def create_subscription(
     replicated: bool = False,
     incarnation: int | None = None,
     limited: bool = True,
+    roles: Collection[str] = (),
+    subject: Subject | None = None,
+    joining: bool = False,
 ) -> SubscriptionRecord:
     """Create a subscription with cursors in every segment, or return the existing one.
 
-    Only `replicated` changes an existing one. If `incarnation` is set, the topic must match it. Pass
-    `limited=False` if the subscription already counts towards the limits.
+    Only `replicated` and `roles` change an existing one. If `incarnation` is set, the topic must match it.
+    A new one also belongs to the subject, except to an administrator who is not `joining` as a consumer.
+    An existing one may have no roles yet, so a consumer must then `claim` it.
+    Pass `limited=False` if the subscription already counts towards the limits.
 
     Raises TopicNotFound, InvalidName, InvalidParameter, SubscriptionTypeMismatch, TopicDeleted,
     SegmentNotFound, PositionInvalid or LimitExceeded.
@@ -103,20 +114,40 @@ def create_subscription(
             problem=f"key sharing requires a STREAM subscription, not {kind.value}",
         )
     found = subscriptions.find(_resolve_incarnation(name, incarnation), subscription)
-    if found is None or (replicated and not found.replicated):
+    if found is None or roles or (replicated and not found.replicated):
+        chosen = subscription_roles.choose(subject, name, subscription, roles, joining=joining)
         with transaction.atomic():
             topic = topics.lock(name)
             _check_incarnation(topic.incarnation, name, incarnation)
-            found = _create(topic, subscription, kind, start, key_shared, holds_pruning, limited=limited)
-            if replicated and found.type is kind:
-                found = set_replicated(name=name, subscription=subscription, replicated=True)
+            found = _create(
+                topic, subscription, kind, start, key_shared, holds_pruning, chosen, limited=limited
+            )
+            subscriptions.check_type(found, kind)
+            if replicated and not found.replicated:
+                if chosen and not roles:  # An application enables this as it starts to consume.
+                    subscription_roles.claim(subject, name, found)
+                found = set_replicated(name=name, subscription=subscription, replicated=True, subject=subject)
+            if roles:
+                found = subscription_roles.assign(subject, name, found.subscription_id, chosen)
+    if found.roles:
+        subscription_roles.require(subject, name, found)
     subscriptions.check_type(found, kind)
     return found
 
 
+def set_roles(*, name: TopicName, subscription: str, roles: Collection[str], subject: Subject) -> None:
+    """Replace a subscription's roles. Raises TopicNotFound, InvalidName or an error of `assign`."""
+    subscription_roles.assign(subject, name, _find(name, subscription, None, None).subscription_id, roles)
+
+
 @transaction.atomic
 def set_replicated(
-    *, name: TopicName, subscription: str, replicated: bool, created_by_peer: bool = False
+    *,
+    name: TopicName,
+    subscription: str,
+    replicated: bool,
+    created_by_peer: bool = False,
+    subject: Subject | None = None,
 ) -> SubscriptionRecord:
     """Start or stop sharing a subscription's progress with the topic's peers.
 
@@ -124,6 +155,7 @@ def set_replicated(
     """
     topic = topics.lock(name)
     found = subscriptions.lock(_find(name, subscription, topic.incarnation, None).subscription_id)
+    subscription_roles.require(subject, name, found)
     if replicated:
         _check_replicable(found)
         progress.enable(found.subscription_id, created_by_peer=created_by_peer)
@@ -177,8 +209,9 @@ def find_subscription(
     kind: SubscriptionType,
     incarnation: int | None = None,
     subscription_id: int | None = None,
+    subject: Subject | None = None,
 ) -> SubscriptionRecord:
-    """Return a subscription of the given type.
+    """Return a subscription of the given type. If `subject` is set, it joins as a consumer.
 
     Pass `incarnation` and `subscription_id` to reject a topic or subscription that has been recreated.
 
@@ -186,7 +219,7 @@ def find_subscription(
     """
     found = _find(name, subscription, incarnation, subscription_id)
     subscriptions.check_type(found, kind)
-    return found
+    return subscription_roles.claim(subject, name, found)
 
 
 def find_assigned(
@@ -195,22 +228,28 @@ def find_assigned(
     subscription: str,
     incarnation: int | None = None,
     subscription_id: int | None = None,
+    subject: Subject | None = None,
 ) -> SubscriptionRecord:
     """Return a STREAM or CHECKPOINT subscription. Raises the same errors as `find_subscription`."""
     found = _find(name, subscription, incarnation, subscription_id)
     if found.type is not SubscriptionType.CHECKPOINT:
         subscriptions.check_type(found, SubscriptionType.STREAM)
-    return found
+    return subscription_roles.claim(subject, name, found)
 
 
 def find_acknowledging(
-    *, name: TopicName, subscription: str, incarnation: int | None, subscription_id: int | None
+    *,
+    name: TopicName,
+    subscription: str,
+    incarnation: int | None,
+    subscription_id: int | None,
+    subject: Subject | None = None,
 ) -> SubscriptionRecord:
     """Return a STREAM or QUEUE subscription. Raises the same errors as `find_subscription`."""
     found = _find(name, subscription, incarnation, subscription_id)
     if found.type is not SubscriptionType.QUEUE:
         subscriptions.check_type(found, SubscriptionType.STREAM)
-    return found
+    return subscription_roles.claim(subject, name, found)
 
 
 def _find(
@@ -224,7 +263,9 @@ def _find(
     return found
 
 
-def delete_subscription(*, name: TopicName, subscription: str, force: bool = False) -> None:
+def delete_subscription(
+    *, name: TopicName, subscription: str, force: bool = False, subject: Subject | None = None
+) -> None:
     """Delete a subscription and its cursors. `force` is required if it has consumers, and disconnects them.
 
     Raises TopicNotFound, InvalidName, SubscriptionNotFound or SubscriptionInUse.
@@ -235,6 +276,7 @@ def delete_subscription(*, name: TopicName, subscription: str, force: bool = Fal
         found = subscriptions.find(topic.incarnation, subscription)
         if found is None:
             raise SubscriptionNotFound(subscription=subscription)
+        subscription_roles.require(subject, name, found)
         clients = "" if force else describe_clients(topic.incarnation, subscription_id=found.subscription_id)
         if clients:
             raise SubscriptionInUse(subscription=subscription, clients=clients)
@@ -359,6 +401,7 @@ def _create(
     start: Start,
     key_shared: bool,
     holds_pruning: bool,
+    roles: Collection[str],
     *,
     limited: bool,
 ) -> SubscriptionRecord:
@@ -366,7 +409,12 @@ def _create(
     found = subscriptions.find(topic.incarnation, subscription)
     if found is None:
         found = subscriptions.insert(
-            topic.incarnation, subscription, kind, key_shared=key_shared, holds_pruning=holds_pruning
+            topic.incarnation,
+            subscription,
+            kind,
+            key_shared=key_shared,
+            holds_pruning=holds_pruning,
+            roles=roles,
         )
         extents = read_extents(topic, kept=kind is SubscriptionType.QUEUE)
         positions = resolve_start(topic, start, extents)
@@ -378,7 +426,12 @@ def _create(
         audit.record(
             "subscription.create",
             f"{topic.name}/subscriptions/{subscription}",
-            after={"type": kind.value, "keyShared": key_shared, "holdsPruning": holds_pruning},
+            after={
+                "type": kind.value,
+                "keyShared": key_shared,
+                "holdsPruning": holds_pruning,
+                "roles": list(roles),
+            },
         )
     return found
 

@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from django.db import transaction
 
 from scalable import events
+from scalable.domain.access import Subject
 from scalable.domain.errors import SegmentStoreMissing, SubscriptionNotFound, SubscriptionTypeMismatch
 from scalable.domain.names import TopicName, validate_part
 from scalable.domain.segments import SegmentState
@@ -25,6 +26,7 @@ from scalable.pulsar.client import is_configured
 from scalable.services import audit
 from scalable.services.decoding import Scan
 from scalable.services.replication import progress
+from scalable.services.subscriptions import roles
 from scalable.services.subscriptions.backlog import (
     Backlog,
     SegmentBacklog,
@@ -94,34 +96,40 @@ class _Plan:
 _Planner = Callable[[TopicRecord, SubscriptionRecord, Backlog], _Plan]
 
 
-def seek(*, name: TopicName, subscription: str, start: Start, preview: bool = False) -> SeekResult:
+def seek(
+    *, name: TopicName, subscription: str, start: Start, preview: bool = False, subject: Subject | None = None
+) -> SeekResult:
     """Move a STREAM or QUEUE subscription to `start`. A preview changes nothing.
 
     Seeking back into a sealed segment blocks its descendants for STREAM consumers until it is drained
     again.
 
-    Raises TopicNotFound, SubscriptionNotFound, SubscriptionTypeMismatch, SegmentNotFound, PositionInvalid
-    or InvalidParameter.
+    Raises TopicNotFound, SubscriptionNotFound, SubscriptionForbidden, SubscriptionTypeMismatch,
+    SegmentNotFound, PositionInvalid or InvalidParameter.
     """
 
     def plan(topic: TopicRecord, record: SubscriptionRecord, backlog: Backlog) -> _Plan:
         extents = {key: _extent(record, entry) for key, entry in backlog.segments.items()}
         return _plan_seek(record, backlog, resolve_start(topic, start, extents), forward_only=_is_end(start))
 
-    return _move(name, subscription, plan, verb="seek", preview=preview)
+    return _move(name, subscription, plan, verb="seek", preview=preview, subject=subject)
 
 
-def clear_backlog(*, name: TopicName, subscription: str, preview: bool = False) -> SeekResult:
+def clear_backlog(
+    *, name: TopicName, subscription: str, preview: bool = False, subject: Subject | None = None
+) -> SeekResult:
     """Skip all messages below the stable offsets. Raises the same errors as `seek`."""
 
     def plan(topic: TopicRecord, record: SubscriptionRecord, backlog: Backlog) -> _Plan:
         ends = {key: entry.stable_offset for key, entry in backlog.segments.items()}
         return _plan_seek(record, backlog, ends, forward_only=True)
 
-    return _move(name, subscription, plan, verb="clear_backlog", preview=preview)
+    return _move(name, subscription, plan, verb="clear_backlog", preview=preview, subject=subject)
 
 
-def skip(*, name: TopicName, subscription: str, count: int, preview: bool = False) -> SeekResult:
+def skip(
+    *, name: TopicName, subscription: str, count: int, preview: bool = False, subject: Subject | None = None
+) -> SeekResult:
     """Skip up to `count` messages, ancestors first and evenly across readable segments.
 
     A key-shared segment skips its oldest messages regardless of bucket. Raises the same errors as `seek`.
@@ -130,7 +138,7 @@ def skip(*, name: TopicName, subscription: str, count: int, preview: bool = Fals
     def plan(topic: TopicRecord, record: SubscriptionRecord, backlog: Backlog) -> _Plan:
         return _plan_skip(record, backlog, next_messages(topic.layout, backlog.reachable, count))
 
-    return _move(name, subscription, plan, verb="skip", preview=preview)
+    return _move(name, subscription, plan, verb="skip", preview=preview, subject=subject)
 
 
 def move_segment(*, name: TopicName, subscription: str, segment_id: int, start: Start) -> SeekResult:
@@ -148,7 +156,7 @@ def move_segment(*, name: TopicName, subscription: str, segment_id: int, start: 
         return _Plan(moved.moves, {**backlog.pending, **moved.remaining})
 
     verb = "clear_backlog" if start == "latest" else "seek"
-    return _move(name, subscription, plan, verb=verb, preview=False)
+    return _move(name, subscription, plan, verb=verb, preview=False, subject=None)
 
 
 def _extent(subscription: SubscriptionRecord, entry: SegmentBacklog) -> Extent:
@@ -163,27 +171,43 @@ def _is_end(start: Start) -> bool:
     return start == "latest"
 
 
-def _move(name: TopicName, subscription: str, planner: _Planner, *, verb: str, preview: bool) -> SeekResult:
+def _move(
+    name: TopicName,
+    subscription: str,
+    planner: _Planner,
+    *,
+    verb: str,
+    preview: bool,
+    subject: Subject | None,
+) -> SeekResult:
     with payloads.retain():
         if is_configured() and not preview:
             # A key-shared plan reads messages. The transaction cannot wait for Pulsar, so read them first.
-            _plan_and_move(name, subscription, planner, verb=verb, preview=True)
-        return _plan_and_move(name, subscription, planner, verb=verb, preview=preview)
+            _plan_and_move(name, subscription, planner, verb=verb, preview=True, subject=subject)
+        return _plan_and_move(name, subscription, planner, verb=verb, preview=preview, subject=subject)
 
 
 def _plan_and_move(
-    name: TopicName, subscription: str, planner: _Planner, *, verb: str, preview: bool
+    name: TopicName,
+    subscription: str,
+    planner: _Planner,
+    *,
+    verb: str,
+    preview: bool,
+    subject: Subject | None,
 ) -> SeekResult:
     validate_part(subscription, "subscription")
     if preview:
         topic = topics.read(name)
         record = _require_seekable(subscriptions.find(topic.incarnation, subscription), subscription)
+        roles.require(subject, name, record)
         backlog = read_backlog(record, topic.layout)
         return _build_result(topic, backlog, planner(topic, record, backlog), applied=False)
     with transaction.atomic():
         topic = topics.lock(name)
         record = _require_seekable(subscriptions.find(topic.incarnation, subscription), subscription)
         locked = subscriptions.lock(record.subscription_id)
+        roles.require(subject, name, locked)
         backlog = read_backlog(locked, topic.layout)
         plan = planner(topic, locked, backlog)
         progress.store_locked(locked, replay_ends=_replay_ends(plan, backlog))

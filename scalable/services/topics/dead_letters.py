@@ -35,10 +35,10 @@ def create_default_topic(*, name: TopicName, subscription: str, subject: Subject
     An existing topic gets no grant. The caller chooses the subscription's name, so it may be someone else's.
 
     Raises TopicNotFound, SubscriptionNotFound, SubscriptionTypeMismatch, TopicDeleted, TopicNameReserved,
-    AccessQuotaExceeded, LimitExceeded or DeadLetterFailed, which includes a name that belongs to another
-    topic.
+    SubscriptionForbidden, AccessQuotaExceeded, LimitExceeded or DeadLetterFailed, which includes a name that
+    belongs to another topic.
     """
-    find_subscription(name=name, subscription=subscription, kind=SubscriptionType.QUEUE)
+    find_subscription(name=name, subscription=subscription, kind=SubscriptionType.QUEUE, subject=subject)
     topic = dead_letters.default_topic(name, subscription)
     if not _exists(topic):
         with suppress(TopicExists):

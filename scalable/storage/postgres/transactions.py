@@ -5,6 +5,7 @@ from uuid import UUID
 
 import msgspec
 
+from scalable.domain.access import Scope, Subject
 from scalable.domain.errors import TransactionUnknown
 from scalable.domain.transactions import AbortReason, TransactionState, conflict_error, rejection_error
 from scalable.storage.postgres.base import PostgresBase, multirange
@@ -15,16 +16,17 @@ from scalable.storage.types import (
     LabelState,
     ResolvedHold,
     TopicUse,
+    TransactionAccess,
     TransactionEnd,
     TransactionRecord,
     TransactionStats,
 )
 from scalable.utils.prepared import Row
 
-_BEGIN = (
-    "SELECT * FROM "
-    "transaction_begin(%(id)s, %(owner)s, %(timeout)s, %(label)s, %(epoch)s, %(key)s, %(max_open)s)"
-)
+_BEGIN = """
+SELECT * FROM transaction_begin(
+    %(id)s, %(owner)s, %(timeout)s, %(label)s, %(epoch)s, %(key)s, %(max_open)s, %(subject)s::jsonb)
+"""
 _LOCK_LABEL = "SELECT * FROM transaction_lock_label(%(owner)s, %(label)s)"
 _LOCK = "SELECT * FROM transaction_header WHERE transaction_id = %(id)s FOR NO KEY UPDATE"
 _HELD = "SELECT DISTINCT subscription_id FROM transaction_hold WHERE transaction_id = %(id)s"
@@ -66,6 +68,21 @@ FROM (
 ) used JOIN segment_log l USING (log_id), split_part(used.subscription, '/', 1) AS name
 WHERE used.transaction_id = ANY (%(ids)s::uuid[]) GROUP BY 1, 2
 """
+_ACCESS = """
+SELECT h.subject, n.tenant, n.name, t.name, used.roles, array_agg(h.transaction_id)
+FROM transaction_header h LEFT JOIN LATERAL (
+    SELECT l.incarnation, NULL FROM transaction_participant p JOIN segment_log l USING (log_id)
+    WHERE p.transaction_id = h.transaction_id
+    UNION
+    SELECT s.topic_id, s.roles
+    FROM transaction_hold o JOIN scalable_subscription s ON s.id = o.subscription_id
+    WHERE o.transaction_id = h.transaction_id
+) used (incarnation, roles) ON true
+LEFT JOIN scalable_topic t ON t.id = used.incarnation LEFT JOIN scalable_namespace n ON n.id = t.namespace_id
+WHERE h.ended_at IS NULL AND h.subject IS NOT NULL
+"""
+_ALL_ACCESS = f"{_ACCESS} GROUP BY 1, 2, 3, 4, 5"
+_ONE_ACCESS = f"{_ACCESS} AND h.transaction_id = %(id)s GROUP BY 1, 2, 3, 4, 5"
 _STATS = """
 SELECT count(*), greatest(0, extract(epoch FROM clock_timestamp() - min(started_at)))::float8,
        greatest(0, extract(epoch FROM clock_timestamp() - min(expires_at)))::float8,
@@ -111,20 +128,21 @@ class TransactionStore(PostgresBase):
         self,
         *,
         transaction_id: UUID,
-        owner: str,
+        subject: Subject,
         timeout_seconds: float,
         label: str | None,
         epoch: int | None,
         attempt_key: str | None,
         max_open: int,
     ) -> TransactionRecord | None:
-        """Return a new transaction, or None if the owner has `max_open` of them.
+        """Return a new transaction, or None if the subject's role has `max_open` of them.
 
         Without an epoch, the caller's database transaction commits without waiting for the disk.
         """
         parameters = {
             "id": transaction_id,
-            "owner": owner,
+            "owner": subject.role,
+            "subject": msgspec.json.encode(subject).decode(),
             "timeout": timeout_seconds,
             "label": label,
             "epoch": epoch,
@@ -243,6 +261,17 @@ class TransactionCatalog(PostgresBase):
         return [
             TopicUse(*row)
             for row in self._execute(_TOPIC_USES, {"ids": list(transaction_ids)}, prepare=False)
+        ]
+
+    def transaction_access(self, transaction_id: UUID | None = None) -> list[TransactionAccess]:
+        """Return the access that one open transaction needs, or that all of them need."""
+        statement = _ALL_ACCESS if transaction_id is None else _ONE_ACCESS
+        rows = self._execute(statement, {"id": transaction_id}, prepare=transaction_id is not None)
+        return [
+            TransactionAccess(
+                msgspec.convert(subject, Subject), Scope(*topic) if topic[0] else None, roles, ids
+            )
+            for subject, *topic, roles, ids in rows
         ]
 
     def transaction_stats(self) -> TransactionStats:

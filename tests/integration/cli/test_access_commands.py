@@ -117,6 +117,22 @@ def test_grant_and_revoke_in_each_scope(command: Command) -> None:
     assert (absent.status, absent.error["code"]) == (1, "tenant_not_found")
 
 
+def test_metrics_grant_on_the_installation(command: Command) -> None:
+    assert command("permissions", "grant", "/", "prometheus", "metrics").status == 0
+    assert command("-o", "json", "permissions", "list", "/").body == {"prometheus": ["metrics"]}
+    assert command("permissions", "revoke", "/", "prometheus").status == 0
+    assert command("-o", "json", "permissions", "list", "/").body == {}
+
+
+def test_subscription_is_given_to_roles(command: Command) -> None:
+    target = ("given", "-s", "billing")
+    assert command("topics", "create", "given").status == 0
+    assert command("subscriptions", "create", *target, "--role", "a", "--role", "b").status == 0
+    assert command("-o", "json", "subscriptions", "get", *target).body["roles"] == ["a", "b"]
+    assert command("subscriptions", "set-roles", *target, "c").status == 0
+    assert command("-o", "json", "subscriptions", "get", *target).body["roles"] == ["c"]
+
+
 def test_tenant_lifecycle(command: Command) -> None:
     assert command("tenants", "create", "acme", "-r", "boss").status == 0
     assert command("tenants", "list").out.splitlines() == ["acme", "public", "system"]

@@ -337,6 +337,33 @@ def test_peer_reports_a_conflict_until_its_subscription_is_replicated(
     assert "s" not in [each["name"] for each in admin(east).list_subscriptions(TOPIC)]
 
 
+@pytest.mark.parametrize("is_assigned_later", [False, True])
+def test_copy_belongs_to_the_same_roles(east: Site, west: Site, link: Link, is_assigned_later: bool) -> None:
+    west.create_topic()
+    subscribe(east, roles=[] if is_assigned_later else ["billing"])
+    run(link)
+    admin(east).set_subscription_roles(TOPIC, "s", ["billing"])
+    run(link)
+    assert record(west).roles == ("billing",)
+
+
+def test_subscription_of_other_roles_on_the_peer_acknowledges_nothing(
+    east: Site, west: Site, link: Link
+) -> None:
+    west.create_topic()
+    subscribe(west, roles=["stranger"])
+    subscribe(east, roles=["billing"])
+    east.produce(20)
+    run(link)
+    consume(west)
+    run(link)
+    assert "different roles" in str(admin(east).get_subscription_replication(TOPIC, "s")["conflict"])
+    assert backlog(east) == 20
+    admin(west).set_subscription_roles(TOPIC, "s", ["billing"])
+    run(link)
+    assert backlog(east) == 0
+
+
 def test_reports_and_stored_progress_are_bounded(
     east: Site, west: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -11,7 +11,7 @@ from django.urls import resolve
 
 from scalable.api.core.authentication import CERTIFICATE_KEY
 from scalable.api.core.request import NodeRequest
-from scalable.domain.access import Level, Permission, Scope
+from scalable.domain.access import INSTALLATION, Level, Permission, Scope
 from scalable.domain.identity import MappingKind
 from scalable.services.access import authorization, grants, mappings, tenants, tokens
 from tests.support.certificates import Authority
@@ -22,22 +22,25 @@ GRANTED = {
     "producer": "produce",
     "consumer": "consume",
     "reader": "lookup",
+    "auditor": "read",
     "namespace admin": "admin",
     "peer": "replicate",
 }
-VALID = frozenset({*GRANTED, "tenant admin", "other tenant", "outsider", "superuser", "system"})
+VALID = frozenset({*GRANTED, "tenant admin", "other tenant", "outsider", "monitor", "superuser", "system"})
 INVALID = ("nobody", "forger", "expired", "revoked")
 
 _ADMINS = {"namespace admin", "tenant admin", "superuser"}
 AUTHORIZED: Mapping[Permission, frozenset[str]] = {
     Permission.PRODUCE: frozenset({"producer", *_ADMINS}),
     Permission.CONSUME: frozenset({"consumer", *_ADMINS}),
-    Permission.LOOKUP: frozenset({"producer", "consumer", "reader", "peer", *_ADMINS, "system"}),
+    Permission.READ: frozenset({"consumer", "auditor", *_ADMINS}),
+    Permission.LOOKUP: frozenset({"producer", "consumer", "auditor", "reader", "peer", *_ADMINS, "system"}),
     Permission.ADMIN: frozenset(_ADMINS),
     Permission.REPLICATE: frozenset({"peer", "superuser"}),
     Permission.SUPERUSER: frozenset({"superuser"}),
     Permission.SYSTEM: frozenset({"system"}),
-    Permission.OBSERVE: frozenset({"superuser", "system"}),
+    Permission.METRICS: frozenset({"monitor", "superuser", "system"}),
+    Permission.TRANSACT: frozenset({"producer", "consumer", *_ADMINS, "other tenant", "system"}),
     Permission.AUTHENTICATED: VALID,
 }
 """The callers that have each permission in `public/default`."""
@@ -52,12 +55,14 @@ def make_callers() -> dict[str, str]:
     """Create the grants for each kind of caller and return the callers' tokens."""
     for role, action in GRANTED.items():
         grants.grant(scope=NAMESPACE, role=role, actions=[action], actor="test")
+    grants.grant(scope=INSTALLATION, role="monitor", actions=["metrics"], actor="test")
     tenants.update_tenant(tenant="public", admin_roles=["tenant admin"], actor="test")
     tenants.create_tenant(tenant="elsewhere", admin_roles=["other tenant"])
     revoked = tokens.issue_token(role="admin", actor="test")
     tokens.revoke_token(token_id=revoked.token_id, actor="test")
     role_tokens = {
-        role: make_token(role) for role in (*GRANTED, "tenant admin", "other tenant", "outsider", "system")
+        role: make_token(role)
+        for role in (*GRANTED, "tenant admin", "other tenant", "outsider", "monitor", "system")
     }
     return {
         **role_tokens,

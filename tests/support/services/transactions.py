@@ -2,8 +2,10 @@
 
 from uuid import UUID
 
-from scalable.domain.access import Subject
+from scalable.domain.access import Scope, Subject
+from scalable.metadata.access import has_grant
 from scalable.services import transactions as transaction_service
+from scalable.services.access import grants
 from scalable.services.messages import streams
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.types import TransactionRef
@@ -13,9 +15,16 @@ from scalable.wire.records.batch import Record, encode_batch
 OWNER = Subject("pipeline")
 
 
+def authorized(subject: Subject) -> Subject:
+    """Let a subject use transactions on the topics of the tenant `public`."""
+    if not has_grant(Scope("public"), subject.role):
+        grants.grant(scope=Scope("public"), role=subject.role, actions=["produce", "consume"], actor="test")
+    return subject
+
+
 def begin(*, label: str | None = None, epoch: int | None = None) -> UUID:
     return transaction_service.begin(
-        subject=OWNER, timeout_seconds=900, label=label, epoch=epoch
+        subject=authorized(OWNER), timeout_seconds=900, label=label, epoch=epoch
     ).transaction_id
 
 

@@ -89,6 +89,12 @@ async def test_add_user_with_grant_and_mint_token(console: Console) -> None:
     await page.get_by_role("link", name="View grants").click()
     await expect(page.locator("tbody tr")).to_contain_text("user:verapublic/defaultnamespaceconsume")
 
+    await console.open("/access?tab=grants")
+    await click(page, "Add grant")
+    await page.check("[value=metrics]")
+    await submit(page, role="prometheus", scope="/")
+    await expect(page.locator("tbody tr").first).to_contain_text("prometheus/installationmetrics")
+
     await page.get_by_role("link", name="Tokens").click()
     await click(page, "Create token")
     await submit(page, role="user:vera")

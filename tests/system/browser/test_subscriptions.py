@@ -46,6 +46,11 @@ async def test_backlog_and_blocked_segments_update(console: Console) -> None:
         await expect(dialog).to_be_hidden()
         await expect(page.locator("#drain-state")).to_contain_text(state)
 
+    await page.get_by_role("button", name="Roles…").click()
+    await dialog.get_by_label("Roles", exact=True).fill("billing-app, user:ada")
+    await page.keyboard.press("Enter")
+    await expect(page.locator("#subscription-roles")).to_contain_text("Belongs tobilling-appuser:ada")
+
     await page.get_by_role("button", name="Delete…").click()
     await dialog.get_by_label("to confirm").fill("billing")
     await page.keyboard.press("Enter")

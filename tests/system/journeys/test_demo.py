@@ -101,7 +101,7 @@ def test_sample_traffic_follows_a_failed_demo(launched: Launched) -> None:
         wait_until(lambda: launched.output.read_text().count("Ctrl-C") == 2, timeout_seconds=START_SECONDS)
     output = launched.output.read_text()
     assert output.index("is already running") < output.index("sample traffic started")
-    assert output.count("/login#token=") == 1
+    assert output.count("login-link") == 1
 
 
 def test_demo_works_with_mutual_tls(tmp_path: Path) -> None:

@@ -32,7 +32,9 @@ def test_instance_starts_and_stops_cleanly_on_sigterm(launched: Launched) -> Non
     assert is_healthy(launched.url)
     for name in ("admin-token", "system-token", "admin-password", "secret-key", "token-secret"):
         assert stat.S_IMODE((launched.data / name).stat().st_mode) == 0o600, name
-    assert (launched.data / "admin-password").read_text().strip() in launched.output.read_text()
+    assert (launched.data / "admin-password").read_text().strip() not in launched.output.read_text()
+    for name in (".", "logs", "spark", "valkey"):
+        assert not (launched.data / name).stat().st_mode & 0o066, name
     secrets = {(launched.data / name).read_text().strip() for name in ("secret-key", "token-secret")}
     reporter = launched.child("spark.streaming.load_report").environ()
     assert secrets.isdisjoint(reporter.values())
@@ -41,9 +43,10 @@ def test_instance_starts_and_stops_cleanly_on_sigterm(launched: Launched) -> Non
     assert marked(launched.mark) == []
 
 
-def test_printed_login_link_works_once_and_is_not_logged(launched: Launched) -> None:
+def test_login_link_works_once_and_is_not_logged(launched: Launched) -> None:
     launched.start()
-    token = launched.output.read_text().partition(f"{launched.url}/login#token=")[2].split()[0]
+    token = (launched.data / "login-link").read_text().partition(f"{launched.url}/login#token=")[2].split()[0]
+    assert token not in launched.output.read_text()
     for expected_status in (200, 401):
         with httpx.Client(base_url=launched.url, trust_env=False, timeout=60) as client:
             csrf_token = client.get("/login").cookies["csrftoken"]

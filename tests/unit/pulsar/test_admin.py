@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Callable, Iterator
+from contextlib import nullcontext
 from itertools import repeat
 
 import httpx
@@ -30,6 +31,8 @@ def response(status: int, body: str = "", **headers: str) -> httpx.Response:
 
 def test_redirect_keeps_token_and_body(admin: PulsarAdmin, monkeypatch: pytest.MonkeyPatch) -> None:
     def broker(request: httpx.Request) -> httpx.Response:
+        if request.url.path == "/admin/v2/brokers":
+            return response(200, '["first:8080", "owner:8080"]')
         if request.url.host == "first":
             return response(307, Location="https://owner/admin/v2/x")
         seen = [request.method, request.headers["Authorization"], request.content.decode()]
@@ -40,10 +43,37 @@ def test_redirect_keeps_token_and_body(admin: PulsarAdmin, monkeypatch: pytest.M
 
 
 @pytest.mark.parametrize(
+    ("location", "is_followed"),
+    [
+        ("https://broker-1.pulsar.example/admin/v2/x", True),
+        ("https://broker-1.pulsar.example/admin/v2/../../internal", False),
+        ("https://pulsar.example.evil.example/admin/v2/x", False),
+        ("https://first:9000/admin/v2/x", False),
+        ("https://first/internal", False),
+    ],
+)
+def test_token_follows_redirects_only_to_the_admin_api_of_known_brokers(
+    monkeypatch: pytest.MonkeyPatch, location: str, is_followed: bool
+) -> None:
+    def cluster(request: httpx.Request) -> httpx.Response:
+        if request.url == "https://first/admin/v2/brokers":
+            return response(401)
+        return (
+            response(307, Location=location) if request.url == "https://first/admin/v2/x" else response(204)
+        )
+
+    respond(monkeypatch, cluster)
+    config = PulsarConfig(admin_url="https://first", token=TOKEN, broker_hosts=(".pulsar.example",))
+    outcome = nullcontext() if is_followed else pytest.raises(PulsarUnavailable, match="redirected to")
+    with PulsarAdmin(config, timeout_seconds=300) as client, outcome:
+        client.get("x")
+
+
+@pytest.mark.parametrize(
     ("answer", "error", "message"),
     [
         (lambda _: response(307, Location="http://owner/"), PulsarUnavailable, "from https to http"),
-        (lambda _: response(307, Location="/again"), PulsarUnavailable, "too many redirects"),
+        (lambda _: response(307, Location="/admin/v2/again"), PulsarUnavailable, "too many redirects"),
         (lambda _: httpx.Response(200, content=repeat(bytes(2**20))), PulsarUnavailable, "exceeds"),
         (lambda _: response(200, "<html>"), PulsarUnavailable, "did not return JSON"),
         (lambda _: response(503, "<html>"), PulsarUnavailable, "status 503"),

@@ -225,6 +225,7 @@ class SessionConsumer(Consumer, Generic[S]):
             name=self.topic,
             subscription=subscription.name,
             force=True,
+            subject=self.subject,
         )
 
     def _describe_others(self) -> str:

@@ -77,6 +77,8 @@ class QueueConsumer(SessionConsumer[QueueSession]):
             start=self.initial_position,
             replicated=self.command.replicate_subscription_state,
             incarnation=incarnation,
+            subject=self.subject,
+            joining=True,
         )
         await self.start_session(subscription.subscription_id, incarnation)
         self.refill()

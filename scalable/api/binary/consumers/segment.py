@@ -60,6 +60,8 @@ class SegmentConsumer(StreamConsumer):
             kind=SubscriptionType.STREAM,
             start=self.initial_position,
             replicated=self.command.replicate_subscription_state,
+            subject=self.subject,
+            joining=True,
         )
         notifier.fire(creation_key(subscription.incarnation, subscription.name))
         while previous := _by_name.get(self._key):

@@ -93,6 +93,7 @@ class QueueSession(SubscriptionSession):
             kind=SubscriptionType.QUEUE,
             incarnation=hello.incarnation,
             subscription_id=hello.joined_subscription_id,
+            subject=self.subject,
         )
         self._dispatcher, self._reader = queue_dispatchers.join(self, consumer)
         self._reader.window.set_limit(hello.window_bytes)

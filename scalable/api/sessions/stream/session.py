@@ -55,6 +55,7 @@ class StreamSession(SubscriptionSession):
             subscription=self.subscription_name,
             incarnation=hello.incarnation,
             subscription_id=hello.joined_subscription_id,
+            subject=self.subject,
         )
         self._ownership = OwnershipVerifier(self.subscription, consumer, hello.session_id)
         await self._ownership.verify_session()

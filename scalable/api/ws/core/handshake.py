@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import replace
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -39,7 +40,7 @@ async def authenticate(scope: Scope, *, permission: Permission) -> Credentials:
         credentials = await _authenticate_session(scope, permission, access_scope)
     check_origin(scope, credentials.subject)
     await load_rules(credentials, node.call)
-    return credentials
+    return replace(credentials, subscription=scope["url_route"]["kwargs"].get("subscription", ""))
 
 
 async def deny(scope: Scope, send: Send, error: ScalableError) -> None:

@@ -13,7 +13,8 @@ FOR EACH ROW WHEN (OLD.state <> 'OPEN') EXECUTE FUNCTION transaction_reject_chan
 
 -- Insert and return a header, unless the owner has max_open transactions.
 CREATE FUNCTION transaction_begin(
-    p_id uuid, p_owner text, timeout_seconds float8, p_label text, p_epoch bigint, p_attempt_key text, max_open bigint
+    p_id uuid, p_owner text, timeout_seconds float8, p_label text, p_epoch bigint, p_attempt_key text,
+    max_open bigint, p_subject jsonb
 ) RETURNS SETOF transaction_header LANGUAGE plpgsql
 SET enable_seqscan = off SET enable_bitmapscan = off SET plan_cache_mode = force_generic_plan AS $$
 DECLARE
@@ -26,9 +27,10 @@ BEGIN
     PERFORM pg_advisory_xact_lock('transaction_header'::regclass::integer, hashtext(p_owner));
     now_at := clock_timestamp();
     RETURN QUERY
-    INSERT INTO transaction_header (transaction_id, owner, label, epoch, attempt, started_at, expires_at, attempt_key)
+    INSERT INTO transaction_header (
+        transaction_id, owner, label, epoch, attempt, started_at, expires_at, attempt_key, subject)
     SELECT p_id, p_owner, p_label, p_epoch, CASE WHEN p_epoch IS NOT NULL THEN nextval('transaction_attempt') END,
-           now_at, now_at + make_interval(secs => timeout_seconds), p_attempt_key
+           now_at, now_at + make_interval(secs => timeout_seconds), p_attempt_key, p_subject
     WHERE max_open > (
         SELECT count(*) FROM transaction_header WHERE owner = p_owner AND ended_at IS NULL AND expires_at > now_at)
     RETURNING *;

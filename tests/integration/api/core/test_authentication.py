@@ -30,18 +30,50 @@ TOPIC, SAMPLES = Scope("public", "default", "orders"), Scope("system", "load", "
 @pytest.mark.parametrize(
     ("role", "scope", "permissions"),
     [
-        ("admin", TOPIC, {*GRANTABLE, Permission.SUPERUSER, Permission.OBSERVE, Permission.AUTHENTICATED}),
+        (
+            "admin",
+            TOPIC,
+            {
+                *GRANTABLE,
+                Permission.SUPERUSER,
+                Permission.METRICS,
+                Permission.TRANSACT,
+                Permission.AUTHENTICATED,
+            },
+        ),
         (
             "admin",
             SAMPLES,
-            {Permission.LOOKUP, Permission.SUPERUSER, Permission.OBSERVE, Permission.AUTHENTICATED},
+            {
+                Permission.LOOKUP,
+                Permission.SUPERUSER,
+                Permission.METRICS,
+                Permission.TRANSACT,
+                Permission.AUTHENTICATED,
+            },
         ),
         (
             "system",
             TOPIC,
-            {Permission.LOOKUP, Permission.SYSTEM, Permission.OBSERVE, Permission.AUTHENTICATED},
+            {
+                Permission.LOOKUP,
+                Permission.SYSTEM,
+                Permission.METRICS,
+                Permission.TRANSACT,
+                Permission.AUTHENTICATED,
+            },
         ),
-        ("system", SAMPLES, {*GRANTABLE, Permission.SYSTEM, Permission.OBSERVE, Permission.AUTHENTICATED}),
+        (
+            "system",
+            SAMPLES,
+            {
+                *GRANTABLE,
+                Permission.SYSTEM,
+                Permission.METRICS,
+                Permission.TRANSACT,
+                Permission.AUTHENTICATED,
+            },
+        ),
         ("somebody", TOPIC, {Permission.AUTHENTICATED}),
         ("somebody", SAMPLES, {Permission.AUTHENTICATED}),
     ],

@@ -120,6 +120,11 @@ def test_unauthorized_response_leaks_nothing(db: None, method: str, path: str, e
             assert _anonymous().error(method, address, body) == (401, "unauthenticated")
 
 
+@each_endpoint(Permission.LOOKUP, Permission.READ, Permission.METRICS)
+def test_read_only_permissions_change_nothing(method: str, path: str, endpoint: Endpoint) -> None:
+    assert not endpoint.changes()
+
+
 def test_topic_grant_applies_only_to_that_topic(rest: Rest, orders: Orders) -> None:
     role = f"{orders.path}/permissions/worker"
     assert rest.call("POST", role, ["consume"]).status_code == 204
@@ -142,10 +147,13 @@ EXPECTED_PERMISSIONS = {
     "deleteTopic": Permission.ADMIN,
     "getTopic": Permission.LOOKUP,
     "listTopics": Permission.LOOKUP,
-    "readBatches": Permission.CONSUME,
-    "browseMessages": Permission.CONSUME,
+    "readBatches": Permission.READ,
+    "browseMessages": Permission.READ,
     "publishMessages": Permission.PRODUCE,
-    "peek": Permission.CONSUME,
+    "peek": Permission.READ,
+    "setSubscriptionRoles": Permission.CONSUME,
+    "grantOnInstallation": Permission.SUPERUSER,
+    "beginTransaction": Permission.TRANSACT,
     "createSubscription": Permission.CONSUME,
     "skipCorruptBatch": Permission.ADMIN,
     "createDeadLetterTopic": Permission.PRODUCE,
@@ -266,6 +274,8 @@ SOCKET_PERMISSIONS = {
     "queue": Permission.CONSUME,
     "holds": Permission.CONSUME,
     "controller": Permission.CONSUME,
+    "producers": Permission.TRANSACT,
+    "transactions": Permission.TRANSACT,
 }
 
 

@@ -142,6 +142,15 @@ def test_successful_login_resets_counter(ada: User) -> None:
     assert [log_in("ada", "wrong") for _ in range(3)] == [200, 200, 200]
 
 
+def test_another_user_cannot_reset_the_counter(ada: User) -> None:
+    insider = Client()
+    insider.force_login(User.objects.create_user("eve"))
+    assert [log_in("ada", "wrong") for _ in range(2)] == [200, 200]
+    response = insider.post("/login", {"username": "ada", "link_token": "junk"}, REMOTE_ADDR="10.0.0.1")
+    assert response.status_code == 302
+    assert log_in("ada", "wrong") == 429
+
+
 def test_logins_are_throttled_per_address(ada: User) -> None:
     assert [log_in(f"name-{number}", "wrong") for number in range(9)] == [200] * 8 + [429]
 

@@ -42,7 +42,7 @@ def test_results_follow_grants(
         "superuser": False,
         "readOnly": False,
         "roles": ["vera"],
-        "grants": [{"scope": scope, "permissions": ["consume", "lookup"]}],
+        "grants": [{"scope": scope, "permissions": ["consume", "lookup", "read"]}],
     }
 
 

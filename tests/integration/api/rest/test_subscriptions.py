@@ -55,6 +55,7 @@ def test_create_get_and_delete(api: Rest) -> None:
         "type": "STREAM",
         "keyShared": True,
         "holdsPruning": False,
+        "roles": [],
         "replicated": False,
         "createdAtMs": 0,
     }

@@ -8,7 +8,7 @@ from scalable.domain.access import Scope
 from scalable.services.access import grants
 from tests.support.rest.client import Rest
 from tests.support.services.aged_topics import subscribe
-from tests.support.services.transactions import OWNER, begin, hold_first_message, write
+from tests.support.services.transactions import OWNER, authorized, begin, hold_first_message, write
 from tests.support.topology import ACTOR, append, make_topic
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -16,7 +16,7 @@ ROOT = "/admin/v2/transactions"
 
 
 def test_retried_commit_has_the_same_response() -> None:
-    owner = Rest(OWNER.role)
+    owner = Rest(authorized(OWNER).role)
     begun = owner.call("POST", ROOT, {"timeoutSeconds": 600, "label": "job"}).json()
     assert begun["expiresAtMs"] - begun["startedAtMs"] == 600_000
     path = f"{ROOT}/{begun['transactionId']}"

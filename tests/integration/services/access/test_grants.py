@@ -6,7 +6,7 @@ import pytest
 from django.db import IntegrityError, connection, transaction
 from pytest_django.fixtures import Settings
 
-from scalable.domain.access import GRANTABLE, Permission, Scope, Subject, implied
+from scalable.domain.access import GRANTABLE, INSTALLATION, Permission, Scope, Subject, implied
 from scalable.domain.errors import (
     AccessQuotaExceeded,
     InvalidName,
@@ -55,9 +55,20 @@ def test_grant_applies_to_nested_scopes(scope: Scope, action: Permission) -> Non
         assert not any(
             is_allowed(permission, target)
             for permission in Permission
-            if permission is not Permission.AUTHENTICATED
+            if permission not in {Permission.AUTHENTICATED, Permission.TRANSACT}
         )
     assert not any(is_allowed(permission, TOPIC, role="other") for permission in GRANTABLE)
+
+
+@pytest.mark.parametrize(("scope", "action"), [(TENANT, "metrics"), (INSTALLATION, "admin")])
+def test_only_metrics_is_granted_on_the_installation(scope: Scope, action: str) -> None:
+    with pytest.raises((InvalidParameter, TenantProtected)):
+        grant(scope, action)
+
+
+def test_metrics_grant_reveals_no_tenant() -> None:
+    grant(INSTALLATION, "metrics")
+    assert tenants.list_tenants(subject=Subject("worker"), limit=10) == ([], 0)
 
 
 def test_grants_combine_and_are_revoked_independently() -> None:

@@ -20,7 +20,7 @@ from scalable.utils import prepared
 from scalable.wire.frames import HeldMessages, Hold
 from tests.support.locks import wait_for_lock_waiters
 from tests.support.services.consumer_group import Group
-from tests.support.services.transactions import OWNER, begin, expire
+from tests.support.services.transactions import OWNER, authorized, begin, expire
 from tests.support.storage import get_backlog, get_cursor_incarnation, in_threads
 from tests.support.topology import append_everywhere, make_topic
 
@@ -106,7 +106,7 @@ def test_rejected_hold_changes_nothing(source: Input) -> None:
     with pytest.raises(TransactionConflict, match="not been delivered"):
         source.hold(second, {0: 3})
     with pytest.raises(TransactionUnknown):
-        source.hold(transactions.begin(subject=Subject("other")).transaction_id, {0: 0})
+        source.hold(transactions.begin(subject=authorized(Subject("other"))).transaction_id, {0: 0})
     expire(expired)
     with pytest.raises(TransactionExpired):
         source.hold(expired, {0: 0})

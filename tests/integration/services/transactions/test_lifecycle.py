@@ -28,7 +28,7 @@ from scalable.storage.types import CursorState, SegmentKey
 from scalable.utils import prepared
 from tests.support.locks import wait_for_lock_waiters
 from tests.support.services.aged_topics import set_retention, split, subscribe
-from tests.support.services.transactions import OWNER, begin, expire, hold_first_message, write
+from tests.support.services.transactions import OWNER, authorized, begin, expire, hold_first_message, write
 from tests.support.storage import in_threads
 from tests.support.topology import ACTOR, append, drive, make_topic, read_layout
 from tests.support.values import non_null
@@ -180,8 +180,8 @@ def test_losing_a_participant_prevents_the_commit(
 
 
 def test_each_epoch_commits_once() -> None:
-    first, second = (transactions.begin(subject=OWNER, label="job", epoch=7) for _ in range(2))
-    transactions.begin(subject=Subject("other"), label="job", epoch=7)
+    first, second = (transactions.begin(subject=authorized(OWNER), label="job", epoch=7) for _ in range(2))
+    transactions.begin(subject=authorized(Subject("other")), label="job", epoch=7)
     assert non_null(second.attempt) > non_null(first.attempt)
     with pytest.raises(TransactionAborted, match="later attempt"):
         commit(first.transaction_id)
@@ -197,7 +197,7 @@ def test_limits(transfer: UUID, settings: Any, monkeypatch: pytest.MonkeyPatch) 
     assert prepared.execute("SELECT transaction_capacity(%s)", [transfer]) == [(MAX_PARTICIPANTS - 3,)]
     settings.SCALABLE_MAX_OPEN_TRANSACTIONS = 2
     assert race(begin, begin) == "transaction_limit_exceeded"
-    transactions.begin(subject=Subject("other"))
+    transactions.begin(subject=authorized(Subject("other")))
     commit(transfer)
     monkeypatch.setattr(transactions, "MAX_LABELS_PER_ROLE", 1)
     for epoch in range(2):

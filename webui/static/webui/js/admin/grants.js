@@ -14,7 +14,7 @@ import {
   poll,
   render,
 } from "../kit/index.js";
-import { parseScope, scopeLevel, scopePath } from "./scopes.js";
+import { INSTALLATION, parseScope, scopeLevel, scopePath } from "./scopes.js";
 
 export const ROLE_FIELD = {
   name: "role",
@@ -59,7 +59,7 @@ export function openGrant({ role, scope, actions = [] } = {}) {
         readonly: Boolean(scope),
         parse: parseScope,
         placeholder: "public/default",
-        help: "A tenant, tenant/namespace or tenant/namespace/topic.",
+        help: "A tenant, tenant/namespace or tenant/namespace/topic. For metrics, enter / (the installation).",
         errorCodes: ["tenant_not_found", "namespace_not_found", "namespace_deleting", "forbidden"],
       },
       {
@@ -70,12 +70,14 @@ export function openGrant({ role, scope, actions = [] } = {}) {
         parse: parseActions,
         options: {
           lookup: "lookup",
+          read: "read",
           produce: "produce",
           consume: "consume",
           admin: "admin",
           replicate: "replicate",
+          ...((!scope || scope === INSTALLATION) && { metrics: "metrics" }),
         },
-        help: "Lookup shows topics and their stats, but no messages. Produce and consume include lookup. Admin allows everything except replication.",
+        help: "Lookup shows topics and their stats, but no messages. Read adds the messages, and changes nothing. Consume adds subscriptions of the role's own. Admin allows everything except replication.",
       },
     ],
     request: (grant) => ({

@@ -57,6 +57,13 @@ export function showTokens(element) {
   });
 }
 
+export const KEEP_ISSUED_FIELD = {
+  name: "keepIssued",
+  label: "Keep the tokens issued for others",
+  type: "checkbox",
+  help: "Otherwise they are revoked too, and the applications that use them stop.",
+};
+
 function statusPill(token) {
   if (token.revokedAtMs) return pill("Revoked", "danger");
   return hasExpired(token) ? pill("Expired") : pill("Active", "success");
@@ -119,11 +126,12 @@ function openRevoke({ id, role }) {
     title: "Revoke token",
     danger: true,
     description: [
-      `The server rejects this token of ${role} from now on and closes its connections. You cannot undo this.`,
+      `The server rejects this token of ${role} from now on and ends its connections, transactions and jobs. You cannot undo this.`,
       role === "system" && " If the load reporter uses this token, the autoscaler stops receiving load data.",
     ],
-    request: () => ({ method: "DELETE", path: api.path("tokens", id) }),
-    cli: () => ["tokens", "revoke", id],
+    fields: [KEEP_ISSUED_FIELD],
+    request: (query) => ({ method: "DELETE", path: api.path("tokens", id), query }),
+    cli: ({ keepIssued }) => ["tokens", "revoke", id, ...(keepIssued ? ["--keep-issued"] : [])],
     successMessage: "Revoked the token.",
   });
 }

@@ -16,6 +16,7 @@ import {
   timestamp,
 } from "../kit/index.js";
 import { openGrant } from "./grants.js";
+import { KEEP_ISSUED_FIELD } from "./tokens.js";
 
 const SHOWN_GROUPS = 3;
 const PASSWORD_FIELD = {
@@ -157,17 +158,22 @@ function openChangeStatus(user) {
         label: "Active",
         type: "checkbox",
         value: user.active,
-        help: "An inactive user cannot log in. Grants and tokens remain valid.",
+        help: "Deactivation ends the user's logins and tokens for good. The grants remain.",
       },
       { ...SUPERUSER_FIELD, value: user.superuser, when: () => !user.external },
+      {
+        ...KEEP_ISSUED_FIELD,
+        when: ({ active, superuser }) => (user.external ? !active : user.superuser && !(active && superuser)),
+      },
     ],
     request: (body) => userRequest("POST", user.username, body),
-    cli: ({ active, superuser }) => [
+    cli: ({ active, superuser, keepIssued }) => [
       "users",
       "update",
       user.username,
       active ? "--active" : "--inactive",
       superuser ? "--superuser" : "--no-superuser",
+      ...(keepIssued ? ["--keep-issued"] : []),
     ],
     successMessage: "Saved the status.",
   });
@@ -176,7 +182,7 @@ function openChangeStatus(user) {
 function openDeleteUser({ username, role }) {
   actionDialog({
     title: "Delete user",
-    description: `This logs ${username} out and revokes all grants and tokens of ${role}. To keep them, make the user inactive instead.`,
+    description: `This logs ${username} out and revokes all grants and tokens of ${role}, and the tokens that the user issued for others. To keep those, change the user's status first.`,
     confirmText: username,
     request: () => userRequest("DELETE", username),
     cli: () => ["users", "delete", username],

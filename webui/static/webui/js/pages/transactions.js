@@ -25,6 +25,7 @@ const ABORT_REASONS = {
   timeout: ["Timed out", "danger"],
   fenced: ["Replaced by a later attempt"],
   conflict: ["Topic or subscription changed", "warning"],
+  revoked: ["Its owner lost access", "warning"],
 };
 const MAX_LINKS = 5;
 

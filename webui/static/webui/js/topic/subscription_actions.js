@@ -4,6 +4,7 @@ import {
   actionDialog,
   api,
   button,
+  can,
   facts,
   format,
   h,
@@ -35,6 +36,17 @@ const timeField = {
   help: "In your browser's time zone.",
   when: ({ start }) => start === "time",
   parse: (text) => new Date(text).getTime(),
+};
+
+const rolesField = {
+  name: "roles",
+  label: "Roles",
+  placeholder: "billing-app, user:ada",
+  parse: (text) =>
+    text
+      .split(",")
+      .map((role) => role.trim())
+      .filter(Boolean),
 };
 
 /** `exists(name)` detects duplicates, which the server would accept without applying the start position. */
@@ -90,13 +102,26 @@ export function openCreateSubscription(exists) {
         },
       },
       timeField,
+      {
+        ...rolesField,
+        help: can("admin")
+          ? "Only these roles and administrators can use it. If empty, it goes to the first role that consumes it."
+          : "The roles that can use it, besides you and the administrators.",
+      },
     ],
-    request: ({ name, type, keyShared, replicated, start, timestamp }) => ({
+    request: ({ name, type, keyShared, replicated, start, timestamp, roles }) => ({
       method: "PUT",
       path: topic.path("subscriptions", name),
-      query: { type, keyShared, replicated, timestamp, initialPosition: timestamp ? null : start },
+      query: {
+        type,
+        keyShared,
+        replicated,
+        timestamp,
+        initialPosition: timestamp ? null : start,
+        role: roles,
+      },
     }),
-    cli: ({ name, type, keyShared, replicated, start, timestamp }) =>
+    cli: ({ name, type, keyShared, replicated, start, timestamp, roles }) =>
       command(
         "create",
         name,
@@ -106,6 +131,7 @@ export function openCreateSubscription(exists) {
         timestamp ? isoTime(timestamp) : start,
         ...(keyShared ? ["--key-shared"] : []),
         ...(replicated ? ["--replicated"] : []),
+        ...roles.flatMap((role) => ["--role", role]),
       ),
     successMessage: "Created the subscription.",
     onSuccess: (_, { name }) => params.set({ subscription: name }),
@@ -142,6 +168,47 @@ export function subscriptionButtons({ name, type }, replication) {
       onclick: () => openDelete(name),
     }),
   ];
+}
+
+/** Show who may use a subscription, with a button to change that. */
+export function subscriptionRoles({ name, roles }) {
+  if (isReserved(name)) return null;
+  const describe = (role) =>
+    pill(role === "*" ? "Every consumer" : role, role === "*" ? "warning" : "accent");
+  return [
+    h(
+      "span",
+      { class: "muted" },
+      roles.length > 0 ? "Belongs to" : "Goes to the first role that consumes it",
+    ),
+    roles.map(describe),
+    button("Roles…", { permission: "consume", icon: "key-round", onclick: () => openRoles(name, roles) }),
+  ];
+}
+
+function openRoles(name, current) {
+  actionDialog({
+    title: `Roles of ${name}`,
+    submitLabel: "Save",
+    permission: "consume",
+    description:
+      "Only these roles and the topic's administrators can consume, move or delete the subscription. The server disconnects all others.",
+    fields: [
+      {
+        ...rolesField,
+        required: true,
+        value: current.join(", "),
+        help: "They also need the consume permission. * stands for every role that has it.",
+      },
+    ],
+    request: ({ roles }) => ({
+      method: "PUT",
+      path: topic.path("subscriptions", name, "roles"),
+      body: roles,
+    }),
+    cli: ({ roles }) => command("set-roles", name, ...roles),
+    successMessage: `Saved ${name}.`,
+  });
 }
 
 function openReplication(name, { replicated, createdByPeer, exchangedAtMs, conflict }) {

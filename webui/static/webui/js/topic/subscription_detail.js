@@ -17,7 +17,7 @@ import {
 import { HISTORY_INTERVAL_MS, loadHistory, timeAxis, withTimes } from "../stats/history.js";
 import { typeLabel } from "../stats/subscriptions.js";
 import { topic } from "./store.js";
-import { isReserved, subscriptionButtons } from "./subscription_actions.js";
+import { isReserved, subscriptionButtons, subscriptionRoles } from "./subscription_actions.js";
 
 const PAGE_SIZE = 10;
 const MAX_LISTED = 6;
@@ -117,7 +117,8 @@ function describeLosses({ missedMessages, skippedMessages }) {
   ].filter(Boolean);
 }
 
-function showStats(stats) {
+function showStats(name, stats) {
+  render(byId("subscription-roles"), !config.attached && subscriptionRoles({ name, roles: stats.roles }));
   render(byId("leader"), !config.attached && [describeLeader(stats), ...describeLosses(stats)].join(" · "));
   consumers.update(stats.consumers.map((each) => ({ ...each, ...describeConsumer(each, stats) })));
   segments.update(Object.entries(stats.segments).map(([id, each]) => ({ id: Number(id), ...each })));
@@ -147,11 +148,12 @@ export function showSubscription(summary) {
       h("div", { class: "row" }, !config.attached && subscriptionButtons(summary, replication)),
     );
   showHeader();
+  render(byId("subscription-roles"));
   polls = [
     poll({
       element: byId("subscription-detail"),
       load: () => api.get(topic.path("subscriptions", name)),
-      show: showStats,
+      show: (stats) => showStats(name, stats),
     }),
     poll({
       element: byId("subscription-charts"),

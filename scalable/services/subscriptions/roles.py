@@ -1,0 +1,118 @@
+"""Decide who may consume or change a subscription: its roles, and the administrators of its topic.
+
+These checks add to the consume permission, which the caller has verified. A `subject` of None is the server.
+"""
+
+from collections.abc import Collection
+from dataclasses import astuple, replace
+
+from django.db import transaction
+
+from scalable.domain.access import (
+    MAX_SUBSCRIPTION_ROLES,
+    Permission,
+    Scope,
+    Subject,
+    is_among,
+    reject_workers_role,
+    validate_role,
+)
+from scalable.domain.errors import InvalidParameter, SubscriptionForbidden
+from scalable.domain.names import TopicName
+from scalable.domain.subscriptions.dead_letters import REDRIVE_PREFIX
+from scalable.metadata import subscriptions
+from scalable.metadata.access import AccessRules
+from scalable.metadata.subscriptions import SubscriptionRecord
+from scalable.services import audit
+from scalable.services.access import authorization
+
+
+def may_use(subject: Subject, scope: Scope, roles: Collection[str], known: AccessRules | None = None) -> bool:
+    """Return whether the subject may use a subscription that has these roles, on the topic `scope`."""
+    return is_among(subject, roles) or authorization.has_permission(
+        subject=subject, permission=Permission.ADMIN, scope=scope, known=known
+    )
+
+
+def require(subject: Subject | None, name: TopicName, subscription: SubscriptionRecord) -> None:
+    """Raise SubscriptionForbidden unless the subject may use the subscription."""
+    if subject is not None and not _may_use(subject, name, subscription.roles):
+        raise SubscriptionForbidden(role=subject.role, subscription=subscription.name)
+
+
+def claim(subject: Subject | None, name: TopicName, subscription: SubscriptionRecord) -> SubscriptionRecord:
+    """Like `require`, for a consumer. A subscription without roles goes to the consumer's role."""
+    if subject is not None and not subscription.roles:
+        subscription = adopt(name, subscription, [subject.role])
+    require(subject, name, subscription)
+    return subscription
+
+
+@transaction.atomic
+def adopt(name: TopicName, subscription: SubscriptionRecord, roles: Collection[str]) -> SubscriptionRecord:
+    """Give a subscription to these roles, unless it has some by now. Raises SubscriptionNotFound."""
+    locked = subscriptions.lock(subscription.subscription_id)
+    return locked if locked.roles else _write(name, locked, _parse(roles))
+
+
+def choose(
+    subject: Subject | None, name: TopicName, subscription: str, roles: Collection[str], *, joining: bool
+) -> tuple[str, ...]:
+    """Return the roles of a new subscription. An administrator may be preparing it for others.
+
+    Raises InvalidName, InvalidParameter or SubscriptionForbidden.
+    """
+    if subject is None:
+        return _parse(roles)
+    is_admin = _may_use(subject, name, ())
+    if subscription.startswith(REDRIVE_PREFIX) and not is_admin:  # It could make redrives skip dead letters.
+        raise SubscriptionForbidden(role=subject.role, subscription=subscription)
+    return _parse(roles if is_admin and not joining else [subject.role, *roles])
+
+
+@transaction.atomic
+def assign(
+    subject: Subject | None, name: TopicName, subscription_id: int, roles: Collection[str]
+) -> SubscriptionRecord:
+    """Replace a subscription's roles. The nodes then disconnect the consumers of the removed ones.
+
+    Raises SubscriptionNotFound, SubscriptionForbidden, InvalidName or InvalidParameter.
+    """
+    locked, chosen = subscriptions.lock(subscription_id), _parse(roles)
+    require(subject, name, locked)
+    if not chosen:
+        raise InvalidParameter(parameter="roles", value=[], problem="specify at least one role")
+    # Otherwise a role could acknowledge messages and then pass the subscription off as another role's.
+    if subject is not None and not _may_use(subject, name, chosen):
+        problem = f"only an administrator or another of its roles can remove {subject.role}"
+        raise InvalidParameter(parameter="roles", value=list(chosen), problem=problem)
+    if chosen == locked.roles:
+        return locked
+    assigned = _write(name, locked, chosen)
+    authorization.publish_rules_change()
+    return assigned
+
+
+def _may_use(subject: Subject, name: TopicName, roles: Collection[str]) -> bool:
+    """Like `may_use`, but refresh the rules before a denial, so that a new admin grant applies at once."""
+    scope = Scope(*astuple(name))
+    return may_use(subject, scope, roles) or may_use(subject, scope, roles, authorization.rules.refresh())
+
+
+def _parse(roles: Collection[str]) -> tuple[str, ...]:
+    chosen = sorted({reject_workers_role(validate_role(role)) for role in roles})
+    if len(chosen) > MAX_SUBSCRIPTION_ROLES:
+        problem = f"a subscription can have at most {MAX_SUBSCRIPTION_ROLES} roles"
+        raise InvalidParameter(parameter="roles", value=len(chosen), problem=problem)
+    return tuple(chosen)
+
+
+def _write(name: TopicName, locked: SubscriptionRecord, roles: tuple[str, ...]) -> SubscriptionRecord:
+    subscriptions.write_roles(locked.subscription_id, roles)
+    audit.record(
+        "subscription.roles",
+        f"{name}/subscriptions/{locked.name}",
+        before={"roles": list(locked.roles)},
+        after={"roles": list(roles)},
+    )
+    return replace(locked, roles=roles)

@@ -1,0 +1,115 @@
+"""Only a subscription's roles and the administrators may change it."""
+
+from typing import Any
+
+import pytest
+
+from scalable.domain.access import Scope
+from scalable.domain.names import TopicName
+from scalable.domain.subscriptions.dead_letters import redrive_subscription
+from scalable.services.access import grants, users
+from scalable.utils import prepared
+from tests.support.rest.client import NAMESPACE, Rest, snapshot_rows
+from tests.support.rest.endpoints import ENDPOINTS
+
+TOPIC = f"{NAMESPACE}/orders"
+BILLING = f"{TOPIC}/subscriptions/billing"
+FORBIDDEN = (403, "subscription_forbidden")
+CHANGES: dict[str, tuple[str, str, Any]] = {
+    "createSubscription": ("PUT", "?type=QUEUE&replicated=true&role=stranger", None),
+    "setSubscriptionRoles": ("PUT", "/roles", ["billing", "stranger"]),
+    "deleteSubscription": ("DELETE", "?force=true", None),
+    "seek": ("POST", "/seek?timestamp=0", None),
+    "skip": ("POST", "/skip", None),
+    "clearBacklog": ("POST", "/skip-all", None),
+    "holdCheckpoint": ("PUT", "/checkpoint", None),
+    "createDeadLetterTopic": ("PUT", "/deadLetterTopic", None),
+    "redrive": ("POST", "/redrive?deadLetterTopic=failed", None),
+    "enableSubscriptionReplication": ("PUT", "/replication", None),
+    "disableSubscriptionReplication": ("DELETE", "/replication", None),
+}
+
+
+@pytest.fixture(autouse=True)
+def orders(rest: Rest) -> None:
+    for role in ("billing", "stranger", "user:vera"):
+        grants.grant(scope=Scope("public"), role=role, actions=["produce", "consume"], actor="test")
+    for path in (TOPIC, f"{NAMESPACE}/failed"):
+        assert rest.call("PUT", path).status_code == 204
+    assert rest.call("POST", f"{TOPIC}/messages", [{"value": "invoice"}]).status_code == 200
+
+
+def checkpoint() -> dict[str, Any]:
+    return {"incarnation": Rest().json(f"{TOPIC}/positions")["incarnation"], "positions": {"0": 1}}
+
+
+def roles() -> list[str]:
+    return list(Rest().json(BILLING)["roles"])
+
+
+def test_every_endpoint_that_changes_a_subscription_is_covered() -> None:
+    routes = {name: each for name, (_, _, each) in ENDPOINTS.items() if "/subscriptions/<" in each.route}
+    assert {name for name, endpoint in routes.items() if endpoint.changes()} == CHANGES.keys()
+
+
+@pytest.mark.parametrize("operation", CHANGES)
+def test_only_the_creator_can_change_a_subscription(operation: str) -> None:
+    (method, path, body), kind = CHANGES[operation], "QUEUE"
+    if operation == "holdCheckpoint":
+        body, kind = checkpoint(), "CHECKPOINT"
+    assert Rest("billing").call("PUT", f"{BILLING}?type={kind}").status_code == 204
+    before = snapshot_rows(), Rest().json(BILLING)
+    assert Rest("stranger").error(method, BILLING + path, body) == FORBIDDEN
+    assert (snapshot_rows(), Rest().json(BILLING)) == before
+    assert Rest("billing").call(method, BILLING + path, body).status_code in {200, 204}
+
+
+def test_owner_shares_a_subscription_but_cannot_leave_it() -> None:
+    billing, stranger = Rest("billing"), Rest("stranger")
+    billing.call("PUT", BILLING)
+    assert billing.error("PUT", f"{BILLING}/roles", ["stranger"]) == (400, "invalid_parameter")
+    assert billing.error("PUT", f"{BILLING}/roles", ["billing", "a/b"]) == (400, "invalid_name")
+    assert billing.call("PUT", f"{BILLING}/roles", ["stranger", "billing"]).status_code == 204
+    assert stranger.call("POST", f"{BILLING}/skip").status_code == 204
+    assert Rest().call("PUT", f"{BILLING}/roles", ["stranger"]).status_code == 204
+    assert billing.error("POST", f"{BILLING}/skip") == FORBIDDEN
+
+
+def test_administrator_reserves_a_subscription_for_a_role() -> None:
+    Rest().call("PUT", f"{BILLING}?type=CHECKPOINT&role=billing")
+    assert Rest("stranger").error("PUT", f"{BILLING}/checkpoint", checkpoint()) == FORBIDDEN
+    assert Rest("billing").call("DELETE", BILLING).status_code == 204
+
+
+def test_subscription_without_roles_goes_to_its_first_consumer() -> None:
+    Rest().call("PUT", f"{BILLING}?type=CHECKPOINT")
+    assert Rest("stranger").error("DELETE", BILLING) == FORBIDDEN
+    assert Rest("stranger").error("PUT", f"{BILLING}?type=CHECKPOINT&role=stranger") == FORBIDDEN
+    assert roles() == []
+    assert Rest("billing").call("PUT", f"{BILLING}/checkpoint", checkpoint()).status_code == 200
+    assert roles() == ["billing"]
+
+
+def test_subscription_from_before_roles_is_open_to_every_consumer() -> None:
+    Rest().call("PUT", BILLING)
+    prepared.execute("UPDATE scalable_subscription SET roles = DEFAULT")
+    assert Rest("stranger").call("POST", f"{BILLING}/skip-all").status_code == 204
+    assert roles() == ["*"]
+
+
+def test_consumer_cannot_create_or_move_the_position_of_a_redrive() -> None:
+    name = redrive_subscription(TopicName.resolve("orders"), "billing")
+    position = f"{NAMESPACE}/failed/subscriptions/{name}"
+    assert Rest("stranger").error("PUT", f"{position}?type=QUEUE") == FORBIDDEN
+    Rest("billing").call("PUT", f"{BILLING}?type=QUEUE")
+    assert Rest("billing").call("POST", f"{BILLING}/redrive?deadLetterTopic=failed").status_code == 200
+    assert Rest("stranger").error("PUT", f"{position}?type=QUEUE") == FORBIDDEN
+    assert Rest("stranger").error("POST", f"{position}/skip-all") == FORBIDDEN
+
+
+def test_subscription_follows_a_renamed_user_and_stays_closed_after_a_deletion() -> None:
+    Rest("user:vera").call("PUT", f"{BILLING}?type=CHECKPOINT")
+    users.rename_role(role="user:vera", to="user:eve", actor="test")
+    assert roles() == ["user:eve"]
+    users.delete_role(roles=["user:eve"], actor="test")
+    assert Rest("stranger").error("PUT", f"{BILLING}/checkpoint", checkpoint()) == FORBIDDEN
