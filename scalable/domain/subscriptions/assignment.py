@@ -123,7 +123,7 @@ def assign(
         return {}
     known = frozenset(names)
     preferences = {key: name for key, name in (preferred or {}).items() if name in known}
-    held = _keys_by_owner(keys, names, current, preferences)
+    held = _keys_by_owner(keys, names, current, preferred or {})
     preferred_keys = [key for key in keys if key in preferences] if preferences else []
     preferred_counts = Counter(preferences[key] for key in preferred_keys if current.get(key) not in known)
     quota = _quotas(len(keys), names, held, preferred_counts)
@@ -138,22 +138,20 @@ def assign(
 
 
 def _keys_by_owner(
-    keys: Sequence[KeyT], names: Sequence[str], current: Mapping[KeyT, str], preferences: Mapping[KeyT, str]
+    keys: Sequence[KeyT], names: Sequence[str], current: Mapping[KeyT, str], preferred: Mapping[KeyT, str]
 ) -> dict[str, list[KeyT]]:
-    """List each consumer's current keys. Keys that prefer another owner come last and move first."""
-    held: dict[str, list[KeyT]] = {name: [] for name in names}
-    movable: list[tuple[str, KeyT]] = []
-    for key in keys:
-        owner = current.get(key)
-        if owner not in held:
-            continue
-        if preferences and preferences.get(key, owner) != owner:
-            movable.append((owner, key))
-        else:
-            held[owner].append(key)
-    for owner, key in movable:
-        held[owner].append(key)
-    return held
+    """List each consumer's current keys, with those that should move first at the end.
+
+    Those are the keys that prefer another owner, even one that has left. Next come the keys outside the
+    consumer's part of an even division by name, so that a consumer that returns tends to get the same keys.
+    """
+    ranked: dict[str, list[tuple[bool, bool, bool, int]]] = {name: [] for name in names}
+    for index, key in enumerate(keys):
+        if (owner := current.get(key)) in ranked:
+            is_foreign = names[index * len(names) // len(keys)] != owner
+            target = preferred.get(key, owner)
+            ranked[owner].append((target != owner and target in ranked, target != owner, is_foreign, index))
+    return {name: [keys[index] for *_, index in sorted(ranks)] for name, ranks in ranked.items()}
 
 
 def _quotas(

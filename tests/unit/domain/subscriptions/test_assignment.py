@@ -250,3 +250,10 @@ def test_assignment_scales_to_65536_segments_and_10000_consumers() -> None:
     after = assign(range(65_536), consumers[1:], owners)
     assert moves(owners, after, consumers[1:]) == 0
     assert spread(after, consumers[1:]) <= 1
+
+
+def test_consumer_that_returns_gets_its_keys_again() -> None:
+    keys = list(range(4))
+    before = assign(keys, ["alice", "bob"], assign(keys, ["alice"], {}))
+
+    assert assign(keys, ["alice", "bob"], assign(keys, ["bob"], before)) == before
