@@ -155,3 +155,12 @@ class SegmentName:
                 problem="expected segment://tenant/namespace/name/start-end-id",
             )
         return cls(TopicName(*parts[:3]), HashRange.parse_hex(match["hex"]), int(match["segment_id"]))
+
+
+def segment_suffix(segment_id: int) -> str:
+    """Return what Pulsar's V5 client adds to the name of its producer or consumer for one segment."""
+    return f"-seg-{segment_id}"
+
+
+def strip_segment_suffix(name: str) -> str:
+    return re.sub(r"-seg-\d+\Z", "", name)

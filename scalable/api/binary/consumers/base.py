@@ -11,6 +11,7 @@ from scalable.api.binary.connection import Connection
 from scalable.api.binary.names import Target
 from scalable.api.sessions.lifetime import Lifetime, known_error
 from scalable.domain.errors import FeatureUnsupported, FrameInvalid, ScalableError
+from scalable.domain.names import segment_suffix
 from scalable.metadata.presence import NO_SUBSCRIPTION
 from scalable.node.runtime import node
 from scalable.services.subscriptions.cursors import Edge
@@ -76,7 +77,9 @@ class Consumer(Lifetime):
     @property
     def member_name(self) -> str:
         """The application's name for the consumer. The V5 client adds the segment to it."""
-        return self.name.removesuffix(f"-seg-{self.segment_id}")
+        return (
+            self.name if self.segment_id is None else self.name.removesuffix(segment_suffix(self.segment_id))
+        )
 
     async def announce(self, incarnation: int, subscription_id: int = NO_SUBSCRIPTION) -> None:
         """List the consumer, or a reader without a subscription, in the statistics until it closes."""

@@ -18,9 +18,10 @@ from scalable.api.sessions.queue.session import QueueSession
 from scalable.api.sessions.stream.session import StreamSession
 from scalable.api.sessions.transactions import HoldsSession
 from scalable.domain.entries import EntryId, bit_ranges
-from scalable.domain.errors import FeatureUnsupported, ScalableError, SubscriptionInUse
+from scalable.domain.errors import FeatureUnsupported, ReaderTooSlow, ScalableError, SubscriptionInUse
 from scalable.domain.subscriptions.assignment import BucketKey
 from scalable.domain.transactions import conflict_error
+from scalable.node import memory
 from scalable.node.runtime import node
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.wire.frames import PROTOCOL_VERSION, Frame, HeldMessages, Hello, Hold
@@ -28,9 +29,11 @@ from scalable.wire.frames import PROTOCOL_VERSION, Frame, HeldMessages, Hello, H
 S = TypeVar("S", QueueSession, StreamSession)
 
 MAX_UNACKNOWLEDGED_ENTRIES = 100_000
-MAX_KEPT_BYTES = 64 * 1024 * 1024
 MAX_WAITING_REQUESTS = 10_000
 """A consumer that reaches one of these limits receives nothing new."""
+MAX_KEPT_BYTES = 16 * 1024 * 1024
+IDLE_SECONDS = 5.0
+"""How long an idle consumer may hold memory that the other consumers of its role or tenant need."""
 
 
 @dataclass(slots=True, eq=False)
@@ -82,14 +85,15 @@ class SessionConsumer(Consumer, Generic[S]):
 
     session: S
     keeps_data = False
-    """Whether a sent entry keeps its data, so that it can be sent again without a read."""
+    """Whether a sent entry keeps its data, while there is memory, so that it can be sent again."""
 
     def __init__(self, connection: Connection, command: commands.Subscribe, target: Target) -> None:
         super().__init__(connection, command, target)
         self.entries: dict[Id, DeliveredEntry] = {}
         self.outbox: deque[DeliveredEntry] = deque()
-        self._inbox: deque[Callable[[], Awaitable[None]]] = deque()
-        self._kept_bytes = 0
+        self._inbox: deque[tuple[Callable[[], Awaitable[None]], int]] = deque()
+        self._held_bytes = 0
+        self._memory = memory.outgoing.reservation()
         self._requests: deque[Frame] = deque()
         self._holds: HoldsSession | None = None
         self._changed, self._ready, self._has_requests = asyncio.Event(), asyncio.Event(), asyncio.Event()
@@ -129,14 +133,16 @@ class SessionConsumer(Consumer, Generic[S]):
         self.spawn(self._send_entries())
         self.spawn(self._pass_requests())
 
-    def enqueue(self, step: Callable[[], Awaitable[None]]) -> None:
+    def enqueue(self, step: Callable[[], Awaitable[None]], *, size_bytes: int = 0) -> None:
         """Run a step after the session's earlier output has been sent."""
-        self._inbox.append(step)
+        self._inbox.append((step, size_bytes))
+        self._held_bytes += size_bytes
+        self._count_memory()
         self._changed.set()
 
     def add(self, entry: DeliveredEntry) -> None:
         self.entries[entry.id] = entry
-        self._kept_bytes += len(entry.data)
+        self._held_bytes += len(entry.data)
         self.outbox.append(entry)
 
     def clear(self, entry: DeliveredEntry, bits: int) -> None:
@@ -210,6 +216,7 @@ class SessionConsumer(Consumer, Generic[S]):
 
     async def closed(self) -> None:
         self._ready.set()
+        self._memory.release()
         async with self._holding:
             if self._holds is not None:
                 await self._holds.release()
@@ -247,7 +254,7 @@ class SessionConsumer(Consumer, Generic[S]):
         return (
             not self._inbox
             and len(self.entries) < MAX_UNACKNOWLEDGED_ENTRIES
-            and self._kept_bytes < MAX_KEPT_BYTES
+            and not self.outbox
             and len(self._requests) < MAX_WAITING_REQUESTS
         )
 
@@ -272,17 +279,20 @@ class SessionConsumer(Consumer, Generic[S]):
                 if self.connection.has_capacity:
                     self._send(self.outbox.popleft())
                 else:
+                    self._count_memory()
                     await self.connection.wait_until_ready()
                     turn_ends_at = 0.0
             elif self._inbox and not self.outbox:
-                await self._inbox[0]()
-                self._inbox.popleft()
+                await self._inbox[0][0]()
+                self._held_bytes -= self._inbox.popleft()[1]
             else:
                 self._changed.clear()
                 if self.has_capacity:
                     self._ready.set()
-                    if not self.outbox:
-                        self.refill()
+                    self.refill()
+                self._count_memory()
+                if self._held_bytes:
+                    self.call_later("idle", IDLE_SECONDS, self._free_memory)
                 await self._changed.wait()
                 turn_ends_at = time.monotonic() + TURN_SECONDS
             if time.monotonic() >= turn_ends_at:
@@ -300,12 +310,25 @@ class SessionConsumer(Consumer, Generic[S]):
             pending=entry.pending,
             redeliveries=entry.redeliveries,
         )
-        if not self.keeps_data:
+        if not self.keeps_data or self._held_bytes > MAX_KEPT_BYTES:
             self._drop_data(entry)
 
     def _drop_data(self, entry: DeliveredEntry) -> None:
-        self._kept_bytes -= len(entry.data)
+        self._held_bytes -= len(entry.data)
         entry.data = b""
+
+    def _count_memory(self) -> None:
+        if not self.is_released:
+            self._memory.resize(self._held_bytes)
+
+    def _free_memory(self) -> None:
+        if not memory.outgoing.has_room(self._memory.caller):
+            for entry in self.entries.values():
+                if entry.is_sent:
+                    self._drop_data(entry)
+            if self._held_bytes and self.permits <= 0:
+                self.fail(ReaderTooSlow(limit=len(self.outbox)))
+        self._changed.set()
 
     async def _pass_requests(self) -> None:
         while True:

@@ -124,7 +124,7 @@ class QueueConsumer(SessionConsumer[QueueSession]):
             segment_id = delivery.segment_id
             end = max(claimed.end for claimed in delivery.ranges)
             self._claimed_ends[segment_id] = max(end, self._claimed_ends.get(segment_id, 0))
-            self.enqueue(partial(self._convert, delivery))
+            self.enqueue(partial(self._convert, delivery), size_bytes=len(delivery.batch))
 
     async def _convert(self, delivery: QueueDelivery) -> None:
         segment_id, fence = delivery.segment_id, delivery.incarnation

@@ -2,7 +2,6 @@
 
 import asyncio
 import time
-from collections.abc import Sequence
 from itertools import takewhile
 from uuid import UUID
 
@@ -107,9 +106,6 @@ class SegmentConsumer(StreamConsumer):
             entry.id = self._last_ledger_id, entry.id[1]
             self.entries[entry.id] = entry
         return True
-
-    def redeliver(self, ids: Sequence[Id]) -> None:
-        self.fail(FeatureUnsupported(feature="redelivery to a stream consumer", remedy="It starts again."))
 
     # Cumulative acknowledgements
 

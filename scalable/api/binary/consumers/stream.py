@@ -30,6 +30,7 @@ from scalable.api.sessions.base import error_from_frame
 from scalable.api.sessions.stream.session import StreamSession
 from scalable.domain.errors import (
     BatchInvalid,
+    ConsumerClosed,
     FeatureUnsupported,
     GenerationSuperseded,
     MessageTooLarge,
@@ -253,7 +254,7 @@ class StreamConsumer(SessionConsumer[StreamSession]):
     def deliver(self, deliveries: Sequence[Delivery]) -> None:
         for delivery in deliveries:
             if cursor := self.find_cursor(delivery.segment_id, delivery.bucket, delivery.generation):
-                self.enqueue(partial(self._convert, cursor, delivery))
+                self.enqueue(partial(self._convert, cursor, delivery), size_bytes=len(delivery.batch))
 
     async def _convert(self, cursor: Cursor, delivery: Delivery) -> None:
         base, segment_id = delivery.base_offset, delivery.segment_id
@@ -328,9 +329,12 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         raise FeatureUnsupported(feature="transactions of classic consumers", remedy="Use the V5 client.")
 
     def redeliver(self, ids: Sequence[Id]) -> None:
-        """Send entries again. The subclass must set `keeps_data`."""
+        """Send entries again. If their data was not kept, the client must start again at the cursors."""
         wanted = set(ids)
         again = [each for each in self.entries.values() if each.is_sent and (not ids or each.id in wanted)]
+        if not all(entry.data for entry in again):
+            self.fail(ConsumerClosed(consumer_id=self.command.consumer_id))
+            return
         for entry in again:
             entry.is_sent, entry.redeliveries = False, entry.redeliveries + 1
         self.outbox.extendleft(reversed(again))

@@ -26,6 +26,8 @@ RECHECKS_PER_SECOND = 100
 """The node's budget for polling idle segments."""
 FOLLOW_UP_SECONDS = 0.1
 """Only an empty claim reports the next due time, so one follows when a segment has been quiet this long."""
+PRIORITY_WAIT_SECONDS = 0.25
+"""How long a consumer may take to pass on a delivery before one with a lower priority gets its turn."""
 MIN_SHARE_ALONE = 500
 MIN_SHARE = 50
 MAX_SHARE = 5_000
@@ -131,6 +133,8 @@ class QueueDispatcher:
             permitted = (each for each in map(reader.attachments.get, self._ready) if each and each.permits)
             if reader.can_claim and (attachments := list(islice(permitted, MAX_SEGMENTS))):
                 await self._serve(reader, attachments)
+                if self.has_priorities:
+                    await reader.wait_until_sent(PRIORITY_WAIT_SECONDS)
                 return True
         return False
 

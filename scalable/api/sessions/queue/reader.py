@@ -135,6 +135,10 @@ class QueueReader:
                 self.owner.segment_drained(attachment.segment_id)
         return results
 
+    async def wait_until_sent(self, timeout_seconds: float) -> None:
+        if self._sending:
+            await asyncio.wait(self._sending, timeout=timeout_seconds)
+
     async def return_claims(self, attachment: Attachment, *, count_delivery: bool = True) -> None:
         """Return all claims of an attachment that has been removed."""
         async with self._claiming:  # A running claim may add to them.
