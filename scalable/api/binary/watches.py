@@ -2,7 +2,11 @@
 
 import asyncio
 from collections.abc import Coroutine, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
 from typing import Any
+
+from django.conf import settings
 
 from scalable.api.binary import commands
 from scalable.api.binary.connection import Connection
@@ -13,13 +17,14 @@ from scalable.api.binary.protobuf import Message
 from scalable.api.binary.topics import choose_listener, find_topic, read_listeners, topic_scope
 from scalable.api.sessions.lifetime import Lifetime, known_error
 from scalable.domain.access import Permission, Scope
-from scalable.domain.errors import FrameInvalid, NotFound, TopicDeleted
+from scalable.domain.errors import FrameInvalid, NoLeader, NotFound, TopicDeleted
 from scalable.domain.names import NamespaceName
 from scalable.metadata.controller import BinaryUrls
 from scalable.node.connections import Credentials
 from scalable.node.runtime import node
 from scalable.node.watch.namespaces import NamespaceFeed, NumberedFrame, filter_size_bytes, namespace_feeds
 from scalable.node.watch.topics import TopicFeed, TopicUpdate, feeds
+from scalable.services.controller.sessions import Leadership, acquire_leadership
 from scalable.services.topics.watch import Topology
 from scalable.wire.frames import SegmentFrame
 from scalable.wire.frames.watch import MAX_FILTER_BYTES, TopicsDiff
@@ -86,15 +91,19 @@ class DagWatch(Watch):
     _request: commands.ScalableTopicLookup
     _state: Topology
     _feed: TopicFeed | None = None
+    _elected: Leadership | None = None
 
     async def open(self) -> None:
         connection, topic = self._connection, parse_topic(self._request.topic).topic
         self._changed = asyncio.Event()
         await self.load_and_admit(Credentials(connection.subject, Permission.LOOKUP, topic_scope(topic)))
         create = self._request.create_if_missing
-        self._feed = feeds.join_incarnation(
-            self, await find_topic(connection, topic, Permission.LOOKUP, create=create)
-        )
+        incarnation = await find_topic(connection, topic, Permission.LOOKUP, create=create)
+        # A new consumer does not follow a redirect, so all clients must learn of the same leader first.
+        if not settings.SCALABLE_READ_ONLY:
+            with suppress(NoLeader):
+                self._elected = await node.call(acquire_leadership, name=topic, node_id=node.id)
+        self._feed = feeds.join_incarnation(self, incarnation)
         self.spawn(self._send_changes())
 
     async def _send_changes(self) -> None:
@@ -102,7 +111,9 @@ class DagWatch(Watch):
             await self._changed.wait()
             await self._connection.wait_until_ready()
             self._changed.clear()
-            state = self._state
+            state, elected = self._state, self._elected
+            if elected is not None and elected.term > state.term:  # The feed has not seen the election yet.
+                state = replace(state, controller_url=elected.url, node_urls=state.node_urls | {elected.url})
             listeners = await node.call(read_listeners) if len(state.node_urls) > 1 else {}
             dag = self._build_dag(state, listeners)
             self._send(
@@ -132,7 +143,6 @@ class DagWatch(Watch):
                 )
                 if urls.tls:
                     addresses[-1].broker_url_tls = urls.tls
-        # Without a leader, this node takes over when the first consumer registers.
         leader = choose_listener(self._connection, listeners.get(state.controller_url or ""))
         dag = commands.ScalableTopicDag(
             epoch=state.epoch,

@@ -37,21 +37,23 @@ class ReaderGroup:
 
     def __init__(self, key: GroupKey) -> None:
         self._key = key
-        self._readers: dict[str, GroupReader | asyncio.TimerHandle] = {}
+        self._readers: dict[str, GroupReader] = {}
+        self._absent: dict[str, asyncio.TimerHandle] = {}
         self._owners: dict[int, str] = {}
         self._state: Topology | None = None
         self._feed = feeds.join_incarnation(self, key.leader.incarnation)
 
     def join(self, name: str, reader: GroupReader) -> None:
         """Add a reader. It replaces an earlier one of the same name."""
-        previous, self._readers[name] = self._readers.get(name), reader
-        if isinstance(previous, asyncio.TimerHandle):
-            previous.cancel()
+        self._readers[name] = reader
+        if timer := self._absent.pop(name, None):
+            timer.cancel()
         self._assign()
 
     def leave(self, name: str, reader: GroupReader, *, grace_seconds: float) -> None:
         if self._readers.get(name) is reader:
-            self._readers[name] = asyncio.get_running_loop().call_later(grace_seconds, self._remove, name)
+            del self._readers[name]
+            self._absent[name] = asyncio.get_running_loop().call_later(grace_seconds, self._remove, name)
 
     def topic_changed(self, update: TopicUpdate) -> None:
         self._state, leader = update.state, self._key.leader
@@ -66,29 +68,25 @@ class ReaderGroup:
         self._fail(TopicDeleted(topic=str(self._key.leader.topic)))
 
     def _remove(self, name: str) -> None:
-        del self._readers[name]
+        del self._absent[name]
         self._assign()
-        if not self._readers:
+        if not self._readers and not self._absent:
             feeds.leave(self, self._feed)
             del _groups[self._key]
 
     def _assign(self) -> None:
         if self._state is None:
             return
-        self._owners = assign(sorted(self._state.segments), self._readers, self._owners)
+        self._owners = assign(sorted(self._state.segments), [*self._readers, *self._absent], self._owners)
         owned: dict[str, list[SegmentFrame]] = {}
         for segment_id, name in sorted(self._owners.items()):
             owned.setdefault(name, []).append(self._state.segments[segment_id])
-        for name, reader in self._connected():
+        for name, reader in self._readers.items():
             reader.assign_segments(self._state.epoch, owned.get(name, ()))
 
     def _fail(self, error: ScalableError) -> None:
-        for _, reader in self._connected():
+        for reader in self._readers.values():
             reader.fail(error)
-
-    def _connected(self) -> list[tuple[str, GroupReader]]:
-        readers = self._readers.items()
-        return [(name, reader) for name, reader in readers if not isinstance(reader, asyncio.TimerHandle)]
 
 
 _groups: dict[GroupKey, ReaderGroup] = {}

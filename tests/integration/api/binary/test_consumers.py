@@ -238,8 +238,24 @@ def test_checkpoint_group_divides_all_retained_segments(
     assert client.wait_for_segments(3) == [0, 1, 2]
 
 
+def test_disconnected_group_members_lose_their_segments_after_the_grace_period(
+    live_node: LiveNode, client: V5Client, topic: TopicRecord, admin: Admin
+) -> None:
+    admin.set_session_grace(topic.name, 1)
+    split(topic)
+    client.join(ConsumerType.CHECKPOINT)
+    with V5Client(live_node.binary_url, topic, "b") as b, V5Client(live_node.binary_url, topic, "c") as c:
+        b.join(ConsumerType.CHECKPOINT)
+        c.join(ConsumerType.CHECKPOINT)
+        client.wait_for_segments(1)
+
+    assert client.wait_for_segments(3) == [0, 1, 2]
+
+
 def test_handover_waits_for_a_segment_consumer_on_another_node(processes: ProcessFactory) -> None:
-    leader, other = (processes.node(SCALABLE_HANDOVER_SECONDS="600") for _ in range(2))
+    leader, other = (
+        processes.node(SCALABLE_HANDOVER_SECONDS="600", SCALABLE_NODE_TIMEOUT_SECONDS="600") for _ in range(2)
+    )
     topic = make_topic("orders", segments=2)
     create_stream(topic)
     for segment_id in (0, 1):
@@ -249,6 +265,9 @@ def test_handover_waits_for_a_segment_consumer_on_another_node(processes: Proces
         V5Client(other.binary_url, topic) as a_segments,
         V5Client(leader.binary_url, topic, "b") as b,
     ):
+        for client in (a, a_segments):  # The first lookup elects the leader.
+            client.send(commands.ScalableTopicLookup(session_id=1, topic=str(topic.name)))
+            assert client.take(commands.ScalableTopicUpdate).dag.controller_broker_url == leader.binary_url
         a.join()
         firsts = {}
         for segment_id in (0, 1):
