@@ -469,6 +469,14 @@ class SegmentNotFound(NotFound):
     segment_id: int
 
 
+class RebucketSegmentNotFound(SegmentNotFound):
+    """A rebucket reports this instead of `segment_not_found`, with the status that Pulsar uses."""
+
+    code = "rebucket_segment_not_found"
+    http_status = 412
+    segment_id: int
+
+
 class SegmentNotActive(PreconditionFailed):
     code = "segment_not_active"
     message_template = (

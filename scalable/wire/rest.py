@@ -661,10 +661,15 @@ class Layout(TypedDict):
 
 
 class ProducerStats(TypedDict):
-    """A producer that sets sequence ids, and its last stored sequence id."""
+    """A producer that sets sequence ids, or a connected Pulsar producer, and its last stored sequence id.
+
+    A V5 producer counts in each segment, so this is its highest id. It is -1 if none is stored.
+    """
 
     producerName: str
     lastSequence: int
+    clientVersion: NotRequired[str]
+    address: NotRequired[str]
 
 
 class ConnectedProducer(TypedDict):
@@ -796,6 +801,12 @@ class SegmentConsumer(TypedDict):
     consumerName: str
 
 
+class SegmentProducer(TypedDict):
+    """A connected producer of Pulsar's V5 client, which opens one for each segment."""
+
+    producerName: str
+
+
 class SegmentSubscriptionStats(TypedDict):
     """A subscription's state in one segment. `consumers` are those that read the segment."""
 
@@ -835,6 +846,7 @@ class SegmentStats(TypedDict):
     loadModifiedAtMs: int
     nodeUrl: str | None
     ownerBroker: str | None
+    producers: list[SegmentProducer]
     subscriptions: dict[str, SegmentSubscriptionStats]
 
 

@@ -26,6 +26,7 @@ from scalable.domain.errors import (
     OperationNotAbortable,
     OperationNotFound,
     OperationNotRetriable,
+    RebucketSegmentNotFound,
     SegmentClaimed,
     SegmentNotActive,
     SegmentNotFound,
@@ -214,7 +215,14 @@ class RebucketQuery(LayoutChangeQuery):
 @api.post(
     f"{TOPIC}/rebucket/<str:segment_id>",
     Permission.ADMIN,
-    errors=[*CHANGE_ERRORS, InvalidBucketCount, BucketCountUnchanged, TooManyBuckets, LimitExceeded],
+    errors=[
+        *CHANGE_ERRORS,
+        RebucketSegmentNotFound,
+        InvalidBucketCount,
+        BucketCountUnchanged,
+        TooManyBuckets,
+        LimitExceeded,
+    ],
     audit="operation.rebucket",
     attached=True,
     headers=CHANGE_HEADERS,
@@ -223,21 +231,27 @@ def rebucket(
     topic: TopicName, segment_id: int, query: RebucketQuery, subject: Subject, request: Request
 ) -> LayoutChangeResult:
     """Replace a segment with one that has a different number of entry buckets."""
-    if query.preview:
-        return serialize_preview(
-            preview.preview_rebucket(
-                name=topic, segment_id=segment_id, bucket_count=query.bucket_count, expected_epoch=query.epoch
+    try:
+        if query.preview:
+            return serialize_preview(
+                preview.preview_rebucket(
+                    name=topic,
+                    segment_id=segment_id,
+                    bucket_count=query.bucket_count,
+                    expected_epoch=query.epoch,
+                )
             )
+        start = partial(
+            operation_requests.request_rebucket,
+            name=topic,
+            segment_id=segment_id,
+            bucket_count=query.bucket_count,
+            expected_epoch=query.epoch,
+            actor=subject.role,
         )
-    start = partial(
-        operation_requests.request_rebucket,
-        name=topic,
-        segment_id=segment_id,
-        bucket_count=query.bucket_count,
-        expected_epoch=query.epoch,
-        actor=subject.role,
-    )
-    return run_operation(request, start)
+        return run_operation(request, start)
+    except SegmentNotFound as error:
+        raise RebucketSegmentNotFound(segment_id=error.segment_id) from error
 
 
 class ListOperationsQuery(PageQuery):

@@ -17,7 +17,7 @@ from scalable.api.rest.topics import serialize_range
 from scalable.domain.access import Permission, Subject
 from scalable.domain.errors import SegmentNotFound, SegmentStoreMissing, SubscriptionNotFound, TopicNotFound
 from scalable.domain.load import LoadRecord
-from scalable.domain.names import NamespaceName, SegmentName, TopicName
+from scalable.domain.names import NamespaceName, SegmentName, TopicName, strip_segment_suffix
 from scalable.domain.operations import Outcome
 from scalable.domain.stats import MAX_WINDOW_MS, Levels, Rates
 from scalable.domain.subscriptions.assignment import SubscriptionType
@@ -87,9 +87,7 @@ def serialize_topic_stats(stats: TopicStats) -> rest.TopicStats:
         "averageMsgSize": _average_size(stats),
         "storageSize": stats.storage_bytes,
         "backlogSize": _backlog_bytes(stats),
-        "producers": [
-            {"producerName": name, "lastSequence": last} for name, last in stats.last_sequences.items()
-        ],
+        "producers": _serialize_producers(stats),
         "connectedProducers": [
             {
                 "producerName": each.name,
@@ -105,6 +103,26 @@ def serialize_topic_stats(stats: TopicStats) -> rest.TopicStats:
             for each in stats.subscriptions
         },
     }
+
+
+def _serialize_producers(stats: TopicStats) -> list[rest.ProducerStats]:
+    """List a connected V5 producer once, as Pulsar does, although it has a name for each segment."""
+    found: dict[str, rest.ProducerStats] = {}
+    for each in stats.connected_producers:
+        if each.client_version:
+            name = strip_segment_suffix(each.name)
+            found[name] = {
+                "producerName": name,
+                "lastSequence": -1,
+                "clientVersion": each.client_version,
+                "address": each.address,
+            }
+    connected = set(found)
+    for stored_name, last in stats.last_sequences.items():
+        name = base if (base := strip_segment_suffix(stored_name)) in connected else stored_name
+        entry = found.setdefault(name, {"producerName": name, "lastSequence": last})
+        entry["lastSequence"] = max(entry["lastSequence"], last)
+    return [found[name] for name in sorted(found)]
 
 
 def _format_time(time_ms: int) -> str:
@@ -379,6 +397,7 @@ def serialize_segment_stats(stats: SegmentDetails) -> rest.SegmentStats:
         "state": segment.state.value,
         "nodeUrl": stats.node_url,
         "ownerBroker": stats.node_url,
+        "producers": [{"producerName": name} for name in stats.producers],
         "terminated": store.terminated,
         "startOffset": store.start_offset,
         "stableOffset": store.stable_offset,

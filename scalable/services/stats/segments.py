@@ -15,13 +15,14 @@ from scalable.domain.load import (
     SegmentRates,
     build_load_map_rows,
 )
-from scalable.domain.names import TopicName
+from scalable.domain.names import TopicName, segment_suffix
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.topics import Segment
 from scalable.metadata import load, presence, subscriptions, topics
 from scalable.metadata import segments as segment_metadata
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.load import newest_watermark_ms
+from scalable.metadata.presence import ConnectedClient
 from scalable.metadata.segments import PrunedSegmentRecord
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.services.controller.assignment import current_placement
@@ -60,6 +61,7 @@ class SegmentDetails:
     load_known: bool
     subscriptions: tuple[SegmentSubscription, ...]
     node_url: str | None
+    producers: tuple[str, ...]
 
 
 def get_segment_details(*, name: TopicName, segment_id: int) -> SegmentDetails:
@@ -70,18 +72,14 @@ def get_segment_details(*, name: TopicName, segment_id: int) -> SegmentDetails:
     records = subscriptions.list_for_topic(topic.incarnation)
     consumers = subscriptions.list_consumers(topic.incarnation)
     connected = presence.list_consumers(topic.incarnation)
-    queue_consumers = {
-        each.subscription_id: connected.get(each.subscription_id, ())
-        for each in records
-        if each.type is SubscriptionType.QUEUE
-    }
+    suffix = segment_suffix(segment_id)
     subscription_stats = tuple(
         SegmentSubscription(
             subscription,
             backlog.segments[segment_id],
             _estimate_bytes(store, backlog.segments[segment_id].messages),
             _readers(consumers, subscription, segment_id)
-            + tuple(each.name for each in queue_consumers.get(subscription.subscription_id, ())),
+            + _queue_consumers(connected, subscription, segment_id),
         )
         for subscription, backlog in zip(records, read_backlogs(topic, records), strict=True)
         if segment_id in backlog.segments
@@ -94,12 +92,29 @@ def get_segment_details(*, name: TopicName, segment_id: int) -> SegmentDetails:
         loads.known,
         subscription_stats,
         current_placement(topic).get(segment_id),
+        tuple(
+            each.name
+            for each in presence.list_producers(topic.incarnation)
+            if each.client_version and each.name.endswith(suffix)
+        ),
     )
 
 
 def _estimate_bytes(store: SegmentStats, messages: int) -> int:
     stored = max(1, store.end_offset - store.start_offset)
     return round(store.bytes_stored * min(1.0, messages / stored))
+
+
+def _queue_consumers(
+    connected: Mapping[int, Sequence[ConnectedClient]], subscription: SubscriptionRecord, segment_id: int
+) -> tuple[str, ...]:
+    """Return the names under which a queue's consumers read the segment."""
+    is_queue = subscription.type is SubscriptionType.QUEUE
+    return tuple(
+        each.name + segment_suffix(segment_id) if each.segment_ids else each.name
+        for each in connected.get(subscription.subscription_id, ())
+        if is_queue and (not each.segment_ids or segment_id in each.segment_ids)
+    )
 
 
 def _readers(

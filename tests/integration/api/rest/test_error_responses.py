@@ -189,7 +189,7 @@ ON_A_TOPIC: list[ErrorCase] = [
     ("POST", "/split/{free}", {"boundary": 20_000}, 400, "unknown_field"),
     ("POST", "/split/{free}", [20_000], 400, "malformed_body"),
     # Rebucket.
-    ("POST", "/rebucket/99?bucketCount=8", None, 404, "segment_not_found"),
+    ("POST", "/rebucket/99?bucketCount=8", None, 412, "rebucket_segment_not_found"),
     ("POST", "/rebucket/one?bucketCount=8", None, 400, "invalid_parameter"),
     ("POST", "/rebucket/{sealed}?bucketCount=8", None, 412, "segment_not_active"),
     ("POST", "/rebucket/{claimed}?bucketCount=8", None, 409, "segment_claimed"),
