@@ -31,7 +31,8 @@ SAMPLES: dict[str, Any] = {
 
 
 def sample(error_class: type[ScalableError]) -> ScalableError:
-    return error_class(**{name: SAMPLES[kind] for name, kind in get_annotations(error_class).items()})
+    kinds = {name: kind for base in error_class.__mro__[::-1] for name, kind in get_annotations(base).items()}
+    return error_class(**{name: SAMPLES[kinds[name]] for name in error_class.field_names()})
 
 
 def placeholders(template: str) -> set[str]:
