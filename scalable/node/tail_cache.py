@@ -81,6 +81,13 @@ class TailCache:
         for follower in self._tails[key].followers:
             follower.on_changed()
 
+    def evict_unstamped(self, incarnation: int) -> None:
+        """Evict the batches from before a topic's stamps started, so that readers get their stamps."""
+        prefix = segment_key(incarnation, 0).removesuffix("0")
+        for key in [key for key in self._tails if key.startswith(prefix)]:
+            for batch in [batch for batch in self._tails[key].batches.values() if not batch.stamp]:
+                self._evict(key, batch.base_offset)
+
     def shrink(self, limit_bytes: int) -> None:
         """Evict the oldest batches until the cache fits the limit."""
         while self.size_bytes > limit_bytes:

@@ -226,6 +226,10 @@ class OrderedLog(NamedTuple):
     final_offset: int | None
     cursor_incarnation: int | None
 
+    @property
+    def is_finished(self) -> bool:
+        return self.final_offset is not None and self.offset >= self.final_offset
+
 
 class OrderedBatch(NamedTuple):
     """A batch and its offsets to deliver. One that is aborted or acknowledged has none, and no payload."""

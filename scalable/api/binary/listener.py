@@ -10,7 +10,16 @@ from django.conf import settings
 from scalable.api.binary.connection import Connection
 from scalable.node import metrics
 
-SUBJECTS = ("lookups", "watches", "schemas", "producers", "consumers.subscribe", "controller", "transactions")
+SUBJECTS = (
+    "lookups",
+    "watches",
+    "schemas",
+    "producers",
+    "consumers.subscribe",
+    "consumers.seek",
+    "controller",
+    "transactions",
+)
 """The modules that handle commands."""
 READ_BUFFER_BYTES = 64 * 1024
 BACKLOG = 2_048

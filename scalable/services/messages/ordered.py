@@ -9,6 +9,7 @@ from django.db import transaction
 
 from scalable.domain.entries import EntryId, bit_ranges
 from scalable.domain.errors import (
+    ScalableError,
     SegmentStoreMissing,
     SessionSuperseded,
     SubscriptionNotFound,
@@ -68,18 +69,29 @@ def read(
         max_bytes=PAGE_BYTES,
         max_batches=PAGE_BATCHES,
     )
-    if not page.logs and segment_id is not None:
-        raise not_found_error(name, incarnation, segment_id)
     if not page.logs:
-        raise TopicDeleted(topic=str(name))
+        raise _missing_error(name, incarnation, segment_id)
     if subscription is not None and any(log.cursor_incarnation is None for log in page.logs.values()):
         raise SubscriptionNotFound(subscription=subscription)
     return page
 
 
-def locate(target: EntryId, *, incarnation: int, segment_id: int | None, by_stamp: bool) -> dict[int, int]:
-    """See `OrderedLogs.locate`."""
-    return get_storage().locate(target, incarnation=incarnation, segment_id=segment_id, by_stamp=by_stamp)
+def locate(
+    target: EntryId, *, name: TopicName, incarnation: int, segment_id: int | None, by_stamp: bool
+) -> dict[int, int]:
+    """See `OrderedLogs.locate`. Raises TopicDeleted or SegmentNotFound."""
+    offsets = get_storage().locate(target, incarnation=incarnation, segment_id=segment_id, by_stamp=by_stamp)
+    if not offsets:
+        raise _missing_error(name, incarnation, segment_id)
+    return offsets
+
+
+def _missing_error(name: TopicName, incarnation: int, segment_id: int | None) -> ScalableError:
+    return (
+        TopicDeleted(topic=str(name))
+        if segment_id is None
+        else not_found_error(name, incarnation, segment_id)
+    )
 
 
 def exists(target: EntryId, *, incarnation: int) -> bool:
@@ -91,9 +103,12 @@ def last_entry(*, incarnation: int, segment_id: int | None) -> EntryId | None:
     return get_storage().last_entry(incarnation=incarnation, segment_id=segment_id)
 
 
-def first_entry(*, incarnation: int, offsets: Mapping[int, int]) -> EntryId | None:
+def first_entry(*, incarnation: int, segment_id: int | None, offsets: Mapping[int, int]) -> EntryId | None:
     """Return the id of the first batch at these offsets, whether or not it is visible."""
-    heads = get_storage().list_batches(incarnation=incarnation, positions=offsets, backward=False, limit=1)
+    storage = get_storage()
+    keys = [key.segment_id for key in storage.keys(incarnation=incarnation)]
+    positions = {key: offsets.get(key, 0) for key in keys if segment_id in {None, key}}
+    heads = storage.list_batches(incarnation=incarnation, positions=positions, backward=False, limit=1)
     return min(
         (EntryId.of(each.stored_at_us, each.segment_id, each.base_offset) for each in heads), default=None
     )

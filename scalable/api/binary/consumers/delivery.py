@@ -24,7 +24,7 @@ from scalable.domain.transactions import conflict_error
 from scalable.node import memory
 from scalable.node.runtime import node
 from scalable.services.subscriptions import lifecycle as subscriptions
-from scalable.wire.frames import PROTOCOL_VERSION, Frame, HeldMessages, Hello, Hold
+from scalable.wire.frames import PROTOCOL_VERSION, Delivery, Frame, HeldMessages, Hello, Hold, QueueDelivery
 
 S = TypeVar("S", QueueSession, StreamSession)
 
@@ -117,9 +117,13 @@ class SessionConsumer(Consumer, Generic[S]):
         """Return whether to send an entry now. If not, the subclass must put it back in the outbox later."""
         return True
 
-    def make_id(self, stamp: int, fence: int, segment_id: int, offset: int) -> Id:
-        """Return the id of the entry whose first record has this offset."""
-        return EntryId.of(stamp if self.segment_id is None else 0, segment_id, offset)
+    def make_id(self, delivery: Delivery | QueueDelivery, fence: int, offset: int) -> Id:
+        """Return the id of the entry whose first record has this offset.
+
+        An id within a batch would make a seek start after the batch, so a later part gets a lower stamp.
+        """
+        stamp = delivery.stamp - (offset > delivery.base_offset)
+        return EntryId.of(stamp if self.segment_id is None else 0, delivery.segment_id, offset)
 
     async def start_session(self, subscription_id: int, incarnation: int) -> None:
         self._hello = Hello(

@@ -141,10 +141,10 @@ class QueueConsumer(SessionConsumer[QueueSession]):
             return
         for (first, _, deliveries, unreported), entries in zip(delivery.ranges, converted, strict=True):
             for start, end, messages, data in entries:
-                ledger_id, entry_id = self.make_id(delivery.stamp, fence, segment_id, first + start)
+                ledger_id, entry_id = self.make_id(delivery, fence, first + start)
                 # Part of an entry can return while the rest is pending. One ACK must not cover both.
                 while (ledger_id, entry_id) in self.entries:
-                    ledger_id += 1
+                    ledger_id += -1 if self.segment_id is None else 1  # A seek to it must skip nothing.
                 self.add(
                     DeliveredEntry(
                         id=(ledger_id, entry_id),

@@ -20,7 +20,7 @@ from scalable.node.notifier import creation_key, notifier
 from scalable.node.runtime import node
 from scalable.services import transactions
 from scalable.services.subscriptions import lifecycle as subscriptions
-from scalable.wire.frames import Ack, HeldMessages
+from scalable.wire.frames import Ack, Delivery, HeldMessages, QueueDelivery
 
 OUTCOME_POLL_SECONDS = 0.25
 
@@ -94,8 +94,8 @@ class SegmentConsumer(StreamConsumer):
             if _by_name.get(self._key) is self:
                 del _by_name[self._key]
 
-    def make_id(self, stamp: int, fence: int, segment_id: int, offset: int) -> Id:
-        return EntryId.of(fence, segment_id, offset)
+    def make_id(self, delivery: Delivery | QueueDelivery, fence: int, offset: int) -> Id:
+        return EntryId.of(fence, delivery.segment_id, offset)
 
     def prepare(self, entry: DeliveredEntry) -> bool:
         if not super().prepare(entry):

@@ -273,7 +273,7 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         for start, end, messages, data in entries:
             if offsets[end - 1] < delivery.first_offset:
                 continue
-            entry_id = self.make_id(delivery.stamp, cursor.generation, segment_id, offsets[start])
+            entry_id = self.make_id(delivery, cursor.generation, offsets[start])
             # The client skips the messages below the cursor. Cutting them off would change the id.
             pending = (1 << messages) - (1 << max(delivery.first_offset - offsets[start], 0))
             if entry_id[1] <= cursor.through[0]:

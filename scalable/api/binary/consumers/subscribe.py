@@ -3,18 +3,31 @@
 from scalable.api.binary import commands
 from scalable.api.binary.connection import Connection
 from scalable.api.binary.consumers.base import Consumer, Pending
+from scalable.api.binary.consumers.classic import KeySharedConsumer, SharedConsumer
+from scalable.api.binary.consumers.ordered import Reader, SoleConsumer
 from scalable.api.binary.consumers.queue import QueueConsumer
 from scalable.api.binary.consumers.segment import SegmentConsumer
 from scalable.api.binary.handlers import handles
 from scalable.api.binary.names import Target, parse_topic
 from scalable.domain.errors import ConsumerClosed, FeatureUnsupported, ScalableError
 
+CLASSIC_CONSUMERS: dict[int, type[Consumer]] = {
+    commands.SubType.EXCLUSIVE: SoleConsumer,
+    commands.SubType.FAILOVER: SoleConsumer,
+    commands.SubType.SHARED: SharedConsumer,
+    commands.SubType.KEY_SHARED: KeySharedConsumer,
+}
+
 
 def _choose(command: commands.Subscribe, target: Target) -> type[Consumer]:
     if not command.durable:
-        raise FeatureUnsupported(feature="readers", remedy="Use a subscription.")
+        return Reader
     if target.segment_id is None:
-        raise FeatureUnsupported(feature="classic consumers", remedy="Use the V5 client.")
+        if command.sub_type not in CLASSIC_CONSUMERS:
+            raise FeatureUnsupported(
+                feature=f"subscriptions of type {command.sub_type}", remedy="Use another."
+            )
+        return CLASSIC_CONSUMERS[command.sub_type]
     return QueueConsumer if command.sub_type == commands.SubType.SHARED else SegmentConsumer
 
 

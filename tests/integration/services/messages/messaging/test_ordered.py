@@ -56,7 +56,9 @@ def alternate(topic: TopicRecord, batches: int) -> list[EntryId]:
 
 
 def read_from(topic: TopicRecord, target: EntryId) -> list[str]:
-    offsets = ordered.locate(target, incarnation=topic.incarnation, segment_id=None, by_stamp=True)
+    offsets = ordered.locate(
+        target, name=topic.name, incarnation=topic.incarnation, segment_id=None, by_stamp=True
+    )
     return OrderedLog(topic, offsets=offsets).catch_up()
 
 

@@ -1,0 +1,90 @@
+"""A classic client's Shared and Key_Shared consumers, which read all segments of a topic."""
+
+from scalable.api.binary import commands
+from scalable.api.binary.consumers.base import Consumer, Pending
+from scalable.api.binary.consumers.queue import QueueConsumer
+from scalable.api.binary.consumers.stream import StreamConsumer
+from scalable.api.binary.topics import find_topic
+from scalable.api.sessions.ordered import Member
+from scalable.domain.access import Permission
+from scalable.domain.errors import FeatureUnsupported
+from scalable.domain.names import validate_part
+from scalable.node.runtime import node
+from scalable.node.tail_cache import tail_cache
+from scalable.services.controller import sessions
+from scalable.services.messages import ordered
+
+MAX_NAME_LENGTH = 200
+
+
+async def open_topic(consumer: Consumer, permission: Permission) -> int:
+    """Return the topic's incarnation. For a consumer of all segments, make sure that it has stamps."""
+    is_whole = consumer.segment_id is None
+    create = is_whole and consumer.command.force_topic_creation
+    incarnation = await find_topic(consumer.connection, consumer.topic, permission, create=create)
+    if is_whole:
+        await node.call(ordered.start_stamps, name=consumer.topic)
+    return incarnation
+
+
+def choose_member_name(consumer: Consumer) -> str:
+    """Return a valid consumer name with room for a suffix. Pulsar allows longer ones, and slashes."""
+    return validate_part(consumer.name[:MAX_NAME_LENGTH].replace("/", "_"), "consumer")
+
+
+def refuse_transaction(command: commands.Ack) -> None:
+    if command.HasField("txnid_least_bits"):
+        raise FeatureUnsupported(feature="transactions of classic consumers", remedy="Use the V5 client.")
+
+
+class SharedConsumer(QueueConsumer):
+    async def open(self) -> None:
+        await open_topic(self, Permission.CONSUME)
+        await super().open()
+
+    def acknowledge(self, command: commands.Ack) -> Pending:
+        refuse_transaction(command)
+        return super().acknowledge(command)
+
+    @property
+    def member_name(self) -> str:
+        return choose_member_name(self)
+
+
+class KeySharedConsumer(StreamConsumer):
+    """A member of a key-shared STREAM subscription. It leaves as soon as it disconnects."""
+
+    keeps_data = True
+    _member: Member | None = None
+
+    @property
+    def member_name(self) -> str:
+        return self._member.name if self._member else self.name
+
+    async def open(self) -> None:
+        if self.command.key_shared_meta.key_shared_mode == commands.KeySharedMode.STICKY:
+            raise FeatureUnsupported(feature="sticky hash ranges", remedy="Use the auto-split policy.")
+        await self.session.authorize()
+        incarnation = await open_topic(self, Permission.CONSUME)
+        await node.leader.lead(self.topic, node_id=node.id)
+        tail_cache.evict_unstamped(incarnation)
+        subscription = await node.call(
+            sessions.find_or_create,
+            name=self.topic,
+            subscription=self.command.subscription,
+            initial_position=self.initial_position,
+            key_shared=True,
+            replicated=self.command.replicate_subscription_state,
+            incarnation=incarnation,
+            subject=self.subject,
+        )
+        self._member = Member(self.topic, subscription, choose_member_name(self), self.fail)
+        await self._member.join()
+        await self.follow(subscription)
+
+    async def closed(self) -> None:
+        try:
+            await super().closed()
+        finally:
+            if self._member is not None:
+                await self._member.leave()

@@ -1,0 +1,355 @@
+"""The consumers that read in commit order: readers, and classic Exclusive and Failover consumers.
+
+They remember nothing about the entries that they have sent. See docs/design/stamps.md.
+"""
+
+import asyncio
+import logging
+from collections import OrderedDict
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+
+from scalable.api.binary import commands
+from scalable.api.binary.connection import Connection
+from scalable.api.binary.consumers import positions
+from scalable.api.binary.consumers.base import Consumer, Id, Pending, decode_ack_set
+from scalable.api.binary.consumers.classic import choose_member_name, open_topic, refuse_transaction
+from scalable.api.binary.entries import Entry, batch_entries
+from scalable.api.binary.names import Target
+from scalable.api.binary.topics import topic_scope
+from scalable.api.sessions.lifetime import known_error
+from scalable.api.sessions.ordered import OrderedReader, SoleMember
+from scalable.domain.access import Permission
+from scalable.domain.entries import EARLIEST, EntryId
+from scalable.domain.errors import (
+    BatchInvalid,
+    ConsumerBusy,
+    FeatureUnsupported,
+    MessageTooLarge,
+    PulsarUnavailable,
+    StoredBatchLost,
+    TooManyRequests,
+)
+from scalable.metadata.subscriptions import SubscriptionRecord
+from scalable.node.connections import Credentials
+from scalable.node.runtime import node
+from scalable.services.controller import sessions
+from scalable.services.messages import ordered
+from scalable.services.messages.ordered import EntryAck
+from scalable.services.subscriptions import lifecycle as subscriptions
+from scalable.storage.types import OrderedBatch
+
+logger = logging.getLogger(__name__)
+
+RETRY_SECONDS = 2.0
+"""The pause after a failed read. A closed consumer subscribes again at once."""
+SLOW_CLIENT_SECONDS = 0.5
+MAX_WAITING_ACKS = 500_000
+ACKS_PER_WRITE = 2_000
+MAX_REMEMBERED = 10_000
+
+
+class OrderedConsumer(Consumer):
+    reader: OrderedReader
+
+    def __init__(self, connection: Connection, command: commands.Subscribe, target: Target) -> None:
+        super().__init__(connection, command, target)
+        self._has_permits = asyncio.Event()
+        self._reading: asyncio.Task[None] | None = None
+
+    async def find_start(self) -> Mapping[int, int]:
+        """Return the offsets of the first unacknowledged messages. The cursors need not be included."""
+        raise NotImplementedError
+
+    def send_batch(self, batch: OrderedBatch, entries: Sequence[Entry]) -> None:
+        raise NotImplementedError
+
+    def granted(self) -> None:
+        self._has_permits.set()
+
+    def start_reading(self) -> None:
+        if self._reading is not None:
+            self._reading.cancel()
+        self._reading = self.spawn(self._read())
+
+    def redeliver(self, ids: Sequence[Id]) -> None:
+        """Start again with the first unacknowledged message, whatever the ids are, as Pulsar does."""
+        if self._reading is not None:
+            self.start_reading()
+
+    async def _read(self) -> None:
+        try:
+            await self.reader.run(await self.find_start(), self)
+        except (BatchInvalid, MessageTooLarge, PulsarUnavailable, StoredBatchLost) as error:
+            logger.warning("Cannot deliver the next batch of %s: %s", self.topic, error.reason)
+            await asyncio.sleep(RETRY_SECONDS)
+            raise
+        self.connection.send(commands.ReachedEndOfTopic(consumer_id=self.command.consumer_id))
+
+    async def wait_for_permits(self) -> int:
+        while self.permits <= 0 or not self.is_active:
+            self._has_permits.clear()
+            await self._has_permits.wait()
+        await self.connection.wait_until_ready()
+        return self.permits
+
+    async def deliver(self, batch: OrderedBatch) -> bool:
+        entries = await batch_entries(batch.stored.payload)
+        if self.is_active:
+            self.send_batch(batch, entries)
+        if not self.connection.has_capacity:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(SLOW_CLIENT_SECONDS):
+                    await self.connection.wait_until_ready()
+        return self.is_active and self.connection.has_capacity
+
+
+# Readers
+
+
+@dataclass(frozen=True, slots=True)
+class SoughtPosition:
+    """Where a reader continues after a seek. Its next SUBSCRIBE cannot name a time."""
+
+    incarnation: int
+    offsets: Mapping[int, int]
+
+    async def close(self) -> None:
+        """Do nothing. This lets the connection keep the position in a table."""
+
+
+class Reader(OrderedConsumer):
+    """A consumer without a subscription: a classic reader, or one segment of a V5 checkpoint consumer."""
+
+    start: Mapping[int, int]
+    _acknowledged: EntryId | None = None
+
+    async def open(self) -> None:
+        if self.command.sub_type != commands.SubType.EXCLUSIVE or self.command.key_shared_meta.hash_ranges:
+            remedy = "Use a durable subscription, or a reader of all keys."
+            raise FeatureUnsupported(feature="readers that share a topic's messages", remedy=remedy)
+        await self.load_and_admit(Credentials(self.subject, Permission.READ, topic_scope(self.topic)))
+        incarnation = await open_topic(self, Permission.READ)
+        self.reader = OrderedReader(self.topic, incarnation, segment_id=self.segment_id)
+        sought = self.connection.table(SoughtPosition).pop(self.command.consumer_id, None)
+        if sought is not None and sought.incarnation == incarnation:
+            self.start = sought.offsets
+        else:
+            self.start = await positions.locate_start(self.reader, self.command)
+        await self.announce(incarnation)
+        self.start_reading()
+
+    def keep_position(self, offsets: Mapping[int, int]) -> None:
+        """Make the next consumer with this id start at these offsets."""
+        table = self.connection.table(SoughtPosition)
+        if len(table) >= MAX_REMEMBERED:
+            del table[next(iter(table))]
+        table[self.command.consumer_id] = SoughtPosition(self.reader.incarnation, offsets)
+
+    async def find_start(self) -> Mapping[int, int]:
+        if self._acknowledged is None:
+            return self.start
+        offsets = await positions.locate_id(self.reader, self._acknowledged)
+        return {key: max(offset, self.start.get(key, 0)) for key, offset in offsets.items()}
+
+    def send_batch(self, batch: OrderedBatch, entries: Sequence[Entry]) -> None:
+        base, stamp = batch.stored.base_offset, batch.stored.stamp if self.segment_id is None else 0
+        for start, end, messages, data in entries:
+            if base + end > batch.unread[0][0]:
+                self.send_entry(EntryId.of(stamp, batch.segment_id, base + start), data, messages=messages)
+
+    def acknowledge(self, command: commands.Ack) -> Pending:
+        refuse_transaction(command)
+        if command.cumulative and command.message_ids:
+            self._acknowledged = positions.parse_id(command.message_ids[0])
+        return None
+
+
+# Exclusive and Failover consumers
+
+_use_ack_sets: OrderedDict[int, None] = OrderedDict()
+"""The ids of the subscriptions whose clients have acknowledged a part of an entry."""
+
+
+class SoleConsumer(OrderedConsumer):
+    """Reads all segments of a STREAM subscription. Further Failover consumers stand by."""
+
+    subscription: SubscriptionRecord
+
+    def __init__(self, connection: Connection, command: commands.Subscribe, target: Target) -> None:
+        super().__init__(connection, command, target)
+        self._is_failover = command.sub_type == commands.SubType.FAILOVER
+        self._member: SoleMember | None = None
+        self._knows_role = False
+        self._last_divided = self._last_read = EARLIEST
+        """Between these ids, every entry is known to be a whole batch."""
+        self._acks: list[tuple[EntryAck, bool]] = []
+        self._has_acks, self._writing = asyncio.Event(), asyncio.Lock()
+
+    @property
+    def member_name(self) -> str:
+        return self._member.name if self._member else self.name
+
+    async def open(self) -> None:
+        scope, name = topic_scope(self.topic), self.command.subscription
+        await self.load_and_admit(Credentials(self.subject, Permission.CONSUME, scope, subscription=name))
+        incarnation = await open_topic(self, Permission.CONSUME)
+        await node.leader.lead(self.topic, node_id=node.id)
+        self.subscription = await node.call(
+            sessions.find_or_create,
+            name=self.topic,
+            subscription=name,
+            initial_position=self.initial_position,
+            replicated=self.command.replicate_subscription_state,
+            incarnation=incarnation,
+            subject=self.subject,
+        )
+        self.reader = OrderedReader(self.topic, incarnation, subscription=self.subscription)
+        member = self._member = SoleMember(
+            self.topic,
+            self.subscription,
+            choose_member_name(self),
+            self.fail,
+            accepts_standbys=self._is_failover,
+        )
+        if member.is_standby:
+            self.spawn(self._take_over(member))
+        else:
+            await self._take_over(member)
+        await self.announce(incarnation, self.subscription.subscription_id)
+        self.spawn(self._write_acks())
+
+    async def _take_over(self, member: SoleMember) -> None:
+        await member.join()
+        self.start_reading()
+        if self._knows_role:
+            self._report_role()
+
+    def granted(self) -> None:
+        super().granted()
+        if self._is_failover and not self._knows_role:  # Only now does the client know the consumer.
+            self._report_role()
+
+    def _report_role(self) -> None:
+        self._knows_role, is_active = True, self._reading is not None
+        self.connection.send(
+            commands.ActiveConsumerChange(consumer_id=self.command.consumer_id, is_active=is_active)
+        )
+
+    async def closed(self) -> None:
+        if self._member is not None:
+            await self._member.leave()
+
+    async def unsubscribe(self, *, force: bool) -> None:
+        if not force and self._member is not None and not self._member.is_alone:
+            raise ConsumerBusy(subscription=self.subscription.name)
+        await self.close()
+        await node.call(
+            subscriptions.delete_subscription,
+            name=self.topic,
+            subscription=self.subscription.name,
+            force=force,
+            subject=self.subject,
+        )
+
+    # Deliveries
+
+    async def find_start(self) -> Mapping[int, int]:
+        await self._flush()
+        return {}
+
+    def send_batch(self, batch: OrderedBatch, entries: Sequence[Entry]) -> None:
+        stamp, base = batch.stored.stamp, batch.stored.base_offset
+        last = EntryId.of(stamp, batch.segment_id, base + batch.stored.count - 1)
+        self._last_read = max(self._last_read, last)
+        if len(entries) > 1:
+            self._last_divided = max(self._last_divided, last)
+        unread = sum((1 << end - base) - (1 << first - base) for first, end in batch.unread)
+        for start, end, messages, data in entries:
+            if pending := unread >> start & (1 << end - start) - 1:
+                is_exact = messages == end - start > 1 and self._understands_ack_sets
+                entry_id = EntryId.of(stamp, batch.segment_id, base + start)
+                self.send_entry(entry_id, data, messages=messages, pending=pending if is_exact else None)
+
+    @property
+    def _understands_ack_sets(self) -> bool:
+        """Whether the client can finish an entry of which it receives only a part.
+
+        Unless it uses ack sets itself, the C++ client would wait forever for the skipped messages.
+        """
+        return "Java" in self.connection.client_version or self.subscription.subscription_id in _use_ack_sets
+
+    # Acknowledgements
+
+    def acknowledge(self, command: commands.Ack) -> Pending:
+        refuse_transaction(command)
+        if len(self._acks) >= MAX_WAITING_ACKS:
+            raise TooManyRequests(limit=MAX_WAITING_ACKS, retry_after_seconds=RETRY_SECONDS)
+        for each in command.message_ids:
+            ack = EntryAck(positions.parse_id(each), decode_ack_set(each.ack_set))
+            self._acks.append((ack, command.cumulative))
+            if ack.excluded:
+                _use_ack_sets[self.subscription.subscription_id] = None
+        if len(_use_ack_sets) > MAX_REMEMBERED:
+            _use_ack_sets.popitem(last=False)
+        self._has_acks.set()
+        return self._confirm() if command.HasField("request_id") else None
+
+    async def _confirm(self) -> None:
+        await self._flush()
+        if self.error is not None:
+            raise self.error
+
+    async def finish(self) -> None:
+        await self._flush()
+
+    async def _write_acks(self) -> None:
+        while True:
+            await self._has_acks.wait()
+            await self._flush()
+
+    async def _flush(self) -> None:
+        """Store the acknowledgements so far. After a failure, the client gets their messages again."""
+        async with self._writing:
+            self._has_acks.clear()
+            remaining = len(self._acks)
+            while remaining > 0:
+                acks = self._acks[:ACKS_PER_WRITE]
+                try:
+                    await self._write(acks)
+                except Exception as error:
+                    self._acks.clear()
+                    known = known_error(error)
+                    self.fail(known)
+                    raise known from None
+                del self._acks[: len(acks)]  # Only now, because a redelivery can cancel this task.
+                remaining -= len(acks)
+
+    async def _write(self, acks: Sequence[tuple[EntryAck, bool]]) -> None:
+        last = max((ack.id for ack, is_cumulative in acks if is_cumulative), default=None)
+        individual = [await self._measure(ack) for ack, is_cumulative in acks if not is_cumulative]
+        await node.call(
+            ordered.acknowledge,
+            subscription=self.subscription,
+            owner=self._member.session if self._member else None,
+            cursor_incarnations=self.reader.cursor_incarnations,
+            entries=individual,
+            cumulative=[
+                await self._measure(ack, cumulative=True)
+                for ack in dict.fromkeys(
+                    ack for ack, is_cumulative in acks if is_cumulative and ack.id == last
+                )
+            ],
+        )
+
+    async def _measure(self, ack: EntryAck, *, cumulative: bool = False) -> EntryAck:
+        """Add the entry's size if its batch may have others, which the acknowledgement must not cover."""
+        if self._last_divided < ack.id <= self._last_read:
+            return ack
+        entries = [each for each in await positions.find_entries(self.reader, ack.id) if each.id <= ack.id]
+        if entries and entries[-1].id == ack.id:
+            return ack._replace(records=len(entries[-1].offsets))
+        if entries and cumulative:  # Java names the entry before another by subtracting 1 from its id.
+            return EntryAck(entries[-1].id, records=len(entries[-1].offsets))
+        return ack

@@ -1,0 +1,99 @@
+"""Translate between message ids and offsets.
+
+A stored batch is usually one entry, but `batch_entries` can divide it. Only its payload tells.
+"""
+
+import time
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from scalable.api.binary import commands
+from scalable.api.binary.entries import batch_entries
+from scalable.api.sessions.ordered import OrderedReader
+from scalable.domain.entries import EARLIEST, LATEST, EntryId
+from scalable.node.runtime import node
+from scalable.services.messages import ordered
+
+
+class StoredEntry(NamedTuple):
+    """An entry's id and offsets. An encrypted batch has one offset for all its `messages`."""
+
+    id: EntryId
+    offsets: range
+    messages: int
+
+
+def parse_id(message_id: commands.MessageId) -> EntryId:
+    return EntryId(message_id.ledger_id, message_id.entry_id)
+
+
+async def find_entries(reader: OrderedReader, target: EntryId) -> list[StoredEntry]:
+    """Return the entries of the batch that an id points into, or none if there is no such batch."""
+    if (batch := await reader.find_batch(target)) is None:
+        return []
+    base = batch.stored.base_offset
+    return [
+        StoredEntry(
+            EntryId.of(target.stamp, batch.segment_id, base + start),
+            range(base + start, base + end),
+            messages,
+        )
+        for start, end, messages, _ in await batch_entries(batch.stored.payload)
+    ]
+
+
+async def locate_id(reader: OrderedReader, target: EntryId, *, unread: int = 0) -> dict[int, int]:
+    """Return the offsets of each segment's first entry at or above an id.
+
+    If the id names an entry, and `unread` is its ack set, start at the first message whose bit is set.
+    """
+    is_edge = target.stamp in {EARLIEST.stamp, LATEST.stamp}
+    offsets = await reader.locate(target, by_stamp=is_edge or reader.segment_id is None)
+    entries = [] if is_edge else await find_entries(reader, target)
+    entry = next((each for each in entries if each.id >= target), None)
+    if entry is not None and target.segment_id in offsets:
+        is_within = entry.id == target and 0 < unread.bit_length() <= len(entry.offsets)
+        offsets[target.segment_id] = entry.offsets[(unread & -unread).bit_length() - 1 if is_within else 0]
+    return offsets
+
+
+async def locate_time(reader: OrderedReader, time_ms: int) -> dict[int, int]:
+    """Return the offsets of each segment's first entry that was stored at or after a Unix time."""
+    return await reader.locate(EntryId(time_ms * 1_000, -1), by_stamp=True)
+
+
+async def locate_start(reader: OrderedReader, command: commands.Subscribe) -> dict[int, int]:
+    if command.start_message_rollback_duration_sec > 0:
+        return await locate_time(
+            reader, round((time.time() - command.start_message_rollback_duration_sec) * 1_000)
+        )
+    if command.HasField("start_message_id"):  # The client drops the messages that it has seen.
+        return await locate_id(reader, parse_id(command.start_message_id))
+    return await locate_id(
+        reader, EARLIEST if command.initial_position == commands.InitialPosition.EARLIEST else LATEST
+    )
+
+
+async def find_last_id(reader: OrderedReader) -> commands.MessageId:
+    """Return the id of the last message that a consumer can receive now."""
+    last = await node.call(ordered.last_entry, incarnation=reader.incarnation, segment_id=reader.segment_id)
+    entries = [] if last is None else await find_entries(reader, last)
+    if not entries:
+        return _to_message_id(reader, EARLIEST)
+    message_id = _to_message_id(reader, entries[-1].id)
+    if entries[-1].messages > 1:
+        message_id.batch_index = entries[-1].messages - 1
+    return message_id
+
+
+async def find_id_before(reader: OrderedReader, offsets: Mapping[int, int]) -> commands.MessageId | None:
+    """Return an id just below the first entry at these offsets, or None if there is no entry."""
+    first = await node.call(
+        ordered.first_entry, incarnation=reader.incarnation, segment_id=reader.segment_id, offsets=offsets
+    )
+    return None if first is None else _to_message_id(reader, first._replace(entry=first.entry - 1))
+
+
+def _to_message_id(reader: OrderedReader, entry_id: EntryId) -> commands.MessageId:
+    ledger_id = entry_id.stamp if reader.segment_id is None else min(entry_id.stamp, 0)
+    return commands.MessageId(ledger_id=ledger_id, entry_id=entry_id.entry)

@@ -1,0 +1,99 @@
+"""Move a consumer, and tell it where the topic ends."""
+
+from scalable.api.binary import commands
+from scalable.api.binary.connection import Connection
+from scalable.api.binary.consumers import positions
+from scalable.api.binary.consumers.base import Consumer, decode_ack_set
+from scalable.api.binary.consumers.delivery import SessionConsumer
+from scalable.api.binary.consumers.ordered import Reader, SoleConsumer
+from scalable.api.binary.consumers.subscribe import require_consumer
+from scalable.api.binary.handlers import handles
+from scalable.api.sessions.ordered import OrderedReader
+from scalable.domain.entries import EARLIEST, LATEST
+from scalable.domain.errors import FeatureUnsupported
+from scalable.metadata.subscriptions import SubscriptionRecord
+from scalable.node.runtime import node
+from scalable.services.messages import ordered
+from scalable.services.subscriptions import seek as seeking
+from scalable.services.subscriptions.cursors import AtPositions, AtTime, Start
+
+MAX_TIME_MS = 253_402_300_799_000
+"""The end of the year 9999."""
+
+
+@handles(commands.Seek)
+async def seek(connection: Connection, command: commands.Seek) -> None:
+    """Close the consumer and move it. The client then drops its buffer and subscribes again."""
+    consumer = require_consumer(connection, command.consumer_id)
+    if isinstance(consumer, Reader):
+        consumer.keep_position(await _locate(consumer.reader, command))
+        start = None
+    elif consumer.segment_id is None:
+        start = await _find_start(consumer, command)
+    else:
+        raise FeatureUnsupported(feature="seeks in one segment of a subscription", remedy="Seek over REST.")
+    await consumer.close()
+    try:
+        if start is not None:
+            name = consumer.command.subscription
+            await node.call(
+                seeking.seek, name=consumer.topic, subscription=name, start=start, subject=consumer.subject
+            )
+    finally:
+        connection.send(
+            commands.CloseConsumer(consumer_id=command.consumer_id, request_id=commands.NO_REQUEST)
+        )
+    connection.send(commands.Success(request_id=command.request_id))
+
+
+async def _locate(reader: OrderedReader, command: commands.Seek) -> dict[int, int]:
+    if not command.HasField("message_id"):
+        return await positions.locate_time(reader, command.message_publish_time)
+    unread = decode_ack_set(command.message_id.ack_set)
+    return await positions.locate_id(reader, positions.parse_id(command.message_id), unread=unread)
+
+
+async def _find_start(consumer: Consumer, command: commands.Seek) -> Start:
+    if not command.HasField("message_id"):
+        return AtTime(min(max(command.message_publish_time, 0), MAX_TIME_MS))
+    if command.message_id.ledger_id == LATEST.stamp:
+        return "latest"
+    reader = _open_reader(consumer)
+    offsets, earliest = await _locate(reader, command), await positions.locate_id(reader, EARLIEST)
+    # A segment that is left out starts at its beginning, which for a queue includes its kept batches.
+    later = {key: offset for key, offset in offsets.items() if offset > earliest.get(key, offset)}
+    return AtPositions(later, reader.incarnation)
+
+
+@handles(commands.GetLastMessageId)
+async def get_last_message_id(connection: Connection, command: commands.GetLastMessageId) -> None:
+    """A client that has received nothing compares the two ids to learn whether a message is available."""
+    consumer = require_consumer(connection, command.consumer_id)
+    if isinstance(consumer, Reader):
+        reader, offsets = consumer.reader, consumer.start
+    else:
+        reader = _open_reader(consumer)
+        offsets = await node.call(ordered.cursor_positions, _subscription_of(consumer))
+    last = await positions.find_last_id(reader)
+    before = await positions.find_id_before(reader, offsets)
+    connection.send(
+        commands.GetLastMessageIdResponse(
+            request_id=command.request_id,
+            last_message_id=last,
+            consumer_mark_delete_position=last if before is None else before,
+        )
+    )
+
+
+def _subscription_of(consumer: Consumer) -> SubscriptionRecord:
+    if isinstance(consumer, SessionConsumer):
+        subscription: SubscriptionRecord = consumer.session.subscription
+        return subscription
+    assert isinstance(consumer, SoleConsumer)
+    return consumer.subscription
+
+
+def _open_reader(consumer: Consumer) -> OrderedReader:
+    return OrderedReader(
+        consumer.topic, _subscription_of(consumer).incarnation, segment_id=consumer.segment_id
+    )

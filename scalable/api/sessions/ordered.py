@@ -1,0 +1,312 @@
+"""Read a topic's segments as one log, and register its consumers. See docs/design/stamps.md."""
+
+import asyncio
+import uuid
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from functools import partial
+from typing import Protocol
+
+from django.conf import settings
+from msgspec.structs import replace
+
+from scalable.domain.entries import EntryId
+from scalable.domain.errors import (
+    ConsumerBusy,
+    CursorReset,
+    ScalableError,
+    SessionSuperseded,
+    TermSuperseded,
+    TopicDeleted,
+)
+from scalable.domain.names import TopicName
+from scalable.metadata.subscriptions import SubscriptionRecord
+from scalable.node import fairness, memory
+from scalable.node.leader import LedTopic, SessionState
+from scalable.node.limits import Throttle
+from scalable.node.notifier import Watch, notifier, segment_key, subscription_key, topic_key
+from scalable.node.runtime import node
+from scalable.node.sampling import sampler
+from scalable.services.controller.sessions import ConsumerSession, Leader, register_sole_consumer
+from scalable.services.messages import ordered
+from scalable.storage.pulsar import payloads
+from scalable.storage.types import OrderedBatch, OrderedLog, OrderedPage
+
+
+class OrderedSink(Protocol):
+    async def wait_for_permits(self) -> int:
+        """Wait until the client can take messages, and return how many."""
+
+    async def deliver(self, batch: OrderedBatch) -> bool:
+        """Take a batch. Return False if the client is too slow to keep the rest of the page in memory."""
+
+
+class OrderedReader:
+    """Reads all segments of a topic, or one of them, in the order of their entry ids.
+
+    With a subscription, it leaves out the acknowledged messages. It never waits for an acknowledgement.
+    """
+
+    def __init__(
+        self,
+        topic: TopicName,
+        incarnation: int,
+        *,
+        segment_id: int | None = None,
+        subscription: SubscriptionRecord | None = None,
+    ) -> None:
+        self._topic, self.incarnation = topic, incarnation
+        self.segment_id, self._subscription = segment_id, subscription
+        self._throttle = Throttle.for_delivery(topic)
+        self.cursor_incarnations: dict[int, int] = {}
+        """Those under which it has read, by segment id."""
+
+    async def run(self, offsets: Mapping[int, int], sink: OrderedSink) -> None:
+        """Deliver from `offsets` until cancelled, or until a single segment has ended.
+
+        Raises CursorReset after a seek, and the errors of `ordered.read`.
+        """
+        keys = [topic_key(self.incarnation)]
+        if self._subscription is not None:
+            keys.append(subscription_key(self._subscription.subscription_id))
+        with notifier.watch(*keys) as watch:
+            await self._wait_for_holds(watch)
+            while True:
+                permits = await sink.wait_for_permits()
+                if not self._throttle.is_open:
+                    await self._throttle.wait()
+                watch.clear()
+                logs, has_read = await self._deliver_round(offsets, permits, sink)
+                offsets = {key: log.offset for key, log in logs.items()}
+                unfinished = [key for key, log in logs.items() if not log.is_finished]
+                if self.segment_id is not None and not unfinished:
+                    return
+                wanted = {*keys, *(segment_key(self.incarnation, key) for key in unfinished)}
+                # An append to a new segment may have preceded its watch, so read once more.
+                if not _watch_only(watch, wanted) and not has_read:
+                    await watch.wait(settings.SCALABLE_WATCH_RESYNC_SECONDS)
+
+    async def locate(self, target: EntryId, *, by_stamp: bool) -> dict[int, int]:
+        """Return the offset of each segment's first batch at or above an id. Raises the errors of `run`."""
+        return await node.call(
+            ordered.locate,
+            target,
+            name=self._topic,
+            incarnation=self.incarnation,
+            segment_id=self.segment_id,
+            by_stamp=by_stamp,
+        )
+
+    async def find_batch(self, target: EntryId) -> OrderedBatch | None:
+        """Return the visible batch that has an id's offset and, on a whole topic, its stamp."""
+        if target.entry < 0 or self.segment_id not in (None, target.segment_id):
+            return None
+        if self.segment_id is None and not await node.call(
+            ordered.exists, target, incarnation=self.incarnation
+        ):
+            return None
+        page = await self._read(target.segment_id, None, {target.segment_id: target.offset}, 1)
+        found = [each for each in page.batches if each.unread and each.stored.base_offset <= target.offset]
+        return next(iter(await _add_payloads(found)), None)
+
+    async def _wait_for_holds(self, watch: Watch) -> None:
+        while self._subscription is not None and await node.call(ordered.is_held, self._subscription):
+            await watch.wait(settings.SCALABLE_WATCH_RESYNC_SECONDS)
+
+    async def _read(
+        self, segment_id: int | None, subscription: str | None, offsets: Mapping[int, int], max_messages: int
+    ) -> OrderedPage:
+        return await node.call(
+            ordered.read,
+            name=self._topic,
+            incarnation=self.incarnation,
+            segment_id=segment_id,
+            subscription=subscription,
+            offsets=offsets,
+            max_messages=max_messages,
+        )
+
+    def _check_cursors(self, logs: Mapping[int, OrderedLog]) -> None:
+        if self._subscription is None:
+            return
+        current = {key: log.cursor_incarnation or 0 for key, log in logs.items()}
+        for key, known in self.cursor_incarnations.items():
+            if current.get(key, known) != known:
+                name = self._subscription.name
+                raise CursorReset(segment_id=key, subscription=name, incarnation=known, current=current[key])
+        self.cursor_incarnations = current
+
+    async def _deliver_round(
+        self, offsets: Mapping[int, int], permits: int, sink: OrderedSink
+    ) -> tuple[dict[int, OrderedLog], bool]:
+        """Return the logs with their next offsets, and whether there was anything to read."""
+        max_messages, max_bytes = self._throttle.measure_room()
+        name = self._subscription.name if self._subscription else None
+        with memory.outgoing.reservation() as reservation:
+            await reservation.acquire(ordered.PAGE_BYTES)
+            logs, batches = await self._read(self.segment_id, name, offsets, min(permits, max_messages))
+            self._check_cursors(logs)
+            if any(batch.stored.location for batch in batches):
+                reservation.release()  # An outage of Pulsar must not stop the role's other topics.
+                batches = await _add_payloads(batches)
+            for batch in batches:
+                await fairness.current().wait_for_turn()
+                key, stored, unread = batch
+                logs[key] = logs[key]._replace(offset=stored.base_offset + stored.count)
+                if messages := sum(end - first for first, end in unread):
+                    size = len(stored.payload)
+                    max_bytes -= size
+                    self._throttle.spend(messages, size)
+                    sampler.count_out(self._topic, self.incarnation, key, messages=messages, size=size)
+                    if not await sink.deliver(batch) or max_bytes <= 0:
+                        break
+        return logs, bool(batches)
+
+
+def _watch_only(watch: Watch, keys: set[str]) -> bool:
+    """Replace the watched keys, and return whether any is new."""
+    watched = watch.keys
+    for key in watched - keys:
+        watch.discard(key)
+    for key in keys - watched:
+        watch.add(key)
+    return not keys <= watched
+
+
+async def _add_payloads(batches: list[OrderedBatch]) -> list[OrderedBatch]:
+    """Read the payloads that are in Pulsar. End before an unreadable batch, or raise if it is the first."""
+    if not (locations := [batch.stored.location for batch in batches if batch.stored.location]):
+        return batches
+    entries = await payloads.download_async(
+        locations, timeout_seconds=settings.SCALABLE_PULSAR_TIMEOUT_SECONDS
+    )
+    filled: list[OrderedBatch] = []
+    for batch in batches:
+        try:
+            payload = payloads.get_payload(batch.segment_id, batch.stored, entries)
+        except ScalableError:
+            if not filled:
+                raise
+            break
+        filled.append(batch._replace(stored=replace(batch.stored, payload=payload, location=None)))
+    return filled
+
+
+# Members
+#
+# A classic client knows nothing of the controller, so the node registers for it.
+
+_members: dict[int, dict[str, "Member"]] = {}
+"""This node's members by subscription id and name, in the order of their arrival."""
+
+
+class Member:
+    """A consumer's registration, which ends without a grace period. Call `leave` once, even without `join`.
+
+    The name gets a suffix if a connected consumer has it. `fail` is called if the leader changes.
+    """
+
+    def __init__(
+        self,
+        topic: TopicName,
+        subscription: SubscriptionRecord,
+        name: str,
+        fail: Callable[[BaseException], None],
+    ) -> None:
+        self._topic, self._subscription, self._fail = topic, subscription, fail
+        self.session_id = uuid.uuid4().hex
+        self._peers = _members.setdefault(subscription.subscription_id, {})
+        state = node.leader.state(subscription.incarnation, (subscription.subscription_id, name))
+        is_taken = name in self._peers or state is SessionState.CONNECTED
+        self.name = f"{name}-{self.session_id[:8]}" if is_taken else name
+        self._peers[self.name] = self
+        self._key = subscription.subscription_id, self.name
+        self._led: LedTopic | None = None
+
+    @property
+    def session(self) -> ConsumerSession | None:
+        """The registration, once `join` has returned."""
+        return None if self._led is None else ConsumerSession(self.name, self.session_id)
+
+    def fail(self, error: BaseException) -> None:
+        self._fail(error)
+
+    async def join(self) -> None:
+        """Register with the controller. Raises NotLeader, ConsumerBusy or SubscriptionNotFound."""
+        led = await node.leader.lead(self._topic, node_id=node.id)
+        if led.leader.incarnation != self._subscription.incarnation:
+            raise TopicDeleted(topic=str(self._topic))
+        register = partial(self._register, led.leader, ConsumerSession(self.name, self.session_id))
+        if previous := await node.leader.enter(led, self._key, self, register):
+            previous.fail(SessionSuperseded(consumer=self.name))
+        self._led = led
+
+    async def _register(self, leader: Leader, session: ConsumerSession) -> None:
+        await node.coalesced.register(leader, self._subscription.subscription_id, session)
+
+    async def leave(self) -> None:
+        try:
+            if self._led is not None:
+                with suppress(TermSuperseded):
+                    await node.leader.leave(self._led, self._key, self)
+        finally:
+            del self._peers[self.name]
+            if not self._peers:
+                del _members[self._subscription.subscription_id]
+
+
+class SoleMember(Member):
+    """Owns all segments of a STREAM subscription. Those that accept standbys form a line.
+
+    Only the first in line registers. Standbys would make the autoscaler add segments in vain.
+    """
+
+    def __init__(
+        self,
+        topic: TopicName,
+        subscription: SubscriptionRecord,
+        name: str,
+        fail: Callable[[BaseException], None],
+        *,
+        accepts_standbys: bool,
+    ) -> None:
+        """Raises ConsumerBusy."""
+        first = _first_in_line(subscription)
+        if first is not None and not (accepts_standbys and first._accepts_standbys):
+            raise ConsumerBusy(subscription=subscription.name)
+        super().__init__(topic, subscription, name, fail)
+        self._accepts_standbys = accepts_standbys
+        self._has_turn = asyncio.Event()
+        if first is None:
+            self._has_turn.set()
+
+    @property
+    def is_standby(self) -> bool:
+        return not self._has_turn.is_set()
+
+    @property
+    def is_alone(self) -> bool:
+        return len(self._peers) == 1
+
+    async def join(self) -> None:
+        """Wait for the earlier members to leave, and register."""
+        await self._has_turn.wait()
+        await super().join()
+
+    async def _register(self, leader: Leader, session: ConsumerSession) -> None:
+        subscription_id = self._subscription.subscription_id
+        await node.call(
+            register_sole_consumer, leader=leader, subscription_id=subscription_id, session=session
+        )
+
+    async def leave(self) -> None:
+        try:
+            await super().leave()
+        finally:
+            if following := _first_in_line(self._subscription):
+                following._has_turn.set()
+
+
+def _first_in_line(subscription: SubscriptionRecord) -> SoleMember | None:
+    members = _members.get(subscription.subscription_id, {}).values()
+    return next((member for member in members if isinstance(member, SoleMember)), None)

@@ -1,0 +1,284 @@
+"""Apache's classic client sees one topic, whatever happens to its segments."""
+
+# ruff: noqa: E402
+import re
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from datetime import timedelta
+from typing import Any
+
+import pytest
+
+pulsar = pytest.importorskip("pulsar")
+
+from scalable.client import Admin, StreamConsumer
+from scalable.domain.errors import ConsumerBusy
+from scalable.domain.operations import OperationKind
+from scalable.services.operations.requests import request_merge
+from scalable.services.topics.lifecycle import TopicRecord
+from scalable.storage.registry import get_storage
+from scalable.storage.types import SegmentKey
+from tests.support.classic import EARLIEST, by_key, connect, name_of, numbers, receive, send
+from tests.support.processes import QUICK_FAILOVER, LiveNode, ProcessFactory
+from tests.support.services import transactional_writes
+from tests.support.services.aged_topics import split
+from tests.support.topology import ACTOR, drive, make_topic, request
+from tests.support.waiting import wait_until
+
+pytestmark = pytest.mark.slow
+Type = pulsar.ConsumerType
+
+
+@pytest.fixture
+def client(live_node: LiveNode) -> Iterator[Any]:
+    with connect(live_node) as client:
+        yield client
+
+
+@pytest.fixture
+def admin(live_node: LiveNode) -> Iterator[Admin]:
+    with Admin(live_node.url, live_node.admin_token) as admin:
+        yield admin
+
+
+@pytest.fixture
+def topic(live_node: LiveNode) -> TopicRecord:
+    return make_topic()
+
+
+def send_through_changes(client: Any, topic: TopicRecord) -> None:
+    """Publish the numbers below 300, with a split and a merge in between."""
+    send(client, topic, range(100), batch_messages=10)
+    split(topic, 0)
+    send(client, topic, range(100, 200))
+    drive(request_merge(name=topic.name, segment_ids=[3, 1], actor=ACTOR))
+    send(client, topic, range(200, 300), batch_messages=10)
+
+
+def subscribe(client: Any, topic: TopicRecord, kind: Any = Type.Exclusive, **options: Any) -> Any:
+    return client.subscribe(name_of(topic), "s", kind, **{"initial_position": EARLIEST} | options)
+
+
+def wait_until_drained(admin: Admin, topic: TopicRecord) -> None:
+    wait_until(lambda: admin.get_subscription(topic.name, "s")["msgBacklog"] == 0, "an empty backlog")
+    wait_until(lambda: not admin.get_assignments(topic.name, "s")["waitsFor"], "drained parents")
+
+
+def take_from_all(consumers: list[Any], count: int) -> list[list[int]]:
+    """Receive and acknowledge until there are `count` distinct numbers. Return them by consumer."""
+    shares: list[list[int]] = [[] for _ in consumers]
+
+    def poll() -> bool:
+        for consumer, share in zip(consumers, shares, strict=True):
+            with suppress(pulsar.Timeout):
+                while message := consumer.receive(20):
+                    share.append(int(message.data()))
+                    consumer.acknowledge(message)
+        return len({number for share in shares for number in share}) == count
+
+    wait_until(poll, f"{count} messages")
+    return shares
+
+
+def test_cumulative_acknowledgements_hide_no_later_message(
+    client: Any, admin: Admin, topic: TopicRecord
+) -> None:
+    consumer, received = subscribe(client, topic, receiver_queue_size=7), []
+    send_through_changes(client, topic)
+    for _ in range(300):
+        received += receive(consumer, 1)
+        consumer.acknowledge_cumulative(received[-1])
+    assert by_key(numbers(received)) == by_key(range(300))
+    assert numbers(received[100:200]) == list(range(100, 200)), "unbatched messages keep their total order"
+    wait_until_drained(admin, topic)
+
+
+def test_consumer_reads_past_unacknowledged_parents_and_resumes_with_the_rest(
+    client: Any, admin: Admin, topic: TopicRecord
+) -> None:
+    consumer = subscribe(client, topic, batch_index_ack_enabled=True)
+    send_through_changes(client, topic)
+    messages = receive(consumer, 300)
+    for index, message in enumerate(messages):
+        if index % 7:
+            consumer.acknowledge(message)
+    consumer.redeliver_unacknowledged_messages()
+    consumer.close()
+    consumer = subscribe(client, topic, batch_index_ack_enabled=True)
+    assert take_from_all([consumer], len(messages[::7])) == [numbers(messages[::7])]
+    wait_until_drained(admin, topic)
+
+
+def test_consumer_finishes_a_batch_that_another_client_began(
+    client: Any, admin: Admin, live_node: LiveNode
+) -> None:
+    topic = make_topic(segments=1)
+    send(client, topic, range(10), batch_messages=10)
+    with StreamConsumer(
+        live_node.url, topic.name, "s", live_node.admin_token, initial_position="earliest"
+    ) as sdk:
+        sdk.acknowledge([sdk.receive(60) for _ in range(4)][-1])
+        with pytest.raises(pulsar.ConsumerBusy):
+            subscribe(client, topic)
+    consumer = subscribe(client, topic)
+    with pytest.raises(ConsumerBusy), StreamConsumer(live_node.url, topic.name, "s", live_node.admin_token):
+        pass
+    while (message := receive(consumer, 1)[0]).data() != b"9":
+        consumer.acknowledge(message)
+    consumer.acknowledge(message)
+    wait_until_drained(admin, topic)
+
+
+def test_negative_acknowledgement_rewinds_an_exclusive_consumer(client: Any, topic: TopicRecord) -> None:
+    consumer = subscribe(client, topic, negative_ack_redelivery_delay_ms=100)
+    send(client, topic, range(3))
+    consumer.negative_acknowledge(receive(consumer, 3)[1])
+    assert numbers(receive(consumer, 3)) == [0, 1, 2]
+
+
+def test_standby_takes_over_from_a_failover_consumer(client: Any, topic: TopicRecord) -> None:
+    first, second = (subscribe(client, topic, Type.Failover) for _ in range(2))
+    with pytest.raises(pulsar.ConsumerBusy):
+        subscribe(client, topic)
+    send(client, topic, range(10))
+    first.acknowledge_cumulative(receive(first, 10)[5])
+    first.close()
+    assert numbers(receive(second, 4)) == [6, 7, 8, 9]
+
+
+@pytest.mark.parametrize("kind", [Type.Shared, Type.KeyShared], ids=["shared", "key_shared"])
+def test_consumers_share_the_messages(client: Any, admin: Admin, topic: TopicRecord, kind: Any) -> None:
+    consumers = [
+        subscribe(client, topic, kind, consumer_name="same", receiver_queue_size=7) for _ in range(2)
+    ]
+    if kind == Type.KeyShared:
+        members = lambda: admin.get_assignments(topic.name, "s")["consumers"]  # noqa: E731
+        wait_until(lambda: sum(bool(each["units"]) for each in members()) == 2, "a handover")
+    send_through_changes(client, topic)
+    shares = take_from_all(consumers, 300)
+    assert sorted(shares[0] + shares[1]) == list(range(300))
+    for share in shares:
+        assert share
+        assert kind == Type.Shared or by_key(share) == by_key(sorted(share))
+    wait_until_drained(admin, topic)
+
+
+def test_shared_consumer_honours_delays_and_counts_redeliveries(client: Any, topic: TopicRecord) -> None:
+    consumer = subscribe(client, topic, Type.Shared, negative_ack_redelivery_delay_ms=100)
+    producer = client.create_producer(name_of(topic))
+    producer.send(b"0", deliver_after=timedelta(hours=1))
+    sent_id = producer.send(b"1")
+    for redeliveries in range(2):
+        (message,) = receive(consumer, 1)
+        assert (message.data(), message.message_id(), message.redelivery_count()) == (
+            b"1",
+            sent_id,
+            redeliveries,
+        )
+        consumer.negative_acknowledge(message)
+
+
+def test_reader_starts_at_any_id_and_knows_the_end(client: Any, topic: TopicRecord) -> None:
+    def read_all(start: Any, **options: Any) -> list[Any]:
+        reader, messages = client.create_reader(name_of(topic), start, **options), []
+        while reader.has_message_available():
+            messages += receive(reader, 1)
+        reader.close()
+        return messages
+
+    assert read_all(pulsar.MessageId.earliest) == []
+    send_through_changes(client, topic)
+    messages = read_all(pulsar.MessageId.earliest)
+    assert by_key(numbers(messages)) == by_key(range(300))
+    for index in (3, 99, 150, 255):
+        assert numbers(read_all(messages[index].message_id())) == numbers(messages[index + 1 :])
+    assert numbers(read_all(messages[150].message_id(), start_message_id_inclusive=True)) == numbers(
+        messages[150:]
+    )
+    assert read_all(pulsar.MessageId.latest) == []
+    assert subscribe(client, topic).get_last_message_id() == messages[-1].message_id()
+
+
+@pytest.mark.parametrize("kind", [None, Type.Exclusive, Type.Shared, Type.KeyShared], ids=str)
+def test_seek_moves_all_segments(client: Any, topic: TopicRecord, kind: Any) -> None:
+    def take(count: int) -> list[int]:
+        return sorted(
+            numbers(receive(consumer, count)) if kind is None else take_from_all([consumer], count)[0]
+        )
+
+    send(client, topic, range(20))
+    time.sleep(0.002)
+    time_ms = time.time_ns() // 10**6
+    split(topic, 0)
+    send(client, topic, range(20, 40))
+    reader = client.create_reader(name_of(topic), pulsar.MessageId.earliest, start_message_id_inclusive=True)
+    messages = receive(reader, 40)
+    consumer = reader if kind is None else subscribe(client, topic, kind, start_message_id_inclusive=True)
+    consumer.seek(time_ms)
+    assert take(20) == list(range(20, 40))
+    consumer.seek(messages[10].message_id())
+    assert take(30) == list(range(10, 40))
+
+
+def test_consumer_follows_an_operator_who_seeks_and_retention_that_trims(
+    client: Any, admin: Admin, topic: TopicRecord
+) -> None:
+    consumer = subscribe(client, topic, receiver_queue_size=2)
+    send(client, topic, range(50))
+    take_from_all([consumer], 50)
+    wait_until_drained(admin, topic)
+    admin.seek(topic.name, "s", 0)
+    assert numbers(receive(consumer, 1)) == [0]
+    drive(request(OperationKind.MERGE, topic))
+    get_storage().trim(SegmentKey(topic.incarnation, 0), before_offset=100, max_batches=100)
+    send(client, topic, [50])
+    while numbers(messages := receive(consumer, 1)) != [50]:
+        pass
+    consumer.acknowledge_cumulative(messages[0])
+    wait_until_drained(admin, topic)
+
+
+def test_consumer_sees_only_committed_transactions(client: Any, admin: Admin, topic: TopicRecord) -> None:
+    consumer = subscribe(client, topic)
+    committed = transactional_writes.send_open(topic, range(3))
+    transactional_writes.abort(transactional_writes.send_open(topic, range(3, 6)))
+    send(client, topic, range(6, 9))
+    assert consumer.get_last_message_id().entry_id() == -1
+    transactional_writes.commit(committed)
+    assert take_from_all([consumer], 6) == [[0, 1, 2, 6, 7, 8]]
+    wait_until_drained(admin, topic)
+
+
+def test_pattern_consumer_reads_matching_topics_and_unsubscribes(client: Any, admin: Admin) -> None:
+    topics = [make_topic(name) for name in ("orders-a", "orders-b", "other")]
+    for number, topic in enumerate(topics):
+        send(client, topic, [number])
+    pattern = re.compile("persistent://public/default/orders-.*")
+    consumer = client.subscribe(pattern, "s", initial_position=EARLIEST)
+    assert sorted(numbers(receive(consumer, 2))) == [0, 1]
+    consumer.unsubscribe()
+    assert [admin.list_subscriptions(topic.name) for topic in topics] == [[], [], []]
+
+
+def test_consumers_continue_on_the_next_leader(processes: ProcessFactory) -> None:
+    short_claims = {"SCALABLE_QUEUE_ACK_TIMEOUT_SECONDS": "3"}
+    leader, other = (processes.node(**QUICK_FAILOVER, **short_claims) for _ in range(2))
+    topic = make_topic()
+    with connect(leader) as first:
+        send(first, topic, range(50))
+    with connect(leader, other) as client:
+        kinds = (Type.Exclusive, Type.Shared, Type.KeyShared)
+        consumers = [
+            client.subscribe(name_of(topic), kind.name, kind, initial_position=EARLIEST) for kind in kinds
+        ]
+        reader = client.create_reader(name_of(topic), pulsar.MessageId.earliest)
+        assert numbers(receive(reader, 20)) == list(range(20))
+        consumers[0].acknowledge_cumulative(receive(consumers[0], 20)[-1])
+        leader.process.kill_group()
+        split(topic, 0)
+        send(client, topic, range(50, 100))
+        assert numbers(receive(reader, 80)) == list(range(20, 100))
+        assert list(dict.fromkeys(take_from_all(consumers[:1], 80)[0])) == list(range(20, 100))
+        for consumer in consumers[1:]:
+            take_from_all([consumer], 100)

@@ -1,0 +1,64 @@
+"""Use Apache's classic Python client on a topic that splits and merges."""
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+import pulsar
+
+from scalable.services.topics.lifecycle import TopicRecord
+from tests.support.processes import LiveNode, token
+from tests.support.waiting import TIMEOUT_SECONDS
+
+KEYS = 13
+EARLIEST = pulsar.InitialPosition.Earliest
+
+
+@contextmanager
+def connect(*nodes: LiveNode, role: str = "admin") -> Iterator[Any]:
+    url = "pulsar://" + ",".join(node.binary_url.removeprefix("pulsar://") for node in nodes)
+    logger = pulsar.ConsoleLogger(pulsar.LoggerLevel.Warn)
+    client = pulsar.Client(url, pulsar.AuthenticationToken(token(role)), TIMEOUT_SECONDS, logger=logger)
+    try:
+        yield client
+    finally:
+        client.shutdown()
+
+
+def name_of(topic: TopicRecord) -> str:
+    return f"persistent://{topic.name.path}"
+
+
+def send(client: Any, topic: TopicRecord, numbers: Iterable[int], *, batch_messages: int = 1) -> None:
+    """Publish each number with one of `KEYS` keys, and wait for the receipts."""
+    results = []
+    producer = client.create_producer(
+        name_of(topic),
+        send_timeout_millis=0,
+        batching_enabled=batch_messages > 1,
+        batching_max_messages=max(batch_messages, 2),
+        batching_max_publish_delay_ms=3_600_000,
+    )
+    for number in numbers:
+        key = f"key-{number % KEYS}"
+        producer.send_async(b"%d" % number, lambda result, _: results.append(result), partition_key=key)
+    producer.flush()
+    producer.close()
+    assert set(results) == {pulsar.Result.Ok}
+
+
+def receive(consumer: Any, count: int) -> list[Any]:
+    read = consumer.read_next if isinstance(consumer, pulsar.Reader) else consumer.receive
+    return [read(TIMEOUT_SECONDS * 1_000) for _ in range(count)]
+
+
+def numbers(messages: Iterable[Any]) -> list[int]:
+    return [int(message.data()) for message in messages]
+
+
+def by_key(values: Sequence[int]) -> dict[int, list[int]]:
+    found = defaultdict(list)
+    for value in values:
+        found[value % KEYS].append(value)
+    return found
