@@ -37,6 +37,7 @@ KEY_RECORDS_PER_SECOND = 10_000
 """Decoding a key takes 0.2 to 0.3 microseconds, so this uses under 1% of a core."""
 MAX_KEY_RECORDS = 4_000
 """The most records sampled from one batch, and the capacity of the token bucket."""
+MAX_KEY_BLOCKS = 128
 MAX_KEY_BATCH_BYTES = 1024 * 1024
 BATCH_COST_RECORDS = 20
 """The fixed cost of sampling a batch, in records."""
@@ -82,7 +83,7 @@ class HotKeySampler:
 
     def _blocks(self, header: BatchHeader) -> Iterator[int]:
         """Yield the sub-blocks to decode: all of a small batch, or one in rotation of a large batch."""
-        if header.count <= MAX_KEY_RECORDS:
+        if header.count <= MAX_KEY_RECORDS and len(header.buckets) <= MAX_KEY_BLOCKS:
             yield from range(len(header.buckets))
             return
         self._rotation += 1

@@ -1,10 +1,9 @@
 """Deliver only a part of a batch."""
 
 import struct
-from bisect import bisect_left
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Sequence, Set
 from dataclasses import dataclass
-from itertools import accumulate, pairwise
+from itertools import accumulate
 
 from crc32c import crc32c
 
@@ -174,17 +173,18 @@ def select_records(batch: bytes, ranges: Ranges) -> bytes:
     Raises BatchInvalid if the batch is corrupt or the result would exceed the size limits.
     """
     header = check_batch(batch)
+    selected = [position for bounds in ranges for position in range(*bounds)]
+    wanted, start = set(selected), header.size
     rows: list[_Row] = []
-    start = header.size
     for entry in header.buckets:
         plain = decompress(batch[start : start + entry.stored_bytes], entry, header.codec)
         start += entry.stored_bytes
         try:
-            rows += _read_rows(plain, header, entry.count, ranges)
+            rows += _read_rows(plain, header, entry.count, wanted)
         except (struct.error, IndexError) as error:
             raise BatchInvalid(problem=f"a sub-block cannot be decoded: {error}") from error
     rows.sort()
-    if [row[0] for row in rows] != [position for bounds in ranges for position in range(*bounds)]:
+    if [row[0] for row in rows] != selected:
         raise BatchInvalid(problem="its record positions are missing or repeated")
     plain = _pack_rows(rows, header.mode)
     stored = compress(plain, header.codec)
@@ -202,7 +202,7 @@ def select_records(batch: bytes, ranges: Ranges) -> bytes:
     return head + stored
 
 
-def _read_rows(plain: bytes, header: BatchHeader, count: int, ranges: Ranges) -> list[_Row]:
+def _read_rows(plain: bytes, header: BatchHeader, count: int, wanted: Set[int]) -> list[_Row]:
     if plain[0] & ~HAS_PROPERTIES:
         raise BatchInvalid(problem=f"a sub-block has unknown flags {plain[0]:#04x}")
     u16, u32, i64 = column_formats(count)
@@ -221,23 +221,18 @@ def _read_rows(plain: bytes, header: BatchHeader, count: int, ranges: Ranges) ->
     )
     key_bounds, value_bounds, property_bounds = map(columns.bounds, (key_sizes, value_sizes, property_sizes))
     columns.check_end()
-    rows: list[_Row] = []
-    for first, end in ranges:
-        low, high = bisect_left(positions, first), bisect_left(positions, end)
-        keys, values, properties = (
-            [plain[start:stop] for start, stop in pairwise(bounds[low : high + 1])]
-            for bounds in (key_bounds, value_bounds, property_bounds)
+    return [
+        (
+            position,
+            event_times[index],
+            lengths[index],
+            plain[key_bounds[index] : key_bounds[index + 1]],
+            plain[value_bounds[index] : value_bounds[index + 1]],
+            plain[property_bounds[index] : property_bounds[index + 1]],
         )
-        rows += zip(
-            positions[low:high],
-            event_times[low:high],
-            lengths[low:high],
-            keys,
-            values,
-            properties,
-            strict=True,
-        )
-    return rows
+        for index, position in enumerate(positions)
+        if position in wanted
+    ]
 
 
 def _pack_rows(rows: Sequence[_Row], mode: Mode) -> bytes:
