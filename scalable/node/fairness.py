@@ -139,11 +139,15 @@ class Share:
         """Whether another share, which uses little time, is publishing."""
         return _quiet_publishers.has_other(self)
 
+    @property
+    def is_busy(self) -> bool:
+        """Whether the share has spent more than half of the allowance that it can save up."""
+        return self._spent_until >= monotonic() - BURST_SECONDS / 2
+
     def note_publish(self) -> None:
         """Protect this share from the busy ones, unless it is busy itself. Any thread may call this."""
-        now = monotonic()
-        if self._is_paced and self._spent_until < now - BURST_SECONDS / 2:
-            _quiet_publishers.add(self, now + PROTECTION_SECONDS)
+        if self._is_paced and not self.is_busy:
+            _quiet_publishers.add(self, monotonic() + PROTECTION_SECONDS)
 
     def charge(self, seconds: float) -> None:
         """Record time that a thread or the database spent for this share."""
@@ -284,6 +288,7 @@ class FairPool:
     The last quarter is kept for the shares that have less than `floor`. The share that has least goes first.
     Likewise, a share's roles have `per_role` together, and the rest is kept for those with less than `floor`.
     `waiting_per_role` needs no limit if each connection waits for at most one reservation.
+    `per_busy_tenant` applies next to a quiet tenant. It limits the work that has not been charged yet.
     """
 
     def __init__(
@@ -292,13 +297,14 @@ class FairPool:
         *,
         total: int,
         per_tenant: float = inf,
+        per_busy_tenant: float = inf,
         per_role: float = inf,
         floor: int = 1,
         waiting_per_role: float = inf,
     ) -> None:
         self.name, self.total, self.used = name, total, 0
         self._per_tenant, self._per_role, self._floor = per_tenant, per_role, floor
-        self._waiting_per_role = waiting_per_role
+        self._per_busy_tenant, self._waiting_per_role = per_busy_tenant, waiting_per_role
         self._common = total - max(1, total // 4)
         self._by_share: dict[Share, int] = {}
         self._by_role: dict[Caller, int] = {}
@@ -333,6 +339,8 @@ class FairPool:
             return "node", self.total
         if used >= self._per_role * weight and self._by_role.get(caller, 0) >= self._floor:
             return "role", self._per_role * weight
+        if used >= self._per_busy_tenant and caller.share.is_busy and caller.share.is_contended:
+            return "busy tenant", self._per_busy_tenant
         if used >= self._per_tenant * weight:
             return "tenant", self._per_tenant * weight
         return None

@@ -89,7 +89,7 @@ class HttpHandler(ASGIHandler):
         self._token_handler = TokenHandler()
         threads = settings.SCALABLE_REQUEST_CONNECTIONS
         self._running = FairPool(
-            "request threads", total=threads, waiting_per_role=threads * WAITING_PER_THREAD
+            "request threads", total=threads, per_busy_tenant=1, waiting_per_role=threads * WAITING_PER_THREAD
         )
         self._sleeping = FairPool(
             "sleeping requests", total=SLEEPING_THREADS, per_tenant=SLEEPING_THREADS_PER_TENANT

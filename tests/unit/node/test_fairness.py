@@ -149,6 +149,18 @@ async def test_paced_tenant_gets_a_free_thread_after_its_pause(clock: SimpleName
     assert pool.used == 1
 
 
+async def test_busy_tenant_runs_one_request_next_to_a_quiet_one() -> None:
+    pool, (busy,) = FairPool("threads", total=8, per_busy_tenant=1), roles("a", 1)
+    busy.share.charge(0.2)
+    alone = [request(pool, busy) for _ in range(2)]
+    Share("b").note_publish()
+    waiting = [request(pool, busy) for _ in range(2)]
+    assert [each.amount for each in (*alone, *waiting)] == [1, 1, 0, 0]
+    for each in alone:
+        each.release()
+    assert [each.amount for each in waiting] == [1, 0]
+
+
 async def test_coalesced_read_does_not_wait_for_another_caller() -> None:
     coalescer: ReadCoalescer[None, str] = ReadCoalescer()
     stuck = asyncio.Event()
