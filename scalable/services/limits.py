@@ -7,6 +7,7 @@ import threading
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass
+from itertools import product
 from typing import Any
 
 from cachetools import TTLCache, cached
@@ -251,9 +252,11 @@ def _check_counts(tenant: str, namespace: str, *names: Limit) -> LimitSettings |
     if not _is_limited(tenant):
         return None
     stored, _ = limit_metadata.read(tenant, namespace, lock=True)
-    use = limit_metadata.count(names, tenant=tenant)  # A second statement sees what the lock has waited for.
-    for name in names:
-        for path in limits.paths(tenant, namespace):
+    paths = limits.paths(tenant, namespace)
+    # Counting takes longest where an operator has lifted the limits, so skip it there.
+    if limited := [name for name in names if any(stored.get(path, name) < MAX_VALUE for path in paths)]:
+        use = limit_metadata.count(limited, tenant=tenant)  # This statement sees what the lock waited for.
+        for name, path in product(limited, paths):
             _check(path, name, use[path].get(name, 0), stored.get(path, name))
     return stored
 

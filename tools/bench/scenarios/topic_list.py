@@ -85,7 +85,7 @@ def request_timer(client: httpx.Client, path: str) -> Callable[[], float]:
 def run(bench: Bench) -> Iterator[Comparison]:
     count = bench.size(TOPICS, quick=1_000)
     fill(count)
-    node = bench.node()
+    node = bench.node(SCALABLE_TENANT_LIMITS="topics=unlimited,segments=unlimited")
     with httpx.Client(base_url=node.url, headers=node.headers, timeout=60, trust_env=False) as client:
         client.put(f"/admin/v2/namespaces/{SMALL_NAMESPACE}").raise_for_status()
         for number in range(PAGE):
