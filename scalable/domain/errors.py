@@ -1066,20 +1066,21 @@ class Throttled(TooManyRequests):
     """A tenant or namespace is at a limit on a rate or on connections. The request changed nothing."""
 
     code = "throttled"
-    message_template = "The {name} limit of {resource} has been reached. It is {limit}."
+    message_template = "The {limit_name} limit of {resource} has been reached. It is {limit}."
     hint_template = "Try again in {retry_after_seconds:.1f} seconds, or ask an operator to raise the limit."
     resource: str
-    name: str
 
 
 class LimitExceeded(PreconditionFailed):
     """A tenant, namespace or topic has no room for what the request would create."""
 
     code = "limit_exceeded"
-    message_template = "The {name} limit of {resource} is {limit}, and this request would need {needed}."
+    message_template = (
+        "The {limit_name} limit of {resource} is {limit}, and this request would need {needed}."
+    )
     hint_template = "{remedy}"
     resource: str
-    name: str
+    limit_name: str
     limit: int
     needed: int
     remedy: str = "Delete what is no longer needed, or ask an operator to raise the limit."

@@ -91,8 +91,12 @@ class ConnectionRegistry:
         sockets.
         """
         _check(credentials, rules.latest)
-        _check_limit(len(self._connections), settings.SCALABLE_MAX_SOCKETS)
-        _check_limit(self._role_counts[credentials.subject.role], settings.SCALABLE_MAX_SOCKETS_PER_ROLE)
+        _check_limit(len(self._connections), settings.SCALABLE_MAX_SOCKETS, "connections per node")
+        _check_limit(
+            self._role_counts[credentials.subject.role],
+            settings.SCALABLE_MAX_SOCKETS_PER_ROLE,
+            "connections per role",
+        )
         subject, scope = credentials.subject, credentials.scope
         if scope.tenant or not (subject.superuser or subject.system):
             granted = rules.latest.grants_of(subject)
@@ -230,9 +234,9 @@ def _check(credentials: Credentials, known: AccessRules) -> None:
     )
 
 
-def _check_limit(count: int, limit: int) -> None:
+def _check_limit(count: int, limit: int, name: str) -> None:
     if count >= limit:
-        raise TooManyRequests(limit=limit, retry_after_seconds=RETRY_AFTER_SECONDS)
+        raise TooManyRequests(limit=limit, limit_name=name, retry_after_seconds=RETRY_AFTER_SECONDS)
 
 
 connection_registry = ConnectionRegistry()

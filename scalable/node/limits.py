@@ -90,11 +90,7 @@ class Throttle:
     def measure_room(self) -> tuple[int, int]:
         """Return the messages and bytes after which a client should stop. Both are at least 1."""
         now = monotonic()
-        messages, size_bytes = (
-            max(1, min([int(_meters[key].capacity - _meters[key].level(now)) for key in keys]))
-            for keys in (self._message_keys, self._size_keys)
-        )
-        return messages, size_bytes
+        return _measure_room(self._message_keys, now), _measure_room(self._size_keys, now)
 
     def spend(self, messages: int, size_bytes: int) -> None:
         with _lock:
@@ -133,6 +129,12 @@ class Throttle:
         return None
 
 
+def _measure_room(keys: list[_Key], now: float) -> int:
+    of_namespace, of_tenant = _meters[keys[0]], _meters[keys[1]]
+    room = min(of_namespace.capacity - of_namespace.level(now), of_tenant.capacity - of_tenant.level(now))
+    return max(1, int(room))
+
+
 def _get_limit(path: str, name: Limit) -> int:
     is_system = path.partition("/")[0] == SYSTEM_TENANT
     return MAX_VALUE if is_system else limit_metadata.cache.latest.get(path, name)
@@ -141,7 +143,7 @@ def _get_limit(path: str, name: Limit) -> int:
 def _refuse(path: str, name: Limit, limit: int, seconds: float = RETRY_AFTER_SECONDS) -> Throttled:
     throttled[name] += 1
     return Throttled(
-        resource=path or "roles without a grant", name=name, limit=limit, retry_after_seconds=seconds
+        resource=path or "roles without a grant", limit_name=name, limit=limit, retry_after_seconds=seconds
     )
 
 

@@ -165,7 +165,10 @@ class Budgets:
                     resource = f"role {role} in {path}" if role else path
                     limit = int(meter.capacity)
                     raise Throttled(
-                        resource=resource, name="auditBytesPerDay", limit=limit, retry_after_seconds=seconds
+                        resource=resource,
+                        limit_name="auditBytesPerDay",
+                        limit=limit,
+                        retry_after_seconds=seconds,
                     )
             for meter in meters:
                 meter.add(size_bytes, now)

@@ -290,7 +290,7 @@ def _measure_properties(properties: Mapping[str, str]) -> int:
 def _check(resource: object, name: str, needed: int, limit: int, **remedy: str) -> None:
     if needed > limit:
         refusals[name] += 1
-        raise LimitExceeded(resource=str(resource), name=name, limit=limit, needed=needed, **remedy)
+        raise LimitExceeded(resource=str(resource), limit_name=name, limit=limit, needed=needed, **remedy)
 
 
 def _is_limited(tenant: str) -> bool:

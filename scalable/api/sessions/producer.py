@@ -289,11 +289,13 @@ class ProducerSession(BaseProducerSession):
 
         A batch that waits keeps its permit, which is what slows the producer down.
         """
-        if self._is_throttled or self._is_stopped:
+        if self._is_stopped:
             return
-        if self._throttle.is_open:
+        if not self._is_throttled and self._throttle.is_open:
             self._submit()
-        if self._changed:
+        else:
+            self._count_queued()
+        if self._changed and not self._is_throttled:
             self._is_throttled = True
             self.spawn(self._submit_in_turns())
 

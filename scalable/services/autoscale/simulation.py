@@ -91,7 +91,9 @@ def _cpu_budget(tenant: str, window_seconds: int) -> Iterator[Callable[[], None]
             (_running.count(tenant), MAX_CONCURRENT_PER_TENANT),
         ):
             if count >= limit:
-                raise TooManyRequests(limit=limit, retry_after_seconds=MAX_CPU_SECONDS)
+                raise TooManyRequests(
+                    limit=limit, limit_name="running simulations", retry_after_seconds=MAX_CPU_SECONDS
+                )
         _running.append(tenant)
     try:
         yield check

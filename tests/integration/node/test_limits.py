@@ -4,18 +4,22 @@ import asyncio
 from collections.abc import Iterator
 from contextlib import suppress
 from itertools import count
+from unittest.mock import Mock
 
 import pytest
 from pytest_django.fixtures import Settings
 
+from scalable.api.sessions.producer import ProducerSession, validate
 from scalable.domain.access import Permission, Scope, Subject
 from scalable.domain.errors import ScalableError, Throttled
 from scalable.domain.names import TopicName
-from scalable.node import limits
+from scalable.node import limits, memory
 from scalable.node.connections import ConnectionRegistry, Credentials
 from scalable.node.limits import Throttle
 from scalable.services.access import grants, tenants
 from scalable.services.access.authorization import rules
+from scalable.wire.frames import Publish
+from scalable.wire.records.batch import Record, encode_batch
 
 _numbers = count()
 
@@ -102,3 +106,17 @@ async def test_waiting_clients_take_turns_with_requests(
     assert served == [0]
     now[0] += 3
     await second
+
+
+async def test_batches_that_wait_for_a_rate_count_towards_the_memory_limit(settings: Settings) -> None:
+    settings.SCALABLE_NAMESPACE_LIMITS = {"publishMessagesPerSecond": 1}
+    topic, before = TopicName(f"rates-{next(_numbers)}", "default", "t"), memory.appends.used
+    Throttle.for_publishing(topic).spend(1_000_000, 0)
+    batch = encode_batch([Record(None, b"x" * 10_000)], published_at_ms=0)
+    session = ProducerSession(Mock(), Subject("a"), topic)
+    try:
+        for number in range(3):
+            session.publish([validate(Publish(request_id=number, segment_id=0, restart=False, batch=batch))])
+        assert memory.appends.used - before >= 3 * len(batch)
+    finally:
+        await session.release()

@@ -35,7 +35,10 @@ def change_until_refused(rest: Rest, *, size_bytes: int = 1_000) -> int:
         value = {"note": f"{number:02}".ljust(size_bytes, "x")}
         response = rest.call("PUT", f"{ORDERS}/properties", value)
         if response.status_code != 204:
-            assert (response.status_code, response.json()["fields"]["name"]) == (429, "auditBytesPerDay")
+            assert (response.status_code, response.json()["fields"]["limit_name"]) == (
+                429,
+                "auditBytesPerDay",
+            )
             assert int(response["Retry-After"]) > 0
             return number
     raise AssertionError("Every change was accepted.")

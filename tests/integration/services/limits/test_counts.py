@@ -68,7 +68,7 @@ def refuse(rest: Rest, method: str, path: str, body: object = None) -> tuple[str
     response = rest.call(method, path, body, Prefer="respond-async")
     assert (response.status_code, response.json()["code"]) == (412, "limit_exceeded")
     assert (use(TENANT_LIMITS), AuditEvent.objects.filter(outcome="done").count()) == before
-    return response.json()["fields"]["name"], response.json()["fields"]["resource"]
+    return response.json()["fields"]["limit_name"], response.json()["fields"]["resource"]
 
 
 # Settings
