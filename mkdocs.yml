@@ -81,6 +81,7 @@ nav:
           - how-to/geo-replication.md
           - how-to/replicated-subscriptions.md
       - Use Apache Pulsar:
+          - how-to/pulsar-clients.md
           - how-to/pulsar-storage.md
           - how-to/attach-pulsar.md
           - how-to/migrate-from-pulsar.md
@@ -136,6 +137,7 @@ nav:
           - design/replication.md
           - design/replicated-subscriptions.md
       - Apache Pulsar:
+          - design/binary-protocol.md
           - design/pulsar-storage.md
           - design/attached-clusters.md
           - design/migration.md

@@ -34,6 +34,16 @@ class Addresses:
         scheme = "https" if tls else "http"
         return f"{scheme}://[{name}]:{port}" if ":" in name else f"{scheme}://{name}:{port}"
 
+    def binary_url(self, port: int, tls: Tls | None, *, number: int) -> str:
+        """Return the URL of a node's listener. An HTTP proxy does not carry Pulsar's protocol."""
+        url = (
+            self.urls[number]
+            if self.urls and self.host not in {"localhost", *LOOPBACK}
+            else self.local_url(port, tls)
+        )
+        name = urlsplit(url).hostname or ""
+        return f"{'pulsar+ssl' if tls else 'pulsar'}://{f'[{name}]' if ':' in name else name}:{port}"
+
     def public_urls(self, local: Sequence[str]) -> tuple[str, ...]:
         """Return the configured public URLs, or the `local` URLs if there are none."""
         return self.urls or tuple(local)

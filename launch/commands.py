@@ -205,6 +205,7 @@ def _print_banner(
         f"\n  Console     {url}/\n{others}{link}"
         f"  Login       {SUPERUSER}   password {password}\n"
         f"  REST        {url}/docs   token in {directory / 'admin-token'}\n"
+        f"  Pulsar      {services.binary_urls[0]}   for Pulsar's clients, with the same token\n"
         f"  Logs        {directory / 'logs'}\n"
         "  Stop        Ctrl-C\n",
         flush=True,

@@ -30,6 +30,8 @@ class RunningServices:
     system_token: str
     public_urls: tuple[str, ...] = ()
     """URLs for other machines. Empty means the same as `urls`."""
+    binary_urls: tuple[str, ...] = ()
+    """Each node's URL for Pulsar's clients."""
 
     @property
     def url(self) -> str:
@@ -132,6 +134,7 @@ class DataDirectory:
         environment: Mapping[str, str] | None = None,
         *,
         public_urls: Sequence[str] = (),
+        binary_urls: Sequence[str] = (),
     ) -> RunningServices:
         """Write `services.json` so that other commands can find this instance.
 
@@ -141,11 +144,12 @@ class DataDirectory:
             "url": urls[0],
             "urls": list(urls),
             "publicUrls": list(public_urls),
+            "binaryUrls": list(binary_urls),
             "environment": dict(environment or {}),
             "pid": os.getpid(),
         }
         self.write_json("services.json", services)
-        return self._services(urls, public_urls)
+        return self._services(urls, public_urls, binary_urls)
 
     def unpublish(self) -> None:
         (self.path / "services.json").unlink(missing_ok=True)
@@ -156,11 +160,13 @@ class DataDirectory:
         if not isinstance(saved, dict) or not self._locked_by_another():
             return None
         os.environ.update(saved["environment"])
-        return self._services(saved["urls"], saved["publicUrls"])
+        return self._services(saved["urls"], saved["publicUrls"], saved.get("binaryUrls", ()))
 
-    def _services(self, urls: Sequence[str], public_urls: Sequence[str]) -> RunningServices:
+    def _services(
+        self, urls: Sequence[str], public_urls: Sequence[str], binary_urls: Sequence[str]
+    ) -> RunningServices:
         admin, system = ((self.path / f"{role}-token").read_text().strip() for role in ("admin", "system"))
-        return RunningServices(tuple(urls), self.path, admin, system, tuple(public_urls))
+        return RunningServices(tuple(urls), self.path, admin, system, tuple(public_urls), tuple(binary_urls))
 
     def _locked_by_another(self) -> bool:
         try:

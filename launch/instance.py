@@ -32,9 +32,11 @@ from launch.tls import Tls
 from scalable.client import Admin, ConnectionLost
 from scalable.domain.errors import ScalableError
 from scalable.management.commands import prepare
+from scalable.management.commands.serve import listener_settings
 from spark.master import DEFAULT_MASTER, WITHHELD, UnusableMaster, check_master, is_local
 
 DEFAULT_PORT = 8080
+BINARY_PORT, BINARY_TLS_PORT = 6650, 6651
 REPORT_SECONDS = 120.0
 SECRETS = {"SCALABLE_SECRET_KEY": "secret-key", "SCALABLE_TOKEN_SECRET": "token-secret"}
 """Maps each signing key setting to the file that stores its generated default."""
@@ -44,6 +46,7 @@ FILE_SETTINGS = (
     *("SCALABLE_OIDC_CLIENT_SECRET_FILE", "SCALABLE_OIDC_TLS_CA"),
     *("PULSAR_TLS_CA", "PULSAR_TLS_CERT", "PULSAR_TLS_KEY"),
     *("SCALABLE_TLS_CA", "SCALABLE_TLS_CERT", "SCALABLE_TLS_KEY"),
+    *("SCALABLE_BINARY_TLS_CERT", "SCALABLE_BINARY_TLS_KEY", "SCALABLE_BINARY_TLS_CLIENT_CA"),
 )
 """These paths are made absolute because child processes use a different working directory."""
 
@@ -75,6 +78,7 @@ class Instance:
     ) -> None:
         addresses.check(nodes=nodes)
         configured = load_settings()
+        self._configured = configured
         self._tls = tls
         self._addresses = addresses
         self._reservations = PortReservations(addresses.host)
@@ -95,6 +99,7 @@ class Instance:
         self._echo = echo
         self._with_pulsar = with_pulsar
         self._services: RunningServices | None = None
+        self._listeners: dict[str, dict[str, str]] = {}
         self.new_password: str | None = None
         self.login_token: str | None = None
         self.can_change_topics: bool = (
@@ -210,6 +215,7 @@ class Instance:
         }
         urls = [self._addresses.local_url(port, self._tls) for port in ports.values()]
         public_urls = self._addresses.public_urls(urls)
+        self._listeners = {name: self._choose_listener(name, saved_ports) for name in self.nodes}
         os.environ.update(self._tls.environment() if self._tls else {})  # The launcher is also a client.
         self._directory.write_json("ports.json", {**saved_ports, **ports})
         self._database_url = environment["DATABASE_URL"]
@@ -220,7 +226,29 @@ class Instance:
             self._start_reporter(urls if is_local(master) else public_urls, java)
         self._supervisor.watch()
         client_environment = self._tls.environment() if self._tls else {}
-        self._services = self._directory.publish(urls, client_environment, public_urls=public_urls)
+        binary_urls = [
+            each.get("SCALABLE_BINARY_TLS_URL") or each["SCALABLE_BINARY_URL"]
+            for each in self._listeners.values()
+        ]
+        self._services = self._directory.publish(
+            urls, client_environment, public_urls=public_urls, binary_urls=binary_urls
+        )
+
+    def _choose_listener(self, name: str, saved_ports: dict[str, int]) -> dict[str, str]:
+        """Return a node's settings for Pulsar's protocol. By default, a taken port is replaced."""
+        number, host = self.nodes.index(name), os.environ.get("SCALABLE_BINARY_HOST") or self._addresses.host
+        chosen = listener_settings(self._configured, number)
+        if not chosen:
+            first = BINARY_TLS_PORT if self._tls else BINARY_PORT
+            key = f"{name}-binary"
+            port = saved_ports[key] = self._reservations.reserve_free(
+                saved_ports.get(key, 0 if number else first)
+            )
+            url = self._addresses.binary_url(port, self._tls, number=number)
+            chosen = {"SCALABLE_BINARY_URL": url}
+            if self._tls:
+                chosen = {"SCALABLE_BINARY_TLS_URL": url, **self._tls.listener_settings}
+        return {"SCALABLE_BINARY_HOST": host, **chosen}
 
     def _find_java(self) -> dict[str, str]:
         """Return the variables that select Java. Without it, everything but Spark still works."""
@@ -254,7 +282,7 @@ class Instance:
             self._supervisor.launch(replicator_spec(environment=environment, name=name))
 
     def _launch_node(self, name: str, port: int, url: str, environment: dict[str, str]) -> ManagedProcess:
-        node_environment = {**environment, "SCALABLE_NODE_URL": url}
+        node_environment = {**environment, **self._listeners[name], "SCALABLE_NODE_URL": url}
         spec = web_spec(
             port=port, environment=node_environment, name=name, tls=self._tls, addresses=self._addresses
         )

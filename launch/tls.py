@@ -70,6 +70,15 @@ class Tls:
             str(int(ssl.CERT_REQUIRED)),
         )
 
+    @property
+    def listener_settings(self) -> dict[str, str]:
+        """The same options for the listener of Pulsar's protocol."""
+        return {
+            "SCALABLE_BINARY_TLS_CERT": str(self.cert),
+            "SCALABLE_BINARY_TLS_KEY": str(self.key),
+            "SCALABLE_BINARY_TLS_CLIENT_CA": str(self.client_ca or ""),
+        }
+
     @cached_property
     def context(self) -> ssl.SSLContext:
         """A client context for connecting to the nodes."""

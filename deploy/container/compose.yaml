@@ -1,4 +1,4 @@
-# Example deployment with one node at http://127.0.0.1:8080. See docs/how-to/deployment.md.
+# Example deployment with one node at http://127.0.0.1:8080 and pulsar://127.0.0.1:6650. See docs/how-to/deployment.md.
 #   docker compose -f deploy/container/compose.yaml --env-file secrets.env up --build
 # In secrets.env, set DATABASE_PASSWORD, REDIS_PASSWORD, SECRET_KEY and TOKEN_SECRET to long alphanumeric values.
 x-servers: &servers
@@ -37,6 +37,8 @@ services:
     environment:
       <<: *servers
       SCALABLE_NODE_URL: http://127.0.0.1:8080
+      SCALABLE_BINARY_URL: pulsar://127.0.0.1:6650
+      SCALABLE_BINARY_HOST: 0.0.0.0
       SCALABLE_ALLOWED_HOSTS: 127.0.0.1,localhost,node
     command:
       - .venv/bin/python
@@ -52,7 +54,7 @@ services:
       - --no-proxy-headers
       - --ws-per-message-deflate=false
       - --http=scalable.api.server.http:BoundedHttp
-    ports: ["127.0.0.1:8080:8080"]
+    ports: ["127.0.0.1:8080:8080", "127.0.0.1:6650:6650"]
     depends_on: *prepared
   worker:
     <<: *product

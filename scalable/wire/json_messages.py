@@ -8,7 +8,8 @@ import msgspec
 from msgspec import UNSET, Meta, Raw, UnsetType
 
 from scalable.wire.records.batch import Record
-from scalable.wire.rest import MessageValue
+from scalable.wire.records.header import BatchAttributes
+from scalable.wire.rest import MessageLabels, MessageValue
 
 MAX_PAGE_BYTES = 4 * 1024 * 1024
 """A response with messages ends with the one that reaches this `page_bytes`."""
@@ -44,6 +45,14 @@ class JsonMessage(msgspec.Struct, forbid_unknown_fields=True, kw_only=True, rena
         if source == "null":
             return None
         return (msgspec.json.decode(source, type=str) if source.startswith('"') else source).encode()
+
+
+def labels_to_json(attributes: BatchAttributes, *, encrypted: bool) -> MessageLabels:
+    return {
+        "producerName": attributes.producer_name or None,
+        "schemaVersion": attributes.schema_version,
+        "encrypted": encrypted,
+    }
 
 
 def value_to_json(value: bytes | None, *, max_bytes: int | None = None) -> MessageValue:

@@ -758,7 +758,15 @@ class SeekPreview(TypedDict):
     segments: list[SegmentSeekPreview]
 
 
-class PeekedMessage(TypedDict):
+class MessageLabels(TypedDict):
+    """What a Pulsar producer has stated about a message. An `encrypted` value is ciphertext."""
+
+    producerName: str | None
+    schemaVersion: int | None
+    encrypted: bool
+
+
+class PeekedMessage(MessageLabels):
     """A message. `value` is null or base64, and may be truncated. `sizeBytes` is the full length."""
 
     segmentId: int
@@ -1009,7 +1017,7 @@ class MessageValue(TypedDict, total=False):
     valueBase64: str
 
 
-class BrowsedMessage(MessageId, MessageValue):
+class BrowsedMessage(MessageId, MessageValue, MessageLabels):
     """A message. It has `value` if it is UTF-8 text or null, and `valueBase64` otherwise.
 
     `sizeBytes` is the length of the value before truncation.
@@ -1436,12 +1444,14 @@ class Identity(TypedDict):
     """The caller. A superuser needs no grants. `readOnly` is true if the node rejects all changes.
 
     `roles` has `role` and the roles of the caller's groups. `grants` combines their permissions.
+    `binaryUrl` is where Pulsar's clients can reach this node, with TLS if it has both listeners.
     """
 
     role: str
     roles: list[str]
     superuser: bool
     readOnly: bool
+    binaryUrl: str | None
     grants: list[EffectiveGrant]
 
 
@@ -1606,6 +1616,7 @@ class Node(TypedDict):
 
     nodeId: str
     url: str
+    binaryUrls: list[str]
     startedAtMs: int
     heartbeatAgeMs: int
     alive: bool

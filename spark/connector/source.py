@@ -49,7 +49,8 @@ logger = logging.getLogger(__name__)
 
 SCHEMA = (
     "segment_id bigint, offset bigint, key string, value binary, sequence bigint, event_time timestamp,"
-    " published_at timestamp, properties map<string, string>, timestamp timestamp"
+    " published_at timestamp, properties map<string, string>, timestamp timestamp,"
+    " schema_version bigint, encrypted boolean"
 )
 _MAX_TIME_MS = 2**63 // 1000
 _TIME = pa.timestamp("us", tz="UTC")
@@ -64,6 +65,8 @@ ARROW_SCHEMA = pa.schema(
         ("published_at", _TIME),
         ("properties", pa.map_(pa.string(), pa.string())),
         ("timestamp", _TIME),
+        ("schema_version", pa.int64()),
+        ("encrypted", pa.bool_()),
     ]
 )
 
@@ -388,12 +391,13 @@ def _to_arrow(rows: Sequence[tuple[Any, ...]]) -> pa.RecordBatch:
 
 def _rows(part: SegmentSlice, base_offset: int, data: bytes) -> Iterator[tuple[Any, ...]]:
     try:
-        published_at_us, records = _to_timestamp(decode_header(data).published_at_ms), decode_batch(data)
+        header, records = decode_header(data), decode_batch(data)
     except BatchInvalid as error:
         raise error.stored_at(part.segment_id, base_offset) from error
+    published_at_us, version = _to_timestamp(header.published_at_ms), header.attributes.schema_version
     for offset, record in enumerate(records, start=base_offset):
         if part.first <= offset < part.end:
-            yield (part.segment_id, offset, *_fields(record, published_at_us))
+            yield (part.segment_id, offset, *_fields(record, published_at_us), version, record.is_encrypted)
 
 
 def _to_timestamp(time_ms: int) -> int | None:

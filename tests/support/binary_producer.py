@@ -24,7 +24,11 @@ COMPRESSORS: dict[int, Callable[[bytes], Any]] = {
 
 def single_entry(plain: bytes, sequence_id: int = 0, **fields: Any) -> bytes:
     """Return an entry. `fields` are those of MessageMetadata."""
-    defaults = {"producer_name": "raw", "publish_time": 1_000, "uncompressed_size": len(plain)}
+    defaults: dict[str, Any] = {
+        "producer_name": "raw",
+        "publish_time": 1_000,
+        "uncompressed_size": len(plain),
+    }
     metadata = commands.MessageMetadata(sequence_id=sequence_id, **defaults | fields)
     return join_entry(metadata, bytes(COMPRESSORS[metadata.compression](plain)))
 

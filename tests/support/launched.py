@@ -63,6 +63,10 @@ class Launched:
     def urls(self) -> list[str]:
         return [str(url) for url in json.loads((self.data / "services.json").read_text())["urls"]]
 
+    @property
+    def binary_urls(self) -> list[str]:
+        return [str(url) for url in json.loads((self.data / "services.json").read_text())["binaryUrls"]]
+
     def signal(self, number: signal.Signals) -> int:
         """Signal only the supervisor and return its exit status."""
         assert self.process is not None

@@ -106,6 +106,13 @@ class Schema(Message):
 
 
 @message
+class EncryptionKey(Message):
+    key: str = required(1)
+    value: bytes = required(2)
+    metadata: Sequence[KeyValue] = optional(3)
+
+
+@message
 class MessageMetadata(Message):
     """Describes an entry. It is a batch if `num_messages_in_batch` is set, even to 1."""
 
@@ -119,7 +126,8 @@ class MessageMetadata(Message):
     uncompressed_size: int = optional(9)
     num_messages_in_batch: int = optional(11, default=1)
     event_time: int = optional(12)
-    encryption_keys: Sequence[bytes] = optional(13)
+    encryption_keys: Sequence[EncryptionKey] = optional(13)
+    encryption_param: bytes = optional(15)
     schema_version: bytes = optional(16)
     partition_key_b64_encoded: bool = optional(17)
     ordering_key: bytes = optional(18)
@@ -132,13 +140,6 @@ class MessageMetadata(Message):
     num_chunks_from_msg: int = optional(27)
     null_partition_key: bool = optional(30)
     schema_id: bytes = optional(32)
-
-
-@message
-class EncryptionKey(Message):
-    key: str = required(1)
-    value: bytes = required(2)
-    metadata: Sequence[KeyValue] = optional(3)
 
 
 @message

@@ -85,6 +85,15 @@ class Connection(Lifetime):
         return self._ended.is_set()
 
     @property
+    def is_java(self) -> bool:
+        return self.client_version.startswith("Pulsar-Java")
+
+    @property
+    def is_cpp(self) -> bool:
+        """Whether this is the C++ client, on which those for Python and Node.js are built."""
+        return self.client_version.startswith("Pulsar-CPP")
+
+    @property
     def is_encrypted(self) -> bool:
         return self._tls is not None
 
@@ -246,11 +255,16 @@ class Connection(Lifetime):
             raise Unauthenticated(problem="Pulsar's proxy is not supported; connect to the nodes directly")
         await verify_timeline(None, None)
         self._can_refresh = command.feature_flags.supports_auth_refresh
-        await self._admit(await self._identify(command.auth_method_name, command.auth_data))
-        log_context.set_actor(self.subject.role)
         self.client_version = "".join(
             filter(str.isprintable, command.client_version[:MAX_CLIENT_VERSION_LENGTH])
         )
+        try:
+            await self._admit(await self._identify(command.auth_method_name, command.auth_data))
+        except Unauthenticated as error:
+            if self.is_cpp:
+                await self._refuse_first_request(error)
+            raise
+        log_context.set_actor(self.subject.role)
         self._is_authenticated = True
         self._writer.reservation = memory.outgoing.reservation()
         self.call_later("alive", PING_SECONDS, self._keep_alive)
@@ -266,6 +280,12 @@ class Connection(Lifetime):
                 ),
             )
         )
+
+    async def _refuse_first_request(self, error: Unauthenticated) -> None:
+        """The C++ client ignores an error in reply to CONNECT, and would retry until its timeout."""
+        self.send(commands.Connected(server_version=SERVER_VERSION, protocol_version=PROTOCOL_VERSION))
+        if (frame := await self._read_frame(MAX_ANONYMOUS_FRAME_BYTES)) is not None:
+            self._refuse(frames.decode_frame(frame)[0], error)
 
     async def _identify(self, method: str, credential: bytes) -> Subject:
         if method == "token":

@@ -109,12 +109,13 @@ def choose_deduplicator(name: str, *, has_policy: bool) -> type[Deduplicator]:
     return SequenceDeduplicator if has_policy else Deduplicator
 
 
-def apply_mark(batches: Sequence[Accepted], mark: int) -> None:
+def apply_mark(batches: Sequence[Accepted], mark: int) -> list[Accepted]:
     """Mark the entry's first batch in each segment. Its other batches there share the fate of that one."""
-    previous_id = None
+    marked: list[Accepted] = []
     for accepted in batches:
         batch = accepted.batch
-        continues = batch.segment_id == previous_id
+        continues = bool(marked) and marked[-1].batch.segment_id == batch.segment_id
         sequence = NO_SEQUENCE if continues else mark
         header = replace(batch.header, first_sequence=sequence, last_sequence=sequence)
-        accepted.batch, previous_id = replace(batch, header=header, continues=continues), batch.segment_id
+        marked.append(Accepted(accepted.publish, replace(batch, header=header, continues=continues)))
+    return marked

@@ -4,12 +4,11 @@ An entry is a checksum, metadata and a payload. The payload of a batch repeats a
 message and its value.
 """
 
-import asyncio
 from base64 import b64decode
 from collections import OrderedDict
 from collections.abc import Callable, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
 from typing import NamedTuple, ParamSpec, TypeVar
 
 from crc32c import crc32c
@@ -25,6 +24,7 @@ from scalable.api.binary.commands import (
 )
 from scalable.api.binary.frames import SIZE, max_entry_bytes
 from scalable.domain.errors import MessageTooLarge
+from scalable.node import decoding
 from scalable.wire.records import reserved
 from scalable.wire.records.batch import MAX_RECORDS, Record, decode_batch
 from scalable.wire.records.header import MAX_UNCOMPRESSED_BYTES, BatchHeader, decode_header
@@ -36,11 +36,8 @@ CHECKSUM_MARK = b"\x0e\x01"
 SCHEMA_VERSION_BYTES = 8
 UNKNOWN_PRODUCER = "scalable-topics"
 """Pulsar requires a producer name, but only its own clients store one."""
-INLINE_BYTES = 512 * 1024
 RECORD_COST_BYTES = 256
 """Transcoding a record costs about as much time as this many bytes of its value."""
-
-_thread = ThreadPoolExecutor(1, thread_name_prefix="transcoder")
 
 
 class Entry(NamedTuple):
@@ -54,9 +51,7 @@ class Entry(NamedTuple):
 
 async def transcode(cost_bytes: int, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
     """Run a small conversion at once, and a large one on a thread, so that the event loop goes on."""
-    if cost_bytes <= INLINE_BYTES:
-        return function(*args, **kwargs)
-    return await asyncio.wrap_future(_thread.submit(function, *args, **kwargs))
+    return await decoding.run(partial(function, *args, **kwargs), size_bytes=cost_bytes)
 
 
 def transcoding_cost(header: BatchHeader) -> int:

@@ -21,7 +21,7 @@ from scalable.api.binary.deduplication import (
     choose_deduplicator,
     generate_name,
 )
-from scalable.api.binary.entries import INLINE_BYTES, transcode
+from scalable.api.binary.entries import transcode
 from scalable.api.binary.errors import ServerError, describe
 from scalable.api.binary.handlers import handles
 from scalable.api.binary.names import parse_topic, transaction_id
@@ -30,7 +30,6 @@ from scalable.api.binary.records import Route, split_entry, to_batches
 from scalable.api.binary.topics import find_topic
 from scalable.api.sessions.producer import (
     MAX_QUEUED_BYTES,
-    MAX_REQUEST_BYTES,
     Accepted,
     AtomicProducerSession,
 )
@@ -41,7 +40,7 @@ from scalable.domain.errors import ScalableError
 from scalable.domain.names import NamespaceName, validate_part
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.metadata import presence, topics
-from scalable.node import memory, metrics
+from scalable.node import fairness, memory, metrics
 from scalable.node.appender import BATCH_MEMORY_BYTES
 from scalable.node.runtime import node
 from scalable.services import policies, quotas
@@ -53,8 +52,6 @@ from scalable.storage.types import AppendResult
 logger = logging.getLogger(__name__)
 
 MAX_REQUEST_BATCHES = 512
-ENTRY_COST_BYTES = 8 * 1024
-"""Converting an entry costs about as much time as this many bytes of its values."""
 ENTRY_ERRORS = (
     errors.InvalidRequest,
     errors.TooLarge,
@@ -293,27 +290,22 @@ class Producer:
     async def _convert(self, group: list[Sequence[Accepted]]) -> None:
         """Add the batches of each leading entry to `group`. A duplicate has none."""
         transaction = self._waiting[0].transaction_id
-        batches = cost_bytes = turn_bytes = 0
+        transaction_id = transaction.bytes if transaction else None
+        free_messages, free_bytes = await self._session.wait_for_room()
+        free_batches = MAX_REQUEST_BATCHES
         for waiting in list(islice(self._waiting, 1 if self._retry_singly else MAX_REQUEST_BATCHES)):
-            if (
-                waiting.transaction_id != transaction
-                or batches >= MAX_REQUEST_BATCHES
-                or cost_bytes >= MAX_REQUEST_BYTES
-            ):
+            if waiting.transaction_id != transaction or min(free_batches, free_messages, free_bytes) <= 0:
                 break
             group.append(())
             entry = split_entry(waiting.entry)
             mark = await self._deduplicator.mark(waiting.sequence_id, entry.checksum, transaction)
             if mark is not None:
-                cost = entry.cost_bytes
-                group[-1] = await transcode(
-                    cost, to_batches, entry, self._route, transaction and transaction.bytes
-                )
-                apply_mark(group[-1], mark)
-                batches, cost_bytes = batches + len(group[-1]), cost_bytes + cost
-                if (turn_bytes := turn_bytes + cost + ENTRY_COST_BYTES) > INLINE_BYTES:
-                    turn_bytes = 0
-                    await asyncio.sleep(0)
+                batches = await transcode(entry.cost_bytes, to_batches, entry, self._route, transaction_id)
+                group[-1] = apply_mark(batches, mark)
+                free_batches -= len(batches)
+                free_messages -= sum(each.batch.header.count for each in batches)
+                free_bytes -= sum(len(each.publish.batch) for each in batches)
+            await fairness.current().wait_for_turn()
 
     async def _recover(self, error: ScalableError, entries: int) -> None:
         """Prepare another attempt or fail an entry. Raise the error if the client must reconnect."""
@@ -371,9 +363,9 @@ class Producer:
         """Fail one send in the only way that keeps this kind of client from sending it forever."""
         logger.info("Refusing a message of the producer %s: %s", self._session.producer, error.reason)
         metrics.BINARY_REFUSALS.labels(error.code).inc()
-        if self._connection.client_version.startswith("Pulsar-Java"):
+        if self._connection.is_java:
             self._send_error(waiting, ServerError.NOT_ALLOWED, error)
-        elif self._connection.client_version.startswith("Pulsar-CPP"):
+        elif self._connection.is_cpp:
             self._send_error(waiting, ServerError.CHECKSUM, error)
         else:  # The Go client cannot fail a single send. It fails all of them if its producer is fenced.
             self._reply(commands.CloseProducer(producer_id=self._id, request_id=commands.NO_REQUEST))

@@ -3,8 +3,7 @@
 import struct
 import zlib
 from base64 import b64encode
-from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from itertools import groupby
 from operator import lt
 from typing import NamedTuple
@@ -26,12 +25,20 @@ from scalable.api.binary.entries import (
 from scalable.api.binary.frames import SIZE
 from scalable.api.sessions.producer import BATCH_OVERHEAD_BYTES, Accepted, Invalid, validate
 from scalable.domain.errors import BatchInvalid, BatchTooLarge, FeatureUnsupported
-from scalable.domain.keyspace import key_hash, segment_hash
+from scalable.domain.keyspace import encoded_key_hash, key_hash, segment_hash
 from scalable.domain.segments import Segment
 from scalable.domain.topics import Layout
 from scalable.wire.frames import Publish, count_parts
 from scalable.wire.records import reserved
-from scalable.wire.records.batch import MAX_RECORDS, NO_SEQUENCE, Codec, Record, encode_batch
+from scalable.wire.records.batch import (
+    MAX_RECORDS,
+    NO_SEQUENCE,
+    Codec,
+    Record,
+    encode_batch,
+    group_positions,
+    pick,
+)
 from scalable.wire.records.header import MAX_UNCOMPRESSED_BYTES, BatchAttributes
 from scalable.wire.records.slices import sub_block_starts
 
@@ -240,20 +247,29 @@ def _schema_version(metadata: MessageMetadata) -> int | None:
 
 def _route(
     records: list[Record], route: Route, keyless_hash: int | None
-) -> Iterator[tuple[Segment, list[Record]]]:
-    layout, groups = route.layout, defaultdict[int, list[Record]](list)
+) -> list[tuple[Segment, list[Record]]]:
     if route.segment_id is not None:
-        groups[route.segment_id] = records
-    elif len(layout.active) == 1:
-        groups[layout.active[0].segment_id] = records
-    else:
-        for record in records:
-            hash16 = keyless_hash or 0 if record.key is None else segment_hash(key_hash(record.key))
-            groups[layout.find_active(hash16).segment_id].append(record)
-    return ((layout.get(segment_id), group) for segment_id, group in groups.items())
+        return [(route.layout.get(route.segment_id), records)]
+    active = route.layout.active
+    if len(active) == 1:
+        return [(active[0], records)]
+    hashes = _hash_keys(records, keyless_hash or 0)
+    if len(records) == 1:
+        return [(route.layout.find_active(hashes[0]), records)]
+    groups = group_positions(hashes, [segment.hash_range.start for segment in active])
+    return [(segment, list(pick(records, at))) for segment, at in zip(active, groups, strict=True) if at]
+
+
+def _hash_keys(records: Sequence[Record], keyless_hash: int = 0) -> list[int]:
+    """Return the segment hashes, without a Python call for each record."""
+    return [
+        keyless_hash if each.key is None else encoded_key_hash(each.key.encode()) >> 16 for each in records
+    ]
 
 
 def _runs(records: list[Record]) -> list[list[Record]]:
+    if [record.key for record in records].count(None) in {0, len(records)}:
+        return [records]
     runs = [list(run) for _, run in groupby(records, _is_keyless)]
     if len(runs) > MAX_RUNS:
         return [list(run) for _, run in groupby(sorted(records, key=_is_keyless), _is_keyless)]
@@ -267,7 +283,7 @@ def _is_keyless(record: Record) -> bool:
 def _count_parts(segment: Segment, run: Sequence[Record]) -> tuple[int, ...] | None:
     if len(run) == 1 or _is_keyless(run[0]):  # The header's hashes say as much.
         return None
-    hashes = [segment_hash(key_hash(record.key or "")) for record in run]
+    hashes = _hash_keys(run)
     if not (segment.hash_range.contains(min(hashes)) and segment.hash_range.contains(max(hashes))):
         raise BatchInvalid(problem=f"a key does not belong to segment {segment.segment_id}")
     return count_parts(segment.hash_range, hashes)

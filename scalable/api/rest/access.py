@@ -67,6 +67,7 @@ def serialize_identity(subject: Subject, grants: Grants) -> rest.Identity:
         "roles": sorted(subject.roles),
         "superuser": subject.superuser,
         "readOnly": settings.SCALABLE_READ_ONLY,
+        "binaryUrl": settings.SCALABLE_BINARY_TLS_URL or settings.SCALABLE_BINARY_URL or None,
         "grants": [
             {"scope": _serialize_scope(scope), "permissions": sorted(grants[scope])}
             for scope in sorted(grants)

@@ -176,6 +176,7 @@ def _serialize_node(node: NodeRecord, *, alive: bool) -> rest.Node:
     return {
         "nodeId": str(node.node_id),
         "url": node.url,
+        "binaryUrls": list(filter(None, node.binary_urls)),
         "startedAtMs": node.started_at_ms,
         "heartbeatAgeMs": max(0, round(node.heartbeat_age_seconds * 1000)),
         "alive": alive,

@@ -46,7 +46,7 @@ from scalable.services.messages.publish import NewMessage, append_in_transaction
 from scalable.storage.types import ProducerRecord
 from scalable.wire import rest
 from scalable.wire.frames import Publish
-from scalable.wire.json_messages import JsonMessage, value_to_json
+from scalable.wire.json_messages import JsonMessage, labels_to_json, value_to_json
 from scalable.wire.records.header import MAX_UNCOMPRESSED_BYTES, decode_header
 
 api = Router("Messages")
@@ -122,6 +122,7 @@ def _serialize_message(message: BrowsedMessage, max_value_bytes: int) -> rest.Br
         "publishedAtMs": message.header.published_at_ms,
         "storedAtMs": message.stored_at_ms,
         "deliverAtMs": message.header.deliver_at_ms,
+        **labels_to_json(message.header.attributes, encrypted=record.is_encrypted),
     }
 
 

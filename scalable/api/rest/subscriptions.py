@@ -68,6 +68,7 @@ from scalable.services.subscriptions.peek import PeekedMessage, PeekResult
 from scalable.services.subscriptions.seek import SeekResult
 from scalable.services.topics.dead_letters import create_default_topic
 from scalable.wire import rest
+from scalable.wire.json_messages import labels_to_json
 
 api = Router("Subscriptions")
 
@@ -537,6 +538,7 @@ def _serialize_peeked(message: PeekedMessage) -> rest.PeekedMessage:
         "eventTimeMs": record.event_time_ms,
         "publishedAtMs": message.published_at_ms,
         "deliverAtMs": message.deliver_at_ms,
+        **labels_to_json(message.attributes, encrypted=record.is_encrypted),
     }
 
 

@@ -222,11 +222,16 @@ class AtomicProducerSession(BaseProducerSession):
         if not self._is_stopped:
             self._memory.resize(self.queued_bytes)
 
+    async def wait_for_room(self) -> tuple[int, int]:
+        """Wait for the rate limits. Return the messages and bytes at which the next `store` should end."""
+        if not self._throttle.is_open:
+            await self._throttle.wait()
+        messages, size_bytes = self._throttle.measure_room()
+        return messages, min(size_bytes, MAX_REQUEST_BYTES)
+
     async def store(self, batches: Sequence[Accepted]) -> list[AppendResult]:
         """Store all batches or none. They must have the same transaction. Raises any error of an append."""
         done: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
-        if not self._throttle.is_open:
-            await self._throttle.wait()
         self._throttle.spend(
             sum(each.batch.header.count for each in batches), sum(len(each.publish.batch) for each in batches)
         )

@@ -37,7 +37,7 @@ from scalable.client.connection import RETRIABLE_ERRORS
 from scalable.client.consumer.base import MAX_INTERVAL_SECONDS, MIN_INTERVAL_SECONDS
 from scalable.domain.errors import ScalableError, TopicDeleted, TopicNotFound
 from scalable.domain.names import TopicName
-from scalable.wire.json_messages import value_to_json
+from scalable.wire.json_messages import labels_to_json, value_to_json
 
 TYPES = ("stream", "key-shared", "queue", "checkpoint")
 AUTO_COMMIT_SECONDS = 1.0
@@ -266,6 +266,7 @@ def _format_message(message: Message | QueueMessage) -> tuple[dict[str, Any], st
         "publishedAtMs": message.published_at_ms,
         "eventTimeMs": message.event_time_ms,
         "properties": dict(message.properties),
+        **labels_to_json(message.attributes, encrypted=message.encrypted),
     }
     if isinstance(message, QueueMessage):
         body["deliveries"] = message.deliveries

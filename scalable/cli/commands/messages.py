@@ -60,6 +60,8 @@ class MessageReader:
 def format_message(message: Mapping[str, Any]) -> str:
     """Format a message's JSON form as tab-separated position, key and value."""
     text = message["value"] if "value" in message else f"base64:{message['valueBase64']}"
+    if message.get("encrypted"):
+        text = f"(encrypted) {text}"
     if message.get("truncated"):
         text += f"... ({message['sizeBytes']:,} bytes)"
     position = f"{message['segmentId']}:{message['offset']}"

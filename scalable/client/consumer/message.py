@@ -7,6 +7,8 @@ import msgspec
 
 from scalable.client.producer.batches import MessageId
 from scalable.domain.names import TopicName
+from scalable.wire.records import reserved
+from scalable.wire.records.header import BatchAttributes
 
 
 class BaseMessage(msgspec.Struct, frozen=True, gc=False):
@@ -19,6 +21,22 @@ class BaseMessage(msgspec.Struct, frozen=True, gc=False):
     published_at_ms: int
     event_time_ms: int
     properties: Mapping[str, str]
+    attributes: BatchAttributes
+
+    @property
+    def producer_name(self) -> str | None:
+        """The name of the Pulsar producer that sent the message. Other producers store none."""
+        return self.attributes.producer_name or None
+
+    @property
+    def schema_version(self) -> int | None:
+        """The version of the topic's schema with which a Pulsar producer encoded the value."""
+        return self.attributes.schema_version
+
+    @property
+    def encrypted(self) -> bool:
+        """Whether the value is ciphertext, which only a Pulsar client with the private key can open."""
+        return reserved.ENCRYPTION in self.properties
 
 
 class Message(BaseMessage, frozen=True):
@@ -32,6 +50,7 @@ class Message(BaseMessage, frozen=True):
         published_at_ms: The publish time, as Unix time in milliseconds.
         event_time_ms: The event time set by the producer, as Unix time in milliseconds; 0 if unset.
         properties: The properties set by the producer, as a read-only dict.
+        attributes: The source of `producer_name` and `schema_version`.
         generation: The assignment generation. The message can be acknowledged only while it is current.
         bucket: The entry bucket, on a key-shared subscription.
     """

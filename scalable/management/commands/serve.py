@@ -70,9 +70,37 @@ def find_urls(urls: Sequence[str], *, processes: int, port: int) -> list[str]:
     return list(urls)
 
 
+def listener_settings(configured: Mapping[str, Any], number: int) -> dict[str, str]:
+    """Return the listeners' settings for node `number` of a host. Each node adds 2 to the ports."""
+    shifted = {}
+    for name in ("SCALABLE_BINARY", "SCALABLE_BINARY_TLS"):
+        if url := configured[f"{name}_URL"]:
+            address, _, port = url.rpartition(":")
+            shifted[f"{name}_URL"] = f"{address}:{int(port) + 2 * number}"
+            shifted[f"{name}_PORT"] = str(configured[f"{name}_PORT"] + 2 * number)
+    return shifted
+
+
+def find_listeners(*, processes: int, host: str, port: int) -> list[dict[str, str]]:
+    """Return each node's settings for Pulsar's protocol. `port` is the first node's HTTP port."""
+    configured = {
+        name: getattr(settings, name) for name in dir(settings) if name.startswith("SCALABLE_BINARY")
+    }
+    nodes = [listener_settings(configured, number) for number in range(processes)]
+    ports = [int(value) for each in nodes for name, value in each.items() if name.endswith("_PORT")]
+    ports += range(port, port + processes)
+    if len(set(ports)) < len(ports) or max(ports) > MAX_PORT:
+        raise CommandError(
+            "The nodes' ports overlap. Choose adjacent ports for the two binary URLs, away from --port."
+        )
+    return [
+        {"SCALABLE_BINARY_HOST": os.environ.get("SCALABLE_BINARY_HOST") or host, **each} for each in nodes
+    ]
+
+
 class NodeProcess:
-    def __init__(self, argv: Sequence[str], url: str) -> None:
-        self._argv, self._url = argv, url
+    def __init__(self, argv: Sequence[str], environment: Mapping[str, str]) -> None:
+        self._argv, self._environment, self._url = argv, environment, environment["SCALABLE_NODE_URL"]
         self.process = self._start(settings.SCALABLE_PREVIOUS_FAILURE)
 
     def restart_if_failed(self) -> None:
@@ -81,7 +109,7 @@ class NodeProcess:
             self.process = self._start(f"The process exited with status {status}.")
 
     def _start(self, failure: str) -> subprocess.Popen[bytes]:
-        own = {"SCALABLE_NODE_URL": self._url, "SCALABLE_PREVIOUS_FAILURE": failure}
+        own = {**self._environment, "SCALABLE_PREVIOUS_FAILURE": failure}
         return subprocess.Popen(self._argv, env={**os.environ, **own})
 
     def wait_or_kill(self, deadline: float) -> None:
@@ -117,24 +145,28 @@ class Command(BaseCommand):
             raise CommandError(
                 "Set SCALABLE_SECRET_KEY and SCALABLE_TOKEN_SECRET. The nodes must share them."
             )
-        commands = {
-            url: node_argv(host=options["host"], port=port + number, options=options["uvicorn_options"])
-            for number, url in enumerate(find_urls(options["url"], processes=processes, port=port))
-        }
+        host, urls = options["host"], find_urls(options["url"], processes=processes, port=port)
+        commands = [
+            (
+                node_argv(host=host, port=port + number, options=options["uvicorn_options"]),
+                {"SCALABLE_NODE_URL": urls[number], **listeners},
+            )
+            for number, listeners in enumerate(find_listeners(processes=processes, host=host, port=port))
+        ]
         if processes == 1:  # The service manager can supervise a single node itself.
-            ((url, argv),) = commands.items()
-            os.execve(argv[0], argv, {**os.environ, "SCALABLE_NODE_URL": url})
+            ((argv, environment),) = commands
+            os.execve(argv[0], argv, {**os.environ, **environment})
         _supervise(commands)
 
 
-def _supervise(commands: Mapping[str, Sequence[str]]) -> None:
+def _supervise(commands: Sequence[tuple[Sequence[str], Mapping[str, str]]]) -> None:
     """Run the nodes until a stop signal. The others keep serving while a failed one restarts."""
     signals: list[int] = []
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
         signal.signal(number, lambda received, _: signals.append(received))
     nodes: list[NodeProcess] = []
     try:
-        nodes.extend(NodeProcess(argv, url) for url, argv in commands.items())
+        nodes.extend(NodeProcess(argv, environment) for argv, environment in commands)
         while not signals:
             for node in nodes:
                 node.restart_if_failed()

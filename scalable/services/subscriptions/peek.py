@@ -24,6 +24,7 @@ from scalable.storage.registry import get_storage
 from scalable.storage.types import SegmentKey, StoredBatch
 from scalable.wire.json_messages import MAX_PAGE_BYTES, page_bytes
 from scalable.wire.records.batch import Record, decode_batch, decode_header
+from scalable.wire.records.header import BatchAttributes
 
 MAX_SCAN_BYTES = 32 * 1024 * 1024
 PAGE_BYTES = 256 * 1024
@@ -43,6 +44,7 @@ class PeekedMessage(NamedTuple):
     size_bytes: int
     published_at_ms: int
     deliver_at_ms: int
+    attributes: BatchAttributes
 
     @property
     def value(self) -> bytes | None:
@@ -111,7 +113,15 @@ def _decode(segment_id: int, batch: StoredBatch, offsets: Sequence[int]) -> list
         shown = replace(record, value=record.value and record.value[:VALUE_BYTES])
         size_bytes = len(record.value or b"")
         messages.append(
-            PeekedMessage(segment_id, offset, shown, size_bytes, header.published_at_ms, header.deliver_at_ms)
+            PeekedMessage(
+                segment_id,
+                offset,
+                shown,
+                size_bytes,
+                header.published_at_ms,
+                header.deliver_at_ms,
+                header.attributes,
+            )
         )
     return messages
 

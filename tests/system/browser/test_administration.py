@@ -54,6 +54,11 @@ async def test_create_configure_and_delete_tenant_and_namespace(console: Console
     await expect(field_error(page, "retentionSeconds")).to_contain_text("a number and a unit")
     await submit(page, retentionSeconds="1.5h")
     await expect(page.locator("[data-key=retentionSeconds]")).to_contain_text("90 minSet here")
+    await click(page, "Edit Deduplication of Pulsar producers")
+    await page.select_option("[name=state]", "off")
+    await click(page, "Save")
+    await expect(page.locator("[data-key=deduplication]")).to_contain_text("OffSet here")
+    await console.screenshot("namespace-switches")
     assert console.call("GET", "namespaces/acme/shop")["retentionSeconds"] == 5400
     await click(page, "Edit Namespace storage")
     await submit(page, totalStorageBytes="100 kB")

@@ -10,6 +10,8 @@ import pytest
 from playwright.async_api import expect
 
 from scalable.client import AsyncProducer
+from tests.support.binary import RawClient
+from tests.support.binary_producer import open_producer
 from tests.support.console import Console
 
 pytestmark = pytest.mark.slow
@@ -27,9 +29,12 @@ async def test_connect_lists_producers_and_its_snippets_run(console: Console) ->
     page, url, token = console.page, console.node.url, console.node.admin_token
     console.call("PUT", TOPIC)
     async with AsyncProducer(url=url, token=token, topic="orders", name="checkout-1"):
-        await console.open_topic("orders", "connect")
-        await expect(page.locator("#producers")).to_contain_text("checkout-1")
-        await console.screenshot("connect")
+        with RawClient(console.node.binary_url, version="Pulsar-Java-v5.0.1") as client:
+            open_producer(client, "orders", producer_name="till-1")
+            await console.open_topic("orders", "connect?language=java")
+            await expect(page.locator("#producers")).to_contain_text("checkout-1")
+            await expect(page.locator("#producers")).to_contain_text("Pulsar-Java-v5.0.1")
+            await console.screenshot("connect")
     await console.check_accessibility()
 
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
@@ -37,6 +42,7 @@ async def test_connect_lists_producers_and_its_snippets_run(console: Console) ->
     for language, interpreter, expected in (
         ("Python", [sys.executable, "-c"], b"Hello from Python"),
         ("CLI", ["bash", "-ec"], b"Hello from the CLI"),
+        ("Pulsar for Python", [sys.executable, "-c"], b"Hello from pulsar-client"),
         ("curl", ["bash", "-ec"], b"Hello from curl"),
     ):
         command = [*interpreter, await read_snippets(console, language)]

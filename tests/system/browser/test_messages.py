@@ -6,6 +6,9 @@ from typing import Any
 import pytest
 from playwright.async_api import Page, Route, expect
 
+from scalable.api.binary.commands import EncryptionKey
+from tests.support.binary import RawClient
+from tests.support.binary_producer import open_producer, send, single_entry
 from tests.support.client.corrupt_batches import corrupt_batch
 from tests.support.console import Console
 from tests.support.ws.peers import run_sync
@@ -147,3 +150,17 @@ async def test_skip_a_corrupt_batch(console: Console) -> None:
     await click(page, "Skip batch")
     await expect(page.get_by_text("Dropped 3 messages")).to_be_visible()
     await expect(page.get_by_text("Some messages may be missing")).to_be_hidden()
+
+
+async def test_encrypted_message_is_labelled(console: Console) -> None:
+    rows, dialog = console.page.locator("#messages tbody tr"), console.page.get_by_role("dialog")
+    console.call("PUT", TOPIC)
+    with RawClient(console.node.binary_url) as client:
+        open_producer(client, "orders", producer_name="till-1")
+        key = EncryptionKey(key="public", value=b"sealed")
+        send(client, single_entry(b"\xff", encryption_keys=[key], schema_version=bytes(8)))
+    await console.open_topic("orders", "messages?message=0:0")
+    await expect(rows).to_contain_text(["encrypted"])
+    await expect(dialog).to_contain_text("The producer encrypted this value")
+    await expect(dialog).to_contain_text("till-1")
+    await console.screenshot("encrypted-message")

@@ -16,7 +16,9 @@ from launch import commands
 from launch.ports import HOST, PortReservations, is_free
 from launch.processes.logs import DATABASE_OUTAGE, KILLED_CLIENT, UNPLANNED_RESTART, VALKEY_OUTAGE
 from launch.processes.process import ROOT
+from scalable.api.binary.commands import Connected
 from scalable.client import Admin
+from tests.support.binary import RawClient, connect_command
 from tests.support.children import kill_hard, marked, user_environment
 from tests.support.launched import Launched, is_healthy, launched
 from tests.support.waiting import wait_until
@@ -92,7 +94,7 @@ def test_every_service_is_restarted(launched: Launched) -> None:
 def test_node_restarts_independently_on_same_port(launched: Launched) -> None:
     launched.start("--nodes", "2", "--workers", "2")
     urls = launched.urls
-    assert len(set(urls)) == 2
+    assert len(set(urls)) == len(set(launched.binary_urls)) == 2
     assert all(is_healthy(url) and url in launched.output.read_text() for url in urls)
     nodes, workers = launched.children("uvicorn"), launched.children("celery", "worker")
     assert (len(nodes), len(workers)) == (2, 2)
@@ -126,6 +128,9 @@ def test_two_instances_start_concurrently(launched: Launched, tmp_path: Path) ->
         for each in (launched, second):
             with Admin(each.url, each.admin_token) as admin:
                 admin.create_topic("topic://public/default/mine")
+            with RawClient(each.binary_urls[0], None) as client:  # At most one of them has the usual port.
+                client.request(connect_command(each.admin_token), Connected)
+            assert each.binary_urls[0] in each.output.read_text()
         assert launched.url != second.url
         assert is_healthy(launched.url)
         assert is_healthy(second.url)

@@ -12,7 +12,7 @@ from launch.ports import HOST, PortReservations
 from launch.processes.process import ProcessSpec
 from launch.services import is_healthy
 from scalable.client import Admin
-from scalable.management.commands.serve import find_urls
+from scalable.management.commands.serve import find_listeners, find_urls
 from tests.support.topology import make_topic
 from tests.support.waiting import wait_until
 from tools.sandbox import ProcessFactory, token
@@ -25,6 +25,21 @@ def test_urls_count_up_from_the_node_url(settings: Settings) -> None:
     assert find_urls([], processes=2, port=8443) == ["https://[::1]:8443/mq", "https://[::1]:8444/mq"]
     assert find_urls([], processes=1, port=80) == ["https://[::1]:8443/mq"]
     assert find_urls(["http://a", "http://b"], processes=2, port=80) == ["http://a", "http://b"]
+
+
+def test_each_node_gets_its_own_listeners(settings: Settings) -> None:
+    settings.SCALABLE_BINARY_URL, settings.SCALABLE_BINARY_PORT = "pulsar://[::1]:6650", 16_650
+    settings.SCALABLE_BINARY_TLS_URL, settings.SCALABLE_BINARY_TLS_PORT = "pulsar+ssl://a:6651", 6_651
+
+    assert find_listeners(processes=2, host="::", port=80)[1] == {
+        "SCALABLE_BINARY_HOST": "::",
+        "SCALABLE_BINARY_URL": "pulsar://[::1]:6652",
+        "SCALABLE_BINARY_PORT": "16652",
+        "SCALABLE_BINARY_TLS_URL": "pulsar+ssl://a:6653",
+        "SCALABLE_BINARY_TLS_PORT": "6653",
+    }
+    with pytest.raises(CommandError, match="overlap"):
+        find_listeners(processes=2, host="::", port=6_652)
 
 
 @pytest.mark.parametrize(

@@ -168,6 +168,7 @@ class QueueReceiveQueue:
                     header.published_at_ms,
                     event_time_ms,
                     properties,
+                    header.attributes,
                     deliveries,
                     incarnation,
                     subscription_id,

@@ -27,6 +27,7 @@ class QueueMessage(BaseMessage, frozen=True):
         published_at_ms: The publish time, as Unix time in milliseconds.
         event_time_ms: The event time set by the producer, as Unix time in milliseconds; 0 if unset.
         properties: The properties set by the producer.
+        attributes: The source of `producer_name` and `schema_version`.
         deliveries: How many times the message has been delivered to any consumer, starting at 1. With
             `max_deliveries`, only deliveries that are known to have reached the application count.
         incarnation: The incarnation of the cursor that delivered it. A seek starts a new one.

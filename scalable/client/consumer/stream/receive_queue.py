@@ -282,6 +282,7 @@ def _decode_messages(delivery: Delivery, topic: TopicName, header: BatchHeader) 
             repeat(header.published_at_ms),
             columns.event_times_ms,
             columns.properties,
+            repeat(header.attributes),
             repeat(delivery.generation),
         )
 
@@ -301,6 +302,7 @@ def _build_message(
         header.published_at_ms,
         record.event_time_ms,
         record.properties,
+        header.attributes,
         delivery.generation,
         delivery.bucket,
     )

@@ -1,6 +1,7 @@
 """Authentication, limits and malformed input on a connection of Pulsar's protocol."""
 
 import ssl
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -9,10 +10,15 @@ from launch.ports import free_port
 from scalable.api.binary import commands, frames
 from scalable.api.binary.errors import ServerError
 from scalable.client import Admin
+from scalable.domain.errors import FrameInvalid
+from scalable.domain.schemas import Schema, SchemaType
+from scalable.services import schemas
 from scalable.services.access.authorization import mint_token
 from tests.support.binary import RawClient, connect_command
 from tests.support.certificates import LOCAL, Authority
 from tests.support.processes import LiveNode, ProcessFactory, token
+from tests.support.topology import make_topic
+from tests.support.waiting import wait_until
 
 
 def refusal(node: LiveNode, command: commands.Connect) -> str:
@@ -62,6 +68,19 @@ def test_bad_frame_closes_only_its_connection(live_node: LiveNode, data: bytes) 
         assert client.read_to_end() == []
         other.request(commands.Ping(), commands.Pong)
     assert " ERROR " not in live_node.process.log.tail(1_000)
+
+
+def test_client_that_does_not_read_is_disconnected(live_node: LiveNode) -> None:
+    schema = Schema(SchemaType.STRING, bytes(250_000))
+    schemas.register_schema(topic=make_topic("orders").name, schema=schema, role="admin")
+    with RawClient(live_node.binary_url) as client:
+        request = frames.encode_head(commands.GetSchema(request_id=1, topic="orders"))
+        client.socket.sendall(request * 200)
+
+        wait_until(lambda: "frames behind" in live_node.process.log.tail(1_000))
+
+        with suppress(FrameInvalid):  # The last frame can be incomplete.
+            assert len(client.read_to_end()) < 200
 
 
 def test_revoking_the_token_disconnects_the_client(live_node: LiveNode) -> None:

@@ -107,8 +107,7 @@ def test_keyed_and_keyless_messages_keep_their_order(client: RawClient, topic: T
 def test_all_batches_of_a_repeated_entry_are_duplicates(topic: TopicRecord) -> None:
     """Two connections of one producer can race, so the database must decide."""
     entry = split_entry(batch_entry([("a", b"0"), (None, b"1"), ("b", b"2")]))
-    batches = to_batches(entry, Route(topic.layout, 0, "p"), None)
-    apply_mark(batches, 2)
+    batches = apply_mark(to_batches(entry, Route(topic.layout, 0, "p"), None), 2)
 
     for _ in range(2):
         appends.append(topic.name, AppendRequest(topic.incarnation, [each.batch for each in batches], "p"))

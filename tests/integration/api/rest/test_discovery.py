@@ -41,6 +41,7 @@ def test_results_follow_grants(
         "role": "vera",
         "superuser": False,
         "readOnly": False,
+        "binaryUrl": None,
         "roles": ["vera"],
         "grants": [{"scope": scope, "permissions": ["consume", "lookup", "read"]}],
     }

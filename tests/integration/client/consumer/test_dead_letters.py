@@ -26,6 +26,7 @@ from scalable.client.producer.batches import MessageId
 from scalable.domain.errors import Forbidden, InvalidName, InvalidParameter, TopicNameReserved
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.dead_letters import default_topic
+from scalable.wire.records.header import NO_ATTRIBUTES
 from tests.support.client.proxy import TcpProxy
 from tests.support.client.queues import LONG_ACK_TIMEOUT, WAIT_SECONDS, member, numbers, take, wait_for_topic
 from tests.support.client.streams import fill
@@ -466,7 +467,9 @@ class ForbiddenPublisher(DeadLetterPublisher):
 async def test_concurrent_dead_letters_share_one_connection_attempt() -> None:
     source = TopicName("public", "default", "source")
     letters = ForbiddenPublisher("http://node", "token", source, source=source, subscription="s")
-    message = QueueMessage(source, None, b"", MessageId(0, 0, 0), 0, 0, {}, deliveries=2, incarnation=0)
+    message = QueueMessage(
+        source, None, b"", MessageId(0, 0, 0), 0, 0, {}, NO_ATTRIBUTES, deliveries=2, incarnation=0
+    )
     stored = await asyncio.gather(*(letters.publish(message) for _ in range(50)))
     assert (set(stored), letters.opened) == ({False}, 1)
 

@@ -146,6 +146,7 @@ def test_all_message_fields_are_read(stream: Stream, topic: TopicRecord) -> None
         None,
     ]
     assert rows[2]["published_at"].timestamp() == 1_700_000_002
+    assert (rows[2]["schema_version"], rows[2]["encrypted"]) == (None, False)
 
 
 def test_restarted_query_resumes_from_checkpoint(stream: Stream, topic: TopicRecord) -> None:

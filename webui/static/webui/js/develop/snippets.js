@@ -1,8 +1,15 @@
 /** Runnable examples for a topic. The browser tests execute them. */
 
 import { api, codeBlock, encodeName, h, pageUrl } from "../kit/index.js";
+import { binaryUrl, PULSAR_LANGUAGES, pulsarSnippets } from "./pulsar_snippets.js";
 
-export const LANGUAGES = { python: "Python", cli: "CLI", curl: "curl", javascript: "JavaScript" };
+export const LANGUAGES = {
+  python: "Python",
+  cli: "CLI",
+  curl: "curl",
+  javascript: "JavaScript",
+  ...(binaryUrl && PULSAR_LANGUAGES),
+};
 export const serverUrl = pageUrl("").replace(/\/$/, "");
 
 const SETUP = `export SCALABLE_URL=${serverUrl}\nexport SCALABLE_TOKEN=YOUR_TOKEN`;
@@ -31,6 +38,7 @@ socket.onmessage = ({ data }) => {
 export function connectSnippets(topic) {
   const path = api.path("scalable", topic, "messages");
   return {
+    ...pulsarSnippets(topic),
     python: {
       "Set up": INSTALL,
       Produce: `\

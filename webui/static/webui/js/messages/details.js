@@ -86,11 +86,17 @@ function describe(message) {
     "div",
     { class: "stack" },
     deadLetterBanner(message.properties),
+    message.encrypted &&
+      banner({
+        text: "The producer encrypted this value. Only a Pulsar client with the private key can read it.",
+      }),
     facts({
       Key: message.key ? clipped(message.key) : textPreview(message.key, "no key"),
       Size: format.bytes(message.sizeBytes),
       Stored: dateTime(message.storedAtMs),
       Published: dateTime(message.publishedAtMs),
+      ...(message.producerName && { Producer: clipped(message.producerName) }),
+      ...(message.schemaVersion !== null && { "Schema version": String(message.schemaVersion) }),
       ...(message.eventTimeMs && { "Event time": dateTime(message.eventTimeMs) }),
       ...(message.deliverAtMs && { "Delayed until": dateTime(message.deliverAtMs) }),
       ...(message.sizeBytes === 0 && { Value: textPreview(message.value) }),

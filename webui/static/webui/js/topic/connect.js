@@ -1,5 +1,6 @@
 /** The Connect tab. */
 
+import { binaryUrl } from "../develop/pulsar_snippets.js";
 import { connectSnippets, LANGUAGES, serverUrl, snippetBlocks } from "../develop/snippets.js";
 import {
   api,
@@ -38,6 +39,7 @@ params.subscribe(["language"], showSnippets);
 render(
   byId("connection"),
   codeBlock(serverUrl, "server URL"),
+  binaryUrl && codeBlock(binaryUrl, "Pulsar service URL"),
   codeBlock(`topic://${topic.name}`, "topic name"),
   h(
     "p",
@@ -55,6 +57,11 @@ const table = localTable(element, {
   columns: [
     { label: "Name", sort: "producerName", cell: (producer) => producer.producerName },
     {
+      label: "Client",
+      cell: ({ clientVersion, address }) =>
+        address ? [h("div", {}, clientVersion), h("div", { class: "muted small" }, address)] : "SDK",
+    },
+    {
       label: "Connected",
       sort: "connectedAtMs",
       numeric: true,
@@ -68,7 +75,7 @@ const table = localTable(element, {
     emptyState({
       icon: "plug",
       title: "No connected producers",
-      text: "SDK and CLI producers appear here while they run. REST requests do not.",
+      text: "SDK, CLI and Pulsar producers appear here while they run. REST requests do not.",
     }),
 });
 const { stop } = poll({
