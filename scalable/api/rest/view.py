@@ -25,7 +25,6 @@ from scalable.api.core.parsing import Query, read_query
 from scalable.api.core.request import check_path, check_query
 from scalable.api.rest import idempotency
 from scalable.api.rest.openapi import EndpointSchema
-from scalable.domain.access import SYSTEM_TENANT
 from scalable.domain.attached import require_local
 from scalable.domain.errors import MalformedBody, ReadOnly
 from scalable.domain.names import TOPIC_SCHEME
@@ -150,7 +149,7 @@ def _audit_target(action: str, url_path: str, parameters: Mapping[str, str]) -> 
     if "transaction_id" in parameters:
         return f"transactions/{parameters['transaction_id']}"
     if "role" in parameters:
-        return f"{scope or SYSTEM_TENANT}/permissions/{parameters['role']}"
+        return f"{scope}/permissions/{parameters['role']}".removeprefix("/")
     if "topic" not in parameters:
         return scope or url_path.removeprefix("/admin/v2/")
     target = TOPIC_SCHEME + scope

@@ -162,8 +162,8 @@ def _put(
 
 
 def _audit_target(scope: Scope, role: str) -> str:
-    parts = (scope.tenant, scope.namespace, scope.topic)
-    return f"{'/'.join(part for part in parts if part)}/permissions/{role}"
+    parts = () if scope == INSTALLATION else (scope.tenant, scope.namespace, scope.topic)
+    return "/".join(filter(None, (*parts, "permissions", role)))
 
 
 def _actions(permissions: Collection[Permission] | None) -> dict[str, list[str]] | None:
