@@ -71,6 +71,12 @@ async def test_token_has_the_permissions_of_its_groups_until_they_are_revoked(
         assert socket.close_code == 4401
         assert await get_status(client, token, "scalable/public/default/orders") == 200
 
+        socket = await watch(provider, token)
+        await admin.update_user("oidc:shop", active=False)
+        await socket.wait_closed()
+        assert socket.close_code == 4401
+        assert await get_status(client, provider.token("shop")) == 401
+
 
 @pytest.mark.expected_errors("Service Unavailable: /admin/v2/identity")
 async def test_keys_rotate_and_forged_tokens_cannot_flood_the_provider(provider: IdentityProvider) -> None:

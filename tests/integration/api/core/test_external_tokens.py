@@ -105,6 +105,16 @@ def test_invalid_mappings_change_nothing(rest: Rest, monkeypatch: pytest.MonkeyP
     assert rest.json(MAPPINGS)["total"] == 0
 
 
+def test_deactivation_revokes_the_tokens_that_an_external_user_issued() -> None:
+    mappings.set_mapping(kind=MappingKind.GROUP, name="ops", role="admin", actor="test")
+    token = provider_token(groups=["ops"])
+    issued = Rest(None, token=token).call("POST", "/admin/v2/tokens", {"role": "admin"}).json()["token"]
+    users.update_user(username="oidc:ada", active=False, actor="test")
+    for each in (token, issued):
+        with pytest.raises(Unauthenticated):
+            authenticate(token=each)
+
+
 def test_external_user_cannot_become_a_local_one(rest: Rest) -> None:
     path, password = "/admin/v2/users/oidc:ada", "a long enough password"
     assert rest.error("PUT", path, {"password": password}) == (400, "invalid_parameter")
