@@ -55,6 +55,9 @@ class PrintedMessage(JsonMessage):
     deliveries: int = 0
     size_bytes: int = 0
     truncated: bool = False
+    producer_name: str | None = None
+    schema_version: int | None = None
+    encrypted: bool = False
 
 
 def read_lines(source: IO[bytes], encoding: str | None = None) -> Lines:

@@ -8,7 +8,18 @@ ORIGINAL_TOPIC = "original-topic"
 ORIGINAL_SUBSCRIPTION = "original-subscription"
 ORIGINAL_MESSAGE_ID = "original-message-id"
 DELIVERIES = "deliveries"
-ORIGIN_PROPERTIES = frozenset({ORIGINAL_TOPIC, ORIGINAL_SUBSCRIPTION, ORIGINAL_MESSAGE_ID, DELIVERIES})
+ORIGINAL_PRODUCER = "original-producer"
+ORIGINAL_SCHEMA_VERSION = "original-schema-version"
+ORIGIN_PROPERTIES = frozenset(
+    {
+        ORIGINAL_TOPIC,
+        ORIGINAL_SUBSCRIPTION,
+        ORIGINAL_MESSAGE_ID,
+        DELIVERIES,
+        ORIGINAL_PRODUCER,
+        ORIGINAL_SCHEMA_VERSION,
+    }
+)
 REDRIVE_PREFIX = "dlq-redrive-"
 TOPIC_SUFFIX = "-DLQ"
 TOPIC_PROPERTY = "dead-letter-topic"

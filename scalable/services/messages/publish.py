@@ -20,7 +20,7 @@ from scalable.services.messages import appends
 from scalable.storage.types import AppendRequest, AppendResult, NewBatch, TransactionRef
 from scalable.wire.frames import Publish, count_parts
 from scalable.wire.records.batch import Record, encode_batch
-from scalable.wire.records.header import check_batch
+from scalable.wire.records.header import NO_ATTRIBUTES, BatchAttributes, check_batch
 
 MAX_ATTEMPTS = 10
 BATCH_BYTES = 256 * 1024
@@ -30,6 +30,7 @@ BATCH_BYTES = 256 * 1024
 class NewMessage(NamedTuple):
     record: Record
     deliver_at_ms: int = 0
+    attributes: BatchAttributes = NO_ATTRIBUTES
 
     @property
     def size_bytes(self) -> int:
@@ -111,7 +112,7 @@ def _route(topic: TopicRecord, messages: Sequence[NewMessage]) -> dict[int, list
     """Return the message indexes for each segment. All keyless messages go to one random segment."""
     keyless_hash = secrets.randbelow(KEYSPACE_SIZE)
     routes = defaultdict(list)
-    for index, (record, _) in enumerate(messages):
+    for index, (record, *_) in enumerate(messages):
         hash16 = keyless_hash if record.key is None else segment_hash(key_hash(record.key))
         routes[topic.layout.find_active(hash16).segment_id].append(index)
     return routes
@@ -131,8 +132,8 @@ def _group(messages: Sequence[NewMessage]) -> Iterator[list[NewMessage]]:
     yield group
 
 
-def _kind(message: NewMessage) -> tuple[bool, int]:
-    return message.record.key is None, message.deliver_at_ms
+def _kind(message: NewMessage) -> tuple[bool, int, BatchAttributes]:
+    return message.record.key is None, message.deliver_at_ms, message.attributes
 
 
 def _encode(segment: Segment, group: Sequence[NewMessage], transaction: TransactionRef | None) -> Publish:
@@ -142,6 +143,7 @@ def _encode(segment: Segment, group: Sequence[NewMessage], transaction: Transact
         published_at_ms=time.time_ns() // 1_000_000,
         bucket_starts=segment.entry_bucket_splits,
         deliver_at_ms=group[0].deliver_at_ms,
+        attributes=group[0].attributes,
     )
     hashes = [segment_hash(key_hash(record.key)) for record in records if record.key is not None]
     parts = count_parts(segment.hash_range, hashes) if hashes else None

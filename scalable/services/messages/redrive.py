@@ -4,6 +4,7 @@ A subscription on the dead-letter topic records the position. Its cursors move i
 the messages, so a failed, repeated or concurrent request neither loses nor duplicates any.
 """
 
+import re
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import NamedTuple
@@ -11,14 +12,14 @@ from typing import NamedTuple
 from django.db import transaction
 
 from scalable.domain.access import SYSTEM_ROLE, Subject, workers_role
-from scalable.domain.errors import BatchInvalid, InvalidParameter, TooManyRequests
-from scalable.domain.names import TopicName
+from scalable.domain.errors import BatchInvalid, InvalidParameter, SchemaNotFound, TooManyRequests
+from scalable.domain.names import MAX_NAME_LENGTH, TopicName
 from scalable.domain.subscriptions import dead_letters
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.metadata import topics
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.subscriptions import get_incarnation
-from scalable.services import audit, quotas
+from scalable.services import audit, quotas, schemas
 from scalable.services.decoding import Scan
 from scalable.services.messages import appends
 from scalable.services.messages.publish import NewMessage, publish
@@ -28,6 +29,7 @@ from scalable.services.topics.dead_letters import find_other_writer
 from scalable.storage.registry import get_storage
 from scalable.storage.types import AppendRequest, AppendResult, SegmentKey
 from scalable.wire.records.batch import Record, decode_batch
+from scalable.wire.records.header import BatchAttributes, decode_header
 
 MAX_MESSAGES = 1_000
 MAX_BYTES = 4 * 1024 * 1024
@@ -111,12 +113,13 @@ class _Attempt:
         total = sum(
             get_storage().count_visible_many(incarnation=self._incarnation, spans=self._unread).values()
         )
-        records, self._page = _read_page(self._incarnation, self._unread, max_messages)
-        self._messages = [
-            _restore(record) for record in records if _came_from(record, name, subscription, source)
-        ]
+        letters, self._page = _read_page(self._incarnation, self._unread, max_messages)
+        own = [each for each in letters if _came_from(each.record, name, subscription, source)]
+        used = {each.attributes.schema_version for each in own}
+        versions = {version: _find_version(version, source, name) for version in used}
+        self._messages = [_restore(each, versions[each.attributes.schema_version]) for each in own]
         redriven = len(self._messages)
-        self._result = RedriveResult(redriven, len(records) - redriven, total - len(records), before_ms)
+        self._result = RedriveResult(redriven, len(letters) - redriven, total - len(letters), before_ms)
 
     def run(self) -> RedriveResult:
         if self._messages:
@@ -180,20 +183,20 @@ class _Attempt:
 
 def _read_page(
     incarnation: int, unread: Mapping[int, range], max_messages: int
-) -> tuple[list[Record], dict[int, range]]:
-    """Return the records for one request, and the offsets that they span in each segment."""
-    records, size_bytes = [], 0
+) -> tuple[list[NewMessage], dict[int, range]]:
+    """Return the dead letters for one request, and the offsets that they span in each segment."""
+    letters, size_bytes = [], 0
     spans: dict[int, range] = {}
-    for segment_id, offset, record in _read_records(incarnation, unread):
-        records.append(record)
+    for segment_id, offset, letter in _read_letters(incarnation, unread):
+        letters.append(letter)
         spans[segment_id] = range(spans[segment_id].start if segment_id in spans else offset, offset + 1)
-        size_bytes += NewMessage(record).size_bytes + len(record.key or "")
-        if len(records) >= max_messages or size_bytes >= MAX_BYTES:
+        size_bytes += letter.size_bytes + len(letter.record.key or "")
+        if len(letters) >= max_messages or size_bytes >= MAX_BYTES:
             break
-    return records, spans
+    return letters, spans
 
 
-def _read_records(incarnation: int, unread: Mapping[int, range]) -> Iterator[tuple[int, int, Record]]:
+def _read_letters(incarnation: int, unread: Mapping[int, range]) -> Iterator[tuple[int, int, NewMessage]]:
     scan = Scan()
     for segment_id, offsets in unread.items():
         key = SegmentKey(incarnation, segment_id)
@@ -205,12 +208,12 @@ def _read_records(incarnation: int, unread: Mapping[int, range]) -> Iterator[tup
                 return
             scan.charge(batch.payload)
             try:
-                records = decode_batch(batch.payload)
+                attributes, records = decode_header(batch.payload).attributes, decode_batch(batch.payload)
             except BatchInvalid as error:
                 raise error.stored_at(segment_id, batch.base_offset) from error
             for offset, record in enumerate(records, start=batch.base_offset):
                 if offset in offsets:
-                    yield segment_id, offset, record
+                    yield segment_id, offset, NewMessage(record, attributes=attributes)
 
 
 def _came_from(record: Record, name: TopicName, subscription: str, dead_letter_topic: TopicName) -> bool:
@@ -220,10 +223,24 @@ def _came_from(record: Record, name: TopicName, subscription: str, dead_letter_t
     return topic == str(name) and record.properties.get(dead_letters.ORIGINAL_SUBSCRIPTION) == subscription
 
 
-def _restore(record: Record) -> NewMessage:
+def _find_version(version: int | None, source: TopicName, target: TopicName) -> int | None:
+    """Return the target's number for a schema of a Pulsar client's dead-letter topic."""
+    if version is not None:
+        with suppress(SchemaNotFound):
+            schema = schemas.get_schema(topic=source, version=version).schema
+            return schemas.get_version(topic=target, schema=schema)
+    return None
+
+
+def _restore(letter: NewMessage, schema_version: int | None) -> NewMessage:
+    record, stated = letter.record, letter.record.properties.get(dead_letters.ORIGINAL_SCHEMA_VERSION, "")
+    producer = record.properties.get(dead_letters.ORIGINAL_PRODUCER, letter.attributes.producer_name)
+    if re.fullmatch("[0-9]{1,9}", stated):
+        schema_version = int(stated)
     properties = {
         name: value for name, value in record.properties.items() if name not in dead_letters.ORIGIN_PROPERTIES
     }
     return NewMessage(
-        Record(record.key, record.value, event_time_ms=record.event_time_ms, properties=properties)
+        Record(record.key, record.value, event_time_ms=record.event_time_ms, properties=properties),
+        attributes=BatchAttributes(producer[:MAX_NAME_LENGTH], schema_version),
     )

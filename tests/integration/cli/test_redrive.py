@@ -6,21 +6,25 @@ from unittest.mock import patch
 
 import pytest
 
-from scalable.client import Admin
+from scalable.client import Admin, QueueConsumer
 from scalable.domain.errors import BatchInvalid
 from scalable.domain.names import TopicName
+from scalable.domain.schemas import Schema, SchemaType
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.metadata.subscriptions import get_incarnation
 from scalable.models import AuditEvent
 from scalable.services.messages.publish import NewMessage, publish
 from scalable.services.messages.redrive import redrive
+from scalable.services.schemas import register_schema
 from scalable.services.subscriptions.lifecycle import create_subscription
 from scalable.services.topics.lifecycle import create_topic
 from scalable.utils.prepared import execute
 from scalable.wire.records.batch import Record
+from scalable.wire.records.header import BatchAttributes
 from tests.support.cli import Command
 from tests.support.processes import LiveNode
 from tests.support.rest.client import NAMESPACE, Rest
+from tests.support.waiting import TIMEOUT_SECONDS, wait_until
 
 JOBS, DEAD = TopicName.resolve("jobs"), TopicName.resolve("jobs-s-DLQ")
 PATH = f"{NAMESPACE}/jobs/subscriptions/s"
@@ -48,6 +52,26 @@ def test_concurrent_redrives_publish_each_dead_letter_once(live_node: LiveNode) 
     assert (sum(counts), max(counts)) == (30, 4)
     assert sorted(int(each["key"] or "") for each in messages) == list(range(30))
     assert all((each["properties"], each["eventTimeMs"]) == ({"a": "b"}, 5) for each in messages)
+
+
+def test_redrive_restores_the_producer_and_schema_version(live_node: LiveNode) -> None:
+    first, second = Schema(SchemaType.JSON, b"{}"), Schema(SchemaType.JSON, b"[]")
+    for topic, schema in ((JOBS, first), (JOBS, second), (DEAD, second)):
+        register_schema(topic=topic, schema=schema, role="test")
+    publish(name=DEAD, messages=[NewMessage(Record("pulsar", b""), attributes=BatchAttributes("dlq", 0))])
+    publish(name=JOBS, messages=[NewMessage(Record("sdk", b""), attributes=BatchAttributes("till", 0))])
+    url, token = live_node.url, live_node.admin_token
+    with Admin(url, token) as admin:
+        with QueueConsumer(url, JOBS, "s", token, max_deliveries=1) as consumer:
+            consumer.negative_acknowledge(consumer.receive(timeout_seconds=TIMEOUT_SECONDS))
+            wait_until(lambda: len(admin.browse_messages(DEAD)["messages"]) > 1)
+
+        admin.redrive(JOBS, "s")
+
+        messages = admin.browse_messages(JOBS)["messages"]
+    labels = [(each["key"], each["producerName"], each["schemaVersion"]) for each in messages]
+    assert set(labels) == {("pulsar", "dlq", 1), ("sdk", "till", 0)}
+    assert len(labels) >= 3
 
 
 def test_new_dead_letters_wait_for_the_next_redrive(live_node: LiveNode, command: Command) -> None:

@@ -25,6 +25,8 @@ from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.dead_letters import (
     DELIVERIES,
     ORIGINAL_MESSAGE_ID,
+    ORIGINAL_PRODUCER,
+    ORIGINAL_SCHEMA_VERSION,
     ORIGINAL_SUBSCRIPTION,
     ORIGINAL_TOPIC,
     TOPIC_PROPERTY,
@@ -130,8 +132,13 @@ class DeadLetterPublisher:
 
     def _properties(self, message: QueueMessage) -> dict[str, str]:
         message_id = message.message_id
+        attributes = {
+            ORIGINAL_PRODUCER: message.producer_name,
+            ORIGINAL_SCHEMA_VERSION: message.schema_version,
+        }
         return {
             **message.properties,
+            **{name: str(value) for name, value in attributes.items() if value is not None},
             ORIGINAL_TOPIC: str(self._source),
             ORIGINAL_SUBSCRIPTION: self._subscription,
             ORIGINAL_MESSAGE_ID: f"{message_id.segment_id}:{message_id.offset}",

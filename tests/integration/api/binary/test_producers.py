@@ -4,6 +4,7 @@ import uuid
 from collections.abc import Iterator
 from typing import Any
 
+import httpx
 import pytest
 
 from scalable.api.binary import commands
@@ -29,7 +30,7 @@ from tests.support.binary_producer import (
 )
 from tests.support.processes import LiveNode
 from tests.support.topology import drive, make_topic, read_all, request
-from tests.support.waiting import wait_until
+from tests.support.waiting import TIMEOUT_SECONDS, wait_until
 
 NAMESPACE = "public/default"
 CLASSIC = "persistent://public/default/orders"
@@ -229,6 +230,33 @@ def test_full_quota_closes_the_producer_and_refuses_it(
 
     wait_until(is_closed)
     assert refusal(client, CLASSIC).error == ServerError.QUOTA_EXCEEDED
+
+
+@pytest.mark.slow
+def test_rate_limit_delays_entries_and_loses_none(
+    live_node: LiveNode, client: RawClient, admin: Admin, topic: TopicRecord
+) -> None:
+    def count_waits() -> str:
+        metrics = httpx.get(
+            f"{live_node.url}/metrics", headers=live_node.headers, timeout=TIMEOUT_SECONDS
+        ).text
+        return "".join(
+            line for line in metrics.splitlines() if "publishMessagesPerSecond" in line and "_total" in line
+        )
+
+    admin.set_limits(NAMESPACE, {"publishMessagesPerSecond": 20})
+    open_producer(client, CLASSIC)
+    before, sent = count_waits(), []
+
+    def has_waited() -> bool:
+        for _ in range(3):
+            sent.append(len(sent) * 20)
+            client.send(send_command(sent[-1]), keyed(sent[-1]))
+        assert [client.expect(commands.SendReceipt).sequence_id for _ in range(3)] == sent[-3:]
+        return count_waits() != before
+
+    wait_until(has_waited)
+    assert list(map(int, read_all(topic))) == list(range(len(sent) * 20))
 
 
 def test_producer_needs_its_grant_throughout(live_node: LiveNode, admin: Admin, topic: TopicRecord) -> None:
