@@ -85,6 +85,7 @@ class Attacker:
             open_timeout=TIMEOUT_SECONDS,
             ping_interval=None,
             compression=None,
+            max_size=None,
             proxy=None,
         )
         try:
@@ -194,6 +195,65 @@ async def flood_messages(attacker: Attacker) -> None:
     )
     sent = await run_producers(Target(attacker.url, attacker.topic, attacker.token), workload)
     attacker.outcomes["messages"] = sum(sent)
+
+
+async def flood_large_messages(attacker: Attacker) -> None:
+    """Keep 4 messages of 1 MiB in flight on each of 40 sockets."""
+    frame = _large_publish()
+
+    async def flood() -> None:
+        async with attacker.socket(f"produce/{attacker.topic}", attacker.token) as socket:
+            for _ in range(4):
+                await socket.send(frame)
+            async for response in socket:
+                attacker.outcomes[_outcome(response)] += 1
+                await socket.send(frame)
+
+    await attacker.keep_connecting([flood] * 40)
+
+
+async def flood_reads(attacker: Attacker) -> None:
+    """Read 16 MiB again and again on each of 20 subscriptions. The consumers of 20 others never read."""
+    messages, frame = 16, _large_publish()
+    async with attacker.socket(f"produce/{attacker.topic}", attacker.token) as producer:
+        for _ in range(messages):
+            await producer.send(frame)
+            _require(_outcome(await producer.recv()), "receipts")
+
+    async def flood(number: int) -> None:
+        socket = partial(attacker.socket, token=attacker.token, consumer="c", session_id="x")
+        path = f"{attacker.topic}/s{number}"
+        async with socket(f"controller/{path}") as controller:
+            (unit,) = (await exchange(controller, type="register"))["segments"]
+            attach = {"type": "attach", "segment_id": 0, "generation": unit["generation"], "permits": 1_000}
+            async with socket(f"consume/{path}") as consumer:
+                await consumer.send(json.dumps(attach))
+                if number % 2:
+                    consumer.transport.pause_reading()
+                    await asyncio.Event().wait()
+                while True:
+                    for _ in range(messages):
+                        await consumer.recv()
+                        attacker.outcomes["deliveries"] += 1
+                    await consumer.send(json.dumps(attach))
+
+    await attacker.keep_connecting([partial(flood, number) for number in range(40)])
+
+
+def _large_publish() -> bytes:
+    batch = encode_batch([Record("k", secrets.token_bytes(MIB))], published_at_ms=1)
+    return encode_publish(Publish(1, 0, True, batch))
+
+
+async def flood_requests(attacker: Attacker) -> None:
+    """Publish small and large messages, and read the topic and its statistics, on 64 connections."""
+    requests = [
+        Request("POST", f"{attacker.topic}/messages", attacker.token, json.dumps({"value": "x" * MIB})),
+        Request("POST", f"{attacker.topic}/messages", attacker.token, json.dumps({"value": "x"})),
+        Request("GET", attacker.topic, attacker.token),
+        Request("GET", f"{attacker.topic}/stats", attacker.token),
+    ]
+    await attacker.keep_requesting(cycle(requests).__next__, connections=64)
 
 
 async def flood_audit_log(attacker: Attacker) -> None:
@@ -353,4 +413,7 @@ ATTACKS: dict[str, Attack] = {
     "Incomplete frames": send_incomplete_frames,
     "Anonymous partial bodies": send_partial_bodies,
     "Plain flood": flood_messages,
+    "Flood of large messages": flood_large_messages,
+    "Consume flood": flood_reads,
+    "REST flood": flood_requests,
 }

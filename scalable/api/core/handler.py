@@ -36,6 +36,7 @@ from scalable.utils.threads import on_step_aside
 BROWSING_PATHS = ("/messages", "/peek")
 """Building one of their responses can take tens of megabytes."""
 BROWSING_REQUESTS_PER_TENANT = 2
+SMALL_RESPONSE_BYTES = 65_536
 SLEEPING_THREADS = 512
 SLEEPING_THREADS_PER_TENANT = 128
 BROWSER_MIDDLEWARE = frozenset(
@@ -100,6 +101,8 @@ class HttpHandler(ASGIHandler):
             per_tenant=BROWSING_REQUESTS_PER_TENANT,
         )
         self._pool = ThreadPoolExecutor(threads + SLEEPING_THREADS, thread_name_prefix="http")
+        # The allocator keeps freed memory for each thread, so large responses stay on as few as possible.
+        self._browsing_pool = ThreadPoolExecutor(self._browsing.total, thread_name_prefix="browse")
         self._reader = ServiceExecutor(threads=1, name="reader threads")
         self._prober = ServiceExecutor(threads=1, name="probe threads")
 
@@ -153,7 +156,8 @@ class HttpHandler(ASGIHandler):
         # With its own context, a request cannot pass its actor to the next one on the same connection.
         context = copy_context()
         context.run(on_step_aside.set, partial(asyncio.get_running_loop().call_soon_threadsafe, step_aside))
-        respond = sync_to_async(self._respond, thread_sensitive=False, executor=self._pool, context=context)
+        pool = self._browsing_pool if _is_browsing(scope) else self._pool
+        respond = sync_to_async(self._respond, thread_sensitive=False, executor=pool, context=context)
         response, cpu_seconds = await respond(scope, body)
         running.caller.share.charge(cpu_seconds)
         return response
@@ -174,10 +178,10 @@ class HttpHandler(ASGIHandler):
         request, rejection = self.create_request(scope, body)
         handler = self._token_handler if _is_token_request(scope) or is_probe(scope) else self
         response = rejection if request is None else handler.get_response(request)
-        if isinstance(response, StreamingHttpResponse):
-            return _read_whole(response)
-        assert isinstance(response, HttpResponse)
-        return response
+        assert response is not None
+        if request is not None:
+            vars(request).pop("_body", None)  # See `_detach`.
+        return _detach(response)
 
 
 def _is_browsing(scope: Any) -> bool:
@@ -191,11 +195,20 @@ def _is_token_request(scope: Any) -> bool:
     return bool(scope["path"].startswith(API_PREFIX)) and has_bearer_token(scope)
 
 
-def _read_whole(response: StreamingHttpResponse) -> HttpResponse:
-    """Read a static file on this thread, because the event loop must not wait for the disk."""
-    try:
-        whole = HttpResponse(b"".join(response), status=response.status_code)
-    finally:
-        response.close()
+def _detach(response: HttpResponseBase) -> HttpResponse:
+    """Return a response that has its whole content and nothing else.
+
+    A static file is read on this thread, because the event loop must not wait for the disk. A REST response,
+    its view and its request refer to each other, so large data would stay until a full garbage collection.
+    """
+    if isinstance(response, HttpResponse) and len(response.content) <= SMALL_RESPONSE_BYTES:
+        return response
+    assert isinstance(response, HttpResponse | StreamingHttpResponse)
+    whole = HttpResponse(response.getvalue(), status=response.status_code)
     whole.headers, whole.cookies = response.headers, response.cookies
+    if isinstance(response, HttpResponse):
+        response.content = b""
+        vars(response).pop("data", None)
+    else:
+        response.close()
     return whole
