@@ -159,7 +159,7 @@ class BoundedHttp(HttpToolsProtocol):
 
     def _forget_caller(self) -> None:
         """Behind a proxy, the next request may be anyone's."""
-        if not self._is_reading_body and self.cycle is not None and self.cycle.response_complete:
+        if not self._is_reading_body and self._active_cycle is not None and self.cycle.response_complete:
             self._paced.attribute(fairness.NODE)
 
     def _should_upgrade(self) -> bool:

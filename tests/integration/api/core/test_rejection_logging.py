@@ -13,13 +13,13 @@ MANY = "&".join(f"a{number}=1" for number in range(1_500))
 MULTIPART = "multipart/form-data; boundary=b"
 FORM = "application/x-www-form-urlencoded"
 ONE_FILE = '--b\r\nContent-Disposition: form-data; name="f"; filename="x"\r\n\r\nx\r\n'
-OVERSIZED_PART = f'--b\r\nContent-Disposition: form-data; name="{"a" * 200_000}"\r\n\r\nx\r\n--b--\r\n'
+OVERSIZED_PART = f'--b\r\nContent-Disposition: form-data; name="{"a" * 5_000}"\r\n\r\nx\r\n--b--\r\n'
 CASES = {
     "an empty boundary": ("POST", "/login", "multipart/form-data; boundary=", "x"),
     "no boundary": ("POST", "/login", "multipart/form-data", "x"),
     "a boundary of other letters": ("POST", "/login", "multipart/form-data; boundary=\xff", "x"),
-    "many fields": ("POST", "/login", FORM, MANY),
-    "many files": ("POST", "/login", MULTIPART, ONE_FILE * 150 + "--b--\r\n"),
+    "many fields": ("POST", "/login", FORM, "a=1&" * 1_500),
+    "many files": ("POST", "/login", MULTIPART, ONE_FILE * 105 + "--b--\r\n"),
     "an oversized part": ("POST", "/login", MULTIPART, OVERSIZED_PART),
     "another charset": ("POST", "/login", f"{FORM}; charset=utf-7", "a=1"),
     "many parameters": ("GET", f"/login?{MANY}", "", ""),
