@@ -1,10 +1,10 @@
 """What one tenant notices while another one attacks its node, and what the default limits cost.
 
-Each attack in `tools/bench/attacks.py` gets a new node with default settings, and runs for ten seconds in a
+Each attack in `tools/bench/attacks.py` gets a new node with default settings, and runs for eight seconds in a
 process of its own. The periodic tasks run too.
 
 * **Latency.** The quiet tenant sends a message of 100 bytes every 20 ms with the blocking client, first for
-  four seconds without the attack. A send that delays later ones counts for those too.
+  three seconds without the attack. A send that delays later ones counts for those too.
 * **Errors.** The SDK retries, so the quiet tenant also publishes over REST ten times per second, without
   retries. `/readyz` is probed as often. Both include the time in which the attacker prepares and leaves.
 * **Memory.** The node's peak resident memory after the attack, compared with that before it.
@@ -124,9 +124,9 @@ def run(bench: Bench) -> Iterator[Comparison]:
 def measure(
     bench: Bench, label: str, attack: Attack, neighbour: Neighbour, process: ProcessPoolExecutor
 ) -> list[Comparison]:
-    node, quiet_seconds = neighbour.node, bench.size(4, quick=1)
+    node, quiet_seconds = neighbour.node, bench.size(3, quick=1)
     namespace, attacker_token = create_tenant(node)
-    attacker = Attacker(node.url, namespace, attacker_token, token("nobody"), bench.size(10, quick=2))
+    attacker = Attacker(node.url, namespace, attacker_token, token("nobody"), bench.size(8, quick=2))
     bench.flush_disk()
     target = node.url, f"{neighbour.namespace}/target", neighbour.token
     with Producer(*target) as producer, ThreadPoolExecutor(2) as threads:
