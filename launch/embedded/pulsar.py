@@ -132,20 +132,25 @@ def find_libraries(report: Callable[[str], None], *, artifact: str = "pulsar-bro
         if not any(libraries.glob("*pulsar-broker*.jar")):
             raise LaunchError(f"PULSAR_HOME is set, but {libraries} has no Pulsar broker", INSTALL_HINT)
         return libraries
+    return resolve_libraries(artifact, POM, report)
+
+
+def resolve_libraries(artifact: str, pom: Path, report: Callable[[str], None]) -> Path:
+    """Return the cached jars of a Maven project, which gets the artifact and version as properties."""
     libraries = cache_home() / f"{artifact}-{VERSION}"
     if not libraries.exists():
-        _download(artifact, libraries, report)
+        _download(artifact, pom, libraries, report)
     return libraries
 
 
-def _download(artifact: str, libraries: Path, report: Callable[[str], None]) -> None:
+def _download(artifact: str, pom: Path, libraries: Path, report: Callable[[str], None]) -> None:
     if shutil.which("mvn") is None:
         raise LaunchError("neither Apache Pulsar nor Maven was found", INSTALL_HINT)
     report(f"downloading Apache Pulsar {VERSION} to {libraries} (up to 250 MB, first run only)")
     libraries.parent.mkdir(parents=True, exist_ok=True)
     # The rename keeps an interrupted download out of the cache.
     with tempfile.TemporaryDirectory(dir=libraries.parent) as project:
-        shutil.copy(POM, Path(project, "pom.xml"))
+        shutil.copy(pom, Path(project, "pom.xml"))
         _run_maven(artifact, project, report)
         if not libraries.exists():  # Another process may have finished first.
             Path(project, "lib").rename(libraries)

@@ -57,7 +57,7 @@ class PulsarCluster:
 def start_cluster(sandbox: Sandbox) -> PulsarCluster:
     """Start a standalone, unless TEST_PULSAR_URL and TEST_PULSAR_ADMIN_URL name a running one."""
     if find_spec("pulsar") is None:
-        _skip_or_fail("pulsar-client is not installed: use `./run test --extended`")
+        skip_or_fail("pulsar-client is not installed: use `./run test --extended`")
     if url := os.environ.get("TEST_PULSAR_URL"):
         return PulsarCluster(url, os.environ["TEST_PULSAR_ADMIN_URL"])
     try:
@@ -65,7 +65,7 @@ def start_cluster(sandbox: Sandbox) -> PulsarCluster:
             directory=sandbox.directory / "pulsar", report=print, settings=BROKER_SETTINGS
         )
     except LaunchError as error:
-        _skip_or_fail(f"{error.message}: {error.hint}")
+        skip_or_fail(f"{error.message}: {error.hint}")
     sandbox.run(broker.spec)
     return PulsarCluster(broker.service_url, broker.admin_url)
 
@@ -74,11 +74,11 @@ def java_command(source: Path, *arguments: str) -> list[str]:
     """Return the command that compiles and runs one source file with Apache's clients and CLI."""
     compiler = shutil.which("javac")
     if compiler is None:
-        _skip_or_fail("no JDK was found: install version 17 or newer")
+        skip_or_fail("no JDK was found: install version 17 or newer")
     try:
         libraries = find_libraries(print, artifact="pulsar-client-tools")
     except LaunchError as error:
-        _skip_or_fail(f"{error.message}: {error.hint}")
+        skip_or_fail(f"{error.message}: {error.hint}")
     java = Path(compiler).resolve().with_name("java")
     return [str(java), *JAVA_OPTIONS, "-cp", str(libraries / "*"), str(source), *arguments]
 
@@ -92,7 +92,7 @@ def run_java(source: Path, *arguments: str, timeout_seconds: float = 240) -> str
     return result.stdout
 
 
-def _skip_or_fail(reason: str) -> NoReturn:
+def skip_or_fail(reason: str) -> NoReturn:
     """Skip the test on a developer's machine. CI must run every test."""
     if os.environ.get("CI"):
         pytest.fail(reason, pytrace=False)

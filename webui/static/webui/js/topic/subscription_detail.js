@@ -41,12 +41,12 @@ const consumers = localTable(byId("consumers"), {
   columns: [
     { label: "Consumer", sort: "consumerName", cell: (row) => row.consumerName },
     ...(config.attached ? [] : [{ label: "Status", cell: (row) => pill(...SESSIONS[row.session]) }]),
+    { label: "Segments", cell: (row) => row.assignment },
+    { label: "Segment backlog", sort: "backlog", numeric: true, cell: (row) => format.number(row.backlog) },
     {
       label: "Client",
       cell: (row) => [row.clientVersion, row.address].filter(Boolean).join(" · ") || "–",
     },
-    { label: "Segments", cell: (row) => row.assignment },
-    { label: "Segment backlog", sort: "backlog", numeric: true, cell: (row) => format.number(row.backlog) },
   ],
   empty: () =>
     emptyState({
