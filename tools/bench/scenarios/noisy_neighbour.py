@@ -151,7 +151,7 @@ def measure(
             baseline=[neighbour.median_ms(quiet_until - quiet_seconds, quiet_until)],
             product=[neighbour.median_ms(report.started_at, report.ended_at)],
             required="<= 3",
-            note=f"The attacker's results: {describe(report.outcomes)}",
+            note=f"The attacker's results: {describe(report.outcomes) or 'none, so this row proves little.'}",
         ),
         row(
             label=f"{label}: node memory",
