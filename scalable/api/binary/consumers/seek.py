@@ -9,7 +9,7 @@ from scalable.api.binary.consumers.ordered import Reader, SoleConsumer
 from scalable.api.binary.consumers.subscribe import require_consumer
 from scalable.api.binary.handlers import handles
 from scalable.api.sessions.ordered import OrderedReader
-from scalable.domain.entries import EARLIEST, LATEST
+from scalable.domain.entries import EARLIEST, LATEST, EntryId
 from scalable.domain.errors import FeatureUnsupported
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.node.runtime import node
@@ -59,7 +59,14 @@ async def _find_start(consumer: Consumer, command: commands.Seek) -> Start:
     if command.message_id.ledger_id == LATEST.stamp:
         return "latest"
     reader = _open_reader(consumer)
-    offsets, earliest = await _locate(reader, command), await positions.locate_id(reader, EARLIEST)
+    # Flink resumes at its last entry id plus one, even from the middle of a batch (FLINK-36180).
+    previous = EntryId(command.message_id.ledger_id, command.message_id.entry_id - 1)
+    entries = await positions.find_entries(reader, previous)
+    if any(entry.id == previous and entry.messages > 1 for entry in entries):
+        offsets = await positions.locate_id(reader, previous)
+    else:
+        offsets = await _locate(reader, command)
+    earliest = await positions.locate_id(reader, EARLIEST)
     # A segment that is left out starts at its beginning, which for a queue includes its kept batches.
     later = {key: offset for key, offset in offsets.items() if offset > earliest.get(key, offset)}
     return AtPositions(later, reader.incarnation)

@@ -125,16 +125,19 @@ def test_reader_starts_within_a_divided_batch(client: RawClient, topic: TopicRec
     assert (found.last_message_id.entry_id, found.last_message_id.batch_index) == (3, 2)
 
 
-def test_seek_names_a_message_of_a_batch_or_the_entry_after_it(client: RawClient, topic: TopicRecord) -> None:
-    store(topic, [PLAIN] * 4, [PLAIN] * 2)
+def test_seek_past_an_entry_never_skips_the_rest_of_a_batch(client: RawClient, topic: TopicRecord) -> None:
+    store(topic, [PLAIN] * 4, [PLAIN], [PLAIN])
     subscribe(client, topic)
-    first, _ = receive(client, 2)
+    first, second, _ = receive(client, 3)
     seek(client, id_of(first, 0b1100))
     subscribe(client, topic)
-    assert describe(receive(client, 2)) == [(0, [0b1100]), (4, [])]
+    assert describe(receive(client, 3)) == [(0, [0b1100]), (4, []), (5, [])]
     seek(client, id_of(first, shift=1))
     subscribe(client, topic)
-    assert describe(receive(client, 1)) == [(4, [])]
+    assert describe(receive(client, 3)) == [(0, []), (4, []), (5, [])]
+    seek(client, id_of(second, shift=1))
+    subscribe(client, topic)
+    assert describe(receive(client, 1)) == [(5, [])]
 
 
 def test_id_of_a_shared_consumers_part_of_a_batch_skips_nothing(
