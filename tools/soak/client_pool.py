@@ -4,7 +4,7 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -42,8 +42,11 @@ class ClientProcess:
 class ClientPool:
     """All client processes. `crashes` lists their unexpected exits."""
 
-    def __init__(self, plan: SoakPlan, services: RunningServices, folder: Path) -> None:
-        self._plan, self._services, self._folder = plan, services, folder
+    def __init__(
+        self, plan: SoakPlan, services: RunningServices, folder: Path, commands: Mapping[Role, Sequence[str]]
+    ) -> None:
+        """`commands` starts the roles that do not use the SDK."""
+        self._plan, self._services, self._folder, self._commands = plan, services, folder, commands
         self._watchdog = Watchdog()
         self.members = [
             ClientProcess(role, name, JournalReader(folder / f"{name}.journal"))
@@ -55,11 +58,12 @@ class ClientPool:
     def with_role(self, role: Role) -> list[ClientProcess]:
         return [member for member in self.members if member.role is role]
 
-    def journals(self, role: Role) -> list[list[Entry]]:
-        """Return the complete, current journal of each client with this role."""
-        for member in self.with_role(role):
+    def journals(self, *roles: Role) -> list[list[Entry]]:
+        """Return the complete, current journal of each client with one of these roles."""
+        members = [member for member in self.members if member.role in roles]
+        for member in members:
             member.journal.read()
-        return [member.journal.lines for member in self.with_role(role)]
+        return [member.journal.lines for member in members]
 
     def kill(self, member: ClientProcess, *, downtime_seconds: float) -> bool:
         """Kill a client and schedule its restart. Return False if it is not running or is being replaced."""
@@ -138,20 +142,27 @@ class ClientPool:
         log = RotatingLog(self._folder / f"{member.name}.log", name=member.name)
         spec = ProcessSpec(
             name=member.name,
-            argv=(
-                *(sys.executable, "-m", "tools.soak.client", member.role, "--name", member.name),
-                *("--urls", ",".join(self._services.urls)),
-                *("--token-file", str(self._services.data_directory / "admin-token")),
-                *("--journal", str(self._folder / f"{member.name}.journal")),
-                *("--rate", str(self._plan.messages_per_second / self._plan.clients[Role.PRODUCER])),
-                *("--input-topic", str(self._plan.topics[0])),
-            ),
+            argv=self._build_command(member),
             environment={"PYTHONUNBUFFERED": "1"},
             stop_timeout_seconds=STOP_SECONDS,
         )
         member.process = ManagedProcess(spec, log=log, watchdog=self._watchdog)
         member.spawned_at = time.monotonic()
         member.process.spawn()
+
+    def _build_command(self, member: ClientProcess) -> tuple[str, ...]:
+        plan, services = self._plan, self._services
+        token_file = str(services.data_directory / "admin-token")
+        journal = str(self._folder / f"{member.name}.journal")
+        rate = str(plan.messages_per_second / sum(plan.clients[role] for role in plan.producers))
+        if command := self._commands.get(member.role):
+            url = "pulsar://" + ",".join(each.removeprefix("pulsar://") for each in services.binary_urls)
+            return (*command, member.role, member.name, url, token_file, journal, rate)
+        return (
+            *(sys.executable, "-m", "tools.soak.client", member.role, "--name", member.name),
+            *("--urls", ",".join(services.urls), "--token-file", token_file, "--journal", journal),
+            *("--rate", rate, "--input-topic", str(plan.topics[0])),
+        )
 
 
 def _roles_and_names(plan: SoakPlan) -> Iterator[tuple[Role, str]]:

@@ -66,6 +66,9 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
         action="store_true",
         help=f"process transfers in transactions; without --minutes, at least {DEFAULT_TRANSACTIONS:,}",
     )
+    workloads.add_argument(
+        "--pulsar-clients", action="store_true", help="add Apache Pulsar's V5 Java and classic Python clients"
+    )
     parser.add_argument("--seed", type=int, metavar="N", help="seed of the fault schedule (default: random)")
     parser.add_argument("--json", action="store_true", help="print one line of JSON instead of a table")
     parser.add_argument("--keep", action="store_true", help="keep logs and journals after a successful run")
@@ -90,7 +93,7 @@ def run(options: argparse.Namespace, report: Report) -> int:
     if options.transactions:
         count = MIN_TRANSACTIONS if options.minutes else DEFAULT_TRANSACTIONS
         plan = transaction_plan(seconds=plan.seconds, seed=seed, min_transactions=count)
-    plan = replace(plan, pulsar=options.pulsar)
+    plan = replace(plan, pulsar=options.pulsar, pulsar_clients=options.pulsar_clients)
     console = Console(stderr=options.json)
     folder = Path(tempfile.mkdtemp(prefix="scalable-soak-"))
     folder.chmod(0o755)  # PostgreSQL may run as another user.
@@ -107,7 +110,7 @@ def run(options: argparse.Namespace, report: Report) -> int:
             with_pulsar=plan.pulsar,
             settings=SETTINGS,
         ) as instance:
-            soak = Soak(plan, instance, folder)
+            soak = Soak(plan, instance, folder, report)
             asyncio.run(_run(soak, console))
             directories = (folder, *instance.running.log_directories)
             expected = (*EXPECTED_ERRORS, PULSAR_OUTAGE) if plan.pulsar else EXPECTED_ERRORS

@@ -45,10 +45,30 @@ class Role(StrEnum):
     CHECKPOINT = "checkpoint"
     STREAM_PROCESSOR = "stream-processor"
     QUEUE_PROCESSOR = "queue-processor"
+    BATCHING_PRODUCER = "batching-producer"
+    UNBATCHED_PRODUCER = "unbatched-producer"
+    EXCLUSIVE = "exclusive"
+    FAILOVER = "failover"
+    SHARED = "shared"
+    KEY_SHARED = "key-shared"
+    V5_PRODUCER = "v5-producer"
+    V5_STREAM = "v5-stream"
+    V5_QUEUE = "v5-queue"
 
 
 CONSUMERS = (Role.STREAM, Role.QUEUE, Role.CHECKPOINT)
 PROCESSORS = (Role.STREAM_PROCESSOR, Role.QUEUE_PROCESSOR)
+PRODUCERS = (Role.PRODUCER, Role.BATCHING_PRODUCER, Role.UNBATCHED_PRODUCER, Role.V5_PRODUCER)
+CLASSIC_ROLES = {
+    Role.BATCHING_PRODUCER: 1,
+    Role.UNBATCHED_PRODUCER: 1,
+    Role.EXCLUSIVE: 1,
+    Role.FAILOVER: 2,
+    Role.SHARED: 2,
+    Role.KEY_SHARED: 2,
+}
+V5_ROLES = {Role.V5_PRODUCER: 1, Role.V5_STREAM: 2, Role.V5_QUEUE: 1}
+"""The roles of Apache Pulsar's own clients, and their numbers of processes."""
 
 
 @dataclass(frozen=True)
@@ -56,6 +76,7 @@ class SoakPlan:
     seconds: float
     seed: int
     pulsar: bool = False
+    pulsar_clients: bool = False
     transactions: bool = False
     min_transactions: int = 0
     """The faults continue beyond `seconds` until this many transactions have committed."""
@@ -74,7 +95,17 @@ class SoakPlan:
             return dict.fromkeys((Role.PRODUCER, *CONSUMERS), 1) | dict.fromkeys(
                 (Role.STREAM, *PROCESSORS), 2
             )
+        if self.pulsar_clients:
+            return dict.fromkeys((Role.PRODUCER, *CONSUMERS), 1) | {Role.STREAM: 2} | CLASSIC_ROLES | V5_ROLES
         return {Role.PRODUCER: 4, Role.STREAM: 3, Role.QUEUE: 3, Role.CHECKPOINT: 1}
+
+    @property
+    def producers(self) -> list[Role]:
+        return [role for role in self.clients if role in PRODUCERS]
+
+    @property
+    def pulsar_consumers(self) -> list[Role]:
+        return [role for role in self.clients if role in CLASSIC_ROLES | V5_ROLES and role not in PRODUCERS]
 
     @property
     def topics(self) -> tuple[TopicName, ...]:
@@ -85,7 +116,7 @@ class SoakPlan:
     def subscriptions(self) -> dict[Role, TopicName]:
         """The topic of each subscription. A subscription is named after its role."""
         return dict.fromkeys(PROCESSORS if self.transactions else (), TRANSFERS) | dict.fromkeys(
-            CONSUMERS, TOPIC
+            (*CONSUMERS, *self.pulsar_consumers), TOPIC
         )
 
 

@@ -14,9 +14,10 @@ from rich.table import Table
 
 from launch.instance import Instance
 from launch.processes.process import LaunchError
+from launch.supervisor import Report
 from scalable.client import Admin
 from scalable.client.admin.subscriptions import Kind
-from tools.soak import ledger, verification
+from tools.soak import ledger, pulsar_clients, verification
 from tools.soak.client_pool import ClientPool
 from tools.soak.faults import ApplicationFaults, BrokerKiller, Interrupter, Killer, LayoutChanger
 from tools.soak.invariants import Inspector
@@ -39,6 +40,12 @@ KINDS: dict[Role, Kind] = {
     Role.CHECKPOINT: "CHECKPOINT",
     Role.STREAM_PROCESSOR: "STREAM",
     Role.QUEUE_PROCESSOR: "QUEUE",
+    Role.EXCLUSIVE: "STREAM",
+    Role.FAILOVER: "STREAM",
+    Role.SHARED: "QUEUE",
+    Role.KEY_SHARED: "STREAM",
+    Role.V5_STREAM: "STREAM",
+    Role.V5_QUEUE: "QUEUE",
 }
 PROCESSED = {
     Role.STREAM: verification.received,
@@ -55,12 +62,13 @@ VERIFIERS = {
 class Soak:
     """One soak test run. The progress display reads its public attributes."""
 
-    def __init__(self, plan: SoakPlan, instance: Instance, folder: Path) -> None:
+    def __init__(self, plan: SoakPlan, instance: Instance, folder: Path, report: Report) -> None:
         self.plan = plan
         self._folder = folder
         services = instance.running
         self._admin = Admin(services.urls, services.admin_token)
-        self.clients = ClientPool(plan, services, folder)
+        commands = pulsar_clients.prepare_commands(folder, report) if plan.pulsar_clients else {}
+        self.clients = ClientPool(plan, services, folder, commands)
         faults = Journal(folder / "faults.journal")
         self.killer = Killer(plan, self.clients, instance, faults)
         self.application_faults = ApplicationFaults(plan, self.clients, faults)
@@ -73,6 +81,7 @@ class Soak:
         self.produced: set[MessageKey] = set()
         self._expected: set[MessageKey] = set()
         self._ledger = ledger.LedgerReport()
+        self._allowed_duplicates: dict[str, int] = {}
         self._started_at = time.monotonic()
 
     @property
@@ -101,7 +110,7 @@ class Soak:
             self._admin.set_retention(topic, 0)  # Pruning and trimming must race with the faults.
             self._admin.set_policy(topic, {"enabled": False})
         for role, topic in self.plan.subscriptions.items():
-            self._admin.create_subscription(topic, role, kind=KINDS[role])
+            self._admin.create_subscription(topic, role, kind=KINDS[role], key_shared=role is Role.KEY_SHARED)
 
     async def _work(self) -> None:
         """Inject faults for the planned duration, then drain the topic."""
@@ -147,8 +156,9 @@ class Soak:
     async def _drain(self) -> None:
         """Stop the producers and wait for every subscription to catch up."""
         self.phase = "draining"
-        await asyncio.to_thread(self.clients.stop, Role.PRODUCER)
-        self.produced = verification.sent(self.clients.journals(Role.PRODUCER))
+        for role in self.plan.producers:
+            await asyncio.to_thread(self.clients.stop, role)
+        self.produced = verification.sent(self.clients.journals(*self.plan.producers))
         self._expected = ledger.expected_postings(self.produced) if self.plan.transactions else self.produced
         await _until(_Drain(self._missing), DRAIN_SECONDS)
         if self._missing():
@@ -159,8 +169,9 @@ class Soak:
 
     def _missing(self) -> int:
         """Count the unprocessed messages across all subscriptions."""
+        processed = PROCESSED | dict.fromkeys(self.plan.pulsar_consumers, verification.received)
         return sum(
-            len(self._expected - done(self.clients.journals(role))) for role, done in PROCESSED.items()
+            len(self._expected - done(self.clients.journals(role))) for role, done in processed.items()
         )
 
     async def _wait_for_operations(self) -> None:
@@ -178,8 +189,17 @@ class Soak:
         self.phase = "verifying"
         for role in self.plan.subscriptions:
             await asyncio.to_thread(self.clients.stop, role)
+        resent = pulsar_clients.find_resent(self.clients.journals(*CONSUMERS))
         for role in CONSUMERS:
-            self.reports[role] = VERIFIERS[role](self._expected, self.clients.journals(role))
+            journals = pulsar_clients.without(resent, self.clients.journals(role))
+            self.reports[role] = VERIFIERS[role](self._expected, journals)
+        if self.plan.pulsar_clients:
+            self._allowed_duplicates["stored_twice_by_v5"] = len(resent)
+        for role in self.plan.pulsar_consumers:
+            journals = self.clients.journals(role)
+            self.reports[role] = pulsar_clients.verify(role, self._expected, journals)
+            name = f"redelivered_to_{role.name.lower()}"
+            self._allowed_duplicates[name] = pulsar_clients.count_repeats(journals)
         self._ledger = ledger.verify_ledger(
             {role: self.clients.journals(role) for role in PROCESSORS},
             {role: self.clients.journals(role) for role in CONSUMERS},
@@ -199,6 +219,7 @@ class Soak:
             "splits": self.layout_changer.splits,
             "merges": self.layout_changer.merges,
             **self.broker_killer.counts,
+            **self._allowed_duplicates,
             **(self._ledger.counts() if self.plan.transactions else {}),
         }
 
@@ -206,7 +227,12 @@ class Soak:
         """Return examples of delivery errors, invariant violations and client crashes."""
         found = [f"{role}: {example}" for role, each in self.reports.items() for example in each.examples]
         found += self.inspector.violations[:10] + self.clients.crashes[:5]
-        for role in CONSUMERS:
+        found += [
+            f"{role} sent nothing, so the run is inconclusive"
+            for role in self.plan.producers
+            if not sent(self.clients.journals(role))
+        ]
+        for role in self.plan.clients:
             found += [f"{role}: {each}" for each in verification.violations(self.clients.journals(role))[:5]]
         found += verification.unfenced_acks(self.clients.journals(Role.STREAM))[:5]
         found += self._ledger.examples()
@@ -276,12 +302,15 @@ async def show(soak: Soak, console: Console) -> None:
 
 
 def collect_stats(soak: Soak) -> dict[str, str]:
-    produced = len(sent(soak.clients.journals(Role.PRODUCER)))
+    produced = len(sent(soak.clients.journals(*soak.plan.producers)))
     kills = ", ".join(f"{count} {kind}s" for kind, count in soak.killer.kills.items())
     interruptions = ", ".join(f"{count} {kind}s" for kind, count in soak.interrupter.counts.items())
     return {
         "produced": f"{produced:,}",
-        **{f"received by {role}": f"{len(soak.received(role)):,}" for role in CONSUMERS},
+        **{
+            f"received by {role}": f"{len(soak.received(role)):,}"
+            for role in (*CONSUMERS, *soak.plan.pulsar_consumers)
+        },
         **({"transactions": f"{soak.count_commits():,}"} if soak.plan.transactions else {}),
         "killed": kills,
         **{name.replace("_", " "): f"{count:,}" for name, count in soak.broker_killer.counts.items()},

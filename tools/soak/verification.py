@@ -75,7 +75,7 @@ def verify_stream(produced: set[MessageKey], journals: Sequence[Sequence[Entry]]
     """Verify a STREAM subscription, including per-key order across all its consumers."""
     report = _verify_deliveries(produced, journals)
     last: dict[str, int] = defaultdict(lambda: -1)
-    for line in _merged(journals):
+    for line in merged(journals):
         if line.kind is EntryKind.RECEIVED:
             key, number, *_ = line.data
             if number > last[key] + 1:
@@ -97,7 +97,7 @@ def verify_checkpoint(produced: set[MessageKey], journals: Sequence[Sequence[Ent
     """
     report = DeliveryReport()
     effects = [effect for lines in journals for effect in _checkpointed(lines)]
-    report.lost = _count_lost(report, produced, set(effects))
+    report.lost = count_lost(report, produced, set(effects))
     expected: dict[str, int] = defaultdict(int)
     for key, number in effects:
         if number < expected[key]:
@@ -125,10 +125,10 @@ def _checkpointed(lines: Sequence[Entry]) -> Iterator[MessageKey]:
 
 def _verify_deliveries(produced: set[MessageKey], journals: Sequence[Sequence[Entry]]) -> DeliveryReport:
     report = DeliveryReport()
-    report.lost = _count_lost(report, produced, received(journals))
+    report.lost = count_lost(report, produced, received(journals))
     positions: dict[MessageKey, Position] = {}
     acked = _AckedOffsets()
-    for line in _merged(journals):
+    for line in merged(journals):
         if line.kind is EntryKind.COMMITTED:
             acked.add(line.data)
         elif line.kind is EntryKind.RECEIVED:
@@ -165,11 +165,11 @@ class _AckedOffsets:
         return offset < self._below.get(segment_id, 0) or (segment_id, offset) in self._single
 
 
-def _merged(journals: Sequence[Sequence[Entry]]) -> list[Entry]:
+def merged(journals: Sequence[Sequence[Entry]]) -> list[Entry]:
     return sorted((line for lines in journals for line in lines), key=lambda line: line.at)
 
 
-def _count_lost(report: DeliveryReport, produced: set[MessageKey], found: set[MessageKey]) -> int:
+def count_lost(report: DeliveryReport, produced: set[MessageKey], found: set[MessageKey]) -> int:
     missing = produced - found
     for key, number in sorted(missing)[:3]:
         report.add_example(f"{key}: {number} was never delivered")

@@ -1,7 +1,7 @@
 """Apache Pulsar through its blocking Python client, which wraps the C++ client."""
 
-from collections.abc import Iterable, Iterator
-from contextlib import closing, contextmanager
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import AbstractContextManager, closing, contextmanager
 from time import perf_counter
 from typing import Any
 
@@ -12,6 +12,7 @@ from tools.bench.harness import Bench
 from tools.bench.side_by_side.rest import RestApi
 from tools.bench.side_by_side.rounds import (
     BATCH_MESSAGES,
+    PRODUCT,
     WAIT_SECONDS,
     Batch,
     Ping,
@@ -19,6 +20,8 @@ from tools.bench.side_by_side.rounds import (
     ping_blocking,
     unique_name,
 )
+from tools.bench.side_by_side.sdk import BlockingSide
+from tools.sandbox import LiveNode
 
 SETTINGS = {
     "managedLedgerNewEntriesCheckDelayInMillis": "0",
@@ -36,6 +39,7 @@ BATCH_SEND = {
     "max_pending_messages": 50_000,
     "block_if_queue_full": True,
 }
+UNBATCHED_SEND = {"max_pending_messages": 1_000, "block_if_queue_full": True}
 # The default queue holds only one batch, so the client could not fetch ahead.
 BATCH_RECEIVE = {
     "batch_receive_policy": pulsar.ConsumerBatchReceivePolicy(BATCH_MESSAGES, -1, WAIT_MS),
@@ -43,48 +47,22 @@ BATCH_RECEIVE = {
 }
 
 
-class PulsarSide:
-    """Starts a standalone that syncs its journal, with or without the default wait of 1 ms for more writes.
+class _ClientSide:
+    """Without `batched`, every message has its own receive call, and every send has a callback."""
 
-    Without `batched`, every message has its own receive call, and every send has a callback.
-    """
-
-    def __init__(self, bench: Bench, *, journal_wait: bool = True, batched: bool = True) -> None:
-        server = embedded_pulsar(
-            directory=bench.directory / f"pulsar-{unique_name()}",
-            report=bench.report,
-            settings=SETTINGS if journal_wait else SETTINGS | NO_JOURNAL_WAIT,
-        )
-        bench.report("  starting Apache Pulsar")
-        bench.processes.run(server.spec)
-        self.api = RestApi(server.admin_url, {})
-        version = self.api.call("GET", "brokers/version").decode().strip('"')
-        self.name = f"Pulsar {version}" + ("" if journal_wait else " without its journal wait")
-        self._service_url, self._batched = server.service_url, batched
+    def __init__(self, service_url: str, authentication: object = None, *, batched: bool = True) -> None:
+        self._service_url, self._authentication, self._batched = service_url, authentication, batched
+        self.send_options: Mapping[str, object] = BATCH_SEND
 
     def _connect(self) -> closing[Any]:
-        return closing(
-            pulsar.Client(self._service_url, logger=pulsar.ConsoleLogger(pulsar.LoggerLevel.Error))
-        )
-
-    @contextmanager
-    def topic(self) -> Iterator[str]:
-        topic = f"public/default/{unique_name()}"
-        self.api.call("PUT", f"persistent/{topic}")
-        self.subscribe(topic)  # Pulsar deletes the messages that no subscription needs.
-        yield topic
-        self.api.call("DELETE", f"persistent/{topic}?force=true")
-
-    def subscribe(self, topic: str) -> str:
-        name = unique_name()
-        self.api.call("PUT", f"persistent/{topic}/subscription/{name}", EARLIEST)
-        return name
+        logger = pulsar.ConsoleLogger(pulsar.LoggerLevel.Error)
+        return closing(pulsar.Client(self._service_url, self._authentication, logger=logger))
 
     def produce(self, topic: str, batches: Iterable[Batch]) -> float:
         # The client has no batch call. Its fastest mode is to go without a receipt per message.
         on_receipt = None if self._batched else lambda result, message_id: None
         with self._connect() as client:
-            producer = client.create_producer(topic, **BATCH_SEND)
+            producer = client.create_producer(topic, **self.send_options)
             started = perf_counter()
             for batch in batches:
                 for key, value in batch:
@@ -115,3 +93,49 @@ class PulsarSide:
             return ping_blocking(
                 messages, gap_seconds, lambda key, value: producer.send(value, partition_key=key), receive
             )
+
+
+class PulsarSide(_ClientSide):
+    """Starts a standalone that syncs its journal, with or without its default wait of 1 ms for more."""
+
+    def __init__(self, bench: Bench, *, journal_wait: bool = True, batched: bool = True) -> None:
+        server = embedded_pulsar(
+            directory=bench.directory / f"pulsar-{unique_name()}",
+            report=bench.report,
+            settings=SETTINGS if journal_wait else SETTINGS | NO_JOURNAL_WAIT,
+        )
+        bench.report("  starting Apache Pulsar")
+        bench.processes.run(server.spec)
+        self.api = RestApi(server.admin_url, {})
+        version = self.api.call("GET", "brokers/version").decode().strip('"')
+        self.name = f"Pulsar {version}" + ("" if journal_wait else " without its journal wait")
+        super().__init__(server.service_url, batched=batched)
+
+    @contextmanager
+    def topic(self) -> Iterator[str]:
+        topic = f"public/default/{unique_name()}"
+        self.api.call("PUT", f"persistent/{topic}")
+        self.subscribe(topic)  # Pulsar deletes the messages that no subscription needs.
+        yield topic
+        self.api.call("DELETE", f"persistent/{topic}?force=true")
+
+    def subscribe(self, topic: str) -> str:
+        name = unique_name()
+        self.api.call("PUT", f"persistent/{topic}/subscription/{name}", EARLIEST)
+        return name
+
+
+class ListenerSide(_ClientSide):
+    """The same client on a node's binary listener."""
+
+    name = f"{PRODUCT} (pulsar-client)"
+
+    def __init__(self, node: LiveNode) -> None:
+        super().__init__(node.binary_url, pulsar.AuthenticationToken(node.admin_token))
+        self._sdk = BlockingSide(node)
+
+    def topic(self) -> AbstractContextManager[str]:
+        return self._sdk.topic()
+
+    def subscribe(self, topic: str) -> str:
+        return self._sdk.subscribe(topic)

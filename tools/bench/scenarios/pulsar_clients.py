@@ -1,0 +1,54 @@
+"""Apache's unmodified Python client, on our binary listener and on an Apache Pulsar standalone.
+
+The rounds and servers are those of `throughput`, but a round measures each rate for three seconds. The client
+uses a `persistent://` topic with one segment, and an Exclusive subscription. Both systems sync to disk before
+they confirm a message.
+
+* **Batched** producers have our size limits. **Unbatched** ones, which are the client's default, send each
+  message as an entry of its own, and keep up to 1,000 in flight.
+* **Beside the SDK.** These rows compare the batched rates with those of our own client on the same node.
+"""
+
+from collections.abc import Iterator
+
+from tools.bench.harness import Bench
+from tools.bench.results import Comparison
+from tools.bench.side_by_side.pulsar import UNBATCHED_SEND, ListenerSide, PulsarSide
+from tools.bench.side_by_side.rounds import PRODUCT, SIZES, throughput
+from tools.bench.side_by_side.sdk import BlockingSide
+
+ROUND_SECONDS = 3.0
+UNBATCHED_SIZE = "1 kB"
+HALF = ">= 0.5"
+CLIENT_BOUND = "Produce 100 B"
+CLIENT_BOUND_NOTE = "The client's call per message limits this rate, as its rate on Pulsar shows."
+
+
+def run(bench: Bench) -> Iterator[Comparison]:
+    pulsar, node = PulsarSide(bench), bench.node()
+    listener = ListenerSide(node)
+    bench.start_background_tasks()
+    bench.round_seconds = min(bench.round_seconds, ROUND_SECONDS)
+    sides = pulsar.name, PRODUCT
+    for size in SIZES:
+        theirs, ours, sdk = throughput(bench, [pulsar, listener, BlockingSide(node)], size)
+        for action, rates in ours.items():
+            label = f"{action} {size}"
+            yield Comparison(
+                label=f"{label}, batched", unit="msg/s", sides=sides, baseline=theirs[action], product=rates
+            )
+            yield Comparison(
+                label=f"{label}, beside the SDK",
+                unit="msg/s",
+                sides=("Our SDK", "pulsar-client"),
+                required="" if label == CLIENT_BOUND else HALF,
+                goal=HALF if label == CLIENT_BOUND else "",
+                note=CLIENT_BOUND_NOTE if label == CLIENT_BOUND else "",
+                baseline=sdk[action],
+                product=rates,
+            )
+    pulsar.send_options = listener.send_options = UNBATCHED_SEND
+    theirs, ours = throughput(bench, [pulsar, listener], UNBATCHED_SIZE)
+    for action, rates in ours.items():
+        label = f"{action} {UNBATCHED_SIZE}, unbatched"
+        yield Comparison(label=label, unit="msg/s", sides=sides, baseline=theirs[action], product=rates)
