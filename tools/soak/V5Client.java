@@ -78,6 +78,8 @@ public class V5Client {
             producer.async().newMessage().key(key).value(key + ":" + number).send().whenComplete((id, error) -> {
                 if (error == null) {
                     record("sent", "[\"%s\", %d]".formatted(key, number));
+                } else if (error instanceof PulsarClientException.TopicTerminatedException) {
+                    record("failed", "[\"%s\", %d]".formatted(key, number));
                 } else {
                     error.printStackTrace();
                     record("violation", "\"%s: %d failed with %s\"".formatted(key, number, error.getClass().getName()));

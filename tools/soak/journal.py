@@ -17,6 +17,7 @@ class EntryKind(StrEnum):
     * JOINED: a consumer process registered. Until STARTED, entries come from the process that it replaces.
     * STARTED: the client process began its work.
     * SENT: the producer got a receipt for a message.
+    * FAILED: the V5 client gave up a message, because it did not learn of a split or merge in time.
     * RECEIVED: the consumer received and processed a message.
     * COMMITTED: these messages must not be delivered again.
     * BEGAN: a processor began a transaction for these transfers.
@@ -30,6 +31,7 @@ class EntryKind(StrEnum):
     JOINED = "joined"
     STARTED = "started"
     SENT = "sent"
+    FAILED = "failed"
     RECEIVED = "received"
     COMMITTED = "committed"
     BEGAN = "began"

@@ -2,8 +2,10 @@
 
 import subprocess
 import sys
+from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Sequence
+from dataclasses import replace
 from importlib.util import find_spec
 from os import pathsep
 from pathlib import Path
@@ -66,27 +68,41 @@ def count_repeats(journals: Journals) -> int:
     )
 
 
-def find_resent(journals: Journals) -> set[Position]:
-    """Return where the SDK's consumers found further copies of the V5 producer's messages.
+class V5Allowances:
+    """What the V5 producer may do to its own messages, given the journals of the producers and the SDK.
 
-    That client renumbers what it resends after a split, so a lost receipt can store a message twice.
+    It renumbers what it resends after a split, so a lost receipt can store a message twice. It also fails a
+    send after about four seconds without the new layout, as when the node of its watch is frozen.
     """
-    copies: dict[MessageKey, set[Position]] = defaultdict(set)
-    for line in merged(journals):
-        if line.kind is EntryKind.RECEIVED and line.data[0].startswith(Role.V5_PRODUCER):
-            key, number, segment_id, offset = line.data
-            copies[key, number].add((segment_id, offset))
-    # A second copy within one segment is a failure of deduplication, so it is not excused.
-    return {each for found in copies.values() for each in found if each[0] > min(found)[0]}
 
+    def __init__(self, producers: Journals, sdk_consumers: Journals) -> None:
+        copies: dict[MessageKey, set[Position]] = defaultdict(set)
+        for line in merged(sdk_consumers):
+            if line.kind is EntryKind.RECEIVED and line.data[0].startswith(Role.V5_PRODUCER):
+                key, number, segment_id, offset = line.data
+                copies[key, number].add((segment_id, offset))
+        # A second copy within one segment is a failure of deduplication, so it is not excused.
+        self._resent = {each for found in copies.values() for each in found if each[0] > min(found)[0]}
+        self._failed: dict[str, list[int]] = defaultdict(list)
+        for key, number in sorted(line.data for line in merged(producers) if line.kind is EntryKind.FAILED):
+            self._failed[key].append(number)
 
-def without(positions: set[Position], journals: Journals) -> Journals:
-    """Leave out the deliveries from these positions."""
-    return [
-        [
-            line
-            for line in lines
-            if line.kind is not EntryKind.RECEIVED or tuple(line.data[2:]) not in positions
-        ]
-        for lines in journals
-    ]
+    @property
+    def counts(self) -> dict[str, int]:
+        return {"stored_twice_by_v5": len(self._resent), "failed_in_v5": sum(map(len, self._failed.values()))}
+
+    def renumber(self, key: str, number: int) -> MessageKey:
+        """Close the gaps that failed sends leave in a key's numbers."""
+        return key, number - bisect_left(self._failed[key], number)
+
+    def apply(self, journal: Sequence[Entry]) -> list[Entry]:
+        """Leave out the deliveries of second copies and of failed sends, and renumber the others."""
+        kept = []
+        for line in journal:
+            if line.kind is not EntryKind.RECEIVED:
+                kept.append(line)
+                continue
+            key, number, *position = line.data
+            if tuple(position) not in self._resent and number not in self._failed[key]:
+                kept.append(replace(line, data=[*self.renumber(key, number), *position]))
+        return kept

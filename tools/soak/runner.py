@@ -81,7 +81,7 @@ class Soak:
         self.produced: set[MessageKey] = set()
         self._expected: set[MessageKey] = set()
         self._ledger = ledger.LedgerReport()
-        self._allowed_duplicates: dict[str, int] = {}
+        self._allowed: dict[str, int] = {}
         self._started_at = time.monotonic()
 
     @property
@@ -189,17 +189,18 @@ class Soak:
         self.phase = "verifying"
         for role in self.plan.subscriptions:
             await asyncio.to_thread(self.clients.stop, role)
-        resent = pulsar_clients.find_resent(self.clients.journals(*CONSUMERS))
+        allowances = pulsar_clients.V5Allowances(
+            self.clients.journals(*self.plan.producers), self.clients.journals(*CONSUMERS)
+        )
+        expected = {allowances.renumber(*each) for each in self._expected}
         for role in CONSUMERS:
-            journals = pulsar_clients.without(resent, self.clients.journals(role))
-            self.reports[role] = VERIFIERS[role](self._expected, journals)
-        if self.plan.pulsar_clients:
-            self._allowed_duplicates["stored_twice_by_v5"] = len(resent)
+            journals = [allowances.apply(each) for each in self.clients.journals(role)]
+            self.reports[role] = VERIFIERS[role](expected, journals)
         for role in self.plan.pulsar_consumers:
-            journals = self.clients.journals(role)
-            self.reports[role] = pulsar_clients.verify(role, self._expected, journals)
-            name = f"redelivered_to_{role.name.lower()}"
-            self._allowed_duplicates[name] = pulsar_clients.count_repeats(journals)
+            journals = [allowances.apply(each) for each in self.clients.journals(role)]
+            self.reports[role] = pulsar_clients.verify(role, expected, journals)
+            repeats = {f"redelivered_to_{role.name.lower()}": pulsar_clients.count_repeats(journals)}
+            self._allowed |= allowances.counts | repeats
         self._ledger = ledger.verify_ledger(
             {role: self.clients.journals(role) for role in PROCESSORS},
             {role: self.clients.journals(role) for role in CONSUMERS},
@@ -219,7 +220,7 @@ class Soak:
             "splits": self.layout_changer.splits,
             "merges": self.layout_changer.merges,
             **self.broker_killer.counts,
-            **self._allowed_duplicates,
+            **self._allowed,
             **(self._ledger.counts() if self.plan.transactions else {}),
         }
 
