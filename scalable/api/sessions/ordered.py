@@ -275,7 +275,7 @@ class SoleMember(Member):
         if first is not None and not (accepts_standbys and first._accepts_standbys):
             raise ConsumerBusy(subscription=subscription.name)
         super().__init__(topic, subscription, name, fail)
-        self._accepts_standbys = accepts_standbys
+        self._accepts_standbys: bool = accepts_standbys
         self._has_turn = asyncio.Event()
         if first is None:
             self._has_turn.set()

@@ -49,7 +49,7 @@ def store(topic: TopicRecord, *batches: list[Record]) -> None:
 
 
 def build_subscribe(record: TopicRecord, **fields: Any) -> commands.Subscribe:
-    defaults = {
+    defaults: dict[str, Any] = {
         "topic": f"persistent://{record.name.path}",
         "subscription": "s",
         "sub_type": SubType.EXCLUSIVE,

@@ -6,6 +6,7 @@ import time
 from collections.abc import Iterator
 from contextlib import suppress
 from datetime import timedelta
+from functools import partial
 from typing import Any
 
 import pytest
@@ -153,8 +154,8 @@ def test_consumers_share_the_messages(client: Any, admin: Admin, topic: TopicRec
         subscribe(client, topic, kind, consumer_name="same", receiver_queue_size=7) for _ in range(2)
     ]
     if kind == Type.KeyShared:
-        members = lambda: admin.get_assignments(topic.name, "s")["consumers"]  # noqa: E731
-        wait_until(lambda: sum(bool(each["units"]) for each in members()) == 2, "a handover")
+        assignments = partial(admin.get_assignments, topic.name, "s")
+        wait_until(lambda: all(each["units"] for each in assignments()["consumers"]), "a handover")
     send_through_changes(client, topic)
     shares = take_from_all(consumers, 300)
     assert sorted(shares[0] + shares[1]) == list(range(300))
