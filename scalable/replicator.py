@@ -34,7 +34,7 @@ from scalable.domain.errors import (
     error_from_json,
 )
 from scalable.domain.names import TopicName
-from scalable.domain.replication import LinkPosition, LinkState, subscription_name
+from scalable.domain.replication import LinkState, subscription_name
 from scalable.metadata import topics
 from scalable.metadata.replication import links, peers, progress
 from scalable.metadata.replication.links import Lease
@@ -49,7 +49,7 @@ from scalable.services.replication.subscriptions import ProgressExchange
 from scalable.services.timelines import run_on_timeline
 from scalable.storage.registry import get_storage
 from scalable.storage.types import CursorBacklog
-from scalable.wire.replication import ReplicaState, Shipment, ShipmentReceipt, SourceBatch, SourceState
+from scalable.wire.replication import ReplicaState, Shipment, ShipmentReceipt, SourceState
 from scalable.wire.transport import MIN_BYTES_PER_SECOND
 
 logger = logging.getLogger(__name__)
@@ -236,10 +236,11 @@ class PeerState:
     answered_at: float
     scale: int = 1
 
-    def ship(self, reached: LinkPosition, batches: list[SourceBatch], starts: dict[int, int]) -> None:
-        source = replace(self.source, progress=reached)
+    def ship(self, outbound: Outbound) -> None:
+        source = replace(self.source, progress=outbound.reached)
         source = replace(source, signature=self.sign(source))
-        version = self.peer.ship(Shipment(self.lineage_id, self.replica.version, source, batches, starts))
+        content = outbound.batches, outbound.starts, outbound.schemas
+        version = self.peer.ship(Shipment(self.lineage_id, self.replica.version, source, *content))
         self.replica = replace(self.replica, version=version, source=source)
         self.source, self.answered_at = source, time.monotonic()
 
@@ -306,7 +307,7 @@ class LinkReplicator:
         # The peer creates its subscriptions, and drops progress from before a restore, ahead of any shipment.
         self._exchange_progress(state)
         # This changes the version, which fences every request from before that is still in flight.
-        state.ship(source.progress, [], {})
+        state.ship(Outbound(source.progress))
         self._rejected.clear()
         return state
 
@@ -320,7 +321,7 @@ class LinkReplicator:
             cursors, outbound = run_on_timeline(timeline, lambda: self._read(state))
             has_advanced = outbound.reached != state.source.progress
             if has_advanced or time.monotonic() - state.answered_at >= CHECK_SECONDS:
-                state.ship(outbound.reached, outbound.batches, outbound.starts)
+                state.ship(outbound)
         except ReplicationRejected as error:
             # Nothing was stored. The next shipment ends this stream just before the rejected message.
             self._rejected[error.segment_id] = error

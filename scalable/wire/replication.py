@@ -8,6 +8,7 @@ from msgspec import Meta, Struct
 from scalable.domain.access import EVERY_ROLE, MAX_SUBSCRIPTION_ROLES
 from scalable.domain.keyspace import MAX_HASH
 from scalable.domain.replication import Coverage, LinkPosition, Origin, Pairing, Progress
+from scalable.domain.schemas import MAX_VERSIONS, Schema
 
 # Shipments
 
@@ -59,7 +60,8 @@ class Shipment(msgspec.Struct, frozen=True, rename="camel"):
     """Batches that the peer stores together with the new `source` state, if it is still at `version`.
 
     `starts` has, by segment id, the offset from which the batches leave no message out. An advance of the
-    position that does not start there is a gap.
+    position that does not start there is a gap. `schemas` has those that the batches use, by the source's
+    version.
     """
 
     lineage_id: Identifier
@@ -67,6 +69,7 @@ class Shipment(msgspec.Struct, frozen=True, rename="camel"):
     source: SourceState
     batches: Annotated[list[SourceBatch], Meta(max_length=MAX_SHIPMENT_BATCHES)]
     starts: dict[Number, Number] = {}
+    schemas: Annotated[dict[Number, Schema], Meta(max_length=MAX_VERSIONS)] = {}
 
 
 class ShipmentReceipt(msgspec.Struct, frozen=True):

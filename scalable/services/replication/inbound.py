@@ -1,5 +1,6 @@
 """The receiving side of a replication link."""
 
+import logging
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
@@ -10,6 +11,7 @@ from typing import NamedTuple
 
 from django.conf import settings
 from django.db import transaction
+from msgspec.structs import replace
 
 from scalable.domain.access import validate_role
 from scalable.domain.errors import (
@@ -20,6 +22,9 @@ from scalable.domain.errors import (
     ReplicationConflict,
     ReplicationRejected,
     ReplicationSourceTaken,
+    SchemaIncompatible,
+    SchemaInvalid,
+    SchemaLimitExceeded,
     SegmentNotFound,
     SegmentTerminated,
     ShipmentTooLarge,
@@ -39,6 +44,7 @@ from scalable.services import audit, limits, quotas
 from scalable.services.decoding import Scan
 from scalable.services.messages import appends
 from scalable.services.messages.publish import NewMessage
+from scalable.services.schemas import register_schema
 from scalable.services.topics.lifecycle import create_topic
 from scalable.storage.types import AppendRequest, NewBatch
 from scalable.wire.frames import Publish, count_parts
@@ -47,6 +53,8 @@ from scalable.wire.records.header import MAX_UNCOMPRESSED_BYTES, BatchHeader, Mo
 from scalable.wire.records.slices import sub_block_starts
 from scalable.wire.records.validation import validate_batch
 from scalable.wire.replication import ReplicaState, Shipment, SourceBatch
+
+logger = logging.getLogger(__name__)
 
 # Sources
 #
@@ -263,9 +271,36 @@ def receive(*, name: TopicName, shipment: Shipment, role: str) -> Received:
         before, known_starts = stored.progress, record.origin_starts
     _check_offsets(before, shipment, headers)
     try:
-        return _store(topic, shipment, headers, _continue_starts(topic, known_starts, before, shipment))
+        return _store(
+            topic,
+            shipment,
+            _renumber_schemas(name, shipment, headers, role),
+            _continue_starts(topic, known_starts, before, shipment),
+        )
     except (SegmentTerminated, SegmentNotFound) as error:
         raise ReplicationConflict(problem="a segment was sealed during the request") from error
+
+
+def _renumber_schemas(
+    name: TopicName, shipment: Shipment, headers: Sequence[BatchHeader], role: str
+) -> list[BatchHeader]:
+    """Register the source's schemas, and give the batches their local versions.
+
+    A batch whose schema the topic refuses gets no version. That must not hold up the messages.
+    """
+    versions: dict[int | None, int] = {}
+    for version, schema in sorted(shipment.schemas.items()):
+        try:
+            versions[version] = register_schema(topic=name, schema=schema, role=role)
+        except (SchemaIncompatible, SchemaInvalid, SchemaLimitExceeded) as error:
+            logger.warning("Replicating messages to %s without their schema: %s", name, error.reason)
+    return [
+        replace(
+            each,
+            attributes=replace(each.attributes, schema_version=versions.get(each.attributes.schema_version)),
+        )
+        for each in headers
+    ]
 
 
 def _check_offsets(before: LinkPosition, shipment: Shipment, headers: Sequence[BatchHeader]) -> None:

@@ -25,12 +25,14 @@ from scalable.domain.replication import (
     subscription_name,
     surviving_position,
 )
+from scalable.domain.schemas import MAX_VERSIONS, Schema
 from scalable.domain.segments import Segment
 from scalable.domain.subscriptions.assignment import assignable
 from scalable.metadata import subscriptions, timelines, topics
 from scalable.metadata.replication import links
 from scalable.metadata.replication.links import Lease, record_gap
 from scalable.metadata.replication.peers import get_installation
+from scalable.metadata.schemas import find as find_schema
 from scalable.metadata.topics import TopicRecord
 from scalable.services.replication.peers import renew_installation
 from scalable.services.subscriptions.reconcile import reconcile_after_seek, reconcile_subscriptions
@@ -70,10 +72,11 @@ class Outbound:
     """The batches of the next shipment, and the peer's position once it has stored them."""
 
     reached: LinkPosition
-    budget: Budget
+    budget: Budget = field(default_factory=Budget)
     batches: list[SourceBatch] = field(default_factory=list)
     starts: dict[int, int] = field(default_factory=dict)
     """See `Shipment`."""
+    schemas: dict[int, Schema] = field(default_factory=dict)
     messages: int = 0
     size_bytes: int = 0
     has_more: bool = False
@@ -116,7 +119,9 @@ def read_outbound(
     for (key, offset, _), page in zip(requests, pages, strict=False):
         if page is not None:
             starts[key] = _find_start(topic.incarnation, key, starts[key], page)
-            offsets[key] = _add_page(outbound, layout.get(key), page, range(offset, ends[key]), limit_bytes)
+            offsets[key] = _add_page(
+                outbound, topic.incarnation, layout.get(key), page, range(offset, ends[key]), limit_bytes
+            )
 
     ended = [
         key for key in readable if not layout.get(key).is_active and offsets[key] >= cursors[key].end_offset
@@ -155,7 +160,9 @@ def _find_start(incarnation: int, segment_id: int, offset: int, page: ReadResult
     return max(span.start, get_storage().find_hidden_end(incarnation=incarnation, span=(segment_id, span)))
 
 
-def _add_page(outbound: Outbound, segment: Segment, page: ReadResult, wanted: range, limit_bytes: int) -> int:
+def _add_page(
+    outbound: Outbound, incarnation: int, segment: Segment, page: ReadResult, wanted: range, limit_bytes: int
+) -> int:
     """Add the page's local messages while they fit, and return the offset to continue from."""
     for batch in page.batches:
         span = range(max(wanted.start, batch.base_offset), min(wanted.stop, batch.base_offset + batch.count))
@@ -163,8 +170,10 @@ def _add_page(outbound: Outbound, segment: Segment, page: ReadResult, wanted: ra
             continue
         if outbound.budget.is_spent:
             return span.start
-        payload, count = _fit(segment.segment_id, batch, span, limit_bytes - ENTRY_BYTES)
-        size_bytes = outbound.size_bytes + len(payload) + ENTRY_BYTES
+        schemas = _find_new_schema(outbound, incarnation, batch.payload)
+        extra_bytes = ENTRY_BYTES + sum(schema.size_bytes for schema in schemas.values())
+        payload, count = _fit(segment.segment_id, batch, span, limit_bytes - extra_bytes)
+        size_bytes = outbound.size_bytes + len(payload) + extra_bytes
         is_too_large = (
             size_bytes > limit_bytes or peek_uncompressed_bytes(payload) > outbound.budget.size_bytes
         )
@@ -172,12 +181,25 @@ def _add_page(outbound: Outbound, segment: Segment, page: ReadResult, wanted: ra
             return span.start
         routing_hash = keyless_hash(segment.hash_range, batch.base_offset)
         outbound.batches.append(SourceBatch(segment.segment_id, span.start, routing_hash, payload))
+        outbound.schemas |= schemas
         outbound.messages += count
         outbound.size_bytes = size_bytes
         outbound.budget.charge(payload)
         if count < len(span):
             return span.start + count
     return min(page.next_offset, wanted.stop)
+
+
+def _find_new_schema(outbound: Outbound, incarnation: int, payload: bytes) -> dict[int, Schema]:
+    """Return the batch's schema by its version, unless it has none or the shipment already has it."""
+    try:
+        version = decode_header(payload).attributes.schema_version
+    except BatchInvalid:  # `_fit` reports it.
+        return {}
+    if version is None or version in outbound.schemas or version >= MAX_VERSIONS:
+        return {}
+    found = find_schema(incarnation, version)
+    return {version: found.schema} if found else {}
 
 
 def _fit(segment_id: int, batch: StoredBatch, span: range, limit_bytes: int) -> tuple[bytes, int]:

@@ -12,6 +12,7 @@ from django.test import override_settings
 from scalable.client import Admin
 from scalable.domain.errors import LeaseLost
 from scalable.domain.replication import LinkPosition, Origin
+from scalable.domain.schemas import Schema, SchemaType
 from scalable.metadata.replication import sources
 from scalable.metadata.replication.peers import get_installation
 from scalable.models import AuditEvent
@@ -20,11 +21,13 @@ from scalable.services.access.authorization import mint_token
 from scalable.services.messages.publish import NewMessage, publish
 from scalable.services.replication import inbound, outbound, rules
 from scalable.services.replication.inbound import BatchRouter
+from scalable.services.schemas import get_schema, register_schema
 from scalable.services.segments import skip_corrupt_batch
 from scalable.storage.registry import get_storage
 from scalable.storage.types import SegmentKey
 from scalable.wire.frames import Publish
 from scalable.wire.records.batch import BatchHeader, Codec, Record, decode_batch, decode_header, encode_batch
+from scalable.wire.records.header import BatchAttributes
 from scalable.wire.replication import MAX_POSITION_ENTRIES, Shipment, SourceBatch
 from tests.support.replication import PEER_ROLE, TOPIC, Link, Message, Site, Sites, by_key
 from tests.support.rest.client import NAMESPACE, Rest
@@ -45,6 +48,31 @@ def test_missing_topic_is_created_like_the_source(east: Site, west: Site) -> Non
     assert (link.row.state, link.row.reason, link.row.replicated_messages) == ("replicating", "", 50)
     assert (len(west.topic.layout.active), west.topic.properties) == (3, {"team": "shop"})
     assert west.messages() == by_key(sent)
+
+
+@pytest.mark.parametrize(("own_type", "version"), [(SchemaType.JSON, 1), (SchemaType.AVRO, None)])
+def test_schema_gets_the_peers_version(
+    east: Site, west: Site, link: Link, own_type: SchemaType, version: int | None
+) -> None:
+    schema = Schema(SchemaType.JSON, b"{}", {"a": "b"})
+    east.produce(1)
+    link.drain()
+    with west:
+        register_schema(topic=TOPIC, schema=Schema(own_type, b"[]"), role="test")
+    with east:
+        attributes = BatchAttributes("till", register_schema(topic=TOPIC, schema=schema, role="test"))
+        publish(name=TOPIC, messages=[NewMessage(Record("k", b"{}"), attributes=attributes)])
+
+    link.drain()
+
+    with west:
+        pages = [
+            get_storage().read(key, offset=0, max_bytes=10_000, max_batches=10)
+            for key in get_storage().keys(incarnation=west.topic.incarnation)
+        ]
+        assert version is None or get_schema(topic=TOPIC, version=version).schema == schema
+    stored = {decode_header(batch.payload).attributes for page in pages for batch in page.batches}
+    assert stored == {BatchAttributes(), BatchAttributes("till", version)}
 
 
 def test_shipments_are_bounded_by_records(

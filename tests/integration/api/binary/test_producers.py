@@ -246,7 +246,7 @@ def test_rate_limit_delays_entries_and_loses_none(
 
     admin.set_limits(NAMESPACE, {"publishMessagesPerSecond": 20})
     open_producer(client, CLASSIC)
-    before, sent = count_waits(), []
+    before, sent = count_waits(), list[int]()
 
     def has_waited() -> bool:
         for _ in range(3):
