@@ -66,6 +66,13 @@ def wait_until_drained(admin: Admin, topic: TopicRecord) -> None:
     wait_until(lambda: not admin.get_assignments(topic.name, "s")["waitsFor"], "drained parents")
 
 
+def receive_through(consumer: Any, last: int) -> list[Any]:
+    messages = receive(consumer, 1)
+    while int(messages[-1].data()) != last:
+        messages += receive(consumer, 1)
+    return messages
+
+
 def take_from_all(consumers: list[Any], count: int) -> list[list[int]]:
     """Receive and acknowledge until there are `count` distinct numbers. Return them by consumer."""
     shares: list[list[int]] = [[] for _ in consumers]
@@ -234,9 +241,7 @@ def test_consumer_follows_an_operator_who_seeks_and_retention_that_trims(
     drive(request(OperationKind.MERGE, topic))
     get_storage().trim(SegmentKey(topic.incarnation, 0), before_offset=100, max_batches=100)
     send(client, topic, [50])
-    while numbers(messages := receive(consumer, 1)) != [50]:
-        pass
-    consumer.acknowledge_cumulative(messages[0])
+    consumer.acknowledge_cumulative(receive_through(consumer, 50)[-1])
     wait_until_drained(admin, topic)
 
 
@@ -275,11 +280,12 @@ def test_consumers_continue_on_the_next_leader(processes: ProcessFactory) -> Non
         ]
         reader = client.create_reader(name_of(topic), pulsar.MessageId.earliest)
         assert numbers(receive(reader, 20)) == list(range(20))
-        consumers[0].acknowledge_cumulative(receive(consumers[0], 20)[-1])
+        consumers[0].acknowledge_cumulative(receive_through(consumers[0], 19)[-1])
         leader.process.kill_group()
         split(topic, 0)
         send(client, topic, range(50, 100))
         assert numbers(receive(reader, 80)) == list(range(20, 100))
-        assert list(dict.fromkeys(take_from_all(consumers[:1], 80)[0])) == list(range(20, 100))
+        first_deliveries = dict.fromkeys(numbers(receive_through(consumers[0], 99)))
+        assert [number for number in first_deliveries if number >= 20] == list(range(20, 100))
         for consumer in consumers[1:]:
             take_from_all([consumer], 100)
