@@ -1020,7 +1020,8 @@ class MessageValue(TypedDict, total=False):
 class BrowsedMessage(MessageId, MessageValue, MessageLabels):
     """A message. It has `value` if it is UTF-8 text or null, and `valueBase64` otherwise.
 
-    `sizeBytes` is the length of the value before truncation.
+    `sizeBytes` is the length of the value before truncation. With `decode`, `decoded` is the whole value as
+    JSON text. It is null if no schema applies, or for the reason in `decodingProblem`.
     """
 
     key: str | None
@@ -1031,6 +1032,8 @@ class BrowsedMessage(MessageId, MessageValue, MessageLabels):
     publishedAtMs: int
     storedAtMs: int
     deliverAtMs: int
+    decoded: NotRequired[str | None]
+    decodingProblem: NotRequired[str | None]
 
 
 class MessagePage(TypedDict):

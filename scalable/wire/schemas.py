@@ -7,17 +7,21 @@ not cause much work.
 from __future__ import annotations
 
 import base64
+import io
 import json
 import struct
 from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+import msgspec
+
 from scalable.domain.errors import ValueUndecodable
 from scalable.domain.schemas import Schema, SchemaType
 
 Decode = Callable[[bytes], Any]
 
+_JSON = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"), default=msgspec.to_builtins)
 _NUMBER_FORMATS = {
     SchemaType.BOOLEAN: "?",
     SchemaType.INT8: "b",
@@ -32,6 +36,21 @@ _NUMBER_FORMATS = {
 def build_decoder(schema: Schema) -> Decode:
     """Return a function that converts a value to Python objects. Both raise ValueUndecodable."""
     return partial(_attempt, _attempt(_build, schema))
+
+
+def to_json(decoded: object, *, max_bytes: int) -> str:
+    """Return a decoded value as JSON text, with bytes in Base64. Raises ValueUndecodable."""
+
+    def encode(value: object) -> str:
+        text = io.StringIO()
+        # Every record repeats its field names, so the text can be far larger than the value.
+        for chunk in _JSON.iterencode(value):
+            text.write(chunk)
+            if text.tell() > max_bytes:
+                raise ValueError(f"its JSON form is larger than {max_bytes} bytes")
+        return text.getvalue().encode().decode()  # This rejects half of a surrogate pair.
+
+    return str(_attempt(encode, decoded))
 
 
 def _attempt(function: Callable[[Any], Any], argument: object) -> Any:

@@ -43,6 +43,7 @@ from scalable.services import transactions
 from scalable.services.messages import appends
 from scalable.services.messages.browse import BrowsedMessage, Filters, MessagePage, browse
 from scalable.services.messages.publish import NewMessage, append_in_transaction, publish
+from scalable.services.messages.values import decode_values
 from scalable.storage.types import ProducerRecord
 from scalable.wire import rest
 from scalable.wire.frames import Publish
@@ -57,7 +58,7 @@ PublishBody = JsonMessage | Annotated[list[JsonMessage], MESSAGES_PER_REQUEST]
 
 
 class BrowseQuery(Query):
-    """To continue, repeat the filters and add `cursor`."""
+    """To continue, repeat the filters and add `cursor`. `decode` applies the topic's schemas."""
 
     segment_id: Identifier | None = None
     offset: Identifier = 0
@@ -68,6 +69,7 @@ class BrowseQuery(Query):
     cursor: str | None = None
     count: PageSize = 100
     max_value_bytes: Annotated[int, Meta(ge=0, le=MAX_UNCOMPRESSED_BYTES)] = 4_096
+    decode: bool = False
 
 
 @api.get(
@@ -94,7 +96,12 @@ def browse_messages(topic: TopicName, query: BrowseQuery) -> rest.MessagePage:
         backward=query.order == "newest",
         cursor=query.cursor,
     )
-    return serialize_page(page, max_value_bytes=query.max_value_bytes)
+    body = serialize_page(page, max_value_bytes=query.max_value_bytes)
+    if query.decode:
+        values = decode_values(name=topic, messages=page.messages)
+        for message, decoded in zip(body["messages"], values, strict=True):
+            message["decoded"], message["decodingProblem"] = decoded
+    return body
 
 
 def serialize_page(page: MessagePage, *, max_value_bytes: int) -> rest.MessagePage:

@@ -64,6 +64,9 @@ def format_message(message: Mapping[str, Any]) -> str:
         text = f"(encrypted) {text}"
     if message.get("truncated"):
         text += f"... ({message['sizeBytes']:,} bytes)"
+    if problem := message.get("decodingProblem"):
+        text += f" ({problem})"
+    text = message.get("decoded") or text
     position = f"{message['segmentId']}:{message['offset']}"
     return f"{position}\t{message['key'] or '-'}\t{'(null)' if text is None else text}"
 
@@ -79,6 +82,7 @@ truncation_option = click.option(
     show_default=True,
     help="Truncate longer values.",
 )
+decode_option = click.option("--decode", is_flag=True, help="Decode the values with the topic's schemas.")
 
 
 def _filter_options(command: Callable[..., None]) -> Callable[..., None]:
@@ -112,6 +116,7 @@ def messages() -> None:
     help="Maximum number of messages.",
 )
 @truncation_option
+@decode_option
 @with_admin
 def browse(
     invocation: Invocation, admin: Admin, /, topic: TopicName, newest_first: bool, count: int, **options: Any
@@ -135,6 +140,7 @@ def browse(
 )
 @click.option("--idle", type=DURATION, help="Exit after this long without a message, such as 10s.")
 @truncation_option
+@decode_option
 @with_admin
 def tail(
     invocation: Invocation, admin: Admin, /, topic: TopicName, count: int, idle: float | None, **options: Any

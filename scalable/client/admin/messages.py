@@ -51,6 +51,7 @@ class MessageAdmin(RestClient):
         cursor: str | None = None,
         count: int = 100,
         max_value_bytes: int = 4_096,
+        decode: bool = False,
     ) -> rest.MessagePage:
         """Read a page of retained messages without a subscription.
 
@@ -65,6 +66,7 @@ class MessageAdmin(RestClient):
             cursor: The `cursor` or `tailCursor` of an earlier page with the same filters.
             count: The maximum number of messages, up to 1,000.
             max_value_bytes: Longer values are truncated. At the maximum of 32 MiB, none are.
+            decode: Also return each value as JSON text, decoded with the topic's schemas.
 
         Returns:
             A page, which is short or empty if the scan reached its limit. Continue while `hasMore` is true.
@@ -85,6 +87,7 @@ class MessageAdmin(RestClient):
             "cursor": cursor,
             "count": count,
             "maxValueBytes": max_value_bytes,
+            "decode": "true" if decode else None,
         }
         params = {name: value for name, value in options.items() if value is not None}
         return self._result(rest.MessagePage, "GET", topic_path(topic, "messages"), params=params)

@@ -12,10 +12,12 @@ from typing import Any
 
 import pytest
 
+from scalable.client import Admin, Producer, SchemaDecoder
 from tests.integration.cli.shell import BLOCK, run_block
 from tests.support.cli import Command
 from tests.support.paths import ROOT
 from tests.support.processes import LiveNode
+from tests.support.schemas import ORDER, encode_avro
 
 TOPIC = "orders"
 
@@ -176,3 +178,20 @@ def test_policy_and_stats_output(command: Command) -> None:
 def test_usage_error_names_the_remedy(offline_command: Command, arguments: str, remedy: str) -> None:
     result = offline_command(*arguments.split())
     assert (result.status, remedy in result.err) == (2, True)
+
+
+def test_registered_schema_decodes_values(command: Command, live_node: LiveNode, tmp_path: Path) -> None:
+    pears = {"item": "pear", "count": 3, "note": None}
+    value, definition = encode_avro(ORDER, pears), tmp_path / "order.avsc"
+    definition.write_text(ORDER)
+    command("topics", "create", TOPIC)
+    assert command("schemas", "register", TOPIC, "--type", "avro", "-f", str(definition)).status == 0
+    with Producer(live_node.url, TOPIC, live_node.admin_token) as producer:
+        producer.send("k", value)
+
+    assert "AVRO" in command("schemas", "list", TOPIC).out
+    assert '{"item":"pear","count":3,"note":null}' in command("messages", "browse", TOPIC, "--decode").out
+    with Admin(live_node.url, live_node.admin_token) as admin:
+        assert command("schemas", "delete", TOPIC, "--yes").status == 0
+        assert SchemaDecoder(admin).decode(TOPIC, value, 0) == pears
+    assert command("schemas", "get", TOPIC).status != 0

@@ -1,5 +1,6 @@
 """The Messages tab: browse, tail, produce, upload and redrive."""
 
+import base64
 import json
 from typing import Any
 
@@ -11,6 +12,7 @@ from tests.support.binary import RawClient
 from tests.support.binary_producer import open_producer, send, single_entry
 from tests.support.client.corrupt_batches import corrupt_batch
 from tests.support.console import Console
+from tests.support.schemas import ORDER, encode_avro
 from tests.support.ws.peers import run_sync
 
 pytestmark = pytest.mark.slow
@@ -164,3 +166,17 @@ async def test_encrypted_message_is_labelled(console: Console) -> None:
     await expect(dialog).to_contain_text("The producer encrypted this value")
     await expect(dialog).to_contain_text("till-1")
     await console.screenshot("encrypted-message")
+
+
+async def test_avro_value_is_decoded(console: Console) -> None:
+    page = console.page
+    value = encode_avro(ORDER, {"item": "pear", "count": 3, "note": None})
+    console.call("PUT", TOPIC)
+    console.call("POST", "schemas/public/default/orders/schema", {"type": "AVRO", "schema": ORDER})
+    console.call("POST", MESSAGES, {"valueBase64": base64.b64encode(value).decode()})
+
+    await console.open_topic("orders", "messages?message=0:0")
+
+    await expect(page.locator("#messages tbody tr")).to_contain_text('{"item":"pear"')
+    await expect(page.get_by_role("dialog")).to_contain_text('"count": 3')
+    await console.screenshot("decoded-message")

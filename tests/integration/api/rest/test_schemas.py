@@ -1,12 +1,14 @@
 """The schema versions of a topic."""
 
+import base64
+import json
 from typing import Any
 
 import pytest
 
 from scalable.domain import schemas
 from tests.support.rest.client import NAMESPACE, Rest
-from tests.support.schemas import ORDER, PRICED_ORDER
+from tests.support.schemas import ORDER, PRICED_ORDER, encode_avro, record
 
 TOPIC = f"{NAMESPACE}/orders"
 SCHEMAS = "/admin/v2/schemas/public/default/orders"
@@ -96,3 +98,36 @@ def test_schemas_are_bounded(
     assert rest.call("PUT", f"{TOPIC}-2").status_code == 204
     response = rest.call("POST", f"{SCHEMAS}-2/schema", avro(ORDER))
     assert response.status_code == (200 if other_topic_has_room else 412)
+
+
+def browse_decoded(rest: Rest, *values: bytes) -> list[tuple[str | None, str | None]]:
+    messages = [{"key": "k", "valueBase64": base64.b64encode(value).decode()} for value in values]
+    assert rest.call("POST", f"{TOPIC}/messages", messages).status_code == 200
+    page = rest.json(f"{TOPIC}/messages?decode=true")
+    return [(each["decoded"], each["decodingProblem"]) for each in page["messages"]]
+
+
+def test_values_without_a_schema_are_not_decoded(rest: Rest) -> None:
+    assert browse_decoded(rest, b"text") == [(None, None)]
+
+
+def test_undecodable_value_does_not_hide_the_others(rest: Rest) -> None:
+    register(rest, avro(ORDER))
+    pears = encode_avro(ORDER, {"item": "päron", "count": 3, "note": None})
+
+    corrupt, large, good = browse_decoded(rest, b"\xff", bytes(70_000), pears)
+
+    assert good == ('{"item":"päron","count":3,"note":null}', None)
+    assert "Cannot decode" in str(corrupt[1])
+    assert "Use the SDK" in str(large[1])
+
+
+def test_decoded_text_is_bounded(rest: Rest) -> None:
+    name = "n" * 100_000
+    definition = json.dumps({"type": "array", "items": record("Wide", **{name: "boolean"})})
+    register(rest, avro(definition))
+
+    ((decoded, problem),) = browse_decoded(rest, encode_avro(definition, [{name: True}] * 1_000))
+
+    assert decoded is None
+    assert "larger than" in str(problem)

@@ -46,7 +46,7 @@ export async function openSelectedMessage() {
 async function readMessage({ segmentId, offset }, maxValueBytes) {
   const {
     messages: [message],
-  } = await api.get(topic.path("messages"), { segmentId, offset, maxValueBytes, count: 1 });
+  } = await api.get(topic.path("messages"), { segmentId, offset, maxValueBytes, count: 1, decode: true });
   if (message?.offset !== offset)
     throw new api.ApiError(404, {
       reason: "This message does not exist.",
@@ -137,9 +137,10 @@ function deadLetterBanner({ "original-topic": origin = "", "original-subscriptio
 
 function valueViewer(message) {
   const Hex = hexDump(valueBytes(message));
-  const views = isBinary(message)
+  const raw = isBinary(message)
     ? { Hex, Base64: message.valueBase64 }
     : { JSON: indentJson(message.value), Text: message.value, Hex };
+  const views = { Decoded: message.decoded && (indentJson(message.decoded) ?? message.decoded), ...raw };
   const names = Object.keys(views).filter((name) => views[name] !== null);
   const output = scrollable("Value");
   const show = (name) => render(output, codeBlock(visible(views[name]), "value"));
@@ -157,6 +158,7 @@ function valueViewer(message) {
       }),
       button("Download", { icon: "download", onclick: () => downloadValue(message) }),
     ),
+    message.decodingProblem && banner({ tone: "warning", text: message.decodingProblem }),
     message.truncated &&
       banner({
         text: `Showing the first ${format.bytes(MAX_SHOWN_BYTES)} of ${format.bytes(message.sizeBytes)}. Download the value to see all of it.`,

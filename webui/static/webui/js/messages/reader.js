@@ -8,7 +8,7 @@ export const TAIL_SIZE = 100;
 const PREVIEW_BYTES = 256;
 const MAX_REQUESTS_PER_PAGE = 4;
 
-const read = (query) => api.get(topic.path("messages"), { ...query, maxValueBytes: PREVIEW_BYTES });
+const read = (query) => api.get(topic.path("messages"), { ...query, maxValueBytes: PREVIEW_BYTES, decode: true });
 
 /** Try to fill a page. The server bounds each scan, so a search for a rare key returns short pages. */
 export async function readPage(query, count = PAGE_SIZE) {

@@ -40,6 +40,7 @@ export function textPreview(text, nullLabel = "null") {
 }
 
 export function valuePreview(message) {
+  if (message.decoded) return textPreview(message.decoded);
   if (message.encrypted) return pill("encrypted", "warning");
   return isBinary(message)
     ? [pill("binary", "accent"), " ", textPreview(hexBytes(valueBytes(message)))]
