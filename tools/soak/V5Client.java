@@ -78,7 +78,8 @@ public class V5Client {
             producer.async().newMessage().key(key).value(key + ":" + number).send().whenComplete((id, error) -> {
                 if (error == null) {
                     record("sent", "[\"%s\", %d]".formatted(key, number));
-                } else if (error instanceof PulsarClientException.TopicTerminatedException) {
+                } else if (error instanceof PulsarClientException.TopicTerminatedException
+                        || error instanceof PulsarClientException.AlreadyClosedException) { // Its segment was sealed.
                     record("failed", "[\"%s\", %d]".formatted(key, number));
                 } else {
                     error.printStackTrace();
