@@ -391,6 +391,22 @@ def write_ownerships(
     prepared.execute(_WRITE_OWNERSHIPS, [list(column) for column in zip(*rows, strict=True)])
 
 
+def mark_delivered(subscription_id: int, segment_id: int, *, generation: int) -> bool:
+    """Note that a segment is being delivered in a generation. Return False if that has happened before."""
+    rows = Assignment.objects.filter(subscription_id=subscription_id, segment_id=segment_id)
+    return bool(rows.filter(delivered_generation__lt=generation).update(delivered_generation=generation))
+
+
+def mark_transactional(subscription_id: int, segment_id: int) -> None:
+    rows = Assignment.objects.filter(subscription_id=subscription_id, segment_id=segment_id)
+    rows.filter(is_transactional=False).update(is_transactional=True)
+
+
+def is_transactional(subscription_id: int, segment_id: int) -> bool:
+    rows = Assignment.objects.filter(subscription_id=subscription_id, segment_id=segment_id)
+    return rows.filter(is_transactional=True).exists()
+
+
 def with_overdue_release(*, limit: int) -> list[int]:
     """Return the ids of subscriptions in which a consumer missed its deadline to release a segment."""
     rows = Assignment.objects.filter(release_deadline__lte=ClockTimestamp())

@@ -79,7 +79,8 @@ class Assignment(models.Model):
     """The consumer that owns a segment or entry bucket. The primary key rules out a second owner.
 
     `bucket` is 0 unless the subscription is key-shared. `position` is the offset at which the last owner
-    in a CHECKPOINT group stopped.
+    in a CHECKPOINT group stopped. `delivered_generation` and `is_transactional` let a V5 stream consumer
+    recognize a repeated delivery. See docs/design/pulsar-consumers.md.
     """
 
     pk = models.CompositePrimaryKey("subscription_id", "segment_id", "bucket")
@@ -92,6 +93,8 @@ class Assignment(models.Model):
     release_deadline = models.DateTimeField(null=True)
     drained = models.BooleanField(default=False)
     position = models.BigIntegerField(null=True)
+    delivered_generation = models.BigIntegerField(db_default=-1)
+    is_transactional = models.BooleanField(db_default=False)
 
     def __str__(self) -> str:
         return f"Segment {self.segment_id}, bucket {self.bucket}: {self.owner or 'unassigned'}"

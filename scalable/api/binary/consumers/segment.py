@@ -12,10 +12,11 @@ from scalable.api.binary.consumers.delivery import DeliveredEntry, Selection, bu
 from scalable.api.binary.consumers.stream import Cursor, StreamConsumer
 from scalable.api.binary.names import Target
 from scalable.domain.entries import EntryId
-from scalable.domain.errors import ConsumerBusy, FeatureUnsupported
+from scalable.domain.errors import ConsumerBusy, ConsumerClosed, FeatureUnsupported
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import BucketKey, SubscriptionType
 from scalable.domain.transactions import conflict_error
+from scalable.metadata.subscriptions import is_transactional, mark_delivered, mark_transactional
 from scalable.node.notifier import creation_key, notifier
 from scalable.node.runtime import node
 from scalable.services import transactions
@@ -42,6 +43,8 @@ class SegmentConsumer(StreamConsumer):
         self._key = self.topic, command.subscription, self.name
         self._last_ledger_id = 0
         self._last_cumulative: tuple[int, int, int] | None = None
+        self._repeated_generation: int | None = None
+        self._is_transactional = False
         self._held: dict[UUID, Selection] = {}
         self._has_held = asyncio.Event()
         self._outcome_watcher: asyncio.Task[None] | None = None
@@ -75,17 +78,6 @@ class SegmentConsumer(StreamConsumer):
     async def finish(self) -> None:
         await self._settle_committed()
         await super().finish()
-        if self._outcome_watcher is not None:
-            await self._start_new_generation()
-
-    async def _start_new_generation(self) -> None:
-        """Fence this consumer's deliveries, so that no transaction can take both a message and its repeat."""
-        await node.call(
-            transactions.redeliver_owned,
-            subscription=self.session.subscription,
-            consumer=self.member_name,
-            generations={key: cursor.generation for key, cursor in self.cursors.items() if cursor.entries},
-        )
 
     async def closed(self) -> None:
         try:
@@ -128,6 +120,37 @@ class SegmentConsumer(StreamConsumer):
     def _cursor(self) -> Cursor | None:
         return self.cursors.get(BucketKey(self.segment_id or 0))
 
+    # Repeated deliveries
+    #
+    # After a reconnect, the client can have two copies of a message. In one generation, they have the same
+    # id, so two transactions could each take one.
+
+    async def before_first_delivery(self, cursor: Cursor) -> None:
+        key = self.session.subscription.subscription_id, cursor.key.segment_id
+        if self._is_key_shared or await node.call(mark_delivered, *key, generation=cursor.generation):
+            return
+        self._repeated_generation = cursor.generation
+        if await node.call(is_transactional, *key):
+            await self._start_new_generation(cursor.generation)
+            raise ConsumerClosed(consumer_id=self.command.consumer_id)
+
+    async def _refuse_repeats(self, transaction: UUID, held: HeldMessages) -> None:
+        """Raise TransactionConflict if the segment's first transaction comes after a repeated delivery."""
+        if not self._is_transactional:
+            await node.call(mark_transactional, self.session.subscription.subscription_id, held.segment_id)
+            self._is_transactional = True
+        if held.fence == self._repeated_generation:
+            await self._start_new_generation(held.fence)
+            raise conflict_error(transaction, held.segment_id, "superseded")
+
+    async def _start_new_generation(self, generation: int) -> None:
+        await node.call(
+            transactions.redeliver_owned,
+            subscription=self.session.subscription,
+            consumer=self.member_name,
+            generations={BucketKey(self.segment_id or 0): generation},
+        )
+
     # Transactions
 
     def hold(self, transaction: UUID, command: commands.Ack) -> Pending:
@@ -168,6 +191,8 @@ class SegmentConsumer(StreamConsumer):
     async def _hold(self, transaction: UUID, chosen: Selection, cursors: list[HeldMessages]) -> None:
         try:
             await self.flush()  # An abort must not undo the ordinary acknowledgements.
+            if not self._is_key_shared:
+                await self._refuse_repeats(transaction, cursors[0])
             await self.store_hold(transaction, cursors)
         except Exception as error:
             self.fail(error)  # Start again at the cursor, or a later ACK would skip these messages.

@@ -166,6 +166,9 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         self.request(Attach(segment_id=key.segment_id, bucket=key.bucket, generation=generation, permits=0))
         return cursor
 
+    async def before_first_delivery(self, cursor: Cursor) -> None:
+        """Prepare a cursor that has something to deliver. An error closes the consumer."""
+
     def _detach(self, cursor: Cursor) -> None:
         for entry in list(cursor.entries.values()):
             self.clear(entry, entry.pending)
@@ -258,6 +261,8 @@ class StreamConsumer(SessionConsumer[StreamSession]):
 
     async def _convert(self, cursor: Cursor, delivery: Delivery) -> None:
         base, segment_id = delivery.base_offset, delivery.segment_id
+        if cursor.start is None and self.cursors.get(cursor.key) is cursor:
+            await self.before_first_delivery(cursor)
         try:
             header = decode_header(delivery.batch, sliced=True)
             offsets, entries = await _to_entries(cursor, delivery, header)

@@ -197,6 +197,41 @@ def test_stream_transaction_cannot_take_a_delivery_from_before_an_abort(
     assert backlog(admin, topic) == 0
 
 
+def test_stream_transaction_cannot_take_a_message_that_was_delivered_twice(
+    client: V5Client, topic: TopicRecord, admin: Admin
+) -> None:
+    def receive_all() -> list[commands.Deliver]:
+        client.subscribe()
+        return [client.take(commands.Deliver) for _ in range(backlog(admin, topic))]
+
+    def commit(entry: commands.Deliver) -> bool:
+        transaction = client.begin()
+        response = client.acknowledge(entry, cumulative=True, transaction=transaction)
+        is_refused = response.error == ServerError.TRANSACTION_CONFLICT
+        client.end(transaction, abort=is_refused)
+        return not is_refused
+
+    create_stream(topic)
+    publish(topic, 1, 1)
+    client.join()
+    stale = receive_all()
+    client.close_consumer()  # Like a crash, this stores nothing about the deliveries.
+    receive_all()
+    assert not commit(stale[0])
+    client.take(commands.CloseConsumer)
+    stale = receive_all()
+    assert commit(stale[0])
+
+    # From now on, a reconnect starts a new generation before it repeats anything.
+    client.close_consumer()
+    client.subscribe()
+    client.take(commands.CloseConsumer)
+    (fresh,) = receive_all()
+    assert not commit(stale[1])
+    assert commit(fresh)
+    assert backlog(admin, topic) == 0
+
+
 def test_ids_of_a_key_shared_segment_ascend(client: V5Client, topic: TopicRecord, admin: Admin) -> None:
     create_stream(topic, key_shared=True)
     publish(topic, 40, 40)
