@@ -40,6 +40,11 @@ ON CONFLICT (subscription_id, segment_id, bucket) DO UPDATE SET
     owner = excluded.owner, next_owner = excluded.next_owner, generation = excluded.generation,
     release_deadline = excluded.release_deadline, drained = excluded.drained
 """
+_ADD_SOUGHT_STAMP = """
+UPDATE scalable_subscription
+SET sought_stamps = (%(stamp)s::bigint || array_remove(sought_stamps, %(stamp)s::bigint))[:%(limit)s]
+WHERE id = %(id)s
+"""
 _KEY_COLUMNS = ("subscription_id", "segment_id", "bucket", "drained")
 _OWNER_COLUMNS = ("owner", "next_owner", "generation", "release_deadline")
 
@@ -405,6 +410,17 @@ def mark_transactional(subscription_id: int, segment_id: int) -> None:
 def is_transactional(subscription_id: int, segment_id: int) -> bool:
     rows = Assignment.objects.filter(subscription_id=subscription_id, segment_id=segment_id)
     return rows.filter(is_transactional=True).exists()
+
+
+def add_sought_stamp(subscription_id: int, stamp: int, *, limit: int) -> None:
+    """Remember a seek's stamp, along with the `limit` - 1 before it."""
+    with connection.cursor() as cursor:
+        cursor.execute(_ADD_SOUGHT_STAMP, {"id": subscription_id, "stamp": stamp, "limit": limit})
+
+
+def sought_stamps(subscription_id: int) -> frozenset[int]:
+    rows = Subscription.objects.filter(pk=subscription_id).values_list("sought_stamps", flat=True)
+    return frozenset(rows.first() or ())
 
 
 def with_overdue_release(*, limit: int) -> list[int]:

@@ -16,6 +16,7 @@ class Subscription(models.Model):
     `remote_consumers` is the consumer count that Pulsar reports for an attached topic. `pairing` is a
     `scalable.domain.replication.Pairing`. It stays when the replication is disabled. `roles` may use the
     subscription. Its database default keeps subscriptions from before that column open to every consumer.
+    `sought_stamps` are from the message ids of the latest seeks of Pulsar's Key_Shared consumers.
     """
 
     topic = models.ForeignKey(Topic, on_delete=models.CASCADE, related_name="subscriptions")
@@ -34,6 +35,7 @@ class Subscription(models.Model):
     missed_messages = models.PositiveBigIntegerField(db_default=0)
     skipped_messages = models.PositiveBigIntegerField(db_default=0)
     remote_consumers = models.PositiveIntegerField(db_default=0, default=0)
+    sought_stamps = ArrayField(models.BigIntegerField(), db_default=[], blank=True)
     idle_since = models.DateTimeField(null=True)
     created_at = models.DateTimeField()
 

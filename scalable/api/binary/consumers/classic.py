@@ -1,7 +1,7 @@
 """A classic client's Shared and Key_Shared consumers, which read all segments of a topic."""
 
 from scalable.api.binary import commands
-from scalable.api.binary.consumers.base import Consumer, Pending
+from scalable.api.binary.consumers.base import Consumer, Id, Pending
 from scalable.api.binary.consumers.queue import QueueConsumer
 from scalable.api.binary.consumers.stream import StreamConsumer
 from scalable.api.binary.topics import find_topic
@@ -9,12 +9,15 @@ from scalable.api.sessions.ordered import Member
 from scalable.domain.access import Permission
 from scalable.domain.errors import FeatureUnsupported
 from scalable.domain.names import validate_part
+from scalable.metadata.subscriptions import add_sought_stamp, sought_stamps
 from scalable.node.runtime import node
 from scalable.node.tail_cache import tail_cache
 from scalable.services.controller import sessions
 from scalable.services.messages import ordered
+from scalable.wire.frames import Delivery, QueueDelivery
 
 MAX_NAME_LENGTH = 200
+MAX_SOUGHT_STAMPS = 100
 
 
 async def open_topic(consumer: Consumer, permission: Permission) -> int:
@@ -56,6 +59,7 @@ class KeySharedConsumer(StreamConsumer):
 
     keeps_data = True
     _member: Member | None = None
+    _sought: frozenset[int] = frozenset()
 
     @property
     def member_name(self) -> str:
@@ -78,9 +82,24 @@ class KeySharedConsumer(StreamConsumer):
             incarnation=incarnation,
             subject=self.subject,
         )
+        self._sought = await node.call(sought_stamps, subscription.subscription_id)
         self._member = Member(self.topic, subscription, choose_member_name(self), self.fail)
         await self._member.join()
         await self.follow(subscription)
+
+    async def avoid_stamp(self, stamp: int) -> None:
+        """Keep a seek's target out of the ids of later deliveries.
+
+        The client would drop the entry with that id and never acknowledge it, so its segment would not drain.
+        """
+        subscription_id = self.session.subscription.subscription_id
+        await node.call(add_sought_stamp, subscription_id, stamp, limit=MAX_SOUGHT_STAMPS)
+
+    def make_id(self, delivery: Delivery | QueueDelivery, fence: int, offset: int) -> Id:
+        stamp, entry = super().make_id(delivery, fence, offset)
+        while stamp in self._sought:
+            stamp -= 1
+        return stamp, entry
 
     async def closed(self) -> None:
         try:

@@ -4,6 +4,7 @@ from scalable.api.binary import commands
 from scalable.api.binary.connection import Connection
 from scalable.api.binary.consumers import positions
 from scalable.api.binary.consumers.base import Consumer, decode_ack_set
+from scalable.api.binary.consumers.classic import KeySharedConsumer
 from scalable.api.binary.consumers.delivery import SessionConsumer
 from scalable.api.binary.consumers.ordered import Reader, SoleConsumer
 from scalable.api.binary.consumers.subscribe import require_consumer
@@ -30,6 +31,8 @@ async def seek(connection: Connection, command: commands.Seek) -> None:
         start = None
     elif consumer.segment_id is None:
         start = await _find_start(consumer, command)
+        if isinstance(consumer, KeySharedConsumer) and command.HasField("message_id"):
+            await consumer.avoid_stamp(command.message_id.ledger_id)
     else:
         raise FeatureUnsupported(feature="seeks in one segment of a subscription", remedy="Seek over REST.")
     await consumer.close()

@@ -229,6 +229,22 @@ def test_seek_moves_all_segments(client: Any, topic: TopicRecord, kind: Any) -> 
     assert take(30) == list(range(10, 40))
 
 
+def test_sought_message_does_not_block_the_children_of_its_segment(
+    client: Any, admin: Admin, topic: TopicRecord
+) -> None:
+    """The client drops the message with the sought id, and does not acknowledge it."""
+    send(client, topic, range(20))
+    split(topic, 0)
+    split(topic, 1)
+    send(client, topic, range(20, 40))
+    first = receive(client.create_reader(name_of(topic), pulsar.MessageId.earliest), 1)[0]
+    consumer = subscribe(client, topic, Type.KeyShared, initial_position=pulsar.InitialPosition.Latest)
+
+    consumer.seek(first.message_id())
+    assert sorted(take_from_all([consumer], 40)[0]) == list(range(40))
+    wait_until_drained(admin, topic)
+
+
 def test_consumer_follows_an_operator_who_seeks_and_retention_that_trims(
     client: Any, admin: Admin, topic: TopicRecord
 ) -> None:
