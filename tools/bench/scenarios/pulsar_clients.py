@@ -19,9 +19,6 @@ from tools.bench.side_by_side.sdk import BlockingSide
 
 ROUND_SECONDS = 3.0
 UNBATCHED_SIZE = "1 kB"
-HALF = ">= 0.5"
-CLIENT_BOUND = "Produce 100 B"
-CLIENT_BOUND_NOTE = "The client's call per message limits this rate, as its rate on Pulsar shows."
 
 
 def run(bench: Bench) -> Iterator[Comparison]:
@@ -41,9 +38,7 @@ def run(bench: Bench) -> Iterator[Comparison]:
                 label=f"{label}, beside the SDK",
                 unit="msg/s",
                 sides=("Our SDK", "pulsar-client"),
-                required="" if label == CLIENT_BOUND else HALF,
-                goal=HALF if label == CLIENT_BOUND else "",
-                note=CLIENT_BOUND_NOTE if label == CLIENT_BOUND else "",
+                required=">= 0.5",
                 baseline=sdk[action],
                 product=rates,
             )

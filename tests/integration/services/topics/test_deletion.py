@@ -20,6 +20,7 @@ from scalable.domain.errors import (
 )
 from scalable.domain.names import TopicName
 from scalable.domain.replication import Coverage, GapCause
+from scalable.domain.schemas import Schema, SchemaType
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.metadata import retention, stats, stats_schedule
 from scalable.metadata.replication import progress, sources
@@ -31,8 +32,10 @@ from scalable.services.access import grants
 from scalable.services.controller import sessions as controller
 from scalable.services.load import advance_watermark, roll_up_history
 from scalable.services.messages import streams
+from scalable.services.messages.ordered import start_stamps
 from scalable.services.operations import executor
 from scalable.services.operations import requests as operation_requests
+from scalable.services.schemas import register_schema
 from scalable.services.stats.collector import measure
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.topics import lifecycle as topics
@@ -84,6 +87,8 @@ def populate(topic: TopicRecord, node_id: Any) -> None:
     grants.grant(
         scope=Scope(name.tenant, name.namespace, name.name), role="r", actions=["produce"], actor=ACTOR
     )
+    register_schema(topic=name, schema=Schema(SchemaType.STRING), role=ACTOR)
+    start_stamps(name=name)
     for kind in SubscriptionType:
         subscribe(topic, kind.value, kind=kind)
     subscribe(topic, "shared", key_shared=True)
@@ -184,7 +189,7 @@ def test_populate_covers_every_topic_table() -> None:
     shared_tables = {"scalable_node", "scalable_namespace", "scalable_loadwatermark", "scalable_tenant"}
     unrelated_tables = {"scalable_servicetoken", "scalable_idempotentrequest", "scalable_sparkjob"}
     unrelated_tables |= {"scalable_heartbeat", "scalable_process", "scalable_schedule", "scalable_loginlink"}
-    unrelated_tables.add("scalable_loadprogress")
+    unrelated_tables |= {"scalable_loadprogress", "scalable_mappedrole", "scalable_externalprofile"}
     unrelated_tables |= {"scalable_topicmigration", "scalable_migrationpage"}  # They precede their topic.
     unrelated_tables |= {"scalable_attachedcluster", "scalable_attachedtopic"}  # The poller deletes these.
     unrelated_tables.add("scalable_clientconnection")  # A node deletes these rows when the sockets close.
