@@ -67,6 +67,8 @@ PER_TOPIC: frozenset[Limit] = frozenset({"segmentsPerTopic", "propertyBytesPerTo
 MIN_AUDIT_BYTES = 512 * KIB
 SHARED_LIMIT_FACTOR = 4
 """A tenant may hold this many times what is still free of a shared limit. Alone, it gets 80%."""
+FOLLOW_UP_FACTOR = 3
+"""A consumer that has joined can need two more connections: one to read, and one for transactions."""
 
 Values = Mapping[Limit, int]
 """Amounts by limit. As a setting, `UNLIMITED` disables a limit."""

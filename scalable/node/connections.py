@@ -84,7 +84,7 @@ class ConnectionRegistry:
     def __len__(self) -> int:
         return len(self._connections)
 
-    def admit(self, connection: Connection, credentials: Credentials) -> None:
+    def admit(self, connection: Connection, credentials: Credentials, *, is_follow_up: bool = False) -> None:
         """Authorize and register a socket. Raises Unauthenticated, Forbidden or TooManyRequests.
 
         A concurrent ACL change is not missed: it produces a new object, which makes `check` revisit all
@@ -99,8 +99,8 @@ class ConnectionRegistry:
         )
         subject, scope = credentials.subject, credentials.scope
         if scope.tenant or not (subject.superuser or subject.system):
-            granted = rules.latest.grants_of(subject)
-            self.counts.add(connection, scope, granted=granted, total=len(self._connections))
+            granted, total = rules.latest.grants_of(subject), len(self._connections)
+            self.counts.add(connection, scope, granted=granted, total=total, is_follow_up=is_follow_up)
         self._connections[connection] = credentials
         self._role_counts[credentials.subject.role] += 1
 

@@ -157,7 +157,9 @@ class ConnectionCounts:
         self.by_path: Counter[str] = Counter()
         self._paths: dict[object, tuple[str, ...]] = {}
 
-    def add(self, connection: object, scope: Scope, *, granted: Collection[Scope], total: int) -> None:
+    def add(
+        self, connection: object, scope: Scope, *, granted: Collection[Scope], total: int, is_follow_up: bool
+    ) -> None:
         """Count a connection, or raise Throttled. `total` is the number that the node already has.
 
         A connection without a scope counts for one of the tenants in which its role has the `granted` scopes.
@@ -171,8 +173,10 @@ class ConnectionCounts:
             paths = (min(tenants, key=lambda path: self.by_path[path] / _get_limit(path, "connections")),)
         for path in paths:
             limit = _get_limit(path, "connections")
+            if limit < MAX_VALUE and is_follow_up:
+                limit *= limits.FOLLOW_UP_FACTOR
             # A dead-letter producer also needs a shared socket, which has no scope.
-            if limit < MAX_VALUE and (not scope.tenant or scope.topic.endswith(TOPIC_SUFFIX)):
+            elif limit < MAX_VALUE and (not scope.tenant or scope.topic.endswith(TOPIC_SUFFIX)):
                 limit = limits.with_reserve(limit)
             if self.by_path[path] >= (limit := share(limit, free)):
                 raise _refuse(path, "connections", limit)

@@ -136,6 +136,11 @@ refusals: Counter[str] = Counter()
 """The number of requests that this process refused with LimitExceeded, by limit."""
 
 
+def lock_tenant(tenant: str) -> None:
+    """Take the tenant's lock early, in a transaction that will take a lock that comes after it."""
+    limit_metadata.read(tenant, lock=True)
+
+
 def check_namespace(tenant: str) -> None:
     """Raise LimitExceeded if the namespace that this transaction has created is one too many."""
     _check_counts(tenant, "", "namespaces")

@@ -39,7 +39,7 @@ from scalable.domain.entries import EARLIEST, EntryId
 from scalable.domain.errors import ScalableError
 from scalable.domain.names import NamespaceName, validate_part
 from scalable.domain.subscriptions.assignment import SubscriptionType
-from scalable.metadata import presence, topics
+from scalable.metadata import presence, subscriptions, topics
 from scalable.node import fairness, memory, metrics
 from scalable.node.appender import BATCH_MEMORY_BYTES
 from scalable.node.runtime import node
@@ -193,7 +193,9 @@ class Producer:
     async def _create_subscription(self, subscription: str) -> None:
         """Keep the messages of a dead-letter topic until its first consumer connects."""
         topic = self._target.topic
-        await find_topic(self._connection, topic, Permission.CONSUME, create=False)
+        incarnation = await find_topic(self._connection, topic, Permission.CONSUME, create=False)
+        if await node.call(subscriptions.find, incarnation, validate_part(subscription, "subscription")):
+            return  # It may belong to the role that reads the dead letters by now.
         await node.call(
             create_subscription,
             name=topic,

@@ -25,6 +25,8 @@ class Lifetime:
     """
 
     subject: Subject
+    is_follow_up = False
+    """Whether a consumer opens this after it has joined. A refusal would leave its segments unread."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -51,7 +53,7 @@ class Lifetime:
         Raises Unauthenticated, Forbidden, TooManyRequests, ReadOnly or OwnedByPulsar.
         """
         connection_registry.remove(self)
-        connection_registry.admit(self, credentials)
+        connection_registry.admit(self, credentials, is_follow_up=self.is_follow_up)
         self.subject = credentials.subject
         if credentials.permission is not Permission.LOOKUP:
             if settings.SCALABLE_READ_ONLY:

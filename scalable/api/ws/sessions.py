@@ -123,6 +123,7 @@ class HoldsSocket(SubscriptionSocket):
 
     frames = decoder(HoldsClientFrame)
     session_class = HoldsSession
+    is_follow_up = True
 
 
 class ConsumeSocket(SubscriptionSocket):
@@ -130,6 +131,7 @@ class ConsumeSocket(SubscriptionSocket):
 
     frames = decoder(ConsumeClientFrame)
     session_class: ClassVar[type[SubscriptionSession]] = StreamSession
+    is_follow_up = True
 
     def make_send_queue(self) -> SendQueue:
         return SendQueue(max_frames=64, headroom=HEADROOM_FRAMES)
@@ -143,6 +145,7 @@ class QueueSocket(ConsumeSocket):
 
     frames = decoder(QueueClientFrame)
     session_class = QueueSession
+    is_follow_up = False
 
     def welcome_fields(self) -> dict[str, int]:
         return {**super().welcome_fields(), "ack_timeout_ms": default_ack_timeout_ms()}

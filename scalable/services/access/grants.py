@@ -192,6 +192,9 @@ def _lock_scopes(*scopes: Scope) -> None:
         namespace = namespaces.lock(tenant, name)
         if namespace.deleting:
             raise NamespaceDeleting(namespace=str(namespace))
+    # A write locks the version of the access rules, and the transaction may check a limit after that.
+    for tenant in sorted({scope.tenant for scope in scopes}):
+        limits.lock_tenant(tenant)
 
 
 def _check_quota(scope: Scope, *, limited: bool) -> None:

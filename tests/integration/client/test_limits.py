@@ -5,6 +5,8 @@ from concurrent.futures import ThreadPoolExecutor
 import httpx
 import pytest
 
+from scalable.api.binary import commands
+from scalable.api.binary.errors import ServerError
 from scalable.client import (
     Admin,
     BatchLimits,
@@ -14,7 +16,10 @@ from scalable.client import (
     StreamConsumer,
     Throttled,
 )
+from scalable.domain.names import TopicName
+from scalable.metadata import topics
 from tests.support.processes import LiveNode
+from tests.support.v5_consumers import V5Client
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -104,6 +109,28 @@ def test_delivery_limit_slows_consumers_and_loses_nothing(
             consumer.receive(timeout_seconds=0.1)
         admin.remove_limits(NAMESPACE)
         assert consumer.receive(timeout_seconds=60).value == b"last"
+
+
+def test_consumer_that_takes_the_last_connection_can_read(
+    live_node: LiveNode, admin: Admin, topic: str
+) -> None:
+    admin.publish_messages(topic, [{"key": "key", "value": "stored"}])
+    limit_to_one(admin, NAMESPACE, "connections", live_node, topic)
+    with StreamConsumer(live_node.url, topic, "reader", live_node.admin_token) as consumer:
+        assert consumer.receive(timeout_seconds=60).value == b"stored"
+
+
+def test_v5_consumer_that_takes_the_last_connection_can_read(
+    live_node: LiveNode, admin: Admin, topic: str
+) -> None:
+    admin.publish_messages(topic, [{"key": "key", "value": "stored"}])
+    limit_to_one(admin, NAMESPACE, "connections", live_node, topic)
+    record = topics.read(TopicName.resolve(topic))
+    with V5Client(live_node.binary_url, record) as first, V5Client(live_node.binary_url, record, "b") as late:
+        for segment in first.join().assignment.segments:
+            first.subscribe(segment.segment_id)
+        first.take(commands.Deliver)
+        assert late.join().error == ServerError.TOO_MANY_REQUESTS
 
 
 def test_consumer_cannot_create_a_subscription_beyond_the_limit(

@@ -39,6 +39,7 @@ class Consumer(Lifetime):
         super().__init__()
         self.connection, self.command, self.subject = connection, command, connection.subject
         self.topic, self.segment_id = target.topic, target.segment_id
+        self.is_follow_up = target.segment_id is not None
         self.name = command.consumer_name or f"consumer-{secrets.token_hex(4)}"
         self.permits = 0
         """Entries are sent whole, so this can be negative."""

@@ -18,6 +18,7 @@ from scalable.domain.operations import OperationKind
 from scalable.metadata.topics import TopicRecord
 from scalable.services import transactions
 from scalable.services.messages import appends
+from scalable.services.subscriptions.lifecycle import list_subscriptions
 from scalable.storage.types import AppendRequest
 from tests.support.binary import RawClient
 from tests.support.binary_producer import (
@@ -274,6 +275,20 @@ def test_producer_needs_its_grant_throughout(live_node: LiveNode, admin: Admin, 
         client.send(send_command(1), single_entry(b"b"))
         assert refusal(client, CLASSIC).error == ServerError.AUTHORIZATION
     assert read_all(topic) == ["a"]
+
+
+@pytest.mark.parametrize("kind", ["QUEUE", "STREAM"])
+def test_initial_subscription_may_belong_to_another_role(
+    live_node: LiveNode, admin: Admin, topic: TopicRecord, kind: Any
+) -> None:
+    role = f"worker-{uuid.uuid4().hex}"
+    admin.grant_on_namespace(NAMESPACE, role, ["produce", "consume"])
+    admin.create_subscription(topic.name, "inspect", kind=kind, roles=["inspector"])
+    with RawClient(live_node.binary_url, role) as client:
+        open_producer(client, CLASSIC, initial_subscription_name="inspect")
+        open_producer(client, CLASSIC, producer_id=2, initial_subscription_name="new")
+    found = {each.name: each.roles for each in list_subscriptions(name=topic.name)}
+    assert found == {"inspect": ("inspector",), "new": (role,)}
 
 
 def test_statistics_list_the_producer_until_it_disconnects(

@@ -8,14 +8,16 @@ import pytest
 from django.db import connection, connections, transaction
 from django.test.utils import CaptureQueriesContext
 
-from scalable.domain.access import Scope
+from scalable.domain.access import Scope, Subject
 from scalable.domain.names import TopicName
+from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.metadata import access
 from scalable.metadata.clock import to_datetime
 from scalable.services import idempotency
 from scalable.services.access import grants, tenants, tokens, users
+from scalable.services.subscriptions.lifecycle import create_subscription
+from scalable.services.topics import dead_letters, namespaces
 from scalable.services.topics import lifecycle as topics
-from scalable.services.topics import namespaces
 from tests.support.locks import wait_for_lock_waiters
 
 pytestmark = pytest.mark.django_db
@@ -162,6 +164,34 @@ def test_grant_move_locks_tenants_and_namespaces_first(
         moved.result()
     assert NEW_ROLE in grants.list_grants(scope=NAMESPACE)
     assert grants.list_grants(scope=Scope("bolt")) == {}
+
+
+def create_dead_letter_topic() -> None:
+    dead_letters.create_default_topic(name=NAME, subscription="work", subject=Subject(ROLE))
+
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize("change", [create_dead_letter_topic, move])
+def test_limits_are_locked_before_the_stamp(
+    change: Callable[[], None], second_connection: Callable[[str], None]
+) -> None:
+    create_subscription(name=NAME, subscription="work", kind=SubscriptionType.QUEUE)
+    second_connection("SELECT pg_advisory_xact_lock('scalable_tenant'::regclass::integer, hashtext('acme'))")
+
+    def run() -> None:
+        try:
+            change()
+        finally:
+            connections.close_all()
+
+    with ThreadPoolExecutor(1) as pool:
+        changed = pool.submit(run)
+        try:
+            wait_for_lock_waiters()
+            second_connection("SELECT FROM scalable_accessstamp FOR UPDATE NOWAIT")
+        finally:
+            second_connection("ROLLBACK")
+        changed.result()
 
 
 def lock_token(token_id: str) -> str:
