@@ -7,7 +7,7 @@ from typing import Any
 
 import jwt
 from django.conf import settings
-from django.db import Error
+from django.db import Error, transaction
 
 from scalable import events
 from scalable.domain.access import (
@@ -28,6 +28,7 @@ from scalable.metadata import access
 from scalable.metadata.access import AccessRules
 from scalable.services.access import identity
 from scalable.services.access.identity import LOCAL_ALGORITHM, Claims
+from scalable.utils import log_context
 
 # Rule cache
 #
@@ -106,8 +107,13 @@ rules = RuleCache()
 
 
 def publish_rules_change() -> None:
-    """Invalidate this process's cache now, and the cache of every process after the commit."""
+    """Invalidate this process's cache now, and the cache of every process after the commit.
+
+    A client reloads this process's rules itself. Its tenant then pays for that, and not the next request's.
+    """
     rules.invalidate()
+    if log_context.current().actor:
+        transaction.on_commit(rules.refresh, robust=True)
     events.publish(events.AccessChanged())
 
 

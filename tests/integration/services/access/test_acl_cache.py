@@ -10,8 +10,11 @@ from typing import Any
 import pytest
 from django.db import OperationalError
 
+from scalable.domain.access import Scope
 from scalable.metadata.access import AccessRules
-from scalable.services.access.authorization import RuleCache
+from scalable.services.access import grants
+from scalable.services.access.authorization import RuleCache, rules
+from scalable.utils import log_context
 from tests.support.waiting import wait_until
 
 WAIT_SECONDS = 60.0
@@ -64,3 +67,10 @@ def test_waiting_threads_share_a_failed_refresh(load: Any) -> None:
     with pytest.raises(OperationalError):
         load(cache)
     assert cache.refreshes == 2
+
+
+@pytest.mark.django_db(transaction=True)
+def test_client_that_changes_the_rules_reloads_them() -> None:
+    with log_context.bind(actor="tenant-admin"):
+        grants.grant(scope=Scope("public"), role="app", actions=["read"], actor="tenant-admin")
+    assert "app" in rules.latest.grants
