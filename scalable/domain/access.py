@@ -157,6 +157,8 @@ class Subject:
     """The expiry of the token or certificate in Unix seconds, or None if it never expires."""
     mappings: frozenset[RoleMapping] = frozenset()
     """The mappings that gave the caller a role. Removing one revokes the subject."""
+    issued_at_seconds: float | None = None
+    """The `iat` claim of a user's token, or 0 if it has none. None for all other credentials."""
 
     @property
     def roles(self) -> frozenset[str]:

@@ -31,6 +31,10 @@ class RoleMapping:
     name: str
     role: str
 
+    @property
+    def external_name(self) -> ExternalName:
+        return self.kind, self.name
+
 
 def is_external_user(username: str) -> bool:
     return username.startswith(EXTERNAL_USER_PREFIX)

@@ -3,7 +3,7 @@
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from datetime import datetime
+from datetime import UTC, datetime
 from uuid import UUID, uuid4
 
 from django.contrib.auth import SESSION_KEY, get_user_model
@@ -19,7 +19,7 @@ from scalable.domain.names import NamespaceName, TopicName
 from scalable.metadata.clock import ClockTimestamp, milliseconds, optional_milliseconds, seconds_from_now
 from scalable.metadata.identity import read_mappings
 from scalable.models import LoginLink, Namespace, Topic
-from scalable.models.access import AccessStamp, Grant, ServiceToken, Tenant
+from scalable.models.access import AccessStamp, Grant, ServiceToken, Tenant, TokenCutoff
 
 # Tenants
 
@@ -128,6 +128,8 @@ class AccessRules:
     inactive: frozenset[str] = frozenset()
     """The roles of the deactivated users."""
     mappings: dict[ExternalName, RoleMapping] = field(default_factory=dict, kw_only=True)
+    cutoffs: dict[str, float] = field(default_factory=dict, kw_only=True)
+    """By a user's role, the Unix time up to which its tokens are invalid."""
 
     def grants_of(self, subject: Subject) -> Grants:
         """Return the combined grants of all the subject's roles."""
@@ -181,6 +183,7 @@ def read_rules() -> AccessRules:
         _revoked_token_ids(),
         inactive=frozenset(map(user_role, inactive)),
         mappings=read_mappings(),
+        cutoffs={row.role: row.changed_at.timestamp() for row in TokenCutoff.objects.all()},
     )
 
 
@@ -301,13 +304,20 @@ class TokenRecord:
 
 
 def insert_token(
-    token_id: str, *, role: str, created_by: str, expires_at: datetime | None, issuer: str = ""
+    token_id: str,
+    *,
+    role: str,
+    created_by: str,
+    expires_at: datetime | None,
+    issuer: str = "",
+    issuer_mappings: Iterable[ExternalName] = (),
 ) -> None:
     ServiceToken.objects.create(
         token_id=token_id,
         role=role,
         created_by=created_by,
         issuer=issuer,
+        issuer_mappings=_mapping_keys(issuer_mappings),
         created_at=ClockTimestamp(),
         expires_at=expires_at,
     )
@@ -355,8 +365,32 @@ def lock_tokens(
     return [_token_record(row) for row in rows.order_by("pk")]
 
 
+def lock_mapped_tokens(name: ExternalName) -> list[TokenRecord]:
+    """Lock and return the tokens whose issuer was a superuser through the mapping of this name."""
+    rows = ServiceToken.objects.select_for_update().filter(issuer_mappings__contains=_mapping_keys([name]))
+    return [_token_record(row) for row in rows.order_by("pk")]
+
+
+def lock_tokens_of_lost_names(issuer: str, *, kept: Iterable[ExternalName]) -> list[TokenRecord]:
+    """Lock and return the tokens that a user issued through the mapping of a name that is not `kept`."""
+    rows = ServiceToken.objects.select_for_update().filter(issuer=issuer)
+    rows = rows.exclude(issuer_mappings__contained_by=_mapping_keys(kept))
+    return [_token_record(row) for row in rows.order_by("pk")]
+
+
+def _mapping_keys(names: Iterable[ExternalName]) -> list[str]:
+    return sorted(f"{kind}/{name}" for kind, name in names)
+
+
 def replace_issuer(issuers: Collection[str], new_issuer: str) -> None:
-    ServiceToken.objects.filter(issuer__in=list(issuers)).update(issuer=new_issuer)
+    """Without a new issuer, the tokens no longer depend on a mapping either."""
+    detached: dict[str, list[str]] = {} if new_issuer else {"issuer_mappings": []}
+    ServiceToken.objects.filter(issuer__in=list(issuers)).update(issuer=new_issuer, **detached)
+
+
+def cut_off_tokens(role: str) -> None:
+    """Invalidate a user's tokens so far. The time is this process's, like that in the tokens it signs."""
+    TokenCutoff.objects.update_or_create(role=role, defaults={"changed_at": datetime.now(UTC)})
 
 
 def delete_expired_tokens(*, before: datetime) -> int:

@@ -28,6 +28,11 @@ def count_mappings() -> int:
     return MappedRole.objects.count()
 
 
+def lock_mapping(kind: MappingKind, name: str) -> None:
+    """Lock a mapping if it exists. Mappings come before users and tokens in the lock order."""
+    MappedRole.objects.select_for_update().filter(kind=kind.value, name=name).first()
+
+
 def put_mapping(mapping: RoleMapping) -> str | None:
     """Create or replace a mapping, and return its previous role. Must run in a transaction."""
     row, created = MappedRole.objects.select_for_update().get_or_create(

@@ -77,12 +77,14 @@ class ServiceToken(models.Model):
     """Metadata of an issued or revoked token, identified by its `jti` claim. The token is not stored.
 
     `issuer` is the token id or the user's role whose revocation also revokes this token, or else empty.
+    `issuer_mappings` has the role mappings that made the issuer a superuser, each as `KIND/NAME`.
     """
 
     token_id = models.CharField(max_length=64, unique=True)
     role = models.CharField(max_length=255)
     created_by = models.CharField(max_length=255)
     issuer = models.CharField(max_length=255, default="", db_default="", blank=True)
+    issuer_mappings = ArrayField(models.TextField(), default=list, db_default=[], blank=True)
     created_at = models.DateTimeField()
     expires_at = models.DateTimeField(null=True)
     revoked_at = models.DateTimeField(null=True)
@@ -102,6 +104,16 @@ class ServiceToken(models.Model):
 
     def __str__(self) -> str:
         return f"{self.token_id} ({self.role})"
+
+
+class TokenCutoff(models.Model):
+    """When a user was last deactivated, reactivated or deleted. The user's earlier tokens are invalid."""
+
+    role = models.CharField(max_length=255, primary_key=True)
+    changed_at = models.DateTimeField()
+
+    def __str__(self) -> str:
+        return self.role
 
 
 class AccessStamp(models.Model):

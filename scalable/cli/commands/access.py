@@ -449,6 +449,6 @@ def set_mapping(invocation: Invocation, admin: Admin, kind: rest.MappingKind, na
 @click.argument("name")
 @with_admin
 def remove_mapping(invocation: Invocation, admin: Admin, kind: rest.MappingKind, name: str) -> None:
-    """Remove a mapping and close its connections."""
+    """Remove a mapping, close its connections and revoke the tokens issued through it."""
     admin.remove_role_mapping(kind, name)
     invocation.output.done(f"Removed the mapping of the {kind} {name}", kind=kind, name=name)

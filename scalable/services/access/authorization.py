@@ -150,6 +150,7 @@ def build_subject(claims: Claims, *, known: AccessRules | None = None) -> Subjec
         token_id=claims.token_id,
         expires_at_seconds=claims.expires_at_seconds,
         mappings=mappings,
+        issued_at_seconds=claims.issued_at_seconds,
     )
 
 
@@ -157,6 +158,10 @@ def check_revoked(*, subject: Subject, known: AccessRules | None = None) -> None
     """Raise Unauthenticated if the token is revoked or the user inactive. `known` rules avoid a query."""
     if find_username(subject.role) and subject.role in (known or rules.current()).inactive:
         raise Unauthenticated(problem="the user is deactivated")
+    if subject.issued_at_seconds is not None:
+        cutoff = (known or rules.current()).cutoffs.get(subject.role)
+        if cutoff is not None and subject.issued_at_seconds <= cutoff:
+            raise Unauthenticated(problem="the token ended when its user was deactivated or deleted")
     if subject.token_id and subject.token_id in (known or rules.current()).revoked:
         raise Unauthenticated(problem="the token was revoked")
     for mapping in subject.mappings:
@@ -241,7 +246,9 @@ def visible_scopes(*, subject: Subject) -> frozenset[Scope] | None:
 
 
 def sign(claims: dict[str, Any]) -> str:
-    """Return a JWT signed with the installation's secret."""
+    """Return a JWT signed with the installation's secret. A user's token also gets its time of issue."""
+    if find_username(str(claims.get("sub"))):
+        claims = {"iat": time.time(), **claims}
     return jwt.encode(claims, settings.SCALABLE_TOKEN_SECRET, algorithm=LOCAL_ALGORITHM)
 
 

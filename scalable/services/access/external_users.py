@@ -5,10 +5,11 @@ from django.db import transaction
 
 from scalable.domain.access import Subject, user_role
 from scalable.domain.errors import AccessQuotaExceeded, LoginRefused
+from scalable.metadata import access
 from scalable.metadata import identity as identity_metadata
 from scalable.metadata.access import AccessRules
 from scalable.services import audit
-from scalable.services.access import authorization, identity
+from scalable.services.access import authorization, identity, tokens
 from scalable.services.access.authorization import rules
 
 MAX_USERS = 100_000
@@ -19,6 +20,7 @@ def log_in(*, username: str, display_name: str, groups: list[str]) -> User:
     """Record what the provider says about a user, and return the user, who is created if necessary.
 
     A provider may know many more people than use this installation. Those without access get no account.
+    Even a refused login revokes the tokens that the user issued through a group that is now missing.
 
     Raises LoginRefused or AccessQuotaExceeded.
     """
@@ -34,6 +36,10 @@ def log_in(*, username: str, display_name: str, groups: list[str]) -> User:
             audit.record(
                 "user.create", f"users/{username}", actor=user_role(username), after={"groups": groups}
             )
+    with transaction.atomic():
+        role = user_role(username)
+        lost = access.lock_tokens_of_lost_names(role, kept=identity.group_names(groups))
+        tokens.revoke_with_issued(lost, actor=role)
     if not user.is_active:
         raise LoginRefused(username=username, problem="the account is inactive")
     if not has_access:

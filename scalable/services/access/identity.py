@@ -14,6 +14,7 @@ from django.conf import settings
 from scalable.domain.access import (
     ADMIN_ROLE,
     SYSTEM_ROLE,
+    find_username,
     reject_workers_role,
     user_role,
     validate_mapped_role,
@@ -45,6 +46,7 @@ class Claims:
     names: frozenset[ExternalName] = frozenset()
     token_id: str = ""
     expires_at_seconds: float | None = None
+    issued_at_seconds: float | None = None
 
 
 def _check_expiry(claims: Claims, credential: str) -> Claims:
@@ -134,12 +136,15 @@ def _verify(token: str, trust: _Trust) -> Claims:
 
 
 def _verify_local(token: str, trust: _Trust) -> Claims:
+    def decode(secret: str) -> dict[str, Any]:
+        return jwt.decode(token, secret, [LOCAL_ALGORITHM], {"require": ["sub"]}, leeway=CLOCK_SKEW_SECONDS)
+
     try:
-        payload = jwt.decode(token, trust.secret, [LOCAL_ALGORITHM], {"require": ["sub"]})
+        payload = decode(trust.secret)
     except jwt.InvalidSignatureError:
         if not trust.fallback_secret:
             raise
-        payload = jwt.decode(token, trust.fallback_secret, [LOCAL_ALGORITHM], {"require": ["sub"]})
+        payload = decode(trust.fallback_secret)
     try:
         return _token_claims(payload, reject_workers_role(validate_part(payload["sub"], "role")))
     except InvalidName as error:
@@ -169,7 +174,13 @@ def _token_claims(
     payload: Mapping[str, Any], role: str, names: frozenset[ExternalName] = frozenset()
 ) -> Claims:
     expiry = payload.get("exp")
-    return Claims(role, names, str(payload.get("jti", "")), None if expiry is None else float(expiry))
+    return Claims(
+        role,
+        names,
+        token_id=str(payload.get("jti", "")),
+        expires_at_seconds=None if expiry is None else float(expiry),
+        issued_at_seconds=float(payload.get("iat", 0)) if find_username(role) else None,
+    )
 
 
 # The identity provider's claims

@@ -1,13 +1,15 @@
 """Map groups, certificate subjects and the names in external tokens to roles."""
 
+from django.conf import settings
 from django.db import transaction
 
 from scalable.domain.access import SYSTEM_ROLE, validate_mapped_role
 from scalable.domain.errors import AccessQuotaExceeded, InvalidName, MappingNotFound
 from scalable.domain.identity import MAX_EXTERNAL_NAME_LENGTH, MappingKind, RoleMapping, is_external_name
+from scalable.metadata import access
 from scalable.metadata import identity as identity_metadata
 from scalable.services import audit
-from scalable.services.access import authorization, identity
+from scalable.services.access import authorization, identity, tokens
 
 MAX_MAPPINGS = 10_000
 
@@ -15,12 +17,16 @@ MAX_MAPPINGS = 10_000
 def set_mapping(*, kind: MappingKind, name: str, role: str, actor: str) -> None:
     """Give a role to the callers with this name. They lose the role that it was mapped to before.
 
+    If they are no longer superusers, the tokens that they issued are revoked.
+
     Raises InvalidName or AccessQuotaExceeded.
     """
     mapping = RoleMapping(kind, _normalize(kind, name), validate_mapped_role(role))
     if kind is MappingKind.GROUP and role == SYSTEM_ROLE:
         raise InvalidName(field="role", value=role, problem="it is for the server's own components")
     with transaction.atomic():
+        if role not in settings.SCALABLE_SUPERUSER_ROLES:
+            _revoke_issued(kind, mapping.name, actor)
         before = identity_metadata.put_mapping(mapping)
         if before is None and identity_metadata.count_mappings() > MAX_MAPPINGS:
             raise AccessQuotaExceeded(kind="role mappings", limit=MAX_MAPPINGS)
@@ -32,12 +38,13 @@ def set_mapping(*, kind: MappingKind, name: str, role: str, actor: str) -> None:
 
 
 def remove_mapping(*, kind: MappingKind, name: str, actor: str) -> None:
-    """Remove a mapping. The nodes then close the connections that got a role through it.
+    """Remove a mapping and revoke the tokens issued through it. The nodes then close its connections.
 
     Raises InvalidName or MappingNotFound.
     """
     name = _normalize(kind, name)
     with transaction.atomic():
+        _revoke_issued(kind, name, actor)
         role = identity_metadata.delete_mapping(kind, name)
         if role is None:
             raise MappingNotFound(kind=kind.value, name=name)
@@ -48,6 +55,12 @@ def remove_mapping(*, kind: MappingKind, name: str, actor: str) -> None:
 def list_mappings(*, search: str = "", limit: int, offset: int = 0) -> tuple[list[RoleMapping], int]:
     """Return a page of the mappings whose name or role contains `search`, and their total."""
     return identity_metadata.list_mappings(search=search, limit=limit, offset=offset)
+
+
+def _revoke_issued(kind: MappingKind, name: str, actor: str) -> None:
+    """Call this before changing the mapping. That locks the version of the rules, which must come last."""
+    identity_metadata.lock_mapping(kind, name)
+    tokens.revoke_with_issued(access.lock_mapped_tokens((kind, name)), actor=actor)
 
 
 def _normalize(kind: MappingKind, name: str) -> str:

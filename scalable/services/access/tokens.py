@@ -11,8 +11,10 @@ from django.db import transaction
 
 from scalable.domain.access import Subject, find_username, reject_workers_role, validate_role
 from scalable.domain.errors import AccessQuotaExceeded, TokenNotFound, Unauthenticated
+from scalable.domain.identity import ExternalName
 from scalable.domain.names import validate_part
 from scalable.metadata import access
+from scalable.metadata import identity as identity_metadata
 from scalable.metadata.access import TokenRecord
 from scalable.metadata.clock import database_now, to_datetime
 from scalable.services import audit
@@ -42,8 +44,8 @@ def issue_token(
 ) -> IssuedToken:
     """Issue a revocable token. Without `ttl_seconds` it never expires.
 
-    It is revoked together with the token or the user of `issuer`. `enforce_quota=False` is for the tokens
-    that the server needs to start.
+    It is revoked together with the token or the user of `issuer`, or a mapping that made it a superuser.
+    `enforce_quota=False` is for the tokens that the server needs to start.
 
     Raises InvalidName, Unauthenticated or AccessQuotaExceeded.
     """
@@ -51,6 +53,7 @@ def issue_token(
     token_id = str(uuid.uuid4())
     expires_at = None if ttl_seconds is None else int(time.time() + ttl_seconds)
     with transaction.atomic():
+        mapped = [] if issuer is None else _lock_superuser_mappings(issuer)
         issuer_name = "" if issuer is None else _lock_issuer(issuer)
         if enforce_quota:
             _enforce_quota()
@@ -59,6 +62,7 @@ def issue_token(
             role=role,
             created_by=actor,
             issuer=issuer_name,
+            issuer_mappings=mapped,
             expires_at=None if expires_at is None else to_datetime(expires_at * 1000),
         )
         audit.record(
@@ -68,6 +72,15 @@ def issue_token(
     return IssuedToken(
         token_id, role, authorization.sign(claims), None if expires_at is None else expires_at * 1000
     )
+
+
+def _lock_superuser_mappings(subject: Subject) -> list[ExternalName]:
+    names = sorted(
+        each.external_name for each in subject.mappings if each.role in settings.SCALABLE_SUPERUSER_ROLES
+    )
+    for name in names:
+        identity_metadata.lock_mapping(*name)
+    return names
 
 
 def _lock_issuer(subject: Subject) -> str:
@@ -131,6 +144,11 @@ def lock_issued(*, issuers: Collection[str], except_id: str = "") -> list[TokenR
         issuers = level.keys() - found.keys() - {except_id}
         found |= {token_id: level[token_id] for token_id in sorted(issuers)}
     return list(found.values())
+
+
+def revoke_with_issued(records: list[TokenRecord], *, actor: str) -> None:
+    """Revoke locked tokens, and those that they have issued."""
+    revoke_locked(records + lock_issued(issuers=[each.token_id for each in records]), actor=actor)
 
 
 def revoke_locked(records: Iterable[TokenRecord], *, actor: str) -> None:

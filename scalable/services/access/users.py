@@ -113,6 +113,7 @@ def apply_status(*, before: UserRecord, after: UserRecord, keep_issued: bool = F
     if before.active != after.active:
         # A reactivation does this too, because a login may have been in progress during the deactivation.
         access.delete_logins(after.username)
+        access.cut_off_tokens(role)
         access.change_rules_stamp()
         authorization.publish_rules_change()
 
@@ -221,6 +222,7 @@ def _replace_roles(replacements: Mapping[str, str | None], actor: str) -> None:
         access.change_rules_stamp()  # The rules list the inactive users by role.
         authorization.publish_rules_change()
         for role, new_role in sorted(replacements.items()):
+            access.cut_off_tokens(role)
             access.replace_issuer([role], new_role or "")
             get_storage().transfer_producers(role, new_role=new_role)
         # Idempotency keys come last in the lock order.

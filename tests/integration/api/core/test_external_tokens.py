@@ -15,9 +15,15 @@ from pytest_django.fixtures import Settings
 from scalable.api.core.authentication import is_unauthenticated
 from scalable.api.core.single_sign_on import ProviderBackend
 from scalable.domain.access import Permission, Scope
-from scalable.domain.errors import InvalidName, ProviderUnavailable, TokenNotFound, Unauthenticated
+from scalable.domain.errors import (
+    InvalidName,
+    LoginRefused,
+    ProviderUnavailable,
+    TokenNotFound,
+    Unauthenticated,
+)
 from scalable.domain.identity import MappingKind
-from scalable.services.access import grants, mappings, tokens, users
+from scalable.services.access import external_users, grants, mappings, tokens, users
 from scalable.services.access.authorization import authenticate, has_permission
 from scalable.services.access.provider import KeySet, provider
 from tests.support.issuers import AUDIENCE, PROVIDER, issuer_token, provider_token, public_jwk
@@ -113,6 +119,59 @@ def test_deactivation_revokes_the_tokens_that_an_external_user_issued() -> None:
     for each in (token, issued):
         with pytest.raises(Unauthenticated):
             authenticate(token=each)
+
+
+def test_reactivation_does_not_restore_the_providers_tokens() -> None:
+    earlier = [provider_token(iat=time.time()), provider_token(iat=None)]
+    for active in (False, True):
+        users.update_user(username="oidc:ada", active=active, actor="test")
+    for token in earlier:
+        with pytest.raises(Unauthenticated, match="deactivated"):
+            authenticate(token=token)
+    assert authenticate(token=provider_token(iat=time.time() + 1))
+
+
+def issue_with(token: str) -> str:
+    return tokens.issue_token(role="admin", actor="test", issuer=authenticate(token=token)).token
+
+
+def assert_revoked(*revoked: str) -> None:
+    for token in revoked:
+        with pytest.raises(Unauthenticated, match="revoked"):
+            authenticate(token=token)
+
+
+@pytest.mark.parametrize("new_role", [None, "reader"])
+@pytest.mark.parametrize("kind", [MappingKind.GROUP, MappingKind.TOKEN])
+def test_tokens_end_with_the_mapping_of_their_issuer(kind: MappingKind, new_role: str | None) -> None:
+    def sign(name: str) -> str:
+        return provider_token(groups=[name]) if kind is MappingKind.GROUP else issuer_token(name)
+
+    for name in ("ops", "other"):
+        mappings.set_mapping(kind=kind, name=name, role="admin", actor="test")
+    child, unrelated = issue_with(sign("ops")), issue_with(sign("other"))
+    mappings.set_mapping(kind=kind, name="ops", role="admin", actor="test")
+    grandchild = issue_with(child)
+    if new_role:
+        mappings.set_mapping(kind=kind, name="ops", role=new_role, actor="test")
+    else:
+        mappings.remove_mapping(kind=kind, name="ops", actor="test")
+    assert_revoked(child, grandchild)
+    assert authenticate(token=unrelated)
+
+
+def test_login_without_a_group_revokes_the_tokens_issued_through_it() -> None:
+    for name, role in {"ops": "admin", "staff": "reader"}.items():
+        mappings.set_mapping(kind=MappingKind.GROUP, name=name, role=role, actor="test")
+    ada, bob = (issue_with(provider_token(name, groups=["ops", "staff"])) for name in ("ada", "bob"))
+    external_users.log_in(username="oidc:ada", display_name="Ada", groups=["ops"])
+    grandchild = issue_with(ada)
+    external_users.log_in(username="oidc:ada", display_name="Ada", groups=["staff"])
+    assert_revoked(ada, grandchild)
+    assert authenticate(token=bob)
+    with pytest.raises(LoginRefused):
+        external_users.log_in(username="oidc:bob", display_name="Bob", groups=[])
+    assert_revoked(bob)
 
 
 def test_external_user_cannot_become_a_local_one(rest: Rest) -> None:

@@ -15,7 +15,7 @@ from scalable.metadata.migration import MigrationDetails
 from scalable.node.notifier import notifier
 from scalable.services import jobs, transactions
 from scalable.services.access import grants, tokens, users
-from scalable.services.access.authorization import authenticate
+from scalable.services.access.authorization import authenticate, sign
 from scalable.services.jobs import JobAction
 from scalable.services.migration import requests as migrations
 from scalable.services.migration.requests import Plan
@@ -157,8 +157,18 @@ def test_reactivation_restores_neither_logins_nor_tokens(vera: Client) -> None:
     Rest().call("POST", VERA, {"active": True})
     assert vera.get(TOKENS).status_code == 401
     assert not is_valid(recorded)
+    assert not is_valid(unrecorded)
+    assert not is_valid(Rest(token=sign({"sub": "user:vera", "iat": 0})))
     assert users.redeem_login_link(token=link) is None
     assert is_valid(issue(Rest(), "user:vera")[1])
+
+
+def test_new_user_with_the_same_name_does_not_restore_a_token(vera: Client) -> None:
+    unrecorded = Rest("user:vera")
+    Rest().call("POST", VERA, {"active": False})
+    Rest().call("DELETE", VERA)
+    User.objects.create(username="vera")
+    assert (is_valid(unrecorded), is_valid(Rest("user:vera"))) == (False, True)
 
 
 # Jobs, migrations and waiting requests

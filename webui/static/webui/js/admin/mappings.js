@@ -90,7 +90,7 @@ export function openSetMapping(mapping) {
 function openRemoveMapping({ kind, name, role }) {
   actionDialog({
     title: "Remove mapping",
-    description: `This takes the role ${role} from ${name} and closes the connections that use it.`,
+    description: `This takes the role ${role} from ${name}, closes its connections and revokes the tokens issued through it.`,
     danger: true,
     request: () => ({ method: "DELETE", path: "roleMappings", query: { kind, name } }),
     cli: () => ["mappings", "remove", kind, name],
