@@ -8,6 +8,7 @@ import threading
 from collections import Counter
 from dataclasses import dataclass, field
 from datetime import timedelta
+from functools import partial
 from time import monotonic
 
 from cachetools import TTLCache
@@ -152,7 +153,11 @@ class Budgets:
             self._denials.clear()
 
     def charge_change(self, actor: str, action: str, target: str, values: object) -> None:
-        """Raise Throttled if a budget is used up. A role may use half of one, to leave room for others."""
+        """Raise Throttled if a budget is used up. A role may use half of one, to leave room for others.
+
+        The commit pays for the event. Otherwise the first event of a change could use up the room that the
+        second needs, on every retry.
+        """
         if action in ALWAYS_ALLOWED or actor in settings.SCALABLE_SUPERUSER_ROLES:
             return
         keys = _find_budgets(actor, action, target)
@@ -170,8 +175,12 @@ class Budgets:
                         limit=limit,
                         retry_after_seconds=seconds,
                     )
+        transaction.on_commit(partial(self._spend, meters, size_bytes))
+
+    def _spend(self, meters: list[Meter], size_bytes: int) -> None:
+        with self._lock:
             for meter in meters:
-                meter.add(size_bytes, now)
+                meter.add(size_bytes, monotonic())
 
     def _get_meter(self, path: str, role: str) -> Meter:
         # Storing a meter again postpones its expiry.

@@ -5,14 +5,16 @@ import time
 import pytest
 
 from scalable.domain.access import Scope
+from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.metadata import limits as limit_metadata
 from scalable.models import AuditEvent
 from scalable.services import audit, limits
 from scalable.services.access import grants
 from tests.support.rest.client import NAMESPACE, Rest
+from tests.support.services.aged_topics import subscribe
 from tests.support.topology import ACTOR, make_topic
 
-pytestmark = pytest.mark.django_db
+pytestmark = pytest.mark.django_db(transaction=True)
 ORDERS = f"{NAMESPACE}/orders"
 
 
@@ -64,6 +66,20 @@ def test_change_is_refused_rather_than_left_unrecorded(clock: list[float]) -> No
     assert third.error("PUT", f"{ORDERS}/properties", {}, **key) == (429, "throttled")
     clock[0] += audit.DAY_SECONDS
     assert third.call("PUT", f"{ORDERS}/properties", {}, **key).status_code == 204
+
+
+def test_dead_letter_topic_is_created_once_the_budget_has_room(clock: list[float]) -> None:
+    """This change has two events, and the budget has room for less than one."""
+    subscribe(make_topic("orders"), "jobs", kind=SubscriptionType.QUEUE)
+    limits.set_limits(tenant="public", changes={"auditBytesPerDay": 20_000})
+    limit_metadata.cache.refresh()
+    worker, path = make_admin("worker"), f"{ORDERS}/subscriptions/jobs/deadLetterTopic"
+    change_until_refused(worker)
+    refused = worker.call("PUT", path)
+    assert refused.status_code == 429
+    clock[0] += int(refused["Retry-After"]) + 1
+    assert worker.call("PUT", path).status_code == 204
+    assert worker.error("PUT", f"{ORDERS}/properties", {}) == (429, "throttled")
 
 
 def test_storage_quota_lowers_the_default_budget() -> None:
