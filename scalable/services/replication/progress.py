@@ -614,13 +614,16 @@ class ImportedCheckpoint(NamedTuple):
 
 
 def export_checkpoint(*, name: TopicName, checkpoint: Checkpoint) -> PortableCheckpoint:
-    """Raises TopicNotFound, TopicDeleted, DatabaseRolledBack or InvalidParameter."""
+    """Describe what a reader has read. Past the budget, a partly read batch may count as unread.
+
+    Raises TopicNotFound, TopicDeleted, DatabaseRolledBack or InvalidParameter.
+    """
     topic = TopicStreams(subscriptions.get_incarnation(name))
     extents, resumption = _resume(name, topic, checkpoint)
     read = {
         key: unite_ranges([(extents[key].start_offset, end)]) for key, end in resumption.positions.items()
     }
-    progress, _ = topic.scan(read, {}, topic.read_and_identify)
+    progress, _ = topic.scan(read, {}, topic.identify_within_budget)
     if not resumption.skipped:  # The reader has also seen the local messages that have been deleted.
         ends = {key: each.end_offset for key, each in subscriptions.pruned_extents(topic.incarnation).items()}
         ends |= resumption.positions

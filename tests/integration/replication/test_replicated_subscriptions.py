@@ -575,3 +575,20 @@ def test_checkpoint_moves_there_and_back(
     admin(west).create_subscription(TOPIC, "s", initial_position=moved)
     assert deliverable(west) == by_key(sent[135:])
     assert admin(east).import_checkpoint(TOPIC, admin(west).export_checkpoint(TOPIC, moved)) == original
+
+
+def test_export_beyond_its_budget_repeats_messages_and_skips_none(
+    east: Site, west: Site, link: Link, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    west.create_topic(segments=3)
+    sent = east.produce(100)
+    run(link)
+    original = Checkpoint(east.topic.incarnation, {0: 50})
+    moved = admin(west).import_checkpoint(TOPIC, admin(east).export_checkpoint(TOPIC, original))
+    with monkeypatch.context() as patch:
+        patch.setattr(progress, "PASS_PAYLOADS", 1)
+        exported = admin(west).export_checkpoint(TOPIC, moved)
+    back = admin(east).import_checkpoint(TOPIC, exported)
+    assert back.positions[0] < 50
+    admin(east).create_subscription(TOPIC, "s", initial_position=back)
+    assert deliverable(east) == by_key(sent[back.positions[0] :])
