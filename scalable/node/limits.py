@@ -111,8 +111,8 @@ class Throttle:
                 full = self._find_full()
                 self._line.has_free_turn = True
 
-    def admit(self, messages: int, size_bytes: int) -> None:
-        """Spend for a request, which cannot wait. Raises Throttled."""
+    def admit(self, messages: int = 0, size_bytes: int = 0) -> None:
+        """Spend for a request, which cannot wait. A read calls `spend` afterwards. Raises Throttled."""
         with _lock:
             if full := self._find_full():
                 if not (self._line.has_free_turn and self._line.turn.locked()):

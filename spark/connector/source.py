@@ -31,7 +31,7 @@ from pyspark.sql.types import StructType
 
 from scalable.client import Admin
 from scalable.client.credentials import Token
-from scalable.domain.errors import BatchInvalid, ReadOnly, SegmentNotFound, TopicDeleted
+from scalable.domain.errors import BatchInvalid, ReadOnly, SegmentNotFound, Throttled, TopicDeleted
 from scalable.domain.keyspace import HashRange
 from scalable.domain.subscriptions.checkpoint import Checkpoint, SegmentExtent, resume
 from scalable.utils.budget import Budget
@@ -41,6 +41,7 @@ from spark.connector.options import FORMAT, SourceOptions, parse_offset, sink_op
 from spark.connector.sink import TopicStreamWriter, TopicWriter
 
 REQUEST_TIMEOUT_SECONDS = 10.0
+MAX_THROTTLED_SECONDS = 5.0
 HISTORY_PAGE_SIZE = 100
 HOLD_INTERVAL_SECONDS = 5.0
 """How often a streaming query moves its subscription. This also keeps the subscription from expiring."""
@@ -267,6 +268,10 @@ def read_slice(options: SourceOptions, part: SegmentSlice) -> Iterator[pa.Record
                 offset=offset,
                 max_bytes=options.max_bytes,
             )
+        except Throttled as error:  # A rate limit slows the query down, however long the wait is.
+            logger.warning("Waiting to read %s: %s", options.topic, error)
+            time.sleep(min(error.retry_after_seconds, MAX_THROTTLED_SECONDS))
+            continue
         except TopicDeleted:
             raise _changed(options) from None
         except SegmentNotFound:

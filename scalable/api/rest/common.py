@@ -8,6 +8,8 @@ from msgspec import UNSET, Meta, UnsetType
 from scalable.api.core.parsing import Query
 from scalable.domain.names import NamespaceName, TopicName
 from scalable.metadata.access import TopicSelector
+from scalable.node.limits import Throttle
+from scalable.wire.records.batch import Record
 
 TOPICS = "admin/v2/scalable"
 TOPIC = f"{TOPICS}/<str:tenant>/<str:namespace>/<str:topic>"
@@ -76,3 +78,14 @@ class TopicSelectorQuery(PageQuery):
             NamespaceName.parse(self.namespace) if self.namespace else None,
             self.search,
         )
+
+
+def spend_on_records(throttle: Throttle, records: Sequence[Record], *, max_value_bytes: int) -> None:
+    """Count the records of a JSON response towards the delivery rates."""
+    size_bytes = sum(
+        len(record.key or "")
+        + min(len(record.value or b""), max_value_bytes)
+        + sum(len(name) + len(value) for name, value in dict(record.properties).items())
+        for record in records
+    )
+    throttle.spend(len(records), size_bytes)

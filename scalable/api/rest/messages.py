@@ -7,7 +7,7 @@ from msgspec import UNSET, Meta, Raw, UnsetType
 from rest_framework.request import Request
 
 from scalable.api.core.parsing import Query, read_body
-from scalable.api.rest.common import TOPIC, Identifier, PageQuery, PageSize, TimeMs
+from scalable.api.rest.common import TOPIC, Identifier, PageQuery, PageSize, TimeMs, spend_on_records
 from scalable.api.rest.router import Router, require_json
 from scalable.domain.access import Permission, Subject
 from scalable.domain.errors import (
@@ -89,6 +89,8 @@ def browse_messages(topic: TopicName, query: BrowseQuery) -> rest.MessagePage:
     if query.offset and query.segment_id is None:
         raise InvalidParameter(parameter="offset", value=query.offset, problem="it requires segmentId")
     key = None if query.key is UNSET else query.key
+    throttle = Throttle.for_delivery(topic)
+    throttle.admit()
     page = browse(
         name=topic,
         filters=Filters(query.segment_id, query.offset, key, query.since_ms, query.until_ms),
@@ -97,10 +99,14 @@ def browse_messages(topic: TopicName, query: BrowseQuery) -> rest.MessagePage:
         cursor=query.cursor,
     )
     body = serialize_page(page, max_value_bytes=query.max_value_bytes)
+    value_bytes = query.max_value_bytes
     if query.decode:
         values = decode_values(name=topic, messages=page.messages)
         for message, decoded in zip(body["messages"], values, strict=True):
             message["decoded"], message["decodingProblem"] = decoded
+            if decoded is not None:  # A decoded value is not truncated.
+                value_bytes = MAX_UNCOMPRESSED_BYTES
+    spend_on_records(throttle, [each.record for each in page.messages], max_value_bytes=value_bytes)
     return body
 
 

@@ -11,7 +11,15 @@ from msgspec import UNSET, Meta, UnsetType
 from rest_framework.request import Request
 
 from scalable.api.core.parsing import Body, Query
-from scalable.api.rest.common import MAX_BIGINT, SUBSCRIPTION, TOPIC, Identifier, SegmentIdText, TimeMs
+from scalable.api.rest.common import (
+    MAX_BIGINT,
+    SUBSCRIPTION,
+    TOPIC,
+    Identifier,
+    SegmentIdText,
+    TimeMs,
+    spend_on_records,
+)
 from scalable.api.rest.router import Router
 from scalable.api.rest.segments import ReaderCheckpointBody
 from scalable.api.rest.waiting import retry_while_in_use
@@ -52,6 +60,7 @@ from scalable.metadata.subscriptions import AssignedConsumer, SubscriptionRecord
 from scalable.node import metrics
 from scalable.node.forwarding import forward_to_leader
 from scalable.node.leader import SessionState
+from scalable.node.limits import Throttle
 from scalable.node.runtime import node
 from scalable.services.access import authorization
 from scalable.services.controller import checkpoints
@@ -517,7 +526,12 @@ class PeekQuery(Query):
 )
 def peek(topic: TopicName, subscription: str, query: PeekQuery) -> rest.PeekResult:
     """Read the next messages without moving the cursor."""
+    throttle = Throttle.for_delivery(topic)
+    throttle.admit()
     peeked = peek_service.peek(name=topic, subscription=subscription, count=query.count)
+    spend_on_records(
+        throttle, [each.record for each in peeked.messages], max_value_bytes=peek_service.VALUE_BYTES
+    )
     return serialize_peek_result(peeked)
 
 

@@ -7,8 +7,23 @@ export const PAGE_SIZE = 50;
 export const TAIL_SIZE = 100;
 const PREVIEW_BYTES = 256;
 const MAX_REQUESTS_PER_PAGE = 4;
+const MAX_THROTTLED_MS = 20_000;
+const MIN_RETRY_MS = 100;
 
-const read = (query) => api.get(topic.path("messages"), { ...query, maxValueBytes: PREVIEW_BYTES, decode: true });
+/** Wait for a delivery rate limit. Otherwise the first request of a page could always use up the second's room. */
+async function read(query) {
+  const deadline = Date.now() + MAX_THROTTLED_MS;
+  for (;;) {
+    try {
+      return await api.get(topic.path("messages"), { ...query, maxValueBytes: PREVIEW_BYTES, decode: true });
+    } catch (error) {
+      if (!(error instanceof api.ApiError) || error.code !== "throttled") throw error;
+      const waitMs = Math.max(MIN_RETRY_MS, error.fields.retry_after_seconds * 1000);
+      if (Date.now() + waitMs > deadline) throw error;
+      await new Promise((resolve) => setTimeout(resolve, waitMs));
+    }
+  }
+}
 
 /** Try to fill a page. The server bounds each scan, so a search for a rare key returns short pages. */
 export async function readPage(query, count = PAGE_SIZE) {
