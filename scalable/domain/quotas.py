@@ -47,7 +47,7 @@ class Quota:
 class QuotaUsage:
     """The usage of one byte limit."""
 
-    quota: Literal["storage", "backlog", "total_storage", "tenant_storage"]
+    quota: Literal["storage", "backlog", "total_storage", "tenant_storage", "disk"]
     used_bytes: int
     limit_bytes: int
 
@@ -107,6 +107,14 @@ class DiskSpace:
         """The bytes to delete so that producers can write another `margin_bytes` before they are rejected."""
         available = self.spare_bytes + self.reusable_heap_bytes + self.reusable_toast_bytes
         return max(0, self.margin_bytes - available) if self.available_bytes() else self.margin_bytes
+
+    @property
+    def shared_bytes(self) -> int:
+        """The last of the available space, which the largest of several tenants may not use.
+
+        It is less than what `reclaim_bytes` restores, so acknowledged messages are deleted first.
+        """
+        return self.margin_bytes // 2
 
     def available_bytes(self, *, heap: bool = True, toast: bool = True) -> int:
         """Return the space for appends that write to the heap, to the TOAST table or to both."""

@@ -2,12 +2,14 @@
 
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from django.conf import settings
 from django.db import connection
 from django.db.models import F, Q, QuerySet
 
+from scalable.domain.access import SYSTEM_TENANT
 from scalable.domain.errors import TopicNotFound
 from scalable.domain.names import TopicName
 from scalable.domain.quotas import Quota
@@ -65,6 +67,19 @@ def read(incarnation: int) -> QuotaRecord:
 
 def read_many(incarnations: Collection[int]) -> list[QuotaRecord]:
     return _to_records(Topic.objects.filter(pk__in=incarnations))
+
+
+def read_local_tenants() -> dict[int, str]:
+    """Return the tenant of each topic that stores its payloads in PostgreSQL, except the system's."""
+    rows = Topic.objects.exclude(namespace__tenant=SYSTEM_TENANT).values_list(
+        "pk", "namespace__tenant", "storage_backend", "namespace__storage_backend"
+    )
+    resolve = partial(resolve_storage, server=settings.SCALABLE_STORAGE_BACKEND)
+    return {
+        incarnation: tenant
+        for incarnation, tenant, own, inherited in rows
+        if resolve(tenant, topic=own, namespace=inherited).backend == "postgres"
+    }
 
 
 def limited_topic_ids() -> list[int]:

@@ -13,7 +13,7 @@ from functools import partial
 from sys import maxsize
 from typing import Any
 
-from cachetools import TTLCache
+from cachetools import TTLCache, cached
 from django.db import connection, transaction
 
 from scalable import events
@@ -160,7 +160,9 @@ def get_quota(*, name: TopicName) -> TopicReport:
         used_bytes = sum(measure_namespace(topic.namespace_id).values())
         limits.append(QuotaUsage("total_storage", used_bytes, total_bytes))
     limits += _compare_tenant(name.tenant, topic.tenant_limit_bytes)
-    return TopicReport(topic, usage, quota_metadata.read_missed(topic.incarnation), _blocked_by(limits))
+    return TopicReport(
+        topic, usage, quota_metadata.read_missed(topic.incarnation), _blocked_by(name.tenant, limits)
+    )
 
 
 def get_namespace_quota(*, tenant: str, namespace: str) -> NamespaceReport:
@@ -173,7 +175,7 @@ def get_namespace_quota(*, tenant: str, namespace: str) -> NamespaceReport:
     largest = quota_metadata.read_many(list(sizes)[:LARGEST_TOPICS])
     largest.sort(key=lambda topic: -sizes[topic.incarnation])
     by_name = {str(topic.name): sizes[topic.incarnation] for topic in largest}
-    return NamespaceReport(override, used_bytes, by_name, _blocked_by(limits))
+    return NamespaceReport(override, used_bytes, by_name, _blocked_by(tenant, limits))
 
 
 def _compare_tenant(tenant: str, limit_bytes: int | None, *, staged_bytes: int = 0) -> list[QuotaUsage]:
@@ -206,10 +208,13 @@ def to_json(values: Mapping[str, Any]) -> dict[str, Any]:
     return {name[0] + name.title().replace("_", "")[1:]: value for name, value in values.items()}
 
 
-def _blocked_by(limits: list[QuotaUsage]) -> list[QuotaLimit]:
+def _blocked_by(tenant: str, limits: list[QuotaUsage]) -> list[QuotaLimit]:
     reached: list[QuotaLimit] = [limit.quota for limit in limits if limit.is_reached]
-    if disk.is_monitored() and not disk.measure().available_bytes():
-        reached.append("disk")
+    if disk.is_monitored():
+        space = disk.measure()
+        available_bytes = space.available_bytes()
+        if not available_bytes or (available_bytes < space.shared_bytes and tenant in _find_largest_tenant()):
+            reached.append("disk")
     return reached
 
 
@@ -230,6 +235,7 @@ RENEWAL_BUDGET_SECONDS = 0.1
 ACTIVE_SECONDS = 30.0
 """How long after its last append a topic's allowances are renewed."""
 MAX_ACTIVE_TOPICS = 256
+LARGEST_TENANT_SECONDS = 5.0
 
 rejections = Counter(storage=0, backlog=0, total_storage=0, tenant_storage=0, disk=0)
 """The number of appends that this process rejected, keyed by the limit that was reached."""
@@ -244,6 +250,8 @@ _lock = threading.Lock()
 _allowances: TTLCache[Hashable, _Allowance] = TTLCache(MAX_CACHE_ENTRIES, ALLOWANCE_SECONDS)
 _quotas: TTLCache[int, QuotaRecord] = TTLCache(MAX_CACHE_ENTRIES, ALLOWANCE_SECONDS)
 _active_topics: TTLCache[int, None] = TTLCache(MAX_ACTIVE_TOPICS, ACTIVE_SECONDS)
+_kept_off_disk: dict[bool, Mapping[str, int]] = {False: {}, True: {}}
+"""For small and for large batches, the tenant that the last measurement of the disk refuses, and its size."""
 
 
 @contextmanager
@@ -263,8 +271,11 @@ def admit(incarnation: int, batches: Sequence[bytes], *, from_peer: bool = False
     Only local backlogs reject batches `from_peer`. Otherwise two full installations would block each other.
     """
     size_bytes = sum(map(len, batches))
-    limits = _limits(_read_quota(incarnation), map(len, batches), from_peer=from_peer)
-    return min([_spend(key, size_bytes, measure) for key, measure in limits], default=size_bytes)
+    topic = _read_quota(incarnation)
+    limits = _limits(topic, map(len, batches), from_peer=from_peer)
+    fitting_bytes = min([_spend(key, size_bytes, measure) for key, measure in limits], default=size_bytes)
+    _require_disk_share(topic.name.tenant, batches)
+    return fitting_bytes
 
 
 @_count_rejection()
@@ -283,6 +294,7 @@ def admit_staged(name: TopicName, batches: Sequence[bytes], *, staged_bytes: int
     if disk.is_monitored():
         for is_large in {len(batch) > disk.TOAST_THRESHOLD_BYTES for batch in batches}:
             _disk_space(is_large=is_large)
+        _require_disk_share(name.tenant, batches)
 
 
 def admit_from_memory(incarnation: int, batches: Sequence[bytes]) -> StorageBackend | None:
@@ -295,7 +307,7 @@ def admit_from_memory(incarnation: int, batches: Sequence[bytes]) -> StorageBack
     with _lock:
         _active_topics[incarnation] = None
         topic = _quotas.get(incarnation)
-        if topic is None:
+        if topic is None or _find_disk_refusal(topic.name.tenant, batches):
             return None
         allowances = [_allowances.get(key) or _Allowance(-1) for key, _ in _limits(topic, sizes)]
         if any(allowance.remaining_bytes < size_bytes for allowance in allowances):
@@ -345,6 +357,8 @@ def invalidate_allowances() -> None:
         _quotas.clear()
         _allowances.clear()
         _active_topics.clear()
+        _kept_off_disk.update({False: {}, True: {}})
+    _find_largest_tenant.cache_clear()
 
 
 def has_active_topics() -> bool:
@@ -440,7 +454,33 @@ def _disk_space(*, is_large: bool) -> int:
     available_bytes = space.available_bytes(heap=not is_large, toast=is_large)
     if not available_bytes:
         raise DiskFull
+    _kept_off_disk[is_large] = _find_largest_tenant() if available_bytes < space.shared_bytes else {}
     return min(available_bytes, 2 * space.max_wal_bytes)  # Check again before the WAL can fill its reserve.
+
+
+@cached(TTLCache(1, LARGEST_TENANT_SECONDS), lock=threading.Lock())
+def _find_largest_tenant() -> Mapping[str, int]:
+    """Return the tenant that stores the most with its bytes, or nothing if no other tenant has a topic."""
+    tenants = quota_metadata.read_local_tenants()
+    if len(set(tenants.values())) < 2:
+        return {}
+    sizes: Counter[str] = Counter()
+    for incarnation, size_bytes in get_storage().topic_sizes(incarnations=list(tenants)).items():
+        sizes[tenants[incarnation]] += size_bytes
+    return dict((+sizes).most_common(1))
+
+
+def _find_disk_refusal(tenant: str, batches: Sequence[bytes]) -> QuotaUsage | None:
+    if any(_kept_off_disk.values()):
+        for is_large in {len(batch) > disk.TOAST_THRESHOLD_BYTES for batch in batches}:
+            if used_bytes := _kept_off_disk[is_large].get(tenant):
+                return QuotaUsage("disk", used_bytes, used_bytes)
+    return None
+
+
+def _require_disk_share(tenant: str, batches: Sequence[bytes]) -> None:
+    if refusal := _find_disk_refusal(tenant, batches):
+        _require_space(tenant, refusal)
 
 
 # Eviction ahead of retention

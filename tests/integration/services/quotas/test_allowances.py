@@ -8,12 +8,15 @@ import pytest
 from cachetools import TTLCache
 
 from scalable.domain.errors import DiskFull, QuotaExceeded
-from scalable.domain.quotas import DiskSpace
+from scalable.domain.names import TopicName
+from scalable.domain.quotas import MIN_MARGIN_BYTES, DiskSpace
 from scalable.metadata import quotas as quota_metadata
 from scalable.metadata.topics import TopicRecord
 from scalable.models import Topic
 from scalable.services import quotas
+from scalable.services.topics.lifecycle import create_topic
 from scalable.storage.postgres import disk
+from tests.support.rest.client import Rest
 from tests.support.services.quotas import BATCH_BYTES, batch, limit
 from tests.support.topology import append, make_topic
 
@@ -89,6 +92,35 @@ def test_renewal_finds_a_full_disk(topic: TopicRecord, monkeypatch: pytest.Monke
     assert not is_admitted(topic)
     with pytest.raises(DiskFull):
         quotas.admit(topic.incarnation, BATCHES)
+
+
+def test_largest_of_several_tenants_is_refused_before_the_disk_is_full(
+    wait: Wait, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def leave_available(size_bytes: int) -> None:
+        monkeypatch.setattr(disk, "measure", lambda: DiskSpace(MIN_MARGIN_BYTES + size_bytes, 2, 1))
+        wait(quotas.ALLOWANCE_SECONDS)
+
+    monkeypatch.setattr(disk, "is_monitored", lambda: True)
+    monkeypatch.setattr(disk, "limit_wal", lambda: None)
+    large = make_topic("large", segments=1)
+    append(large, 0, "x" * 500)
+    leave_available(MIN_MARGIN_BYTES // 4)
+    assert quotas.admit(large.incarnation, BATCHES), "A single tenant can use everything."
+
+    for path in ("tenants/acme", "namespaces/acme/shop"):
+        assert Rest().call("PUT", f"/admin/v2/{path}").status_code == 204
+    small = create_topic(name=TopicName("acme", "shop", "small"), initial_segments=1, actor="test")
+    append(small, 0, "x")
+    quotas.invalidate_allowances()
+    with pytest.raises(QuotaExceeded, match="public has reached its disk quota"):
+        quotas.admit(large.incarnation, BATCHES)
+    assert quotas.admit(small.incarnation, BATCHES)
+    assert (is_admitted(large), is_admitted(small)) == (False, True)
+    assert [quotas.get_quota(name=each.name).blocked_by for each in (large, small)] == [["disk"], []]
+
+    leave_available(MIN_MARGIN_BYTES)
+    assert quotas.admit(large.incarnation, BATCHES)
 
 
 def test_appends_during_a_renewal_count_against_it(
