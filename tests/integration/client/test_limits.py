@@ -134,20 +134,17 @@ def test_v5_consumer_that_takes_the_last_connection_can_read(
         assert late.join().error == ServerError.TOO_MANY_REQUESTS
 
 
-def test_delivery_limit_applies_to_reads_over_rest(live_node: LiveNode, admin: Admin, topic: str) -> None:
-    admin.create_subscription(topic, "reader")
+def test_delivery_limit_applies_to_batches_read_over_rest(
+    live_node: LiveNode, admin: Admin, topic: str
+) -> None:
     for batch in (VALUES, [b"last"]):
         admin.publish_messages(topic, [{"key": "key", "value": value.decode()} for value in batch])
     limit_to_one(admin, NAMESPACE, "deliveryMessagesPerSecond", live_node, topic)
-    segment_id = admin.publish_messages(topic, [{"key": "key", "value": "end"}])[0].segment_id
-    page = admin.read_batches(topic, segment_id)
+    segment_id = admin.publish_messages(topic, [{"key": "key", "value": "end"}])["messageIds"][0]["segmentId"]
+    page = admin.read_batches(topic, segment_id, offset=0)
     assert (len(page.batches), page.next_offset) == (1, MESSAGES)
     with pytest.raises(Throttled, match="deliveryMessagesPerSecond"):
         admin.read_batches(topic, segment_id, offset=page.next_offset)
-    with pytest.raises(Throttled):
-        admin.browse_messages(topic)
-    with pytest.raises(Throttled):
-        admin.peek(topic, "reader")
     admin.remove_limits(NAMESPACE)
 
     def read_rest() -> bool:

@@ -7,7 +7,7 @@ import pytest
 from scalable.domain.access import Scope
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.metadata import limits as limit_metadata
-from scalable.models import AuditEvent
+from scalable.models import AuditEvent, Subscription
 from scalable.services import audit, limits
 from scalable.services.access import grants
 from tests.support.rest.client import NAMESPACE, Rest
@@ -71,6 +71,7 @@ def test_change_is_refused_rather_than_left_unrecorded(clock: list[float]) -> No
 def test_dead_letter_topic_is_created_once_the_budget_has_room(clock: list[float]) -> None:
     """This change has two events, and the budget has room for less than one."""
     subscribe(make_topic("orders"), "jobs", kind=SubscriptionType.QUEUE)
+    Subscription.objects.update(roles=["worker"])
     limits.set_limits(tenant="public", changes={"auditBytesPerDay": 20_000})
     limit_metadata.cache.refresh()
     worker, path = make_admin("worker"), f"{ORDERS}/subscriptions/jobs/deadLetterTopic"

@@ -98,7 +98,8 @@ def test_largest_of_several_tenants_is_refused_before_the_disk_is_full(
     wait: Wait, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def leave_available(size_bytes: int) -> None:
-        monkeypatch.setattr(disk, "measure", lambda: DiskSpace(MIN_MARGIN_BYTES + size_bytes, 2, 1))
+        space = DiskSpace(MIN_MARGIN_BYTES + size_bytes, 2 * MIN_MARGIN_BYTES, MIN_MARGIN_BYTES)
+        monkeypatch.setattr(disk, "measure", lambda: space)
         wait(quotas.ALLOWANCE_SECONDS)
 
     monkeypatch.setattr(disk, "is_monitored", lambda: True)

@@ -14,12 +14,13 @@ from pyspark.sql.pandas.types import to_arrow_schema
 from pyspark.sql.streaming.datasource import ReadAllAvailable
 from pyspark.sql.types import StructType
 
-from scalable.client import ConnectionLost
+from scalable.client import Admin, ConnectionLost
 from scalable.domain.errors import (
     BatchInvalid,
     Forbidden,
     InvalidParameter,
     ScalableError,
+    Throttled,
     TopicNotFound,
     Unauthenticated,
 )
@@ -33,6 +34,7 @@ from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.registry import get_storage
 from scalable.storage.types import SegmentKey
 from scalable.wire.records.batch import Codec, Record, encode_batch
+from spark.connector.options import source_options
 from spark.connector.source import (
     ARROW_SCHEMA,
     DataLoss,
@@ -41,6 +43,7 @@ from spark.connector.source import (
     TopicChanged,
     TopicStreamReader,
     _arrow_batches,
+    read_slice,
 )
 from tests.support.processes import LiveNode
 from tests.support.services.aged_topics import split
@@ -236,6 +239,24 @@ def test_only_committed_messages_are_read(live_node: LiveNode, topic: TopicRecor
     commit(running)
     assert read_micro_batch() + read_micro_batch() == [3, 5]
     assert read(batch_reader.partitions()) == [2, 3, 5]
+
+
+def test_throttled_read_waits_and_loses_nothing(
+    live_node: LiveNode, topic: TopicRecord, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    read_batches = Admin.read_batches
+
+    def refuse_once(*args: Any, **kwargs: Any) -> None:
+        monkeypatch.setattr(Admin, "read_batches", read_batches)
+        raise Throttled(
+            resource="public", limit_name="deliveryBytesPerSecond", limit=1, retry_after_seconds=0
+        )
+
+    append(topic, "value")
+    monkeypatch.setattr(Admin, "read_batches", refuse_once)
+    options = source_options({"url": live_node.url, "topic": str(topic.name), "token": live_node.admin_token})
+    (batch,) = read_slice(options, SegmentSlice(topic.incarnation, 0, 0, 1, current_timeline()))
+    assert batch["value"].to_pylist() == [b"value"]
 
 
 def test_gaps_are_reported(live_node: LiveNode, topic: TopicRecord) -> None:
