@@ -25,7 +25,7 @@ NAMESPACE = Scope("public", "default")
 TOPIC = Scope("public", "default", "future topic")
 ELSEWHERE = Scope("acme", "shop")
 HISTORY_TABLES = {"scalable_servicetoken", "scalable_tokencutoff", "scalable_auditevent"}
-"""Tables that keep a deleted role's name: revoked tokens and the audit log."""
+"""Tables that keep a deleted role's name: revoked tokens, their cutoff and the audit log."""
 TEXT_COLUMNS = """
 SELECT table_name, column_name FROM information_schema.columns
 WHERE table_schema = current_schema()

@@ -6,7 +6,7 @@ from django.db import migrations, models
 
 class Migration(migrations.Migration):
     dependencies = [
-        ("scalable", "0040_narrower_grants"),
+        ("scalable", "0042_sought_stamps"),
     ]
 
     operations = [
