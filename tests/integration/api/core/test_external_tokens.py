@@ -128,7 +128,7 @@ def test_reactivation_does_not_restore_the_providers_tokens() -> None:
     for token in earlier:
         with pytest.raises(Unauthenticated, match="deactivated"):
             authenticate(token=token)
-    assert authenticate(token=provider_token(iat=time.time() + 1))
+    assert authenticate(token=provider_token(iat=time.time() + 1)).role == "user:oidc:ada"
 
 
 def issue_with(token: str) -> str:
@@ -157,7 +157,7 @@ def test_tokens_end_with_the_mapping_of_their_issuer(kind: MappingKind, new_role
     else:
         mappings.remove_mapping(kind=kind, name="ops", actor="test")
     assert_revoked(child, grandchild)
-    assert authenticate(token=unrelated)
+    assert authenticate(token=unrelated).superuser
 
 
 def test_login_without_a_group_revokes_the_tokens_issued_through_it() -> None:
@@ -168,7 +168,7 @@ def test_login_without_a_group_revokes_the_tokens_issued_through_it() -> None:
     grandchild = issue_with(ada)
     external_users.log_in(username="oidc:ada", display_name="Ada", groups=["staff"])
     assert_revoked(ada, grandchild)
-    assert authenticate(token=bob)
+    assert authenticate(token=bob).superuser
     with pytest.raises(LoginRefused):
         external_users.log_in(username="oidc:bob", display_name="Bob", groups=[])
     assert_revoked(bob)

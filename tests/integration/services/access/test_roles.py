@@ -24,8 +24,8 @@ TENANT = Scope("public")
 NAMESPACE = Scope("public", "default")
 TOPIC = Scope("public", "default", "future topic")
 ELSEWHERE = Scope("acme", "shop")
-HISTORY_TABLES = {"scalable_servicetoken", "scalable_tokencutoff", "scalable_auditevent"}
-"""Tables that keep a deleted role's name: revoked tokens, their cutoff and the audit log."""
+HISTORY_TABLES = {"scalable_servicetoken", "scalable_auditevent"}
+"""Tables that keep a deleted role's name: revoked tokens and the audit log."""
 TEXT_COLUMNS = """
 SELECT table_name, column_name FROM information_schema.columns
 WHERE table_schema = current_schema()
@@ -100,7 +100,7 @@ def test_old_role_name_keeps_no_access(change: Callable[[], None]) -> None:
     }
     before = read_permissions(OTHER)
     change()
-    assert tables_with(OLD_ROLE) == HISTORY_TABLES
+    assert tables_with(OLD_ROLE) == HISTORY_TABLES | {"scalable_tokencutoff"}
     assert read_permissions(OLD_ROLE) == {}
     with pytest.raises(Unauthenticated, match="revoked"):
         authorization.authenticate(token=issued.token)
