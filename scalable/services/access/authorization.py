@@ -158,12 +158,12 @@ def check_revoked(*, subject: Subject, known: AccessRules | None = None) -> None
     """Raise Unauthenticated if the token is revoked or the user inactive. `known` rules avoid a query."""
     if find_username(subject.role) and subject.role in (known or rules.current()).inactive:
         raise Unauthenticated(problem="the user is deactivated")
+    if subject.token_id and subject.token_id in (known or rules.current()).revoked:
+        raise Unauthenticated(problem="the token was revoked")
     if subject.issued_at_seconds is not None:
         cutoff = (known or rules.current()).cutoffs.get(subject.role)
         if cutoff is not None and subject.issued_at_seconds <= cutoff:
             raise Unauthenticated(problem="the token ended when its user was deactivated or deleted")
-    if subject.token_id and subject.token_id in (known or rules.current()).revoked:
-        raise Unauthenticated(problem="the token was revoked")
     for mapping in subject.mappings:
         if (known or rules.current()).mappings.get((mapping.kind, mapping.name)) != mapping:
             raise Unauthenticated(
