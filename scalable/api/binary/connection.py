@@ -167,7 +167,7 @@ class Connection(Lifetime):
             if (frame := await self._read_frame(MAX_ANONYMOUS_FRAME_BYTES)) is None:
                 return
             await self._connect(frames.decode_frame(frame)[0])
-            limit_bytes = frames.max_entry_bytes() + frames.PADDING_BYTES
+            limit_bytes = frames.MAX_ENTRY_BYTES + frames.PADDING_BYTES
             while (frame := await self._read_frame(limit_bytes)) is not None:
                 await self._dispatch(*frames.decode_frame(frame))
                 del frame  # An idle connection must not keep it in memory.
@@ -272,7 +272,7 @@ class Connection(Lifetime):
             commands.Connected(
                 server_version=SERVER_VERSION,
                 protocol_version=max(0, min(command.protocol_version, PROTOCOL_VERSION)),
-                max_message_size=frames.max_entry_bytes(),
+                max_message_size=frames.MAX_ENTRY_BYTES,
                 feature_flags=commands.FeatureFlags(
                     supports_get_partitioned_metadata_without_auto_creation=True,
                     supports_scalable_topics=True,

@@ -12,7 +12,6 @@ from functools import partial
 from typing import NamedTuple, ParamSpec, TypeVar
 
 from crc32c import crc32c
-from django.conf import settings
 from google.protobuf.message import DecodeError
 
 from scalable.api.binary.commands import (
@@ -22,7 +21,7 @@ from scalable.api.binary.commands import (
     MessageMetadata,
     SingleMessageMetadata,
 )
-from scalable.api.binary.frames import SIZE, max_entry_bytes
+from scalable.api.binary.frames import MAX_ENTRY_BYTES, SIZE
 from scalable.domain.errors import MessageTooLarge
 from scalable.node import decoding
 from scalable.wire.records import reserved
@@ -36,6 +35,8 @@ CHECKSUM_MARK = b"\x0e\x01"
 SCHEMA_VERSION_BYTES = 8
 UNKNOWN_PRODUCER = "scalable-topics"
 """Pulsar requires a producer name, but only its own clients store one."""
+BATCH_ENTRY_BYTES = 5 * 1024 * 1024
+"""Where a batch is divided. This decides the entries' ids, so it must not depend on a setting."""
 RECORD_COST_BYTES = 256
 """Transcoding a record costs about as much time as this many bytes of its value."""
 
@@ -61,14 +62,14 @@ def transcoding_cost(header: BatchHeader) -> int:
 def encode_entries(header: BatchHeader, records: Sequence[Record]) -> list[Entry]:
     """Convert records of one batch. The same records always give the same entries.
 
-    That is one entry, except that it ends at the clients' size limit, and an encrypted record has its own.
-    Raises MessageTooLarge if the message limit was lowered below the size of a record.
+    That is one entry, except that it ends at `BATCH_ENTRY_BYTES`, and an encrypted record has its own.
+    Raises MessageTooLarge for a record that no message limit allows, because a client would discard it.
     """
     entries: list[Entry] = []
     while (start := entries[-1].end if entries else 0) < len(records):
         entry = _encode_batch(header, records, start) or _encode_single(header, records[start], start)
-        if len(entry.data) > max_entry_bytes():
-            raise MessageTooLarge(size_bytes=len(entry.data), limit_bytes=max_entry_bytes())
+        if len(entry.data) > MAX_ENTRY_BYTES:
+            raise MessageTooLarge(size_bytes=len(entry.data), limit_bytes=MAX_ENTRY_BYTES)
         entries.append(entry)
     return entries
 
@@ -78,7 +79,7 @@ def _encode_batch(header: BatchHeader, records: Sequence[Record], start: int) ->
     if start + 1 == len(records):
         return None
     parts: list[bytes] = []
-    free_bytes, end, pack = settings.SCALABLE_MAX_MESSAGE_BYTES, start, SIZE.pack
+    free_bytes, end, pack = BATCH_ENTRY_BYTES, start, SIZE.pack
     for index in range(start, len(records)):
         record = records[index]
         value = record.value or b""

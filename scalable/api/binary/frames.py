@@ -6,18 +6,21 @@ envelope's field 1 is the command's number, and the field with that number is th
 
 import struct
 
-from django.conf import settings
 from google.protobuf.message import DecodeError
 
 from scalable.api.binary.commands import COMMAND_NUMBERS
 from scalable.api.binary.protobuf import Message, build_class, optional, required
 from scalable.domain.errors import FrameInvalid, FrameUnknownType
 from scalable.wire.records.batch import MAX_TEXT_BYTES
+from scalable.wire.records.header import MAX_BATCH_BYTES
 
 SIZE = struct.Struct(">I")
 _SIZES = struct.Struct(">II")
 METADATA_BYTES = 2 * MAX_TEXT_BYTES
 """Space for a message's key and other metadata, which the message limit does not count."""
+MAX_ENTRY_BYTES = MAX_BATCH_BYTES * 7 // 8 + METADATA_BYTES
+"""The limit that clients are told. They discard a larger delivery, so it must fit a message that was stored
+under the highest possible SCALABLE_MAX_MESSAGE_BYTES."""
 PADDING_BYTES = 10 * 1024
 """By how much a frame may exceed the entry limit. Pulsar's clients have the same value."""
 
@@ -27,11 +30,6 @@ _Envelope = build_class(
     {"type": (int, required(1))}
     | {kind.__name__: (kind, optional(number)) for kind, number in COMMAND_NUMBERS.items()},
 )
-
-
-def max_entry_bytes() -> int:
-    """Return the size limit that clients are told. They also discard a larger delivery."""
-    return int(settings.SCALABLE_MAX_MESSAGE_BYTES) + METADATA_BYTES
 
 
 def encode_head(command: Message, entry_bytes: int = 0) -> bytes:

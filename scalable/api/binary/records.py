@@ -22,9 +22,9 @@ from scalable.api.binary.entries import (
     SCHEMA_VERSION_BYTES,
     read_encryption,
 )
-from scalable.api.binary.frames import SIZE
+from scalable.api.binary.frames import METADATA_BYTES, SIZE
 from scalable.api.sessions.producer import BATCH_OVERHEAD_BYTES, Accepted, Invalid, validate
-from scalable.domain.errors import BatchInvalid, BatchTooLarge, FeatureUnsupported
+from scalable.domain.errors import BatchInvalid, BatchTooLarge, FeatureUnsupported, MessageTooLarge
 from scalable.domain.keyspace import encoded_key_hash, key_hash, segment_hash
 from scalable.domain.segments import Segment
 from scalable.domain.topics import Layout
@@ -81,7 +81,7 @@ def split_entry(data: bytes) -> SentEntry:
 
 def _check_supported(metadata: MessageMetadata) -> None:
     if metadata.num_chunks_from_msg > 1:
-        remedy = "Send smaller messages, or raise SCALABLE_MAX_MESSAGE_BYTES."
+        remedy = "Turn chunking off, and keep messages within SCALABLE_MAX_MESSAGE_BYTES."
         raise FeatureUnsupported(feature="chunked messages", remedy=remedy)
     if metadata.replicate_to:
         remedy = "Configure replication for the whole topic."
@@ -213,6 +213,9 @@ def to_batches(entry: SentEntry, route: Route, transaction_id: bytes | None) -> 
 
     Raises BatchInvalid, BatchTooLarge or MessageTooLarge.
     """
+    size_bytes, limit_bytes = len(entry.payload), settings.SCALABLE_MAX_MESSAGE_BYTES
+    if size_bytes > limit_bytes + METADATA_BYTES:  # Clients are told a higher limit.
+        raise MessageTooLarge(size_bytes=size_bytes, limit_bytes=limit_bytes)
     metadata, batches = entry.metadata, []
     attributes = BatchAttributes(route.producer_name, _schema_version(metadata))
     is_compressible = metadata.compression != Compression.NONE and not metadata.encryption_keys

@@ -16,10 +16,12 @@ pulsar = pytest.importorskip("pulsar")
 from scalable.client import Admin, StreamConsumer
 from scalable.domain.errors import ConsumerBusy
 from scalable.domain.operations import OperationKind
+from scalable.services.messages import streams
 from scalable.services.operations.requests import request_merge
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.registry import get_storage
 from scalable.storage.types import SegmentKey
+from scalable.wire.records.batch import Record, encode_batch
 from tests.support.classic import EARLIEST, by_key, connect, name_of, numbers, receive, send
 from tests.support.processes import QUICK_FAILOVER, LiveNode, ProcessFactory
 from tests.support.services import transactional_writes
@@ -243,6 +245,24 @@ def test_sought_message_does_not_block_the_children_of_its_segment(
     consumer.seek(first.message_id())
     assert sorted(take_from_all([consumer], 40)[0]) == list(range(40))
     wait_until_drained(admin, topic)
+
+
+def test_lowered_message_limit_applies_only_to_new_messages(processes: ProcessFactory) -> None:
+    topic, value = make_topic(segments=1), bytes(7 * 1024 * 1024)
+    batch = encode_batch([Record("k", value)], published_at_ms=0)
+    streams.append(
+        name=topic.name, incarnation=topic.incarnation, segment_id=0, batches=[batch], producer=None
+    )
+    with connect(processes.node(SCALABLE_MAX_MESSAGE_BYTES="1000")) as client:
+        producer = client.create_producer(name_of(topic), send_timeout_millis=0)
+        for size_bytes in (1_001, len(value)):
+            with pytest.raises(pulsar.ChecksumError):
+                producer.send(bytes(size_bytes))
+        producer.send(b"next", partition_key="k")
+
+        for kind in (Type.Exclusive, Type.Shared, Type.KeyShared):
+            consumer = client.subscribe(name_of(topic), kind.name, kind, initial_position=EARLIEST)
+            assert sorted(len(each.data()) for each in receive(consumer, 2)) == [4, len(value)]
 
 
 def test_consumer_follows_an_operator_who_seeks_and_retention_that_trims(

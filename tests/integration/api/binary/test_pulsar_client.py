@@ -133,7 +133,7 @@ def test_chunked_message_fails_and_the_producer_continues(pulsar: Any, client: A
     producer = create_producer(client, chunking_enabled=True)
 
     with pytest.raises(pulsar.ChecksumError):
-        producer.send(bytes(6 * 1024 * 1024))
+        producer.send(bytes(8 * 1024 * 1024))
     producer.send(b"next")
 
     assert read_all(topic) == ["next"]
