@@ -28,6 +28,8 @@ from tests.support.client.proxy import TcpProxy
 from tests.support.processes import LiveNode, ProcessFactory
 from tests.support.pulsar import PulsarCluster
 from tests.support.pulsar_storage import WAIT_SECONDS
+from tests.support.services.aged_topics import split
+from tests.support.topology import make_topic
 from tests.support.waiting import wait_until
 from tests.support.ws.peers import run_sync
 
@@ -131,6 +133,45 @@ def test_every_append_and_read_path(start_node: StartNode) -> None:
         assert admin.skip_corrupt_batch(TOPIC, first.segment_id, first.offset + 1)["count"] == 1
     with StreamConsumer(reader.url, TOPIC, "stream", token) as stream:
         assert receive(stream, len(expected) - 1) == [expected[0], *expected[2:]]
+
+
+def test_classic_client_writes_and_reads_across_a_split(start_node: StartNode) -> None:
+    pulsar = pytest.importorskip("pulsar")
+    from tests.support import classic  # needs pulsar-client
+
+    writer, topic = start_node(), make_topic("orders", segments=1)
+    sent = 0
+
+    def send_until_uploaded(batch_messages: int) -> None:
+        """Batches stay in PostgreSQL until the node has opened their segment's Pulsar topic."""
+
+        def is_uploaded() -> bool:
+            nonlocal sent
+            before = admin.get_storage_policy(TOPIC)["postgresBytes"]
+            classic.send(client, topic, range(sent, sent + 30), batch_messages=batch_messages)
+            sent += 30
+            return admin.get_storage_policy(TOPIC)["postgresBytes"] == before
+
+        wait_until(is_uploaded)
+
+    with Admin(writer.url, writer.admin_token) as admin, classic.connect(writer) as client:
+        admin.set_storage_policy(TOPIC, "pulsar")
+        send_until_uploaded(batch_messages=1)
+        split(topic, 0)
+        send_until_uploaded(batch_messages=10)
+        assert admin.get_storage_policy(TOPIC)["pulsarBytes"] > 0
+    writer.process.stop()
+
+    # A new node has no payload in its caches.
+    with classic.connect(start_node()) as client:
+        name, kinds = classic.name_of(topic), pulsar.ConsumerType
+        reader = client.create_reader(name, pulsar.MessageId.earliest)
+        exclusive = client.subscribe(name, "exclusive", kinds.Exclusive, initial_position=classic.EARLIEST)
+        for consumer in (reader, exclusive):
+            received = classic.numbers(classic.receive(consumer, sent))
+            assert classic.by_key(received) == classic.by_key(range(sent))
+        shared = client.subscribe(name, "shared", kinds.Shared, initial_position=classic.EARLIEST)
+        assert sorted(classic.numbers(classic.receive(shared, sent))) == list(range(sent))
 
 
 def through(binary: TcpProxy, web: TcpProxy) -> dict[str, str]:
