@@ -7,6 +7,7 @@ from scalable.api.binary.consumers.stream import StreamConsumer
 from scalable.api.binary.topics import find_topic
 from scalable.api.sessions.ordered import Member
 from scalable.domain.access import Permission
+from scalable.domain.entries import LATEST
 from scalable.domain.errors import FeatureUnsupported
 from scalable.domain.names import validate_part
 from scalable.metadata.subscriptions import add_sought_stamp, sought_stamps
@@ -17,7 +18,7 @@ from scalable.services.messages import ordered
 from scalable.wire.frames import Delivery, QueueDelivery
 
 MAX_NAME_LENGTH = 200
-MAX_SOUGHT_STAMPS = 100
+MAX_SOUGHT_STAMPS = 1_000
 
 
 async def open_topic(consumer: Consumer, permission: Permission) -> int:
@@ -91,9 +92,21 @@ class KeySharedConsumer(StreamConsumer):
         """Keep a seek's target out of the ids of later deliveries.
 
         The client would drop the entry with that id and never acknowledge it, so its segment would not drain.
+        Raises FeatureUnsupported if the subscription cannot remember another stamp.
         """
-        subscription_id = self.session.subscription.subscription_id
-        await node.call(add_sought_stamp, subscription_id, stamp, limit=MAX_SOUGHT_STAMPS)
+        subscription = self.session.subscription
+        first = await node.call(
+            ordered.first_entry, incarnation=subscription.incarnation, segment_id=None, offsets={}
+        )
+        # No delivery gets a lower stamp than this, however far `make_id` has to go.
+        lowest = 0 if first is None else first.stamp - 1 - MAX_SOUGHT_STAMPS
+        if lowest <= stamp < LATEST.stamp and not await node.call(
+            add_sought_stamp, subscription.subscription_id, stamp, lowest=lowest, limit=MAX_SOUGHT_STAMPS
+        ):
+            raise FeatureUnsupported(
+                feature=f"Key_Shared seeks to more than {MAX_SOUGHT_STAMPS} different stored messages",
+                remedy="Seek by time, or use another subscription.",
+            )
 
     def make_id(self, delivery: Delivery | QueueDelivery, fence: int, offset: int) -> Id:
         stamp, entry = super().make_id(delivery, fence, offset)

@@ -8,9 +8,11 @@ import pytest
 
 from scalable.api.binary import commands
 from scalable.api.binary.commands import MessageId, SubType
+from scalable.api.binary.consumers.classic import MAX_SOUGHT_STAMPS
 from scalable.api.binary.errors import ServerError
 from scalable.client import Admin
 from scalable.domain.entries import EntryId
+from scalable.models import Subscription
 from scalable.services.messages import streams
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.registry import get_storage
@@ -138,6 +140,29 @@ def test_seek_past_an_entry_never_skips_the_rest_of_a_batch(client: RawClient, t
     seek(client, id_of(second, shift=1))
     subscribe(client, topic)
     assert describe(receive(client, 1)) == [(5, [])]
+
+
+def test_key_shared_seek_is_refused_rather_than_an_earlier_one_forgotten(
+    client: RawClient, topic: TopicRecord
+) -> None:
+    subscribe(client, topic, consumer_id=2, durable=False)
+    store(topic, [PLAIN], [PLAIN])  # Only now do they get different stamps.
+    first, second = map(id_of, receive(client, 2))
+    subscribe(client, topic, permits=0, sub_type=SubType.KEY_SHARED)
+    expired, later = 1, range(second.ledger_id + 1, second.ledger_id + MAX_SOUGHT_STAMPS)
+    Subscription.objects.update(sought_stamps=[expired, *later])
+    seek(client, first)
+
+    subscribe(client, topic, permits=0, sub_type=SubType.KEY_SHARED)
+    error = client.request(commands.Seek(consumer_id=1, request_id=4, message_id=second), commands.Error)
+    assert (error.error, "Seek by time" in error.message) == (ServerError.NOT_ALLOWED, True)
+
+    for allowed in (first, MessageId(ledger_id=-1, entry_id=-1)):
+        seek(client, allowed)
+        subscribe(client, topic, permits=0, sub_type=SubType.KEY_SHARED)
+    client.send(commands.Flow(consumer_id=1, message_permits=2))
+    again = id_of(receive(client, 2)[0])
+    assert (again.entry_id, again.ledger_id < first.ledger_id) == (first.entry_id, True)
 
 
 def test_id_of_a_shared_consumers_part_of_a_batch_skips_nothing(
