@@ -10,8 +10,9 @@ from queue import SimpleQueue
 from time import monotonic, thread_time
 from typing import Any, ParamSpec, Protocol, TypeVar
 
-from django.db import DEFAULT_DB_ALIAS, connections
+from django.db import DEFAULT_DB_ALIAS, DatabaseError, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
+from psycopg.errors import ReadOnlySqlTransaction
 
 from scalable.metadata.engine.deadlines import SHORT_STATEMENT_SECONDS, limit_statements
 from scalable.node.fairness import FairPool, Reservation
@@ -148,6 +149,10 @@ def _call_with(connection: BaseDatabaseWrapper, call: Callable[[], T]) -> T:
         return call()
     except StopIteration as error:  # A future rejects this exception, and its waiter would hang.
         raise RuntimeError("The service raised StopIteration.") from error
+    except DatabaseError as error:
+        # A rollback clears `errors_occurred`, although the server has become a standby.
+        connection.errors_occurred |= isinstance(error.__cause__, ReadOnlySqlTransaction)
+        raise
     finally:
         if connection.errors_occurred:
             drop(connection)

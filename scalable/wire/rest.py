@@ -1128,14 +1128,20 @@ class SchemaInfo(TypedDict):
 
 
 class SchemaPage(Page):
+    """A page of schema versions, oldest first."""
+
     getSchemaResponses: list[SchemaInfo]
 
 
 class SchemaNumber(TypedDict):
+    """The number of a schema version."""
+
     version: int
 
 
 class RegisteredSchema(TypedDict):
+    """The version that a schema has, or has been given."""
+
     version: SchemaNumber
 
 

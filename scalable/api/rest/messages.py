@@ -103,7 +103,8 @@ def browse_messages(topic: TopicName, query: BrowseQuery) -> rest.MessagePage:
     if query.decode:
         values = decode_values(name=topic, messages=page.messages)
         for message, decoded in zip(body["messages"], values, strict=True):
-            message["decoded"], message["decodingProblem"] = decoded
+            message["decoded"] = decoded.json
+            message["decodingProblem"] = decoded.problem
             if decoded is not None:  # A decoded value is not truncated.
                 value_bytes = MAX_UNCOMPRESSED_BYTES
     spend_on_records(throttle, [each.record for each in page.messages], max_value_bytes=value_bytes)
@@ -135,7 +136,7 @@ def _serialize_message(message: BrowsedMessage, max_value_bytes: int) -> rest.Br
         "publishedAtMs": message.header.published_at_ms,
         "storedAtMs": message.stored_at_ms,
         "deliverAtMs": message.header.deliver_at_ms,
-        **labels_to_json(message.header.attributes, encrypted=record.is_encrypted),
+        **labels_to_json(message.header.attributes, encrypted=record.is_encrypted),  # type: ignore[typeddict-item]
     }
 
 

@@ -34,7 +34,7 @@ PATH = f"{NAMESPACE}/jobs/subscriptions/s"
 def topics(transactional_db: None) -> None:
     for name in (JOBS, DEAD):
         create_topic(name=name, initial_segments=2, properties={}, actor="test")
-    create_subscription(name=JOBS, subscription="s", kind=SubscriptionType.QUEUE)
+    create_subscription(name=JOBS, subscription="s", kind=SubscriptionType.QUEUE, roles=["both"])
 
 
 def add_dead_letters(keys: Iterable[int], subscription: str = "s") -> None:

@@ -6,7 +6,7 @@ from scalable.api.rest.urls import ENDPOINTS
 from scalable.client import Admin
 from scalable.wire import rest
 
-CONVERTED_RESULT = {"import_checkpoint", "align_checkpoint"}
+CONVERTED_RESULT = {"import_checkpoint", "align_checkpoint", "register_schema"}
 
 
 def snake_case(name: str) -> str:

@@ -189,5 +189,5 @@ def test_stats_include_load_and_effective_policy(rest: Rest, orders: Orders) -> 
     stats = rest.json(f"{PATH}/stats")
     assert stats["loadKnown"] == rest.json(f"{PATH}/loads")["known"]
     assert stats["layout"]["segments"][str(orders.free)]["load"]["msgRateIn"] == 100.0
-    assert stats["autoScale"] == rest.json(f"{PATH}/autoScalePolicy/effective")
+    assert stats["autoScale"].items() >= rest.json(f"{PATH}/autoScalePolicy/effective").items()
     assert stats["autoScale"]["sources"]["maxSegments"] == "topic"

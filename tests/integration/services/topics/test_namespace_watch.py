@@ -114,9 +114,10 @@ def committing_later(name: str) -> Iterator[None]:
 
 @pytest.mark.django_db(transaction=True)
 def test_out_of_order_commit_is_not_missed(space: str) -> None:
+    create("quick")  # A tenant's topics are created one at a time, so the later change is of another kind.
     with committing_later("slow"):
         position = listed().position
-        create("quick")
+        topics.set_properties(name=TopicName("public", SPACE, "quick"), properties={"changed": "yes"})
         first = changed(position)
         assert names(first) == {"quick"}
         second = changed(first.position)
