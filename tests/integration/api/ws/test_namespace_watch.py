@@ -11,6 +11,7 @@ from pytest_django.fixtures import Settings
 from scalable.domain.access import Scope
 from scalable.domain.errors import ScalableError
 from scalable.domain.topics import hash_topic_list
+from scalable.services import limits
 from scalable.services.access import grants
 from scalable.services.access.authorization import mint_token
 from scalable.services.topics import lifecycle as topics
@@ -304,6 +305,8 @@ async def test_large_snapshot_is_split_into_frames(live_node: LiveNode) -> None:
 
 def make_rows(count: int) -> None:
     """Insert bare topic rows with 200-character names, bypassing the slow triggers."""
+    for namespace in ("", "default"):
+        limits.set_limits(tenant="public", namespace=namespace, changes={"topics": 2 * count})
     with transaction.atomic(), connection.cursor() as cursor:
         cursor.execute("SET LOCAL session_replication_role = replica")
         cursor.execute(
