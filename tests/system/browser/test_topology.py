@@ -284,7 +284,7 @@ async def test_map_agrees_with_the_table(console: Console) -> None:
 @pytest.mark.slow
 async def test_large_topics_are_folded_and_paged(console: Console) -> None:
     page, rows = console.page, console.page.locator("#segments tbody tr")
-    console.call("POST", "namespaces/public/default/scalableTopicAutoScalePolicy", {"maxSegments": 1_000})
+    console.call("POST", "namespaces/public/default/scalableTopicAutoScalePolicy", {"maxSegments": 1_024})
     create_topic(console, segments=1_000)
     await change_layout(console, "split/100")
     await run_sync(spread_epochs_over_time)
