@@ -3,6 +3,7 @@
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from typing import Any
 
 import pytest
@@ -362,12 +363,17 @@ def test_namespace_deletion_with_concurrent_writes_and_creates() -> None:
             made += 1
             created.set()
 
+    def delete_completely() -> None:
+        with suppress(NamespaceNotFound):  # The other thread has finished first.
+            while not delete(force=True):  # Each call has a time limit.
+                pass
+
     with ThreadPoolExecutor(4) as pool:
         others = [pool.submit(in_thread, act) for act in (write, create_topics)]
         assert wrote.wait(60)
         assert created.wait(60)
-        for other in [pool.submit(in_thread, lambda: delete(force=True)) for _ in range(2)]:
-            assert other.result() in {True, False}
+        for other in [pool.submit(in_thread, delete_completely) for _ in range(2)]:
+            other.result()
         done = [other.result() for other in others]
     assert all(isinstance(count, int) and count > 0 for count in done)
     while namespaces.finish_deletions():
