@@ -329,6 +329,12 @@ def test_database_rejects_topic_in_deleting_namespace() -> None:
         )
 
 
+def delete_completely() -> None:
+    with suppress(NamespaceNotFound):  # Another thread has finished first.
+        while not delete(force=True):  # Each call has a time limit.
+            pass
+
+
 @pytest.mark.slow
 def test_namespace_deletion_with_concurrent_writes_and_creates() -> None:
     before = counts()
@@ -362,11 +368,6 @@ def test_namespace_deletion_with_concurrent_writes_and_creates() -> None:
                 return made
             made += 1
             created.set()
-
-    def delete_completely() -> None:
-        with suppress(NamespaceNotFound):  # The other thread has finished first.
-            while not delete(force=True):  # Each call has a time limit.
-                pass
 
     with ThreadPoolExecutor(4) as pool:
         others = [pool.submit(in_thread, act) for act in (write, create_topics)]
