@@ -177,7 +177,7 @@ class ConnectionCounts:
                 limit *= limits.FOLLOW_UP_FACTOR
             # A dead-letter producer also needs a shared socket, which has no scope.
             elif limit < MAX_VALUE and (not scope.tenant or scope.topic.endswith(TOPIC_SUFFIX)):
-                limit = limits.with_reserve(limit)
+                limit = limits.with_reserve(limit * limits.FOLLOW_UP_FACTOR)
             if self.by_path[path] >= (limit := share(limit, free)):
                 raise _refuse(path, "connections", limit)
         self._paths[connection] = paths

@@ -72,7 +72,8 @@ def test_dead_letters_have_connections_in_reserve(registry: ConnectionRegistry, 
     registry.remove(first)
     (_,) = fill(registry, "b", "public", "default", "t")
     connect(registry, "a")
-    (_,) = fill(registry, "a", "public", "default", "t-s-DLQ")
+    # Joined consumers can take the namespace to 6 connections, and dead letters get 2 more.
+    assert len(list(fill(registry, "a", "public", "default", "t-s-DLQ"))) == 6
 
 
 async def test_waiting_clients_take_turns_with_requests(
