@@ -15,7 +15,7 @@ from py4j.protocol import Py4JJavaError
 from pyspark.errors import PySparkException
 from pyspark.sql import SparkSession
 
-from spark.connector.source import ScalableTopicSource
+from scalable.spark.source import ScalableTopicSource
 from spark.errors import summarize_error
 from spark.master import UnusableMaster, check_master, is_local
 

@@ -1,1 +1,1 @@
-"""The `scalable-topic` data source for reading and writing topics from Spark."""
+"""The connector's former import paths, which existing jobs use. It is now `scalable.spark`."""

@@ -20,9 +20,9 @@ from pyspark.sql.types import StructType
 
 from scalable.domain.errors import BatchInvalid
 from scalable.domain.subscriptions.checkpoint import Checkpoint
+from scalable.spark.options import SourceOptions, parse_offset, source_options
+from scalable.spark.source import ScalableTopicSource, SegmentSlice, TopicStreamReader, read_slice
 from scalable.wire.load import SampleMessage
-from spark.connector.options import SourceOptions, parse_offset, source_options
-from spark.connector.source import ScalableTopicSource, SegmentSlice, TopicStreamReader, read_slice
 from spark.streaming.completeness import Completeness, Header
 from spark.streaming.server import Server
 

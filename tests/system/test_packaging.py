@@ -5,6 +5,7 @@ import re
 import shutil
 import subprocess
 import sys
+import sysconfig
 import tomllib
 import zipfile
 from dataclasses import replace
@@ -37,6 +38,14 @@ with StreamConsumer(url=url, topic=topic, subscription="billing", token=token) a
     with Producer(url=url, topic=topic, token=token) as producer:
         producer.send("key", b"hello")
     print(consumer.receive(30).value.decode())
+"""
+SPARK_JOB = """
+import sys
+from scalable.spark import ScalableTopicSource
+
+url, topic, token = sys.argv[1:]
+reader = ScalableTopicSource({"url": url, "topic": topic, "token": token}).reader(None)
+print(*(batch["value"][0] for part in reader.partitions() for batch in reader.read(part)))
 """
 
 
@@ -97,6 +106,14 @@ def install(directory: Path, *wheels: Path, pins: str) -> Path:
     return python.parent
 
 
+def link_spark_extra(programs: Path) -> None:
+    """Add the `spark` extra's packages from this environment, because installing PySpark takes minutes."""
+    extra = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]["spark"]
+    (packages,) = programs.parent.glob("lib/*/site-packages")
+    for name in ("py4j", *(re.split(r"\W", requirement)[0] for requirement in extra)):  # PySpark needs py4j.
+        (packages / name).symlink_to(Path(sysconfig.get_path("platlib"), name))
+
+
 def list_files(wheel: Path) -> set[str]:
     with zipfile.ZipFile(wheel) as archive:
         return {name for name in archive.namelist() if ".dist-info/" not in name}
@@ -139,6 +156,8 @@ def test_client_wheel_is_small_and_works(client_wheel: Path, live_node: LiveNode
     )
     assert run(programs / "python", "-c", APPLICATION, url, TOPIC, admin_token, cwd=tmp_path) == "hello\n"
     assert sum(path.stat().st_size for path in (programs.parent / "lib").rglob("*")) < MAX_CLIENT_BYTES
+    link_spark_extra(programs)
+    assert run(programs / "python", "-c", SPARK_JOB, url, TOPIC, admin_token, cwd=tmp_path) == "b'hello'\n"
 
 
 def test_server_wheel_runs_a_node_and_a_worker(

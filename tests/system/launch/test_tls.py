@@ -36,9 +36,9 @@ from scalable.node.forwarding import forward_to_leader
 from scalable.services.access import mappings
 from scalable.services.access.identity import read_certificate
 from scalable.services.replication.remote import PeerConnection, RemotePeer
+from scalable.spark.options import source_options
+from scalable.spark.source import TopicReader
 from scalable.wire.transport import client_context, environment_context
-from spark.connector.options import source_options
-from spark.connector.source import TopicReader
 from tests.support.binary import RawClient
 from tests.support.certificates import LOCAL, Authority, Issued
 from tests.support.waiting import wait_until

@@ -14,10 +14,10 @@ from pyspark.sql.types import StringType, StructType
 
 from launch.processes.logs import DATABASE_OUTAGE
 from scalable.client import DatabaseRolledBack
-from spark.connector.options import sink_options, source_options
-from spark.connector.sink import EpochPartition, TopicStreamWriter, _send
-from spark.connector.source import TopicStreamReader
-from spark.connector.transactions import RECEIPTS_FILE
+from scalable.spark.options import sink_options, source_options
+from scalable.spark.sink import EpochPartition, TopicStreamWriter, _send
+from scalable.spark.source import TopicStreamReader
+from scalable.spark.transactions import RECEIPTS_FILE
 from spark.streaming.load_report import run_queries
 from tests.support.processes import LiveNode, ProcessFactory
 from tests.support.topology import make_topic

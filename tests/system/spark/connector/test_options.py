@@ -5,8 +5,8 @@ from types import ModuleType
 
 import pytest
 
+from scalable.spark.options import source_options
 from spark.batch import compact, daily_report, policy_replay
-from spark.connector.options import source_options
 
 
 @pytest.mark.parametrize("option", ["--capacity", "--max-segments", "--warm-up-seconds"])

@@ -22,10 +22,10 @@ from pyspark.sql.types import StructType, _parse_datatype_string
 from scalable.client import Admin, ConnectionLost
 from scalable.domain.operations import OperationKind
 from scalable.services.topics.lifecycle import TopicRecord
+from scalable.spark.options import sink_options
+from scalable.spark.sink import PART, EpochPartition, _send, by_key
+from scalable.spark.source import ScalableTopicSource
 from scalable.storage.registry import get_storage
-from spark.connector.options import sink_options
-from spark.connector.sink import PART, EpochPartition, _send, by_key
-from spark.connector.source import ScalableTopicSource
 from tests.support.processes import LiveNode, ProcessFactory
 from tests.support.topology import drive, make_topic, request
 from tests.system.spark.waiting import wait_until

@@ -13,8 +13,8 @@ from pyspark.sql.pandas.types import from_arrow_schema
 
 from scalable.client import Admin, TransactionAborted
 from scalable.domain.operations import OperationKind
-from spark.connector.sink import PART, TopicStreamWriter, WriteResult
-from spark.connector.source import ScalableTopicSource
+from scalable.spark.sink import PART, TopicStreamWriter, WriteResult
+from scalable.spark.source import ScalableTopicSource
 from tests.support.client.topic_reader import stored_records
 from tests.support.processes import LiveNode
 from tests.support.topology import drive, make_topic, request

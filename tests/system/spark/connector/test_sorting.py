@@ -5,7 +5,7 @@ import random
 import pyarrow as pa
 import pytest
 
-from spark.connector.sorting import sorted_tables
+from scalable.spark.sorting import sorted_tables
 
 
 @pytest.mark.parametrize("run_bytes", [1_500, 10_000, 10**9])

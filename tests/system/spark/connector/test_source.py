@@ -31,11 +31,8 @@ from scalable.services import retention
 from scalable.services.operations.requests import request_split
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics.lifecycle import TopicRecord
-from scalable.storage.registry import get_storage
-from scalable.storage.types import SegmentKey
-from scalable.wire.records.batch import Codec, Record, encode_batch
-from spark.connector.options import source_options
-from spark.connector.source import (
+from scalable.spark.options import source_options
+from scalable.spark.source import (
     ARROW_SCHEMA,
     DataLoss,
     ScalableTopicSource,
@@ -45,6 +42,9 @@ from spark.connector.source import (
     _arrow_batches,
     read_slice,
 )
+from scalable.storage.registry import get_storage
+from scalable.storage.types import SegmentKey
+from scalable.wire.records.batch import Codec, Record, encode_batch
 from tests.support.processes import LiveNode
 from tests.support.services.aged_topics import split
 from tests.support.services.transactional_writes import abort, commit, send, send_open

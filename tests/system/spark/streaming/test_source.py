@@ -11,7 +11,7 @@ from pyspark.sql.streaming.datasource import ReadMaxRows
 
 from scalable.client import Admin
 from scalable.models import LoadProgress
-from spark.connector.options import source_options
+from scalable.spark.options import source_options
 from spark.streaming import source
 from spark.streaming.shard import REFRESH_MS, Shard
 from spark.streaming.source import SampleReader
@@ -73,7 +73,7 @@ def admin(live_node: LiveNode, monkeypatch: pytest.MonkeyPatch) -> Iterator[Admi
     """Replaces the clients that the job keeps open for as long as its process runs."""
     with Admin(live_node.url, live_node.system_token) as admin:
         monkeypatch.setattr("spark.streaming.server._connect", lambda *_: admin)
-        monkeypatch.setattr("spark.connector.source._shared_admin", lambda *_: admin)
+        monkeypatch.setattr("scalable.spark.source._shared_admin", lambda *_: admin)
         yield admin
 
 

@@ -11,8 +11,8 @@ from pyarrow import ArrowException, fs
 from scalable.client import Admin, Transaction, TransactionClient, TransactionEpochCommitted
 from scalable.domain.errors import DatabaseRolledBack, TopicDeleted
 from scalable.domain.subscriptions.checkpoint import Checkpoint, checkpoint_from_text
-from spark.connector.options import SinkOptions
-from spark.files import resolve_location
+from scalable.spark.files import resolve_location
+from scalable.spark.options import SinkOptions
 
 logger = logging.getLogger(__name__)
 

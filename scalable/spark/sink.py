@@ -1,0 +1,342 @@
+"""Write a DataFrame to a topic without duplicates, as a batch or a stream.
+
+Each Spark task is a producer. Its name derives from the query and partition, and its sequence ids from the
+epoch and row number. A retried task therefore sends the same ids, and the server deduplicates them.
+
+This only works if a retry sees the same rows in the same order. `by_key` fixes the partitioning regardless
+of cluster size, and is required for streams and for batches that set `producer`. A shuffle does not
+preserve order, so each task sorts its rows: by the `orderBy` columns, then by the rest.
+
+An abort does not free sequence ids. A transactional write therefore derives them from the attempt number
+instead of the epoch.
+
+Columns and options are listed in docs/how-to/spark-connector.md.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import dataclass
+from itertools import chain, repeat
+from typing import Any
+from uuid import uuid4
+
+import pyarrow as pa
+import pyarrow.compute as pc
+from pyspark import TaskContext
+from pyspark.sql import DataFrame
+from pyspark.sql import functions as sf
+from pyspark.sql.datasource import (
+    DataSourceArrowWriter,
+    DataSourceStreamArrowWriter,
+    WriterCommitMessage,
+)
+from pyspark.sql.types import StructType
+
+from scalable.client import AsyncProducer, AsyncTransactionClient, OutgoingMessage
+from scalable.domain.subscriptions.checkpoint import Checkpoint
+from scalable.spark import transactions
+from scalable.spark.options import SinkOptions
+from scalable.spark.sorting import sorted_tables
+from scalable.spark.transactions import Attempt, verify_receipts
+
+DEFAULT_PARTS = 8
+MAX_PARTS = 255
+MAX_ROWS = 2**26
+"""Row limit per partition and epoch."""
+PART = "producer_part"
+"""The column in which `by_key` records a row's partition and the partition count."""
+COLUMNS: Mapping[str, frozenset[str]] = {
+    "value": frozenset({"binary", "string"}),
+    "key": frozenset({"string"}),
+    "properties": frozenset({"map<string,string>"}),
+    "event_time": frozenset({"timestamp"}),
+    "deliver_at": frozenset({"timestamp"}),
+    PART: frozenset({"struct<part:int,parts:int>"}),
+}
+ROWS_PER_CHUNK = 1_000
+_PROPERTIES_TEXT = " properties"
+_QUERY = "sql.streaming.queryId"
+_EPOCH = "streaming.sql.batchId"
+
+
+@dataclass
+class WriteResult(WriterCommitMessage):
+    """The number of messages that a task wrote, a checkpoint of their batches, and their transaction."""
+
+    messages: int
+    receipt: Checkpoint | None = None
+    transaction_id: str | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class EpochPartition:
+    """One partition of one epoch. `parts` is the partition count, or 0 if `by_key` was not used."""
+
+    epoch: int
+    part: int
+    parts: int
+
+    @property
+    def first_sequence(self) -> int:
+        """The first row's sequence id. It encodes the epoch and the partition count."""
+        return (self.epoch * (MAX_PARTS + 1) + self.parts) * MAX_ROWS
+
+    def require_after(self, last_sequence: int) -> None:
+        """Raise ValueError if the last stored message has a later epoch or another partition count."""
+        epoch, parts = divmod(last_sequence // MAX_ROWS, MAX_PARTS + 1)
+        if last_sequence < 0 or epoch < self.epoch or (epoch, parts) == (self.epoch, self.parts):
+            return
+        if epoch > self.epoch:
+            raise ValueError(
+                f"Cannot write epoch {self.epoch} after epoch {epoch}. Use the latest checkpoint."
+            )
+        raise ValueError(f"This write started with {parts} parts and cannot resume with {self.parts}.")
+
+
+class _Writer:
+    """Validates the write on the driver and carries the options to the executors."""
+
+    def __init__(
+        self, options: SinkOptions, schema: StructType, *, overwrite: bool, repeatable: bool
+    ) -> None:
+        _require_append(overwrite)
+        _require_columns(schema, options.order)
+        if repeatable and PART not in schema.names:
+            raise ValueError(f"The column {PART} is missing. Call by_key() as the last step before writing.")
+        self._options, self._repeatable = options, repeatable
+        self._attempt_key = uuid4().hex
+        is_single = options.transactional and not repeatable
+        self._single_attempt = transactions.begin_single_attempt(options) if is_single else None
+
+    def _write(self, name: str, epoch: int, batches: Iterator[pa.RecordBatch]) -> WriteResult:
+        options = self._options
+        tables = (pa.Table.from_batches([batch]) for batch in batches if batch.num_rows)
+        if (first := next(tables, None)) is None:
+            return WriteResult(0)
+        parts = first[PART][0]["parts"].as_py() if PART in first.column_names else 0
+        partition = EpochPartition(epoch, _task().partitionId(), parts)
+        keys = _sort_keys(first.column_names, options.order)
+        with sorted_tables(_prepare(chain([first], tables), partition), keys) as rows:
+            if not options.transactional:
+                return asyncio.run(_send(options, f"{name}-{partition.part}", partition, rows))
+            attempt = self._single_attempt or transactions.join_attempt(
+                options, name, epoch, self._attempt_key
+            )
+            if attempt is None:
+                return WriteResult(0)
+            # The name differs because the two modes number their rows differently.
+            return asyncio.run(_send(options, f"{name}-t{partition.part}", partition, rows, attempt))
+
+    def _commit(self, messages: Sequence[WriterCommitMessage | None]) -> None:
+        results = [message for message in messages if isinstance(message, WriteResult)]
+        verify_receipts(self._options, [result.receipt for result in results if result.receipt])
+        transactions.commit(self._options, self._transaction_ids(messages))
+
+    def _transaction_ids(self, messages: Sequence[WriterCommitMessage | None]) -> set[str]:
+        sources = (
+            each for each in (*messages, self._single_attempt) if isinstance(each, WriteResult | Attempt)
+        )
+        return {each.transaction_id for each in sources if each.transaction_id}
+
+
+class TopicWriter(_Writer, DataSourceArrowWriter):
+    """Batch writer."""
+
+    def write(self, iterator: Iterator[pa.RecordBatch]) -> WriteResult:
+        """Publish one partition from an executor and wait until it is stored durably."""
+        return self._write(str(self._options.producer), 0, iterator)
+
+    def commit(self, messages: list[WriterCommitMessage | None]) -> None:
+        self._commit(messages)
+
+    def abort(self, messages: list[WriterCommitMessage | None]) -> None:
+        if self._options.transactional:
+            name = self._options.producer if self._repeatable else None
+            transactions.abort(self._options, self._transaction_ids(messages), name, 0)
+
+
+class TopicStreamWriter(_Writer, DataSourceStreamArrowWriter):
+    """Streaming writer.
+
+    Producer names include the query id because epochs restart at 0 with every new query or checkpoint.
+    """
+
+    def write(self, iterator: Iterator[pa.RecordBatch]) -> WriteResult:
+        """Publish one partition of an epoch from an executor and wait until it is stored durably."""
+        return self._write(self._name(_property(_QUERY)), int(_property(_EPOCH)), iterator)
+
+    def commit(self, messages: list[WriterCommitMessage | None], batchId: int) -> None:  # noqa: N803
+        self._commit(messages)
+
+    def abort(self, messages: list[WriterCommitMessage | None], batchId: int) -> None:  # noqa: N803
+        if self._options.transactional:
+            query_id = transactions.read_query_id(self._options)
+            name = None if query_id is None else self._name(query_id)
+            transactions.abort(self._options, self._transaction_ids(messages), name, batchId)
+
+    def _name(self, query_id: str) -> str:
+        return f"{self._options.producer or 'spark'}-{query_id}"
+
+
+def by_key(frame: DataFrame, *, parts: int = DEFAULT_PARTS) -> DataFrame:
+    """Partition rows by key so that a repeated write can be deduplicated.
+
+    Call this as the last step before writing.
+
+    Args:
+        frame: Rows with `key` and `value` columns. Rows with a null key are partitioned by value.
+        parts: The number of partitions, 1 to 255. It must not change when a write is repeated.
+
+    Raises:
+        ValueError: `parts` is out of range.
+    """
+    if not 1 <= parts <= MAX_PARTS:
+        raise ValueError(f"Expected 1 to {MAX_PARTS} parts, got {parts}.")
+    routing_key = sf.coalesce(sf.col("key"), sf.md5(sf.col("value").cast("binary")))
+    part = sf.pmod(sf.hash(routing_key), sf.lit(parts))  # The formula that repartition() uses.
+    marker = sf.struct(part.alias("part"), sf.lit(parts).alias("parts"))
+    return frame.withColumn(PART, marker).repartition(parts, routing_key)
+
+
+def _require_append(overwrite: bool) -> None:
+    if overwrite:
+        raise ValueError("A topic cannot be overwritten. Use append mode.")
+
+
+def _require_columns(schema: StructType, order: Sequence[str]) -> None:
+    fields = {field.name: field.dataType.simpleString() for field in schema.fields}
+    for name in ("value", *order):
+        if name not in fields:
+            raise ValueError(
+                f"The column {name} is missing. Available columns: {', '.join(fields) or 'none'}."
+            )
+    for name, kind in fields.items():
+        if name in order and name not in COLUMNS:
+            continue
+        if kind not in COLUMNS.get(name, frozenset()):
+            expected = " or ".join(sorted(COLUMNS.get(name, ()))) or f"one of {', '.join(COLUMNS)}"
+            raise ValueError(f"The column {name} is {kind}, but must be {expected}.")
+
+
+def _task() -> TaskContext:
+    task = TaskContext.get()
+    if task is None:
+        raise RuntimeError("The topic writer must run inside a Spark task.")
+    return task
+
+
+def _property(name: str) -> str:
+    value = _task().getLocalProperty(name)
+    if value is None:
+        raise RuntimeError(f"Spark did not set the task property {name}, which deduplication requires.")
+    return value
+
+
+def _sort_keys(columns: Sequence[str], order: Sequence[str]) -> list[str]:
+    keys = [*order, *sorted(set(columns) - {PART, *order})]
+    return [_PROPERTIES_TEXT if key == "properties" else key for key in keys]
+
+
+def _prepare(tables: Iterable[pa.Table], partition: EpochPartition) -> Iterator[pa.Table]:
+    """Make the tables sortable. Raises ValueError if the partition is too large or was reshuffled."""
+    rows = 0
+    for table in tables:
+        rows += table.num_rows
+        if partition.parts:
+            fields = table[PART].combine_chunks()
+            found = [pc.unique(fields.field(name)).to_pylist() for name in ("part", "parts")]
+            if found != [[partition.part], [partition.parts]]:
+                raise ValueError(
+                    "Rows were repartitioned after by_key(). Call it as the last step before writing."
+                )
+            if rows > MAX_ROWS:
+                raise ValueError(f"A partition has more than {MAX_ROWS} rows. Increase parts in by_key().")
+        if "properties" in table.column_names:  # Arrow cannot sort maps.
+            texts = [
+                None if pairs is None else str(sorted(pairs)) for pairs in table["properties"].to_pylist()
+            ]
+            yield table.append_column(_PROPERTIES_TEXT, pa.array(texts, pa.string()))
+        else:
+            yield table
+
+
+async def _send(
+    options: SinkOptions,
+    name: str,
+    partition: EpochPartition,
+    tables: Iterable[pa.Table],
+    attempt: Attempt | None = None,
+) -> WriteResult:
+    """Publish all rows and raise the first send error.
+
+    The timeout applies separately to connecting, to each wait for buffer space and to the final flush.
+    """
+    first_sequence = partition.first_sequence if attempt is None else attempt.number * MAX_ROWS
+    receipts: deque[asyncio.Future[Any]] = deque()
+    rows, now = 0, asyncio.get_running_loop().time
+    async with (
+        AsyncTransactionClient(options.url, options.token) as client,
+        _open_producer(options, name) as producer,
+        asyncio.timeout(None) as timeout,
+    ):
+        transaction = None if attempt is None else client.join(attempt.transaction_id)
+        if partition.parts and attempt is None:
+            partition.require_after(producer.last_sequence)
+        for chunk in (chunk for table in tables for chunk in table.to_batches(ROWS_PER_CHUNK)):
+            timeout.reschedule(now() + options.timeout_seconds)
+            messages = _messages(chunk, first_sequence + rows)
+            receipts.append(await producer.submit_batch(messages, transaction=transaction))
+            rows += chunk.num_rows
+            while receipts and receipts[0].done():
+                receipts.popleft().result()
+        timeout.reschedule(now() + options.timeout_seconds)
+        await producer.flush()
+        await asyncio.gather(*receipts)
+    return WriteResult(rows, producer.checkpoint(), None if attempt is None else attempt.transaction_id)
+
+
+@asynccontextmanager
+async def _open_producer(options: SinkOptions, name: str) -> AsyncIterator[AsyncProducer]:
+    """Open a producer and add a descriptive message to timeouts."""
+    producer = AsyncProducer(
+        options.url,
+        options.topic,
+        options.token,
+        name=name,
+        compression=options.compression,
+        deduplication_expiry=options.deduplication_expiry,
+        send_timeout_seconds=None,
+    )
+    try:
+        async with AsyncExitStack() as stack:
+            await producer.start(options.timeout_seconds)
+            stack.push_async_exit(producer)
+            yield producer
+    except TimeoutError:
+        raise TimeoutError(f"{options.topic} accepted no message for {options.timeout_seconds} s.") from None
+
+
+def _messages(chunk: pa.RecordBatch, first_sequence: int) -> Iterator[OutgoingMessage]:
+    """Convert rows to messages, a column at a time."""
+
+    def column(name: str, convert: Callable[[pa.Array], Any], default: object = None) -> Iterable[Any]:
+        return convert(chunk[name]) if name in chunk.schema.names else repeat(default)
+
+    return map(
+        OutgoingMessage,
+        column("key", lambda keys: keys.to_pylist()),
+        chunk["value"].cast(pa.large_binary()).to_pylist(),
+        column("properties", lambda maps: maps.to_pylist(maps_as_pydicts="lossy")),
+        column("event_time", _to_milliseconds, 0),
+        range(first_sequence, first_sequence + chunk.num_rows),
+        column("deliver_at", lambda times: times.cast(pa.timestamp("us", "UTC")).to_pylist()),
+    )
+
+
+def _to_milliseconds(times: pa.Array) -> Any:
+    rounded = pc.round_temporal(times.cast(pa.timestamp("us")), unit="millisecond")
+    return rounded.cast(pa.timestamp("ms")).cast(pa.int64()).fill_null(0).to_pylist()
