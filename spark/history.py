@@ -127,6 +127,12 @@ def list_days(files: fs.FileSystem, directory: str) -> Iterator[tuple[date, str]
                 yield date.fromisoformat(match[1]), info.path
 
 
+def describe_last_day(location: str) -> str:
+    """Return a sentence for the user of a job that found nothing on the chosen days."""
+    last = max((day for day, _ in list_days(*file_system(location))), default=None)
+    return f"The latest day in the history is {last}." if last else "The history is empty."
+
+
 def recorded_files(location: str, *, first: date, last: date) -> RecordedFiles:
     """List the files from day `first` to day `last` inclusive and check their footers."""
     files, directory = file_system(location)

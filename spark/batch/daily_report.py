@@ -1,7 +1,7 @@
 """Summarize one day of load history as HTML, Parquet and CSV.
 
-The report lists hot segments, keys and hash ranges, and each topic's skew, trend and unused capacity.
-Nodes only sample keys, so the share of a key is reported as a lower and an upper bound.
+The report opens with a summary and recommendations. It then lists each topic's skew, trend and unused
+capacity, and the hot segments, keys and hash ranges.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from pyspark.sql import Column, DataFrame, SparkSession, Window
 from pyspark.sql import functions as sf
 
 from spark.batch.report_page import draw_chart, render_page
+from spark.batch.report_summary import recommend, summarize
 from spark.batch.runner import (
     Result,
     add_into_option,
@@ -29,6 +30,7 @@ from spark.batch.runner import (
 )
 from spark.history import (
     RecordedFiles,
+    describe_last_day,
     file_system,
     in_namespace,
     local_minute_ms,
@@ -39,7 +41,12 @@ from spark.history import (
 
 SEGMENT_RATE = 10_000.0
 TOP_ROWS = 100
+KEYS_PER_TOPIC = 10
+"""Without a limit, the chance samples of one large topic would fill the table of keys."""
+RECOMMENDATIONS = 10
 CHARTED_TOPICS = 6
+CHARTED_SHARE = 0.01
+"""A topic with less than this share of the busiest topic's messages gets no chart."""
 PARTS = 32
 MINUTES_PER_DAY = 1_440
 _TOPIC = ("topic", "incarnation")
@@ -51,7 +58,8 @@ def topic_minutes(rows: DataFrame, segment_rate: float) -> DataFrame:
 
     `segments` counts the active segments, or those with samples if the layout is unknown. `hottest` is the
     highest segment rate over the time that segment was observed. Skew averages over the full minute
-    instead, so that a split in mid-minute does not distort it.
+    instead. It is null if more segments have samples than were active, because then a parent and its
+    children each carried the same keys for a part of the minute.
     """
     share = sf.col("observed_ms") / 60_000
     summed = (sf.sum(sf.col(name) * share).alias(name) for name in ("msg_rate_in", "msg_rate_out"))
@@ -60,9 +68,12 @@ def topic_minutes(rows: DataFrame, segment_rate: float) -> DataFrame:
         sf.max("msg_rate_in").alias("hottest"),
         sf.max(sf.col("msg_rate_in") * share).alias("largest"),
         sf.coalesce(sf.max("active_segments"), sf.count("*")).alias("segments"),
+        sf.count("*").alias("sampled"),
     )
     needed = sf.greatest(sf.lit(1), sf.ceil(sf.col("msg_rate_in") / segment_rate))
-    skew = sf.when(sf.col("msg_rate_in") > 0, sf.col("largest") * sf.col("segments") / sf.col("msg_rate_in"))
+    has_skew = (sf.col("msg_rate_in") > 0) & (sf.col("sampled") <= sf.col("segments"))
+    ratio = sf.col("largest") * sf.col("segments") / sf.col("msg_rate_in")
+    skew = sf.when(has_skew, sf.greatest(ratio, sf.lit(1.0)))  # Rounding can put an even load just below 1.
     return minutes.withColumns({"needed": needed, "skew": skew})
 
 
@@ -82,6 +93,42 @@ def summarize_topics(minutes: DataFrame, segment_rate: float) -> DataFrame:
     )
     waste = sf.col("segment_hours") - sf.col("needed_hours")
     return topics.withColumn("waste_hours", waste).orderBy(sf.desc("waste_hours"), *_TOPIC)
+
+
+def add_up(topics: DataFrame) -> DataFrame:
+    """Aggregate the rows of `summarize_topics` into one."""
+    size = sf.struct("messages_in", *_TOPIC)
+    return topics.agg(
+        sf.count("*").alias("topics"),
+        sf.count_if(sf.col("minutes_over_capacity") > 0).alias("overloaded_topics"),
+        *(sf.sum(name).alias(name) for name in ("minutes", "messages_in", "segment_hours", "needed_hours")),
+        sf.max_by("topic", size).alias("busiest"),
+        sf.max_by("peak_rate", size).alias("busiest_peak"),
+    )
+
+
+def find_problems(rows: DataFrame, minutes: DataFrame, topics: DataFrame, segment_rate: float) -> DataFrame:
+    """Select the overloaded topics, then those that had at least twice the segments that they needed.
+
+    `short_minutes` counts the minutes with too few segments for even a uniform load. `key` is the key with
+    the highest rate in an overloaded segment, and `key_rate` is the lower bound of that rate.
+    """
+    demand = minutes.groupBy(*_TOPIC).agg(
+        sf.max("needed").alias("most_needed"),
+        sf.count_if(sf.col("needed") > sf.col("segments")).alias("short_minutes"),
+    )
+    overloads = rows.where((sf.col("msg_rate_in") > segment_rate) & (sf.col("keys_seen") > 0))
+    key_rate = sf.col("hot.count") / sf.col("keys_seen") * sf.col("msg_rate_in")
+    keys = (
+        overloads.withColumn("hot", sf.explode("hot_keys"))
+        .groupBy(*_TOPIC)
+        .agg(sf.max_by("hot.key", key_rate).alias("key"), sf.max(key_rate).alias("key_rate"))
+    )
+    is_oversized = sf.col("waste_hours") >= sf.greatest("needed_hours", sf.lit(1))
+    problems = topics.where((sf.col("minutes_over_capacity") > 0) | is_oversized)
+    explained = problems.join(demand, list(_TOPIC)).join(keys, list(_TOPIC), "left")
+    worst_first = (sf.desc("minutes_over_capacity"), sf.desc("waste_hours"), *_TOPIC)
+    return explained.orderBy(*worst_first).limit(RECOMMENDATIONS)
 
 
 def hot_segments(rows: DataFrame) -> DataFrame:
@@ -112,11 +159,11 @@ def hot_parts(rows: DataFrame) -> DataFrame:
 
 
 def hot_keys(rows: DataFrame) -> DataFrame:
-    """Rank sampled keys by estimated message count, with bounds on their share of the topic.
+    """Estimate bounds on the messages of each sampled key, and rank the keys by the middle of the two.
 
     A key occurred between `count` and `count + error` times in the sample. Nodes sample a smaller fraction
     under high load, so each minute is scaled up to its message count. Minutes without sampled keys are
-    ignored.
+    ignored. The lower bound alone is no estimate: it is near zero if many keys are equally frequent.
     """
     messages = sf.col("msg_rate_in") * sf.col("observed_ms") / 1000
     sampled = rows.where(sf.col("keys_seen") > 0).withColumn("each", messages / sf.col("keys_seen"))
@@ -129,21 +176,24 @@ def hot_keys(rows: DataFrame) -> DataFrame:
     key_rows = sampled.select(*_TOPIC, "each", sf.explode("hot_keys").alias("hot"))
     keys = key_rows.groupBy(*_TOPIC, sf.col("hot.key").alias("key")).agg(
         sf.sum("hot.count").alias("count"),
-        sf.sum(sf.col("hot.count") * sf.col("each")).alias("messages"),
+        sf.sum(sf.col("hot.count") * sf.col("each")).alias("messages_at_least"),
     )
-    shares = keys.join(topics.where(sf.col("topic_messages") > 0), list(_TOPIC)).select(
+    least, total = sf.col("messages_at_least"), sf.col("topic_messages")
+    most = sf.least(total, least + sf.col("unsure"))
+    rank = sf.row_number().over(Window.partitionBy(*_TOPIC).orderBy(least.desc(), "key"))
+    top = keys.withColumn("rank", rank).where(sf.col("rank") <= KEYS_PER_TOPIC)
+    bounds = top.join(topics.where(total > 0), list(_TOPIC)).select(
         *_TOPIC,
         "key",
-        "messages",
-        (sf.col("messages") / sf.col("topic_messages")).alias("share_at_least"),
-        sf.least(sf.lit(1.0), (sf.col("messages") + sf.col("unsure")) / sf.col("topic_messages")).alias(
-            "share_at_most"
-        ),
+        least,
+        most.alias("messages_at_most"),
+        (least / total).alias("share_at_least"),
+        (most / total).alias("share_at_most"),
         "count",
         "error",
         "seen",
     )
-    return shares.orderBy(sf.desc("messages"), *_TOPIC, "key").limit(TOP_ROWS)
+    return bounds.orderBy((least + sf.col("messages_at_most")).desc(), *_TOPIC, "key").limit(TOP_ROWS)
 
 
 def _part_edge(part: Column) -> Column:
@@ -164,11 +214,13 @@ def hourly_coverage(minutes: DataFrame) -> DataFrame:
 
 def busiest_quarters(minutes: DataFrame, topics: DataFrame) -> DataFrame:
     """Average the load and segment count of the busiest topics over 15-minute intervals."""
-    busiest = topics.orderBy(sf.desc("messages_in"), *_TOPIC).limit(CHARTED_TOPICS).select(*_TOPIC)
+    large = topics.where(sf.col("messages_in") >= topics.agg(sf.max("messages_in")).scalar() * CHARTED_SHARE)
+    order = (sf.desc("messages_in"), *_TOPIC)
+    busiest = large.orderBy(*order).limit(CHARTED_TOPICS).select(*_TOPIC, "messages_in")
     quarter = sf.floor(sf.col("minute_ms") / 900_000).alias("quarter")
     averages = [sf.avg(name).alias(name) for name in ("msg_rate_in", "segments", "needed")]
-    grouped = minutes.join(busiest, list(_TOPIC)).groupBy(*_TOPIC, quarter)
-    return grouped.agg(*averages, sf.max("msg_rate_in").alias("highest")).orderBy(*_TOPIC, "quarter")
+    grouped = minutes.join(busiest, list(_TOPIC)).groupBy(*_TOPIC, "messages_in", quarter)
+    return grouped.agg(*averages, sf.max("msg_rate_in").alias("highest")).orderBy(*order, "quarter")
 
 
 def report(session: SparkSession, options: argparse.Namespace) -> Result:
@@ -198,18 +250,30 @@ def _report(session: SparkSession, options: argparse.Namespace, recorded: Record
         options.segment_rate,
         options.zone,
     )
-    title = f"Load of {options.namespace or 'all topics'} on {options.day}"
+    (totals,) = add_up(tables["topics"]).toArrow().to_pylist()
+    problems = find_problems(rows, minutes, tables["topics"], options.segment_rate).toArrow().to_pylist()
+    where = options.namespace and f"in {options.namespace} "
+    notice = f"No load was recorded {where}on {options.day}. {describe_last_day(options.history)}"
     unreadable = list(recorded.unreadable)
-    text = render_page(title, top_rows, chart, segment_rate=options.segment_rate, unreadable=unreadable)
+    text = render_page(
+        f"Load of {options.namespace or 'all topics'} on {options.day}",
+        top_rows,
+        chart,
+        summary=summarize(totals, options.segment_rate) if totals["topics"] else [notice],
+        recommendations=[recommend(problem, options.segment_rate) for problem in problems],
+        segment_rate=options.segment_rate,
+        unreadable=unreadable,
+    )
     _write(f"{output}/report.html", text)
     return {
         "report": f"{output}/report.html",
         "files": ["report.html", *(f"{name}.csv" for name in tables)],
-        "topics": tables["topics"].count(),
-        "minutes": minutes.count(),
+        "topics": totals["topics"],
+        "minutes": totals["minutes"] or 0,
         "minutesWithData": sum(row["minutes_with_data"] for row in top_rows["hours"]),
         "minutesOfDay": MINUTES_PER_DAY,
         "unreadable": unreadable,
+        **({} if totals["topics"] else {"notice": notice}),
     }
 
 

@@ -37,7 +37,14 @@ from spark.batch.runner import (
     run_job,
     write_csv,
 )
-from spark.history import RecordedFiles, in_namespace, read_recorded, recorded_files, skip_corrupt_files
+from spark.history import (
+    RecordedFiles,
+    describe_last_day,
+    in_namespace,
+    read_recorded,
+    recorded_files,
+    skip_corrupt_files,
+)
 
 MINUTE_MS = 60_000
 MIN_MINUTES = 3
@@ -206,7 +213,15 @@ def _run(session: SparkSession, options: argparse.Namespace, recorded: RecordedF
     write_csv(ordered, f"{output}/results.csv")
     policies = compare(results).orderBy("policy").toArrow().to_pylist()
     unreadable = list(recorded.unreadable)
-    return {"results": output, "files": ["results.csv"], "policies": policies, "unreadable": unreadable}
+    result = {"results": output, "files": ["results.csv"], "policies": policies, "unreadable": unreadable}
+    if not policies:
+        where = options.namespace and f"in {options.namespace} "
+        days = f"on {last}" if last == options.day else f"from {options.day} to {last}"
+        result["notice"] = (
+            f"Nothing was replayed, because no topic {where}has {MIN_MINUTES} minutes of recorded load "
+            f"{days}. {describe_last_day(options.history)}"
+        )
+    return result
 
 
 def _setup(options: argparse.Namespace) -> ReplayConfig:

@@ -206,8 +206,11 @@ def _follow(invocation: Invocation, admin: Admin, job: rest.Job) -> int:
 
 
 def _show_result(invocation: Invocation, job: rest.Job) -> None:
-    policies = (job["result"] or {}).get("policies")
-    if invocation.output.as_json or not policies:
+    result = job["result"] or {}
+    policies = result.get("policies")
+    if "notice" in result and not invocation.output.as_json:
+        invocation.output.note(f"{result['notice']} Choose another day with --day.")
+    elif invocation.output.as_json or not policies:
         invocation.output.document(job)
     else:
         invocation.output.rows(policies, POLICY_COLUMNS, empty="No topics.")

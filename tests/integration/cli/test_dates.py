@@ -4,6 +4,8 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
+from scalable.domain.jobs import JobKind, JobState
+from scalable.services import jobs
 from tests.support.cli import Command
 
 DATE_OPTIONS = (
@@ -30,6 +32,14 @@ def test_server_rejects_future_date(command: Command, name: str, option: str) ->
     assert (result.status, result.error["code"]) == (1, "invalid_parameter")
     fields = {"parameter": {"--last-day": "lastDay"}.get(option, option.strip("-")), "value": ahead}
     assert fields.items() <= result.error["fields"].items()
+
+
+def test_day_without_load_is_explained(command: Command) -> None:
+    job_id = jobs.start_job(kind=JobKind.POLICY_REPLAY, options={}, actor="beat").job_id
+    jobs.claim_job(job_id=job_id, runner="a")
+    result = {"policies": [], "notice": "Nothing was replayed."}
+    jobs.end_job(job_id=job_id, runner="a", state=JobState.SUCCEEDED, result=result)
+    assert "Nothing was replayed. Choose another day with --day." in command("jobs", "watch", str(job_id)).err
 
 
 def test_today_is_accepted(command: Command) -> None:

@@ -137,7 +137,7 @@ def finish_jobs() -> None:
         (JobKind.COMPACT, {"unknown": [None]}),
         (JobKind.COMPACT, {"days": 1, "files": 7, "unreadable": ["a.parquet"]}),
         (JobKind.POLICY_REPLAY, {"files": ["results.csv"], "policies": [policy]}),
-        (JobKind.DAILY_REPORT, {"files": ["report.html"]}),
+        (JobKind.DAILY_REPORT, {"files": ["report.html"], "notice": "No load was recorded on 2025-01-01."}),
     ]
     for kind, result in results:
         job_id = jobs.start_job(kind=kind, options={}, actor="beat").job_id
@@ -163,7 +163,12 @@ async def test_start_follow_and_cancel_job_and_read_results(console: Console) ->
     job = console.call("GET", "jobs")["jobs"][0]
     assert job["options"] == {"day": "2025-01-01", "policies": {"your-policy": {"maxSegments": 8}}}
     await run_sync(run_halfway, job["jobId"])
-    for text in ("3 of 8 tasks, 1 of 2 stages", "1 day, 7 files", "1 file could not be read"):
+    for text in (
+        "3 of 8 tasks, 1 of 2 stages",
+        "1 day, 7 files",
+        "1 file could not be read",
+        "No recorded load",
+    ):
         await expect(table).to_contain_text(text)
     await console.check_accessibility()
     await console.screenshot("jobs")

@@ -15,6 +15,7 @@ from pyspark.sql import DataFrame, SparkSession
 from scalable.replay.studies import replay
 from scalable.replay.traces import ReplayConfig, uniform
 from spark.batch import compact, daily_report, policy_replay
+from spark.batch.report_summary import recommend
 from spark.history import SCHEMA, read_history
 from tests.system.spark.recorded import DAY, PARTS, Row, minute, record
 
@@ -71,7 +72,8 @@ def test_daily_report_finds_hot_spots_and_excess_capacity(session: SparkSession,
     assert (hottest["key"], other["key"], hottest["topic"]) == ("DL", "AA", "topic://public/default/b")
     assert (hottest["count"], hottest["error"], hottest["seen"]) == (1_800, 150, 3_000)
     assert (hottest["share_at_least"], hottest["share_at_most"]) == pytest.approx((0.6, 0.65))
-    assert hottest["messages"] == pytest.approx(0.6 * 300 * 60 * 30)
+    bounds = hottest["messages_at_least"], hottest["messages_at_most"]
+    assert bounds == pytest.approx((0.6 * 540_000, 0.65 * 540_000))
     (file,) = (output / "topics.csv").glob("*.csv")
     assert pa.csv.read_csv(file)["topic"].to_pylist() == [first["topic"], second["topic"]]
     assert (result["minutesWithData"], result["minutesOfDay"], result["unreadable"]) == (60, 1_440, [])
@@ -82,7 +84,16 @@ def test_daily_report_finds_hot_spots_and_excess_capacity(session: SparkSession,
     assert pa.csv.read_csv(file)["minutes_with_data"].to_pylist() == [60] + [0] * 23
     page = (output / "report.html").read_text()
     assert "60 of the day's 1,440 minutes have data." in page
-    assert "topic://public/default/b" in page
+    opening = page.partition("<img")[0]
+    for text in (
+        "2 topics received 1,006,200 messages.",
+        "The busiest was topic://public/default/b, with a peak of 300 messages/s.",
+        "1 topic had a segment above the assumed capacity of 200 messages/s.",
+        "Its peak of 300 messages/s needed an estimated 2 segments.",
+        "It used 2.0 segment-hours, but needed an estimated 1.0.",
+    ):
+        assert text in opening
+    assert "<td>324,000 to 351,000</td><td>60.0% to 65.0%</td>" in page
     assert "topic://public/other/c" not in page
     assert "data:image/png;base64," in page
 
@@ -122,13 +133,46 @@ def test_key_shares_are_weighted_by_sampling_rate(session: SparkSession, tmp_pat
     y, x, b = daily_report.hot_keys(read_day(session, tmp_path, rows)).collect()
     assert (y["key"], x["key"], b["key"], b["topic"]) == ("Y", "X", "X", "topic://public/default/b")
     messages = 3 * 60 * 101_000
-    assert y["messages"] == pytest.approx(3 * 5_000_000)
-    assert x["messages"] == pytest.approx(3 * (60_000 + 400_000))
-    assert (b["messages"], b["share_at_least"], b["share_at_most"]) == pytest.approx((600, 1, 1))
+    assert y["messages_at_least"] == pytest.approx(3 * 5_000_000)
+    assert x["messages_at_least"] == pytest.approx(3 * (60_000 + 400_000))
+    assert (b["messages_at_most"], b["share_at_least"], b["share_at_most"]) == pytest.approx((600, 1, 1))
     for key in (x, y):
-        assert key["share_at_least"] == pytest.approx(key["messages"] / messages)
-        assert key["share_at_most"] == pytest.approx((key["messages"] + 3 * 300_000) / messages)
+        assert key["share_at_least"] == pytest.approx(key["messages_at_least"] / messages)
+        assert key["share_at_most"] == pytest.approx((key["messages_at_least"] + 3 * 300_000) / messages)
     assert (y["count"], y["error"], y["seen"]) == (1_500_000, 90_000, 3 * 660_000)
+
+
+def test_keys_are_ranked_by_their_range(session: SparkSession, tmp_path: Path) -> None:
+    """With more equally frequent keys than a sample lists, the lower bounds are close to zero."""
+    even = [{"key": f"k{number:02}", "count": 1} for number in range(12)]
+    rows = [
+        minute("public/default/a", 0, 0, 1_000.0, hot_keys=even, keys_seen=12_000, keys_error=999),
+        minute("public/default/b", 0, 0, 1.0, hot_keys=even[:1], keys_seen=1, keys_error=0),
+    ]
+    keys = daily_report.hot_keys(read_day(session, tmp_path, rows)).collect()
+    bounds = [(round(key["messages_at_least"]), round(key["messages_at_most"])) for key in keys]
+    assert bounds == [(5, 5_000)] * daily_report.KEYS_PER_TOPIC + [(60, 60)]
+
+
+def test_each_problem_gets_its_own_recommendation(session: SparkSession, tmp_path: Path) -> None:
+    one_key = {"hot_keys": [{"key": "DL", "count": 90}], "keys_seen": 100, "keys_error": 0}
+    rows = [
+        *two_segments("public/default/key", 0, (200.0, 0.0), **one_key),
+        *two_segments("public/default/short", 0, (150.0, 150.0)),
+        *two_segments("public/default/uneven", 0, (110.0, 10.0), **one_key),
+        *two_segments("public/default/well", 0, (90.0, 90.0)),
+        minute("public/default/large", 0, 0, 1.0, active_segments=64),
+    ]
+    history = read_day(session, tmp_path, rows)
+    minutes = daily_report.topic_minutes(history, 100)
+    topics = daily_report.summarize_topics(minutes, 100)
+    problems = daily_report.find_problems(history, minutes, topics, 100).toArrow().to_pylist()
+    found = {each["topic"].rpartition("/")[2]: " ".join(recommend(each, 100)) for each in problems}
+    assert list(found) == ["key", "uneven", "short", "large"]
+    assert "The key 'DL' alone reached an estimated 180 messages/s" in found["key"]
+    assert "autoscale decisions public/default/uneven" in found["uneven"]
+    assert "maxSegments allows 3" in found["short"]
+    assert "merge segments" in found["large"]
 
 
 def test_split_in_mid_minute_causes_no_skew(session: SparkSession, tmp_path: Path) -> None:
@@ -138,22 +182,28 @@ def test_split_in_mid_minute_causes_no_skew(session: SparkSession, tmp_path: Pat
         minute("public/default/a", 1, 0, 2_000.0, **half),
         minute("public/default/a", 1, 1, 1_000.0, active_segments=2),
         minute("public/default/a", 0, 1, 1_000.0, active_segments=2),
+        # A parent and its two children.
+        *(minute("public/default/a", segment, 2, 1_000.0, **half) for segment in (2, 3, 4)),
     ]
     history = read_day(session, tmp_path, rows)
     minutes = daily_report.topic_minutes(history, 1_500).orderBy("minute_ms").collect()
-    assert [each["skew"] for each in minutes] == pytest.approx([1, 1])
-    assert [each["hottest"] for each in minutes] == [2_000, 1_000]  # Rate while observed.
+    assert [each["skew"] for each in minutes] == pytest.approx([1, 1, None])
+    assert [each["hottest"] for each in minutes[:2]] == [2_000, 1_000]  # Rate while observed.
     means = {each["segment_id"]: each["mean_rate"] for each in daily_report.hot_segments(history).collect()}
-    assert means == pytest.approx({0: 1_000, 1: (2_000 * 30 + 1_000 * 60) / 90})
+    assert means == pytest.approx({0: 1_000, 1: (2_000 * 30 + 1_000 * 60) / 90, 2: 1_000, 3: 1_000, 4: 1_000})
 
 
-def test_report_for_day_without_history(session: SparkSession, tmp_path: Path) -> None:
+def test_jobs_say_that_the_day_has_no_history(session: SparkSession, tmp_path: Path) -> None:
     history = record(tmp_path / "history", [minute("public/default/a", 0, 0, 1.0)])
     arguments = ["--day", str(DAY - timedelta(days=1)), "--history", str(history), "--output", str(tmp_path)]
     result = daily_report.report(session, daily_report.parse_options(arguments, {}))
     page = Path(result["report"]).read_text()
-    assert "Nothing was recorded." in page
+    reason = f"on {DAY - timedelta(days=1)}. The latest day in the history is {DAY}."
+    assert result["notice"] == f"No load was recorded {reason}"
+    assert result["notice"] in page
     assert "0 of the day's 1,440 minutes have data." in page
+    result = policy_replay.run(session, policy_replay.parse_options(arguments, {}))
+    assert (result["policies"], result["notice"].endswith(f"recorded load {reason}")) == ([], True)
 
 
 def test_report_lists_unreadable_files(session: SparkSession, tmp_path: Path) -> None:

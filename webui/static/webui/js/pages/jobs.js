@@ -57,7 +57,7 @@ function cancel({ jobId }) {
   });
 }
 
-function comparePolicies(policies) {
+function comparePolicies(policies, notice = "Replay a day on which the topics had traffic.") {
   const content = h("div");
   const decimal = (value, unit) => (Number.isFinite(value) ? value.toFixed(2) + unit : "–");
   localTable(content, {
@@ -77,8 +77,7 @@ function comparePolicies(policies) {
       },
       { label: "Splits and merges", numeric: true, cell: (row) => format.number(row.actions) },
     ],
-    empty: () =>
-      emptyState({ title: "No recorded load", text: "Replay a day on which the topics had traffic." }),
+    empty: () => emptyState({ title: "No recorded load", text: notice }),
   }).update(policies);
   openDialog({ title: "Policy comparison", content, wide: true });
 }
@@ -98,11 +97,13 @@ function outcome(job) {
       icon: "circle-alert",
       onclick: () => openDialog({ title: "Job error", content: codeBlock(job.error, "error"), wide: true }),
     });
-  const { files = [], days, policies, unreadable = [] } = job.result ?? {};
+  const { files = [], days, policies, notice, unreadable = [] } = job.result ?? {};
   return h(
     "div",
     { class: "row" },
-    policies && button("Compare policies", { icon: "table", onclick: () => comparePolicies(policies) }),
+    notice && h("span", { title: notice }, pill("No recorded load", "warning")),
+    policies &&
+      button("Compare policies", { icon: "table", onclick: () => comparePolicies(policies, notice) }),
     // A compaction counts its input files instead of listing output files.
     Array.isArray(files)
       ? files.map((name) => fileLink(job.jobId, name))
