@@ -522,7 +522,7 @@ MIDDLEWARE = [
     "django.middleware.security.SecurityMiddleware",
     "corsheaders.middleware.CorsMiddleware",
     "scalable.api.middleware.compression.CompressionMiddleware",
-    "whitenoise.middleware.WhiteNoiseMiddleware",
+    "webui.assets.StaticFilesMiddleware",
     "csp.middleware.CSPMiddleware",
     "scalable.api.middleware.security.SecurityHeadersMiddleware",
     "scalable.api.middleware.security.RequireHostMiddleware",
@@ -565,6 +565,7 @@ USE_TZ = True
 USE_I18N = False
 
 STATIC_URL = f"{_node.path}/static/"
+STORAGES = {"staticfiles": {"BACKEND": "webui.assets.FingerprintStorage"}}
 WHITENOISE_USE_FINDERS = True
 WHITENOISE_MAX_AGE = 60
 

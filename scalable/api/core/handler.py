@@ -41,7 +41,7 @@ SLEEPING_THREADS = 512
 SLEEPING_THREADS_PER_TENANT = 128
 BROWSER_MIDDLEWARE = frozenset(
     {
-        "whitenoise.middleware.WhiteNoiseMiddleware",
+        "webui.assets.StaticFilesMiddleware",
         "csp.middleware.CSPMiddleware",
         "django.contrib.sessions.middleware.SessionMiddleware",
         "django.middleware.csrf.CsrfViewMiddleware",

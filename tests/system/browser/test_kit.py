@@ -5,7 +5,7 @@ from playwright.async_api import expect
 from tests.support.console import Console
 
 MOUNT = """async () => {
-  const kit = await import("/static/webui/js/kit/index.js");
+  const kit = await import(new URL("../kit/index.js", document.querySelector("script[type=module]").src));
   const { h, format } = kit;
   const [chart, table] = [h("div", { class: "card" }), h("div", { class: "card", id: "sample" })];
   const range = kit.timeRange();
