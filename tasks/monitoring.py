@@ -20,7 +20,7 @@ from django.db import Error, connection
 from scalable.metadata import features
 from scalable.metadata.cluster import ScheduleEntry
 from scalable.metadata.engine.deadlines import SHORT_STATEMENT_SECONDS, limit_statements
-from scalable.services import cluster, storage
+from scalable.services import cluster, quotas, storage
 from tasks.app import app
 
 logger = logging.getLogger(__name__)
@@ -125,10 +125,13 @@ IS_NEEDED: dict[str, Callable[[], bool]] = {
     "delete-expired-transactions": features.has_transaction_records,
     "finish-namespace-deletions": features.has_deleting_namespaces,
     "poll-attached-clusters": features.has_attached_clusters,
+    "reclaim-disk-space": quotas.may_need_disk_space,
     "sweep-operations": features.has_unfinished_operations,
     "sweep-pulsar-storage": storage.is_pulsar_used,
+    "sweep-quotas": quotas.has_limits,
     "sweep-replicated-subscriptions": features.has_replicated_subscriptions,
     "sweep-replication": features.has_peers,
+    "sweep-spark-jobs": features.has_recent_jobs,
 }
 """Beat asks these each time the task is due. While the answer is no, the task is idle and is not sent."""
 

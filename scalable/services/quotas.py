@@ -24,8 +24,8 @@ from scalable.domain.quotas import Quota, QuotaLimit, QuotaUsage
 from scalable.domain.replication import is_reserved
 from scalable.domain.storage import StorageBackend
 from scalable.domain.subscriptions.dead_letters import REDRIVE_PREFIX
+from scalable.metadata import features, overrides, presence, subscriptions, topics
 from scalable.metadata import limits as limit_metadata
-from scalable.metadata import overrides, presence, subscriptions, topics
 from scalable.metadata import quotas as quota_metadata
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.engine.deadlines import limit_statements
@@ -665,6 +665,11 @@ def _expire_subscription(subscription: SubscriptionRecord) -> None:
 MAX_TRIMMED_TOPICS = 100
 
 
+def has_limits() -> bool:
+    """Return whether `sweep_quotas` has anything to enforce."""
+    return features.has_quotas() or bool(list_storage_limits(limit_metadata.cache.refresh()))
+
+
 def sweep_quotas(*, seconds: float) -> None:
     """Enforce the limits of topics and namespaces for about `seconds`.
 
@@ -687,6 +692,14 @@ def sweep_quotas(*, seconds: float) -> None:
             logger.exception("Quota sweep failed in %r", step)
         if time.monotonic() >= deadline:
             return
+
+
+def may_need_disk_space() -> bool:
+    """Return whether `reclaim_disk_space` may have work. The volume need not be visible to this process."""
+    try:
+        return disk.is_tight()
+    except OSError:
+        return True
 
 
 @limit_statements(math.inf)  # A vacuum takes as long as the table is large.

@@ -1,14 +1,17 @@
 """Beat sends the tasks of optional features only while those features are in use."""
 
 from collections.abc import Iterator
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
+from uuid import uuid4
 
 import pytest
 from django.db import OperationalError
+from django.utils.timezone import now
 
 from scalable.metadata.cluster import ScheduleEntry
-from scalable.models import Namespace
+from scalable.models import Namespace, SparkJob, Tenant, Topic
 from scalable.services import cluster
 from scalable.services.operations.requests import request_split
 from tasks.app import app
@@ -46,6 +49,23 @@ def test_task_is_sent_only_while_its_feature_is_used(beat: Beat) -> None:
     assert set(IS_NEEDED) - beat.find_skipped() == {"sweep-operations", "finish-namespace-deletions"}
     drive(operation)
     assert "sweep-operations" in beat.find_skipped()
+
+
+def test_quotas_and_jobs_wake_their_sweeps(beat: Beat) -> None:
+    make_topic("orders")
+    for model, column, value in (
+        (Topic, "quota", {"message_ttl_seconds": 60}),
+        (Namespace, "quota", {"total_storage_bytes": 1}),
+        (Tenant, "limits", {"storageBytes": 1}),
+    ):
+        model.objects.update(**{column: value})
+        assert "sweep-quotas" not in beat.find_skipped(), model
+        model.objects.update(**{column: None})
+        assert "sweep-quotas" in beat.find_skipped(), model
+    job = SparkJob.objects.create(id=uuid4(), kind="compact", state="QUEUED", options={}, created_at=now())
+    assert "sweep-spark-jobs" not in beat.find_skipped()
+    SparkJob.objects.filter(pk=job.pk).update(state="FAILED", ended_at=now() - timedelta(hours=1))
+    assert "sweep-spark-jobs" in beat.find_skipped()
 
 
 def test_task_is_sent_if_the_check_fails(beat: Beat, monkeypatch: pytest.MonkeyPatch) -> None:
