@@ -1,4 +1,4 @@
-"""Django admin pages for users, groups, tenants, grants, tokens and the audit log.
+"""Django admin pages for users, tenants, grants, tokens and the audit log.
 
 Access changes go through the services, so they are validated, audited and published like REST changes.
 """
@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any
 
 from django import forms
 from django.contrib import admin, messages
-from django.contrib.auth.admin import GroupAdmin, UserAdmin
-from django.contrib.auth.models import Group, User
+from django.contrib.auth.admin import UserAdmin
+from django.contrib.auth.models import User
 from django.db import transaction
 from django.db.models import Model, QuerySet
 from django.http import HttpRequest
@@ -38,7 +38,7 @@ MAX_FILTER_VALUES = 200
 
 
 class AuditedAdmin(StrictModelAdmin):
-    """Records changes to users and groups in the audit log, without passwords."""
+    """Records changes to users in the audit log, without passwords."""
 
     def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> Any:
         """Commit a bulk deletion together with its audit events. Django's other views are already atomic."""
@@ -59,15 +59,12 @@ class AuditedAdmin(StrictModelAdmin):
         return super().log_deletions(request, queryset)
 
     def _record(self, request: HttpRequest, verb: str, row: Any, **extra: Any) -> None:
-        kind = row._meta.model_name
         state = {**_get_flags(row), **extra}
         change = {"before": state} if verb == "delete" else {"after": state}
-        audit.record(f"{kind}.{verb}", f"{kind}s/{row}", actor=get_actor(request), **change)
+        audit.record(f"user.{verb}", f"users/{row}", actor=get_actor(request), **change)
 
 
-def _get_flags(row: User | Group) -> dict[str, Any]:
-    if isinstance(row, Group):
-        return {}
+def _get_flags(row: User) -> dict[str, Any]:
     return {"active": row.is_active, "staff": row.is_staff, "superuser": row.is_superuser}
 
 
@@ -82,6 +79,14 @@ def _changed_fields(message: Any) -> list[str]:
 class AuditedUserAdmin(AuditedAdmin, BaseUserAdmin):
     """Keeps a user's grants in sync and tokens in sync when the user is renamed, deactivated or deleted."""
 
+    # Only grants give access, so Django's groups and permissions would have no effect.
+    fieldsets = (
+        (None, {"fields": ("username", "password")}),
+        ("Personal info", {"fields": ("first_name", "last_name", "email")}),
+        ("Status", {"fields": ("is_active", "is_staff", "is_superuser")}),
+        ("Important dates", {"fields": ("last_login", "date_joined")}),
+    )
+    list_filter = ("is_staff", "is_superuser", "is_active")
     form = themed_forms.UserChangeForm
     add_form = themed_forms.UserCreationForm
     add_fieldsets = UserAdmin.add_fieldsets
@@ -115,11 +120,6 @@ def _lock_roles(users: QuerySet[User]) -> list[str]:
     """Lock the users against renaming and return their roles."""
     rows = User.objects.select_for_update().filter(pk__in=users.values("pk")).order_by("pk")
     return [user_role(name) for name in rows.values_list("username", flat=True)]
-
-
-@admin.register(Group, site=site)
-class AuditedGroupAdmin(AuditedAdmin, GroupAdmin):
-    pass
 
 
 def _validate_by_dry_run(call: Callable[[], None]) -> None:

@@ -18,7 +18,6 @@ SECTIONS = {
         ("Nodes", "dns", "scalable_node"),
         ("Tenants", "folder", "scalable_tenant"),
         ("Users", "person", "auth_user"),
-        ("Groups", "group", "auth_group"),
         ("Grants", "lock_open", "scalable_grant"),
         ("Tokens", "key", "scalable_servicetoken"),
         ("Audit log", "history", "scalable_auditevent"),

@@ -77,7 +77,7 @@ def test_only_superusers_have_access(db: None, address: str) -> None:
 def test_list_pages_comply_with_csp(ada: Client) -> None:
     grants.grant(scope=TOPIC, role="worker", actions=["consume"], actor="test")
     tokens.issue_token(role="worker", actor="test")
-    lists = ("auth/user", "auth/group", *(f"scalable/{name}" for name in ("grant", "tenant")))
+    lists = ("auth/user", *(f"scalable/{name}" for name in ("grant", "tenant")))
     for name in (*lists, "scalable/servicetoken", "scalable/auditevent"):
         page = ada.get(f"{ROOT}{name}/")
         assert page.status_code == 200, name
@@ -124,8 +124,13 @@ def test_users_are_audited_without_their_passwords(ada: Client) -> None:
     promotion: Any = events[1].after
     assert promotion["superuser"]
     assert "password 1" not in str(list(events.values()))
-    assert ada.post(f"{ROOT}auth/group/add/", {"name": "operators"}).status_code == 302
-    assert AuditEvent.objects.filter(action="group.create", target="groups/operators").exists()
+
+
+def test_groups_are_not_offered(ada: Client) -> None:
+    assert ada.get(f"{ROOT}auth/group/").status_code == 404
+    form = ada.get(f"{ROOT}auth/user/{User.objects.get(username='ada').pk}/change/").text
+    assert 'name="is_superuser"' in form
+    assert 'name="groups"' not in form
 
 
 def delete_one(ada: Client, bob: User) -> None:
@@ -265,7 +270,6 @@ def test_audit_filter_offers_existing_values(ada: Client) -> None:
         "auth/user/?last_login__year=99999999",
         "auth/user/?last_login__year__gte=99999999",
         "auth/user/?groups__name__regex=(",
-        "auth/group/?name__regex=(",
     ],
 )
 def test_complex_lookups_are_rejected(ada: Client, query: str) -> None:
@@ -276,7 +280,6 @@ def test_complex_lookups_are_rejected(ada: Client, query: str) -> None:
     "query",
     [
         "is_active__exact=1",
-        "groups__id__exact=1",
         "last_login__gte=2026-01-01T00:00:00Z",
         "email__isnull=False",
         "id=1",
