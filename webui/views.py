@@ -26,6 +26,8 @@ class Viewer(Protocol):
 
     def can_open(self, page: str) -> bool: ...
 
+    def is_set_up(self, page: str) -> bool: ...
+
     def is_attached(self, name: str) -> bool: ...
 
     def default_namespace(self) -> str | None: ...
@@ -101,6 +103,15 @@ def _shell_context(request: HttpRequest, page: Page, path: dict[str, str]) -> di
     query = {"namespace": namespace} if namespace else None
     attached = viewer.is_attached(namespace)
     tabs = [tab for tab in TOPIC_TABS if topic and not (attached and tab.needs_storage)]
+    links = {
+        entry: reverse(f"webui:{entry.slug}", query=query)
+        for entries in SIDEBAR.values()
+        for entry in entries
+        if viewer.can_open(entry.slug)
+    }
+    unused = {
+        entry: links.pop(entry) for entry in list(links) if entry != page and not viewer.is_set_up(entry.slug)
+    }
     return {
         "page": page,
         "attached": attached,
@@ -108,13 +119,10 @@ def _shell_context(request: HttpRequest, page: Page, path: dict[str, str]) -> di
         "namespace": namespace,
         "section": "topics" if topic else "tenants" if path else page.slug,
         "sidebar": {
-            heading: [
-                (entry, reverse(f"webui:{entry.slug}", query=query))
-                for entry in entries
-                if viewer.can_open(entry.slug)
-            ]
+            heading: [(entry, links[entry]) for entry in entries if entry in links]
             for heading, entries in SIDEBAR.items()
         },
+        "unused": unused.items(),
         "tabs": [(tab, reverse(f"webui:topic-{tab.slug}", kwargs=path)) for tab in tabs],
         "config": viewer.to_json()
         | {

@@ -18,6 +18,7 @@ from scalable.domain.access import Permission, Scope, Subject
 from scalable.domain.attached import is_attached
 from scalable.domain.autoscale.policy import PROFILES
 from scalable.domain.errors import Forbidden, ScalableError
+from scalable.metadata import features
 from scalable.services.access import authorization
 from scalable.services.access import grants as access_grants
 
@@ -56,6 +57,12 @@ PAGE_PERMISSIONS: Mapping[str, Permission] = {
     "topic-settings": Permission.LOOKUP,
 }
 """The permission that each page requires in the scope of its path. Unlisted pages are forbidden."""
+OPTIONAL_PAGES: Mapping[str, Callable[[], bool]] = {
+    "replication": features.has_peers,
+    "pulsar": features.has_attached_clusters,
+    "migrations": features.has_migrations,
+}
+"""The sidebar lists these pages only once their feature is in use."""
 
 
 class PagePermissionMiddleware:
@@ -96,6 +103,9 @@ class Viewer:
 
     def can_open(self, page: str) -> bool:
         return authorization.has_permission(subject=self.subject, permission=PAGE_PERMISSIONS[page])
+
+    def is_set_up(self, page: str) -> bool:
+        return page not in OPTIONAL_PAGES or OPTIONAL_PAGES[page]()
 
     def is_attached(self, name: str) -> bool:
         """Return whether a tenant or namespace mirrors one of an attached Pulsar cluster."""

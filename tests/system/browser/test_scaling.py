@@ -108,15 +108,21 @@ async def test_namespace_policy_form_covers_every_field_and_guard(console: Conso
     await console.screenshot("autoscaler")
     await console.check_accessibility()
     await threshold.fill("8,000")
+    await page.get_by_label("Split at bytes in").fill("80 MB/s")
+    await expect(page.get_by_text("3 unsaved changes")).to_be_visible()
+    async with page.expect_event("dialog") as prompt:
+        await page.evaluate("() => void setTimeout(() => location.reload())")
+    await (await prompt.value).dismiss()
     await click(page, "Review and save")
     await expect(page.get_by_role("dialog").get_by_role("row", name="Split cooldown")).to_contain_text(
-        str(RECOMMENDED["splitCooldownSeconds"])
+        f"{RECOMMENDED['splitCooldownSeconds'] // 60} min (profile)"
     )
     await click(page, "Save policy")
     await expect(page.get_by_role("dialog")).to_be_hidden()
     assert console.call("GET", NAMESPACE_POLICY) == {
         "profile": "recommended",
         "splitMsgRateInThreshold": 8_000,
+        "splitBytesRateInThreshold": 80_000_000,
     }
     await expect(page.get_by_text("unsaved change")).to_be_hidden()
     await click(page, "Inherit all", "Review and save", "Save policy")

@@ -5,7 +5,7 @@ import re
 import pytest
 from playwright.async_api import WebSocketRoute, expect
 
-from tests.support.console import PASSWORD, Console
+from tests.support.console import PASSWORD, PHONE, Console
 from tests.support.processes import ProcessFactory
 
 ORDERS = "scalable/public/default/orders"
@@ -112,3 +112,27 @@ async def test_read_only_mode_disables_controls(console: Console, processes: Pro
     create = console.page.locator("#actions").get_by_role("button", name="Create topic")
     await expect(create).to_be_disabled()
     await expect(create).to_have_attribute("title", "The server is in read-only mode.")
+
+
+async def test_navigation_stays_in_view(console: Console) -> None:
+    page = console.page
+    console.call("PUT", "scalable/public/default/orders")
+    await page.set_viewport_size({"width": 1440, "height": 700})
+    await console.open_topic("orders", "connect")
+    await expect(page.locator("pre .token-keyword").first).to_have_text("from")
+    await page.get_by_text("Set up more features").press("Enter")
+    await expect(page.get_by_role("link", name="Migrations")).to_be_visible()
+    await expect(page.get_by_role("button", name="Log out")).to_be_in_viewport(ratio=1)
+    await console.screenshot("navigation")
+    await page.set_viewport_size(PHONE)
+    await expect(page.locator(".tabs [aria-current]")).to_be_in_viewport(ratio=0.9)
+
+
+async def test_grant_form_suggests_scopes(console: Console) -> None:
+    page, suggestions = console.page, console.page.locator("dialog datalist option")
+    console.call("PUT", "scalable/public/default/orders")
+    await console.open("/access?tab=grants")
+    await page.get_by_role("button", name="Add grant").click()
+    await expect(suggestions.and_(page.locator("[value='public/default']"))).to_be_attached()
+    await page.get_by_role("dialog").get_by_label("Scope").fill("public/default/or")
+    await expect(suggestions.first).to_have_attribute("value", "public/default/orders")

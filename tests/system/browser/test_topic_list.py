@@ -63,3 +63,77 @@ async def test_stale_list_shows_its_age(console: Console) -> None:
     await expect(page.locator("tbody td:first-child")).to_have_text(["carts", "orders"])
     await expect(page.locator("#live")).to_have_text("Live")
     await expect(link).to_be_focused()
+
+
+async def test_bulk_actions_report_each_topic(console: Console) -> None:
+    page, dialog = console.page, console.page.get_by_role("dialog")
+    long_name = "x" * 255
+    for name in ("carts", "orders", long_name):
+        console.call("PUT", f"scalable/public/default/{name}", {"team": "sales", "note": "y" * 100})
+    console.call("POST", "scalable/public/default/orders/quota", {"messageTtlSeconds": 600})
+    console.call("POST", "scalable/public/default/orders/autoScalePolicy", {"maxSegments": 5})
+    await console.open("/topics")
+    await expect(page.get_by_role("columnheader", name="Storage")).to_be_in_viewport(ratio=1)
+    await page.get_by_label("Select all on this page").press("Space")
+    await console.screenshot("topics-selected")
+    await console.check_accessibility()
+
+    await page.get_by_role("button", name="Clone").press("Enter")
+    await dialog.get_by_label("Name suffix").press("Enter")
+    await expect(dialog.get_by_role("alert")).to_contain_text("Not done for 1 topic.")
+    await expect(dialog.get_by_role("listitem")).to_contain_text(["Failed", "Done", "Done"])
+    await console.screenshot("bulk-errors")
+    await console.check_accessibility()
+    await page.keyboard.press("Escape")
+    assert console.topic("orders-copy")["autoScalePolicy"] == {"maxSegments": 5}
+    assert (
+        console.call("GET", "scalable/public/default/orders-copy/quota")["quota"]["messageTtlSeconds"] == 600
+    )
+
+    await expect(page.get_by_text("1 topic selected")).to_be_visible()
+    await page.get_by_label("Select public/default/carts-copy").check()
+    await page.get_by_role("button", name="Delete").click()
+    await dialog.get_by_label("to confirm").fill("2 topics")
+    await page.keyboard.press("Enter")
+    await expect(page.locator("tbody td:first-child")).to_have_text(["carts", "orders", "orders-copy"])
+
+    await page.get_by_label("Select public/default/carts").check()
+    await page.get_by_role("button", name="Set properties").click()
+    await dialog.get_by_role("textbox").fill("note=short")
+    await dialog.get_by_role("button", name="Set properties").click()
+    await expect(dialog).to_be_hidden()
+    assert console.topic("carts")["properties"] == {"team": "sales", "note": "short"}
+
+
+async def test_clear_and_delete_several_subscriptions(console: Console) -> None:
+    page, dialog = console.page, console.page.get_by_role("dialog")
+    paths = [f"scalable/public/default/{name}" for name in ("carts", "orders" * 20)]
+    subscription = "billing" * 20
+    for path in paths:
+        console.call("PUT", path)
+        console.call("PUT", f"{path}/subscriptions/{subscription}")
+
+    def publish() -> None:
+        for path in paths:
+            console.call("POST", f"{path}/messages", {"value": "one"})
+
+    def read_backlogs() -> list[int]:
+        return [console.call("GET", f"{path}/subscriptions/{subscription}")["msgBacklog"] for path in paths]
+
+    async def apply_to_all(action: str, confirmation: str) -> None:
+        await page.get_by_label("Select all on this page").check()
+        await page.get_by_role("button", name=action).click()
+        await dialog.get_by_label("to confirm").fill(confirmation)
+        await page.keyboard.press("Enter")
+        await expect(dialog).to_be_hidden()
+
+    for noun in ("topics", "subscriptions"):
+        publish()
+        assert read_backlogs() == [1, 1]
+        await console.open(f"/{noun}")
+        await apply_to_all("Clear backlog", f"2 {noun}")
+        assert read_backlogs() == [0, 0]
+    await expect(page.get_by_role("columnheader", name="Lag")).to_be_in_viewport(ratio=1)
+    await console.screenshot("subscriptions-long-names")
+    await apply_to_all("Delete", "2 subscriptions")
+    await expect(page.get_by_text("No subscriptions yet")).to_be_visible()

@@ -9,6 +9,7 @@ from django.test.utils import override_script_prefix
 
 from scalable.api.middleware.page_permissions import PAGE_PERMISSIONS, PUBLIC_PAGES
 from scalable.domain.access import Scope
+from scalable.models.attached import AttachedCluster
 from scalable.services.access import grants
 from tests.support.rest.client import NAMESPACE, Rest
 from webui.urls import urlpatterns as pages
@@ -73,3 +74,32 @@ def test_pages_keep_the_path_prefix_and_a_strict_csp(admin_client: Client) -> No
                 name
             )
             assert "unsafe" not in response["Content-Security-Policy"]
+
+
+def test_sidebar_hides_features_that_are_not_set_up(admin_client: Client) -> None:
+    def list_links(client: Client, path: str = "/topics") -> list[set[str]]:
+        """Return the optional pages in the sidebar's main list, and in its list of features to set up."""
+        main, _, more = client.get(path).text.partition("Set up more features")
+        return [
+            set(re.findall('data-page="(Replication|Pulsar clusters|Migrations)"', part))
+            for part in (main, more)
+        ]
+
+    user = Client()
+    user.force_login(User.objects.create_user("reader"))
+    assert list_links(user) == [set(), set()]
+    assert list_links(admin_client) == [set(), {"Replication", "Pulsar clusters", "Migrations"}]
+    assert list_links(admin_client, "/migrations")[0] == {"Migrations"}
+    AttachedCluster.objects.create(name="east", admin_url="http://east", mode="observe")
+    assert list_links(admin_client) == [{"Pulsar clusters"}, {"Replication", "Migrations"}]
+
+
+def test_static_files_are_cached_only_under_their_own_fingerprint(admin_client: Client) -> None:
+    script = re.findall(r'src="(/static/webui-\w+/js/pages/topics.js)"', admin_client.get("/topics").text)[0]
+    current = admin_client.get(script)
+    other_version = admin_client.get(re.sub(r"webui-\w+", "webui-0123456789ab", script))
+    assert "immutable" in current["Cache-Control"]
+    assert other_version["Cache-Control"] == "no-store"
+    assert current.getvalue() == other_version.getvalue()
+    missing = admin_client.get(f"{script}x")
+    assert (missing.status_code, missing["Cache-Control"]) == (404, "no-store")

@@ -14,7 +14,7 @@ import {
   poll,
   render,
 } from "../kit/index.js";
-import { INSTALLATION, parseScope, scopeLevel, scopePath } from "./scopes.js";
+import { INSTALLATION, parseScope, scopeLevel, scopePath, suggestScopes } from "./scopes.js";
 
 export const ROLE_FIELD = {
   name: "role",
@@ -58,6 +58,7 @@ export function openGrant({ role, scope, actions = [] } = {}) {
         value: scope,
         readonly: Boolean(scope),
         parse: parseScope,
+        suggestions: [],
         placeholder: "public/default",
         help: "A tenant, tenant/namespace or tenant/namespace/topic. For metrics, enter / (the installation).",
         errorCodes: ["tenant_not_found", "namespace_not_found", "namespace_deleting", "forbidden"],
@@ -88,6 +89,7 @@ export function openGrant({ role, scope, actions = [] } = {}) {
     cli: (grant) => ["permissions", "grant", grant.scope, grant.role, ...grant.actions],
     successMessage: "Granted the permissions.",
   });
+  if (!scope) suggestScopes(dialog.querySelector("[name=scope]"));
   dialog.querySelector("input:not([readonly])").focus();
 }
 

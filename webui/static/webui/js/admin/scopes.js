@@ -1,8 +1,9 @@
 /** A scope is "tenant", "tenant/namespace" or "tenant/namespace/topic", or "/" for the installation. */
 
-import { api, encodeName, pageUrl, topicUrl } from "../kit/index.js";
+import { api, debounce, encodeName, h, pageUrl, render, topicUrl } from "../kit/index.js";
 
 const API_ROOTS = { tenant: "tenants", namespace: "namespaces", topic: "scalable" };
+const MAX_SUGGESTIONS = 20;
 
 export const INSTALLATION = "/";
 
@@ -27,4 +28,32 @@ export function parseScope(text) {
   if (scope !== INSTALLATION && !/^[^/]+(\/[^/]+){0,2}$/.test(scope))
     throw new Error("Expected tenant, tenant/namespace or tenant/namespace/topic.");
   return scope;
+}
+
+/** Return tenants and namespaces that match the text. Once it has a namespace, also return its topics. */
+async function findScopes(text) {
+  const [tenant, namespace, search] = text.split("/");
+  const query = { limit: MAX_SUGGESTIONS };
+  if (search !== undefined) {
+    const { topics } = await api.get("scalable-topics", {
+      ...query,
+      namespace: `${tenant}/${namespace}`,
+      search,
+    });
+    return topics.map((topic) => `${topic.namespace}/${topic.name}`);
+  }
+  const { namespaces } = await api.get("namespaces", { ...query, search: text });
+  return [...new Set(namespaces.flatMap((name) => [name.split("/")[0], name]))];
+}
+
+/** Complete a scope while the user types it. The input's field must have `suggestions: []`. */
+export function suggestScopes(input) {
+  async function update() {
+    const text = input.value;
+    const scopes = await findScopes(text).catch(() => []); // The form also works without suggestions.
+    const options = scopes.map((value) => h("option", { value }));
+    if (input.isConnected && text === input.value) render(input.list, options);
+  }
+  input.addEventListener("input", debounce(update));
+  update();
 }

@@ -127,6 +127,19 @@ export function showSettings(scope) {
   });
 }
 
+/** Give a topic the settings that another topic sets for itself. */
+export async function copySettings(source, target) {
+  for (const resource of RESOURCES) {
+    const response = await api.get(scopePath(source, resource));
+    for (const setting of [...TIME_SETTINGS, ...TOPIC_QUOTAS].filter((each) => each.resource === resource)) {
+      const { own } = readSetting(setting, response);
+      if (own !== null) await api.send(toRequest(target, setting, own));
+    }
+    if (resource === BACKEND.resource && response.source === "topic")
+      await api.send(toRequest(target, BACKEND, response.backend));
+  }
+}
+
 /**
  * Return the scope's own value (null if inherited), the value in effect, and whether that is the server's
  * default.

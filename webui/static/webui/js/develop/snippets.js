@@ -1,6 +1,6 @@
 /** Runnable examples for a topic. The browser tests execute them. */
 
-import { api, codeBlock, encodeName, h, pageUrl } from "../kit/index.js";
+import { api, codeSample, encodeName, h, pageUrl } from "../kit/index.js";
 import { binaryUrl, PULSAR_LANGUAGES, pulsarSnippets } from "./pulsar_snippets.js";
 
 export const LANGUAGES = {
@@ -18,7 +18,7 @@ const quote = JSON.stringify;
 
 /** Show an object of titles and code. */
 export const snippetBlocks = (snippets) =>
-  Object.entries(snippets).map(([title, code]) => [h("h3", {}, title), codeBlock(code, title)]);
+  Object.entries(snippets).map(([title, code]) => [h("h3", {}, title), codeSample(code, title)]);
 
 export const watchCommand = (topic) => api.cliCommand(["topics", "watch", topic]);
 

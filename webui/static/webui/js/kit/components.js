@@ -4,6 +4,7 @@
 
 import { byId, h, uniqueId } from "./dom.js";
 import * as format from "./format.js";
+import { highlight } from "./highlight.js";
 import { config, deniedReason } from "./session.js";
 import { pageUrl } from "./url.js";
 
@@ -123,7 +124,7 @@ export function segmented({ label, options, value, onchange }) {
 }
 
 /** Preformatted text with a copy button. */
-export function codeBlock(text, label = "code") {
+export function codeBlock(text, label = "code", content = text) {
   async function copy({ currentTarget }) {
     try {
       await navigator.clipboard.writeText(text);
@@ -137,10 +138,13 @@ export function codeBlock(text, label = "code") {
   return h(
     "div",
     { class: "code" },
-    h("pre", {}, text),
+    h("pre", {}, content),
     button("", { icon: "copy", variant: "quiet", "aria-label": `Copy ${label}`, onclick: copy }),
   );
 }
+
+/** Like `codeBlock`, with syntax highlighting. */
+export const codeSample = (code, label) => codeBlock(code, label, highlight(code));
 
 /** @param {{tone?: string, title?: any, text: any, actions?: any}} options */
 export function banner({ tone = "accent", title, text, actions }) {

@@ -21,7 +21,7 @@
  */
 
 import * as api from "./api.js";
-import { banner, button, codeBlock, openDialog, toast } from "./components.js";
+import { banner, button, codeSample, openDialog, toast } from "./components.js";
 import { h, render } from "./dom.js";
 import { createField } from "./fields.js";
 import { live } from "./live.js";
@@ -154,8 +154,8 @@ export function actionForm(action) {
 /** Return code blocks with the CLI and curl commands for a request. */
 export function equivalents(request, cliArguments) {
   return [
-    cliArguments && codeBlock(api.cliCommand(cliArguments), "CLI command"),
-    codeBlock(api.curlCommand(request), "curl command"),
+    cliArguments && codeSample(api.cliCommand(cliArguments), "CLI command"),
+    codeSample(api.curlCommand(request), "curl command"),
   ];
 }
 

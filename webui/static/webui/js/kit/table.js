@@ -7,6 +7,8 @@
  * @property {string} [sort] The sort key. Without it, the column is not sortable.
  * @property {(row: any) => any} [value] The value that `localTable` sorts by. Defaults to `row[sort]`.
  * @property {boolean} [numeric] Aligns right and sorts in descending order first.
+ * @property {(row: any) => string} [fullText] Truncates the cell to the room that the other columns leave,
+ *   with this text as its tooltip.
  *
  * @typedef {object} TableOptions
  * @property {string} label The accessible name.
@@ -16,10 +18,12 @@
  * @property {string} [sort] The default sort key. A leading "-" means descending.
  * @property {number} [pageSize]
  * @property {boolean} [paged] False hides the pager.
+ * @property {import("./bulk.js").Bulk} [bulk] Lets the user select rows and act on all of them.
  * @property {string[]} [dependsOn] URL parameters that filter the rows. A change returns to the first page.
  * @property {string} [prefix] Prefix of the `sort` and `offset` parameters, for pages with several tables.
  */
 
+import { createSelection } from "./bulk.js";
 import { button } from "./components.js";
 import { h, render } from "./dom.js";
 import * as format from "./format.js";
@@ -78,12 +82,15 @@ function createTable(
     paged = true,
     dependsOn = [],
     prefix = "",
+    bulk,
   },
   reload,
 ) {
   const sortParam = `${prefix}sort`;
   const offsetParam = `${prefix}offset`;
   const goTo = (offset) => params.set({ [offsetParam]: offset > 0 ? offset : null });
+  const selection = bulk && createSelection(bulk, () => show(shownPage));
+  let shownPage;
   params.subscribe([offsetParam], reload);
   params.subscribe([sortParam, ...dependsOn], () => (params.get(offsetParam) ? goTo(0) : reload()));
 
@@ -97,7 +104,7 @@ function createTable(
     return order ? { ...page, sort: order.replace(/^-/, ""), descending: order.startsWith("-") } : page;
   }
 
-  function heading(column) {
+  function heading(column, index) {
     const { sort, descending } = query();
     const isSorted = column.sort && column.sort === sort;
     const direction = descending ? "descending" : "ascending";
@@ -106,6 +113,7 @@ function createTable(
     return h(
       "th",
       { scope: "col", class: column.numeric && "numeric", "aria-sort": isSorted ? direction : null },
+      index === 0 && selection?.pageCheckbox(shownPage.rows),
       column.sort ? h("button", { type: "button", onclick }, column.label) : column.label,
     );
   }
@@ -114,6 +122,7 @@ function createTable(
     const { offset } = query();
     const end = offset + rows.length;
     const hasNext = nextOffset === undefined ? end < total : nextOffset !== null;
+    if (offset === 0 && !hasNext) return null;
     const ofTotal = total === undefined ? "" : ` of ${format.number(total)}${totalExact ? "" : "+"}`;
     return h(
       "div",
@@ -123,20 +132,26 @@ function createTable(
         { class: "muted small grow" },
         `${format.number(offset + 1)}–${format.number(end)}${ofTotal}`,
       ),
-      (offset > 0 || hasNext) && [
-        button("Previous", {
-          disabledReason: !offset && "This is the first page.",
-          onclick: () => goTo(offset - pageSize),
-        }),
-        button("Next", { disabledReason: !hasNext && "This is the last page.", onclick: () => goTo(end) }),
-      ],
+      button("Previous", {
+        disabledReason: !offset && "This is the first page.",
+        onclick: () => goTo(offset - pageSize),
+      }),
+      button("Next", { disabledReason: !hasNext && "This is the last page.", onclick: () => goTo(end) }),
     );
   }
 
   function show(page) {
+    shownPage = page;
     if (page.rows.length === 0) return query().offset > 0 ? goTo(0) : render(element, empty());
     const cells = (row) =>
-      columns.map((column) => h("td", { class: column.numeric && "numeric" }, column.cell(row)));
+      columns.map(({ numeric, fullText, cell }, index) =>
+        h(
+          "td",
+          { class: numeric ? "numeric" : fullText && "truncate", title: fullText?.(row) },
+          index === 0 && selection?.rowCheckbox(row),
+          cell(row),
+        ),
+      );
     render(
       element,
       h(
@@ -154,6 +169,7 @@ function createTable(
         ),
       ),
       paged && pager(page),
+      selection?.toolbar(),
     );
   }
 

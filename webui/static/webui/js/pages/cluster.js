@@ -240,7 +240,7 @@ remoteTable(byId("led-topics"), {
   columns: [
     { label: "Topic", cell: ({ topic }) => h("a", { href: topicUrl(topic) }, topic.replace("topic://", "")) },
     { label: "Elected", cell: (led) => timestamp(led.sinceMs) },
-    { label: "Term", numeric: true, cell: (led) => format.number(led.term) },
+    { label: "Election number", numeric: true, cell: (led) => format.number(led.term) },
   ],
   empty: () =>
     emptyState({

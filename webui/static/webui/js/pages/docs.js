@@ -7,7 +7,7 @@ import {
   bindFilters,
   button,
   byId,
-  codeBlock,
+  codeSample,
   config,
   emptyState,
   h,
@@ -36,7 +36,10 @@ function listOperations({ paths, tags }) {
     .sort((a, b) => rank(a) - rank(b));
 }
 
-function link({ operationId: operation, method, summary }) {
+/** Drop what most paths share, so that the part that differs fits the list. */
+const shortPath = (path) => path.replace("/admin/v2", "…").replace("{tenant}/{namespace}/{topic}", "{topic}");
+
+function link({ operationId: operation, method, path, summary }) {
   function onclick(event) {
     if (event.ctrlKey || event.metaKey) return;
     event.preventDefault();
@@ -48,7 +51,12 @@ function link({ operationId: operation, method, summary }) {
     "a",
     { key: operation, href, onclick, "aria-current": operation === params.get("operation") || null },
     methodPill(method),
-    h("span", {}, inlineCode(summary)),
+    h(
+      "span",
+      { class: "grow" },
+      inlineCode(summary),
+      h("code", { class: "muted api-path" }, shortPath(path)),
+    ),
   );
 }
 
@@ -79,7 +87,7 @@ function introduction({ info, components: { schemas } }, operations) {
     card(
       "Authentication",
       h("p", {}, "Applications send a bearer token. This request shows what a token may do:"),
-      codeBlock(api.curlCommand({ path: "identity" })),
+      codeSample(api.curlCommand({ path: "identity" })),
     ),
     card("Errors", schemaTree("Every error has the type", { $ref: "Error" }, schemas, { open: true })),
   ];

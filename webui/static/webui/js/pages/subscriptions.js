@@ -12,6 +12,7 @@ import {
   remoteTable,
 } from "../kit/index.js";
 import { subscriptionColumns, subscriptionKey } from "../stats/subscriptions.js";
+import { subscriptionActions } from "./bulk_actions.js";
 
 const filters = bindFilters(byId("filters"));
 
@@ -45,6 +46,7 @@ remoteTable(byId("subscriptions"), {
   key: subscriptionKey,
   sort: "-lag",
   dependsOn: filters,
+  bulk: subscriptionActions,
   load,
   empty,
 });

@@ -23,6 +23,7 @@ import {
   topicUrl,
 } from "../kit/index.js";
 import { lagLabel } from "../stats/subscriptions.js";
+import { topicActions } from "./bulk_actions.js";
 import { createTopicButton, openCreateTopic } from "./create_topic.js";
 
 const filters = bindFilters(byId("filters"));
@@ -35,15 +36,28 @@ function stateCell({ state, namespace, lastDecision }) {
 }
 
 const columns = [
-  { label: "Topic", sort: "name", cell: (topic) => h("a", { href: topicUrl(fullName(topic)) }, topic.name) },
+  {
+    label: "Topic",
+    sort: "name",
+    fullText: (topic) => topic.name,
+    cell: (topic) => h("a", { href: topicUrl(fullName(topic)) }, topic.name),
+  },
   {
     label: "Namespace",
+    fullText: (topic) => topic.namespace,
     cell: ({ namespace }) => h("a", { class: "muted", href: pageUrl("topics", { namespace }) }, namespace),
   },
   { label: "State", cell: stateCell },
-  { label: "Properties", cell: (topic) => h("div", { class: "row" }, propertyPills(topic.properties, 2)) },
   {
-    label: "Active segments",
+    label: "Properties",
+    fullText: ({ properties }) =>
+      Object.entries(properties)
+        .map((pair) => pair.join("="))
+        .join("\n"),
+    cell: (topic) => h("div", { class: "row nowrap" }, propertyPills(topic.properties, 1)),
+  },
+  {
+    label: "Segments",
     sort: "segments",
     numeric: true,
     cell: (topic) => format.number(topic.activeSegments),
@@ -115,6 +129,7 @@ remoteTable(byId("topics"), {
   key: fullName,
   sort: "name",
   dependsOn: filters,
+  bulk: topicActions,
   load,
   empty,
 });

@@ -145,7 +145,7 @@ function show() {
     byId("layout"),
     state && [
       facts({
-        Epoch: state.epoch,
+        "Layout version (epoch)": state.epoch,
         Revision: state.revision,
         "Active segments": state.active.length,
         "Sealed segments": state.segments.size - state.active.length,

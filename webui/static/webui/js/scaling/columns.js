@@ -11,8 +11,8 @@ export function topicColumn(tab) {
     const [tenant, namespace, name] = topicName(row).split("/");
     return [
       h("a", { href: topicUrl(row.topic, tab) }, name),
-      h("p", { class: "muted small" }, `${tenant}/${namespace}`),
+      h("p", { class: "muted small truncate" }, `${tenant}/${namespace}`),
     ];
   }
-  return { label: "Topic", cell };
+  return { label: "Topic", fullText: topicName, cell };
 }

@@ -110,7 +110,7 @@ export function openOperation(operationId) {
         "Requested by": operation.actor,
         Reason: operation.reason,
         Attempts: operation.attempts,
-        Epoch: format.number(operation.epoch),
+        "Layout version (epoch)": format.number(operation.epoch),
         ...Object.fromEntries(
           Object.entries(TIMINGS).map(([step, label]) => [label, format.duration(operation.timings[step])]),
         ),

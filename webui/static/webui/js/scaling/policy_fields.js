@@ -2,20 +2,29 @@
  * The labels, help texts and units of the policy fields. The server provides their values and validates them.
  */
 
+import { DURATION, SIZE } from "../admin/units.js";
 import { config, format } from "../kit/index.js";
 
+const BYTE_RATE = {
+  parse: (text) => SIZE.parse(text.replace(/\/s$/, "")),
+  format: (value) => `${SIZE.format(value)}/s`,
+};
+
 const number = (label, help, unit) => ({ label, help, unit });
-const seconds = (label, help) => number(label, help, "seconds");
+const seconds = (label, help) => ({ label, help, quantity: DURATION });
 const toggle = (label, help) => ({ label, help, options: { true: "On", false: "Off" } });
 
 function thresholds(action, verb, comparison) {
-  const field = (metric, direction, unit) =>
-    number(`${verb} at ${metric}`, `The rate ${direction} ${comparison}.`, unit);
+  const field = (metric, direction, kind) => ({
+    label: `${verb} at ${metric}`,
+    help: `The rate ${direction} ${comparison}.`,
+    ...kind,
+  });
   return {
-    [`${action}MsgRateInThreshold`]: field("messages in", "from producers", "msg/s"),
-    [`${action}MsgRateOutThreshold`]: field("messages out", "to consumers", "msg/s"),
-    [`${action}BytesRateInThreshold`]: field("bytes in", "from producers", "bytes/s"),
-    [`${action}BytesRateOutThreshold`]: field("bytes out", "to consumers", "bytes/s"),
+    [`${action}MsgRateInThreshold`]: field("messages in", "from producers", { unit: "msg/s" }),
+    [`${action}MsgRateOutThreshold`]: field("messages out", "to consumers", { unit: "msg/s" }),
+    [`${action}BytesRateInThreshold`]: field("bytes in", "from producers", { quantity: BYTE_RATE }),
+    [`${action}BytesRateOutThreshold`]: field("bytes out", "to consumers", { quantity: BYTE_RATE }),
   };
 }
 
@@ -105,7 +114,10 @@ export const GROUPS = {
       "The topic is quiet if its busiest segment is below this rate.",
       "msg/s",
     ),
-    rebucketCooldownSeconds: seconds("Rebucket cooldown", "The minimum time between rebuckets."),
+    rebucketCooldownSeconds: seconds(
+      "Rebucket cooldown",
+      "The minimum time between changes to the number of entry buckets.",
+    ),
   },
 };
 
@@ -117,6 +129,21 @@ const SCHEDULE_KEYS = ["name", "cron", "timeZone", "durationSeconds", "minSegmen
 export const toText = (value) =>
   Array.isArray(value) ? JSON.stringify(value, SCHEDULE_KEYS) : String(value ?? "");
 
+/** Convert text such as "5 min" to the field's base unit. Return undefined for any other text. */
+export function parseQuantity(name, text) {
+  try {
+    return FIELDS.get(name).quantity?.parse(text);
+  } catch {
+    return undefined;
+  }
+}
+
+/** Return a field's value as the user would type it, with a unit if that is exact. */
+export function toInput(name, value) {
+  const text = Number.isFinite(value) && FIELDS.get(name).quantity?.format(value);
+  return text && parseQuantity(name, text) === value ? text : toText(value);
+}
+
 function describeSchedule({ name, cron, timeZone = "UTC", durationSeconds, minSegments }) {
   return `${name ? `${name}: ` : ""}${format.count(minSegments, "segment")} for ${format.duration(durationSeconds * 1000)} from ${cron} in ${timeZone}`;
 }
@@ -125,6 +152,7 @@ function describeSchedule({ name, cron, timeZone = "UTC", durationSeconds, minSe
 export function describeValue(name, { policy, sources }) {
   const value = policy[name];
   if (name === "schedules") return `${value.map(describeSchedule).join("; ") || "None"} (${sources[name]})`;
+  if (FIELDS.get(name).quantity) return `${toInput(name, value)} (${sources[name]})`;
   const text = FIELDS.get(name).options?.[value] ?? (Number.isInteger(value) ? format.number(value) : value);
   return `${text} (${sources[name]})`;
 }

@@ -16,7 +16,8 @@ import {
   GROUPS,
   LOCAL_FIELDS,
   labelWithUnit,
-  toText,
+  parseQuantity,
+  toInput,
   withLabels,
 } from "./policy_fields.js";
 import { changedFields, reviewPolicy } from "./policy_review.js";
@@ -79,7 +80,7 @@ export function mountPolicyForm(element, target, onPreview = () => {}) {
   let latestValidation = 0;
 
   function reset(override) {
-    for (const [name, { control }] of fields) control.value = toText(override[name]);
+    for (const [name, { control }] of fields) control.value = toInput(name, override[name]);
     validate();
   }
 
@@ -90,7 +91,7 @@ export function mountPolicyForm(element, target, onPreview = () => {}) {
   function rebase(latest) {
     for (const name of changedFields(saved, latest)) {
       const { control } = fields.get(name);
-      if (control.value === toText(saved[name])) control.value = toText(latest[name]);
+      if (control.value === toInput(name, saved[name])) control.value = toInput(name, latest[name]);
     }
     saved = latest;
   }
@@ -147,6 +148,9 @@ export function mountPolicyForm(element, target, onPreview = () => {}) {
   }
 
   element.replaceChildren(form);
+  addEventListener("beforeunload", (event) => {
+    if (form.checkVisibility() && changedFields(saved, read()).length > 0) event.preventDefault();
+  });
   poll({
     element,
     load,
@@ -171,15 +175,15 @@ export function mountPolicyForm(element, target, onPreview = () => {}) {
 }
 
 function policyField(name) {
-  const { help, options } = FIELDS.get(name);
+  const { help, options, quantity } = FIELDS.get(name);
   const kind = options
     ? { type: "select", options: { "": "Inherit", ...options } }
-    : { inputmode: "decimal" };
+    : { inputmode: quantity ? "text" : "decimal" };
   const field = createField({ name, label: labelWithUnit(name), help, title: name, ...kind });
   const control = field.element.querySelector("input, select");
   const showInherited = (text) =>
     options ? render(control.options[0], text) : control.setAttribute("placeholder", text);
-  return { ...field, control, showInherited };
+  return { ...field, control, showInherited, parse: (text) => parseQuantity(name, text) ?? parseValue(text) };
 }
 
 /** Text that is neither a number nor a boolean stays text, which the server accepts or explains. */

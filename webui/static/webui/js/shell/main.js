@@ -40,6 +40,16 @@ rangeSelect?.addEventListener("change", () => params.set({ range: rangeSelect.va
 params.subscribe(["range"], showTimeRange);
 showTimeRange();
 
+// On a phone, the tabs scroll sideways.
+const currentTab = document.querySelector(".tabs [aria-current]");
+if (currentTab) {
+  const tabs = currentTab.parentElement;
+  const centre = () =>
+    (tabs.scrollLeft = currentTab.offsetLeft - (tabs.clientWidth - currentTab.offsetWidth) / 2);
+  const observer = new ResizeObserver(centre);
+  for (const element of [tabs, ...tabs.children]) observer.observe(element);
+}
+
 live.addEventListener("change", showLiveStatus);
 byId("pause").addEventListener("click", () => live.setPaused(!live.paused));
 byId("switch-namespace").addEventListener("click", openNamespaceSwitcher);

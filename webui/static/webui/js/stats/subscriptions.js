@@ -6,6 +6,8 @@ const TYPES = { STREAM: "Stream", QUEUE: "Queue", CHECKPOINT: "Checkpoint" };
 
 export const subscriptionUrl = ({ topic, name }) => topicUrl(topic, "subscriptions", { subscription: name });
 export const subscriptionKey = ({ topic, name }) => `${topic}/${name}`;
+/** Whether the subscription holds the backlog for a peer. */
+export const isReserved = (name) => name.startsWith("__replication.");
 export const typeLabel = ({ type, keyShared }) => (keyShared ? "Key-shared" : TYPES[type]);
 export const lagLabel = ({ lagMs, lagging }) =>
   lagging ? pill(format.duration(lagMs), "warning") : format.duration(lagMs);
@@ -21,14 +23,19 @@ export const subscriptionColumns = {
   name: {
     label: "Subscription",
     sort: "name",
+    fullText: (row) => row.name,
     cell: (row) => h("a", { href: subscriptionUrl(row) }, row.name),
   },
-  topic: { label: "Topic", cell: (row) => h("a", { class: "muted", href: topicUrl(row.topic) }, row.topic) },
+  topic: {
+    label: "Topic",
+    fullText: (row) => row.topic,
+    cell: (row) => h("a", { class: "muted", href: topicUrl(row.topic) }, row.topic.replace("topic://", "")),
+  },
   type: { label: "Type", cell: typeLabel },
   status: { label: "Status", cell: status },
   consumers: { label: "Consumers", numeric: true, cell: (row) => format.number(row.consumerCount) },
   suggested: {
-    label: "Suggested",
+    label: "Needed",
     numeric: true,
     cell: (row) => h("span", { title: "Consumers needed to keep up" }, format.number(row.suggestedConsumers)),
   },

@@ -13,6 +13,7 @@ import {
   parseName,
   pill,
 } from "../kit/index.js";
+import { isReserved } from "../stats/subscriptions.js";
 import { topic } from "./store.js";
 
 const MAX_PREVIEWED_SEGMENTS = 8;
@@ -137,9 +138,6 @@ export function openCreateSubscription(exists) {
     onSuccess: (_, { name }) => params.set({ subscription: name }),
   });
 }
-
-/** Whether the subscription holds the backlog for a peer. */
-export const isReserved = (name) => name.startsWith("__replication.");
 
 export function subscriptionButtons({ name, type }, replication) {
   if (isReserved(name)) return button("Manage replication", { icon: "globe", href: pageUrl("replication") });

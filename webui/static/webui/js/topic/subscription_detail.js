@@ -15,9 +15,9 @@ import {
   timeChart,
 } from "../kit/index.js";
 import { HISTORY_INTERVAL_MS, loadHistory, timeAxis, withTimes } from "../stats/history.js";
-import { typeLabel } from "../stats/subscriptions.js";
+import { isReserved, typeLabel } from "../stats/subscriptions.js";
 import { topic } from "./store.js";
-import { isReserved, subscriptionButtons, subscriptionRoles } from "./subscription_actions.js";
+import { subscriptionButtons, subscriptionRoles } from "./subscription_actions.js";
 
 const PAGE_SIZE = 10;
 const MAX_LISTED = 6;
@@ -106,7 +106,7 @@ function describeConsumer({ standby, segmentIds, entryBuckets }, stats) {
 
 function describeLeader(stats) {
   if (stats.type === "QUEUE") return `${format.count(stats.unackedMessages, "message")} in flight`;
-  if (topic.state?.leaderUrl) return `Leader: ${topic.state.leaderUrl} (term ${topic.state.term})`;
+  if (topic.state?.leaderUrl) return `Leader: ${topic.state.leaderUrl}`;
   return stats.consumers.length > 0 ? "Electing a leader" : "No leader is needed until a consumer connects";
 }
 

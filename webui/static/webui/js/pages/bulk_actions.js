@@ -1,0 +1,166 @@
+/** What the lists of topics and subscriptions can do with their selected rows. */
+
+import { copySettings } from "../admin/settings.js";
+import { DURATION } from "../admin/units.js";
+import { api, parseName, parsePairs } from "../kit/index.js";
+import { isReserved } from "../stats/subscriptions.js";
+
+const fullName = ({ namespace, name }) => `${namespace}/${name}`;
+const topicPath = (topic, ...parts) => api.path("scalable", fullName(topic), ...parts);
+const subscriptionPath = ({ topic, name }, ...parts) =>
+  api.path("scalable", topic, "subscriptions", name, ...parts);
+const clearRequest = (subscription) => ({ method: "POST", path: subscriptionPath(subscription, "skip-all") });
+const forceField = (label) => ({
+  name: "force",
+  label,
+  type: "checkbox",
+  help: "Without this, the server does not delete those that are in use.",
+});
+
+/** Clear every subscription that allows it, and then report those that failed. */
+async function clearBacklogs(topic) {
+  const { subscriptions } = await api.get(topicPath(topic, "subscriptions"));
+  const failures = [];
+  for (const { name, type } of subscriptions) {
+    if (type === "CHECKPOINT" || isReserved(name)) continue;
+    await api
+      .send(clearRequest({ topic: fullName(topic), name }))
+      .catch((error) => failures.push(`${name}: ${error.message}`));
+  }
+  if (failures.length > 0) throw new api.ApiError(409, { reason: failures.join(" ") });
+}
+
+const cloneOf = (topic, { suffix }) => ({ ...topic, name: topic.name + suffix });
+const cloneRequest = (topic, values) => ({
+  method: "PUT",
+  path: topicPath(cloneOf(topic, values)),
+  body: topic.properties,
+});
+
+async function clone(topic, values) {
+  const copy = cloneOf(topic, values);
+  const { properties, autoScalePolicy } = await api.get(topicPath(topic));
+  await api.send(cloneRequest({ ...topic, properties }, values));
+  try {
+    await copySettings(fullName(topic), fullName(copy));
+    if (autoScalePolicy)
+      await api.send({ method: "POST", path: topicPath(copy, "autoScalePolicy"), body: autoScalePolicy });
+  } catch (error) {
+    const reason = `Created ${copy.name}, but could not copy all settings. ${error.message}`;
+    throw new api.ApiError(error.status, { reason });
+  }
+}
+
+const propertiesRequest = (topic, { properties }) => ({
+  method: "PUT",
+  path: topicPath(topic, "properties"),
+  body: { ...topic.properties, ...properties },
+});
+
+/** @type {import("../kit/bulk.js").Bulk} */
+export const topicActions = {
+  noun: "topic",
+  name: fullName,
+  actions: [
+    {
+      label: "Set properties",
+      icon: "tag",
+      permission: "admin",
+      description: "Each topic keeps its other properties.",
+      fields: [
+        {
+          name: "properties",
+          label: "Properties",
+          type: "textarea",
+          required: true,
+          placeholder: "team=sales",
+          help: "Enter one key=value pair per line.",
+          parse: parsePairs,
+        },
+      ],
+      request: propertiesRequest,
+      async send(topic, values) {
+        // They may have changed since the row was selected.
+        const properties = await api.get(topicPath(topic, "properties"));
+        await api.send(propertiesRequest({ ...topic, properties }, values));
+      },
+    },
+    {
+      label: "Set retention",
+      icon: "timer",
+      permission: "admin",
+      description: "Retention is how long a topic keeps messages that every subscription has acknowledged.",
+      fields: [
+        {
+          name: "retentionSeconds",
+          label: "Retention",
+          required: true,
+          help: `For example, ${DURATION.example}.`,
+          parse: (text) => Math.ceil(DURATION.parse(text)),
+        },
+      ],
+      request: (topic, body) => ({ method: "POST", path: topicPath(topic, "retentionPolicy"), body }),
+    },
+    {
+      label: "Clone",
+      icon: "copy",
+      permission: "admin",
+      description:
+        "Creates empty topics with the same properties, settings and autoscaling policy. Subscriptions, schemas and grants are not copied.",
+      fields: [{ name: "suffix", label: "Name suffix", required: true, value: "-copy", parse: parseName }],
+      request: cloneRequest,
+      send: clone,
+    },
+    {
+      label: "Clear backlogs",
+      icon: "eraser",
+      permission: "consume",
+      danger: true,
+      description:
+        "Every subscription of these topics will skip all its unacknowledged messages, and retention then deletes them. Checkpoint groups and replication keep their positions.",
+      request: (topic) => clearRequest({ topic: fullName(topic), name: "SUBSCRIPTION" }),
+      send: clearBacklogs,
+    },
+    {
+      label: "Delete",
+      icon: "trash-2",
+      permission: "admin",
+      danger: true,
+      description:
+        "This deletes the topics with all their messages, subscriptions and grants. You cannot undo this.",
+      fields: [forceField("Disconnect their producers and consumers")],
+      request: (topic, query) => ({
+        method: "DELETE",
+        path: topicPath(topic),
+        query,
+        headers: { Prefer: "respond-async" },
+      }),
+    },
+  ],
+};
+
+/** @type {import("../kit/bulk.js").Bulk} */
+export const subscriptionActions = {
+  noun: "subscription",
+  name: ({ topic, name }) => `${name} on ${topic}`,
+  actions: [
+    {
+      label: "Clear backlog",
+      icon: "eraser",
+      permission: "consume",
+      danger: true,
+      description: "These subscriptions will skip all their unacknowledged messages.",
+      request: clearRequest,
+    },
+    {
+      label: "Delete",
+      icon: "trash-2",
+      permission: "consume",
+      danger: true,
+      description:
+        "The subscriptions lose their positions, and retention may then delete their backlogs. You cannot undo this.",
+      fields: [forceField("Disconnect their consumers")],
+      request: (subscription, query) => ({ method: "DELETE", path: subscriptionPath(subscription), query }),
+    },
+  ],
+};
