@@ -128,7 +128,6 @@ IS_NEEDED: dict[str, Callable[[], bool]] = {
     "reclaim-disk-space": quotas.may_need_disk_space,
     "sweep-operations": features.has_unfinished_operations,
     "sweep-pulsar-storage": storage.is_pulsar_used,
-    "sweep-quotas": quotas.has_limits,
     "sweep-replicated-subscriptions": features.has_replicated_subscriptions,
     "sweep-replication": features.has_peers,
     "sweep-spark-jobs": features.has_recent_jobs,

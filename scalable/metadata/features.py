@@ -12,7 +12,6 @@ has_unfinished_operations = _any("scalable_operation WHERE outcome IS NULL")
 has_deleting_namespaces = _any("scalable_namespace WHERE deleting")
 has_open_transactions = _any("transaction_header WHERE ended_at IS NULL")
 has_transaction_records = _any("transaction_header", "transaction_label")
-has_quotas = _any("scalable_topic WHERE quota IS NOT NULL", "scalable_namespace WHERE quota IS NOT NULL")
 has_recent_jobs = _any("scalable_sparkjob WHERE ended_at IS NULL OR ended_at > now() - interval '5 minutes'")
 """A job that ends can push an old one out of the table, and the old one's output must then be deleted."""
 has_peers = _any("scalable_peer")

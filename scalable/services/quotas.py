@@ -24,8 +24,8 @@ from scalable.domain.quotas import Quota, QuotaLimit, QuotaUsage
 from scalable.domain.replication import is_reserved
 from scalable.domain.storage import StorageBackend
 from scalable.domain.subscriptions.dead_letters import REDRIVE_PREFIX
-from scalable.metadata import features, overrides, presence, subscriptions, topics
 from scalable.metadata import limits as limit_metadata
+from scalable.metadata import overrides, presence, subscriptions, topics
 from scalable.metadata import quotas as quota_metadata
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.engine.deadlines import limit_statements
@@ -663,11 +663,6 @@ def _expire_subscription(subscription: SubscriptionRecord) -> None:
 # Sweeps
 
 MAX_TRIMMED_TOPICS = 100
-
-
-def has_limits() -> bool:
-    """Return whether `sweep_quotas` has anything to enforce."""
-    return features.has_quotas() or bool(list_storage_limits(limit_metadata.cache.refresh()))
 
 
 def sweep_quotas(*, seconds: float) -> None:

@@ -11,7 +11,7 @@ from django.db import OperationalError
 from django.utils.timezone import now
 
 from scalable.metadata.cluster import ScheduleEntry
-from scalable.models import Namespace, SparkJob, Tenant, Topic
+from scalable.models import Namespace, SparkJob
 from scalable.services import cluster
 from scalable.services.operations.requests import request_split
 from tasks.app import app
@@ -51,17 +51,7 @@ def test_task_is_sent_only_while_its_feature_is_used(beat: Beat) -> None:
     assert "sweep-operations" in beat.find_skipped()
 
 
-def test_quotas_and_jobs_wake_their_sweeps(beat: Beat) -> None:
-    make_topic("orders")
-    for model, column, value in (
-        (Topic, "quota", {"message_ttl_seconds": 60}),
-        (Namespace, "quota", {"total_storage_bytes": 1}),
-        (Tenant, "limits", {"storageBytes": 1}),
-    ):
-        model.objects.update(**{column: value})
-        assert "sweep-quotas" not in beat.find_skipped(), model
-        model.objects.update(**{column: None})
-        assert "sweep-quotas" in beat.find_skipped(), model
+def test_job_sweep_runs_only_around_a_job(beat: Beat) -> None:
     job = SparkJob.objects.create(id=uuid4(), kind="compact", state="QUEUED", options={}, created_at=now())
     assert "sweep-spark-jobs" not in beat.find_skipped()
     SparkJob.objects.filter(pk=job.pk).update(state="FAILED", ended_at=now() - timedelta(hours=1))

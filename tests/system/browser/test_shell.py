@@ -119,7 +119,7 @@ async def test_navigation_stays_in_view(console: Console) -> None:
     console.call("PUT", "scalable/public/default/orders")
     await page.set_viewport_size({"width": 1440, "height": 700})
     await console.open_topic("orders", "connect")
-    await expect(page.locator("pre .token-keyword").first).to_have_text("from")
+    await expect(page.locator("pre .token-keyword").first).to_have_text("export")
     await page.get_by_text("Set up more features").press("Enter")
     await expect(page.get_by_role("link", name="Migrations")).to_be_visible()
     await expect(page.get_by_role("button", name="Log out")).to_be_in_viewport(ratio=1)

@@ -29,7 +29,13 @@ export const subscriptionColumns = {
   topic: {
     label: "Topic",
     fullText: (row) => row.topic,
-    cell: (row) => h("a", { class: "muted", href: topicUrl(row.topic) }, row.topic.replace("topic://", "")),
+    cell({ topic }) {
+      const [tenant, namespace, name] = topic.split("/");
+      return [
+        h("a", { href: topicUrl(topic) }, name),
+        h("p", { class: "muted small truncate" }, `${tenant}/${namespace}`),
+      ];
+    },
   },
   type: { label: "Type", cell: typeLabel },
   status: { label: "Status", cell: status },
