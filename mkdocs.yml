@@ -75,6 +75,7 @@ nav:
           - how-to/access-control.md
           - how-to/single-sign-on.md
           - how-to/audit.md
+          - how-to/problems.md
           - how-to/cluster-health.md
           - how-to/backup-and-restore.md
       - Run in several regions:
@@ -152,6 +153,7 @@ nav:
           - design/timelines.md
           - design/deadlines.md
           - design/health.md
+          - design/diagnosis.md
   - Development:
       - design/testing.md
       - design/launcher.md

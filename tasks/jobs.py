@@ -21,6 +21,7 @@ from scalable.services import (
 )
 from scalable.services.attached import poller
 from scalable.services.autoscale import evaluate as autoscaler
+from scalable.services.diagnosis import runs as diagnosis
 from scalable.services.messages import appends
 from scalable.services.migration import runner as migrations
 from scalable.services.operations import executor
@@ -223,8 +224,9 @@ def advance_migrations() -> None:
 @skip_if_running
 @periodic
 def collect_stats() -> None:
-    """Measure the topics that are due, and expire old stats history."""
+    """Measure the topics that are due, diagnose problems and expire old stats history."""
     collector.collect_stats()
+    diagnosis.diagnose()
 
 
 @shared_task

@@ -21,6 +21,7 @@ from scalable.metadata import features
 from scalable.metadata.cluster import ScheduleEntry
 from scalable.metadata.engine.deadlines import SHORT_STATEMENT_SECONDS, limit_statements
 from scalable.services import cluster, quotas, storage
+from scalable.services.diagnosis.runs import diagnose_services_if_stale
 from tasks.app import app
 
 logger = logging.getLogger(__name__)
@@ -109,6 +110,7 @@ def _send_heartbeats(name: str) -> None:
                 cluster.record_start("worker", name)
                 is_start_recorded = True
             cluster.record_heartbeat("worker", name)
+            diagnose_services_if_stale()
         _stopping.wait(cluster.HEARTBEAT_INTERVAL_SECONDS)
     with best_effort("deregister the worker"):
         cluster.delete_heartbeat("worker", name)
@@ -164,6 +166,7 @@ class ReportingScheduler(PersistentScheduler):
                 entries = [_describe(self.schedule[name]) for name in app.conf.beat_schedule]
                 cluster.publish_schedule(entries, idle=self._idle)
                 cluster.enqueue_requested_runs()
+                diagnose_services_if_stale()
             self._publish_at = time.monotonic() + cluster.HEARTBEAT_INTERVAL_SECONDS
         return min(super().tick(*args, **kwargs), cluster.HEARTBEAT_INTERVAL_SECONDS)
 

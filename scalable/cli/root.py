@@ -16,6 +16,7 @@ from scalable.cli.commands import (
     autoscale,
     cluster,
     consume,
+    diagnosis,
     jobs,
     limits,
     messages,
@@ -148,6 +149,8 @@ command.add_command(messages.messages)
 command.add_command(namespaces.namespaces)
 command.add_command(cluster.nodes)
 command.add_command(stats.stats)
+command.add_command(diagnosis.problems)
+command.add_command(diagnosis.thresholds)
 command.add_command(messages.producers)
 command.add_command(schemas.schemas)
 command.add_command(operations.operations)

@@ -28,8 +28,11 @@ DEFAULT_CHANGE_THRESHOLD = 0.25
 IDLE_INTERVAL_SECONDS = 10
 """A node's reporting interval when no topic requires a shorter one."""
 WATERMARK_WINDOWS = 3
-MIN_STALE_SECONDS = 1.5 * IDLE_INTERVAL_SECONDS
-"""The shortest time after which load counts as stale: one idle interval plus the pipeline's latency."""
+MIN_STALE_SECONDS = 60
+"""The shortest time after which load counts as stale.
+
+The health check uses it too, so no topic waits for load data while the load reporter counts as healthy.
+"""
 MAX_FLOAT = sys.float_info.max
 METRICS = ("msgRateIn", "bytesRateIn", "msgRateOut", "bytesRateOut")
 

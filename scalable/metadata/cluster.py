@@ -4,7 +4,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import Literal, cast
 
-from django.db.models import F
+from django.db.models import F, Max
 
 from scalable.domain.errors import ScheduleNotFound
 from scalable.metadata.clock import ClockTimestamp, milliseconds, optional_milliseconds, seconds_from_now
@@ -74,6 +74,11 @@ def add_restart(kind: str, name: str, *, error: str) -> None:
     Process.objects.filter(kind=kind, name=name).update(
         restarts=F("restarts") + 1, last_restart_at=ClockTimestamp(), last_error=error
     )
+
+
+def read_last_start_ms() -> int | None:
+    """Return when the newest process started."""
+    return optional_milliseconds(Process.objects.aggregate(newest=Max("started_at"))["newest"])
 
 
 def trim_processes(*, keep: int) -> None:
@@ -154,6 +159,12 @@ def mark_idle(names: Collection[str]) -> None:
 
 def read_schedules() -> list[ScheduleRecord]:
     return [_schedule_record(row) for row in Schedule.objects.order_by("name")]
+
+
+def find_schedule(name: str) -> tuple[ScheduleRecord, int] | None:
+    """Return a task and the database's time in Unix milliseconds."""
+    row = Schedule.objects.annotate(now=ClockTimestamp()).filter(name=name).first()
+    return None if row is None else (_schedule_record(row), milliseconds(row.now))
 
 
 def lock_schedule(name: str) -> ScheduleRecord:

@@ -13,7 +13,14 @@ Switch = Literal["auto_create_topics", "deduplication"]
 """The columns that only namespaces have."""
 Column = (
     Switch
-    | Literal["auto_scale_policy", "quota", "retention_seconds", "session_grace_seconds", "storage_backend"]
+    | Literal[
+        "auto_scale_policy",
+        "quota",
+        "retention_seconds",
+        "session_grace_seconds",
+        "storage_backend",
+        "thresholds",
+    ]
 )
 
 

@@ -7,9 +7,13 @@ from typing import Any
 
 from django.db import connection, transaction
 from django.db.models import BigIntegerField, Count, F, Max, QuerySet, Sum, Value
+from django.db.models.fields.json import KT
+from django.db.models.functions import Cast, Coalesce
 
 from scalable.domain.access import SYSTEM_TENANT
 from scalable.domain.attached import is_attached
+from scalable.domain.diagnosis import Thresholds
+from scalable.domain.replication import SUBSCRIPTION_PREFIX
 from scalable.domain.stats import (
     LAGGING_MS,
     RETENTION_BY_STEP_MS,
@@ -22,6 +26,7 @@ from scalable.domain.stats import (
 )
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.backlog import Consumption
+from scalable.domain.subscriptions.dead_letters import REDRIVE_PREFIX
 from scalable.metadata import presence
 from scalable.models import (
     ConsumerRegistration,
@@ -127,6 +132,15 @@ _SUMMARY_COLUMNS = {
     "backlog": "stats__backlog",
     "lag": "stats__lag_ms",
 }
+_INTERNAL_PREFIXES = (SUBSCRIPTION_PREFIX, REDRIVE_PREFIX)
+"""The backlog of these subscriptions is a replication problem or a count of dead letters, and not lag."""
+_LAG_THRESHOLD_SECONDS = Coalesce(
+    *(
+        Cast(KT(f"{owner}__thresholds__lag_seconds"), BigIntegerField())
+        for owner in ("topic", "topic__namespace")
+    ),
+    Value(Thresholds().lag_seconds, BigIntegerField()),
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -156,6 +170,7 @@ class SubscriptionSummary:
     consumer_capacity: float
     msg_rate_in: float
     active_segments: int
+    thresholds: Thresholds
 
     @property
     def lag_seconds(self) -> float | None:
@@ -178,7 +193,7 @@ class SubscriptionSummary:
 
     @property
     def is_lagging(self) -> bool:
-        return (self.lag_ms or 0) >= LAGGING_MS
+        return self.thresholds.is_lagging(self.lag_ms or 0) and not self.name.startswith(_INTERNAL_PREFIXES)
 
 
 @dataclass(frozen=True, slots=True)
@@ -213,8 +228,11 @@ def most_lagging(*, limit: int) -> list[SubscriptionSummary]:
 
 
 def lagging_with_consumers(incarnations: list[int]) -> dict[int, dict[str, float]]:
-    """Return the lag in seconds of the lagging subscriptions that have consumers, by topic and name."""
-    lagging = _matching(incarnations, SubscriptionFilter(lagging=True))
+    """Return the lag in seconds of the lagging subscriptions that have consumers, by topic and name.
+
+    This is an input of the autoscaler, so it ignores the thresholds of problems.
+    """
+    lagging = Subscription.objects.filter(topic__in=incarnations, stats__lag_ms__gte=LAGGING_MS)
     rows = list(lagging.values_list("pk", "topic_id", "name", "stats__lag_ms"))
     consumers = count_consumers([row[0] for row in rows], {row[1] for row in rows})
     found: dict[int, dict[str, float]] = {}
@@ -248,7 +266,15 @@ def _matching(topics: Topics, criteria: SubscriptionFilter) -> QuerySet[Subscrip
     rows = Subscription.objects.filter(topic__in=topics)
     if criteria.search:
         rows = rows.filter(name__icontains=criteria.search)
-    return rows.filter(stats__lag_ms__gte=LAGGING_MS) if criteria.lagging else rows
+    return filter_lagging(rows) if criteria.lagging else rows
+
+
+def filter_lagging(rows: QuerySet[Subscription]) -> QuerySet[Subscription]:
+    """Keep the subscriptions whose last measured lag has reached their topic's threshold."""
+    for prefix in _INTERNAL_PREFIXES:
+        rows = rows.exclude(name__startswith=prefix)
+    rows = rows.alias(threshold=_LAG_THRESHOLD_SECONDS)
+    return rows.filter(threshold__gt=0, stats__lag_ms__gte=F("threshold") * 1000)
 
 
 def count_consumers(
@@ -280,6 +306,7 @@ def _to_summary(row: Subscription, consumers: int) -> SubscriptionSummary:
         consumer_capacity=stats.consumer_capacity if stats else 0,
         msg_rate_in=row.topic.stats.msg_rate_in if hasattr(row.topic, "stats") else 0,
         active_segments=row.topic.active_segments,
+        thresholds=Thresholds.resolve(row.topic.thresholds, row.topic.namespace.thresholds),
     )
 
 

@@ -9,6 +9,7 @@ from django.db import connection, transaction
 
 MAX_MEASUREMENT_INTERVAL_MS = 1_800_000
 MAX_DISCOVERED_TOPICS = 5_000
+MAX_UNSETTLED_TOPICS = 1_000
 
 # The key share lock conflicts only with the deletion of the topic.
 _SCHEDULE = """
@@ -23,6 +24,13 @@ RETURNING topic_id
 _DISCOVER = """
 SELECT topic.id FROM scalable_topic topic LEFT JOIN scalable_topicstats stats ON stats.topic_id = topic.id
 WHERE stats.active_segments IS DISTINCT FROM topic.active_segments LIMIT %s
+"""
+_SCHEDULE_UNSETTLED = """
+UPDATE scalable_topicstats SET due_at_ms = %(now_ms)s
+WHERE topic_id = ANY(ARRAY(
+    SELECT topic_id FROM scalable_topicstats
+    WHERE due_at_ms > %(now_ms)s AND (backlog > 0 OR topic_id IN (SELECT incarnation FROM scalable_problem))
+    ORDER BY measured_at_ms LIMIT %(limit)s FOR UPDATE SKIP LOCKED))
 """
 _CLAIM_DUE = """
 UPDATE scalable_topicstats
@@ -51,6 +59,15 @@ def discover_topics() -> None:
     with connection.cursor() as cursor:
         cursor.execute(_DISCOVER, [MAX_DISCOVERED_TOPICS])
         schedule_measurement([key for (key,) in cursor.fetchall()])
+
+
+def schedule_unsettled(*, now_ms: int) -> None:
+    """Schedule the idle topics with a backlog or a problem that were measured longest ago.
+
+    Their lag can change without traffic: a delayed message becomes due, or a late acknowledgement arrives.
+    """
+    with connection.cursor() as cursor:
+        cursor.execute(_SCHEDULE_UNSETTLED, {"now_ms": now_ms, "limit": MAX_UNSETTLED_TOPICS})
 
 
 def claim_due(*, now_ms: int, limit: int) -> list[int]:

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 from django.db import IntegrityError, connection, transaction
 from django.db.models import CASCADE, Exists, F, ManyToOneRel, Model, OuterRef, QuerySet
 
+from scalable.domain.diagnosis import Thresholds
 from scalable.domain.errors import (
     EpochMismatch,
     NamespaceDeleting,
@@ -420,6 +421,7 @@ class TopicSummaryRecord:
     msg_rate_in: float
     properties: Mapping[str, str]
     stats: ListedStats | None
+    thresholds: Thresholds
 
 
 @dataclass(frozen=True, slots=True)
@@ -504,6 +506,7 @@ def _summary_record(row: Topic, decision: DecisionRecord | None) -> TopicSummary
         msg_rate_in=row.msg_rate_in,
         properties=row.properties,
         stats=_to_stats(getattr(row, "stats", None)),
+        thresholds=Thresholds.resolve(row.thresholds, row.namespace.thresholds),
     )
 
 

@@ -10,6 +10,7 @@ from scalable.models.audit import AuditEvent, IdempotentRequest
 from scalable.models.autoscale import Decision, Evaluation, RetiredCount
 from scalable.models.cluster import Heartbeat, Process, Schedule
 from scalable.models.controller import ClientConnection, ControllerLease, Node
+from scalable.models.diagnosis import Problem
 from scalable.models.identity import ExternalProfile, MappedRole
 from scalable.models.jobs import SparkJob
 from scalable.models.load import LoadProgress, LoadRollup, LoadWatermark, PendingRollup, SegmentLoad
@@ -59,6 +60,7 @@ __all__ = [
     "OriginProgress",
     "Peer",
     "PendingRollup",
+    "Problem",
     "Process",
     "PrunedSegment",
     "ReplicationGap",

@@ -5,6 +5,7 @@ from typing import get_args
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
+from scalable.domain.diagnosis import KINDS, Severity
 from scalable.domain.names import TOPIC_SCHEME
 from scalable.domain.payload_tables import PayloadTable, State
 from scalable.domain.replication import LinkState
@@ -16,6 +17,7 @@ from scalable.metadata.replication.progress import list_stalest
 from scalable.node.limits import throttled
 from scalable.services import audit, cluster, limits, quotas, transactions
 from scalable.services.attached.clusters import list_clusters
+from scalable.services.diagnosis.reports import get_cluster_diagnosis
 from scalable.services.migration.requests import list_unfinished
 from scalable.services.stats.collector import most_lagging_subscriptions
 from scalable.services.stats.metrics import StorageMetrics, read_storage_metrics
@@ -26,13 +28,15 @@ from scalable.wire import rest
 # Health
 
 MAX_LABEL_CHARACTERS = 200
+MAX_PROBLEM_SERIES = 200
 
 
 def health_metrics() -> Iterator[Metric]:
     checked = cluster.check_health()
     yield from _pipeline_metrics(checked)
     yield from _restart_metrics(checked)
-    kinds = [component.kind for component in checked.components if component.status != "healthy"]
+    yield from _problem_metrics(checked)
+    kinds = [component.kind for component in checked.components if component.has_failed]
     unhealthy = GaugeMetricFamily("scalable_unhealthy_components", "Unhealthy components.", labels=["kind"])
     for kind in get_args(rest.ComponentKind):
         unhealthy.add_metric([kind], kinds.count(kind))
@@ -44,6 +48,27 @@ def health_metrics() -> Iterator[Metric]:
         failures.add_metric([task.name], task.failures)
         paused.add_metric([task.name], task.paused)
     yield from (unhealthy, failures, paused)
+
+
+def _problem_metrics(checked: cluster.Health) -> Iterator[Metric]:
+    diagnosis = get_cluster_diagnosis(checked, limit=MAX_PROBLEM_SERIES)
+    counts = GaugeMetricFamily(
+        "scalable_problems", "Problems that need attention.", labels=["kind", "severity"]
+    )
+    for kind in KINDS:
+        for severity in get_args(Severity):
+            counts.add_metric([kind, severity], diagnosis.counts.get((kind, severity), 0))
+    starts = GaugeMetricFamily(
+        "scalable_problem_start_timestamp_seconds",
+        "Start of each of the most urgent problems.",
+        labels=["kind", "severity", "resource", "subject"],
+    )
+    for each in diagnosis.problems:
+        starts.add_metric([each.kind, each.severity, each.path, each.subject], each.started_at_ms / 1000)
+    yield from (counts, starts)
+    yield GaugeMetricFamily(
+        "scalable_diagnosis_stale", "1 if the problems of topics are out of date.", value=diagnosis.is_stale
+    )
 
 
 def _restart_metrics(checked: cluster.Health) -> Iterator[Metric]:

@@ -3,6 +3,7 @@
 import time
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
+from typing import Literal
 
 import redis
 from django.conf import settings
@@ -11,6 +12,7 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 from scalable import events
+from scalable.domain.load import MIN_STALE_SECONDS
 from scalable.domain.names import validate_part
 from scalable.domain.quotas import DiskSpace
 from scalable.metadata import cluster as cluster_metadata
@@ -175,17 +177,26 @@ def record_run(*, name: str, duration_ms: int, error: str = "") -> None:
 
 
 AUTOSCALE_TASK = "autoscale-tick"
+DIAGNOSIS_TASK = "collect-stats"
 FAILING_AFTER_RUNS = 3
 MAX_NODES = 1_000
 REDIS_TIMEOUT_SECONDS = 1.0
 SPARK_TIMEOUT_MS = 24_000
 """Allows one missed report. An idle cluster reports every ten seconds."""
-MAX_LOAD_LAG_MS = 60_000
+STARTUP_MS: dict[ComponentKind, int] = {
+    "worker": 60_000,
+    "beat": 60_000,
+    "autoscaler": 90_000,
+    "diagnosis": 90_000,
+    "spark": 180_000,
+}
+"""How long after the start of the cluster a component may take to report for the first time."""
 OUTAGES: dict[ComponentKind, str] = {
     "node": "Other nodes take over its topics. Check the node's log and restart it.",
     "worker": "Splits, merges and periodic tasks need a worker. Check the worker's log and restart it.",
     "beat": "Autoscaling and retention are not being scheduled. Check Celery beat's log and restart it.",
     "autoscaler": "Topics are not being evaluated. Check that beat is running and that a worker is free.",
+    "diagnosis": "The status of topics is out of date. Check that beat is running and that a worker is free.",
     "spark": "Topics do not scale by load. Check the load reporter, which takes about a minute to start.",
     "valkey": "Tasks cannot be queued, and notifications are delayed. Check the server at REDIS_URL.",
     "pulsar": "Topics that store messages in Pulsar may fail. Check the cluster and the PULSAR_* settings.",
@@ -203,6 +214,10 @@ class Component:
     last_seen_at_ms: int | None
     detail: str
 
+    @property
+    def has_failed(self) -> bool:
+        return self.status not in {"healthy", "starting"}
+
 
 @dataclass(frozen=True, slots=True)
 class Health:
@@ -213,10 +228,13 @@ class Health:
     disk: DiskSpace | None
     pipeline: list[QueryStatus]
     restarts: list[Restarts]
+    checked_at_ms: int
 
     @property
-    def is_healthy(self) -> bool:
-        return all(component.status == "healthy" for component in self.components)
+    def status(self) -> Literal["healthy", "starting", "degraded"]:
+        if any(component.has_failed for component in self.components):
+            return "degraded"
+        return "starting" if any(each.status == "starting" for each in self.components) else "healthy"
 
 
 def check_health() -> Health:
@@ -225,17 +243,20 @@ def check_health() -> Health:
     autoscale = tasks.pop(AUTOSCALE_TASK, None)
     started_at = time.perf_counter()
     now_ms = milliseconds(database_now())
+    postgres = Component("postgres", "PostgreSQL", "healthy", now_ms, _response_time(started_at))
+    nodes = sessions.list_nodes(limit=MAX_NODES, offset=0)
     components = [
-        Component("postgres", "PostgreSQL", "healthy", now_ms, _response_time(started_at)),
+        postgres,
         _check_valkey(now_ms),
-        *_check_nodes(now_ms),
+        *_check_nodes(nodes, now_ms),
         *_check_processes("worker", now_ms, "Runs splits, merges and periodic tasks."),
         *_check_processes("beat", now_ms, "Schedules the periodic tasks."),
     ]
     if settings.SCALABLE_TOPICS_ENABLED:
         components.append(_check_spark(now_ms))
         if not settings.SCALABLE_READ_ONLY:
-            components.append(_check_autoscaler(autoscale, now_ms))
+            components.append(_check_task("autoscaler", autoscale, now_ms))
+        components.append(_check_task("diagnosis", tasks.pop(DIAGNOSIS_TASK, None), now_ms))
     components += [
         Component("task", task.name, "failing", task.last_run_at_ms, task.last_error)
         for task in tasks.values()
@@ -247,12 +268,38 @@ def check_health() -> Health:
     if space is not None and not space.available_bytes():
         components.append(Component("disk", "Disk", "full", now_ms, OUTAGES["disk"]))
     return Health(
-        components,
+        _excuse_starting(components, nodes, now_ms),
         autoscale.last_run_at_ms if autoscale else None,
         space,
         read_queries(now_ms=now_ms),
         list_restarts(),
+        now_ms,
     )
+
+
+def is_diagnosis_current() -> bool:
+    """Return whether the task that diagnoses topics is healthy."""
+    found = cluster_metadata.find_schedule(DIAGNOSIS_TASK)
+    return found is not None and _check_task("diagnosis", *found).status == "healthy"
+
+
+def _excuse_starting(components: list[Component], nodes: sessions.NodePage, now_ms: int) -> list[Component]:
+    """Mark the components that have had no time to report since the oldest running node started."""
+    silent = [each for each in components if each.kind in STARTUP_MS and each.status in {"down", "stalled"}]
+    if not silent:
+        return components
+    starts = [node.started_at_ms for node in nodes.nodes if nodes.is_alive(node)]
+    since_ms = min(starts) if starts else cluster_metadata.read_last_start_ms() or 0
+
+    def is_starting(component: Component) -> bool:
+        return (component.last_seen_at_ms or 0) < since_ms and now_ms - since_ms < STARTUP_MS[component.kind]
+
+    return [
+        replace(each, status="starting", detail="Waiting for its first report.")
+        if each in silent and is_starting(each)
+        else each
+        for each in components
+    ]
 
 
 def _check_age(
@@ -263,8 +310,7 @@ def _check_age(
     return Component(kind, name, "down" if seen_ms is None else "stalled", seen_ms, OUTAGES[kind])
 
 
-def _check_nodes(now_ms: int) -> Iterator[Component]:
-    page = sessions.list_nodes(limit=MAX_NODES, offset=0)
+def _check_nodes(page: sessions.NodePage, now_ms: int) -> Iterator[Component]:
     cutoff_ms = now_ms - page.timeout_seconds * 1000
     for node in page.nodes:
         seen_ms = now_ms - round(node.heartbeat_age_seconds * 1000)
@@ -279,19 +325,20 @@ def _check_processes(kind: HeartbeatKind, now_ms: int, detail: str) -> Iterator[
         yield _check_age(kind, name, seen.get(name), cutoff_ms=now_ms - HEARTBEAT_TIMEOUT_MS, detail=detail)
 
 
-def _check_autoscaler(task: ScheduleRecord | None, now_ms: int) -> Component:
+def _check_task(kind: ComponentKind, task: ScheduleRecord | None, now_ms: int) -> Component:
     """Check the runs themselves, because a worker whose threads are all blocked still sends heartbeats."""
+    name = kind.capitalize()
     if task is None:
-        return Component("autoscaler", "Autoscaler", "down", None, OUTAGES["autoscaler"])
+        return Component(kind, name, "down", None, OUTAGES[kind])
     seen_ms = task.last_run_at_ms
     if task.paused:
-        detail = f"Topics do not scale with their load. Resume the periodic task {task.name}."
-        return Component("autoscaler", "Autoscaler", "paused", seen_ms, detail)
+        effect = OUTAGES[kind].partition(". ")[0]
+        return Component(kind, name, "paused", seen_ms, f"{effect}. Resume the periodic task {task.name}.")
     if task.consecutive_failures >= FAILING_AFTER_RUNS:
-        return Component("autoscaler", "Autoscaler", "failing", seen_ms, task.last_error)
+        return Component(kind, name, "failing", seen_ms, task.last_error)
     cutoff_ms = now_ms - task.interval_seconds * 1000 - HEARTBEAT_TIMEOUT_MS
-    detail = f"Checks for due topics every {task.interval_seconds:g} s."
-    return _check_age("autoscaler", "Autoscaler", seen_ms, cutoff_ms=cutoff_ms, detail=detail)
+    detail = f"Checks the topics every {task.interval_seconds:g} s."
+    return _check_age(kind, name, seen_ms, cutoff_ms=cutoff_ms, detail=detail)
 
 
 def _check_spark(now_ms: int) -> Component:
@@ -300,8 +347,9 @@ def _check_spark(now_ms: int) -> Component:
         return Component("spark", "Spark", "down", None, OUTAGES["spark"])
     seen_ms, watermark_ms = report
     detail = f"Load data is {max(0, now_ms - watermark_ms) // 1000:,} s old."
-    if seen_ms - watermark_ms > MAX_LOAD_LAG_MS:
-        return Component("spark", "Spark", "stalled", seen_ms, f"{detail} Check the load reporter's log.")
+    if now_ms - watermark_ms > MIN_STALE_SECONDS * 1000:
+        # It counts as seen at its watermark, so that it is still starting while it reads older samples.
+        return Component("spark", "Spark", "stalled", watermark_ms, f"{detail} {OUTAGES['spark']}")
     return _check_age("spark", "Spark", seen_ms, cutoff_ms=now_ms - SPARK_TIMEOUT_MS, detail=detail)
 
 

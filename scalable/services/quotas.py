@@ -49,7 +49,7 @@ from scalable.services.subscriptions.reconcile import reconcile_subscriptions
 from scalable.storage.postgres import disk
 from scalable.storage.pulsar import payloads
 from scalable.storage.registry import get_storage
-from scalable.storage.types import MAX_TRIM_BYTES, SPARE_NOTHING, Spare
+from scalable.storage.types import MAX_TRIM_BYTES, SPARE_NOTHING, CursorBacklog, CursorUsage, Spare
 
 logger = logging.getLogger(__name__)
 
@@ -99,10 +99,35 @@ def measure_topic(incarnation: int, *, local_only: bool = False) -> TopicUsage:
         for record in subscriptions.list_for_topic(incarnation)
         if record.holds_pruning and not (local_only and (record.replicated or is_reserved(record.name)))
     ]
+    usages, cursors = storage.usage(incarnation=incarnation), storage.backlogs(incarnation=incarnation)
+    return _to_usage(sum(storage.sizes(incarnation=incarnation).values()), holders, usages, cursors)
+
+
+def measure_topics(incarnations: Sequence[int]) -> dict[int, TopicUsage]:
+    """Measure many topics with a constant number of queries."""
+    if not incarnations:
+        return {}
+    storage = get_storage()
+    holders: dict[int, list[str]] = {key: [] for key in incarnations}
+    for record in subscriptions.list_for_topics(incarnations):
+        if record.holds_pruning:
+            holders[record.incarnation].append(record.name)
+    usages = storage.usage_by_topic(incarnations=incarnations)
+    cursors = storage.backlogs_by_topic(incarnations=incarnations)
+    sizes = storage.topic_sizes(incarnations=incarnations)
+    return {key: _to_usage(size, holders[key], usages[key], cursors[key]) for key, size in sizes.items()}
+
+
+def _to_usage(
+    storage_bytes: int,
+    holders: Sequence[str],
+    usages: Iterable[CursorUsage],
+    cursors: Iterable[CursorBacklog],
+) -> TopicUsage:
     sizes: dict[str, dict[int, int]] = {name: {} for name in holders}
     positions: dict[str, dict[int, int]] = {name: {} for name in holders}
-    ahead = {(row.segment_id, row.cursor): row for row in storage.usage(incarnation=incarnation)}
-    for cursor in storage.backlogs(incarnation=incarnation):
+    ahead = {(row.segment_id, row.cursor): row for row in usages}
+    for cursor in cursors:
         name, segment_id = cursor.cursor.partition("/")[0], cursor.segment_id
         row = ahead.get((segment_id, cursor.cursor))
         if row is None or name not in sizes:
@@ -113,7 +138,7 @@ def measure_topic(incarnation: int, *, local_only: bool = False) -> TopicUsage:
         sizes[name][segment_id] = max(size_bytes, sizes[name].get(segment_id, 0))
         positions[name][segment_id] = min(cursor.position, positions[name].get(segment_id, cursor.position))
     return TopicUsage(
-        sum(storage.sizes(incarnation=incarnation).values()),
+        storage_bytes,
         {name: ByteBacklog(sum(sizes[name].values()), positions[name]) for name in holders},
     )
 
@@ -216,6 +241,14 @@ def _blocked_by(tenant: str, limits: list[QuotaUsage]) -> list[QuotaLimit]:
         if not available_bytes or (available_bytes < space.shared_bytes and tenant in _find_largest_tenant()):
             reached.append("disk")
     return reached
+
+
+def find_tenants_off_disk() -> Iterable[str]:
+    """Return the tenant that may not use the disk's last space, if there is one."""
+    if not disk.is_monitored():
+        return ()
+    space = disk.measure()
+    return _find_largest_tenant() if 0 < space.available_bytes() < space.shared_bytes else ()
 
 
 # Admission of appends

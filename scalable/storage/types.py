@@ -314,6 +314,14 @@ class CursorUsage(NamedTuple):
         return self.pending_bytes * pending // max(1, self.pending) + ahead_bytes
 
 
+class Block(NamedTuple):
+    """An open transaction, and the number and age of the other messages that wait behind it."""
+
+    transaction_id: str
+    messages: int
+    waiting_ms: int
+
+
 class Spare(NamedTuple):
     """The batches that a trim must keep.
 

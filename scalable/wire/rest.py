@@ -6,6 +6,7 @@ Keys that end in `AtMs` hold Unix time in milliseconds, and null is None. A newe
 from typing import Any, Literal, NotRequired, TypedDict
 
 from scalable.domain.attached import Mode
+from scalable.domain.diagnosis import ProblemKind, Severity
 from scalable.domain.migration import SubscriptionMode
 from scalable.domain.producers import DeduplicationExpiry
 from scalable.domain.quotas import QuotaAction, QuotaLimit
@@ -15,9 +16,19 @@ from scalable.domain.transactions import AbortReason, TransactionState
 Action = Literal["produce", "consume", "read", "lookup", "admin", "replicate", "metrics"]
 ClusterState = Literal["CONNECTING", "CONNECTED", "STALE", "DETACHING"]
 ComponentKind = Literal[
-    "node", "worker", "beat", "autoscaler", "task", "spark", "postgres", "valkey", "pulsar", "disk"
+    "node",
+    "worker",
+    "beat",
+    "autoscaler",
+    "diagnosis",
+    "task",
+    "spark",
+    "postgres",
+    "valkey",
+    "pulsar",
+    "disk",
 ]
-ComponentStatus = Literal["healthy", "stalled", "down", "paused", "failing", "full"]
+ComponentStatus = Literal["healthy", "starting", "stalled", "down", "paused", "failing", "full"]
 LinkState = Literal["replicating", "unreachable", "stopped", "waiting", "paused", "gap"]
 MappingKind = Literal["group", "certificate", "token"]
 ProcessKind = Literal["node", "worker", "beat", "replicator", "spark", "postgres", "valkey", "pulsar"]
@@ -51,6 +62,68 @@ class Page(TypedDict):
     """Base class of paginated responses. `nextOffset` is null on the last page."""
 
     nextOffset: int | None
+
+
+# Problems
+
+
+class Problem(TypedDict):
+    """Something that needs attention, with a sentence that describes it and one that says what to do.
+
+    `resource` is the affected topic, namespace or tenant, and is empty for a service. `details` has a `cause`
+    and the measured values. `id` stays the same while the problem lasts. It is null for a service that has
+    only just failed.
+    """
+
+    id: int | None
+    kind: ProblemKind
+    severity: Severity
+    summary: str
+    fix: str
+    startedAtMs: int
+    resource: str
+    topic: str | None
+    subscription: str | None
+    details: dict[str, Any]
+
+
+class Diagnosis(Page):
+    """A page of problems: failed services, and then the most urgent. `counts` has the totals by kind.
+
+    If `stale` is true, topics have not been diagnosed since `checkedAtMs`, and `status` is not `healthy`.
+    """
+
+    status: Literal["healthy", "starting", "warning", "critical"]
+    stale: bool
+    checkedAtMs: int | None
+    counts: dict[str, int]
+    problems: list[Problem]
+    total: int
+
+
+class Diagnosed(TypedDict):
+    """The most urgent `problem` and its kind. Without one, a stale diagnosis gives the status `unknown`."""
+
+    status: Literal["healthy", "unknown", ProblemKind]
+    problem: Problem | None
+
+
+class Thresholds(TypedDict, total=False):
+    """The values at which problems start. -1 means off."""
+
+    lagSeconds: int
+    blockedSeconds: int
+    overloadSeconds: int
+    deadLetters: int
+    quotaPercent: int
+    replicationLagSeconds: int
+
+
+class ThresholdSettings(TypedDict):
+    """The thresholds that a topic or namespace sets, and all those in effect."""
+
+    thresholds: Thresholds
+    effective: Thresholds
 
 
 # Autoscaling
@@ -171,7 +244,7 @@ class ListedStats(TypedDict):
     storageSize: int
 
 
-class TopicSummary(TypedDict):
+class TopicSummary(Diagnosed):
     """A topic's state and key statistics."""
 
     name: str
@@ -916,10 +989,10 @@ class Backlogs(TypedDict):
 # Summaries and history
 
 
-class SubscriptionSummary(TypedDict):
+class SubscriptionSummary(Diagnosed):
     """A subscription. `lagMs` is the age of its oldest unacknowledged message.
 
-    It is `lagging` from 30 seconds. The stats are null until the first measurement.
+    It is `lagging` from its topic's threshold. The stats are null until the first measurement.
     `suggestedConsumers` would handle the incoming rate and clear the backlog in five minutes.
     If `backlogExact` is false, `msgBacklog` is an upper bound.
     """
@@ -957,11 +1030,23 @@ class Measurement(TypedDict):
     activeSegments: int
 
 
+class BlockingTransaction(TypedDict):
+    """An open transaction, and the number and age of the messages that wait behind it."""
+
+    transactionId: str
+    msgWaiting: int
+    waitingMs: int
+
+
 class StatsSummary(Measurement):
-    """A topic's current stats, with up to 1,000 subscriptions. The rates cover 30 seconds."""
+    """A topic's current stats, with up to 1,000 subscriptions. The rates cover 30 seconds.
+
+    Backlogs and lags leave out the messages that wait behind `blockedBy`.
+    """
 
     producerCount: int
     subscriptions: list[SubscriptionSummary]
+    blockedBy: BlockingTransaction | None
 
 
 class ClusterStats(Measurement):
@@ -1584,7 +1669,7 @@ class Restarts(TypedDict):
 class Health(TypedDict):
     """The cluster's health. Only superusers and the system role receive the details."""
 
-    status: Literal["healthy", "degraded"]
+    status: Literal["healthy", "starting", "degraded"]
     autoscalerLastRunMs: int | None
     components: list[Component]
     disk: Disk | None

@@ -39,7 +39,7 @@ def get_health(subject: Subject) -> rest.Health:
 
 def serialize_health(health: Health, *, detailed: bool) -> rest.Health:
     return {
-        "status": "healthy" if health.is_healthy else "degraded",
+        "status": health.status,
         "autoscalerLastRunMs": health.autoscaler_last_run_ms,
         "components": [
             {

@@ -2,6 +2,7 @@
 
 import time
 from collections import defaultdict
+from collections.abc import Sequence
 from datetime import UTC, datetime
 from typing import Annotated, Literal
 
@@ -11,6 +12,7 @@ from rest_framework.request import Request
 from scalable.api.core.parsing import Query
 from scalable.api.rest.autoscale import serialize_policy
 from scalable.api.rest.common import TOPIC, Identifier, NamespaceText, PageQuery
+from scalable.api.rest.diagnosis import serialize_status
 from scalable.api.rest.router import Router
 from scalable.api.rest.subscriptions import serialize_readers, serialize_subscription_stats, session_lookup
 from scalable.api.rest.topics import serialize_range
@@ -24,12 +26,14 @@ from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.metadata.operations import NewestOperation
 from scalable.metadata.stats import SubscriptionFilter, SubscriptionSummary, Totals
 from scalable.node.forwarding import forward_to_leader
+from scalable.services.diagnosis.reports import Status, read_subscription_statuses
 from scalable.services.stats import collector
 from scalable.services.stats import segments as segment_stats
 from scalable.services.stats import subscriptions as subscription_stats
 from scalable.services.stats.collector import History, StatsSummary
 from scalable.services.stats.segments import SegmentDetails, SegmentSubscription
 from scalable.services.stats.subscriptions import SubscriptionStats, TopicStats
+from scalable.storage.types import Block
 from scalable.wire import rest
 
 api = Router("Topics")
@@ -184,8 +188,22 @@ def serialize_stats_summary(summary: StatsSummary) -> rest.StatsSummary:
     return {
         **_serialize_measurement(summary.measurement.rates, summary.measurement.levels),
         "producerCount": summary.producers,
-        "subscriptions": [serialize_subscription_summary(each) for each in summary.subscriptions],
+        "subscriptions": _serialize_subscriptions(summary.subscriptions),
+        "blockedBy": _serialize_block(summary.block) if summary.block else None,
     }
+
+
+def _serialize_block(block: Block) -> rest.BlockingTransaction:
+    return {
+        "transactionId": block.transaction_id,
+        "msgWaiting": block.messages,
+        "waitingMs": block.waiting_ms,
+    }
+
+
+def _serialize_subscriptions(summaries: Sequence[SubscriptionSummary]) -> list[rest.SubscriptionSummary]:
+    statuses = read_subscription_statuses([(each.topic, each.name) for each in summaries])
+    return [serialize_subscription_summary(each, statuses[each.topic, each.name]) for each in summaries]
 
 
 def _serialize_measurement(rates: Rates | None, levels: Levels) -> rest.Measurement:
@@ -200,10 +218,11 @@ def _serialize_measurement(rates: Rates | None, levels: Levels) -> rest.Measurem
     }
 
 
-def serialize_subscription_summary(summary: SubscriptionSummary) -> rest.SubscriptionSummary:
+def serialize_subscription_summary(summary: SubscriptionSummary, status: Status) -> rest.SubscriptionSummary:
     return {
         "name": summary.name,
         "topic": summary.topic,
+        **serialize_status(status),
         "type": SubscriptionType(summary.type).value,
         "keyShared": summary.key_shared,
         "consumerCount": summary.consumers,
@@ -315,7 +334,7 @@ def search_subscriptions(query: SearchSubscriptionsQuery, subject: Subject) -> r
         offset=query.offset,
     )
     return {
-        "subscriptions": query.page(found, serialize_subscription_summary),
+        "subscriptions": _serialize_subscriptions(found[: query.limit]),
         "nextOffset": query.next_offset(found),
         "total": total,
     }

@@ -22,9 +22,11 @@ from scalable.api.rest.common import (
     PageSize,
     TimeMs,
 )
+from scalable.api.rest.diagnosis import serialize_status
 from scalable.api.rest.router import Reply, Router
 from scalable.api.rest.waiting import retry_while_claimed, retry_while_in_use
 from scalable.domain.access import Permission, Subject
+from scalable.domain.diagnosis import Thresholds
 from scalable.domain.errors import (
     EpochMismatch,
     InvalidFilter,
@@ -45,10 +47,10 @@ from scalable.domain.errors import (
 )
 from scalable.domain.keyspace import HashRange, bucket_hash, key_hash, segment_hash
 from scalable.domain.names import NamespaceName, TopicName
-from scalable.domain.stats import LAGGING_MS
 from scalable.metadata.segments import PrunedSegmentRecord
 from scalable.metadata.topics import ListedStats
 from scalable.services.access import grants
+from scalable.services.diagnosis.reports import Status, read_topic_statuses
 from scalable.services.stats import segments as segment_stats
 from scalable.services.stats.segments import AnySegment, KeyLocation, KeyReading, Lineage
 from scalable.services.topics import lifecycle as topics
@@ -141,17 +143,21 @@ def parse_criteria(query: ListSummariesQuery) -> topics.TopicFilter:
 
 
 def serialize_summaries(query: PageQuery, found: topics.Page) -> rest.TopicSummaryPage:
+    statuses = read_topic_statuses([f"{each.namespace}/{each.name}" for each in found.topics])
     return {
-        "topics": query.page(found.topics, serialize_summary),
+        "topics": query.page(
+            found.topics, lambda each: serialize_summary(each, statuses[f"{each.namespace}/{each.name}"])
+        ),
         "nextOffset": query.next_offset(found.topics),
         "total": found.total,
         "totalExact": found.exact,
     }
 
 
-def serialize_summary(summary: topics.TopicSummaryRecord) -> rest.TopicSummary:
+def serialize_summary(summary: topics.TopicSummaryRecord, status: Status) -> rest.TopicSummary:
     return {
         "name": summary.name,
+        **serialize_status(status),
         "namespace": summary.namespace,
         "epoch": summary.epoch,
         "activeSegments": summary.active_segments,
@@ -161,18 +167,18 @@ def serialize_summary(summary: topics.TopicSummaryRecord) -> rest.TopicSummary:
         "msgRateIn": round(summary.msg_rate_in, 3),
         "properties": dict(summary.properties),
         "lastDecision": summary.last_decision.to_json() if summary.last_decision else None,
-        "stats": _serialize_stats(summary.stats) if summary.stats else None,
+        "stats": _serialize_stats(summary.stats, summary.thresholds) if summary.stats else None,
     }
 
 
-def _serialize_stats(stats: ListedStats) -> rest.ListedStats:
+def _serialize_stats(stats: ListedStats, thresholds: Thresholds) -> rest.ListedStats:
     return {
         "measuredAtMs": stats.measured_at_ms,
         "msgRateIn": stats.msg_rate_in,
         "msgRateOut": stats.msg_rate_out,
         "msgBacklog": stats.backlog,
         "lagMs": stats.lag_ms,
-        "lagging": stats.lag_ms >= LAGGING_MS,
+        "lagging": thresholds.is_lagging(stats.lag_ms),
         "storageSize": stats.storage_bytes,
     }
 

@@ -11,6 +11,7 @@ from scalable.api.rest import (
     audit,
     autoscale,
     cluster,
+    diagnosis,
     identity,
     jobs,
     limits,
@@ -44,6 +45,7 @@ SUBJECTS = (
     autoscale,
     schemas,
     settings,
+    diagnosis,
     replication,
     migration,
     attached,
@@ -71,12 +73,14 @@ urlpatterns = _build_patterns()
 def is_topic_route(entry: URLPattern) -> bool:
     """Return whether SCALABLE_TOPICS_ENABLED=false disables this route."""
     route = str(entry.pattern)
-    has_topic_prefix = not route.startswith(cluster.CLUSTER) and route.startswith(
+    has_topic_prefix = not route.startswith((cluster.CLUSTER, diagnosis.PROBLEMS)) and route.startswith(
         (TOPICS, transactions.TRANSACTIONS, schemas.SCHEMAS, "admin/v2/segments")
     )
     return (
         has_topic_prefix
         or route.startswith(f"{NAMESPACE}/replication/peers/")
         or "scalableTopic" in route
-        or route.endswith(("/retention", "/retentionPolicy", "/sessionGrace", "/quota", "/storagePolicy"))
+        or route.endswith(
+            ("/retention", "/retentionPolicy", "/sessionGrace", "/quota", "/storagePolicy", "/thresholds")
+        )
     )

@@ -29,7 +29,7 @@ def cluster() -> None:
 def health(invocation: Invocation, admin: Admin) -> int:
     """Show the health of each component, and the processes that were restarted.
 
-    Exits with 0 only if the cluster is healthy.
+    Exits with 0 only if the cluster is healthy, and so not while it is starting.
     """
     result = admin.get_health()
     if invocation.output.as_json:

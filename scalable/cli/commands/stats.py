@@ -20,6 +20,7 @@ SUBSCRIPTION_COLUMNS = (
     "name",
     "topic",
     "type",
+    "status",
     "consumerCount",
     "suggestedConsumers",
     "msgAckRate",
@@ -65,7 +66,7 @@ def history(invocation: Invocation, admin: Admin, target: Target | None, window:
 @stats.command()
 @click.argument("namespace", type=NAMESPACE, required=False)
 @click.option("--search", default="", help="Text that the name must contain.")
-@click.option("--lagging", is_flag=True, help="Only subscriptions that are at least 30 seconds behind.")
+@click.option("--lagging", is_flag=True, help="Only subscriptions whose lag has reached its threshold.")
 @click.option(
     "--sort",
     type=click.Choice(get_args(SubscriptionSort)),

@@ -31,7 +31,7 @@ from scalable.domain.subscriptions.checkpoint import checkpoint_from_text
 from scalable.wire import rest
 
 SEGMENT_COLUMNS = ("segment", "state", "range", "parents", "children", "created epoch", "sealed epoch")
-SUMMARY_COLUMNS = ("name", "epoch", "activeSegments", "sealedSegments", "state", "msgRateIn")
+SUMMARY_COLUMNS = ("name", "status", "epoch", "activeSegments", "sealedSegments", "state", "msgRateIn")
 LINEAGE_COLUMNS = ("segment", "state", "range", "parents", "created epoch", "sealed", "pruned", "end offset")
 POSITION_COLUMNS = ("subscription", "segmentId", "position", "endOffset", "msgBacklog", "owner")
 LOAD_COLUMNS = ("segment", "msgRateIn", "bytesRateIn", "msgRateOut", "bytesRateOut")

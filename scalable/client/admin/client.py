@@ -13,6 +13,7 @@ from scalable.client.admin.access import AccessAdmin, UserAdmin
 from scalable.client.admin.attached import AttachmentAdmin
 from scalable.client.admin.autoscale import AutoscaleAdmin
 from scalable.client.admin.cluster import ClusterAdmin
+from scalable.client.admin.diagnosis import DiagnosisAdmin
 from scalable.client.admin.http import (
     LOAD_ROOT,
     ROOT,
@@ -84,6 +85,7 @@ class Admin(
     ReplicationAdmin,
     AutoscaleAdmin,
     StatsAdmin,
+    DiagnosisAdmin,
     TopologyAdmin,
     SegmentAdmin,
     MessageAdmin,

@@ -74,7 +74,7 @@ class StatsAdmin(RestClient):
         Args:
             namespace: Include only this namespace, as `tenant/namespace`.
             search: Include only subscriptions whose name contains this text.
-            lagging: Include only subscriptions that are at least 30 seconds behind.
+            lagging: Include only subscriptions whose lag has reached its threshold.
             sort: The field to sort by. `rate` is the acknowledgement rate.
             descending: Whether to reverse the order.
             limit: The page size.

@@ -42,7 +42,7 @@ from scalable.services.subscriptions.backlog import (
     read_backlog,
 )
 from scalable.storage.registry import get_storage
-from scalable.storage.types import CursorBacklog, SegmentLag
+from scalable.storage.types import Block, CursorBacklog, SegmentLag
 
 # Measurements
 
@@ -86,6 +86,7 @@ def collect_stats(*, seconds: float = WORK_SECONDS) -> int:
     """Expire old history, then measure the due topics for about `seconds`. Return their number."""
     stats_schedule.discover_topics()
     started_at_ms = milliseconds(database_now())
+    stats_schedule.schedule_unsettled(now_ms=started_at_ms)
     stats.expire_history(started_at_ms)
     deadline, count, counter = time.monotonic() + seconds, 0, KeySharedCounter()
     while batch := stats_schedule.claim_due(now_ms=started_at_ms, limit=TOPICS_PER_BATCH):
@@ -320,6 +321,7 @@ class StatsSummary:
     measurement: Measurement
     producers: int
     subscriptions: Sequence[SubscriptionSummary]
+    block: Block | None = None
 
 
 def topic_summary(*, name: TopicName) -> StatsSummary:
@@ -338,7 +340,8 @@ def topic_summary(*, name: TopicName) -> StatsSummary:
     if is_attached(name.tenant):
         producers = len(attached.read_observation(incarnation).stats.producers)
         return StatsSummary(measured, producers, [replace(each, lag_ms=None) for each in current])
-    return StatsSummary(measured, presence.count_clients(incarnation).producers, current)
+    block = get_storage().find_blocks(incarnation=incarnation).get(incarnation)
+    return StatsSummary(measured, presence.count_clients(incarnation).producers, current, block)
 
 
 def most_lagging_subscriptions() -> list[SubscriptionSummary]:

@@ -1,10 +1,12 @@
 """Report sizes and backlogs, with one query per call."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from typing import TypeVar
 
 from scalable.domain.errors import SegmentStoreMissing
 from scalable.storage.postgres.base import PostgresBase, key_parameters
 from scalable.storage.types import (
+    Block,
     CursorBacklog,
     CursorUsage,
     ProducerRecord,
@@ -13,6 +15,8 @@ from scalable.storage.types import (
     SegmentStats,
 )
 from scalable.utils.prepared import Query
+
+_Row = TypeVar("_Row")
 
 # The same as segment_bytes_from, without a function call for each of a cluster's logs.
 _SIZE = """(l.kept_bytes + coalesce(
@@ -72,6 +76,37 @@ LEFT JOIN LATERAL (
 ) AS head ON true
 WHERE l.incarnation = ANY(%(incarnations)s::bigint[]) GROUP BY 1, 2, 3
 """
+# Only the first batches behind a transaction are read. Later ones count as waiting, whoever wrote them.
+# A sealed segment cannot drain, so its children have waited since it was sealed.
+_BLOCKS = """
+SELECT DISTINCT ON (l.incarnation) l.incarnation, p.transaction_id::text,
+       (sum(segment_end_offset(l) - p.first_offset - behind.own)
+        OVER (PARTITION BY l.incarnation, p.transaction_id))::bigint,
+       greatest(0, extract(epoch FROM clock_timestamp() - since) * 1000)::bigint
+FROM (SELECT DISTINCT ON (log_id) * FROM transaction_participant ORDER BY log_id, first_offset) p
+JOIN segment_log l USING (log_id)
+CROSS JOIN LATERAL (
+    SELECT coalesce(sum(count) FILTER (WHERE is_own), 0) AS own,
+           coalesce(min(appended_at) FILTER (WHERE NOT is_own),
+                    CASE WHEN count(*) = %(batches)s THEN max(appended_at) END) AS waiting_since
+    FROM (
+        SELECT b.count, b.appended_at, b.transaction_id IS NOT DISTINCT FROM p.transaction_id AS is_own
+        FROM segment_batch b WHERE b.log_id = l.log_id AND b.base_offset >= p.first_offset
+        ORDER BY b.base_offset LIMIT %(batches)s) AS batches
+) AS behind
+CROSS JOIN LATERAL least(behind.waiting_since, l.terminated_at) AS since
+WHERE since IS NOT NULL AND (%(incarnation)s::bigint IS NULL OR l.incarnation = %(incarnation)s)
+ORDER BY l.incarnation, since
+"""
+_BLOCK_BATCHES = 1_000
+_MESSAGE_COUNTS = """
+SELECT l.incarnation,
+       sum(greatest(0, log_end - log_start)
+           - segment_count_offsets(segment_aborted_offsets(l.log_id, log_start, log_end)))::bigint
+FROM segment_log l, segment_first_offset(l) AS log_start, segment_stable_offset(l) AS log_end
+WHERE l.incarnation = ANY(%(incarnations)s::bigint[]) GROUP BY 1
+"""
+_OF_TOPICS = "SELECT id, found.* FROM unnest(%(incarnations)s::bigint[]) AS id, {function}(id, NULL) AS found"
 
 SIZES: Query[dict[int, int]] = Query("SELECT * FROM segment_sizes(%(incarnation)s::bigint)", dict)
 BACKLOGS = Query(
@@ -129,3 +164,30 @@ class StorageStats(PostgresBase):
         """Return the lag of every subscription of these topics, in each segment."""
         parameters = {"incarnations": list(incarnations)}
         return [SegmentLag(*row) for row in self._execute(_LAGS, parameters, prepare=False).fetchall()]
+
+    def backlogs_by_topic(self, *, incarnations: Sequence[int]) -> Mapping[int, Sequence[CursorBacklog]]:
+        """Return `backlogs` for many topics."""
+        return self._read_topics("segment_backlogs", CursorBacklog, incarnations)
+
+    def usage_by_topic(self, *, incarnations: Sequence[int]) -> Mapping[int, Sequence[CursorUsage]]:
+        """Return `usage` for many topics."""
+        return self._read_topics("segment_usage", CursorUsage, incarnations)
+
+    def _read_topics(
+        self, function: str, build: Callable[..., _Row], incarnations: Sequence[int]
+    ) -> dict[int, list[_Row]]:
+        found: dict[int, list[_Row]] = {key: [] for key in incarnations}
+        statement = _OF_TOPICS.format(function=function)
+        for key, *values in self._execute(statement, {"incarnations": list(found)}, prepare=False):
+            found[key].append(build(*values))
+        return found
+
+    def count_messages(self, *, incarnations: Sequence[int]) -> Mapping[int, int]:
+        """Return the number of readable messages that each of these topics stores."""
+        parameters = {"incarnations": list(incarnations)}
+        return dict(self._execute(_MESSAGE_COUNTS, parameters, prepare=False).fetchall())
+
+    def find_blocks(self, *, incarnation: int | None = None) -> Mapping[int, Block]:
+        """Return the transaction that has kept messages waiting longest, for one topic or for each."""
+        rows = self._execute(_BLOCKS, {"incarnation": incarnation, "batches": _BLOCK_BATCHES}, prepare=False)
+        return {row[0]: Block(*row[1:]) for row in rows}

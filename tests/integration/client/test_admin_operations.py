@@ -13,6 +13,7 @@ import pytest
 from scalable.api.rest.openapi import openapi_schema
 from scalable.client import Admin, AsyncAdmin
 from scalable.domain.errors import InvalidName
+from scalable.domain.names import NamespaceName
 from scalable.domain.subscriptions.checkpoint import Checkpoint
 
 NAMESPACE, TOPIC, SUBSCRIPTION = "t/n", "topic://t/n/x", "s"
@@ -108,6 +109,15 @@ CALLS: dict[str, Call] = {
     "getNamespaceLimits": lambda admin: admin.get_limits(NAMESPACE),
     "setNamespaceLimits": lambda admin: admin.set_limits(NAMESPACE, {"topics": 5_000}),
     "removeNamespaceLimits": lambda admin: admin.remove_limits(NAMESPACE),
+    "getDiagnosis": lambda admin: admin.get_diagnosis(topic=TOPIC, kind="lag"),
+    "getThresholds": lambda admin: admin.get_thresholds(TOPIC),
+    "setThresholds": lambda admin: admin.set_thresholds(TOPIC, lag_seconds=60),
+    "removeThresholds": lambda admin: admin.remove_thresholds(TOPIC),
+    "getNamespaceThresholds": lambda admin: admin.get_thresholds(NamespaceName.parse(NAMESPACE)),
+    "setNamespaceThresholds": lambda admin: admin.set_thresholds(
+        NamespaceName.parse(NAMESPACE), lag_seconds=60
+    ),
+    "removeNamespaceThresholds": lambda admin: admin.remove_thresholds(NamespaceName.parse(NAMESPACE)),
     "getQuota": lambda admin: admin.get_quota(TOPIC),
     "setQuota": lambda admin: admin.set_quota(TOPIC, storage_bytes=2**30),
     "removeQuota": lambda admin: admin.remove_quota(TOPIC),

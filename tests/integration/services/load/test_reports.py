@@ -229,11 +229,13 @@ class TestWatermark:
             (20, 0, True),
             (20, 60_000, True),
             (20, 60_001, False),
-            (1, 15_000, True),  # Idle nodes report every ten seconds, regardless of the window.
-            (1, 15_001, False),
+            (30, 90_000, True),
+            (30, 90_001, False),
+            (1, 60_000, True),  # Until then, the load reporter counts as healthy.
+            (1, 60_001, False),
         ],
     )
-    def test_load_is_fresh_for_three_windows_and_at_least_15_seconds(
+    def test_load_is_fresh_for_three_windows_and_at_least_a_minute(
         self, window_seconds: float, age_ms: int, known: bool
     ) -> None:
         result = load_service.load_known(

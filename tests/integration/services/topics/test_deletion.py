@@ -56,6 +56,7 @@ pytestmark = pytest.mark.django_db(transaction=True)
 KEPT = {
     "scalable_installation",
     "scalable_peer",
+    "scalable_problem",  # The next diagnosis ends a deleted topic's problems.
     "scalable_timelineend",
     "scalable_auditevent",
     "scalable_topicchange",

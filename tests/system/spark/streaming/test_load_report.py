@@ -22,6 +22,7 @@ from launch.services import web_spec
 from scalable.client import Admin
 from scalable.domain.autoscale.decision import GuardCode
 from scalable.domain.autoscale.policy import CHANGE_THRESHOLD_SETTING
+from scalable.domain.load import MIN_STALE_SECONDS
 from scalable.models import LoadProgress
 from scalable.services.autoscale import evaluate as autoscaler
 from scalable.services.topics.lifecycle import TopicRecord
@@ -163,7 +164,7 @@ def test_backlog_is_reported_although_status_and_history_are_unwritable(
         reporter.wait_until_committed(pipeline)
     check(reporter, topic, messages, history=False)
     assert not any(reporter.faults().values())
-    since = datetime.fromtimestamp(expected_watermark(messages) / 1000 + 3 * 10, UTC)
+    since = datetime.fromtimestamp(expected_watermark(messages) / 1000 + MIN_STALE_SECONDS, UTC)
     assert unknown_load(topic, window_seconds=10) == f"since {since.isoformat(timespec='seconds')}"
     assert unknown_load(topic, window_seconds=3_600) is None
 

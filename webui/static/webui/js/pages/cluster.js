@@ -38,6 +38,7 @@ const KINDS = {
   replicator: { icon: "globe", label: "Replicator" },
   spark: { icon: "activity", label: "Load reporter" },
   autoscaler: { icon: "gauge", label: "Periodic task" },
+  diagnosis: { icon: "timer", label: "Periodic task" },
   task: { icon: "timer", label: "Periodic task" },
   disk: { icon: "hard-drive", label: "Database volume" },
 };
@@ -46,7 +47,7 @@ const RECENT_RESTART_MS = 3_600_000;
 
 const isHealthy = (component) => component.status === "healthy";
 const tone = (status) =>
-  ({ healthy: "success", paused: "warning", restarted: "warning" })[status] ?? "danger";
+  ({ healthy: "success", starting: "accent", paused: "warning", restarted: "warning" })[status] ?? "danger";
 const statusPill = (status) => pill(status[0].toUpperCase() + status.slice(1), tone(status));
 
 function componentName({ kind, name, status }) {
@@ -58,7 +59,12 @@ function componentName({ kind, name, status }) {
   );
 }
 
-function diagnosis([first, ...others], [restarted]) {
+function diagnosis(unhealthy, [restarted]) {
+  const [first, ...others] = unhealthy.filter(({ status }) => status !== "starting");
+  if (!first && unhealthy.length > 0) {
+    const names = unhealthy.map(({ name }) => name).join(", ");
+    return banner({ title: "The cluster is starting.", text: `Waiting for the first report of: ${names}.` });
+  }
   if (!first && restarted && Date.now() - restarted.lastRestartAtMs < RECENT_RESTART_MS) {
     const title = `All services are running, but ${restarted.name} failed and was restarted ${format.relative(restarted.lastRestartAtMs)}.`;
     return banner({ tone: "warning", title, text: restarted.lastError });
@@ -70,7 +76,7 @@ function diagnosis([first, ...others], [restarted]) {
     ? `, and ${format.count(others.length, "other component needs", "other components need")} attention`
     : "";
   const actions =
-    ["autoscaler", "task"].includes(first.kind) && button("View schedules", { href: pageUrl("schedules") });
+    ["autoscaler", "diagnosis", "task"].includes(first.kind) && button("View schedules", { href: pageUrl("schedules") });
   return banner({
     tone: tone(first.status),
     title: `${subject} is ${first.status}${more}.`,

@@ -1,0 +1,110 @@
+"""The `problems` and `thresholds` commands."""
+
+from __future__ import annotations
+
+from math import ceil
+from typing import Any
+
+import click
+
+from scalable.cli.exit_codes import FAILED
+from scalable.cli.invocation import Invocation, fetch_all, with_admin
+from scalable.cli.output import format_timestamp
+from scalable.cli.params import DURATION, TARGET, Target, limit_option, target_argument, target_field
+from scalable.client import Admin
+from scalable.domain.diagnosis import KINDS, OFF, ProblemKind
+from scalable.domain.names import TopicName
+from scalable.wire import rest
+
+PROBLEM_COLUMNS = ("severity", "resource", "since", "summary", "fix")
+
+
+@click.command()
+@click.argument("target", type=TARGET, required=False)
+@click.option("--kind", type=click.Choice(KINDS), help="Only problems of this kind.")
+@limit_option
+@with_admin
+def problems(
+    invocation: Invocation, admin: Admin, target: Target | None, kind: ProblemKind | None, limit: int | None
+) -> int:
+    """List what needs attention in a topic, a namespace or all topics, and how to fix it.
+
+    Exits with 0 only if there is no problem and the diagnosis is current.
+    """
+    pages: list[rest.Diagnosis] = []
+    scope: dict[str, Any] = {"topic" if isinstance(target, TopicName) else "namespace": str(target or "")}
+
+    def fetch_page(size: int, offset: int) -> list[rest.Problem]:
+        pages.append(admin.get_diagnosis(kind=kind, limit=size, offset=offset, **scope))
+        return pages[-1]["problems"]
+
+    found = fetch_all(fetch_page, limit)
+    is_stale = any(page["stale"] for page in pages)
+    if invocation.output.as_json:
+        invocation.output.document(found)
+    else:
+        rows = [{**problem, "since": format_timestamp(problem["startedAtMs"])} for problem in found]
+        invocation.output.rows(
+            rows, PROBLEM_COLUMNS, empty="No known problems." if is_stale else "No problems."
+        )
+    if is_stale:
+        invocation.output.note("Topics have not been diagnosed recently, so this list may be out of date.")
+    return FAILED if found or is_stale else 0
+
+
+class ThresholdType(click.ParamType):
+    """A duration or a whole number, or "off"."""
+
+    def __init__(self, base: click.ParamType) -> None:
+        self.name, self._base = base.name, base
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
+        return OFF if value == "off" else ceil(self._base.convert(value, param, ctx))
+
+
+AGE, NUMBER = ThresholdType(DURATION), ThresholdType(click.INT)
+
+
+@click.group()
+def thresholds() -> None:
+    """Manage when problems start."""
+
+
+@thresholds.command("get")
+@target_argument
+@with_admin
+def get_thresholds(invocation: Invocation, admin: Admin, target: Target) -> None:
+    """Show the thresholds of a topic or namespace."""
+    invocation.output.document(admin.get_thresholds(target))
+
+
+@thresholds.command("set")
+@target_argument
+@click.option("--lag", "lag_seconds", type=AGE, help="The age of the oldest unacknowledged message.")
+@click.option("--blocked", "blocked_seconds", type=AGE, help="How long a transaction blocks consumers.")
+@click.option("--overload", "overload_seconds", type=AGE, help="How long a segment cannot be split.")
+@click.option("--dead-letters", type=NUMBER, help="The number of unhandled dead letters.")
+@click.option("--quota-percent", type=NUMBER, help="The used share of a storage or backlog quota.")
+@click.option("--replication-lag", "replication_lag_seconds", type=AGE, help="How far a peer is behind.")
+@with_admin
+def set_thresholds(invocation: Invocation, admin: Admin, /, target: Target, **values: int | None) -> None:
+    """Change thresholds of a topic or namespace.
+
+    Omitted thresholds are unchanged, and the value "off" disables one.
+    """
+    if all(value is None for value in values.values()):
+        raise click.UsageError("Pass at least one threshold, such as --lag 5m.")
+    admin.set_thresholds(target, **values)
+    invocation.output.done(f"Set the thresholds of {target}", **target_field(target))
+
+
+@thresholds.command("remove")
+@target_argument
+@click.option("--only", multiple=True, help="Remove only this threshold, such as lagSeconds. Repeatable.")
+@with_admin
+def remove_thresholds(invocation: Invocation, admin: Admin, target: Target, only: tuple[str, ...]) -> None:
+    """Make a topic or namespace inherit its thresholds."""
+    admin.remove_thresholds(target, only=only or None)
+    invocation.output.done(
+        f"Removed {', '.join(only) or 'the thresholds'} of {target}", **target_field(target)
+    )

@@ -1,0 +1,306 @@
+"""Problems, their thresholds and the sentences that describe them. See docs/design/diagnosis.md."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any, Literal, NamedTuple, get_args
+
+from scalable.domain.quotas import QuotaAction, QuotaUsage
+from scalable.domain.stats import LAGGING_MS
+
+ProblemKind = Literal[
+    "service", "quota", "transaction", "autoscaling", "overload", "replication", "lag", "dead_letters"
+]
+"""Causes come before their symptoms. Problems of the same severity are listed in this order."""
+Severity = Literal["critical", "warning"]
+KINDS: tuple[ProblemKind, ...] = get_args(ProblemKind)
+
+# Thresholds
+
+OFF = -1
+
+
+@dataclass(frozen=True, slots=True)
+class Thresholds:
+    """The values at which a problem starts. `OFF` disables one."""
+
+    lag_seconds: int = LAGGING_MS // 1000
+    blocked_seconds: int = 30
+    overload_seconds: int = 0
+    dead_letters: int = 1
+    quota_percent: int = 100
+    replication_lag_seconds: int = 60
+
+    @classmethod
+    def resolve(cls, topic: Mapping[str, int] | None, namespace: Mapping[str, int] | None) -> Thresholds:
+        """Combine the overrides field by field. The topic takes precedence."""
+        return cls(**{**(namespace or {}), **(topic or {})})
+
+    def is_lagging(self, lag_ms: int) -> bool:
+        return reaches(lag_ms / 1000, self.lag_seconds)
+
+    def is_full(self, used_bytes: int, limit_bytes: int) -> bool:
+        return reaches(100 * used_bytes // limit_bytes, self.quota_percent)
+
+
+def reaches(value: float, threshold: int) -> bool:
+    return threshold != OFF and value >= threshold
+
+
+# Problems
+
+
+class Resource(NamedTuple):
+    """What a problem affects: a topic, a namespace, a tenant or, if all parts are empty, the cluster."""
+
+    tenant: str = ""
+    namespace: str = ""
+    topic: str = ""
+    incarnation: int | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Problem:
+    """Something that needs an operator. Its text never contains a message's key or value.
+
+    `subject` names the subscription, peer or service, if there is one. `details` is JSON, and always has a
+    `cause`. `problem_id` is None until the problem is stored.
+    """
+
+    kind: ProblemKind
+    severity: Severity
+    summary: str
+    fix: str
+    started_at_ms: int
+    tenant: str = ""
+    namespace: str = ""
+    topic: str = ""
+    incarnation: int | None = None
+    subject: str = ""
+    details: Mapping[str, Any] = field(default_factory=dict)
+    problem_id: int | None = None
+
+    @property
+    def key(self) -> tuple[object, ...]:
+        """What stays the same while the problem lasts."""
+        return self.kind, self.tenant, self.namespace, self.incarnation, self.subject
+
+    @property
+    def path(self) -> str:
+        """`tenant/namespace/topic`, or as much of it as the problem has."""
+        return "/".join(filter(None, (self.tenant, self.namespace, self.topic)))
+
+    @property
+    def subscription(self) -> str | None:
+        return self.subject if self.kind == "lag" else None
+
+    @property
+    def rank(self) -> tuple[str, int, int]:
+        """Sorts the most urgent problem first."""
+        return self.severity, KINDS.index(self.kind), self.started_at_ms
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the form that the REST API and webhooks share."""
+        return {
+            "id": self.problem_id,
+            "kind": self.kind,
+            "severity": self.severity,
+            "summary": self.summary,
+            "fix": self.fix,
+            "startedAtMs": self.started_at_ms,
+            "resource": self.path,
+            "topic": self.path if self.topic else None,
+            "subscription": self.subscription,
+            "details": dict(self.details),
+        }
+
+
+class Finding(NamedTuple):
+    """What one run has found. It becomes a problem once the runs have found it for `wait_ms`."""
+
+    kind: ProblemKind
+    severity: Severity
+    resource: Resource
+    summary: str
+    fix: str
+    details: Mapping[str, Any]
+    subject: str = ""
+    since_ms: int | None = None
+    """The start, if it is known to precede the first run that finds it."""
+    wait_ms: int = 0
+
+    def to_problem(self, *, now_ms: int) -> Problem:
+        return Problem(
+            kind=self.kind,
+            severity=self.severity,
+            summary=self.summary,
+            fix=self.fix,
+            started_at_ms=self.since_ms or now_ms,
+            subject=self.subject,
+            details=self.details,
+            **self.resource._asdict(),
+        )
+
+
+# The sentences of each kind
+
+LOAD_WORDS = {
+    "msgRateIn": ("receives", "messages"),
+    "bytesRateIn": ("receives", "bytes"),
+    "msgRateOut": ("delivers", "messages"),
+    "bytesRateOut": ("delivers", "bytes"),
+}
+OBSTACLES = {
+    "SEGMENT_TOO_NARROW": (
+        "its load comes from a single key hash",
+        "Spread the busiest key's messages over several keys, or raise the split threshold.",
+    ),
+    "DISABLED": ("autoscaling is off", "Turn on autoscaling, or split the segment manually."),
+    "MAX_SEGMENTS": ("the topic has reached its segment limit", "Raise maxSegments in the topic's policy."),
+    "REJECTED": (
+        "the autoscaler's request was rejected",
+        "Read the last decision. The tenant or the namespace may have reached its segment limit.",
+    ),
+    "OPERATION_FAILED": ("the last split failed", "Read the operation's error, and then retry it."),
+    "OPERATION_ABORTED": ("the last split was aborted", "Split the segment manually, or wait for the retry."),
+    "SPLIT_COOLDOWN": (
+        "the cooldown after the last split has not ended",
+        "Split the segment manually, or shorten splitCooldownSeconds.",
+    ),
+}
+"""Why a segment cannot be split, and the fix."""
+QUOTAS = {
+    "storage": (
+        "The topic",
+        "its storage quota",
+        "Raise the quota, consume the backlog or shorten the retention.",
+    ),
+    "backlog": (
+        "A subscription",
+        "the backlog quota",
+        "Add consumers, clear the backlog or raise the quota.",
+    ),
+    "total_storage": (
+        "The namespace",
+        "its storage quota",
+        "Consume backlogs, delete unused topics, or ask a superuser to raise the quota.",
+    ),
+    "tenant_storage": (
+        "The tenant",
+        "its storage limit",
+        "Consume backlogs, delete unused topics, or ask a superuser to raise the limit.",
+    ),
+    "disk": (
+        "The tenant",
+        "its share of the nearly full disk",
+        "Consume backlogs, delete unused topics or enlarge the disk.",
+    ),
+}
+
+
+def describe_lag(
+    resource: Resource, subscription: str, *, lag_ms: int, backlog: int, consumers: int
+) -> Finding:
+    return Finding(
+        "lag",
+        "warning",
+        resource,
+        f"Subscription {subscription} is {_duration(lag_ms)} behind, with"
+        f" {_count(backlog, 'unacknowledged message')} and {_count(consumers, 'consumer')}.",
+        "Check that its consumers acknowledge their messages, or add consumers."
+        if consumers
+        else "Start a consumer. If nobody needs the messages, clear the backlog or delete the subscription.",
+        {"cause": "slow_consumers" if consumers else "no_consumers", "lagMs": lag_ms, "msgBacklog": backlog},
+        subscription,
+    )
+
+
+def describe_overload(
+    resource: Resource,
+    obstacle: str,
+    *,
+    segment_id: int,
+    metric: str,
+    rate: float,
+    limit: float,
+    wait_ms: int,
+) -> Finding:
+    (verb, unit), (reason, fix) = LOAD_WORDS[metric], OBSTACLES[obstacle]
+    return Finding(
+        "overload",
+        "warning",
+        resource,
+        f"Segment #{segment_id} is overloaded and cannot be split, because {reason}."
+        f" It {verb} {rate:,.0f} {unit} per second, and the split threshold is {limit:,.0f}.",
+        fix,
+        {"cause": obstacle, "segmentId": segment_id, "metric": metric, "rate": rate, "threshold": limit},
+        wait_ms=wait_ms,
+    )
+
+
+def describe_invalid_policy(resource: Resource, violation: str) -> Finding:
+    summary = f"Autoscaling has stopped because the policy is invalid: {violation}."
+    fix = "Correct the topic's policy, or the namespace's policy that it conflicts with."
+    return Finding("autoscaling", "critical", resource, summary, fix, {"cause": "POLICY_INVALID"})
+
+
+def describe_block(resource: Resource, *, transaction_id: str, messages: int, waiting_ms: int) -> Finding:
+    waiting = f", with {_count(messages, 'message')} waiting behind it" if messages else ""
+    return Finding(
+        "transaction",
+        "critical",
+        resource,
+        f"Transaction {transaction_id} has blocked consumers for {_duration(waiting_ms)}{waiting}.",
+        "Commit or abort the transaction. Otherwise, consumers wait until it times out.",
+        {"cause": "open", "transactionId": transaction_id, "msgWaiting": messages, "waitingMs": waiting_ms},
+    )
+
+
+def describe_dead_letters(resource: Resource, messages: int) -> Finding:
+    summary = f"The topic holds {_count(messages, 'dead letter')} that nobody has handled."
+    fix = "Find out why they failed. Then redrive them, or acknowledge them with a subscription."
+    details = {"cause": "unhandled", "messages": messages}
+    return Finding("dead_letters", "warning", resource, summary, fix, details)
+
+
+def describe_quota(resource: Resource, usage: QuotaUsage, action: QuotaAction = "reject") -> Finding:
+    """The sentence gives no sizes, because a role with one topic also sees its tenant's problem."""
+    owner, limit, fix = QUOTAS[usage.quota]
+    is_rejecting = usage.is_reached and action == "reject"
+    effect = "producers are rejected" if action == "reject" else "the oldest messages are dropped"
+    summary = (
+        f"{owner} has reached {limit}, so {effect}."
+        if is_rejecting
+        else f"{owner} has used {100 * usage.used_bytes // usage.limit_bytes}% of {limit}. At 100%, {effect}."
+    )
+    severity: Severity = "critical" if is_rejecting else "warning"
+    return Finding("quota", severity, resource, summary, fix, {"cause": usage.quota})
+
+
+def describe_link(resource: Resource, peer: str, *, state: str, lag_ms: int, missed: int | None) -> Finding:
+    """Describe the worst of a link's faults. `missed` is None if it has no gap."""
+    severity: Severity = "critical"
+    if state == "stopped":
+        cause, summary = state, f"Replication to {peer} has stopped, because the peer rejected a request."
+        fix = "Read the link's reason. Correct it and resume the link, or skip the rejected message."
+    elif missed is not None:
+        size = f" of up to {_count(missed, 'message')}" if missed else ""
+        cause, summary = "gap", f"Replication to {peer} has a gap{size}."
+        fix = "Send the missing messages again if the peer needs them, and then acknowledge the gap."
+    else:
+        severity, cause = "warning", "lag"
+        summary = f"Replication to {peer} is {_duration(lag_ms)} behind."
+        fix = "Check that a replicator is running, and that it can reach the peer."
+    return Finding("replication", severity, resource, summary, fix, {"cause": cause, "peer": peer}, peer)
+
+
+def _count(number: int, noun: str) -> str:
+    return f"{number:,} {noun}{'' if number == 1 else 's'}" if number else f"no {noun}s"
+
+
+def _duration(duration_ms: int) -> str:
+    for unit, unit_ms in (("day", 86_400_000), ("hour", 3_600_000), ("minute", 60_000)):
+        if duration_ms >= 2 * unit_ms:
+            return _count(duration_ms // unit_ms, unit)
+    return _count(max(1, duration_ms // 1000), "second")

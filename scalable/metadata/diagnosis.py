@@ -1,0 +1,273 @@
+"""Queries for the stored problems, and for the facts that they are found from. None is made per topic."""
+
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import fields
+from typing import Any, NamedTuple
+
+from django.db import connection
+from django.db.models import Case, Count, Exists, F, Min, OuterRef, Q, QuerySet, Sum, When
+from django.db.models.functions import Coalesce
+
+from scalable.domain.access import SYSTEM_TENANT
+from scalable.domain.diagnosis import KINDS, Problem, ProblemKind, Resource, Severity, Thresholds
+from scalable.domain.quotas import Quota
+from scalable.domain.subscriptions import dead_letters
+from scalable.metadata import stats
+from scalable.models import Namespace, ReplicationLink, Subscription, Topic
+from scalable.models import Problem as ProblemRow
+from scalable.utils import prepared
+
+# Stored problems
+
+Topics = QuerySet[Topic]
+ROWS_PER_STATEMENT = 1_000
+_COLUMNS = tuple(each.name for each in fields(Problem) if each.name != "problem_id")
+_ORDER = (
+    "severity",
+    Case(*(When(kind=kind, then=rank) for rank, kind in enumerate(KINDS))),
+    "started_at_ms",
+    "pk",
+)
+"""The same order as `Problem.rank`."""
+
+
+class Stored(NamedTuple):
+    """A problem, or a finding that has not lasted long enough to be open."""
+
+    problem: Problem
+    found_at_ms: int
+    is_open: bool
+
+
+def lock() -> None:
+    """Serialize the transactions that change problems."""
+    prepared.execute("SELECT pg_advisory_xact_lock('scalable_problem'::regclass::bigint)")
+
+
+def read_stored(kinds: Collection[ProblemKind]) -> list[Stored]:
+    rows = ProblemRow.objects.filter(kind__in=kinds).values(
+        "found_at_ms", "is_open", *_COLUMNS, problem_id=F("pk")
+    )
+    found = []
+    for row in rows:
+        values: dict[str, Any] = dict(row)
+        found_at_ms, is_open = values.pop("found_at_ms"), values.pop("is_open")
+        found.append(Stored(Problem(**values), found_at_ms, is_open))
+    return found
+
+
+def write(changed: Sequence[Stored]) -> list[int]:
+    """Insert or update problems, and return their ids."""
+    rows = [
+        ProblemRow(
+            pk=problem.problem_id,
+            found_at_ms=found_at_ms,
+            is_open=is_open,
+            **{name: getattr(problem, name) for name in _COLUMNS},
+        )
+        for problem, found_at_ms, is_open in changed
+    ]
+    ProblemRow.objects.bulk_create(
+        rows,
+        batch_size=ROWS_PER_STATEMENT,
+        update_conflicts=True,
+        unique_fields=["pk"],
+        update_fields=["severity", "summary", "fix", "details", "is_open"],
+    )
+    return [row.pk for row in rows]
+
+
+def delete(problems: Iterable[Problem]) -> None:
+    ProblemRow.objects.filter(pk__in=[problem.problem_id for problem in problems]).delete()
+
+
+def list_problems(
+    topics: QuerySet[Topic], *, kind: ProblemKind | None, limit: int, offset: int
+) -> list[Problem]:
+    """Return a page of the problems that affect these topics, most urgent first."""
+    rows = _affecting(topics).filter(kind__in=[kind] if kind else KINDS)
+    return _to_problems(rows.order_by(*_ORDER)[offset : offset + limit])
+
+
+def count_problems(topics: QuerySet[Topic]) -> dict[tuple[Any, Severity], int]:
+    """Count the problems that affect these topics, by kind and severity."""
+    rows: Any = _affecting(topics).values_list("kind", "severity").annotate(count=Count("pk"))
+    return {(kind, severity): count for kind, severity, count in rows}
+
+
+def read_worst(names: Collection[str]) -> list[Problem]:
+    """Return the most urgent problem of each topic with such a name, and of each namespace and tenant."""
+    scope = ("tenant", "namespace", "topic")
+    rows = _current().filter(topic__in=[*names, ""]).exclude(tenant="")
+    return _to_problems(rows.order_by(*scope, *_ORDER).distinct(*scope))
+
+
+def read_for_subscriptions(topic_names: Collection[str], names: Collection[str]) -> list[Problem]:
+    """Return the problems that can affect subscriptions with these names, in topics with these names."""
+    rows = _current().filter(Q(kind="transaction") | Q(kind="lag", subject__in=names), topic__in=topic_names)
+    return _to_problems(rows)
+
+
+def _current() -> QuerySet[ProblemRow]:
+    exists = Exists(Topic.objects.filter(pk=OuterRef("incarnation")))
+    return ProblemRow.objects.filter(Q(incarnation=None) | exists, is_open=True)
+
+
+def _affecting(topics: QuerySet[Topic]) -> QuerySet[ProblemRow]:
+    in_tenant = topics.filter(namespace__tenant=OuterRef("tenant"))
+    return ProblemRow.objects.filter(
+        Q(Exists(topics.filter(pk=OuterRef("incarnation"))))
+        | Q(Exists(in_tenant.filter(namespace__name=OuterRef("namespace"))), topic="")
+        | Q(Exists(in_tenant), namespace=""),
+        is_open=True,
+    )
+
+
+def _to_problems(rows: QuerySet[ProblemRow]) -> list[Problem]:
+    values: Any = rows.values(*_COLUMNS, problem_id=F("pk"))
+    return [Problem(**row) for row in values]
+
+
+# Facts
+
+_TOPIC_COLUMNS = ("namespace__tenant", "namespace__name", "name", "pk", "thresholds", "namespace__thresholds")
+_POLICIES = """
+SELECT t.auto_scale_policy::text, n.auto_scale_policy::text, array_agg(t.id)
+FROM scalable_topic t JOIN scalable_namespace n ON n.id = t.namespace_id
+LEFT JOIN scalable_attachedtopic a ON a.topic_id = t.id
+LEFT JOIN scalable_attachedcluster c ON c.id = a.cluster_id
+WHERE n.tenant <> %s AND coalesce(a.mode, c.mode, 'manage') = 'manage' GROUP BY 1, 2
+"""
+_HOT_SEGMENTS = """
+SELECT l.topic_id, l.segment_id, s.hash_start = s.hash_end, t.active_segments,
+       ARRAY[l.msg_rate_in, l.bytes_rate_in, l.msg_rate_out, l.bytes_rate_out]
+FROM unnest(%s::bigint[], %s::float8[], %s::float8[], %s::float8[], %s::float8[])
+     AS split (topic_id, msg_rate_in, bytes_rate_in, msg_rate_out, bytes_rate_out)
+JOIN scalable_segmentload l USING (topic_id)
+JOIN scalable_segment s ON s.topic_id = l.topic_id AND s.segment_id = l.segment_id AND s.state = 'ACTIVE'
+JOIN scalable_topic t ON t.id = l.topic_id
+WHERE l.msg_rate_in > split.msg_rate_in OR l.bytes_rate_in > split.bytes_rate_in
+   OR l.msg_rate_out > split.msg_rate_out OR l.bytes_rate_out > split.bytes_rate_out
+"""
+
+
+class Watched(NamedTuple):
+    """A topic or namespace, and the thresholds in effect for it."""
+
+    resource: Resource
+    thresholds: Thresholds
+
+
+class HotSegment(NamedTuple):
+    """An active segment that exceeds a split threshold. `rates` are in the order of `METRICS`."""
+
+    incarnation: int
+    segment_id: int
+    is_single_hash: bool
+    active_segments: int
+    rates: Sequence[float]
+
+
+def read_topics(incarnations: Collection[int]) -> dict[int, Watched]:
+    """Return those of the topics that exist outside the system tenant."""
+    return {
+        row[3]: _to_watched(row)
+        for row in _user_topics().filter(pk__in=incarnations).values_list(*_TOPIC_COLUMNS)
+    }
+
+
+def read_lagging() -> Iterator[tuple[Resource, str, int, int, int]]:
+    """Yield the topic, name, lag in milliseconds, backlog and consumer count of each lagging subscription."""
+    lagging = stats.filter_lagging(Subscription.objects.exclude(topic__namespace__tenant=SYSTEM_TENANT))
+    topic = (f"topic__{column}" for column in _TOPIC_COLUMNS[:4])
+    rows = list(lagging.values_list(*topic, "pk", "name", "stats__lag_ms", "stats__backlog"))
+    consumers = stats.count_consumers([row[4] for row in rows], {row[3] for row in rows})
+    for row in rows:
+        yield Resource(*row[:4]), row[5], row[6], row[7], consumers.get(row[4], 0)
+
+
+def group_by_policy() -> list[tuple[str | None, str | None, list[int]]]:
+    """Return each pair of topic and namespace policy as JSON text, with the topics that scale by it here."""
+    with connection.cursor() as cursor:
+        cursor.execute(_POLICIES, [SYSTEM_TENANT])
+        return list(cursor.fetchall())
+
+
+def read_hot_segments(limits: Mapping[int, Sequence[float]]) -> list[HotSegment]:
+    """`limits` has each topic's split thresholds."""
+    if not limits:
+        return []
+    with connection.cursor() as cursor:
+        columns = ([float(limit) for limit in column] for column in zip(*limits.values(), strict=True))
+        cursor.execute(_HOT_SEGMENTS, [list(limits), *columns])
+        return [HotSegment(*row) for row in cursor.fetchall()]
+
+
+def read_dead_letter_topics() -> list[tuple[Watched, int | None]]:
+    """Return those that hold messages, each with the smallest backlog of its subscriptions, if it has any."""
+    marked = Q(properties__contains={dead_letters.TOPIC_PROPERTY: "true"})
+    rows = _user_topics().filter(
+        marked | Q(name__endswith=dead_letters.TOPIC_SUFFIX), stats__storage_bytes__gt=0
+    )
+    backlogs = rows.values_list(*_TOPIC_COLUMNS).annotate(backlog=Min("subscriptions__stats__backlog"))
+    return [(_to_watched(row), row[-1]) for row in backlogs]
+
+
+def read_limited_topics() -> list[tuple[Watched, Quota, int]]:
+    """Return each topic that sets or inherits a size limit, with its quota and its last measured bytes."""
+    sizes = ["storage_bytes", "backlog_bytes"]
+    limited = Q(quota__has_any_keys=sizes) | Q(namespace__quota__has_any_keys=sizes)
+    rows = _user_topics().filter(limited, stats__storage_bytes__gt=0)
+    return [
+        (_to_watched(row), Quota.resolve(row[-3], row[-2]), row[-1])
+        for row in rows.values_list(*_TOPIC_COLUMNS, "quota", "namespace__quota", "stats__storage_bytes")
+    ]
+
+
+def read_namespace_sizes(tenants: Collection[str]) -> list[tuple[Watched, int | None, int]]:
+    """Return the namespaces that have a storage limit or are in these tenants.
+
+    Each comes with its limit and the last measured bytes of its topics.
+    """
+    rows = Namespace.objects.filter(Q(quota__total_storage_bytes__gt=0) | Q(tenant__in=tenants))
+    sizes = rows.values_list("tenant", "name", "thresholds", "quota").annotate(
+        size_bytes=Coalesce(Sum("topics__stats__storage_bytes"), 0)
+    )
+    return [
+        (
+            Watched(Resource(tenant, name), Thresholds.resolve(None, thresholds)),
+            Quota.resolve(None, quota).total_storage_bytes,
+            size_bytes,
+        )
+        for tenant, name, thresholds, quota, size_bytes in sizes
+    ]
+
+
+def list_topics_in(tenants: Collection[str]) -> list[tuple[int, str, str]]:
+    """Return the incarnation, tenant and namespace of each topic of these tenants."""
+    rows = Topic.objects.filter(namespace__tenant__in=tenants)
+    return list(rows.values_list("pk", "namespace__tenant", "namespace__name"))
+
+
+def read_links() -> list[tuple[Watched, str, str, float, int | None]]:
+    """Return the topic, peer, state, lag in seconds and missed messages of the links that may have a problem.
+
+    An operator who pauses a link expects its lag, so only its gaps count.
+    """
+    links = ReplicationLink.objects.filter(Q(state="stopped") | Q(lag_seconds__gt=0) | Q(gaps__isnull=False))
+    topic = (f"topic__{column}" for column in _TOPIC_COLUMNS)
+    rows = links.values_list(*topic, "peer__name", "paused", "state", "lag_seconds").annotate(
+        missed=Sum("gaps__messages")
+    )
+    return [
+        (_to_watched(row), row[6], "paused" if row[7] else row[8], 0 if row[7] else row[9], row[10])
+        for row in rows
+    ]
+
+
+def _user_topics() -> QuerySet[Topic]:
+    return Topic.objects.exclude(namespace__tenant=SYSTEM_TENANT)
+
+
+def _to_watched(row: Sequence[Any]) -> Watched:
+    return Watched(Resource(*row[:4]), Thresholds.resolve(row[4], row[5]))

@@ -1,0 +1,1 @@
+"""Find, store and report problems. See docs/design/diagnosis.md."""

@@ -1,0 +1,237 @@
+"""Find what is wrong now. The number of queries does not depend on the number of topics."""
+
+import json
+from collections import Counter
+from collections.abc import Collection, Iterator, Mapping
+from typing import Any
+
+from scalable.domain import diagnosis
+from scalable.domain.autoscale.decision import GuardCode
+from scalable.domain.autoscale.policy import AutoScalePolicy, violations
+from scalable.domain.autoscale.snapshot import ratio
+from scalable.domain.diagnosis import OFF, Finding, Resource, Thresholds, reaches
+from scalable.domain.load import METRICS
+from scalable.domain.quotas import QuotaUsage
+from scalable.metadata import autoscale, load
+from scalable.metadata import diagnosis as facts
+from scalable.metadata import limits as limit_metadata
+from scalable.metadata.diagnosis import HotSegment
+from scalable.services import quotas
+from scalable.services.cluster import Component, Health
+from scalable.services.limits import list_storage_limits
+from scalable.services.load import load_known
+from scalable.services.policies import MALFORMED_POLICY_ERRORS, resolve_auto_scale_policy
+from scalable.storage.registry import get_storage
+
+# Services
+
+SERVICE_NAMES = {
+    "node": "Node {}",
+    "worker": "Celery worker {}",
+    "beat": "Celery beat",
+    "autoscaler": "The autoscaler",
+    "diagnosis": "The diagnosis of topics",
+    "task": "The periodic task {}",
+    "spark": "The Spark load reporter",
+    "disk": "The database's disk",
+}
+CRITICAL_SERVICES = {"worker", "beat", "diagnosis", "valkey", "pulsar", "disk"}
+CELERY_TASKS = {"autoscaler", "diagnosis"}
+FIRST_RUN_MS = 15_000
+"""How long a task may take to run again after Celery has recovered."""
+
+
+def find_service_problems(health: Health) -> Iterator[Finding]:
+    """Report each failed component. While Celery is down, its silent tasks are not problems of their own."""
+    has_celery = {"worker", "beat"} <= {each.kind for each in health.components if each.status == "healthy"}
+    for component in health.components:
+        is_silent_task = component.kind in CELERY_TASKS and component.status in {"stalled", "down"}
+        if component.has_failed and (has_celery or not is_silent_task):
+            yield _describe_component(component, wait_ms=FIRST_RUN_MS if is_silent_task else 0)
+
+
+def _describe_component(component: Component, *, wait_ms: int) -> Finding:
+    kind, name = component.kind, component.name
+    label = "The Celery worker" if name == "worker" else SERVICE_NAMES.get(kind, "{}").format(name)
+    # The detail of a failing task is an exception's text, which may quote a message.
+    is_failing = component.status == "failing"
+    return Finding(
+        "service",
+        "critical" if kind in CRITICAL_SERVICES else "warning",
+        Resource(),
+        f"{label} is {component.status}.",
+        "Read the task's last error in the list of periodic tasks." if is_failing else component.detail,
+        {"cause": kind, "status": component.status},
+        name,
+        component.last_seen_at_ms,
+        wait_ms,
+    )
+
+
+# Topics
+
+ROUTINE_COOLDOWN_SECONDS = 300
+"""Waiting for a cooldown of up to this length is a normal part of scaling."""
+MAX_VIOLATION_CHARACTERS = 300
+
+
+def find_topic_problems(*, now_ms: int, overloaded: Collection[int | None]) -> Iterator[Finding]:
+    """`overloaded` are the topics that already have an overload problem."""
+    for resource, name, lag_ms, backlog, consumers in facts.read_lagging():
+        yield diagnosis.describe_lag(resource, name, lag_ms=lag_ms, backlog=backlog, consumers=consumers)
+    yield from _find_scaling_problems(now_ms, overloaded)
+    yield from _find_blocks()
+    yield from _find_dead_letters()
+    yield from _find_full_topics()
+    yield from _find_full_scopes()
+    yield from _find_link_problems()
+
+
+def _find_scaling_problems(now_ms: int, overloaded: Collection[int | None]) -> Iterator[Finding]:
+    watermark_ms = load.newest_watermark_ms()
+    invalid: dict[int, str] = {}
+    policies: dict[int, AutoScalePolicy] = {}
+    limits: dict[int, tuple[float, ...]] = {}
+    for own, inherited, incarnations in facts.group_by_policy():
+        try:
+            policy = resolve_auto_scale_policy(json.loads(own or "{}"), json.loads(inherited or "{}")).policy
+            violation = "; ".join(violations(policy))
+        except MALFORMED_POLICY_ERRORS:
+            violation = "it cannot be read"
+        if violation:
+            invalid |= dict.fromkeys(incarnations, violation[:MAX_VIOLATION_CHARACTERS])
+            continue
+        is_known = load_known(
+            watermark_ms=watermark_ms, now_ms=now_ms, rate_window_seconds=policy.rate_window_seconds
+        )
+        # Old rates start no problem. But an outage of the load reporter does not end one either.
+        watched = [key for key in incarnations if is_known or key in overloaded]
+        policies |= dict.fromkeys(watched, policy)
+        limits |= dict.fromkeys(watched, tuple(policy.split_thresholds.values()))
+    for key, topic in facts.read_topics(invalid).items():
+        yield diagnosis.describe_invalid_policy(topic.resource, invalid[key])
+    yield from _find_overloads(policies, limits)
+
+
+def _find_overloads(
+    policies: Mapping[int, AutoScalePolicy], limits: Mapping[int, tuple[float, ...]]
+) -> Iterator[Finding]:
+    def urgency(hot: HotSegment) -> tuple[bool, float, int]:
+        return hot.is_single_hash, ratio(tuple(hot.rates), limits[hot.incarnation]), -hot.segment_id
+
+    worst = {hot.incarnation: hot for hot in sorted(facts.read_hot_segments(limits), key=urgency)}
+    obstacles = {key: _find_standing_obstacle(hot, policies[key]) for key, hot in worst.items()}
+    decisions = autoscale.latest_decision_by_topic([key for key, found in obstacles.items() if not found])
+    obstacles |= {key: _find_recent_obstacle(each.explanation) for key, each in decisions.items()}
+    for key, (resource, thresholds) in facts.read_topics(worst).items():
+        if (obstacle := obstacles[key]) and thresholds.overload_seconds != OFF:
+            metric, rate, limit = max(
+                zip(METRICS, worst[key].rates, limits[key], strict=True),
+                key=lambda each: ratio((each[1],), (each[2],)),
+            )
+            yield diagnosis.describe_overload(
+                resource,
+                obstacle,
+                segment_id=worst[key].segment_id,
+                metric=metric,
+                rate=rate,
+                limit=limit,
+                wait_ms=thresholds.overload_seconds * 1000,
+            )
+
+
+def _find_standing_obstacle(hot: HotSegment, policy: AutoScalePolicy) -> str | None:
+    if hot.is_single_hash:
+        return GuardCode.SEGMENT_TOO_NARROW.value
+    if not policy.enabled:
+        return GuardCode.DISABLED.value
+    return GuardCode.MAX_SEGMENTS.value if hot.active_segments >= policy.max_segments else None
+
+
+def _find_recent_obstacle(explanation: Mapping[str, Any]) -> str | None:
+    """Return what kept the autoscaler's last decision from splitting, unless it was a routine wait."""
+    if explanation.get("action"):
+        return "REJECTED" if explanation.get("rejected") and not explanation.get("operationIds") else None
+    for guard in explanation.get("heldBy", ()):
+        code = str(guard["guard"])
+        is_long_wait = code == GuardCode.SPLIT_COOLDOWN and guard["threshold"] > ROUTINE_COOLDOWN_SECONDS
+        if is_long_wait or code in {GuardCode.OPERATION_FAILED, GuardCode.OPERATION_ABORTED}:
+            return code
+    return None
+
+
+def _find_blocks() -> Iterator[Finding]:
+    blocks = get_storage().find_blocks()
+    for key, (resource, thresholds) in facts.read_topics(blocks).items():
+        if reaches(blocks[key].waiting_ms / 1000, thresholds.blocked_seconds):
+            yield diagnosis.describe_block(resource, **blocks[key]._asdict())
+
+
+def _find_dead_letters() -> Iterator[Finding]:
+    topics = facts.read_dead_letter_topics()
+    unread = [topic.resource.incarnation or 0 for topic, backlog in topics if backlog is None]
+    stored = get_storage().count_messages(incarnations=unread) if unread else {}
+    for (resource, thresholds), backlog in topics:
+        messages = stored.get(resource.incarnation or 0, 0) if backlog is None else backlog
+        if reaches(messages, thresholds.dead_letters):
+            yield diagnosis.describe_dead_letters(resource, messages)
+
+
+def _find_full_topics() -> Iterator[Finding]:
+    """The last measured size selects the topics to measure again. No backlog exceeds its topic's size."""
+    candidates = {
+        topic.resource.incarnation or 0: (topic, quota)
+        for topic, quota, size_bytes in facts.read_limited_topics()
+        for limit_bytes in (quota.storage_bytes, quota.backlog_bytes)
+        if limit_bytes and topic.thresholds.is_full(size_bytes, limit_bytes)
+    }
+    for key, usage in quotas.measure_topics(list(candidates)).items():
+        (resource, thresholds), quota = candidates[key]
+        fullest = max(usage.compare(quota), key=lambda limit: limit.used_bytes / limit.limit_bytes)
+        if thresholds.is_full(fullest.used_bytes, fullest.limit_bytes):
+            yield diagnosis.describe_quota(resource, fullest, quota.action)
+
+
+def _find_full_scopes() -> Iterator[Finding]:
+    """Find the namespaces and tenants that are full. A tenant has no thresholds of its own."""
+    tenant_limits = list_storage_limits(limit_metadata.cache.refresh())
+    limits = {Resource(tenant): (Thresholds(), limit) for tenant, limit in tenant_limits.items()}
+    sizes: Counter[Resource] = Counter()
+    for (resource, thresholds), limit_bytes, size_bytes in facts.read_namespace_sizes(tenant_limits):
+        sizes.update({resource: size_bytes, Resource(resource.tenant): size_bytes})
+        if limit_bytes:
+            limits[resource] = thresholds, limit_bytes
+    full = [scope for scope, (thresholds, limit) in limits.items() if thresholds.is_full(sizes[scope], limit)]
+    if full:
+        sizes = _measure_tenants({scope.tenant for scope in full})
+    for scope in full:
+        thresholds, limit_bytes = limits[scope]
+        if thresholds.is_full(sizes[scope], limit_bytes):
+            usage = QuotaUsage(
+                "total_storage" if scope.namespace else "tenant_storage", sizes[scope], limit_bytes
+            )
+            yield diagnosis.describe_quota(scope, usage)
+    for tenant in quotas.find_tenants_off_disk():
+        yield diagnosis.describe_quota(Resource(tenant), QuotaUsage("disk", 1, 1))
+
+
+def _measure_tenants(tenants: Collection[str]) -> Counter[Resource]:
+    """Return the stored bytes of the tenants and of their namespaces."""
+    topics = facts.list_topics_in(tenants)
+    measured = get_storage().topic_sizes(incarnations=[key for key, _, _ in topics])
+    sizes: Counter[Resource] = Counter()
+    for key, tenant, namespace in topics:
+        sizes.update(dict.fromkeys((Resource(tenant), Resource(tenant, namespace)), measured.get(key, 0)))
+    return sizes
+
+
+def _find_link_problems() -> Iterator[Finding]:
+    for (resource, thresholds), peer, state, lag_seconds, missed in facts.read_links():
+        if (
+            state == "stopped"
+            or missed is not None
+            or reaches(lag_seconds, thresholds.replication_lag_seconds)
+        ):
+            yield diagnosis.describe_link(
+                resource, peer, state=state, lag_ms=round(lag_seconds * 1000), missed=missed
+            )

@@ -1,0 +1,148 @@
+"""Read the diagnosis. Services are checked anew, because a failed one may keep the runs from storing it."""
+
+from collections import Counter
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, replace
+from typing import Literal, NamedTuple
+
+from django.conf import settings
+
+from scalable.domain.access import Permission, Subject
+from scalable.domain.diagnosis import Problem, ProblemKind, Severity
+from scalable.metadata import diagnosis as problem_metadata
+from scalable.metadata.access import TopicSelector
+from scalable.services import cluster
+from scalable.services.access import authorization
+from scalable.services.cluster import Health
+from scalable.services.diagnosis.findings import find_service_problems
+
+ALL_TOPICS = TopicSelector(None, None, "")
+
+
+@dataclass(frozen=True, slots=True)
+class Diagnosis:
+    """A page of problems. `counts` and `status` cover all pages and kinds.
+
+    While `is_stale` is set, the problems of topics are those of `checked_at_ms`.
+    """
+
+    problems: list[Problem]
+    counts: Mapping[tuple[ProblemKind, Severity], int]
+    is_starting: bool
+    is_stale: bool
+    checked_at_ms: int | None
+
+    @property
+    def status(self) -> Literal["healthy", "starting", "warning", "critical"]:
+        if self.counts:
+            return min(severity for _, severity in self.counts)
+        return "starting" if self.is_starting else "healthy"
+
+
+def get_diagnosis(
+    *, subject: Subject, selector: TopicSelector, kind: ProblemKind | None, limit: int, offset: int
+) -> Diagnosis:
+    """Return the failed services, and then the problems of the selected topics that the subject can see."""
+    health = cluster.check_health()
+    services = _read_services(health)
+    if not authorization.has_permission(subject=subject, permission=Permission.METRICS):
+        services = [_conceal(problem) for problem in services[:1]]
+    topics = selector.select(authorization.visible_scopes(subject=subject))
+    return _build(health, services, topics, kind=kind, limit=limit, offset=offset)
+
+
+def get_cluster_diagnosis(health: Health, *, limit: int) -> Diagnosis:
+    """Return the most urgent problems of the whole cluster."""
+    return _build(health, _read_services(health), ALL_TOPICS.select(None), kind=None, limit=limit, offset=0)
+
+
+def _build(
+    health: Health,
+    services: list[Problem],
+    topics: problem_metadata.Topics,
+    *,
+    kind: ProblemKind | None,
+    limit: int,
+    offset: int,
+) -> Diagnosis:
+    counts = Counter((problem.kind, problem.severity) for problem in services)
+    listed = services if kind in {None, "service"} else []
+    page = listed[offset : offset + limit]
+    if settings.SCALABLE_TOPICS_ENABLED and (stored := problem_metadata.count_problems(topics)):
+        counts.update(stored)
+        page += problem_metadata.list_problems(
+            topics, kind=kind, limit=limit - len(page), offset=max(0, offset - len(listed))
+        )
+    runs = next((each for each in health.components if each.kind == "diagnosis"), None)
+    return Diagnosis(
+        page,
+        counts,
+        is_starting=any(each.status == "starting" for each in health.components),
+        is_stale=runs is not None and runs.status != "healthy",
+        checked_at_ms=runs.last_seen_at_ms if runs else None,
+    )
+
+
+def _read_services(health: Health) -> list[Problem]:
+    found = [finding.to_problem(now_ms=health.checked_at_ms) for finding in find_service_problems(health)]
+    problems = {problem.key: problem for problem in found}
+    for old, _, _ in problem_metadata.read_stored(["service"]) if found else ():
+        if new := problems.get(old.key):
+            problems[old.key] = replace(new, problem_id=old.problem_id, started_at_ms=old.started_at_ms)
+    return sorted(problems.values(), key=lambda problem: problem.rank)
+
+
+def _conceal(problem: Problem) -> Problem:
+    """Hide the component, as the health endpoint does."""
+    summary = (
+        "A service of the cluster has failed. Topics may not scale, and their status may be out of date."
+    )
+    return replace(
+        problem, summary=summary, fix="Tell an administrator.", subject="", details={"cause": "hidden"}
+    )
+
+
+# The status of the rows of a list
+
+
+class Status(NamedTuple):
+    """A row's most urgent problem. Without one, its state is known only if the diagnosis is current."""
+
+    problem: Problem | None
+    is_current: bool
+
+    @property
+    def name(self) -> ProblemKind | Literal["healthy", "unknown"]:
+        if self.problem:
+            return self.problem.kind
+        return "healthy" if self.is_current else "unknown"
+
+
+def read_topic_statuses(paths: Collection[str]) -> dict[str, Status]:
+    """Return the status of each `tenant/namespace/topic`. A full namespace or tenant affects its topics."""
+    worst = {each.path: each for each in problem_metadata.read_worst({_name(path) for path in paths})}
+    is_current = cluster.is_diagnosis_current()
+    return {
+        path: _status([worst.get(path.rsplit("/", parts)[0]) for parts in range(3)], is_current=is_current)
+        for path in paths
+    }
+
+
+def read_subscription_statuses(keys: Collection[tuple[str, str]]) -> dict[tuple[str, str], Status]:
+    """Return the status of each subscription, given as its topic's path and its name."""
+    found = problem_metadata.read_for_subscriptions(
+        {_name(path) for path, _ in keys}, {name for _, name in keys}
+    )
+    problems = {(each.path, each.subject): each for each in found}
+    is_current = cluster.is_diagnosis_current()
+    return {
+        key: _status([problems.get(key), problems.get((key[0], ""))], is_current=is_current) for key in keys
+    }
+
+
+def _status(problems: list[Problem | None], *, is_current: bool) -> Status:
+    return Status(min(filter(None, problems), key=lambda problem: problem.rank, default=None), is_current)
+
+
+def _name(path: str) -> str:
+    return path.rpartition("/")[2]

@@ -1,0 +1,68 @@
+"""Store what a run has found, and announce the problems that start or end."""
+
+import logging
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import replace
+
+from django.db import transaction
+
+from scalable.domain.diagnosis import KINDS, Finding, Problem, ProblemKind
+from scalable.metadata import diagnosis as problem_metadata
+from scalable.metadata.clock import database_now, milliseconds
+from scalable.metadata.diagnosis import Stored
+from scalable.services import cluster
+from scalable.services.diagnosis.findings import find_service_problems, find_topic_problems
+
+logger = logging.getLogger(__name__)
+
+
+def diagnose() -> None:
+    """Bring the stored problems up to date with the last stats measurements."""
+    now_ms = milliseconds(database_now())
+    overloaded = {each.problem.incarnation for each in problem_metadata.read_stored(["overload"])}
+    findings = [
+        *find_topic_problems(now_ms=now_ms, overloaded=overloaded),
+        *find_service_problems(cluster.check_health()),
+    ]
+    _store(findings, KINDS, now_ms)
+
+
+def diagnose_services_if_stale() -> None:
+    """Record failed services while `diagnose` does not run, which may be the very thing that they cause."""
+    if not cluster.is_diagnosis_current():
+        findings = list(find_service_problems(cluster.check_health()))
+        _store(findings, ["service"], milliseconds(database_now()))
+
+
+@transaction.atomic
+def _store(findings: Iterable[Finding], kinds: Collection[ProblemKind], now_ms: int) -> None:
+    """Replace the problems of these kinds. Only rows that differ are written."""
+    problem_metadata.lock()
+    previous = {each.problem.key: each for each in problem_metadata.read_stored(kinds)}
+    problems = ((finding.to_problem(now_ms=now_ms), finding.wait_ms) for finding in findings)
+    changed: list[Stored] = []
+    starts: list[bool] = []
+    for key, (problem, wait_ms) in {each[0].key: each for each in problems}.items():
+        old = previous.pop(key, None) or Stored(problem, now_ms, is_open=False)
+        new = Stored(
+            replace(problem, problem_id=old.problem.problem_id, started_at_ms=old.problem.started_at_ms),
+            old.found_at_ms,
+            old.is_open or now_ms - old.found_at_ms >= wait_ms,
+        )
+        if new != old or new.problem.problem_id is None:
+            changed.append(new)
+            starts.append(new.is_open and not old.is_open)
+    ids = problem_metadata.write(changed)
+    problem_metadata.delete(each.problem for each in previous.values())
+    started = [
+        replace(each.problem, problem_id=key)
+        for each, key, is_new in zip(changed, ids, starts, strict=True)
+        if is_new
+    ]
+    _announce(started, [each.problem for each in previous.values() if each.is_open], now_ms=now_ms)
+
+
+def _announce(started: Sequence[Problem], ended: Sequence[Problem], *, now_ms: int) -> None:
+    """Report each start and end once, in the transaction that stores it."""
+    if started or ended:
+        logger.info("Problems: %d started and %d ended", len(started), len(ended))

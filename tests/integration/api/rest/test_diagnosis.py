@@ -1,0 +1,306 @@
+"""Problems start at their thresholds, end after their fixes, and are the same wherever they are shown."""
+
+import uuid
+from collections.abc import Sequence
+from datetime import timedelta
+from typing import Any
+
+import pytest
+from django.db import connection
+from django.db.models import F
+from django.test.utils import CaptureQueriesContext
+
+from scalable.domain.diagnosis import Problem
+from scalable.domain.names import TopicName
+from scalable.domain.replication import GapCause
+from scalable.metadata import topics
+from scalable.metadata.clock import database_now
+from scalable.metadata.cluster import ScheduleEntry
+from scalable.metadata.replication.links import record_gap
+from scalable.models import Heartbeat, LoadWatermark, Node, ReplicationLink, Schedule, Topic, TopicStats
+from scalable.models import Problem as ProblemRow
+from scalable.node.cluster_metrics import health_metrics
+from scalable.services import cluster
+from scalable.services.diagnosis import runs
+from scalable.services.stats.collector import collect_stats
+from tests.support.rest.client import NAMESPACE, Rest, complete_operation
+from tests.support.scaling import evaluate_at_rate
+from tests.support.services.replication import add_link
+
+PROBLEMS = "/admin/v2/scalable-problems"
+ORDERS = f"{NAMESPACE}/orders"
+PATH = NAMESPACE.removeprefix("/admin/v2/scalable/")
+SETTINGS = f"/admin/v2/namespaces/{PATH}"
+TASKS = (cluster.AUTOSCALE_TASK, cluster.DIAGNOSIS_TASK)
+
+
+@pytest.fixture(autouse=True)
+def services(rest: Rest) -> None:
+    """Make every service healthy for the whole test."""
+    later = database_now() + timedelta(hours=1)
+    cluster.publish_schedule([ScheduleEntry(name, "", 10, 10) for name in TASKS])
+    cluster.record_heartbeat("worker", "worker-1")
+    Heartbeat.objects.update(seen_at=later)
+    Schedule.objects.update(last_run_at=later)
+    LoadWatermark.objects.create(reporter="healthy", watermark=later, updated_at=later)
+
+
+@pytest.fixture
+def announced(monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, int | None]]:
+    events: list[tuple[str, int | None]] = []
+
+    def record(started: Sequence[Problem], ended: Sequence[Problem], *, now_ms: int) -> None:
+        events.extend(("start", each.problem_id) for each in started)
+        events.extend(("end", each.problem_id) for each in ended)
+
+    monkeypatch.setattr(runs, "_announce", record)
+    return events
+
+
+def call(rest: Rest, method: str, path: str, body: object = None) -> Any:
+    response = rest.call(method, path, body)
+    assert response.status_code < 300, response.content
+    return response.json() if response.content else None
+
+
+def fill(rest: Rest, topic: str, count: int, *, subscription: str = "") -> None:
+    rest.call("PUT", topic)
+    if subscription:
+        call(rest, "PUT", f"{topic}/subscriptions/{subscription}")
+    call(rest, "POST", f"{topic}/messages", [{"key": "secret-key", "value": "v" * 100}] * count)
+
+
+def age_messages(seconds: int) -> None:
+    with connection.cursor() as cursor:
+        cursor.execute(
+            "UPDATE segment_batch SET appended_at = appended_at - %s", [timedelta(seconds=seconds)]
+        )
+
+
+def diagnose(rest: Rest, *, measure_all: bool = True) -> list[dict[str, Any]]:
+    """Run the task, and return the problems after checking that the lists and the metrics agree."""
+    if measure_all:
+        TopicStats.objects.update(due_at_ms=0)
+    collect_stats()
+    runs.diagnose()
+    problems: list[dict[str, Any]] = rest.json(PROBLEMS)["problems"]
+    samples = [sample for metric in health_metrics() for sample in metric.samples]
+    assert sum(each.value for each in samples if each.name == "scalable_problems") == len(problems)
+    for row in rest.json("/admin/v2/scalable-topics")["topics"]:
+        path = f"{row['namespace']}/{row['name']}/"
+        worst = next((each for each in problems if path.startswith(each["resource"] + "/")), None)
+        assert (row["status"], row["problem"]) == (worst["kind"] if worst else "healthy", worst)
+    assert "secret-key" not in str(problems)
+    return problems
+
+
+def causes(rest: Rest) -> list[str]:
+    return [problem["details"]["cause"] for problem in diagnose(rest)]
+
+
+def subscription_row(rest: Rest) -> tuple[str, bool]:
+    (row,) = rest.json("/admin/v2/scalable-subscriptions")["subscriptions"]
+    assert rest.json("/admin/v2/scalable-stats")["laggingCount"] == row["lagging"]
+    return row["status"], row["lagging"]
+
+
+def test_lag_follows_the_inherited_threshold(rest: Rest, announced: list[Any]) -> None:
+    fill(rest, ORDERS, 5, subscription="billing")
+    age_messages(3_600)
+    (problem,) = diagnose(rest)
+    assert problem["summary"].endswith("minutes behind, with 5 unacknowledged messages and no consumers.")
+    assert (problem["topic"], problem["subscription"]) == (f"{PATH}/orders", "billing")
+    assert subscription_row(rest) == ("lag", True)
+    age_messages(600)
+    (later,) = diagnose(rest)
+    assert (later["id"], later["startedAtMs"]) == (problem["id"], problem["startedAtMs"])
+    assert later["summary"] != problem["summary"]
+
+    call(rest, "POST", f"{SETTINGS}/thresholds", {"lagSeconds": 86_400})
+    assert (diagnose(rest), subscription_row(rest)) == ([], ("healthy", False))
+    assert announced == [("start", problem["id"]), ("end", problem["id"])]
+    for seconds, expected in ((60, ["no_consumers"]), (-1, []), (None, [])):
+        call(rest, "POST", f"{ORDERS}/thresholds", {"lagSeconds": seconds})
+        assert causes(rest) == expected
+    assert rest.json(f"{ORDERS}/thresholds")["effective"]["lagSeconds"] == 86_400
+    assert rest.error("POST", f"{ORDERS}/thresholds", {"lagSeconds": 0}) == (400, "invalid_parameter")
+    call(rest, "DELETE", f"{SETTINGS}/thresholds")
+    assert causes(rest) == ["no_consumers"]
+
+
+def test_idle_backlog_is_watched_until_its_topic_is_deleted(rest: Rest, announced: list[Any]) -> None:
+    fill(rest, ORDERS, 5, subscription="billing")
+    call(rest, "POST", f"{ORDERS}/thresholds", {"lagSeconds": 600})
+    assert diagnose(rest) == []
+    TopicStats.objects.update(due_at_ms=F("due_at_ms") + 1_800_000)
+    age_messages(3_600)
+    (problem,) = diagnose(rest, measure_all=False)
+    call(rest, "DELETE", f"{ORDERS}?force=true")
+    call(rest, "PUT", ORDERS)
+    assert rest.json(PROBLEMS)["problems"] == []
+    assert rest.json("/admin/v2/scalable-topics")["topics"][0]["status"] == "healthy"
+    assert diagnose(rest) == []
+    assert (announced[-1], ProblemRow.objects.count()) == (("end", problem["id"]), 0)
+
+
+@pytest.mark.parametrize("is_split", [False, True])
+def test_transaction_blocks_only_what_waits_behind_it(rest: Rest, is_split: bool) -> None:
+    call(rest, "PUT", ORDERS)
+    call(rest, "PUT", f"{ORDERS}/subscriptions/billing")
+    call(rest, "POST", f"{ORDERS}/thresholds", {"blockedSeconds": 0, "lagSeconds": -1})
+    key = call(rest, "POST", "/admin/v2/transactions", {"timeoutSeconds": 300})["transactionId"]
+    call(rest, "POST", f"{ORDERS}/messages?transactionId={key}", {"key": "k", "value": "uncommitted"})
+    assert diagnose(rest) == []
+    if is_split:
+        complete_operation(rest, f"{ORDERS}/split/0")
+    fill(rest, ORDERS, 100)
+    (problem,) = diagnose(rest)
+    blocked = rest.json(f"{ORDERS}/stats/summary")["blockedBy"]
+    assert problem["details"]["transactionId"] == blocked["transactionId"] == key
+    assert problem["details"]["msgWaiting"] == blocked["msgWaiting"] == (0 if is_split else 100)
+    assert subscription_row(rest) == ("transaction", False)
+    call(rest, "POST", f"/admin/v2/transactions/{key}/abort")
+    assert diagnose(rest) == []
+
+
+def test_overload_is_a_problem_only_if_it_cannot_be_split(rest: Rest) -> None:
+    name = f"{PATH}/orders"
+    call(rest, "PUT", ORDERS)
+    call(rest, "POST", f"{ORDERS}/autoScalePolicy", {"maxSegments": 1})
+    call(rest, "POST", f"{ORDERS}/thresholds", {"overloadSeconds": 600})
+    evaluate_at_rate(name, 1_000_000)
+    assert diagnose(rest) == []
+    ProblemRow.objects.update(found_at_ms=F("found_at_ms") - 600_000)
+    (problem,) = diagnose(rest)
+    assert (problem["details"]["cause"], problem["details"]["segmentId"]) == ("MAX_SEGMENTS", 0)
+    call(rest, "POST", f"{ORDERS}/autoScalePolicy", {"enabled": False})
+    assert causes(rest) == ["DISABLED"]
+    call(rest, "DELETE", f"{ORDERS}/autoScalePolicy")
+    assert causes(rest) == []
+    Topic.objects.filter(name="orders").update(auto_scale_policy={"minSegments": 9, "maxSegments": 2})
+    assert causes(rest) == ["POLICY_INVALID"]
+
+
+def test_dead_letters_count_until_a_subscription_has_handled_them(rest: Rest) -> None:
+    letters = f"{ORDERS}-work-DLQ"
+    call(rest, "PUT", ORDERS)
+    call(rest, "PUT", f"{ORDERS}/subscriptions/work?type=QUEUE")
+    call(rest, "POST", f"{SETTINGS}/thresholds", {"lagSeconds": -1})
+    fill(rest, letters, 3)
+    assert [each["details"]["messages"] for each in diagnose(rest)] == [3]
+    call(rest, "POST", f"{ORDERS}/subscriptions/work/redrive")
+    assert diagnose(rest) == []
+    fill(rest, letters, 2)
+    assert [each["details"]["messages"] for each in diagnose(rest)] == [2]
+    call(rest, "POST", f"{letters}/thresholds", {"deadLetters": 3})
+    assert diagnose(rest) == []
+
+
+@pytest.mark.parametrize(
+    ("scope", "limit", "cause"),
+    [
+        (ORDERS, "storageBytes", "storage"),
+        (ORDERS, "backlogBytes", "backlog"),
+        (SETTINGS, "totalStorageBytes", "total_storage"),
+    ],
+)
+def test_quota_warns_at_its_threshold_and_is_critical_when_it_rejects(
+    rest: Rest, scope: str, limit: str, cause: str
+) -> None:
+    call(rest, "POST", f"{SETTINGS}/thresholds", {"lagSeconds": -1, "quotaPercent": 40})
+    fill(rest, ORDERS, 10, subscription="billing")
+    size_bytes = rest.json(f"{ORDERS}/quota")["usage"]["storageBytes"]
+    for factor, expected in ((1, ["critical"]), (2, ["warning"]), (3, [])):
+        call(rest, "POST", f"{scope}/quota", {limit: factor * size_bytes})
+        found = diagnose(rest)
+        assert [(each["details"]["cause"], each["severity"]) for each in found] == [
+            (cause, s) for s in expected
+        ]
+        assert rest.json(f"{ORDERS}/quota")["blockedBy"] == ([cause] if factor == 1 else [])
+
+
+def test_replication_reports_its_worst_fault(rest: Rest) -> None:
+    call(rest, "PUT", ORDERS)
+    link_id = add_link(topics.read(TopicName.resolve(f"{PATH}/orders")))
+    ReplicationLink.objects.update(lag_seconds=60)
+    assert causes(rest) == ["lag"]
+    ReplicationLink.objects.update(paused=True)
+    assert causes(rest) == []
+    record_gap(link_id, GapCause.DROPPED, messages=7, detail="Dropped.")
+    assert [each["summary"] for each in diagnose(rest)] == [
+        "Replication to west has a gap of up to 7 messages."
+    ]
+    ReplicationLink.objects.update(paused=False, state="stopped")
+    assert causes(rest) == ["stopped"]
+
+
+def test_callers_see_only_the_problems_of_their_topics(rest: Rest) -> None:
+    for name in ("orders", "hidden"):
+        fill(rest, f"{NAMESPACE}/{name}", 1, subscription="billing")
+    age_messages(3_600)
+    call(rest, "POST", f"{SETTINGS}/quota", {"totalStorageBytes": 1})
+    call(rest, "POST", f"{ORDERS}/permissions/vera", ["lookup"])
+    assert len(diagnose(rest)) == 3
+    assert [each["resource"] for each in Rest("vera").json(PROBLEMS)["problems"]] == [PATH, f"{PATH}/orders"]
+    assert Rest("vera").json(f"{PROBLEMS}?topic={PATH}/hidden")["total"] == 0
+    assert Rest("nobody").json(PROBLEMS)["total"] == 0
+
+    Heartbeat.objects.filter(kind="worker").update(seen_at=database_now() - timedelta(minutes=1))
+    (concealed,) = Rest("nobody").json(PROBLEMS)["problems"]
+    assert "worker" not in str(concealed)
+    pages = [rest.json(f"{PROBLEMS}?limit=3&offset={offset}") for offset in (0, 3)]
+    assert [each["kind"] for page in pages for each in page["problems"]] == ["service", "quota", "lag", "lag"]
+    assert rest.json(f"{PROBLEMS}?kind=lag")["total"] == 2
+
+
+def test_failed_celery_is_reported_without_a_run_and_nothing_looks_healthy(
+    rest: Rest, announced: list[Any]
+) -> None:
+    fill(rest, ORDERS, 1, subscription="billing")
+    earlier = database_now() - timedelta(minutes=1)
+    Heartbeat.objects.filter(kind="beat").update(seen_at=earlier)
+    Schedule.objects.update(last_run_at=earlier)
+    found = rest.json(PROBLEMS)
+    assert (found["status"], found["stale"]) == ("critical", True)
+    assert [each["summary"] for each in found["problems"]] == ["Celery beat is stalled."]
+    assert rest.json("/admin/v2/scalable-topics")["topics"][0]["status"] == "unknown"
+    assert subscription_row(rest)[0] == "unknown"
+    for _ in range(2):
+        runs.diagnose_services_if_stale()
+    assert announced == [("start", rest.json(PROBLEMS)["problems"][0]["id"])]
+
+
+def test_paused_diagnosis_is_a_problem(rest: Rest) -> None:
+    assert rest.json(PROBLEMS)["status"] == "healthy"
+    call(rest, "POST", f"/admin/v2/schedules/{cluster.DIAGNOSIS_TASK}/pause")
+    found = rest.json(PROBLEMS)
+    assert (found["stale"], found["problems"][0]["summary"]) == (True, "The diagnosis of topics is paused.")
+
+
+def test_starting_service_is_no_problem_until_its_time_is_up(rest: Rest) -> None:
+    now = database_now()
+    Node.objects.create(id=uuid.uuid4(), url="node", started_at=now, heartbeat_at=now + timedelta(hours=1))
+    LoadWatermark.objects.update(watermark=now - timedelta(days=1))
+    assert diagnose(rest) == []
+    assert (
+        rest.json(PROBLEMS)["status"]
+        == rest.json("/admin/v2/scalable-cluster/health")["status"]
+        == "starting"
+    )
+    Node.objects.update(started_at=now - timedelta(minutes=5))
+    assert causes(rest) == ["spark"]
+
+
+def test_number_of_queries_does_not_grow_with_the_problems(rest: Rest) -> None:
+    call(rest, "POST", f"{SETTINGS}/quota", {"backlogBytes": 1})
+    counts = []
+    for names in ("a", "bcde"):
+        for name in names:
+            fill(rest, f"{NAMESPACE}/{name}-DLQ", 1, subscription="billing")
+        age_messages(3_600)
+        collect_stats()
+        with CaptureQueriesContext(connection) as queries:
+            runs.diagnose()
+        counts.append(sum("scalable_tenant" not in each["sql"] for each in queries))
+    assert rest.json(PROBLEMS)["total"] == 15
+    assert counts[1] <= counts[0]
