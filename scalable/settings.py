@@ -665,6 +665,7 @@ REST_TAGS = (
     "Migrations",
     "Replication",
     "Load",
+    "Problems",
     "Nodes",
     "Jobs",
     "Tenants and namespaces",

@@ -7,7 +7,7 @@ from typing import Any
 
 from django.db import connection, transaction
 from django.db.models import BigIntegerField, Count, F, Max, QuerySet, Sum, Value
-from django.db.models.fields.json import KT
+from django.db.models.fields.json import KeyTextTransform
 from django.db.models.functions import Cast, Coalesce
 
 from scalable.domain.access import SYSTEM_TENANT
@@ -136,7 +136,7 @@ _INTERNAL_PREFIXES = (SUBSCRIPTION_PREFIX, REDRIVE_PREFIX)
 """The backlog of these subscriptions is a replication problem or a count of dead letters, and not lag."""
 _LAG_THRESHOLD_SECONDS = Coalesce(
     *(
-        Cast(KT(f"{owner}__thresholds__lag_seconds"), BigIntegerField())
+        Cast(KeyTextTransform("lag_seconds", f"{owner}__thresholds"), BigIntegerField())
         for owner in ("topic", "topic__namespace")
     ),
     Value(Thresholds().lag_seconds, BigIntegerField()),

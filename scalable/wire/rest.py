@@ -120,9 +120,10 @@ class Thresholds(TypedDict, total=False):
 
 
 class ThresholdSettings(TypedDict):
-    """The thresholds that a topic or namespace sets, and all those in effect."""
+    """The thresholds that a topic or namespace sets, those that a topic's namespace sets, and the result."""
 
     thresholds: Thresholds
+    inherited: Thresholds
     effective: Thresholds
 
 

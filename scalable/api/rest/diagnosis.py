@@ -65,9 +65,10 @@ def serialize_status(status: Status) -> rest.Diagnosed:
 @api.get(THRESHOLDS, Permission.LOOKUP, errors=[TopicNotFound], namespace_too=True)
 def get_thresholds(scope: SettingScope) -> rest.ThresholdSettings:
     """Get the problem thresholds of a topic."""
-    own, effective = thresholds.get_thresholds(scope=scope)
+    own, inherited, effective = thresholds.get_thresholds(scope=scope)
     return {
         "thresholds": cast("rest.Thresholds", to_json(own)),
+        "inherited": cast("rest.Thresholds", to_json(inherited)),
         "effective": cast("rest.Thresholds", to_json(asdict(effective))),
     }
 

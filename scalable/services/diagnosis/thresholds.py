@@ -15,10 +15,14 @@ MAY_BE_ZERO = {"blockedSeconds", "overloadSeconds"}
 """At zero, the other thresholds would make a problem of every topic."""
 
 
-def get_thresholds(*, scope: SettingScope) -> tuple[Mapping[str, int], Thresholds]:
-    """Return the scope's own values and those in effect. Raises TopicNotFound or NamespaceNotFound."""
+def get_thresholds(*, scope: SettingScope) -> tuple[Mapping[str, int], Mapping[str, int], Thresholds]:
+    """Return the scope's own values, those of a topic's namespace, and those in effect.
+
+    Raises TopicNotFound or NamespaceNotFound.
+    """
     stored = overrides.read(scope, "thresholds")
-    return stored.own or {}, Thresholds.resolve(stored.topic, stored.namespace)
+    inherited = stored.namespace if stored.level == "topic" else None
+    return stored.own or {}, inherited or {}, Thresholds.resolve(stored.topic, stored.namespace)
 
 
 @transaction.atomic

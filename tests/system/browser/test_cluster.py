@@ -72,7 +72,7 @@ async def test_see_autoscale_schedule_and_stalled_components(
     batch = {"reporter": "r", "query": "rates", "queryId": "q", "batchId": 0, "durationMs": 420}
     console.call("POST", "scalable-load/progress", batch | {"late": 1_200, "missing": 3}, role="system")
     await console.refresh()
-    await expect(page.locator("#health")).to_contain_text("All services healthy")
+    await expect(page.locator("#health")).to_contain_text("No problems")
     await expect(page.locator("#pipeline td.numeric")).to_have_text(["–", "420 ms", "0", "1,200", "0", "3"])
     restart = {"kind": "replicator", "name": "replicator-1", "error": HOSTILE}
     console.call("POST", "scalable-cluster/restarts", restart, role="system")
@@ -86,7 +86,7 @@ async def test_see_autoscale_schedule_and_stalled_components(
         await console.refresh()
         for kind in ("worker", "beat", "autoscaler"):
             await expect(page.locator(f"#components tr[data-key^={kind}]")).to_contain_text("Stalled")
-        await expect(page.locator("#health")).to_contain_text("beat: stalled")
+        await expect(page.locator("#health")).to_contain_text("Celery beat is stalled")
         await console.check_accessibility()
         await console.screenshot("cluster")
     finally:

@@ -12,8 +12,10 @@ from playwright.async_api import expect
 from scalable.domain.stats import Levels, Measurement, Rates, SubscriptionLevels, Traffic
 from scalable.metadata import stats
 from scalable.models import Subscription
+from scalable.services.diagnosis.runs import diagnose
 from scalable.services.stats.collector import collect_stats, record_traffic
 from tests.support.console import Console
+from tests.support.ws.peers import run_sync
 
 pytestmark = pytest.mark.slow
 ORDERS = "scalable/public/default/orders"
@@ -39,6 +41,7 @@ def record_history() -> None:
                 at_ms=at_ms,
             )
     collect_stats()
+    diagnose()
     connection.close()
 
 
@@ -103,16 +106,24 @@ async def test_banner_explains_blocked_split_and_fixes_it(console: Console) -> N
         "POST", "scalable-load/progress", batch | {"watermarkMs": report["watermarkMs"]}, role="system"
     )
 
+    async def rediagnose() -> None:
+        await expect(page.locator("dialog[open]")).to_have_count(0)
+        await run_sync(diagnose)
+        await console.refresh()
+
+    await rediagnose()
     await expect(banner).to_contain_text(
-        "13,400 msg/s (split threshold: 10,000 msg/s), and autoscaling is off"
+        "autoscaling is off. It receives 13,400 messages per second, and the split threshold is 10,000."
     )
     await banner.get_by_role("button", name="Turn on autoscaling").click()
     await page.locator("dialog [type=submit]").click()
-    await expect(banner).to_contain_text("reached its limit of 1 segment.")
+    await rediagnose()
+    await expect(banner).to_contain_text("reached its segment limit.")
     await banner.get_by_role("button", name="Raise limit").click()
     await page.get_by_label("Maximum segments").fill("4")
     await page.keyboard.press("Enter")
-    await expect(banner).to_contain_text("waiting to be split")
+    await rediagnose()
+    await expect(banner).not_to_contain_text("overloaded")
     assert console.call("GET", f"{ORDERS}/autoScalePolicy") == policy | {"enabled": True, "maxSegments": 4}
     assert not any(url.endswith(f"{ORDERS}/stats") for url in requests)
 

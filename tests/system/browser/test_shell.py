@@ -89,13 +89,12 @@ async def test_watch_reconnects_pauses_and_ends_with_the_topic(console: Console)
 
 async def test_health_theme_and_phone_navigation(console: Console) -> None:
     page = console.page
-    worker = {"kind": "worker", "name": "worker-1", "status": "stalled"}
-    health = {"status": "degraded", "components": [worker], "autoscalerLastRunMs": None}
-    await page.route("**/health", lambda route: route.fulfill(json=health))
+    starting = {"status": "starting", "stale": True, "counts": {"service": 0}, "problems": [], "total": 0}
+    await page.route("**/scalable-problems?*", lambda route: route.fulfill(json=starting))
     await console.open("/topics")
-    await expect(page.locator("#health")).to_contain_text("worker-1: stalled")
+    await expect(page.locator("#health")).to_contain_text("Starting")
     await page.dblclick("#theme")
-    await page.route("**/health", lambda route: route.abort())
+    await page.route("**/scalable-problems?*", lambda route: route.abort())
     await page.set_viewport_size({"width": 390, "height": 800})
     await page.reload()
     await expect(page.locator("html")).to_have_css("color-scheme", "dark")

@@ -1,5 +1,5 @@
 /**
- * The retention, grace period, quotas and storage backend of a topic or namespace.
+ * The retention, grace period, quotas, problem thresholds and storage backend of a topic or namespace.
  *
  * @typedef {object} Setting
  * @property {string} name The REST field.
@@ -8,7 +8,7 @@
  * @property {string} resource The REST resource below the scope.
  * @property {string} command The CLI command group.
  * @property {string} option The CLI option that takes the value.
- * @property {object} [unit] DURATION or SIZE. Without it, the value is one of `choices`.
+ * @property {object} [unit] One of units.js. Without it, the value is one of `choices`.
  * @property {Record<string, string>} [choices] The first is the default.
  * @property {string} [permission] The default is admin.
  * @property {string} [unlimited] The label of the value -1, if the setting allows it.
@@ -16,12 +16,14 @@
 
 import { actionDialog, api, button, byId, format, h, pill, poll, render } from "../kit/index.js";
 import { scopeLevel, scopePath } from "./scopes.js";
-import { DURATION, SIZE } from "./units.js";
+import { COUNT, DURATION, PERCENT, SIZE } from "./units.js";
 import { showUsage } from "./usage.js";
 
 const UNLIMITED = -1;
-const RESOURCES = ["retentionPolicy", "sessionGrace", "quota", "storagePolicy"];
-const QUOTA = { resource: "quota", command: "quotas" };
+const RESOURCES = ["retentionPolicy", "sessionGrace", "quota", "thresholds", "storagePolicy"];
+/** These resources hold several settings. `disabled` is the CLI's word for -1. */
+const QUOTA = { resource: "quota", command: "quotas", disabled: "unlimited" };
+const THRESHOLD = { resource: "thresholds", command: "thresholds", disabled: "off", unlimited: "Off" };
 
 const TIME_SETTINGS = [
   {
@@ -100,6 +102,32 @@ const TOTAL_STORAGE = {
   permission: "superuser",
   help: "Rejects producers when all topics together reach this size.",
 };
+const THRESHOLDS = [
+  ["lagSeconds", "Lag", "--lag", DURATION, "The age of a subscription's oldest unacknowledged message."],
+  [
+    "blockedSeconds",
+    "Blocking transaction",
+    "--blocked",
+    DURATION,
+    "How long messages wait behind an open transaction.",
+  ],
+  [
+    "overloadSeconds",
+    "Overload",
+    "--overload",
+    DURATION,
+    "How long a segment is overloaded and cannot be split.",
+  ],
+  ["deadLetters", "Dead letters", "--dead-letters", COUNT, "The unhandled messages of a dead-letter topic."],
+  ["quotaPercent", "Quota use", "--quota-percent", PERCENT, "The used share of a size limit."],
+  [
+    "replicationLagSeconds",
+    "Replication lag",
+    "--replication-lag",
+    DURATION,
+    "The age of the oldest message that waits for a peer.",
+  ],
+].map(([name, label, option, unit, help]) => ({ ...THRESHOLD, name, label, option, unit, help }));
 const BACKEND = {
   name: "backend",
   label: "Storage backend",
@@ -121,6 +149,7 @@ export function showSettings(scope) {
       const row = (setting) => settingRow(scope, setting, readSetting(setting, responses[setting.resource]));
       render(byId("time-settings"), TIME_SETTINGS.map(row));
       render(byId("quota-settings"), quotas.map(row));
+      render(byId("threshold-settings"), THRESHOLDS.map(row));
       render(byId("storage-settings"), backendRow(scope, responses.storagePolicy));
       showUsage(scope, responses.quota);
     },
@@ -145,6 +174,10 @@ export async function copySettings(source, target) {
  * default.
  */
 function readSetting({ name, resource, choices }, response) {
+  if (resource === "thresholds") {
+    const { thresholds, effective, inherited } = response;
+    return { own: thresholds[name] ?? null, value: effective[name], isDefault: !(name in inherited) };
+  }
   if (resource !== "quota")
     return {
       own: response[name],
@@ -221,18 +254,16 @@ function openEditor(scope, setting, { own, value }) {
   });
 }
 
-function toRequest(scope, { name, resource }, value) {
+function toRequest(scope, { name, resource, disabled }, value) {
   const path = scopePath(scope, resource);
-  // Deleting the quota would remove all its limits.
-  return value === null && resource !== "quota"
+  // Deleting a shared resource would remove all its settings.
+  return value === null && !disabled
     ? { method: "DELETE", path }
     : { method: "POST", path, body: { [name]: value } };
 }
 
-function toCommand(scope, { name, resource, command, option }, value) {
-  const isQuota = resource === "quota";
-  if (value === null) return [command, "remove", scope, ...(isQuota ? ["--only", name] : [])];
-  if (value === UNLIMITED)
-    return [command, "set", scope, ...(isQuota ? [option, "unlimited"] : ["--forever"])];
+function toCommand(scope, { name, command, option, disabled }, value) {
+  if (value === null) return [command, "remove", scope, ...(disabled ? ["--only", name] : [])];
+  if (value === UNLIMITED) return [command, "set", scope, ...(disabled ? [option, disabled] : ["--forever"])];
   return [command, "set", scope, option, value];
 }

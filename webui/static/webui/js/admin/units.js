@@ -1,4 +1,4 @@
-/** Durations and sizes as users type them. `format` is exact, so saving an unchanged form changes nothing. */
+/** Quantities as users type them. `format` is exact, so saving an unchanged form changes nothing. */
 
 function quantity(units, example) {
   const sizes = new Map(Object.entries(units).map(([unit, size]) => [unit.toLowerCase(), size]));
@@ -33,3 +33,18 @@ export const SIZE = quantity(
   { TiB: 2 ** 40, TB: 1e12, GiB: 2 ** 30, GB: 1e9, MiB: 2 ** 20, MB: 1e6, KiB: 1024, kB: 1000, B: 1 },
   "500 MB or 10 GiB",
 );
+
+function wholeNumber(suffix, example) {
+  return {
+    example,
+    parse(text) {
+      const digits = text.replace(suffix, "").trim();
+      if (!/^\d{1,9}$/.test(digits)) throw new Error(`Enter a whole number, such as ${example}.`);
+      return Number(digits);
+    },
+    format: (value) => `${value}${suffix}`,
+  };
+}
+
+export const COUNT = wholeNumber("", "100");
+export const PERCENT = wholeNumber("%", "80%");

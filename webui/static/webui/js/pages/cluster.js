@@ -3,6 +3,7 @@
  * topics that they lead.
  */
 
+import { DATABASE_OUTAGE, isDatabaseOutage } from "../diagnosis/store.js";
 import {
   api,
   badge,
@@ -26,7 +27,6 @@ import {
   timestamp,
   topicUrl,
 } from "../kit/index.js";
-import { loadHealth } from "../shell/health.js";
 
 const KINDS = {
   postgres: { icon: "database", label: "Metadata and messages" },
@@ -44,6 +44,18 @@ const KINDS = {
 };
 
 const RECENT_RESTART_MS = 3_600_000;
+
+const TIMEOUT_MS = 6000;
+
+async function loadHealth() {
+  try {
+    return await api.send({ path: "scalable-cluster/health", timeoutMs: TIMEOUT_MS });
+  } catch (error) {
+    if (!(await isDatabaseOutage(error))) throw error;
+    const postgres = { kind: "postgres", name: "PostgreSQL", status: "down", detail: DATABASE_OUTAGE };
+    return { status: "degraded", components: [postgres] };
+  }
+}
 
 const isHealthy = (component) => component.status === "healthy";
 const tone = (status) =>
@@ -76,7 +88,8 @@ function diagnosis(unhealthy, [restarted]) {
     ? `, and ${format.count(others.length, "other component needs", "other components need")} attention`
     : "";
   const actions =
-    ["autoscaler", "diagnosis", "task"].includes(first.kind) && button("View schedules", { href: pageUrl("schedules") });
+    ["autoscaler", "diagnosis", "task"].includes(first.kind) &&
+    button("View schedules", { href: pageUrl("schedules") });
   return banner({
     tone: tone(first.status),
     title: `${subject} is ${first.status}${more}.`,

@@ -1,9 +1,9 @@
 /** The overview of a namespace, or of all topics that the user can see. */
 
+import { mountAttention } from "../diagnosis/attention.js";
 import {
   api,
   banner,
-  button,
   byId,
   can,
   config,
@@ -16,52 +16,23 @@ import {
   render,
   topicUrl,
 } from "../kit/index.js";
+import { mountRecentScaling } from "../scaling/recent.js";
 import { HISTORY_INTERVAL_MS, mountHistoryCharts, statsTiles } from "../stats/history.js";
 import { subscriptionColumns, subscriptionKey } from "../stats/subscriptions.js";
 import { createTopicButton } from "./create_topic.js";
 
 const TOP_COUNT = 5;
-const STALE_AFTER_MS = 60_000;
 const { namespace } = config;
 const fullName = (topic) => `${topic.namespace}/${topic.name}`;
 let stats, history;
 
-function diagnosis() {
-  if (!can("lookup")) {
-    return {
-      title: "You cannot access any topics here.",
-      text: `Switch to another namespace, or ask an administrator to grant access to ${config.identity.role}.`,
-    };
-  }
-  // Idle topics are rarely measured, so an old measurement is suspect only if it shows traffic.
-  const isStale = stats.msgRateIn > 0 && history?.points.at(-1)?.timeMs - stats.measuredAtMs > STALE_AFTER_MS;
-  if (stats.topicCount > 0 && (stats.measuredAtMs === null || isStale)) {
-    return {
-      tone: isStale ? "warning" : "accent",
-      title: isStale
-        ? `These stats were measured ${format.relative(stats.measuredAtMs)}.`
-        : "Waiting for the first measurement.",
-      text: "The collect-stats task measures busy topics every 10 seconds. It needs a running worker and beat.",
-      actions: can("superuser") && button("View schedules", { href: pageUrl("schedules") }),
-    };
-  }
-  return (
-    stats.laggingCount > 0 && {
-      tone: "warning",
-      title: `${format.count(stats.laggingCount, "subscription is", "subscriptions are")} lagging.`,
-      text: "Messages have been waiting for more than 30 seconds.",
-      actions: button("View lagging subscriptions", {
-        variant: "primary",
-        href: pageUrl("subscriptions", { namespace, lagging: true }),
-      }),
-    }
-  );
+function showNoAccess() {
+  const text = `Switch to another namespace, or ask an administrator to grant access to ${config.identity.role}.`;
+  render(byId("no-access"), banner({ title: "You cannot access any topics here.", text }));
 }
 
 function show() {
   if (!stats) return;
-  const problem = diagnosis();
-  render(byId("diagnosis"), problem && banner(problem));
   render(
     byId("totals"),
     statsTiles(stats, history, {
@@ -89,6 +60,10 @@ function ranking(element, resource, sort, options) {
 }
 
 render(byId("actions"), createTopicButton());
+if (!can("lookup")) showNoAccess();
+mountAttention(byId("attention"));
+mountRecentScaling(byId("recent-scaling"));
+byId("all-operations").href = pageUrl("operations", { namespace });
 poll({
   element: byId("totals"),
   load: () => api.get("scalable-stats", { namespace }),
@@ -120,7 +95,7 @@ ranking(byId("busiest"), "topics", "published", {
 ranking(byId("slowest"), "subscriptions", "lag", {
   label: "Subscriptions by lag",
   key: subscriptionKey,
-  columns: ["name", "topic", "backlog", "lag"].map((name) => ({
+  columns: ["name", "topic", "status", "backlog", "lag"].map((name) => ({
     ...subscriptionColumns[name],
     sort: undefined,
   })),

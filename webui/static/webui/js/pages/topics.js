@@ -1,5 +1,6 @@
 /** The topic list. */
 
+import { statusPill } from "../diagnosis/problems.js";
 import {
   api,
   bindFilters,
@@ -29,10 +30,12 @@ import { createTopicButton, openCreateTopic } from "./create_topic.js";
 const filters = bindFilters(byId("filters"));
 const fullName = (topic) => `${topic.namespace}/${topic.name}`;
 
-function stateCell({ state, namespace, lastDecision }) {
+function statusCell(topic) {
+  const { problem, state, namespace, lastDecision } = topic;
+  if (problem) return statusPill(topic);
   if (lastDecision?.rule === "CLUSTER_STALE") return pill("Stale", "warning");
   if (state !== "STEADY") return pill("Scaling", "accent");
-  return isAttached(namespace) ? pill("In Pulsar") : pill("Steady", "success");
+  return isAttached(namespace) ? pill("In Pulsar") : (statusPill(topic) ?? pill("Healthy", "success"));
 }
 
 const columns = [
@@ -47,7 +50,7 @@ const columns = [
     fullText: (topic) => topic.namespace,
     cell: ({ namespace }) => h("a", { class: "muted", href: pageUrl("topics", { namespace }) }, namespace),
   },
-  { label: "State", cell: stateCell },
+  { label: "Status", cell: statusCell },
   {
     label: "Properties",
     fullText: ({ properties }) =>

@@ -1,7 +1,7 @@
 /** Open and recently ended transactions. */
 
+import { openAbortTransaction } from "../diagnosis/fixes.js";
 import {
-  actionDialog,
   api,
   button,
   byId,
@@ -81,16 +81,7 @@ function blockedLinks({ topics }) {
 }
 
 function abortButton({ transactionId, owner, state }) {
-  const onclick = () =>
-    actionDialog({
-      title: "Abort transaction",
-      submitLabel: "Abort",
-      description: `Its messages are discarded, and the messages that it acknowledged are delivered again. Role ${owner} can no longer commit it.`,
-      danger: true,
-      request: () => ({ method: "POST", path: api.path("transactions", transactionId, "abort") }),
-      cli: () => ["transactions", "abort", transactionId],
-      successMessage: "Aborted the transaction.",
-    });
+  const onclick = () => openAbortTransaction({ transactionId, owner });
   const disabledReason = config.identity.readOnly && "The server is in read-only mode.";
   return (
     state === "OPEN" && button("Abort…", { disabledReason, "aria-label": `Abort ${transactionId}`, onclick })

@@ -11,7 +11,7 @@ const messageRate = (value) => `${format.number(value < 100 ? value : Math.round
 const seconds = (value) => format.duration(value * 1000);
 const capitalize = (text) => text[0].toUpperCase() + text.slice(1);
 
-export const METRICS = [
+const METRICS = [
   { name: "msgRateIn", threshold: "splitMsgRateInThreshold", verb: "receives", formatValue: messageRate },
   {
     name: "bytesRateIn",
@@ -150,8 +150,7 @@ function listIds(ids) {
 const segments = (ids) => `${ids.length === 1 ? "segment" : "segments"} ${listIds(ids)}`;
 
 /** Return a clause such as "the topic has reached its limit of 6 segments". */
-export const guardReason = (guard) =>
-  GUARDS[guard.guard]?.reason(guard) ?? `the guard ${guard.guard} applies`;
+const guardReason = (guard) => GUARDS[guard.guard]?.reason(guard) ?? `the guard ${guard.guard} applies`;
 
 /** Return a sentence that compares a measurement with its threshold. */
 export function describeMargin({ rule, metric, segmentIds, current, threshold, detail }) {

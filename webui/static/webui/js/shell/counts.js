@@ -1,30 +1,54 @@
-/** The topic and subscription counts in the sidebar. */
+/** The badges in the sidebar: the problems that belong to a page, or else the size of its list. */
 
+import { watchDiagnosis } from "../diagnosis/store.js";
 import { api, config, format, h, poll, render } from "../kit/index.js";
 
 const REFRESH_INTERVAL_MS = 30_000;
+const BADGES = {
+  Topics: { kinds: ["quota", "dead_letters"], word: "to check", size: "topicCount" },
+  Subscriptions: { kinds: ["lag"], word: "lagging", size: "subscriptionCount" },
+  Transactions: { kinds: ["transaction"], word: "blocking" },
+  Autoscaler: { kinds: ["overload", "autoscaling"], word: "blocked" },
+  Replication: { kinds: ["replication"], word: "to check" },
+  Cluster: { kinds: ["service"], word: "failed" },
+};
 
 export function watchCounts() {
-  const [topics, subscriptions] = ["Topics", "Subscriptions"].map((page) =>
+  const elements = Object.keys(BADGES).map((page) => [
+    page,
     document
       .querySelector(`#sidebar [data-page=${page}]`)
       ?.appendChild(h("span", { class: "sidebar-count" })),
-  );
-  if (!topics) return;
+  ]);
+  let sizes, counts;
+
+  function show() {
+    for (const [page, element] of elements) {
+      if (!element) continue;
+      const { kinds, word, size } = BADGES[page];
+      const problems = kinds.reduce((sum, kind) => sum + (counts?.[kind] ?? 0), 0);
+      render(
+        element,
+        problems > 0 ? `${format.compact(problems)} ${word}` : size && sizes && format.compact(sizes[size]),
+      );
+      element.classList.toggle("warning", problems > 0);
+    }
+  }
+
+  function showSizes(stats) {
+    sizes = stats;
+    show();
+  }
+
+  watchDiagnosis((diagnosis) => {
+    counts = diagnosis?.counts;
+    show();
+  });
+  if (!document.querySelector("#sidebar [data-page=Topics]")) return;
   poll({
     load: () => api.get("scalable-stats", { namespace: config.namespace }),
-    show({ topicCount, subscriptionCount, laggingCount }) {
-      render(topics, format.compact(topicCount));
-      render(
-        subscriptions,
-        laggingCount > 0 ? `${format.compact(laggingCount)} lagging` : format.compact(subscriptionCount),
-      );
-      subscriptions.classList.toggle("warning", laggingCount > 0);
-    },
-    onError() {
-      render(topics);
-      render(subscriptions);
-    },
+    show: showSizes,
+    onError: () => showSizes(undefined),
     intervalMs: REFRESH_INTERVAL_MS,
   });
 }

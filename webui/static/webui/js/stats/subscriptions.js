@@ -1,5 +1,6 @@
 /** Table columns and labels for subscription summaries. */
 
+import { statusPill } from "../diagnosis/problems.js";
 import { format, h, pill, topicUrl } from "../kit/index.js";
 
 const TYPES = { STREAM: "Stream", QUEUE: "Queue", CHECKPOINT: "Checkpoint" };
@@ -12,11 +13,11 @@ export const typeLabel = ({ type, keyShared }) => (keyShared ? "Key-shared" : TY
 export const lagLabel = ({ lagMs, lagging }) =>
   lagging ? pill(format.duration(lagMs), "warning") : format.duration(lagMs);
 
-function status({ lagging, lagMs, msgBacklog, consumerCount }) {
-  if (msgBacklog === null) return pill("Not measured yet");
-  if (lagMs === null) return pill("Lag unknown");
-  if (lagging) return pill("Lagging", "warning");
-  return consumerCount > 0 ? pill("Keeping up", "success") : pill("No consumers");
+function status(row) {
+  if (row.problem) return statusPill(row);
+  if (row.msgBacklog === null) return pill("Not measured yet");
+  if (row.lagMs === null) return pill("Lag unknown");
+  return statusPill(row) ?? (row.consumerCount > 0 ? pill("Keeping up", "success") : pill("No consumers"));
 }
 
 export const subscriptionColumns = {

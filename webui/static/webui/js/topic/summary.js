@@ -1,20 +1,19 @@
 /** The overview's diagnosis, tiles and charts. None of their requests grows with the number of segments. */
 
-import { api, banner, byId, config, format, poll, render } from "../kit/index.js";
+import { api, byId, config, format, poll, render } from "../kit/index.js";
 import { mountHistoryCharts, statsTiles } from "../stats/history.js";
-import { diagnose } from "./diagnosis.js";
+import { topicBanners } from "./diagnosis.js";
 import { topic } from "./store.js";
 
 const SETTINGS_INTERVAL_MS = 30_000;
+const PROBLEM_LIMIT = 20;
 
 export function mountSummary() {
   const data = {};
   const update = (name) => (value) => {
     data[name] = value;
-    if (!data.stats) return;
-    const problem = data.state && diagnose(data);
-    render(byId("diagnosis"), problem && banner(problem));
-    render(byId("totals"), tiles(data));
+    render(byId("diagnosis"), topicBanners(data));
+    if (data.stats) render(byId("totals"), tiles(data));
   };
   const pollSetting = (name) =>
     poll({
@@ -29,8 +28,12 @@ export function mountSummary() {
       load: () => api.get(topic.path("stats", "summary")),
       show: update("stats"),
     }),
+    poll({
+      load: () => api.get("scalable-problems", { topic: topic.name, limit: PROBLEM_LIMIT }).catch(() => null),
+      show: update("diagnosis"),
+    }),
     mountHistoryCharts(topic.path("stats", "history"), {}, update("history")),
-    ...(config.attached ? [] : ["quota", "retentionPolicy"]).map(pollSetting),
+    ...(config.attached ? [] : ["retentionPolicy"]).map(pollSetting),
   ];
   topic.subscribe(update("state"));
   for (const { stop } of polls) topic.gone.then(stop);
@@ -53,8 +56,13 @@ function tiles({ state, stats, history, retentionPolicy }) {
   });
 }
 
-function largestBacklog({ subscriptions }, history) {
+function largestBacklog({ subscriptions, blockedBy }, history) {
   const [largest] = subscriptions.toSorted((a, b) => b.msgBacklog - a.msgBacklog);
+  if (blockedBy && blockedBy.msgWaiting >= (largest?.msgBacklog ?? 0)) {
+    const note = `Behind a transaction for ${format.duration(blockedBy.waitingMs)}`;
+    const isProblem = subscriptions.some(({ status }) => status === "transaction");
+    return { value: format.compact(blockedBy.msgWaiting), note, tone: isProblem ? "danger" : "" };
+  }
   if (!largest?.msgBacklog) return { note: largest ? "All subscriptions caught up" : "No subscriptions" };
   const trend = history?.subscriptions[largest.name]?.msgBacklog ?? [];
   const growing = largest.lagging && largest.msgBacklog > trend.at(-3) ? ", growing" : "";

@@ -1,0 +1,181 @@
+"""Each kind of problem appears everywhere on a real instance, and disappears after its fix."""
+
+import asyncio
+import json
+import re
+import subprocess
+import sys
+import time
+from datetime import timedelta
+
+import httpx
+import pytest
+from django.utils import timezone
+from playwright.async_api import Locator, expect
+
+from scalable.domain.names import TopicName
+from scalable.metadata import topics
+from scalable.models import LoadWatermark
+from tests.support.console import Console
+from tests.support.processes import ProcessFactory
+from tests.support.services.replication import add_link
+from tests.support.ws.peers import run_sync
+
+pytestmark = pytest.mark.slow
+
+ROOT = "scalable/public/default"
+TOPICS = {
+    "lag": ("orders", "Lagging", "Subscription billing is"),
+    "transaction": ("payments", "Blocked", "with 100 messages waiting behind it"),
+    "overload": ("clicks", "Overloaded", "the topic has reached its segment limit"),
+    "dead_letters": ("jobs-work-DLQ", "Dead letters", "3 dead letters"),
+    "quota": ("logs", "Quota", "has reached its storage quota"),
+    "replication": ("ledger", "Replication", "Replication to west has a gap"),
+}
+"""The topic that has each kind of problem, its status in the list, and a part of the sentence."""
+BADGES = {
+    "Topics": "2 to check",
+    "Subscriptions": "1 lagging",
+    "Transactions": "1 blocking",
+    "Autoscaler": "1 blocked",
+}
+
+
+def send(console: Console, topic: str, count: int, query: str = "") -> None:
+    console.call("POST", f"{ROOT}/{topic}/messages{query}", [{"key": "k", "value": "v" * 100}] * count)
+
+
+def report_load(console: Console, topic: str, rate: float) -> None:
+    load = {
+        "topic": f"topic://public/default/{topic}",
+        "incarnation": console.topic(topic)["incarnation"],
+        "segmentId": 0,
+        "msgRateIn": rate,
+        **dict.fromkeys(("bytesRateIn", "msgRateOut", "bytesRateOut"), 0),
+    }
+    report = {"reporter": "test", "watermarkMs": round(time.time() * 1000), "loads": [load]}
+    console.call("POST", "scalable-load/reports", report, role="system")
+
+
+async def provoke_problems(console: Console) -> None:
+    console.call("POST", "namespaces/public/default/thresholds", {"lagSeconds": -1, "blockedSeconds": 1})
+    for name in (*(each[0] for each in TOPICS.values()), "jobs"):
+        console.call("PUT", f"{ROOT}/{name}")
+    for path in ("orders/subscriptions/billing", "payments/subscriptions/audit"):
+        console.call("PUT", f"{ROOT}/{path}")
+    console.call("PUT", f"{ROOT}/jobs/subscriptions/work?type=QUEUE")
+    send(console, "orders", 5)
+    key = console.call("POST", "transactions", {"timeoutSeconds": 600})["transactionId"]
+    send(console, "payments", 1, f"?transactionId={key}")
+    send(console, "payments", 100)
+    console.call(
+        "POST", f"{ROOT}/clicks/autoScalePolicy", {"maxSegments": 1, "splitMsgRateInThreshold": 10_000}
+    )
+    report_load(console, "clicks", 13_400)
+    send(console, "jobs-work-DLQ", 3)
+    console.call("PUT", f"{ROOT}/logs/subscriptions/archive")
+    send(console, "logs", 10)
+    console.call("POST", f"{ROOT}/logs/quota", {"storageBytes": 1})
+    await run_sync(lambda: add_link(topics.read(TopicName.resolve("ledger"))))
+    console.call("POST", f"{ROOT}/ledger/quota", {"messageTtlSeconds": 1})
+    send(console, "ledger", 2)  # They expire before the peer has them.
+
+
+def read_cli(console: Console) -> tuple[int, list[str]]:
+    options = ["--url", console.node.url, "--token", console.node.admin_token, "--output", "json"]
+    command = [sys.executable, "-m", "scalable.cli", *options, "problems"]
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    return result.returncode, sorted(problem["kind"] for problem in json.loads(result.stdout))
+
+
+async def expect_outside_the_console(console: Console, kinds: list[str]) -> None:
+    """Check the CLI, which uses the SDK and REST, and the metrics, which a node caches briefly."""
+    async with asyncio.timeout(120), httpx.AsyncClient(headers=console.node.headers, timeout=60) as client:
+        while True:
+            text = (await client.get(f"{console.node.url}/metrics")).text
+            exported = sorted(re.findall(r'^scalable_problems\{kind="(\w+)".* [1-9]', text, re.MULTILINE))
+            if exported == kinds and await asyncio.to_thread(read_cli, console) == (int(bool(kinds)), kinds):
+                return
+            await console.page.wait_for_timeout(1_000)
+
+
+async def press(control: Locator) -> None:
+    await control.focus()
+    await control.page.keyboard.press("Enter")
+
+
+@pytest.mark.timeout(600)
+async def test_each_problem_appears_everywhere_and_clears(
+    console: Console, processes: ProcessFactory
+) -> None:
+    page = console.page
+    attention, health = page.locator("#attention"), page.locator("#health")
+    later = timezone.now() + timedelta(hours=1)  # Stands in for Spark.
+    await run_sync(LoadWatermark.objects.create, reporter="spark", watermark=later, updated_at=later)
+    processes.beat()
+    worker = processes.worker(concurrency=2)
+    await provoke_problems(console)
+
+    await console.open_topic("orders", "settings")
+    await press(page.get_by_role("button", name="Edit Lag", exact=True))
+    await page.get_by_role("dialog").get_by_label("Setting").select_option("custom")
+    await page.get_by_role("dialog").get_by_label("Value").fill("1 s")
+    await expect(page.get_by_role("dialog")).to_contain_text("thresholds set public/default/orders --lag 1")
+    await page.keyboard.press("Enter")
+    await expect(page.locator("[data-key=lagSeconds]")).to_contain_text("Set here")
+    await expect(page.locator("[data-key=blockedSeconds]")).to_contain_text("From namespace")
+    await console.screenshot("thresholds")
+
+    await console.open("/overview")
+    await expect(health).to_contain_text("6 problemsOpen the overview")
+    await press(attention.get_by_role("button", name="Show more"))
+    for _, _, sentence in TOPICS.values():
+        await expect(attention).to_contain_text(sentence)
+    for title, badge in BADGES.items():
+        await expect(page.locator(f"#sidebar [data-page={title}]")).to_contain_text(badge)
+    await console.check_accessibility()
+    await console.screenshot("needs-attention")
+    await expect_outside_the_console(console, sorted(TOPICS))
+    await console.open("/topics")
+    for name, status, _ in TOPICS.values():
+        await expect(page.locator(f"tr[data-key='public/default/{name}']")).to_contain_text(status)
+    await console.screenshot("topic-statuses")
+    await console.open("/subscriptions")
+    await expect(page.locator("tr[data-key$=billing]")).to_contain_text("Lagging")
+    await expect(page.locator("tr[data-key$=audit]")).to_contain_text("Blocked")
+    for name, _, sentence in TOPICS.values():
+        await console.open_topic(name)
+        await expect(page.locator("#diagnosis")).to_contain_text(sentence)
+
+    await console.open_topic("payments")
+    await expect(page.locator("#totals")).to_contain_text("Behind a transaction")
+    await console.screenshot("blocked-topic")
+    await press(page.locator("#diagnosis").get_by_role("button", name="Abort"))
+    await press(page.locator("dialog [type=submit]"))
+    await expect(page.get_by_text("Aborted the transaction.")).to_be_visible()
+    await console.open("/overview")
+    await press(attention.get_by_role("button", name="Raise limit"))
+    await press(page.locator("dialog [type=submit]"))
+    console.call("POST", f"{ROOT}/orders/subscriptions/billing/skip-all")
+    console.call("POST", f"{ROOT}/jobs/subscriptions/work/redrive")
+    console.call("DELETE", f"{ROOT}/logs/quota")
+    console.call("DELETE", f"{ROOT}/ledger/replication/peers/west/gaps")
+    await expect(attention).to_contain_text("Nothing needs attention.")
+    await expect(health).to_contain_text("No problems")
+    await expect(page.get_by_role("img", name="Segment DAG of public/default/clicks")).to_be_visible()
+    await console.screenshot("all-clear")
+    await expect_outside_the_console(console, [])
+    await console.open("/topics")
+    await expect(page.locator("tbody tr")).to_contain_text(["Healthy"] * (len(TOPICS) + 1))
+
+    await asyncio.to_thread(worker.stop)
+    await expect(health).to_contain_text("The Celery worker is down")
+    await expect(page.locator("tbody tr")).to_contain_text(["Unknown"] * (len(TOPICS) + 1))
+    await expect_outside_the_console(console, ["service"])
+    await console.open_topic("orders")
+    await expect(page.locator("#diagnosis")).to_contain_text("The Celery worker is down")
+    await console.open("/overview")
+    await expect(attention).to_contain_text("so they may have other problems")
+    await console.screenshot("worker-down")
+    await asyncio.to_thread(processes.worker, concurrency=2)
+    await expect(attention).to_contain_text("Nothing needs attention.")

@@ -1,0 +1,116 @@
+/** The buttons that fix a problem, or lead to the page that does. */
+
+import { scopeUrl } from "../admin/scopes.js";
+import { actionDialog, api, button, can, format, pageUrl, toast, topicUrl } from "../kit/index.js";
+
+const MAX_SEGMENTS = 65_536;
+
+const link = (label, href) => button(label, { href });
+const primaryLink = (label, href) => button(label, { variant: "primary", href });
+const change = (label, scope, onclick) =>
+  button(label, { variant: "primary", permission: "admin", scope, onclick });
+
+const FIXES = {
+  lag: ({ topic, subscription }) => [
+    link("Add a consumer", topicUrl(topic, "connect")),
+    primaryLink("Manage subscription", topicUrl(topic, "subscriptions", { subscription })),
+  ],
+  overload: (problem) => [
+    link("Simulate a policy", topicUrl(problem.topic, "autoscaling", { action: "simulate" })),
+    overloadFix(problem),
+  ],
+  autoscaling: ({ topic }) => primaryLink("Edit policy", topicUrl(topic, "autoscaling")),
+  transaction: ({ topic, details }) => [
+    link("View transactions", pageUrl("transactions")),
+    change("Abort…", topic, () => openAbortTransaction(details)),
+  ],
+  dead_letters: ({ topic }) => primaryLink("Inspect and redrive", topicUrl(topic, "messages")),
+  quota: ({ resource }) => primaryLink("Change quota", scopeUrl(resource)),
+  replication: ({ topic }) =>
+    primaryLink("Manage replication", pageUrl("replication", { namespace: topic.split("/", 2).join("/") })),
+  service: ({ details }) =>
+    can("superuser") &&
+    (["autoscaler", "diagnosis", "task"].includes(details.cause)
+      ? primaryLink("View periodic tasks", pageUrl("schedules", { view: "tasks" }))
+      : primaryLink("Check cluster health", pageUrl("cluster"))),
+};
+
+export const fixButtons = (problem) => FIXES[problem.kind]?.(problem);
+
+function overloadFix({ topic, details: { cause, segmentId } }) {
+  const tab = (label, name) => primaryLink(label, topicUrl(topic, name, { segment: segmentId }));
+  switch (cause) {
+    case "DISABLED":
+      return change("Turn on autoscaling…", topic, () =>
+        changePolicy(topic, { title: "Turn on autoscaling" }, { enabled: true }),
+      );
+    case "MAX_SEGMENTS":
+      return change("Raise limit…", topic, () => raiseLimit(topic));
+    case "SEGMENT_TOO_NARROW":
+      return tab("Browse messages", "messages");
+    case "SPLIT_COOLDOWN":
+      return tab("Split manually", "topology");
+    case "REJECTED":
+      return tab("View decisions", "autoscaling");
+    default:
+      return tab("View operations", "activity");
+  }
+}
+
+export function openAbortTransaction({ transactionId, owner }) {
+  actionDialog({
+    title: "Abort transaction",
+    submitLabel: "Abort",
+    description: `Its messages are discarded, and the messages that it acknowledged are delivered again. ${owner ? `Role ${owner}` : "Its owner"} can no longer commit it.`,
+    danger: true,
+    request: () => ({ method: "POST", path: api.path("transactions", transactionId, "abort") }),
+    cli: () => ["transactions", "abort", transactionId],
+    successMessage: "Aborted the transaction.",
+  });
+}
+
+const read = (path) => api.get(path).catch((error) => toast(error.message, "danger"));
+
+async function raiseLimit(topic) {
+  const stats = await read(api.path("scalable", topic, "stats", "summary"));
+  if (!stats) return;
+  const field = {
+    name: "maxSegments",
+    label: "Maximum segments",
+    type: "number",
+    required: true,
+    min: stats.activeSegments + 1,
+    max: MAX_SEGMENTS,
+    value: Math.min(stats.activeSegments * 2, MAX_SEGMENTS),
+    help: `The topic has ${format.count(stats.activeSegments, "active segment")}.`,
+  };
+  await changePolicy(topic, { title: "Raise segment limit", fields: [field] });
+}
+
+async function changePolicy(topic, action, fixedValues = {}) {
+  const path = api.path("scalable", topic, "autoScalePolicy");
+  const request = (override, values) => ({
+    method: "POST",
+    path,
+    body: { ...override, ...fixedValues, ...values },
+  });
+  const shown = await read(path);
+  if (shown === undefined || document.querySelector("dialog[open]")) return;
+  actionDialog({
+    ...action,
+    permission: "admin",
+    scope: topic,
+    description: "The rest of the topic's autoscaling policy stays the same.",
+    request: (values) => request(shown, values),
+    // The request replaces the whole override, which may have changed while the dialog was open.
+    send: async (values) => api.send(request(await api.get(path), values)),
+    cli: (values) => [
+      "autoscale",
+      "set-policy",
+      topic,
+      "--merge",
+      ...Object.entries({ ...fixedValues, ...values }).map((pair) => pair.join("=")),
+    ],
+    successMessage: "Saved the autoscaling policy.",
+  });
+}

@@ -1,0 +1,62 @@
+/** Display the server's diagnosis. The server decides what is a problem, and writes its sentences. */
+
+import { scopeUrl } from "../admin/scopes.js";
+import { banner, format, h, pill, timestamp, topicUrl } from "../kit/index.js";
+import { fixButtons } from "./fixes.js";
+
+const LABELS = {
+  service: "Service failed",
+  quota: "Quota",
+  transaction: "Blocked",
+  autoscaling: "Invalid policy",
+  overload: "Overloaded",
+  replication: "Replication",
+  lag: "Lagging",
+  dead_letters: "Dead letters",
+};
+
+export const severityTone = (severity) => (severity === "critical" ? "danger" : "warning");
+
+/** Return the pill for a row of a list, or null if the row is known to have no problem. */
+export function statusPill({ status, problem }) {
+  if (status === "healthy") return null;
+  const element = problem ? pill(LABELS[status], severityTone(problem.severity)) : pill("Unknown");
+  element.title = problem?.summary ?? "Topics have not been diagnosed recently.";
+  return element;
+}
+
+/**
+ * Show a problem with the buttons that fix it.
+ * @param {{showResource?: boolean, note?: any}} options `note` follows the fix.
+ */
+export function problemBanner(problem, { showResource = false, note } = {}) {
+  const { id, severity, summary, fix, resource, topic, startedAtMs } = problem;
+  const link = showResource &&
+    resource && [h("a", { href: topic ? topicUrl(topic) : scopeUrl(resource) }, resource), " · "];
+  const origin = h("span", { class: "problem-origin muted small" }, link, "Started ", timestamp(startedAtMs));
+  return h(
+    "div",
+    { class: "problem", key: id ?? summary },
+    banner({
+      tone: severityTone(severity),
+      title: summary,
+      text: [fix, note && [" ", note], origin],
+      actions: h("div", { class: "row" }, fixButtons(problem)),
+    }),
+  );
+}
+
+/** Say why a list of problems may be incomplete. `diagnosis` is null if its request failed. */
+export function uncertaintyBanner(diagnosis) {
+  if (!diagnosis)
+    return banner({ tone: "warning", title: "The diagnosis is unavailable.", text: "Trying again." });
+  if (!diagnosis.stale) return null;
+  if (diagnosis.counts.service === 0)
+    return banner({ title: "The cluster is starting.", text: "Topics will be diagnosed in a few seconds." });
+  const when = diagnosis.checkedAtMs ? `were last diagnosed ${format.relative(diagnosis.checkedAtMs)}` : null;
+  return h(
+    "p",
+    { class: "muted small" },
+    `Topics ${when ?? "have not been diagnosed"}, so they may have other problems.`,
+  );
+}
