@@ -52,10 +52,10 @@ def problems(
     return FAILED if found or is_stale else 0
 
 
-class ThresholdType(click.ParamType):
+class ThresholdType(click.ParamType[int]):
     """A duration or a whole number, or "off"."""
 
-    def __init__(self, base: click.ParamType) -> None:
+    def __init__(self, base: click.ParamType[Any]) -> None:
         self.name, self._base = base.name, base
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:

@@ -72,9 +72,7 @@ def fill(rest: Rest, topic: str, count: int, *, subscription: str = "") -> None:
 
 def age_messages(seconds: int) -> None:
     with connection.cursor() as cursor:
-        cursor.execute(
-            "UPDATE segment_batch SET appended_at = appended_at - %s", [timedelta(seconds=seconds)]
-        )
+        cursor.execute("UPDATE segment_batch SET appended_at = appended_at - %s::interval", [f"{seconds} s"])
 
 
 def diagnose(rest: Rest, *, measure_all: bool = True) -> list[dict[str, Any]]:
@@ -301,6 +299,6 @@ def test_number_of_queries_does_not_grow_with_the_problems(rest: Rest) -> None:
         collect_stats()
         with CaptureQueriesContext(connection) as queries:
             runs.diagnose()
-        counts.append(sum("scalable_tenant" not in each["sql"] for each in queries))
+        counts.append(sum(each["sql"].lstrip().startswith("SELECT") for each in queries))
     assert rest.json(PROBLEMS)["total"] == 15
     assert counts[1] <= counts[0]
