@@ -1,11 +1,7 @@
 #!/usr/bin/env python3
-"""Django's command-line utility."""
+"""Django's command-line utility. Without DATABASE_URL, it uses the embedded servers of `./run up`."""
 
-import os
-import sys
-
-from django.core.management import execute_from_command_line
+from launch.manage import main
 
 if __name__ == "__main__":
-    os.environ.setdefault("DJANGO_SETTINGS_MODULE", "scalable.settings")
-    execute_from_command_line(sys.argv)
+    main()

@@ -18,6 +18,8 @@ from scalable.utils.files import make_private_directory, write_private_file
 CLEAN_UP_SECONDS = 90
 LOCK_POLL_SECONDS = 0.1
 LOGIN_LINK_FILE = "login-link"
+SECRETS = {"SCALABLE_SECRET_KEY": "secret-key", "SCALABLE_TOKEN_SECRET": "token-secret"}
+"""Maps each signing key setting to the file that stores its generated default."""
 
 
 @dataclass(frozen=True)
@@ -157,7 +159,7 @@ class DataDirectory:
     def running(self) -> RunningServices | None:
         """Return the running instance's services, or None. Adds its client settings to `os.environ`."""
         saved = self.read_json("services.json")
-        if not isinstance(saved, dict) or not self._locked_by_another():
+        if not isinstance(saved, dict) or not self.is_locked():
             return None
         os.environ.update(saved["environment"])
         return self._services(saved["urls"], saved["publicUrls"], saved.get("binaryUrls", ()))
@@ -168,7 +170,8 @@ class DataDirectory:
         admin, system = ((self.path / f"{role}-token").read_text().strip() for role in ("admin", "system"))
         return RunningServices(tuple(urls), self.path, admin, system, tuple(public_urls), tuple(binary_urls))
 
-    def _locked_by_another(self) -> bool:
+    def is_locked(self) -> bool:
+        """Return whether a supervisor owns the directory."""
         try:
             descriptor = os.open(self.path / "lock", os.O_RDWR)
         except OSError:

@@ -11,8 +11,8 @@ from typing import Self
 
 from launch import pulsar_storage
 from launch.addresses import LOCAL_ONLY, Addresses
-from launch.config import check_database, check_redis, load_settings
-from launch.data_directory import DataDirectory, RunningServices
+from launch.config import check_servers, load_settings
+from launch.data_directory import SECRETS, DataDirectory, RunningServices
 from launch.embedded import embedded_postgres, embedded_valkey
 from launch.embedded.pulsar import embedded_pulsar
 from launch.java import java_environment
@@ -38,8 +38,6 @@ from spark.master import DEFAULT_MASTER, WITHHELD, UnusableMaster, check_master,
 DEFAULT_PORT = 8080
 BINARY_PORT, BINARY_TLS_PORT = 6650, 6651
 REPORT_SECONDS = 120.0
-SECRETS = {"SCALABLE_SECRET_KEY": "secret-key", "SCALABLE_TOKEN_SECRET": "token-secret"}
-"""Maps each signing key setting to the file that stores its generated default."""
 FILE_SETTINGS = (
     *(f"{name}_FILE" for name in (*SECRETS, "SCALABLE_TOKEN_PUBLIC_KEY", "PULSAR_TOKEN")),
     *(f"{name}_FALLBACK_FILE" for name in SECRETS),
@@ -92,7 +90,6 @@ class Instance:
         }
         self._nodes, self._workers, self._replicators = nodes, workers, replicators
         self._with_spark = with_spark and configured["SCALABLE_TOPICS_ENABLED"]
-        self._database, self._redis_url = configured["DATABASES"]["default"], configured["SCALABLE_REDIS_URL"]
         self._directory = DataDirectory(data_directory)
         self._requested_port = port
         self._report = report
@@ -198,8 +195,7 @@ class Instance:
         self._reservations.release()
 
     def _start(self) -> None:
-        check_database(self._database)
-        check_redis(self._redis_url)
+        check_servers(self._configured)
         master = os.environ.get("SPARK_MASTER") or DEFAULT_MASTER
         if self._with_spark:
             _check_spark(master)

@@ -14,16 +14,17 @@ from launch.ports import HOST
 from launch.processes.process import ProcessSpec
 from launch.tls import Tls
 from scalable.management.commands import serve
+from scalable.utils.valkey import ValkeyUrl
 from spark.master import WITHHELD
 
 SETTINGS = {"DJANGO_SETTINGS_MODULE": "scalable.settings", "PYTHONUNBUFFERED": "1"}
-QUIET = ("--quiet",)
-"""Keeps Celery's startup banner out of the logs."""
+SERVER = (sys.executable, "-m", "scalable")
+"""The same as `scalable-topics-server`."""
 
 
 def server_argv(application: str, *, port: int) -> tuple[str, ...]:
     """Return the command line that serves another ASGI application with a node's options."""
-    return serve.server_argv(application, host=HOST, port=port)
+    return (sys.executable, "-m", "uvicorn", *serve.uvicorn_arguments(application, host=HOST, port=port))
 
 
 def node_argv(*, port: int, tls: Tls | None = None, host: str = HOST) -> tuple[str, ...]:
@@ -57,28 +58,10 @@ def web_spec(
 
 
 def worker_spec(*, environment: Mapping[str, str], name: str = "worker", concurrency: int = 4) -> ProcessSpec:
-    """Describe a Celery worker. It is ready when it responds to a ping.
-
-    Tasks mostly wait for the database, so the worker uses threads. This saves memory and lets one signal
-    kill or pause the whole worker.
-    """
+    """Describe a Celery worker. It is ready when it responds to a ping."""
     return ProcessSpec(
         name=name,
-        argv=(
-            *(
-                sys.executable,
-                "-m",
-                "celery",
-                "-A",
-                "tasks.app",
-                *QUIET,
-                "worker",
-                "--hostname",
-                f"{name}@{HOST}",
-            ),
-            *("--pool", "threads", "--concurrency", str(concurrency), "--loglevel", "INFO"),
-            *("--without-gossip", "--without-mingle", "--without-heartbeat"),
-        ),
+        argv=(*SERVER, "worker", "--name", f"{name}@{HOST}", "--concurrency", str(concurrency)),
         environment={**SETTINGS, **environment},
         ready=lambda: _ping_worker(environment["REDIS_URL"], f"{name}@{HOST}"),
     )
@@ -88,10 +71,7 @@ def beat_spec(*, environment: Mapping[str, str], schedule: Path) -> ProcessSpec:
     """Describe Celery beat, which stores its last run times in the file `schedule`."""
     return ProcessSpec(
         name="beat",
-        argv=(
-            *(sys.executable, "-m", "celery", "-A", "tasks.app", *QUIET, "beat", "--loglevel", "WARNING"),
-            *("--pidfile", "", "--schedule", str(schedule)),
-        ),
+        argv=(*SERVER, "beat", "--schedule", str(schedule)),
         environment={**SETTINGS, **environment},
     )
 
@@ -100,7 +80,7 @@ def replicator_spec(*, environment: Mapping[str, str], name: str = "replicator")
     """Describe a replicator, which sends replicated topics to the peers."""
     return ProcessSpec(
         name=name,
-        argv=(sys.executable, "-m", "scalable", "replicate", "--name", name),
+        argv=(*SERVER, "replicate", "--name", name),
         environment={**SETTINGS, **environment},
     )
 
@@ -115,7 +95,7 @@ def reporter_spec(
     return ProcessSpec(
         name="spark",
         argv=(
-            *(sys.executable, "-m", "spark.streaming.load_report", "--url", ",".join(urls)),
+            *(*SERVER, "report_load", "--url", ",".join(urls)),
             *("--token-file", str(directory / "system-token")),
             *("--directory", str(directory / "spark" / "load-report")),
             # A local instance is small, and its charts should fill quickly.
@@ -152,8 +132,8 @@ def is_healthy(url: str, tls: Tls | None = None) -> bool:
 
 def _ping_worker(redis_url: str, hostname: str) -> bool:
     # The key prefix must match scalable/settings.py. The launcher does not set up Django.
-    with Celery(broker=redis_url, set_as_current=False) as app:
-        app.conf.broker_transport_options = {"global_keyprefix": "scalable:celery:"}
+    with Celery(set_as_current=False) as app:
+        app.conf.update(ValkeyUrl.parse(redis_url).celery_settings(global_keyprefix="scalable:celery:"))
         try:
             return bool(app.control.ping(destination=[hostname], timeout=0.5, limit=1))
         except (OperationalError, RedisError):

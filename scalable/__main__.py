@@ -1,14 +1,33 @@
 """The `scalable-topics-server` command, which is `manage.py` for an installed server."""
 
+import logging
 import os
 import sys
 
 from django.core.management import execute_from_command_line
+from django.db import OperationalError
+from environs import EnvError
+
+from scalable.management.commands import report_load
+
+SERVICES = frozenset({"serve", "runserver", "worker", "beat", "replicate"})
 
 
 def main() -> None:
+    command = "".join(sys.argv[1:2])
+    if command == "report_load":  # Django would load the settings, which the reporter is not given.
+        report_load.Command().run_from_argv(sys.argv)
+    if command not in SERVICES:  # The pool logs each failed attempt, but one error is enough here.
+        logging.getLogger("psycopg.pool").setLevel(logging.ERROR)
     os.environ.setdefault("DJANGO_SETTINGS_MODULE", "scalable.settings")
-    execute_from_command_line(sys.argv)
+    try:
+        execute_from_command_line(sys.argv)
+    except EnvError as error:
+        sys.exit(str(error))
+    except OperationalError as error:
+        if not str(error).startswith("Cannot connect"):
+            raise
+        sys.exit(f"{str(error).splitlines()[0]}. Check DATABASE_URL.")
 
 
 if __name__ == "__main__":

@@ -31,7 +31,6 @@ from scalable.utils.env import (
     listener_url,
     parse_database_url,
     read_libpq_defaults,
-    url_scheme,
     validate_cors_origins,
     validate_database_url,
     validate_networks,
@@ -40,6 +39,7 @@ from scalable.utils.env import (
     validate_provider_url,
     validate_pulsar_url,
 )
+from scalable.utils.valkey import ValkeyUrl, validate_valkey_url
 from scalable.wire.records.header import MAX_BATCH_BYTES
 
 BASE_DIR = Path(__file__).resolve().parent.parent
@@ -122,8 +122,10 @@ _database_url = env.str("DATABASE_URL", "", validate=validate_database_url)
 """PostgreSQL 15 or newer, as `postgresql://user:password@host:5432/name` or
 [any other form that libpq accepts](docs/how-to/deployment.md#choose-the-database)."""
 SCALABLE_DATABASE_CONFIGURED = bool(_database_url)
-SCALABLE_REDIS_URL = env.str("REDIS_URL", "redis://127.0.0.1:6379/0", validate=url_scheme("redis", "rediss"))
-"""Redis or Valkey, for tasks and notifications. Each installation needs its own database number."""
+SCALABLE_REDIS_URL = env.str("REDIS_URL", "redis://127.0.0.1:6379/0", validate=validate_valkey_url)
+"""Valkey or Redis, for tasks and notifications, as `redis://:password@host:6379/0` or
+[with Sentinel or a Unix socket](docs/how-to/deployment.md#choose-the-valkey-server). Each installation needs
+its own database number."""
 SCALABLE_REDIS_PREFIX = "scalable:"
 SPARK_MASTER = env.str("SPARK_MASTER", "local[2]")
 """The Spark master for the load pipeline and [batch jobs](docs/how-to/spark-jobs.md)."""
@@ -506,7 +508,6 @@ INSTALLED_APPS = [
     "django.contrib.contenttypes",
     "django.contrib.sessions",
     "django.contrib.messages",
-    "django.contrib.staticfiles",
     "django.contrib.postgres",
     "django_cotton",
     "lucide",
@@ -517,6 +518,7 @@ INSTALLED_APPS = [
     "scalable",
     "tasks",
     "webui",
+    "django.contrib.staticfiles",  # Must follow scalable, which replaces its runserver.
 ]
 MIDDLEWARE = [
     "django.middleware.security.SecurityMiddleware",
@@ -621,8 +623,8 @@ CORS_ALLOW_HEADERS = [
 CORS_EXPOSE_HEADERS = ["*"]
 CORS_PREFLIGHT_MAX_AGE = 600
 SECURE_REFERRER_POLICY = "same-origin"
-# Probes bypass the TLS proxy.
-SECURE_REDIRECT_EXEMPT = ["^" + re.escape(f"{_node.path}/"[1:]) + "(livez|readyz)$"]
+# Probes and Prometheus bypass the TLS proxy.
+SECURE_REDIRECT_EXEMPT = ["^" + re.escape(f"{_node.path}/"[1:]) + "(livez|readyz|metrics)$"]
 # HSTS for subdomains and HSTS preloading are decisions for the domain's owner.
 SILENCED_SYSTEM_CHECKS = ["security.W005", "security.W021"]
 X_FRAME_OPTIONS = "DENY"
@@ -687,30 +689,32 @@ SPECTACULAR_SETTINGS = {
     "POSTPROCESSING_HOOKS": [],  # The default hook would rename shared enums.
 }
 
-
+_valkey = ValkeyUrl.parse(SCALABLE_REDIS_URL)
 # Each node subscribes once for all its watchers (scalable.node.channel_layer). There is no "default" layer,
 # because Channels would subscribe every socket to it and reject connections while Redis is down.
 CHANNEL_LAYERS = {
     "topology": {
         "BACKEND": "channels_redis.pubsub.RedisPubSubChannelLayer",
-        "CONFIG": {"hosts": [SCALABLE_REDIS_URL], "prefix": f"{SCALABLE_REDIS_PREFIX}channels:"},
+        "CONFIG": {"hosts": [_valkey.channels_host()], "prefix": f"{SCALABLE_REDIS_PREFIX}channels:"},
     }
 }
 
 # Celery. The database holds the state of all work, so task results are not stored.
 # Late acknowledgement redelivers a task if its worker dies.
 
-CELERY_BROKER_URL = SCALABLE_REDIS_URL
+_broker = _valkey.celery_settings(
+    global_keyprefix=f"{SCALABLE_REDIS_PREFIX}celery:",
+    visibility_timeout=_task_visibility_seconds,
+    socket_connect_timeout=5,
+    socket_timeout=5,
+    socket_keepalive=True,
+    health_check_interval=5,  # Also limits a worker's blocking read, which has no socket timeout.
+)
+CELERY_BROKER_URL = _broker["broker_url"]
+CELERY_BROKER_USE_SSL = _broker["broker_use_ssl"]
+CELERY_BROKER_TRANSPORT_OPTIONS = _broker["broker_transport_options"]
 CELERY_BROKER_CONNECTION_RETRY_ON_STARTUP = True
 CELERY_BROKER_CONNECTION_MAX_RETRIES = None  # Reconnect indefinitely.
-CELERY_BROKER_TRANSPORT_OPTIONS = {
-    "global_keyprefix": f"{SCALABLE_REDIS_PREFIX}celery:",
-    "visibility_timeout": _task_visibility_seconds,
-    "socket_connect_timeout": 5,
-    "socket_timeout": 5,
-    "socket_keepalive": True,
-    "health_check_interval": 5,  # Also limits a worker's blocking read, which has no socket timeout.
-}
 CELERY_TASK_DEFAULT_QUEUE = "scalable"
 CELERY_TASK_ACKS_LATE = True
 CELERY_TASK_REJECT_ON_WORKER_LOST = True

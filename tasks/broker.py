@@ -8,7 +8,7 @@ from typing import Any
 
 import redis
 from kombu.transport import TRANSPORT_ALIASES
-from kombu.transport.redis import Channel, Transport
+from kombu.transport.redis import Channel, SentinelChannel, SentinelTransport, Transport
 
 
 class PatchedChannel(Channel):
@@ -29,7 +29,16 @@ class PatchedTransport(Transport):
     Channel = PatchedChannel
 
 
+class PatchedSentinelChannel(PatchedChannel, SentinelChannel):
+    pass
+
+
+class PatchedSentinelTransport(SentinelTransport):
+    Channel = PatchedSentinelChannel
+
+
 def install_patched_transport() -> None:
-    """Use the patched transport for `redis://` and `rediss://` URLs."""
-    for scheme in ("redis", "rediss"):
-        TRANSPORT_ALIASES[scheme] = f"{__name__}:{PatchedTransport.__name__}"
+    """Use the patched transports for every form of REDIS_URL."""
+    transports = {"redis": PatchedTransport, "rediss": PatchedTransport, "sentinel": PatchedSentinelTransport}
+    for scheme, transport in transports.items():
+        TRANSPORT_ALIASES[scheme] = f"{__name__}:{transport.__name__}"

@@ -29,7 +29,7 @@ services:
     build: {context: ../.., dockerfile: deploy/container/Containerfile}
     restart: "no"
     environment: *servers
-    command: [.venv/bin/python, -m, scalable, prepare, /srv/scalable-topics]
+    command: [scalable-topics-server, prepare]
     depends_on:
       database: {condition: service_healthy}
   node:
@@ -38,65 +38,29 @@ services:
       <<: *servers
       SCALABLE_NODE_URL: http://127.0.0.1:8080
       SCALABLE_BINARY_URL: pulsar://127.0.0.1:6650
-      SCALABLE_BINARY_HOST: 0.0.0.0
       SCALABLE_ALLOWED_HOSTS: 127.0.0.1,localhost,node
-    command:
-      - .venv/bin/python
-      - -m
-      - uvicorn
-      - scalable.asgi:application
-      - --host=0.0.0.0
-      - --port=8080
-      - --lifespan=on
-      - --timeout-graceful-shutdown=3
-      - --log-level=info
-      - --no-access-log
-      - --no-proxy-headers
-      - --ws-per-message-deflate=false
-      - --http=scalable.api.server.http:BoundedHttp
+    command: [scalable-topics-server, serve, --host, 0.0.0.0]
     ports: ["127.0.0.1:8080:8080", "127.0.0.1:6650:6650"]
     depends_on: *prepared
   worker:
     <<: *product
     environment: *servers
-    command:
-      - .venv/bin/python
-      - -m
-      - celery
-      - --app=tasks.app
-      - --quiet
-      - worker
-      - --hostname=worker-1@%h
-      - --pool=threads
-      - --concurrency=4
-      - --loglevel=INFO
-      - --without-gossip
-      - --without-mingle
-      - --without-heartbeat
+    command: [scalable-topics-server, worker, --name, worker-1]
     stop_grace_period: 45s
     depends_on: *prepared
   beat:
     <<: *product
     environment: *servers
-    command:
-      - .venv/bin/python
-      - -m
-      - celery
-      - --app=tasks.app
-      - --quiet
-      - beat
-      - --loglevel=WARNING
-      - --pidfile=
-      - --schedule=/srv/scalable-topics/beat-schedule
+    command: [scalable-topics-server, beat]
     depends_on: *prepared
   replicator:
     <<: *product
     environment: *servers
-    command: [.venv/bin/python, -m, scalable, replicate]
+    command: [scalable-topics-server, replicate]
     depends_on: *prepared
   load-report:
     <<: *product
-    command: [.venv/bin/python, -m, spark.streaming.load_report, --url, "http://node:8080"]
+    command: [scalable-topics-server, report_load, --url, "http://node:8080"]
     depends_on: [node]
 
 volumes:

@@ -16,11 +16,8 @@ from typing import Any
 
 import msgspec
 import redis
-import redis.asyncio
 import uvloop
 from django.conf import settings
-from redis.backoff import NoBackoff
-from redis.retry import Retry
 
 from scalable import events
 from scalable.node import channel_layer
@@ -38,6 +35,7 @@ from scalable.node.notifier import (
     topology_key,
 )
 from scalable.utils.background_sender import BackgroundSender
+from scalable.utils.valkey import ValkeyUrl
 
 logger = logging.getLogger(__name__)
 
@@ -162,9 +160,8 @@ class Subscriber:
 
     async def _listen_directly(self) -> None:
         await self._layer_subscribed.wait()
-        client = redis.asyncio.Redis.from_url(
-            settings.SCALABLE_REDIS_URL, socket_connect_timeout=PUBLISH_TIMEOUT_SECONDS
-        )
+        valkey = ValkeyUrl.parse(settings.SCALABLE_REDIS_URL)
+        client = valkey.connect_async(connect_timeout_seconds=PUBLISH_TIMEOUT_SECONDS)
         async with client, client.pubsub() as subscriber:
             await subscriber.subscribe(channel())
             while True:
@@ -269,12 +266,8 @@ class DirectPublisher(Publisher):
 
     def _connected(self) -> redis.Redis:
         if self._client is None:
-            self._client = redis.Redis.from_url(
-                settings.SCALABLE_REDIS_URL,
-                socket_timeout=PUBLISH_TIMEOUT_SECONDS,
-                socket_connect_timeout=PUBLISH_TIMEOUT_SECONDS,
-                retry=Retry(NoBackoff(), 1),
-            )
+            valkey = ValkeyUrl.parse(settings.SCALABLE_REDIS_URL)
+            self._client = valkey.connect(timeout_seconds=PUBLISH_TIMEOUT_SECONDS, retries=1)
         return self._client
 
 

@@ -8,8 +8,6 @@ from typing import Literal
 import redis
 from django.conf import settings
 from django.db import transaction
-from redis.backoff import NoBackoff
-from redis.retry import Retry
 
 from scalable import events
 from scalable.domain.load import MIN_STALE_SECONDS
@@ -22,6 +20,7 @@ from scalable.metadata.load import QueryStatus, read_queries
 from scalable.services import audit, storage
 from scalable.services.controller import sessions
 from scalable.storage.postgres import disk
+from scalable.utils.valkey import ValkeyUrl
 from scalable.wire.rest import ComponentKind, ComponentStatus, ProcessKind
 
 # Heartbeats of workers and beat
@@ -356,12 +355,8 @@ def _check_spark(now_ms: int) -> Component:
 def _check_valkey(now_ms: int) -> Component:
     started_at = time.perf_counter()
     try:
-        with redis.Redis.from_url(
-            settings.SCALABLE_REDIS_URL,
-            socket_timeout=REDIS_TIMEOUT_SECONDS,
-            socket_connect_timeout=REDIS_TIMEOUT_SECONDS,
-            retry=Retry(NoBackoff(), 0),
-        ) as client:
+        valkey = ValkeyUrl.parse(settings.SCALABLE_REDIS_URL)
+        with valkey.connect(timeout_seconds=REDIS_TIMEOUT_SECONDS, retries=0) as client:
             client.ping()
     except (redis.RedisError, OSError):
         return Component("valkey", "Valkey", "down", None, OUTAGES["valkey"])

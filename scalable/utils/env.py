@@ -163,6 +163,9 @@ def parse_database_url(url: str) -> dict[str, str]:
     ports = parameters.get("port", "").split(",")
     if not all(re.fullmatch(r"\s*[0-9]{0,5}\s*", port) and int(port.strip() or 0) < 2**16 for port in ports):
         raise ValidationError(f"A port is invalid. {ESCAPING}")
+    # libpq would take a part of such a password for the host or the database, and show it in its errors.
+    if re.match(r"postgres(ql)?://([^@/]*@[^/?]*@|[^@/?]*:[^@/?]*/[^?]*@)", url):
+        raise ValidationError(f"The password is ambiguous. {ESCAPING}")
     return parameters
 
 

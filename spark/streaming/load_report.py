@@ -1,4 +1,4 @@
-"""Run the load reporter: `python -m spark.streaming.load_report`.
+"""Run the load reporter: `scalable-topics-server report_load`.
 
 The job exits with 0 on SIGTERM or SIGINT, and with 1 on failure. After a restart it resumes from its
 checkpoint and counts nothing twice.
@@ -235,15 +235,15 @@ def _locked(path: Path) -> Iterator[None]:
         yield
 
 
-def main() -> int:
+def main(arguments: list[str]) -> int:
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s: %(message)s")
     logging.getLogger("httpx").setLevel(logging.WARNING)  # It logs every request at INFO.
     try:
-        return run(parse_options(sys.argv[1:], os.environ))
+        return run(parse_options(arguments, os.environ))
     except (ScalableError, UnusableMaster, OSError) as error:
         logger.error("The load reporter cannot start: %s", error)
         return 1
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(main(sys.argv[1:]))

@@ -90,7 +90,7 @@ def parse_options(arguments: Sequence[str], environment: Mapping[str, str]) -> R
     token = environment.get("SCALABLE_SYSTEM_TOKEN_FILE") or str(data / "system-token")
     node = environment.get("SCALABLE_NODE_URL") or "http://127.0.0.1:8080"
     parser = argparse.ArgumentParser(
-        prog="python -m spark.streaming.load_report",
+        prog="scalable-topics-server report_load",
         description="Turn load samples into load reports, rollups and history files until stopped.",
     )
     add = parser.add_argument

@@ -77,3 +77,12 @@ def alive(pid: int) -> bool:
 
 def kill_hard(pid: int) -> None:
     os.kill(pid, signal.SIGKILL)
+
+
+def write_server_command(folder: Path) -> Path:
+    """Write the command that the server wheel installs, and return its folder for use in PATH."""
+    command = folder / "bin" / "scalable-topics-server"
+    command.parent.mkdir()
+    command.write_text(f'#!/bin/sh\nexec "{sys.executable}" -m scalable "$@"\n')
+    command.chmod(0o755)
+    return command.parent

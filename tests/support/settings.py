@@ -11,11 +11,11 @@ VALIDATORS = {
     "validate_origins": "origins",
     "validate_node_url": "site",
     "validate_provider_url": "provider",
-    "url_scheme": "server",
     "listener_url": "listener",
     "tenant/namespace": "namespace",
     "validate_pulsar_url": "server",
     "validate_database_url": "server",
+    "validate_valkey_url": "server",
 }
 WITH_FILES = {"secret", "public_key"}
 INVALID_VALUES = {

@@ -18,7 +18,7 @@ from tools.sandbox import Sandbox
 
 PR_SET_CHILD_SUBREAPER = 36
 """The prctl option that makes this process the parent of its orphaned descendants."""
-MODULES = frozenset({"uvicorn", "celery", "scalable"})
+MODULES = frozenset({"uvicorn", "scalable"})
 
 
 class WarmStarter:

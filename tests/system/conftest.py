@@ -3,12 +3,15 @@
 A test that injects faults declares their errors with `@pytest.mark.expected_errors(PATTERN, ...)`.
 """
 
-from collections.abc import Generator
+import os
+from collections.abc import Generator, Iterator
 
+import psycopg
 import pytest
 
 from launch.processes.logs import SLOW_SPARK_START, LogCheck
 from tests.conftest import SANDBOX
+from tests.support.processes import Sandbox
 
 CHECKS = pytest.StashKey[list[LogCheck]]()
 SHARED_SERVERS = r"^(postgres|valkey|pulsar)-\d+\.log"
@@ -38,3 +41,14 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None]:
         checks.append(LogCheck(launched.data / "logs", expected=expected_errors(item), from_start=True))
     if problems := [problem for check in checks for problem in check.problems()]:
         pytest.fail("\n".join(problems), pytrace=False)
+
+
+@pytest.fixture
+def empty_database_url(sandbox: Sandbox) -> Iterator[str]:
+    """Create an empty database."""
+    server = sandbox.environment()["DATABASE_URL"]
+    name = f"deployed_{os.getpid()}"
+    with psycopg.connect(server, autocommit=True) as connection:
+        connection.execute(f"CREATE DATABASE {name}")
+        yield server.rpartition("/")[0] + f"/{name}"
+        connection.execute(f"DROP DATABASE {name} WITH (FORCE)")

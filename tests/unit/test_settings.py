@@ -166,6 +166,8 @@ def test_session_options_are_kept_from_every_source(monkeypatch: pytest.MonkeyPa
         ("postgresql://u:pa55word@h/d?schema=broker", "no parameter schema"),
         ("postgresql://u:pa55word%zz@h/d", "Percent-encode"),
         ("postgresql://u:pa55word/x@h/d", "port is invalid"),
+        ("postgresql://u:x@pa55word@h/d", "password is ambiguous"),
+        ("postgresql://u:1/pa55word@h/d", "password is ambiguous"),
         ("postgresql://u:pa55word@h/d?options=-c%20lock_timeout%3D0", "SCALABLE_LOCK_TIMEOUT_MS"),
     ],
 )

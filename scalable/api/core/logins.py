@@ -15,12 +15,11 @@ from limits import RateLimitItem, RateLimitItemPerSecond
 from limits.errors import StorageError
 from limits.storage import RedisStorage
 from limits.strategies import FixedWindowRateLimiter
-from redis.backoff import NoBackoff
-from redis.retry import Retry
 
 from scalable.domain.access import user_role
 from scalable.domain.errors import TooManyRequests
 from scalable.services import audit
+from scalable.utils.valkey import ValkeyUrl
 
 logger = logging.getLogger(__name__)
 
@@ -65,12 +64,10 @@ def get_limiter() -> FixedWindowRateLimiter:
 @cache
 def _create_limiter(url: str) -> FixedWindowRateLimiter:
     storage = RedisStorage(
-        url,
+        "redis://",  # The pool has the address.
+        ValkeyUrl.parse(url).create_pool(timeout_seconds=REDIS_TIMEOUT_SECONDS, retries=1),
         key_prefix=f"{settings.SCALABLE_REDIS_PREFIX}login",
         wrap_exceptions=True,
-        socket_timeout=REDIS_TIMEOUT_SECONDS,
-        socket_connect_timeout=REDIS_TIMEOUT_SECONDS,
-        retry=Retry(NoBackoff(), 1),  # type: ignore[arg-type]
     )
     return FixedWindowRateLimiter(storage)
 

@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping
 from typing import IO, Any
-from urllib.parse import unquote_plus, unquote_to_bytes
+from urllib.parse import unquote_plus, unquote_to_bytes, urlsplit
 
 from django.conf import settings
 from django.core.exceptions import BadRequest
@@ -15,6 +15,8 @@ from scalable.domain.errors import InvalidName, InvalidParameter
 
 CALLER_EXTENSION = "scalable.attribute"
 """The ASGI scope extension that tells the server whose request it is reading."""
+PROBE_PATHS = frozenset({"/livez", "/readyz"})
+MONITORING_PATHS = PROBE_PATHS | {"/metrics"}
 _QUOTED_SLASH = b"%2f"
 MAX_EXCERPT_LENGTH = 255
 UTF_8 = frozenset({"utf-8", "utf8"})
@@ -87,9 +89,15 @@ class NodeRequest(Utf8Request):
             self.path_info = self.META["PATH_INFO"] = scope["path"]
             self.path = settings.FORCE_SCRIPT_NAME + scope["path"]
 
+    def get_host(self) -> str:
+        """Ignore the Host header of probes and scrapers, which address a node by its IP address."""
+        if self.method in {"GET", "HEAD"} and self.path_info in MONITORING_PATHS:
+            return str(urlsplit(settings.SCALABLE_NODE_URL).netloc)
+        return super().get_host()
+
 
 def is_probe(scope: Mapping[str, Any]) -> bool:
-    return scope["type"] == "http" and scope["path"] in {"/livez", "/readyz"}
+    return scope["type"] == "http" and scope["path"] in PROBE_PATHS
 
 
 def has_body(scope: Mapping[str, Any]) -> bool:

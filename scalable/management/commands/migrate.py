@@ -12,6 +12,7 @@ from django.db.migrations.recorder import MigrationRecorder
 from scalable.metadata.engine.deadlines import limit_statements
 from scalable.metadata.schema import SchemaUnusable, check_schema, claim_schema, install_functions
 from scalable.storage.postgres import disk
+from scalable.utils.servers import check_database
 
 PRE_RELEASE_MIGRATION = ("scalable", "0001_initial")
 INCOMPATIBLE_DATABASE = """\
@@ -27,6 +28,7 @@ class Command(migrate.Command):
     @limit_statements(inf)
     def handle(self, *args: Any, **options: Any) -> None:
         connection = connections[options["database"]]
+        check_database(connection.settings_dict)
         try:
             is_empty = check_schema(connection)
         except (SchemaUnusable, OperationalError) as error:

@@ -1,10 +1,11 @@
-"""`manage.py prepare DATA_DIR` makes an installation ready to start. It is safe to repeat."""
+"""`scalable-topics-server prepare` makes an installation ready to start. It is safe to repeat."""
 
 import secrets
 import sys
 from pathlib import Path
 from typing import Any
 
+from django.conf import settings
 from django.contrib.auth import get_user_model
 from django.core.management import BaseCommand, CommandError, CommandParser, call_command
 
@@ -55,10 +56,18 @@ class Command(BaseCommand):
     requires_system_checks = ()
 
     def add_arguments(self, parser: CommandParser) -> None:
-        parser.add_argument("directory", type=Path, help="receives the tokens and the password")
+        parser.add_argument(
+            "directory",
+            nargs="?",
+            type=Path,
+            default=settings.SCALABLE_DATA_DIR,
+            help="receives the tokens and the password (default: SCALABLE_DATA_DIR)",
+        )
         parser.add_argument("--login-link", action="store_true", help="also write a one-time sign-in token")
 
     def handle(self, *args: Any, directory: Path, login_link: bool, **options: Any) -> None:
+        if not settings.SCALABLE_TOKEN_SECRET_CONFIGURED:
+            raise CommandError("SCALABLE_TOKEN_SECRET is not set. Set it to the secret that the nodes use.")
         try:
             call_command("migrate", interactive=False, verbosity=1)
         except CommandError as error:

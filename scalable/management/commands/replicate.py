@@ -1,4 +1,4 @@
-"""`manage.py replicate` runs a replicator until it receives SIGTERM or SIGINT."""
+"""`scalable-topics-server replicate` runs a replicator until it receives SIGTERM or SIGINT."""
 
 import logging
 import signal
@@ -7,6 +7,7 @@ from typing import Any
 from django.core.management.base import BaseCommand, CommandParser
 
 from scalable.replicator import Replicator
+from scalable.utils.servers import await_servers
 
 
 class Command(BaseCommand):
@@ -20,6 +21,7 @@ class Command(BaseCommand):
 
     def handle(self, *args: Any, **options: Any) -> None:
         logging.getLogger("httpx").setLevel(logging.WARNING)  # It would log every shipment.
+        await_servers(needs_valkey=False)
         replicator = Replicator(process_name=options["name"])
         for number in (signal.SIGTERM, signal.SIGINT):
             signal.signal(number, lambda *_: replicator.stop())

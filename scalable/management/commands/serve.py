@@ -1,4 +1,4 @@
-"""`manage.py serve` runs one or more nodes on this host until it receives SIGTERM or SIGINT.
+"""`scalable-topics-server serve` runs one or more nodes on this host until it receives SIGTERM or SIGINT.
 
 uvicorn's `--workers` would put all processes behind one port. Clients could then not reach the node that
 leads a topic or serves a segment. Here, each process is a full node with its own port and URL.
@@ -14,39 +14,63 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 from urllib.parse import urlsplit
 
+import uvicorn
 from django.conf import settings
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 from environs import ValidationError
 
 from scalable.utils.env import validate_node_url
+from scalable.utils.servers import await_servers
 
 logger = logging.getLogger(__name__)
 
 MAX_PROCESSES = 64
 MAX_PORT = 65_535
-DEFAULT_PORT = 8080
+DEFAULT_HOST, DEFAULT_PORT = "127.0.0.1", 8080
 CHECK_SECONDS = 1.0
 """How often the command looks for failed nodes. This is also the pause before it restarts one."""
 STOP_SECONDS = 12.0
 
 
-def server_argv(application: str, *, host: str, port: int) -> tuple[str, ...]:
-    """Return the uvicorn command line for an ASGI application.
+def uvicorn_arguments(application: str, *, host: str, port: int) -> tuple[str, ...]:
+    """Return uvicorn's arguments for an ASGI application.
 
     WebSocket compression is off because a compressor per socket costs too much for small frames. Proxy
     headers are handled in `scalable/asgi.py`.
     """
     return (
-        *(sys.executable, "-m", "uvicorn", application, "--host", host, "--port", str(port)),
+        *(application, "--host", host, "--port", str(port)),
         *("--lifespan", "on", "--timeout-graceful-shutdown", "3", "--log-level", "info"),
         *("--no-access-log", "--no-proxy-headers", "--ws-per-message-deflate", "false"),
     )
 
 
 def node_argv(*, host: str, port: int, options: Sequence[str] = ()) -> tuple[str, ...]:
-    """Return the command line of a node, including the HTTP protocol that times out slow requests."""
-    server = server_argv("scalable.asgi:application", host=host, port=port)
-    return (*server, *options, "--http", "scalable.api.server.http:BoundedHttp")
+    """Return the command line of one node. `options` are uvicorn's."""
+    command = (sys.executable, "-m", "scalable", "serve", "--host", host, "--port", str(port))
+    return (*command, "--", *options) if options else command
+
+
+def run_node(*, host: str, port: int, options: Sequence[str], environment: Mapping[str, str]) -> None:
+    """Run a node in this process. `environment` has the settings that the command's options determine."""
+    if any(str(getattr(settings, name)) != value for name, value in environment.items()):
+        # Other settings are derived from these, so they must all be loaded again.
+        os.execve(
+            sys.executable, node_argv(host=host, port=port, options=options), {**os.environ, **environment}
+        )
+    await_servers(needs_valkey=False)
+    arguments = uvicorn_arguments("scalable.asgi:application", host=host, port=port)
+    # This HTTP protocol times out slow requests.
+    uvicorn.main(
+        [*arguments, *options, "--http", "scalable.api.server.http:BoundedHttp"], prog_name="uvicorn"
+    )
+
+
+def find_default_url(*, host: str, port: int, options: Sequence[str]) -> str:
+    """Return the URL of a single node without SCALABLE_NODE_URL."""
+    scheme = "https" if any(option.startswith("--ssl-certfile") for option in options) else "http"
+    name = DEFAULT_HOST if host in {"0.0.0.0", "::"} else f"[{host}]" if ":" in host else host
+    return f"{scheme}://{name}:{port}"
 
 
 def find_urls(urls: Sequence[str], *, processes: int, port: int) -> list[str]:
@@ -67,7 +91,7 @@ def find_urls(urls: Sequence[str], *, processes: int, port: int) -> list[str]:
             f"Each of the {processes} nodes needs its own URL. Pass --url once for each,"
             f" or use the port {port} in SCALABLE_NODE_URL."
         )
-    return list(urls)
+    return [url.rstrip("/") for url in urls]
 
 
 def listener_settings(configured: Mapping[str, Any], number: int) -> dict[str, str]:
@@ -93,9 +117,8 @@ def find_listeners(*, processes: int, host: str, port: int) -> list[dict[str, st
         raise CommandError(
             "The nodes' ports overlap. Choose adjacent ports for the two binary URLs, away from --port."
         )
-    return [
-        {"SCALABLE_BINARY_HOST": os.environ.get("SCALABLE_BINARY_HOST") or host, **each} for each in nodes
-    ]
+    host = os.environ.get("SCALABLE_BINARY_HOST") or host
+    return [each and {"SCALABLE_BINARY_HOST": host, **each} for each in nodes]
 
 
 class NodeProcess:
@@ -128,7 +151,7 @@ class Command(BaseCommand):
     def add_arguments(self, parser: CommandParser) -> None:
         add = parser.add_argument
         add("--processes", type=int, default=1, help="Number of nodes (default: 1).")
-        add("--host", default="127.0.0.1", help="Address to listen on (default: 127.0.0.1).")
+        add("--host", default=DEFAULT_HOST, help="Address to listen on (default: 127.0.0.1).")
         add("--port", type=int, help="Port of the first node (default: that of SCALABLE_NODE_URL, or 8080).")
         add("--url", action="append", default=[], help="Public URL of a node. Repeat it for each node.")
         add("uvicorn_options", nargs="*")
@@ -145,18 +168,22 @@ class Command(BaseCommand):
             raise CommandError(
                 "Set SCALABLE_SECRET_KEY and SCALABLE_TOKEN_SECRET. The nodes must share them."
             )
-        host, urls = options["host"], find_urls(options["url"], processes=processes, port=port)
-        commands = [
-            (
-                node_argv(host=host, port=port + number, options=options["uvicorn_options"]),
-                {"SCALABLE_NODE_URL": urls[number], **listeners},
-            )
-            for number, listeners in enumerate(find_listeners(processes=processes, host=host, port=port))
-        ]
+        host, extra, given = options["host"], options["uvicorn_options"], options["url"]
+        if processes == 1 and not given and not os.environ.get("SCALABLE_NODE_URL"):
+            given = [find_default_url(host=host, port=port, options=extra)]
+        urls = find_urls(given, processes=processes, port=port)
+        listeners = find_listeners(processes=processes, host=host, port=port)
+        nodes = [{"SCALABLE_NODE_URL": url, **each} for url, each in zip(urls, listeners, strict=True)]
         if processes == 1:  # The service manager can supervise a single node itself.
-            ((argv, environment),) = commands
-            os.execve(argv[0], argv, {**os.environ, **environment})
-        _supervise(commands)
+            run_node(host=host, port=port, options=extra, environment=nodes[0])
+            return
+        await_servers(needs_valkey=False)  # Otherwise each node would fail and be restarted.
+        _supervise(
+            [
+                (node_argv(host=host, port=port + number, options=extra), environment)
+                for number, environment in enumerate(nodes)
+            ]
+        )
 
 
 def _supervise(commands: Sequence[tuple[Sequence[str], Mapping[str, str]]]) -> None:

@@ -16,14 +16,15 @@ DEPLOYMENT = ROOT / "docs" / "how-to/deployment.md"
 UNITS = ROOT / "deploy" / "systemd"
 COMPOSE = ROOT / "deploy" / "container" / "compose.yaml"
 BLOCK = re.compile(r"^```(?P<language>\w+)\n(?P<text>.*?)^```$", re.MULTILINE | re.DOTALL)
+SERVER = "scalable-topics-server"
 PROCESSES = {
-    "node": "uvicorn",
-    "worker": "tasks.app --quiet worker",
-    "beat": "tasks.app --quiet beat",
-    "replicator": "scalable replicate",
-    "load-report": "spark.streaming.load_report",
+    "node": "serve",
+    "worker": "worker",
+    "beat": "beat",
+    "replicator": "replicate",
+    "load-report": "report_load",
 }
-"""Maps each process to a substring that identifies its command."""
+"""Maps each process to its command."""
 
 
 def blocks(language: str) -> list[str]:
@@ -35,16 +36,15 @@ def blocks(language: str) -> list[str]:
 
 def find_block(process: str) -> str:
     """Return the code block that starts a process."""
-    (found,) = [text for text in blocks("bash") if PROCESSES[process] in text]
+    (found,) = [text for text in blocks("bash") if f"{SERVER} {PROCESSES[process]}" in text]
     return found
 
 
 def parse_arguments(command: str) -> list[str]:
-    """Return the arguments after the interpreter, with `--option=value` split in two."""
-    words = shlex.split(re.sub(r"\\\n", " ", command))
-    while words and words[0].rpartition("/")[2] != "python":
-        words = words[1:]
-    return [part for word in words[1:] for part in (word.split("=", 1) if word.startswith("--") else [word])]
+    """Return the arguments after `scalable-topics-server`."""
+    program, *arguments = shlex.split(re.sub(r"\\\n", " ", command))
+    assert Path(program).name == SERVER
+    return arguments
 
 
 def documented_command(process: str) -> list[str]:
@@ -63,12 +63,6 @@ def read_unit(process: str) -> configparser.SectionProxy:
 def read_compose_service(process: str) -> dict[str, Any]:
     services: dict[str, dict[str, Any]] = yaml.safe_load(COMPOSE.read_text())["services"]
     return services[process]
-
-
-def as_options(words: list[str]) -> list[str]:
-    """Normalize arguments so that equivalent command lines compare equal."""
-    spelled = ["--app" if word == "-A" else word for word in words]
-    return sorted(part.replace("\n", "") for part in spelled)
 
 
 def files_copied(containerfile: Path) -> list[str]:

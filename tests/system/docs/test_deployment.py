@@ -12,63 +12,35 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from functools import partial
+from itertools import takewhile
 from pathlib import Path
 
 import psutil
-import psycopg
 import pytest
 
 from launch.java import java_environment
 from launch.ports import free_port
 from launch.processes.logs import RotatingLog
 from launch.processes.process import ROOT, ManagedProcess, ProcessSpec, Watchdog
-from launch.services import beat_spec, is_healthy, node_argv, replicator_spec, worker_spec
+from launch.services import is_healthy
 from launch.tls import Tls
 from scalable.client import Admin, AsyncProducer
 from tests.support.certificates import LOCAL, Authority
-from tests.support.processes import Sandbox
+from tests.support.children import write_server_command
 from tests.support.waiting import wait_until
 from tests.system.docs import deployment as pages
 
 TOPIC = "topic://public/default/deployed"
-ADDRESSES_AND_NAMES = {
-    "--host",
-    "--port",
-    "--hostname",
-    "--schedule",
-    "--url",
-    "--ssl-certfile",
-    "--ssl-keyfile",
-}
 START_SECONDS = 120
 SPARK_SECONDS = 300
 
 
-def without_locations(words: list[str]) -> list[str]:
-    """Drop the option values that are host names, ports or paths."""
-    pairs = zip(["", *words], words, strict=False)
-    return sorted(word for before, word in pairs if before not in ADDRESSES_AND_NAMES)
-
-
-@pytest.mark.parametrize("process", ["node", "worker", "beat", "replicator"])
-def test_guide_matches_launcher_commands(process: str) -> None:
-    tls = Tls(Path("node.pem"), Path("node.key"))
-    environment = {"REDIS_URL": "redis://localhost"}
-    ours = {
-        "node": node_argv(port=1, tls=tls),
-        "worker": worker_spec(environment=environment).argv,
-        "replicator": replicator_spec(environment=environment).argv[:-2],  # The guide omits --name.
-        "beat": beat_spec(environment=environment, schedule=Path("beat-schedule")).argv,
-    }
-    assert without_locations(pages.documented_command(process)) == without_locations(list(ours[process][1:]))
-
-
 @pytest.mark.parametrize("process", pages.PROCESSES)
 def test_systemd_units_match_guide(process: str) -> None:
-    page = " ".join(pages.documented_command(process)).replace("$SCALABLE_DATA_DIR", "${SCALABLE_DATA_DIR}")
+    page = " ".join(pages.documented_command(process))
     unit = pages.read_unit(process)
     started = " ".join(pages.parse_arguments(unit["ExecStart"]))
-    assert started.replace("%%h", "%h").replace("%i", "1") == page
+    assert started.replace("%i", "1") == page
     unit_text = (pages.UNITS / next(pages.UNITS.glob(f"scalable-topics-{process}*")).name).read_text()
     assert ("servers.env" in unit_text) == ("servers.env" in pages.find_block(process))
 
@@ -79,7 +51,7 @@ def test_systemd_units_are_valid(tmp_path: Path) -> None:
     for path in sorted(pages.UNITS.glob("*.service")):
         copies.append(tmp_path / path.name.replace("@", "@1"))
         copies[-1].write_text(
-            path.read_text().replace("/opt/scalable-topics/.venv/bin/python", sys.executable)
+            path.read_text().replace("/opt/scalable-topics/.venv/bin/scalable-topics-server", sys.executable)
         )
     checked = subprocess.run(
         ["systemd-analyze", "verify", "--man=no", *map(str, copies)],
@@ -93,13 +65,9 @@ def test_systemd_units_are_valid(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("process", ["node", "worker", "beat", "replicator"])
 def test_compose_commands_match_guide(process: str) -> None:
-    command = pages.parse_arguments(
-        " ".join(f"'{word}'" for word in pages.read_compose_service(process)["command"])
-    )
-    replacements = {"8443": "8080", "$SCALABLE_DATA_DIR/beat-schedule": "/srv/scalable-topics/beat-schedule"}
-    page = [replacements.get(word, word) for word in pages.documented_command(process)]
-    page = [word for word in page if "ssl" not in word and "/node." not in word]  # A proxy handles TLS.
-    assert pages.as_options(command) == pages.as_options(page)
+    words = [pages.SERVER, *pages.documented_command(process)]
+    without_tls = list(takewhile(lambda word: word != "--", words))  # A proxy handles TLS.
+    assert pages.read_compose_service(process)["command"] == without_tls
 
 
 def test_load_reporter_container_has_no_server_credentials() -> None:
@@ -119,8 +87,7 @@ def test_image_sources_exist_and_are_not_ignored() -> None:
 
 
 def test_guide_and_image_install_only_the_server_lock_with_hashes() -> None:
-    (guide,) = [text for text in pages.blocks("bash") if "pip install" in text]
-    assert "--no-deps --no-build-isolation -e ." in guide
+    guide = pages.DEPLOYMENT.with_name("install.md").read_text()
     for text in (guide, pages.COMPOSE.with_name("Containerfile").read_text()):
         named = re.findall(r"--require-hashes .* -r (\S+)", text)
         assert named == re.findall(r" -r (\S+)", text) == ["locks/build.txt", "locks/server.txt"]
@@ -146,6 +113,7 @@ class Installation:
         java = java_environment()
         bare = {name: os.environ[name] for name in ("PATH", "HOME", "LANG") if name in os.environ}
         environment = {**bare, **java, "SCALABLE_TLS_CA": str(authority.file)}
+        environment["PATH"] = f"{write_server_command(folder)}:{os.environ['PATH']}"
         # Start from an empty environment to prove that the guide sets everything needed.
         self._shell = (
             "env",
@@ -157,12 +125,12 @@ class Installation:
 
     def localize(self, text: str, *, number: int = 1) -> str:
         """Replace the example hosts and paths in a code block with local ones."""
-        text = text.replace("node-1", f"node-{number}") if "uvicorn" in text else text
+        text = text.replace("node-1", f"node-{number}") if " serve " in text else text
         # One-off commands keep the example hosts. They do not connect, and `check` expects public names.
         names = self._nodes if "exec " in text else {}
         for name, replacement in {**self._replacements, **names}.items():
             text = text.replace(name, replacement)
-        return re.sub(r"--port 8443", f"--port {self.ports[f'node-{number}']}", text)
+        return text
 
     def configure(self) -> None:
         """Write the environment files and the certificate."""
@@ -228,21 +196,10 @@ class Installation:
 
 
 @pytest.fixture
-def database_url(sandbox: Sandbox) -> Iterator[str]:
-    """Create an empty database."""
-    server = sandbox.environment()["DATABASE_URL"]
-    name = f"deployed_{os.getpid()}"
-    with psycopg.connect(server, autocommit=True) as connection:
-        connection.execute(f"CREATE DATABASE {name}")
-        yield server.rpartition("/")[0] + f"/{name}"
-        connection.execute(f"DROP DATABASE {name} WITH (FORCE)")
-
-
-@pytest.fixture
 def installation(
-    tmp_path: Path, database_url: str, redis_url: str, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, empty_database_url: str, redis_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[Installation]:
-    servers = {"DATABASE_URL": database_url, "REDIS_URL": redis_url}
+    servers = {"DATABASE_URL": empty_database_url, "REDIS_URL": redis_url}
     authority = Authority(tmp_path, "authority")
     monkeypatch.setenv("SCALABLE_TLS_CA", str(authority.file))  # For the test's own clients.
     installed = Installation(tmp_path, servers, authority)
@@ -277,7 +234,7 @@ def start_all(installation: Installation) -> None:
     """Follow the guide's steps in order."""
     installation.configure()
     installation.run(one_off("token_urlsafe"))
-    assert "no issues" in installation.run(one_off("manage.py prepare"))
+    assert "no issues" in installation.run(one_off("server prepare"))
     for name in ("admin-token", "system-token", "admin-password"):
         assert stat.S_IMODE((installation.data / name).stat().st_mode) == 0o600
     for number in (1, 2):

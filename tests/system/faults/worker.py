@@ -1,4 +1,4 @@
-"""The Celery app, with a probe that injects a fault into the first attempt of each operation."""
+"""A probe for Celery workers that injects a fault into the first attempt of each operation."""
 
 import os
 from typing import Any
@@ -6,10 +6,6 @@ from typing import Any
 import redis
 from celery.signals import worker_init
 from django.conf import settings
-
-from tasks.app import app
-
-__all__ = ["app"]
 
 
 @worker_init.connect

@@ -9,7 +9,7 @@ from tests.support.processes import ProcessFactory
 
 @dataclass(frozen=True)
 class Workers:
-    """Starts workers that run `tests.system.faults.worker`."""
+    """Starts workers that load `tests.system.faults.worker`."""
 
     processes: ProcessFactory
     environment: dict[str, str]
@@ -27,8 +27,7 @@ class Workers:
         spec = worker_spec(
             environment={**self.environment, **environment}, name=name, concurrency=concurrency
         )
-        replaced = {"tasks.app": "tests.system.faults.worker", "threads": pool}
-        argv = tuple(replaced.get(part, part) for part in spec.argv)
+        argv = (*spec.argv, "--", "--include", "tests.system.faults.worker", "--pool", pool)
         return self.processes.run(
             ProcessSpec(name=name, argv=argv, environment=spec.environment, ready=spec.ready)
         )

@@ -237,5 +237,5 @@ def test_proxied_nodes_use_public_urls_and_configured_secrets(
 def test_load_reporter_is_skipped_when_topics_are_disabled(launched: Launched) -> None:
     launched.environment["SCALABLE_TOPICS_ENABLED"] = "false"
     launched.start(without="--workers=1")  # Pass neither --no-demo nor --no-spark.
-    assert launched.children("spark.streaming.load_report") == []
+    assert launched.children("report_load") == []
     assert "error" not in launched.output.read_text().lower()

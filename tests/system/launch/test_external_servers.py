@@ -8,7 +8,7 @@ from urllib.parse import urlencode, urlsplit, urlunsplit
 
 import pytest
 
-from launch.config import check_database, check_redis, load_settings
+from launch.config import check_servers, load_settings
 from launch.ports import free_port
 from launch.processes.process import ROOT, LaunchError
 
@@ -69,10 +69,10 @@ def test_unsupported_redis_option_is_reported(
 
 @pytest.mark.parametrize("option", ["encoding=nothing", "socket_timeout=1e400", "db=x", "protocol=9"])
 def test_invalid_redis_option_value_is_reported(monkeypatch: pytest.MonkeyPatch, option: str) -> None:
-    url = f"redis://127.0.0.1:{free_port()}?{option}"
-    monkeypatch.setenv("REDIS_URL", url)
+    monkeypatch.delenv("DATABASE_URL")
+    monkeypatch.setenv("REDIS_URL", f"redis://127.0.0.1:{free_port()}?{option}")
     with pytest.raises(LaunchError, match="REDIS_URL"):
-        check_redis(url)
+        check_servers(load_settings())
 
 
 @pytest.mark.parametrize(
@@ -90,7 +90,7 @@ def test_invalid_database_url_is_reported_without_password(
 ) -> None:
     monkeypatch.setenv("DATABASE_URL", address)
     with pytest.raises(LaunchError, match="DATABASE_URL") as caught:
-        check_database(load_settings()["DATABASES"]["default"])
+        check_servers(load_settings())
     assert PASSWORD not in f"{caught.value.message} {caught.value.hint}"
 
 
@@ -107,7 +107,7 @@ def test_connection_parameters_may_be_in_query_string(
     }
     options = urlencode({name: value for name, value in parts.items() if value is not None})
     monkeypatch.setenv("DATABASE_URL", f"postgresql://{configured.path}?{options}")
-    check_database(load_settings()["DATABASES"]["default"])
+    check_servers(load_settings())
 
 
 @pytest.mark.parametrize("name", ["", " "])

@@ -75,9 +75,9 @@ def test_rolling_and_full_restarts_lose_no_messages(launched: Launched) -> None:
     sender.wait_for_progress()
     ports = [url.rpartition(":")[2] for url in urls]
     for words in (
-        *(("uvicorn", port) for port in ports),
-        ("celery", "worker"),
-        ("celery", "beat"),
+        *(("serve", port) for port in ports),
+        ("scalable", "worker"),
+        ("scalable", "beat"),
         ("scalable", "replicate"),
         ("valkey",),
         ("postgres", "-D"),

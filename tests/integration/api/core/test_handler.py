@@ -50,6 +50,28 @@ async def test_response_matches_django(role: str, path: str, headers: dict[str, 
     )
 
 
+@pytest.mark.parametrize(
+    ("role", "method", "path", "status"),
+    [
+        ("", "GET", "/livez", 200),
+        ("", "HEAD", "/readyz", 503),  # The test has not started the node.
+        ("admin", "GET", "/metrics", 200),
+        ("", "GET", "/metrics", 401),
+        ("admin", "POST", "/metrics", 400),
+        ("admin", "GET", "/metrics/", 400),
+        ("admin", "GET", f"/livez/%2E%2E{NAMESPACE}", 400),
+        ("", "GET", "/login", 400),
+    ],
+)
+async def test_only_probes_and_metrics_accept_any_host(
+    role: str, method: str, path: str, status: int, settings: Settings
+) -> None:
+    settings.SECURE_SSL_REDIRECT = True
+    async with connect(HttpHandler(), role) as client:
+        for host in ("10.1.2.3:8080", "[fd00::1]", "pod_name.example"):
+            assert (await client.request(method, path, headers={"Host": host})).status_code == status
+
+
 async def test_error_page_renders_without_a_session() -> None:
     async with connect(HttpHandler()) as client:
         response = await client.get("/admin/v2/unknown", headers={"Accept": "text/html"})

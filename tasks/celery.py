@@ -1,0 +1,5 @@
+"""The module in which `celery -A tasks` looks for the application."""
+
+from tasks.app import app
+
+__all__ = ["app"]
