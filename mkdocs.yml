@@ -54,9 +54,11 @@ nav:
           - how-to/produce.md
           - how-to/consume.md
           - how-to/work-queues.md
+          - how-to/workers.md
           - how-to/transactions.md
           - how-to/schemas.md
           - how-to/handle-errors.md
+          - how-to/tracing.md
           - how-to/spark-connector.md
       - Manage topics:
           - how-to/manage-topics.md

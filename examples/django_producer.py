@@ -2,6 +2,7 @@
 
 import threading
 from contextlib import suppress
+from typing import Any
 
 from django import forms
 from django.conf import settings
@@ -14,11 +15,11 @@ from django.views.decorators.http import require_POST
 from scalable.client import JSON, ConnectionLost, Producer, install_sigterm_handler
 from scalable.domain.errors import ScalableError
 
-_producers: dict[str, Producer] = {}
+_producers: dict[str, Producer[Any]] = {}
 _lock = threading.Lock()
 
 
-def get_producer(topic: str) -> Producer:
+def get_producer(topic: str) -> Producer[Any]:
     """Share one producer between all threads. It connects on first use, and again once it has stopped."""
     with _lock:
         producer = _producers.get(topic)

@@ -1,41 +1,32 @@
 """A worker that ships orders. Start as many as you need with: python queue_worker.py"""
 
-import json
 import logging
-import signal
-import threading
+from dataclasses import dataclass
 
-from scalable.client import QueueConsumer
+from scalable.client import AsyncQueueConsumer, QueueMessage, Serializer, Worker
 
 logger = logging.getLogger("worker")
 
 
-def ship(order: dict[str, str]) -> None:
+@dataclass
+class Order:
+    customer: str
+    item: str
+
+
+def ship(message: QueueMessage[Order]) -> None:
     """A message can be delivered more than once, so real work here must be safe to repeat."""
-    logger.info("Shipped %s to %s", order["item"], order["customer"])
+    logger.info("Shipped %s to %s", message.value.item, message.value.customer)
 
 
 def main() -> None:
     logging.basicConfig(level=logging.INFO, format="%(message)s")
-    # Finish the current order before stopping, so that a deployment repeats no work.
-    stopping = threading.Event()
-    for number in (signal.SIGINT, signal.SIGTERM):
-        signal.signal(number, lambda *_: stopping.set())
-
-    # After two failed attempts, an order moves to the topic orders-shipping-DLQ.
-    with QueueConsumer(topic="orders", subscription="shipping", max_deliveries=2) as worker:
-        while not stopping.is_set():
-            try:
-                message = worker.receive(timeout_seconds=1)
-            except TimeoutError:
-                continue
-            try:
-                ship(json.loads(message.value))
-            except Exception:
-                logger.exception("Attempt %d failed", message.deliveries)
-                worker.negative_acknowledge(message)
-            else:
-                worker.acknowledge(message)
+    # After two failed attempts, an order moves to the topic orders-shipping-DLQ with the reason.
+    consumer = AsyncQueueConsumer(
+        topic="orders", subscription="shipping", serializer=Serializer.json(Order), max_deliveries=2
+    )
+    # On SIGTERM, the worker finishes the current orders, so that a deployment repeats no work.
+    Worker(consumer, ship, concurrency=4).run()
 
 
 if __name__ == "__main__":

@@ -32,6 +32,7 @@ from scalable.cli.commands import (
     subscriptions,
     topics,
     transactions,
+    worker,
 )
 from scalable.cli.exit_codes import INTERRUPTED
 from scalable.cli.invocation import Invocation, default_config_file, find_token, read_config
@@ -171,6 +172,7 @@ command.add_command(access.tokens)
 command.add_command(access.users)
 command.add_command(attached.pulsar)
 command.add_command(topics.topics)
+command.add_command(worker.worker)
 
 
 def run(arguments: Sequence[str]) -> int:

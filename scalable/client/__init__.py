@@ -30,6 +30,7 @@ from scalable.client.errors import (
     DeserializationError,
     SendTimeout,
     SerializationError,
+    ShutdownTimeout,
     TransactionOutcomeUnknown,
     UsedAfterFork,
 )
@@ -41,6 +42,8 @@ from scalable.client.schemas import SchemaDecoder
 from scalable.client.serializers import JSON, TEXT, Serializer
 from scalable.client.transactions.client import AsyncTransaction, AsyncTransactionClient
 from scalable.client.watch import AsyncNamespaceWatch, AsyncTopologyWatch, TopicsChange, Topology
+from scalable.client.worker.handler import Reject, extend_deadline
+from scalable.client.worker.worker import Worker
 from scalable.domain import errors as _errors
 from scalable.domain.errors import *  # noqa: F403
 from scalable.domain.names import NamespaceName, TopicName
@@ -85,11 +88,13 @@ __all__ = [
     "Producer",
     "QueueConsumer",
     "QueueMessage",
+    "Reject",
     "SchemaDecoder",
     "SendTimeout",
     "SerializationError",
     "Serializer",
     "ServiceAddress",
+    "ShutdownTimeout",
     "StreamConsumer",
     "TokenFile",
     "TopicName",
@@ -99,7 +104,9 @@ __all__ = [
     "TransactionClient",
     "TransactionOutcomeUnknown",
     "UsedAfterFork",
+    "Worker",
     "checkpoint_from_text",
+    "extend_deadline",
     "install_sigterm_handler",
     "merge_checkpoints",
 ]

@@ -39,6 +39,12 @@ class SendTimeout(TimeoutError):
         self.unconfirmed = unconfirmed
 
 
+class ShutdownTimeout(TimeoutError):
+    """A worker stopped before all its handlers had returned. Their messages are redelivered."""
+
+    code = "shutdown_timeout"
+
+
 class UsedAfterFork(RuntimeError):
     """A child process used a client whose session belongs to the parent process."""
 

@@ -5,32 +5,51 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, TypeVar, cast
+from typing import Any, Generic, cast
 
 import msgspec
+from typing_extensions import TypeVar
 
 from scalable.client.errors import DeserializationError, SerializationError
 
+T = TypeVar("T")
 MessageT = TypeVar("MessageT")
+ValueT = TypeVar("ValueT", default=Any)
+ValueT_co = TypeVar("ValueT_co", default=Any, covariant=True)
+# The value types of producers and consumers. The defaults apply without a serializer.
+SentT = TypeVar("SentT", default=bytes | bytearray | memoryview | str)
+ReceivedT = TypeVar("ReceivedT", default=bytes)
 
 
 @dataclass(frozen=True, slots=True)
-class Serializer:
+class Serializer(Generic[ValueT]):
     """A pair of functions that convert message values. Neither is called for a null value.
+
+    A type checker infers the value type of a producer or consumer from its serializer. If a topic has null
+    values, include `None` in that type, as in `Serializer[Order | None]`.
 
     Attributes:
         encode: Converts an application value to bytes or a string.
         decode: Converts the stored bytes to an application value.
     """
 
-    encode: Callable[[Any], bytes | str]
-    decode: Callable[[bytes], Any]
+    encode: Callable[[ValueT], bytes | str]
+    decode: Callable[[bytes], ValueT]
+
+    @staticmethod
+    def json(value_type: type[T]) -> Serializer[T]:
+        """Return a JSON serializer that decodes to `value_type`, and rejects a value that does not match it.
+
+        Args:
+            value_type: A type that msgspec supports, such as a dataclass, a `TypedDict` or `list[int]`.
+        """
+        return Serializer(msgspec.json.encode, msgspec.json.Decoder(value_type).decode)
 
 
-JSON = Serializer(msgspec.json.encode, msgspec.json.decode)
+JSON: Serializer[Any] = Serializer(msgspec.json.encode, msgspec.json.decode)
 """Values are JSON. Dataclasses, dates, UUIDs and decimals can be sent, and arrive as plain JSON types."""
 
-TEXT = Serializer(str.encode, bytes.decode)
+TEXT: Serializer[str] = Serializer(str.encode, bytes.decode)
 """Values are UTF-8 strings."""
 
 

@@ -45,7 +45,9 @@ def test_order_goes_from_django_view_to_queue_worker(live_node: LiveNode) -> Non
             example(live_node, "queue_worker.py") as worker,
             QueueConsumer(live_node.url, dead_letters, "inspect", live_node.admin_token) as inspector,
         ):
-            assert inspector.receive(timeout_seconds=60).value == b"not an order"
+            letter = inspector.receive(timeout_seconds=60)
+            assert letter.value == b"not an order"
+            assert "JSON is malformed" in letter.properties["failure-reason"]
             worker.terminate()
             log = worker.communicate(timeout=60)[1]
         assert (worker.returncode, log.count("Shipped lamp to ada")) == (0, 1), log

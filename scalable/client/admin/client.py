@@ -37,7 +37,7 @@ from scalable.client.admin.stats import StatsAdmin
 from scalable.client.admin.subscriptions import SubscriptionAdmin
 from scalable.client.admin.tenants import TenantAdmin
 from scalable.client.admin.transactions import TransactionAdmin
-from scalable.domain.errors import OperationWaitLimit
+from scalable.domain.errors import OperationWaitLimit, TopicExists
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.checkpoint import Checkpoint, checkpoint_from_json
 from scalable.wire import rest
@@ -140,6 +140,7 @@ class Admin(
         initial_segments: int = 1,
         properties: Mapping[str, str] | None = None,
         recreate: bool = True,
+        exist_ok: bool = False,
     ) -> None:
         """Create a topic.
 
@@ -148,9 +149,10 @@ class Admin(
             initial_segments: The number of segments to start with.
             properties: Labels by which the topic can be filtered.
             recreate: Whether to proceed if a topic with this name was deleted.
+            exist_ok: Whether to accept an existing topic. Its segments and properties stay as they are.
 
         Raises:
-            TopicExists: The topic already exists.
+            TopicExists: The topic already exists and `exist_ok` is false.
             TopicNameReserved: Another topic has one of this topic's default dead-letter topics.
             TopicDeleted: The topic was deleted and `recreate` is false.
             NamespaceNotFound: The namespace does not exist.
@@ -158,7 +160,11 @@ class Admin(
             LimitExceeded: `initial_segments` is above the namespace's `maxSegments`, or a limit is reached.
         """
         params = {"numInitialSegments": initial_segments, "recreate": recreate}
-        self._call("PUT", topic_path(topic), params=params, json=dict(properties) if properties else None)
+        try:
+            self._call("PUT", topic_path(topic), params=params, json=dict(properties) if properties else None)
+        except TopicExists:
+            if not exist_ok:
+                raise
 
     def get_topic(self, topic: TopicName | str) -> rest.Topic:
         """Return a topic's epoch, segments, properties and policy."""

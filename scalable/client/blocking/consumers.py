@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import AbstractContextManager
 from datetime import datetime
+from functools import partial
 from types import TracebackType
 from typing import Any, Generic, Literal, Self
 
@@ -20,7 +22,7 @@ from scalable.client.consumer.base import (
     MessageT,
     validate_max_messages,
 )
-from scalable.client.consumer.message import Message
+from scalable.client.consumer.message import BaseMessage, Message
 from scalable.client.consumer.multi_topic.base import BaseMultiTopicConsumer
 from scalable.client.consumer.multi_topic.queue import AsyncMultiTopicQueueConsumer, MultiTopicQueueMessage
 from scalable.client.consumer.multi_topic.stream import (
@@ -32,6 +34,7 @@ from scalable.client.consumer.queue.consumer import (
     DEFAULT_QUEUE_PREFETCH_MESSAGES,
     AsyncQueueConsumer,
     NegativeAckBackoff,
+    validate_rejection,
 )
 from scalable.client.consumer.queue.segment import QueueMessage
 from scalable.client.consumer.stream.checkpoint import AsyncCheckpointConsumer
@@ -39,7 +42,7 @@ from scalable.client.consumer.stream.consumer import AsyncStreamConsumer, Positi
 from scalable.client.consumer.stream.group_member import DEFAULT_PREFETCH_MESSAGES, GroupMember
 from scalable.client.consumer.stream.key_shared import AsyncKeySharedConsumer
 from scalable.client.credentials import Token
-from scalable.client.serializers import Serializer
+from scalable.client.serializers import ReceivedT, Serializer
 from scalable.client.transactions.work import BaseTransaction
 from scalable.domain.names import NamespaceName, TopicName
 from scalable.domain.subscriptions.assignment import BucketKey
@@ -114,6 +117,13 @@ class BlockingConsumer(Generic[MessageT]):
         validate_max_messages(max_messages)
         return self._portal.receive(max_messages, timeout_seconds)  # type: ignore[no-any-return]
 
+    def trace(self, message: BaseMessage) -> AbstractContextManager[None]:
+        """Run a `with` block in an OpenTelemetry span that continues the trace of the message's producer.
+
+        This does nothing unless the application has set a tracer provider. A `Worker` does it for you.
+        """
+        return self._consumer.trace(message)
+
     def _settle(
         self, method: Callable[..., Any], message: MessageT, transaction: BaseTransaction | None
     ) -> bool:
@@ -146,8 +156,8 @@ class BlockingConsumer(Generic[MessageT]):
         self._portal.close(lambda: self._consumer.close(timeout_seconds))
 
 
-class _BlockingGroupMember(BlockingConsumer[Message]):
-    _consumer: GroupMember
+class _BlockingGroupMember(BlockingConsumer[Message[ReceivedT]]):
+    _consumer: GroupMember[ReceivedT]
 
     @property
     def name(self) -> str:
@@ -165,9 +175,9 @@ class _BlockingGroupMember(BlockingConsumer[Message]):
         return self._portal.call(lambda: self._consumer.standby)
 
 
-class _BlockingStreamMember(_BlockingGroupMember):
-    _consumer: AsyncStreamConsumer | AsyncKeySharedConsumer
-    _consumer_class: Callable[..., AsyncStreamConsumer | AsyncKeySharedConsumer]
+class _BlockingStreamMember(_BlockingGroupMember[ReceivedT]):
+    _consumer: AsyncStreamConsumer[ReceivedT] | AsyncKeySharedConsumer[ReceivedT]
+    _consumer_class: Callable[..., AsyncStreamConsumer[ReceivedT] | AsyncKeySharedConsumer[ReceivedT]]
 
     def __init__(
         self,
@@ -176,7 +186,7 @@ class _BlockingStreamMember(_BlockingGroupMember):
         subscription: str = "",
         token: Token | None = None,
         *,
-        serializer: Serializer | None = None,
+        serializer: Serializer[ReceivedT] | None = None,
         name: str | None = None,
         initial_position: InitialPosition = "earliest",
         replicated: bool = False,
@@ -235,7 +245,7 @@ class _BlockingStreamMember(_BlockingGroupMember):
         self._portal.run(self._consumer.flush, timeout_seconds)
 
 
-class StreamConsumer(_BlockingStreamMember):
+class StreamConsumer(_BlockingStreamMember[ReceivedT]):
     """Consumes a STREAM subscription in key order, with at-least-once delivery.
 
     Each segment is assigned to one consumer. After a split or merge, the child segments are delivered once
@@ -280,7 +290,7 @@ class StreamConsumer(_BlockingStreamMember):
         ConnectionLost: No node could be reached within 30 seconds.
     """
 
-    _consumer: AsyncStreamConsumer
+    _consumer: AsyncStreamConsumer[ReceivedT]
     _consumer_class = AsyncStreamConsumer
 
     def positions(self) -> Positions:
@@ -301,7 +311,7 @@ class StreamConsumer(_BlockingStreamMember):
         self._portal.call(self._consumer.acknowledge_all)
 
 
-class KeySharedConsumer(_BlockingStreamMember):
+class KeySharedConsumer(_BlockingStreamMember[ReceivedT]):
     """Consumes a STREAM subscription in key order, sharing each segment with other consumers.
 
     Each entry bucket of a segment is assigned to one consumer (PIP-460, Scaling reads beyond the segment
@@ -318,7 +328,7 @@ class KeySharedConsumer(_BlockingStreamMember):
         ```
     """
 
-    _consumer: AsyncKeySharedConsumer
+    _consumer: AsyncKeySharedConsumer[ReceivedT]
     _consumer_class = AsyncKeySharedConsumer
 
     def acknowledge_individually(
@@ -339,7 +349,7 @@ class KeySharedConsumer(_BlockingStreamMember):
         return self._portal.call(lambda: self._consumer.owned_buckets)
 
 
-class CheckpointConsumer(_BlockingGroupMember):
+class CheckpointConsumer(_BlockingGroupMember[ReceivedT]):
     """Reads a topic in key order from positions that the application stores itself.
 
     Consumers in a group divide the segments among themselves. Instead of acknowledging messages, save
@@ -368,7 +378,7 @@ class CheckpointConsumer(_BlockingGroupMember):
             counts as processed once the application calls `receive` again.
     """
 
-    _consumer: AsyncCheckpointConsumer
+    _consumer: AsyncCheckpointConsumer[ReceivedT]
 
     def __init__(
         self,
@@ -376,7 +386,7 @@ class CheckpointConsumer(_BlockingGroupMember):
         topic: TopicName | str = "",
         token: Token | None = None,
         *,
-        serializer: Serializer | None = None,
+        serializer: Serializer[ReceivedT] | None = None,
         group: str,
         name: str | None = None,
         initial_position: InitialPosition = "earliest",
@@ -454,7 +464,7 @@ class CheckpointConsumer(_BlockingGroupMember):
         return self._portal.call(lambda: tuple(self._consumer.skipped))
 
 
-class QueueConsumer(BlockingConsumer[QueueMessage]):
+class QueueConsumer(BlockingConsumer[QueueMessage[ReceivedT]]):
     """Consumes a QUEUE subscription, sharing its messages with any number of other consumers.
 
     Delivery is unordered and at least once. A message that is not acknowledged in time is redelivered to
@@ -491,7 +501,7 @@ class QueueConsumer(BlockingConsumer[QueueMessage]):
             consumer releases its messages until the next call. Defaults to three acknowledgement timeouts.
     """
 
-    _consumer: AsyncQueueConsumer
+    _consumer: AsyncQueueConsumer[ReceivedT]
 
     def __init__(
         self,
@@ -500,7 +510,7 @@ class QueueConsumer(BlockingConsumer[QueueMessage]):
         subscription: str = "",
         token: Token | None = None,
         *,
-        serializer: Serializer | None = None,
+        serializer: Serializer[ReceivedT] | None = None,
         name: str | None = None,
         initial_position: Edge | int | Checkpoint = "earliest",
         replicated: bool = False,
@@ -547,13 +557,43 @@ class QueueConsumer(BlockingConsumer[QueueMessage]):
         """Like `acknowledge`, for several messages in any order. No other message is acknowledged."""
         self._settle_batch(self._consumer.acknowledge_batch, messages, transaction)
 
-    def negative_acknowledge(self, message: QueueMessage) -> None:
-        """Request redelivery of a message after the `negative_ack_backoff` delay.
+    def negative_acknowledge(
+        self, message: QueueMessage, *, delay_seconds: float | None = None, reason: str | None = None
+    ) -> None:
+        """Request redelivery of a message after a delay.
 
         Any consumer may receive it. If it has reached `max_deliveries`, it moves to the dead-letter topic
         without delay.
+
+        Args:
+            message: A message received from this consumer.
+            delay_seconds: The delay, at most 7 days. By default, `negative_ack_backoff` decides.
+            reason: Why the message failed. If this was its last attempt, the dead letter keeps the first
+                1,000 characters in the property `failure-reason`.
+
+        Raises:
+            ValueError: `delay_seconds` is out of range.
         """
-        self._settle(self._consumer.negative_acknowledge, message, None)
+        validate_rejection(delay_seconds, reason)
+        reject = partial(self._consumer.negative_acknowledge, delay_seconds=delay_seconds, reason=reason)
+        self._settle(reject, message, None)
+
+    def extend_deadline(self, message: QueueMessage, seconds: float) -> bool:
+        """Ask for more time to process a message. You can call this repeatedly, from any thread.
+
+        The message is still redelivered early if this consumer disconnects or its process hangs.
+
+        Args:
+            message: A message received from this consumer, whose deadline has not passed.
+            seconds: The time needed from now, at most 12 hours. A later deadline is kept.
+
+        Returns:
+            `False` if the consumer knows that it has already lost the message.
+
+        Raises:
+            ValueError: `seconds` is out of range.
+        """
+        return self._portal.call(self._consumer.extend_deadline, message, seconds)
 
     def flush(self, timeout_seconds: float = DEFAULT_TIMEOUT_SECONDS) -> None:
         """Wait until all acknowledgements are stored durably.
@@ -615,7 +655,7 @@ class _BlockingMultiTopicConsumer(BlockingConsumer[MessageT]):
         self._portal.run(self._consumer.flush, timeout_seconds)
 
 
-class MultiTopicStreamConsumer(_BlockingMultiTopicConsumer[MultiTopicMessage]):
+class MultiTopicStreamConsumer(_BlockingMultiTopicConsumer[MultiTopicMessage[ReceivedT]]):
     """Consumes a STREAM subscription on every matching topic in a namespace.
 
     Messages are ordered per key within each topic. Topics are added and removed as they start or stop
@@ -644,7 +684,7 @@ class MultiTopicStreamConsumer(_BlockingMultiTopicConsumer[MultiTopicMessage]):
             except that an error of a single topic appears in `topic_errors`.
     """
 
-    _consumer: AsyncMultiTopicStreamConsumer
+    _consumer: AsyncMultiTopicStreamConsumer[ReceivedT]
 
     def __init__(
         self,
@@ -653,7 +693,7 @@ class MultiTopicStreamConsumer(_BlockingMultiTopicConsumer[MultiTopicMessage]):
         subscription: str = "",
         token: Token | None = None,
         *,
-        serializer: Serializer | None = None,
+        serializer: Serializer[ReceivedT] | None = None,
         properties: Mapping[str, str] | None = None,
         name: str | None = None,
         initial_position: Literal["earliest", "latest"] | datetime | int = "earliest",
@@ -730,7 +770,7 @@ class MultiTopicStreamConsumer(_BlockingMultiTopicConsumer[MultiTopicMessage]):
         return self._portal.call(lambda: self._consumer.owned_segments)
 
 
-class MultiTopicQueueConsumer(_BlockingMultiTopicConsumer[MultiTopicQueueMessage]):
+class MultiTopicQueueConsumer(_BlockingMultiTopicConsumer[MultiTopicQueueMessage[ReceivedT]]):
     """Consumes a QUEUE subscription on every matching topic in a namespace.
 
     Topics are added and removed as they start or stop matching. The subscription's own dead-letter topics
@@ -750,7 +790,7 @@ class MultiTopicQueueConsumer(_BlockingMultiTopicConsumer[MultiTopicQueueMessage
         ```
     """
 
-    _consumer: AsyncMultiTopicQueueConsumer
+    _consumer: AsyncMultiTopicQueueConsumer[ReceivedT]
 
     def __init__(
         self,
@@ -759,7 +799,7 @@ class MultiTopicQueueConsumer(_BlockingMultiTopicConsumer[MultiTopicQueueMessage
         subscription: str = "",
         token: Token | None = None,
         *,
-        serializer: Serializer | None = None,
+        serializer: Serializer[ReceivedT] | None = None,
         properties: Mapping[str, str] | None = None,
         name: str | None = None,
         initial_position: Edge | int = "earliest",
@@ -815,10 +855,22 @@ class MultiTopicQueueConsumer(_BlockingMultiTopicConsumer[MultiTopicQueueMessage
         """
         return self._settle_batch(self._consumer.acknowledge_batch, messages, transaction)
 
-    def negative_acknowledge(self, message: MultiTopicQueueMessage) -> bool:
-        """Request redelivery of a message after the `negative_ack_backoff` delay.
+    def negative_acknowledge(
+        self,
+        message: MultiTopicQueueMessage,
+        *,
+        delay_seconds: float | None = None,
+        reason: str | None = None,
+    ) -> bool:
+        """Request redelivery of a message after a delay. See `QueueConsumer.negative_acknowledge`.
 
         Returns:
             `False` if the consumer has since left the topic or did not receive this message.
         """
-        return self._settle(self._consumer.negative_acknowledge, message, None)
+        validate_rejection(delay_seconds, reason)
+        reject = partial(self._consumer.negative_acknowledge, delay_seconds=delay_seconds, reason=reason)
+        return self._settle(reject, message, None)
+
+    def extend_deadline(self, message: MultiTopicQueueMessage, seconds: float) -> bool:
+        """Ask for more time to process a message. See `QueueConsumer.extend_deadline`."""
+        return self._portal.call(self._consumer.extend_deadline, message, seconds)

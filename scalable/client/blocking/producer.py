@@ -11,7 +11,7 @@ from datetime import datetime, timedelta
 from functools import partial
 from queue import SimpleQueue
 from types import TracebackType
-from typing import Any, Literal, Self, TypeVar
+from typing import Any, Generic, Literal, Self, TypeVar
 
 from scalable.client.blocking.loop import in_loop_thread
 from scalable.client.blocking.portal import Portal, require_application_thread
@@ -35,7 +35,7 @@ from scalable.client.producer.validation import (
     make_submitted,
     require_no_inherited_sequence,
 )
-from scalable.client.serializers import Serializer, validate_serializer
+from scalable.client.serializers import SentT, Serializer, validate_serializer
 from scalable.client.transactions.work import BaseTransaction
 from scalable.client.watch import Topology
 from scalable.domain.errors import DiskFull, QuotaExceeded
@@ -103,7 +103,7 @@ def _run_callback(callbacks: CallbackThread, fn: Callable[[Future[T]], object], 
 # Producer
 
 
-class Producer:
+class Producer(Generic[SentT]):
     """Publishes messages to a topic.
 
     Messages with the same key are stored in order, even across splits, merges and reconnects (PIP-460).
@@ -151,7 +151,7 @@ class Producer:
         topic: TopicName | str = "",
         token: Token | None = None,
         *,
-        serializer: Serializer | None = None,
+        serializer: Serializer[SentT] | None = None,
         name: str | None = None,
         limits: BatchLimits | None = None,
         max_pending_bytes: int = DEFAULT_MAX_PENDING_BYTES,
@@ -247,7 +247,7 @@ class Producer:
     def send(
         self,
         key: str | None,
-        value: Any,
+        value: SentT | None,
         *,
         properties: Mapping[str, str] | None = None,
         event_time_ms: int = 0,
@@ -306,7 +306,7 @@ class Producer:
     def submit(
         self,
         key: str | None,
-        value: Any,
+        value: SentT | None,
         *,
         properties: Mapping[str, str] | None = None,
         event_time_ms: int = 0,
@@ -344,7 +344,7 @@ class Producer:
         return future
 
     def send_batch(
-        self, messages: OutgoingMessages, *, transaction: BaseTransaction | None = None
+        self, messages: OutgoingMessages[SentT], *, transaction: BaseTransaction | None = None
     ) -> list[MessageId]:
         """Publish messages and wait until all are stored durably.
 
@@ -363,7 +363,7 @@ class Producer:
         return self._wait(future)
 
     def submit_batch(
-        self, messages: OutgoingMessages, *, transaction: BaseTransaction | None = None
+        self, messages: OutgoingMessages[SentT], *, transaction: BaseTransaction | None = None
     ) -> Future[list[MessageId]]:
         """Queue messages without waiting for them to be stored.
 

@@ -6,7 +6,7 @@ import asyncio
 import uuid
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field
 from datetime import datetime
 from math import ceil
@@ -16,10 +16,12 @@ from typing import Generic, Literal, Self, TypeVar
 
 from scalable.client._utils import Yielder, require_new, time_limit
 from scalable.client.connection import ConnectionLost
+from scalable.client.consumer.message import BaseMessage
 from scalable.client.errors import DeserializationError
 from scalable.client.fork import current_process, require_process
 from scalable.client.history import ObservedHistory
 from scalable.client.serializers import Serializer, deserialize_batch, validate_serializer
+from scalable.client.tracing import trace_processing
 from scalable.domain.errors import (
     BatchInvalid,
     InvalidParameter,
@@ -53,6 +55,8 @@ class PollTimer:
         self._reset_at = monotonic()
         self._was_reset = asyncio.Event()
         self._waiters = 0
+        self.handler_deadlines: dict[object, float] = {}
+        """The monotonic times by which a worker's running handlers must return. They replace the timer."""
 
     def __enter__(self) -> None:
         self._waiters += 1
@@ -78,6 +82,8 @@ class PollTimer:
     @property
     def remaining_seconds(self) -> float:
         """The time until the deadline. It is negative afterwards."""
+        if self.handler_deadlines:
+            return min(self.interval_seconds, min(self.handler_deadlines.values()) - monotonic())
         return self.interval_seconds - (0.0 if self._waiters else monotonic() - self._reset_at)
 
     @property
@@ -123,6 +129,9 @@ class BaseConsumer(ABC, Generic[MessageT]):
     Only the consumer's own tasks may drop buffered messages or stop it, never a plain callback of the event
     loop. A blocking consumer observes those tasks to withdraw its offer in time.
     """
+
+    name: str
+    subscription: str
 
     def __init__(
         self,
@@ -245,6 +254,17 @@ class BaseConsumer(ABC, Generic[MessageT]):
         self._record_activity()
         await self._yielder.yield_if_due()
         return await self._wait_for_batch(max_messages, timeout_seconds)
+
+    def trace(self, message: BaseMessage) -> AbstractContextManager[None]:
+        """Run a `with` block in the message's OpenTelemetry span. See `StreamConsumer.trace`."""
+        return trace_processing(
+            message.topic,
+            message.properties,
+            message.message_id.segment_id,
+            message.message_id.offset,
+            client=self.name,
+            subscription=self.subscription,
+        )
 
     async def _wait_for_batch(self, limit: int, timeout_seconds: float | None) -> list[MessageT]:
         if not (messages := self._peek_usable(limit)):

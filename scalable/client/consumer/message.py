@@ -1,22 +1,23 @@
 """The messages that consumers return."""
 
 from collections.abc import Mapping
-from typing import Any
+from typing import Generic
 
 import msgspec
 
 from scalable.client.producer.batches import MessageId
+from scalable.client.serializers import ValueT_co
 from scalable.domain.names import TopicName
 from scalable.wire.records import reserved
 from scalable.wire.records.header import BatchAttributes
 
 
-class BaseMessage(msgspec.Struct, frozen=True, gc=False):
+class BaseMessage(msgspec.Struct, Generic[ValueT_co], frozen=True, gc=False):
     """The fields that the messages of all consumers share."""
 
     topic: TopicName
     key: str | None
-    value: Any
+    value: ValueT_co
     message_id: MessageId
     published_at_ms: int
     event_time_ms: int
@@ -39,7 +40,7 @@ class BaseMessage(msgspec.Struct, frozen=True, gc=False):
         return reserved.ENCRYPTION in self.properties
 
 
-class Message(BaseMessage, frozen=True):
+class Message(BaseMessage[ValueT_co], frozen=True):
     """A message received by a stream, key-shared or checkpoint consumer.
 
     Attributes:

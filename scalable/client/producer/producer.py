@@ -6,12 +6,12 @@ import asyncio
 import threading
 import uuid
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from datetime import datetime, timedelta
 from math import inf
 from time import monotonic
 from types import TracebackType
-from typing import Any, Literal, get_args
+from typing import Any, Generic, Literal, Self, get_args
 
 from scalable.client._utils import Yielder, require_new, time_limit
 from scalable.client.connection import (
@@ -32,6 +32,7 @@ from scalable.client.producer.batches import BatchLimits, Entry, MessageId, Run,
 from scalable.client.producer.buffer import BatchResults, SendBuffer
 from scalable.client.producer.sender import Sender
 from scalable.client.producer.shutdown import FLUSH_SECONDS, OpenProducer, describe_unconfirmed, exit_flusher
+from scalable.client.producer.tracing import trace_send
 from scalable.client.producer.validation import (
     OutgoingMessages,
     make_entry,
@@ -40,7 +41,8 @@ from scalable.client.producer.validation import (
     require_no_inherited_sequence,
     require_unused_sequence,
 )
-from scalable.client.serializers import Serializer, validate_serializer
+from scalable.client.serializers import SentT, Serializer, validate_serializer
+from scalable.client.tracing import find_tracer
 from scalable.client.transactions.work import BaseTransaction, work_of
 from scalable.client.watch import Topology
 from scalable.domain.errors import (
@@ -61,7 +63,7 @@ DEFAULT_SEND_TIMEOUT_SECONDS = 60.0
 EXPIRY_INTERVAL_SECONDS = 1.0
 
 
-class AsyncProducer:
+class AsyncProducer(Generic[SentT]):
     """Publishes messages to a topic.
 
     This is the asyncio version of `Producer`, which documents the arguments. Connect with `async with` or
@@ -80,7 +82,7 @@ class AsyncProducer:
         topic: TopicName | str = "",
         token: Token | None = None,
         *,
-        serializer: Serializer | None = None,
+        serializer: Serializer[SentT] | None = None,
         name: str | None = None,
         limits: BatchLimits | None = None,
         max_pending_bytes: int = DEFAULT_MAX_PENDING_BYTES,
@@ -237,7 +239,7 @@ class AsyncProducer:
         is_started = self._sender.routes is not None and not self._needs_start
         return is_started and not self._closing and self._process == current_process()
 
-    async def __aenter__(self) -> AsyncProducer:
+    async def __aenter__(self) -> Self:
         await self.start()
         return self
 
@@ -276,7 +278,7 @@ class AsyncProducer:
     async def send(
         self,
         key: str | None,
-        value: Any,
+        value: SentT | None,
         *,
         properties: Mapping[str, str] | None = None,
         event_time_ms: int = 0,
@@ -310,7 +312,7 @@ class AsyncProducer:
     async def submit(
         self,
         key: str | None,
-        value: Any,
+        value: SentT | None,
         *,
         properties: Mapping[str, str] | None = None,
         event_time_ms: int = 0,
@@ -339,7 +341,7 @@ class AsyncProducer:
         return future
 
     async def send_batch(
-        self, messages: OutgoingMessages, *, transaction: BaseTransaction | None = None
+        self, messages: OutgoingMessages[SentT], *, transaction: BaseTransaction | None = None
     ) -> list[MessageId]:
         """Publish messages and wait until all are stored durably. See `Producer.send_batch`."""
         delivered = await self.submit_batch(messages, transaction=transaction)
@@ -351,7 +353,7 @@ class AsyncProducer:
             raise
 
     async def submit_batch(
-        self, messages: OutgoingMessages, *, transaction: BaseTransaction | None = None
+        self, messages: OutgoingMessages[SentT], *, transaction: BaseTransaction | None = None
     ) -> asyncio.Future[list[MessageId]]:
         """Queue messages without waiting for them to be stored. See `Producer.submit_batch`."""
         await self._ensure_open()
@@ -364,11 +366,11 @@ class AsyncProducer:
         return future
 
     async def _add(
-        self, entries: Submitted, handle: object, transaction: BaseTransaction | None = None
+        self, entries: Submitted, handle: object, transaction: BaseTransaction | None, *, bare: bool = False
     ) -> None:
-        if transaction is not None:
-            with self._enlist(entries, handle, transaction):
-                await self._add(entries, handle)
+        if not bare and (transaction is not None or find_tracer() is not None):
+            with self._trace(entries, handle), self._enlist(entries, handle, transaction):
+                await self._add(entries, handle, None, bare=True)
             return
         if self._inherited:
             require_no_inherited_sequence(self._configured_name, entries)
@@ -377,9 +379,19 @@ class AsyncProducer:
         if self._exit_flusher.exiting:
             await self.flush(FLUSH_SECONDS)
 
+    def _trace(self, entries: Submitted, handle: object) -> AbstractContextManager[None]:
+        """Trace the entries that the block adds, if the application traces. Any thread may call this."""
+        if (tracer := find_tracer()) is None:
+            return nullcontext()
+        limits = self._buffer.limits
+        return trace_send(tracer, entries, handle, topic=self.topic, client=self.name, limits=limits)
+
     @contextmanager
-    def _enlist(self, entries: Submitted, handle: Any, transaction: BaseTransaction) -> Iterator[None]:
+    def _enlist(self, entries: Submitted, handle: Any, transaction: BaseTransaction | None) -> Iterator[None]:
         """Make a transaction depend on the entries that the block adds. Any thread may call this."""
+        if transaction is None:
+            yield
+            return
         work = work_of(transaction)
         future = handle.future if isinstance(handle, BatchResults) else handle
         work.track(future)
@@ -512,12 +524,14 @@ class ThreadSubmitter:
         self._loop_thread = threading.get_ident()
         self._lock = threading.RLock()
 
-    def add(self, entries: Submitted, handle: object, transaction: BaseTransaction | None = None) -> None:
-        if transaction is not None:
-            with self._producer._enlist(entries, handle, transaction):
-                self.add(entries, handle)
-            return
+    def add(
+        self, entries: Submitted, handle: object, transaction: BaseTransaction | None, *, bare: bool = False
+    ) -> None:
         producer, started_at = self._producer, monotonic()
+        if not bare and (transaction is not None or find_tracer() is not None):
+            with producer._trace(entries, handle), producer._enlist(entries, handle, transaction):
+                self.add(entries, handle, None, bare=True)
+            return
         if threading.get_ident() == self._loop_thread:
             raise RuntimeError("A blocking client cannot be called from the SDK's event loop.")
         if producer._closing:

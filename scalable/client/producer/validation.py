@@ -6,7 +6,7 @@ import time
 from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime, timedelta
 from operator import index
-from typing import Any
+from typing import Any, Generic
 
 import msgspec
 
@@ -19,7 +19,8 @@ from scalable.client.producer.batches import (
     Run,
     Submitted,
 )
-from scalable.client.serializers import Serializer, serialize
+from scalable.client.serializers import Serializer, ValueT, ValueT_co, serialize
+from scalable.client.tracing import find_tracer
 from scalable.domain.errors import BatchInvalid, MessageTooLarge, TooManyProperties
 from scalable.domain.keyspace import encoded_key_hash, key_hash, segment_hash
 from scalable.wire.records.batch import (
@@ -40,11 +41,11 @@ SEQUENCES_PER_HASH = 1_000
 """Keyless messages with explicit sequence ids share a hash in runs of this length, so they can be batched."""
 
 
-class OutgoingMessage(msgspec.Struct, frozen=True):
+class OutgoingMessage(msgspec.Struct, Generic[ValueT_co], frozen=True):
     """A message for `send_batch` or `submit_batch`. The fields are the arguments of `Producer.send`."""
 
     key: str | None
-    value: Any
+    value: ValueT_co | None
     properties: Mapping[str, str] | None = None
     event_time_ms: int = 0
     sequence: int | None = None
@@ -52,7 +53,7 @@ class OutgoingMessage(msgspec.Struct, frozen=True):
     deliver_after: timedelta | None = None
 
 
-OutgoingMessages = Iterable[OutgoingMessage | tuple[str | None, Any]]
+OutgoingMessages = Iterable[OutgoingMessage[ValueT] | tuple[str | None, ValueT | None]]
 
 
 class MessageLimits:
@@ -143,6 +144,8 @@ def _encode_message(
 def _make_run(limits: MessageLimits, messages: list[Any]) -> Run | None:
     """Check a column at a time. Return None unless all messages are valid pairs of a string and bytes."""
     if len(messages) < MIN_RUN_MESSAGES or set(map(type, messages)) != {tuple}:
+        return None
+    if find_tracer() is not None:  # A run has no properties for the trace context.
         return None
     try:
         keys = [str.encode(key) for key, _ in messages]

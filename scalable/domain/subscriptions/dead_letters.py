@@ -8,6 +8,7 @@ ORIGINAL_TOPIC = "original-topic"
 ORIGINAL_SUBSCRIPTION = "original-subscription"
 ORIGINAL_MESSAGE_ID = "original-message-id"
 DELIVERIES = "deliveries"
+FAILURE_REASON = "failure-reason"
 ORIGINAL_PRODUCER = "original-producer"
 ORIGINAL_SCHEMA_VERSION = "original-schema-version"
 ORIGIN_PROPERTIES = frozenset(
@@ -16,10 +17,12 @@ ORIGIN_PROPERTIES = frozenset(
         ORIGINAL_SUBSCRIPTION,
         ORIGINAL_MESSAGE_ID,
         DELIVERIES,
+        FAILURE_REASON,
         ORIGINAL_PRODUCER,
         ORIGINAL_SCHEMA_VERSION,
     }
 )
+MAX_REASON_CHARACTERS = 1_000
 REDRIVE_PREFIX = "dlq-redrive-"
 TOPIC_SUFFIX = "-DLQ"
 TOPIC_PROPERTY = "dead-letter-topic"
@@ -34,6 +37,12 @@ RESERVE_BYTES = 64 * 1024 * 1024
 A failed message keeps all later messages of its segment stored until it is dead-lettered. Without a reserve,
 a full namespace could never free that space.
 """
+
+
+def shorten_reason(reason: str) -> str:
+    """Return a failure's reason as a property value. An exception's text can be huge, or not valid UTF-8."""
+    text = reason[: MAX_REASON_CHARACTERS + 1].encode(errors="backslashreplace").decode()
+    return text if len(text) <= MAX_REASON_CHARACTERS else f"{text[: MAX_REASON_CHARACTERS - 1]}…"
 
 
 def is_dead_letter_topic(topic: TopicName) -> bool:

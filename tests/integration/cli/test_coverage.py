@@ -92,8 +92,8 @@ def test_option_defaults_are_valid(name: str) -> None:
             each.type_cast_value(context, default)
 
 
-def test_only_produce_and_consume_are_outside_groups() -> None:
-    assert {name for name in LEAVES if " " not in name} == {"produce", "consume"}
+def test_only_everyday_commands_are_outside_groups() -> None:
+    assert {name for name in LEAVES if " " not in name} == {"produce", "consume", "worker", "problems"}
 
 
 def test_every_command_and_option_has_help() -> None:

@@ -65,6 +65,7 @@ def test_admin_fails_over(nodes: list[LiveNode]) -> None:
     with Admin([dead, nodes[1].url], nodes[0].admin_token) as admin:
         with pytest.raises(TopicExists):
             admin.create_topic(TOPIC)
+        admin.create_topic(TOPIC, exist_ok=True)
         assert admin.get_topic(TOPIC)["epoch"] == 0
     with (
         Admin([dead, f"http://127.0.0.1:{free_port()}"], nodes[0].admin_token) as admin,

@@ -322,7 +322,14 @@ class QueueSession(SubscriptionSession):
             lease_seconds=attachment.lease_seconds,
             attempt=attempt,
         )
-        self._confirm_renewals(renewals, complete=held == sum(end - first for first, end in ranges))
+        complete = held == sum(end - first for first, end in ranges)
+        if complete or not held or len(renewals) == 1:
+            self._confirm_renewals(renewals, complete=complete)
+            return
+        # Find the frames with lost claims. The others may keep long jobs from being redelivered.
+        middle = len(renewals) // 2
+        for half in (renewals[:middle], renewals[middle:]):
+            await self._renew(attachment, half, attempt=attempt)
 
     def _confirm_renewals(self, renewals: list[Renew], *, complete: bool) -> None:
         for frame in renewals:

@@ -19,21 +19,23 @@ from scalable.client.consumer.queue.consumer import (
 from scalable.client.consumer.queue.isolation import SuspectIsolation, mark_batches
 from scalable.client.consumer.queue.segment import QueueMessage
 from scalable.client.credentials import Token
-from scalable.client.serializers import Serializer
+from scalable.client.serializers import ReceivedT, Serializer, ValueT_co
 from scalable.client.transactions.work import BaseTransaction, work_of
 from scalable.domain.names import NamespaceName, TopicName
 
 DEAD_LETTER_SUFFIX = "-DLQ"
 
 
-class MultiTopicQueueMessage(QueueMessage, frozen=True, kw_only=True):
+class MultiTopicQueueMessage(QueueMessage[ValueT_co], frozen=True, kw_only=True):
     """A `QueueMessage` received by a multi-topic consumer."""
 
     consumer: int
     """Identifies the per-topic consumer that acknowledgements are routed to."""
 
 
-class AsyncMultiTopicQueueConsumer(BaseMultiTopicConsumer[MultiTopicQueueMessage, AsyncQueueConsumer]):
+class AsyncMultiTopicQueueConsumer(
+    BaseMultiTopicConsumer[MultiTopicQueueMessage[ReceivedT], AsyncQueueConsumer]
+):
     """Consumes a QUEUE subscription on every matching topic in a namespace.
 
     This is the asyncio version of `MultiTopicQueueConsumer`, which documents the arguments. Connect with
@@ -55,7 +57,7 @@ class AsyncMultiTopicQueueConsumer(BaseMultiTopicConsumer[MultiTopicQueueMessage
         subscription: str = "",
         token: Token | None = None,
         *,
-        serializer: Serializer | None = None,
+        serializer: Serializer[ReceivedT] | None = None,
         properties: Mapping[str, str] | None = None,
         name: str | None = None,
         initial_position: Edge | int = "earliest",
@@ -115,15 +117,23 @@ class AsyncMultiTopicQueueConsumer(BaseMultiTopicConsumer[MultiTopicQueueMessage
         accepted = [self.acknowledge(message, transaction=transaction) for message in messages]
         return all(accepted)
 
-    def negative_acknowledge(self, message: MultiTopicQueueMessage) -> bool:
-        """Request redelivery of a message after the `negative_ack_backoff` delay.
-
-        See `MultiTopicQueueConsumer.negative_acknowledge`.
-        """
+    def negative_acknowledge(
+        self,
+        message: MultiTopicQueueMessage,
+        *,
+        delay_seconds: float | None = None,
+        reason: str | None = None,
+    ) -> bool:
+        """Request redelivery of a message. See `MultiTopicQueueConsumer.negative_acknowledge`."""
         consumer = self._consumers.get(message.consumer)
         if consumer is not None:
-            consumer.negative_acknowledge(message)
+            consumer.negative_acknowledge(message, delay_seconds=delay_seconds, reason=reason)
         return consumer is not None
+
+    def extend_deadline(self, message: MultiTopicQueueMessage, seconds: float) -> bool:
+        """Ask for more time to process a message. See `QueueConsumer.extend_deadline`."""
+        consumer = self._consumers.get(message.consumer)
+        return consumer is not None and consumer.extend_deadline(message, seconds)
 
     def _make_consumer(self, topic: TopicName, *, added_later: bool) -> AsyncQueueConsumer:
         late = added_later and self._initial_position == "latest"

@@ -19,7 +19,7 @@ from scalable.client.consumer.stream.consumer import AsyncStreamConsumer
 from scalable.client.consumer.stream.group_member import DEFAULT_PREFETCH_MESSAGES
 from scalable.client.consumer.stream.holds import StreamHolds
 from scalable.client.credentials import Token
-from scalable.client.serializers import Serializer
+from scalable.client.serializers import ReceivedT, Serializer, ValueT_co
 from scalable.client.transactions.work import BaseTransaction, aborts, work_of
 from scalable.domain.names import NamespaceName, TopicName
 from scalable.wire.frames import Register
@@ -98,7 +98,7 @@ class DeliveryTracker:
         self._entries = sum(map(len, self._numbers.values()))
 
 
-class MultiTopicMessage(Message, frozen=True, kw_only=True):
+class MultiTopicMessage(Message[ValueT_co], frozen=True, kw_only=True):
     """A `Message` received by a multi-topic consumer."""
 
     consumer: int
@@ -124,7 +124,9 @@ class _TopicConsumer(AsyncStreamConsumer):
         return msgspec.structs.replace(super()._registration(), multi_topic=True)
 
 
-class AsyncMultiTopicStreamConsumer(BaseMultiTopicConsumer[MultiTopicMessage, AsyncStreamConsumer]):
+class AsyncMultiTopicStreamConsumer(
+    BaseMultiTopicConsumer[MultiTopicMessage[ReceivedT], AsyncStreamConsumer]
+):
     """Consumes a STREAM subscription on every matching topic in a namespace.
 
     This is the asyncio version of `MultiTopicStreamConsumer`, which documents the arguments. Connect with
@@ -146,7 +148,7 @@ class AsyncMultiTopicStreamConsumer(BaseMultiTopicConsumer[MultiTopicMessage, As
         subscription: str = "",
         token: Token | None = None,
         *,
-        serializer: Serializer | None = None,
+        serializer: Serializer[ReceivedT] | None = None,
         properties: Mapping[str, str] | None = None,
         name: str | None = None,
         initial_position: Literal["earliest", "latest"] | datetime | int = "earliest",

@@ -29,7 +29,7 @@ from scalable.client.consumer.queue.receive_queue import QueueReceiveQueue
 from scalable.client.consumer.queue.segment import Claimed, QueueMessage, QueueSegment
 from scalable.client.credentials import Token
 from scalable.client.fork import current_process, require_process
-from scalable.client.serializers import Serializer
+from scalable.client.serializers import ReceivedT, Serializer
 from scalable.client.transactions.work import BaseTransaction, work_of
 from scalable.client.watch import AsyncTopologyWatch, Topology
 from scalable.domain.errors import (
@@ -41,7 +41,7 @@ from scalable.domain.errors import (
 )
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.checkpoint import Checkpoint
-from scalable.domain.subscriptions.dead_letters import default_topic
+from scalable.domain.subscriptions.dead_letters import default_topic, shorten_reason
 
 DEFAULT_QUEUE_PREFETCH_MESSAGES = 200
 MIN_ACK_TIMEOUT_SECONDS = 0.1
@@ -73,7 +73,7 @@ class NegativeAckBackoff(NamedTuple):
         return min(self.max_seconds, self.min_seconds * growth)
 
 
-class AsyncQueueConsumer(BaseConsumer[QueueMessage]):
+class AsyncQueueConsumer(BaseConsumer[QueueMessage[ReceivedT]]):
     """Consumes a QUEUE subscription, sharing its messages with any number of other consumers.
 
     This is the asyncio version of `QueueConsumer`, which documents the arguments. Connect with `async with`
@@ -95,7 +95,7 @@ class AsyncQueueConsumer(BaseConsumer[QueueMessage]):
         subscription: str = "",
         token: Token | None = None,
         *,
-        serializer: Serializer | None = None,
+        serializer: Serializer[ReceivedT] | None = None,
         name: str | None = None,
         initial_position: Edge | int | Checkpoint = "earliest",
         replicated: bool = False,
@@ -265,6 +265,9 @@ class AsyncQueueConsumer(BaseConsumer[QueueMessage]):
     async def _flush_dead_letters(self) -> None:
         """Wait for dead letters in flight. Releasing them now would store them twice."""
         if self._dead_letters is not None:
+            self._receive_queue.isolation.release_rejected()
+            self._schedule_dead_letters(self._dead_letters)
+            await asyncio.sleep(0)  # Let the new tasks begin their first attempt.
             self._dead_letters.stop_retrying()
             await asyncio.gather(*self._dead_letter_tasks.values())
 
@@ -347,17 +350,29 @@ class AsyncQueueConsumer(BaseConsumer[QueueMessage]):
         for message in messages:
             self._receive_queue.acknowledge(message)
 
-    def negative_acknowledge(self, message: QueueMessage) -> None:
-        """Request redelivery of a message after the `negative_ack_backoff` delay.
-
-        See `QueueConsumer.negative_acknowledge`.
-        """
+    def negative_acknowledge(
+        self, message: QueueMessage, *, delay_seconds: float | None = None, reason: str | None = None
+    ) -> None:
+        """Request redelivery of a message after a delay. See `QueueConsumer.negative_acknowledge`."""
+        validate_rejection(delay_seconds, reason)
         self._record_activity()
-        last = self._max_deliveries is not None and message.deliveries >= self._max_deliveries
-        delay_seconds = 0.0 if last else self._negative_ack_backoff.delay_seconds(message.deliveries)
-        self._receive_queue.return_message(message, delay_ms=round(delay_seconds * 1_000))
+        if self._max_deliveries is not None and message.deliveries >= self._max_deliveries:
+            delay_seconds = 0.0
+        elif delay_seconds is None:
+            delay_seconds = self._negative_ack_backoff.delay_seconds(message.deliveries)
+        self._receive_queue.return_message(
+            message, delay_ms=round(delay_seconds * 1_000), reason=reason and shorten_reason(reason)
+        )
         self._wake_fetchers()
         self._notify_if_isolating()
+
+    def extend_deadline(self, message: QueueMessage, seconds: float) -> bool:
+        """Ask for more time to process a message. See `QueueConsumer.extend_deadline`."""
+        validate_extension(seconds)
+        self._record_activity()
+        extended = self._receive_queue.extend_deadline(message, monotonic(), seconds)
+        self._wake_fetchers()
+        return extended
 
     def _on_hold_rejected(self, rejected: PendingHold) -> None:
         self._holds.return_rejected(rejected)
@@ -423,6 +438,8 @@ class AsyncQueueConsumer(BaseConsumer[QueueMessage]):
             if self._receive_queue.expire_attempts(monotonic()):
                 self._wake_fetchers()
             self._notify_if_isolating()
+            if self._receive_queue.is_extended(monotonic()):
+                self._poll_timer.reset()
             if self._dead_letter_tasks and self._is_stalled(connected_at):
                 # Releasing a dead letter that is being published would store it twice.
                 await asyncio.wait(self._dead_letter_tasks.values(), timeout=DEAD_LETTER_WAIT_SECONDS)
@@ -447,7 +464,7 @@ class AsyncQueueConsumer(BaseConsumer[QueueMessage]):
     async def _suspend_until_activity(self) -> None:
         logger.warning(
             "Consumer %s of %s has made no progress for %.1f s and releases its messages. If handlers need "
-            "more time, raise ack_timeout_seconds and max_poll_interval_seconds.",
+            "more time, extend their deadline or raise ack_timeout_seconds and max_poll_interval_seconds.",
             self.name,
             self.topic,
             self._poll_timer.idle_seconds,
@@ -485,23 +502,35 @@ class AsyncQueueConsumer(BaseConsumer[QueueMessage]):
         self._notify()
 
     def _schedule_dead_letters(self, dead_letters: DeadLetterPublisher) -> None:
-        for message in self._receive_queue.dead_messages():
-            location = message.message_id.segment_id, message.message_id.offset
+        for claimed in self._receive_queue.dead_messages():
+            location = claimed.message.message_id.segment_id, claimed.offset
             if location not in self._dead_letter_tasks:
                 self._dead_letter_tasks[location] = asyncio.create_task(
-                    self._publish_dead_letter(dead_letters, message, location)
+                    self._publish_dead_letter(dead_letters, claimed, location)
                 )
 
     async def _publish_dead_letter(
-        self, dead_letters: DeadLetterPublisher, message: QueueMessage, location: tuple[int, int]
+        self, dead_letters: DeadLetterPublisher, claimed: Claimed, location: tuple[int, int]
     ) -> None:
         try:
-            if await dead_letters.publish(message):
+            if await dead_letters.publish(claimed.message, claimed.reason):
                 # Acknowledge last, so that a crash can duplicate the message but never lose it.
-                self._receive_queue.acknowledge(message)
+                self._receive_queue.acknowledge(claimed.message)
                 self._send_acks()
         finally:
             del self._dead_letter_tasks[location]
+
+
+def validate_rejection(delay_seconds: float | None, reason: object) -> None:
+    if delay_seconds is not None and not 0 <= delay_seconds <= MAX_DELAY_SECONDS:
+        raise ValueError(f"delay_seconds must be between 0 and 7 days, got {delay_seconds}.")
+    if not isinstance(reason, str | None):
+        raise ValueError(f"reason must be a string, got {type(reason).__name__}.")
+
+
+def validate_extension(seconds: float) -> None:
+    if not 0 < seconds <= MAX_ACK_TIMEOUT_SECONDS:
+        raise ValueError(f"seconds must be positive and at most 12 hours, got {seconds}.")
 
 
 def _validate_options(ack_timeout_seconds: float | None, max_deliveries: int | None) -> None:

@@ -24,6 +24,7 @@ from scalable.domain.errors import (
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.dead_letters import (
     DELIVERIES,
+    FAILURE_REASON,
     ORIGINAL_MESSAGE_ID,
     ORIGINAL_PRODUCER,
     ORIGINAL_SCHEMA_VERSION,
@@ -66,12 +67,12 @@ class DeadLetterPublisher:
         self._connect_error: Exception | None = None
         self._stopping = asyncio.Event()
 
-    async def publish(self, message: QueueMessage) -> bool:
+    async def publish(self, message: QueueMessage, reason: str | None = None) -> bool:
         """Retry until the message is stored. Return False if `stop_retrying` is called first."""
         backoff = Backoff(limit_seconds=MAX_RETRY_SECONDS)
         while not self._stopping.is_set():
             try:
-                await self._send(await self._get_producer(), message)
+                await self._send(await self._get_producer(), message, reason)
             except Exception as error:
                 wait_seconds = requested_delay_seconds(error) + backoff.next_seconds()
                 logger.warning(
@@ -106,10 +107,10 @@ class DeadLetterPublisher:
             with suppress(Exception):
                 await producer.close(timeout_seconds=CLOSE_TIMEOUT_SECONDS)
 
-    async def _send(self, producer: AsyncProducer, message: QueueMessage) -> None:
+    async def _send(self, producer: AsyncProducer, message: QueueMessage, reason: str | None) -> None:
         try:
             try:
-                await self._send_with(producer, message, self._properties(message))
+                await self._send_with(producer, message, self._properties(message, reason))
             except (BatchInvalid, BatchTooLarge, MessageTooLarge) as error:
                 logger.warning(
                     "Publishing a dead letter to %s without its origin properties: %s", self.topic, error
@@ -130,15 +131,16 @@ class DeadLetterPublisher:
             message.key, message.value, properties=properties, event_time_ms=message.event_time_ms
         )
 
-    def _properties(self, message: QueueMessage) -> dict[str, str]:
+    def _properties(self, message: QueueMessage, reason: str | None) -> dict[str, str]:
         message_id = message.message_id
-        attributes = {
+        optional = {
             ORIGINAL_PRODUCER: message.producer_name,
             ORIGINAL_SCHEMA_VERSION: message.schema_version,
+            FAILURE_REASON: reason,
         }
         return {
             **message.properties,
-            **{name: str(value) for name, value in attributes.items() if value is not None},
+            **{name: str(value) for name, value in optional.items() if value is not None},
             ORIGINAL_TOPIC: str(self._source),
             ORIGINAL_SUBSCRIPTION: self._subscription,
             ORIGINAL_MESSAGE_ID: f"{message_id.segment_id}:{message_id.offset}",

@@ -186,17 +186,26 @@ class QueueFetcher:
         if renew := now >= self._renew_at:
             self._renew_at = now + self._renewal_seconds
         for segment in segments:
-            if segment.starting and (attempt := queue.take_attempt(segment, now)):
-                frames.append(attempt)
-            if renew:
-                frames += queue.take_renewals(segment, now)
+            if renew or segment.starting or segment.has_new_deadline:
+                frames += self._take_renewals(segment, now, is_due=renew)
             if segment.attached:
                 if permits := segment.take_permits(prefetch):
                     frames.append(QueueFlow(segment_id=segment.segment_id, permits=permits))
             # Wait for earlier acknowledgements first, or the server could redeliver their messages.
             elif not (segment.done or segment.paused or segment.has_pending_acks):
                 frames.append(self._attach(segment, prefetch))
+        if any(segment.dead for segment in segments):  # A rejected message gets there without a frame.
+            self._on_change()
         return frames
+
+    def _take_renewals(self, segment: QueueSegment, now: float, *, is_due: bool) -> list[QueueRequest]:
+        queue = self._receive_queue
+        attempt = queue.take_attempt(segment, now)
+        return [
+            *([] if attempt is None else [attempt]),
+            *(queue.take_renewals(segment, now) if is_due else []),
+            *queue.take_extensions(segment, now),
+        ]
 
     def _take_outcomes(self, segments: list[QueueSegment], now: float) -> list[QueueRequest]:
         self._receive_queue.isolation.release_rejected()

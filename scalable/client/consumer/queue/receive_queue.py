@@ -33,6 +33,8 @@ PROCESSING_FRACTION = 3 / 4
 """The acknowledgement timeout as a fraction of the lease. The rest is the interval between renewals."""
 REPORT_FRACTION = 7 / 8
 """An unfinished attempt is reported after this fraction of its lease, while the claim is still valid."""
+FRESH_FRACTION = 1 / 8
+"""The claim of a running message needs no renewal in this first fraction of its lease."""
 
 
 class QueueReceiveQueue:
@@ -241,9 +243,9 @@ class QueueReceiveQueue:
             self._on_buffer_change(segment)
         return started
 
-    def dead_messages(self) -> list[QueueMessage]:
+    def dead_messages(self) -> list[Claimed]:
         """Return the messages that exceeded `max_deliveries`. They remain until acknowledged."""
-        return [claimed.message for segment in self.segments.values() for claimed in segment.dead.values()]
+        return [claimed for segment in self.segments.values() for claimed in segment.dead.values()]
 
     def is_dead(self, message: QueueMessage) -> bool:
         return self._max_deliveries is not None and message.deliveries > self._max_deliveries
@@ -274,30 +276,85 @@ class QueueReceiveQueue:
             if offset in segment.buffer or offset in segment.dead:
                 segment.discard(offset)
 
-    def return_message(self, message: QueueMessage, *, delay_ms: int) -> None:
+    def return_message(self, message: QueueMessage, *, delay_ms: int, reason: str | None = None) -> None:
         """Queue a negative acknowledgement that requests redelivery after `delay_ms`."""
         segment = self.find_segment(message)
         offset = message.message_id.offset
         if segment is None or message.incarnation != segment.incarnation or offset in segment.dead:
             return
+        claimed = segment.running.get(offset)
+        if (held := claimed or segment.buffer.get(offset)) and held.message.deliveries > message.deliveries:
+            return  # This attempt has timed out and was counted. Its failure must not end the next one.
+        if claimed is not None:
+            claimed.reason = reason
         segment.owed_permits += segment.buffer.remove(offset) is not None
-        if (claimed := segment.running.get(offset)) is not None and claimed.may_be_blamed:
+        if claimed is not None and claimed.may_be_blamed:
             self.isolation.reject(claimed)
         else:
             segment.fail_attempt(offset, delay_ms=delay_ms)
+
+    # Deadlines
+
+    def extend_deadline(self, message: QueueMessage, now: float, seconds: float) -> bool:
+        """Keep a running message for at least `seconds`. Return False if its claim is known to be lost."""
+        segment, offset = self.find_segment(message), message.message_id.offset
+        if segment is None or message.incarnation != segment.incarnation:
+            return False
+        if offset not in segment.running:
+            if (
+                self._max_deliveries is not None
+                or offset in segment.buffer
+                or segment.is_acknowledged(message)
+            ):
+                return False
+            # The age of the claim is unknown, so it must not count as fresh.
+            since = now - 2 * self.lease_seconds * FRESH_FRACTION
+            segment.running[offset] = Claimed(message, since, 0, started_at=now)
+        claimed = segment.running[offset]
+        claimed.extended_until = max(claimed.extended_until, now + seconds)
+        segment.has_new_deadline = True
+        return True
+
+    def is_extended(self, now: float) -> bool:
+        """Return whether the application is using time that it has asked for."""
+        return any(
+            claimed.extended_until > now
+            for segment in self.segments.values()
+            for claimed in segment.running.values()
+        )
+
+    def _deadline(self, claimed: Claimed) -> float:
+        return max(claimed.started_at + self.ack_timeout_seconds, claimed.extended_until)
+
+    def take_extensions(self, segment: QueueSegment, now: float) -> list[Renew]:
+        """Return frames that renew the claims that would end before the deadlines of their messages.
+
+        Each message has its own frame, so that the loss of one claim does not affect the others.
+        """
+        segment.has_new_deadline = False
+        pending = {renewal.running for renewal in segment.renewals.values()}
+        frames = []
+        for offset, claimed in segment.running.items():
+            is_fresh = now - claimed.since < self.lease_seconds * FRESH_FRACTION
+            suffices = self._deadline(claimed) <= claimed.since + self.lease_seconds * REPORT_FRACTION
+            if not (is_fresh or suffices or claimed in pending):
+                request_id, ranges = next(self._request_ids), [(offset, offset + 1)]
+                segment.renewals[request_id] = Renewal(now, ranges, running=claimed)
+                frames.append(Renew(segment_id=segment.segment_id, ranges=ranges, request_id=request_id))
+        return frames
 
     def expire_attempts(self, now: float) -> bool:
         """Report the messages whose handlers are about to time out. Return whether there are any.
 
         A claim that merely expires is not counted as a failed attempt, because the server cannot know whether
-        the application saw the message. The report delays the redelivery until the acknowledgement timeout,
-        so the handler can still finish in time.
+        the application saw the message. The report delays the redelivery until the deadline, so the
+        handler can still finish in time.
         """
         expired = []
         for segment in self.segments.values():
             for claimed in list(segment.running.values()):
                 age_seconds = now - claimed.since
-                left_seconds = max(0.0, claimed.started_at + self.ack_timeout_seconds - now)
+                left_seconds = max(0.0, self._deadline(claimed) - now)
                 if age_seconds >= self.lease_seconds:  # A report could now apply to a newer claim.
                     del segment.running[claimed.offset]
                 elif not left_seconds or age_seconds >= self.lease_seconds * REPORT_FRACTION:
@@ -324,6 +381,8 @@ class QueueReceiveQueue:
             segment.buffer.clear()
             segment.dead.clear()
 
+    # Frames
+
     def take_outcomes(self, segment: QueueSegment) -> list[QueueRequest]:
         """Return frames for the queued acknowledgements, followed by the negative ones."""
         frames: list[QueueRequest] = []
@@ -347,7 +406,7 @@ class QueueReceiveQueue:
 
     def take_renewals(self, segment: QueueSegment, now: float) -> list[QueueRequest]:
         """Return frames that renew the claims on buffered messages, unless a renewal is pending."""
-        if any(renewal.attempt is None for renewal in segment.renewals.values()):
+        if any(each.attempt is None and each.running is None for each in segment.renewals.values()):
             return []
         pages = group_ranges(segment.buffer.keys() | segment.dead.keys())
         renewals = {next(self._request_ids): Renewal(now, page) for page in pages}
@@ -373,6 +432,10 @@ class QueueReceiveQueue:
         segment = self.segments.get(segment_id)
         renewal = segment.renewals.pop(request_id, None) if segment is not None else None
         if segment is None or renewal is None:
+            return
+        if renewal.running is not None:
+            if complete:
+                renewal.running.since = max(renewal.running.since, renewal.requested_at)
             return
         for offset in (offset for first, end in renewal.ranges for offset in range(first, end)):
             claimed = segment.buffer.get(offset) or segment.dead.get(offset)

@@ -11,12 +11,13 @@ import msgspec
 
 from scalable.client.consumer.base import permits_due
 from scalable.client.consumer.message import BaseMessage
+from scalable.client.serializers import ValueT_co
 from scalable.client.transactions.work import TransactionWork
 
 Range = tuple[int, int]
 
 
-class QueueMessage(BaseMessage, frozen=True):
+class QueueMessage(BaseMessage[ValueT_co], frozen=True):
     """A message received from a QUEUE subscription.
 
     Attributes:
@@ -57,6 +58,10 @@ class Claimed(msgspec.Struct, eq=False, gc=False):
     """Whether the server has recorded this delivery as an attempt."""
     started_at: float = 0.0
     """When the application received the message."""
+    extended_until: float = 0.0
+    """The deadline that the application has asked for, if any."""
+    reason: str | None = None
+    """Why the application rejected the message, if it said so."""
     rejected: bool = False
     """Whether a negative acknowledgement waits for the outcome of the rest of the batch."""
     transaction: TransactionWork | None = None
@@ -117,6 +122,8 @@ class Renewal:
     ranges: list[Range]
     attempt: Claimed | None = None
     """The suspect whose attempt this request reports."""
+    running: Claimed | None = None
+    """The message whose claim this request keeps until its deadline."""
 
 
 @dataclass(eq=False)
@@ -136,7 +143,9 @@ class QueueSegment:
     starting: Claimed | None = None
     """A suspect whose attempt the fetcher must report."""
     running: dict[int, Claimed] = field(default_factory=dict)
-    """Messages that the application is processing. Tracked only if `max_deliveries` is set."""
+    """Messages that the application is processing. Without `max_deliveries`, only the extended ones."""
+    has_new_deadline: bool = False
+    """Whether a running message may need its claim renewed at once."""
     acknowledged: set[tuple[int, int]] = field(default_factory=set)
     """Pairs of cursor incarnation and offset."""
     sent: set[tuple[int, int]] = field(default_factory=set)
@@ -199,8 +208,17 @@ class QueueSegment:
 
     def fail_attempt(self, offset: int, *, delay_ms: int = 0, suspect: bool = False) -> None:
         """Release a message that the application received. The delivery counts, or makes it a suspect."""
-        self.running.pop(offset, None)
-        self.returned.setdefault(Release(delay_ms, suspect=suspect), set()).add(offset)
+        claimed = self.running.pop(offset, None)
+        if claimed is not None and claimed.last and claimed.reason is not None and not suspect:
+            self._keep_as_dead_letter(claimed)
+        else:
+            self.returned.setdefault(Release(delay_ms, suspect=suspect), set()).add(offset)
+
+    def _keep_as_dead_letter(self, claimed: Claimed) -> None:
+        """Treat a message as if it had been delivered again. No other consumer knows why it failed."""
+        claimed.message = msgspec.structs.replace(claimed.message, deliveries=claimed.message.deliveries + 1)
+        self.dead.extend([claimed])
+        self.owed_permits -= 1  # It takes back the permit that it freed when the application received it.
 
     def is_reporting(self, claimed: Claimed) -> bool:
         """Return whether the report of a suspect's attempt waits for its confirmation."""

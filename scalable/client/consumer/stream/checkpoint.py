@@ -25,7 +25,7 @@ from scalable.client.consumer.stream.group_member import DEFAULT_PREFETCH_MESSAG
 from scalable.client.consumer.stream.receive_queue import OwnedSegment, StreamReceiveQueue
 from scalable.client.credentials import Token
 from scalable.client.fork import require_process
-from scalable.client.serializers import Serializer
+from scalable.client.serializers import ReceivedT, Serializer
 from scalable.domain.errors import CheckpointSuperseded, ConsumerStalled
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import BucketKey
@@ -112,7 +112,7 @@ class CheckpointSegment(OwnedSegment):
         return self.received
 
 
-class AsyncCheckpointConsumer(GroupMember):
+class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
     """Reads a topic in key order from positions that the application stores itself.
 
     This is the asyncio version of `CheckpointConsumer`, which documents the arguments. Connect with `async
@@ -132,7 +132,7 @@ class AsyncCheckpointConsumer(GroupMember):
         topic: TopicName | str = "",
         token: Token | None = None,
         *,
-        serializer: Serializer | None = None,
+        serializer: Serializer[ReceivedT] | None = None,
         group: str,
         name: str | None = None,
         initial_position: InitialPosition = "earliest",

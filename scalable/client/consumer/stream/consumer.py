@@ -19,7 +19,7 @@ from scalable.client.consumer.base import (
 from scalable.client.consumer.message import Message
 from scalable.client.consumer.stream.group_member import DEFAULT_PREFETCH_MESSAGES, GroupMember
 from scalable.client.credentials import Token
-from scalable.client.serializers import Serializer
+from scalable.client.serializers import ReceivedT, Serializer
 from scalable.client.transactions.work import BaseTransaction, work_of
 from scalable.domain.names import TopicName
 from scalable.wire.frames import Register, Released
@@ -67,7 +67,7 @@ def _restore_positions(positions: dict[int, int], generations: dict[int, int]) -
     return restored
 
 
-class AsyncStreamConsumer(GroupMember):
+class AsyncStreamConsumer(GroupMember[ReceivedT]):
     """Consumes a STREAM subscription in key order, with at-least-once delivery.
 
     This is the asyncio version of `StreamConsumer`, which documents the arguments. Connect with `async with`
@@ -89,7 +89,7 @@ class AsyncStreamConsumer(GroupMember):
         subscription: str = "",
         token: Token | None = None,
         *,
-        serializer: Serializer | None = None,
+        serializer: Serializer[ReceivedT] | None = None,
         name: str | None = None,
         initial_position: InitialPosition = "earliest",
         replicated: bool = False,

@@ -29,7 +29,7 @@ from scalable.client.consumer.stream.holds import StreamHolds
 from scalable.client.consumer.stream.receive_queue import StreamReceiveQueue
 from scalable.client.credentials import Token
 from scalable.client.fork import current_process, require_process
-from scalable.client.serializers import Serializer
+from scalable.client.serializers import ReceivedT, Serializer
 from scalable.client.transactions.work import aborts
 from scalable.domain.errors import (
     ConsumerStalled,
@@ -55,7 +55,7 @@ CLOSE_LEFT = 1000
 """The close code with which the server confirms a leave."""
 
 
-class GroupMember(BaseConsumer[Message]):
+class GroupMember(BaseConsumer[Message[ReceivedT]]):
     """Base class of the stream, key-shared and checkpoint consumers."""
 
     def __init__(
@@ -65,7 +65,7 @@ class GroupMember(BaseConsumer[Message]):
         subscription: str = "",
         token: Token | None = None,
         *,
-        serializer: Serializer | None = None,
+        serializer: Serializer[ReceivedT] | None = None,
         name: str | None,
         prefetch_messages: int | Prefetch,
         receive_buffer_bytes: int,

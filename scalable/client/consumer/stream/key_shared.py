@@ -18,14 +18,14 @@ from scalable.client.consumer.message import Message
 from scalable.client.consumer.stream.group_member import DEFAULT_PREFETCH_MESSAGES, GroupMember
 from scalable.client.consumer.stream.receive_queue import OwnedBucket, StreamReceiveQueue
 from scalable.client.credentials import Token
-from scalable.client.serializers import Serializer
+from scalable.client.serializers import ReceivedT, Serializer
 from scalable.client.transactions.work import BaseTransaction, work_of
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import BucketKey
 from scalable.wire.frames import Register, Released
 
 
-class AsyncKeySharedConsumer(GroupMember):
+class AsyncKeySharedConsumer(GroupMember[ReceivedT]):
     """Consumes a STREAM subscription in key order, sharing each segment with other consumers.
 
     This is the asyncio version of `KeySharedConsumer`, which documents the arguments. Connect with `async
@@ -47,7 +47,7 @@ class AsyncKeySharedConsumer(GroupMember):
         subscription: str = "",
         token: Token | None = None,
         *,
-        serializer: Serializer | None = None,
+        serializer: Serializer[ReceivedT] | None = None,
         name: str | None = None,
         initial_position: InitialPosition = "earliest",
         replicated: bool = False,

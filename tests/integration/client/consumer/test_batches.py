@@ -87,7 +87,7 @@ def test_positions_exclude_an_undecodable_message_until_it_is_reported(
 def test_consumer_can_be_closed_in_the_middle_of_a_call(live_node: LiveNode, topic: str) -> None:
     """The serializer stands in for a signal handler."""
     publish(live_node, topic, "1", "2")
-    closing = Serializer(bytes, lambda _: consumer.close())
+    closing: Serializer = Serializer(bytes, lambda _: consumer.close())
     consumer: StreamConsumer = StreamConsumer(
         live_node.url, topic, "s", live_node.admin_token, serializer=closing
     )

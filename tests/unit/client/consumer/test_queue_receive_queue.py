@@ -133,7 +133,7 @@ def test_late_ack_or_nack_removes_redelivered_copy() -> None:
         QueueAck(segment_id=0, incarnation=1, ranges=[(0, 1)]),
         NegativeAck(segment_id=0, ranges=[(1, 2)], delay_ms=5),
     ]
-    assert offsets(receive_queue.dead_messages()) == [2]
+    assert [each.offset for each in receive_queue.dead_messages()] == [2]
     assert receive_queue.segments[0].owed_permits == 5
 
 
@@ -164,12 +164,12 @@ def test_dead_messages_stay_claimed_until_acknowledged() -> None:
     receive_queue = make_queue(0, max_deliveries=3)
     receive_queue.deliver(delivery((0, 1, 3), (1, 3, 4)), since=0.0)
     assert offsets(take(receive_queue)) == [0]
-    assert offsets(receive_queue.dead_messages()) == [1, 2]
+    assert [each.offset for each in receive_queue.dead_messages()] == [1, 2]
     assert receive_queue.take_renewals(receive_queue.segments[0], 1.0) == [
         Renew(segment_id=0, ranges=[(1, 3)], request_id=1)
     ]
-    receive_queue.acknowledge(receive_queue.dead_messages()[0])
-    assert offsets(receive_queue.dead_messages()) == [2]
+    receive_queue.acknowledge(receive_queue.dead_messages()[0].message)
+    assert [each.offset for each in receive_queue.dead_messages()] == [2]
     assert outcomes(receive_queue) == [QueueAck(segment_id=0, incarnation=1, ranges=[(1, 2)])]
     assert receive_queue.segments[0].owed_permits == 2
 
@@ -260,8 +260,8 @@ def test_every_permit_is_returned(data: st.DataObject) -> None:
         if message is not None and data.draw(st.booleans()):
             receive_queue.acknowledge(message)
     take(receive_queue, now)
-    for message in receive_queue.dead_messages():
-        receive_queue.acknowledge(message)
+    for claimed in receive_queue.dead_messages():
+        receive_queue.acknowledge(claimed.message)
     assert receive_queue.segments[0].owed_permits == used
     assert receive_queue.waiting_count == 0
 

@@ -16,6 +16,7 @@ from scalable.wire.frames import (
     ErrorFrame,
     Publish,
     QueueAck,
+    QueueBatch,
     QueueDetach,
     QueueFlow,
     Receipt,
@@ -89,6 +90,18 @@ async def test_disconnect_returns_claims_and_counts_delivery(live_node: LiveNode
         again = await b.take(2)
         assert [(each.offset, each.deliveries) for each in sorted(again)] == [(0, 2), (2, 2)]
         await b.assert_no_delivery()
+
+
+async def test_lost_claim_fails_only_its_own_renewal(live_node: LiveNode, topic: TopicRecord) -> None:
+    await publish(topic, some(5))
+    async with queue_peer(live_node, "a") as a:
+        await a.attach(ack_timeout_ms=FOREVER_MS)
+        await a.acknowledge(sorted(await a.take(5))[3])
+        await a.peer.send(
+            QueueBatch(frames=[Renew(segment_id=0, ranges=[(n, n + 1)], request_id=n + 1) for n in range(5)])
+        )
+        replies = [await a.wait_for(Renewed) for _ in range(5)]
+        assert [each.request_id for each in replies if not each.complete] == [4]
 
 
 async def test_claim_expires_unless_renewed(live_node: LiveNode, topic: TopicRecord) -> None:

@@ -1,0 +1,117 @@
+"""The `worker` command."""
+
+from __future__ import annotations
+
+import logging
+import pkgutil
+import sys
+from pathlib import Path
+from typing import Any
+
+import click
+
+from scalable.cli.invocation import Invocation
+from scalable.cli.params import DURATION, TOPIC
+from scalable.client import (
+    JSON,
+    TEXT,
+    AsyncKeySharedConsumer,
+    AsyncQueueConsumer,
+    AsyncStreamConsumer,
+    DeserializationError,
+    ShutdownTimeout,
+    Worker,
+)
+from scalable.client.worker.worker import DEFAULT_SHUTDOWN_TIMEOUT_SECONDS, MAX_CONCURRENCY
+from scalable.domain.names import TopicName
+
+CONSUMERS: dict[str, Any] = {
+    "queue": AsyncQueueConsumer,
+    "stream": AsyncStreamConsumer,
+    "key-shared": AsyncKeySharedConsumer,
+}
+SERIALIZERS = {"bytes": None, "text": TEXT, "json": JSON}
+
+
+@click.command()
+@click.argument("topic", type=TOPIC)
+@click.argument("handler")
+@click.option("-s", "--subscription", required=True, help="Subscription that records the position.")
+@click.option(
+    "--type", "kind", type=click.Choice(CONSUMERS), default="queue", show_default=True, help="Consumer type."
+)
+@click.option(
+    "--concurrency",
+    type=click.IntRange(1, MAX_CONCURRENCY),
+    default=1,
+    show_default=True,
+    help="How many messages to handle at once.",
+)
+@click.option(
+    "--serializer",
+    type=click.Choice(SERIALIZERS),
+    default="bytes",
+    show_default=True,
+    help="How to decode values.",
+)
+@click.option("--max-deliveries", type=click.IntRange(1), help="Attempts before a queue's dead-letter topic.")
+@click.option("--prefetch", type=click.IntRange(1), help="Messages to buffer per segment.")
+@click.option("--deadline", type=DURATION, help="Time for one message, unless the handler extends it.")
+@click.option(
+    "--shutdown-timeout",
+    type=DURATION,
+    default=f"{DEFAULT_SHUTDOWN_TIMEOUT_SECONDS:g}s",
+    show_default=True,
+    help="Time for running handlers after a signal.",
+)
+@click.pass_obj
+def worker(
+    invocation: Invocation,
+    topic: TopicName,
+    handler: str,
+    subscription: str,
+    kind: str,
+    concurrency: int,
+    serializer: str,
+    max_deliveries: int | None,
+    prefetch: int | None,
+    deadline: float | None,
+    shutdown_timeout: float,
+) -> None:
+    """Call a Python function for each message.
+
+    HANDLER is module:function, imported from the current directory or the installed packages. A message is
+    acknowledged when the function returns, and retried if it raises an exception. Runs until SIGTERM or
+    Ctrl-C.
+    """
+    if max_deliveries is not None and kind != "queue":
+        raise click.UsageError("--max-deliveries requires --type queue.")
+    function = _import_handler(handler)
+    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s: %(message)s")
+    logging.getLogger("httpx").setLevel(logging.WARNING)
+    options = {
+        "serializer": SERIALIZERS[serializer],
+        "max_deliveries": max_deliveries,
+        "prefetch_messages": prefetch,
+        "ack_timeout_seconds" if kind == "queue" else "max_poll_interval_seconds": deadline,
+    }
+    given = {name: value for name, value in options.items() if value is not None}
+    try:
+        consumer = CONSUMERS[kind](invocation.url, topic, subscription, invocation.token, **given)
+        runner = Worker(
+            consumer, function, concurrency=concurrency, shutdown_timeout_seconds=shutdown_timeout
+        )
+    except ValueError as error:
+        raise click.UsageError(str(error)) from error
+    try:
+        runner.run()
+    except (DeserializationError, ShutdownTimeout) as error:
+        raise click.ClickException(str(error)) from error
+
+
+def _import_handler(name: str) -> Any:
+    sys.path.insert(0, str(Path.cwd()))  # As `python -m` does.
+    try:
+        return pkgutil.resolve_name(name)
+    except (ImportError, AttributeError, ValueError) as error:
+        raise click.UsageError(f"Cannot import the handler {name}: {error}. Use module:function.") from error

@@ -1,0 +1,79 @@
+"""The OpenTelemetry span of one call that sends messages."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator, Mapping
+from concurrent.futures import Future
+from contextlib import contextmanager
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from scalable.client import tracing
+from scalable.client.producer.batches import Entry, MessageId, Submitted
+from scalable.client.producer.buffer import BatchResults
+from scalable.client.producer.validation import MessageLimits, make_entry
+from scalable.domain.errors import BatchInvalid, MessageTooLarge, TooManyProperties
+from scalable.domain.names import TopicName
+
+if TYPE_CHECKING:
+    from opentelemetry.trace import Span, Tracer
+
+
+@contextmanager
+def trace_send(
+    tracer: Tracer, entries: Submitted, handle: Any, *, topic: TopicName, client: str, limits: MessageLimits
+) -> Iterator[None]:
+    """Start a `send` span for the entries that the block queues. It ends with their receipt.
+
+    A message that already has a trace context keeps it, and the span links to it.
+    """
+    from opentelemetry import propagate, trace
+
+    links = {each: tracing.find_link(each.properties) for each in entries if isinstance(each, Entry)}
+    untraced = [entry for entry, link in links.items() if link is None]
+    attributes = tracing.describe_operation("send", topic, client)
+    is_batch = isinstance(handle, BatchResults)
+    if is_batch:
+        attributes["messaging.batch.message_count"] = handle.remaining
+    span = tracer.start_span(
+        f"send {topic.path}",
+        kind=trace.SpanKind.PRODUCER if untraced else trace.SpanKind.CLIENT,
+        attributes=attributes,
+        links=[link for link in links.values() if link is not None],
+    )
+    carrier: dict[str, str] = {}
+    propagate.inject(carrier, trace.set_span_in_context(span))
+    added_bytes = sum(_add_properties(entry, carrier, limits) for entry in untraced)
+    if is_batch:
+        handle.remaining_bytes += added_bytes
+    try:
+        yield
+    except BaseException as error:
+        tracing.record_error(span, error)
+        span.end()
+        raise
+    try:
+        (handle.future if is_batch else handle).add_done_callback(partial(_end, span))
+    except RuntimeError:  # An exiting interpreter cannot start a blocking producer's callback thread.
+        span.end()
+
+
+def _add_properties(entry: Entry, properties: Mapping[str, str], limits: MessageLimits) -> int:
+    """Return by how many bytes the entry has grown. A message at a limit is sent without a trace context."""
+    try:
+        traced = make_entry(limits, None, entry.key, entry.value, {**entry.properties, **properties})
+    except (BatchInvalid, MessageTooLarge, TooManyProperties):
+        return 0
+    added_bytes = traced.size - entry.size
+    entry.properties, entry.size = traced.properties, traced.size
+    return added_bytes
+
+
+def _end(span: Span, future: asyncio.Future[Any] | Future[Any]) -> None:
+    if not future.cancelled():
+        if (error := future.exception()) is not None:
+            tracing.record_error(span, error)
+        elif isinstance(stored := future.result(), MessageId):
+            span.set_attributes(tracing.describe_position(stored.segment_id, stored.offset))
+    span.end()

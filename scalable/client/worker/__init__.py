@@ -1,0 +1,1 @@
+"""Run a handler function for each message of a consumer."""

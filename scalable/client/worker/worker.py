@@ -1,0 +1,216 @@
+"""The worker: its start, its signals and its graceful shutdown."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future
+from contextlib import contextmanager, nullcontext, suppress
+from types import TracebackType
+from typing import Self
+
+from scalable.client._utils import require_new
+from scalable.client.connection import logger, race
+from scalable.client.consumer.base import BaseConsumer, MessageT
+from scalable.client.errors import ShutdownTimeout
+from scalable.client.worker.dispatch import (
+    QueueConsumers,
+    QueueDispatcher,
+    StreamConsumers,
+    StreamDispatcher,
+)
+from scalable.client.worker.handler import Handler
+
+MAX_CONCURRENCY = 1_000
+DEFAULT_SHUTDOWN_TIMEOUT_SECONDS = 25.0
+"""Shorter than the 30 seconds after which Kubernetes kills a pod."""
+
+
+class Worker:
+    """Calls a handler for each message of a consumer, and acknowledges the message when the handler returns.
+
+    If the handler raises an exception, the message is tried again after a delay. On a queue, the consumer's
+    `max_deliveries` limits the attempts, and the dead letter keeps the exception's text. On a stream, each
+    key's messages run one at a time and in order, so a failing message holds up its key until it succeeds.
+
+    In a `with` block, the worker runs in a background thread. It is connected when the block begins, and
+    stops gracefully when the block ends.
+
+    Example:
+        ```python
+        def send_email(message):
+            print(message.value)
+
+        consumer = AsyncQueueConsumer(topic="emails", subscription="senders", max_deliveries=5)
+        Worker(consumer, send_email, concurrency=8).run()
+        ```
+
+    Args:
+        consumer: An asyncio queue, stream, key-shared or multi-topic consumer that has not been started.
+            The worker starts and closes it.
+        handler: Takes a message. A blocking function runs in a thread, and an `async` one in the event loop.
+            It can call `extend_deadline` and raise `Reject`.
+        concurrency: How many handlers may run at once, at most 1,000.
+        shutdown_timeout_seconds: How long a stopping worker waits for the running handlers.
+
+    Raises:
+        ValueError: An argument is invalid.
+    """
+
+    def __init__(
+        self,
+        consumer: BaseConsumer[MessageT],
+        handler: Callable[[MessageT], object],
+        *,
+        concurrency: int = 1,
+        shutdown_timeout_seconds: float = DEFAULT_SHUTDOWN_TIMEOUT_SECONDS,
+    ) -> None:
+        if not 1 <= concurrency <= MAX_CONCURRENCY:
+            raise ValueError(f"concurrency must be between 1 and {MAX_CONCURRENCY:,}, got {concurrency}.")
+        if not shutdown_timeout_seconds >= 0:
+            raise ValueError(f"shutdown_timeout_seconds must be at least 0, got {shutdown_timeout_seconds}.")
+        self._handler = Handler(handler, consumer)
+        self._dispatcher = _make_dispatcher(consumer, self._handler, concurrency)
+        self._consumer, self._concurrency = consumer, concurrency
+        self._shutdown_timeout_seconds = shutdown_timeout_seconds
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._stop_requested = False
+        self._stopping, self._impatient = asyncio.Event(), asyncio.Event()
+        self._started: Future[None] = Future()
+        self._ended: Future[None] = Future()
+
+    def run(self) -> None:
+        """Handle messages until `stop` is called, or until SIGTERM or SIGINT if this is the main thread.
+
+        The worker then takes no more messages, waits for the running handlers and flushes the
+        acknowledgements. A further SIGINT ends the wait.
+
+        Raises:
+            ShutdownTimeout: Some handlers were still running when the wait ended.
+            DeserializationError: The serializer could not decode a message of a stream.
+            ScalableError: The consumer could not start or has failed, for example with `TopicDeleted`.
+            ConnectionLost: No node could be reached within 30 seconds of the start.
+            RuntimeError: The worker has already run.
+        """
+        asyncio.run(self.run_async(handle_signals=threading.current_thread() is threading.main_thread()))
+
+    async def run_async(self, *, handle_signals: bool = False) -> None:
+        """Like `run`, in the current event loop. Cancelling the call also stops the worker gracefully.
+
+        Args:
+            handle_signals: Whether to stop on SIGTERM and SIGINT, instead of leaving them to the application.
+        """
+        require_new("worker", ended=self._loop is not None)
+        self._loop = asyncio.get_running_loop()
+        if self._stop_requested:
+            return
+        with self._handling_signals() if handle_signals else nullcontext():
+            try:
+                await race(self._serve(), _wait(self._stopping))
+            finally:
+                abandoned = await self._shut_down()
+        if abandoned:
+            raise ShutdownTimeout(
+                f"The worker stopped with unfinished messages ({abandoned}), which will be redelivered. "
+                "If handlers need more time, raise the shutdown timeout."
+            )
+
+    def stop(self) -> None:
+        """Begin a graceful shutdown and return at once. Any thread or handler may call this."""
+        self._stop_requested = True
+        self._set_soon(self._stopping)
+
+    def _set_soon(self, event: asyncio.Event) -> None:
+        if self._loop is not None:
+            with suppress(RuntimeError):  # The loop is closed, so the worker has stopped.
+                self._loop.call_soon_threadsafe(event.set)
+
+    async def _serve(self) -> None:
+        self._handler.start(self._concurrency)
+        await self._consumer.start()
+        self._started.set_result(None)
+        await race(self._dispatcher.run(), self._raise_failure())
+
+    async def _raise_failure(self) -> None:
+        raise await self._consumer._wait_for_failure()
+
+    async def _shut_down(self) -> int:
+        """Wait for the handlers and close the consumer. Return the number of unfinished messages."""
+        try:
+            self._dispatcher.wind_down()
+            if self._dispatcher.tasks:
+                logger.info("The worker is stopping, and waits for its handlers")
+                await race(self._wait_for_handlers(), _wait(self._impatient))
+        finally:
+            abandoned = self._dispatcher.cancel()
+            self._handler.stop()
+            await self._consumer.close()
+        return abandoned
+
+    async def _wait_for_handlers(self) -> None:
+        if self._dispatcher.tasks:
+            await asyncio.wait(self._dispatcher.tasks, timeout=self._shutdown_timeout_seconds)
+
+    @contextmanager
+    def _handling_signals(self) -> Iterator[None]:
+        def on_signal(number: int, _: object) -> None:
+            # Only Ctrl-C ends the wait, because a wrapper script can repeat the SIGTERM of a supervisor.
+            if self._stop_requested and number == signal.SIGINT:
+                self._set_soon(self._impatient)
+            self.stop()
+
+        previous = {number: signal.signal(number, on_signal) for number in (signal.SIGINT, signal.SIGTERM)}
+        try:
+            yield
+        finally:
+            for number, handler in previous.items():
+                signal.signal(number, handler)
+
+    def __enter__(self) -> Self:
+        require_new("worker", ended=self._loop is not None)
+        threading.Thread(target=self._run_in_background, name="scalable-worker", daemon=True).start()
+        try:
+            self._started.result()
+        except BaseException:
+            self.stop()
+            raise
+        return self
+
+    def _run_in_background(self) -> None:
+        try:
+            self.run()
+        except BaseException as error:
+            if self._started.done() and not self._stop_requested:
+                logger.error("The worker has stopped: %s", error)  # Its `with` block can last much longer.
+            (self._ended if self._started.done() else self._started).set_exception(error)
+        else:
+            self._ended.set_result(None)
+            if not self._started.done():
+                self._started.set_result(None)
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        self.stop()
+        failure = self._ended.exception()
+        if failure is not None and error is None:
+            raise failure
+
+
+def _make_dispatcher(
+    consumer: object, handler: Handler, concurrency: int
+) -> QueueDispatcher | StreamDispatcher:
+    if isinstance(consumer, QueueConsumers):
+        return QueueDispatcher(consumer, handler, concurrency)
+    if isinstance(consumer, StreamConsumers):
+        return StreamDispatcher(consumer, handler, concurrency)
+    raise ValueError(
+        "consumer must be an asyncio queue, stream or key-shared consumer, such as AsyncQueueConsumer, "
+        f"even for a blocking handler. Got {type(consumer).__name__}."
+    )
+
+
+async def _wait(event: asyncio.Event) -> None:
+    await event.wait()

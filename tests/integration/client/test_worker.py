@@ -1,0 +1,372 @@
+"""Workers against a live node."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import signal
+import subprocess
+import sys
+import threading
+import time
+from collections import defaultdict
+from collections.abc import Callable
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from launch.processes.process import ManagedProcess
+from scalable.client import (
+    JSON,
+    Admin,
+    AsyncCheckpointConsumer,
+    AsyncKeySharedConsumer,
+    AsyncMultiTopicQueueConsumer,
+    AsyncQueueConsumer,
+    AsyncStreamConsumer,
+    DeserializationError,
+    Message,
+    Producer,
+    QueueConsumer,
+    QueueMessage,
+    Reject,
+    ShutdownTimeout,
+    TopicDeleted,
+    TopicNotFound,
+    Worker,
+    extend_deadline,
+)
+from tests.support.client import queues, streams
+from tests.support.client.queues import WAIT_SECONDS
+from tests.support.paths import ROOT
+from tests.support.processes import LiveNode
+from tests.support.waiting import eventually, wait_until
+
+NO_DELAY = (0.0, 0.0, 1.0)
+
+
+def publish(node: LiveNode, topic: str, *messages: tuple[str | None, str]) -> None:
+    with Producer(node.url, topic, node.admin_token) as producer:
+        producer.send_batch(messages)
+
+
+def backlog(admin: Admin, topic: str, subscription: str = "tasks") -> int:
+    return admin.get_subscription(topic, subscription)["msgBacklog"]
+
+
+def dead_letters(node: LiveNode, admin: Admin, topic: str, number: int) -> list[QueueMessage]:
+    name = f"{topic}-tasks-DLQ"
+    wait_until(lambda: name in admin.list_topics("public/default"))
+    with QueueConsumer(node.url, name, "inspector", node.admin_token) as inspector:
+        return [inspector.receive(WAIT_SECONDS) for _ in range(number)]
+
+
+def test_blocking_handlers_run_concurrently_and_are_acknowledged(
+    live_node: LiveNode, admin: Admin, topic: str
+) -> None:
+    publish(live_node, topic, *[("same-key", str(number)) for number in range(12)])
+    together, handled = threading.Barrier(4, timeout=WAIT_SECONDS), []
+
+    def handle(message: QueueMessage[bytes]) -> None:
+        together.wait()
+        handled.append((int(message.value), threading.get_ident()))
+
+    with Worker(queues.member(live_node, topic, "a"), handle, concurrency=4):
+        wait_until(lambda: len(handled) == 12)
+    assert sorted(number for number, _ in handled) == list(range(12))
+    assert len({thread for _, thread in handled}) == 4
+    assert backlog(admin, topic) == 0
+
+
+def test_dead_letter_keeps_the_last_reason_and_a_redrive_drops_it(
+    live_node: LiveNode, admin: Admin, topic: str
+) -> None:
+    errors: dict[str, Callable[[int], BaseException]] = {
+        "rejected": lambda attempt: Reject(f"attempt {attempt}"),
+        "raised": lambda _: KeyError("customer"),
+        "huge": lambda _: Reject("\ud800" + "x" * 100_000),
+        "exit": lambda _: SystemExit(3),
+        "iteration": lambda _: StopIteration(),
+        "cancelled": lambda _: asyncio.CancelledError(),
+    }
+    publish(live_node, topic, *[(key, "1") for key in errors], ("undecodable", "{"))
+
+    def handle(message: QueueMessage) -> None:
+        raise errors[str(message.key)](message.deliveries)
+
+    options = {"serializer": JSON, "max_deliveries": 2, "negative_ack_backoff": NO_DELAY}
+    with Worker(queues.member(live_node, topic, "a", **options), handle, concurrency=3):
+        letters = dead_letters(live_node, admin, topic, 7)
+    assert {each.key: each.properties["failure-reason"] for each in letters} == {
+        "rejected": "attempt 2",
+        "raised": "KeyError: 'customer'",
+        "huge": "\\ud800" + "x" * 993 + "…",
+        "exit": "SystemExit: 3",
+        "iteration": "StopIteration",
+        "cancelled": "asyncio.exceptions.CancelledError",
+        "undecodable": "msgspec.DecodeError: Input data was truncated",
+    }
+    assert {(each.value, each.properties["deliveries"]) for each in letters} == {(b"1", "2"), (b"{", "2")}
+    assert backlog(admin, topic) == 0
+    assert admin.redrive(topic, "tasks")["redriven"] == 7
+    assert [each["properties"] for each in admin.peek(topic, "tasks", count=7)] == [{}] * 7
+
+
+def test_rejection_just_before_closing_keeps_its_reason(
+    live_node: LiveNode, admin: Admin, topic: str
+) -> None:
+    publish(live_node, topic, ("k", "poison"))
+    with QueueConsumer(
+        live_node.url, topic, "tasks", live_node.admin_token, max_deliveries=1, ack_timeout_seconds=600
+    ) as consumer:
+        message = consumer.receive(WAIT_SECONDS)
+        assert consumer.extend_deadline(message, 3_600)
+        with pytest.raises(ValueError, match="7 days"):
+            consumer.negative_acknowledge(message, delay_seconds=-1)
+        consumer.negative_acknowledge(message, reason="out of stock")
+        consumer.close(WAIT_SECONDS)
+    assert dead_letters(live_node, admin, topic, 1)[0].properties["failure-reason"] == "out of stock"
+    assert backlog(admin, topic) == 0
+
+
+def test_rejection_chooses_the_delay_on_any_topic(live_node: LiveNode, admin: Admin, topic: str) -> None:
+    admin.set_properties(topic, {"worker": "delays"})
+    publish(live_node, topic, ("later", ""), ("now", ""))
+    attempts = []
+
+    async def handle(message: QueueMessage) -> None:
+        attempts.append(message.key)
+        if message.deliveries < 3:
+            raise Reject("busy", delay_seconds=0 if message.key == "now" else 3_600)
+
+    consumer = AsyncMultiTopicQueueConsumer(
+        live_node.url,
+        "public/default",
+        "tasks",
+        live_node.admin_token,
+        properties={"worker": "delays"},
+        ack_timeout_seconds=600,
+        negative_ack_backoff=(3_600, 3_600, 1),
+    )
+    with Worker(consumer, lambda message: handle(message)):  # noqa: PLW0108 - it returns a coroutine
+        wait_until(lambda: len(attempts) >= 4)
+    assert attempts == ["later", "now", "now", "now"]
+    assert backlog(admin, topic) == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["queue", "limited-queue", "stream"])
+def test_extended_handler_and_waiting_messages_do_not_time_out(
+    live_node: LiveNode, admin: Admin, topic: str, kind: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    def outlasts_its_deadline(name: str) -> bool:
+        admin.create_topic(name)
+        publish(live_node, name, ("k", "slow"), ("k", "waiting"))
+        handled: list[tuple[bytes, int]] = []
+
+        def handle(message: Any) -> None:
+            if not handled:
+                extend_deadline(600)
+                time.sleep(4.5)
+            handled.append((message.value, getattr(message, "deliveries", 1)))
+
+        url, token, limit = live_node.url, live_node.admin_token, 1 if kind == "limited-queue" else None
+        consumer: Any = (
+            AsyncStreamConsumer(url, name, "tasks", token, max_poll_interval_seconds=1)
+            if kind == "stream"
+            else AsyncQueueConsumer(url, name, "tasks", token, ack_timeout_seconds=1, max_deliveries=limit)
+        )
+        caplog.clear()
+        with Worker(consumer, handle):
+            wait_until(lambda: backlog(admin, name) == 0)
+        has_dead_letters = f"{name}-tasks-DLQ" in admin.list_topics("public/default")
+        warnings = [each for each in caplog.records if each.levelno >= logging.WARNING]
+        return handled == [(b"slow", 1), (b"waiting", 1)] and not has_dead_letters and not warnings
+
+    # A pause of the machine can end any claim, so one undisturbed run is enough.
+    numbers = count()
+    wait_until(lambda: outlasts_its_deadline(f"{topic}-{next(numbers)}"))
+
+
+@pytest.mark.parametrize("consumer_class", [AsyncStreamConsumer, AsyncKeySharedConsumer])
+async def test_keys_stay_in_order_across_failures_and_a_split(
+    live_node: LiveNode,
+    admin: Admin,
+    topic: str,
+    worker: ManagedProcess,
+    consumer_class: Callable[..., AsyncStreamConsumer],
+) -> None:
+    await streams.fill(live_node, topic, 0, 60, keys=6)
+    await asyncio.to_thread(admin.split, topic, 0)
+    await streams.fill(live_node, topic, 60, 120, keys=6)
+    handled: dict[str | None, list[int]] = defaultdict(list)
+    failed, together = set(), asyncio.Barrier(4)
+
+    async def handle(message: Message[bytes]) -> None:
+        number = int(message.value)
+        if number < 4:
+            await together.wait()
+        await asyncio.sleep(number % 5 / 1_000)
+        if number % 7 == 6 and number not in failed:
+            failed.add(number)
+            raise Reject("once", delay_seconds=0.01)
+        handled[message.key].append(number)
+
+    runner = Worker(
+        consumer_class(live_node.url, topic, "tasks", live_node.admin_token), handle, concurrency=4
+    )
+    running = asyncio.create_task(runner.run_async())
+    await eventually(lambda: running.done() or sum(map(len, handled.values())) >= 120)
+    runner.stop()
+    await running
+    assert handled == {f"key-{key}": list(range(key, 120, 6)) for key in range(6)}
+    assert backlog(admin, topic) == 0
+
+
+async def test_failing_message_of_a_stream_is_neither_overtaken_nor_acknowledged(
+    live_node: LiveNode, admin: Admin, topic: str
+) -> None:
+    await streams.fill(live_node, topic, 0, 100, keys=2)
+    handled = []
+
+    async def handle(message: Message[bytes]) -> None:
+        if message.value == b"3":
+            raise Reject("always", delay_seconds=3_600)
+        handled.append(int(message.value))
+
+    running = asyncio.create_task(Worker(streams.member(live_node, topic, "a"), handle).run_async())
+    await eventually(lambda: 34 in handled)
+    assert backlog(admin, topic, "group") >= 97
+    await asyncio.to_thread(admin.clear_backlog, topic, "group")
+    await streams.fill(live_node, topic, 101, 102, keys=2)
+    await eventually(lambda: 101 in handled)
+    running.cancel()
+    await asyncio.wait([running])
+    assert handled == [0, 1, *range(2, 35, 2), 101]
+
+
+async def test_stopping_stream_worker_leaves_no_finished_message_unacknowledged(
+    live_node: LiveNode, admin: Admin, topic: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.INFO, "scalable.client")
+    await asyncio.to_thread(publish, live_node, topic, ("a", "0"), ("a", "1"), ("b", "2"), ("a", "3"))
+    release, handled = asyncio.Event(), []
+
+    async def handle(message: Message[bytes]) -> None:
+        if message.value == b"0":
+            await release.wait()
+        handled.append(int(message.value))
+
+    runner = Worker(streams.member(live_node, topic, "a"), handle, concurrency=2)
+    running = asyncio.create_task(runner.run_async())
+    await eventually(lambda: handled)
+    runner.stop()
+    await eventually(lambda: "is stopping" in caplog.text)
+    release.set()
+    await running
+    assert (handled, backlog(admin, topic, "group")) == ([2, 0, 1], 1)
+
+
+def test_hung_stream_handler_gives_its_segment_to_another_worker(live_node: LiveNode, topic: str) -> None:
+    publish(live_node, topic, ("k", "job"))
+    hanging, release, taken_over = threading.Event(), threading.Event(), threading.Event()
+
+    def hang(_: Message) -> None:
+        hanging.set()
+        release.wait()
+
+    consumer = AsyncStreamConsumer(
+        live_node.url, topic, "group", live_node.admin_token, max_poll_interval_seconds=1
+    )
+    with Worker(consumer, hang, concurrency=2):
+        wait_until(hanging.is_set)
+        with Worker(streams.member(live_node, topic, "b"), lambda _: taken_over.set()):
+            wait_until(taken_over.is_set)
+        release.set()
+
+
+def test_handler_that_outlasts_the_shutdown_is_redelivered(
+    live_node: LiveNode, admin: Admin, topic: str
+) -> None:
+    publish(live_node, topic, ("k", "job"))
+    release = threading.Event()
+
+    def hang(_: QueueMessage) -> None:
+        runner.stop()
+        release.wait()
+
+    runner = Worker(queues.member(live_node, topic, "a"), hang, shutdown_timeout_seconds=0.1)
+    before = signal.getsignal(signal.SIGTERM)
+    with pytest.raises(ShutdownTimeout):
+        runner.run()
+    release.set()
+    assert (backlog(admin, topic), signal.getsignal(signal.SIGTERM)) == (1, before)
+
+
+def test_worker_raises_what_stops_its_consumer(live_node: LiveNode, admin: Admin, topic: str) -> None:
+    with pytest.raises(TopicNotFound), Worker(queues.member(live_node, "missing", "a"), print):
+        pass
+    publish(live_node, topic, ("k", "1"), ("k", "{"))
+    with pytest.raises(DeserializationError):
+        Worker(
+            AsyncStreamConsumer(live_node.url, topic, "s", live_node.admin_token, serializer=JSON), id
+        ).run()
+    assert backlog(admin, topic, "s") == 1
+    with pytest.raises(TopicDeleted):
+        Worker(queues.member(live_node, topic, "a"), lambda _: admin.delete_topic(topic, force=True)).run()
+
+
+def test_misuse_is_rejected() -> None:
+    def generator(message: QueueMessage) -> Any:
+        yield
+
+    consumer = AsyncQueueConsumer(topic="t", subscription="s", token="token")
+    with pytest.raises(ValueError, match="handler must be"):
+        Worker(consumer, generator)  # Calling it would do nothing, and the message would be acknowledged.
+    with pytest.raises(ValueError, match="concurrency"):
+        Worker(consumer, print, concurrency=0)
+    with pytest.raises(ValueError, match="AsyncQueueConsumer"):
+        Worker(AsyncCheckpointConsumer(topic="t", group="g", token="token"), print)
+    with pytest.raises(RuntimeError, match="in a worker's handler"):
+        extend_deadline(1)
+
+
+HANDLER = """
+import sys
+
+def handle(message):
+    print(message.value["job"], "opentelemetry" in sys.modules, flush=True)
+    sys.stdin.readline()
+"""
+
+
+def test_command_finishes_the_running_handler_on_sigterm(
+    live_node: LiveNode, admin: Admin, topic: str, tmp_path: Path
+) -> None:
+    publish(live_node, topic, *[("k", f'{{"job": {number}}}') for number in range(3)])
+    (tmp_path / "jobs.py").write_text(HANDLER)
+    arguments = f"worker {topic} jobs:handle -s tasks --serializer json --deadline 10m --shutdown-timeout 10m"
+    settings = {"SCALABLE_URL": live_node.url, "SCALABLE_TOKEN": live_node.admin_token}
+    with subprocess.Popen(
+        [sys.executable, "-P", "-m", "scalable.cli", *arguments.split()],
+        cwd=tmp_path,
+        env={**os.environ, **settings, "PYTHONPATH": str(ROOT)},
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+    ) as process:
+        try:
+            assert process.stdout is not None
+            assert process.stdout.readline() == "0 False\n"
+            process.terminate()
+            assert "waits for its handlers" in process.stdout.readline()
+            assert process.communicate("\n", timeout=WAIT_SECONDS)[0] == ""
+        finally:
+            process.kill()
+    assert (process.returncode, backlog(admin, topic)) == (0, 2)
+    with QueueConsumer(live_node.url, topic, "tasks", live_node.admin_token) as consumer:
+        assert consumer.receive(WAIT_SECONDS).deliveries == 1
