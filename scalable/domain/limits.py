@@ -69,6 +69,8 @@ SHARED_LIMIT_FACTOR = 4
 """A tenant may hold this many times what is still free of a shared limit. Alone, it gets 80%."""
 FOLLOW_UP_FACTOR = 3
 """A consumer that has joined can need two more connections: one to read, and one for transactions."""
+DEAD_LETTER_FACTOR = 2
+"""Each queue of a Pulsar client can need one more subscription, on its dead-letter topic."""
 
 Values = Mapping[Limit, int]
 """Amounts by limit. As a setting, `UNLIMITED` disables a limit."""

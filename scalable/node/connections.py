@@ -4,7 +4,6 @@ import asyncio
 import logging
 import time
 import uuid
-from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import astuple, dataclass
@@ -14,14 +13,14 @@ from django.conf import settings
 from django.db import Error
 
 from scalable.domain.access import Permission, Scope, Subject, find_username
-from scalable.domain.errors import ScalableError, SubscriptionForbidden, TooManyRequests, Unauthenticated
+from scalable.domain.errors import ScalableError, SubscriptionForbidden, Unauthenticated
 from scalable.metadata import presence
 from scalable.metadata.access import AccessRules, LoginState, find_valid_logins
 from scalable.metadata.presence import ConnectionRecord
 from scalable.metadata.subscriptions import SubscriptionPath, read_roles
 from scalable.node import callers, fairness
 from scalable.node.executor import Call
-from scalable.node.limits import ConnectionCounts
+from scalable.node.limits import ConnectionCounts, SegmentReader
 from scalable.node.notifier import access_key, notifier
 from scalable.services.access import authorization, identity
 from scalable.services.access.authorization import rules
@@ -36,7 +35,6 @@ logger = logging.getLogger(__name__)
 # Permissions are rechecked whenever the ACLs change. Console logins are polled with a single query.
 
 CHECKS_PER_YIELD = 500
-RETRY_AFTER_SECONDS = 1.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,40 +75,41 @@ class ConnectionRegistry:
 
     def __init__(self) -> None:
         self._connections: dict[Connection, Credentials] = {}
-        self._role_counts: Counter[str] = Counter()
         self._checked: AccessRules | None = None
         self.counts = ConnectionCounts()
 
     def __len__(self) -> int:
         return len(self._connections)
 
-    def admit(self, connection: Connection, credentials: Credentials, *, is_follow_up: bool = False) -> None:
+    def admit(
+        self,
+        connection: Connection,
+        credentials: Credentials,
+        *,
+        is_follow_up: bool = False,
+        reader: SegmentReader | None = None,
+    ) -> None:
         """Authorize and register a socket. Raises Unauthenticated, Forbidden or TooManyRequests.
 
         A concurrent ACL change is not missed: it produces a new object, which makes `check` revisit all
         sockets.
         """
         _check(credentials, rules.latest)
-        _check_limit(len(self._connections), settings.SCALABLE_MAX_SOCKETS, "connections per node")
-        _check_limit(
-            self._role_counts[credentials.subject.role],
-            settings.SCALABLE_MAX_SOCKETS_PER_ROLE,
-            "connections per role",
+        subject = credentials.subject
+        granted = None if subject.superuser or subject.system else rules.latest.grants_of(subject)
+        self.counts.add(
+            connection,
+            subject.role,
+            credentials.scope,
+            granted=granted,
+            is_follow_up=is_follow_up,
+            reader=reader,
         )
-        subject, scope = credentials.subject, credentials.scope
-        if scope.tenant or not (subject.superuser or subject.system):
-            granted, total = rules.latest.grants_of(subject), len(self._connections)
-            self.counts.add(connection, scope, granted=granted, total=total, is_follow_up=is_follow_up)
         self._connections[connection] = credentials
-        self._role_counts[credentials.subject.role] += 1
 
     def remove(self, connection: Connection) -> None:
         self.counts.remove(connection)
-        credentials = self._connections.pop(connection, None)
-        if credentials is not None:
-            self._role_counts[credentials.subject.role] -= 1
-            if not self._role_counts[credentials.subject.role]:
-                del self._role_counts[credentials.subject.role]
+        self._connections.pop(connection, None)
 
     async def evict_all(self, error: ScalableError) -> None:
         """Close every open socket and wait for its clean-up."""
@@ -232,11 +231,6 @@ def _check(credentials: Credentials, known: AccessRules) -> None:
     authorization.require(
         subject=credentials.subject, permission=credentials.permission, scope=credentials.scope, known=known
     )
-
-
-def _check_limit(count: int, limit: int, name: str) -> None:
-    if count >= limit:
-        raise TooManyRequests(limit=limit, limit_name=name, retry_after_seconds=RETRY_AFTER_SECONDS)
 
 
 connection_registry = ConnectionRegistry()

@@ -4,16 +4,17 @@ import asyncio
 import threading
 import uuid
 from collections import Counter, defaultdict
-from collections.abc import Collection
+from collections.abc import Collection, Hashable, Iterable
 from dataclasses import dataclass, field
 from time import monotonic
+from typing import NamedTuple, TypeVar
 from weakref import WeakValueDictionary
 
 from django.conf import settings
 
 from scalable.domain import limits
 from scalable.domain.access import SYSTEM_TENANT, Scope
-from scalable.domain.errors import Throttled
+from scalable.domain.errors import Throttled, TooManyRequests
 from scalable.domain.limits import MAX_VALUE, Limit, Meter
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.dead_letters import TOPIC_SUFFIX
@@ -21,7 +22,8 @@ from scalable.metadata import limits as limit_metadata
 from scalable.metadata.limits import Use
 from scalable.node.executor import Call
 from scalable.services import audit
-from scalable.services.limits import share
+
+K = TypeVar("K")
 
 SYNC_SECONDS = 2.0
 RETRY_AFTER_SECONDS = 1.0
@@ -150,44 +152,107 @@ def _refuse(path: str, name: Limit, limit: int, seconds: float = RETRY_AFTER_SEC
 # Connections
 
 
+class SegmentReader(NamedTuple):
+    """A V5 client opens a consumer for each segment. `group` is its TCP connection and the topic."""
+
+    group: Hashable
+    segment_id: int
+
+
 class ConnectionCounts:
-    """The open connections of each tenant and namespace."""
+    """The open connections of each tenant and namespace.
+
+    The segment readers of one V5 consumer count as one connection, so that no split can take a consumer
+    beyond a limit. Each of them takes one of the node's places.
+    """
 
     def __init__(self) -> None:
         self.by_path: Counter[str] = Counter()
-        self._paths: dict[object, tuple[str, ...]] = {}
+        self.by_role: Counter[str] = Counter()
+        self._places: Counter[str] = Counter()
+        self._readers: defaultdict[Hashable, Counter[int]] = defaultdict(Counter)
+        self._added: dict[object, tuple[str, tuple[str, ...], SegmentReader | None]] = {}
 
     def add(
-        self, connection: object, scope: Scope, *, granted: Collection[Scope], total: int, is_follow_up: bool
+        self,
+        connection: object,
+        role: str,
+        scope: Scope,
+        *,
+        granted: Collection[Scope] | None,
+        is_follow_up: bool,
+        reader: SegmentReader | None,
     ) -> None:
-        """Count a connection, or raise Throttled. `total` is the number that the node already has.
+        """Count a connection, or raise TooManyRequests. `granted` is None for a role that has no tenant.
 
-        A connection without a scope counts for one of the tenants in which its role has the `granted` scopes.
-        It takes the emptiest, or a tenant could lock a foreign role out by granting it something.
+        New clients are refused first, which leaves room for the connections of consumers that have joined.
         """
-        free = settings.SCALABLE_MAX_SOCKETS - total
-        if scope.tenant:
-            paths = limits.paths(scope.tenant, scope.namespace)
-        else:
-            tenants = sorted({each.tenant for each in granted}) or [""]
-            paths = (min(tenants, key=lambda path: self.by_path[path] / _get_limit(path, "connections")),)
+        _check_socket_limit(len(self._added), settings.SCALABLE_MAX_SOCKETS, "connections per node")
+        is_counted = self._is_counted(reader)
+        if is_counted:
+            limit = settings.SCALABLE_MAX_SOCKETS_PER_ROLE * (limits.FOLLOW_UP_FACTOR if is_follow_up else 1)
+            _check_socket_limit(self.by_role[role], limit, "connections per role")
+        paths, free = self._find_paths(scope, granted), settings.SCALABLE_MAX_SOCKETS - len(self._added)
         for path in paths:
-            limit = _get_limit(path, "connections")
-            if limit < MAX_VALUE and is_follow_up:
-                limit *= limits.FOLLOW_UP_FACTOR
+            if (limit := _get_limit(path, "connections")) == MAX_VALUE:
+                continue
+            places = limits.SHARED_LIMIT_FACTOR * free
+            if is_follow_up:
+                limit, places = limit * limits.FOLLOW_UP_FACTOR, places * limits.FOLLOW_UP_FACTOR
             # A dead-letter producer also needs a shared socket, which has no scope.
-            elif limit < MAX_VALUE and (not scope.tenant or scope.topic.endswith(TOPIC_SUFFIX)):
+            elif not scope.tenant or scope.topic.endswith(TOPIC_SUFFIX):
                 limit = limits.with_reserve(limit * limits.FOLLOW_UP_FACTOR)
-            if self.by_path[path] >= (limit := share(limit, free)):
-                raise _refuse(path, "connections", limit)
-        self._paths[connection] = paths
-        self.by_path.update(paths)
+            if self._places[path] >= places or (is_counted and self.by_path[path] >= limit):
+                raise _refuse(path, "connections", min(limit, places))
+        self._added[connection] = role, paths, reader
+        self._places.update(paths)
+        if reader:
+            self._readers[reader.group][reader.segment_id] += 1
+        if is_counted:
+            self.by_role[role] += 1
+            self.by_path.update(paths)
 
     def remove(self, connection: object) -> None:
-        for path in self._paths.pop(connection, ()):
-            self.by_path[path] -= 1
-            if not self.by_path[path]:
-                del self.by_path[path]
+        if (added := self._added.pop(connection, None)) is None:
+            return
+        role, paths, reader = added
+        _decrement(self._places, paths)
+        if reader:
+            _decrement(self._readers[reader.group], [reader.segment_id])
+            if not self._readers[reader.group]:
+                del self._readers[reader.group]
+        if self._is_counted(reader):
+            _decrement(self.by_role, [role])
+            _decrement(self.by_path, paths)
+
+    def _is_counted(self, reader: SegmentReader | None) -> bool:
+        """A group counts as often as it reads its most popular segment."""
+        counts = self._readers.get(reader.group) if reader else None
+        return not (reader and counts) or counts[reader.segment_id] == max(counts.values())
+
+    def _find_paths(self, scope: Scope, granted: Collection[Scope] | None) -> tuple[str, ...]:
+        """A connection without a scope counts for one of the tenants in which its role has grants.
+
+        It takes the emptiest, or a tenant could lock a foreign role out by granting it something.
+        """
+        if scope.tenant:
+            return limits.paths(scope.tenant, scope.namespace)
+        if granted is None:
+            return ()
+        tenants = sorted({each.tenant for each in granted}) or [""]
+        return (min(tenants, key=lambda path: self.by_path[path] / _get_limit(path, "connections")),)
+
+
+def _check_socket_limit(count: int, limit: int, name: str) -> None:
+    if count >= limit:
+        raise TooManyRequests(limit=limit, limit_name=name, retry_after_seconds=RETRY_AFTER_SECONDS)
+
+
+def _decrement(counts: Counter[K], keys: Iterable[K]) -> None:
+    for key in keys:
+        counts[key] -= 1
+        if not counts[key]:
+            del counts[key]
 
 
 # Exchange with the database

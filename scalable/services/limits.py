@@ -186,9 +186,10 @@ def check_migration(name: TopicName) -> None:
     _check_counts(name.tenant, name.namespace, "topics", "segments", "subscriptions", "cursors")
 
 
-def check_subscription(name: TopicName) -> None:
+def check_subscription(name: TopicName, *, is_for_dead_letters: bool = False) -> None:
     """Raise LimitExceeded if the subscription that this transaction has created does not fit."""
-    _check_counts(name.tenant, name.namespace, "subscriptions", "cursors")
+    factor = limits.DEAD_LETTER_FACTOR if is_for_dead_letters else 1
+    _check_counts(name.tenant, name.namespace, "subscriptions", "cursors", factor=factor)
 
 
 def check_operation(topic: TopicRecord, *, active_segments: int) -> None:
@@ -253,7 +254,7 @@ def _count_clients(tenant: str, limit: Limit) -> Use:
     return limit_metadata.count([limit], tenant=tenant)
 
 
-def _check_counts(tenant: str, namespace: str, *names: Limit) -> LimitSettings | None:
+def _check_counts(tenant: str, namespace: str, *names: Limit, factor: int = 1) -> LimitSettings | None:
     if not _is_limited(tenant):
         return None
     stored, _ = limit_metadata.read(tenant, namespace, lock=True)
@@ -262,7 +263,7 @@ def _check_counts(tenant: str, namespace: str, *names: Limit) -> LimitSettings |
     if limited := [name for name in names if any(stored.get(path, name) < MAX_VALUE for path in paths)]:
         use = limit_metadata.count(limited, tenant=tenant)  # This statement sees what the lock waited for.
         for name, path in product(limited, paths):
-            _check(path, name, use[path].get(name, 0), stored.get(path, name))
+            _check(path, name, use[path].get(name, 0), stored.get(path, name) * factor)
     return stored
 
 

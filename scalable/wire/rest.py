@@ -573,7 +573,7 @@ class SubscriptionSettings(TypedDict):
     """The settings of a subscription.
 
     Only its `roles` and the topic's administrators may consume or change it. `*` stands for every role with
-    the consume permission. Without roles, it goes to the first role that consumes it.
+    the consume permission.
     """
 
     type: SubscriptionKind

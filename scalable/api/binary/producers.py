@@ -38,14 +38,13 @@ from scalable.domain.access import Permission
 from scalable.domain.entries import EARLIEST, EntryId
 from scalable.domain.errors import ScalableError
 from scalable.domain.names import NamespaceName, validate_part
-from scalable.domain.subscriptions.assignment import SubscriptionType
-from scalable.metadata import presence, subscriptions, topics
+from scalable.metadata import presence, topics
 from scalable.node import fairness, memory, metrics
 from scalable.node.appender import BATCH_MEMORY_BYTES
 from scalable.node.runtime import node
 from scalable.services import policies, quotas
 from scalable.services.messages import ordered, streams
-from scalable.services.subscriptions.lifecycle import create_subscription
+from scalable.services.topics.dead_letters import create_initial_subscription
 from scalable.storage.postgres.disk import TOAST_THRESHOLD_BYTES
 from scalable.storage.types import AppendResult
 
@@ -191,18 +190,9 @@ class Producer:
                 raise errors.ProducerBusy(producer=name)
 
     async def _create_subscription(self, subscription: str) -> None:
-        """Keep the messages of a dead-letter topic until its first consumer connects."""
-        topic = self._target.topic
-        incarnation = await find_topic(self._connection, topic, Permission.CONSUME, create=False)
-        if await node.call(subscriptions.find, incarnation, validate_part(subscription, "subscription")):
-            return  # It may belong to the role that reads the dead letters by now.
-        await node.call(
-            create_subscription,
-            name=topic,
-            subscription=subscription,
-            kind=SubscriptionType.QUEUE,
-            subject=self._connection.subject,
-        )
+        topic, subject = self._target.topic, self._connection.subject
+        await find_topic(self._connection, topic, Permission.CONSUME, create=False)
+        await node.call(create_initial_subscription, name=topic, subscription=subscription, subject=subject)
 
     async def finish(self) -> None:
         """Answer the waiting entries, then close for good."""

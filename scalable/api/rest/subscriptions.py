@@ -116,7 +116,7 @@ class CreateSubscriptionQuery(Query):
     """The start position is one of `initialPosition`, `timestamp` or the positions in the body.
 
     Each `role` may use the subscription, and so may a caller without the admin permission. If an
-    administrator names no role, the subscription goes to the first role that consumes it.
+    administrator names no role, only administrators may use the subscription.
     """
 
     type: rest.SubscriptionKind = "STREAM"

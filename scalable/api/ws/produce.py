@@ -27,7 +27,7 @@ from scalable.domain.errors import (
     TopicDeleted,
 )
 from scalable.domain.names import TopicName
-from scalable.node.connections import RETRY_AFTER_SECONDS
+from scalable.node.limits import RETRY_AFTER_SECONDS
 from scalable.node.runtime import node
 from scalable.node.watch.topics import TopicFeed, TopicUpdate, feeds, verify_timeline
 from scalable.services.topics.watch import find_incarnation

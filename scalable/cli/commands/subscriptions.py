@@ -66,7 +66,7 @@ def get(invocation: Invocation, admin: Admin, topic: TopicName, subscription: st
     "--role",
     "roles",
     multiple=True,
-    help="Role that may use it. Repeatable. Default: yours or, for an admin, the first to consume it.",
+    help="Role that may use it. Repeatable. Administrators always may. Default: yours.",
 )
 @with_admin
 def create(

@@ -45,7 +45,7 @@ class SubscriptionAdmin(RestClient):
             holds_pruning: Whether messages are retained until this subscription has consumed them.
             replicated: Share acknowledgements with the topic's peers. False leaves the setting unchanged.
             roles: The roles that may use it, besides a caller who is not an administrator. If an
-                administrator names none, it goes to the first role that consumes it.
+                administrator names none, only administrators may use it.
 
         Raises:
             SubscriptionForbidden: The existing subscription belongs to other roles.

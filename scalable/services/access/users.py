@@ -216,7 +216,7 @@ def _replace_roles(replacements: Mapping[str, str | None], actor: str) -> None:
                 grants.transfer(scope=scope, role=role, to_role=replacements[role], actor=actor)
         for subscription in owned:
             roles = {new_role for role in subscription.roles if (new_role := replacements.get(role, role))}
-            # A subscription without roles would go to the next role that consumes it.
+            # A subscription without roles would take those of its copy on a peer.
             subscriptions.write_roles(subscription.subscription_id, sorted(roles) or [SYSTEM_ROLE])
         tokens.revoke_locked(own_tokens + issued, actor=actor)
         access.change_rules_stamp()  # The rules list the inactive users by role.

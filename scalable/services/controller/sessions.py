@@ -180,7 +180,7 @@ def find_or_create(
         )
     if found.key_shared is not key_shared:
         raise KeySharingMismatch(subscription=subscription, key_shared=found.key_shared)
-    found = roles.claim(subject, name, found)
+    roles.require(subject, name, found)
     if multi_topic and not found.multi_topic:
         subscriptions.mark_multi_topic(found.subscription_id)
     return found

@@ -334,7 +334,7 @@ def _pair(
             "Delete one of the two."
         )
     is_new_partner = theirs.id not in {ours.id, ours.partners.get(lineage_id)}
-    if is_new_partner and subscription.roles and entry.roles and set(subscription.roles) != set(entry.roles):
+    if is_new_partner and set(subscription.roles) != set(entry.roles):
         # Otherwise any consumer could acknowledge a subscription's messages by using its name on a peer.
         return "The two subscriptions were created separately and have different roles. Give them the same."
     if ours.partners.get(lineage_id) == theirs.id and ours.exclusive >= theirs.exclusive:

@@ -100,7 +100,6 @@ def create_subscription(
 
     Only `replicated` and `roles` change an existing one. If `incarnation` is set, the topic must match it.
     A new one also belongs to the subject, except to an administrator who is not `joining` as a consumer.
-    An existing one may have no roles yet, so a consumer must then `claim` it.
     Pass `limited=False` if the subscription already counts towards the limits.
 
     Raises TopicNotFound, InvalidName, InvalidParameter, SubscriptionTypeMismatch, TopicDeleted,
@@ -124,13 +123,10 @@ def create_subscription(
             )
             subscriptions.check_type(found, kind)
             if replicated and not found.replicated:
-                if chosen and not roles:  # An application enables this as it starts to consume.
-                    subscription_roles.claim(subject, name, found)
                 found = set_replicated(name=name, subscription=subscription, replicated=True, subject=subject)
             if roles:
                 found = subscription_roles.assign(subject, name, found.subscription_id, chosen)
-    if found.roles:
-        subscription_roles.require(subject, name, found)
+    subscription_roles.require(subject, name, found)
     subscriptions.check_type(found, kind)
     return found
 
@@ -211,7 +207,7 @@ def find_subscription(
     subscription_id: int | None = None,
     subject: Subject | None = None,
 ) -> SubscriptionRecord:
-    """Return a subscription of the given type. If `subject` is set, it joins as a consumer.
+    """Return a subscription of the given type. If `subject` is set, it must be allowed to use it.
 
     Pass `incarnation` and `subscription_id` to reject a topic or subscription that has been recreated.
 
@@ -219,7 +215,8 @@ def find_subscription(
     """
     found = _find(name, subscription, incarnation, subscription_id)
     subscriptions.check_type(found, kind)
-    return subscription_roles.claim(subject, name, found)
+    subscription_roles.require(subject, name, found)
+    return found
 
 
 def find_assigned(
@@ -234,7 +231,8 @@ def find_assigned(
     found = _find(name, subscription, incarnation, subscription_id)
     if found.type is not SubscriptionType.CHECKPOINT:
         subscriptions.check_type(found, SubscriptionType.STREAM)
-    return subscription_roles.claim(subject, name, found)
+    subscription_roles.require(subject, name, found)
+    return found
 
 
 def find_acknowledging(
@@ -249,7 +247,8 @@ def find_acknowledging(
     found = _find(name, subscription, incarnation, subscription_id)
     if found.type is not SubscriptionType.QUEUE:
         subscriptions.check_type(found, SubscriptionType.STREAM)
-    return subscription_roles.claim(subject, name, found)
+    subscription_roles.require(subject, name, found)
+    return found
 
 
 def _find(

@@ -35,17 +35,9 @@ def may_use(subject: Subject, scope: Scope, roles: Collection[str], known: Acces
 
 
 def require(subject: Subject | None, name: TopicName, subscription: SubscriptionRecord) -> None:
-    """Raise SubscriptionForbidden unless the subject may use the subscription."""
+    """Raise SubscriptionForbidden unless the subject may use it. Without roles, only administrators may."""
     if subject is not None and not _may_use(subject, name, subscription.roles):
         raise SubscriptionForbidden(role=subject.role, subscription=subscription.name)
-
-
-def claim(subject: Subject | None, name: TopicName, subscription: SubscriptionRecord) -> SubscriptionRecord:
-    """Like `require`, for a consumer. A subscription without roles goes to the consumer's role."""
-    if subject is not None and not subscription.roles:
-        subscription = adopt(name, subscription, [subject.role])
-    require(subject, name, subscription)
-    return subscription
 
 
 @transaction.atomic

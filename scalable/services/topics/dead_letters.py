@@ -1,4 +1,4 @@
-"""Create a queue subscription's default dead-letter topic for workers that cannot create topics."""
+"""Create what a queue's dead letters need, also for workers that cannot create topics or are at a limit."""
 
 from collections.abc import Callable
 from contextlib import suppress
@@ -16,14 +16,15 @@ from scalable.domain.errors import (
     TopicMigrating,
     TopicNotFound,
 )
-from scalable.domain.names import TopicName
+from scalable.domain.names import TopicName, validate_part
 from scalable.domain.subscriptions import dead_letters
 from scalable.domain.subscriptions.assignment import SubscriptionType
-from scalable.metadata import migration
+from scalable.metadata import migration, subscriptions
 from scalable.metadata.access import count_role_grants, grants_at
 from scalable.metadata.subscriptions import get_incarnation
+from scalable.services import limits
 from scalable.services.access import authorization, grants
-from scalable.services.subscriptions.lifecycle import find_subscription
+from scalable.services.subscriptions.lifecycle import create_subscription, find_subscription
 from scalable.services.topics.lifecycle import create_topic
 
 _REMEDY = "Set dead_letter_topic, or use a subscription with another name."
@@ -48,6 +49,21 @@ def create_default_topic(*, name: TopicName, subscription: str, subject: Subject
         raise DeadLetterFailed(topic=str(topic), problem=problem)
     # A topic that an administrator created has no grant that tells its source.
     _check_name_is_free(topic, name, lambda other: _has_queue(other, topic))
+
+
+def create_initial_subscription(*, name: TopicName, subscription: str, subject: Subject) -> None:
+    """Create the subscription that keeps a Pulsar client's dead letters until their first consumer connects.
+
+    An existing one stays as it is, because it may belong to the role that reads the dead letters by now.
+    Raises TopicNotFound, InvalidName, SubscriptionForbidden or LimitExceeded.
+    """
+    if subscriptions.find(get_incarnation(name), validate_part(subscription, "subscription")):
+        return
+    with transaction.atomic():
+        create_subscription(
+            name=name, subscription=subscription, kind=SubscriptionType.QUEUE, subject=subject, limited=False
+        )
+        limits.check_subscription(name, is_for_dead_letters=True)
 
 
 def find_other_writer(topic: TopicName, source: TopicName) -> TopicName | None:

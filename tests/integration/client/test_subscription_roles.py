@@ -30,20 +30,24 @@ def tokens(admin: Admin, topic: str) -> dict[str, str]:
 
 @pytest.mark.parametrize("is_prepared", [False, True], ids=["created", "prepared"])
 @pytest.mark.parametrize("kind", CONSUMERS)
-def test_first_consumer_keeps_other_roles_out(
+def test_only_the_role_of_a_subscription_can_consume_it(
     live_node: LiveNode, admin: Admin, topic: str, tokens: dict[str, str], kind: Any, is_prepared: bool
 ) -> None:
     with Producer(live_node.url, topic, live_node.admin_token) as producer:
         producer.send("key", b"invoice")
+
+    def receive(role: str) -> Any:
+        with CONSUMERS[kind](live_node.url, topic, token=tokens[role]) as consumer:
+            return consumer.receive(timeout_seconds=60).value
+
     if is_prepared:
         admin.create_subscription(topic, "s", kind=kind)
-    with CONSUMERS[kind](live_node.url, topic, token=tokens["billing"]) as consumer:
-        assert consumer.receive(timeout_seconds=60).value == b"invoice"
-    with (
-        pytest.raises(SubscriptionForbidden),
-        CONSUMERS[kind](live_node.url, topic, token=tokens["stranger"]) as consumer,
-    ):
-        consumer.receive(timeout_seconds=60)
+        with pytest.raises(SubscriptionForbidden):
+            receive("stranger")
+        admin.set_subscription_roles(topic, "s", ["billing"])
+    assert receive("billing") == b"invoice"
+    with pytest.raises(SubscriptionForbidden):
+        receive("stranger")
     assert admin.get_subscription(topic, "s")["roles"] == ["billing"]
 
 

@@ -76,6 +76,32 @@ def test_dead_letters_have_connections_in_reserve(registry: ConnectionRegistry, 
     assert len(list(fill(registry, "a", "public", "default", "t-s-DLQ"))) == 6
 
 
+def test_segments_cannot_take_a_joined_consumer_beyond_a_limit(
+    registry: ConnectionRegistry, settings: Settings
+) -> None:
+    settings.SCALABLE_NAMESPACE_LIMITS, settings.SCALABLE_MAX_SOCKETS_PER_ROLE = {"connections": 1}, 2
+    connect(registry, "a", "public", "default", "t")
+
+    def read(segment_id: int) -> Client:
+        client, reader = Client(), limits.SegmentReader("connection", segment_id)
+        credentials = Credentials(Subject("a"), Permission.PRODUCE, Scope("public", "default", "t"))
+        registry.admit(client, credentials, is_follow_up=True, reader=reader)
+        return client
+
+    readers = [read(segment_id) for _ in range(2) for segment_id in range(100)]
+    with pytest.raises(Throttled):
+        read(0)
+    for each in readers:
+        registry.remove(each)
+    assert registry.counts.by_path == {"public": 1, "public/default": 1}
+    assert registry.counts.by_role == {"a": 1}
+
+    settings.SCALABLE_MAX_SOCKETS = 50
+    with pytest.raises(Throttled):
+        list(map(read, range(100)))
+    connect(registry, "foreign", "other", "default", "t")
+
+
 async def test_waiting_clients_take_turns_with_requests(
     settings: Settings, monkeypatch: pytest.MonkeyPatch
 ) -> None:

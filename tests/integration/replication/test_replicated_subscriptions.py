@@ -347,12 +347,13 @@ def test_copy_belongs_to_the_same_roles(east: Site, west: Site, link: Link, is_a
     assert record(west).roles == ("billing",)
 
 
+@pytest.mark.parametrize("roles", [["billing"], []])
 def test_subscription_of_other_roles_on_the_peer_acknowledges_nothing(
-    east: Site, west: Site, link: Link
+    east: Site, west: Site, link: Link, roles: list[str]
 ) -> None:
     west.create_topic()
     subscribe(west, roles=["stranger"])
-    subscribe(east, roles=["billing"])
+    subscribe(east, roles=roles)
     east.produce(20)
     run(link)
     consume(west)

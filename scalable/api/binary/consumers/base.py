@@ -13,6 +13,7 @@ from scalable.api.sessions.lifetime import Lifetime, known_error
 from scalable.domain.errors import FeatureUnsupported, FrameInvalid, ScalableError
 from scalable.domain.names import segment_suffix
 from scalable.metadata.presence import NO_SUBSCRIPTION
+from scalable.node.limits import SegmentReader
 from scalable.node.runtime import node
 from scalable.services.subscriptions.cursors import Edge
 
@@ -39,7 +40,11 @@ class Consumer(Lifetime):
         super().__init__()
         self.connection, self.command, self.subject = connection, command, connection.subject
         self.topic, self.segment_id = target.topic, target.segment_id
-        self.is_follow_up = target.segment_id is not None
+        if target.segment_id is not None:
+            self.is_follow_up = True
+            self.segment_reader = SegmentReader(
+                (connection, self.topic, self.subject.role), target.segment_id
+            )
         self.name = command.consumer_name or f"consumer-{secrets.token_hex(4)}"
         self.permits = 0
         """Entries are sent whole, so this can be negative."""

@@ -291,6 +291,18 @@ def test_initial_subscription_may_belong_to_another_role(
     assert found == {"inspect": ("inspector",), "new": (role,)}
 
 
+def test_initial_subscription_is_created_at_the_limit(
+    client: RawClient, admin: Admin, topic: TopicRecord
+) -> None:
+    admin.create_subscription(topic.name, "queue", kind="QUEUE")
+    admin.set_limits(NAMESPACE, {"subscriptions": 1})
+    open_producer(client, CLASSIC, initial_subscription_name="inspect")
+    assert (
+        "subscriptions" in refusal(client, CLASSIC, producer_id=2, initial_subscription_name="more").message
+    )
+    assert [each.name for each in list_subscriptions(name=topic.name)] == ["inspect", "queue"]
+
+
 def test_statistics_list_the_producer_until_it_disconnects(
     client: RawClient, admin: Admin, topic: TopicRecord
 ) -> None:

@@ -81,13 +81,14 @@ def test_administrator_reserves_a_subscription_for_a_role() -> None:
     assert Rest("billing").call("DELETE", BILLING).status_code == 204
 
 
-def test_subscription_without_roles_goes_to_its_first_consumer() -> None:
+def test_subscription_without_roles_is_closed_until_it_is_given() -> None:
     Rest().call("PUT", f"{BILLING}?type=CHECKPOINT")
     assert Rest("stranger").error("DELETE", BILLING) == FORBIDDEN
     assert Rest("stranger").error("PUT", f"{BILLING}?type=CHECKPOINT&role=stranger") == FORBIDDEN
+    assert Rest("stranger").error("PUT", f"{BILLING}/checkpoint", checkpoint()) == FORBIDDEN
     assert roles() == []
+    Rest().call("PUT", f"{BILLING}/roles", ["billing"])
     assert Rest("billing").call("PUT", f"{BILLING}/checkpoint", checkpoint()).status_code == 200
-    assert roles() == ["billing"]
 
 
 def test_subscription_from_before_roles_is_open_to_every_consumer() -> None:

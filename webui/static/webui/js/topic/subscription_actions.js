@@ -106,7 +106,7 @@ export function openCreateSubscription(exists) {
       {
         ...rolesField,
         help: can("admin")
-          ? "Only these roles and administrators can use it. If empty, it goes to the first role that consumes it."
+          ? "Only these roles and administrators can use it. Name the role of the application that will consume it."
           : "The roles that can use it, besides you and the administrators.",
       },
     ],
@@ -177,7 +177,7 @@ export function subscriptionRoles({ name, roles }) {
     h(
       "span",
       { class: "muted" },
-      roles.length > 0 ? "Belongs to" : "Goes to the first role that consumes it",
+      roles.length > 0 ? "Belongs to" : "Only administrators can use it",
     ),
     roles.map(describe),
     button("Roles…", { permission: "consume", icon: "key-round", onclick: () => openRoles(name, roles) }),
