@@ -72,6 +72,7 @@ nav:
           - how-to/capacity.md
       - Run in production:
           - how-to/deployment.md
+          - how-to/upgrade.md
           - how-to/nginx.md
           - how-to/pgbouncer.md
           - how-to/access-control.md
@@ -153,6 +154,7 @@ nav:
           - design/console.md
       - Failures:
           - design/timelines.md
+          - design/upgrades.md
           - design/deadlines.md
           - design/health.md
           - design/diagnosis.md

@@ -16,7 +16,10 @@ STEPS = {
     "types": ["mypy", "tsc"],
     "imports": ["lint-imports --no-logo"],
     # `makemigrations` warns when no database is running, but this check does not need one.
-    "migrations": ["python -W ignore::RuntimeWarning manage.py makemigrations --check --dry-run"],
+    "migrations": [
+        "python -W ignore::RuntimeWarning manage.py makemigrations --check --dry-run",
+        "python -m tools.releases",
+    ],
     "docs": ["mkdocs build --strict"],
 }
 FIXES = ["ruff check --fix-only --quiet .", "ruff format --quiet .", "biome check --write"]

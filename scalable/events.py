@@ -125,6 +125,11 @@ class AccessChanged(Event):
 
 
 @dataclass(frozen=True, slots=True)
+class NodeStopped(Event):
+    """A node has released its leases, and no longer serves its segments."""
+
+
+@dataclass(frozen=True, slots=True)
 class JobRequested(Event):
     """A batch job is ready for a worker."""
 

@@ -33,6 +33,7 @@ from scalable.domain.errors import (
     ReaderTooSlow,
     ScalableError,
     SegmentStoreMissing,
+    ServerTooOld,
     TermSuperseded,
     TooManyRequests,
     TopicDeleted,
@@ -43,6 +44,7 @@ from scalable.domain.errors import (
 )
 from scalable.domain.names import NamespaceName, TopicName
 from scalable.domain.strict_json import load_shallow_json
+from scalable.domain.versions import OLDEST_COMPATIBLE_VERSION, is_older
 from scalable.wire.frames import (
     QUEUE_DELIVERY,
     SUBPROTOCOL,
@@ -302,6 +304,8 @@ class Connection:
             raise error
         if not isinstance(frame, Welcome):
             raise ConnectionLost(1002, f"expected a welcome frame, got {type(frame).__name__}")
+        if frame.version and is_older(frame.version, OLDEST_COMPATIBLE_VERSION):
+            raise ServerTooOld(version=frame.version, oldest_version=OLDEST_COMPATIBLE_VERSION)
         self.welcome = frame
         if self._history is not None:
             self._history.adopt(frame.timeline, observed)

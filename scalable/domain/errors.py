@@ -808,6 +808,14 @@ class ProtocolUnsupported(InvalidRequest):
     supported: list[int]
 
 
+class ServerTooOld(InvalidRequest):
+    code = "server_too_old"
+    message_template = "The server has version {version}, but this client needs {oldest_version} or later."
+    hint_template = "Upgrade the servers before the clients."
+    version: str
+    oldest_version: str
+
+
 class HelloMissing(InvalidRequest):
     code = "hello_missing"
     close_code = 4425

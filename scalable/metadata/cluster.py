@@ -7,6 +7,7 @@ from typing import Literal, cast
 from django.db.models import F, Max
 
 from scalable.domain.errors import ScheduleNotFound
+from scalable.domain.versions import VERSION
 from scalable.metadata.clock import ClockTimestamp, milliseconds, optional_milliseconds, seconds_from_now
 from scalable.models import Heartbeat, LoadWatermark, Process, Schedule
 from scalable.wire.rest import ProcessKind
@@ -17,9 +18,9 @@ HeartbeatKind = Literal["worker", "beat"]
 
 
 def write_heartbeat(kind: HeartbeatKind, name: str) -> None:
-    row = Heartbeat(kind=kind, name=name, seen_at=ClockTimestamp())
+    row = Heartbeat(kind=kind, name=name, seen_at=ClockTimestamp(), version=VERSION)
     Heartbeat.objects.bulk_create(
-        [row], update_conflicts=True, unique_fields=["kind", "name"], update_fields=["seen_at"]
+        [row], update_conflicts=True, unique_fields=["kind", "name"], update_fields=["seen_at", "version"]
     )
 
 

@@ -23,6 +23,7 @@ from django.db.models.functions import Coalesce
 
 from scalable.domain.errors import TermSuperseded
 from scalable.domain.names import TopicName
+from scalable.domain.versions import VERSION
 from scalable.metadata.clock import ClockTimestamp, milliseconds, optional_milliseconds
 from scalable.models import ControllerLease, Node
 from scalable.utils import prepared
@@ -55,6 +56,7 @@ class NodeRecord:
     heartbeat_age_seconds: float
     topics_led: int
     binary_urls: BinaryUrls
+    version: str
 
 
 def heartbeat_cutoff(timeout_seconds: float) -> "ExpressionWrapper[Any]":
@@ -65,7 +67,9 @@ def heartbeat_cutoff(timeout_seconds: float) -> "ExpressionWrapper[Any]":
 
 def write_heartbeat(node_id: uuid.UUID, url: str, binary_urls: BinaryUrls = NO_LISTENER) -> None:
     """Record a heartbeat, registering the node if it is new."""
-    row = Node(id=node_id, url=url, started_at=ClockTimestamp(), heartbeat_at=ClockTimestamp())
+    row = Node(
+        id=node_id, url=url, started_at=ClockTimestamp(), heartbeat_at=ClockTimestamp(), version=VERSION
+    )
     row.binary_url, row.binary_tls_url = binary_urls
     Node.objects.bulk_create(
         [row], update_conflicts=True, unique_fields=["id"], update_fields=["url", "heartbeat_at"]
@@ -112,6 +116,7 @@ def list_nodes(*, limit: int, offset: int) -> tuple[list[NodeRecord], int]:
             row.age.total_seconds(),
             row.led,
             BinaryUrls(row.binary_url, row.binary_tls_url),
+            row.version,
         )
         for row in rows[offset : offset + limit]
     ]

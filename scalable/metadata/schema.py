@@ -1,17 +1,20 @@
 """Claim a schema, and install the SQL functions and triggers in it.
 
 The `.sql` files hold the current definition of each function and trigger. To change one, edit its file and
-run `manage.py migrate`, which reinstalls all of them if the files have changed. Tables, indexes and data
+run `manage.py migrate`, which replaces all of them if the files have changed. Tables, indexes and data
 belong in migrations. Migrations run before the installation, so they must not call these functions.
 """
 
 import hashlib
 import re
 from pathlib import Path
+from typing import NamedTuple
 
 from django.db import transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations.recorder import MigrationRecorder
+
+from scalable.domain.versions import OLDEST_COMPATIBLE_VERSION, VERSION, is_older
 
 _PACKAGE = Path(__file__).parents[1]
 SQL_FILES = (
@@ -36,8 +39,11 @@ SQL_FILES = (
 )
 
 _INSTALL_LOCK = 0x5CA1AB1E
-# Each installed function has a comment with this prefix and the checksum of the files.
 _COMMENT_PREFIX = "scalable-topics "
+_FUNCTION = re.compile(r"^CREATE FUNCTION (\w+)(\(.*?)\s(?:LANGUAGE|RETURN|AS)\s", re.MULTILINE | re.DOTALL)
+_TRIGGER = re.compile(
+    r"^CREATE (?:CONSTRAINT )?TRIGGER [^;]*EXECUTE FUNCTION (\w+)[^;]*;", re.MULTILINE | re.DOTALL
+)
 _INSTALLED = """
 SELECT proname, obj_description(pg_proc.oid, 'pg_proc')
   FROM pg_proc JOIN pg_namespace ON pg_namespace.oid = pronamespace
@@ -58,6 +64,14 @@ SELECT relnamespace::regnamespace::text FROM pg_class
 _REMEDY = """\
 Nothing has been changed. Point DATABASE_URL at an empty database. Alternatively, run `CREATE SCHEMA topics`
 and add `?options=-c%20search_path%3Dtopics` to DATABASE_URL."""
+
+
+class _Label(NamedTuple):
+    """The comment of an installed function: its version, and checksums of the files and its declaration."""
+
+    source: str = ""
+    version: str = ""
+    declaration: str = ""
 
 
 class SchemaUnusable(Exception):
@@ -101,22 +115,52 @@ def claim_schema(connection: BaseDatabaseWrapper) -> None:
         editor.execute(f"COMMENT ON TABLE django_migrations IS '{_CLAIM}'")
 
 
+def read_source() -> str:
+    return "\n".join(path.read_text() for path in SQL_FILES)
+
+
+def list_signatures(source: str) -> dict[str, str]:
+    """Return the arguments and the result type of each function, by name."""
+    found = _FUNCTION.findall(re.sub("--.*", "", source))
+    return {name: " ".join(signature.split()) for name, signature in found}
+
+
 def install_functions(connection: BaseDatabaseWrapper) -> bool:
     """Atomically replace the functions and triggers if they are out of date. Return whether they were."""
-    source = "\n".join(path.read_text() for path in SQL_FILES)
-    names = re.findall(r"^CREATE FUNCTION (\w+)", source, re.MULTILINE)
-    comment = _COMMENT_PREFIX + hashlib.sha256(source.encode()).hexdigest()
+    source = read_source()
+    labels = _build_labels(source)
     with transaction.atomic(using=connection.alias), connection.cursor() as cursor:
         cursor.execute("SELECT pg_advisory_xact_lock(%s)", [_INSTALL_LOCK])
-        cursor.execute(_INSTALLED, [names, _COMMENT_PREFIX])
-        installed = dict(cursor.fetchall())
-        if installed == dict.fromkeys(names, comment):
+        cursor.execute(_INSTALLED, [list(labels), _COMMENT_PREFIX])
+        found = {name: _Label(*(comment or "").split()[1:4]) for name, comment in cursor.fetchall()}
+        installed = {name: label for name, label in found.items() if name in labels or not _is_in_use(label)}
+        if installed == labels:
             return False
-        # CREATE OR REPLACE cannot change a signature or remove a function. CASCADE drops the triggers.
-        for name in installed:
-            cursor.execute(f"DROP FUNCTION {connection.ops.quote_name(name)} CASCADE")
-        cursor.execute(source)
-        for name in names:
-            cursor.execute(f"COMMENT ON FUNCTION {name} IS '{comment}'")
+        # Running processes may be calling the functions, so replace them in place wherever that is possible.
+        kept = {
+            name for name in labels if installed.get(name, _Label()).declaration == labels[name].declaration
+        }
+        for name in installed.keys() - kept:
+            cursor.execute(f"DROP FUNCTION {connection.ops.quote_name(name)} CASCADE")  # With its triggers.
+        source = _TRIGGER.sub(lambda trigger: "" if trigger[1] in kept else trigger[0], source)
+        cursor.execute(re.sub("^CREATE FUNCTION", "CREATE OR REPLACE FUNCTION", source, flags=re.MULTILINE))
+        for name, label in labels.items():
+            cursor.execute(f"COMMENT ON FUNCTION {name} IS '{_COMMENT_PREFIX}{' '.join(label)}'")
         cursor.execute("SELECT scalable_current_timeline()")
     return True
+
+
+def _build_labels(source: str) -> dict[str, _Label]:
+    declarations, checksum = list_signatures(source), _checksum(source)
+    for trigger in _TRIGGER.finditer(source):
+        declarations[trigger[1]] += trigger[0]
+    return {name: _Label(checksum, VERSION, _checksum(text)) for name, text in declarations.items()}
+
+
+def _is_in_use(removed: _Label) -> bool:
+    """Return whether a compatible earlier version may still call a function that this one has removed."""
+    return is_older(removed.version, VERSION) and not is_older(removed.version, OLDEST_COMPATIBLE_VERSION)
+
+
+def _checksum(text: str) -> str:
+    return hashlib.sha256(text.encode()).hexdigest()

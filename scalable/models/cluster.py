@@ -11,6 +11,7 @@ class Heartbeat(models.Model):
     kind = models.CharField(max_length=16)
     name = models.TextField()
     seen_at = models.DateTimeField()
+    version = models.TextField(db_default="", blank=True)
 
     class Meta:
         constraints = [
@@ -44,6 +45,16 @@ class Process(models.Model):
 
     def __str__(self) -> str:
         return self.name
+
+
+class Release(models.Model):
+    """A version that has migrated the database, and the oldest version that can run on its schema."""
+
+    version = models.TextField(primary_key=True)
+    oldest_compatible_version = models.TextField()
+
+    def __str__(self) -> str:
+        return self.version
 
 
 class Schedule(models.Model):

@@ -21,6 +21,7 @@ class Node(models.Model):
     started_at = models.DateTimeField()
     heartbeat_at = models.DateTimeField(db_index=True)
     limit_use = models.JSONField(null=True)
+    version = models.TextField(db_default="", blank=True)
 
     def __str__(self) -> str:
         return self.url

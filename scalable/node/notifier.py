@@ -68,6 +68,11 @@ def policy_key(tenant: str, namespace: str) -> str:
     return f"policy:{tenant}/{namespace}"
 
 
+def nodes_key() -> str:
+    """Fires when a node stops."""
+    return "nodes"
+
+
 def access_key() -> str:
     """Fires when permissions or tokens change."""
     return "access"

@@ -25,6 +25,7 @@ from scalable.node.notifier import (
     access_key,
     activity_key,
     namespace_key,
+    nodes_key,
     notifier,
     operation_key,
     policy_key,
@@ -75,6 +76,8 @@ def direct_keys(event: events.Event) -> tuple[str, ...]:
             return (queue_key(subscription_id, segment_id),)
         case events.AccessChanged():
             return (access_key(),)
+        case events.NodeStopped():
+            return (nodes_key(),)
         case _:
             return ()
 

@@ -1711,6 +1711,7 @@ class Node(TypedDict):
 
     nodeId: str
     url: str
+    version: str
     binaryUrls: list[str]
     startedAtMs: int
     heartbeatAgeMs: int

@@ -1,6 +1,5 @@
 """The cluster's health, periodic tasks, nodes and metrics."""
 
-from importlib.metadata import version
 from typing import Any, Literal
 
 from prometheus_client.exposition import CONTENT_TYPE_LATEST
@@ -13,6 +12,7 @@ from scalable.api.rest.router import Router, TextResponse
 from scalable.domain.access import Permission, Subject
 from scalable.domain.errors import NodeNotFound, ScheduleNotFound
 from scalable.domain.quotas import DiskSpace
+from scalable.domain.versions import VERSION
 from scalable.metadata.clock import database_now
 from scalable.metadata.cluster import ScheduleRecord
 from scalable.metadata.controller import LedTopic, NodeRecord
@@ -176,6 +176,7 @@ def _serialize_node(node: NodeRecord, *, alive: bool) -> rest.Node:
     return {
         "nodeId": str(node.node_id),
         "url": node.url,
+        "version": node.version,
         "binaryUrls": list(filter(None, node.binary_urls)),
         "startedAtMs": node.started_at_ms,
         "heartbeatAgeMs": max(0, round(node.heartbeat_age_seconds * 1000)),
@@ -233,7 +234,7 @@ def check_broker_health(query: BrokerHealthQuery) -> TextResponse:
 @api.get("admin/v2/brokers/version", Permission.AUTHENTICATED, tag="Pulsar tools")
 def get_broker_version() -> TextResponse:
     """Get this node's version of Scalable Topics."""
-    return TextResponse(version("scalable-topics"), content_type="text/plain")
+    return TextResponse(VERSION, content_type="text/plain")
 
 
 # API documentation

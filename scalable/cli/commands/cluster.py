@@ -55,7 +55,7 @@ def health(invocation: Invocation, admin: Admin) -> int:
 
 # The `nodes` commands
 
-NODE_COLUMNS = ("nodeId", "url", "alive", "heartbeatAgeMs", "topicsLed")
+NODE_COLUMNS = ("nodeId", "url", "version", "alive", "heartbeatAgeMs", "topicsLed")
 LED_COLUMNS = ("topic", "term")
 
 

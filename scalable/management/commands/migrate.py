@@ -1,19 +1,32 @@
-"""Extend Django's `migrate` to reject incompatible databases and to install the SQL functions."""
+"""Extend Django's `migrate` to check versions, to run beside traffic and to install the SQL functions."""
 
+import time
+from collections.abc import Callable, Mapping
 from math import inf
 from typing import Any
 
 from django.core.management.base import CommandError
 from django.core.management.commands import migrate
 from django.db import OperationalError, connections
-from django.db.migrations.loader import MigrationLoader
+from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations.recorder import MigrationRecorder
+from psycopg.errors import DeadlockDetected, LockNotAvailable
+from psycopg.pq import TransactionStatus
 
+from scalable.domain.versions import OLDEST_COMPATIBLE_VERSION
+from scalable.metadata import versions as version_metadata
 from scalable.metadata.engine.deadlines import limit_statements
 from scalable.metadata.schema import SchemaUnusable, check_schema, claim_schema, install_functions
+from scalable.services import versions
 from scalable.storage.postgres import disk
 from scalable.utils.servers import check_database
 
+LOCK_TIMEOUT_MS = 250
+RETRY_SECONDS = 1.0
+MAX_WAIT_SECONDS = 600
+TABLE_BUSY = """\
+A table has been in use for too long. End the long transactions in pg_stat_activity, or wait for the backup.
+Then run this command again. The migrations that have finished are kept."""
 PRE_RELEASE_MIGRATION = ("scalable", "0001_initial")
 INCOMPATIBLE_DATABASE = """\
 This database was created by a pre-release version of Scalable Topics and cannot be upgraded.
@@ -38,13 +51,61 @@ class Command(migrate.Command):
             claim_schema(connection)
         if PRE_RELEASE_MIGRATION in MigrationRecorder(connection).applied_migrations():
             raise CommandError(INCOMPATIBLE_DATABASE)
-        super().handle(*args, **options)
         if is_read_only:
-            return
+            super().handle(*args, **options)
+        elif is_empty:
+            self._migrate(connection, options)
+        elif versions.is_database_newer():
+            self.stdout.write("A later version has migrated the database. This version can use it as it is.")
+        else:
+            self._wait_for_old_processes()
+            self._migrate_beside_traffic(connection, options)
+
+    def _wait_for_old_processes(self) -> None:
+        """Wait as long as the last heartbeat of a process that was killed makes it look alive."""
+        deadline = time.monotonic() + versions.RUNNING_SECONDS + RETRY_SECONDS
+        while names := versions.list_incompatible_processes():
+            if time.monotonic() > deadline:
+                raise CommandError(
+                    f"These processes are older than version {OLDEST_COMPATIBLE_VERSION}: {', '.join(names)}."
+                    " Stop them, or upgrade one minor version at a time. Nothing has been changed."
+                )
+            time.sleep(RETRY_SECONDS)
+
+    def _migrate_beside_traffic(self, connection: BaseDatabaseWrapper, options: Mapping[str, Any]) -> None:
+        """Wait for each lock only briefly, because all statements on its table would queue behind it."""
+        deadline = time.monotonic() + MAX_WAIT_SECONDS
+        while True:
+            try:
+                with connection.execute_wrapper(_limit_lock_wait):
+                    return self._migrate(connection, options)
+            except OperationalError as error:
+                if not isinstance(error.__cause__, LockNotAvailable | DeadlockDetected):
+                    raise
+                if time.monotonic() > deadline:
+                    raise CommandError(TABLE_BUSY) from error
+            self.stdout.write("\nA table is in use. Trying again.")
+            time.sleep(RETRY_SECONDS)
+
+    def _migrate(self, connection: BaseDatabaseWrapper, options: Mapping[str, Any]) -> None:
+        super().handle(**options)
         if disk.is_monitored():
             disk.install_extension()
         # The functions are written for the latest tables.
-        loader = MigrationLoader(connection)
-        is_latest = all(node in loader.applied_migrations for node in loader.graph.leaf_nodes("scalable"))
-        if is_latest and install_functions(connection) and options["verbosity"]:
+        if not version_metadata.is_applied(versions.find_last_migration()):
+            version_metadata.delete_release()
+            return
+        if install_functions(connection) and options["verbosity"]:
             self.stdout.write("Installed SQL functions and triggers.")
+        version_metadata.write_release()
+
+
+def _limit_lock_wait(execute: Callable[..., Any], *statement: Any) -> Any:
+    """Set the limit per transaction, so that it stays out of a pooler's sessions and of concurrent builds."""
+    connection = statement[-1]["connection"]
+    if (
+        connection.connection.info.transaction_status != TransactionStatus.INERROR
+        and connection.in_atomic_block
+    ):
+        connection.connection.execute(f"SET LOCAL lock_timeout = {LOCK_TIMEOUT_MS}")
+    return execute(*statement)

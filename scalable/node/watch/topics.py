@@ -16,7 +16,7 @@ from scalable.domain.errors import FrameInvalid, Unavailable
 from scalable.domain.names import TopicName
 from scalable.node.coalescing import ReadCoalescer
 from scalable.node.fairness import shared_context
-from scalable.node.notifier import activity_key, notifier, topic_key, topology_key
+from scalable.node.notifier import activity_key, nodes_key, notifier, topic_key, topology_key
 from scalable.node.runtime import node
 from scalable.services import timelines
 from scalable.services.topics import watch as watch_service
@@ -93,7 +93,7 @@ class TopicFeed:
 
     async def _follow(self) -> None:
         keys = [topology_key(self.incarnation), *([activity_key(self.incarnation)] if self.detail else [])]
-        with notifier.watch(*keys) as watch:
+        with notifier.watch(*keys, nodes_key()) as watch:
             while await self._refresh():
                 await watch.wait(settings.SCALABLE_WATCH_RESYNC_SECONDS)
 

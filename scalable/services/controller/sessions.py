@@ -81,6 +81,7 @@ def heartbeat_node(*, node_id: uuid.UUID, url: str, binary_urls: BinaryUrls = NO
 def remove_node(*, node_id: uuid.UUID) -> None:
     """Unregister a node, which releases its leases immediately."""
     controller.delete_node(node_id)
+    events.publish(events.NodeStopped())
 
 
 def acquire_leadership(*, name: TopicName, node_id: uuid.UUID) -> Leadership:

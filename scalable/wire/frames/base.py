@@ -118,6 +118,8 @@ class Welcome(ServerSent, frozen=True, tag="welcome"):
     incarnation: int = 0
     subscription_id: int = 0
     timeline: int = 0
+    version: str = ""
+    """The node's version of Scalable Topics."""
 
 
 class ErrorFrame(ServerSent, frozen=True, tag="error"):

@@ -33,6 +33,7 @@ from scalable.domain.errors import (
     NotLeader,
     PermitsExceeded,
     ReaderTooSlow,
+    ServerTooOld,
     TooManyRequests,
     TopicDeleted,
     UnrecognisedError,
@@ -205,3 +206,15 @@ async def test_unreachable_node_raises_connection_lost() -> None:
         await AsyncStreamConsumer(url, TOPIC, "s", "token").start(timeout_seconds=1.5)
     with Admin(url, "token") as admin, pytest.raises(ConnectionLost, match=r"refused|failed"):
         admin.get_topic(TOPIC)
+
+
+async def test_client_refuses_a_server_that_is_too_old() -> None:
+    async def welcome(socket: ServerConnection) -> None:
+        await socket.recv()
+        frame = Welcome(protocol=1, node="", max_frame_bytes=1, max_message_bytes=1, version="0.0.9")
+        await socket.send(encode(frame))
+
+    async with serve(welcome, "127.0.0.1", 0, subprotocols=[Subprotocol(SUBPROTOCOL)]) as server:
+        address = ServiceAddress(f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}", "token")
+        with pytest.raises(ServerTooOld, match=r"version 0\.0\.9"):
+            await open_connection(address, "lookup", TopicName.parse(TOPIC), hello=Hello(protocol=1))

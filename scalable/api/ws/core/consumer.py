@@ -33,6 +33,7 @@ from scalable.domain.errors import (
     ScalableError,
 )
 from scalable.domain.names import TopicName
+from scalable.domain.versions import VERSION
 from scalable.node import memory
 from scalable.node.runtime import node
 from scalable.node.watch.topics import verify_timeline
@@ -112,6 +113,7 @@ class Socket(Lifetime, AsyncWebsocketConsumer):
         self.push(
             Welcome(
                 protocol=PROTOCOL_VERSION,
+                version=VERSION,
                 node=node.url,
                 timeline=node.timeline,
                 max_frame_bytes=settings.SCALABLE_MAX_FRAME_BYTES,

@@ -235,6 +235,7 @@ const nodeTable = remoteTable(byId("nodes"), {
   columns: [
     { label: "Node", cell: nodeButton },
     { label: "Status", cell: (node) => statusPill(node.alive ? "healthy" : "stalled") },
+    { label: "Version", cell: (node) => node.version },
     { label: "Heartbeat", cell: (node) => timestamp(Date.now() - node.heartbeatAgeMs) },
     { label: "Started", cell: (node) => timestamp(node.startedAtMs) },
     { label: "Led topics", numeric: true, cell: (node) => format.number(node.topicsLed) },

@@ -1,0 +1,46 @@
+"""Keep versions apart that cannot share a database. See docs/design/upgrades.md."""
+
+import pkgutil
+
+from django.core.management.base import CommandError
+
+from scalable import migrations
+from scalable.domain.versions import OLDEST_COMPATIBLE_VERSION, VERSION, is_older
+from scalable.metadata import versions
+from scalable.services.cluster import HEARTBEAT_TIMEOUT_MS
+
+RUNNING_SECONDS = HEARTBEAT_TIMEOUT_MS / 1_000
+"""A process counts as running for this long after its last heartbeat."""
+
+
+def find_last_migration() -> str:
+    return max(module.name for module in pkgutil.iter_modules(migrations.__path__))
+
+
+def require_usable_database() -> None:
+    """Raise CommandError unless a process of this version may start on the database."""
+    release = versions.read_release()
+    if release and is_older(VERSION, release.oldest_compatible_version):
+        raise CommandError(
+            f"The database has been upgraded to version {release.version}, which version {VERSION} cannot"
+            f" use. Install version {release.oldest_compatible_version} or later."
+        )
+    if (release and is_older(release.version, VERSION)) or not versions.is_applied(find_last_migration()):
+        raise CommandError(
+            f"The database is not ready for version {VERSION}. Run `scalable-topics-server migrate` first."
+        )
+
+
+def is_database_newer() -> bool:
+    """Return whether a later version has migrated the database. Raises CommandError if it is too new."""
+    release = versions.read_release()
+    if release is None or not is_older(VERSION, release.version):
+        return False
+    require_usable_database()
+    return True
+
+
+def list_incompatible_processes() -> list[str]:
+    """Return the running processes that could not go on after a migration to this version."""
+    running = versions.read_running(within_seconds=RUNNING_SECONDS)
+    return sorted(name for name, version in running.items() if is_older(version, OLDEST_COMPATIBLE_VERSION))

@@ -1,0 +1,118 @@
+"""Which versions may share a database, and which schema changes the previous version survives."""
+
+from io import StringIO
+from pathlib import Path
+
+import pytest
+from django.core.management import CommandError, call_command
+from django.db import connection
+
+from scalable.domain.versions import VERSION
+from scalable.management.commands import migrate
+from scalable.metadata import schema
+from scalable.models import Heartbeat, Release
+from scalable.services import cluster, versions
+from tools import releases
+
+pytestmark = pytest.mark.django_db
+
+
+def execute(statement: str) -> list[tuple[object, ...]]:
+    with connection.cursor() as cursor:
+        cursor.execute(statement)
+        return list(cursor.fetchall()) if cursor.description else []
+
+
+@pytest.fixture
+def extra_sql(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    path = tmp_path / "extra.sql"
+    path.write_text("CREATE FUNCTION example() RETURNS integer RETURN 1;")
+    monkeypatch.setattr(schema, "SQL_FILES", (*schema.SQL_FILES, path))
+    return path
+
+
+def test_process_needs_a_migrated_database() -> None:
+    Release.objects.all().delete()
+    Release.objects.create(version="0.0.9", oldest_compatible_version="0.0.1")
+    with pytest.raises(CommandError, match="migrate` first"):
+        versions.require_usable_database()
+    call_command("migrate", verbosity=0)
+    versions.require_usable_database()
+    execute(f"DELETE FROM django_migrations WHERE name = '{versions.find_last_migration()}'")
+    with pytest.raises(CommandError, match="migrate` first"):
+        versions.require_usable_database()
+
+
+def test_earlier_version_leaves_a_newer_database_as_it_is(extra_sql: Path) -> None:
+    Release.objects.create(version="90.0.0", oldest_compatible_version=VERSION)
+    versions.require_usable_database()
+    call_command("migrate", stdout=StringIO())
+    assert execute("SELECT to_regproc('example')") == [(None,)]
+
+    Release.objects.create(version="100.0.0", oldest_compatible_version="90.0.0")
+    for refused in (versions.require_usable_database, lambda: call_command("migrate")):
+        with pytest.raises(CommandError, match=r"Install version 90\.0\.0 or later"):
+            refused()
+
+
+def test_migrate_refuses_to_break_a_running_process(extra_sql: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(migrate, "RETRY_SECONDS", -versions.RUNNING_SECONDS - 1)
+    cluster.record_heartbeat("worker", "current")
+    cluster.record_heartbeat("worker", "old")
+    Heartbeat.objects.filter(name="old").update(version="0.0.9")
+    with pytest.raises(CommandError, match=r"older than version [\d.]+: old\. "):
+        call_command("migrate", verbosity=0)
+    assert execute("SELECT to_regproc('example')") == [(None,)]
+
+
+def test_functions_are_replaced_without_locking_tables(extra_sql: Path) -> None:
+    call_command("migrate", verbosity=0)
+    assert execute("SELECT example()") == [(1,)]
+    locks = "SELECT mode FROM pg_locks WHERE pid = pg_backend_pid() AND relation = 'scalable_topic'::regclass"
+    assert set(execute(locks)) <= {("AccessShareLock",)}
+
+
+def test_removed_function_stays_for_the_previous_version(
+    extra_sql: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    schema.install_functions(connection)
+    extra_sql.write_text("")
+    for version, oldest, expected in (("90.0.0", VERSION, "example"), ("91.0.0", "90.0.0", None)):
+        monkeypatch.setattr(schema, "VERSION", version)
+        monkeypatch.setattr(schema, "OLDEST_COMPATIBLE_VERSION", oldest)
+        schema.install_functions(connection)
+        assert execute("SELECT to_regproc('example')::text") == [(expected,)]
+
+
+@pytest.mark.parametrize(
+    ("change", "breaks"),
+    [
+        ("ADD COLUMN a integer, ADD COLUMN b integer NOT NULL DEFAULT 0 CHECK (b >= 0)", None),
+        ("ADD COLUMN a integer NOT NULL", "example.a"),
+        ("DROP COLUMN note", "example.note"),
+        ("RENAME COLUMN note TO remark", "example.note"),
+        ("ALTER COLUMN note TYPE varchar(5)", "example.note"),
+        ("ALTER COLUMN note SET NOT NULL", "example.note"),
+        ("ALTER COLUMN note DROP DEFAULT", "example.note"),
+        ("ADD CONSTRAINT short CHECK (length(note) < 5)", "example.short"),
+        ("DROP CONSTRAINT example_pkey", "example.example_pkey"),
+    ],
+)
+def test_check_finds_changes_that_break_the_previous_version(change: str, breaks: str | None) -> None:
+    execute("CREATE TABLE example (id integer NOT NULL PRIMARY KEY, note text DEFAULT '')")
+    old = releases.read_catalog()
+    execute(f"ALTER TABLE example {change}")
+    execute("CREATE TABLE added (id integer PRIMARY KEY REFERENCES scalable_topic)")
+    problems = dict(releases.compare_tables(old, releases.read_catalog()))
+    assert list(problems) == ([breaks] if breaks else [])
+    assert releases.report(problems, version=VERSION, accepted=[]) == bool(breaks)
+
+
+def test_check_finds_a_changed_signature() -> None:
+    source = schema.read_source()
+    old = schema.list_signatures(source)
+    assert len(old) == source.count("\nCREATE FUNCTION")
+    new = schema.list_signatures(
+        source.replace("current_timeline() RETURNS bigint", "current_timeline() RETURNS int")
+    )
+    assert list(dict(releases.compare_functions(old, new))) == ["scalable_current_timeline"]
