@@ -23,8 +23,14 @@ MAX_POLL_INTERVAL_SECONDS = 4.0
 FENCING_SECONDS = 45.0
 """The time by which a replaced or hung consumer must have lost its work. It allows for concurrent outages."""
 EXPECTED_ERRORS = (DATABASE_OUTAGE, VALKEY_OUTAGE, KILLED_CLIENT, PAUSED_CLIENT)
-PULSAR_OUTAGE = r"ClientConnection:\d+ .*Failed to establish connection"
-"""Pulsar's client logs this while the killed broker restarts."""
+PULSAR_OUTAGE = (
+    r"ClientConnection:\d+ .*(Failed to establish connection|was not established|closed with ConnectError)"
+    r"|(ClientImpl|BinaryProtoLookupService):\d+ .*(TimeOut|ConnectError|ResultDisconnected)"
+    r"|sweep_pulsar_storage.* PulsarUnavailable"
+)
+"""Matches the errors that follow while the broker is paused or restarts."""
+RESEND_SECONDS = 120
+"""How long messages are kept for Pulsar's producers, whose resent entries are compared with the originals."""
 SETTINGS = {
     "SCALABLE_SESSION_GRACE_SECONDS": "6",
     "SCALABLE_PULSAR_BACKUP_WINDOW_SECONDS": "0",

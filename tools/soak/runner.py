@@ -22,7 +22,15 @@ from tools.soak.client_pool import ClientPool
 from tools.soak.faults import ApplicationFaults, BrokerKiller, Interrupter, Killer, LayoutChanger
 from tools.soak.invariants import Inspector
 from tools.soak.journal import Journal
-from tools.soak.plan import CONSUMERS, DRAIN_SECONDS, PROCESSORS, STALL_SECONDS, Role, SoakPlan
+from tools.soak.plan import (
+    CONSUMERS,
+    DRAIN_SECONDS,
+    PROCESSORS,
+    RESEND_SECONDS,
+    STALL_SECONDS,
+    Role,
+    SoakPlan,
+)
 from tools.soak.verification import DeliveryReport, MessageKey, sent
 
 # Runner
@@ -107,7 +115,8 @@ class Soak:
     def _set_up(self) -> None:
         for topic in self.plan.topics:
             self._admin.create_topic(topic, initial_segments=3 if self.plan.transactions else 1)
-            self._admin.set_retention(topic, 0)  # Pruning and trimming must race with the faults.
+            # Pruning and trimming must race with the faults.
+            self._admin.set_retention(topic, RESEND_SECONDS if self.plan.pulsar_clients else 0)
             self._admin.set_policy(topic, {"enabled": False})
         for role, topic in self.plan.subscriptions.items():
             self._admin.create_subscription(topic, role, kind=KINDS[role], key_shared=role is Role.KEY_SHARED)
