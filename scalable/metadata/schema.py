@@ -42,7 +42,9 @@ _INSTALL_LOCK = 0x5CA1AB1E
 _COMMENT_PREFIX = "scalable-topics "
 _FUNCTION = re.compile(r"^CREATE FUNCTION (\w+)(\(.*?)\s(?:LANGUAGE|RETURN|AS)\s", re.MULTILINE | re.DOTALL)
 _TRIGGER = re.compile(
-    r"^CREATE (?:CONSTRAINT )?TRIGGER [^;]*EXECUTE FUNCTION (\w+)[^;]*;", re.MULTILINE | re.DOTALL
+    r"^CREATE (?:CONSTRAINT )?TRIGGER (?P<name>\w+)[^;]*?\sON (?P<table>\w+)"
+    r"[^;]*EXECUTE FUNCTION (?P<function>\w+)[^;]*;",
+    re.MULTILINE,
 )
 _INSTALLED = """
 SELECT proname, obj_description(pg_proc.oid, 'pg_proc')
@@ -142,7 +144,9 @@ def install_functions(connection: BaseDatabaseWrapper) -> bool:
         }
         for name in installed.keys() - kept:
             cursor.execute(f"DROP FUNCTION {connection.ops.quote_name(name)} CASCADE")  # With its triggers.
-        source = _TRIGGER.sub(lambda trigger: "" if trigger[1] in kept else trigger[0], source)
+        cursor.execute("SELECT tgname, tgrelid::regclass::text FROM pg_trigger")
+        existing = set(cursor.fetchall())  # Creating a trigger would lock its table.
+        source = _TRIGGER.sub(lambda each: "" if each.group("name", "table") in existing else each[0], source)
         cursor.execute(re.sub("^CREATE FUNCTION", "CREATE OR REPLACE FUNCTION", source, flags=re.MULTILINE))
         for name, label in labels.items():
             cursor.execute(f"COMMENT ON FUNCTION {name} IS '{_COMMENT_PREFIX}{' '.join(label)}'")
@@ -153,7 +157,7 @@ def install_functions(connection: BaseDatabaseWrapper) -> bool:
 def _build_labels(source: str) -> dict[str, _Label]:
     declarations, checksum = list_signatures(source), _checksum(source)
     for trigger in _TRIGGER.finditer(source):
-        declarations[trigger[1]] += trigger[0]
+        declarations[trigger["function"]] += trigger[0]
     return {name: _Label(checksum, VERSION, _checksum(text)) for name, text in declarations.items()}
 
 

@@ -360,7 +360,8 @@ def test_subscription_of_other_roles_on_the_peer_acknowledges_nothing(
     run(link)
     assert "different roles" in str(admin(east).get_subscription_replication(TOPIC, "s")["conflict"])
     assert backlog(east) == 20
-    admin(west).set_subscription_roles(TOPIC, "s", ["billing"])
+    for site in (east, west):
+        admin(site).set_subscription_roles(TOPIC, "s", ["billing"])
     run(link)
     assert backlog(east) == 0
 

@@ -221,7 +221,10 @@ DO $$
 DECLARE
     guarded smallint;
 BEGIN
-    FOR guarded IN SELECT number FROM segment_payload_table LOOP
+    FOR guarded IN
+        SELECT number FROM segment_payload_table WHERE NOT EXISTS (
+            SELECT FROM pg_trigger WHERE tgrelid = segment_payload_relation(number)::regclass AND tgname = 'guard_table')
+    LOOP
         EXECUTE format(
             'CREATE TRIGGER guard_table AFTER INSERT OR TRUNCATE ON %1$s EXECUTE FUNCTION segment_guard_payloads(%2$s);'
             'CREATE TRIGGER guard_rows AFTER DELETE ON %1$s FOR EACH ROW EXECUTE FUNCTION segment_guard_payloads(%2$s)',

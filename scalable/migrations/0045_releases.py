@@ -5,7 +5,7 @@ from django.db import migrations, models
 
 class Migration(migrations.Migration):
     dependencies = [
-        ("scalable", "0043_token_revocation"),
+        ("scalable", "0044_problems"),
     ]
 
     operations = [
