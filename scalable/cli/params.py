@@ -235,6 +235,12 @@ filter_option = click.option(
     multiple=True,
     help="Select topics that have this property. Repeatable.",
 )
+window_option = click.option(
+    "--window", type=DURATION, default="1h", show_default=True, help="How far to look back."
+)
+until_option = click.option(
+    "--until", type=TIMESTAMP, help="The time at which the window ends. The default is now."
+)
 limit_option = click.option("--limit", type=click.IntRange(1), help="Maximum number of results.")
 yes_option = click.option("--yes", is_flag=True, help="Skip the confirmation prompt.")
 

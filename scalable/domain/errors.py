@@ -926,6 +926,14 @@ class ReaderTooSlow(TemporaryFailure):
     limit: int
 
 
+class ScalingWindowNotFound(NotFound):
+    code = "scaling_window_not_found"
+    message_template = "{scope} has no scaling window with the id {window_id}."
+    hint_template = "A window's id changes when it is edited. List the windows again."
+    scope: str
+    window_id: str
+
+
 class SubscriptionNotFound(NotFound):
     """A client that was already connected stops, and must not recreate the subscription automatically."""
 

@@ -15,6 +15,18 @@ RETENTION_BY_STEP_MS = {STEP_MS: HOUR_MS, 300_000: 24 * HOUR_MS, HOUR_MS: 7 * 24
 MAX_WINDOW_MS = max(RETENTION_BY_STEP_MS.values())
 
 
+class TimeRange(NamedTuple):
+    """A period that ends at `to_ms`, or now if that is None."""
+
+    duration_ms: int
+    to_ms: int | None = None
+
+    def resolve(self, now_ms: int) -> tuple[int, int]:
+        """Return the start and the end, neither of which is in the future."""
+        end_ms = now_ms if self.to_ms is None else self.to_ms
+        return min(max(0, end_ms - self.duration_ms), now_ms), min(end_ms, now_ms)
+
+
 class Rates(NamedTuple):
     """Messages and bytes per second."""
 
@@ -86,10 +98,14 @@ def reported_until_ms(now_ms: int) -> int:
     return step_start(now_ms - REPORT_DELAY_MS)
 
 
-def history_steps(now_ms: int, window_ms: int) -> range:
-    """Return the start of each step in a window that ends now, at the finest retained resolution."""
-    step_ms = min(step for step, retention_ms in RETENTION_BY_STEP_MS.items() if retention_ms >= window_ms)
-    return range(step_start(now_ms - window_ms, step_ms), now_ms + 1, step_ms)
+def history_steps(now_ms: int, window: TimeRange) -> range:
+    """Return the start of each retained step in a window, at the finest resolution that covers it."""
+    from_ms, to_ms = window.resolve(now_ms)
+    age_ms = min(now_ms - from_ms, MAX_WINDOW_MS)
+    step_ms = min(step for step, retention_ms in RETENTION_BY_STEP_MS.items() if retention_ms >= age_ms)
+    if window.to_ms is not None:  # A short window in the past can lie within one step. A line needs two.
+        age_ms = min(age_ms + step_ms, RETENTION_BY_STEP_MS[step_ms])
+    return range(step_start(now_ms - age_ms, step_ms), to_ms + 1, step_ms)
 
 
 def rewind(current: Sequence[int], changes: Mapping[int, Sequence[int]], steps: range) -> list[Sequence[int]]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Literal
@@ -103,6 +103,14 @@ def page(criteria: AuditFilter, *, limit: int, offset: int = 0) -> list[AuditRec
     if criteria.before_id is not None:
         rows = rows.filter(id__lt=criteria.before_id)
     return [_to_record(row) for row in rows[offset : offset + limit]]
+
+
+def list_changes(
+    targets: Collection[str], actions: Collection[str], *, from_ms: int, limit: int
+) -> list[AuditRecord]:
+    """Return the successful actions on exactly these targets since a time, newest first."""
+    rows = AuditEvent.objects.filter(target__in=targets, action__in=actions, outcome="done")
+    return [_to_record(row) for row in rows.filter(at__gte=to_datetime(from_ms)).order_by("-id")[:limit]]
 
 
 def distinct_values(column: IndexedColumn, *, limit: int) -> list[str]:

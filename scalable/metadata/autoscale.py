@@ -326,7 +326,14 @@ def newest_decisions(
 
 
 def search_decisions(
-    topics: QuerySet[Topic], *, kind: DecisionKind | None, latest: bool, from_ms: int, limit: int, offset: int
+    topics: QuerySet[Topic],
+    *,
+    kind: DecisionKind | None,
+    latest: bool,
+    from_ms: int,
+    to_ms: int,
+    limit: int,
+    offset: int,
 ) -> list[tuple[TopicName, DecisionRecord]]:
     """Return the decisions of these topics, newest first. `latest` considers only the last of each topic."""
     ordered = DecisionRow.objects.order_by("-at", "-pk")
@@ -341,7 +348,9 @@ def search_decisions(
         rows = rows.filter(explanation__key__regex=BLOCKED_KEY_PATTERN)
     elif kind:
         rows = rows.filter(action=kind)
-    rows = rows.filter(at__gte=to_datetime(from_ms)).select_related("topic__namespace")
+    rows = rows.filter(at__range=(to_datetime(from_ms), to_datetime(to_ms))).select_related(
+        "topic__namespace"
+    )
     return [
         (
             TopicName(row.topic.namespace.tenant, row.topic.namespace.name, row.topic.name),
@@ -349,6 +358,12 @@ def search_decisions(
         )
         for row in rows[offset : offset + limit]
     ]
+
+
+def list_decision_keys(incarnation: int) -> list[tuple[int, str]]:
+    """Return the time and `Decision.key` of each of a topic's retained decisions, oldest first."""
+    rows = DecisionRow.objects.filter(topic_id=incarnation).order_by("at", "pk")
+    return [(milliseconds(at), key or "") for at, key in rows.values_list("at", "explanation__key")]
 
 
 def latest_decision_by_topic(incarnations: Collection[int]) -> dict[int, DecisionRecord]:

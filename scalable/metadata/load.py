@@ -452,7 +452,7 @@ SELECT segment_id, minute,
             ELSE ARRAY[(SELECT sum(part) FROM unnest(peak) AS part)] END,
        span_minutes, observed_ms, bytes_rate_in, msg_rate_out, bytes_rate_out
 FROM scalable_loadrollup
-WHERE topic_id = %(topic)s AND span_minutes = %(span)s AND minute >= %(since)s
+WHERE topic_id = %(topic)s AND span_minutes = %(span)s AND minute BETWEEN %(since)s AND %(until)s
 ORDER BY minute DESC LIMIT %(limit)s
 """
 
@@ -545,7 +545,7 @@ def read_layers(
 
 
 def read_totals(
-    topic_id: int, tier: RollupTier, *, from_ms: int, with_parts: list[int], limit: int
+    topic_id: int, tier: RollupTier, *, from_ms: int, to_ms: int, with_parts: list[int], limit: int
 ) -> Iterator[RollupRecord]:
     """Yield a tier's newest `limit` rollups.
 
@@ -558,6 +558,7 @@ def read_totals(
                 "topic": topic_id,
                 "span": tier.minutes,
                 "since": to_datetime(from_ms),
+                "until": to_datetime(to_ms),
                 "with_parts": with_parts,
                 "limit": limit,
             },

@@ -177,15 +177,22 @@ class SubscriptionSummary:
         return None if self.lag_ms is None else self.lag_ms / 1000
 
     @property
-    def suggested_consumers(self) -> int:
-        consumption = Consumption(
+    def _consumption(self) -> Consumption:
+        return Consumption(
             consumers=self.consumers,
             backlog=self.backlog or 0,
             lag_ms=self.lag_ms or 0,
             ack_rate=self.ack_rate or 0,
         )
+
+    @property
+    def clears_in_seconds(self) -> int | None:
+        return self._consumption.estimate_clear_seconds(self.msg_rate_in) if self.is_lagging else None
+
+    @property
+    def suggested_consumers(self) -> int:
         shares_segments = self.key_shared or self.type == SubscriptionType.QUEUE
-        return consumption.suggest_consumers(
+        return self._consumption.suggest_consumers(
             msg_rate_in=self.msg_rate_in,
             capacity=self.consumer_capacity,
             limit=None if shares_segments else self.active_segments,

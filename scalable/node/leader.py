@@ -60,6 +60,8 @@ class Session:
     """A consumer session. `lock` serializes its registration and removal."""
 
     connection: Connection | None = None
+    address: str = ""
+    """The client's IP address. It outlasts the connection, to show which host has gone."""
     disconnected_at: float = 0.0
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
 
@@ -153,6 +155,12 @@ class SessionTracker:
         if session is None:
             return SessionState.UNKNOWN
         return SessionState.GRACE if session.connection is None else SessionState.CONNECTED
+
+    def address(self, incarnation: int, key: SessionKey) -> str:
+        """Return a consumer's IP address, which is empty unless it has connected to this leader."""
+        led = self._led.get(incarnation)
+        session = None if led is None else led.sessions.get(key)
+        return "" if session is None else session.address
 
     async def leave(self, led: LedTopic, key: SessionKey, connection: Connection) -> None:
         """End the session immediately if this connection holds it. Raises TermSuperseded.

@@ -175,6 +175,50 @@ class TopicDecisionPage(Page):
     decisions: list[TopicDecision]
 
 
+class ScalingWindow(TypedDict):
+    """A schedule that raises the minimum segment count. `description` puts `cron` into words.
+
+    `scope` is the namespace or topic that defines it, or null for the server's default. `id` changes with
+    every edit. `enabled` is false if that scope has autoscaling off. The openings are those of `cron`, so
+    the last one can precede the window's creation.
+    """
+
+    id: str
+    scope: str | None
+    name: str
+    cron: str
+    timeZone: str
+    durationSeconds: int
+    minSegments: int
+    description: str
+    enabled: bool
+    open: bool
+    lastOpeningMs: int | None
+    nextOpeningMs: int | None
+
+
+class ScalingWindowPage(Page):
+    """A page of scaling windows: the server's, then those of namespaces, then those of topics."""
+
+    windows: list[ScalingWindow]
+
+
+class Annotation(TypedDict):
+    """A period in a topic's history, or an instant if `toMs` is null. A period in progress ends now."""
+
+    kind: Literal["SPLIT", "MERGE", "REBUCKET", "POLICY", "WINDOW", "NO_AUTOSCALING"]
+    fromMs: int
+    toMs: int | None
+    text: str
+
+
+class Annotations(TypedDict):
+    """Up to 500 annotations, oldest first. If `truncated` is true, some may be missing."""
+
+    annotations: list[Annotation]
+    truncated: bool
+
+
 class PolicyRun(TypedDict):
     """A policy's segment count and busiest segment at each step. Rates are in messages per second.
 
@@ -607,7 +651,8 @@ class SubscriptionSegment(TypedDict):
     """A subscription's backlog in one segment, and the ancestors that block its delivery.
 
     `backlogSize` is an estimate in stored bytes. `unackedMessages` counts delivered, unacknowledged
-    messages. It is null unless the subscription is a QUEUE.
+    messages. It is null unless the subscription is a QUEUE. `waitsFor` lists the oldest 20 of the
+    `ancestorCount` blocking ancestors, and `ancestorBacklog` counts the messages in all of them.
     """
 
     msgBacklog: int
@@ -617,6 +662,8 @@ class SubscriptionSegment(TypedDict):
     endOffset: int
     consumerCount: int
     waitsFor: list[BlockingAncestor]
+    ancestorBacklog: int
+    ancestorCount: int
 
 
 class ConsumerConnection(TypedDict):
@@ -642,7 +689,7 @@ class ConsumerSegments(ConsumerConnection):
 
 
 class ConsumerStats(ConsumerSegments):
-    """A consumer in the statistics. Only a Pulsar client has a version and an address."""
+    """A consumer and its IP address. Only a Pulsar client has a version, and a port in its address."""
 
     clientVersion: str | None
     address: str | None
@@ -971,18 +1018,30 @@ class SegmentBacklogSummary(TypedDict):
 
 
 class SubscriptionBacklog(TypedDict):
-    """A subscription's backlog in one segment, and in the oldest 20 ancestors that must drain first."""
+    """A subscription's backlog in one segment, and in all the ancestors that must drain first.
+
+    `waitsFor` lists the oldest 20 of them. `lagging` and `clearsInSeconds` describe the whole subscription,
+    as in `SubscriptionSummary`.
+    """
 
     name: str
     msgBacklog: int
     consumers: list[str]
     waitsFor: list[int]
     ancestorBacklog: int
+    ancestorCount: int
+    lagging: bool
+    clearsInSeconds: int | None
 
 
 class Backlogs(TypedDict):
-    """One summary per segment, and the subscriptions of the selected segment."""
+    """One summary per segment, and the subscriptions of the selected segment.
 
+    `storageSize` is the topic's, and `totals` has each subscription's whole backlog, from the same snapshot.
+    """
+
+    storageSize: int
+    totals: dict[str, int]
     segments: list[SegmentBacklogSummary]
     subscriptions: list[SubscriptionBacklog]
 
@@ -995,7 +1054,8 @@ class SubscriptionSummary(Diagnosed):
 
     It is `lagging` from its topic's threshold. The stats are null until the first measurement.
     `suggestedConsumers` would handle the incoming rate and clear the backlog in five minutes.
-    If `backlogExact` is false, `msgBacklog` is an upper bound.
+    If `backlogExact` is false, `msgBacklog` is an upper bound. `clearsInSeconds` estimates when the backlog
+    is gone at the current rates. It is null unless the subscription is lagging and the backlog is shrinking.
     """
 
     name: str
@@ -1010,6 +1070,7 @@ class SubscriptionSummary(Diagnosed):
     suggestedConsumers: int
     msgAckRate: float | None
     lagging: bool
+    clearsInSeconds: int | None
 
 
 class SubscriptionSummaryPage(Page):

@@ -40,7 +40,7 @@ PAGE_PERMISSIONS: Mapping[str, Permission] = {
     "docs": Permission.AUTHENTICATED,
     "watch": Permission.AUTHENTICATED,
     "migrations": Permission.SUPERUSER,
-    "schedules": Permission.SUPERUSER,
+    "schedules": Permission.AUTHENTICATED,
     "cluster": Permission.SUPERUSER,
     "pulsar": Permission.SUPERUSER,
     "access": Permission.SUPERUSER,

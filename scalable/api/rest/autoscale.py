@@ -4,14 +4,15 @@ from typing import Annotated, Any, cast
 
 from msgspec import Meta
 
-from scalable.api.core.parsing import Query
 from scalable.api.rest.common import (
+    MAX_TIME_MS,
     NAMESPACE,
     TOPIC,
     EpochQuery,
     Identifier,
     PageQuery,
     TimeMs,
+    TimeRangeQuery,
     TopicSelectorQuery,
 )
 from scalable.api.rest.router import Router
@@ -64,6 +65,7 @@ class SearchDecisionsQuery(TopicSelectorQuery):
     kind: DecisionKind | None = None
     latest: bool = False
     from_ms: TimeMs = 0
+    to_ms: TimeMs = MAX_TIME_MS
 
 
 @api.get("admin/v2/scalable-decisions", Permission.AUTHENTICATED)
@@ -75,6 +77,7 @@ def search_decisions(query: SearchDecisionsQuery, subject: Subject) -> rest.Topi
         kind=query.kind,
         latest=query.latest,
         from_ms=query.from_ms,
+        to_ms=query.to_ms,
         limit=query.fetch_limit,
         offset=query.offset,
     )
@@ -88,8 +91,8 @@ def _serialize_topic_decision(topic: TopicName, decision: DecisionRecord) -> res
     return {**decision.to_json(), "topic": str(topic)}
 
 
-class SimulationQuery(Query):
-    """The length of the history to replay, ending now."""
+class SimulationQuery(TimeRangeQuery):
+    """The history to replay lasts `windowSeconds` and ends at `toMs`, or else now."""
 
     window_seconds: Annotated[int, Meta(ge=120, le=7 * 86_400)] = 3_600
 
@@ -104,7 +107,7 @@ class SimulationQuery(Query):
 )
 def simulate_policy(topic: TopicName, query: SimulationQuery, body: dict[str, Any]) -> rest.Simulation | None:
     """Compare a policy override with the current one on recorded load (204 if there is none)."""
-    result = simulation.simulate_policy(name=topic, override=body, window_seconds=query.window_seconds)
+    result = simulation.simulate_policy(name=topic, override=body, window=query.window)
     return None if result is None else serialize_simulation(result)
 
 

@@ -7,6 +7,7 @@ from msgspec import UNSET, Meta, UnsetType
 
 from scalable.api.core.parsing import Query
 from scalable.domain.names import NamespaceName, TopicName
+from scalable.domain.stats import MAX_WINDOW_MS, TimeRange
 from scalable.metadata.access import TopicSelector
 from scalable.node.limits import Throttle
 from scalable.wire.records.batch import Record
@@ -43,6 +44,17 @@ class EpochQuery(Query):
     @property
     def epoch(self) -> int | None:
         return None if self.expected_epoch is UNSET else self.expected_epoch
+
+
+class TimeRangeQuery(Query):
+    """The time range lasts `windowSeconds` and ends at `toMs`, or else now."""
+
+    window_seconds: Annotated[int, Meta(ge=1, le=MAX_WINDOW_MS // 1000)] = 3_600
+    to_ms: TimeMs | None = None
+
+    @property
+    def window(self) -> TimeRange:
+        return TimeRange(self.window_seconds * 1000, self.to_ms)
 
 
 class PageQuery(Query):

@@ -1,12 +1,10 @@
 """Read segment load and its history, and receive reports from the load pipeline."""
 
 from collections.abc import Iterable
-from typing import Annotated, Any
-
-from msgspec import Meta
+from typing import Any
 
 from scalable.api.core.parsing import Body, Query
-from scalable.api.rest.common import MAX_TIME_MS, TOPIC, Identifier, TimeMs
+from scalable.api.rest.common import MAX_TIME_MS, TOPIC, Identifier, TimeMs, TimeRangeQuery
 from scalable.api.rest.router import Router
 from scalable.api.rest.topics import serialize_range
 from scalable.domain.access import Permission
@@ -20,8 +18,6 @@ from scalable.wire import rest
 from scalable.wire.load import ReportedStatus
 
 api = Router("Load")
-
-MAX_WINDOW_SECONDS = 7 * 24 * 3_600
 
 
 @api.get(f"{TOPIC}/loads", Permission.LOOKUP, errors=[TopicNotFound], attached=True)
@@ -105,10 +101,9 @@ def report_load_progress(body: ReportedStatus) -> None:
     load_service.report_pipeline_status(batch=body)
 
 
-class LoadMapQuery(Query):
+class LoadMapQuery(TimeRangeQuery):
     """`withinSegments` divides wide segments into several rows, by their incoming messages."""
 
-    window_seconds: Annotated[int, Meta(ge=1, le=MAX_WINDOW_SECONDS)] = 3_600
     within_segments: bool = False
 
 
@@ -116,7 +111,7 @@ class LoadMapQuery(Query):
 def get_load_map(topic: TopicName, query: LoadMapQuery) -> rest.LoadMap:
     """Get load by hash range and time, relative to the split thresholds."""
     load_map = segment_stats.get_load_map(
-        name=topic, window_seconds=query.window_seconds, within_segments=query.within_segments
+        name=topic, window=query.window, within_segments=query.within_segments
     )
     return serialize_load_map(load_map)
 

@@ -40,6 +40,7 @@ PATH_PARAMETERS = {
     "job_id": "The job id.",
     "transaction_id": "The transaction id.",
     "schedule": "The name of a periodic task.",
+    "window_id": "The id of a scaling window.",
     "version": "The schema version.",
     "producer": "The producer name.",
     "peer": "The peer name.",

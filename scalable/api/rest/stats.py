@@ -2,16 +2,15 @@
 
 import time
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
-from typing import Annotated, Literal
+from typing import Literal
 
-from msgspec import Meta
 from rest_framework.request import Request
 
 from scalable.api.core.parsing import Query
 from scalable.api.rest.autoscale import serialize_policy
-from scalable.api.rest.common import TOPIC, Identifier, NamespaceText, PageQuery
+from scalable.api.rest.common import TOPIC, Identifier, NamespaceText, PageQuery, TimeRangeQuery
 from scalable.api.rest.diagnosis import serialize_status
 from scalable.api.rest.router import Router
 from scalable.api.rest.subscriptions import serialize_readers, serialize_subscription_stats, session_lookup
@@ -21,11 +20,12 @@ from scalable.domain.errors import SegmentNotFound, SegmentStoreMissing, Subscri
 from scalable.domain.load import LoadRecord
 from scalable.domain.names import NamespaceName, SegmentName, TopicName, strip_segment_suffix
 from scalable.domain.operations import Outcome
-from scalable.domain.stats import MAX_WINDOW_MS, Levels, Rates
+from scalable.domain.stats import Levels, Rates
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.metadata.operations import NewestOperation
 from scalable.metadata.stats import SubscriptionFilter, SubscriptionSummary, Totals
 from scalable.node.forwarding import forward_to_leader
+from scalable.services import annotations
 from scalable.services.diagnosis.reports import Status, read_subscription_statuses
 from scalable.services.stats import collector
 from scalable.services.stats import segments as segment_stats
@@ -39,8 +39,6 @@ from scalable.wire import rest
 api = Router("Topics")
 
 MAX_CONSUMER_NAMES = 3
-
-WindowSeconds = Annotated[int, Meta(ge=1, le=MAX_WINDOW_MS // 1000)]
 
 
 @api.get(f"{TOPIC}/stats", Permission.LOOKUP, errors=[TopicNotFound], attached=True, tag="Subscriptions")
@@ -233,13 +231,13 @@ def serialize_subscription_summary(summary: SubscriptionSummary, status: Status)
         "suggestedConsumers": summary.suggested_consumers,
         "msgAckRate": summary.ack_rate,
         "lagging": summary.is_lagging,
+        "clearsInSeconds": summary.clears_in_seconds,
     }
 
 
-class StatsHistoryQuery(Query):
-    """The window ends now. Without `subscription`, the six with the largest backlogs are included."""
+class StatsHistoryQuery(TimeRangeQuery):
+    """Without `subscription`, the six with the largest backlogs are included."""
 
-    window_seconds: WindowSeconds = 3_600
     subscription: str | None = None
 
 
@@ -248,9 +246,7 @@ class StatsHistoryQuery(Query):
 )
 def get_stats_history(topic: TopicName, query: StatsHistoryQuery) -> rest.StatsHistory:
     """Get a topic's throughput, backlog, storage and segment count over time."""
-    found = collector.topic_history(
-        name=topic, window_ms=query.window_seconds * 1000, subscription=query.subscription
-    )
+    found = collector.topic_history(name=topic, window=query.window, subscription=query.subscription)
     return serialize_history(found)
 
 
@@ -265,6 +261,19 @@ def serialize_history(history: History) -> rest.StatsHistory:
             name: {"msgBacklog": [backlog for backlog, _ in pairs], "lagMs": [lag_ms for _, lag_ms in pairs]}
             for name, pairs in history.subscriptions.items()
         },
+    }
+
+
+@api.get(f"{TOPIC}/annotations", Permission.LOOKUP, errors=[TopicNotFound], attached=True)
+def list_annotations(topic: TopicName, query: TimeRangeQuery) -> rest.Annotations:
+    """List a topic's layout changes, policy changes, scaling windows and periods without autoscaling."""
+    found = annotations.list_annotations(name=topic, window=query.window)
+    return {
+        "annotations": [
+            {"kind": each.kind, "fromMs": each.from_ms, "toMs": each.to_ms, "text": each.text}
+            for each in found.items
+        ],
+        "truncated": found.is_truncated,
     }
 
 
@@ -296,10 +305,10 @@ def serialize_totals(totals: Totals) -> rest.ClusterStats:
     }
 
 
-class ClusterHistoryQuery(ClusterStatsQuery):
-    """The window ends now. `namespace` is `tenant/namespace`."""
+class ClusterHistoryQuery(TimeRangeQuery):
+    """`namespace` is `tenant/namespace`."""
 
-    window_seconds: WindowSeconds = 3_600
+    namespace: NamespaceText = ""
 
 
 @api.get("admin/v2/scalable-stats/history", Permission.AUTHENTICATED)
@@ -308,7 +317,7 @@ def get_cluster_stats_history(query: ClusterHistoryQuery, subject: Subject) -> r
     found = collector.cluster_history(
         subject=subject,
         namespace=_parse_namespace_filter(query.namespace),
-        window_ms=query.window_seconds * 1000,
+        window=query.window,
     )
     return serialize_history(found)
 
@@ -349,10 +358,15 @@ class BacklogsQuery(Query):
 @api.get(f"{TOPIC}/backlogs", Permission.LOOKUP, errors=[TopicNotFound], attached=True, tag="Load")
 def get_backlogs(topic: TopicName, query: BacklogsQuery) -> rest.Backlogs:
     """Get each segment's largest backlog, size and consumers."""
-    return serialize_backlogs(subscription_stats.topic_stats(name=topic), query.segment_id)
+    stats = subscription_stats.topic_stats(name=topic)
+    incarnation = stats.topic.incarnation
+    lagging = {} if query.segment_id is None else collector.lagging_subscriptions(incarnation=incarnation)
+    return serialize_backlogs(stats, query.segment_id, lagging)
 
 
-def serialize_backlogs(stats: TopicStats, selected_id: int | None) -> rest.Backlogs:
+def serialize_backlogs(
+    stats: TopicStats, selected_id: int | None, lagging: Mapping[str, SubscriptionSummary]
+) -> rest.Backlogs:
     owners = defaultdict(list)
     for subscription in stats.subscriptions:
         for consumer in subscription.consumers:
@@ -361,27 +375,32 @@ def serialize_backlogs(stats: TopicStats, selected_id: int | None) -> rest.Backl
     queue_consumers = [consumer.name for each in stats.subscriptions for consumer in each.queue_consumers]
     pending = [each.backlog.pending for each in stats.subscriptions]
     return {
+        "storageSize": stats.storage_bytes,
+        "totals": {each.subscription.name: each.backlog.messages for each in stats.subscriptions},
         "segments": [
             {
                 "segmentId": key,
                 "msgBacklog": max((counts.get(key, 0) for counts in pending), default=0),
                 "storageSize": stats.sizes.get(key, 0),
                 "nodeUrl": stats.node_urls.get(key),
-                "blocked": any(key in each.backlog.waits for each in stats.subscriptions),
+                "blocked": any(key in each.backlog.blockers for each in stats.subscriptions),
                 "consumers": (owners[key] + queue_consumers)[:MAX_CONSUMER_NAMES],
                 "consumerCount": len(owners[key]) + len(queue_consumers),
             }
             for key in sorted(stats.topic.layout.segments)
         ],
         "subscriptions": [
-            _serialize_subscription_backlog(each, selected_id)
+            _serialize_subscription_backlog(each, selected_id, lagging.get(each.subscription.name))
             for each in stats.subscriptions
             if selected_id is not None and selected_id in each.backlog.segments
         ],
     }
 
 
-def _serialize_subscription_backlog(stats: SubscriptionStats, segment_id: int) -> rest.SubscriptionBacklog:
+def _serialize_subscription_backlog(
+    stats: SubscriptionStats, segment_id: int, lagging: SubscriptionSummary | None
+) -> rest.SubscriptionBacklog:
+    lagging = lagging if stats.backlog.messages else None  # It has caught up since it was measured.
     waits = stats.backlog.waits.get(segment_id, ())
     owners = [each.name for each in stats.consumers if segment_id in each.segment_ids]
     return {
@@ -389,7 +408,10 @@ def _serialize_subscription_backlog(stats: SubscriptionStats, segment_id: int) -
         "msgBacklog": stats.backlog.segments[segment_id].messages,
         "consumers": owners + [each.name for each in stats.queue_consumers],
         "waitsFor": [wait.segment_id for wait in waits],
-        "ancestorBacklog": sum(wait.unacknowledged for wait in waits),
+        "ancestorBacklog": stats.backlog.count_ancestor_messages(segment_id),
+        "ancestorCount": len(stats.backlog.blockers.get(segment_id, ())),
+        "lagging": lagging is not None,
+        "clearsInSeconds": lagging.clears_in_seconds if lagging else None,
     }
 
 

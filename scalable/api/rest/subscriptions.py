@@ -218,7 +218,7 @@ def serialize_subscription_stats(stats: SubscriptionStats, sessions: SessionLook
         {
             **_serialize_session(each.name, sessions(each.name), each.registered_at_ms),
             "clientVersion": clients[each.name].client_version if each.name in clients else None,
-            "address": clients[each.name].address if each.name in clients else None,
+            "address": _find_address(stats, each.name, clients),
             "standby": each.standby,
             "segmentIds": list(each.segment_ids),
             "entryBuckets": _entry_buckets(stats, each, ranges),
@@ -237,6 +237,15 @@ def serialize_subscription_stats(stats: SubscriptionStats, sessions: SessionLook
         "segments": _serialize_segments(stats),
         "consumers": registered + list(map(_serialize_client, stats.queue_consumers)),
     }
+
+
+def _find_address(
+    stats: SubscriptionStats, consumer: str, clients: Mapping[str, ConnectedClient]
+) -> str | None:
+    if consumer in clients:
+        return clients[consumer].address
+    subscription = stats.subscription
+    return node.leader.address(subscription.incarnation, (subscription.subscription_id, consumer)) or None
 
 
 def _serialize_client(client: ConnectedClient) -> rest.ConsumerStats:
@@ -283,6 +292,8 @@ def _serialize_reader_group(readers: Sequence[ConnectedClient]) -> rest.Subscrip
                 "endOffset": 0,
                 "consumerCount": count,
                 "waitsFor": [],
+                "ancestorBacklog": 0,
+                "ancestorCount": 0,
             }
             for segment_id, count in sorted(counts.items())
         },
@@ -340,6 +351,8 @@ def _serialize_segments(stats: SubscriptionStats) -> dict[str, rest.Subscription
                 {"segmentId": wait.segment_id, "unackedMessages": wait.unacknowledged}
                 for wait in stats.backlog.waits.get(key, ())
             ],
+            "ancestorBacklog": stats.backlog.count_ancestor_messages(key),
+            "ancestorCount": len(stats.backlog.blockers.get(key, ())),
         }
         for key, backlog in stats.backlog.segments.items()
     }

@@ -21,6 +21,7 @@ from scalable.api.rest import (
     namespaces,
     operations,
     replication,
+    scaling_windows,
     schemas,
     segments,
     settings,
@@ -43,6 +44,7 @@ SUBJECTS = (
     load,
     transactions,
     autoscale,
+    scaling_windows,
     schemas,
     settings,
     diagnosis,
@@ -80,6 +82,7 @@ def is_topic_route(entry: URLPattern) -> bool:
         has_topic_prefix
         or route.startswith(f"{NAMESPACE}/replication/peers/")
         or "scalableTopic" in route
+        or "/scalingWindows" in route
         or route.endswith(
             ("/retention", "/retentionPolicy", "/sessionGrace", "/quota", "/storagePolicy", "/thresholds")
         )

@@ -96,6 +96,9 @@ class Session(Lifetime):
 class SubscriptionSession(Session):
     """Base of a consumer's sessions. They end when the topic is deleted."""
 
+    address = ""
+    """The client's IP address, for the statistics."""
+
     def __init__(self, sink: Sink, subject: Subject, topic: TopicName, subscription_name: str) -> None:
         super().__init__(sink, subject)
         self.topic, self.subscription_name = topic, subscription_name

@@ -168,6 +168,7 @@ class ControllerSession(SubscriptionSession):
         register = partial(self._write_registration, led, subscription)
         previous = await node.leader.enter(led, key, self, register)
         self._led, self._subscription = led, subscription
+        node.leader.session(led, key).address = self.address
         if previous is not None:
             previous.fail(SessionSuperseded(consumer=self.consumer))
         self.spawn(self._follow_assignment(led, subscription))

@@ -30,6 +30,7 @@ from scalable.wire.frames import (
 )
 
 GOING_AWAY, SERVICE_RESTART = 1001, 1012
+MAX_ADDRESS_LENGTH = 255
 
 
 class SessionSocket(DataSocket):
@@ -100,9 +101,13 @@ class SubscriptionSocket(SessionSocket):
     session_class: ClassVar[type[SubscriptionSession]]
 
     def make_session(self) -> Session:
-        return self.session_class(
+        session = self.session_class(
             self, self.subject, self.topic, self.scope["url_route"]["kwargs"]["subscription"]
         )
+        # Behind a proxy, the address comes from a header.
+        host, _ = self.scope.get("client") or ("", 0)
+        session.address = host[:MAX_ADDRESS_LENGTH]
+        return session
 
     def welcome_fields(self) -> dict[str, int]:
         if not isinstance(self.session, StreamSession | QueueSession | HoldsSession):

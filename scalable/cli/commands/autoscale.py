@@ -9,12 +9,13 @@ from typing import Any, get_args
 
 import click
 
-from scalable.cli.invocation import Invocation, with_admin
+from scalable.cli.invocation import Invocation, fetch_all, with_admin
 from scalable.cli.output import format_timestamp
 from scalable.cli.params import (
     DURATION,
     NAMESPACE,
     PAIR,
+    TARGET,
     Target,
     epoch_option,
     pairs_to_dict,
@@ -22,6 +23,8 @@ from scalable.cli.params import (
     target_argument,
     target_field,
     topic_argument,
+    until_option,
+    window_option,
 )
 from scalable.client import Admin
 from scalable.domain.autoscale.decision import DecisionKind
@@ -30,6 +33,7 @@ from scalable.domain.strict_json import DuplicateKey, NestedTooDeep
 from scalable.wire import rest
 
 DECISION_COLUMNS = ("at", "id", "rule", "action", "segmentIds", "heldBy")
+WINDOW_COLUMNS = ("scope", "name", "opens", "durationSeconds", "minSegments", "open", "last", "next", "id")
 
 
 @click.group()
@@ -86,6 +90,31 @@ def set_policy(
         invocation.output.note(f"Removed {pairs}. Pass --merge to keep the fields that you do not specify.")
 
 
+@autoscale.command("list-schedules")
+@click.argument("target", type=TARGET, required=False, metavar="[TOPIC|NAMESPACE]")
+@with_admin
+def list_schedules(invocation: Invocation, admin: Admin, target: Target | None) -> None:
+    """List scaling windows with their last and next opening."""
+    rows = [
+        {
+            **each,
+            "opens": f"{each['description']} ({each['timeZone']})",
+            "last": format_timestamp(each["lastOpeningMs"]),
+            "next": format_timestamp(each["nextOpeningMs"]),
+        }
+        for each in _fetch_windows(admin, target)
+    ]
+    invocation.output.rows(rows, WINDOW_COLUMNS, empty="No scaling windows.")
+
+
+def _fetch_windows(admin: Admin, target: Target | None) -> list[rest.ScalingWindow]:
+    topic, namespace = (target, None) if isinstance(target, TopicName) else (None, str(target or ""))
+    return fetch_all(
+        lambda size, offset: admin.list_scaling_windows(namespace, topic=topic, limit=size, offset=offset),
+        None,
+    )
+
+
 @autoscale.command("set-schedule")
 @target_argument
 @click.argument("name")
@@ -115,9 +144,14 @@ def set_schedule(
         "durationSeconds": math.ceil(duration),
         "minSegments": min_segments,
     }
-    override = admin.get_policy(target) or {}
-    others = [each for each in override.get("schedules", []) if each.get("name") != name]
-    admin.set_policy(target, {**override, "schedules": [*others, schedule]})
+    admin.set_scaling_window(
+        target,
+        name,
+        cron=cron,
+        time_zone=time_zone,
+        duration_seconds=math.ceil(duration),
+        min_segments=min_segments,
+    )
     invocation.output.done(f"Set the schedule {name} of {target}", **target_field(target), schedule=schedule)
 
 
@@ -126,13 +160,13 @@ def set_schedule(
 @click.argument("name")
 @with_admin
 def remove_schedule(invocation: Invocation, admin: Admin, target: Target, name: str) -> None:
-    """Remove a schedule from the policy override."""
-    override = admin.get_policy(target) or {}
-    schedules = override.get("schedules", [])
-    others = [each for each in schedules if each.get("name") != name]
-    if others == schedules:
-        raise click.UsageError(f"{target} has no schedule named {name!r}. List them with get-policy.")
-    admin.set_policy(target, {**override, "schedules": others or None})
+    """Remove a scaling window, given its name or id."""
+    own = [each for each in _fetch_windows(admin, target) if each["scope"] == target.path]
+    matches = [each["id"] for each in own if name in {each["name"], each["id"]}]
+    if not matches:
+        raise click.UsageError(f"{target} has no schedule named {name!r}. List them with list-schedules.")
+    for window_id in matches:
+        admin.remove_scaling_window(target, window_id)
     invocation.output.done(f"Removed the schedule {name} of {target}", **target_field(target))
 
 
@@ -264,16 +298,24 @@ def search(invocation: Invocation, admin: Admin, /, namespace: NamespaceName | N
 @autoscale.command()
 @topic_argument
 @click.argument("fields", type=PAIR, nargs=-1)
-@click.option("--window", type=DURATION, default="1h", show_default=True, help="How far to look back.")
+@window_option
+@until_option
 @with_admin
 def simulate(
-    invocation: Invocation, admin: Admin, topic: TopicName, fields: tuple[tuple[str, str], ...], window: float
+    invocation: Invocation,
+    admin: Admin,
+    topic: TopicName,
+    fields: tuple[tuple[str, str], ...],
+    window: float,
+    until: int | None,
 ) -> None:
     """Compare the current policy with another on the topic's recorded load.
 
     Nothing is changed. FIELDS are NAME=VALUE pairs to try in place of the topic's policy override.
     """
-    result = admin.simulate_policy(topic, _parse_fields(fields), window_seconds=math.ceil(window))
+    result = admin.simulate_policy(
+        topic, _parse_fields(fields), window_seconds=math.ceil(window), to_ms=until
+    )
     if invocation.output.as_json:
         invocation.output.document(result or {})
         return

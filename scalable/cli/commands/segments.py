@@ -13,13 +13,14 @@ from rich.console import Console
 from scalable.cli.invocation import Invocation, fetch_all, with_admin
 from scalable.cli.output import format_range, lineage_row
 from scalable.cli.params import (
-    DURATION,
     TOPIC_OR_SEGMENT,
     epoch_option,
     limit_option,
     preview_option,
     topic_argument,
+    until_option,
     wait_option,
+    window_option,
 )
 from scalable.client import Admin
 from scalable.domain.errors import SegmentNotFound
@@ -198,11 +199,14 @@ def backlogs(invocation: Invocation, admin: Admin, topic: TopicName) -> None:
 
 @segments.command()
 @topic_argument
-@click.option("--window", type=DURATION, default="1h", show_default=True, help="How far to look back.")
+@window_option
+@until_option
 @with_admin
-def load_map(invocation: Invocation, admin: Admin, topic: TopicName, window: float) -> None:
+def load_map(
+    invocation: Invocation, admin: Admin, topic: TopicName, window: float, until: int | None
+) -> None:
     """Show each hash range's peak load, as a share of the split threshold."""
-    body = admin.get_load_map(topic, window_seconds=ceil(window))
+    body = admin.get_load_map(topic, window_seconds=ceil(window), to_ms=until)
     if invocation.output.as_json:
         invocation.output.document(body)
         return

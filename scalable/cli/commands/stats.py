@@ -9,7 +9,15 @@ import click
 
 from scalable.cli.invocation import Invocation, fetch_all, with_admin
 from scalable.cli.output import format_timestamp
-from scalable.cli.params import DURATION, NAMESPACE, TARGET, Target, limit_option
+from scalable.cli.params import (
+    NAMESPACE,
+    TARGET,
+    Target,
+    limit_option,
+    topic_argument,
+    until_option,
+    window_option,
+)
 from scalable.client import Admin
 from scalable.client.admin.stats import SubscriptionSort
 from scalable.domain.names import NamespaceName, TopicName
@@ -26,6 +34,7 @@ SUBSCRIPTION_COLUMNS = (
     "msgAckRate",
     "msgBacklog",
     "lagMs",
+    "clearsInSeconds",
 )
 optional_target = click.argument("target", type=TARGET, required=False)
 
@@ -48,19 +57,46 @@ def summary(invocation: Invocation, admin: Admin, target: Target | None) -> None
 
 @stats.command()
 @optional_target
-@click.option("--window", type=DURATION, default="1h", show_default=True, help="How far to look back.")
+@window_option
+@until_option
 @with_admin
-def history(invocation: Invocation, admin: Admin, target: Target | None, window: float) -> None:
+def history(
+    invocation: Invocation, admin: Admin, target: Target | None, window: float, until: int | None
+) -> None:
     """Show the history of a topic, a namespace or all topics."""
     if isinstance(target, TopicName):
-        found = admin.get_stats_history(target, window_seconds=math.ceil(window))
+        found = admin.get_stats_history(target, window_seconds=math.ceil(window), to_ms=until)
     else:
-        found = admin.get_cluster_stats_history(str(target or ""), window_seconds=math.ceil(window))
+        found = admin.get_cluster_stats_history(
+            str(target or ""), window_seconds=math.ceil(window), to_ms=until
+        )
     if invocation.output.as_json:
         invocation.output.document(found)
     else:
         rows = [{**point, "time": format_timestamp(point["timeMs"])} for point in found["points"]]
         invocation.output.rows(rows, HISTORY_COLUMNS, empty="No history yet.")
+
+
+@stats.command("annotations")
+@topic_argument
+@window_option
+@until_option
+@with_admin
+def list_annotations(
+    invocation: Invocation, admin: Admin, topic: TopicName, window: float, until: int | None
+) -> None:
+    """List a topic's scaling events and periods without autoscaling."""
+    found = admin.list_annotations(topic, window_seconds=math.ceil(window), to_ms=until)
+    if invocation.output.as_json:
+        invocation.output.document(found)
+        return
+    rows = [
+        {**each, "from": format_timestamp(each["fromMs"]), "to": format_timestamp(each["toMs"])}
+        for each in found["annotations"]
+    ]
+    invocation.output.rows(rows, ("from", "to", "text"), empty="Nothing happened in this window.")
+    if found["truncated"]:
+        invocation.output.note("Some annotations may be missing. Choose a shorter or more recent window.")
 
 
 @stats.command()

@@ -1,22 +1,35 @@
-"""Admin operations that simulate policies and search scaling activity across topics."""
+"""Admin operations for simulations, scaling windows and the scaling activity across topics."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from typing import Any
 
-from scalable.client.admin.http import Json, RestClient, decode_body, page_items, topic_path
+from scalable.client.admin.http import (
+    Json,
+    RestClient,
+    decode_body,
+    page_items,
+    scope_path,
+    time_range_params,
+    topic_path,
+)
 from scalable.domain.autoscale.decision import DecisionKind
-from scalable.domain.names import TopicName
+from scalable.domain.names import SettingScope, TopicName
 from scalable.domain.operations import OperationStatus
 from scalable.wire import rest
 
 
 class AutoscaleAdmin(RestClient):
-    """Simulation and activity methods of `Admin`."""
+    """Simulation, scaling window and activity methods of `Admin`."""
 
     def simulate_policy(
-        self, topic: TopicName | str, override: Mapping[str, Any], *, window_seconds: int = 3_600
+        self,
+        topic: TopicName | str,
+        override: Mapping[str, Any],
+        *,
+        window_seconds: int = 3_600,
+        to_ms: int | None = None,
     ) -> rest.Simulation | None:
         """Compare a topic's policy with another on its recorded load. Nothing is changed.
 
@@ -24,6 +37,7 @@ class AutoscaleAdmin(RestClient):
             topic: The topic name.
             override: The policy override to try in place of the topic's own.
             window_seconds: How far to look back, from 2 minutes to 7 days.
+            to_ms: The end of the time range in Unix milliseconds. Defaults to now.
 
         Returns:
             The results of both policies, or `None` if no load was recorded in the window.
@@ -33,10 +47,74 @@ class AutoscaleAdmin(RestClient):
             PolicyInvalid: The policy's values are out of range or inconsistent.
             InvalidParameter: The window is out of range, or takes too long to simulate.
         """
-        path, params = topic_path(topic, "autoScalePolicy", "simulate"), {"windowSeconds": window_seconds}
+        path, params = (
+            topic_path(topic, "autoScalePolicy", "simulate"),
+            time_range_params(window_seconds, to_ms),
+        )
         response = self._call("POST", path, params=params, json=dict(override))
         result: rest.Simulation | None = decode_body(response) if response.content else None
         return result
+
+    def list_scaling_windows(
+        self,
+        namespace: str | None = None,
+        *,
+        topic: TopicName | str | None = None,
+        limit: int = 100,
+        offset: int = 0,
+    ) -> list[rest.ScalingWindow]:
+        """Return the scaling windows that the caller can look up, with their last and next opening.
+
+        Args:
+            namespace: Include only this namespace and its topics, as `tenant/namespace`.
+            topic: Include only this topic's own windows.
+            limit: The page size.
+            offset: The number of results to skip.
+        """
+        params = {"namespace": namespace or "", "topic": str(topic or ""), "limit": limit, "offset": offset}
+        return page_items(self._json("GET", "/admin/v2/scalable-windows", params=params), "windows")
+
+    def set_scaling_window(
+        self,
+        scope: SettingScope | str,
+        name: str,
+        *,
+        cron: str,
+        duration_seconds: int,
+        min_segments: int,
+        time_zone: str = "UTC",
+        replaces: str | None = None,
+    ) -> None:
+        """Add a scaling window, or replace the one with this name. A topic's windows hide its namespace's.
+
+        Args:
+            scope: The topic or a `NamespaceName`.
+            name: The window's name.
+            cron: When it opens, such as `45 7 * * MON-FRI`.
+            duration_seconds: How long it stays open.
+            min_segments: The minimum segment count while it is open.
+            time_zone: The IANA time zone of `cron`.
+            replaces: The id of a window to remove in the same step.
+
+        Raises:
+            MalformedBody: The cron expression, time zone or duration is invalid.
+            MalformedPolicy: The scope already has 20 windows.
+            PolicyInvalid: `min_segments` is above the policy's `maxSegments`.
+            ScalingWindowNotFound: No window has the id `replaces`.
+        """
+        body = {
+            "name": name,
+            "cron": cron,
+            "timeZone": time_zone,
+            "durationSeconds": duration_seconds,
+            "minSegments": min_segments,
+        }
+        params = {} if replaces is None else {"replaces": replaces}
+        self._call("POST", scope_path(scope, "scalingWindows"), params=params, json=body)
+
+    def remove_scaling_window(self, scope: SettingScope | str, window_id: str) -> None:
+        """Remove a window, given its id from `list_scaling_windows`. Raises ScalingWindowNotFound."""
+        self._call("DELETE", scope_path(scope, "scalingWindows", window_id))
 
     def search_decisions(
         self,
@@ -46,6 +124,7 @@ class AutoscaleAdmin(RestClient):
         kind: DecisionKind | None = None,
         latest: bool = False,
         from_ms: int = 0,
+        to_ms: int | None = None,
         limit: int = 100,
         offset: int = 0,
     ) -> list[rest.TopicDecision]:
@@ -57,11 +136,14 @@ class AutoscaleAdmin(RestClient):
             kind: Include only decisions of this kind.
             latest: Consider only each topic's latest decision. With `BLOCKED`, this lists the blocked topics.
             from_ms: The earliest time to include, in Unix milliseconds.
+            to_ms: The latest time to include.
             limit: The page size.
             offset: The number of results to skip.
         """
         params: Json = {"namespace": namespace or "", "search": search, "limit": limit, "offset": offset}
         params |= {"latest": str(latest).lower(), "fromMs": from_ms}
+        if to_ms is not None:
+            params["toMs"] = to_ms
         if kind:
             params["kind"] = kind
         return page_items(self._json("GET", "/admin/v2/scalable-decisions", params=params), "decisions")

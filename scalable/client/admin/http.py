@@ -280,6 +280,10 @@ def epoch_params(epoch: int | None) -> dict[str, int]:
     return {} if epoch is None else {"expectedEpoch": epoch}
 
 
+def time_range_params(window_seconds: int, to_ms: int | None) -> Json:
+    return {"windowSeconds": window_seconds} | ({} if to_ms is None else {"toMs": to_ms})
+
+
 def page_items(body: Any, key: str) -> list[Any]:
     """Extract the items from a list response, which may be wrapped in a page object."""
     items = body[key] if isinstance(body, dict) else body

@@ -7,7 +7,15 @@ from typing import cast
 
 import httpx
 
-from scalable.client.admin.http import Json, RestClient, decode_body, join_path, page_items, topic_path
+from scalable.client.admin.http import (
+    Json,
+    RestClient,
+    decode_body,
+    join_path,
+    page_items,
+    time_range_params,
+    topic_path,
+)
 from scalable.domain.errors import OperationWaitLimit
 from scalable.domain.names import SegmentName, TopicName
 from scalable.wire import rest
@@ -171,16 +179,22 @@ class TopologyAdmin(RestClient):
     """Topology methods of `Admin`."""
 
     def get_load_map(
-        self, topic: TopicName | str, *, window_seconds: int = 3_600, within_segments: bool = False
+        self,
+        topic: TopicName | str,
+        *,
+        window_seconds: int = 3_600,
+        to_ms: int | None = None,
+        within_segments: bool = False,
     ) -> rest.LoadMap:
         """Return load by hash range and time, relative to the current split thresholds.
 
         Args:
             topic: The topic name.
             window_seconds: How far to look back, up to 7 days.
+            to_ms: The end of the time range in Unix milliseconds. Defaults to now.
             within_segments: Whether to divide wide segments into several rows.
         """
-        params = {"windowSeconds": window_seconds, "withinSegments": str(within_segments).lower()}
+        params = {**time_range_params(window_seconds, to_ms), "withinSegments": str(within_segments).lower()}
         return self._result(rest.LoadMap, "GET", topic_path(topic, "loadMap"), params=params)
 
     def get_split_points(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Literal
 
-from scalable.client.admin.http import Json, RestClient, topic_path
+from scalable.client.admin.http import RestClient, time_range_params, topic_path
 from scalable.domain.names import TopicName
 from scalable.wire import rest
 
@@ -21,22 +21,41 @@ class StatsAdmin(RestClient):
         return self._result(rest.StatsSummary, "GET", topic_path(topic, "stats", "summary"))
 
     def get_stats_history(
-        self, topic: TopicName | str, *, window_seconds: int = 3_600, subscription: str | None = None
+        self,
+        topic: TopicName | str,
+        *,
+        window_seconds: int = 3_600,
+        to_ms: int | None = None,
+        subscription: str | None = None,
     ) -> rest.StatsHistory:
         """Return a topic's throughput, backlog, storage and segment count over time.
 
         Args:
             topic: The topic name.
             window_seconds: How far to look back, up to 7 days.
+            to_ms: The end of the time range in Unix milliseconds. Defaults to now.
             subscription: The subscription to include. Defaults to the six with the largest backlogs.
 
         Raises:
             SubscriptionNotFound: The subscription does not exist.
         """
-        params: Json = {"windowSeconds": window_seconds}
+        params = time_range_params(window_seconds, to_ms)
         if subscription is not None:
             params["subscription"] = subscription
         return self._result(rest.StatsHistory, "GET", topic_path(topic, "stats", "history"), params=params)
+
+    def list_annotations(
+        self, topic: TopicName | str, *, window_seconds: int = 3_600, to_ms: int | None = None
+    ) -> rest.Annotations:
+        """Return a topic's layout changes, policy changes, scaling windows and periods without autoscaling.
+
+        Args:
+            topic: The topic name.
+            window_seconds: How far to look back, up to 7 days.
+            to_ms: The end of the time range in Unix milliseconds. Defaults to now.
+        """
+        params = time_range_params(window_seconds, to_ms)
+        return self._result(rest.Annotations, "GET", topic_path(topic, "annotations"), params=params)
 
     def get_cluster_stats(self, namespace: str | None = None) -> rest.ClusterStats:
         """Return the totals of the topics that the caller can look up.
@@ -47,15 +66,16 @@ class StatsAdmin(RestClient):
         return self._result(rest.ClusterStats, "GET", STATS_ROOT, params={"namespace": namespace or ""})
 
     def get_cluster_stats_history(
-        self, namespace: str | None = None, *, window_seconds: int = 3_600
+        self, namespace: str | None = None, *, window_seconds: int = 3_600, to_ms: int | None = None
     ) -> rest.StatsHistory:
         """Return the summed history of the topics that the caller can look up.
 
         Args:
             namespace: Include only this namespace, as `tenant/namespace`.
             window_seconds: How far to look back, up to 7 days.
+            to_ms: The end of the time range in Unix milliseconds. Defaults to now.
         """
-        params = {"namespace": namespace or "", "windowSeconds": window_seconds}
+        params = {"namespace": namespace or "", **time_range_params(window_seconds, to_ms)}
         return self._result(rest.StatsHistory, "GET", f"{STATS_ROOT}/history", params=params)
 
     def search_subscriptions(

@@ -7,6 +7,7 @@ field names are the attribute names in camelCase.
 
 from __future__ import annotations
 
+import hashlib
 import json
 import math
 import re
@@ -63,6 +64,37 @@ class Schedule(
     @property
     def label(self) -> str:
         return self.name or f"{self.cron} ({self.time_zone})"
+
+    @property
+    def id(self) -> str:
+        """Identifies the schedule by its content, because its name is optional."""
+        return hashlib.sha256(msgspec.json.encode(self)).hexdigest()[:12]
+
+    def explain(self) -> str:
+        """Say when a window opens, as in "At 07:45 on Monday through Friday"."""
+        return CronSim(self.cron, datetime.fromtimestamp(0, UTC)).explain()
+
+    def last_start_ms(self, now_ms: int) -> int | None:
+        """Return the latest opening up to `now_ms`."""
+        before = datetime.fromtimestamp(now_ms // 1000 + 1, ZoneInfo(self.time_zone))
+        starts_ms = (round(start.timestamp() * 1000) for start in CronSim(self.cron, before, reverse=True))
+        return next((start_ms for start_ms in starts_ms if start_ms <= now_ms), None)
+
+    def next_start_ms(self, now_ms: int) -> int | None:
+        """Return the first opening after `now_ms`."""
+        return _first_start_ms(self, after_minute=now_ms // MINUTE_MS)
+
+    def windows(self, from_ms: int, to_ms: int) -> Iterator[Window]:
+        """Yield windows that cover all the open time in a range, in order. They may overlap."""
+        duration_ms = self.duration_seconds * 1000
+        while from_ms < to_ms:
+            start_ms = self.last_start_ms(from_ms)
+            if start_ms is None or start_ms + duration_ms <= from_ms:
+                start_ms = self.next_start_ms(from_ms)
+            if start_ms is None or start_ms >= to_ms:
+                return
+            from_ms = start_ms + duration_ms
+            yield Window(self, start_ms, from_ms)
 
 
 class Window(NamedTuple):

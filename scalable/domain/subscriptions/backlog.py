@@ -64,21 +64,15 @@ def even_shares(amounts: Mapping[int, int], count: int) -> dict[int, int]:
     return {key: shares[key] for key in amounts if shares[key]}
 
 
-def blocking_ancestors(
-    layout: Layout, pending: Mapping[int, int], drained: Collection[int], *, limit: int
-) -> dict[int, tuple[BlockingAncestor, ...]]:
-    """Map each blocked segment to its oldest `limit` undrained ancestors."""
+def blocking_ancestors(layout: Layout, drained: Collection[int]) -> dict[int, frozenset[int]]:
+    """Map each blocked segment to its undrained ancestors."""
     finished = {key for key in drained if key in layout.segments and not layout.segments[key].is_active}
     blockers: dict[int, frozenset[int]] = {}
     for segment_id in sorted(layout.segments):
         parents = [key for key in layout.segments[segment_id].parent_ids if key in layout.segments]
         undrained = frozenset(parents) - finished
         blockers[segment_id] = undrained.union(*(blockers[key] for key in parents))
-    return {
-        segment_id: tuple(BlockingAncestor(key, pending.get(key, 0)) for key in sorted(ancestors)[:limit])
-        for segment_id, ancestors in blockers.items()
-        if ancestors
-    }
+    return {segment_id: ancestors for segment_id, ancestors in blockers.items() if ancestors}
 
 
 def position_after(position: int, acknowledged: Iterable[tuple[int, int]], count: int) -> int:
@@ -114,6 +108,11 @@ class Consumption:
     def is_saturated(self) -> bool:
         """Whether the consumers work at their limit. A few stuck messages cause lag without a backlog."""
         return self.lag_ms >= LAGGING_MS and self.backlog > max(self.consumers, self.ack_rate)
+
+    def estimate_clear_seconds(self, msg_rate_in: float) -> int | None:
+        """Return when the backlog is gone at the current rates, or None if it is not shrinking."""
+        surplus = self.ack_rate - msg_rate_in
+        return ceil(self.backlog / surplus) if surplus > 0 else None
 
     def update_capacity(self, previous: float) -> float:
         """Estimate the rate that one consumer can handle. Consumers that keep up show only a lower bound."""

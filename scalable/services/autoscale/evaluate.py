@@ -315,13 +315,14 @@ def search_decisions(
     kind: DecisionKind | None,
     latest: bool,
     from_ms: int,
+    to_ms: int,
     limit: int,
     offset: int,
 ) -> list[tuple[TopicName, autoscale.DecisionRecord]]:
     """Return a page of decisions, newest first. `latest` considers only each topic's latest decision."""
     topics = selector.select(visible_scopes(subject=subject))
     return autoscale.search_decisions(
-        topics, kind=kind, latest=latest, from_ms=from_ms, limit=limit, offset=offset
+        topics, kind=kind, latest=latest, from_ms=from_ms, to_ms=to_ms, limit=limit, offset=offset
     )
 
 

@@ -18,6 +18,7 @@ from scalable.domain.load import METRICS, MINUTE_MS, layers
 from scalable.domain.names import TopicName
 from scalable.domain.retention import INFINITE_RETENTION_SECONDS
 from scalable.domain.segments import Segment
+from scalable.domain.stats import TimeRange
 from scalable.metadata import load, topics
 from scalable.metadata import segments as segment_metadata
 from scalable.metadata.clock import database_now, milliseconds, to_datetime
@@ -48,7 +49,7 @@ class Simulation:
     proposed: PolicyRun
 
 
-def simulate_policy(*, name: TopicName, override: object, window_seconds: int) -> Simulation | None:
+def simulate_policy(*, name: TopicName, override: object, window: TimeRange) -> Simulation | None:
     """Replay the topic's policy, and the policy that it would have with `override` in place of its own.
 
     Returns None if no load was recorded in the window.
@@ -64,8 +65,8 @@ def simulate_policy(*, name: TopicName, override: object, window_seconds: int) -
     validate(proposed)
     if is_attached(name.tenant):
         current, proposed = restrict_policy(current), restrict_policy(proposed)
-    with _cpu_budget(name.tenant, window_seconds) as check_budget:
-        history = _read_rollups(topic.incarnation, window_seconds)
+    with _cpu_budget(name.tenant, window.duration_ms // 1000) as check_budget:
+        history = _read_rollups(topic.incarnation, window)
         if not history:
             return None
         recording = _to_recording(topic, history, max(1, round(current.load_report_interval_seconds * 1000)))
@@ -102,14 +103,15 @@ def _cpu_budget(tenant: str, window_seconds: int) -> Iterator[Callable[[], None]
             _running.remove(tenant)
 
 
-def _read_rollups(incarnation: int, window_seconds: int) -> Sequence[RollupRecord]:
+def _read_rollups(incarnation: int, window: TimeRange) -> Sequence[RollupRecord]:
     """Return the rollups of complete intervals, oldest first. A partial one would understate the load."""
     now_ms = milliseconds(database_now())
+    from_ms, to_ms = window.resolve(now_ms)
     found = load.read_layers(
         incarnation,
         layers(now_ms),
-        from_ms=now_ms - window_seconds * 1000,
-        to_ms=now_ms - MINUTE_MS,
+        from_ms=from_ms,
+        to_ms=min(to_ms, now_ms - MINUTE_MS),
         limit=MAX_ROLLUPS_READ,
     )
     if len(found) < MAX_ROLLUPS_READ:

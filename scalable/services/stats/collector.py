@@ -21,6 +21,7 @@ from scalable.domain.stats import (
     Measurement,
     Rates,
     SubscriptionLevels,
+    TimeRange,
     Traffic,
     history_steps,
     reported_until_ms,
@@ -35,7 +36,6 @@ from scalable.metadata.subscriptions import AssignedConsumer, SubscriptionRecord
 from scalable.services.access.authorization import visible_scopes
 from scalable.services.decoding import Scan
 from scalable.services.subscriptions.backlog import (
-    WAITS_LIMIT,
     Backlog,
     SegmentBacklog,
     SegmentUsage,
@@ -216,7 +216,7 @@ def to_backlog(remote: RemoteSubscription, layout: Layout) -> Backlog:
     if remote.type is not SubscriptionType.STREAM:
         return Backlog(segments, {})
     drained = drained_segments(layout, pending)
-    waits = blocking_ancestors(layout, pending, drained, limit=WAITS_LIMIT)
+    waits = blocking_ancestors(layout, drained)
     return Backlog(segments, {key: waits[key] for key in waits if key in pending and key not in drained})
 
 
@@ -260,7 +260,7 @@ class History:
     subscriptions: Mapping[str, Sequence[Sequence[int]]] = field(default_factory=dict)
 
 
-def topic_history(*, name: TopicName, window_ms: int, subscription: str | None = None) -> History:
+def topic_history(*, name: TopicName, window: TimeRange, subscription: str | None = None) -> History:
     """Return the history of a topic, and of one subscription or those with the largest backlogs.
 
     Raises TopicNotFound, InvalidName or SubscriptionNotFound.
@@ -268,7 +268,7 @@ def topic_history(*, name: TopicName, window_ms: int, subscription: str | None =
     incarnation = subscriptions.get_incarnation(name)
     selected = _select_subscriptions(incarnation, subscription)
     now_ms = milliseconds(database_now())
-    steps = history_steps(now_ms, window_ms)
+    steps = history_steps(now_ms, window)
     points = _read_points([incarnation], steps, now_ms)
     steps = steps[len(steps) - len(points) :]
     return History(
@@ -276,10 +276,10 @@ def topic_history(*, name: TopicName, window_ms: int, subscription: str | None =
     )
 
 
-def cluster_history(*, subject: Subject, namespace: NamespaceName | None, window_ms: int) -> History:
+def cluster_history(*, subject: Subject, namespace: NamespaceName | None, window: TimeRange) -> History:
     """Return the summed history of the topics that the subject can look up."""
     now_ms = milliseconds(database_now())
-    steps = history_steps(now_ms, window_ms)
+    steps = history_steps(now_ms, window)
     topics = access.visible_topics(visible_scopes(subject=subject), namespace)
     return History(steps.step, _read_points(topics, steps, now_ms))
 
@@ -342,6 +342,13 @@ def topic_summary(*, name: TopicName) -> StatsSummary:
         return StatsSummary(measured, producers, [replace(each, lag_ms=None) for each in current])
     block = get_storage().find_blocks(incarnation=incarnation).get(incarnation)
     return StatsSummary(measured, presence.count_clients(incarnation).producers, current, block)
+
+
+def lagging_subscriptions(*, incarnation: int) -> dict[str, SubscriptionSummary]:
+    """Return the last measurement of a topic's lagging subscriptions, by name."""
+    criteria = SubscriptionFilter(lagging=True)
+    found = stats.list_subscriptions([incarnation], criteria, limit=MAX_SUMMARY_SUBSCRIPTIONS)
+    return {each.name: each for each in found}
 
 
 def most_lagging_subscriptions() -> list[SubscriptionSummary]:

@@ -16,6 +16,7 @@ from scalable.domain.load import (
     build_load_map_rows,
 )
 from scalable.domain.names import TopicName, segment_suffix
+from scalable.domain.stats import TimeRange
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.topics import Segment
 from scalable.metadata import load, presence, subscriptions, topics
@@ -274,8 +275,8 @@ class LoadMap:
     rows: list[Row]
 
 
-def get_load_map(*, name: TopicName, window_seconds: int, within_segments: bool) -> LoadMap:
-    """Return the map of the last `window_seconds`, from the finest tier that covers them.
+def get_load_map(*, name: TopicName, window: TimeRange, within_segments: bool) -> LoadMap:
+    """Return the map of a time range, from the finest tier that covers it.
 
     Raises TopicNotFound.
     """
@@ -283,8 +284,9 @@ def get_load_map(*, name: TopicName, window_seconds: int, within_segments: bool)
     thresholds = resolve_auto_scale_policy(
         topic=topic.topic, namespace=topic.namespace
     ).policy.split_thresholds.values()
-    tier = next(tier for tier in TIERS if tier.retention_ms >= window_seconds * 1000)
-    from_ms = tier.block_ms(now_ms - window_seconds * 1000)
+    start_ms, to_ms = window.resolve(now_ms)
+    tier = next((tier for tier in TIERS if tier.retention_ms >= now_ms - start_ms), TIERS[-1])
+    from_ms = tier.block_ms(start_ms)
     segments = {
         each.segment_id: each for each in lineage(name=name, pruned_limit=MAX_PRUNED_SEGMENTS).segments
     }
@@ -294,7 +296,7 @@ def get_load_map(*, name: TopicName, window_seconds: int, within_segments: bool)
     ]
     cells: dict[int, dict[int, Cell]] = {}
     for stored in load.read_totals(
-        topic.incarnation, tier, from_ms=from_ms, with_parts=divided, limit=MAX_LOAD_MAP_ROLLUPS
+        topic.incarnation, tier, from_ms=from_ms, to_ms=to_ms, with_parts=divided, limit=MAX_LOAD_MAP_ROLLUPS
     ):
         key = stored.segment_id
         if key not in segments or stored.minute_ms > sealed_at_ms.get(key, now_ms):
@@ -313,6 +315,6 @@ def get_load_map(*, name: TopicName, window_seconds: int, within_segments: bool)
         if key in cells
     )
     rows = build_load_map_rows(
-        histories, steps=(now_ms - from_ms) // tier.width_ms + 1, within_segments=within_segments
+        histories, steps=(to_ms - from_ms) // tier.width_ms + 1, within_segments=within_segments
     )
-    return LoadMap(from_ms, now_ms, tier.width_ms, newest_watermark_ms(), rows)
+    return LoadMap(from_ms, to_ms, tier.width_ms, newest_watermark_ms(), rows)

@@ -8,6 +8,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import cached_property
 from sys import maxsize
 from typing import NamedTuple
 
@@ -80,16 +81,32 @@ class SegmentBacklog:
         return self.cursors[0].stable_offset
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Backlog:
-    """A subscription's backlog by segment id. `waits` lists the ancestors that block each segment.
+    """A subscription's backlog by segment id. `blockers` has the ancestors that block each segment.
 
     `held_back` has the segments that wait for an open transaction in an ancestor.
     """
 
     segments: Mapping[int, SegmentBacklog]
-    waits: Mapping[int, tuple[BlockingAncestor, ...]]
+    blockers: Mapping[int, frozenset[int]]
     held_back: frozenset[int] = frozenset()
+
+    @cached_property
+    def waits(self) -> dict[int, tuple[BlockingAncestor, ...]]:
+        """The oldest `WAITS_LIMIT` blockers of each segment."""
+        pending = self.pending
+        return {
+            segment_id: tuple(
+                BlockingAncestor(key, pending.get(key, 0)) for key in sorted(keys)[:WAITS_LIMIT]
+            )
+            for segment_id, keys in self.blockers.items()
+        }
+
+    def count_ancestor_messages(self, segment_id: int) -> int:
+        """Count the unacknowledged messages in all the ancestors that block a segment."""
+        keys = self.blockers.get(segment_id, ())
+        return sum(self.segments[key].messages for key in keys if key in self.segments)
 
     @property
     def messages(self) -> int:
@@ -163,10 +180,10 @@ def _backlog(
     if subscription.type is SubscriptionType.CHECKPOINT:  # Its cursors follow commits, not reads.
         drained = ended.get(subscription.subscription_id, frozenset())
     ordered = subscription.type is not SubscriptionType.QUEUE
-    waiting = blocking_ancestors(layout, pending, drained, limit=WAITS_LIMIT) if ordered else {}
-    waits = {key: waiting[key] for key in waiting if key in pending and key not in drained}
+    waiting = blocking_ancestors(layout, drained) if ordered else {}
+    blockers = {key: waiting[key] for key in waiting if key in pending and key not in drained}
     held_back = frozenset(child for key in pinned if ordered for child in layout.descendants(key))
-    return Backlog(segments, waits, held_back)
+    return Backlog(segments, blockers, held_back)
 
 
 def _segment_backlog(

@@ -24,7 +24,7 @@ BODY = (
     b'{"operations": [], "decisions": [], "rollups": [], "subscriptions": [], "messages": [], "tokens": [], '
     b'"users": [], "clusters": [], "peers": [], "grants": [], "mappings": [], "transactions": [], '
     b'"getSchemaResponses": [], "version": {"version": 0}, '
-    b'"redriven": 0, "skipped": 0, "remaining": 0, "schedules": [], "migrations": [], '
+    b'"redriven": 0, "skipped": 0, "remaining": 0, "windows": [], "schedules": [], "migrations": [], '
     b'"events": [], "segments": [], "nodes": [], "producers": [], "topics": [], "jobs": [], "namespaces": []}'
 )
 
@@ -57,6 +57,18 @@ CALLS: dict[str, Call] = {
     "abortOperation": lambda admin: admin.abort_operation(TOPIC, NODE),
     "retryOperation": lambda admin: admin.retry_operation(TOPIC, NODE),
     "listDecisions": lambda admin: admin.list_decisions(TOPIC, before_id=1),
+    "listAnnotations": lambda admin: admin.list_annotations(TOPIC, to_ms=1),
+    "listScalingWindows": lambda admin: admin.list_scaling_windows(NAMESPACE),
+    "setScalingWindow": lambda admin: admin.set_scaling_window(
+        TOPIC, "w", cron="0 7 * * *", duration_seconds=1, min_segments=2
+    ),
+    "setNamespaceScalingWindow": lambda admin: admin.set_scaling_window(
+        NamespaceName.parse(NAMESPACE), "w", cron="0 7 * * *", duration_seconds=1, min_segments=2
+    ),
+    "removeScalingWindow": lambda admin: admin.remove_scaling_window(TOPIC, "id"),
+    "removeNamespaceScalingWindow": lambda admin: admin.remove_scaling_window(
+        NamespaceName.parse(NAMESPACE), "id"
+    ),
     "searchDecisions": lambda admin: admin.search_decisions(NAMESPACE, kind="BLOCKED", latest=True),
     "searchOperations": lambda admin: admin.search_operations(NAMESPACE, status="FAILED"),
     "simulatePolicy": lambda admin: admin.simulate_policy(TOPIC, {"maxSegments": 2}),

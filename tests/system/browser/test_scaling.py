@@ -69,7 +69,7 @@ async def test_find_why_a_topic_did_not_split_then_simulate_and_save_a_fix(conso
     await page.get_by_label("Kind of decision").select_option("BLOCKED")
     await expect(page.locator("#decisions b")).to_have_text(["Split of segment 0 blocked"])
     await console.open_topic("orders")
-    await expect(page.locator("#activity-card")).to_contain_text("Split 0 into 1 and 2")
+    await expect(page.locator("#activity-card")).to_contain_text("Split #0 into #1 and #2")
 
 
 async def test_schedule_a_window(console: Console) -> None:
@@ -91,6 +91,48 @@ async def test_schedule_a_window(console: Console) -> None:
     assert console.call("GET", POLICY)["schedules"][0]["timeZone"] == "Europe/Berlin"
     await click(page, "Remove schedule", "Discard")
     await expect(cron).to_have_value("* * * * *")
+
+
+async def test_namespace_admin_lists_and_edits_scaling_windows(console: Console) -> None:
+    page, dialog, rows = (
+        console.page,
+        console.page.get_by_role("dialog"),
+        console.page.locator("#windows tbody tr"),
+    )
+    console.call("PUT", TOPIC)
+    always = {"name": "launch week", "cron": "0 * * * *", "durationSeconds": 7_200, "minSegments": 2}
+    console.call("POST", NAMESPACE_POLICY, {"schedules": [always]})
+    console.call("POST", "namespaces/public/default/permissions/user:ada", ["admin"])
+    await console.log_in("ada")
+    await console.open("/schedules")
+    await expect(rows).to_have_text([re.compile("launch week.*public/defaultNamespaceOpen")])
+    await expect(page.get_by_role("button", name="Internal tasks")).to_have_count(0)
+
+    await page.get_by_role("button", name="Add window").press("Enter")
+    await dialog.get_by_label("Namespace or topic").fill("public/default/orders")
+    await dialog.get_by_label("Name", exact=True).fill("morning")
+    await dialog.get_by_label("Time zone").fill("Europe/Berlin")
+    await dialog.get_by_label("Minimum segments").fill("100")
+    await page.keyboard.press("Enter")
+    await expect(dialog.get_by_label("Minimum segments")).to_have_accessible_description(
+        re.compile("above maxSegments")
+    )
+    await console.screenshot("window-editor")
+    await dialog.get_by_label("Minimum segments").fill("8")
+    await page.keyboard.press("Enter")
+    await expect(rows.last).to_contain_text(
+        "At 07:45 on Monday through Friday (Europe/Berlin), keep at least 8 segments for 2 h."
+    )
+    await console.screenshot("windows")
+    await console.check_accessibility()
+
+    await page.get_by_role("button", name="Edit morning").press("Enter")
+    await dialog.get_by_label("Name", exact=True).fill("rush")
+    await page.keyboard.press("Enter")
+    await page.get_by_role("button", name="Remove rush").press("Enter")
+    await dialog.get_by_role("button", name="Remove window").press("Enter")
+    await expect(rows).to_have_count(1)
+    assert console.call("GET", POLICY) == {}
 
 
 async def test_namespace_policy_form_covers_every_field_and_guard(console: Console) -> None:

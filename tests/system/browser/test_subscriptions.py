@@ -35,9 +35,9 @@ async def test_backlog_and_blocked_segments_update(console: Console) -> None:
     await console.check_accessibility()
 
     for action, before, after, state in (
-        ("Skip…", 40, 39, "Blocked until segment 0 drains (39 messages)"),
+        ("Skip…", 40, 39, "Blocked until #0 drains (39 messages)"),
         ("Clear backlog…", 39, 0, "Drained"),
-        ("Reset…", 0, 40, "Blocked until segment 0 drains (40 messages)"),
+        ("Reset…", 0, 40, "Blocked until #0 drains (40 messages)"),
     ):
         await page.get_by_role("button", name=action).press("Enter")
         await expect(dialog).to_contain_text(f"The backlog goes from {before} to {after} messages.")
@@ -73,8 +73,8 @@ async def test_consumers_are_shown_with_assignments(console: Console) -> None:
         await console.refresh()
         await expect(page.locator("#subscriptions td:nth-child(4)")).to_have_text(["2", "1", "1"])
         for name, patterns in {
-            "jobs": ["workerConnectedAll"],
-            "billing": ["annaConnected#0", "benConnectedStanding by"],
+            "jobs": ["workerConnectedAll.*127.0.0.1"],
+            "billing": ["annaConnected#0.*127.0.0.1", "benConnectedStanding by"],
             "shared": ["carlConnected#0 .buckets 0000-"],
         }.items():
             await page.get_by_role("link", name=name, exact=True).click()

@@ -3,11 +3,12 @@
 import re
 import time
 from collections.abc import Mapping
-from datetime import timedelta
+from datetime import datetime, timedelta
 from itertools import combinations
 from pathlib import Path
 from urllib.parse import parse_qs, urlsplit
 from xml.etree import ElementTree
+from zoneinfo import ZoneInfo
 
 import pytest
 from django.db import connection, transaction
@@ -15,9 +16,12 @@ from django.utils import timezone
 from playwright.async_api import Locator, expect
 
 from scalable.domain.load import METRICS
-from scalable.models import LoadWatermark
+from scalable.domain.stats import Levels, Measurement, Rates, SubscriptionLevels, Traffic
+from scalable.metadata import stats
+from scalable.models import AuditEvent, LoadWatermark, Subscription
 from scalable.services.load import roll_up_history
-from tests.support.console import Console
+from scalable.services.stats.collector import record_traffic
+from tests.support.console import PHONE, Console
 from tests.support.rest.client import drive
 from tests.support.ws.peers import run_sync
 
@@ -30,6 +34,12 @@ PIXEL_IS = """([x, y, expected]) => {
   const canvas = document.querySelector('#map-card canvas');
   const { data } = canvas.getContext('2d').getImageData(x * canvas.width, y * canvas.height, 1, 1);
   return expected.every((value, index) => value === data[index]);
+}"""
+FITS_AT_FULL_SIZE = """() => {
+  const frame = document.querySelector('.dag').getBoundingClientRect();
+  return [...document.querySelectorAll('.dag-node .box')].map((box) => box.getBoundingClientRect()).every(
+    ({ left, right, bottom, height }) =>
+      left >= frame.left && right <= frame.right && bottom <= frame.bottom && height >= 22);
 }"""
 RANDOM_LAYOUTS = """async () => {
   const base = document.querySelector('script[src*="topic/topology"]').src;
@@ -82,6 +92,26 @@ def spread_epochs_over_time() -> None:
         )
 
 
+def record_past() -> None:
+    """Give the topic an hour of traffic and lag, and a scaling window that a policy change ended."""
+    billing, now = Subscription.objects.get(name="billing"), timezone.now()
+    with transaction.atomic(), connection.cursor() as cursor:
+        cursor.execute("SET LOCAL session_replication_role = replica")
+        cursor.execute("UPDATE scalable_topic SET created_at = created_at - interval '55 min'")
+        window = {"name": "rush", "cron": "*/20 * * * *", "durationSeconds": 300, "minSegments": 2}
+        before = {"maxSegments": 8, "schedules": [window]}
+        AuditEvent.objects.filter(action="topic.policy").update(at=now - timedelta(minutes=8), before=before)
+        for minutes in range(55, 0, -1):
+            at_ms, count = (
+                round(now.timestamp() * 1000) - minutes * MINUTE_MS,
+                1_000 * min(minutes, 70 - minutes),
+            )
+            levels = {billing.pk: SubscriptionLevels(count, count * 60, {})}
+            record_traffic(traffic={billing.topic_id: Traffic(count)}, at_ms=at_ms)
+            measurement = Measurement(Rates(), Levels(count, count * 90, 2), levels)
+            stats.store_measurements({billing.topic_id: measurement}, at_ms=at_ms)
+
+
 def report_load(console: Console, rates: Mapping[int, Mapping[str, float]]) -> None:
     """Report constant rates since each segment began. Messages fall in the first quarter of its range."""
     topic, now_ms = console.topic("orders"), round(time.time() * 1000)
@@ -111,6 +141,10 @@ def node(console: Console, segment_id: int) -> Locator:
 
 def saved_zoom(url: str) -> str:
     return parse_qs(urlsplit(url).query)["camera"][0].rpartition(",")[2]
+
+
+def saved_range(url: str) -> tuple[int, ...]:
+    return tuple(map(int, parse_qs(urlsplit(url).query).get("range", ["0-0"])[0].split("-")))
 
 
 async def click(console: Console, name: str) -> None:
@@ -152,6 +186,7 @@ async def test_split_and_merge_from_the_graph(console: Console) -> None:
     await expect(dialog).to_contain_text("The layout changed, so nothing was applied.")
     await submit(console, "Split")
     await expect(node(console, 4)).to_contain_text("0000–0fff")
+    await expect(node(console, 4)).to_have_attribute("aria-pressed", "true")
 
     await node(console, 5).click()
     await click(console, "Merge segment 5")
@@ -203,7 +238,7 @@ async def test_inspect_locate_share_and_export(console: Console, tmp_path: Path)
     await expect(page.locator(".dag-node.related")).to_contain_text(["#0", "#2", "#3", "#7", "#12"])
     console.call("POST", f"{TOPIC}/subscriptions/billing/skip?count=4")
     await console.refresh()
-    await expect(panel).to_contain_text("(6 messages). Drains in about")
+    await expect(panel).to_contain_text("(6 messages).")
     await console.screenshot("dag-overview")
 
     await page.get_by_role("link", name="Locate key").click()
@@ -315,3 +350,88 @@ async def test_large_topics_are_folded_and_paged(console: Console) -> None:
     await expect(rows.first).to_contain_text("#25")
     await page.get_by_label("Search by segment id or hash").fill("ffff")
     await expect(rows).to_have_text([re.compile("#999")])
+
+
+@pytest.mark.slow
+async def test_64_segments_are_drawn_individually_and_fit_a_phone(console: Console) -> None:
+    page = console.page
+    create_topic(console, segments=61)
+    await change_layout(console, "split/3", "split/61", "split/40")
+    report_load(console, {key: {"msgRateIn": 170 * key} for key in range(65) if key not in {3, 40, 61}})
+    await console.open_topic("orders", "topology")
+    await expect(page.locator(".dag-node.leaf")).to_have_count(64)
+    await expect(node(console, 64)).to_contain_text("109%")
+    await console.screenshot("dag-64")
+    await console.check_accessibility()
+    await page.set_viewport_size(PHONE)
+    await page.wait_for_function(FITS_AT_FULL_SIZE)
+
+
+@pytest.mark.slow
+async def test_look_back_at_an_incident(console: Console) -> None:
+    page, dialog, events = (
+        console.page,
+        console.page.get_by_role("dialog"),
+        console.page.locator("#annotations"),
+    )
+    create_topic(console)
+    console.call("PUT", f"{TOPIC}/subscriptions/billing")
+    await change_layout(console, "split/0", "split/1", "merge/3/4")
+    await run_sync(spread_epochs_over_time)
+    report_load(
+        console,
+        {0: {"msgRateIn": 14_000}, 1: {"msgRateIn": 12_000}, 2: {"msgRateIn": 3_000}, 5: {"msgRateIn": 900}},
+    )
+    await run_sync(record_past)
+    split_ms = console.topic("orders")["segments"]["1"]["createdAtMs"]
+    await console.open_topic("orders")
+    await expect(events).to_contain_text(
+        re.compile("Split.*Merge.*Policy change.*Scaling window.*No autoscaling")
+    )
+    await console.screenshot("incident-live")
+
+    await page.get_by_role("button", name="Choose dates and time zone").press("Enter")
+    await dialog.get_by_label("Time zone").fill("Asia/Kolkata")
+    from_ms, to_ms = (
+        split_ms // MINUTE_MS * MINUTE_MS - 4 * MINUTE_MS,
+        split_ms // MINUTE_MS * MINUTE_MS + 3 * MINUTE_MS,
+    )
+    start, end = (datetime.fromtimestamp(ms / 1000, ZoneInfo("Asia/Kolkata")) for ms in (from_ms, to_ms))
+    await dialog.get_by_label("From").fill(f"{start:%Y-%m-%dT%H:%M}")
+    await dialog.get_by_label("To", exact=True).fill(f"{end:%Y-%m-%dT%H:%M}")
+    await dialog.get_by_role("button", name="Apply").press("Enter")
+    await page.wait_for_url(lambda url: saved_range(url) == (from_ms, to_ms))
+    await page.reload()
+    await expect(page.locator(".dag-node.leaf")).to_have_text(
+        [re.compile("#1.*peak.*120%"), re.compile("#2.*30%")]
+    )
+    await expect(page.locator(".map-times span").first).to_contain_text(f"{start:%H:%M}")
+    await events.locator("summary").press("Enter")
+    await expect(events).to_contain_text("Split #0 into #1 and #2")
+    await expect(events).not_to_contain_text("Merge")
+    await console.screenshot("incident")
+    await console.check_accessibility()
+
+    await page.get_by_role("button", name="Longer range").press("Enter")
+    await page.wait_for_url(lambda url: saved_range(url) == (from_ms - 210_000, to_ms + 210_000))
+    await page.get_by_role("link", name="Topology", exact=True).click()
+    await expect(page.locator("#range-bar")).to_contain_text("Asia/Kolkata")
+    await expect(page.locator(".map-times span")).to_have_count(5)
+    canvas = page.locator("#map-card canvas")
+    width = await canvas.evaluate("canvas => canvas.clientWidth")
+    await canvas.drag_to(
+        canvas, source_position={"x": width / 4, "y": 50}, target_position={"x": width * 3 / 4, "y": 50}
+    )
+    await page.wait_for_url(lambda url: saved_range(url) == pytest.approx((from_ms, to_ms), abs=5_000))
+    await page.get_by_role("button", name="Back to now").press("Enter")
+    await expect(page.locator(".dag-node.leaf")).to_have_text([re.compile("#5"), re.compile("#2")])
+
+    await console.open_topic("orders", f"subscriptions?range={from_ms}-{to_ms}")
+    chart = page.get_by_role("img", name=re.compile("Lag. billing"))
+    await chart.drag_to(chart, source_position={"x": 150, "y": 50}, target_position={"x": 350, "y": 50})
+    await page.wait_for_url(lambda url: from_ms < saved_range(url)[0] < saved_range(url)[1] < to_ms)
+    await console.open_topic("orders", "subscriptions")
+    await expect(chart).to_be_visible()
+    ticks = await chart.evaluate("canvas => Chart.getChart(canvas).scales.y.ticks.map(tick => tick.label)")
+    assert ticks == ["0 s", "10 min", "20 min", "30 min", "40 min"]
+    await console.screenshot("incident-subscriptions")

@@ -104,6 +104,7 @@ class QueueSession(SubscriptionSession):
                 name=consumer,
                 incarnation=self.subscription.incarnation,
                 subscription_id=self.subscription.subscription_id,
+                address=self.address,
             )
         self.follow(self.subscription.incarnation)
         self.spawn(self._watch_subscription())

@@ -155,3 +155,45 @@ def test_invalid_history_requests_are_rejected(rest: Rest) -> None:
     fill(rest, "orders", 0)
     assert rest.error("GET", f"{ORDERS}/stats/history?subscription=other")[1] == "subscription_not_found"
     assert rest.error("GET", f"{ORDERS}/stats/history?windowSeconds=604801")[1] == "invalid_parameter"
+
+
+def test_past_range_uses_the_finest_retained_steps(rest: Rest, advance: Advance) -> None:
+    key = fill(rest, "orders", 40)
+    incident_ms = advance(0)
+    record_traffic(traffic={key: Traffic(3_000)}, at_ms=incident_ms)
+    collect_stats()
+    advance(5 * 3_600)
+    rest.call("POST", f"{ORDERS}/subscriptions/billing/skip?count=30")
+    collect_stats()
+    for path in (f"{ORDERS}/stats/history", "/admin/v2/scalable-stats/history"):
+        history = rest.json(f"{path}?windowSeconds=120&toMs={incident_ms + 360_000}")
+        assert history["stepMs"] == 300_000
+        assert [(each["msgRateIn"], each["msgBacklog"]) for each in history["points"]] == [(10, 40), (0, 40)]
+        assert rest.json(f"{path}?toMs=0")["points"] == []
+
+
+def test_clear_time_is_estimated_only_while_a_lagging_backlog_shrinks(rest: Rest, advance: Advance) -> None:
+    fill(rest, "orders", 40)
+    estimates = []
+    for count in (0, 10, 30):
+        if count:
+            rest.call("POST", f"{ORDERS}/subscriptions/billing/skip?count={count}")
+        advance(20)
+        collect_stats()
+        (summary,) = rest.json("/admin/v2/scalable-subscriptions")["subscriptions"]
+        (in_segment,) = rest.json(f"{ORDERS}/backlogs?segmentId=0")["subscriptions"]
+        assert in_segment["clearsInSeconds"] == summary["clearsInSeconds"]
+        estimates.append(summary["clearsInSeconds"])
+    assert estimates == [None, 60, None]
+
+
+def test_ancestor_backlog_counts_more_ancestors_than_are_listed(rest: Rest) -> None:
+    fill(rest, "orders", 0)
+    for segment_id in range(22):
+        rest.call("POST", f"{ORDERS}/messages", {"value": "v"})
+        complete_operation(rest, f"{ORDERS}/rebucket/{segment_id}?bucketCount={2 + segment_id % 2}")
+    backlogs = rest.json(f"{ORDERS}/backlogs?segmentId=22")
+    assert backlogs["totals"] == {"billing": 22}
+    assert backlogs["storageSize"] == sum(column(backlogs["segments"], "storageSize"))
+    for each in (*backlogs["subscriptions"], rest.json(f"{ORDERS}/subscriptions/billing")["segments"]["22"]):
+        assert (len(each["waitsFor"]), each["ancestorCount"], each["ancestorBacklog"]) == (20, 22, 22)

@@ -5,7 +5,6 @@ import random
 import pytest
 
 from scalable.domain.subscriptions.backlog import (
-    BlockingAncestor,
     blocking_ancestors,
     drained_segments,
     even_shares,
@@ -56,17 +55,12 @@ def test_blocked_segment_lists_undrained_ancestors() -> None:
     pending = {0: 0, 1: 7, 2: 10, 3: 0, 4: 50}
     drained = drained_segments(build_layout(), pending)
     assert drained == {0, 3}
-    assert blocking_ancestors(build_layout(), pending, drained, limit=10) == {4: (BlockingAncestor(2, 10),)}
-    blocked = blocking_ancestors(build_layout(), {0: 5, 2: 1}, (), limit=2)
-    assert blocked == {
-        2: (BlockingAncestor(0, 5),),
-        3: (BlockingAncestor(0, 5),),
-        4: (BlockingAncestor(0, 5), BlockingAncestor(2, 1)),
-    }
+    assert blocking_ancestors(build_layout(), drained) == {4: {2}}
+    assert blocking_ancestors(build_layout(), ()) == {2: {0}, 3: {0}, 4: {0, 2, 3}}
 
 
 def test_active_segments_are_never_drained() -> None:
-    assert blocking_ancestors(build_layout(), {}, {0, 1, 2, 3, 4}, limit=10) == {}
+    assert blocking_ancestors(build_layout(), {0, 1, 2, 3, 4}) == {}
     assert drained_segments(build_layout(), {1: 0, 4: 0}) == frozenset()
 
 

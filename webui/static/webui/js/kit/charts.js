@@ -1,8 +1,10 @@
 /** Time series charts, sparklines and KPI tiles. */
 
+import { annotations } from "./annotations.js";
 import { h, svg } from "./dom.js";
 import * as format from "./format.js";
 import { config } from "./session.js";
+import { dragToZoom } from "./time_range.js";
 
 const SERIES_COLORS = ["accent", "success", "load-high", "danger", "load-normal", "muted"];
 const DAY_MS = 86_400_000;
@@ -10,6 +12,9 @@ const TICK_STEPS_MS = [1, 2, 5, 10, 15, 30, 60, 120, 360, 720, 1440, 2880, 10_08
   (minutes) => minutes * 60_000,
 );
 const TICK_SPACING_PX = 80;
+const DURATION_STEPS_MS = [1, 2, 5, 10, 15, 30].map((seconds) => seconds * 1000).concat(TICK_STEPS_MS);
+const MAX_VALUE_TICKS = 5;
+const ANNOTATION_MARGIN_PX = 6;
 let library;
 
 /**
@@ -68,12 +73,19 @@ export function kpi({ label, value, note, trend = [], tone }) {
  * @property {boolean} [stepped]
  */
 
-/** Mount a line chart that follows the theme. Chart.js loads on first use. */
+/**
+ * Mount a line chart that follows the theme, marks the page's annotations and zooms on a drag.
+ * Chart.js loads on first use.
+ */
 export function timeChart(element, { label, formatValue = format.compact, heightPx = 200, legend = true }) {
   const canvas = h("canvas", { role: "img", "aria-label": label });
   const empty = h("p", { class: "muted", hidden: true }, "No data in this time range");
   element.replaceChildren(h("div", { class: "chart", style: { height: `${heightPx}px` } }, canvas, empty));
   let chart, latest;
+  dragToZoom(canvas.parentElement, (x) => {
+    const axis = chart?.scales.x;
+    return axis?.getValueForPixel(Math.min(Math.max(x, axis.left), axis.right));
+  });
 
   async function draw() {
     const Chart = await loadLibrary();
@@ -86,7 +98,7 @@ export function timeChart(element, { label, formatValue = format.compact, height
     empty.hidden = summaries.length > 0;
     canvas.ariaLabel = [label, ...summaries].join(". ");
     const options = chartOptions({ series, range, formatValue, legend });
-    chart ??= new Chart(canvas, { type: "line", options });
+    chart ??= new Chart(canvas, { type: "line", options, plugins: [annotationPlugin] });
     chart.options = options;
     chart.data.datasets = series.map((line, index) => {
       // Reusing a dataset keeps it hidden if the user has turned it off in the legend.
@@ -96,7 +108,9 @@ export function timeChart(element, { label, formatValue = format.compact, height
     chart.update();
   }
 
+  const repaint = () => chart?.draw();
   document.addEventListener("themechange", draw);
+  annotations.addEventListener("change", repaint);
   return {
     /** @param {Series[]} series @param {{fromMs: number, toMs: number}} [range] */
     update(series, range) {
@@ -106,9 +120,35 @@ export function timeChart(element, { label, formatValue = format.compact, height
     destroy() {
       latest = null;
       document.removeEventListener("themechange", draw);
+      annotations.removeEventListener("change", repaint);
       chart?.destroy();
     },
   };
+}
+
+const annotationPlugin = {
+  id: "annotations",
+  beforeDatasetsDraw: ({ ctx, chartArea, scales }) =>
+    annotations.paint(ctx, chartArea, (timeMs) => scales.x.getPixelForValue(timeMs), color),
+};
+
+/** Describe the annotations between a tooltip's point and its neighbours, which can be far apart. */
+function describeAnnotations([item]) {
+  if (!item) return [];
+  const { min, max, width } = item.chart.scales.x;
+  const neighbour = item.dataset.data[item.dataIndex - 1] ?? item.dataset.data[1] ?? item.parsed;
+  const marginMs = Math.max(
+    ((max - min) / width) * ANNOTATION_MARGIN_PX,
+    Math.abs(item.parsed.x - neighbour.x) / 2,
+  );
+  return annotations.describe(item.parsed.x, marginMs);
+}
+
+/** Return a round distance between the ticks of an axis of durations, such as 15 s or 2 h. */
+function durationStep(series) {
+  const maxMs = Math.max(0, ...series.flatMap((line) => line.points.map(([, value]) => value ?? 0)));
+  const minStepMs = maxMs / (MAX_VALUE_TICKS - 1);
+  return DURATION_STEPS_MS.find((step) => step >= minStepMs) ?? Math.ceil(minStepMs / DAY_MS) * DAY_MS;
 }
 
 function loadLibrary() {
@@ -175,7 +215,13 @@ function chartOptions({ series, range, formatValue, legend }) {
       y: {
         ...axis,
         beginAtZero: true,
-        ticks: { ...ticks, precision, maxTicksLimit: 5, callback: (value) => formatValue(value) },
+        ticks: {
+          ...ticks,
+          precision,
+          stepSize: formatValue === format.duration ? durationStep(series) : undefined,
+          maxTicksLimit: MAX_VALUE_TICKS,
+          callback: (value) => formatValue(value),
+        },
       },
     },
     plugins: {
@@ -188,17 +234,18 @@ function chartOptions({ series, range, formatValue, legend }) {
         callbacks: {
           title: ([item]) => format.dateTime(item?.parsed.x),
           label: (item) => `${item.dataset.label}: ${formatValue(item.parsed.y)}`,
+          footer: describeAnnotations,
         },
       },
     },
   };
 }
 
-/** Put ticks on round local times. The time scale of Chart.js would need a date library. */
+/** Put ticks on round times in the chosen zone. The time scale of Chart.js would need a date library. */
 function alignTicks(scale) {
   const minStepMs = (scale.max - scale.min) / Math.max(3, scale.chart.width / TICK_SPACING_PX);
   const stepMs = TICK_STEPS_MS.find((step) => step >= minStepMs) ?? Math.ceil(minStepMs / DAY_MS) * DAY_MS;
-  const zoneMs = new Date(scale.max).getTimezoneOffset() * 60_000;
+  const zoneMs = -format.zoneOffsetMs(scale.max);
   const firstMs = Math.ceil((scale.min - zoneMs) / stepMs) * stepMs + zoneMs;
   scale.ticks = [];
   for (let value = firstMs; value <= scale.max; value += stepMs) scale.ticks.push({ value });

@@ -1,8 +1,10 @@
 /** Format values for display. A missing value becomes a dash, so that it is not mistaken for zero. */
 
+import { params } from "./url.js";
+
+const DAY_MS = 86_400_000;
+const BROWSER_ZONE = Intl.DateTimeFormat().resolvedOptions().timeZone;
 const optional = (formatter) => (value) => (Number.isFinite(value) ? formatter(value) : "–");
-const dateFormat = (options) =>
-  optional(new Intl.DateTimeFormat("en", { hourCycle: "h23", ...options }).format);
 const threeDigits = new Intl.NumberFormat("en", { maximumSignificantDigits: 3 }).format;
 
 function scaled(value, units) {
@@ -45,9 +47,74 @@ export const relative = optional((timeMs) => {
   return ageMs > 0 ? `${duration(ageMs)} ago` : `in ${duration(-ageMs)}`;
 });
 
-/** "14:46", in the browser's time zone */
+/** Remember the last result, because creating a date format is slow. */
+function memoize(compute) {
+  let lastInput, result;
+  return (input) => {
+    if (input !== lastInput) [result, lastInput] = [compute(input), input];
+    return result;
+  };
+}
+
+/** Return whether the browser knows a time zone such as "Europe/Berlin". */
+export const isTimeZone = memoize((timeZone) => {
+  try {
+    return Boolean(new Intl.DateTimeFormat("en", { timeZone }));
+  } catch {
+    return false;
+  }
+});
+
+/** The zone of all displayed times: the `tz` parameter, or else the browser's. */
+export const timeZone = () => [params.get("tz")].find((zone) => zone && isTimeZone(zone)) ?? BROWSER_ZONE;
+
+function dateFormat(options) {
+  const inZone = memoize(
+    (zone) => new Intl.DateTimeFormat("en", { hourCycle: "h23", timeZone: zone, ...options }),
+  );
+  return optional((timeMs) => inZone(timeZone()).format(timeMs));
+}
+
+/** "14:46" */
 export const time = dateFormat({ timeStyle: "short" });
+/** "14:46:03" */
+export const preciseTime = dateFormat({ timeStyle: "medium" });
 /** "Mar 5" */
 export const date = dateFormat({ month: "short", day: "numeric" });
 /** "Mar 5, 2026, 14:46:03 UTC" */
 export const dateTime = dateFormat({ dateStyle: "medium", timeStyle: "long" });
+
+/** "Mar 5, 14:46 – 15:10", or "Mar 5, 14:46" without an end */
+export function period(fromMs, toMs) {
+  const start = `${date(fromMs)}, ${time(fromMs)}`;
+  if (!Number.isFinite(toMs)) return start;
+  return `${start} – ${date(toMs) === date(fromMs) ? "" : `${date(toMs)}, `}${time(toMs)}`;
+}
+
+const offsetFormat = memoize(
+  (zone) => new Intl.DateTimeFormat("en", { timeZone: zone, timeZoneName: "longOffset" }),
+);
+
+/** Return how far a zone's clocks are ahead of UTC at a time. */
+export function zoneOffsetMs(timeMs, zone = timeZone()) {
+  const [, sign, hours = 0, minutes = 0] =
+    offsetFormat(zone)
+      .format(timeMs)
+      .match(/GMT([+-])(\d+):(\d+)/) ?? [];
+  return (sign === "-" ? -1 : 1) * (Number(hours) * 60 + Number(minutes)) * 60_000;
+}
+
+/** Return the value of a datetime-local input, which is empty if the time is missing or out of range. */
+export function inputTime(timeMs) {
+  if (!(timeMs >= 0 && timeMs < Date.UTC(9999, 0))) return "";
+  return new Date(timeMs + zoneOffsetMs(timeMs)).toISOString().slice(0, 19);
+}
+
+/** Convert the value of a datetime-local input to Unix ms. A time that occurs twice means the first. */
+export function parseInputTime(text, zone = timeZone()) {
+  const clockMs = Date.parse(`${text}Z`);
+  if (Number.isNaN(clockMs)) return NaN;
+  // The offset can change on that day.
+  const candidates = [-DAY_MS, DAY_MS].map((shiftMs) => clockMs - zoneOffsetMs(clockMs + shiftMs, zone));
+  return candidates.find((timeMs) => timeMs + zoneOffsetMs(timeMs, zone) === clockMs) ?? candidates[0];
+}

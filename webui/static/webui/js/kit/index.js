@@ -1,5 +1,6 @@
 /** The public interface of the kit. Pages import from this module. */
 
+export * from "./annotations.js";
 export * as api from "./api.js";
 export * from "./charts.js";
 export * from "./components.js";
@@ -9,4 +10,5 @@ export * from "./forms.js";
 export * from "./live.js";
 export * from "./session.js";
 export * from "./table.js";
+export * from "./time_range.js";
 export * from "./url.js";

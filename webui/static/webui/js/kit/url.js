@@ -3,7 +3,6 @@
 import { config } from "./session.js";
 
 const TYPING_DELAY_MS = 200;
-const MINUTE_MS = 60_000;
 const listeners = new Set();
 const isSet = (value) => value !== null && value !== undefined && value !== "";
 
@@ -27,10 +26,11 @@ export const encodeName = (name) =>
     .map(encodeURIComponent)
     .join("/");
 
-/** Return the URL of a topic's tab, with the current time range. */
+/** Return the URL of a topic's tab, with the current time range and time zone. */
 export function topicUrl(topic, tab = "overview", query = {}) {
   return pageUrl(`topics/${encodeName(topic)}${tab === "overview" ? "" : `/${tab}`}`, {
     range: params.get("range"),
+    tz: params.get("tz"),
     ...query,
   });
 }
@@ -91,23 +91,6 @@ export function bindFilters(form) {
   }
   form.addEventListener("submit", (event) => event.preventDefault());
   return controls.map((control) => control.name);
-}
-
-export const TIME_RANGES = new Map([
-  ["5m", { label: "Last 5 minutes", durationMs: 5 * MINUTE_MS }],
-  ["15m", { label: "Last 15 minutes", durationMs: 15 * MINUTE_MS }],
-  ["1h", { label: "Last hour", durationMs: 60 * MINUTE_MS }],
-  ["6h", { label: "Last 6 hours", durationMs: 6 * 60 * MINUTE_MS }],
-  ["24h", { label: "Last 24 hours", durationMs: 24 * 60 * MINUTE_MS }],
-  ["7d", { label: "Last 7 days", durationMs: 7 * 24 * 60 * MINUTE_MS }],
-]);
-
-/** Return the range that the `range` parameter selects, ending now. */
-export function timeRange() {
-  const key = TIME_RANGES.has(params.get("range", "")) ? params.get("range", "") : "1h";
-  const { label, durationMs } = /** @type {{label: string, durationMs: number}} */ (TIME_RANGES.get(key));
-  const toMs = Date.now();
-  return { key, label, durationMs, fromMs: toMs - durationMs, toMs };
 }
 
 /**

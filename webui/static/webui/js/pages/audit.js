@@ -54,17 +54,16 @@ const columns = [
   },
 ];
 
-/** The input shows local time. The URL holds Unix time, so that a link means the same in every time zone. */
+/** The input shows the chosen zone. The URL holds Unix time, so that a link means the same in every time zone. */
 function bindTime(input, name) {
   function show() {
     const timeMs = params.integer(name, NaN);
-    if (input !== document.activeElement)
-      input.valueAsNumber = timeMs - new Date(timeMs).getTimezoneOffset() * 60_000;
+    if (input !== document.activeElement) input.value = format.inputTime(timeMs);
   }
   show();
   params.subscribe([name], show);
   input.addEventListener("change", () =>
-    params.set({ [name]: input.value && Math.max(0, Date.parse(input.value)) }),
+    params.set({ [name]: input.value && Math.max(0, format.parseInputTime(input.value)) }),
   );
 }
 

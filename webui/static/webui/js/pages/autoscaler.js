@@ -1,6 +1,15 @@
 /** Blocked topics and decisions across namespaces, and the selected namespace's policy. */
 
-import { banner, bindFilters, byId, config, emptyState, params, timeRange } from "../kit/index.js";
+import {
+  banner,
+  bindFilters,
+  byId,
+  config,
+  emptyState,
+  params,
+  timeRange,
+  timeRangeQuery,
+} from "../kit/index.js";
 import { decisionTable } from "../scaling/decisions.js";
 import { mountNamespacePolicy } from "../scaling/namespace_policy.js";
 
@@ -17,7 +26,12 @@ decisionTable(byId("decisions"), {
   label: "Decisions",
   pageSize: 10,
   dependsOn: [...bindFilters(byId("decision-filters")), "range"],
-  criteria: () => ({ kind: params.get("kind"), search: params.get("search"), fromMs: timeRange().fromMs }),
+  criteria: () => ({
+    kind: params.get("kind"),
+    search: params.get("search"),
+    fromMs: timeRange().fromMs,
+    toMs: timeRangeQuery().toMs,
+  }),
   empty: () =>
     emptyState({
       icon: "gauge",

@@ -1,4 +1,4 @@
-/** The schedules page: periodic tasks and Spark jobs. */
+/** The schedules page: scaling windows, and for superusers the Spark jobs and the internal tasks. */
 
 import {
   actionDialog,
@@ -6,6 +6,7 @@ import {
   banner,
   button,
   byId,
+  can,
   codeBlock,
   emptyState,
   facts,
@@ -22,6 +23,7 @@ import {
   segmented,
   timestamp,
 } from "../kit/index.js";
+import { addWindowButton, mountWindows } from "../scaling/windows.js";
 import { showJobs } from "./jobs.js";
 import { startJobButton } from "./start_job.js";
 
@@ -48,6 +50,11 @@ const ACTIONS = {
   },
 };
 
+const VIEWS = can("superuser")
+  ? { windows: "Scaling windows", jobs: "Spark jobs", tasks: "Internal tasks" }
+  : { windows: "Scaling windows" };
+
+const currentView = () => (Object.hasOwn(VIEWS, params.get("view")) ? params.get("view") : "windows");
 const isUnscheduled = (task) => !task.paused && task.nextRunAtMs === null;
 const isIdle = (task) => task.lastIdleAtMs > task.lastRunAtMs;
 /** Compares two server times, because the browser's clock may be wrong. */
@@ -143,26 +150,27 @@ function summary(tasks) {
   return (
     autoscale && [
       diagnosis(tasks, autoscale),
-      h(
-        "div",
-        { class: "kpis", key: "tiles" },
-        kpi({
-          label: "Last autoscaler run",
-          value: timestamp(autoscale.lastRunAtMs),
-          note: `${format.count(autoscale.runs, "run")} in total`,
-        }),
-        kpi({
-          label: "Next autoscaler run",
-          value: nextRun(autoscale),
-          note: `Checks for due topics every ${interval(autoscale)}`,
-        }),
-        kpi({ label: "Periodic tasks", value: tasks.length, note: `${count("paused")} paused` }),
-        kpi({
-          label: "Failing tasks",
-          value: count("consecutiveFailures"),
-          note: "Failed in their last run",
-        }),
-      ),
+      currentView() === "tasks" &&
+        h(
+          "div",
+          { class: "kpis", key: "tiles" },
+          kpi({
+            label: "Last autoscaler run",
+            value: timestamp(autoscale.lastRunAtMs),
+            note: `${format.count(autoscale.runs, "run")} in total`,
+          }),
+          kpi({
+            label: "Next autoscaler run",
+            value: nextRun(autoscale),
+            note: `Checks for due topics every ${interval(autoscale)}`,
+          }),
+          kpi({ label: "Periodic tasks", value: tasks.length, note: `${count("paused")} paused` }),
+          kpi({
+            label: "Failing tasks",
+            value: count("consecutiveFailures"),
+            note: "Failed in their last run",
+          }),
+        ),
     ]
   );
 }
@@ -210,27 +218,28 @@ const table = localTable(byId("schedules"), {
     }),
 });
 
-poll({
-  element: byId("schedules"),
-  intervalMs: 2000,
-  load: () => api.get("schedules"),
-  show({ schedules }) {
-    render(byId("summary"), summary(schedules));
-    table.update(schedules);
-  },
-});
-
 function showView() {
-  const options = { tasks: "Periodic tasks", jobs: "Spark jobs" };
-  const value = params.get("view") === "jobs" ? "jobs" : "tasks";
-  render(
-    byId("views"),
-    segmented({ label: "View", options, value, onchange: (view) => params.set({ view }) }),
-  );
-  for (const view of Object.keys(options)) byId(`${view}-card`).hidden = view !== value;
+  const value = currentView();
+  const onchange = (view) => params.set({ view });
+  render(byId("views"), can("superuser") && segmented({ label: "View", options: VIEWS, value, onchange }));
+  for (const view of Object.keys(VIEWS)) byId(`${view}-card`).hidden = view !== value;
+  render(byId("actions"), value === "windows" ? addWindowButton() : startJobButton());
 }
 
 params.subscribe(["view"], showView);
 showView();
-showJobs(byId("jobs"));
-render(byId("actions"), startJobButton());
+mountWindows(byId("windows"));
+render(byId("windows-zone"), `Openings are shown in ${format.timeZone()}`);
+if (can("superuser")) {
+  showJobs(byId("jobs"));
+  poll({
+    element: byId("schedules"),
+    intervalMs: 2000,
+    dependsOn: ["view"],
+    load: () => api.get("schedules"),
+    show({ schedules }) {
+      render(byId("summary"), summary(schedules));
+      table.update(schedules);
+    },
+  });
+}

@@ -235,7 +235,9 @@ function describeInaction({ heldBy, margins }) {
   };
 }
 
-/** "Split 7 into 12 and 13" */
+/** "Split #7 into #12 and #13", or "Merge 5 segments into #14" */
 export function describeOperation({ kind, plan }) {
-  return `${KINDS[kind].verb} ${listIds(plan.parentIds)} into ${listIds(plan.children.map((child) => child.segmentId))}`;
+  const name = (ids) =>
+    ids.length > 2 ? format.count(ids.length, "segment") : ids.map((id) => `#${id}`).join(" and ");
+  return `${KINDS[kind].verb} ${name(plan.parentIds)} into ${name(plan.children.map((child) => child.segmentId))}`;
 }

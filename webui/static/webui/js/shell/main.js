@@ -1,10 +1,11 @@
 /** Start the controls that every page shares. */
 
-import { byId, h, live, params, render, TIME_RANGES, timeRange } from "../kit/index.js";
+import { byId, h, live, render } from "../kit/index.js";
 import { watchCounts } from "./counts.js";
 import { watchHealth } from "./health.js";
 import { openChangePassword } from "./password.js";
 import { openNamespaceSwitcher, openSearch } from "./search.js";
+import { mountTimeRange } from "./time_range.js";
 
 const STATUSES = {
   live: ["Live", "success"],
@@ -23,22 +24,7 @@ function showLiveStatus() {
   byId("pause").ariaPressed = live.paused;
 }
 
-function showTimeRange() {
-  const { key } = timeRange();
-  if (rangeSelect) rangeSelect.value = key;
-  if (!params.get("range")) return;
-  for (const link of document.querySelectorAll("a[data-page]")) {
-    const url = new URL(link.href);
-    url.searchParams.set("range", key);
-    link.href = url;
-  }
-}
-
-const rangeSelect = byId("time-range");
-rangeSelect?.append(...[...TIME_RANGES].map(([value, { label }]) => h("option", { value }, label)));
-rangeSelect?.addEventListener("change", () => params.set({ range: rangeSelect.value }));
-params.subscribe(["range"], showTimeRange);
-showTimeRange();
+mountTimeRange();
 
 // On a phone, the tabs scroll sideways.
 const currentTab = document.querySelector(".tabs [aria-current]");

@@ -11,13 +11,13 @@ import {
   segmented,
   timeChart,
   timeRange,
+  timeRangeQuery,
 } from "../kit/index.js";
 
 export const HISTORY_INTERVAL_MS = 10_000;
 const MIN_AXIS_MS = 300_000;
 
-export const loadHistory = (path, query) =>
-  api.get(path, { windowSeconds: timeRange().durationMs / 1000, ...query });
+export const loadHistory = (path, query) => api.get(path, { ...timeRangeQuery(), ...query });
 
 /** Pair values with the times of a history's points. */
 export const withTimes = (history, values) =>
@@ -25,9 +25,9 @@ export const withTimes = (history, values) =>
 
 export const column = (history, field) => history?.points.map((point) => point[field]) ?? [];
 
-/** Fit the time axis to the data, so that a new topic's chart is not squeezed against the edge. */
+/** Fit a range that ends now to the data, so that a new topic's chart is not squeezed against the edge. */
 export function timeAxis({ points }) {
-  if (points.length === 0) return timeRange();
+  if (points.length === 0 || timeRange().isFixed) return timeRange();
   const toMs = points.at(-1).timeMs;
   return { fromMs: Math.min(points[0].timeMs, toMs - MIN_AXIS_MS), toMs };
 }
@@ -70,7 +70,8 @@ export function mountHistoryCharts(path, query, onHistory) {
     backlog.update(bySubscription.length > 0 ? bySubscription : [line("Total", "msgBacklog")], axis);
     storage.update([line("Stored", "storageSize")], axis);
     segments.update([{ ...line("Segments", "activeSegments"), stepped: true }], axis);
-    onHistory(history);
+    // The tiles show the present, so a past trend does not belong in them.
+    onHistory(timeRange().isFixed ? undefined : history);
   }
   return poll({
     element: byId("history"),

@@ -13,6 +13,11 @@ export const typeLabel = ({ type, keyShared }) => (keyShared ? "Key-shared" : TY
 export const lagLabel = ({ lagMs, lagging }) =>
   lagging ? pill(format.duration(lagMs), "warning") : format.duration(lagMs);
 
+function clearsIn({ lagging, clearsInSeconds }) {
+  if (!lagging) return "–";
+  return clearsInSeconds === null ? "Not shrinking" : `about ${format.duration(clearsInSeconds * 1000)}`;
+}
+
 function status(row) {
   if (row.problem) return statusPill(row);
   if (row.msgBacklog === null) return pill("Not measured yet");
@@ -44,7 +49,7 @@ export const subscriptionColumns = {
   suggested: {
     label: "Needed",
     numeric: true,
-    cell: (row) => h("span", { title: "Consumers needed to keep up" }, format.number(row.suggestedConsumers)),
+    cell: (row) => format.number(row.suggestedConsumers),
   },
   rate: {
     label: "Acknowledged",
@@ -64,4 +69,5 @@ export const subscriptionColumns = {
         : format.number(msgBacklog),
   },
   lag: { label: "Lag", sort: "lag", numeric: true, value: (row) => row.lagMs, cell: lagLabel },
+  clears: { label: "Clears in", numeric: true, cell: clearsIn },
 };

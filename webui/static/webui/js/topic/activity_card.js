@@ -1,6 +1,6 @@
 /** The latest autoscale decisions, on a topic's overview. */
 
-import { api, emptyState, format, h, poll, render } from "../kit/index.js";
+import { api, emptyState, format, h, poll, render, timeRangeQuery } from "../kit/index.js";
 import { eventRow } from "../scaling/decisions.js";
 import { describeDecision, describeOperation } from "../scaling/sentences.js";
 import { topic } from "./store.js";
@@ -45,7 +45,11 @@ export function mountActivityCard(card) {
 
   function show([{ decisions }, { operations }]) {
     // Several waits follow each action and would push the actions off the card.
-    const shown = decisions.filter((decision, index) => index === 0 || decision.action).slice(0, MAX_SHOWN);
+    // The last outage stays, because it explains a gap between them.
+    const outage = decisions.find(({ rule }) => rule === "LOAD_UNKNOWN");
+    const shown = decisions
+      .filter((decision, index) => index === 0 || decision.action || decision === outage)
+      .slice(0, MAX_SHOWN);
     render(
       element,
       shown.length > 0
@@ -59,10 +63,11 @@ export function mountActivityCard(card) {
   }
 
   const load = () =>
-    Promise.all(
-      ["decisions", "operations"].map((resource) => api.get(topic.path(resource), { limit: MAX_LOADED })),
-    );
-  const { refresh, stop } = poll({ element, load, show, intervalMs: 30_000 });
+    Promise.all([
+      api.get("scalable-decisions", { topic: topic.name, toMs: timeRangeQuery().toMs, limit: MAX_LOADED }),
+      api.get(topic.path("operations"), { limit: MAX_LOADED }),
+    ]);
+  const { refresh, stop } = poll({ element, load, show, dependsOn: ["range"], intervalMs: 30_000 });
   let previous;
   topic.subscribe((state) => {
     if (previous && previous.detail.decision?.id !== state.detail.decision?.id) refresh();

@@ -1,6 +1,16 @@
 /** A topic's autoscaling tab: decisions, the policy form and its simulation. */
 
-import { api, bindFilters, byId, emptyState, h, onAction, params, render } from "../kit/index.js";
+import {
+  api,
+  bindFilters,
+  byId,
+  emptyState,
+  h,
+  onAction,
+  params,
+  render,
+  timeRangeQuery,
+} from "../kit/index.js";
 import { decisionDetails, decisionTable } from "../scaling/decisions.js";
 import { mountPolicyForm } from "../scaling/policy_form.js";
 import { mountSimulation } from "./simulation.js";
@@ -31,11 +41,11 @@ function mount() {
       simulate(draft);
     },
   );
-  const criteria = () => ({ kind: params.get("kind") });
+  const criteria = () => ({ kind: params.get("kind"), toMs: timeRangeQuery().toMs });
   decisionTable(byId("decisions"), {
     label: "Decisions",
     pageSize: 5,
-    dependsOn: bindFilters(byId("decision-filters")),
+    dependsOn: [...bindFilters(byId("decision-filters")), "range"],
     criteria,
     editField: form.focus,
     empty,

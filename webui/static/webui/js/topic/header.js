@@ -77,7 +77,7 @@ function decorate(element, resource, content) {
 
 showActions();
 if (config.attached) mountAttachment();
-params.subscribe(["range"], showActions);
+params.subscribe(["range", "tz"], showActions);
 decorate(byId("topic-properties"), "properties", propertyPills);
 decorate(
   byId("subscriptions-count"),

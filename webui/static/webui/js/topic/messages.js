@@ -68,20 +68,19 @@ const table = localTable(byId("messages"), {
 });
 
 /**
- * Show a parameter in local time. The URL holds milliseconds, so that a shared link works in any time zone.
+ * Show a parameter in the chosen zone. The URL holds milliseconds, so that a shared link works in any time zone.
  */
 function bindTime(name) {
   const input = byId(name);
   function show() {
     if (input === document.activeElement) return;
-    const time = new Date(params.integer(name, NaN));
-    input.valueAsNumber = time.setMilliseconds(0) - time.getTimezoneOffset() * 60_000;
+    input.value = format.inputTime(params.integer(name, NaN));
   }
   show();
   params.subscribe([name], show);
   input.addEventListener(
     "change",
-    () => input.validity.valid && params.set({ [name]: input.value && Date.parse(input.value) }),
+    () => input.validity.valid && params.set({ [name]: input.value && format.parseInputTime(input.value) }),
   );
   return name;
 }

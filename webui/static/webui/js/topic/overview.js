@@ -5,6 +5,5 @@ import { mountActivityCard } from "./activity_card.js";
 import { mountTopology } from "./dag/index.js";
 import { mountSummary } from "./summary.js";
 
-mountSummary();
-mountTopology();
+mountSummary(mountTopology());
 mountActivityCard(byId("activity-card"));

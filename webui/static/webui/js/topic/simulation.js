@@ -13,6 +13,7 @@ import {
   render,
   timeChart,
   timeRange,
+  timeRangeQuery,
 } from "../kit/index.js";
 import { cliPairs } from "../scaling/policy_fields.js";
 import { topic } from "./store.js";
@@ -73,11 +74,11 @@ export function mountSimulation() {
   }
 
   async function simulate({ override }) {
-    const windowSeconds = timeRange().durationMs / 1000;
+    const { windowSeconds, toMs } = timeRangeQuery();
     const request = {
       method: "POST",
       path: topic.path("autoScalePolicy", "simulate"),
-      query: { windowSeconds },
+      query: { windowSeconds, toMs },
       body: override,
     };
     const result = await api.send(request);
@@ -90,6 +91,7 @@ export function mountSimulation() {
         ...cliPairs(override),
         "--window",
         `${windowSeconds}s`,
+        ...(toMs ? ["--until", new Date(toMs).toISOString()] : []),
       ]),
     );
     if (result) return show(result);

@@ -34,9 +34,11 @@ const timeField = {
   min: "1970-01-02T00:00",
   max: "9999-01-01T00:00",
   required: true,
-  help: "In your browser's time zone.",
+  get help() {
+    return `In the time zone ${format.timeZone()}.`;
+  },
   when: ({ start }) => start === "time",
-  parse: (text) => new Date(text).getTime(),
+  parse: (text) => format.parseInputTime(text),
 };
 
 const rolesField = {

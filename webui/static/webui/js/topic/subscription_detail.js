@@ -16,6 +16,7 @@ import {
 } from "../kit/index.js";
 import { HISTORY_INTERVAL_MS, loadHistory, timeAxis, withTimes } from "../stats/history.js";
 import { isReserved, typeLabel } from "../stats/subscriptions.js";
+import { watchAnnotations } from "./annotations.js";
 import { topic } from "./store.js";
 import { subscriptionButtons, subscriptionRoles } from "./subscription_actions.js";
 
@@ -32,6 +33,7 @@ const shortList = (items) =>
   (items.length > MAX_LISTED ? ` and ${items.length - MAX_LISTED} more` : "");
 const lagChart = timeChart(byId("lag-chart"), { label: "Lag", formatValue: format.duration, heightPx: 170 });
 const backlogChart = timeChart(byId("backlog-chart"), { label: "Backlog", heightPx: 170 });
+byId("subscription-charts").after(watchAnnotations());
 const consumers = localTable(byId("consumers"), {
   label: "Consumers",
   prefix: "consumers-",
@@ -44,8 +46,9 @@ const consumers = localTable(byId("consumers"), {
     { label: "Segments", cell: (row) => row.assignment },
     { label: "Segment backlog", sort: "backlog", numeric: true, cell: (row) => format.number(row.backlog) },
     {
-      label: "Client",
-      cell: (row) => [row.clientVersion, row.address].filter(Boolean).join(" · ") || "–",
+      label: "Host",
+      sort: "address",
+      cell: (row) => [row.address ?? "–", h("p", { class: "muted small" }, row.clientVersion)],
     },
   ],
   empty: () =>
@@ -75,16 +78,13 @@ const segments = localTable(byId("drain-state"), {
 let shownKey;
 let polls = [];
 
-function drainState({ id, msgBacklog, waitsFor, consumerCount }) {
-  if (waitsFor.length > 0) {
-    const ids = shortList(waitsFor.map((each) => each.segmentId));
-    const messages = format.count(
-      waitsFor.reduce((sum, each) => sum + each.unackedMessages, 0),
-      "message",
-    );
+function drainState({ id, msgBacklog, waitsFor, ancestorCount, ancestorBacklog, consumerCount }) {
+  if (ancestorCount > 0) {
+    const ids = waitsFor.map((each) => `#${each.segmentId}`).join(", ");
+    const blockers = ancestorCount > MAX_LISTED ? `${format.number(ancestorCount)} earlier segments` : ids;
     return [
       pill("Blocked", "warning"),
-      ` until ${waitsFor.length > 1 ? `segments ${ids} drain` : `segment ${ids} drains`} (${messages})`,
+      ` until ${blockers} ${ancestorCount > 1 ? "drain" : "drains"} (${format.count(ancestorBacklog, "message")})`,
     ];
   }
   const isSealed = topic.state?.segments.get(id)?.state === "SEALED";

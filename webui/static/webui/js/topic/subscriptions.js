@@ -44,7 +44,7 @@ const table = localTable(byId("subscriptions"), {
     { ...subscriptionColumns.name, cell: selectionLink },
     ...(config.attached
       ? ["type", "consumers", "backlog"]
-      : ["type", "status", "consumers", "suggested", "rate", "backlog", "lag"]
+      : ["type", "status", "consumers", "suggested", "rate", "backlog", "lag", "clears"]
     ).map((name) => subscriptionColumns[name]),
   ],
   empty: () =>

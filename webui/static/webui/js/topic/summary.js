@@ -8,7 +8,8 @@ import { topic } from "./store.js";
 const SETTINGS_INTERVAL_MS = 30_000;
 const PROBLEM_LIMIT = 20;
 
-export function mountSummary() {
+/** @param {Promise<import("./dag/view.js").TopologyView>} topology */
+export function mountSummary(topology) {
   const data = {};
   const update = (name) => (value) => {
     data[name] = value;
@@ -36,10 +37,24 @@ export function mountSummary() {
     ...(config.attached ? [] : ["retentionPolicy"]).map(pollSetting),
   ];
   topic.subscribe(update("state"));
+  topology.then((view) => view.subscribe(() => update("backlogs")(view.backlogs)));
   for (const { stop } of polls) topic.gone.then(stop);
 }
 
-function tiles({ state, stats, history, retentionPolicy }) {
+/** Take the sizes from the segment panel's snapshot, so that the tiles agree with it. */
+function withSizes(stats, backlogs) {
+  if (!backlogs) return stats;
+  const totals = new Map(Object.entries(backlogs.totals));
+  const subscriptions = stats.subscriptions.map((each) => ({
+    ...each,
+    msgBacklog: totals.get(each.name) ?? each.msgBacklog,
+  }));
+  const msgBacklog = Math.max(0, ...totals.values());
+  return { ...stats, subscriptions, msgBacklog, storageSize: backlogs.storageSize };
+}
+
+function tiles({ state, stats: measured, backlogs, history, retentionPolicy }) {
+  const stats = withSizes(measured, backlogs);
   const consumers = stats.subscriptions.reduce((sum, each) => sum + each.consumerCount, 0);
   return statsTiles(stats, history, {
     msgRateIn: {
@@ -73,12 +88,15 @@ function largestBacklog({ subscriptions, blockedBy }, history) {
   return { value: format.compact(largest.msgBacklog), note, trend, tone: largest.lagging ? "danger" : "" };
 }
 
-function segmentCount({ active, segments, epoch, detail }) {
+function segmentCount({ active, segments, detail }) {
   const policy = detail.policy?.policy;
   const limit = policy?.enabled ? ` of ${format.compact(policy.maxSegments)}` : "";
+  const newest = active.reduce((a, b) => (b.createdAtEpoch > a.createdAtEpoch ? b : a));
+  const change =
+    newest.createdAtEpoch > 0 ? `changed ${format.relative(newest.createdAtMs)}` : "never changed";
   return {
     value: format.number(active.length) + limit,
-    note: `${format.number(segments.size - active.length)} sealed · ${format.count(epoch, "layout change")}`,
+    note: `${format.number(segments.size - active.length)} sealed · ${change}`,
   };
 }
 

@@ -17,14 +17,18 @@ import {
 import { topic } from "../store.js";
 import { Camera } from "./camera.js";
 import { layOut } from "./layout.js";
-import { FULL_RANGE, wasActive } from "./lineage.js";
-import { OVERLAYS, pastOverlay } from "./overlays.js";
-import { drawEdge, drawNode, exportSvg, generationsThatFit, layoutSize } from "./shapes.js";
+import { FULL_RANGE, overlaps, wasActive } from "./lineage.js";
+import { OVERLAYS, readOverlay } from "./overlays.js";
+import { drawEdge, drawNode, exportSvg, generationsThatFit, layoutSize, SIZES } from "./shapes.js";
 import { formatFocus } from "./view.js";
 
 const ZOOM_STEP = 1.3;
 const GENERATIONS_STEP = 4;
 const MAX_GENERATIONS = 60;
+/** How many active segments get a node of their own, on the Topology tab and on the overview. */
+const MAX_LEAVES = { fullSize: 64, small: 16 };
+const MAX_REGULAR_LEAVES = { fullSize: 12, small: 8 };
+const NARROW_PX = 480;
 
 const tool = (label, iconName, options) =>
   button("", { icon: iconName, "aria-label": label, title: label, ...options });
@@ -45,11 +49,10 @@ export function mountGraph(card, view, { fullSize }) {
     type: "range",
     class: "grow",
     "aria-label": "Epoch",
-    oninput: () => params.set({ epoch: slider.value === slider.max ? null : slider.value }),
+    oninput: () => view.showEpoch(view.lineage.epochs[slider.valueAsNumber]),
   });
-  const generations = () =>
-    Math.min(params.integer("generations", generationsThatFit(camera.viewport.width)), MAX_GENERATIONS);
-  let layout;
+  const variant = fullSize ? "fullSize" : "small";
+  let layout, size, generations;
 
   card.classList.add("stack");
   card.replaceChildren(
@@ -57,7 +60,7 @@ export function mountGraph(card, view, { fullSize }) {
     viewport,
     h(
       "div",
-      { class: "row nowrap" },
+      { class: "row" },
       h("span", { class: "muted" }, icon("history"), " Epoch"),
       slider,
       epochLabel,
@@ -69,34 +72,52 @@ export function mountGraph(card, view, { fullSize }) {
         tool("Reset zoom", "rotate-ccw", { variant: "quiet", onclick: () => camera.reset() }),
       ),
     ),
+    h(
+      "p",
+      { class: "muted small" },
+      "An epoch is a version of the layout. Move the slider to step through its splits and merges.",
+    ),
   );
   view.subscribe(draw);
-  params.subscribe(["overlay", "generations", "range"], draw);
+  params.subscribe(["overlay", "generations", "tz"], draw);
   params.subscribe(["focus", "generations"], () => camera.reset());
 
   function draw() {
     if (camera.viewport.width === 0) return;
-    const { lineage, epoch, focus, selected } = view;
-    layout = layOut(lineage, {
-      epoch,
-      focus,
-      selected,
-      maxLeaves: fullSize ? 12 : 8,
-      generations: generations(),
-    });
+    const { lineage, epoch } = view;
+    arrange(camera.viewport.width);
     drawHeader();
     drawScene();
+    const text = `${epoch} (${view.isPast ? `from ${format.period(lineage.startMs(epoch))}` : "now"})`;
     Object.assign(slider, {
-      min: lineage.segments[0].createdAtEpoch,
-      max: topic.state.epoch,
-      value: epoch,
-      disabled: topic.state.epoch === 0,
+      min: 0,
+      max: lineage.epochs.length - 1,
+      value: lineage.epochs.indexOf(epoch),
+      disabled: lineage.epochs.length === 1,
+      ariaValueText: text,
     });
-    render(epochLabel, view.isPast ? `${epoch} of ${topic.state.epoch}` : `${epoch} (now)`);
-    const size = layoutSize(layout);
+    render(epochLabel, text);
+    const content = layoutSize(layout, size);
+    viewport.classList.toggle("one-line", size.isOneLine);
     // A change of height would move the slider from under the pointer.
-    if (!slider.matches(":active")) viewport.style.setProperty("--content-height", `${size.height}px`);
-    camera.show(size);
+    if (!slider.matches(":active")) viewport.style.setProperty("--content-height", `${content.height}px`);
+    camera.show(content);
+  }
+
+  /** Choose the node size and the layout. On a phone, fold generations until the graph fits. */
+  function arrange(widthPx) {
+    const { lineage, epoch, focus, selected } = view;
+    const leaves = lineage.segments.filter((each) => wasActive(each, epoch) && overlaps(each, focus)).length;
+    const isNarrow = widthPx < NARROW_PX;
+    const isCompact = leaves > MAX_REGULAR_LEAVES[variant] && leaves <= MAX_LEAVES[variant];
+    size = SIZES[isNarrow ? "narrow" : isCompact ? "compact" : "regular"];
+    const chosen = params.integer("generations");
+    const maxLeaves = (isCompact ? MAX_LEAVES : MAX_REGULAR_LEAVES)[variant];
+    const options = { epoch, focus, selected, maxLeaves, ...(isNarrow && { relatives: 1 }) };
+    generations = Math.min(chosen ?? generationsThatFit(widthPx, size), MAX_GENERATIONS);
+    layout = layOut(lineage, { ...options, generations });
+    while (isNarrow && chosen === null && generations > 0 && layoutSize(layout, size).width > widthPx)
+      layout = layOut(lineage, { ...options, generations: --generations });
   }
 
   function drawHeader() {
@@ -139,7 +160,7 @@ export function mountGraph(card, view, { fullSize }) {
 
   function drawScene() {
     const { lineage, selected } = view;
-    const read = (view.isPast ? pastOverlay : OVERLAYS.get(overlayName()))(view);
+    const read = readOverlay(view, overlayName());
     const relatives = lineage.relatives(selected);
     const related = new Set(
       layout.nodes.filter((node) => node.members.some((segment) => relatives.has(segment))),
@@ -155,26 +176,38 @@ export function mountGraph(card, view, { fullSize }) {
       svg(
         "g",
         {},
-        layout.edges.map((edge) => drawEdge(edge, related.has(edge.from) && related.has(edge.to))),
+        layout.edges.map((edge) => drawEdge(edge, related.has(edge.from) && related.has(edge.to), size)),
       ),
       svg(
         "g",
         {},
         layout.nodes.map((node) =>
-          drawNode(node, read(node.members), {
-            highlighted: related.has(node),
-            onclick: () => activate(node),
-            onkeydown: (event) => navigate(event, node),
-            ...(["leaf", "ancestor"].includes(node.kind) && segmentAttributes(node.members[0])),
-          }),
+          drawNode(
+            node,
+            read(node.members),
+            {
+              highlighted: related.has(node),
+              onclick: () => click(node),
+              onkeydown: (event) => navigate(event, node),
+              ...(["leaf", "ancestor"].includes(node.kind) && segmentAttributes(node.members[0])),
+            },
+            size,
+          ),
         ),
       ),
     );
   }
 
+  function click(node) {
+    activate(node);
+    // On a phone, the segment's panel is below the graph, which can be several screens tall.
+    const isSegment = node.kind === "leaf" || node.kind === "ancestor";
+    if (isSegment && size === SIZES.narrow) card.nextElementSibling.scrollIntoView({ block: "nearest" });
+  }
+
   function activate(node) {
     if (node.kind === "group") params.set({ focus: formatFocus(node) });
-    else if (node.kind === "folded") params.set({ generations: generations() + GENERATIONS_STEP });
+    else if (node.kind === "folded") params.set({ generations: generations + GENERATIONS_STEP });
     else view.select(node.members[0]);
     if (!scene.contains(document.activeElement))
       scene.querySelector(".dag-node.leaf, .dag-node.group")?.focus({ preventScroll: true });
@@ -201,7 +234,7 @@ export function mountGraph(card, view, { fullSize }) {
     const help = h(
       "p",
       { class: "muted" },
-      "The link restores the selection, overlay, epoch and zoom for anyone with access to the topic.",
+      "The link restores the selection, overlay, time range, epoch and zoom for anyone with access to the topic.",
     );
     openDialog({
       title: "Share this view",
@@ -212,7 +245,7 @@ export function mountGraph(card, view, { fullSize }) {
   function save() {
     download(
       `${topic.shortName}-epoch-${view.epoch}.svg`,
-      exportSvg(scene, layoutSize(layout), color("surface")),
+      exportSvg(scene, layoutSize(layout, size), color("surface")),
       "image/svg+xml",
     );
   }

@@ -9,6 +9,7 @@
  *   holds adjacent leaves.
  * @property {string} key
  * @property {object[]} members The segments that the node represents.
+ * @property {number} [earlier] How many sealed segments a group hides.
  * @property {number} start
  * @property {number} end
  * @property {number} column
@@ -19,11 +20,15 @@ import { contains, FULL_RANGE, overlaps, wasActive } from "./lineage.js";
 
 const PINNED_RELATIVES = 2;
 const MAX_PARTITIONS = 8;
+const MAX_GROUPS = 12;
 
 /**
  * @returns {{nodes: GraphNode[], edges: {from: GraphNode, to: GraphNode}[], columns: number, rows: number}}
  */
-export function layOut(lineage, { epoch, focus, selected, maxLeaves, generations }) {
+export function layOut(
+  lineage,
+  { epoch, focus, selected, maxLeaves, generations, relatives = PINNED_RELATIVES },
+) {
   const inView = lineage.segments.filter(
     (segment) => segment.createdAtEpoch <= epoch && overlaps(segment, focus),
   );
@@ -35,10 +40,10 @@ export function layOut(lineage, { epoch, focus, selected, maxLeaves, generations
     selected,
     maxLeaves,
   );
-  const pinned = selected ? lineage.relatives(selected, PINNED_RELATIVES) : new Set();
+  const pinned = selected ? lineage.relatives(selected, relatives) : new Set();
   const bounds = (range) => [Math.max(range.start, focus.start), Math.min(range.end, focus.end) + 1];
   const cuts = new Set(leaves.flatMap(bounds));
-  const maxCuts = Math.max(cuts.size, maxLeaves) + generations;
+  const maxCuts = Math.max(cuts.size, Math.min(maxLeaves, MAX_GROUPS)) + generations;
   const nodeBySegment = new Map(leaves.flatMap((node) => node.members.map((member) => [member, node])));
   const targets = (segment) =>
     [...new Set(lineage.children(segment).map((child) => nodeBySegment.get(child)))].filter(Boolean);
@@ -68,6 +73,7 @@ export function layOut(lineage, { epoch, focus, selected, maxLeaves, generations
       for (const cut of bounds(segment)) cuts.add(cut);
     } else if (group) {
       nodeBySegment.set(segment, group);
+      group.earlier = (group.earlier ?? 0) + 1;
     } else {
       folded.push(segment);
     }
@@ -109,7 +115,8 @@ export function layOut(lineage, { epoch, focus, selected, maxLeaves, generations
 
 /** Combine adjacent segments if there are too many. The selected segment keeps its own node. */
 function groupLeaves(segments, selected, maxLeaves) {
-  const size = segments.length <= maxLeaves ? 1 : Math.ceil(segments.length / (maxLeaves - 2));
+  const size =
+    segments.length <= maxLeaves ? 1 : Math.ceil(segments.length / (Math.min(maxLeaves, MAX_GROUPS) - 2));
   const runs = [];
   segments.forEach((segment, index) => {
     if (index % size === 0 || segment === selected || segments[index - 1] === selected) runs.push([]);

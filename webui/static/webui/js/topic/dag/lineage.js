@@ -19,10 +19,17 @@ export class Lineage {
     /** Parents come before their children. */
     this.segments = [...byId.values()].sort((a, b) => a.segmentId - b.segmentId);
     this.#byCreation = Map.groupBy(this.segments, (segment) => segment.createdAtEpoch);
+    /** The epochs of the splits, merges and rebuckets. Pruning also advances a topic's epoch. */
+    this.epochs = [...this.#byCreation.keys()].sort((a, b) => a - b);
     this.#bySeal = Map.groupBy(
       this.segments.filter((segment) => !isActive(segment)),
       (segment) => segment.sealedAtEpoch,
     );
+  }
+
+  /** Return when one of `epochs` began. */
+  startMs(epoch) {
+    return this.#byCreation.get(epoch)[0].createdAtMs;
   }
 
   parents(segment) {

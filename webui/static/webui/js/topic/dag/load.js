@@ -61,6 +61,28 @@ export function currentLoads({ active, detail }) {
   );
 }
 
+/**
+ * Return each segment's peak in a response of GET loadMap, by id.
+ * A narrow segment shares a row with its neighbours, so its peak `isUpperBound`.
+ */
+export function peakLoads(map, segments) {
+  const peaks = new Map();
+  for (const { hashRange, fromMs, toMs, ratios } of map.rows) {
+    for (const { segmentId, start, end, createdAtMs, sealedAtMs, state } of segments) {
+      const endMs = state === "ACTIVE" ? Infinity : sealedAtMs;
+      if (start > hashRange.end || end < hashRange.start || createdAtMs >= toMs || endMs <= fromMs) continue;
+      const step = (timeMs) => Math.max(0, (timeMs - map.fromMs) / map.stepMs);
+      const known = ratios
+        .slice(Math.floor(step(createdAtMs)), Math.ceil(step(endMs)))
+        .filter(Number.isFinite);
+      if (known.length === 0) continue;
+      const ratio = Math.max(peaks.get(segmentId)?.ratio ?? 0, ...known);
+      peaks.set(segmentId, { ratio, isUpperBound: hashRange.end - hashRange.start > end - start });
+    }
+  }
+  return peaks;
+}
+
 export const formatRate = ({ metric, rate }) => metric.format(rate) + metric.unit;
 
 export function loadTone(ratio) {

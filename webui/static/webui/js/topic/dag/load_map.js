@@ -1,9 +1,23 @@
 /**
  * The Load map card: hash ranges from top to bottom, time from left to right, and the current load at the
- * right edge.
+ * right edge unless the time range is fixed.
  */
 
-import { api, color, config, format, h, params, poll, render, timeRange } from "../../kit/index.js";
+import {
+  annotations,
+  api,
+  color,
+  config,
+  dragToZoom,
+  format,
+  h,
+  params,
+  poll,
+  render,
+  timeRange,
+  timeRangeQuery,
+} from "../../kit/index.js";
+import { watchAnnotations } from "../annotations.js";
 import { topic } from "../store.js";
 import { FULL_RANGE, isActive } from "./lineage.js";
 import { MAX_RATIO } from "./load.js";
@@ -21,6 +35,8 @@ const MIN_ROW_PX = 2;
 const MIN_BORDERED_PX = 8;
 const MIN_LABELLED_PX = 12;
 const HATCH_SPACING_PX = 8;
+const ANNOTATION_MARGIN_PX = 5;
+const PRECISE_BELOW_MS = 600_000;
 
 /** @param {import("./view.js").TopologyView} view */
 export function mountLoadMap(card, view) {
@@ -73,6 +89,7 @@ export function mountLoadMap(card, view) {
       ),
     ),
     figure,
+    watchAnnotations(),
   );
 
   let history, size, scale, palette, drawn;
@@ -80,16 +97,21 @@ export function mountLoadMap(card, view) {
     element: figure,
     intervalMs: INTERVAL_MS,
     dependsOn: ["range", "heat"],
-    load: () =>
-      api.get(topic.path("loadMap"), {
-        windowSeconds: timeRange().durationMs / 1000,
+    async load() {
+      const range = timeRange();
+      const map = await api.get(topic.path("loadMap"), {
+        ...timeRangeQuery(),
         withinSegments: withinSegments(),
-      }),
+      });
+      return { ...map, fixedRange: range.isFixed ? range : null };
+    },
     show(loaded) {
       history = loaded;
-      draw();
+      view.setLoadMap(loaded);
     },
   });
+  dragToZoom(canvas.parentElement, (x) => scale?.timeMs(x));
+  annotations.addEventListener("change", draw);
   topic.gone.then(polling.stop);
   view.subscribe(draw);
   new ResizeObserver(([{ contentRect }]) => {
@@ -104,10 +126,11 @@ export function mountLoadMap(card, view) {
   function draw() {
     if (!history || !size?.width) return;
     palette ??= readPalette();
-    const inputs = [history, size, palette, view.lineage, view.loads, view.selected];
+    const inputs = [history, size, palette, view.lineage, view.loads, view.selected, annotations.items];
     if (inputs.every((input, index) => input === drawn?.[index])) return;
     drawn = inputs;
-    const loadKnown = view.loads.size > 0;
+    const isFixed = Boolean(history.fixedRange);
+    const loadKnown = isFixed || view.loads.size > 0;
     scale = createScale(history, view.lineage.segments, size);
     Object.assign(canvas, { width: size.width * devicePixelRatio, height: size.height * devicePixelRatio });
     const context = canvas.getContext("2d");
@@ -116,13 +139,22 @@ export function mountLoadMap(card, view) {
     context.fillRect(0, 0, size.width, size.height);
     if (!loadKnown) paintUnknown(context, scale.x(history.watermarkMs ?? 0));
     paintHistory(context);
-    paintCurrent(context);
+    if (!isFixed) paintCurrent(context);
     paintBorders(context);
-    const formatTick = scale.spanMs > 2 * DAY_MS ? format.date : format.time;
+    annotations.paint(
+      context,
+      { left: 0, top: 0, right: size.width - (isFixed ? 0 : NOW_WIDTH_PX), bottom: size.height },
+      scale.position,
+      color,
+    );
+    const formatTime = scale.spanMs < PRECISE_BELOW_MS ? format.preciseTime : format.time;
+    const formatTick = scale.spanMs > 2 * DAY_MS ? format.date : formatTime;
     const ticks = [0, 0.25, 0.5, 0.75].map((fraction) => formatTick(scale.timeMs(fraction * size.width)));
     render(
       timeAxis,
-      [...ticks, "now"].map((text, index) => h("span", {}, text !== ticks[index - 1] && text)),
+      [...ticks, isFixed ? formatTick(scale.timeMs(size.width)) : "now"].map((text, index) =>
+        h("span", {}, text !== ticks[index - 1] && text),
+      ),
     );
     const meaning = withinSegments()
       ? "The busiest part shows its segment's load"
@@ -174,7 +206,12 @@ export function mountLoadMap(card, view) {
     function box(segment) {
       const [top, height] = scale.rows(segment);
       const left = scale.x(segment.createdAtMs);
-      return [left, top, (isActive(segment) ? size.width : scale.x(segment.sealedAtMs)) - left, height];
+      return [
+        left,
+        top,
+        Math.min(size.width, isActive(segment) ? Infinity : scale.x(segment.sealedAtMs)) - left,
+        height,
+      ];
     }
     Object.assign(context, {
       strokeStyle: palette.surface,
@@ -200,7 +237,7 @@ export function mountLoadMap(card, view) {
   /** Return the segment, time and load under the pointer. */
   function inspect({ offsetX, offsetY }) {
     if (!scale) return {};
-    const isNow = offsetX >= size.width - NOW_WIDTH_PX;
+    const isNow = !history.fixedRange && offsetX >= size.width - NOW_WIDTH_PX;
     const timeMs = isNow ? Infinity : scale.timeMs(offsetX);
     const hash = Math.floor((offsetY / size.height) * HASHES);
     const covers = ({ start, end }) => start <= hash && hash <= end;
@@ -223,21 +260,33 @@ export function mountLoadMap(card, view) {
     const load = Number.isFinite(ratio)
       ? `${format.percent(ratio)} of threshold${isShared ? " (hottest nearby segment)" : ""}`
       : "No load recorded";
-    render(tooltip, segment && [h("b", {}, `Segment ${segment.segmentId}`), ` · ${time}`, h("p", {}, load)]);
+    const marginMs = (scale?.spanMs / size.width) * ANNOTATION_MARGIN_PX;
+    const events = segment ? annotations.describe(scale.timeMs(event.offsetX), marginMs) : [];
+    render(
+      tooltip,
+      segment && [
+        h("b", {}, `Segment ${segment.segmentId}`),
+        ` · ${time}`,
+        [load, ...events].map((line) => h("p", {}, line)),
+      ],
+    );
     tooltip.style.left = `${Math.max(0, event.offsetX - tooltip.offsetWidth)}px`;
     tooltip.style.top = `${event.offsetY - tooltip.offsetHeight}px`;
   }
 }
 
-/** Map times and hashes to whole pixels. A topic that is younger than the time range fills the width. */
-function createScale(history, segments, { width, height }) {
-  const toMs = Math.max(history.toMs, segments.at(-1).createdAtMs);
-  const spanMs = Math.max(MIN_SPAN_MS, toMs - Math.max(history.fromMs, segments[0].createdAtMs));
-  const pastWidth = width - NOW_WIDTH_PX;
+/** Map times and hashes to whole pixels. A topic that is younger than a range that ends now fills the width. */
+function createScale({ fixedRange, ...history }, segments, { width, height }) {
+  const toMs = fixedRange?.toMs ?? Math.max(history.toMs, segments.at(-1).createdAtMs);
+  const spanMs =
+    fixedRange?.durationMs ?? Math.max(MIN_SPAN_MS, toMs - Math.max(history.fromMs, segments[0].createdAtMs));
+  const pastWidth = width - (fixedRange ? 0 : NOW_WIDTH_PX);
+  const position = (timeMs) => (1 - (toMs - timeMs) / spanMs) * pastWidth;
   const y = (hash) => Math.round((hash / HASHES) * height);
   return {
     spanMs,
-    x: (timeMs) => Math.round(Math.max(0, 1 - (toMs - timeMs) / spanMs) * pastWidth),
+    position,
+    x: (timeMs) => Math.round(Math.max(0, position(timeMs))),
     timeMs: (x) => toMs - (1 - x / pastWidth) * spanMs,
     rows: ({ start, end }) => [
       Math.min(y(start), height - MIN_ROW_PX),

@@ -2,6 +2,7 @@
 
 import { api, button, equivalents, format, h, icon, onAction, params, render } from "../../kit/index.js";
 import { topic } from "../store.js";
+import { contains, wasActive } from "./lineage.js";
 
 const MAX_KEY_CHARACTERS = 4096;
 const MAX_ANCESTORS = 8;
@@ -35,7 +36,7 @@ export function mountLocator(element, view) {
   function submit(event) {
     event.preventDefault();
     params.set({ key: input.value });
-    location = null;
+    location = view.locatedHash = null;
     render(commands);
     render(result, input.value ? "Locating…" : "Enter a message key.");
     if (input.value) locate(input.value, { select: true });
@@ -47,7 +48,13 @@ export function mountLocator(element, view) {
     if (params.get("key") !== key) return;
     if (response instanceof Error) return render(result, h("p", { class: "field-error" }, response.message));
     location = response;
-    if (select) params.set({ segment: location.segment.segmentId, epoch: null, focus: null });
+    view.locatedHash = location.segmentHash;
+    // The response describes the current layout, and the graph may show an earlier one.
+    const holds = (segment) =>
+      wasActive(segment, view.defaultEpoch) &&
+      contains(segment, { start: view.locatedHash, end: view.locatedHash });
+    const { segmentId } = view.lineage.segments.find(holds) ?? location.segment;
+    if (select) params.set({ segment: segmentId, epoch: null, focus: null });
     const cli = ["topics", "locate", topic.name, "--", key];
     render(
       commands,

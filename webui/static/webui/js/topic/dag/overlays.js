@@ -16,14 +16,22 @@ const load = (view) => (members) => {
   const loads = lookUp(view.loads, members);
   if (loads.length === 0) return { value: "", note: "Waiting for load data" };
   const hottest = loads.reduce((a, b) => (b.ratio > a.ratio ? b : a));
-  const { ratio } = hottest;
-  return {
-    value: formatRate(hottest),
-    note: format.percent(ratio),
-    fill: ratio / MAX_RATIO,
-    tick: 1 / MAX_RATIO,
-    tone: loadTone(ratio),
-  };
+  return { value: formatRate(hottest), ...loadMeter(hottest.ratio, members.length > 1) };
+};
+
+const loadMeter = (ratio, isUpperBound) => ({
+  note: (isUpperBound ? "≤" : "") + format.percent(ratio),
+  fill: ratio / MAX_RATIO,
+  tick: 1 / MAX_RATIO,
+  tone: loadTone(ratio),
+});
+
+const peak = (view) => (members) => {
+  const peaks = lookUp(view.peaks, members);
+  if (peaks.length === 0) return { value: "", note: "No load recorded" };
+  const ratio = Math.max(...peaks.map((each) => each.ratio));
+  const meter = loadMeter(ratio, members.length > 1 || peaks[0].isUpperBound);
+  return { value: "peak", brief: `peak ${meter.note}`, ...meter };
 };
 
 function backlog({ backlogs }) {
@@ -59,6 +67,12 @@ const consumers =
   };
 
 /** Current load and backlog do not apply to an earlier epoch. */
-export const pastOverlay = () => () => ({ value: "", note: "Active at this epoch" });
+const past = () => () => ({ value: "", note: "Active at this epoch" });
 
 export const OVERLAYS = new Map(Object.entries({ load, backlog, consumers }));
+
+/** Return the reader of the named overlay, for the time that the view shows. */
+export function readOverlay(view, name) {
+  if (name === "load" && view.peaks) return peak(view);
+  return (view.isPast ? past : OVERLAYS.get(name))(view);
+}

@@ -12,15 +12,16 @@ import {
   render,
   timeChart,
   timeRange,
+  timeRangeQuery,
 } from "../../kit/index.js";
 import { topic } from "../store.js";
 import { canChangeLayout, describePreview, layoutButtons } from "./actions.js";
-import { DrainEstimator } from "./drain.js";
 import { FULL_RANGE, isActive } from "./lineage.js";
 import { compareRates, loadTone, METRICS } from "./load.js";
 import { formatConsumers } from "./view.js";
 
 const HISTORY_INTERVAL_MS = 15_000;
+const HOUR_MS = 3_600_000;
 const MAX_LINKS = 6;
 const MAX_SUBSCRIPTIONS = 3;
 const MAX_CONSUMERS = 3;
@@ -34,7 +35,6 @@ export function mountPanel(card, view) {
   const body = h("div", { class: "stack grow" });
   card.classList.add("stack");
   card.replaceChildren(header, caption, figure, body);
-  const drain = new DrainEstimator();
   let metric = METRICS[0];
   const chart = timeChart(figure, {
     label: "Segment load",
@@ -49,7 +49,7 @@ export function mountPanel(card, view) {
   const polling = poll({
     intervalMs: HISTORY_INTERVAL_MS,
     dependsOn: ["range"],
-    load: () => loadDetails(view.selected),
+    load: () => loadDetails(view.selected, details),
     show(loaded) {
       details = loaded;
       draw();
@@ -61,21 +61,25 @@ export function mountPanel(card, view) {
       [requested, details] = [subject(), null];
       polling.refresh();
     }
-    if (view.backlogs) drain.add(view.backlogs);
     draw();
   });
 
   function draw() {
     const { selected: segment, lineage } = view;
     const { segmentId } = segment;
-    const load = view.loads.get(segmentId);
-    const status = { ACTIVE: "Waiting for load data", SEALED: "Sealed", PRUNED: "Pruned" }[segment.state];
+    const load = view.peaks ? undefined : view.loads.get(segmentId);
+    const peak = view.peaks?.get(segmentId);
+    const status = {
+      ACTIVE: view.peaks ? "No load recorded" : "Waiting for load data",
+      SEALED: "Sealed",
+      PRUNED: "Pruned",
+    }[segment.state];
     const origin = lineage.origin(segment);
     const stored = view.backlogs?.segments.get(segmentId);
     render(
       header,
       h("h2", { class: "grow" }, `Segment ${segmentId}`),
-      load ? pill(`${format.percent(load.ratio)} of threshold`, loadTone(load.ratio)) : pill(status),
+      (load ?? peak) ? loadPill(load ?? peak, Boolean(peak)) : pill(status),
     );
     render(
       body,
@@ -117,6 +121,13 @@ export function mountPanel(card, view) {
       isActive(segment) &&
         canChangeLayout() &&
         h("div", { class: "row panel-actions" }, layoutButtons(segment)),
+      isActive(segment) &&
+        canChangeLayout() &&
+        h(
+          "p",
+          { class: "muted small" },
+          "Rebucket changes how many key-shared consumers can share this segment.",
+        ),
     );
     drawChart(segment, load);
   }
@@ -147,7 +158,7 @@ export function mountPanel(card, view) {
   }
 
   function describeSubscription(subscription) {
-    const { name, consumers, msgBacklog, waitsFor, ancestorBacklog } = subscription;
+    const { name, consumers, msgBacklog, waitsFor, ancestorCount, ancestorBacklog } = subscription;
     const names = formatConsumers({
       consumers: consumers.slice(0, MAX_CONSUMERS),
       consumerCount: consumers.length,
@@ -155,14 +166,13 @@ export function mountPanel(card, view) {
     const owners = consumers.length > 0 ? `Read by ${names}` : names;
     const blockers = waitsFor.map((id) => view.lineage.byId.get(id)).filter(Boolean);
     const progress =
-      blockers.length > 0
+      ancestorCount > 0
         ? [
             "Blocked until ",
-            links(blockers),
-            ` ${blockers.length > 1 ? "drain" : "drains"} (${format.count(ancestorBacklog, "message")}). `,
-            drain.describe(subscription, "ancestorBacklog"),
+            ancestorCount > MAX_LINKS ? `${format.number(ancestorCount)} earlier segments` : links(blockers),
+            ` ${ancestorCount > 1 ? "drain" : "drains"} (${format.count(ancestorBacklog, "message")}).`,
           ]
-        : [`${owners}. `, msgBacklog > 0 && drain.describe(subscription, "msgBacklog")];
+        : `${owners}.`;
     return h(
       "div",
       { key: name, class: "segment-subscription" },
@@ -172,7 +182,7 @@ export function mountPanel(card, view) {
         h("b", { class: "grow truncate", title: name }, name),
         `${format.compact(msgBacklog)} in backlog`,
       ),
-      h("p", { class: "muted small" }, progress),
+      h("p", { class: "muted small" }, progress, describeEstimate(subscription)),
     );
   }
 
@@ -180,16 +190,19 @@ export function mountPanel(card, view) {
   function drawChart(segment, load) {
     const { policy } = topic.state.detail.policy;
     const range = timeRange();
-    const fromMs = Math.max(range.fromMs, segment.createdAtMs);
-    const toMs = segment.sealedAtMs > fromMs ? segment.sealedAtMs : range.toMs;
-    const rollups = (details?.rollups ?? []).filter((rollup) => rollup.minuteMs < toMs);
+    const fromMs = Math.max(range.fromMs, segment.createdAtMs < range.toMs ? segment.createdAtMs : 0);
+    const toMs = Math.min(segment.sealedAtMs > fromMs ? segment.sealedAtMs : Infinity, range.toMs);
+    const rollups = (details?.rollups ?? []).filter(
+      (rollup) => rollup.minuteMs < toMs && rollup.minuteMs + rollup.spanMs > fromMs,
+    );
     const [peak] = rollups.map((rollup) => compareRates(rollup, policy)).sort((a, b) => b.ratio - a.ratio);
     metric = (load?.ratio ? load : peak)?.metric ?? METRICS[0];
     const points = rollups.flatMap((rollup, index) => {
       const endMs = Math.min(rollup.minuteMs + rollup.spanMs, toMs);
       const point = [Math.max(rollup.minuteMs, fromMs), rollup[metric.name]];
       const hasGap = endMs < (rollups[index + 1]?.minuteMs ?? toMs - rollup.spanMs);
-      return hasGap ? [point, [endMs, null]] : [point];
+      if (hasGap) return [point, [endMs, null]];
+      return index === rollups.length - 1 && !load ? [point, [endMs, point[1]]] : [point];
     });
     if (load) points.push([toMs, load.rate]);
     const threshold = policy[metric.threshold];
@@ -214,21 +227,43 @@ export function mountPanel(card, view) {
   }
 }
 
+function loadPill({ ratio, isUpperBound }, isPeak) {
+  const prefix = isPeak ? `Peak ${isUpperBound ? "≤" : ""}` : "";
+  return pill(`${prefix}${format.percent(ratio)} of threshold`, loadTone(ratio));
+}
+
+function describeEstimate({ lagging, clearsInSeconds }) {
+  if (!lagging) return null;
+  if (clearsInSeconds === null) return " The subscription is lagging and not catching up.";
+  return ` The subscription catches up in about ${format.duration(clearsInSeconds * 1000)}.`;
+}
+
 function formatTime(timeMs) {
   const day = format.date(timeMs) === format.date(Date.now()) ? "" : `${format.date(timeMs)} `;
   return h("span", { title: format.dateTime(timeMs) }, day + format.time(timeMs));
 }
 
-async function loadDetails(segment) {
-  const { segmentId } = segment;
-  const canSplit = isActive(segment) && segment.start < segment.end && can("admin") && canChangeLayout();
-  const [{ rollups }, preview] = await Promise.all([
-    api.get(topic.path("loadHistory"), { segmentId, fromMs: timeRange().fromMs }),
-    // The preview is optional, and fails if the segment has just been sealed.
-    canSplit &&
-      api
-        .send({ method: "POST", path: topic.path("split", segmentId), query: { preview: true }, body: {} })
-        .catch(() => null),
-  ]);
-  return { rollups, preview };
+async function loadDetails({ segmentId }, previous) {
+  const { toMs } = timeRangeQuery();
+  // The rollup that contains the start of the range can begin up to an hour earlier.
+  const fromMs = Math.max(0, timeRange().fromMs - HOUR_MS);
+  const { rollups } = await api.get(topic.path("loadHistory"), { segmentId, fromMs, toMs });
+  // The page reloads its data right after a split or merge, before the watch reports the seal.
+  const isRecent = Date.now() - previous?.previewedAtMs < HISTORY_INTERVAL_MS;
+  if (isRecent) return { ...previous, rollups };
+  return { rollups, preview: await loadPreview(segmentId), previewedAtMs: Date.now() };
+}
+
+function loadPreview(segmentId) {
+  const { active, detail } = topic.state;
+  const segment = active.find((each) => each.segmentId === segmentId);
+  const isChanging = detail.operations.some(
+    ({ outcome, plan }) => !outcome && plan.parentIds.includes(segmentId),
+  );
+  if (!segment || segment.start === segment.end || isChanging || !can("admin") || !canChangeLayout())
+    return null;
+  // The preview is optional, and the segment can still be sealed while the request is on its way.
+  return api
+    .send({ method: "POST", path: topic.path("split", segmentId), query: { preview: true }, body: {} })
+    .catch(() => null);
 }

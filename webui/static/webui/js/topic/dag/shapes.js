@@ -2,15 +2,18 @@
 
 import { format, svg } from "../../kit/index.js";
 
-const LEAF_WIDTH = 220;
-const ANCESTOR_WIDTH = 100;
-const NODE_HEIGHT = 42;
-const GAP = 40;
-const ROW_HEIGHT = 50;
+/** The widths of nodes and of the gap between columns, and the heights of nodes and rows. */
+export const SIZES = {
+  regular: { leaf: 220, ancestor: 100, gap: 40, node: 42, row: 50, isOneLine: false },
+  compact: { leaf: 290, ancestor: 100, gap: 40, node: 20, row: 24, isOneLine: true },
+  narrow: { leaf: 172, ancestor: 46, gap: 24, node: 26, row: 31, isOneLine: true },
+};
 const PADDING = 10;
 const METER_WIDTH = 154;
+const NOTE_WIDTH = 48;
+const CHARACTER_WIDTH = 5.6;
 const ARROW_LENGTH = 7;
-const COLUMN_WIDTH = ANCESTOR_WIDTH + GAP;
+const columnWidth = (size) => size.ancestor + size.gap;
 const EXPORTED_STYLES = [
   "fill",
   "stroke",
@@ -22,21 +25,22 @@ const EXPORTED_STYLES = [
   "text-anchor",
 ];
 
-export const layoutSize = ({ columns, rows }) => ({
-  width: (columns - 1) * COLUMN_WIDTH + LEAF_WIDTH,
-  height: rows * ROW_HEIGHT,
+export const layoutSize = ({ columns, rows }, size = SIZES.regular) => ({
+  width: (columns - 1) * columnWidth(size) + size.leaf,
+  height: rows * size.row,
 });
-export const generationsThatFit = (widthPx) => Math.max(1, Math.round((widthPx - LEAF_WIDTH) / COLUMN_WIDTH));
+export const generationsThatFit = (widthPx, size = SIZES.regular) =>
+  Math.max(1, Math.round((widthPx - size.leaf) / columnWidth(size)));
 
 const shorten = (text, length) =>
   text.length > length ? `${text.slice(0, length - 1).toWellFormed()}…` : text;
 const label = (x, y, className, ...content) => svg("text", { x, y, class: className }, content);
 
-export function drawEdge({ from, to }, highlighted) {
-  const [x1, y1] = [from.column * COLUMN_WIDTH + ANCESTOR_WIDTH, from.row * ROW_HEIGHT];
-  const [x2, y2] = [to.column * COLUMN_WIDTH - ARROW_LENGTH, to.row * ROW_HEIGHT];
+export function drawEdge({ from, to }, highlighted, size = SIZES.regular) {
+  const [x1, y1] = [from.column * columnWidth(size) + size.ancestor, from.row * size.row];
+  const [x2, y2] = [to.column * columnWidth(size) - ARROW_LENGTH, to.row * size.row];
   // The straight part runs in the row of the narrower node, which no other node occupies.
-  const bend = GAP - ARROW_LENGTH;
+  const bend = size.gap - ARROW_LENGTH;
   const bendX = from.end - from.start < to.end - to.start ? x2 - bend : x1;
   return svg(
     "g",
@@ -49,15 +53,16 @@ export function drawEdge({ from, to }, highlighted) {
 }
 
 /** @param {import("./overlays.js").Reading} reading */
-export function drawNode(node, reading, { highlighted, ...attributes }) {
+export function drawNode(node, reading, { highlighted, ...attributes }, size = SIZES.regular) {
   const isWide = node.kind === "leaf" || node.kind === "group";
-  const box = { width: isWide ? LEAF_WIDTH : ANCESTOR_WIDTH, height: NODE_HEIGHT, rx: 8 };
+  const box = { width: isWide ? size.leaf : size.ancestor, height: size.node, rx: size.isOneLine ? 5 : 8 };
+  const contents = size.isOneLine ? [wideLine, smallLine] : [wideContent, smallContent];
   return svg(
     "g",
     {
       key: node.key,
       class: `dag-node ${node.kind} ${(isWide && reading.tone) || ""} ${highlighted ? "related" : ""}`,
-      style: { translate: `${node.column * COLUMN_WIDTH}px ${node.row * ROW_HEIGHT - NODE_HEIGHT / 2}px` },
+      style: { translate: `${node.column * columnWidth(size)}px ${node.row * size.row - size.node / 2}px` },
       role: "button",
       tabindex: 0,
       ...attributes,
@@ -65,7 +70,7 @@ export function drawNode(node, reading, { highlighted, ...attributes }) {
     svg("title", {}, describe(node, reading)),
     node.kind === "group" && svg("rect", { ...box, class: "box", x: 3, y: 3 }),
     svg("rect", { ...box, class: "box" }),
-    isWide ? wideContent(node, reading) : smallContent(node, reading),
+    contents[isWide ? 0 : 1](node, reading, size),
   );
 }
 
@@ -74,14 +79,19 @@ function describe(node, { value, note, brief }) {
   const name = `Segment ${members[0].segmentId}`;
   const parts = {
     folded: [`Show more of ${format.count(members.length, "earlier segment")}`],
-    group: [`Expand ${format.count(members.length, "segment")}`, format.hashRange(node), note],
+    group: [
+      `Expand ${format.count(members.length, "segment")}`,
+      node.earlier && `with ${node.earlier} earlier`,
+      format.hashRange(node),
+      note,
+    ],
     ancestor: [name, format.hashRange(node), members[0].state.toLowerCase(), brief],
     leaf: [name, format.hashRange(node), value, note],
   };
   return parts[kind].filter(Boolean).join(", ");
 }
 
-function smallContent(node, { brief }) {
+function smallContent(node, { brief }, size) {
   if (node.kind === "folded")
     return [
       label(PADDING, 18, "strong", `${format.number(node.members.length)} earlier`),
@@ -90,34 +100,73 @@ function smallContent(node, { brief }) {
   const [{ segmentId, state }] = node.members;
   return [
     label(PADDING, 18, "strong", `#${segmentId}`),
-    label(ANCESTOR_WIDTH - 8, 18, "end", state.toLowerCase()),
+    label(size.ancestor - 8, 18, "end", state.toLowerCase()),
     label(PADDING, 33, "", brief ? shorten(brief, 13) : format.hashRange(node)),
   ];
 }
 
-function wideContent(node, { value, note = "", fill, tick }) {
-  const isGroup = node.kind === "group";
-  const name = isGroup ? format.count(node.members.length, "segment") : `#${node.members[0].segmentId}`;
-  const bar = { x: PADDING, y: 27, height: 6, rx: 3 };
-  const right = LEAF_WIDTH - PADDING;
+function wideName({ kind, members, earlier }) {
+  if (kind === "leaf") return `#${members[0].segmentId}`;
+  return earlier ? `${format.number(members.length)} active` : format.count(members.length, "segment");
+}
+
+function meter({ fill, tick }, x, y, width) {
+  const bar = { x, y, height: 6, rx: 3 };
+  return [
+    svg("rect", { ...bar, class: "track", width }),
+    svg("rect", { ...bar, class: "fill", width: width * Math.min(fill, 1) }),
+    tick && svg("rect", { class: "tick", x: x + width * tick, y: y - 3, width: 1, height: 12 }),
+  ];
+}
+
+function wideContent(node, reading, size) {
+  const { value, note = "", fill } = reading;
+  const right = size.leaf - PADDING;
   return [
     label(
       PADDING,
       18,
       "",
-      svg("tspan", { class: "strong" }, name),
+      svg("tspan", { class: "strong" }, wideName(node)),
       svg("tspan", { dx: 8 }, format.hashRange(node)),
     ),
-    isGroup ? fill !== undefined && label(right, 18, "end", "max") : label(right, 18, "strong end", value),
+    node.kind === "group"
+      ? node.earlier && label(right, 18, "end", `+${node.earlier} earlier`)
+      : label(right, 18, "strong end", value),
     fill === undefined
       ? label(PADDING, 33, "", shorten(note, 32))
-      : [
-          svg("rect", { ...bar, class: "track", width: METER_WIDTH }),
-          svg("rect", { ...bar, class: "fill", width: METER_WIDTH * Math.min(fill, 1) }),
-          tick &&
-            svg("rect", { class: "tick", x: PADDING + METER_WIDTH * tick, y: 24, width: 1, height: 12 }),
-          label(right, 34, "end", note),
-        ],
+      : [meter(reading, PADDING, 27, METER_WIDTH), label(right, 34, "end", note)],
+  ];
+}
+
+const baseline = (size) => size.node / 2 + 4;
+
+function smallLine({ kind, members }, _reading, size) {
+  const [y, hasRoom] = [baseline(size), size !== SIZES.narrow];
+  if (kind === "folded")
+    return label(6, y, "strong", hasRoom ? `${format.number(members.length)} earlier` : `+${members.length}`);
+  return [
+    label(6, y, "strong", `#${members[0].segmentId}`),
+    hasRoom && label(size.ancestor - 8, y, "end", members[0].state.toLowerCase()),
+  ];
+}
+
+function wideLine(node, reading, size) {
+  const { value, note = "", fill } = reading;
+  const [y, right, hasRoom] = [baseline(size), size.leaf - PADDING, size !== SIZES.narrow];
+  const isGroup = node.kind === "group";
+  const left = isGroup ? 105 : hasRoom ? 125 : 50;
+  return [
+    label(
+      PADDING,
+      y,
+      "",
+      svg("tspan", { class: "strong" }, wideName(node)),
+      node.earlier && ` +${node.earlier}`,
+    ),
+    hasRoom && label(52, y, "", format.hashRange(node)),
+    fill !== undefined && !isGroup && meter(reading, left, size.node / 2 - 3, size.leaf - left - NOTE_WIDTH),
+    label(right, y, "end", shorten(note || value, Math.floor((right - left + PADDING) / CHARACTER_WIDTH))),
   ];
 }
 

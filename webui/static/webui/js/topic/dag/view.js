@@ -1,9 +1,9 @@
 /** The state that the graph, the segment panel and the load map share. The user's choices live in the URL. */
 
-import { api, format, params, poll } from "../../kit/index.js";
+import { api, format, params, poll, timeRange } from "../../kit/index.js";
 import { topic } from "../store.js";
 import { FULL_RANGE, Lineage, overlaps, wasActive } from "./lineage.js";
-import { currentLoads } from "./load.js";
+import { currentLoads, peakLoads } from "./load.js";
 
 const MAX_PRUNED = 1000;
 const PRUNED_INTERVAL_MS = 30_000;
@@ -18,16 +18,18 @@ export class TopologyView {
   lineage;
   /** Current loads by segment id. */
   loads;
+  /** Peak loads by segment id if the time range is fixed, and otherwise null. */
+  peaks = null;
   /** The segment in the URL, or else the hottest one. */
   selected;
-  /**
-   * The last response of GET backlogs, with `segments` by id, the `segmentId` it describes and its time
-   * `atMs`.
-   */
+  /** A key's hash, which decides the child that inherits the selection. */
+  locatedHash = null;
+  /** The last response of GET backlogs, with `segments` by id and the `segmentId` that it describes. */
   backlogs = null;
   #listeners = [];
   #layout = new Map();
   #pruned = new Map();
+  #loadMap = null;
   #backlogPoll;
 
   constructor() {
@@ -39,9 +41,14 @@ export class TopologyView {
         this.#rebuild(removed.filter((segment) => segment.state === "SEALED"));
       }
       this.loads = currentLoads(state);
+      this.#followSelection();
       this.#update();
     });
     params.subscribe(["segment", "epoch", "focus"], () => this.#update());
+    params.subscribe(["range"], () => {
+      params.set({ epoch: null });
+      this.setLoadMap(null);
+    });
     this.#backlogPoll = poll({
       load: () => loadBacklogs(this.selected.segmentId),
       show: (backlogs) => {
@@ -61,12 +68,32 @@ export class TopologyView {
     for (const { stop } of [this.#backlogPoll, prunedPoll]) topic.gone.then(stop);
   }
 
+  /** The epoch in view: the one in the URL, or else the one at the end of the time range. */
   get epoch() {
-    return Math.min(params.integer("epoch", Infinity), topic.state.epoch);
+    const { epochs } = this.lineage;
+    const chosen = params.integer("epoch");
+    return chosen === null ? this.defaultEpoch : (epochs.findLast((epoch) => epoch <= chosen) ?? epochs[0]);
+  }
+
+  get defaultEpoch() {
+    const { epochs } = this.lineage;
+    const { isFixed, toMs } = timeRange();
+    return epochs.findLast((epoch) => !isFixed || this.lineage.startMs(epoch) <= toMs) ?? epochs[0];
   }
 
   get isPast() {
-    return this.epoch < topic.state.epoch;
+    return this.epoch < this.lineage.epochs.at(-1);
+  }
+
+  showEpoch(epoch) {
+    params.set({ epoch: epoch === this.defaultEpoch ? null : epoch });
+  }
+
+  /** Take a response of GET loadMap. */
+  setLoadMap(map) {
+    this.#loadMap = timeRange().isFixed ? map : null;
+    this.#findPeaks();
+    this.#update();
   }
 
   /** The hash range that the graph shows. */
@@ -82,9 +109,10 @@ export class TopologyView {
 
   /** Select a segment, and drop any filter that hides it. */
   select(segment) {
+    const epoch = segment.createdAtEpoch > this.defaultEpoch ? segment.createdAtEpoch : null;
     params.set({
       segment: segment.segmentId,
-      ...(segment.createdAtEpoch > this.epoch && { epoch: null }),
+      ...(segment.createdAtEpoch > this.epoch && { epoch }),
       ...(!overlaps(segment, this.focus) && { focus: null }),
     });
   }
@@ -101,6 +129,24 @@ export class TopologyView {
       [...this.#pruned].sort(([, a], [, b]) => b.sealedAtEpoch - a.sealedAtEpoch).slice(0, MAX_PRUNED),
     );
     this.lineage = new Lineage(new Map([...this.#pruned, ...this.#layout]));
+    this.#findPeaks();
+  }
+
+  #findPeaks() {
+    this.peaks = this.#loadMap && peakLoads(this.#loadMap, this.lineage.segments);
+  }
+
+  /** When a split or merge seals the selected segment, select what continues it. */
+  #followSelection() {
+    const { selected, locatedHash: hash } = this;
+    const isLive = params.get("epoch") === null && !timeRange().isFixed;
+    if (!isLive || selected?.state !== "ACTIVE" || this.#layout.get(selected.segmentId)?.state === "ACTIVE")
+      return;
+    const heirs = topic.state.active.filter(
+      (segment) => overlaps(segment, selected) && overlaps(segment, this.focus),
+    );
+    const heir = heirs.find(({ start, end }) => hash !== null && start <= hash && hash <= end) ?? heirs[0];
+    if (heir) params.set({ segment: heir.segmentId });
   }
 
   #update() {
@@ -116,7 +162,8 @@ export class TopologyView {
       (segment) => wasActive(segment, epoch) && overlaps(segment, focus),
     );
     const score = ({ segmentId }) =>
-      (this.loads.get(segmentId)?.ratio ?? 0) * (segmentId === previousId ? TAKEOVER_FACTOR : 1);
+      ((this.peaks ?? this.loads).get(segmentId)?.ratio ?? 0) *
+      (segmentId === previousId ? TAKEOVER_FACTOR : 1);
     return (
       candidates.reduce((best, segment) => (score(segment) > score(best) ? segment : best), candidates[0]) ??
       topic.state.active[0]
@@ -125,13 +172,8 @@ export class TopologyView {
 }
 
 export async function loadBacklogs(segmentId) {
-  const { segments, subscriptions } = await api.get(topic.path("backlogs"), { segmentId });
-  return {
-    segmentId,
-    subscriptions,
-    atMs: Date.now(),
-    segments: new Map(segments.map((segment) => [segment.segmentId, segment])),
-  };
+  const { segments, ...rest } = await api.get(topic.path("backlogs"), { segmentId });
+  return { ...rest, segmentId, segments: new Map(segments.map((segment) => [segment.segmentId, segment])) };
 }
 
 /** "worker-1, worker-2 +3" */

@@ -1,0 +1,73 @@
+"""The scaling windows of topics and namespaces, which are the `schedules` of their autoscale policies."""
+
+from scalable.api.core.parsing import Query
+from scalable.api.rest.common import TOPIC, FilterText, TopicSelectorQuery
+from scalable.api.rest.router import Router
+from scalable.domain.access import Permission, Subject
+from scalable.domain.autoscale.policy import Schedule
+from scalable.domain.errors import MalformedPolicy, PolicyInvalid, ScalingWindowNotFound, TopicNotFound
+from scalable.domain.names import SettingScope
+from scalable.services import scaling_windows
+from scalable.services.scaling_windows import ScalingWindow
+from scalable.wire import rest
+
+api = Router("Autoscaler")
+
+
+@api.get("admin/v2/scalable-windows", Permission.AUTHENTICATED)
+def list_scaling_windows(query: TopicSelectorQuery, subject: Subject) -> rest.ScalingWindowPage:
+    """List the scaling windows of the caller's namespaces and topics."""
+    found = scaling_windows.list_windows(
+        subject=subject, selector=query.to_selector(), limit=query.fetch_limit, offset=query.offset
+    )
+    return {"windows": query.page(found, _serialize_window), "nextOffset": query.next_offset(found)}
+
+
+def _serialize_window(window: ScalingWindow) -> rest.ScalingWindow:
+    schedule = window.schedule
+    return {
+        "id": schedule.id,
+        "scope": window.scope.path if window.scope else None,
+        "name": schedule.name,
+        "cron": schedule.cron,
+        "timeZone": schedule.time_zone,
+        "durationSeconds": schedule.duration_seconds,
+        "minSegments": schedule.min_segments,
+        "description": schedule.explain(),
+        "enabled": window.is_enabled,
+        "open": window.is_open,
+        "lastOpeningMs": window.last_start_ms,
+        "nextOpeningMs": window.next_start_ms,
+    }
+
+
+class SetWindowQuery(Query):
+    """`replaces` is the id of a window to remove in the same step."""
+
+    replaces: FilterText | None = None
+
+
+@api.post(
+    f"{TOPIC}/scalingWindows",
+    Permission.ADMIN,
+    errors=[TopicNotFound, ScalingWindowNotFound, MalformedPolicy, PolicyInvalid],
+    audit="topic.policy",
+    attached=True,
+    namespace_too=True,
+)
+def set_scaling_window(scope: SettingScope, query: SetWindowQuery, body: Schedule) -> None:
+    """Add a scaling window to a topic, or replace the one with the same name."""
+    scaling_windows.set_window(scope=scope, schedule=body, replaces=query.replaces)
+
+
+@api.delete(
+    f"{TOPIC}/scalingWindows/<str:window_id>",
+    Permission.ADMIN,
+    errors=[TopicNotFound, ScalingWindowNotFound, PolicyInvalid],
+    audit="topic.policy",
+    attached=True,
+    namespace_too=True,
+)
+def remove_scaling_window(scope: SettingScope, window_id: str) -> None:
+    """Remove a scaling window from a topic."""
+    scaling_windows.remove_window(scope=scope, window_id=window_id)

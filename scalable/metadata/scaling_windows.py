@@ -1,0 +1,45 @@
+"""Queries for the topics and namespaces whose own policy has schedules."""
+
+from collections.abc import Collection
+from typing import Any, NamedTuple
+
+from scalable.domain.access import Scope
+from scalable.domain.names import NamespaceName, SettingScope, TopicName
+from scalable.metadata.access import TopicSelector, visible_namespaces
+
+_HAS_SCHEDULES = {"auto_scale_policy__schedules__0__isnull": False}
+
+
+class ScheduledScope(NamedTuple):
+    """A topic or namespace, and the overrides that give its policy."""
+
+    scope: SettingScope
+    topic_policy: dict[str, Any] | None
+    namespace_policy: dict[str, Any] | None
+
+
+def list_scopes(
+    scopes: Collection[Scope] | None, selector: TopicSelector, *, limit: int
+) -> list[ScheduledScope]:
+    """Return up to `limit` namespaces and then as many topics, each in name order."""
+    topics = selector.select(scopes).filter(**_HAS_SCHEDULES)
+    path = ("namespace__tenant", "namespace__name", "name")
+    rows = topics.order_by(*path).values_list(*path, "auto_scale_policy", "namespace__auto_scale_policy")
+    return [
+        *([] if selector.topic else _list_namespaces(scopes, selector, limit)),
+        *(ScheduledScope(TopicName(*row[:3]), *row[3:]) for row in rows[:limit]),
+    ]
+
+
+def _list_namespaces(
+    scopes: Collection[Scope] | None, selector: TopicSelector, limit: int
+) -> list[ScheduledScope]:
+    # A grant on a topic does not reveal its namespace's policy.
+    rows = visible_namespaces(None if scopes is None else [scope for scope in scopes if not scope.topic])
+    rows = rows.filter(name__icontains=selector.search, **_HAS_SCHEDULES).order_by("tenant", "name")
+    if selector.namespace:
+        rows = rows.filter(tenant=selector.namespace.tenant, name=selector.namespace.namespace)
+    return [
+        ScheduledScope(NamespaceName(tenant, name), None, policy)
+        for tenant, name, policy in rows.values_list("tenant", "name", "auto_scale_policy")[:limit]
+    ]

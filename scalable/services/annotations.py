@@ -1,0 +1,80 @@
+"""Collect a topic's annotations from its segments, its decisions and the audit log."""
+
+from contextlib import suppress
+from itertools import chain, islice
+from typing import NamedTuple
+
+from scalable.domain import annotations
+from scalable.domain.annotations import Annotation, PolicyPeriod
+from scalable.domain.names import TopicName
+from scalable.domain.stats import TimeRange
+from scalable.metadata import audit, autoscale, segments, topics
+from scalable.metadata.clock import database_now, milliseconds
+from scalable.metadata.topics import TopicRecord
+from scalable.services.cluster import AUTOSCALE_TASK
+from scalable.services.policies import MALFORMED_POLICY_ERRORS, resolve_auto_scale_policy
+
+MAX_ANNOTATIONS = 500
+MAX_PRUNED_SEGMENTS = 1_000
+MAX_CHANGES = 50
+
+
+class Annotations(NamedTuple):
+    """Oldest first. `is_truncated` is set if a limit may have left some out."""
+
+    items: list[Annotation]
+    is_truncated: bool
+
+
+def list_annotations(*, name: TopicName, window: TimeRange) -> Annotations:
+    """Return a topic's annotations in a time range. Raises TopicNotFound."""
+    topic, now_ms = topics.read(name), milliseconds(database_now())
+    from_ms, to_ms = window.resolve(now_ms)
+    from_ms = max(from_ms, topic.created_at_ms)
+    pruned, pruned_total = segments.list_pruned(topic.incarnation, limit=MAX_PRUNED_SEGMENTS)
+    periods = _read_policies(topic, from_ms, now_ms)
+    decisions = autoscale.list_decision_keys(topic.incarnation)
+    windows = list(islice(annotations.scaling_windows(periods, from_ms, to_ms), MAX_ANNOTATIONS))
+    found = annotations.select(
+        chain(
+            annotations.layout_changes(chain(topic.layout.segments.values(), pruned)),
+            annotations.policy_changes(periods),
+            annotations.outages(decisions, now_ms),
+            annotations.pauses(_read_pauses(), now_ms),
+            windows,
+        ),
+        from_ms,
+        to_ms,
+    )
+    is_truncated = (
+        max(len(found), len(windows)) >= MAX_ANNOTATIONS
+        or (not periods or periods[0].from_ms > from_ms)
+        or (pruned_total > len(pruned) and pruned[-1].pruned_at_ms > from_ms)
+        or (len(decisions) >= autoscale.MAX_DECISIONS_PER_TOPIC and decisions[0][0] > from_ms)
+    )
+    return Annotations(found[-MAX_ANNOTATIONS:], is_truncated)
+
+
+def _read_policies(topic: TopicRecord, from_ms: int, now_ms: int) -> list[PolicyPeriod]:
+    """Undo the audited changes one by one, to find the effective policies since a time, oldest first."""
+    overrides = {"topic.policy": topic.auto_scale_policy, "namespace.policy": topic.namespace_policy}
+    targets = [str(topic.name), f"{topic.name.tenant}/{topic.name.namespace}"]
+    changes = audit.list_changes(targets, list(overrides), from_ms=from_ms, limit=MAX_CHANGES)
+    periods, to_ms = [], now_ms
+    with suppress(*MALFORMED_POLICY_ERRORS):  # The history ends at a corrupt policy.
+        for change in changes:
+            periods.append(
+                PolicyPeriod(change.at_ms, to_ms, resolve_auto_scale_policy(*overrides.values()).policy)
+            )
+            overrides[change.action], to_ms = change.before, change.at_ms
+        if len(changes) < MAX_CHANGES:
+            periods.append(
+                PolicyPeriod(from_ms, to_ms, resolve_auto_scale_policy(*overrides.values()).policy)
+            )
+    return periods[::-1]
+
+
+def _read_pauses() -> list[tuple[int, bool]]:
+    actions = ("schedule.pause", "schedule.resume")
+    changes = audit.list_changes([f"schedule://{AUTOSCALE_TASK}"], actions, from_ms=0, limit=MAX_CHANGES)
+    return [(change.at_ms, change.action == "schedule.pause") for change in reversed(changes)]
