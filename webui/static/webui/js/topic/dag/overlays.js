@@ -20,7 +20,7 @@ const load = (view) => (members) => {
 };
 
 const loadMeter = (ratio, isUpperBound) => ({
-  note: (isUpperBound ? "≤" : "") + format.percent(ratio),
+  note: (isUpperBound && ratio > 0 ? "≤" : "") + format.percent(ratio),
   fill: ratio / MAX_RATIO,
   tick: 1 / MAX_RATIO,
   tone: loadTone(ratio),
