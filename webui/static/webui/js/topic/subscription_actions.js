@@ -176,11 +176,7 @@ export function subscriptionRoles({ name, roles }) {
   const describe = (role) =>
     pill(role === "*" ? "Every consumer" : role, role === "*" ? "warning" : "accent");
   return [
-    h(
-      "span",
-      { class: "muted" },
-      roles.length > 0 ? "Belongs to" : "Only administrators can use it",
-    ),
+    h("span", { class: "muted" }, roles.length > 0 ? "Belongs to" : "Only administrators can use it"),
     roles.map(describe),
     button("Roles…", { permission: "consume", icon: "key-round", onclick: () => openRoles(name, roles) }),
   ];
