@@ -63,6 +63,7 @@ nav:
       - Manage topics:
           - how-to/manage-topics.md
           - how-to/messages.md
+          - how-to/search.md
           - how-to/quotas.md
           - how-to/limits.md
       - Scale with load:
@@ -147,6 +148,7 @@ nav:
           - design/migration.md
       - APIs and console:
           - design/rest-api.md
+          - design/search.md
           - design/websockets.md
           - design/access-control.md
           - design/identity.md

@@ -49,6 +49,7 @@ TOPIC_TABS = (
     Page("topology", "Topology", has_time_range=True),
     Page("segments", "Segments"),
     Page("messages", "Messages", needs_storage=True),
+    Page("trace", "Trace", needs_storage=True),
     Page("subscriptions", "Subscriptions", has_time_range=True),
     Page("autoscaling", "Autoscaling", has_time_range=True),
     Page("activity", "Activity"),

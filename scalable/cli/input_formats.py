@@ -6,16 +6,18 @@ import codecs
 import csv
 import io
 import json
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from itertools import count
-from typing import IO, Any, NamedTuple
+from typing import IO, Annotated, Any, NamedTuple
 
 import click
 import msgspec
 
 from scalable.cli.exit_codes import USAGE
+from scalable.client import ConnectionLost
+from scalable.domain.errors import ScalableError
 from scalable.domain.strict_json import load_json, reject_duplicate_keys
 from scalable.wire.json_messages import JsonMessage
 from scalable.wire.records.batch import Record
@@ -33,6 +35,7 @@ class InputMessage(NamedTuple):
     line: int
     record: Record
     deliver_at: datetime | None = None
+    schema_version: int | None = None
 
 
 class BadLine(click.ClickException):
@@ -42,6 +45,16 @@ class BadLine(click.ClickException):
 
     def __init__(self, number: int, problem: str) -> None:
         super().__init__(f"Input line {number} {problem.rstrip('.')}.")
+
+
+class ExportedSchema(msgspec.Struct, forbid_unknown_fields=True):
+    type: str
+    data: str = ""
+    properties: dict[str, str] = {}
+
+
+ResolveSchema = Callable[[int, ExportedSchema | None], int]
+"""Takes a schema version of the source topic and any definition, and returns the target's version."""
 
 
 class PrintedMessage(JsonMessage):
@@ -56,8 +69,11 @@ class PrintedMessage(JsonMessage):
     size_bytes: int = 0
     truncated: bool = False
     producer_name: str | None = None
-    schema_version: int | None = None
+    schema_version: Annotated[int, msgspec.Meta(ge=0)] | None = None
+    schema: ExportedSchema | None = None
     encrypted: bool = False
+    decoded: str | None = None
+    decoding_problem: str | None = None
 
 
 def read_lines(source: IO[bytes], encoding: str | None = None) -> Lines:
@@ -151,8 +167,9 @@ def _find_key(number: int, value: Any, field: str) -> str | None:
     return value if isinstance(value, str | None) else json.dumps(value)
 
 
-def parse_messages(lines: Lines) -> Iterator[InputMessage]:
+def parse_messages(lines: Lines, resolve_schema: ResolveSchema) -> Iterator[InputMessage]:
     """Each line is a complete message, as written by `messages export`."""
+    versions: dict[int | None, int] = {}
     for number, text in _non_blank(lines):
         try:
             message = msgspec.json.decode(text, type=PrintedMessage)
@@ -162,9 +179,16 @@ def parse_messages(lines: Lines) -> Iterator[InputMessage]:
             raise BadLine(number, f"is not a valid message: {error}") from error
         if message.truncated:
             raise BadLine(number, "has a truncated value. Use 'messages export' to get complete values")
+        if (version := message.schema_version) is not None and (message.schema or version not in versions):
+            try:
+                versions[version] = resolve_schema(version, message.schema)
+            except (ScalableError, ConnectionLost) as error:
+                raise BadLine(number, f"needs schema version {version}: {error}") from error
         # The extra half millisecond keeps the producer's conversion from rounding down.
         deliver_at = EPOCH + timedelta(milliseconds=message.deliver_at_ms, microseconds=500)
-        yield InputMessage(number, record, deliver_at if message.deliver_at_ms else None)
+        yield InputMessage(
+            number, record, deliver_at if message.deliver_at_ms else None, versions.get(version)
+        )
 
 
 def _non_blank(lines: Lines) -> Iterator[tuple[int, str]]:

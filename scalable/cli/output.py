@@ -13,6 +13,7 @@ from typing import IO, Any
 
 import click
 from rich.console import Console, RenderableType
+from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 from rich.table import Table
 from rich.text import Text
 
@@ -89,6 +90,13 @@ class Output:
         """Print a status message to stderr, except in JSON mode."""
         if not self.as_json:
             click.echo(message, err=True)
+
+
+def progress_bar(*, quiet: bool) -> Progress:
+    """Return a bar that appears on stderr if that is a terminal."""
+    columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeElapsedColumn())
+    console = Console(stderr=True)
+    return Progress(*columns, console=console, transient=True, disable=quiet or not console.is_terminal)
 
 
 def report_error(error: ScalableError | ConnectionLost, *, as_json: bool) -> int:

@@ -16,6 +16,7 @@ from scalable.domain.migration import PERSISTENT_SCHEME
 from scalable.domain.names import SEGMENT_SCHEME, TOPIC_SCHEME, NamespaceName, SegmentName, TopicName
 from scalable.domain.strict_json import load_shallow_json, unique_keys
 from scalable.domain.subscriptions.checkpoint import Checkpoint, checkpoint_from_text
+from scalable.wire.rest import MessageId
 
 UNIT_SECONDS = {"s": 1, "m": 60, "h": 3_600, "d": 86_400, "w": 604_800}
 MAX_DURATION_SECONDS = 100 * 366 * 86_400
@@ -136,6 +137,17 @@ class PairType(click.ParamType[tuple[str, str]]):
         return key, rest
 
 
+class MessageIdType(click.ParamType[MessageId]):
+    """`segment:offset`, as the commands print it."""
+
+    name = "segment:offset"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> MessageId:
+        if (found := re.fullmatch("([0-9]{1,18}):([0-9]{1,18})", value)) is None:
+            self.fail(f"Expected segment:offset, such as 0:17, got {value!r}.", param, ctx)
+        return {"segmentId": int(found[1]), "offset": int(found[2])}
+
+
 class DurationType(click.ParamType[float]):
     """A duration such as `90`, `90s`, `15m`, `1h`, `2d` or `1w`, converted to seconds."""
 
@@ -209,6 +221,7 @@ NAMESPACE = NamespaceType()
 SCOPE = ScopeType(tenants=True)
 TARGET = ScopeType(tenants=False)
 PAIR = PairType()
+MESSAGE_ID = MessageIdType()
 DURATION = DurationType()
 TIMESTAMP = TimestampType()
 DAY = DayType()

@@ -130,6 +130,7 @@ class Sender:
                 properties=record.properties,
                 event_time_ms=record.event_time_ms,
                 deliver_at=message.deliver_at,
+                schema_version=message.schema_version,
                 sequence=sequence if self._deduplicate else None,
             )
         except (BatchInvalid, MessageTooLarge) as error:

@@ -199,6 +199,25 @@ class BatchSummary(NamedTuple):
     origin: str | None = None
 
 
+BatchOutcome = Literal["committed", "open", "aborted"]
+"""The state of the transaction that wrote a batch. A batch without one is committed."""
+
+
+class ListedBatch(NamedTuple):
+    """A batch's payload, which readers may see only if it is committed."""
+
+    payload: bytes
+    outcome: BatchOutcome
+    transaction_id: UUID | None
+
+
+class Pin(NamedTuple):
+    """The oldest open transaction of a store. Readers stop at its first offset."""
+
+    offset: int
+    transaction_id: UUID
+
+
 @dataclass(frozen=True, slots=True)
 class ReadResult:
     """A page of batches and the offset at which the next page starts.
@@ -260,6 +279,21 @@ class CursorState:
     incarnation: int
     generation: int
     acknowledged: tuple[tuple[int, int], ...] = ()
+
+
+class OffsetState(NamedTuple):
+    """What a cursor knows about one message. Only a queue counts deliveries.
+
+    A seek or a trim also makes a message acknowledged. `is_trimmed` means that it is below the start offset.
+    `due_at_ms` is the end of a running claim or delay, and `held_by` a transaction that will acknowledge it.
+    """
+
+    is_acknowledged: bool
+    is_trimmed: bool
+    deliveries: int
+    claimant: str | None
+    due_at_ms: int | None
+    held_by: UUID | None
 
 
 @dataclass(frozen=True, slots=True)

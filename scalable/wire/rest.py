@@ -11,6 +11,7 @@ from scalable.domain.migration import SubscriptionMode
 from scalable.domain.producers import DeduplicationExpiry
 from scalable.domain.quotas import QuotaAction, QuotaLimit
 from scalable.domain.storage import StorageBackend, StorageSource
+from scalable.domain.trace import MessageState
 from scalable.domain.transactions import AbortReason, TransactionState
 
 Action = Literal["produce", "consume", "read", "lookup", "admin", "replicate", "metrics"]
@@ -921,6 +922,17 @@ class Redrive(TypedDict):
     beforeMs: int
 
 
+class SelectedRedrive(TypedDict):
+    """`skipped` counts the selected dead letters that an earlier redrive or the retention has passed.
+
+    Repeat the request until `remaining` is 0.
+    """
+
+    redriven: int
+    skipped: int
+    remaining: int
+
+
 # Segment statistics
 
 
@@ -1168,7 +1180,7 @@ class BrowsedMessage(MessageId, MessageValue, MessageLabels):
     """A message. It has `value` if it is UTF-8 text or null, and `valueBase64` otherwise.
 
     `sizeBytes` is the length of the value before truncation. With `decode`, `decoded` is the whole value as
-    JSON text. It is null if no schema applies, or for the reason in `decodingProblem`.
+    text, after gzip and its schema. It is null if neither applies, or for the reason in `decodingProblem`.
     """
 
     key: str | None
@@ -1188,6 +1200,9 @@ class MessagePage(TypedDict):
 
     `cursor` continues after this page. `tailCursor` reads the messages stored after this request. `skipped`
     is true if messages may be missing because they are corrupt or were deleted during the scan.
+
+    `scanned` counts the messages that this request passed, and `remaining` those that are left. `undecoded`
+    counts those that did not match a search, but whose values are encrypted, too large or malformed.
     """
 
     messages: list[BrowsedMessage]
@@ -1195,6 +1210,98 @@ class MessagePage(TypedDict):
     tailCursor: str
     hasMore: bool
     skipped: bool
+    scanned: int
+    remaining: int
+    undecoded: int
+
+
+class DeadLetterId(MessageId):
+    """The location of a dead letter."""
+
+    topic: str
+
+
+class TracedDelivery(TypedDict):
+    """A message's state in one subscription.
+
+    `deliveries` counts a queue's attempts while the message is unacknowledged. `consumer` has claimed the
+    message in a queue, or owns its key in a stream. `dueAtMs` is the end of a claim or a delay.
+    `transactionId` wrote the message, blocks it or will acknowledge it.
+    """
+
+    state: MessageState
+    deliveries: int
+    consumer: str | None
+    dueAtMs: int | None
+    transactionId: str | None
+    deadLetter: DeadLetterId | None
+
+
+class TracedMessage(BrowsedMessage):
+    """A message and its state by subscription. Unless it is `committed`, it has no value or properties."""
+
+    outcome: Literal["committed", "open", "aborted"]
+    subscriptions: dict[str, TracedDelivery]
+
+
+class TracedSegment(TypedDict):
+    """A segment that holds or held a key."""
+
+    segmentId: int
+    state: SegmentState
+    hashRange: HashRange
+    createdAtMs: int
+    sealedAtMs: int | None
+
+
+class TracedSubscription(TypedDict):
+    """A subscription. Unless `deadLettersChecked`, an acknowledged message may be a dead letter.
+
+    The check covers the request's `deadLetterTopic`, or else the queue's default one.
+    """
+
+    name: str
+    type: SubscriptionKind
+    deadLettersChecked: bool
+
+
+class KeyTrace(TypedDict):
+    """A page of a key's messages. `path` has the key's retained segments, oldest first.
+
+    `omittedSubscriptions` counts those beyond the first 100. The other fields are those of `MessagePage`.
+    """
+
+    path: list[TracedSegment]
+    subscriptions: list[TracedSubscription]
+    omittedSubscriptions: int
+    messages: list[TracedMessage]
+    cursor: str
+    hasMore: bool
+    skipped: bool
+    scanned: int
+    remaining: int
+
+
+class HotKey(TypedDict):
+    """A key's fraction of the sampled messages and of their bytes. Null stands for messages without a key."""
+
+    key: str | None
+    messages: int
+    share: float
+    byteShare: float
+
+
+class HotKeys(TypedDict):
+    """A segment's busiest keys, by the larger of their shares in its newest messages.
+
+    The sampled messages were stored from `fromMs` to `toMs`. Both are null if the segment is empty.
+    """
+
+    segmentId: int
+    keys: list[HotKey]
+    sampledMessages: int
+    fromMs: int | None
+    toMs: int | None
 
 
 class SkippedBatch(TypedDict):

@@ -33,7 +33,7 @@ from scalable.node.executor import WAITING_PER_THREAD, ServiceExecutor, drop_if_
 from scalable.node.fairness import FairPool, Reservation
 from scalable.utils.threads import on_step_aside
 
-BROWSING_PATHS = ("/messages", "/peek")
+BROWSING_PATHS = ("/messages", "/peek", "/trace", "/hotKeys")
 """Building one of their responses can take tens of megabytes."""
 BROWSING_REQUESTS_PER_TENANT = 2
 SMALL_RESPONSE_BYTES = 65_536

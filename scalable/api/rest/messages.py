@@ -1,5 +1,7 @@
-"""Publish and browse messages as JSON, and manage the deduplication state of producers."""
+"""Publish, browse, search and trace messages as JSON, and manage the deduplication state of producers."""
 
+from collections.abc import Sequence
+from dataclasses import astuple
 from typing import Annotated, Literal
 
 from asgiref.sync import async_to_sync
@@ -9,7 +11,8 @@ from rest_framework.request import Request
 from scalable.api.core.parsing import Query, read_body
 from scalable.api.rest.common import TOPIC, Identifier, PageQuery, PageSize, TimeMs, spend_on_records
 from scalable.api.rest.router import Router, require_json
-from scalable.domain.access import Permission, Subject
+from scalable.domain.access import Permission, Scope, Subject
+from scalable.domain.attached import require_local
 from scalable.domain.errors import (
     BatchInvalid,
     DatabaseRolledBack,
@@ -22,6 +25,7 @@ from scalable.domain.errors import (
     SegmentStoreMissing,
     SegmentTerminated,
     StoredBatchLost,
+    SubscriptionNotFound,
     TooManyProperties,
     TopicDeleted,
     TopicNotFound,
@@ -33,6 +37,7 @@ from scalable.domain.errors import (
     TransactionUnknown,
 )
 from scalable.domain.names import TopicName, validate_part
+from scalable.domain.segments import Segment
 from scalable.domain.transactions import parse_transaction_id
 from scalable.node import fairness
 from scalable.node.limits import Throttle
@@ -40,9 +45,13 @@ from scalable.node.runtime import node
 from scalable.node.sampling import sampler
 from scalable.services import segments as segment_service
 from scalable.services import transactions
+from scalable.services.access import authorization
 from scalable.services.messages import appends
+from scalable.services.messages import trace as trace_service
 from scalable.services.messages.browse import BrowsedMessage, Filters, MessagePage, browse
+from scalable.services.messages.hot_keys import find_hot_keys
 from scalable.services.messages.publish import NewMessage, append_in_transaction, publish
+from scalable.services.messages.search import Search
 from scalable.services.messages.values import decode_values
 from scalable.storage.types import ProducerRecord
 from scalable.wire import rest
@@ -56,69 +65,96 @@ MESSAGES_PER_REQUEST = Meta(min_length=1, max_length=1_000)
 
 PublishBody = JsonMessage | Annotated[list[JsonMessage], MESSAGES_PER_REQUEST]
 
+MAX_CONDITIONS = 10
+READ_ERRORS = (TopicNotFound, TopicDeleted, DatabaseRolledBack, PulsarUnavailable, StoredBatchLost)
 
-class BrowseQuery(Query):
-    """To continue, repeat the filters and add `cursor`. `decode` applies the topic's schemas."""
+
+class ScanQuery(Query):
+    """The parameters of every request that scans a topic."""
+
+    order: Literal["oldest", "newest"] = "oldest"
+    cursor: str | None = None
+    max_value_bytes: Annotated[int, Meta(ge=0, le=MAX_UNCOMPRESSED_BYTES)] = 4_096
+    decode: bool = False
+
+
+class BrowseQuery(ScanQuery):
+    """To continue, repeat the filters and add `cursor`. `decode` applies gzip and the topic's schemas.
+
+    `text` is searched in keys, values and properties. `field=path=value` and `property=name=value` can be
+    repeated. A message must match every filter.
+    """
 
     segment_id: Identifier | None = None
     offset: Identifier = 0
     key: str | UnsetType = UNSET
     since_ms: TimeMs | None = None
     until_ms: TimeMs | None = None
-    order: Literal["oldest", "newest"] = "oldest"
-    cursor: str | None = None
+    text: Annotated[str, Meta(max_length=1_024)] = ""
+    field: list[str] = []
+    property: list[str] = []
     count: PageSize = 100
-    max_value_bytes: Annotated[int, Meta(ge=0, le=MAX_UNCOMPRESSED_BYTES)] = 4_096
-    decode: bool = False
 
 
-@api.get(
-    f"{TOPIC}/messages",
-    Permission.READ,
-    errors=[
-        TopicNotFound,
-        TopicDeleted,
-        SegmentNotFound,
-        DatabaseRolledBack,
-        PulsarUnavailable,
-        StoredBatchLost,
-    ],
-)
-def browse_messages(topic: TopicName, query: BrowseQuery) -> rest.MessagePage:
-    """Read messages by segment, time or key, without a subscription."""
+@api.get(f"{TOPIC}/messages", Permission.READ, errors=[*READ_ERRORS, SegmentNotFound])
+def browse_messages(topic: TopicName, query: BrowseQuery, subject: Subject) -> rest.MessagePage:
+    """Read or search messages by segment, time, key or content, without a subscription."""
     if query.offset and query.segment_id is None:
         raise InvalidParameter(parameter="offset", value=query.offset, problem="it requires segmentId")
     key = None if query.key is UNSET else query.key
+    search = Search(query.text, _parse_pairs("field", query.field), _parse_pairs("property", query.property))
     throttle = Throttle.for_delivery(topic)
     throttle.admit()
     page = browse(
         name=topic,
         filters=Filters(query.segment_id, query.offset, key, query.since_ms, query.until_ms),
+        search=search,
+        subject=subject,
         count=query.count,
         backward=query.order == "newest",
         cursor=query.cursor,
     )
-    body = serialize_page(page, max_value_bytes=query.max_value_bytes)
-    value_bytes = query.max_value_bytes
-    if query.decode:
-        values = decode_values(name=topic, messages=page.messages)
-        for message, decoded in zip(body["messages"], values, strict=True):
-            message["decoded"] = decoded.json
-            message["decodingProblem"] = decoded.problem
-            if decoded is not None:  # A decoded value is not truncated.
-                value_bytes = MAX_UNCOMPRESSED_BYTES
-    spend_on_records(throttle, [each.record for each in page.messages], max_value_bytes=value_bytes)
-    return body
-
-
-def serialize_page(page: MessagePage, *, max_value_bytes: int) -> rest.MessagePage:
     return {
-        "messages": [_serialize_message(message, max_value_bytes) for message in page.messages],
+        "messages": _serialize_messages(topic, page, query, subject, throttle),
         "cursor": page.cursor,
         "tailCursor": page.tail_cursor,
         "hasMore": page.has_more,
         "skipped": page.skipped,
+        "scanned": page.scanned,
+        "remaining": page.remaining,
+        "undecoded": page.undecoded,
     }
+
+
+def _parse_pairs(parameter: str, texts: Sequence[str]) -> list[tuple[str, str]]:
+    if len(texts) > MAX_CONDITIONS:
+        problem = f"it can be repeated at most {MAX_CONDITIONS} times"
+        raise InvalidParameter(parameter=parameter, value=len(texts), problem=problem)
+    pairs = []
+    for text in texts:
+        name, separator, value = text.partition("=")
+        if not name or not separator:
+            raise InvalidParameter(parameter=parameter, value=text[:100], problem="it must be name=value")
+        pairs.append((name, value))
+    return sorted(pairs)
+
+
+def _serialize_messages(
+    topic: TopicName, page: MessagePage, query: ScanQuery, subject: Subject, throttle: Throttle
+) -> list[rest.BrowsedMessage]:
+    """Also count the messages towards the delivery rates."""
+    messages = [_serialize_message(message, query.max_value_bytes) for message in page.messages]
+    if query.decode:
+        encoded = [(each.record, each.header.attributes) for each in page.messages]
+        for message, decoded in zip(
+            messages, decode_values(name=topic, subject=subject, messages=encoded), strict=True
+        ):
+            message["decoded"] = decoded.text
+            message["decodingProblem"] = decoded.problem
+    # A decoded value is not truncated.
+    value_bytes = MAX_UNCOMPRESSED_BYTES if query.decode else query.max_value_bytes
+    spend_on_records(throttle, [each.record for each in page.messages], max_value_bytes=value_bytes)
+    return messages
 
 
 def _serialize_message(message: BrowsedMessage, max_value_bytes: int) -> rest.BrowsedMessage:
@@ -137,6 +173,128 @@ def _serialize_message(message: BrowsedMessage, max_value_bytes: int) -> rest.Br
         "storedAtMs": message.stored_at_ms,
         "deliverAtMs": message.header.deliver_at_ms,
         **labels_to_json(message.header.attributes, encrypted=record.is_encrypted),  # type: ignore[typeddict-item]
+    }
+
+
+class TraceQuery(ScanQuery, kw_only=True):
+    """To continue, repeat `key` and add `cursor`. `subscription` leaves out all others.
+
+    `deadLetterTopic` is searched for dead letters instead of each queue's default topic.
+    """
+
+    key: str
+    count: Annotated[int, Meta(ge=1, le=trace_service.MAX_MESSAGES)] = trace_service.MAX_MESSAGES
+    subscription: str | UnsetType = UNSET
+    dead_letter_topic: str | UnsetType = UNSET
+
+
+@api.get(f"{TOPIC}/trace", Permission.READ, errors=[*READ_ERRORS, SubscriptionNotFound])
+def trace_key(topic: TopicName, query: TraceQuery, subject: Subject) -> rest.KeyTrace:
+    """List a key's messages in order, with their state in every subscription."""
+
+    def may_read(other: TopicName) -> bool:
+        scope = Scope(*astuple(other))
+        return authorization.has_permission(subject=subject, permission=Permission.READ, scope=scope)
+
+    letters = None if query.dead_letter_topic is UNSET else TopicName.resolve(query.dead_letter_topic)
+    if letters is not None:
+        authorization.require(subject=subject, permission=Permission.READ, scope=Scope(*astuple(letters)))
+        require_local(letters.tenant)
+    throttle = Throttle.for_delivery(topic)
+    throttle.admit()
+    trace = trace_service.trace(
+        name=topic,
+        key=query.key,
+        count=query.count,
+        may_read=may_read,
+        backward=query.order == "newest",
+        cursor=query.cursor,
+        subscription=None if query.subscription is UNSET else query.subscription,
+        dead_letter_topic=letters,
+    )
+    page = trace.page
+    rows = zip(
+        _serialize_messages(topic, page, query, subject, throttle),
+        page.messages,
+        trace.deliveries,
+        strict=True,
+    )
+    return {
+        "path": list(map(_serialize_segment, trace.path)),
+        "subscriptions": [
+            {
+                "name": each.name,
+                "type": each.type.value,
+                "deadLettersChecked": each.name not in trace.unchecked,
+            }
+            for each in trace.subscriptions
+        ],
+        "omittedSubscriptions": trace.omitted,
+        "messages": [
+            {
+                **fields,
+                "outcome": message.outcome,
+                "subscriptions": {name: _serialize_delivery(each) for name, each in deliveries.items()},
+            }
+            for fields, message, deliveries in rows
+        ],
+        "cursor": page.cursor,
+        "hasMore": page.has_more,
+        "skipped": page.skipped,
+        "scanned": page.scanned,
+        "remaining": page.remaining,
+    }
+
+
+def _serialize_segment(segment: Segment) -> rest.TracedSegment:
+    return {
+        "segmentId": segment.segment_id,
+        "state": "ACTIVE" if segment.is_active else "SEALED",
+        "hashRange": {"start": segment.hash_range.start, "end": segment.hash_range.end},
+        "createdAtMs": segment.created_at_ms,
+        "sealedAtMs": None if segment.is_active else segment.sealed_at_ms,
+    }
+
+
+def _serialize_delivery(delivery: trace_service.Delivery) -> rest.TracedDelivery:
+    letter = delivery.dead_letter
+    return {
+        "state": delivery.state,
+        "deliveries": delivery.deliveries,
+        "consumer": delivery.consumer,
+        "dueAtMs": delivery.due_at_ms,
+        "transactionId": str(delivery.transaction_id) if delivery.transaction_id else None,
+        "deadLetter": (
+            {"topic": str(letter.topic), "segmentId": letter.segment_id, "offset": letter.offset}
+            if letter
+            else None
+        ),
+    }
+
+
+class HotKeysQuery(Query):
+    """`count` is the number of keys."""
+
+    count: Annotated[int, Meta(ge=1, le=50)] = 5
+
+
+@api.get(
+    f"{TOPIC}/segments/<str:segment_id>/hotKeys",
+    Permission.READ,
+    errors=[TopicNotFound, SegmentNotFound, SegmentStoreMissing, PulsarUnavailable, StoredBatchLost],
+)
+def get_hot_keys(topic: TopicName, segment_id: int, query: HotKeysQuery) -> rest.HotKeys:
+    """Name the busiest keys among a segment's newest messages."""
+    found = find_hot_keys(name=topic, segment_id=segment_id, count=query.count)
+    return {
+        "segmentId": segment_id,
+        "keys": [
+            {"key": each.key, "messages": each.messages, "share": each.share, "byteShare": each.byte_share}
+            for each in found.keys
+        ],
+        "sampledMessages": found.sampled,
+        "fromMs": found.from_ms,
+        "toMs": found.to_ms,
     }
 
 

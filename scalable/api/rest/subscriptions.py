@@ -33,6 +33,7 @@ from scalable.domain.errors import (
     DiskFull,
     InvalidParameter,
     LimitExceeded,
+    MalformedBody,
     MessageTooLarge,
     NamespaceDeleting,
     PositionInvalid,
@@ -46,6 +47,7 @@ from scalable.domain.errors import (
     SubscriptionInUse,
     SubscriptionNotFound,
     SubscriptionTypeMismatch,
+    TooManyProperties,
     TopicDeleted,
     TopicMigrating,
     TopicNameReserved,
@@ -66,7 +68,8 @@ from scalable.services.access import authorization
 from scalable.services.controller import checkpoints
 from scalable.services.controller.assignment import Unit
 from scalable.services.messages import redrive as redrive_service
-from scalable.services.messages.redrive import MAX_MESSAGES
+from scalable.services.messages.publish import NewMessage
+from scalable.services.messages.redrive import MAX_MESSAGES, LetterId
 from scalable.services.stats import subscriptions as subscription_stats
 from scalable.services.stats.subscriptions import Assignments, SubscriptionStats
 from scalable.services.subscriptions import lifecycle
@@ -77,7 +80,7 @@ from scalable.services.subscriptions.peek import PeekedMessage, PeekResult
 from scalable.services.subscriptions.seek import SeekResult
 from scalable.services.topics.dead_letters import create_default_topic
 from scalable.wire import rest
-from scalable.wire.json_messages import labels_to_json
+from scalable.wire.json_messages import JsonMessage, labels_to_json
 
 api = Router("Subscriptions")
 
@@ -619,48 +622,55 @@ def create_dead_letter_topic(topic: TopicName, subscription: str, subject: Subje
     )
 
 
-class RedriveQuery(Query):
-    """`deadLetterTopic` defaults to `<topic>-<subscription>-DLQ`, and `beforeMs` to the current time."""
+class DeadLetterQuery(Query):
+    """`deadLetterTopic` defaults to `<topic>-<subscription>-DLQ`."""
 
     dead_letter_topic: str | UnsetType = UNSET
+
+    def authorize(self, topic: TopicName, subscription: str, subject: Subject) -> TopicName:
+        """Return the dead-letter topic, if the subject may consume it."""
+        validate_part(subscription, "subscription")
+        if self.dead_letter_topic is UNSET:
+            source = default_topic(topic, subscription)
+        else:
+            source = TopicName.resolve(self.dead_letter_topic)
+        authorization.require(subject=subject, permission=Permission.CONSUME, scope=Scope(*astuple(source)))
+        require_local(source.tenant)
+        return source
+
+
+class RedriveQuery(DeadLetterQuery):
+    """`deadLetterTopic` defaults to `<topic>-<subscription>-DLQ`, and `beforeMs` to the current time."""
+
     max_messages: Annotated[int, Meta(ge=1, le=MAX_MESSAGES)] = MAX_MESSAGES
     before_ms: TimeMs | UnsetType = UNSET
 
 
-@api.post(
-    f"{SUBSCRIPTION}/redrive",
-    Permission.PRODUCE,
-    errors=[
-        TopicNotFound,
-        TopicDeleted,
-        SubscriptionNotFound,
-        SubscriptionForbidden,
-        SubscriptionTypeMismatch,
-        BatchInvalid,
-        MessageTooLarge,
-        SegmentTerminated,
-        SegmentStoreMissing,
-        QuotaExceeded,
-        DiskFull,
-        PulsarUnavailable,
-        StoredBatchLost,
-        LimitExceeded,
-    ],
-    audit="subscription.redrive",
+REDRIVE_ERRORS = (
+    TopicNotFound,
+    TopicDeleted,
+    SubscriptionNotFound,
+    SubscriptionForbidden,
+    SubscriptionTypeMismatch,
+    BatchInvalid,
+    MessageTooLarge,
+    SegmentTerminated,
+    SegmentStoreMissing,
+    QuotaExceeded,
+    DiskFull,
+    PulsarUnavailable,
+    StoredBatchLost,
+    LimitExceeded,
 )
+
+
+@api.post(f"{SUBSCRIPTION}/redrive", Permission.PRODUCE, errors=REDRIVE_ERRORS, audit="subscription.redrive")
 def redrive(topic: TopicName, subscription: str, query: RedriveQuery, subject: Subject) -> rest.Redrive:
     """Publish dead letters to the topic again (also needs consume on the dead-letter topic)."""
-    validate_part(subscription, "subscription")
-    if query.dead_letter_topic is UNSET:
-        source = default_topic(topic, subscription)
-    else:
-        source = TopicName.resolve(query.dead_letter_topic)
-    authorization.require(subject=subject, permission=Permission.CONSUME, scope=Scope(*astuple(source)))
-    require_local(source.tenant)
     result = redrive_service.redrive(
         name=topic,
         subscription=subscription,
-        dead_letter_topic=source,
+        dead_letter_topic=query.authorize(topic, subscription, subject),
         max_messages=query.max_messages,
         before_ms=None if query.before_ms is UNSET else query.before_ms,
         subject=subject,
@@ -672,3 +682,49 @@ def redrive(topic: TopicName, subscription: str, query: RedriveQuery, subject: S
         "remaining": result.remaining,
         "beforeMs": result.before_ms,
     }
+
+
+class SelectedLetter(Body):
+    """A position in the dead-letter topic. `edited` is published in place of that dead letter."""
+
+    segment_id: Identifier
+    offset: Identifier
+    edited: JsonMessage | None = None
+
+
+class SelectedRedriveBody(Body):
+    """The dead letters to redrive."""
+
+    messages: Annotated[list[SelectedLetter], Meta(min_length=1, max_length=MAX_MESSAGES)]
+
+
+@api.post(
+    f"{SUBSCRIPTION}/redriveSelected",
+    Permission.PRODUCE,
+    errors=[*REDRIVE_ERRORS, TooManyProperties],
+    audit="subscription.redrive",
+)
+def redrive_selected(
+    topic: TopicName, subscription: str, query: DeadLetterQuery, body: SelectedRedriveBody, subject: Subject
+) -> rest.SelectedRedrive:
+    """Publish chosen dead letters or edited copies again (also needs consume on the dead-letter topic)."""
+    source = query.authorize(topic, subscription, subject)
+    try:
+        selection = {
+            LetterId(each.segment_id, each.offset): (
+                NewMessage(each.edited.to_record(), each.edited.deliver_at_ms) if each.edited else None
+            )
+            for each in body.messages
+        }
+    except ValueError as error:
+        raise MalformedBody(problem=str(error)) from error
+    if len(selection) < len(body.messages):
+        raise MalformedBody(problem="a dead letter is listed twice")
+    # Unlike a dead letter, an edited copy is new data.
+    if edited := [each for each in selection.values() if each]:
+        Throttle.for_publishing(topic).admit(len(edited), sum(each.size_bytes for each in edited))
+    result = redrive_service.redrive_selected(
+        name=topic, subscription=subscription, dead_letter_topic=source, selection=selection, subject=subject
+    )
+    metrics.REDRIVEN.inc(result.redriven)
+    return {"redriven": result.redriven, "skipped": result.skipped, "remaining": result.remaining}

@@ -2,32 +2,49 @@
 
 from __future__ import annotations
 
+import csv
 import json
+import re
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
+from datetime import UTC, datetime
 from functools import partial
 from itertools import islice
 from math import inf
-from typing import Any
+from typing import IO, Any
 
 import click
 
 from scalable.cli.commands.produce import flush_option, name_option, produce, resume_option
+from scalable.cli.input_formats import ExportedSchema
 from scalable.cli.invocation import MAX_PAGE_SIZE, Invocation, fetch_all, with_admin
-from scalable.cli.output import private_file
-from scalable.cli.params import DURATION, TIMESTAMP, limit_option, topic_argument, yes_option
+from scalable.cli.output import format_timestamp, private_file, progress_bar
+from scalable.cli.params import (
+    DURATION,
+    MESSAGE_ID,
+    PAIR,
+    TIMESTAMP,
+    TOPIC,
+    limit_option,
+    pairs_to_dict,
+    topic_argument,
+    yes_option,
+)
 from scalable.client import Admin
+from scalable.domain.errors import SchemaNotFound
 from scalable.domain.names import TopicName
+from scalable.wire.json_messages import value_to_json
 from scalable.wire.records.header import MAX_UNCOMPRESSED_BYTES
-from scalable.wire.rest import BrowsedMessage, MessagePage
+from scalable.wire.rest import BrowsedMessage, MessageId, MessagePage, SchemaInfo, TracedDelivery
 
 # Page through a topic's messages without a subscription
 
 WHOLE_VALUE_BYTES = MAX_UNCOMPRESSED_BYTES
 POLL_INTERVAL_SECONDS = 0.5
 SKIPPED_WARNING = "Messages may be missing, because they are corrupt or were deleted during the scan."
+UNDECODED_WARNING = "Matches may be missing, because some values are encrypted, too large or malformed."
 
 
 class MessageReader:
@@ -46,8 +63,8 @@ class MessageReader:
         while True:
             page = self._fetch(cursor=cursor, **options)
             cursor, self.tail_cursor = page["cursor"], self.tail_cursor or page["tailCursor"]
-            if page["skipped"]:
-                self._warn(SKIPPED_WARNING)
+            for warning in _find_warnings(page):
+                self._warn(warning)
             yield from page["messages"]
             if page["messages"]:
                 deadline = time.monotonic() + idle_seconds
@@ -55,6 +72,11 @@ class MessageReader:
                 if time.monotonic() >= deadline:
                     return
                 time.sleep(POLL_INTERVAL_SECONDS)
+
+
+def _find_warnings(page: Mapping[str, Any]) -> list[str]:
+    warnings = {"skipped": SKIPPED_WARNING, "undecoded": UNDECODED_WARNING}
+    return [warning for name, warning in warnings.items() if page.get(name)]
 
 
 def format_message(message: Mapping[str, Any]) -> str:
@@ -74,6 +96,10 @@ def format_message(message: Mapping[str, Any]) -> str:
 # The `messages` commands
 
 EXPORTED_FIELDS = frozenset({"key", "value", "valueBase64", "properties", "eventTimeMs", "deliverAtMs"})
+CSV_COLUMNS = ("segmentId", "offset", "storedAt", "key", "value", "encoding", "properties")
+DECODED_PAGE_SIZE = 100
+"""The server decodes a limited amount per page."""
+_FORMULA = re.compile(r"\s*[=+\-@\uff1d\uff0b\uff0d\uff20]|[\t\r\n]")
 
 truncation_option = click.option(
     "--max-value-bytes",
@@ -82,7 +108,24 @@ truncation_option = click.option(
     show_default=True,
     help="Truncate longer values.",
 )
-decode_option = click.option("--decode", is_flag=True, help="Decode the values with the topic's schemas.")
+decode_option = click.option("--decode", is_flag=True, help="Decode gzip and the topic's schemas.")
+
+
+def _pairs_option(*names: str, **settings: Any) -> Callable[[Callable[..., None]], Callable[..., None]]:
+    return click.option(
+        *names, type=PAIR, multiple=True, callback=lambda _, __, pairs: pairs_to_dict(pairs), **settings
+    )
+
+
+def _count_option(command: Callable[..., None]) -> Callable[..., None]:
+    return click.option(
+        "-n",
+        "--count",
+        type=click.IntRange(1, sys.maxsize),
+        default=100,
+        show_default=True,
+        help="Maximum number of messages.",
+    )(command)
 
 
 def _filter_options(command: Callable[..., None]) -> Callable[..., None]:
@@ -92,6 +135,9 @@ def _filter_options(command: Callable[..., None]) -> Callable[..., None]:
         click.option("--offset", type=click.IntRange(0), default=0, help="Lowest offset in that segment."),
         click.option("--from", "since_ms", type=TIMESTAMP, help="Start time: ISO 8601 or an age such as 1h."),
         click.option("--to", "until_ms", type=TIMESTAMP, help="End time (exclusive), in the same format."),
+        click.option("-t", "--text", help="Select messages with this text in the key, value or a property."),
+        _pairs_option("--field", "fields", help="Select by JSON field, such as customer.id=7. Repeatable."),
+        _pairs_option("-p", "--property", "properties", help="Select by property. Repeatable."),
     )
     for option in reversed(options):
         command = option(command)
@@ -100,21 +146,14 @@ def _filter_options(command: Callable[..., None]) -> Callable[..., None]:
 
 @click.group()
 def messages() -> None:
-    """Browse, export and import messages without a subscription."""
+    """Browse, search, trace, export and import messages without a subscription."""
 
 
 @messages.command()
 @topic_argument
 @_filter_options
 @click.option("--newest", "newest_first", is_flag=True, help="Start with the newest message.")
-@click.option(
-    "-n",
-    "--count",
-    type=click.IntRange(1, sys.maxsize),
-    default=100,
-    show_default=True,
-    help="Maximum number of messages.",
-)
+@_count_option
 @truncation_option
 @decode_option
 @with_admin
@@ -161,15 +200,193 @@ def _print(invocation: Invocation, found: Iterable[BrowsedMessage]) -> None:
 @messages.command()
 @topic_argument
 @_filter_options
+@click.option("--oldest", "oldest_first", is_flag=True, help="Start with the oldest message.")
+@click.option("--cursor", help="Continue an earlier search with the same filters.")
+@_count_option
+@truncation_option
+@with_admin
+def search(
+    invocation: Invocation,
+    admin: Admin,
+    /,
+    topic: TopicName,
+    oldest_first: bool,
+    cursor: str | None,
+    count: int,
+    **options: Any,
+) -> None:
+    """Print the messages that match all filters, newest first and decoded.
+
+    If the search stops at --count, at Ctrl-C or at an error, it prints how to continue.
+    """
+    fetch = partial(admin.browse_messages, topic, order="oldest" if oldest_first else "newest", **options)
+    found, scanned, has_more, warnings = 0, 0, True, set[str]()
+    progress = progress_bar(quiet=invocation.output.as_json)
+    task = progress.add_task("searching", total=None)
+    try:
+        while has_more and found < count:
+            # A running bar would send the matches to stderr.
+            with nullcontext() if progress.disable else progress:
+                page = fetch(cursor=cursor, count=min(count - found, DECODED_PAGE_SIZE), decode=True)
+            _print(invocation, page["messages"])
+            cursor, has_more = page["cursor"], page["hasMore"]
+            found, scanned = found + len(page["messages"]), scanned + page["scanned"]
+            warnings.update(_find_warnings(page))
+            progress.update(task, completed=scanned, total=scanned + page["remaining"])
+    finally:
+        invocation.output.note(f"Found {found:,} in {scanned:,} messages.")
+        if has_more and cursor:
+            # An age such as 1h would mean another time in the next run.
+            times = {"--from": options["since_ms"], "--to": options["until_ms"]}
+            fixed = "".join(f" {name} {_iso_time(ms)}" for name, ms in times.items() if ms is not None)
+            warnings.add(f"The search is not finished. To continue, add{fixed} --cursor={cursor}")
+        for warning in sorted(warnings):
+            invocation.output.warn(warning)
+
+
+def _iso_time(time_ms: int) -> str:
+    # The extra half millisecond keeps a conversion back from rounding down.
+    return datetime.fromtimestamp((time_ms + 0.5) / 1000, UTC).isoformat(timespec="microseconds")
+
+
+@messages.command()
+@topic_argument
+@click.argument("key")
+@click.option("-s", "--subscription", help="Show only this subscription.")
+@click.option(
+    "--dead-letter-topic", type=TOPIC, help="Look for dead letters here, not in the default topics."
+)
+@_count_option
+@truncation_option
+@with_admin
+def trace(
+    invocation: Invocation, admin: Admin, /, topic: TopicName, key: str, count: int, **options: Any
+) -> None:
+    """Print a key's last messages in order, with their state in every subscription."""
+    fetch = partial(admin.trace_key, topic, key, order="newest", decode=True, **options)
+    pages = [fetch(count=min(count, DECODED_PAGE_SIZE))]
+    found = list(pages[0]["messages"])
+    while pages[-1]["hasMore"] and len(found) < count:
+        pages.append(fetch(cursor=pages[-1]["cursor"], count=min(count - len(found), DECODED_PAGE_SIZE)))
+        found += pages[-1]["messages"]
+    invocation.output.note("Segments: " + " -> ".join(str(each["segmentId"]) for each in pages[0]["path"]))
+    for message in reversed(found):
+        states = (f"\n    {name}: {_describe(each)}" for name, each in message["subscriptions"].items())
+        invocation.output.event(message, format_message(message) + "".join(states))
+    warnings = {warning for page in pages for warning in _find_warnings(page)} | {
+        f"Acknowledged messages of {each['name']} may be dead letters. Not all of those could be read."
+        for page in pages
+        for each in page["subscriptions"]
+        if not each["deadLettersChecked"]
+    }
+    if omitted := pages[0]["omittedSubscriptions"]:
+        warnings.add(f"{omitted} subscriptions are not shown. Select one with --subscription.")
+    for warning in sorted(warnings):
+        invocation.output.warn(warning)
+
+
+def _describe(delivery: TracedDelivery) -> str:
+    letter = delivery["deadLetter"]
+    details = {
+        "consumer": delivery["consumer"],
+        "deliveries": delivery["deliveries"],
+        "until": format_timestamp(delivery["dueAtMs"]),
+        "transaction": delivery["transactionId"],
+        "as": letter and f"{letter['segmentId']}:{letter['offset']} of {letter['topic']}",
+    }
+    known = (f"{name} {value}" for name, value in details.items() if value)
+    return ", ".join([delivery["state"].replace("_", " "), *known])
+
+
+def edit_options(command: Callable[..., None]) -> Callable[..., None]:
+    """Add the options of `read_edited`."""
+    options = (
+        click.option("-k", "--key", help="Change the key."),
+        click.option("--value", help="Change the value to this text."),
+        click.option("--value-file", type=click.File("rb"), help="Change the value to a file's content."),
+        _pairs_option("-p", "--property", "properties", help="Set a property. Repeatable."),
+    )
+    for option in reversed(options):
+        command = option(command)
+    return command
+
+
+def read_edited(
+    admin: Admin,
+    topic: TopicName,
+    message_id: MessageId,
+    *,
+    key: str | None,
+    value: str | None,
+    value_file: IO[bytes] | None,
+    properties: Mapping[str, str],
+) -> dict[str, Any]:
+    """Return a stored message with these changes, in the form to publish."""
+    if value is not None and value_file is not None:
+        raise click.UsageError("Pass either --value or --value-file.")
+    segment_id, offset = message_id["segmentId"], message_id["offset"]
+    found = admin.browse_messages(
+        topic, segment_id=segment_id, offset=offset, count=1, max_value_bytes=WHOLE_VALUE_BYTES
+    )["messages"]
+    if not found or found[0]["offset"] != offset:
+        raise click.ClickException(f"{topic} has no message {segment_id}:{offset}.")
+    original, content = found[0], value_file.read() if value_file else value
+    if content is None:
+        payload: Mapping[str, Any] = {k: v for k, v in original.items() if k in {"value", "valueBase64"}}
+    elif original["encrypted"]:
+        raise click.ClickException("The value is encrypted. Send a new message with a Pulsar client.")
+    else:
+        payload = value_to_json(content) if isinstance(content, bytes) else {"value": content}
+    return {
+        "key": original["key"] if key is None else key,
+        **payload,
+        "properties": {**original["properties"], **properties},
+        "eventTimeMs": original["eventTimeMs"],
+    }
+
+
+@messages.command()
+@topic_argument
+@click.argument("message_id", type=MESSAGE_ID, metavar="SEGMENT:OFFSET")
+@edit_options
+@with_admin
+def resend(
+    invocation: Invocation, admin: Admin, /, topic: TopicName, message_id: MessageId, **edits: Any
+) -> None:
+    """Publish a copy of a message to the same topic, with optional changes.
+
+    To edit a dead letter, use "subscriptions redrive".
+    """
+    (stored,) = admin.publish_messages(topic, [read_edited(admin, topic, message_id, **edits)])["messageIds"]
+    invocation.output.done(f"Stored the copy as {stored['segmentId']}:{stored['offset']}", **stored)
+
+
+@messages.command()
+@topic_argument
+@_filter_options
 @click.option("-f", "--file", "path", help="Write to a new file with mode 0600 instead of stdout.")
+@click.option(
+    "--format",
+    "file_format",
+    type=click.Choice(["jsonl", "csv"]),
+    default="jsonl",
+    show_default=True,
+    help="CSV has decoded values, for a spreadsheet. It cannot be imported.",
+)
 @with_admin
 def export(
-    invocation: Invocation, admin: Admin, /, topic: TopicName, path: str | None, **filters: Any
+    invocation: Invocation,
+    admin: Admin,
+    /,
+    topic: TopicName,
+    path: str | None,
+    file_format: str,
+    **filters: Any,
 ) -> None:
-    """Write the retained messages as JSON Lines for "messages import".
+    """Write the retained messages as JSON Lines for "messages import", or as CSV.
 
-    The export keeps keys, values, properties, event times, delivery times and the order of each key. It
-    fails if messages are corrupt or are deleted before it reads them.
+    JSON Lines keeps keys, values, properties, event times, delivery times, schemas and the order of each
+    key. The export fails if messages are corrupt or are deleted before it reads them.
     """
     if filters["until_ms"] is None:
         # Set an end, or a busy topic would never finish. The local clock may be behind the server's.
@@ -177,16 +394,70 @@ def export(
         filters["until_ms"] = 1 + max([time.time_ns() // 1_000_000, *(each["storedAtMs"] for each in newest)])
     warnings: set[str] = set()
     reader = MessageReader(partial(admin.browse_messages, topic, **filters), warn=warnings.add)
-    exported = 0
+    read = partial(reader.read, max_value_bytes=WHOLE_VALUE_BYTES)
     with private_file(path) if path and path != "-" else nullcontext(sys.stdout) as file:
-        for message in reader.read(count=MAX_PAGE_SIZE, max_value_bytes=WHOLE_VALUE_BYTES):
-            fields = {name: value for name, value in message.items() if name in EXPORTED_FIELDS}
-            file.write(json.dumps(fields) + "\n")
-            exported += 1
+        if file_format == "csv":
+            exported = _write_csv(file, read(count=DECODED_PAGE_SIZE, decode=True))
+        else:
+            exported = _write_json_lines(file, read(count=MAX_PAGE_SIZE), partial(admin.get_schema, topic))
         file.flush()
     if warnings:
         raise click.ClickException(f"Exported {exported} messages. {warnings.pop()}")
     invocation.output.note(f"Messages exported: {exported}")
+
+
+def _write_json_lines(
+    file: IO[str], found: Iterable[BrowsedMessage], get_schema: Callable[[int], SchemaInfo]
+) -> int:
+    """Versions are numbered per topic, so the first message of each one also has its definition."""
+    count, versions = 0, set[int]()
+    for message in found:
+        count += 1
+        fields = {name: value for name, value in message.items() if name in EXPORTED_FIELDS}
+        if (version := message["schemaVersion"]) is not None:
+            fields["schemaVersion"] = version
+            if version not in versions:
+                versions.add(version)
+                with suppress(SchemaNotFound):  # A producer can state any version.
+                    schema = get_schema(version)
+                    if schema["type"] != "KEY_VALUE":  # Only a Pulsar producer can register that.
+                        fields["schema"] = {
+                            k: v for k, v in schema.items() if k in ExportedSchema.__struct_fields__
+                        }
+        file.write(json.dumps(fields) + "\n")
+    return count
+
+
+def _write_csv(file: IO[str], found: Iterable[BrowsedMessage]) -> int:
+    writer, count = csv.writer(file, quoting=csv.QUOTE_ALL), 0
+    writer.writerow(CSV_COLUMNS)
+    for message in found:
+        forms = {"decoded": "decoded", "text": "value", "base64": "valueBase64"}
+        encoding = next((name for name, field in forms.items() if message.get(field) is not None), "null")
+        stored_at = datetime.fromtimestamp(message["storedAtMs"] / 1000, UTC).isoformat(
+            timespec="milliseconds"
+        )
+        value, properties = (
+            message.get(forms.get(encoding, "")),
+            json.dumps(message["properties"], ensure_ascii=False),
+        )
+        cells = (
+            message["segmentId"],
+            message["offset"],
+            stored_at,
+            message["key"],
+            value,
+            encoding,
+            properties,
+        )
+        writer.writerow(_defuse("" if cell is None else str(cell)) for cell in cells)
+        count += 1
+    return count
+
+
+def _defuse(cell: str) -> str:
+    """Keep a spreadsheet from running a producer's text as a formula."""
+    return f"'{cell}" if _FORMULA.match(cell) else cell
 
 
 @messages.command("import")

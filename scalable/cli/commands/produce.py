@@ -6,18 +6,18 @@ import os
 import signal
 import stat
 from collections.abc import Iterable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import IO, Any, Literal
 
 import click
 from msgspec.structs import replace
-from rich.console import Console
-from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 
 from scalable.cli import input_formats
 from scalable.cli.exit_codes import INTERRUPTED, TERMINATED
 from scalable.cli.input_formats import InputMessage
 from scalable.cli.invocation import Invocation
+from scalable.cli.output import progress_bar
 from scalable.cli.params import TIMEOUT, pairs_to_dict, property_option, topic_argument
 from scalable.cli.sender import Sender
 from scalable.client import AsyncProducer
@@ -129,7 +129,7 @@ def produce(
     _check_format_options(input_format, key_field, key_separator, delimiter)
     common = pairs_to_dict(properties)
     line_count = _count_lines(source) if source else len(values)
-    with _progress(quiet=invocation.output.as_json or bool(source and source.isatty())) as progress:
+    with progress_bar(quiet=invocation.output.as_json or bool(source and source.isatty())) as progress:
         task = progress.add_task("sending", total=None if line_count is None else line_count * repeat)
         sender = Sender(
             AsyncProducer(
@@ -153,6 +153,7 @@ def produce(
                 key_field,
                 key_separator,
                 delimiter,
+                partial(_resolve_schema, invocation, topic),
             )
             if source
             else (InputMessage(line, Record(None, value.encode())) for line, value in enumerate(values, 1))
@@ -181,26 +182,38 @@ def _parse(
     key_field: str | None,
     key_separator: str | None,
     delimiter: str | None,
+    resolve_schema: input_formats.ResolveSchema,
 ) -> Iterator[InputMessage]:
     if input_format == "csv":
         return input_formats.parse_csv(lines, key_field=key_field, delimiter=delimiter or ",")
     if input_format == "jsonl":
         return input_formats.parse_json_lines(lines, key_field=key_field)
     if input_format == "messages":
-        return input_formats.parse_messages(lines)
+        return input_formats.parse_messages(lines, resolve_schema)
     return input_formats.parse_plain(lines, key_separator=key_separator)
+
+
+def _resolve_schema(
+    invocation: Invocation, topic: TopicName, version: int, schema: input_formats.ExportedSchema | None
+) -> int:
+    """Register an exported schema. Without its definition, the topic must have that version already."""
+    with invocation.admin() as admin:
+        if schema is None:
+            return admin.get_schema(topic, version)["version"]
+        return admin.register_schema(topic, schema.type, schema.data, properties=schema.properties)
 
 
 def _with_defaults(
     messages: Iterable[InputMessage], key: str | None, properties: dict[str, str]
 ) -> Iterator[InputMessage]:
-    for line, record, deliver_at in messages:
+    for message in messages:
+        record = message.record
         merged = replace(
             record,
             key=key if record.key is None else record.key,
             properties={**properties, **record.properties},
         )
-        yield InputMessage(line, merged, deliver_at)
+        yield message._replace(record=merged)
 
 
 def _report(invocation: Invocation, topic: TopicName, sender: Sender) -> None:
@@ -235,9 +248,3 @@ def _count_lines(source: IO[bytes]) -> int | None:
     while chunk := os.pread(descriptor, 1024 * 1024, position):
         position, count, last = position + len(chunk), count + chunk.count(b"\n"), chunk[-1:]
     return count + (last != b"\n")
-
-
-def _progress(*, quiet: bool) -> Progress:
-    columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeElapsedColumn())
-    console = Console(stderr=True)
-    return Progress(*columns, console=console, transient=True, disable=quiet or not console.is_terminal)

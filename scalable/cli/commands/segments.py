@@ -31,6 +31,7 @@ Submit = Callable[[bool], rest.Operation | None]
 CHILD_COLUMNS = ("segment", "range", "msg/s in", "msg/s out")
 MOVE_COLUMNS = ("subscription", "segmentId", "bucket", "from", "to")
 BACKLOG_COLUMNS = ("segmentId", "msgBacklog", "storageSize", "blocked", "consumerCount")
+HOT_KEY_COLUMNS = ("segmentId", "key", "share", "byteShare", "messages", "sampledMessages")
 PRUNED_COLUMNS = ("segment", "range", "created epoch", "sealed", "pruned", "end offset")
 
 
@@ -278,3 +279,28 @@ def _add_pulsar_name(command: click.Command, name: str) -> None:
 _add_pulsar_name(split_segment, "split-segment")
 _add_pulsar_name(merge_segments, "merge-segments")
 _add_pulsar_name(segment_stats, "segment-stats")
+
+
+@segments.command("hot-keys")
+@topic_argument
+@click.option("-s", "--segment-id", type=click.IntRange(0), help="The default is every active segment.")
+@click.option(
+    "-n", "--count", type=click.IntRange(1, 50), default=5, show_default=True, help="Keys per segment."
+)
+@with_admin
+def hot_keys(
+    invocation: Invocation, admin: Admin, topic: TopicName, segment_id: int | None, count: int
+) -> None:
+    """Show the busiest keys among each segment's newest messages."""
+    known = admin.get_positions(topic)["segments"]
+    active = [int(key) for key, segment in known.items() if segment["state"] == "ACTIVE"]
+    samples = [
+        admin.get_hot_keys(topic, each, count=count)
+        for each in (active if segment_id is None else [segment_id])
+    ]
+    rows = [
+        {"segmentId": sample["segmentId"], **key, "sampledMessages": sample["sampledMessages"]}
+        for sample in samples
+        for key in sample["keys"]
+    ]
+    invocation.output.rows(rows, HOT_KEY_COLUMNS, empty="No messages.")

@@ -7,8 +7,10 @@ from typing import IO, Any
 
 import click
 
+from scalable.cli.commands.messages import edit_options, read_edited
 from scalable.cli.invocation import Invocation, with_admin
 from scalable.cli.params import (
+    MESSAGE_ID,
     START,
     TIMESTAMP,
     TOPIC,
@@ -19,6 +21,7 @@ from scalable.cli.params import (
 from scalable.client import Admin
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.checkpoint import checkpoint_from_text
+from scalable.domain.subscriptions.dead_letters import default_topic
 from scalable.wire import rest
 
 KINDS = click.Choice(["STREAM", "QUEUE", "CHECKPOINT"], case_sensitive=False)
@@ -233,19 +236,46 @@ def clear_backlog(
 @subscription_option
 @click.option("--dead-letter-topic", type=TOPIC, help="Defaults to TOPIC-SUBSCRIPTION-DLQ.")
 @click.option("-n", "--count", type=click.IntRange(1), help="The most messages to publish. Defaults to all.")
+@click.option(
+    "-m",
+    "--message",
+    "selected",
+    type=MESSAGE_ID,
+    multiple=True,
+    help="Publish only this message of the dead-letter topic. Repeatable.",
+)
+@edit_options
 @with_admin
 def redrive(
     invocation: Invocation,
     admin: Admin,
+    /,
     topic: TopicName,
     subscription: str,
     dead_letter_topic: TopicName | None,
     count: int | None,
+    selected: tuple[rest.MessageId, ...],
+    **edits: Any,
 ) -> None:
-    """Publish a queue's dead letters to TOPIC again.
+    """Publish a queue's dead letters to TOPIC again, or an edited copy in place of one.
 
     Every subscription of the topic gets the messages. The command is safe to interrupt and to repeat.
     """
+    is_edited = any(edit not in (None, {}) for edit in edits.values())
+    if is_edited and len(selected) != 1:
+        raise click.UsageError("To change a dead letter, select exactly one with --message.")
+    if selected and count is not None:
+        raise click.UsageError("Pass either --count or --message.")
+    if selected:
+        source = dead_letter_topic or default_topic(topic, subscription)
+        letters = [
+            {**each, "edited": read_edited(admin, source, each, **edits) if is_edited else None}
+            for each in selected
+        ]
+        invocation.output.document(
+            admin.redrive_selected(topic, subscription, letters, dead_letter_topic=source)
+        )
+        return
     result = admin.redrive(
         topic,
         subscription,

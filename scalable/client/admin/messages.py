@@ -1,4 +1,4 @@
-"""Admin operations that publish and browse messages."""
+"""Admin operations that publish, browse, search and trace messages."""
 
 from __future__ import annotations
 
@@ -47,13 +47,16 @@ class MessageAdmin(RestClient):
         key: str | None = None,
         since_ms: int | None = None,
         until_ms: int | None = None,
+        text: str | None = None,
+        fields: Mapping[str, str] | None = None,
+        properties: Mapping[str, str] | None = None,
         order: Literal["oldest", "newest"] = "oldest",
         cursor: str | None = None,
         count: int = 100,
         max_value_bytes: int = 4_096,
         decode: bool = False,
     ) -> rest.MessagePage:
-        """Read a page of retained messages without a subscription.
+        """Read or search a page of retained messages without a subscription. All filters must match.
 
         Args:
             topic: The topic name.
@@ -62,14 +65,18 @@ class MessageAdmin(RestClient):
             key: Return only messages with this key.
             since_ms: The earliest storage time, as Unix time in milliseconds.
             until_ms: The end of the time range, exclusive.
+            text: Text that occurs in the key, the decoded value or a property's value, in any case.
+            fields: Dotted paths in a JSON value and their exact text, such as `{"customer.id": "7"}`.
+            properties: Properties and their exact values.
             order: Which messages come first. A cursor has its own direction.
             cursor: The `cursor` or `tailCursor` of an earlier page with the same filters.
             count: The maximum number of messages, up to 1,000.
             max_value_bytes: Longer values are truncated. At the maximum of 32 MiB, none are.
-            decode: Also return each value as JSON text, decoded with the topic's schemas.
+            decode: Also return each value as text, decoded with gzip and the topic's schemas.
 
         Returns:
             A page, which is short or empty if the scan reached its limit. Continue while `hasMore` is true.
+            `scanned` and `remaining` give the progress.
 
         Raises:
             SegmentNotFound: The segment does not exist.
@@ -83,6 +90,9 @@ class MessageAdmin(RestClient):
             "key": key,
             "sinceMs": since_ms,
             "untilMs": until_ms,
+            "text": text,
+            "field": [f"{path}={value}" for path, value in (fields or {}).items()],
+            "property": [f"{name}={value}" for name, value in (properties or {}).items()],
             "order": order,
             "cursor": cursor,
             "count": count,
@@ -91,6 +101,61 @@ class MessageAdmin(RestClient):
         }
         params = {name: value for name, value in options.items() if value is not None}
         return self._result(rest.MessagePage, "GET", topic_path(topic, "messages"), params=params)
+
+    def trace_key(
+        self,
+        topic: TopicName | str,
+        key: str,
+        *,
+        subscription: str | None = None,
+        dead_letter_topic: TopicName | str | None = None,
+        order: Literal["oldest", "newest"] = "oldest",
+        cursor: str | None = None,
+        count: int = 100,
+        max_value_bytes: int = 4_096,
+        decode: bool = False,
+    ) -> rest.KeyTrace:
+        """Read a page of a key's messages, with the state of each in every subscription.
+
+        Args:
+            topic: The topic name.
+            key: The message key.
+            subscription: Report only this subscription. The default is the first 100, by name.
+            dead_letter_topic: Where to look for dead letters, instead of each queue's default topic.
+            order: Which messages come first. A cursor has its own direction.
+            cursor: The `cursor` of an earlier page for the same key.
+            count: The maximum number of messages, up to 100.
+            max_value_bytes: Longer values are truncated.
+            decode: Also return each value as text, decoded with gzip and the topic's schemas.
+
+        Returns:
+            A page, which is short or empty if the scan reached its limit. Continue while `hasMore` is true.
+
+        Raises:
+            SubscriptionNotFound: The subscription does not exist.
+            InvalidParameter: The cursor is malformed or belongs to another key.
+        """
+        options = {
+            "key": key,
+            "subscription": subscription,
+            "deadLetterTopic": None if dead_letter_topic is None else str(dead_letter_topic),
+            "order": order,
+            "cursor": cursor,
+            "count": count,
+            "maxValueBytes": max_value_bytes,
+            "decode": "true" if decode else None,
+        }
+        params = {name: value for name, value in options.items() if value is not None}
+        return self._result(rest.KeyTrace, "GET", topic_path(topic, "trace"), params=params)
+
+    def get_hot_keys(self, topic: TopicName | str, segment_id: int, *, count: int = 5) -> rest.HotKeys:
+        """Return up to `count` (at most 50) of the busiest keys among a segment's newest messages.
+
+        Raises:
+            SegmentNotFound: The segment does not exist.
+        """
+        path = topic_path(topic, "segments", str(segment_id), "hotKeys")
+        return self._result(rest.HotKeys, "GET", path, params={"count": count})
 
     def skip_corrupt_batch(self, topic: TopicName | str, segment_id: int, offset: int) -> rest.SkippedBatch:
         """Drop a corrupt or lost batch for all readers, and count its messages as dropped.

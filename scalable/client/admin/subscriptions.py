@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Collection
-from typing import Literal, cast
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import Any, Literal, cast
 
 from scalable.client.admin.http import Json, RestClient, decode_body, page_items, topic_path
 from scalable.domain.errors import InvalidParameter
@@ -334,6 +334,42 @@ class SubscriptionAdmin(RestClient):
             if not result["remaining"] or redriven == max_messages:
                 return result
             params["beforeMs"] = result["beforeMs"]
+
+    def redrive_selected(
+        self,
+        topic: TopicName | str,
+        subscription: str,
+        messages: Sequence[Mapping[str, Any]],
+        *,
+        dead_letter_topic: TopicName | str | None = None,
+    ) -> rest.SelectedRedrive:
+        """Publish chosen dead letters again. A later `redrive` publishes all others, and not these.
+
+        Args:
+            topic: The topic on which the messages failed.
+            subscription: The subscription on which they failed.
+            messages: 1 to 1,000 objects with a `segmentId` and an `offset` in the dead-letter topic, such as
+                those from `browse_messages`. If one has `edited`, in the form that `publish_messages` takes,
+                that is published in its place.
+            dead_letter_topic: Defaults to `<topic>-<subscription>-DLQ`.
+
+        Returns:
+            The totals of this call. `skipped` counts the dead letters that had already been redriven.
+
+        Raises:
+            InvalidParameter: A dead letter does not exist, or came from another subscription.
+            SubscriptionNotFound: The subscription does not exist.
+            Forbidden: The role lacks `produce` on the topic or `consume` on the dead-letter topic.
+        """
+        params: Json = {} if dead_letter_topic is None else {"deadLetterTopic": str(dead_letter_topic)}
+        names = ("segmentId", "offset", "edited")
+        body = {"messages": [{name: each[name] for name in names if name in each} for each in messages]}
+        path, redriven = _path(topic, subscription, "redriveSelected"), 0
+        while True:
+            result = self._result(rest.SelectedRedrive, "POST", path, params=params, json=body)
+            redriven += result["redriven"]
+            if not result["remaining"]:
+                return {"redriven": redriven, "skipped": len(messages) - redriven, "remaining": 0}
 
     def get_stats(self, topic: TopicName | str) -> rest.TopicStats:
         """Return a topic's layout and rates, and the backlog and consumers of each subscription."""

@@ -254,6 +254,7 @@ class Producer(Generic[SentT]):
         sequence: int | None = None,
         deliver_at: datetime | None = None,
         deliver_after: timedelta | None = None,
+        schema_version: int | None = None,
         transaction: BaseTransaction | None = None,
     ) -> MessageId:
         """Publish a message and wait until it is stored durably.
@@ -272,6 +273,7 @@ class Producer(Generic[SentT]):
             deliver_at: Withhold the message from QUEUE subscriptions until this aware `datetime`. Other
                 subscriptions receive it immediately.
             deliver_after: The same as a delay from now. Cannot be combined with `deliver_at`.
+            schema_version: The version of the topic's schema that describes the value. It is not checked.
             transaction: Hide the message until this transaction commits. An abort does not free the
                 message's `sequence`, so it must be greater than `last_sequence`.
 
@@ -299,6 +301,7 @@ class Producer(Generic[SentT]):
             sequence=sequence,
             deliver_at=deliver_at,
             deliver_after=deliver_after,
+            schema_version=schema_version,
             transaction=transaction,
         )
         return self._wait(future)
@@ -313,6 +316,7 @@ class Producer(Generic[SentT]):
         sequence: int | None = None,
         deliver_at: datetime | None = None,
         deliver_after: timedelta | None = None,
+        schema_version: int | None = None,
         transaction: BaseTransaction | None = None,
     ) -> Future[MessageId]:
         """Queue a message without waiting for it to be stored.
@@ -336,6 +340,7 @@ class Producer(Generic[SentT]):
             sequence,
             deliver_at,
             deliver_after,
+            schema_version,
         )
         if sequence is not None and self._process != current_process():
             require_no_inherited_sequence(self._name, [entry])

@@ -20,6 +20,7 @@ from scalable.domain.keyspace import HashRange, segment_hash
 from scalable.wire.frames import PARTS, Publish, SegmentFrame, count_parts
 from scalable.wire.records.batch import MAX_RECORDS, NO_SEQUENCE, Codec, encode_batch, encode_pairs
 from scalable.wire.records.deduplication import SequenceRange, bounds
+from scalable.wire.records.header import NO_ATTRIBUTES, BatchAttributes
 from scalable.wire.records.slices import sub_block_starts
 
 # Batches
@@ -106,6 +107,7 @@ class Entry(msgspec.Struct, eq=False, gc=False):
     deliver_at_ms: int = 0
     transaction: TransactionWork | None = None
     result_index: int = 0
+    schema_version: int | None = None
 
     @property
     def is_new(self) -> bool:
@@ -278,6 +280,7 @@ def batch_length(entries: Sequence[Entry], limits: BatchLimits) -> int:
             size > limits.max_bytes
             or entry.deliver_at_ms != first.deliver_at_ms
             or entry.transaction is not first.transaction
+            or entry.schema_version != first.schema_version
             or (entry.explicit_sequence and not _can_share_batch(first, entry))
         ):
             break
@@ -361,7 +364,7 @@ def _widen(span: HashRange, entry: Entry) -> HashRange:
 def _can_share_batch(first: Entry, entry: Entry) -> bool:
     if first.deliver_at_ms != entry.deliver_at_ms or entry.sequence - first.sequence > MAX_SPAN:
         return False
-    if first.transaction is not entry.transaction:
+    if first.transaction is not entry.transaction or first.schema_version != entry.schema_version:
         return False
     if first.keyless or entry.keyless:
         return first.keyless and entry.keyless and first.hash16 == entry.hash16
@@ -412,6 +415,7 @@ def _encode_runs(runs: Sequence[Run], segment: SegmentFrame, codec: Codec, now_m
 
 def _encode_entries(batch: Batch, segment: SegmentFrame, codec: Codec, now_ms: int) -> Encoded:
     entries, keyless_hash = batch.entries, batch.keyless_hash
+    version = entries[0].schema_version
     data = encode_batch(
         entries,
         published_at_ms=now_ms,
@@ -419,6 +423,7 @@ def _encode_entries(batch: Batch, segment: SegmentFrame, codec: Codec, now_ms: i
         bucket_starts=sub_block_starts(segment.entryBucketSplits, len(entries)),
         keyless_hash=keyless_hash,
         deliver_at_ms=batch.deliver_at_ms,
+        attributes=NO_ATTRIBUTES if version is None else BatchAttributes(schema_version=version),
     )
     if keyless_hash is not None:
         per_part, remainder = divmod(len(entries), PARTS)

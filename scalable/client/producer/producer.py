@@ -285,6 +285,7 @@ class AsyncProducer(Generic[SentT]):
         sequence: int | None = None,
         deliver_at: datetime | None = None,
         deliver_after: timedelta | None = None,
+        schema_version: int | None = None,
         transaction: BaseTransaction | None = None,
     ) -> MessageId:
         """Publish a message and wait until it is stored durably. See `Producer.send`."""
@@ -300,6 +301,7 @@ class AsyncProducer(Generic[SentT]):
             sequence,
             deliver_at,
             deliver_after,
+            schema_version,
         )
         delivered: asyncio.Future[MessageId] = self._loop.create_future()
         await self._add((entry,), delivered, transaction)
@@ -319,6 +321,7 @@ class AsyncProducer(Generic[SentT]):
         sequence: int | None = None,
         deliver_at: datetime | None = None,
         deliver_after: timedelta | None = None,
+        schema_version: int | None = None,
         transaction: BaseTransaction | None = None,
     ) -> asyncio.Future[MessageId]:
         """Queue a message without waiting for it to be stored. See `Producer.submit`."""
@@ -334,6 +337,7 @@ class AsyncProducer(Generic[SentT]):
             sequence,
             deliver_at,
             deliver_after,
+            schema_version,
         )
         future: asyncio.Future[MessageId] = asyncio.Future(loop=self._loop)
         await self._add((entry,), future, transaction)

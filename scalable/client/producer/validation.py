@@ -23,6 +23,7 @@ from scalable.client.serializers import Serializer, ValueT, ValueT_co, serialize
 from scalable.client.tracing import find_tracer
 from scalable.domain.errors import BatchInvalid, MessageTooLarge, TooManyProperties
 from scalable.domain.keyspace import encoded_key_hash, key_hash, segment_hash
+from scalable.domain.schemas import MAX_VERSIONS
 from scalable.wire.records.batch import (
     MAX_PROPERTIES,
     MAX_TEXT_BYTES,
@@ -51,6 +52,7 @@ class OutgoingMessage(msgspec.Struct, Generic[ValueT_co], frozen=True):
     sequence: int | None = None
     deliver_at: datetime | None = None
     deliver_after: timedelta | None = None
+    schema_version: int | None = None
 
 
 OutgoingMessages = Iterable[OutgoingMessage[ValueT] | tuple[str | None, ValueT | None]]
@@ -171,6 +173,7 @@ def make_entry(
     sequence: int | None = None,
     deliver_at: datetime | None = None,
     deliver_after: timedelta | None = None,
+    schema_version: int | None = None,
 ) -> Entry:
     """Validate a message and build its entry, or raise MessageTooLarge, BatchInvalid or SerializationError.
 
@@ -199,6 +202,8 @@ def make_entry(
         _set_sequence(entry, _to_integer(sequence, "sequence"))
     if deliver_at is not None or deliver_after is not None:
         entry.deliver_at_ms = _deliver_at_ms(deliver_at, deliver_after)
+    if schema_version is not None:
+        entry.schema_version = _to_schema_version(schema_version)
     return entry
 
 
@@ -232,6 +237,12 @@ def _to_time(event_time_ms: object) -> int:
     if not -MAX_TIME_MS - 1 <= time_ms <= MAX_TIME_MS:
         raise BatchInvalid(problem=f"event_time_ms must fit in 64 bits, got {event_time_ms}")
     return time_ms
+
+
+def _to_schema_version(number: object) -> int:
+    if not 0 <= (version := _to_integer(number, "schema_version")) < MAX_VERSIONS:
+        raise BatchInvalid(problem=f"schema_version must be from 0 to {MAX_VERSIONS - 1}, got {version}")
+    return version
 
 
 def _to_bytes(value: object) -> bytes | None:

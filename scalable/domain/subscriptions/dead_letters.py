@@ -1,5 +1,7 @@
 """The names and message properties that link a dead letter to the subscription where it failed."""
 
+import re
+from collections.abc import Mapping
 from hashlib import sha256
 
 from scalable.domain.names import TopicName
@@ -66,6 +68,19 @@ def possible_sources(topic: TopicName) -> list[TopicName]:
     parts = topic.name.removesuffix(TOPIC_SUFFIX).split("-") if is_dead_letter_topic(topic) else []
     names = ("-".join(parts[:count]) for count in range(1, len(parts)))
     return [TopicName(topic.tenant, topic.namespace, name) for name in names if name not in {"", ".", ".."}]
+
+
+def names_origin(properties: Mapping[str, str], topic: TopicName, subscription: str) -> bool:
+    """Return whether a dead letter's properties say that it failed on this subscription."""
+    return (properties.get(ORIGINAL_TOPIC), properties.get(ORIGINAL_SUBSCRIPTION)) == (
+        str(topic),
+        subscription,
+    )
+
+
+def original_schema_version(properties: Mapping[str, str]) -> int | None:
+    stated = properties.get(ORIGINAL_SCHEMA_VERSION, "")
+    return int(stated) if re.fullmatch("[0-9]{1,9}", stated) else None
 
 
 def redrive_subscription(topic: TopicName, subscription: str) -> str:

@@ -1,29 +1,42 @@
-"""Read a topic's messages without a subscription (see docs/design/rest-api.md)."""
+"""Read a topic's messages without a subscription (see docs/design/search.md)."""
 
 import base64
 import heapq
 import zlib
 from collections import deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from graphlib import TopologicalSorter
+from time import monotonic
 from typing import Annotated, NamedTuple, Self
+from uuid import UUID
 
 import msgspec
 
-from scalable.domain.errors import BatchInvalid, InvalidParameter, SegmentStoreMissing, TopicDeleted
-from scalable.domain.keyspace import key_hash, segment_hash
+from scalable.domain.access import Subject
+from scalable.domain.errors import BatchInvalid, InvalidParameter, TopicDeleted
+from scalable.domain.keyspace import bucket_hash, key_hash, segment_hash
 from scalable.domain.names import TopicName
 from scalable.domain.timelines import offset_counters
 from scalable.metadata import topics
 from scalable.metadata.timelines import current_timeline
 from scalable.metadata.topics import TopicRecord
 from scalable.services.decoding import Scan
+from scalable.services.messages.search import Matcher, Search
 from scalable.services.timelines import verify_counters
+from scalable.storage.pulsar.catalog import release_connection
 from scalable.storage.registry import get_storage
-from scalable.storage.types import BatchSummary, SegmentKey
+from scalable.storage.types import BatchOutcome, BatchSummary, ListedBatch, SegmentKey
 from scalable.wire.json_messages import MAX_PAGE_BYTES, page_bytes
-from scalable.wire.records.batch import BatchHeader, Record, decode_batch, decode_header
+from scalable.wire.records.batch import (
+    BatchHeader,
+    Mode,
+    Record,
+    check_batch,
+    decode_batch,
+    decode_header,
+    decode_keys,
+)
 
 # Cursors
 #
@@ -68,6 +81,11 @@ def invalid_cursor(text: str, problem: str) -> InvalidParameter:
 MAX_SCAN_BATCHES = 2_000
 """A page ends after this many batches, even if it decoded none of them."""
 SUMMARIES_PER_QUERY = 100
+READ_AHEAD_BYTES = 4 * 1024 * 1024
+"""What all segments together may read ahead, if a filter is likely to reject most messages."""
+BATCH_SECONDS = 0.5
+"""A search can end within a batch after this time, because each of its values may be costly to decode."""
+NO_SEARCH = Search()
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,10 +98,6 @@ class Filters:
     since_ms: int | None = None
     until_ms: int | None = None
 
-    @property
-    def checksum(self) -> int:
-        return zlib.crc32(msgspec.json.encode(self))
-
     def may_match(self, hash_start: int, hash_end: int) -> bool:
         return self.key is None or hash_start <= segment_hash(key_hash(self.key)) <= hash_end
 
@@ -94,6 +108,8 @@ class BrowsedMessage(NamedTuple):
     record: Record
     header: BatchHeader
     stored_at_ms: int
+    outcome: BatchOutcome = "committed"
+    transaction_id: UUID | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,36 +117,59 @@ class MessagePage:
     """`cursor` continues after this page, and `tail_cursor` after the topic's newest message.
 
     `skipped` is true if the scan passed over corrupt messages, or over messages that were deleted first.
+    `scanned` counts the offsets that this page has passed, and `remaining` those after it. `undecoded` counts
+    the values that a search could not read completely.
     """
 
     messages: list[BrowsedMessage]
     cursor: str
     tail_cursor: str
-    has_more: bool
     skipped: bool
+    scanned: int
+    remaining: int
+    undecoded: int
+
+    @property
+    def has_more(self) -> bool:
+        return self.remaining > 0
 
 
 def browse(
-    *, name: TopicName, filters: Filters, count: int, backward: bool = False, cursor: str | None = None
+    *,
+    name: TopicName,
+    filters: Filters,
+    count: int,
+    search: Search = NO_SEARCH,
+    subject: Subject | None = None,
+    backward: bool = False,
+    cursor: str | None = None,
+    uncommitted: bool = False,
+    budget: Scan | None = None,
 ) -> MessagePage:
     """Return up to `count` messages in storage order. A cursor overrides `backward`.
+
+    `uncommitted` adds the messages of open and aborted transactions, and those that wait behind an open one.
+    Pass a `budget` to share it between several calls. A search applies the schemas that `subject` may see.
 
     Raises TopicNotFound, TopicDeleted, SegmentNotFound, DatabaseRolledBack or InvalidParameter.
     """
     # Read the layout first, so that the end offset of every sealed segment is final.
     topic = topics.read(name)
-    retained, growing = _read_visible(topic, filters)
-    page = _Page(topic, filters, growing, _select(topic, filters, retained), backward)
+    retained, growing = _read_stored(topic) if uncommitted else _read_visible(topic, filters)
+    page = _Page(topic, filters, search, growing, _select(topic, filters, retained), backward, uncommitted)
     ends = {segment_id: range(span.stop, span.stop) for segment_id, span in page.unread.items()}
     if cursor is not None:
         page.resume(cursor, retained)
-    page.run(count)
+    unread, matcher = page.remaining, Matcher(name, search, subject) if search else None
+    page.run(count, matcher, budget or Scan())
     return MessagePage(
         messages=page.messages,
         cursor=page.cursor(),
-        tail_cursor=_Page(topic, filters, growing, ends, backward=False).cursor(),
-        has_more=any(page.unread.values()),
+        tail_cursor=_Page(topic, filters, search, growing, ends, backward=False).cursor(),
         skipped=page.skipped,
+        scanned=unread - page.remaining,
+        remaining=page.remaining,
+        undecoded=matcher.undecoded if matcher else 0,
     )
 
 
@@ -147,6 +186,13 @@ def _read_visible(topic: TopicRecord, filters: Filters) -> tuple[dict[int, range
         for key, stats in stores.items()
     }
     return readable, pinned | held_back | {segment.segment_id for segment in layout.active}
+
+
+def _read_stored(topic: TopicRecord) -> tuple[dict[int, range], set[int]]:
+    """Like `_read_visible`, as if all transactions had committed."""
+    stores = get_storage().segment_stats(incarnation=topic.incarnation)
+    stored = {key: range(stats.first_offset, stats.end_offset) for key, stats in stores.items()}
+    return stored, {segment.segment_id for segment in topic.layout.active}
 
 
 def _select(topic: TopicRecord, filters: Filters, retained: Mapping[int, range]) -> dict[int, range]:
@@ -173,11 +219,24 @@ class _Page:
 
     topic: TopicRecord
     filters: Filters
+    search: Search
     growing: set[int]
     unread: dict[int, range]
     backward: bool
+    uncommitted: bool = False
     messages: list[BrowsedMessage] = field(default_factory=list)
     skipped: bool = False
+    _queues: dict[int, deque[BatchSummary]] = field(default_factory=dict)
+    _read_ahead: dict[int, dict[int, ListedBatch]] = field(default_factory=dict)
+
+    @property
+    def remaining(self) -> int:
+        return sum(map(len, self.unread.values()))
+
+    @property
+    def checksum(self) -> int:
+        conditions = [self.filters, self.search] if self.search else self.filters
+        return zlib.crc32(msgspec.json.encode(conditions))
 
     def cursor(self) -> str:
         topic = self.topic
@@ -186,16 +245,15 @@ class _Page:
             for segment_id, span in self.unread.items()
             if span or (not self.backward and segment_id in self.growing)
         }
-        checksum = self.filters.checksum
         return BrowseCursor(
-            current_timeline(), topic.incarnation, topic.epoch, checksum, self.backward, positions
+            current_timeline(), topic.incarnation, topic.epoch, self.checksum, self.backward, positions
         ).encode()
 
     def resume(self, text: str, retained: Mapping[int, range]) -> None:
         cursor = BrowseCursor.decode(text)
         if cursor.incarnation != self.topic.incarnation:
             raise TopicDeleted(topic=str(self.topic.name))
-        if cursor.filters != self.filters.checksum:
+        if cursor.filters != self.checksum:
             raise invalid_cursor(text, "repeat the filters of the request that returned it")
         verify_counters(
             name=self.topic.name,
@@ -220,16 +278,20 @@ class _Page:
             else:
                 del self.unread[segment_id]
 
-    def run(self, count: int) -> None:
-        budget, size_bytes = Scan(), 0
+    def run(self, count: int, matcher: Matcher | None, budget: Scan) -> None:
+        size_bytes = 0
         for number, batch in enumerate(self._merge(), start=1):
             span = self.unread[batch.segment_id]
             offsets = range(max(span.start, batch.base_offset), min(span.stop, batch.end_offset))
             self.skipped |= not self.backward and offsets.start > span.start
-            for message in self._read(batch, offsets, budget):
-                self.messages.append(message)
-                size_bytes += page_bytes(message.record)
-                if len(self.messages) == count or size_bytes >= MAX_PAGE_BYTES:
+            candidates = self._read(batch, offsets, budget)
+            deadline = monotonic() + BATCH_SECONDS
+            for message in candidates:
+                if matcher is None or matcher.matches(message.record, message.header.attributes):
+                    self.messages.append(message)
+                    size_bytes += page_bytes(message.record)
+                is_full = len(self.messages) == count or size_bytes >= MAX_PAGE_BYTES
+                if is_full or (matcher and monotonic() >= deadline):
                     self._advance(batch.segment_id, message.offset if self.backward else message.offset + 1)
                     return
             self._advance(batch.segment_id, offsets.start if self.backward else offsets.stop)
@@ -257,7 +319,8 @@ class _Page:
             }
         )
         lineage.prepare()
-        queues = self._list_batches([segment_id for segment_id, span in self.unread.items() if span], limit=1)
+        unfinished = [segment_id for segment_id, span in self.unread.items() if span]
+        queues = self._queues = self._list_batches(unfinished, limit=1)
         heads: list[tuple[int, BatchSummary]] = []
 
         def push_next(segment_id: int) -> None:
@@ -292,32 +355,60 @@ class _Page:
             queues[batch.segment_id].append(batch)
         return queues
 
-    def _read(self, batch: BatchSummary, offsets: range, budget: Scan) -> Iterator[BrowsedMessage]:
-        if batch.aborted or not self.filters.may_match(batch.hash_min, batch.hash_max):
-            return
-        decoded = self._decode(batch, budget)
-        if decoded is None:
-            self.skipped = True
-            return
-        header, records = decoded
-        for offset in reversed(offsets) if self.backward else offsets:
-            record = records[offset - batch.base_offset]
-            if self.filters.key in (None, record.key):
-                yield BrowsedMessage(batch.segment_id, offset, record, header, batch.stored_at_us // 1_000)
+    def _is_wanted(self, batch: BatchSummary) -> bool:
+        span = self.unread[batch.segment_id]
+        return (
+            (self.uncommitted or not batch.aborted)
+            and batch.base_offset < span.stop
+            and batch.end_offset > span.start
+            and self.filters.may_match(batch.hash_min, batch.hash_max)
+        )
 
-    def _decode(self, batch: BatchSummary, budget: Scan) -> tuple[BatchHeader, list[Record]] | None:
-        """Return None if the batch is corrupt or was deleted after it was listed."""
-        key = SegmentKey(self.topic.incarnation, batch.segment_id)
+    def _read(self, batch: BatchSummary, offsets: range, budget: Scan) -> Iterable[BrowsedMessage]:
+        """Decode a batch, and return its messages at these offsets that have the wanted key."""
+        if not self._is_wanted(batch):
+            return ()
+        key, stored_at_ms = self.filters.key, batch.stored_at_us // 1_000
+        if (stored := self._fetch(batch)) is None:
+            self.skipped = True
+            return ()
+        budget.charge(stored.payload)
+        if self.search:  # A small batch can also take long to match.
+            release_connection()
         try:
-            stored = (
-                get_storage()
-                .read(key, offset=batch.base_offset, max_bytes=1, max_batches=1, kept=True)
-                .batches
+            if key is not None and not _has_key(stored.payload, key):
+                return ()
+            header, records = decode_header(stored.payload), decode_batch(stored.payload)
+        except BatchInvalid:
+            self.skipped = True
+            return ()
+        return (
+            BrowsedMessage(
+                batch.segment_id, offset, record, header, stored_at_ms, stored.outcome, stored.transaction_id
             )
-            if not stored or stored[0].base_offset != batch.base_offset:
-                return None
-            payload = stored[0].payload
-            budget.charge(payload)
-            return decode_header(payload), decode_batch(payload)
-        except (BatchInvalid, SegmentStoreMissing):
-            return None
+            for offset in (reversed(offsets) if self.backward else offsets)
+            if key in (None, (record := records[offset - batch.base_offset]).key)
+        )
+
+    def _fetch(self, batch: BatchSummary) -> ListedBatch | None:
+        """Return None if the batch was deleted or skipped after it was listed."""
+        segment_id = batch.segment_id
+        if batch.base_offset not in self._read_ahead.get(segment_id, ()):
+            is_selective = self.filters.key is not None or self.search
+            following = filter(self._is_wanted, self._queues[segment_id]) if is_selective else ()
+            self._read_ahead[segment_id] = get_storage().read_listed(
+                SegmentKey(self.topic.incarnation, segment_id),
+                base_offsets=[each.base_offset for each in (batch, *following)],
+                max_bytes=READ_AHEAD_BYTES // len(self._queues),
+            )
+        return self._read_ahead[segment_id].pop(batch.base_offset, None)
+
+
+def _has_key(payload: bytes, key: str) -> bool:
+    """Decode only the keys of the key's entry bucket, which is much faster than decoding the records."""
+    header, hash16 = check_batch(payload), bucket_hash(key_hash(key))
+    return header.mode is Mode.KEYED and any(
+        key in decode_keys(header, index, payload)
+        for index, entry in enumerate(header.buckets)
+        if entry.start <= hash16 <= entry.end
+    )

@@ -1,18 +1,28 @@
 """Publish dead letters to their original topic again.
 
-A subscription on the dead-letter topic records the position. Its cursors move in the transaction that stores
-the messages, so a failed, repeated or concurrent request neither loses nor duplicates any.
+A subscription on the dead-letter topic records which of them are done. It acknowledges them in the
+transaction that stores the messages, so a failed, repeated or concurrent request neither loses nor duplicates
+any. A bulk redrive moves its cursors, and a selected one acknowledges single offsets ahead of them.
 """
 
-import re
-from collections.abc import Iterator, Mapping
+from abc import ABC, abstractmethod
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from functools import cache, partial
 from typing import NamedTuple
 
 from django.db import transaction
 
 from scalable.domain.access import SYSTEM_ROLE, Subject, workers_role
-from scalable.domain.errors import BatchInvalid, InvalidParameter, SchemaNotFound, TooManyRequests
+from scalable.domain.errors import (
+    BatchInvalid,
+    InvalidParameter,
+    PositionInvalid,
+    SchemaNotFound,
+    SegmentStoreMissing,
+    TooManyRequests,
+)
 from scalable.domain.names import MAX_NAME_LENGTH, TopicName
 from scalable.domain.subscriptions import dead_letters
 from scalable.domain.subscriptions.assignment import SubscriptionType
@@ -25,9 +35,10 @@ from scalable.services.messages import appends
 from scalable.services.messages.publish import NewMessage, publish
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.subscriptions import roles
+from scalable.services.subscriptions.backlog import read_batches
 from scalable.services.topics.dead_letters import find_other_writer
 from scalable.storage.registry import get_storage
-from scalable.storage.types import AppendRequest, AppendResult, SegmentKey
+from scalable.storage.types import MAX_PENDING_RANGES, AppendRequest, AppendResult, SegmentKey, StoredBatch
 from scalable.wire.records.batch import Record, decode_batch
 from scalable.wire.records.header import BatchAttributes, decode_header
 
@@ -35,13 +46,28 @@ MAX_MESSAGES = 1_000
 MAX_BYTES = 4 * 1024 * 1024
 """Limits per request, which keep the topic locks short."""
 MAX_ATTEMPTS = 50
+MAX_BATCHES_PASSED = MAX_PENDING_RANGES
+"""A selected redrive writes a row for each batch that it leaves behind, while it holds the locks."""
+
+
+class LetterId(NamedTuple):
+    """A position in the dead-letter topic."""
+
+    segment_id: int
+    offset: int
+
+    def __str__(self) -> str:
+        return f"{self.segment_id}:{self.offset}"
+
+
+Letters = dict[LetterId, NewMessage]
 
 
 class RedriveResult(NamedTuple):
     redriven: int
     skipped: int
     remaining: int
-    before_ms: int
+    before_ms: int = 0
 
 
 def redrive(
@@ -60,70 +86,125 @@ def redrive(
     Raises TopicNotFound, SubscriptionNotFound, SubscriptionForbidden, SubscriptionTypeMismatch,
     InvalidParameter or any error of `publish`.
     """
-    if dead_letter_topic == name:
-        raise InvalidParameter(
-            parameter="deadLetterTopic", value=str(name), problem="it must be another topic"
-        )
-    _check_writers(name, dead_letter_topic)
     if before_ms is None:
         before_ms = milliseconds(database_now()) + 1
+    route = _Route(name, subscription, dead_letter_topic, subject)
+    return _retry(lambda: _Bulk(route, before_ms, max_messages))
+
+
+def redrive_selected(
+    *,
+    name: TopicName,
+    subscription: str,
+    dead_letter_topic: TopicName,
+    selection: Mapping[LetterId, NewMessage | None],
+    subject: Subject | None = None,
+) -> RedriveResult:
+    """Redrive the selected dead letters, or the edited copies that `selection` maps them to.
+
+    Those that an earlier redrive has passed are skipped. Those beyond the limits of a request remain.
+
+    Raises the errors of `redrive`.
+    """
+    route = _Route(name, subscription, dead_letter_topic, subject)
+    return _retry(lambda: _Selected(route, selection))
+
+
+def _retry(prepare: Callable[[], "_Attempt"]) -> RedriveResult:
     for _ in range(MAX_ATTEMPTS):
         with suppress(_CursorMoved):
-            return _Attempt(name, subscription, dead_letter_topic, before_ms, max_messages, subject).run()
+            return prepare().run()
     raise TooManyRequests(limit=MAX_ATTEMPTS, retry_after_seconds=1.0)
-
-
-def _check_writers(name: TopicName, topic: TopicName) -> None:
-    """Refuse a dead-letter topic that another topic's workers created. They could write to `name` with it."""
-    if source := find_other_writer(topic, name):
-        role = workers_role(source.name)
-        problem = f"the workers of {source} can write to it. Check its messages and revoke the role {role}"
-        raise InvalidParameter(parameter="deadLetterTopic", value=str(topic), problem=problem)
 
 
 class _CursorMoved(Exception):
     """Another request has moved a cursor since the page was read."""
 
 
-class _Attempt:
-    """Redrives one page. It reads and uploads before its transaction, because both may wait for Pulsar."""
+class _Route:
+    """The way from a dead-letter topic back to a subscription's topic, which the subject may use."""
 
     def __init__(
-        self,
-        name: TopicName,
-        subscription: str,
-        source: TopicName,
-        before_ms: int,
-        max_messages: int,
-        subject: Subject | None,
+        self, name: TopicName, subscription: str, source: TopicName, subject: Subject | None
     ) -> None:
-        self._name, self._subscription, self._source = name, subscription, source
-        self._origin = subscriptions.find_subscription(
+        _check_source(name, source)
+        self.name, self.subscription, self.source = name, subscription, source
+        self.origin = subscriptions.find_subscription(
             name=name, subscription=subscription, kind=SubscriptionType.QUEUE
         )
-        roles.require(subject, name, self._origin)
-        self._incarnation = get_incarnation(source)
-        self._redrive_subscription = dead_letters.redrive_subscription(name, subscription)
-        ends = get_storage().offsets_at(incarnation=self._incarnation, time_ms=before_ms)
-        self._unread = {
-            segment_id: offsets
-            for segment_id, start in sorted(self._read_positions().items())
-            if (offsets := range(start, ends.get(segment_id, 0)))
+        roles.require(subject, name, self.origin)
+        self.incarnation = get_incarnation(source)
+        self.cursor = dead_letters.redrive_subscription(name, subscription)
+
+    def store(self, segment_id: int) -> SegmentKey:
+        return SegmentKey(self.incarnation, segment_id)
+
+    def carries(self, letter: NewMessage) -> bool:
+        properties = letter.record.properties
+        # A message of the maximum size has no space for the properties that name its origin.
+        if dead_letters.ORIGINAL_TOPIC not in properties:
+            return dead_letters.is_default_topic(self.source, self.name, self.subscription)
+        return dead_letters.names_origin(properties, self.name, self.subscription)
+
+    def restore(self, letters: Iterable[NewMessage]) -> list[NewMessage]:
+        find_version = cache(partial(_find_version, source=self.source, target=self.name))
+        return [_restore(each, find_version(each.attributes.schema_version)) for each in letters]
+
+    def find_done(self, letter_ids: Iterable[LetterId]) -> set[LetterId]:
+        """Return those that a redrive or a trim has passed."""
+        return {
+            LetterId(segment_id, offset)
+            for segment_id, offsets in _by_segment(letter_ids).items()
+            for (_, offset), state in get_storage()
+            .offset_states(self.store(segment_id), cursors=[self.cursor], offsets=offsets)
+            .items()
+            if state.is_acknowledged
         }
-        total = sum(
-            get_storage().count_visible_many(incarnation=self._incarnation, spans=self._unread).values()
+
+    def lock(self) -> None:
+        """Lock both topics, which serializes redrives, and create the cursors if this is the first."""
+        for each in sorted([self.origin.incarnation, self.incarnation]):
+            topics.lock_row(each)
+        subscriptions.create_subscription(
+            name=self.source,
+            subscription=self.cursor,
+            kind=SubscriptionType.QUEUE,
+            holds_pruning=False,
+            incarnation=self.incarnation,
+            roles=[SYSTEM_ROLE],  # The consumers of the dead-letter topic must not move it.
         )
-        letters, self._page = _read_page(self._incarnation, self._unread, max_messages)
-        own = [each for each in letters if _came_from(each.record, name, subscription, source)]
-        used = {each.attributes.schema_version for each in own}
-        versions = {version: _find_version(version, source, name) for version in used}
-        self._messages = [_restore(each, versions[each.attributes.schema_version]) for each in own]
-        redriven = len(self._messages)
-        self._result = RedriveResult(redriven, len(letters) - redriven, total - len(letters), before_ms)
+
+
+def _check_source(name: TopicName, source: TopicName) -> None:
+    """Refuse a dead-letter topic that another topic's workers created. They could write to `name` with it."""
+    if source == name:
+        problem = "it must be another topic"
+    elif other := find_other_writer(source, name):
+        role = workers_role(other.name)
+        problem = f"the workers of {other} can write to it. Check its messages and revoke the role {role}"
+    else:
+        return
+    raise InvalidParameter(parameter="deadLetterTopic", value=str(source), problem=problem)
+
+
+class _Attempt(ABC):
+    """Redrives one page. It reads and uploads before its transaction, because both may wait for Pulsar."""
+
+    _route: _Route
+    _messages: list[NewMessage]
+    _result: RedriveResult
+
+    @abstractmethod
+    def _is_current(self) -> bool:
+        """Return whether the page is still to be redriven. The caller holds the locks."""
+
+    @abstractmethod
+    def _acknowledge(self) -> Mapping[str, object]:
+        """Record the page as done, and return any further details for the audit log."""
 
     def run(self) -> RedriveResult:
         if self._messages:
-            publish(name=self._name, messages=self._messages, append=self._append)
+            publish(name=self._route.name, messages=self._messages, append=self._append)
         else:
             with self._advance():
                 pass
@@ -135,92 +216,164 @@ class _Attempt:
         with self._advance():
             return appends.append(name, request, admitted=True)
 
-    def _read_positions(self) -> dict[int, int]:
-        """Return the next offset by segment id. The first redrive has no cursors yet."""
-        if cursors := get_storage().backlogs(
-            incarnation=self._incarnation, subscription=self._redrive_subscription
-        ):
-            return {cursor.segment_id: cursor.next_offset for cursor in cursors}
-        stores = get_storage().segment_stats(incarnation=self._incarnation)
-        return {segment_id: stats.start_offset for segment_id, stats in stores.items()}
-
     @contextmanager
     def _advance(self) -> Iterator[None]:
-        """Run the block in a transaction that moves the cursors past the page."""
+        """Run the block in a transaction that records the page as done."""
+        route = self._route
         with transaction.atomic():
-            self._lock_positions()
+            route.lock()
+            if not self._is_current():
+                raise _CursorMoved
             yield
-            for segment_id, offsets in self._page.items():
-                key = SegmentKey(self._incarnation, segment_id)
-                get_storage().skip_to(key, subscription=self._redrive_subscription, position=offsets.stop)
             audit.record(
                 "subscription.redrive",
-                f"{self._name}/subscriptions/{self._subscription}",
+                f"{route.name}/subscriptions/{route.subscription}",
                 after={
-                    "deadLetterTopic": str(self._source),
+                    "deadLetterTopic": str(route.source),
                     "redriven": self._result.redriven,
                     "skipped": self._result.skipped,
+                    **self._acknowledge(),
                 },
             )
 
-    def _lock_positions(self) -> None:
-        """Lock both topics, which serializes redrives, and check that the page is still the next one."""
-        for each in sorted([self._origin.incarnation, self._incarnation]):
-            topics.lock_row(each)
-        subscriptions.create_subscription(
-            name=self._source,
-            subscription=self._redrive_subscription,
-            kind=SubscriptionType.QUEUE,
-            holds_pruning=False,
-            incarnation=self._incarnation,
-            roles=[SYSTEM_ROLE],  # The consumers of the dead-letter topic must not move it.
+
+class _Bulk(_Attempt):
+    """Redrives the dead letters at the cursors, except those that were selected earlier."""
+
+    def __init__(self, route: _Route, before_ms: int, max_messages: int) -> None:
+        self._route = route
+        ends = get_storage().offsets_at(incarnation=route.incarnation, time_ms=before_ms, kept=True)
+        positions, with_gaps = self._read_positions()
+        self._unread = {
+            segment_id: offsets
+            for segment_id, start in sorted(positions.items())
+            if (offsets := range(start, ends.get(segment_id, 0)))
+        }
+        counts = dict(get_storage().count_visible_many(incarnation=route.incarnation, spans=self._unread))
+        for segment_id in with_gaps & counts.keys():
+            counts[segment_id] = get_storage().count_unacknowledged(
+                route.store(segment_id), subscription=route.cursor, before=ends[segment_id]
+            )
+        page = _take(self._read_letters(), max_messages)
+        self._page, self._done = list(page), route.find_done(page)
+        letters = [letter for letter_id, letter in page.items() if letter_id not in self._done]
+        self._messages = route.restore(filter(route.carries, letters))
+        redriven, remaining = len(self._messages), max(0, sum(counts.values()) - len(letters))
+        self._result = RedriveResult(redriven, len(letters) - redriven, remaining, before_ms)
+
+    def _read_positions(self) -> tuple[dict[int, int], set[int]]:
+        """Return the next offset by segment id, and the segments in which later offsets are done."""
+        incarnation = self._route.incarnation
+        if cursors := get_storage().backlogs(incarnation=incarnation, subscription=self._route.cursor):
+            with_gaps = {cursor.segment_id for cursor in cursors if cursor.acknowledged}
+            return {cursor.segment_id: cursor.next_offset for cursor in cursors}, with_gaps
+        stores = get_storage().segment_stats(incarnation=incarnation)  # This is the first redrive.
+        return {segment_id: stats.first_offset for segment_id, stats in stores.items()}, set()
+
+    def _read_letters(self) -> Iterator[tuple[LetterId, NewMessage]]:
+        scan = Scan()
+        for segment_id, offsets in self._unread.items():
+            for batch in read_batches(self._route.store(segment_id), offsets, scan):
+                yield from (each for each in _decode(segment_id, batch, scan) if each[0].offset in offsets)
+
+    def _is_current(self) -> bool:
+        positions, _ = self._read_positions()
+        return self._route.find_done(self._page) == self._done and all(
+            self._unread[segment_id].start <= positions.get(segment_id, -1) <= offsets[0]
+            for segment_id, offsets in _by_segment(self._page).items()
         )
-        positions = self._read_positions()
-        for segment_id, offsets in self._page.items():
-            if not self._unread[segment_id].start <= positions.get(segment_id, -1) <= offsets.start:
-                raise _CursorMoved
+
+    def _acknowledge(self) -> Mapping[str, object]:
+        for segment_id, offsets in _by_segment(self._page).items():
+            store = self._route.store(segment_id)
+            get_storage().skip_to(store, subscription=self._route.cursor, position=offsets[-1] + 1)
+        return {}
 
 
-def _read_page(
-    incarnation: int, unread: Mapping[int, range], max_messages: int
-) -> tuple[list[NewMessage], dict[int, range]]:
-    """Return the dead letters for one request, and the offsets that they span in each segment."""
-    letters, size_bytes = [], 0
-    spans: dict[int, range] = {}
-    for segment_id, offset, letter in _read_letters(incarnation, unread):
-        letters.append(letter)
-        spans[segment_id] = range(spans[segment_id].start if segment_id in spans else offset, offset + 1)
-        size_bytes += letter.size_bytes + len(letter.record.key or "")
-        if len(letters) >= max_messages or size_bytes >= MAX_BYTES:
-            break
-    return letters, spans
+class _Selected(_Attempt):
+    """Redrives single dead letters. The cursors keep all others as unacknowledged."""
 
+    def __init__(self, route: _Route, selection: Mapping[LetterId, NewMessage | None]) -> None:
+        self._route = route
+        wanted = sorted(selection.keys() - route.find_done(selection))
+        page = _take(self._read_letters(wanted), MAX_MESSAGES)
+        self._page = list(page)
+        self._edited = [letter_id for letter_id in page if selection[letter_id]]
+        restored = zip(page, route.restore(page.values()), strict=True)
+        self._messages = [_edit(letter, selection[letter_id]) for letter_id, letter in restored]
+        self._result = RedriveResult(len(page), len(selection) - len(wanted), len(wanted) - len(page))
 
-def _read_letters(incarnation: int, unread: Mapping[int, range]) -> Iterator[tuple[int, int, NewMessage]]:
-    scan = Scan()
-    for segment_id, offsets in unread.items():
-        key = SegmentKey(incarnation, segment_id)
-        page = get_storage().read(key, offset=offsets.start, max_bytes=MAX_BYTES, max_batches=MAX_MESSAGES)
-        for batch in page.batches:
-            if batch.base_offset >= offsets.stop:
-                break
-            if scan.is_spent:
-                return
-            scan.charge(batch.payload)
+    def _read_letters(self, wanted: Sequence[LetterId]) -> Iterator[tuple[LetterId, NewMessage]]:
+        scan, decoded = Scan(), Letters()
+        for letter_id in wanted:
+            if letter_id not in decoded:
+                if scan.is_spent:
+                    return
+                decoded = self._read_batch(letter_id, scan)
+            if letter_id not in decoded:
+                raise _invalid_selection(letter_id, f"{self._route.source} has no such message")
+            if not self._route.carries(decoded[letter_id]):
+                raise _invalid_selection(letter_id, f"it did not fail on {self._route.subscription}")
+            yield letter_id, decoded[letter_id]
+
+    def _read_batch(self, letter_id: LetterId, scan: Scan) -> Letters:
+        store = self._route.store(letter_id.segment_id)
+        try:
+            page = get_storage().read(store, offset=letter_id.offset, max_bytes=1, max_batches=1, kept=True)
+        except SegmentStoreMissing:
+            return {}
+        return dict(_decode(store.segment_id, page.batches[0], scan)) if page.batches else {}
+
+    def _is_current(self) -> bool:
+        return not self._route.find_done(self._page)
+
+    def _acknowledge(self) -> Mapping[str, object]:
+        for segment_id, offsets in _by_segment(self._page).items():
             try:
-                attributes, records = decode_header(batch.payload).attributes, decode_batch(batch.payload)
-            except BatchInvalid as error:
-                raise error.stored_at(segment_id, batch.base_offset) from error
-            for offset, record in enumerate(records, start=batch.base_offset):
-                if offset in offsets:
-                    yield segment_id, offset, NewMessage(record, attributes=attributes)
+                get_storage().acknowledge_ranges(
+                    self._route.store(segment_id),
+                    subscription=self._route.cursor,
+                    generation=None,
+                    ranges=[(offset, offset + 1) for offset in offsets],
+                    max_ahead=MAX_BATCHES_PASSED,
+                )
+            except PositionInvalid as error:
+                problem = f"over {MAX_BATCHES_PASSED} older batches wait for a redrive. Redrive some of them"
+                raise _invalid_selection(LetterId(segment_id, offsets[-1]), problem) from error
+        return {"selected": list(map(str, self._page)), "edited": list(map(str, self._edited))}
 
 
-def _came_from(record: Record, name: TopicName, subscription: str, dead_letter_topic: TopicName) -> bool:
-    topic = record.properties.get(dead_letters.ORIGINAL_TOPIC)
-    if topic is None:  # A message of the maximum size has no space for these properties.
-        return dead_letters.is_default_topic(dead_letter_topic, name, subscription)
-    return topic == str(name) and record.properties.get(dead_letters.ORIGINAL_SUBSCRIPTION) == subscription
+def _invalid_selection(letter_id: LetterId, problem: str) -> InvalidParameter:
+    return InvalidParameter(parameter="messages", value=str(letter_id), problem=problem)
+
+
+def _by_segment(letter_ids: Iterable[LetterId]) -> dict[int, list[int]]:
+    """Return the offsets of each segment. Both ascend, which is the lock order."""
+    offsets = defaultdict(list)
+    for segment_id, offset in sorted(letter_ids):
+        offsets[segment_id].append(offset)
+    return offsets
+
+
+def _take(letters: Iterable[tuple[LetterId, NewMessage]], max_messages: int) -> Letters:
+    """Return as many dead letters as one request may publish."""
+    page, size_bytes = Letters(), 0
+    for letter_id, letter in letters:
+        page[letter_id] = letter
+        size_bytes += letter.size_bytes + len(letter.record.key or "")
+        if len(page) >= max_messages or size_bytes >= MAX_BYTES:
+            break
+    return page
+
+
+def _decode(segment_id: int, batch: StoredBatch, scan: Scan) -> Iterator[tuple[LetterId, NewMessage]]:
+    scan.charge(batch.payload)
+    try:
+        attributes, records = decode_header(batch.payload).attributes, decode_batch(batch.payload)
+    except BatchInvalid as error:
+        raise error.stored_at(segment_id, batch.base_offset) from error
+    for offset, record in enumerate(records, start=batch.base_offset):
+        yield LetterId(segment_id, offset), NewMessage(record, attributes=attributes)
 
 
 def _find_version(version: int | None, source: TopicName, target: TopicName) -> int | None:
@@ -233,14 +386,24 @@ def _find_version(version: int | None, source: TopicName, target: TopicName) -> 
 
 
 def _restore(letter: NewMessage, schema_version: int | None) -> NewMessage:
-    record, stated = letter.record, letter.record.properties.get(dead_letters.ORIGINAL_SCHEMA_VERSION, "")
+    record = letter.record
     producer = record.properties.get(dead_letters.ORIGINAL_PRODUCER, letter.attributes.producer_name)
-    if re.fullmatch("[0-9]{1,9}", stated):
-        schema_version = int(stated)
+    if (stated := dead_letters.original_schema_version(record.properties)) is not None:
+        schema_version = stated
+    return NewMessage(
+        _without_origin(record), attributes=BatchAttributes(producer[:MAX_NAME_LENGTH], schema_version)
+    )
+
+
+def _edit(restored: NewMessage, copy: NewMessage | None) -> NewMessage:
+    """An edited copy keeps the producer name and the schema version of its dead letter."""
+    if copy is None:
+        return restored
+    return NewMessage(_without_origin(copy.record), copy.deliver_at_ms, restored.attributes)
+
+
+def _without_origin(record: Record) -> Record:
     properties = {
         name: value for name, value in record.properties.items() if name not in dead_letters.ORIGIN_PROPERTIES
     }
-    return NewMessage(
-        Record(record.key, record.value, event_time_ms=record.event_time_ms, properties=properties),
-        attributes=BatchAttributes(producer[:MAX_NAME_LENGTH], schema_version),
-    )
+    return Record(record.key, record.value, event_time_ms=record.event_time_ms, properties=properties)

@@ -1,6 +1,6 @@
 """Track which messages each subscription has acknowledged."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 from scalable.domain.errors import (
     CursorReset,
@@ -14,7 +14,14 @@ from scalable.storage.postgres.base import (
     key_parameters,
     range_parameters,
 )
-from scalable.storage.types import MAX_BATCHES_AHEAD, CumulativeAck, CursorState, Ranges, SegmentKey
+from scalable.storage.types import (
+    MAX_BATCHES_AHEAD,
+    CumulativeAck,
+    CursorState,
+    OffsetState,
+    Ranges,
+    SegmentKey,
+)
 
 # FOR KEY SHARE blocks deletion of the log but not appends.
 _CREATE_CURSOR = """
@@ -58,6 +65,10 @@ _COUNT_UNACKNOWLEDGED = """
 SELECT segment_count_unacknowledged(
     %(incarnation)s::bigint, %(segment_id)s::bigint, %(subscription)s::text, %(before)s::bigint)
 """
+_OFFSET_STATES = """
+SELECT * FROM segment_offset_states(
+    %(incarnation)s::bigint, %(segment_id)s::bigint, %(cursors)s::text[], %(offsets)s::bigint[])
+"""
 _SEEK = """
 SELECT rejected, cursor_incarnation, cursor_generation FROM segment_seek(
     %(incarnation)s::bigint, %(segment_id)s::bigint, %(subscription)s::text, %(position)s::bigint)
@@ -90,6 +101,14 @@ class CursorStore(PostgresBase):
     def cursor(self, key: SegmentKey, *, subscription: str) -> CursorState | None:
         """Return one cursor, or None if it does not exist. A shorthand for `cursors`."""
         return next(iter(self.cursors(key, subscription=subscription)), None)
+
+    def offset_states(
+        self, key: SegmentKey, *, cursors: Iterable[str], offsets: Iterable[int]
+    ) -> Mapping[tuple[str, int], OffsetState]:
+        """Return the states by cursor name and offset. Missing stores and cursors are left out."""
+        parameters = {**key_parameters(key), "cursors": list(cursors), "offsets": list(offsets)}
+        rows = self._execute(_OFFSET_STATES, parameters, prepare=True).fetchall()
+        return {(row[0], row[1]): OffsetState(*row[2:]) for row in rows}
 
     def lock_cursors(self, *, incarnation: int, segment_ids: Sequence[int], subscription: str) -> None:
         """Lock cursors in lock order, before a transaction changes several. Missing ones are ignored."""

@@ -5,12 +5,14 @@ from collections.abc import Mapping, Sequence
 
 from msgspec.structs import replace
 
-from scalable.domain.errors import SegmentStoreMissing
+from scalable.domain.errors import PulsarUnavailable, SegmentStoreMissing, StoredBatchLost
 from scalable.storage.postgres.base import PostgresBase, key_parameters, range_parameters
 from scalable.storage.pulsar import payloads
 from scalable.storage.types import (
     BatchSummary,
     EntryLocation,
+    ListedBatch,
+    Pin,
     Ranges,
     ReadRequest,
     ReadResult,
@@ -74,6 +76,16 @@ SELECT l.segment_id, b.base_offset, b.end_offset, b.hash_min, b.hash_max,
 FROM unnest(%(segment_ids)s::bigint[], %(positions)s::bigint[]) AS requested (segment_id, position)
 JOIN segment_log l ON l.incarnation = %(incarnation)s AND l.segment_id = requested.segment_id
 CROSS JOIN segment_list_batches(l.log_id, requested.position, %(backward)s, %(limit)s::integer) b
+"""
+_READ_LISTED = """
+SELECT * FROM segment_read_listed(
+    %(incarnation)s::bigint, %(segment_id)s::bigint, %(offsets)s::bigint[], %(max_bytes)s::bigint)
+"""
+_PINS = """
+SELECT l.segment_id, p.first_offset, p.transaction_id FROM segment_log l CROSS JOIN LATERAL (
+    SELECT * FROM transaction_participant
+    WHERE log_id = l.log_id AND first_offset >= l.pin_floor ORDER BY first_offset LIMIT 1) p
+WHERE l.incarnation = %(incarnation)s
 """
 _OFFSETS_AT = """
 SELECT l.segment_id, segment_offset_at(
@@ -216,6 +228,38 @@ class SegmentLog(PostgresBase):
         }
         rows = self._execute(_LIST_BATCHES, parameters, prepare=False).fetchall()
         return sorted((BatchSummary(*row) for row in rows), reverse=backward)
+
+    def read_listed(
+        self, key: SegmentKey, *, base_offsets: Sequence[int], max_bytes: int
+    ) -> dict[int, ListedBatch]:
+        """Read batches from `list_batches`, by base offset. This includes aborted and uncommitted ones.
+
+        The result ends early at `max_bytes`, or before a batch that Pulsar does not return. If the first
+        batch is missing, it was deleted or skipped.
+
+        Raises PulsarUnavailable or StoredBatchLost for the first batch.
+        """
+        parameters = {**key_parameters(key), "offsets": list(base_offsets), "max_bytes": max_bytes}
+        rows = self._execute(_READ_LISTED, parameters, prepare=True).fetchall()
+        stored = [
+            StoredBatch(row[0], row[1], row[2], None, row[3] and EntryLocation(*row[3])) for row in rows
+        ]
+        entries = payloads.download([batch.location for batch in stored if batch.location])
+        found = {}
+        for batch, row in zip(stored, rows, strict=True):
+            try:
+                payload = payloads.get_payload(key.segment_id, batch, entries)
+            except (PulsarUnavailable, StoredBatchLost):
+                if batch.base_offset == base_offsets[0]:
+                    raise
+                break
+            found[batch.base_offset] = ListedBatch(payload, row[4], row[5])
+        return found
+
+    def find_pins(self, *, incarnation: int) -> Mapping[int, Pin]:
+        """Return the pin of each segment that an open transaction has written to."""
+        rows = self._execute(_PINS, {"incarnation": incarnation}, prepare=False).fetchall()
+        return {row[0]: Pin(*row[1:]) for row in rows}
 
     def offsets_at(self, *, incarnation: int, time_ms: int, kept: bool = False) -> Mapping[int, int]:
         """Map each segment id to the first offset appended at or after `time_ms`, up to its stable offset.

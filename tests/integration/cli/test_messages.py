@@ -1,7 +1,10 @@
 """Produce from files and pipes, and browse, export and import messages."""
 
+import csv
+import gzip
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -195,3 +198,55 @@ def test_registered_schema_decodes_values(command: Command, live_node: LiveNode,
         assert command("schemas", "delete", TOPIC, "--yes").status == 0
         assert SchemaDecoder(admin).decode(TOPIC, value, 0) == pears
     assert command("schemas", "get", TOPIC).status != 0
+
+
+def test_export_and_import_keep_schemas(command: Command, live_node: LiveNode, tmp_path: Path) -> None:
+    definitions, export = [ORDER, ORDER.replace("item", "product")], tmp_path / "export.jsonl"
+    value = encode_avro(ORDER, {"item": "pear", "count": 3, "note": None})
+    with Admin(live_node.url, live_node.admin_token) as admin:
+        for topic, known in ((TOPIC, definitions), ("copy", definitions[1:]), ("bare", [])):
+            admin.create_topic(topic)
+            for definition in known:
+                admin.register_schema(topic, "AVRO", definition)
+    with Producer(live_node.url, TOPIC, live_node.admin_token) as producer:
+        for version in (0, 0, 1, None):
+            producer.submit("k", value, schema_version=version)
+
+    assert command("messages", "export", TOPIC, "-f", str(export)).status == 0
+    assert command("messages", "import", "copy", "-f", str(export)).status == 0
+
+    copied = printed(command, "messages", "browse", "copy", "--decode")
+    assert [each["schemaVersion"] for each in copied] == [1, 1, 0, None]
+    assert [next(iter(json.loads(each["decoded"]))) for each in copied[:3]] == ["item", "item", "product"]
+    export.write_text(export.read_text().splitlines()[1])
+    assert "line 1 needs schema version 0" in command("messages", "import", "bare", "-f", str(export)).err
+
+
+def test_search_trace_and_resend(command: Command, live_node: LiveNode, tmp_path: Path) -> None:
+    command("topics", "create", TOPIC, "-s", "1")
+    command("subscriptions", "create", TOPIC, "-s", "billing", "--type", "queue")
+    with Producer(live_node.url, TOPIC, live_node.admin_token) as producer:
+        producer.send("ada", gzip.compress(b'{"item": "lamp", "n": 0}'))
+        producer.send("bob", '{"item": "desk"}')
+        producer.send("ada", '{"item": "lamp", "n": 2}')
+        producer.send("=1+1", ' @SUM("A1")', properties={"risky": "yes"})
+
+    search = ("messages", "search", TOPIC, "--field", "item=lamp", "-n", "1")
+    first = command(*search, "--from", "1h")
+    (continuation,) = re.findall("To continue, add (.*)", first.err)
+    second = command(*search, *continuation.split())
+    assert (first.out[:4], second.out) == ("0:2\t", '0:0\tada\t{"item": "lamp", "n": 0}\n')
+    assert "To continue" not in second.err
+
+    rows = list(csv.DictReader(command("messages", "export", TOPIC, "--format", "csv").out.splitlines()))
+    assert [(row["key"], row["value"], row["encoding"]) for row in rows[::3]] == [
+        ("ada", '{"item": "lamp", "n": 0}', "decoded"),
+        ("'=1+1", '\' @SUM("A1")', "text"),
+    ]
+    assert json.loads(command("messages", "export", TOPIC, "-p", "risky=yes").out)["key"] == "=1+1"
+
+    assert "0:4" in command("messages", "resend", TOPIC, "0:1", "--key", "ada").err
+    lines = command("messages", "trace", TOPIC, "ada", "-n", "2").out.splitlines()
+    assert lines[1:] == ["    billing: waiting", '0:4\tada\t{"item": "desk"}', "    billing: waiting"]
+    busiest = command("segments", "hot-keys", TOPIC, "-o", "json").body[0]
+    assert (busiest["key"], busiest["share"]) == ("ada", 0.6)

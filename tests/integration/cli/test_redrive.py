@@ -1,7 +1,10 @@
 """Redriving dead letters through the CLI, the SDK and REST."""
 
+import random
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from typing import Any
 from unittest.mock import patch
 
 import pytest
@@ -13,6 +16,9 @@ from scalable.domain.schemas import Schema, SchemaType
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.metadata.subscriptions import get_incarnation
 from scalable.models import AuditEvent
+from scalable.services import quotas
+from scalable.services.decoding import Scan
+from scalable.services.messages import redrive as redrive_service
 from scalable.services.messages.publish import NewMessage, publish
 from scalable.services.messages.redrive import redrive
 from scalable.services.schemas import register_schema
@@ -114,3 +120,121 @@ def test_redrive_continues_after_a_corrupt_batch_is_skipped(command: Command) ->
         redrive(name=JOBS, subscription="s", dead_letter_topic=DEAD)
     command("messages", "skip-corrupt", str(DEAD), str(segment_id), "0", "--yes")
     assert redrive(name=JOBS, subscription="s", dead_letter_topic=DEAD).redriven == 1
+
+
+def stored(topic: TopicName) -> list[Any]:
+    messages: list[Any] = Rest().json(f"{NAMESPACE}/{topic.name}/messages?count=1000")["messages"]
+    return messages
+
+
+def stored_keys(topic: TopicName) -> list[int]:
+    return sorted(int(each["key"]) for each in stored(topic))
+
+
+def selection(*letters: Any) -> dict[str, Any]:
+    return {"messages": [{"segmentId": each["segmentId"], "offset": each["offset"]} for each in letters]}
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_selected_and_bulk_redrives_publish_each_dead_letter_once(seed: int) -> None:
+    chance, rest, done = random.Random(seed), Rest(), 0
+    for first in range(0, 40, 8):
+        add_dead_letters(range(first, first + 8))
+    letters = stored(DEAD)
+    for _ in range(4):
+        chosen = chance.sample(letters, 5)
+        result = rest.call("POST", f"{PATH}/redriveSelected", selection(*chosen)).json()
+        assert (result["redriven"] + result["skipped"], result["remaining"]) == (5, 0)
+        assert {int(each["key"]) for each in chosen} <= set(stored_keys(JOBS))
+        bulk = redrive(name=JOBS, subscription="s", dead_letter_topic=DEAD, max_messages=chance.randint(1, 6))
+        done += result["redriven"] + bulk.redriven
+        assert (len(stored(JOBS)), bulk.remaining) == (done, 40 - done)
+    assert redrive(name=JOBS, subscription="s", dead_letter_topic=DEAD).remaining == 0
+    assert stored_keys(JOBS) == list(range(40))
+
+
+@pytest.mark.parametrize("loser", ["bulk", "selected"])
+def test_redrive_that_is_overtaken_reads_again(loser: str) -> None:
+    add_dead_letters(range(10))
+    last = stored(DEAD)[-1]
+    chosen = {redrive_service.LetterId(last["segmentId"], last["offset"]): None}
+    route: dict[str, Any] = {"name": JOBS, "subscription": "s", "dead_letter_topic": DEAD}
+    calls = {
+        "bulk": partial(redrive, **route),
+        "selected": partial(redrive_service.redrive_selected, **route, selection=chosen),
+    }
+    slow = calls.pop(loser)
+
+    def overtake(**arguments: Any) -> Any:
+        if calls:
+            calls.popitem()[1]()
+        return publish(**arguments)
+
+    with patch.object(redrive_service, "publish", overtake):
+        assert slow().redriven == (9 if loser == "bulk" else 0)
+    assert stored_keys(JOBS) == list(range(10))
+
+
+def test_invalid_selection_changes_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+    for subscription in ("s", "other", "s", "s"):
+        add_dead_letters([1], subscription)
+    first, foreign, _, last = stored(DEAD)
+    monkeypatch.setattr(redrive_service, "MAX_BATCHES_PASSED", 2)
+    for bad in (foreign, {**first, "offset": 9}, {**first, "segmentId": 9}, last):
+        assert Rest().error("POST", f"{PATH}/redriveSelected", selection(first, bad)) == (
+            400,
+            "invalid_parameter",
+        )
+    for body in (
+        selection(),
+        selection(first, first),
+        {"messages": [{"segmentId": 0, "offset": 0, "edited": {}}]},
+    ):
+        assert Rest().error("POST", f"{PATH}/redriveSelected", body) == (400, "malformed_body")
+    Rest().call("POST", f"{NAMESPACE}/jobs/permissions/both", ["produce"])
+    assert Rest("both").error("POST", f"{PATH}/redriveSelected", selection(first)) == (403, "forbidden")
+    assert stored(JOBS) == []
+    assert redrive(name=JOBS, subscription="s", dead_letter_topic=DEAD)[:3] == (3, 1, 0)
+
+
+def test_bounded_selected_redrive_continues(monkeypatch: pytest.MonkeyPatch) -> None:
+    for key in range(3):
+        add_dead_letters([key])
+    monkeypatch.setattr(redrive_service, "Scan", partial(Scan, cpu_seconds=0))
+    body = selection(*stored(DEAD))
+    results = [Rest().call("POST", f"{PATH}/redriveSelected", body).json() for _ in range(3)]
+    assert [(each["redriven"], each["remaining"]) for each in results] == [(1, 2), (1, 1), (1, 0)]
+    assert stored_keys(JOBS) == [0, 1, 2]
+
+
+def test_redrive_includes_a_dead_letter_that_a_trim_has_kept() -> None:
+    create_subscription(name=DEAD, subscription="review", kind=SubscriptionType.QUEUE)
+    publish(name=DEAD, messages=[NewMessage(Record("1", b"kept"), deliver_at_ms=4_000_000_000_000)])
+    add_dead_letters([1])
+    Rest().call("POST", f"{NAMESPACE}/{DEAD.name}/quota", {"messageTtlSeconds": 60})
+    execute("UPDATE segment_batch SET appended_at = appended_at - interval '1 hour'", [])
+    quotas.expire_messages(get_incarnation(DEAD))
+    add_dead_letters([1])
+    assert redrive(name=JOBS, subscription="s", dead_letter_topic=DEAD)[:3] == (2, 0, 0)
+    assert [each["value"] for each in stored(JOBS)] == ["kept", "job"]
+
+
+def test_edited_copy_takes_the_place_of_its_dead_letter(command: Command) -> None:
+    add_dead_letters([1, 1, 1])
+    ids = [f"{each['segmentId']}:{each['offset']}" for each in stored(DEAD)]
+    arguments = ("subscriptions", "redrive", str(JOBS), "-s", "s", "-o", "json")
+    assert command(*arguments, "--value", "fixed").status == 2
+    for redriven in (1, 0):
+        assert command(*arguments, "-m", ids[1], "--value", "fixed", "-p", "c=d").body["redriven"] == redriven
+    assert command(*arguments, "-m", ids[1], "-m", ids[2]).body == {
+        "redriven": 1,
+        "skipped": 1,
+        "remaining": 0,
+    }
+    assert command(*arguments).body["redriven"] == 1
+    assert [(each["value"], each["properties"], each["eventTimeMs"]) for each in stored(JOBS)] == [
+        ("fixed", {"a": "b", "c": "d"}, 5),
+        *[("job", {"a": "b"}, 5)] * 2,
+    ]
+    events = AuditEvent.objects.filter(action="subscription.redrive", outcome="done")
+    assert events.filter(after__edited=[ids[1]]).exists()

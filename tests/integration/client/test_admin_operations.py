@@ -182,10 +182,25 @@ CALLS: dict[str, Call] = {
     "skipCorruptBatch": lambda admin: admin.skip_corrupt_batch(TOPIC, 0, 1),
     "publishMessages": lambda admin: admin.publish_messages(TOPIC, [{"value": "a"}]),
     "browseMessages": lambda admin: admin.browse_messages(
-        TOPIC, segment_id=0, key="k", since_ms=1, until_ms=2, cursor="c"
+        TOPIC,
+        segment_id=0,
+        key="k",
+        since_ms=1,
+        until_ms=2,
+        cursor="c",
+        text="t",
+        fields={"a": "b"},
+        properties={"c": "d"},
     ),
     "createDeadLetterTopic": lambda admin: admin.create_dead_letter_topic(TOPIC, SUBSCRIPTION),
     "redrive": lambda admin: admin.redrive(TOPIC, SUBSCRIPTION),
+    "redriveSelected": lambda admin: admin.redrive_selected(
+        TOPIC, SUBSCRIPTION, [{"segmentId": 0, "offset": 1}], dead_letter_topic="d"
+    ),
+    "traceKey": lambda admin: admin.trace_key(
+        TOPIC, "k", subscription="s", dead_letter_topic="d", cursor="c"
+    ),
+    "getHotKeys": lambda admin: admin.get_hot_keys(TOPIC, 0),
     "peek": lambda admin: admin.peek(TOPIC, SUBSCRIPTION),
     "listTenants": lambda admin: admin.list_tenants(),
     "getTenant": lambda admin: admin.get_tenant("t"),

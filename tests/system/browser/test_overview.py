@@ -91,7 +91,7 @@ async def test_banner_explains_blocked_split_and_fixes_it(console: Console) -> N
     console.call("POST", f"{ORDERS}/autoScalePolicy", policy)
     await console.open_topic("orders")
     await expect(banner).to_contain_text("This topic has no messages.")
-    console.call("POST", f"{ORDERS}/messages", [{"value": "order"}] * 30)
+    console.call("POST", f"{ORDERS}/messages", [{"key": key, "value": "order"} for key in "aab" * 10])
     load = {
         "topic": "topic://public/default/orders",
         "incarnation": console.topic("orders")["incarnation"],
@@ -115,6 +115,8 @@ async def test_banner_explains_blocked_split_and_fixes_it(console: Console) -> N
     await expect(banner).to_contain_text(
         "autoscaling is off. It receives 13,400 messages per second, and the split threshold is 10,000."
     )
+    await expect(banner).to_contain_text("The key a has 67% of the segment's recent messages.")
+    await console.screenshot("hot-key-banner")
     await banner.get_by_role("button", name="Turn on autoscaling").click()
     await page.locator("dialog [type=submit]").click()
     await rediagnose()

@@ -284,6 +284,37 @@ BEGIN
 END
 $$;
 
+-- Return what each of the named cursors knows about each offset. A claim whose lease has ended has no claimant.
+CREATE FUNCTION segment_offset_states(p_incarnation bigint, p_segment_id bigint, names text[], offsets bigint[])
+RETURNS TABLE (
+    cursor_name text, at_offset bigint, is_acknowledged boolean, is_trimmed boolean, delivery_count integer,
+    claimant text, due_at_ms bigint, held_by uuid
+) LANGUAGE plpgsql STABLE
+SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off SET plan_cache_mode = force_generic_plan AS $$
+DECLARE
+    log    segment_log;
+    cursor segment_cursor;
+    state  segment_position;
+BEGIN
+    SELECT * INTO log FROM segment_log l WHERE l.incarnation = p_incarnation AND l.segment_id = p_segment_id;
+    FOR cursor IN SELECT * FROM segment_cursor c WHERE c.log_id = log.log_id AND c.subscription = ANY (names) LOOP
+        state := segment_current_position(cursor.cursor_id);
+        RETURN QUERY
+        SELECT cursor.subscription::text, wanted.at, wanted.at < state.frontier AND pending.end_offset IS NULL,
+               wanted.at < log.start_offset, coalesce(pending.deliveries, 0),
+               CASE WHEN pending.due_at > statement_timestamp() THEN pending.consumer END,
+               CASE WHEN pending.due_at > statement_timestamp() THEN (extract(epoch FROM pending.due_at) * 1000)::bigint END,
+               (SELECT h.transaction_id FROM transaction_hold h
+                WHERE h.cursor_id = cursor.cursor_id AND h.cursor_incarnation = cursor.incarnation
+                  AND (h.offsets @> wanted.at OR wanted.at < h.position) LIMIT 1)
+        FROM unnest(offsets) AS wanted (at) LEFT JOIN LATERAL (
+            SELECT * FROM segment_pending p
+            WHERE p.cursor_id = cursor.cursor_id AND p.first_offset BETWEEN state.position AND wanted.at
+            ORDER BY p.first_offset DESC LIMIT 1) AS pending ON pending.end_offset > wanted.at;
+    END LOOP;
+END
+$$;
+
 -- Acknowledge everything below new_position. The generation and incarnation are checked under the cursor
 -- lock, so an acknowledgement cannot take effect after a change of owner or a seek.
 CREATE FUNCTION segment_acknowledge(

@@ -277,3 +277,32 @@ BEGIN
     WHERE incarnation = p_incarnation AND NOT EXISTS (SELECT FROM segment_log WHERE incarnation = p_incarnation);
 END
 $$;
+
+-- Return the batches that start at `offsets`, in that order, whatever the outcome of their transactions.
+-- Deleted and skipped batches are left out. Only the first batch may exceed max_bytes.
+CREATE FUNCTION segment_read_listed(p_incarnation bigint, p_segment_id bigint, offsets bigint[], max_bytes bigint)
+RETURNS TABLE (at_offset bigint, messages integer, payload bytea, location jsonb, outcome text, written_in uuid)
+LANGUAGE plpgsql STABLE
+SET enable_seqscan = off SET enable_bitmapscan = off SET plan_cache_mode = force_generic_plan AS $$
+DECLARE
+    target_id   bigint;
+    batch       record;
+    total_bytes bigint := 0;
+BEGIN
+    SELECT l.log_id INTO target_id FROM segment_log l WHERE l.incarnation = p_incarnation AND l.segment_id = p_segment_id;
+    FOREACH at_offset IN ARRAY offsets LOOP
+        SELECT b.count, b.payload, b.payload_table, b.payload_id, b.transaction_id, segment_batch_bytes(b) AS size_bytes,
+               segment_location(b.log_id, b.ledger_id, b.entry_id, b.entry_bytes, b.checksum) AS location
+        INTO batch FROM segment_batch b WHERE b.log_id = target_id AND b.base_offset = at_offset;
+        CONTINUE WHEN NOT FOUND OR batch.transaction_id = segment_hidden_id();
+        EXIT WHEN total_bytes > 0 AND total_bytes + batch.size_bytes > max_bytes;
+        total_bytes := total_bytes + batch.size_bytes;
+        messages := batch.count;
+        payload := coalesce(batch.payload, segment_payload(batch.payload_table, batch.payload_id), '');
+        location := batch.location;
+        outcome := coalesce(segment_batch_outcome(target_id, at_offset, batch.transaction_id), 'committed');
+        written_in := batch.transaction_id;
+        RETURN NEXT;
+    END LOOP;
+END
+$$;

@@ -25,6 +25,11 @@ CHANGES: dict[str, tuple[str, str, Any]] = {
     "holdCheckpoint": ("PUT", "/checkpoint", None),
     "createDeadLetterTopic": ("PUT", "/deadLetterTopic", None),
     "redrive": ("POST", "/redrive?deadLetterTopic=failed", None),
+    "redriveSelected": (
+        "POST",
+        "/redriveSelected?deadLetterTopic=failed",
+        {"messages": [{"segmentId": 0, "offset": 0}]},
+    ),
     "enableSubscriptionReplication": ("PUT", "/replication", None),
     "disableSubscriptionReplication": ("DELETE", "/replication", None),
 }
@@ -57,6 +62,9 @@ def test_only_the_creator_can_change_a_subscription(operation: str) -> None:
     (method, path, body), kind = CHANGES[operation], "QUEUE"
     if operation == "holdCheckpoint":
         body, kind = checkpoint(), "CHECKPOINT"
+    if operation == "redriveSelected":
+        origin = {"original-topic": "topic://public/default/orders", "original-subscription": "billing"}
+        Rest().call("POST", f"{NAMESPACE}/failed/messages", {"value": "invoice", "properties": origin})
     assert Rest("billing").call("PUT", f"{BILLING}?type={kind}").status_code == 204
     before = snapshot_rows(), Rest().json(BILLING)
     assert Rest("stranger").error(method, BILLING + path, body) == FORBIDDEN

@@ -1,7 +1,6 @@
 /** The dialog that shows one message. The `message` parameter holds its position, as "segment:offset". */
 
 import {
-  api,
   banner,
   button,
   codeBlock,
@@ -20,16 +19,19 @@ import {
 } from "../kit/index.js";
 import { topic } from "../topic/store.js";
 import { indentJson } from "./json_text.js";
+import { openResend } from "./produce.js";
+import { readMessage } from "./reader.js";
+import { findOrigin, openSelectedRedrive, statedOrigin } from "./redrive.js";
 import { hexDump, isBinary, textPreview, valueBytes, visible } from "./values.js";
 
 const MAX_SHOWN_BYTES = 64_000;
 const MAX_SHOWN_PROPERTIES = 200;
 const MAX_PROPERTY_CHARACTERS = 2000;
+const MAX_EDITED_BYTES = 1_000_000;
 const MAX_DATE_MS = 8.64e15;
 
-export const messageId = ({ segmentId, offset }) => `${segmentId}:${offset}`;
-
-export async function openSelectedMessage() {
+/** `onSent` is called after the user has resent or redriven the message. */
+export async function openSelectedMessage(onSent) {
   const [, segmentId, offset] =
     params
       .get("message", "")
@@ -39,25 +41,47 @@ export async function openSelectedMessage() {
   const content = h("div", { class: "stack" }, loadingState());
   const dialog = openDialog({ title: `Segment ${segmentId}, offset ${offset}`, content, wide: true });
   dialog.addEventListener("close", () => params.set({ message: null }));
-  const details = await readMessage({ segmentId, offset }, MAX_SHOWN_BYTES).then(describe, errorState);
-  content.replaceChildren(details);
+  const details = await readMessage({ segmentId, offset }, MAX_SHOWN_BYTES).then(
+    (message) => [describe(message), actions(message, dialog, onSent)],
+    (error) => [errorState(error)],
+  );
+  content.replaceChildren(...details);
 }
 
-async function readMessage({ segmentId, offset }, maxValueBytes) {
-  const {
-    messages: [message],
-  } = await api.get(topic.path("messages"), { segmentId, offset, maxValueBytes, count: 1, decode: true });
-  if (message?.offset !== offset)
-    throw new api.ApiError(404, {
-      reason: "This message does not exist.",
-      hint: "Its retention may have ended.",
-    });
-  return message;
+const readWhole = (message) => (message.truncated ? readMessage(message, message.sizeBytes) : message);
+
+function actions(message, dialog, onSent) {
+  const isLetter = findOrigin([message]) !== null;
+  const permission = isLetter ? "consume" : "produce";
+  async function edit() {
+    try {
+      const whole = await readWhole(message);
+      if (!dialog.open) return;
+      dialog.close();
+      openResend(whole, onSent);
+    } catch (error) {
+      toast(error.message, "danger");
+    }
+  }
+  function redrive() {
+    dialog.close();
+    openSelectedRedrive([message], onSent);
+  }
+  const disabledReason = message.encrypted
+    ? "An encrypted message cannot be edited."
+    : message.sizeBytes > MAX_EDITED_BYTES && "Use the CLI to edit such a large value.";
+  return h(
+    "div",
+    { class: "row form-buttons" },
+    message.key && button("Trace key", { icon: "route", href: topic.url("trace", { key: message.key }) }),
+    button("Edit and resend", { icon: "pencil", permission, disabledReason, onclick: edit }),
+    isLetter && button("Redrive this message", { icon: "rotate-ccw", permission, onclick: redrive }),
+  );
 }
 
 async function downloadValue(message) {
   try {
-    const whole = message.truncated ? await readMessage(message, message.sizeBytes) : message;
+    const whole = await readWhole(message);
     download(
       `${topic.shortName}-${message.segmentId}-${message.offset}.bin`,
       valueBytes(whole),
@@ -85,7 +109,7 @@ function describe(message) {
   return h(
     "div",
     { class: "stack" },
-    deadLetterBanner(message.properties),
+    deadLetterBanner(message),
     message.encrypted &&
       banner({
         text: "The producer encrypted this value. Only a Pulsar client with the private key can read it.",
@@ -124,14 +148,14 @@ function describe(message) {
   );
 }
 
-function deadLetterBanner({ "original-topic": origin = "", "original-subscription": subscription }) {
-  // Any producer can set these properties, so accept only a well-formed topic name.
-  if (!subscription || !/^topic:\/(\/(?!\.\.?(\/|$))[^/]{1,255}){3}$/.test(origin)) return null;
-  const href = topicUrl(origin, "messages", { action: "redrive", subscription, deadLetterTopic: topic.name });
+function deadLetterBanner(message) {
+  const { target, subscription } = statedOrigin(message) ?? {};
+  if (!target) return null;
+  const href = topicUrl(target, "messages", { action: "redrive", subscription, deadLetterTopic: topic.name });
   return banner({
     tone: "warning",
     text: ["This is a dead letter of subscription ", textPreview(subscription), "."],
-    actions: button("Redrive…", { href }),
+    actions: button("Redrive all…", { href }),
   });
 }
 

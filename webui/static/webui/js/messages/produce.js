@@ -1,8 +1,43 @@
-/** The Produce message dialog. */
+/** The dialogs that produce a new message, or an edited copy of a stored one. */
 
 import { actionDialog, parsePairs, toast } from "../kit/index.js";
 import { topic } from "../topic/store.js";
-import { requireJson } from "./json_text.js";
+import { indentJson, requireJson } from "./json_text.js";
+import { findOrigin, originFields, selectedRequest } from "./redrive.js";
+import { isBinary } from "./values.js";
+
+const publishRequest = (body) => ({ method: "POST", path: topic.path("messages"), body });
+
+function reportStored({ messageIds: [{ segmentId, offset }] }) {
+  toast(`Stored in segment ${segmentId} at offset ${offset}.`);
+}
+
+const contentFields = ({ key, type, value } = {}) => [
+  {
+    name: "key",
+    label: "Key",
+    value: key,
+    help: "Optional. Messages with the same key are delivered in order.",
+    parse: (text) => text || null,
+  },
+  {
+    name: "type",
+    label: "Value type",
+    type: "select",
+    value: type,
+    options: { text: "Text", json: "JSON", binary: "Binary (Base64)", null: "Null" },
+  },
+  {
+    name: "value",
+    label: "Value",
+    type: "textarea",
+    rows: 6,
+    value,
+    errorCodes: ["message_too_large"],
+    when: (values) => values.type !== "null",
+    parse: parseValue,
+  },
+];
 
 export function openProduce(onSent) {
   actionDialog({
@@ -11,27 +46,7 @@ export function openProduce(onSent) {
     permission: "produce",
     description: "Every subscription of this topic receives the message.",
     fields: [
-      {
-        name: "key",
-        label: "Key",
-        help: "Optional. Messages with the same key are delivered in order.",
-        parse: (key) => key || null,
-      },
-      {
-        name: "type",
-        label: "Value type",
-        type: "select",
-        options: { text: "Text", json: "JSON", binary: "Binary (Base64)", null: "Null" },
-      },
-      {
-        name: "value",
-        label: "Value",
-        type: "textarea",
-        rows: 6,
-        errorCodes: ["message_too_large"],
-        when: ({ type }) => type !== "null",
-        parse: parseValue,
-      },
+      ...contentFields(),
       {
         name: "properties",
         label: "Properties",
@@ -41,10 +56,59 @@ export function openProduce(onSent) {
         parse: parsePairs,
       },
     ],
-    request: (values) => ({ method: "POST", path: topic.path("messages"), body: toMessage(values) }),
+    request: (values) => publishRequest(toMessage(values)),
     cli,
-    onSuccess({ messageIds: [{ segmentId, offset }] }) {
-      toast(`Stored in segment ${segmentId} at offset ${offset}.`);
+    onSuccess(response) {
+      reportStored(response);
+      onSent();
+    },
+  });
+}
+
+/** Edit a message that has its complete value. The copy of a dead letter is redriven in its place. */
+export function openResend(message, onSent) {
+  const origin = findOrigin([message]);
+  const value = message.valueBase64 ?? message.value;
+  const isJson = !isBinary(message) && /^\s*[[{]/.test(value) && indentJson(value) !== null;
+  const type = value === null ? "null" : isBinary(message) ? "binary" : isJson ? "json" : "text";
+
+  function request(values) {
+    // Form controls normalize line breaks, and cannot tell an empty key from none.
+    const edited = {
+      ...toMessage({
+        ...values,
+        key: (values.key ?? "") === (message.key ?? "").replace(/[\r\n]/g, "") ? message.key : values.key,
+        value: values.value && values.value === value?.replace(/\r\n?/g, "\n") ? value : values.value,
+      }),
+      eventTimeMs: message.eventTimeMs,
+    };
+    return origin ? selectedRequest(values, [{ ...message, edited }]) : publishRequest(edited);
+  }
+
+  actionDialog({
+    title: "Resend an edited copy",
+    submitLabel: "Resend",
+    permission: origin ? "consume" : "produce",
+    description: origin
+      ? "The copy is redriven in place of this dead letter, without the properties that describe its failure."
+      : "Every subscription of this topic receives the copy. The original stays as it is.",
+    fields: [
+      ...(origin ? originFields(origin) : []),
+      ...contentFields({ key: message.key, type, value }),
+      {
+        name: "properties",
+        label: "Properties",
+        type: "textarea",
+        value: JSON.stringify(message.properties, null, 2),
+        help: "A JSON object of strings.",
+        parse: (text) => JSON.parse(requireJson(text || "{}")),
+      },
+    ],
+    request,
+    onSuccess(response) {
+      if (!origin) reportStored(response);
+      else if (response.redriven) toast("Redrove the edited copy.");
+      else toast("Nothing was sent, because this dead letter had already been redriven.", "warning");
       onSent();
     },
   });

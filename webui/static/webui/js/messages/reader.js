@@ -5,17 +5,21 @@ import { topic } from "../topic/store.js";
 
 export const PAGE_SIZE = 50;
 export const TAIL_SIZE = 100;
+export const WHOLE_VALUE_BYTES = 32 * 1024 * 1024;
 const PREVIEW_BYTES = 256;
 const MAX_REQUESTS_PER_PAGE = 4;
 const MAX_THROTTLED_MS = 20_000;
 const MIN_RETRY_MS = 100;
 
-/** Wait for a delivery rate limit. Otherwise the first request of a page could always use up the second's room. */
-async function read(query) {
+/**
+ * Send one request to "messages" or "trace".
+ * It waits for a delivery rate limit, or the first request of a page could always use up the second's room.
+ */
+export async function read(query, resource = "messages") {
   const deadline = Date.now() + MAX_THROTTLED_MS;
   for (;;) {
     try {
-      return await api.get(topic.path("messages"), { ...query, maxValueBytes: PREVIEW_BYTES, decode: true });
+      return await api.get(topic.path(resource), { maxValueBytes: PREVIEW_BYTES, decode: true, ...query });
     } catch (error) {
       if (!(error instanceof api.ApiError) || error.code !== "throttled") throw error;
       const waitMs = Math.max(MIN_RETRY_MS, error.fields.retry_after_seconds * 1000);
@@ -25,8 +29,21 @@ async function read(query) {
   }
 }
 
+/** Read the message at a position. Throws ApiError if there is none. */
+export async function readMessage({ segmentId, offset }, maxValueBytes) {
+  const {
+    messages: [message],
+  } = await read({ segmentId, offset, maxValueBytes, count: 1 });
+  if (message?.offset !== offset)
+    throw new api.ApiError(404, {
+      reason: "This message does not exist.",
+      hint: "Its retention may have ended, or it may wait for an open transaction.",
+    });
+  return message;
+}
+
 /** Try to fill a page. The server bounds each scan, so a search for a rare key returns short pages. */
-export async function readPage(query, count = PAGE_SIZE) {
+async function readPage(query, count) {
   let page = await read({ ...query, count });
   for (
     let requests = 1;

@@ -1,60 +1,121 @@
-/** The Redrive dead letters dialog. The parameters `subscription` and `deadLetterTopic` fill it in. */
+/** Redrive dead letters. The parameters `subscription` and `deadLetterTopic` fill the dialog in. */
 
 import { actionDialog, api, config, format, h, params, parseName, toast, topicUrl } from "../kit/index.js";
 import { topic } from "../topic/store.js";
 import { addProgress } from "./progress.js";
+import { messageId } from "./values.js";
 
-const MAX_MESSAGES_PER_REQUEST = 1000;
+export const MAX_MESSAGES_PER_REQUEST = 1000;
+// Any producer can set the properties of a dead letter, so accept only a well-formed topic name.
+const TOPIC_NAME = /^topic:\/(\/(?!\.\.?(\/|$))[^/]{1,255}){3}$/;
+const DESCRIPTION = "Every subscription of the topic receives the messages.";
 
-export async function openRedrive(onSent) {
+/** Return the topic and the subscription on which a message says that it failed, or null. */
+export function statedOrigin({ properties }) {
+  const { "original-topic": name = "", "original-subscription": subscription } = properties;
+  return subscription && TOPIC_NAME.test(name)
+    ? { target: name.slice("topic://".length), subscription }
+    : null;
+}
+
+/** Return where this topic's dead letters come from, judging by `messages` or else its name, or null. */
+export function findOrigin(messages) {
+  const [, target, subscription] = topic.name.match(/^(.*\/[^/]+)-([^/-]+)-DLQ$/) ?? [];
+  return messages.map(statedOrigin).find(Boolean) ?? (target ? { target, subscription } : null);
+}
+
+export const parseTopic = (text) => (text.includes("/") ? text : `${config.namespace}/${text}`);
+const subscriptionField = (value, suggestions) => ({
+  name: "subscription",
+  label: "Queue subscription",
+  required: true,
+  suggestions,
+  value,
+  parse: parseName,
+  errorCodes: ["subscription_not_found", "subscription_type_mismatch"],
+});
+
+/** The fields that say where to publish the dead letters of this topic. */
+export const originFields = ({ target, subscription }) => [
+  {
+    name: "target",
+    label: "Publish to topic",
+    required: true,
+    value: target,
+    parse: parseTopic,
+    errorCodes: ["topic_not_found", "forbidden"],
+  },
+  subscriptionField(subscription),
+];
+
+async function sourceFields() {
   // The form also works without suggestions.
   const { subscriptions } = await api.get(topic.path("subscriptions")).catch(() => ({ subscriptions: [] }));
-  if (document.querySelector("dialog[open]")) return; // The user clicked again while waiting.
   const suggestions = subscriptions.filter(({ type }) => type === "QUEUE").map(({ name }) => name);
+  return [
+    subscriptionField(params.get("subscription", suggestions[0]), suggestions),
+    {
+      name: "deadLetterTopic",
+      label: "Dead-letter topic",
+      value: params.get("deadLetterTopic"),
+      parse: (text, { subscription }) => parseTopic(text || `${topic.name}-${subscription}-DLQ`),
+      help: `Defaults to ${topic.shortName}-SUBSCRIPTION-DLQ.`,
+      errorCodes: ["topic_not_found", "forbidden"],
+    },
+  ];
+}
+
+/** The form has a field for one end of the redrive. This topic is the other. */
+const route = ({ target = topic.name, subscription, deadLetterTopic = topic.name }) => ({
+  target,
+  subscription,
+  deadLetterTopic,
+});
+
+function request(values, action, { query, body }) {
+  const { target, subscription, deadLetterTopic } = route(values);
+  const path = api.path("scalable", target, "subscriptions", subscription, action);
+  return { method: "POST", path, query: { deadLetterTopic, ...query }, body };
+}
+
+function cli(values, ...options) {
+  const { target, subscription, deadLetterTopic } = route(values);
+  return [
+    "subscriptions",
+    "redrive",
+    target,
+    "-s",
+    subscription,
+    "--dead-letter-topic",
+    deadLetterTopic,
+    ...options,
+  ];
+}
+
+/** Redrive all dead letters: from this topic if it has an `origin`, and otherwise to it. */
+export async function openRedrive(origin, onSent) {
+  const fields = origin ? originFields(origin) : await sourceFields();
+  if (document.querySelector("dialog[open]")) return; // The user clicked again while waiting.
+  const link = (name) => h("a", { href: topicUrl(name, "messages") }, name);
+  const bulkRequest = (values, beforeMs) =>
+    request(values, "redrive", {
+      query: { maxMessages: Math.min(values.count ?? Infinity, MAX_MESSAGES_PER_REQUEST), beforeMs },
+    });
   const dialog = actionDialog({
     title: "Redrive dead letters",
     submitLabel: "Redrive",
-    permission: "produce",
-    description:
-      "Publish a queue's dead letters to this topic again. Every subscription receives them. It is safe to cancel and repeat a redrive.",
+    permission: origin ? "consume" : "produce",
+    description: `Publish a queue's dead letters again. ${DESCRIPTION} It is safe to cancel and repeat a redrive.`,
     fields: [
-      {
-        name: "subscription",
-        label: "Queue subscription",
-        required: true,
-        suggestions,
-        value: params.get("subscription", suggestions[0]),
-        parse: parseName,
-        errorCodes: ["subscription_not_found", "subscription_type_mismatch"],
-      },
-      {
-        name: "deadLetterTopic",
-        label: "Dead-letter topic",
-        value: params.get("deadLetterTopic"),
-        parse: parseSource,
-        help: `Defaults to ${topic.shortName}-SUBSCRIPTION-DLQ.`,
-        errorCodes: ["topic_not_found", "forbidden"],
-      },
+      ...fields,
       { name: "count", label: "Maximum messages", type: "number", min: 1, placeholder: "All" },
     ],
-    preview: async ({ deadLetterTopic }) =>
-      h(
-        "p",
-        {},
-        "Reads from ",
-        h("a", { href: topicUrl(deadLetterTopic, "messages") }, deadLetterTopic),
-        ".",
-      ),
-    request,
-    cli: ({ subscription, deadLetterTopic, count }) => [
-      "subscriptions",
-      "redrive",
-      topic.name,
-      subscription,
-      "--dead-letter-topic",
-      deadLetterTopic,
-      ...(count ? ["--count", count] : []),
-    ],
+    async preview(values) {
+      const { target, deadLetterTopic } = route(values);
+      return h("p", {}, "Reads from ", link(deadLetterTopic), " and publishes to ", link(target), ".");
+    },
+    request: bulkRequest,
+    cli: (values) => cli(values, ...(values.count ? ["--count", values.count] : [])),
     send,
     onSuccess(summary) {
       toast(summary);
@@ -69,7 +130,7 @@ export async function openRedrive(onSent) {
     let result, summary;
     do {
       // The first request's `beforeMs` leaves out messages that fail again during the redrive.
-      result = await api.send(request({ ...values, count: limit - redriven }, result?.beforeMs));
+      result = await api.send(bulkRequest({ ...values, count: limit - redriven }, result?.beforeMs));
       redriven += result.redriven;
       summary = `Redrove ${format.count(redriven, "message")}, ${format.number(result.remaining)} remaining.`;
       showProgress(summary, redriven / Math.min(limit, redriven + result.remaining) || 0);
@@ -78,16 +139,36 @@ export async function openRedrive(onSent) {
   }
 }
 
-function parseSource(text, { subscription }) {
-  if (!text) return `${topic.name}-${subscription}-DLQ`;
-  return text.includes("/") ? text : `${config.namespace}/${text}`;
-}
+/** The request that redrives `letters`, each with a `segmentId`, an `offset` and any `edited` copy. */
+export const selectedRequest = (values, letters) =>
+  request(values, "redriveSelected", {
+    body: { messages: letters.map(({ segmentId, offset, edited }) => ({ segmentId, offset, edited })) },
+  });
 
-function request({ subscription, deadLetterTopic, count }, beforeMs) {
-  const maxMessages = Math.min(count ?? Infinity, MAX_MESSAGES_PER_REQUEST);
-  return {
-    method: "POST",
-    path: topic.path("subscriptions", subscription, "redrive"),
-    query: { deadLetterTopic, maxMessages, beforeMs },
-  };
+/** Redrive the chosen dead letters of this topic. */
+export function openSelectedRedrive(letters, onSent) {
+  actionDialog({
+    title: `Redrive ${format.count(letters.length, "dead letter")}`,
+    submitLabel: "Redrive",
+    permission: "consume",
+    description: `${DESCRIPTION} The other dead letters stay available for a later redrive.`,
+    fields: originFields(findOrigin(letters)),
+    request: (values) => selectedRequest(values, letters),
+    cli: (values) => cli(values, ...letters.flatMap((letter) => ["-m", messageId(letter)])),
+    async send(values) {
+      let redriven = 0;
+      let result;
+      do {
+        result = await api.send(selectedRequest(values, letters));
+        redriven += result.redriven;
+      } while (result.remaining > 0);
+      return redriven;
+    },
+    onSuccess(redriven) {
+      const skipped = letters.length - redriven;
+      const note = skipped > 0 ? ` Skipped ${format.number(skipped)} that had already been redriven.` : "";
+      toast(`Redrove ${format.count(redriven, "message")}.${note}`, note ? "warning" : "success");
+      onSent();
+    },
+  });
 }

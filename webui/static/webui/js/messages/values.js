@@ -11,6 +11,7 @@ const BYTES_PER_ROW = 16;
 const hex = (value, digits) => value.toString(16).padStart(digits, "0");
 const hexBytes = (bytes) => Array.from(bytes, (byte) => hex(byte, 2)).join(" ");
 
+export const messageId = ({ segmentId, offset }) => `${segmentId}:${offset}`;
 export const isBinary = (message) => "valueBase64" in message;
 
 /** Replace invisible characters with their JSON escapes. */

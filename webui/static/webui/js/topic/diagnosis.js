@@ -2,6 +2,7 @@
 
 import { problemBanner, uncertaintyBanner } from "../diagnosis/problems.js";
 import { banner, button, config, format, h } from "../kit/index.js";
+import { hotKeyNote } from "../messages/hot_keys.js";
 import { topic } from "./store.js";
 
 const MAX_BANNERS = 3;
@@ -13,13 +14,15 @@ export function topicBanners({ diagnosis, stats }) {
   );
   const hidden = diagnosis ? diagnosis.total - diagnosis.counts.service - MAX_BANNERS : 0;
   return [
-    own.slice(0, MAX_BANNERS).map((problem) => problemBanner(problem)),
+    own.slice(0, MAX_BANNERS).map((problem) => problemBanner(problem, { note: note(problem) })),
     hidden > 0 && h("p", { class: "muted small" }, `The topic has ${format.count(hidden, "more problem")}.`),
     services.slice(0, 1).map((problem) => problemBanner(problem)),
     diagnosis !== undefined && uncertaintyBanner(diagnosis),
     own.length === 0 && stats?.storageSize === 0 && stats.producerCount === 0 && !config.attached && unused(),
   ];
 }
+
+const note = ({ kind, details }) => kind === "overload" && hotKeyNote(details.segmentId);
 
 function unused() {
   return banner({

@@ -5,6 +5,7 @@ import {
   bindFilters,
   button,
   byId,
+  can,
   emptyState,
   equivalents,
   format,
@@ -16,13 +17,20 @@ import {
   render,
   segmented,
 } from "../kit/index.js";
-import { messageId, openSelectedMessage } from "../messages/details.js";
+import { openSelectedMessage } from "../messages/details.js";
+import { openDownload } from "../messages/download.js";
 import { openProduce } from "../messages/produce.js";
-import { PAGE_SIZE, readPage, readTail, TAIL_SIZE } from "../messages/reader.js";
-import { openRedrive } from "../messages/redrive.js";
+import { PAGE_SIZE, read, readTail, TAIL_SIZE } from "../messages/reader.js";
+import {
+  findOrigin,
+  MAX_MESSAGES_PER_REQUEST,
+  openRedrive,
+  openSelectedRedrive,
+} from "../messages/redrive.js";
+import { Scan, scanProgress, scanWarnings } from "../messages/scan.js";
 import { openSkipCorrupt } from "../messages/skip.js";
 import { openUpload } from "../messages/upload.js";
-import { textPreview, valuePreview } from "../messages/values.js";
+import { messageId, textPreview, valuePreview } from "../messages/values.js";
 import { topic } from "./store.js";
 
 const MODES = { newest: "Newest first", oldest: "Oldest first", tail: "Live tail" };
@@ -41,11 +49,19 @@ const produceButton = () =>
     permission: "produce",
     onclick: () => openProduce(showNewest),
   });
+const isSearch = () => ["key", "text", "field", "property"].some((name) => params.get(name));
+const isDeadLetter = (message) => findOrigin([message]) !== null;
+/** The selected dead letters, by id. */
+const selected = new Map();
+/** `page` is a `Scan`, or the result of `readTail`. */
 let polling, page;
 let earlierCursors = [];
 
 const columns = [
-  { label: "Segment:offset", cell: (message) => messageLink(messageId(message)) },
+  {
+    label: "Segment:offset",
+    cell: (message) => h("div", { class: "row nowrap" }, checkbox(message), messageLink(messageId(message))),
+  },
   {
     label: "Stored",
     cell: (message) => h("span", { class: "nowrap muted" }, format.dateTime(message.storedAtMs)),
@@ -91,7 +107,7 @@ function showFilterError() {
   render(
     byId("filter-error"),
     invalid
-      ? `${invalid.labels[0].textContent}: ${invalid.validationMessage}`
+      ? `${invalid.labels[0].textContent}: ${invalid.validity.patternMismatch ? invalid.title : invalid.validationMessage}`
       : isReversed && "The start time must be before the end time.",
   );
 }
@@ -105,15 +121,53 @@ function messageLink(message) {
   return h("a", { href: topic.url("messages", { message }), onclick }, message);
 }
 
+function select(messages, isSelected) {
+  for (const message of messages) {
+    if (!isSelected) selected.delete(messageId(message));
+    else if (selected.size < MAX_MESSAGES_PER_REQUEST) selected.set(messageId(message), message);
+  }
+  if (page) draw();
+}
+
+function checkbox(message) {
+  return (
+    isDeadLetter(message) &&
+    h("input", {
+      type: "checkbox",
+      checked: selected.has(messageId(message)),
+      "aria-label": `Select ${messageId(message)}`,
+      onchange: (event) => select([message], event.target.checked),
+    })
+  );
+}
+
+function selectionBar() {
+  const letters = page.messages.filter(isDeadLetter);
+  if (letters.length === 0 && selected.size === 0) return null;
+  const clear = () => select([...selected.values()], false);
+  return [
+    h("span", { class: "muted small" }, `${format.count(selected.size, "dead letter")} selected`),
+    button("Redrive selected", {
+      icon: "rotate-ccw",
+      permission: "consume",
+      disabledReason: selected.size === 0 && "Select dead letters first.",
+      onclick: () => openSelectedRedrive([...selected.values()], clear),
+    }),
+    button("Select page", { variant: "quiet", onclick: () => select(letters, true) }),
+    button("Clear selection", { variant: "quiet", onclick: clear }),
+  ];
+}
+
+/** On a dead-letter topic, redrive from it. Its newest message tells, whatever the filters are. */
+async function redriveAll() {
+  const { messages } = await read({ order: "newest", count: 1 }).catch(() => ({ messages: [] }));
+  openRedrive(findOrigin(messages), showNewest);
+}
+
 function empty() {
   if (mode() === "tail")
     return emptyState({ icon: "radio", title: "Waiting for messages", actions: produceButton() });
-  if (page.hasMore)
-    return emptyState({
-      icon: "search",
-      title: "No match so far",
-      text: "Select Next to search further, or narrow the time range.",
-    });
+  if (page.hasMore) return emptyState({ icon: "search", title: "No match so far" });
   if (params.get("cursor")) return emptyState({ title: "No more messages" });
   if (filterNames.some((name) => params.get(name))) {
     return emptyState({
@@ -145,46 +199,74 @@ function pager() {
       button(earlierCursors.length > 0 ? "Previous" : "First page", {
         onclick: () => params.set({ cursor: earlierCursors.pop() }),
       }),
-    page.hasMore && button("Next", { key: "next", onclick: next }),
+    page.hasMore && page.isDone && button("Next", { key: "next", onclick: next }),
   ];
 }
 
 function show(result) {
-  page = result;
+  if (result === page) return;
+  replacePage(result);
+  if (page instanceof Scan) page.run();
+  else draw();
+}
+
+function replacePage(next) {
+  const previous = page;
+  page = next;
+  if (previous instanceof Scan) previous.stop();
+}
+
+function draw() {
   table.update(page.messages);
   render(byId("pager"), pager());
+  render(byId("selection"), selectionBar());
   render(
     byId("scan-notice"),
+    page instanceof Scan && (isSearch() || !page.isDone) && scanProgress(page),
     page.jumped &&
       banner({
         text: "Messages arrived faster than the tail can show them, so it skipped ahead. Filter by key or segment to see fewer.",
       }),
-    page.skipped &&
-      banner({
-        tone: "warning",
-        text: "Some messages may be missing, because they are corrupt or were deleted during the scan.",
-      }),
+    scanWarnings(page),
   );
 }
 
-function cli({ key, segmentId, offset, sinceMs, untilMs }) {
+function loadPage(query) {
+  const cursor = params.get("cursor");
+  // A search can take long, so only the Refresh button repeats it.
+  if (isSearch() && page?.firstCursor === cursor) return page;
+  const onChange = (scan) => scan === page && draw();
+  return new Scan({
+    read: (next) => read({ ...query, ...next }),
+    wanted: PAGE_SIZE,
+    cursor,
+    onChange,
+  }).step();
+}
+
+function cliFilters({ key, text, field, property, segmentId, offset, sinceMs, untilMs }) {
   const isoTime = (timeMs) => (timeMs === null ? null : new Date(timeMs).toISOString());
   const options = {
     "--key": key,
+    "--text": text,
+    "--field": field,
+    "--property": property,
     "--segment-id": segmentId,
     "--offset": offset,
     "--from": isoTime(sinceMs),
     "--to": isoTime(untilMs),
   };
-  return [
-    "messages",
-    mode() === "tail" ? "tail" : "browse",
-    topic.name,
-    ...(mode() === "newest" ? ["--newest"] : []),
-    ...Object.entries(options)
-      .filter(([, value]) => value !== null)
-      .flat(),
-  ];
+  return Object.entries(options)
+    .filter(([, value]) => value !== null)
+    .flat();
+}
+
+function cli(filters) {
+  const commands = isSearch()
+    ? { newest: ["search"], oldest: ["search", "--oldest"] }
+    : { newest: ["browse", "--newest"], oldest: ["browse"] };
+  const [command, ...order] = commands[mode()] ?? ["tail"];
+  return ["messages", command, topic.name, ...order, ...cliFilters(filters)];
 }
 
 function start() {
@@ -192,6 +274,9 @@ function start() {
   const offset = segmentId === null ? null : params.integer("offset");
   const filters = {
     key: params.get("key"),
+    text: params.get("text"),
+    field: params.get("field"),
+    property: params.get("property"),
     segmentId,
     offset,
     sinceMs: params.integer("from"),
@@ -214,19 +299,23 @@ function start() {
       onchange: (value) => params.set({ mode: value }),
     }),
     button("Refresh", { icon: "refresh-cw", onclick: restart }),
+    button("Download results", {
+      icon: "download",
+      onclick: () => openDownload(filters, cliFilters(filters)),
+    }),
     button("Upload file", { icon: "upload", permission: "produce", onclick: () => openUpload(showNewest) }),
     button("Redrive dead letters", {
       icon: "rotate-ccw",
-      permission: "produce",
-      onclick: () => openRedrive(showNewest),
+      permission: can("consume") ? "consume" : "produce",
+      onclick: redriveAll,
     }),
     button("Skip a corrupt batch", { permission: "admin", onclick: () => openSkipCorrupt(restart) }),
   );
   polling?.stop();
-  page = null;
+  replacePage(null);
   polling = poll({
     element: byId("results"),
-    load: () => (isTail ? readTail(filters, page) : readPage({ ...query, cursor: params.get("cursor") })),
+    load: () => (isTail ? readTail(filters, page) : loadPage(query)),
     show,
     dependsOn: ["cursor"],
     intervalMs: isTail ? TAIL_INTERVAL_MS : BROWSE_INTERVAL_MS,
@@ -244,9 +333,12 @@ function restart() {
 start();
 form.addEventListener("input", showFilterError);
 params.subscribe([...filterNames, "mode"], restart);
-params.subscribe(["message"], openSelectedMessage);
-openSelectedMessage();
+params.subscribe(["message"], () => openSelectedMessage(restart));
+openSelectedMessage(restart);
 onAction("produce", () => openProduce(showNewest));
 onAction("upload", () => openUpload(showNewest));
-onAction("redrive", () => openRedrive(showNewest));
-topic.gone.then(() => polling.stop());
+onAction("redrive", () => (params.get("subscription") ? openRedrive(null, showNewest) : redriveAll()));
+topic.gone.then(() => {
+  polling.stop();
+  replacePage(null);
+});

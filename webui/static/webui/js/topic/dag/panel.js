@@ -14,6 +14,7 @@ import {
   timeRange,
   timeRangeQuery,
 } from "../../kit/index.js";
+import { hotKeyList } from "../../messages/hot_keys.js";
 import { topic } from "../store.js";
 import { canChangeLayout, describePreview, layoutButtons } from "./actions.js";
 import { FULL_RANGE, isActive } from "./lineage.js";
@@ -108,6 +109,7 @@ export function mountPanel(card, view) {
           ),
         }),
       }),
+      segment.state !== "PRUNED" && hotKeyList(segmentId),
       h(
         "div",
         { class: "stack" },

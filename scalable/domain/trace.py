@@ -1,0 +1,18 @@
+"""The states that a message can have in a subscription. docs/how-to/search.md explains each one."""
+
+from typing import Literal
+
+MessageState = Literal[
+    "uncommitted",
+    "aborted",
+    "acknowledged",
+    "dead_lettered",
+    "expired",
+    "acknowledging",
+    "blocked",
+    "waiting_for_parent",
+    "delivered",
+    "delayed",
+    "waiting",
+    "unacknowledged",
+]

@@ -1,0 +1,229 @@
+"""Follow one key through a topic's segments and subscriptions (see docs/design/search.md)."""
+
+from bisect import bisect_right
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+from uuid import UUID
+
+from msgspec.structs import replace
+
+from scalable.domain.errors import InvalidName, SubscriptionNotFound, TopicDeleted, TopicNotFound
+from scalable.domain.keyspace import bucket_hash, key_hash, segment_hash
+from scalable.domain.names import TopicName
+from scalable.domain.segments import Segment
+from scalable.domain.subscriptions import dead_letters
+from scalable.domain.subscriptions.assignment import BucketKey, SubscriptionType, cursor_names
+from scalable.domain.trace import MessageState
+from scalable.metadata import subscriptions, topics
+from scalable.metadata.clock import database_now, milliseconds
+from scalable.metadata.subscriptions import SubscriptionRecord
+from scalable.metadata.topics import TopicRecord
+from scalable.services.decoding import Scan
+from scalable.services.messages.browse import BrowsedMessage, Filters, MessagePage, browse
+from scalable.services.subscriptions.backlog import read_backlogs
+from scalable.storage.registry import get_storage
+from scalable.storage.types import OffsetState, SegmentKey
+
+MAX_MESSAGES = 100
+MAX_SUBSCRIPTIONS = 100
+MAX_DEAD_LETTERS = 1_000
+"""How many of the key's dead letters one request reads from each dead-letter topic."""
+
+
+class DeadLetter(NamedTuple):
+    topic: TopicName
+    segment_id: int
+    offset: int
+
+
+class Delivery(NamedTuple):
+    """A message's state in one subscription. `scalable.wire.rest.TracedDelivery` describes the fields."""
+
+    state: MessageState
+    deliveries: int = 0
+    consumer: str | None = None
+    due_at_ms: int | None = None
+    transaction_id: UUID | None = None
+    dead_letter: DeadLetter | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Trace:
+    """A page of a key's messages, and for each of them its deliveries by subscription name.
+
+    `unchecked` names the queues in which an acknowledged message may be a dead letter. `omitted` counts the
+    subscriptions beyond the limit.
+    """
+
+    path: list[Segment]
+    page: MessagePage
+    deliveries: list[dict[str, Delivery]]
+    subscriptions: Sequence[SubscriptionRecord]
+    unchecked: frozenset[str]
+    omitted: int
+
+
+def trace(
+    *,
+    name: TopicName,
+    key: str,
+    count: int,
+    may_read: Callable[[TopicName], bool],
+    backward: bool = False,
+    cursor: str | None = None,
+    subscription: str | None = None,
+    dead_letter_topic: TopicName | None = None,
+) -> Trace:
+    """Trace up to `count` messages. Those of open and aborted transactions have no value or properties.
+
+    Dead letters are looked for in `dead_letter_topic`, or else in each queue's default, if the caller
+    `may_read` that topic.
+
+    Raises SubscriptionNotFound, or any error of `browse`.
+    """
+    incarnation = subscriptions.get_incarnation(name)
+    listed = [each for each in subscriptions.list_for_topic(incarnation) if subscription in (None, each.name)]
+    if subscription is not None and not listed:
+        raise SubscriptionNotFound(subscription=subscription)
+    page = browse(
+        name=name, filters=Filters(key=key), count=count, backward=backward, cursor=cursor, uncommitted=True
+    )
+    page.messages[:] = map(_conceal_uncommitted, page.messages)
+    topic, shown = topics.read(name), listed[:MAX_SUBSCRIPTIONS]
+    if topic.incarnation != incarnation:
+        raise TopicDeleted(topic=str(name))
+    deliveries = list(_Deliveries(topic, shown, key).describe(page.messages)) if page.messages else []
+    # A worker acknowledges after it has stored the dead letter, so reading in this order misses none.
+    letters = _DeadLetters(name, key, may_read, dead_letter_topic)
+    queues = [each.name for each in shown if each.type is SubscriptionType.QUEUE]
+    unchecked = frozenset(queue for queue in queues if not letters.mark(queue, page.messages, deliveries))
+    hash16 = segment_hash(key_hash(key))
+    path = [each for _, each in sorted(topic.layout.segments.items()) if each.hash_range.contains(hash16)]
+    return Trace(path, page, deliveries, shown, unchecked, len(listed) - len(shown))
+
+
+def _conceal_uncommitted(message: BrowsedMessage) -> BrowsedMessage:
+    if message.outcome == "committed":
+        return message
+    return message._replace(record=replace(message.record, value=None, properties={}))
+
+
+class _Deliveries:
+    """Reads the state of a key's messages from the cursors, the assignments and the open transactions."""
+
+    def __init__(self, topic: TopicRecord, listed: Sequence[SubscriptionRecord], key: str) -> None:
+        self._topic, self._listed, self._bucket_hash = topic, listed, bucket_hash(key_hash(key))
+        ordered = [each for each in listed if each.type is not SubscriptionType.QUEUE]
+        backlogs = read_backlogs(topic, ordered)
+        self._waits = {each.name: backlog.waits for each, backlog in zip(ordered, backlogs, strict=True)}
+        self._owners = subscriptions.ownerships_by_subscription([each.subscription_id for each in ordered])
+        self._pins = get_storage().find_pins(incarnation=topic.incarnation)
+        self._now_ms = milliseconds(database_now())
+
+    def describe(self, messages: Sequence[BrowsedMessage]) -> Iterator[dict[str, Delivery]]:
+        """Yield each message's deliveries. A subscription or segment that was just deleted is left out."""
+        found: dict[tuple[int, int], dict[str, Delivery]] = {}
+        for segment_id in {each.segment_id for each in messages} & self._topic.layout.segments.keys():
+            segment = self._topic.layout.get(segment_id)
+            stored = {each.offset: each for each in messages if each.segment_id == segment_id}
+            cursors = {self._find_cursor(each, segment): each for each in self._listed}
+            store = SegmentKey(self._topic.incarnation, segment_id)
+            states = get_storage().offset_states(store, cursors=cursors, offsets=stored)
+            for (cursor, offset), state in sorted(states.items()):
+                delivery = self._describe(stored[offset], cursors[cursor], segment, state)
+                found.setdefault((segment_id, offset), {})[cursors[cursor].name] = delivery
+        return (found.get((each.segment_id, each.offset), {}) for each in messages)
+
+    def _find_bucket(self, subscription: SubscriptionRecord, segment: Segment) -> int:
+        return bisect_right(segment.entry_bucket_splits, self._bucket_hash) if subscription.key_shared else 0
+
+    def _find_cursor(self, subscription: SubscriptionRecord, segment: Segment) -> str:
+        names = cursor_names(subscription.name, subscription.key_shared, segment.entry_bucket_splits)
+        return names[self._find_bucket(subscription, segment)]
+
+    def _describe(
+        self, message: BrowsedMessage, subscription: SubscriptionRecord, segment: Segment, state: OffsetState
+    ) -> Delivery:
+        is_queue = subscription.type is SubscriptionType.QUEUE
+        if message.outcome != "committed":
+            is_open = message.outcome == "open"
+            return Delivery("uncommitted" if is_open else "aborted", transaction_id=message.transaction_id)
+        if state.is_acknowledged:
+            # A trim moves the cursor of a stream past the batches that it keeps for queues.
+            may_be_missed = state.is_trimmed and not is_queue and subscription.missed_messages
+            return Delivery("expired" if may_be_missed else "acknowledged")
+        if state.held_by:
+            return Delivery("acknowledging", state.deliveries, transaction_id=state.held_by)
+        if blocker := self._find_blocker(message, in_ancestors=not is_queue):
+            return Delivery("blocked", transaction_id=blocker)
+        if is_queue:
+            return self._describe_job(message, state)
+        if self._waits[subscription.name].get(segment.segment_id):
+            return Delivery("waiting_for_parent")
+        unit = BucketKey(segment.segment_id, self._find_bucket(subscription, segment))
+        ownership = self._owners[subscription.subscription_id].owned.get(unit)
+        return Delivery("unacknowledged", consumer=ownership.owner if ownership else None)
+
+    def _describe_job(self, message: BrowsedMessage, state: OffsetState) -> Delivery:
+        if state.claimant is not None:
+            return Delivery("delivered", state.deliveries, state.claimant, state.due_at_ms)
+        due_at_ms = state.due_at_ms or message.header.deliver_at_ms
+        if due_at_ms > self._now_ms:
+            return Delivery("delayed", state.deliveries, due_at_ms=due_at_ms)
+        return Delivery("waiting", state.deliveries)
+
+    def _find_blocker(self, message: BrowsedMessage, *, in_ancestors: bool) -> UUID | None:
+        ancestors = self._topic.layout.ancestors(message.segment_id) if in_ancestors and self._pins else ()
+        if pinned := self._pins.keys() & ancestors:
+            return self._pins[min(pinned)].transaction_id
+        pin = self._pins.get(message.segment_id)
+        return pin.transaction_id if pin and pin.offset <= message.offset else None
+
+
+class _DeadLetters:
+    """Finds a key's dead letters. The cursor of a queue shows them only as acknowledged."""
+
+    def __init__(
+        self, name: TopicName, key: str, may_read: Callable[[TopicName], bool], chosen: TopicName | None
+    ) -> None:
+        self._name, self._key, self._may_read, self._chosen = name, key, may_read, chosen
+        self._budget = Scan()
+
+    def mark(
+        self, queue: str, messages: Sequence[BrowsedMessage], deliveries: Sequence[dict[str, Delivery]]
+    ) -> bool:
+        """Change the deliveries of the queue's dead letters, and return whether the search was complete."""
+        done = [
+            (message, states)
+            for message, states in zip(messages, deliveries, strict=True)
+            if queue in states and states[queue].state == "acknowledged"
+        ]
+        if not done:
+            return True
+        letters, is_complete = self._find(queue, since_ms=min(message.stored_at_ms for message, _ in done))
+        for message, states in done:
+            if letter := letters.get(f"{message.segment_id}:{message.offset}"):
+                states[queue] = Delivery("dead_lettered", dead_letter=letter)
+        return is_complete
+
+    def _find(self, queue: str, *, since_ms: int) -> tuple[Mapping[str, DeadLetter], bool]:
+        """Return the dead letters by the id of their original message."""
+        try:
+            topic = self._chosen or dead_letters.default_topic(self._name, queue)
+            if not self._may_read(topic) or self._budget.is_spent:
+                return {}, False
+            filters = Filters(key=self._key, since_ms=since_ms)
+            page = browse(name=topic, filters=filters, count=MAX_DEAD_LETTERS, budget=self._budget)
+        except (InvalidName, TopicNotFound):
+            if self._chosen:
+                raise
+            return {}, True  # A worker creates the default topic with its first dead letter.
+        letters = {
+            each.record.properties.get(dead_letters.ORIGINAL_MESSAGE_ID, ""): DeadLetter(
+                topic, each.segment_id, each.offset
+            )
+            for each in page.messages
+            if dead_letters.names_origin(each.record.properties, self._name, queue)
+        }
+        return letters, not (page.has_more or page.skipped)

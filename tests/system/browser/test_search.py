@@ -1,0 +1,158 @@
+"""Search, download, redrive and trace messages, and name hot keys."""
+
+import asyncio
+import base64
+import csv
+import gzip
+import json
+import re
+from typing import Any
+
+import pytest
+from playwright.async_api import Locator, Page, Route, expect
+
+from tests.support.console import Console
+
+pytestmark = pytest.mark.slow
+
+TOPIC = "scalable/public/default/orders"
+DEAD = f"{TOPIC}-billing-DLQ"
+
+
+def orders(count: int) -> list[dict[str, Any]]:
+    return [{"key": f"customer-{n % 10}", "value": {"order": n, "item": "lamp"}} for n in range(count)]
+
+
+def values(console: Console) -> list[str]:
+    return [each["value"] for each in console.call("GET", f"{TOPIC}/messages")["messages"]]
+
+
+async def press(scope: Page | Locator, name: str) -> None:
+    await scope.get_by_role("button", name=name, exact=True).press("Enter")
+
+
+async def save(page: Page, file_format: str) -> str:
+    await press(page, "Download results")
+    await page.get_by_label("Format").select_option(file_format)
+    async with page.expect_download() as download:
+        await press(page, "Download")
+    return (await (await download.value).path()).read_text(encoding="utf-8-sig")
+
+
+async def test_search_stop_continue_and_download(console: Console) -> None:
+    page, rows = console.page, console.page.locator("#messages tbody tr")
+    zipped = base64.b64encode(gzip.compress(b'{"order": -1, "item": "Piano"}')).decode()
+    console.call("PUT", f"{TOPIC}?numInitialSegments=1")
+    console.call("POST", f"{TOPIC}/messages", [{"key": "ada", "valueBase64": zipped}, *orders(500)])
+    console.call("POST", f"{TOPIC}/messages", [{"key": "=1+1", "value": "piano"}, {"value": "piano stool"}])
+    await console.open_topic("orders", "messages")
+    released = asyncio.Event()
+
+    async def one_match_per_step(route: Route) -> None:
+        if "cursor=" in route.request.url:
+            await released.wait()
+        await route.continue_(url=re.sub(r"count=\d+", "count=1", route.request.url))
+
+    await page.route(re.compile("/admin/v2/.*text=piano"), one_match_per_step)
+    await page.get_by_label("Contains text").fill("piano")
+    await expect(page.get_by_text("Searching 1 of 503 messages, found 1.")).to_be_visible()
+    await console.screenshot("search")
+    await console.check_accessibility()
+    await press(page, "Stop")
+    released.set()
+    await expect(page.get_by_text("Stopped after 2 of 503 messages")).to_be_visible()
+    await page.keyboard.press("Enter")
+    await expect(page.get_by_text("Searched 503 messages, found 3.")).to_be_visible()
+    await expect(rows.last).to_contain_text('"item": "Piano"')
+
+    table = list(csv.DictReader((await save(page, "csv")).splitlines()))
+    assert [(row["key"], row["encoding"]) for row in table] == [
+        ("ada", "decoded"),
+        ("'=1+1", "text"),
+        ("", "text"),
+    ]
+    assert json.loads((await save(page, "jsonl")).splitlines()[0])["valueBase64"] == zipped
+
+    await page.get_by_label("Contains text").fill("")
+    await page.get_by_label("JSON field").fill("order")
+    await expect(page.get_by_text("Enter a path and a value")).to_be_visible()
+    await page.get_by_label("JSON field").fill("order=41")
+    await expect(rows).to_contain_text(['"order":41'])
+    await rows.get_by_role("link", name="0:42").press("Enter")
+    await press(page, "Edit and resend")
+    await page.fill("dialog [name=value]", '{"order": 41, "item": "desk"}')
+    await press(page, "Resend")
+    await expect(rows).to_contain_text(["desk", "lamp"])
+
+
+async def test_redrive_selected_edited_and_remaining_dead_letters(console: Console) -> None:
+    page, dialog = console.page, console.page.get_by_role("dialog")
+    for topic in (TOPIC, DEAD):
+        console.call("PUT", f"{topic}?numInitialSegments=1")
+    console.call("PUT", f"{TOPIC}/subscriptions/billing?type=QUEUE")
+    origin = {"original-topic": "topic://public/default/orders", "original-subscription": "billing"}
+    console.call(
+        "POST", f"{DEAD}/messages", [{"key": "k", "value": each, "properties": origin} for each in "abcde"]
+    )
+    await console.open_topic("orders-billing-DLQ", "messages")
+
+    for message_id in ("0:1", "0:3"):
+        await page.get_by_label(f"Select {message_id}").press("Space")
+    await expect(page.get_by_text("2 dead letters selected")).to_be_visible()
+    await console.screenshot("dead-letters")
+    await console.check_accessibility()
+    await press(page, "Redrive selected")
+    await press(dialog, "Redrive")
+    await expect(page.get_by_text("Redrove 2 messages.")).to_be_visible()
+
+    await page.get_by_role("link", name="0:2").press("Enter")
+    await expect(dialog).to_contain_text("This is a dead letter")
+    await console.screenshot("dead-letter")
+    await press(page, "Edit and resend")
+    await page.fill("dialog [name=value]", "fixed")
+    await console.screenshot("resend")
+    await press(page, "Resend")
+    await expect(page.get_by_text("Redrove the edited copy.")).to_be_visible()
+
+    await press(page, "Redrive dead letters")
+    await expect(dialog).to_contain_text("orders-billing-DLQ and publishes to public/default/orders.")
+    await press(dialog, "Redrive")
+    await expect(page.get_by_text("Redrove 2 messages, 0 remaining.")).to_be_visible()
+    assert values(console) == ["b", "d", "fixed", "a", "e"]
+
+
+async def test_hot_key_leads_to_its_trace(working: Console) -> None:
+    console, page = working, working.page
+    hot = [{"key": "acme-corp", "value": {"order": n, "status": "paid"}} for n in range(6)]
+    console.call("PUT", f"{TOPIC}?numInitialSegments=1")
+    console.call("PUT", f"{TOPIC}/subscriptions/billing?type=QUEUE")
+    console.call("PUT", f"{TOPIC}/subscriptions/audit")
+    console.call("POST", f"{TOPIC}/messages", [*hot, *orders(4)])
+    console.call("POST", f"{TOPIC}/subscriptions/billing/skip?count=2")
+    await console.open_topic("orders", "topology?segment=0")
+    await expect(page.locator(".hot-keys li").first).to_have_text("acme-corp60%")
+    await console.screenshot("hot-keys")
+    await console.check_accessibility()
+
+    console.call("POST", f"{TOPIC}/split/0")
+    console.call("POST", f"{TOPIC}/messages", [hot[0], {**hot[1], "deliverAtMs": 4_000_000_000_000}])
+    transaction_id = console.call("POST", "transactions", {"timeoutSeconds": 600})["transactionId"]
+    console.call("POST", f"{TOPIC}/messages?transactionId={transaction_id}", hot[2])
+    console.call("POST", f"{TOPIC}/messages", hot[3])
+    await console.open_topic("orders", "trace")
+    await page.get_by_label("Key", exact=True).fill("acme-corp")
+    await page.keyboard.press("Enter")
+    rows = page.locator("#trace-messages tbody tr")
+    await expect(rows).to_have_count(10)
+    await expect(rows).to_contain_text(
+        ["Acknowledged", "Waiting for parent", "Delayed", "Uncommitted", "Blocked"]
+    )
+    await expect(page.get_by_role("list", name="Segments of the key").get_by_role("link")).to_have_count(2)
+    await console.screenshot("trace")
+    await console.check_accessibility()
+
+    await console.log_in("support")
+    console.call("POST", f"{TOPIC}/permissions/user:support", ["lookup"])
+    await console.open_topic("orders", "topology?segment=0")
+    await expect(page.get_by_role("heading", name="Segment 0")).to_be_visible()
+    await expect(page.locator("[data-hot-keys]")).to_have_count(0)

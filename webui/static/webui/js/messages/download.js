@@ -1,0 +1,93 @@
+/** The Download dialog, which saves the messages that match the filters as JSON Lines or CSV. */
+
+import { actionDialog, download, format, toast } from "../kit/index.js";
+import { topic } from "../topic/store.js";
+import { addProgress } from "./progress.js";
+import { read, WHOLE_VALUE_BYTES } from "./reader.js";
+
+const DEFAULT_MESSAGES = 10_000;
+const MAX_MESSAGES = 1_000_000;
+// The server decodes a limited amount per page.
+const PAGE_SIZE = 200;
+// The file stays in the browser's memory until it is saved.
+const MAX_CHARACTERS = 200e6;
+const CSV_COLUMNS = ["segmentId", "offset", "storedAt", "key", "value", "encoding", "properties"];
+const CSV_VALUE_FIELDS = { decoded: "decoded", text: "value", base64: "valueBase64" };
+const FORMULA = /^(\s*[=+\-@\uff1d\uff0b\uff0d\uff20]|[\t\r\n])/;
+
+const FORMATS = {
+  jsonl: { type: "application/jsonl", head: "", line: (message) => `${JSON.stringify(message)}\n` },
+  // Without the byte order mark, Excel does not read the file as UTF-8.
+  csv: { type: "text/csv", head: `\ufeff${csvRow(CSV_COLUMNS)}`, line: csvLine },
+};
+
+/** Quote the cells, and keep a spreadsheet from running a producer's text as a formula. */
+function csvRow(cells) {
+  const quote = (text) => `"${FORMULA.test(text) ? "'" : ""}${text.replaceAll('"', '""')}"`;
+  return `${cells.map((cell) => quote(String(cell ?? ""))).join(",")}\r\n`;
+}
+
+function csvLine(message) {
+  const [encoding, field] = Object.entries(CSV_VALUE_FIELDS).find(
+    ([, name]) => typeof message[name] === "string",
+  ) ?? ["null"];
+  const { segmentId, offset, storedAtMs, key, properties } = message;
+  const storedAt = new Date(storedAtMs).toISOString();
+  return csvRow([segmentId, offset, storedAt, key, message[field], encoding, JSON.stringify(properties)]);
+}
+
+/** `cliFilters` has the arguments of the CLI that equal `filters`. */
+export function openDownload(filters, cliFilters) {
+  const query = { ...filters, order: "newest", maxValueBytes: WHOLE_VALUE_BYTES };
+  const dialog = actionDialog({
+    title: "Download messages",
+    submitLabel: "Download",
+    description: "Save the newest messages that match the filters, in order and with their complete values.",
+    fields: [
+      { name: "type", label: "Format", type: "select", options: { jsonl: "JSON Lines", csv: "CSV" } },
+      {
+        name: "limit",
+        label: "Maximum messages",
+        type: "number",
+        required: true,
+        min: 1,
+        max: MAX_MESSAGES,
+        value: DEFAULT_MESSAGES,
+        help: "The CLI has no limit.",
+      },
+    ],
+    request: () => ({ path: topic.path("messages"), query }),
+    cli: ({ type }) => ["messages", "export", topic.name, ...cliFilters, "--format", type],
+    send,
+  });
+  const showProgress = addProgress(dialog);
+
+  async function send({ type, limit }) {
+    const lines = [];
+    let [scanned, characters, mayLackSome] = [0, 0, false];
+    let page;
+    do {
+      page = await read({ ...query, cursor: page?.cursor, count: Math.min(PAGE_SIZE, limit - lines.length) });
+      for (const line of page.messages.map(FORMATS[type].line)) {
+        lines.push(line);
+        characters += line.length;
+      }
+      scanned += page.scanned;
+      mayLackSome ||= page.skipped || page.undecoded > 0;
+      const ratio = Math.max(lines.length / limit, scanned / (scanned + page.remaining) || 0);
+      showProgress(`Found ${format.count(lines.length, "message")} so far.`, ratio);
+      if (!dialog.open) return;
+    } while (page.hasMore && lines.length < limit && characters < MAX_CHARACTERS);
+    download(
+      `${topic.shortName}.${type}`,
+      new Blob([FORMATS[type].head, ...lines.reverse()]),
+      FORMATS[type].type,
+    );
+    const notes = [
+      `Saved ${format.count(lines.length, "message")}.`,
+      page.hasMore && "The download reached its limit before the oldest message.",
+      mayLackSome && "Some messages could not be read, and may be missing.",
+    ].filter(Boolean);
+    toast(notes.join(" "), notes.length > 1 ? "warning" : "success");
+  }
+}

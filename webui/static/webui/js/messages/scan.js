@@ -1,0 +1,110 @@
+/** A scan of a topic in bounded requests, which the user can stop and continue. */
+
+import { api, banner, button, format, h } from "../kit/index.js";
+
+export class Scan {
+  messages = [];
+  /** The latest response. */
+  last = null;
+  scanned = 0;
+  undecoded = 0;
+  skipped = false;
+  isRunning = false;
+  error = null;
+  #read;
+  #onChange;
+  #isLooping = false;
+
+  /**
+   * @param {object} options
+   * @param {(page: {cursor: ?string, count: number}) => Promise<object>} options.read
+   * @param {number} options.wanted The scan pauses when it has this many messages.
+   * @param {?string} [options.cursor]
+   * @param {(scan: Scan) => void} options.onChange
+   */
+  constructor({ read, wanted, cursor = null, onChange }) {
+    Object.assign(this, { wanted, cursor, firstCursor: cursor });
+    this.#read = read;
+    this.#onChange = onChange;
+  }
+
+  get hasMore() {
+    return this.last?.hasMore ?? true;
+  }
+
+  get isDone() {
+    return !this.hasMore || this.messages.length >= this.wanted;
+  }
+
+  /** Send one request. Throws ApiError. */
+  async step() {
+    const page = await this.#read({ cursor: this.cursor, count: this.wanted - this.messages.length });
+    this.last = page;
+    this.cursor = page.cursor;
+    this.messages = [...this.messages, ...page.messages];
+    this.scanned += page.scanned;
+    this.undecoded += page.undecoded ?? 0;
+    this.skipped ||= page.skipped;
+    return this;
+  }
+
+  /** Send requests until the scan is done, fails or is stopped. */
+  async run() {
+    this.isRunning = !this.isDone;
+    this.error = null;
+    this.#onChange(this);
+    if (this.#isLooping) return; // The request that was running at the stop has not ended yet.
+    this.#isLooping = true;
+    while (this.isRunning) {
+      try {
+        await this.step();
+      } catch (error) {
+        if (!(error instanceof api.ApiError)) reportError(error);
+        this.error = error;
+      }
+      this.isRunning &&= !this.error && !this.isDone;
+      this.#onChange(this);
+    }
+    this.#isLooping = false;
+  }
+
+  stop() {
+    this.isRunning = false;
+    this.#onChange(this);
+  }
+}
+
+/** Show how far a scan has come, with a button that stops or continues it. */
+export function scanProgress(scan) {
+  const total = scan.scanned + scan.last.remaining;
+  const searched = scan.hasMore
+    ? `${format.number(scan.scanned)} of ${format.count(total, "message")}`
+    : format.count(total, "message");
+  const verb = scan.isRunning ? "Searching" : scan.isDone ? "Searched" : "Stopped after";
+  return h(
+    "div",
+    { class: "row scan-progress" },
+    h("span", { class: "muted small" }, `${verb} ${searched}, found ${format.number(scan.messages.length)}.`),
+    !scan.isDone && [
+      h("progress", { class: "grow", value: scan.scanned / total, "aria-label": "Search progress" }),
+      scan.isRunning
+        ? button("Stop", { onclick: () => scan.stop() })
+        : button("Continue", { onclick: () => scan.run() }),
+    ],
+  );
+}
+
+/** Explain why results may be missing. */
+export const scanWarnings = ({ error, skipped, undecoded }) => [
+  error && banner({ tone: "danger", text: error.message }),
+  skipped &&
+    banner({
+      tone: "warning",
+      text: "Some messages may be missing, because they are corrupt or were deleted during the scan.",
+    }),
+  undecoded > 0 &&
+    banner({
+      tone: "warning",
+      text: `Matches may be missing. The search could not decode ${format.count(undecoded, "encrypted, very large or malformed value")}.`,
+    }),
+];
