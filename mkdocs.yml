@@ -56,9 +56,11 @@ nav:
           - how-to/work-queues.md
           - how-to/workers.md
           - how-to/transactions.md
+          - how-to/outbox.md
           - how-to/schemas.md
           - how-to/handle-errors.md
           - how-to/tracing.md
+          - how-to/testing.md
           - how-to/spark-connector.md
       - Manage topics:
           - how-to/manage-topics.md
@@ -100,6 +102,7 @@ nav:
       - reference/glossary.md
       - Write applications:
           - reference/sdk.md
+          - reference/outbox.md
           - reference/cli.md
           - reference/rest.md
           - reference/transactions.md
@@ -127,6 +130,7 @@ nav:
           - design/group-commit.md
           - design/storage.md
           - design/transactions.md
+          - design/outbox.md
       - Consuming:
           - design/subscriptions.md
           - design/controller.md

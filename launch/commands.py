@@ -4,65 +4,31 @@ import argparse
 import os
 import signal
 import sys
-import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from types import FrameType
-from typing import NoReturn, TextIO
+from typing import NoReturn
 
 from launch import check, demo, pulsar_storage, testing
 from launch.addresses import LOCAL_ONLY, Addresses, resolve_addresses
-from launch.data_directory import LOGIN_LINK_FILE, DataDirectory
+from launch.data_directory import DataDirectory
 from launch.instance import Instance
 from launch.ports import HOST
 from launch.processes.process import ROOT, LaunchError
 from launch.replication import demo as geo_demo
-from launch.supervisor import Report
+from launch.terminal import (
+    interrupt_by_signal,
+    parse_directory,
+    parse_port,
+    print_banner,
+    reporter,
+    run_command,
+)
 from launch.tls import Tls
-from scalable.management.commands.prepare import LOGIN_LINK_SECONDS, PASSWORD_FILE, SUPERUSER
 from scalable.replay import command
-from scalable.utils.files import write_private_file
-from webui import vendor
 
 DEFAULT_DATA = ROOT / ".data"
 MAX_PROCESS_COUNT = 16
 """Upper limit of `--nodes` and `--workers`."""
-STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-
-
-def reporter(stream: TextIO) -> Report:
-    """Return a function that prints lines prefixed with the elapsed time."""
-    started_at = time.monotonic()
-
-    def report(line: str) -> None:
-        print(f"[{time.monotonic() - started_at:5.1f} s] {line}", file=stream, flush=True)
-
-    return report
-
-
-def interrupt_by_signal() -> None:
-    """Raise KeyboardInterrupt on the first stop signal. Ignore later ones so that shutdown completes."""
-
-    def interrupt(number: int, frame: FrameType | None) -> None:
-        for each in STOP_SIGNALS:
-            signal.signal(each, signal.SIG_IGN)
-        raise KeyboardInterrupt
-
-    for each in STOP_SIGNALS:
-        signal.signal(each, interrupt)
-
-
-def _port(text: str) -> int:
-    number = int(text) if text.isascii() and text.isdigit() else 0
-    if not 1 <= number <= 65535:
-        raise argparse.ArgumentTypeError(f"{text!r} is not a port between 1 and 65535")
-    return number
-
-
-def _directory(text: str) -> Path:
-    if not text.strip():
-        raise argparse.ArgumentTypeError("the path must not be empty")
-    return Path(text)
 
 
 def _process_count(text: str) -> int:
@@ -76,10 +42,17 @@ def _instance_options() -> argparse.ArgumentParser:
     options = argparse.ArgumentParser(add_help=False)
     data = Path(os.environ.get("SCALABLE_DATA_DIR") or DEFAULT_DATA)
     options.add_argument(
-        "--data-dir", type=_directory, metavar="D", default=data, help="default: SCALABLE_DATA_DIR, or .data"
+        "--data-dir",
+        type=parse_directory,
+        metavar="D",
+        default=data,
+        help="default: SCALABLE_DATA_DIR, or .data",
     )
     options.add_argument(
-        "--port", type=_port, metavar="N", help="port of the first web node (default: 8080 or a free port)"
+        "--port",
+        type=parse_port,
+        metavar="N",
+        help="port of the first web node (default: 8080 or a free port)",
     )
     options.add_argument("--verbose", action="store_true", help="also print the process logs")
     return options
@@ -172,44 +145,13 @@ def _load_tls(options: argparse.Namespace, addresses: Addresses = LOCAL_ONLY) ->
 
 
 def _serve(instance: Instance, *, with_demo: bool, with_pulsar: bool) -> NoReturn:
-    _print_banner(instance, new_password=instance.new_password, login_token=instance.login_token)
+    print_banner(instance, new_password=instance.new_password, login_token=instance.login_token)
     if with_demo:
         demo.main(["--pulsar"] if with_pulsar else [], instance.running)  # It prints its own errors.
         instance.start_traffic()
-        _print_banner(instance)
+        print_banner(instance)
     while True:
         signal.pause()
-
-
-def _print_banner(
-    instance: Instance, *, new_password: str | None = None, login_token: str | None = None
-) -> None:
-    services = instance.running
-    directory = services.data_directory
-    password = f"(in {directory / PASSWORD_FILE}, unless you changed it)"
-    url, *more = services.display_urls
-    sign_in = f"{url}/login#token={login_token}"
-    if sys.stdout.isatty():
-        password = new_password or password
-    elif login_token:  # Other people may read the file or the journal that receives the output.
-        write_private_file(directory / LOGIN_LINK_FILE, f"{sign_in}\n")
-        sign_in = f"with the link in {directory / LOGIN_LINK_FILE}"
-    others = "".join(f"              {each}/\n" for each in more)
-    link = (
-        f"  Sign in     {sign_in}\n"
-        f"              (works once, within {LOGIN_LINK_SECONDS // 60} minutes of startup)\n"
-        if login_token
-        else ""
-    )
-    print(
-        f"\n  Console     {url}/\n{others}{link}"
-        f"  Login       {SUPERUSER}   password {password}\n"
-        f"  REST        {url}/docs   token in {directory / 'admin-token'}\n"
-        f"  Pulsar      {services.binary_urls[0]}   for Pulsar's clients, with the same token\n"
-        f"  Logs        {directory / 'logs'}\n"
-        "  Stop        Ctrl-C\n",
-        flush=True,
-    )
 
 
 def run_demo(argv: Sequence[str]) -> int:
@@ -278,19 +220,3 @@ COMMANDS: dict[str, Callable[[Sequence[str]], int]] = {
 def main(argv: Sequence[str]) -> int:
     name, *rest = argv or ["up"]
     return run_command(COMMANDS[name], rest)
-
-
-def run_command(run: Callable[[Sequence[str]], int], argv: Sequence[str]) -> int:
-    """Run a subcommand and return its exit status. A LaunchError is printed without a traceback."""
-    try:
-        if signal.getsignal(signal.SIGINT) is signal.SIG_DFL:  # Undo the change made in __main__.
-            signal.signal(signal.SIGINT, signal.default_int_handler)
-        vendor.install()
-        return run(argv)
-    except (LaunchError, vendor.InstallError) as error:
-        print(f"error: {error}", file=sys.stderr)
-        if error.hint:
-            print(f"hint: {error.hint}", file=sys.stderr)
-        return 1
-    except KeyboardInterrupt:
-        return 130

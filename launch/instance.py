@@ -55,7 +55,8 @@ class Instance:
     `port` is the first web node's port and must be free. By default, nodes prefer their previous ports,
     and the first node initially prefers 8080. With public URLs, nodes use consecutive ports. `settings` is
     added to the environment of the product's processes. `with_pulsar` makes Apache Pulsar the default
-    storage backend.
+    storage backend. A `disposable` instance runs on a copy of a directory that `prepare` has set up, and does
+    not wait for the disk.
     """
 
     def __init__(
@@ -73,6 +74,7 @@ class Instance:
         settings: Mapping[str, str] | None = None,
         tls: Tls | None = None,
         addresses: Addresses = LOCAL_ONLY,
+        disposable: bool = False,
     ) -> None:
         addresses.check(nodes=nodes)
         configured = load_settings()
@@ -95,6 +97,7 @@ class Instance:
         self._report = report
         self._echo = echo
         self._with_pulsar = with_pulsar
+        self._disposable = disposable
         self._services: RunningServices | None = None
         self._listeners: dict[str, dict[str, str]] = {}
         self.new_password: str | None = None
@@ -156,6 +159,14 @@ class Instance:
     def database_url(self) -> str:
         return self._database_url
 
+    def prepare(self) -> None:
+        """Create the database, the secrets and the tokens, without running a node."""
+        self._supervisor = Supervisor(self._directory, report=self._report, echo=self._echo)
+        try:
+            self._prepare({**self._settings, **self._start_servers({}), **self._secrets()})
+        finally:
+            self._stop()
+
     def __enter__(self) -> Self:
         self._supervisor = Supervisor(
             self._directory, report=self._report, echo=self._echo, on_restart=self._on_restart
@@ -216,7 +227,8 @@ class Instance:
         self._directory.write_json("ports.json", {**saved_ports, **ports})
         self._database_url = environment["DATABASE_URL"]
         node_environment = {**environment, "SCALABLE_NODE_URL": public_urls[0]}
-        self._prepare(node_environment)
+        if not self._disposable:
+            self._prepare(node_environment)
         self._start_application(dict(zip(ports, public_urls, strict=True)), ports, node_environment, java)
         if java:
             self._start_reporter(urls if is_local(master) else public_urls, java)
@@ -314,7 +326,9 @@ class Instance:
                 addresses[variable] = configured
                 continue
             saved_ports[name] = free_port(saved_ports.get(name, 0))
-            service = make_service(directory=self._directory.path / name, port=saved_ports[name])
+            service = make_service(
+                directory=self._directory.path / name, port=saved_ports[name], durable=not self._disposable
+            )
             self._supervisor.start(service.spec, label=name)
             addresses[variable] = service.url
             addresses.update(service.settings)

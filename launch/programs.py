@@ -14,6 +14,7 @@ import subprocess
 import sys
 from collections.abc import Sequence
 from datetime import UTC, datetime
+from importlib.util import find_spec
 from pathlib import Path
 
 from launch.processes.process import ROOT, LaunchError
@@ -93,6 +94,10 @@ def install(name: str, *specs: str, alternative: str = "") -> Path:
 
 
 def _install_once(prefix: Path, specs: Sequence[str]) -> None:
+    if find_spec("rattler") is None:
+        raise LaunchError(
+            f"cannot download {', '.join(specs)} without py-rattler", "install scalable-topics-server[dev]"
+        )
     with prefix.with_name(f"{prefix.name}.lock").open("w") as lock:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)

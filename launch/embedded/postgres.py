@@ -82,6 +82,17 @@ def _wal_options(home: Path) -> tuple[str, ...]:
     )
 
 
+def copy_postgres(*, source: Path, directory: Path) -> None:
+    """Give the new `directory` a copy of a stopped server's cluster and password."""
+    account = placement.server_account()
+    data = placement.cluster_home(directory, account) / "data"
+    shutil.copy(source / "password", directory)
+    shutil.copytree(placement.cluster_home(source, account) / "data", data, symlinks=True)
+    if account.user is not None and account.group is not None:
+        for path in (*data.rglob("*"), data):
+            os.lchown(path, account.user, account.group)
+
+
 def remove_postgres(*, directory: Path) -> None:
     """Delete a stopped server's cluster and its `directory`."""
     placement.remove_cluster(directory)

@@ -10,6 +10,7 @@ from typing import Any
 
 import click
 
+from scalable.client.names import resolve_topic
 from scalable.domain.errors import ScalableError
 from scalable.domain.jobs import FIRST_DAY, parse_day
 from scalable.domain.migration import PERSISTENT_SCHEME
@@ -37,7 +38,7 @@ def is_utf8(value: str) -> bool:
 
 
 class TopicType(click.ParamType[TopicName]):
-    """A name in `public/default`, or `tenant/namespace/name` with or without the scheme."""
+    """A bare name, or `tenant/namespace/name` with or without the scheme."""
 
     name = "topic"
 
@@ -45,7 +46,7 @@ class TopicType(click.ParamType[TopicName]):
         if isinstance(value, TopicName):
             return value
         try:
-            return TopicName.resolve(value)
+            return resolve_topic(value)
         except ScalableError as error:
             self.fail(error.reason, param, ctx)
 

@@ -126,7 +126,7 @@ def command(
 ) -> None:
     """Manage scalable topics, and produce and consume messages.
 
-    Topics are named tenant/namespace/topic, or just topic in public/default.
+    Topics are named tenant/namespace/topic, or just topic in SCALABLE_NAMESPACE (public/default).
     Global options other than -o go before the command.
     """
     config = read_config(Path(config_file or default_config_file()), required=config_file is not None)

@@ -6,6 +6,7 @@ from functools import lru_cache
 from typing import Any
 
 from scalable.client.admin.client import Admin
+from scalable.client.names import resolve_topic
 from scalable.domain.names import TopicName
 from scalable.domain.schemas import Schema, parse_type
 from scalable.wire.schemas import Decode, build_decoder
@@ -47,7 +48,7 @@ class SchemaDecoder:
             SchemaNotFound: The topic has no schema, or not this version.
             ValueUndecodable: The value does not match the schema, or the schema's type is not supported.
         """
-        return None if value is None else self._decoders(TopicName.resolve(topic), schema_version)(value)
+        return None if value is None else self._decoders(resolve_topic(topic), schema_version)(value)
 
     def _load(self, topic: TopicName, version: int | None) -> Decode:
         found = self._admin.get_schema(topic, version)

@@ -25,6 +25,7 @@ from scalable.client.connection import (
 )
 from scalable.client.fork import current_process, require_process
 from scalable.client.history import ObservedHistory
+from scalable.client.names import resolve_topic
 from scalable.domain.errors import TopicDeleted, TopicNotFound
 from scalable.domain.keyspace import FULL_RANGE
 from scalable.domain.names import NamespaceName, TopicName
@@ -329,7 +330,7 @@ class AsyncTopologyWatch(Watch[Topology]):
         detail: Literal["layout", "full"] = "layout",
         on_change: Callable[[Topology], None] | None = None,
     ) -> None:
-        self._topic = TopicName.resolve(topic)
+        self._topic = resolve_topic(topic)
         super().__init__(address or ServiceAddress(), self._topic, client=client)
         self._detail: Literal["layout", "full"] = detail
         self._on_change = on_change

@@ -18,7 +18,14 @@ PREFIX = "SCALABLE_"
 KUBERNETES_SUFFIX = re.compile(r"_(SERVICE_(HOST|PORT(_\w+)?)|PORT(_\d+_(TCP|UDP)(_(PROTO|PORT|ADDR))?)?)$")
 """Matches the variables that Kubernetes injects for a service, such as SCALABLE_TOPICS_SERVICE_HOST."""
 CLIENT_VARIABLES = frozenset(
-    {"SCALABLE_SYSTEM_TOKEN_FILE", "SCALABLE_URL", "SCALABLE_TOKEN", "SCALABLE_TOKEN_FILE", "SCALABLE_CONFIG"}
+    {
+        "SCALABLE_SYSTEM_TOKEN_FILE",
+        "SCALABLE_URL",
+        "SCALABLE_TOKEN",
+        "SCALABLE_TOKEN_FILE",
+        "SCALABLE_CONFIG",
+        "SCALABLE_NAMESPACE",
+    }
 )
 """Variables of the load pipeline and the CLI, which the settings do not read."""
 ESCAPING = "Percent-encode special characters, such as a space, =, @ or /, in the password and the options."

@@ -12,6 +12,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import httpx
+import psutil
 import pytest
 
 from launch.ports import free_port
@@ -52,7 +53,7 @@ print(*(batch["value"][0] for part in reader.partitions() for batch in reader.re
 def run(*command: str | Path, cwd: Path, **variables: str) -> str:
     environment = {**os.environ, **variables, "PYTHONPATH": ""}
     result = subprocess.run(command, cwd=cwd, env=environment, capture_output=True, text=True, check=False)
-    assert result.returncode == 0, result.stderr
+    assert result.returncode == 0, result.stdout + result.stderr
     return result.stdout
 
 
@@ -62,8 +63,8 @@ def build_wheel(project: Path, directory: Path) -> Path:
     return wheel
 
 
-def pinned_versions() -> str:
-    return "\n".join(entry.partition(" \\\n")[0] for entry in entries(lock_path("server").read_text()))
+def pinned_versions(lock: str = "server") -> str:
+    return "\n".join(entry.partition(" \\\n")[0] for entry in entries(lock_path(lock).read_text()))
 
 
 def oldest_client_versions() -> str:
@@ -72,7 +73,7 @@ def oldest_client_versions() -> str:
     return "\n".join(ranges).replace(">=", "==")
 
 
-def install(directory: Path, *wheels: Path, pins: str) -> Path:
+def install(directory: Path, *wheels: Path | str, pins: str) -> Path:
     """Install the wheels into a new environment, constrained by `pins`. Return its `bin` directory."""
     run(sys.executable, "-m", "venv", "--without-pip", "venv", cwd=directory)
     python = directory / "venv" / "bin" / "python"
@@ -138,7 +139,8 @@ def test_each_product_file_is_in_exactly_one_wheel(client_wheel: Path, server_wh
         for package in ("scalable", "spark", "tasks", "webui")
         for path in (ROOT / package).rglob("*")
         if path.is_file() and "__pycache__" not in path.parts
-    }
+    } | {name for name in server if name.startswith("launch/")}
+    assert "launch/commands.py" not in server
 
 
 def test_client_wheel_is_small_and_works(client_wheel: Path, live_node: LiveNode, tmp_path: Path) -> None:
@@ -184,3 +186,28 @@ def test_server_wheel_runs_a_node_and_a_worker(
     assets = re.findall(r'"(/static/[^"]+)"', login_page.text)
     assets += [f"/static/webui/vendor/{each.name}/{name}" for each in vendor.PACKAGES for name in each.files]
     assert {httpx.get(url + asset, timeout=25).status_code for asset in assets} == {200}
+
+
+@pytest.mark.timeout(900)
+def test_example_project_passes_its_tests_with_only_the_wheels(
+    client_wheel: Path, server_wheel: Path, tmp_path: Path
+) -> None:
+    """The project has only the client and Django. The fixtures find the server in another environment."""
+    pins = "\n".join(pinned_versions(name) for name in ("server", "local", "dev"))
+    server, project = tmp_path / "server", tmp_path / "project"
+    server.mkdir()
+    shutil.copytree(ROOT / "examples" / "django_shop", project)
+    server_programs = install(server, client_wheel, f"{server_wheel}[dev]", pins=pins)
+    programs = install(project, f"{client_wheel}[django]", "pytest-django", "pytest-xdist", pins=pins)
+    assert not (programs / "celery").exists()
+
+    run(programs / "python", "manage.py", "makemigrations", "--check", cwd=project)
+    search_path = f"{server_programs}{os.pathsep}{os.environ['PATH']}"
+    output = run(
+        programs / "pytest", "-n", "2", f"--basetemp={tmp_path / 'run'}", cwd=project, PATH=search_path
+    )
+
+    assert "4 passed" in output
+    commands = [" ".join(each.info["cmdline"] or ()) for each in psutil.process_iter(["cmdline"])]
+    assert [command for command in commands if str(tmp_path) in command] == []
+    assert not list((tmp_path / "run").glob("scalable-topics/*/data/postgres"))

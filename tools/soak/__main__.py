@@ -3,7 +3,7 @@
 import sys
 from collections.abc import Sequence
 
-from launch.commands import interrupt_by_signal, reporter, run_command
+from launch.terminal import interrupt_by_signal, reporter, run_command
 from tools.soak import command, replication
 
 

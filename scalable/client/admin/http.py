@@ -16,6 +16,7 @@ import httpx
 from scalable.client.connection import CLOSE_TOO_BIG, ConnectionLost, ServiceAddress, Urls
 from scalable.client.credentials import Token
 from scalable.client.fork import PerProcess
+from scalable.client.names import resolve_topic
 from scalable.domain.errors import (
     IdempotencyKeyBusy,
     IdempotencyKeysFull,
@@ -260,7 +261,7 @@ def join_path(*parts: object) -> str:
 
 
 def topic_path(topic: TopicName | str, *suffix: object) -> str:
-    name = TopicName.resolve(topic)
+    name = resolve_topic(topic)
     return f"{ROOT}/{join_path(name.tenant, name.namespace, name.name, *suffix)}"
 
 

@@ -8,6 +8,7 @@ from scalable.client.admin.http import (
     page_items,
     scope_path,
 )
+from scalable.client.names import resolve_topic
 from scalable.domain.names import NamespaceName, SettingScope, TopicName
 from scalable.wire import rest
 
@@ -182,4 +183,4 @@ def _scope_path(scope: SettingScope | str, *parts: str) -> str:
 def _resolve(scope: SettingScope | str) -> SettingScope:
     if not isinstance(scope, str):
         return scope
-    return NamespaceName.parse(scope) if scope.count("/") == 1 else TopicName.resolve(scope)
+    return NamespaceName.parse(scope) if scope.count("/") == 1 else resolve_topic(scope)

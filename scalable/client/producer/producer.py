@@ -27,6 +27,7 @@ from scalable.client.credentials import Token
 from scalable.client.errors import SendTimeout
 from scalable.client.fork import current_process
 from scalable.client.history import ObservedHistory
+from scalable.client.names import resolve_topic
 from scalable.client.producer.accumulator import MessageAccumulator
 from scalable.client.producer.batches import BatchLimits, Entry, MessageId, Run, Submitted
 from scalable.client.producer.buffer import BatchResults, SendBuffer
@@ -93,7 +94,7 @@ class AsyncProducer(Generic[SentT]):
     ) -> None:
         if send_timeout_seconds is not None and not send_timeout_seconds > 0:
             raise ValueError(f"send_timeout_seconds must be positive or None, got {send_timeout_seconds}.")
-        self.topic = TopicName.resolve(topic)
+        self.topic = resolve_topic(topic)
         self._address = ServiceAddress(url, token)
         self._serializer = validate_serializer(serializer)
         self._expiry: DeduplicationExpiry = deduplication_expiry or ("idle" if name else "close")

@@ -19,6 +19,7 @@ from scalable.client.consumer.queue.consumer import (
 from scalable.client.consumer.queue.isolation import SuspectIsolation, mark_batches
 from scalable.client.consumer.queue.segment import QueueMessage
 from scalable.client.credentials import Token
+from scalable.client.names import resolve_topic
 from scalable.client.serializers import ReceivedT, Serializer, ValueT_co
 from scalable.client.transactions.work import BaseTransaction, work_of
 from scalable.domain.names import NamespaceName, TopicName
@@ -92,7 +93,7 @@ class AsyncMultiTopicQueueConsumer(
         self._ack_timeout_seconds, self._max_deliveries = ack_timeout_seconds, max_deliveries
         self._negative_ack_backoff = negative_ack_backoff
         self._dead_letter_topic = (
-            TopicName.resolve(dead_letter_topic) if isinstance(dead_letter_topic, str) else dead_letter_topic
+            resolve_topic(dead_letter_topic) if isinstance(dead_letter_topic, str) else dead_letter_topic
         )
         # Validate the options now. Otherwise each topic would fail and retry in the background.
         self._make_consumer(

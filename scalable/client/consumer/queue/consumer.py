@@ -29,6 +29,7 @@ from scalable.client.consumer.queue.receive_queue import QueueReceiveQueue
 from scalable.client.consumer.queue.segment import Claimed, QueueMessage, QueueSegment
 from scalable.client.credentials import Token
 from scalable.client.fork import current_process, require_process
+from scalable.client.names import resolve_topic
 from scalable.client.serializers import ReceivedT, Serializer
 from scalable.client.transactions.work import BaseTransaction, work_of
 from scalable.client.watch import AsyncTopologyWatch, Topology
@@ -113,7 +114,7 @@ class AsyncQueueConsumer(BaseConsumer[QueueMessage[ReceivedT]]):
         self._max_poll_interval_seconds = max_poll_interval_seconds
         _validate_options(ack_timeout_seconds, max_deliveries)
         self.name = name or f"consumer-{uuid.uuid4().hex[:12]}"
-        self.topic = TopicName.resolve(topic)
+        self.topic = resolve_topic(topic)
         self.subscription = subscription
         self._membership = Membership(self.name, self.topic, subscription)
         self._address = ServiceAddress(url, token)
@@ -157,7 +158,7 @@ class AsyncQueueConsumer(BaseConsumer[QueueMessage[ReceivedT]]):
             return None
         if topic is None:
             topic = default_topic(self.topic, self.subscription)
-        name = TopicName.resolve(topic)
+        name = resolve_topic(topic)
         if name == self.topic:
             raise ValueError("dead_letter_topic must differ from the topic being consumed.")
         return DeadLetterPublisher(

@@ -29,6 +29,7 @@ from scalable.client.consumer.stream.holds import StreamHolds
 from scalable.client.consumer.stream.receive_queue import StreamReceiveQueue
 from scalable.client.credentials import Token
 from scalable.client.fork import current_process, require_process
+from scalable.client.names import resolve_topic
 from scalable.client.serializers import ReceivedT, Serializer
 from scalable.client.transactions.work import aborts
 from scalable.domain.errors import (
@@ -73,7 +74,7 @@ class GroupMember(BaseConsumer[Message[ReceivedT]]):
     ) -> None:
         super().__init__(max_poll_interval_seconds, serializer=serializer)
         self.name = name or f"consumer-{uuid.uuid4().hex[:12]}"
-        self.topic = TopicName.resolve(topic)
+        self.topic = resolve_topic(topic)
         self.subscription = subscription
         self._membership = Membership(self.name, self.topic, subscription)
         self._address = self._controller_address = ServiceAddress(url, token)

@@ -1,0 +1,118 @@
+"""The outbox's tables, which are in the application's database."""
+
+from __future__ import annotations
+
+from typing import ClassVar
+from uuid import uuid4
+
+from django.db import connections, models, router
+from django.utils import timezone
+
+from scalable.outbox import Backlog
+
+MAX_TOPIC_LENGTH = 767
+"""Three parts of 255 characters, and two slashes."""
+
+
+class Message(models.Model):
+    """A message that has not been published. The relay deletes the row afterwards."""
+
+    id = models.BigAutoField(primary_key=True)
+    topic = models.CharField(max_length=MAX_TOPIC_LENGTH)
+    key = models.TextField(null=True)
+    value = models.BinaryField(null=True)
+    properties = models.JSONField(default=dict)
+    event_time_ms = models.BigIntegerField(default=0)
+    deliver_at_ms = models.BigIntegerField(default=0)
+    size_bytes = models.PositiveIntegerField()
+    created_at = models.DateTimeField(default=timezone.now)
+    parked_because = models.TextField(null=True)
+    """While this is set, the relay sends no message with the same topic and key."""
+
+    objects: ClassVar[models.Manager[Message]] = models.Manager()
+
+    class Meta:
+        app_label = "scalable_outbox"
+        indexes = [
+            models.Index(fields=["topic", "id"], name="scalable_outbox_order"),
+            models.Index(
+                fields=["topic"],
+                condition=models.Q(parked_because__isnull=False),
+                name="scalable_outbox_parked",
+            ),
+        ]
+
+
+class Topic(models.Model):
+    """What the relays share about one topic. See docs/design/outbox.md."""
+
+    name = models.CharField(primary_key=True, max_length=MAX_TOPIC_LENGTH)
+    label = models.UUIDField(default=uuid4)
+    """Names the topic's transactions on the server, where other applications may use the same role."""
+    lease = models.UUIDField(null=True)
+    available_at = models.DateTimeField(null=True)
+    """The end of the lease or, without one, of the pause after a failure."""
+    error = models.TextField(default="")
+    commit = models.JSONField(null=True)
+    """The batch whose transaction may have committed on the server."""
+
+    objects: ClassVar[models.Manager[Topic]] = models.Manager()
+
+    class Meta:
+        app_label = "scalable_outbox"
+
+
+def find_database(using: str | None) -> str:
+    """Return the alias to use. The outbox never reads from a replica, which may lag."""
+    return using or router.db_for_write(Message)
+
+
+def parked_messages(using: str, topic: str) -> models.QuerySet[Message]:
+    return Message.objects.using(using).filter(topic=topic, parked_because__isnull=False).order_by("id")
+
+
+def ready_messages(using: str, topic: str) -> models.QuerySet[Message]:
+    """Return the messages to send, in order. No position is kept, so one that commits late is found too."""
+    parked_keys = parked_messages(using, topic).filter(key__isnull=False).values("key")
+    candidates = Message.objects.using(using).filter(topic=topic, parked_because__isnull=True)
+    return candidates.exclude(key__in=parked_keys).order_by("id")
+
+
+def delete_messages(using: str, ids: list[int]) -> int:
+    """Delete in one statement, and return the count. `QuerySet.delete` would open a transaction."""
+    if not ids:
+        return 0
+    with connections[using].cursor() as cursor:
+        cursor.execute(
+            f"DELETE FROM {Message._meta.db_table} WHERE id IN ({', '.join(['%s'] * len(ids))})", ids
+        )
+        return int(cursor.rowcount)
+
+
+def waiting_topics(using: str) -> list[str]:
+    """Return the topics with messages. One index lookup per topic avoids reading a large backlog."""
+    names = Message.objects.using(using).order_by("topic").values_list("topic", flat=True)
+    found: list[str] = []
+    while name := names.filter(topic__gt=found[-1] if found else "").first():
+        found.append(name)
+    return found
+
+
+def read_backlogs(using: str | None) -> list[Backlog]:
+    using = find_database(using)
+    errors = dict(Topic.objects.using(using).exclude(error="").values_list("name", "error"))
+    totals = (
+        Message.objects.using(using)
+        .values_list("topic")
+        .annotate(
+            models.Count("id"),
+            models.Count("parked_because"),
+            models.Min("created_at"),
+            models.Min("parked_because"),
+        )
+        .order_by("topic")
+    )
+    return [
+        Backlog(topic, count, parked, (timezone.now() - oldest).total_seconds(), errors.get(topic, why or ""))
+        for topic, count, parked, oldest, why in totals
+    ]

@@ -1,0 +1,255 @@
+"""Move one topic's messages from the outbox to the server, once. See docs/design/outbox.md."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from itertools import accumulate
+from typing import TypedDict
+from uuid import uuid4
+
+from django import db
+from django.db.models import Q, QuerySet
+from django.db.models.functions import Now
+
+from scalable.client import Producer, Transaction, TransactionClient
+from scalable.client.connection import Urls
+from scalable.domain.errors import (
+    BatchInvalid,
+    MessageTooLarge,
+    ScalableError,
+    TransactionAborted,
+    TransactionConflict,
+    TransactionEpochCommitted,
+    TransactionExpired,
+    TransactionUnknown,
+)
+from scalable.outbox.models import Message, Topic, delete_messages, ready_messages
+
+logger = logging.getLogger("scalable.outbox")
+
+BATCH_MESSAGES = 500
+BATCH_BYTES = 4 * 1024 * 1024
+SLOW_BATCH_SECONDS = 2.0
+"""A slower batch makes the next one smaller, because the topic's readers wait for an open transaction."""
+FIRST_PAUSE_SECONDS, MAX_PAUSE_SECONDS = 0.5, 10.0
+UNIX_EPOCH = datetime.fromtimestamp(0, UTC)
+OUTCOME_UNKNOWN = (
+    "A relay stopped while it committed this message, and the server cannot tell whether it was published. "
+    "Look for it in the topic. Then retry or discard it with `manage.py outbox_parked`."
+)
+
+
+class Commit(TypedDict):
+    """A batch that is complete on the server, and the epochs of the topic's label before and after it."""
+
+    transaction_id: str
+    previous_epoch: int
+    epoch: int
+    message_ids: list[int]
+
+
+class LeaseLost(Exception):
+    """Another relay has taken over the topic."""
+
+
+class Publisher:
+    """Publishes one topic's messages in turns. One thread at a time may run a turn.
+
+    Attributes:
+        published: How many messages it has published.
+        has_failed: Whether its last turn failed.
+        last_turn_monotonic: When its last turn ended.
+    """
+
+    def __init__(
+        self, topic: str, *, using: str, url: Urls | None, client: TransactionClient, lease: timedelta
+    ) -> None:
+        self._topic, self._using, self._url, self._client = topic, using, url, client
+        self._label = f"outbox-{Topic.objects.using(using).get_or_create(name=topic)[0].label}"
+        self._lease, self._lease_duration = uuid4(), lease
+        self._producer: Producer[bytes] | None = None
+        self._batch_messages, self._pause_seconds = BATCH_MESSAGES, FIRST_PAUSE_SECONDS
+        self.published, self.has_failed, self.last_turn_monotonic = 0, False, time.monotonic()
+
+    @property
+    def _row(self) -> QuerySet[Topic]:
+        return Topic.objects.using(self._using).filter(name=self._topic)
+
+    @property
+    def _leased_row(self) -> QuerySet[Topic]:
+        return self._row.filter(lease=self._lease)
+
+    def _messages(self, ids: Sequence[int]) -> QuerySet[Message]:
+        return Message.objects.using(self._using).filter(id__in=ids)
+
+    def take_turn(self, should_continue: Callable[[], bool], *, skip_pause: bool = False) -> bool:
+        """Lease the topic and publish batches. Return False if the topic is leased or paused.
+
+        A failure is stored in the topic's row and pauses the topic. Only a database error is raised.
+        """
+        self._lease = uuid4()
+        is_free = Q(available_at__lte=Now()) | (Q(lease=None) if skip_pause else Q(available_at=None))
+        if not self._row.filter(is_free).update(lease=self._lease, available_at=Now() + self._lease_duration):
+            return False
+        self.has_failed = False
+        try:
+            if commit := self._row.get().commit:
+                self._finish(commit)
+            while self._publish_batch() and should_continue():
+                pass
+        except LeaseLost:
+            logger.warning("Another relay has taken over %s", self._topic)
+        except db.Error:
+            raise
+        except Exception as error:
+            self._pause(error)
+        else:
+            self._leased_row.update(lease=None, available_at=None, error="")
+        finally:
+            self.last_turn_monotonic = time.monotonic()
+        return True
+
+    def renew_lease(self) -> bool:
+        """Extend the lease of a running turn, or return False if it is lost. Any thread may call this."""
+        return bool(self._leased_row.update(available_at=Now() + self._lease_duration))
+
+    def _pause(self, error: Exception) -> None:
+        seconds, reason = self._pause_seconds, describe(error)
+        logger.warning("Cannot publish to %s. Trying again in %g s. %s", self._topic, seconds, reason)
+        self._leased_row.update(lease=None, available_at=Now() + timedelta(seconds=seconds), error=reason)
+        self.has_failed, self._pause_seconds = True, min(2 * seconds, MAX_PAUSE_SECONDS)
+        self._batch_messages = 1  # A whole batch may never fit a quota or a rate limit.
+        self.close()
+
+    def close(self) -> None:
+        """Disconnect the producer. Its unconfirmed messages are in a transaction that will not commit."""
+        producer, self._producer = self._producer, None
+        if producer is not None:
+            with suppress(Exception):  # `close` repeats the error that stopped the producer.
+                producer.close(timeout_seconds=1)
+
+    # Sending
+
+    def _publish_batch(self) -> bool:
+        """Publish the oldest messages in one transaction. Return False if there are none."""
+        messages = self._read_batch()
+        if not messages:
+            return False
+        if self._producer is None or self._producer.stopped:
+            self.close()
+            self._producer = Producer(self._url, self._topic)
+        previous_epoch = self._read_epoch() or self._create_label()
+        epoch, started = _next_epoch(previous_epoch), time.monotonic()
+        # Beginning also aborts the transaction of a killed relay, which would block the topic's readers.
+        with self._client.transaction(label=self._label, epoch=epoch) as transaction:
+            commit = Commit(
+                transaction_id=transaction.transaction_id,
+                previous_epoch=previous_epoch,
+                epoch=epoch,
+                message_ids=self._send(self._producer, messages, transaction),
+            )
+            if not self._leased_row.update(commit=commit):
+                raise LeaseLost
+        self._record(commit, is_published=True)
+        is_slow = time.monotonic() - started > SLOW_BATCH_SECONDS
+        wanted = len(messages) // 2 if is_slow else 2 * self._batch_messages
+        self._batch_messages = max(1, min(wanted, BATCH_MESSAGES))
+        self._pause_seconds = FIRST_PAUSE_SECONDS
+        return True
+
+    def _read_batch(self) -> list[Message]:
+        sizes = dict(
+            ready_messages(self._using, self._topic).values_list("id", "size_bytes")[: self._batch_messages]
+        )
+        count = max(1, sum(total <= BATCH_BYTES for total in accumulate(sizes.values())))
+        return list(self._messages(list(sizes)[:count]).order_by("id"))
+
+    def _send(
+        self, producer: Producer[bytes], messages: list[Message], transaction: Transaction
+    ) -> list[int]:
+        """Store the messages in the transaction, except those that must be parked. Return their ids."""
+        sent: list[int] = []
+        parked_keys: set[str] = set()
+        for message in messages:
+            if message.key not in parked_keys:
+                try:
+                    _submit(producer, message, transaction)
+                    sent.append(message.id)
+                except (MessageTooLarge, BatchInvalid) as error:
+                    self._park([message.id], describe(error))
+                    parked_keys.update([] if message.key is None else [message.key])
+        transaction.flush()
+        return sent
+
+    def _park(self, ids: list[int], reason: str) -> None:
+        self._messages(ids).update(parked_because=reason)
+        logger.error(
+            "Parking the messages %s of %s, and others with their keys. %s", ids, self._topic, reason
+        )
+
+    # Outcomes
+
+    def _finish(self, commit: Commit) -> None:
+        """Complete the batch of an interrupted turn, or learn how it ended. A commit is safe to repeat."""
+        is_published: bool | None = True
+        try:
+            self._client.join(commit["transaction_id"]).commit()
+        except (TransactionAborted, TransactionConflict, TransactionExpired):
+            is_published = False
+        except TransactionUnknown:  # The server keeps a label much longer than a transaction.
+            outcomes = {commit["epoch"]: True, commit["previous_epoch"]: False}
+            is_published = outcomes.get(self._read_epoch())
+        self._record(commit, is_published=is_published)
+
+    def _record(self, commit: Commit, *, is_published: bool | None) -> None:
+        """Delete a published batch, or park one whose outcome is unknown. This is safe to repeat.
+
+        Each statement commits alone. A relay that stalled in a transaction would block its successor.
+        """
+        if is_published:
+            self.published += delete_messages(self._using, commit["message_ids"])
+        elif is_published is None and self.renew_lease():
+            self._park(commit["message_ids"], OUTCOME_UNKNOWN)
+        if not self._leased_row.update(commit=None, error=""):
+            raise LeaseLost
+
+    def _read_epoch(self) -> int:
+        """Return the last epoch that the label committed, or 0 if the server does not have the label."""
+        try:
+            self._client.begin(label=self._label, epoch=0).abort()
+        except TransactionEpochCommitted as error:
+            return error.committed_epoch
+        return 0
+
+    def _create_label(self) -> int:
+        """Commit an empty transaction. A missing label then always means that the server has lost it."""
+        epoch = _next_epoch(0)
+        self._client.begin(label=self._label, epoch=epoch).commit()
+        return epoch
+
+
+def _next_epoch(previous: int) -> int:
+    """Use the time, so that a label which the server has lost does not repeat its epochs."""
+    return max(previous + 1, time.time_ns() // 1_000)
+
+
+def _submit(producer: Producer[bytes], message: Message, transaction: Transaction) -> None:
+    due_ms = message.deliver_at_ms
+    producer.submit(
+        message.key,
+        None if message.value is None else bytes(message.value),
+        properties=message.properties or None,
+        event_time_ms=message.event_time_ms,
+        deliver_at=UNIX_EPOCH + timedelta(milliseconds=due_ms) if due_ms else None,
+        transaction=transaction,
+    )
+
+
+def describe(error: Exception) -> str:
+    if isinstance(error, ScalableError):
+        return f"{error.code}: {error.reason} {error.hint}".strip()
+    return f"{type(error).__name__}: {error}"

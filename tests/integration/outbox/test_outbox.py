@@ -1,0 +1,350 @@
+"""The outbox against a real node. Its tables are added to the test database."""
+
+import json
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from datetime import timedelta
+from io import StringIO
+from typing import Any
+
+import pytest
+from django.core.management import CommandError, call_command, load_command_class
+from django.db import connection, transaction
+from django.db.models.functions import Now
+from opentelemetry.sdk.trace import TracerProvider
+from prometheus_client.parser import text_string_to_metric_families
+
+from scalable import outbox
+from scalable.client import JSON, Admin, Producer, QueueConsumer, StreamConsumer, Transaction
+from scalable.domain.errors import BatchInvalid, InvalidName, MessageTooLarge
+from scalable.outbox.models import Message, Topic
+from scalable.outbox.publisher import Publisher
+from scalable.outbox.relay import Relay
+from tests.support.processes import LiveNode
+from tests.support.waiting import TIMEOUT_SECONDS, wait_until
+
+pytestmark = pytest.mark.usefixtures("admin")
+
+OVERSIZED = b"x" * (5 * 1024 * 1024 + 1)
+
+
+class Killed(BaseException):
+    """Ends a turn without any of the relay's error handling."""
+
+
+@pytest.fixture
+def admin(live_node: LiveNode, monkeypatch: pytest.MonkeyPatch) -> Iterator[Admin]:
+    monkeypatch.setenv("SCALABLE_URL", live_node.url)
+    monkeypatch.setenv("SCALABLE_TOKEN", live_node.admin_token)
+    with connection.schema_editor() as editor:
+        editor.create_model(Message)
+        editor.create_model(Topic)
+    with Admin() as client:
+        client.create_topic("orders")
+        yield client
+    with connection.schema_editor() as editor:
+        editor.delete_model(Message)
+        editor.delete_model(Topic)
+
+
+def write(*values: str | bytes, key: str | None = "ada", topic: str = "orders") -> None:
+    with transaction.atomic():
+        for value in values:
+            outbox.publish(topic, key, value)
+
+
+def published(topic: str = "orders") -> list[str]:
+    """Return all values of a topic with one segment. A marker proves that no more follow."""
+    with Producer(topic=topic) as producer:
+        producer.send(None, b"")
+    values = []
+    with StreamConsumer(topic=topic, subscription=f"check-{time.time_ns()}") as consumer:
+        while value := consumer.receive(TIMEOUT_SECONDS).value:
+            values.append(value.decode())
+    return values
+
+
+def manage(name: str, *arguments: str) -> str:
+    output = StringIO()
+    call_command(load_command_class("scalable.outbox", name), *arguments, stdout=output)
+    return output.getvalue()
+
+
+def use_role(admin: Admin, monkeypatch: pytest.MonkeyPatch, role: str) -> None:
+    admin.grant_on_topic("orders", role, ["produce"])
+    monkeypatch.setenv("SCALABLE_TOKEN", admin.mint_token(role)["token"])
+
+
+def interrupt(target: type, method: str, action: Callable[[], object]) -> None:
+    """Drain the outbox, but run `action` when the relay first reaches a method."""
+    original = getattr(target, method)
+
+    def replacement(*args: Any, **kwargs: Any) -> Any:
+        patch.undo()
+        Topic.objects.update(available_at=Now())  # The lease ends.
+        action()
+        return original(*args, **kwargs)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(target, method, replacement)
+        outbox.drain()
+
+
+def kill_relay(*, after_commit: bool) -> None:
+    def kill() -> None:
+        raise Killed
+
+    target, method = (Publisher, "_record") if after_commit else (Transaction, "__exit__")
+    with pytest.raises(Killed):
+        interrupt(target, method, kill)
+
+
+def expire_on_server(admin: Admin, *tables: str) -> None:
+    for each in admin.list_transactions(state="OPEN"):
+        admin.abort_transaction(each["transactionId"])
+    with connection.cursor() as cursor:
+        for table in tables:
+            cursor.execute(f"DELETE FROM {table}")
+
+
+def test_only_committed_messages_are_published() -> None:
+    with transaction.atomic():
+        write("first")
+        with suppress(ZeroDivisionError), transaction.atomic():
+            write("in a savepoint")
+            raise ZeroDivisionError
+        write("second")
+    with transaction.atomic():
+        write("rolled back")
+        transaction.set_rollback(True)
+
+    assert (outbox.drain(), outbox.drain()) == (2, 0)
+    assert published() == ["first", "second"]
+    assert outbox.status() == []
+
+
+def test_message_keeps_its_options_and_its_trace(monkeypatch: pytest.MonkeyPatch) -> None:
+    provider = TracerProvider()
+    monkeypatch.setattr("opentelemetry.trace.get_tracer_provider", lambda: provider)
+    tracer = provider.get_tracer("shop")
+    with transaction.atomic(), tracer.start_as_current_span("request") as span:
+        outbox.publish("orders", "ada", {"n": 1}, serializer=JSON, properties={"a": "b"}, event_time_ms=7)
+    with transaction.atomic():
+        outbox.publish("orders", "bob", "later", deliver_after=timedelta(hours=1))
+        outbox.publish("orders", None, None)
+    with tracer.start_as_current_span("relay"):
+        outbox.drain()
+
+    with QueueConsumer(topic="orders", subscription="check", serializer=JSON) as consumer:
+        received = {each.key: each for each in (consumer.receive(TIMEOUT_SECONDS) for _ in range(2))}
+    assert received.keys() == {"ada", None}, "The delayed message is withheld."
+    assert received[None].value is None
+    order = received["ada"]
+    assert (order.value, order.event_time_ms, order.properties["a"]) == ({"n": 1}, 7, "b")
+    assert f"{span.get_span_context().trace_id:032x}" in order.properties["traceparent"]
+
+
+def test_invalid_message_is_refused_at_once() -> None:
+    with pytest.raises(transaction.TransactionManagementError, match="atomic"):
+        outbox.publish("orders", "ada", "no transaction")
+    with pytest.raises(InvalidName):
+        write("value", topic="too/short")
+    with pytest.raises(BatchInvalid, match="NUL"):
+        write("value", key="a\0")
+    with pytest.raises(MessageTooLarge):
+        write(2 * OVERSIZED)
+    assert outbox.status() == []
+
+
+def test_message_that_commits_late_is_published() -> None:
+    def overtake() -> int:
+        try:
+            write("second id")
+            return outbox.drain()
+        finally:
+            connection.close()
+
+    with transaction.atomic(), ThreadPoolExecutor() as pool:
+        write("first id")
+        assert pool.submit(overtake).result() == 1
+    outbox.drain()
+
+    assert published() == ["second id", "first id"]
+
+
+def test_failing_topics_are_reported_and_stall_no_other(
+    admin: Admin, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    admin.create_topic("forbidden")
+    admin.grant_on_topic("missing", "shop", ["produce"])
+    with monkeypatch.context() as patch:
+        use_role(admin, patch, "shop")
+        for topic in ("forbidden", "missing", "orders"):
+            write("1", "2", topic=topic)
+        with pytest.raises(CommandError, match=r"(?s)forbidden.*topic_not_found"):
+            manage("outbox_relay", "--once")
+
+    assert published() == ["1", "2"]
+    assert "public/default/missing: 2 waiting, 0 parked" in manage("outbox_status")
+    report = json.loads(manage("outbox_status", "--format=json"))
+    assert [each["error"].partition(":")[0] for each in report] == ["forbidden", "topic_not_found"]
+    families = text_string_to_metric_families(manage("outbox_status", "--format=prometheus"))
+    metrics = {family.name: family.samples[0].value for family in families}
+    assert (metrics["scalable_outbox_messages"], metrics["scalable_outbox_failing_topics"]) == (4, 2)
+    with pytest.raises(CommandError, match="waited more than"):
+        manage("outbox_status", "--max-age-seconds=0")
+
+    admin.create_topic("missing")
+    assert manage("outbox_relay", "--once") == "Messages published: 4\n"
+    assert published("missing") == published("forbidden") == ["1", "2"]
+    assert manage("outbox_status", "--max-age-seconds=0") == "The outbox is empty.\n"
+
+
+def test_full_topic_keeps_its_messages_in_order(admin: Admin) -> None:
+    admin.create_subscription("orders", "slow")
+    admin.set_quota("orders", storage_bytes=1024)
+    values: list[str] = []
+
+    def is_rejected() -> bool:
+        values.extend(f"{len(values)}-{number}".ljust(100_000) for number in range(3))
+        write(*values[-3:])
+        with suppress(outbox.OutboxBlocked):
+            outbox.drain()
+        return any("quota_exceeded" in each.error for each in outbox.status())
+
+    wait_until(is_rejected, "the quota")
+    admin.remove_quota("orders")
+    wait_until(lambda: not is_rejected(), "the quota's removal")
+
+    assert published() == values
+
+
+def test_oversized_message_parks_only_its_key() -> None:
+    write("before", OVERSIZED, "after")
+    write("other key", key="bob")
+    write("no key", key=None)
+
+    for _ in range(2):
+        with pytest.raises(outbox.OutboxBlocked, match="message_too_large"):
+            outbox.drain()
+        assert [(each.messages, each.parked) for each in outbox.status()] == [(2, 1)]
+        message_id = manage("outbox_parked", "list", "orders").partition("\t")[0]
+        with pytest.raises(CommandError, match="no parked message 0"):
+            manage("outbox_parked", "discard", "orders", "--id=0")
+        manage("outbox_parked", "retry", "orders")
+    with pytest.raises(outbox.OutboxBlocked):
+        outbox.drain()
+    assert manage("outbox_parked", "discard", "orders", f"--id={message_id}") == "Messages discarded: 1\n"
+    outbox.drain()
+
+    assert published() == ["before", "other key", "no key", "after"]
+
+
+@pytest.mark.parametrize("expired", [(), ("transaction_header",)], ids=["at once", "much later"])
+@pytest.mark.parametrize("after_commit", [False, True], ids=["before commit", "after commit"])
+def test_batch_of_a_killed_relay_is_published_once(
+    admin: Admin, after_commit: bool, expired: tuple[str, ...]
+) -> None:
+    write("1", "2")
+    kill_relay(after_commit=after_commit)
+    if expired:
+        expire_on_server(admin, *expired)
+    for producer in admin.list_producers("orders"):
+        admin.delete_producer("orders", producer["producerName"])
+    write("3")
+    outbox.drain()
+
+    assert published() == ["1", "2", "3"]
+
+
+def test_expiry_of_an_idle_label_is_harmless(admin: Admin) -> None:
+    write("1")
+    outbox.drain()
+    expire_on_server(admin, "transaction_header", "transaction_label")
+    write("2")
+    outbox.drain()
+
+    assert published() == ["1", "2"]
+
+
+@pytest.mark.parametrize("cause", ["expiry", "another role"])
+def test_batch_with_an_unknown_outcome_is_parked(
+    admin: Admin, monkeypatch: pytest.MonkeyPatch, cause: str
+) -> None:
+    write("1")
+    kill_relay(after_commit=True)
+    write("2")
+    with monkeypatch.context() as patch:
+        if cause == "expiry":
+            expire_on_server(admin, "transaction_header", "transaction_label")
+        else:
+            use_role(admin, patch, "successor")
+        with pytest.raises(outbox.OutboxBlocked, match="cannot tell whether"):
+            outbox.drain()
+        manage("outbox_parked", "discard", "orders")
+        outbox.drain()
+
+    assert published() == ["1", "2"]
+
+
+@pytest.mark.parametrize(
+    ("target", "method"),
+    [(Publisher, "_read_epoch"), (Publisher, "_send"), (Transaction, "__exit__"), (Publisher, "_record")],
+)
+def test_relay_that_stalls_and_resumes_repeats_nothing(target: type, method: str) -> None:
+    write("1", "2")
+    with suppress(outbox.OutboxBlocked):
+        interrupt(target, method, outbox.drain)
+    write("3")
+    outbox.drain()
+
+    assert published() == ["1", "2", "3"]
+
+
+def test_restored_application_database_loses_no_new_message() -> None:
+    write("1")
+    outbox.drain()
+    backup = Topic.objects.get()
+    write("2")
+    outbox.drain()
+    backup.save()
+    write("3")
+    outbox.drain()
+
+    assert published() == ["1", "2", "3"]
+
+
+def test_running_relay_recovers_when_a_topic_is_created_again(admin: Admin) -> None:
+    def run() -> None:
+        try:
+            relay.run(poll_seconds=0.05)
+        finally:
+            connection.close()
+
+    with Relay() as relay, ThreadPoolExecutor() as pool:
+        running = pool.submit(run)
+        try:
+            write("1")
+            wait_until(lambda: not outbox.status())
+            admin.delete_topic("orders", force=True)
+            write("2", "3")
+            wait_until(lambda: outbox.status()[0].error)
+            admin.create_topic("orders")
+            wait_until(lambda: not outbox.status())
+        finally:
+            relay.stop()
+        running.result()
+
+    assert published() == ["2", "3"]
+
+
+def test_bare_names_use_the_configured_namespace(admin: Admin, monkeypatch: pytest.MonkeyPatch) -> None:
+    admin.create_namespace("public/shop")
+    monkeypatch.setenv("SCALABLE_NAMESPACE", "public/shop")
+    admin.create_topic("orders")
+    write("1")
+    outbox.drain()
+
+    assert (published("public/shop/orders"), published("public/default/orders")) == (["1"], [])

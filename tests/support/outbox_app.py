@@ -1,0 +1,52 @@
+"""The `manage.py` of an application with an outbox in APP_DATABASE_URL. It adds the command `write`."""
+
+import os
+import random
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import django
+from django.conf import settings
+from django.core.management import execute_from_command_line
+from django.db import connection, transaction
+from psycopg.conninfo import conninfo_to_dict
+
+from scalable import outbox
+
+WRITERS = 20
+KEYS = 40
+COUNT_UP = "INSERT INTO counter VALUES (%s, 1) ON CONFLICT (key) DO UPDATE SET n = counter.n + 1 RETURNING n"
+
+
+def write(seed: int, stopping: threading.Event) -> None:
+    """Count up a key's row and publish its number. A rollback publishes -1, and frees the number again."""
+    chance = random.Random(seed)
+    while not stopping.wait(chance.uniform(0, 0.2)):
+        key, rolls_back = str(chance.randrange(KEYS)), chance.random() < 0.25
+        with transaction.atomic(), connection.cursor() as cursor:
+            cursor.execute(COUNT_UP, [key])
+            outbox.publish("orders", key, str(-1 if rolls_back else cursor.fetchone()[0]))
+            stopping.wait(chance.choice([0, 0, 0.5]))  # Later ids commit meanwhile.
+            transaction.set_rollback(rolls_back)
+
+
+def write_until_input_ends() -> None:
+    stopping = threading.Event()
+    with ThreadPoolExecutor(WRITERS) as pool:
+        writers = [pool.submit(write, seed, stopping) for seed in range(WRITERS)]
+        sys.stdin.read()
+        stopping.set()
+    for writer in writers:
+        writer.result()
+
+
+if __name__ == "__main__":
+    options = conninfo_to_dict(os.environ["APP_DATABASE_URL"], application_name=sys.argv[1])
+    database = {"ENGINE": "django.db.backends.postgresql", "NAME": options.pop("dbname"), "OPTIONS": options}
+    settings.configure(INSTALLED_APPS=["scalable.outbox"], DATABASES={"default": database})
+    if sys.argv[1] == "write":
+        django.setup()
+        write_until_input_ends()
+    else:
+        execute_from_command_line()
