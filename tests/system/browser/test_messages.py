@@ -42,6 +42,18 @@ async def upload(page: Page, name: str, content: bytes, *, key: str = "") -> Non
     await click(page, "Upload")
 
 
+async def test_details_of_a_dead_letter_show_its_reason(console: Console) -> None:
+    reason = f"ValueError: {'https://example.com/' * 8} did not answer"
+    origin = {"original-topic": "topic://public/default/jobs", "original-subscription": "billing"}
+    console.call("PUT", TOPIC)
+    console.call("POST", MESSAGES, [{"value": "lamp", "properties": {**origin, "failure-reason": reason}}])
+    await console.open_topic("orders", "messages")
+    await console.page.get_by_role("link", name="0:0").press("Enter")
+    await expect(console.page.get_by_role("dialog")).to_contain_text(f"Why it failed{reason}")
+    await console.screenshot("failure-reason")
+    await console.check_accessibility()
+
+
 async def test_send_browse_and_tail_messages(console: Console) -> None:
     page = console.page
     rows, dialog = page.locator("#messages tbody tr"), page.get_by_role("dialog")

@@ -114,6 +114,8 @@ function describe(message) {
       banner({
         text: "The producer encrypted this value. Only a Pulsar client with the private key can read it.",
       }),
+    message.properties["failure-reason"] &&
+      banner({ tone: "danger", title: "Why it failed", text: clipped(message.properties["failure-reason"]) }),
     facts({
       Key: message.key ? clipped(message.key) : textPreview(message.key, "no key"),
       Size: format.bytes(message.sizeBytes),
