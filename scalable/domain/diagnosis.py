@@ -278,6 +278,11 @@ def describe_quota(resource: Resource, usage: QuotaUsage, action: QuotaAction = 
     return Finding("quota", severity, resource, summary, fix, {"cause": usage.quota})
 
 
+def describe_dropping(resource: Resource) -> Finding:
+    summary = "A backlog fills the topic's quota, so new messages cause unacknowledged ones to be dropped."
+    return Finding("quota", "critical", resource, summary, QUOTAS["backlog"][2], {"cause": "dropping"})
+
+
 def describe_link(resource: Resource, peer: str, *, state: str, lag_ms: int, missed: int | None) -> Finding:
     """Describe the worst of a link's faults. `missed` is None if it has no gap."""
     severity: Severity = "critical"

@@ -213,14 +213,16 @@ def read_dead_letter_topics() -> list[tuple[Watched, int | None]]:
     return [(_to_watched(row), row[-1]) for row in backlogs]
 
 
-def read_limited_topics() -> list[tuple[Watched, Quota, int]]:
-    """Return each topic that sets or inherits a size limit, with its quota and its last measured bytes."""
+def read_limited_topics() -> list[tuple[Watched, Quota, bool, int]]:
+    """Return each topic with a size limit, its quota, whether it has dropped messages, and its last size."""
     sizes = ["storage_bytes", "backlog_bytes"]
     limited = Q(quota__has_any_keys=sizes) | Q(namespace__quota__has_any_keys=sizes)
     rows = _user_topics().filter(limited, stats__storage_bytes__gt=0)
     return [
-        (_to_watched(row), Quota.resolve(row[-3], row[-2]), row[-1])
-        for row in rows.values_list(*_TOPIC_COLUMNS, "quota", "namespace__quota", "stats__storage_bytes")
+        (_to_watched(row), Quota.resolve(row[6], row[7]), row[8] > 0, row[9])
+        for row in rows.values_list(
+            *_TOPIC_COLUMNS, "quota", "namespace__quota", "dropped_messages", "stats__storage_bytes"
+        )
     ]
 
 

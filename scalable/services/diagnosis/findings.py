@@ -11,7 +11,7 @@ from scalable.domain.autoscale.policy import AutoScalePolicy, violations
 from scalable.domain.autoscale.snapshot import ratio
 from scalable.domain.diagnosis import OFF, Finding, Resource, Thresholds, reaches
 from scalable.domain.load import METRICS
-from scalable.domain.quotas import QuotaUsage
+from scalable.domain.quotas import RECLAIM_TO_FRACTION, Quota, QuotaUsage
 from scalable.metadata import autoscale, load
 from scalable.metadata import diagnosis as facts
 from scalable.metadata import limits as limit_metadata
@@ -73,6 +73,8 @@ def _describe_component(component: Component, *, wait_ms: int) -> Finding:
 ROUTINE_COOLDOWN_SECONDS = 300
 """Waiting for a cooldown of up to this length is a normal part of scaling."""
 MAX_VIOLATION_CHARACTERS = 300
+DROPPING_FRACTION = RECLAIM_TO_FRACTION - 0.15
+"""Eviction deletes whole batches, so it can leave less than it aims for."""
 
 
 def find_topic_problems(*, now_ms: int, overloaded: Collection[int | None]) -> Iterator[Finding]:
@@ -180,16 +182,29 @@ def _find_dead_letters() -> Iterator[Finding]:
 def _find_full_topics() -> Iterator[Finding]:
     """The last measured size selects the topics to measure again. No backlog exceeds its topic's size."""
     candidates = {
-        topic.resource.incarnation or 0: (topic, quota)
-        for topic, quota, size_bytes in facts.read_limited_topics()
+        topic.resource.incarnation or 0: (topic, quota, has_dropped)
+        for topic, quota, has_dropped, size_bytes in facts.read_limited_topics()
         for limit_bytes in (quota.storage_bytes, quota.backlog_bytes)
-        if limit_bytes and topic.thresholds.is_full(size_bytes, limit_bytes)
+        if limit_bytes
+        and (
+            topic.thresholds.is_full(size_bytes, limit_bytes) or _is_dropping(quota, has_dropped, size_bytes)
+        )
     }
     for key, usage in quotas.measure_topics(list(candidates)).items():
-        (resource, thresholds), quota = candidates[key]
+        (resource, thresholds), quota, has_dropped = candidates[key]
         fullest = max(usage.compare(quota), key=lambda limit: limit.used_bytes / limit.limit_bytes)
-        if thresholds.is_full(fullest.used_bytes, fullest.limit_bytes):
+        if thresholds.quota_percent != OFF and _is_dropping(
+            quota, has_dropped, usage.largest_backlog.size_bytes
+        ):
+            yield diagnosis.describe_dropping(resource)
+        elif thresholds.is_full(fullest.used_bytes, fullest.limit_bytes):
             yield diagnosis.describe_quota(resource, fullest, quota.action)
+
+
+def _is_dropping(quota: Quota, has_dropped: bool, backlog_bytes: int) -> bool:
+    """Eviction keeps such a backlog just below the limit, so the usual threshold would miss it."""
+    limit_bytes = min(filter(None, (quota.storage_bytes, quota.backlog_bytes)))
+    return quota.action == "drop_oldest" and has_dropped and backlog_bytes >= DROPPING_FRACTION * limit_bytes
 
 
 def _find_full_scopes() -> Iterator[Finding]:

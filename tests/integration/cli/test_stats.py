@@ -15,3 +15,15 @@ def test_stats_cover_topic_namespace_and_cluster(transactional_db: None, command
         assert command("stats", "history", "--window", "5m", *target).out.split()[-1] == "3"
     assert "billing" in command("stats", "subscriptions", "--sort", "lag").out
     assert command("-o", "json", "stats", "subscriptions", "public/default", "--lagging").body == []
+
+
+def test_thresholds_are_inherited_and_removed_one_by_one(transactional_db: None, command: Command) -> None:
+    command("topics", "create", TOPIC)
+    command("thresholds", "set", "public/default", "--lag", "5m", "--dead-letters", "10")
+    command("thresholds", "set", TOPIC, "--lag", "off", "--quota-percent", "80")
+    command("thresholds", "remove", TOPIC, "--only", "quotaPercent")
+    found = command("-o", "json", "thresholds", "get", TOPIC).body
+    assert (found["thresholds"], found["effective"]["deadLetters"]) == ({"lagSeconds": -1}, 10)
+    assert found["inherited"] == {"lagSeconds": 300, "deadLetters": 10}
+    command("thresholds", "remove", "public/default")
+    assert command("-o", "json", "thresholds", "get", "public/default").body["thresholds"] == {}

@@ -20,7 +20,7 @@ from scalable.metadata.replication.links import record_gap
 from scalable.models import Heartbeat, LoadWatermark, Node, ReplicationLink, Schedule, Topic, TopicStats
 from scalable.models import Problem as ProblemRow
 from scalable.node.cluster_metrics import health_metrics
-from scalable.services import cluster
+from scalable.services import cluster, quotas
 from scalable.services.diagnosis import runs
 from scalable.services.stats.collector import collect_stats
 from tests.support.rest.client import NAMESPACE, Rest, complete_operation
@@ -215,6 +215,18 @@ def test_quota_warns_at_its_threshold_and_is_critical_when_it_rejects(
             (cause, s) for s in expected
         ]
         assert rest.json(f"{ORDERS}/quota")["blockedBy"] == ([cause] if factor == 1 else [])
+
+
+def test_dropping_unacknowledged_messages_is_a_problem_below_the_limit(rest: Rest) -> None:
+    call(rest, "POST", f"{SETTINGS}/thresholds", {"lagSeconds": -1})
+    for number in range(20):
+        fill(rest, ORDERS, 1, subscription="" if number else "billing")
+    size_bytes = rest.json(f"{ORDERS}/quota")["usage"]["storageBytes"]
+    call(rest, "POST", f"{ORDERS}/quota", {"backlogBytes": size_bytes, "action": "drop_oldest"})
+    quotas.sweep_quotas(seconds=60)
+    assert causes(rest) == ["dropping"]
+    call(rest, "POST", f"{ORDERS}/subscriptions/billing/skip-all")
+    assert causes(rest) == []
 
 
 def test_replication_reports_its_worst_fault(rest: Rest) -> None:

@@ -45,12 +45,12 @@ const columns = [
     fullText: (topic) => topic.name,
     cell: (topic) => h("a", { href: topicUrl(fullName(topic)) }, topic.name),
   },
+  { label: "Status", cell: statusCell },
   {
     label: "Namespace",
     fullText: (topic) => topic.namespace,
     cell: ({ namespace }) => h("a", { class: "muted", href: pageUrl("topics", { namespace }) }, namespace),
   },
-  { label: "Status", cell: statusCell },
   {
     label: "Properties",
     fullText: ({ properties }) =>

@@ -1,6 +1,6 @@
 /** The topics that were split or merged last, each with a small DAG. */
 
-import { api, config, emptyState, format, h, poll, render, svg, timestamp, topicUrl } from "../kit/index.js";
+import { api, config, format, h, poll, render, svg, timestamp, topicUrl } from "../kit/index.js";
 import { layOut } from "../topic/dag/layout.js";
 import { FULL_RANGE, Lineage } from "../topic/dag/lineage.js";
 import { topicName } from "./columns.js";
@@ -33,8 +33,8 @@ export function mountRecentScaling(element) {
 
   function show(entries) {
     const drawn = entries.filter(([, lineage]) => lineage).map((entry) => tile(...entry));
-    const text = "Topics appear here when they split or merge.";
-    render(element, drawn.length > 0 ? drawn : emptyState({ icon: "split", title: "No scaling yet", text }));
+    const text = "No topic has been split or merged yet.";
+    render(element, drawn.length > 0 ? drawn : h("p", { class: "muted" }, text));
   }
 
   poll({ element, load, show, intervalMs: INTERVAL_MS });
