@@ -36,10 +36,15 @@ class Migration(migrations.Migration):
                 "indexes": [models.Index(fields=["topic"], name="problem_by_topic")],
                 "constraints": [
                     models.UniqueConstraint(
-                        fields=("incarnation", "kind", "tenant", "namespace", "subject"),
-                        name="problem_unique",
-                        nulls_distinct=False,
-                    )
+                        condition=models.Q(("incarnation__isnull", False)),
+                        fields=("incarnation", "kind", "subject"),
+                        name="problem_of_topic",
+                    ),
+                    models.UniqueConstraint(
+                        condition=models.Q(("incarnation", None)),
+                        fields=("kind", "tenant", "namespace", "subject"),
+                        name="problem_of_scope",
+                    ),
                 ],
             },
         ),

@@ -1,6 +1,7 @@
 """The problems that the last diagnosis found."""
 
 from django.db import models
+from django.db.models import Q
 
 
 class Problem(models.Model):
@@ -25,12 +26,18 @@ class Problem(models.Model):
     is_open = models.BooleanField()
 
     class Meta:
+        # One index of all three names and the subject would exceed the size of a B-tree entry.
         constraints = [
             models.UniqueConstraint(
-                fields=["incarnation", "kind", "tenant", "namespace", "subject"],
-                nulls_distinct=False,
-                name="problem_unique",
-            )
+                fields=["incarnation", "kind", "subject"],
+                condition=Q(incarnation__isnull=False),
+                name="problem_of_topic",
+            ),
+            models.UniqueConstraint(
+                fields=["kind", "tenant", "namespace", "subject"],
+                condition=Q(incarnation=None),
+                name="problem_of_scope",
+            ),
         ]
         indexes = [models.Index(fields=["topic"], name="problem_by_topic")]
 
