@@ -42,6 +42,7 @@ INVALID_OPTIONS: dict[str, tuple[Any, ...]] = {
         datetime.min.replace(tzinfo=UTC),
     ),
     "deliver_after": (5, 0.5, "5", datetime.now(UTC), timedelta.max, timedelta.min, timedelta(-40_000)),
+    "schema_version": ("0", 0.0, -1, 2**31),
 }
 INVALID_ARGUMENTS: dict[str, tuple[Any, ...]] = {
     "key": (5, b"k", ["k"], "\ud800", "k" * 65_536),
