@@ -1,15 +1,21 @@
-"""Parse and validate the options of the `scalable-topic` data source."""
+"""Parse and validate the options of the `scalable-topic` data source. See docs/how-to/spark-connector.md."""
 
 from __future__ import annotations
 
 import os
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Literal, cast
+from datetime import datetime
+from difflib import get_close_matches
+from typing import Annotated, Any, Literal, cast
 from uuid import uuid4
 
+import msgspec
+
 from scalable.client.credentials import Token, TokenFile, environment_token
+from scalable.client.names import resolve_topic
 from scalable.domain.names import TopicName, validate_part
 from scalable.domain.producers import DeduplicationExpiry
 from scalable.domain.strict_json import load_shallow_json
@@ -23,7 +29,38 @@ DEFAULT_TRANSACTION_TIMEOUT_SECONDS = 300
 PRODUCER_NAME = re.compile(r"[a-zA-Z0-9._:-]{1,100}")
 COMPRESSIONS = ("zstd", "none")
 Compression = Literal["none", "zstd"]
-Starting = Literal["earliest", "latest"] | Checkpoint
+EARLIEST_OFFSET = -2
+Offsets = dict[int, Annotated[int, msgspec.Meta(ge=EARLIEST_OFFSET)]]
+"""Offsets by segment id, in Kafka's notation: -1 is the end of a segment and -2 is its start."""
+Position = Literal["earliest", "latest"] | int | Checkpoint | Offsets
+"""An int is a storage time in Unix milliseconds."""
+
+_COMMON = ("url", "topic", "token", "tokenFile", "retryTimeoutSeconds")
+_SOURCE = (
+    *_COMMON,
+    "subscribe",
+    *("starting", "startingOffsets", "startingTimestamp", "ending", "endingOffsets", "endingTimestamp"),
+    *("maxMessagesPerSegment", "maxOffsetsPerTrigger", "maxBytesPerRequest"),
+    *("minPartitions", "maxRecordsPerPartition"),
+    *("holdRetention", "subscription", "kafka.group.id", "failOnDataLoss"),
+)
+_SINK = (
+    *_COMMON,
+    *("checkpointLocation", "queryName"),  # Spark's own options for a stream, which it passes on.
+    *("orderBy", "producer", "compression", "kafka.compression.type"),
+    *("transactional", "transactionTimeoutSeconds"),
+)
+_HINTS = {
+    "path": "Set topic, and call load() or save() without an argument.",
+    "kafka.bootstrap.servers": "Set url to the URLs of the nodes.",
+    "assign": "Segments come and go, so name whole topics in subscribe.",
+    "subscribepattern": "List the topics in subscribe.",
+    "startingoffsetsbytimestamp": "Use startingTimestamp.",
+    "endingoffsetsbytimestamp": "Use endingTimestamp.",
+    "minoffsetspertrigger": "Use a trigger interval to get larger micro-batches.",
+    "groupidprefix": "Use subscription.",
+    "includeheaders": "Read the properties column, which is always present.",
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,19 +79,33 @@ class DriverTokenFile:
 
 @dataclass(frozen=True, slots=True)
 class SourceOptions:
-    """Validated reader options. Spark pickles them and sends them to the executors."""
+    """Validated reader options. Spark pickles them and sends them to the executors.
 
-    topic: TopicName
+    Attributes:
+        topics: The topics, each with its name as the option spells it.
+        is_list: Whether the topics come from `subscribe`. Rows and streaming offsets then name their topic.
+        max_messages: The limit of a micro-batch: in all if `is_total_limit`, otherwise per segment.
+    """
+
+    topics: Mapping[TopicName, str]
+    is_list: bool
     url: str
     token: Token
     retry_timeout_seconds: int
-    starting: Starting
-    ending: Checkpoint | None
+    starting: Mapping[TopicName, Position]
+    ending: Mapping[TopicName, Position]
     max_messages: int
+    is_total_limit: bool
     max_bytes: int
+    min_partitions: int
+    max_partition_messages: int
     hold_retention: bool
     subscription: str | None
     fail_on_data_loss: bool
+
+    @property
+    def first_topic(self) -> TopicName:
+        return next(iter(self.topics))
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,33 +130,48 @@ class SinkOptions:
     transaction_timeout_seconds: int
 
 
-def source_options(options: Mapping[str, str]) -> SourceOptions:
-    """Parse reader options. Raises ValueError or InvalidParameter."""
+def source_options(given: Mapping[str, str]) -> SourceOptions:
+    """Parse reader options. Raises ValueError, InvalidName or InvalidParameter."""
+    options = _require_known(given, _SOURCE)
+    is_list = _one_of(options, "topic", "subscribe") == "subscribe"
     token = _require_token(options)
+    # Only `subscribe` is split, because a topic's name may contain a comma.
+    names = [name.strip() for name in options["subscribe"].split(",")] if is_list else [options["topic"]]
+    topics = {resolve_topic(name): name for name in names}
+    starting = _positions(options, "starting", list(topics), edges=("earliest", "latest"))
+    ending = _positions(options, "ending", list(topics), edges=("latest",))
+    for start, end in zip(starting.values(), ending.values(), strict=True):
+        if isinstance(start, int) and isinstance(end, int) and end < start:
+            raise ValueError("endingTimestamp is before startingTimestamp.")
+    limit = _one_of(options, "maxMessagesPerSegment", "maxOffsetsPerTrigger")
+    subscription = options.get(_one_of(options, "subscription", "kafka.group.id"))
     return SourceOptions(
-        topic=TopicName.resolve(options["topic"]),
+        topics=topics,
+        is_list=is_list,
         url=_url(options),
         token=token,
         retry_timeout_seconds=_positive_int(options, "retryTimeoutSeconds", DEFAULT_RETRY_TIMEOUT_SECONDS),
-        starting=_starting(options.get("starting", "earliest")),
-        ending=_ending(options.get("ending", "latest")),
-        max_messages=_positive_int(options, "maxMessagesPerSegment", DEFAULT_MAX_MESSAGES),
+        starting=starting,
+        ending=ending,
+        max_messages=_positive_int(options, limit, DEFAULT_MAX_MESSAGES),
+        is_total_limit=limit == "maxOffsetsPerTrigger",
         max_bytes=_positive_int(options, "maxBytesPerRequest", DEFAULT_MAX_BYTES),
+        min_partitions=_positive_int(options, "minPartitions", 1),
+        max_partition_messages=_positive_int(options, "maxRecordsPerPartition", 2**63),
         hold_retention=_boolean(options, "holdRetention", default=True),
-        subscription=validate_part(options["subscription"], "subscription")
-        if "subscription" in options
-        else None,
-        fail_on_data_loss=_boolean(options, "failOnDataLoss", default=False),
+        subscription=None if subscription is None else validate_part(subscription, "subscription"),
+        fail_on_data_loss=_boolean(options, "failOnDataLoss", default=True),
     )
 
 
-def sink_options(options: Mapping[str, str], *, named_by_query: bool) -> SinkOptions:
-    """Parse writer options. Raises ValueError.
+def sink_options(given: Mapping[str, str], *, named_by_query: bool) -> SinkOptions:
+    """Parse writer options. Raises ValueError or InvalidName.
 
     A batch write without `producer` gets a random name here on the driver, so that retried tasks share it.
     """
+    options = _require_known(given, _SINK)
     token = _require_token(options)
-    compression = options.get("compression", COMPRESSIONS[0])
+    compression = options.get(_one_of(options, "compression", "kafka.compression.type"), COMPRESSIONS[0])
     if compression not in COMPRESSIONS:
         raise ValueError(f"compression must be one of {', '.join(COMPRESSIONS)}, not {compression!r}.")
     producer = options.get("producer")
@@ -114,7 +180,7 @@ def sink_options(options: Mapping[str, str], *, named_by_query: bool) -> SinkOpt
             f"Invalid producer name {producer!r}. Use 1 to 100 of the characters a-z A-Z 0-9 . _ : -"
         )
     return SinkOptions(
-        topic=TopicName.resolve(options["topic"]),
+        topic=resolve_topic(options["topic"]),
         url=_url(options).rstrip("/"),
         token=token,
         producer=producer or (None if named_by_query else f"spark-{uuid4()}"),
@@ -138,6 +204,24 @@ def parse_offset(offset: object) -> Checkpoint:
     return checkpoint_from_json(offset)
 
 
+def _require_known(given: Mapping[str, str], names: Sequence[str]) -> dict[str, str]:
+    """Restore the spelling of the names, which Spark passes in lower case."""
+    spellings = {name.lower(): name for name in names}
+    for name in sorted({name.lower() for name in given} - spellings.keys()):
+        similar = [f"Did you mean {spellings[each]}?" for each in get_close_matches(name, spellings, 1, 0.85)]
+        hint = _HINTS.get(name) or "".join(similar) or f"Its options are {', '.join(names)}."
+        raise ValueError(f"The {FORMAT} format has no option {name}. {hint}")
+    return {spellings[name.lower()]: value for name, value in given.items()}
+
+
+def _one_of(options: Mapping[str, str], *names: str) -> str:
+    """Return the one of these alternatives that is set, or the first if none is."""
+    found = [name for name in names if name in options]
+    if len(found) > 1:
+        raise ValueError(f"Set only one of {' and '.join(found)}.")
+    return (found or names)[0]
+
+
 def _url(options: Mapping[str, str]) -> str:
     return options.get("url", os.environ.get("SCALABLE_URL", ""))
 
@@ -148,36 +232,58 @@ def _require_token(options: Mapping[str, str]) -> Token:
         token = TokenFile(options["tokenFile"])
     elif "token" not in options:
         token = environment_token()
-    if not (_url(options) and options.get("topic") and token):
+    if not (_url(options) and (options.get("topic") or options.get("subscribe")) and token):
         raise ValueError(f"The {FORMAT} format needs the options url, topic, and token or tokenFile.")
     return DriverTokenFile(token, token()) if isinstance(token, TokenFile) else token
 
 
-def _starting(text: str) -> Starting:
-    match text.strip():
-        case "earliest":
-            return "earliest"
-        case "latest":
-            return "latest"
-        case checkpoint if checkpoint.startswith("{"):
-            return _checkpoint("starting", checkpoint)
-        case _:
-            raise ValueError(f"starting must be earliest, latest or a checkpoint as JSON, not {text!r}.")
-
-
-def _ending(text: str) -> Checkpoint | None:
-    if text.strip() == "latest":
-        return None
-    if text.strip().startswith("{"):
-        return _checkpoint("ending", text)
-    raise ValueError(f"ending must be latest or a checkpoint as JSON, not {text!r}.")
-
-
-def _checkpoint(name: str, text: str) -> Checkpoint:
+def _positions(
+    options: Mapping[str, str], side: str, topics: Sequence[TopicName], *, edges: Sequence[Position]
+) -> dict[TopicName, Position]:
+    """Parse the start or the end of each topic. The first of the `edges` is the default."""
+    name = _one_of(options, side, f"{side}Offsets", f"{side}Timestamp")
+    if name not in options:
+        return dict.fromkeys(topics, edges[0])
+    text = options[name].strip()
+    if name.endswith("Timestamp"):
+        return dict.fromkeys(topics, _time_ms(name, text))
+    for edge in edges:
+        if text.lower() == edge:
+            return dict.fromkeys(topics, edge)
+    if not text.startswith("{"):
+        raise ValueError(
+            f"{name} must be {', '.join(map(str, edges))} or a checkpoint as JSON, not {text!r}."
+        )
     try:
-        return parse_offset(load_shallow_json(text))
+        return _checkpoints(load_shallow_json(text), topics)
     except ValueError as error:
         raise ValueError(f"{name} is not a checkpoint: {error}") from error
+
+
+def _checkpoints(body: Any, topics: Sequence[TopicName]) -> dict[TopicName, Position]:
+    """Parse the checkpoint of the only topic, or an object with a checkpoint or offsets for each topic."""
+    if len(topics) == 1 and not all(isinstance(value, dict) for value in body.values()):
+        return {topics[0]: parse_offset(body)}
+    named = {resolve_topic(name): value for name, value in body.items()}
+    if named.keys() != set(topics):
+        raise ValueError(f"it must have one entry for each of {', '.join(map(str, topics))}")
+    return {
+        topic: parse_offset(value)
+        if isinstance(value, dict) and "incarnation" in value
+        else msgspec.convert(value, Offsets, str_keys=True)
+        for topic, value in named.items()
+    }
+
+
+def _time_ms(name: str, text: str) -> int:
+    if re.fullmatch(r"[0-9]{1,14}", text):
+        return int(text)
+    with suppress(ValueError):
+        if (time := datetime.fromisoformat(text)).tzinfo is not None:
+            return max(0, round(time.timestamp() * 1000))
+    raise ValueError(
+        f"{name} must be Unix milliseconds or a time with a zone, such as 2026-11-27T08:00Z, not {text!r}."
+    )
 
 
 def _positive_int(options: Mapping[str, str], name: str, default: int) -> int:

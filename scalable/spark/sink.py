@@ -55,6 +55,7 @@ COLUMNS: Mapping[str, frozenset[str]] = {
     "properties": frozenset({"map<string,string>"}),
     "event_time": frozenset({"timestamp"}),
     "deliver_at": frozenset({"timestamp"}),
+    "topic": frozenset({"string"}),  # As in Kafka's sink, the option overrides it.
     PART: frozenset({"struct<part:int,parts:int>"}),
 }
 ROWS_PER_CHUNK = 1_000
@@ -188,7 +189,7 @@ def by_key(frame: DataFrame, *, parts: int = DEFAULT_PARTS) -> DataFrame:
     Call this as the last step before writing.
 
     Args:
-        frame: Rows with `key` and `value` columns. Rows with a null key are partitioned by value.
+        frame: Rows with a `value` column and optionally a `key`. Rows without a key are partitioned by value.
         parts: The number of partitions, 1 to 255. It must not change when a write is repeated.
 
     Raises:
@@ -196,7 +197,8 @@ def by_key(frame: DataFrame, *, parts: int = DEFAULT_PARTS) -> DataFrame:
     """
     if not 1 <= parts <= MAX_PARTS:
         raise ValueError(f"Expected 1 to {MAX_PARTS} parts, got {parts}.")
-    routing_key = sf.coalesce(sf.col("key"), sf.md5(sf.col("value").cast("binary")))
+    digest = sf.md5(sf.col("value").cast("binary"))
+    routing_key = sf.coalesce(sf.col("key"), digest) if "key" in frame.columns else digest
     part = sf.pmod(sf.hash(routing_key), sf.lit(parts))  # The formula that repartition() uses.
     marker = sf.struct(part.alias("part"), sf.lit(parts).alias("parts"))
     return frame.withColumn(PART, marker).repartition(parts, routing_key)

@@ -1362,6 +1362,12 @@ class Checkpoint(TypedDict):
     restored: NotRequired[int]
 
 
+class OldestUnread(TypedDict):
+    """When the oldest message after a checkpoint was stored, or null if there is none."""
+
+    storedAtMs: int | None
+
+
 class RetentionHold(TypedDict):
     """The checkpoint's segments in which unread messages had already been deleted."""
 

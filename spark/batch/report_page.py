@@ -189,9 +189,10 @@ def _topic(row: Row) -> tuple[str, int]:
 
 def _draw_topic(axes: Axes, rows: Rows, segment_rate: float) -> None:
     hours = [row["quarter"] % 96 / 4 for row in rows]
-    for name, colour, label in (("segments", CAPACITY, "capacity"), ("needed", NEEDED, "need")):
+    lines = (("segments", CAPACITY, "-", "capacity"), ("needed", NEEDED, "--", "need"))
+    for name, colour, style, label in lines:
         capacity = [row[name] * segment_rate for row in rows]
-        axes.step(hours, capacity, where="mid", color=colour, lw=1, label=f"estimated {label}")
+        axes.step(hours, capacity, where="mid", color=colour, lw=1, ls=style, label=f"estimated {label}")
     axes.plot(hours, [row["msg_rate_in"] for row in rows], color=LOAD, lw=1.2, marker=".", label="mean load")
     axes.plot(hours, [row["highest"] for row in rows], color=LOAD, lw=0.6, ls=":", label="peak load")
     axes.set_xlim(0, 24)

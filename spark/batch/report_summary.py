@@ -37,7 +37,7 @@ def recommend(problem: Row, segment_rate: float) -> Recommendation:
         return Recommendation(
             topic,
             f"It used {problem['segment_hours']:,.1f} segment-hours, but needed an estimated "
-            f"{problem['needed_hours']:,.1f}. {_count(needed, 'segment')} would have carried its peak.",
+            f"{problem['needed_hours']:,.1f}. Its peak needed {_count(needed, 'segment')}.",
             "Let the autoscaler merge segments or lower minSegments, unless consumers need the segments "
             "to read in parallel.",
             f"scalable-topics autoscale effective-policy {name}",

@@ -23,7 +23,7 @@ from pyspark.sql.streaming.query import StreamingQuery
 from scalable.client import TokenFile
 from scalable.domain.errors import DatabaseRolledBack, ScalableError
 from scalable.spark.options import DriverTokenFile
-from scalable.spark.source import TopicChanged
+from scalable.spark.topics import TopicChanged
 from spark.errors import summarize_error
 from spark.history import History
 from spark.master import UnusableMaster

@@ -15,13 +15,15 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+from pyspark.sql.datasource import CaseInsensitiveDict
 from pyspark.sql.streaming.datasource import ReadLimit
 from pyspark.sql.types import StructType
 
 from scalable.domain.errors import BatchInvalid
 from scalable.domain.subscriptions.checkpoint import Checkpoint
 from scalable.spark.options import SourceOptions, parse_offset, source_options
-from scalable.spark.source import ScalableTopicSource, SegmentSlice, TopicStreamReader, read_slice
+from scalable.spark.slices import read_slice, slices_between
+from scalable.spark.source import ScalableTopicSource, TopicStreamReader
 from scalable.wire.load import SampleMessage
 from spark.streaming.completeness import Completeness, Header
 from spark.streaming.server import Server
@@ -46,11 +48,13 @@ class SampleSource(ScalableTopicSource):
         return FORMAT
 
     def streamReader(self, schema: StructType) -> "SampleReader":
-        status_file = self.options.get("statusFile")
+        options = CaseInsensitiveDict(self.options)
+        query, reporter = options.pop("query"), options.pop("reporter")
+        status_file = options.pop("statusFile", None)
         return SampleReader(
-            source_options(self.options),
-            query=self.options["query"],
-            reporter=self.options["reporter"],
+            source_options(options),
+            query=query,
+            reporter=reporter,
             status_file=Path(status_file) if status_file else None,
         )
 
@@ -61,7 +65,8 @@ class SampleReader(TopicStreamReader):
     def __init__(
         self, options: SourceOptions, *, query: str, reporter: str, status_file: Path | None
     ) -> None:
-        super().__init__(options)
+        # The topic's quota drops samples. The queries count them as missing and go on.
+        super().__init__(replace(options, fail_on_data_loss=False))
         self._server = Server(options.url, options.token, reporter)
         self._query = query
         self._status_file = status_file
@@ -131,9 +136,6 @@ class SampleReader(TopicStreamReader):
 
     def _read_values(self, positions: Mapping[int, int], end: Checkpoint) -> Iterator[bytes]:
         options = replace(self._options, max_bytes=READ_BYTES)
-        for segment_id, offset in end.positions.items():
-            part = SegmentSlice(
-                end.incarnation, segment_id, positions.get(segment_id, 0), offset, end.timeline
-            )
+        for part in slices_between(options.first_topic, replace(end, positions=positions), end):
             for batch in read_slice(options, part):
                 yield from batch["value"].to_pylist()

@@ -316,5 +316,29 @@ def align_checkpoint(topic: TopicName, body: ReaderCheckpointBody) -> rest.Check
     return serialize_checkpoint(cursors.align_checkpoint(name=topic, checkpoint=body.to_checkpoint()))
 
 
+@api.post(
+    f"{TOPIC}/oldestUnread",
+    Permission.LOOKUP,
+    errors=[TopicNotFound, TopicDeleted],
+    read_only=True,
+    tag="Messages",
+)
+def find_oldest_unread(topic: TopicName, body: ReaderCheckpointBody) -> rest.OldestUnread:
+    """Get the storage time of the oldest message after a checkpoint."""
+    return {"storedAtMs": cursors.find_oldest_unread(name=topic, checkpoint=body.to_checkpoint())}
+
+
+class CheckpointAtQuery(Query):
+    """`timestamp` is a storage time in Unix milliseconds."""
+
+    timestamp: TimeMs
+
+
+@api.get(f"{TOPIC}/checkpointAt", Permission.LOOKUP, errors=[TopicNotFound], tag="Messages")
+def get_checkpoint_at(topic: TopicName, query: CheckpointAtQuery) -> rest.Checkpoint:
+    """Get the checkpoint before the first message that was stored at or after a time."""
+    return serialize_checkpoint(cursors.checkpoint_at(name=topic, time_ms=query.timestamp))
+
+
 def serialize_checkpoint(checkpoint: Checkpoint) -> rest.Checkpoint:
     return cast("rest.Checkpoint", checkpoint.to_json())  # The domain cannot import the response types.

@@ -158,6 +158,8 @@ class AsyncAdmin:
     get_positions = _to_async(Admin.get_positions)
     verify_checkpoint = _to_async(Admin.verify_checkpoint)
     align_checkpoint = _to_async(Admin.align_checkpoint)
+    get_checkpoint_at = _to_async(Admin.get_checkpoint_at)
+    find_oldest_unread = _to_async(Admin.find_oldest_unread)
     get_schema = _to_async(Admin.get_schema)
     list_schemas = _to_async(Admin.list_schemas)
     register_schema = _to_async(Admin.register_schema)

@@ -522,6 +522,32 @@ class Admin(
             self._json("POST", topic_path(topic, "alignCheckpoint"), json=checkpoint.to_json())
         )
 
+    def get_checkpoint_at(self, topic: TopicName | str, time_ms: int) -> Checkpoint:
+        """Return the checkpoint before the first message that was stored at or after a time.
+
+        No position is past the start of an open transaction.
+
+        Args:
+            topic: The topic name.
+            time_ms: Unix time in milliseconds, on the database's clock.
+        """
+        return checkpoint_from_json(
+            self._json("GET", topic_path(topic, "checkpointAt"), params={"timestamp": time_ms})
+        )
+
+    def find_oldest_unread(self, topic: TopicName | str, checkpoint: Checkpoint) -> rest.OldestUnread:
+        """Return when the oldest message after a checkpoint was stored.
+
+        Args:
+            topic: The topic name.
+            checkpoint: A reader's positions. Segments without an entry count as unread.
+
+        Raises:
+            TopicDeleted: The topic was recreated.
+        """
+        path = topic_path(topic, "oldestUnread")
+        return self._result(rest.OldestUnread, "POST", path, json=checkpoint.to_json())
+
     def verify_checkpoint(self, topic: TopicName | str, checkpoint: Checkpoint) -> None:
         """Check that no database restore or failover has lost messages before a checkpoint.
 

@@ -35,7 +35,7 @@ LOAD_ROOT = "/admin/v2/scalable-load"
 TRANSACTIONS_PATH = "/admin/v2/transactions"
 TOKENS_PATH = "/admin/v2/tokens"
 CHECKPOINT_PATH = re.compile(
-    r"/admin/v2/scalable(/[^/]+){3}/((align|export|import)Checkpoint|subscriptions/[^/]+/checkpoint)"
+    ROOT + r"(/[^/]+){3}/((align|export|import)Checkpoint|oldestUnread|subscriptions/[^/]+/checkpoint)"
 )
 SUBSCRIPTION_PATH = re.compile(ROOT + r"(/[^/]+){3}/subscriptions/[^/]+")
 KEY_HEADER = "Idempotency-Key"

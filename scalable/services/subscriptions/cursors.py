@@ -16,6 +16,7 @@ from scalable.domain.subscriptions.checkpoint import Checkpoint
 from scalable.domain.topics import Layout, Segment
 from scalable.metadata import topics
 from scalable.metadata.subscriptions import SubscriptionRecord
+from scalable.metadata.timelines import current_timeline
 from scalable.metadata.topics import TopicRecord
 from scalable.services import timelines
 from scalable.storage.registry import get_storage
@@ -169,8 +170,16 @@ def validate_position(key: SegmentKey, position: int) -> SegmentStats:
     return stats
 
 
-def align_checkpoint(*, name: TopicName, checkpoint: Checkpoint) -> Checkpoint:
-    """Move positions back to the millisecond in which the oldest unread message was stored.
+def checkpoint_at(*, name: TopicName, time_ms: int) -> Checkpoint:
+    """Return the checkpoint before the first message stored at or after a time. Raises TopicNotFound."""
+    timeline, topic = current_timeline(), topics.read(name)
+    offsets = get_storage().offsets_at(incarnation=topic.incarnation, time_ms=time_ms)
+    positions = {key: offsets[key] for key in topic.layout.segments if key in offsets}
+    return Checkpoint(topic.incarnation, positions, timeline=timeline)
+
+
+def find_oldest_unread(*, name: TopicName, checkpoint: Checkpoint) -> int | None:
+    """Return when the oldest message after a checkpoint was stored, in Unix milliseconds.
 
     Raises TopicNotFound or TopicDeleted.
     """
@@ -179,10 +188,17 @@ def align_checkpoint(*, name: TopicName, checkpoint: Checkpoint) -> Checkpoint:
         raise TopicDeleted(topic=str(name))
     positions = {key: checkpoint.positions.get(key, 0) for key in topic.layout.segments}
     unread = storage.list_batches(incarnation=topic.incarnation, positions=positions, backward=False, limit=1)
-    if not unread:
+    return min((batch.stored_at_us // 1000 for batch in unread), default=None)
+
+
+def align_checkpoint(*, name: TopicName, checkpoint: Checkpoint) -> Checkpoint:
+    """Move positions back to the millisecond in which the oldest unread message was stored.
+
+    Raises TopicNotFound or TopicDeleted.
+    """
+    if (oldest_ms := find_oldest_unread(name=name, checkpoint=checkpoint)) is None:
         return checkpoint
-    oldest_ms = min(batch.stored_at_us for batch in unread) // 1000
-    limits = storage.offsets_at(incarnation=topic.incarnation, time_ms=oldest_ms + 1)
+    limits = get_storage().offsets_at(incarnation=checkpoint.incarnation, time_ms=oldest_ms + 1)
     aligned = {key: min(offset, limits.get(key, offset)) for key, offset in checkpoint.positions.items()}
     return replace(checkpoint, positions=aligned)
 

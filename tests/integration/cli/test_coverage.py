@@ -20,6 +20,8 @@ WITHOUT_COMMAND = {
     "publish_messages",  # `produce` uses a producer.
     "read_batches",  # Returns encoded batches; `consume` prints messages.
     "align_checkpoint",  # For callers of `read_batches`.
+    "find_oldest_unread",
+    "get_checkpoint_at",
     "hold_checkpoint",
     # The commands pass a `NamespaceName` to the method that each of these calls.
     "get_namespace_retention",

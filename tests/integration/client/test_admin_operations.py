@@ -276,6 +276,8 @@ CALLS: dict[str, Call] = {
     "exportCheckpoint": lambda admin: admin.export_checkpoint(TOPIC, Checkpoint(1, {0: 1})),
     "importCheckpoint": lambda admin: admin.import_checkpoint(TOPIC, '{"timelines": {}, "streams": {}}'),
     "alignCheckpoint": lambda admin: admin.align_checkpoint(TOPIC, Checkpoint(1, {0: 1})),
+    "getCheckpointAt": lambda admin: admin.get_checkpoint_at(TOPIC, 1),
+    "findOldestUnread": lambda admin: admin.find_oldest_unread(TOPIC, Checkpoint(1, {0: 1})),
     "holdCheckpoint": lambda admin: admin.hold_checkpoint(TOPIC, "s", Checkpoint(1, {0: 1})),
     "reportLoadHistory": lambda admin: admin.report_load_history([]),
     "ensureSegment": lambda admin: admin.ensure_segment(SEGMENT, subscriptions=["s"]),
@@ -292,6 +294,7 @@ SPECIAL_BODIES = {
     "backlog": b"0",
     "importCheckpoint": b'{"checkpoint": {"incarnation": 1, "positions": {}}, "complete": true}',
     "alignCheckpoint": b'{"incarnation": 1, "positions": {}}',
+    "checkpointAt": b'{"incarnation": 1, "positions": {}}',
     "checkpoint": b'{"skippedSegmentIds": []}',
 }
 OPERATIONS: dict[str, tuple[str, str, dict[str, Any]]] = {

@@ -156,6 +156,7 @@ LOAD_REPORTS = {"reportLoads", "reportLoadProgress", "reportLoadHistory"}
 PREVIEWS = {
     "verifyCheckpoint",
     "alignCheckpoint",
+    "findOldestUnread",
     "exportCheckpoint",
     "importCheckpoint",
     "simulatePolicy",

@@ -59,3 +59,26 @@ def test_malformed_checkpoint_error_names_option(option: str, text: str) -> None
     }
     with pytest.raises(ValueError, match=f"{option} is not a checkpoint"):
         source_options(options)
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"startingOffset": "latest"}, "no option startingoffset. Did you mean startingOffsets"),
+        ({"kafka.bootstrap.servers": "a:9092"}, "Set url"),
+        ({"subscribePattern": "a.*"}, "List the topics in subscribe"),
+        ({"minOffsetsPerTrigger": "5"}, "Use a trigger interval"),
+        ({"orderBy": "key"}, "no option orderby. Its options are url, "),
+        ({"topic": "a"}, "only one of topic and subscribe"),
+        ({"starting": "latest", "STARTINGTIMESTAMP": "1"}, "only one of starting and startingTimestamp"),
+        ({"startingTimestamp": "2026-11-27T08:00"}, "a time with a zone"),
+        ({"startingTimestamp": "2", "endingTimestamp": "1"}, "before startingTimestamp"),
+        ({"endingOffsets": "earliest"}, "must be latest or a checkpoint"),
+        ({"startingOffsets": '{"a": {"0": 1}}'}, "one entry for each of"),
+        ({"startingOffsets": '{"a": {"0": -3}, "b": {}}'}, "startingOffsets is not a checkpoint"),
+        ({"minPartitions": "0"}, "at least 1"),
+    ],
+)
+def test_unknown_and_conflicting_reader_options_are_rejected(options: dict[str, str], message: str) -> None:
+    with pytest.raises(ValueError, match=message):
+        source_options({"url": "http://127.0.0.1:1", "token": "x", "subscribe": "a,b", **options})

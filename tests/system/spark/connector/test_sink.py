@@ -5,6 +5,7 @@ import json
 import shutil
 import signal
 import time
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -139,6 +140,18 @@ def test_batch_with_same_producer_is_deduplicated(
     assert len(read(session, live_node, target)) == 100
 
 
+def test_rows_without_a_key_are_deduplicated(
+    session: SparkSession, live_node: LiveNode, target: TopicRecord
+) -> None:
+    """Equal values are separate messages, and the option overrides the `topic` column."""
+    frame = session.range(40).selectExpr("string(nullif(id % 20, 0)) AS value", "'other' AS topic")
+    for _ in range(2):
+        write(by_key(frame, parts=2), live_node, target, producer="import")
+    rows = read(session, live_node, target)
+    found = Counter((row["key"], row["value"] and int(row["value"])) for row in rows)
+    assert found == {(None, number or None): 2 for number in range(20)}
+
+
 @pytest.mark.parametrize(("first", "again"), [(FEW_CORES, MANY_CORES), (MANY_CORES, FEW_CORES)])
 def test_failed_batch_resumes_with_other_shuffle_settings(
     session: SparkSession,
@@ -252,7 +265,7 @@ def copy(
     stream = session.readStream.format("scalable-topic").options(**raw_options).load()
     rows = by_key(stream.select("key", "value", "segment_id", "offset"), parts=parts)
     writer = rows.writeStream.format("scalable-topic").options(**options(node, target), **extra)
-    writer = writer.option("orderBy", "segment_id, offset")
+    writer = writer.option("orderBy", "segment_id, offset").queryName("copy")
     writer = writer.option("checkpointLocation", str(checkpoint)).trigger(availableNow=True)
     writer.start().awaitTermination()
 
@@ -359,6 +372,8 @@ def test_invalid_columns_are_rejected(schema: str, message: str) -> None:
         ("compression", "gzip", "compression must be one of"),
         ("producer", "a b", "Invalid producer name"),
         ("retryTimeoutSeconds", "0", "at least 1"),
+        ("kafka.compression.type", "gzip", "compression must be one of"),
+        ("transactionnal", "true", "Did you mean transactional"),
     ],
 )
 def test_invalid_writer_options_are_rejected(option: str, value: str, message: str) -> None:

@@ -31,17 +31,10 @@ from scalable.services import retention
 from scalable.services.operations.requests import request_split
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics.lifecycle import TopicRecord
+from scalable.spark import DataLoss, ScalableTopicSource, TopicChanged
 from scalable.spark.options import source_options
-from scalable.spark.source import (
-    ARROW_SCHEMA,
-    DataLoss,
-    ScalableTopicSource,
-    SegmentSlice,
-    TopicChanged,
-    TopicStreamReader,
-    _arrow_batches,
-    read_slice,
-)
+from scalable.spark.slices import ARROW_SCHEMA, SegmentSlice, _arrow_batches, read_slice
+from scalable.spark.source import TopicStreamReader
 from scalable.storage.registry import get_storage
 from scalable.storage.types import SegmentKey
 from scalable.wire.records.batch import Codec, Record, encode_batch
@@ -160,6 +153,15 @@ def test_restarted_query_resumes_from_checkpoint(stream: Stream, topic: TopicRec
     assert stream.values() == []
 
 
+def test_kafka_options_read_several_topics(stream: Stream, topic: TopicRecord) -> None:
+    append(topic, "a", "b", "c")
+    append(make_topic("delays", segments=1), "d")
+    del stream.options["topic"]
+    batches = stream.run(subscribe="flights, delays", startingOffsets="earliest", minPartitions=4)
+    rows = sorted((row["topic"], row["value"]) for batch in batches for row in batch)
+    assert rows == [("delays", b"d"), ("flights", b"a"), ("flights", b"b"), ("flights", b"c")]
+
+
 def test_read_limit_splits_record_batches(stream: Stream, topic: TopicRecord) -> None:
     append(topic, "a", "b", "c")
     append(topic, "d", "e")
@@ -181,7 +183,7 @@ def test_children_are_read_after_parents(stream: Stream, topic: TopicRecord) -> 
 
 
 def test_trimmed_and_pruned_messages_are_skipped(stream: Stream, topic: TopicRecord) -> None:
-    stream.options["holdRetention"] = "false"
+    stream.options |= {"holdRetention": "false", "failOnDataLoss": "false"}
     append(topic, "read 0")
     assert stream.values() == ["read 0"]
     for number in range(3):
@@ -207,14 +209,14 @@ def test_stopped_query_retains_its_unread_messages(stream: Stream, topic: TopicR
     append(topic, "child", segment_id=1)
     retention.sweep_topic(incarnation=topic.incarnation)
     assert get_storage().stats(SegmentKey(topic.incarnation, 0)).start_offset == 1
-    assert stream.values(failOnDataLoss=True) == ["unread", "child"]
+    assert stream.values() == ["unread", "child"]
     assert retention.prune_topic(incarnation=topic.incarnation) == (0,)
 
 
 def test_only_committed_messages_are_read(live_node: LiveNode, topic: TopicRecord) -> None:
     options = {"url": live_node.url, "topic": str(topic.name), "token": live_node.admin_token}
     reader, batch_reader = (
-        make_reader(options, failOnDataLoss=True),
+        make_reader(options),
         ScalableTopicSource(options).reader(StructType()),
     )
     offsets = [reader.initialOffset()]
@@ -255,13 +257,13 @@ def test_throttled_read_waits_and_loses_nothing(
     append(topic, "value")
     monkeypatch.setattr(Admin, "read_batches", refuse_once)
     options = source_options({"url": live_node.url, "topic": str(topic.name), "token": live_node.admin_token})
-    (batch,) = read_slice(options, SegmentSlice(topic.incarnation, 0, 0, 1, current_timeline()))
+    (batch,) = read_slice(options, SegmentSlice(topic.name, topic.incarnation, 0, 0, 1, current_timeline()))
     assert batch["value"].to_pylist() == [b"value"]
 
 
 def test_gaps_are_reported(live_node: LiveNode, topic: TopicRecord) -> None:
     options = {"url": live_node.url, "topic": topic.name, "token": live_node.admin_token}
-    reader = make_reader(options, subscription="job", failOnDataLoss=True)
+    reader = make_reader(options, subscription="job")
     for value in "abc":
         append(topic, value)
     get_storage().trim(SegmentKey(topic.incarnation, 0), before_offset=1, max_batches=9)
@@ -281,7 +283,7 @@ def test_pruned_descendant_is_reported_without_a_subscription(
     live_node: LiveNode, topic: TopicRecord
 ) -> None:
     options = {"url": live_node.url, "topic": topic.name, "token": live_node.admin_token}
-    reader = make_reader(options, holdRetention=False, failOnDataLoss=True)
+    reader = make_reader(options, holdRetention=False)
     append(topic, "read")
     start = reader.latestOffset(reader.initialOffset(), ReadAllAvailable())
     drive(request(OperationKind.SPLIT, topic))
@@ -422,7 +424,7 @@ def test_reader_raises_typed_errors(live_node: LiveNode, stream: Stream, topic: 
         make_reader(stream.options, topic=TopicName("public", "default", "missing, 100 %?")).initialOffset()
     system = make_reader(stream.options, token=live_node.system_token)
     with pytest.raises(Forbidden):
-        list(system.read(SegmentSlice(topic.incarnation, 0, 0, 1)))
+        list(system.read(SegmentSlice(topic.name, topic.incarnation, 0, 0, 1)))
     with pytest.raises(Unauthenticated):
         make_reader(stream.options, token="forged").initialOffset()
     with pytest.raises(ConnectionLost):
@@ -435,7 +437,7 @@ def test_reader_fails_over_to_next_node(live_node: LiveNode, stream: Stream, top
 
 
 def test_compressed_page_is_decoded_in_steps() -> None:
-    part = SegmentSlice(incarnation=1, segment_id=3, first=1, end=9)
+    part = SegmentSlice(TopicName.resolve("t"), incarnation=1, segment_id=3, first=1, end=9)
     batch = encode_batch([Record("k", bytes(5_000_000))], published_at_ms=1, codec=Codec.ZSTD)
     steps = [each["offset"].to_pylist() for each in _arrow_batches(part, enumerate([batch] * 9))]
     assert max(map(len, steps)) <= 4
@@ -443,7 +445,7 @@ def test_compressed_page_is_decoded_in_steps() -> None:
 
 
 def test_extreme_times_are_null_and_a_corrupt_batch_is_located() -> None:
-    part = SegmentSlice(incarnation=1, segment_id=3, first=0, end=9)
+    part = SegmentSlice(TopicName.resolve("t"), incarnation=1, segment_id=3, first=0, end=9)
     batch = encode_batch([Record("k", b"", event_time_ms=2**62)], published_at_ms=-(2**62))
     (row,) = next(_arrow_batches(part, [(7, batch)])).to_pylist()
     assert (row["event_time"], row["published_at"], row["timestamp"]) == (None, None, None)

@@ -12,6 +12,7 @@ from pyspark.sql.streaming.datasource import ReadMaxRows
 from scalable.client import Admin
 from scalable.models import LoadProgress
 from scalable.spark.options import source_options
+from scalable.storage.registry import get_storage
 from spark.streaming import source
 from spark.streaming.shard import REFRESH_MS, Shard
 from spark.streaming.source import SampleReader
@@ -73,7 +74,7 @@ def admin(live_node: LiveNode, monkeypatch: pytest.MonkeyPatch) -> Iterator[Admi
     """Replaces the clients that the job keeps open for as long as its process runs."""
     with Admin(live_node.url, live_node.system_token) as admin:
         monkeypatch.setattr("spark.streaming.server._connect", lambda *_: admin)
-        monkeypatch.setattr("scalable.spark.source._shared_admin", lambda *_: admin)
+        monkeypatch.setattr("scalable.spark.topics._shared_admin", lambda *_: admin)
         yield admin
 
 
@@ -135,3 +136,13 @@ def test_deferred_heartbeats_are_bounded(query: Query, monkeypatch: pytest.Monke
     assert [query.publish(SETTLED_MS + step) for step in range(1, 7)] == [False] * 4 + [True, False]
     monkeypatch.setattr(source, "MAX_DEFERRED_SECONDS", 0)
     assert query.publish(SETTLED_MS + 1_000)
+
+
+def test_deleted_samples_are_skipped(query: Query) -> None:
+    start = query.offset
+    assert query.publish(SETTLED_MS + 1_000, {})
+    for key in get_storage().keys(incarnation=query.reporter.samples.incarnation):
+        get_storage().trim(key, before_offset=get_storage().stats(key).end_offset, max_batches=99)
+    parts = query.reader.partitions(start, query.offset)
+    assert parts
+    assert [rows for part in parts for rows in query.reader.read(part)] == []

@@ -1,0 +1,201 @@
+"""What the readers plan for positions, times, several topics and partitions. These tests need no JVM."""
+
+import json
+import time
+from collections.abc import Iterator, Sequence
+from datetime import UTC, datetime
+from typing import Any
+
+import pytest
+from pyspark.sql.datasource import CaseInsensitiveDict, InputPartition
+from pyspark.sql.types import StructType
+
+from scalable.client import Admin
+from scalable.domain.errors import InvalidParameter
+from scalable.domain.operations import OperationKind
+from scalable.metadata.clock import database_now, milliseconds
+from scalable.services import retention
+from scalable.services.topics.lifecycle import TopicRecord
+from scalable.spark import DataLoss, ScalableTopicSource
+from scalable.spark.source import TopicReader, TopicStreamReader
+from scalable.storage.registry import get_storage
+from scalable.storage.types import SegmentKey
+from scalable.wire.records.batch import Record, encode_batch
+from tests.support.processes import LiveNode
+from tests.support.services.transactional_writes import abort, send, send_open
+from tests.support.topology import drive, make_topic, read_layout, request
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+
+class Source:
+    """Plays Spark's part. Every message's value is a number."""
+
+    def __init__(self, node: LiveNode) -> None:
+        self._server = {"url": node.url, "token": node.admin_token}
+
+    def make(self, **options: object) -> ScalableTopicSource:
+        texts: Any = CaseInsensitiveDict(self._server)
+        for name, value in options.items():
+            texts[name] = json.dumps(value) if isinstance(value, dict) else str(value)
+        return ScalableTopicSource(texts)
+
+    def tasks(self, **options: object) -> list[list[int]]:
+        """Read a batch, and return the values of each partition."""
+        reader = self.make(**options).reader(StructType())
+        return [read(reader, [part]) for part in reader.partitions()]
+
+    def batch(self, **options: object) -> list[int]:
+        return [value for task in self.tasks(**options) for value in task]
+
+    def stream(self, offset: dict[str, Any], **options: object) -> list[list[int]]:
+        """Run a stream until it is idle, and return each micro-batch that has values. Updates `offset`."""
+        reader, batches = self.make(**options).streamReader(StructType()), []
+        start = dict(offset) or reader.initialOffset()
+        while (end := reader.latestOffset(start, reader.getDefaultReadLimit())) != start:
+            batches.append(sorted(read(reader, reader.partitions(start, end))))
+            start = end
+        offset |= end
+        return [batch for batch in batches if batch]
+
+
+def read(reader: TopicReader | TopicStreamReader, parts: Sequence[InputPartition]) -> list[int]:
+    return [int(value) for part in parts for rows in reader.read(part) for value in rows["value"].to_pylist()]
+
+
+def append(topic: TopicRecord, *values: int, segment_id: int = 0) -> int:
+    """Store a batch, and return a time between the previous batch and this one."""
+    time.sleep(0.002)  # Storage times are compared in milliseconds.
+    time_ms = milliseconds(database_now())
+    time.sleep(0.002)
+    records = [Record(None, b"%d" % value) for value in values]
+    hash_start = read_layout(topic).segments[segment_id].hash_range.start
+    batch = encode_batch(records, published_at_ms=1, keyless_hash=hash_start)
+    get_storage().append(SegmentKey(topic.incarnation, segment_id), [batch], producer=None)
+    return time_ms
+
+
+@pytest.fixture
+def source(live_node: LiveNode, monkeypatch: pytest.MonkeyPatch) -> Iterator[Source]:
+    with Admin(live_node.url, live_node.admin_token) as admin:
+        monkeypatch.setattr("scalable.spark.topics._shared_admin", lambda *_: admin)
+        yield Source(live_node)
+
+
+@pytest.fixture
+def a(live_node: LiveNode) -> TopicRecord:
+    return make_topic("a", segments=1)
+
+
+@pytest.fixture
+def b(live_node: LiveNode) -> TopicRecord:
+    return make_topic("b", segments=1)
+
+
+def test_times_select_messages_across_a_split(source: Source, a: TopicRecord) -> None:
+    times = [append(a, 0), append(a, 1)]
+    drive(request(OperationKind.SPLIT, a))
+    times += [append(a, 2, segment_id=1), append(a, 3, segment_id=2)]
+    assert source.batch(topic="a", startingTimestamp=times[1], endingTimestamp=times[3]) == [1, 2]
+    assert source.batch(topic="a", endingTimestamp=times[1]) == [0]
+    assert source.batch(topic="a", startingTimestamp=datetime.fromtimestamp(times[3] / 1000, UTC)) == [3]
+    assert source.stream({}, topic="a", startingTimestamp=times[1]) == [[1], [2, 3]]
+    assert source.batch(topic="a", startingTimestamp="2999-01-01T00:00Z") == []
+    with pytest.raises(ValueError, match="cannot start in the future"):
+        source.stream({}, topic="a", startingTimestamp="2999-01-01T00:00Z")
+    with pytest.raises(ValueError, match="A stream has no end"):
+        source.stream({}, topic="a", endingTimestamp=times[1])
+
+
+def test_offsets_are_given_as_in_kafka(source: Source, a: TopicRecord, b: TopicRecord) -> None:
+    append(a, 0, 1, 2)
+    append(b, 3, 4)
+    assert source.batch(topic="a", startingOffsets="LATEST") == []
+    starting = {"a": {"0": 1}, "public/default/b": {"0": -2}}
+    ending = {"a": {"0": -1}, "b": {"incarnation": b.incarnation, "positions": {"0": 1}}}
+    assert source.batch(subscribe="a,b", startingOffsets=starting, endingOffsets=ending) == [1, 2, 3]
+    for offset in (0, -1):
+        with pytest.raises(InvalidParameter, match="no segment with this ID"):
+            source.batch(topic="a", startingOffsets={"a": {"0": 0, "7": offset}})
+
+
+def test_deleted_messages_fail_only_a_query_that_asks_for_them(source: Source, a: TopicRecord) -> None:
+    first_ms = append(a, 0)
+    append(a, 1)
+    get_storage().trim(SegmentKey(a.incarnation, 0), before_offset=1, max_batches=9)
+    assert source.batch(topic="a") == source.batch(topic="a", startingTimestamp=first_ms) == [1]
+    assert source.batch(topic="a", startingOffsets={"a": {"0": 0}}, failOnDataLoss=False) == [1]
+    with pytest.raises(DataLoss, match="from offset 0 in segment 0"):
+        source.batch(topic="a", startingOffsets={"a": {"0": 0}})
+    drive(request(OperationKind.SPLIT, a))
+    retention.prune_segment(incarnation=a.incarnation, segment_id=0, force=True)
+    append(a, 2, segment_id=1)
+    assert source.batch(topic="a", startingOffsets={"a": {"0": -2}}) == [2]
+    with pytest.raises(DataLoss, match="from offset 1 in segment 0"):
+        source.stream({}, topic="a", startingOffsets={"a": {"0": 1}})
+
+
+def test_aborted_messages_are_no_loss(source: Source, a: TopicRecord) -> None:
+    offset: dict[str, Any] = {}
+    send(a, range(1))
+    assert source.stream(offset, topic="a") == [[0]]
+    assert source.stream(offset, topic="a") == []  # A restart moves the subscription at once.
+    abort(send_open(a, range(1, 3)))
+    drive(request(OperationKind.SPLIT, a))
+    send(a, range(3, 4), segment_id=1)
+    retention.sweep_topic(incarnation=a.incarnation)
+    assert source.stream(offset, topic="a") == [[3]]
+
+
+def test_large_segment_is_read_by_several_tasks(source: Source) -> None:
+    topic = make_topic("a", segments=2)
+    append(topic, *range(4))
+    append(topic, *range(4, 9))
+    append(topic, 9, segment_id=1)
+    assert source.tasks(topic="a", minPartitions=2) == [list(range(9)), [9]]
+    assert source.tasks(topic="a", minPartitions=3) == [[0, 1, 2], [3, 4, 5], [6, 7, 8], [9]]
+    assert source.tasks(topic="a", maxRecordsPerPartition=5) == [[0, 1, 2, 3], [4, 5, 6, 7, 8], [9]]
+    assert source.tasks(topic="a", minPartitions=10**9) == [[value] for value in range(10)]
+
+
+def test_trigger_limit_covers_all_topics(source: Source, a: TopicRecord, b: TopicRecord) -> None:
+    append(a, 0)
+    append(b, *range(1, 8))
+    assert source.stream({}, subscribe="a,b", maxOffsetsPerTrigger=4) == [[0, 1, 2, 3], [4, 5, 6, 7]]
+
+
+def test_topics_advance_to_the_same_time(source: Source, a: TopicRecord, b: TopicRecord) -> None:
+    """Otherwise the newest message would move the watermark past the other topic's backlog."""
+    for value in range(3):
+        append(a, value)
+    append(b, 3)
+    assert source.stream({}, subscribe="a,b", maxMessagesPerSegment=1) == [[0], [1], [2, 3]]
+
+
+def test_topics_can_be_added_to_a_stream_and_removed(source: Source, a: TopicRecord, b: TopicRecord) -> None:
+    offset: dict[str, Any] = {}
+    append(a, 0)
+    append(b, 1)
+    append(b, 2)
+    get_storage().trim(SegmentKey(b.incarnation, 0), before_offset=1, max_batches=9)
+    assert source.stream(offset, subscribe="a") == [[0]]
+    append(a, 3)
+    assert source.stream(offset, subscribe="b,a") == [[2, 3]]
+    for topic in (a, b):
+        (held,) = get_storage().backlogs(incarnation=topic.incarnation)
+        assert held.cursor == offset["subscription"]
+    append(a, 4)
+    append(b, 5)
+    assert source.stream(offset, subscribe="b") == [[5]]
+    with pytest.raises(ValueError, match="started with the option subscribe"):
+        source.stream(offset, topic="b")
+
+
+def test_offset_and_columns_of_one_topic_keep_their_format(source: Source, a: TopicRecord) -> None:
+    """Spark has stored both in the checkpoints of existing queries."""
+    append(a, 0, 1)
+    offset = {"incarnation": a.incarnation, "positions": {"0": 1}, "subscription": "spark-1"}
+    assert source.stream(offset, topic="a") == [[1]]
+    assert offset.pop("timeline")
+    assert offset == {"incarnation": a.incarnation, "positions": {"0": 2}, "subscription": "spark-1"}
+    assert "topic" not in source.make(topic="a").schema()
