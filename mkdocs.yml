@@ -83,6 +83,7 @@ nav:
           - how-to/audit.md
           - how-to/problems.md
           - how-to/cluster-health.md
+          - how-to/notifications.md
           - how-to/backup-and-restore.md
       - Run in several regions:
           - how-to/geo-replication.md
@@ -164,6 +165,7 @@ nav:
           - design/deadlines.md
           - design/health.md
           - design/diagnosis.md
+          - design/webhooks.md
   - Development:
       - design/testing.md
       - design/launcher.md

@@ -143,6 +143,13 @@ class ScheduleRunRequested(Event):
     name: str
 
 
+@dataclass(frozen=True, slots=True)
+class WebhookDue(Event):
+    """A webhook may have a delivery for a worker to send."""
+
+    name: str
+
+
 Listener = Callable[[Event], None]
 _listeners: list[Listener] = []
 

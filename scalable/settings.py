@@ -670,6 +670,7 @@ REST_TAGS = (
     "Problems",
     "Nodes",
     "Jobs",
+    "Webhooks",
     "Tenants and namespaces",
     "Attached Pulsar clusters",
     "Access",
@@ -757,6 +758,8 @@ LOGGING = {
     "loggers": {
         # These would log every run of a periodic task.
         **{name: {"level": "WARNING"} for name in ("celery.worker.strategy", "celery.app.trace")},
+        # These would log the URLs of webhooks, which are credentials.
+        **{name: {"level": "WARNING"} for name in ("httpx", "httpcore")},
         # Any client can trigger this, and the access log already has the request.
         "django.security.DisallowedHost": {"level": "CRITICAL"},
         "uvicorn": {"handlers": [], "propagate": True},  # Use our log format.

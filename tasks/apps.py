@@ -6,7 +6,14 @@ from collections.abc import Sequence
 from django.apps import AppConfig
 
 from scalable import events
-from scalable.events import ConsumersChanged, Event, JobRequested, OperationRequested, ScheduleRunRequested
+from scalable.events import (
+    ConsumersChanged,
+    Event,
+    JobRequested,
+    OperationRequested,
+    ScheduleRunRequested,
+    WebhookDue,
+)
 from scalable.utils.background_sender import BackgroundSender
 from tasks.app import app
 
@@ -85,5 +92,7 @@ def enqueue(event: Event) -> None:
             task_sender.offer([("tasks.jobs.evaluate", incarnation)])
         case ScheduleRunRequested(name):
             task_sender.offer([("tasks.jobs.run_requested", name)])
+        case WebhookDue(name):
+            task_sender.offer([("tasks.jobs.send_notifications", name)])
         case _:
             pass

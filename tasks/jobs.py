@@ -28,6 +28,7 @@ from scalable.services.operations import executor
 from scalable.services.replication import rules, subscriptions
 from scalable.services.stats import collector
 from scalable.services.topics import namespaces, watch
+from scalable.services.webhooks import delivery
 from scalable.utils import log_context
 from tasks import spark_jobs
 from tasks.app import PROGRESS_SWEEP_SECONDS, RETENTION_WORK_SECONDS, app
@@ -280,6 +281,12 @@ def evaluate(incarnation: int) -> None:
 def poll_attached_clusters() -> None:
     """Read the topics of the attached Pulsar clusters that are due."""
     poller.poll_due_clusters()
+
+
+@shared_task
+def send_notifications(webhook: str) -> None:
+    """Start sending a webhook's due deliveries."""
+    delivery.start_sending(name=webhook)
 
 
 @shared_task

@@ -31,6 +31,7 @@ SIDEBAR = {
     ),
     "Administration": (
         Page("cluster", "Cluster", "server", needs_topics=False),
+        Page("notifications", "Notifications", "bell", needs_topics=False),
         Page("replication", "Replication", "globe"),
         Page("pulsar", "Pulsar clusters", "plug"),
         Page("migrations", "Migrations", "import"),

@@ -32,6 +32,7 @@ from scalable.cli.commands import (
     subscriptions,
     topics,
     transactions,
+    webhooks,
     worker,
 )
 from scalable.cli.exit_codes import INTERRUPTED
@@ -171,6 +172,7 @@ command.add_command(access.tenants)
 command.add_command(access.tokens)
 command.add_command(access.users)
 command.add_command(attached.pulsar)
+command.add_command(webhooks.webhooks)
 command.add_command(topics.topics)
 command.add_command(worker.worker)
 

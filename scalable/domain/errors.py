@@ -1555,6 +1555,21 @@ class StoredBatchLost(Conflict):
 # Attached Pulsar clusters and their topics
 
 
+class WebhookNotFound(NotFound):
+    code = "webhook_not_found"
+    message_template = "Webhook {webhook} does not exist."
+    hint_template = "List the webhooks to check the name."
+    webhook: str
+
+
+class WebhookConflict(Conflict):
+    code = "webhook_conflict"
+    message_template = "Cannot create webhook {webhook}: {problem}."
+    hint_template = "List the webhooks, and update or delete an existing one."
+    webhook: str
+    problem: str
+
+
 class AttachedClusterNotFound(NotFound):
     code = "attached_cluster_not_found"
     message_template = "No Pulsar cluster is attached as {cluster}."

@@ -56,8 +56,8 @@ def read_stored(kinds: Collection[ProblemKind]) -> list[Stored]:
     return found
 
 
-def write(changed: Sequence[Stored]) -> list[int]:
-    """Insert or update problems, and return their ids."""
+def write(changed: Sequence[Stored]) -> None:
+    """Insert or update problems."""
     rows = [
         ProblemRow(
             pk=problem.problem_id,
@@ -74,7 +74,6 @@ def write(changed: Sequence[Stored]) -> list[int]:
         unique_fields=["pk"],
         update_fields=["severity", "summary", "fix", "details", "is_open"],
     )
-    return [row.pk for row in rows]
 
 
 def delete(problems: Iterable[Problem]) -> None:
@@ -87,6 +86,11 @@ def list_problems(
     """Return a page of the problems that affect these topics, most urgent first."""
     rows = _affecting(topics).filter(kind__in=[kind] if kind else KINDS)
     return _to_problems(rows.order_by(*_ORDER)[offset : offset + limit])
+
+
+def list_matching(condition: Q, *, limit: int) -> list[Problem]:
+    """Return the problems whose rows meet a condition, most urgent first."""
+    return _to_problems(_current().filter(condition).order_by(*_ORDER)[:limit])
 
 
 def count_problems(topics: QuerySet[Topic]) -> dict[tuple[Any, Severity], int]:

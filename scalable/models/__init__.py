@@ -30,9 +30,11 @@ from scalable.models.schemas import TopicSchema
 from scalable.models.stats import SubscriptionDelta, SubscriptionStats, TopicDelta, TopicStats
 from scalable.models.subscriptions import Assignment, ConsumerRegistration, Subscription
 from scalable.models.topics import Namespace, PrunedSegment, Segment, Topic, TopicTombstone
+from scalable.models.webhooks import AnnouncedProblem, Webhook, WebhookDelivery
 
 __all__ = [
     "AccessStamp",
+    "AnnouncedProblem",
     "Assignment",
     "AttachedCluster",
     "AttachedTopic",
@@ -86,4 +88,6 @@ __all__ = [
     "TopicSchema",
     "TopicStats",
     "TopicTombstone",
+    "Webhook",
+    "WebhookDelivery",
 ]

@@ -21,6 +21,7 @@ from scalable.services.diagnosis.reports import get_cluster_diagnosis
 from scalable.services.migration.requests import list_unfinished
 from scalable.services.stats.collector import most_lagging_subscriptions
 from scalable.services.stats.metrics import StorageMetrics, read_storage_metrics
+from scalable.services.webhooks.lifecycle import list_webhooks
 from scalable.storage.pulsar import cluster as pulsar_cluster
 from scalable.storage.pulsar.catalog import stored_bytes
 from scalable.wire import rest
@@ -104,6 +105,26 @@ def _pipeline_metrics(checked: cluster.Health) -> Iterator[Metric]:
         for reason in ("malformed", "late", "future", "missing"):
             skipped.add_metric([query.query, reason], getattr(query, reason))
     yield from (lag, duration, skipped)
+
+
+# Webhooks
+
+
+def webhook_metrics() -> Iterator[Metric]:
+    labels = ["webhook"]
+    finished = CounterMetricFamily(
+        "scalable_webhook_deliveries", "Finished deliveries.", labels=[*labels, "state"]
+    )
+    pending = GaugeMetricFamily("scalable_webhook_pending", "Deliveries that wait.", labels=labels)
+    failing = GaugeMetricFamily("scalable_webhook_failing", "1 if the last attempt failed.", labels=labels)
+    muted = GaugeMetricFamily("scalable_webhook_muted", "1 if the webhook is muted.", labels=labels)
+    for webhook, count in list_webhooks():
+        finished.add_metric([webhook.name, "delivered"], webhook.delivered)
+        finished.add_metric([webhook.name, "failed"], webhook.failed)
+        pending.add_metric([webhook.name], count)
+        failing.add_metric([webhook.name], webhook.last_error is not None)
+        muted.add_metric([webhook.name], webhook.muted_until_ms is not None)
+    yield from (finished, pending, failing, muted)
 
 
 # Consumer lag

@@ -156,6 +156,7 @@ class ClusterCollector(Collector):
                 *cluster_metrics.transaction_metrics(),
                 *cluster_metrics.migration_metrics(),
                 *cluster_metrics.attached_metrics(),
+                *cluster_metrics.webhook_metrics(),
                 *cluster_metrics.replicated_subscription_metrics(),
                 *cluster_metrics.replication_metrics(),
                 *cluster_metrics.health_metrics(),

@@ -42,6 +42,7 @@ PAGE_PERMISSIONS: Mapping[str, Permission] = {
     "migrations": Permission.SUPERUSER,
     "schedules": Permission.AUTHENTICATED,
     "cluster": Permission.SUPERUSER,
+    "notifications": Permission.SUPERUSER,
     "pulsar": Permission.SUPERUSER,
     "access": Permission.SUPERUSER,
     "audit": Permission.SUPERUSER,

@@ -37,6 +37,7 @@ PATH_PARAMETERS = {
     "username": "The name of a console user.",
     "token_id": "The token id (its `jti` claim).",
     "cluster": "The name of an attached Pulsar cluster.",
+    "webhook": "The name of a webhook.",
     "job_id": "The job id.",
     "transaction_id": "The transaction id.",
     "schedule": "The name of a periodic task.",

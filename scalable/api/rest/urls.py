@@ -29,6 +29,7 @@ from scalable.api.rest import (
     subscriptions,
     topics,
     transactions,
+    webhooks,
 )
 from scalable.api.rest.common import NAMESPACE, TOPICS
 from scalable.api.rest.view import build_pattern
@@ -58,6 +59,7 @@ SUBJECTS = (
     audit,
     cluster,
     jobs,
+    webhooks,
 )
 ENDPOINTS: list[Endpoint] = [endpoint for subject in SUBJECTS for endpoint in subject.api.endpoints]
 

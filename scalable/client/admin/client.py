@@ -37,6 +37,7 @@ from scalable.client.admin.stats import StatsAdmin
 from scalable.client.admin.subscriptions import SubscriptionAdmin
 from scalable.client.admin.tenants import TenantAdmin
 from scalable.client.admin.transactions import TransactionAdmin
+from scalable.client.admin.webhooks import WebhookAdmin
 from scalable.domain.errors import OperationWaitLimit, TopicExists
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.checkpoint import Checkpoint, checkpoint_from_json
@@ -78,6 +79,7 @@ class Admin(
     AccessAdmin,
     UserAdmin,
     AttachmentAdmin,
+    WebhookAdmin,
     LayoutAdmin,
     TenantAdmin,
     SettingsAdmin,

@@ -1,19 +1,17 @@
 """Store what a run has found, and announce the problems that start or end."""
 
-import logging
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable
 from dataclasses import replace
 
 from django.db import transaction
 
-from scalable.domain.diagnosis import KINDS, Finding, Problem, ProblemKind
+from scalable.domain.diagnosis import KINDS, Finding, ProblemKind
 from scalable.metadata import diagnosis as problem_metadata
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.diagnosis import Stored
 from scalable.services import cluster
 from scalable.services.diagnosis.findings import find_service_problems, find_topic_problems
-
-logger = logging.getLogger(__name__)
+from scalable.services.webhooks import delivery as webhooks
 
 
 def diagnose() -> None:
@@ -41,7 +39,6 @@ def _store(findings: Iterable[Finding], kinds: Collection[ProblemKind], now_ms: 
     previous = {each.problem.key: each for each in problem_metadata.read_stored(kinds)}
     problems = ((finding.to_problem(now_ms=now_ms), finding.wait_ms) for finding in findings)
     changed: list[Stored] = []
-    starts: list[bool] = []
     for key, (problem, wait_ms) in {each[0].key: each for each in problems}.items():
         old = previous.pop(key, None) or Stored(problem, now_ms, is_open=False)
         new = Stored(
@@ -51,18 +48,6 @@ def _store(findings: Iterable[Finding], kinds: Collection[ProblemKind], now_ms: 
         )
         if new != old or new.problem.problem_id is None:
             changed.append(new)
-            starts.append(new.is_open and not old.is_open)
-    ids = problem_metadata.write(changed)
+    problem_metadata.write(changed)
     problem_metadata.delete(each.problem for each in previous.values())
-    started = [
-        replace(each.problem, problem_id=key)
-        for each, key, is_new in zip(changed, ids, starts, strict=True)
-        if is_new
-    ]
-    _announce(started, [each.problem for each in previous.values() if each.is_open], now_ms=now_ms)
-
-
-def _announce(started: Sequence[Problem], ended: Sequence[Problem], *, now_ms: int) -> None:
-    """Report each start and end once, in the transaction that stores it."""
-    if started or ended:
-        logger.info("Problems: %d started and %d ended", len(started), len(ended))
+    webhooks.announce()

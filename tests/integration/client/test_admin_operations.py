@@ -23,7 +23,7 @@ TODAY = datetime.now(UTC).date().isoformat()
 BODY = (
     b'{"operations": [], "decisions": [], "rollups": [], "subscriptions": [], "messages": [], "tokens": [], '
     b'"users": [], "clusters": [], "peers": [], "grants": [], "mappings": [], "transactions": [], '
-    b'"getSchemaResponses": [], "version": {"version": 0}, '
+    b'"getSchemaResponses": [], "version": {"version": 0}, "webhooks": [], "deliveries": [], '
     b'"redriven": 0, "skipped": 0, "remaining": 0, "windows": [], "schedules": [], "migrations": [], '
     b'"events": [], "segments": [], "nodes": [], "producers": [], "topics": [], "jobs": [], "namespaces": []}'
 )
@@ -235,6 +235,14 @@ CALLS: dict[str, Call] = {
     "listUsers": lambda admin: admin.list_users("u"),
     "createUser": lambda admin: admin.create_user("u", "password"),
     "updateUser": lambda admin: admin.update_user("u", active=False),
+    "createWebhook": lambda admin: admin.create_webhook("w", "http://receiver"),
+    "updateWebhook": lambda admin: admin.update_webhook("w", kinds=["lag"]),
+    "deleteWebhook": lambda admin: admin.delete_webhook("w"),
+    "listWebhooks": lambda admin: admin.list_webhooks(),
+    "rotateWebhookSecret": lambda admin: admin.rotate_webhook_secret("w"),
+    "muteWebhook": lambda admin: admin.mute_webhook("w", 60),
+    "sendTestNotification": lambda admin: admin.send_test_notification("w"),
+    "listWebhookDeliveries": lambda admin: admin.list_webhook_deliveries("w"),
     "attachCluster": lambda admin: admin.attach_cluster("c", "http://pulsar:8080"),
     "updateAttachedCluster": lambda admin: admin.update_attached_cluster("c", mode="advise"),
     "detachCluster": lambda admin: admin.detach_cluster("c", force=True),

@@ -21,6 +21,7 @@ NON_TOPIC_TASKS = {
     "delete_expired_audit_events",
     "delete_expired_idempotency_keys",
     "run_spark_job",
+    "send_notifications",
     "sweep_spark_jobs",
     "daily_load_report",
 }
@@ -44,6 +45,7 @@ SKIPPED_IF_READ_ONLY = [
 RUN_IF_READ_ONLY = [
     "run_requested",
     "collect_stats",
+    "send_notifications",
     "roll_up_load_history",
     *("drive", "delete_expired_audit_events", "delete_expired_idempotency_keys", "run_spark_job"),
     *("sweep_operations", "sweep_spark_jobs", "sweep_stores", "trim_topic_changes"),

@@ -27,6 +27,7 @@ PARTS = {
     "role": "anyone",
     "username": "anyone",
     "cluster": "anywhere",
+    "webhook": "on-call",
     "job_id": "00000000-0000-4000-8000-000000000003",
     "transaction_id": "00000000-0000-4000-8000-000000000004",
     "schedule": "autoscale-tick",

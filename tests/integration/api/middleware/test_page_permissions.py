@@ -22,7 +22,7 @@ PATHS = {
     .replace("<str:topic>", "nothing")
     for page in pages
 }
-SUPERUSER_PAGES = {"cluster", "access", "audit", "migrations", "pulsar"}
+SUPERUSER_PAGES = {"cluster", "access", "audit", "migrations", "pulsar", "notifications"}
 GRANTED = {"producer": "produce", "consumer": "consume", "reader": "lookup", "owner": "admin"}
 
 

@@ -1,7 +1,7 @@
 """Problems start at their thresholds, end after their fixes, and are the same wherever they are shown."""
 
 import uuid
-from collections.abc import Sequence
+from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
 
@@ -10,7 +10,6 @@ from django.db import connection
 from django.db.models import F
 from django.test.utils import CaptureQueriesContext
 
-from scalable.domain.diagnosis import Problem
 from scalable.domain.names import TopicName
 from scalable.domain.replication import GapCause
 from scalable.metadata import topics
@@ -31,6 +30,7 @@ PROBLEMS = "/admin/v2/scalable-problems"
 ORDERS = f"{NAMESPACE}/orders"
 PATH = NAMESPACE.removeprefix("/admin/v2/scalable/")
 SETTINGS = f"/admin/v2/namespaces/{PATH}"
+Announced = Callable[[], list[tuple[str, int]]]
 TASKS = (cluster.AUTOSCALE_TASK, cluster.DIAGNOSIS_TASK)
 
 
@@ -46,15 +46,17 @@ def services(rest: Rest) -> None:
 
 
 @pytest.fixture
-def announced(monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, int | None]]:
-    events: list[tuple[str, int | None]] = []
+def announced(rest: Rest) -> Announced:
+    """Return a function that lists what a webhook has been told."""
+    call(rest, "PUT", "/admin/v2/webhooks/all", {"url": "http://127.0.0.1:1"})
 
-    def record(started: Sequence[Problem], ended: Sequence[Problem], *, now_ms: int) -> None:
-        events.extend(("start", each.problem_id) for each in started)
-        events.extend(("end", each.problem_id) for each in ended)
+    def list_events() -> list[tuple[str, int]]:
+        deliveries = rest.json("/admin/v2/webhooks/all/deliveries")["deliveries"]
+        return [
+            (each["type"].removeprefix("problem."), each["problem"]["id"]) for each in reversed(deliveries)
+        ]
 
-    monkeypatch.setattr(runs, "_announce", record)
-    return events
+    return list_events
 
 
 def call(rest: Rest, method: str, path: str, body: object = None) -> Any:
@@ -102,7 +104,7 @@ def subscription_row(rest: Rest) -> tuple[str, bool]:
     return row["status"], row["lagging"]
 
 
-def test_lag_follows_the_inherited_threshold(rest: Rest, announced: list[Any]) -> None:
+def test_lag_follows_the_inherited_threshold(rest: Rest, announced: Announced) -> None:
     fill(rest, ORDERS, 5, subscription="billing")
     age_messages(3_600)
     (problem,) = diagnose(rest)
@@ -116,7 +118,7 @@ def test_lag_follows_the_inherited_threshold(rest: Rest, announced: list[Any]) -
 
     call(rest, "POST", f"{SETTINGS}/thresholds", {"lagSeconds": 86_400})
     assert (diagnose(rest), subscription_row(rest)) == ([], ("healthy", False))
-    assert announced == [("start", problem["id"]), ("end", problem["id"])]
+    assert announced() == [("started", problem["id"]), ("ended", problem["id"])]
     for seconds, expected in ((60, ["no_consumers"]), (-1, []), (None, [])):
         call(rest, "POST", f"{ORDERS}/thresholds", {"lagSeconds": seconds})
         assert causes(rest) == expected
@@ -126,7 +128,7 @@ def test_lag_follows_the_inherited_threshold(rest: Rest, announced: list[Any]) -
     assert causes(rest) == ["no_consumers"]
 
 
-def test_idle_backlog_is_watched_until_its_topic_is_deleted(rest: Rest, announced: list[Any]) -> None:
+def test_idle_backlog_is_watched_until_its_topic_is_deleted(rest: Rest, announced: Announced) -> None:
     fill(rest, ORDERS, 5, subscription="billing")
     call(rest, "POST", f"{ORDERS}/thresholds", {"lagSeconds": 600})
     assert diagnose(rest) == []
@@ -138,7 +140,7 @@ def test_idle_backlog_is_watched_until_its_topic_is_deleted(rest: Rest, announce
     assert rest.json(PROBLEMS)["problems"] == []
     assert rest.json("/admin/v2/scalable-topics")["topics"][0]["status"] == "healthy"
     assert diagnose(rest) == []
-    assert (announced[-1], ProblemRow.objects.count()) == (("end", problem["id"]), 0)
+    assert (announced()[-1], ProblemRow.objects.count()) == (("ended", problem["id"]), 0)
 
 
 @pytest.mark.parametrize("is_split", [False, True])
@@ -264,7 +266,7 @@ def test_callers_see_only_the_problems_of_their_topics(rest: Rest) -> None:
 
 
 def test_failed_celery_is_reported_without_a_run_and_nothing_looks_healthy(
-    rest: Rest, announced: list[Any]
+    rest: Rest, announced: Announced
 ) -> None:
     fill(rest, ORDERS, 1, subscription="billing")
     earlier = database_now() - timedelta(minutes=1)
@@ -277,7 +279,7 @@ def test_failed_celery_is_reported_without_a_run_and_nothing_looks_healthy(
     assert subscription_row(rest)[0] == "unknown"
     for _ in range(2):
         runs.diagnose_services_if_stale()
-    assert announced == [("start", rest.json(PROBLEMS)["problems"][0]["id"])]
+    assert announced() == [("started", rest.json(PROBLEMS)["problems"][0]["id"])]
 
 
 def test_paused_diagnosis_is_a_problem(rest: Rest) -> None:

@@ -43,8 +43,8 @@ export const subscriptionColumns = {
       ];
     },
   },
-  type: { label: "Type", cell: typeLabel },
   status: { label: "Status", cell: status },
+  type: { label: "Type", cell: typeLabel },
   consumers: { label: "Consumers", numeric: true, cell: (row) => format.number(row.consumerCount) },
   suggested: {
     label: "Needed",

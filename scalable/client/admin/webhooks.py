@@ -1,0 +1,125 @@
+"""Admin operations for webhooks."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from scalable.client.admin.http import RestClient, join_path, page_items
+from scalable.domain.diagnosis import ProblemKind
+from scalable.domain.webhooks import Format
+from scalable.wire import rest
+
+WEBHOOK_ROOT = "/admin/v2/webhooks"
+
+
+class WebhookAdmin(RestClient):
+    """Webhook methods of `Admin`. They require a superuser."""
+
+    def create_webhook(
+        self,
+        name: str,
+        url: str,
+        *,
+        payload_format: Format = "json",
+        scope: str = "",
+        kinds: Sequence[ProblemKind] = (),
+        console_url: str | None = None,
+    ) -> rest.WebhookSecret:
+        """Create a webhook that reports when problems start and end, and return its signing secret.
+
+        Args:
+            name: Up to 40 lowercase letters, digits, hyphens and underscores.
+            url: The receiver's HTTP or HTTPS address. The server never returns it.
+            payload_format: `json`, or `slack` for Slack's incoming webhooks and compatible services.
+            scope: A tenant, `tenant/namespace` or full topic name. The default is the whole cluster.
+            kinds: The kinds of problem to report. The default is all of them.
+            console_url: The console's address for links. The default is this client's server URL.
+
+        Raises:
+            WebhookConflict: The name is in use, or there are too many webhooks.
+            InvalidParameter: A URL is malformed.
+            TenantNotFound: The scope's tenant does not exist.
+            NamespaceNotFound: The scope's namespace does not exist.
+        """
+        body = {"url": url, "format": payload_format, "scope": scope, "kinds": kinds}
+        return self._result(
+            rest.WebhookSecret, "PUT", _webhook_path(name), json={**body, "consoleUrl": console_url}
+        )
+
+    def update_webhook(
+        self,
+        name: str,
+        *,
+        url: str | None = None,
+        payload_format: Format | None = None,
+        scope: str | None = None,
+        kinds: Sequence[ProblemKind] | None = None,
+        console_url: str | None = None,
+    ) -> None:
+        """Change a webhook. The arguments are those of `create_webhook`, and omitted ones are unchanged.
+
+        Raises:
+            WebhookNotFound: The webhook does not exist.
+        """
+        body = {"url": url, "format": payload_format, "scope": scope, "kinds": kinds}
+        self._call("POST", _webhook_path(name), json={**body, "consoleUrl": console_url})
+
+    def delete_webhook(self, name: str) -> None:
+        """Delete a webhook with its pending deliveries and its log.
+
+        Raises:
+            WebhookNotFound: The webhook does not exist.
+        """
+        self._call("DELETE", _webhook_path(name))
+
+    def list_webhooks(self) -> list[rest.Webhook]:
+        """Return the webhooks, ordered by name."""
+        return page_items(self._json("GET", WEBHOOK_ROOT), "webhooks")
+
+    def rotate_webhook_secret(self, name: str) -> rest.WebhookSecret:
+        """Replace a webhook's signing secret at once, and return the new one.
+
+        Raises:
+            WebhookNotFound: The webhook does not exist.
+        """
+        return self._result(rest.WebhookSecret, "POST", _webhook_path(name, "secret"))
+
+    def mute_webhook(self, name: str, seconds: float) -> None:
+        """Stop a webhook's notifications for a time. Afterwards it reports the problems that remain.
+
+        Args:
+            name: The webhook's name.
+            seconds: The length of the mute, up to a year. 0 ends it.
+
+        Raises:
+            WebhookNotFound: The webhook does not exist.
+        """
+        self._call("PUT", _webhook_path(name, "mute"), json={"seconds": seconds})
+
+    def send_test_notification(self, name: str) -> rest.WebhookDelivery:
+        """Queue a test notification and return its delivery. `list_webhook_deliveries` shows the outcome.
+
+        Raises:
+            WebhookNotFound: The webhook does not exist.
+        """
+        return self._result(rest.WebhookDelivery, "POST", _webhook_path(name, "test"))
+
+    def list_webhook_deliveries(
+        self, name: str, *, limit: int = 100, offset: int = 0
+    ) -> list[rest.WebhookDelivery]:
+        """Return a webhook's pending deliveries and its last 500 finished ones, newest first.
+
+        Args:
+            name: The webhook's name.
+            limit: The page size, up to 1,000.
+            offset: The number of results to skip.
+
+        Raises:
+            WebhookNotFound: The webhook does not exist.
+        """
+        page = self._json("GET", _webhook_path(name, "deliveries"), params={"limit": limit, "offset": offset})
+        return page_items(page, "deliveries")
+
+
+def _webhook_path(*parts: str) -> str:
+    return f"{WEBHOOK_ROOT}/{join_path(*parts)}"

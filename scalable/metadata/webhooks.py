@@ -1,0 +1,270 @@
+"""Read and write webhooks and their deliveries. Functions that change deliveries need the webhook's lock."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from typing import Any, cast
+
+from django.db import connection
+from django.db.models import Count, Exists, F, OuterRef, Q, QuerySet
+
+from scalable.domain.diagnosis import KINDS, Problem, ProblemKind
+from scalable.domain.errors import WebhookNotFound
+from scalable.domain.webhooks import DeliveryState, EventType, Format
+from scalable.metadata import diagnosis
+from scalable.metadata.clock import (
+    ClockTimestamp,
+    database_now,
+    milliseconds,
+    optional_milliseconds,
+    seconds_from_now,
+)
+from scalable.models.credentials import Credential
+from scalable.models.diagnosis import Problem as ProblemRow
+from scalable.models.webhooks import AnnouncedProblem, Webhook, WebhookDelivery
+
+
+@dataclass(frozen=True, slots=True)
+class WebhookRecord:
+    """`muted_until_ms` is None unless the webhook is muted now."""
+
+    webhook_id: int
+    name: str
+    url: Credential
+    secret: Credential
+    format: Format
+    scope: str
+    kinds: list[ProblemKind]
+    console_url: str
+    muted_until_ms: int | None
+    is_leased: bool
+    last_error: str | None
+    delivered: int
+    failed: int
+
+
+@dataclass(frozen=True, slots=True)
+class DeliveryRecord:
+    delivery_id: int
+    message_id: str
+    event: EventType
+    problem: Any
+    created_at_ms: int
+    state: DeliveryState
+    attempts: int
+    last_attempt_at_ms: int | None
+    next_attempt_at_ms: int | None
+    status: int | None
+    error: str | None
+
+
+# Webhooks
+
+
+def list_webhooks(*, lock: bool = False) -> list[WebhookRecord]:
+    return _read(Webhook.objects.order_by("pk"), lock)
+
+
+def read(name: str, *, lock: bool = False) -> WebhookRecord:
+    """Raises WebhookNotFound."""
+    for webhook in _read(Webhook.objects.filter(name=name), lock):
+        return webhook
+    raise WebhookNotFound(webhook=name)
+
+
+def _read(rows: QuerySet[Webhook], lock: bool) -> list[WebhookRecord]:
+    found = list(rows.select_for_update() if lock else rows)
+    if not found:
+        return []
+    now = database_now()
+    return [_to_record(row, now) for row in found]
+
+
+def _to_record(row: Webhook, now: datetime) -> WebhookRecord:
+    return WebhookRecord(
+        webhook_id=row.pk,
+        name=row.name,
+        url=row.url,
+        secret=row.secret,
+        format=cast(Format, row.format),
+        scope=row.scope,
+        kinds=cast(list[ProblemKind], row.kinds),
+        console_url=row.console_url,
+        muted_until_ms=milliseconds(row.muted_until) if row.muted_until and row.muted_until > now else None,
+        is_leased=row.lease_expires_at is not None and row.lease_expires_at > now,
+        last_error=row.last_error,
+        delivered=row.delivered,
+        failed=row.failed,
+    )
+
+
+def lock_creation() -> None:
+    """Make concurrent creations wait until the commit, so that they cannot exceed the limit together."""
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT pg_advisory_xact_lock(hashtextextended('scalable.webhooks', 0))")
+
+
+def insert(name: str, **columns: Any) -> None:
+    Webhook.objects.create(name=name, **_encrypt(columns))
+
+
+def update(webhook_id: int, **columns: Any) -> None:
+    Webhook.objects.filter(pk=webhook_id).update(**_encrypt(columns))
+
+
+def _encrypt(columns: dict[str, Any]) -> dict[str, Any]:
+    return columns | {name: Credential.encrypt(columns[name]) for name in columns.keys() & {"url", "secret"}}
+
+
+def delete(webhook_id: int) -> None:
+    Webhook.objects.filter(pk=webhook_id).delete()
+
+
+# Announcements
+
+
+def enqueue_ends(webhook: WebhookRecord) -> None:
+    """Queue the end of each announced problem that no longer exists."""
+    ended = AnnouncedProblem.objects.filter(
+        ~Exists(ProblemRow.objects.filter(pk=OuterRef("problem_id"))), webhook_id=webhook.webhook_id
+    )
+    if problems := dict(ended.order_by("problem_id").values_list("pk", "problem")):
+        enqueue(webhook.webhook_id, "problem.ended", list(problems.values()))
+        AnnouncedProblem.objects.filter(pk__in=problems).delete()
+
+
+def enqueue_starts(webhook: WebhookRecord, *, limit: int) -> None:
+    """Queue the starts of the matching problems that have not been announced, most urgent first."""
+    parts = zip(("tenant", "namespace", "topic"), filter(None, webhook.scope.split("/")), strict=False)
+    condition = Q(~Exists(_find_announcement(webhook)), *parts, kind__in=webhook.kinds or KINDS)
+    _announce(webhook, "problem.started", diagnosis.list_matching(condition, limit=limit))
+
+
+def enqueue_escalations(webhook: WebhookRecord, *, limit: int) -> None:
+    """Queue the problems that were announced as warnings and are now critical."""
+    condition = Q(
+        Exists(_find_announcement(webhook).filter(problem__severity="warning")), severity="critical"
+    )
+    _announce(webhook, "problem.escalated", diagnosis.list_matching(condition, limit=limit))
+
+
+def _find_announcement(webhook: WebhookRecord) -> QuerySet[AnnouncedProblem]:
+    return AnnouncedProblem.objects.filter(webhook_id=webhook.webhook_id, problem_id=OuterRef("pk"))
+
+
+def _announce(webhook: WebhookRecord, event: EventType, problems: Sequence[Problem]) -> None:
+    if not problems:
+        return
+    copies = [each.to_json() for each in problems]
+    enqueue(webhook.webhook_id, event, copies)
+    AnnouncedProblem.objects.bulk_create(
+        [
+            AnnouncedProblem(webhook_id=webhook.webhook_id, problem_id=each["id"], problem=each)
+            for each in copies
+        ],
+        update_conflicts=True,
+        unique_fields=["webhook", "problem_id"],
+        update_fields=["problem"],
+    )
+
+
+# Deliveries
+
+
+def enqueue(webhook_id: int, event: EventType, problems: Sequence[Any]) -> list[DeliveryRecord]:
+    now = database_now()
+    rows = WebhookDelivery.objects.bulk_create(
+        WebhookDelivery(webhook_id=webhook_id, event=event, problem=each, created_at=now, next_attempt_at=now)
+        for each in problems
+    )
+    return [_to_delivery(row) for row in rows]
+
+
+def count_pending() -> dict[int, int]:
+    """Return the queue length of each webhook that has a queue, by id."""
+    rows = WebhookDelivery.objects.filter(state="pending").values_list("webhook_id")
+    return dict(rows.annotate(count=Count("pk")))
+
+
+def find_pending_test(webhook_id: int) -> DeliveryRecord | None:
+    row = _pending(webhook_id).filter(event="webhook.test").first()
+    return None if row is None else _to_delivery(row)
+
+
+def find_due(webhook: WebhookRecord) -> DeliveryRecord | None:
+    """Return the delivery to send now. Only a test passes the oldest pending one, or ignores a mute."""
+    if webhook.is_leased:
+        return None
+    if (test := find_pending_test(webhook.webhook_id)) or webhook.muted_until_ms:
+        return test
+    oldest = _pending(webhook.webhook_id).order_by("pk").values("pk")[:1]
+    row = WebhookDelivery.objects.filter(pk__in=oldest, next_attempt_at__lte=ClockTimestamp()).first()
+    return None if row is None else _to_delivery(row)
+
+
+def end_backoff(webhook_id: int) -> None:
+    _pending(webhook_id).filter(attempts__gt=0).update(next_attempt_at=ClockTimestamp())
+
+
+def take_lease(webhook_id: int, *, seconds: float) -> int:
+    """Lease a locked webhook, and return the lease's token."""
+    rows = Webhook.objects.filter(pk=webhook_id)
+    rows.update(lease_token=F("lease_token") + 1, lease_expires_at=seconds_from_now(seconds))
+    return rows.values_list("lease_token", flat=True).get()
+
+
+def record_attempt(
+    webhook_id: int,
+    delivery_id: int,
+    *,
+    lease_token: int,
+    status: int | None,
+    error: str | None,
+    retry_seconds: int | None,
+) -> bool:
+    """Lock the webhook, store an outcome and release the lease. Return False if the lease was lost."""
+    state = "delivered" if error is None else "failed" if retry_seconds is None else "pending"
+    counted = {} if state == "pending" else {state: F(state) + 1}
+    leased = Webhook.objects.filter(pk=webhook_id, lease_token=lease_token)
+    if not leased.update(lease_expires_at=None, last_error=error, **counted):
+        return False
+    now = database_now()
+    WebhookDelivery.objects.filter(pk=delivery_id).update(
+        state=state,
+        attempts=F("attempts") + 1,
+        last_attempt_at=now,
+        next_attempt_at=now + timedelta(seconds=retry_seconds or 0) if state == "pending" else None,
+        status=status,
+        error=error,
+    )
+    return True
+
+
+def trim_log(webhook_id: int, *, keep: int) -> None:
+    ended = WebhookDelivery.objects.filter(~Q(state="pending"), webhook_id=webhook_id)
+    WebhookDelivery.objects.filter(pk__in=ended.order_by("-last_attempt_at").values("pk")[keep:]).delete()
+
+
+def list_deliveries(webhook_id: int, *, limit: int, offset: int) -> list[DeliveryRecord]:
+    rows = WebhookDelivery.objects.filter(webhook_id=webhook_id).order_by("-pk")
+    return [_to_delivery(row) for row in rows[offset : offset + limit]]
+
+
+def _pending(webhook_id: int) -> QuerySet[WebhookDelivery]:
+    return WebhookDelivery.objects.filter(webhook_id=webhook_id, state="pending")
+
+
+def _to_delivery(row: WebhookDelivery) -> DeliveryRecord:
+    return DeliveryRecord(
+        delivery_id=row.pk,
+        message_id=f"msg_{row.message_id.hex}",
+        event=cast(EventType, row.event),
+        problem=row.problem,
+        created_at_ms=milliseconds(row.created_at),
+        state=cast(DeliveryState, row.state),
+        attempts=row.attempts,
+        last_attempt_at_ms=optional_milliseconds(row.last_attempt_at),
+        next_attempt_at_ms=optional_milliseconds(row.next_attempt_at),
+        status=row.status,
+        error=row.error,
+    )

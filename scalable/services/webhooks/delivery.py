@@ -1,0 +1,166 @@
+"""Queue notifications about problems, and send them in order."""
+
+import asyncio
+import json
+import logging
+import ssl
+import threading
+import time
+from contextlib import closing
+from dataclasses import dataclass
+from functools import cache
+
+import httpx
+from django.db import Error, connection, transaction
+
+from scalable import events
+from scalable.domain.errors import CredentialUnreadable, WebhookNotFound
+from scalable.domain.webhooks import build_payload, retry_delay_seconds, sign
+from scalable.metadata import webhooks
+from scalable.metadata.webhooks import DeliveryRecord, WebhookRecord
+
+logger = logging.getLogger(__name__)
+
+MAX_PENDING = 200
+"""Further starts wait until the queue has room. Ends never wait, but each follows a start that had room."""
+LOG_SIZE = 500
+TIMEOUT_SECONDS = 10
+LEASE_SECONDS = 60
+
+
+@transaction.atomic
+def announce() -> None:
+    """Queue what each webhook does not know about the current problems, and wake those with due deliveries.
+
+    Every diagnosis calls this, which also starts retries and makes up for lost tasks.
+    """
+    found = webhooks.list_webhooks(lock=True)
+    pending = webhooks.count_pending() if found else {}
+    for webhook in found:
+        webhooks.enqueue_ends(webhook)
+        room = MAX_PENDING - pending.get(webhook.webhook_id, 0)
+        if room > 0 and not webhook.muted_until_ms:
+            webhooks.enqueue_escalations(webhook, limit=room)
+            webhooks.enqueue_starts(webhook, limit=room)
+        if webhooks.find_due(webhook):
+            events.publish(events.WebhookDue(webhook.name))
+
+
+@dataclass(frozen=True, slots=True)
+class _Claim:
+    webhook: WebhookRecord
+    delivery: DeliveryRecord
+    lease_token: int
+
+
+@dataclass(frozen=True, slots=True)
+class _Outcome:
+    error: str | None
+    status: int | None = None
+    retry_after_seconds: int = 0
+
+
+def start_sending(*, name: str) -> threading.Thread | None:
+    """Send a webhook's due deliveries on a new thread. Return None if there are none, or it has a sender.
+
+    Waiting for a receiver must not occupy one of the worker's few threads, which splits need. The lease
+    allows one such thread per webhook, and lets another worker take over if this process exits.
+    """
+    if (claim := _claim(name)) is None:
+        return None
+    thread = threading.Thread(target=_send_all, args=[claim], name=f"webhook-{name}", daemon=True)
+    thread.start()
+    return thread
+
+
+@transaction.atomic
+def _claim(name: str) -> _Claim | None:
+    try:
+        webhook = webhooks.read(name, lock=True)
+    except WebhookNotFound:
+        return None
+    if (delivery := webhooks.find_due(webhook)) is None:
+        return None
+    return _Claim(webhook, delivery, webhooks.take_lease(webhook.webhook_id, seconds=LEASE_SECONDS))
+
+
+def _send_all(claim: _Claim | None) -> None:
+    while claim is not None:
+        name, outcome = claim.webhook.name, _attempt(claim.webhook, claim.delivery)
+        if outcome.error:
+            logger.warning("Could not notify webhook %s: %s", name, outcome.error)
+        try:
+            with closing(connection):  # Do not keep a pooled connection while waiting for the receiver.
+                _record(claim, outcome)
+                claim = _claim(name)
+        except Error as error:
+            logger.warning("Could not update webhook %s, so it may get a duplicate: %s", name, error)
+            return
+
+
+@transaction.atomic
+def _record(claim: _Claim, outcome: _Outcome) -> None:
+    webhook_id, delivery = claim.webhook.webhook_id, claim.delivery
+    retry_seconds = retry_delay_seconds(
+        delivery.event,
+        attempts=delivery.attempts + 1,
+        status=outcome.status,
+        retry_after_seconds=outcome.retry_after_seconds,
+    )
+    if webhooks.record_attempt(
+        webhook_id,
+        delivery.delivery_id,
+        lease_token=claim.lease_token,
+        status=outcome.status,
+        error=outcome.error,
+        retry_seconds=retry_seconds,
+    ):
+        webhooks.trim_log(webhook_id, keep=LOG_SIZE)
+        if outcome.error is None:  # A test has shown that the receiver is back.
+            webhooks.end_backoff(webhook_id)
+
+
+def _attempt(webhook: WebhookRecord, delivery: DeliveryRecord) -> _Outcome:
+    """Send one request. An error never quotes the exception or the response, which can contain the URL."""
+    payload = build_payload(
+        webhook.format,
+        delivery.event,
+        delivery.problem,
+        at_ms=delivery.created_at_ms,
+        console_url=webhook.console_url,
+    )
+    body = json.dumps(payload).encode()
+    try:
+        secret, now_seconds = webhook.secret.reveal(), int(time.time())
+        headers = sign(secret, message_id=delivery.message_id, time_seconds=now_seconds, body=body)
+        return asyncio.run(_post(webhook.url.reveal(), body, headers))
+    except CredentialUnreadable as error:
+        return _Outcome(f"{error.reason} {error.hint}")
+    except TimeoutError:
+        return _Outcome(f"The receiver did not respond within {TIMEOUT_SECONDS} seconds.")
+    except httpx.ConnectError as error:
+        if "CERTIFICATE_VERIFY_FAILED" in str(error):
+            return _Outcome("The receiver's certificate is not trusted. Check it, or set SSL_CERT_FILE.")
+        return _Outcome("Could not connect to the receiver. Check the URL and the workers' network access.")
+    except Exception as error:
+        return _Outcome(f"The request failed with {type(error).__name__}.")
+
+
+async def _post(url: str, body: bytes, headers: dict[str, str]) -> _Outcome:
+    headers = {**headers, "Content-Type": "application/json", "User-Agent": "scalable-topics"}
+    # The timeouts of httpx apply to each read, so a receiver could evade them by sending single bytes.
+    async with (
+        asyncio.timeout(TIMEOUT_SECONDS),
+        httpx.AsyncClient(verify=_load_certificates(), timeout=None) as client,
+        client.stream("POST", url, content=body, headers=headers) as response,
+    ):
+        status, retry_after = response.status_code, response.headers.get("Retry-After", "")
+    if response.is_success:
+        return _Outcome(None, status)
+    seconds = int(retry_after[:9]) if retry_after.isdecimal() else 0
+    return _Outcome(f"The receiver responded with status {status}.", status, seconds)
+
+
+@cache
+def _load_certificates() -> ssl.SSLContext:
+    return httpx.create_ssl_context()

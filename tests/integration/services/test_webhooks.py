@@ -1,0 +1,284 @@
+"""Webhooks announce problems to a real HTTP server."""
+
+import logging
+import threading
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+import standardwebhooks
+from django.core.management import call_command
+from django.utils import timezone
+from pytest_django.fixtures import Settings
+
+from scalable.domain.webhooks import MAX_REJECTED_ATTEMPTS
+from scalable.models import AuditEvent, IdempotentRequest, Problem, Webhook, WebhookDelivery
+from scalable.node.cluster_metrics import webhook_metrics
+from scalable.services.webhooks import delivery
+from tasks.jobs import send_notifications
+from tests.support.receiver import SECRET_PATH, Receiver, receive_webhooks
+from tests.support.rest.client import Rest
+from tests.support.waiting import wait_until
+
+pytestmark = pytest.mark.usefixtures("transactional_db", "redis_url")
+
+ROOT = "/admin/v2/webhooks"
+HOOK = f"{ROOT}/ops"
+
+
+@pytest.fixture
+def receiver(monkeypatch: pytest.MonkeyPatch) -> Iterator[Receiver]:
+    for name in ("TIMEOUT_SECONDS", "LEASE_SECONDS"):
+        monkeypatch.setattr(delivery, name, 600)
+    with receive_webhooks() as running:
+        yield running
+    for thread in threading.enumerate():
+        if thread.name.startswith("webhook-"):
+            thread.join()
+
+
+def create(receiver: Receiver, name: str = "ops", **body: Any) -> str:
+    response = Rest().call("PUT", f"{ROOT}/{name}", {"url": receiver.url, **body})
+    assert response.status_code == 200, response.content
+    return str(response.json()["secret"])
+
+
+def start(path: str = "public/default/orders", **columns: Any) -> Problem:
+    scope = dict(zip(("tenant", "namespace", "topic"), path.split("/"), strict=False))
+    values = {"kind": "lag", "severity": "warning", "summary": "It lags.", "fix": "Add consumers."}
+    times = {"started_at_ms": 1, "found_at_ms": 1, "is_open": True}
+    return Problem.objects.create(details={}, **(scope | values | times | {"subject": path} | columns))
+
+
+def send(name: str = "ops") -> None:
+    """Do what a diagnosis and then a worker do."""
+    delivery.announce()
+    if thread := delivery.start_sending(name=name):
+        thread.join()
+
+
+def skip_backoff() -> None:
+    WebhookDelivery.objects.filter(state="pending").update(next_attempt_at=timezone.now())
+
+
+def list_events(receiver: Receiver) -> list[tuple[str, str]]:
+    return [(each["type"].partition(".")[2], each["data"].get("resource")) for each in receiver.payloads]
+
+
+def test_start_and_end_are_signed_and_sent_once(receiver: Receiver) -> None:
+    verifier = standardwebhooks.Webhook(create(receiver, consoleUrl="https://console.example/prefix/"))
+    start("public/default/unconfirmed", is_open=False)
+    problem = start("public/default/é?")
+    send()
+    send()
+    problem.delete()
+    send()
+    send()
+    started, ended = (verifier.verify(*request) for request in receiver.requests)
+    assert (started["type"], ended["type"]) == ("problem.started", "problem.ended")
+    assert started["data"] == ended["data"]
+    assert started["data"]["url"] == "https://console.example/prefix/topics/public/default/%C3%A9%3F"
+
+    rotated = standardwebhooks.Webhook(Rest().call("POST", f"{HOOK}/secret").json()["secret"])
+    Rest().call("POST", f"{HOOK}/test")
+    send()
+    assert rotated.verify(*receiver.requests[-1])["type"] == "webhook.test"
+    with pytest.raises(standardwebhooks.WebhookVerificationError):
+        verifier.verify(*receiver.requests[-1])
+
+
+def test_warning_that_becomes_critical_is_announced_once_more(receiver: Receiver) -> None:
+    create(receiver)
+    start("a")
+    for severity in ("warning", "critical", "warning", "critical"):
+        Problem.objects.update(severity=severity)
+        send()
+    assert list_events(receiver) == [("started", "a"), ("escalated", "a")]
+
+
+def test_slack_message_cannot_mention_anyone(receiver: Receiver) -> None:
+    create(receiver, format="slack")
+    start("public/default/<!channel>", summary="<@U1> lags.")
+    send()
+    assert receiver.payloads == [
+        {
+            "text": ":warning: *Warning: public/default/&lt;!channel&gt;*\n"
+            "&lt;@U1&gt; lags.\nAdd consumers.\n"
+            "<http://testserver/topics/public/default/%3C%21channel%3E|Open the console>"
+        }
+    ]
+
+
+def test_scope_and_kinds_select_problems(receiver: Receiver) -> None:
+    orders, carts, other = "public/default/orders", "public/default/orders2", "publicity/default/orders"
+    for path in (orders, other):
+        start(path)
+    start(carts, kind="quota")
+    start("", kind="service")
+    for name, body, expected in (
+        ("cluster", {}, {orders, carts, other, ""}),
+        ("tenant", {"scope": "public"}, {orders, carts}),
+        ("namespace", {"scope": "public/default", "kinds": ["quota"]}, {carts}),
+        ("topic", {"scope": f"topic://{orders}"}, {orders}),
+    ):
+        receiver.requests.clear()
+        create(receiver, name, **body)
+        send(name)
+        assert {resource for _, resource in list_events(receiver)} == expected, name
+
+
+def test_failed_start_is_retried_before_its_end(receiver: Receiver) -> None:
+    create(receiver)
+    receiver.status, receiver.headers = 503, {"Retry-After": "250"}
+    problem = start("a")
+    send()
+    problem.delete()
+    send()
+    ended, started = Rest().json(f"{HOOK}/deliveries")["deliveries"]
+    assert (ended["attempts"], started["attempts"], started["status"]) == (0, 1, 503)
+    assert started["nextAttemptAtMs"] - started["lastAttemptAtMs"] == pytest.approx(250_000, abs=1)
+    samples = {sample.name: sample.value for metric in webhook_metrics() for sample in metric.samples}
+    assert (samples["scalable_webhook_failing"], samples["scalable_webhook_pending"]) == (1, 2)
+
+    receiver.status = 204
+    assert Rest().call("POST", f"{HOOK}/test").status_code == 202
+    send()
+    assert list_events(receiver) == [("started", "a"), ("test", None), ("started", "a"), ("ended", "a")]
+    assert [headers["webhook-id"] == started["id"] for _, headers in receiver.requests] == [1, 0, 1, 0]
+    (webhook,) = Rest().json(ROOT)["webhooks"]
+    assert (webhook["delivered"], webhook["pending"], webhook["lastError"]) == (3, 0, None)
+
+
+def test_rejected_notification_backs_off_and_is_given_up(receiver: Receiver) -> None:
+    create(receiver)
+    receiver.status = 400
+    start("a")
+    waits = []
+    for _ in range(MAX_REJECTED_ATTEMPTS):
+        skip_backoff()
+        send()
+        (logged,) = Rest().json(f"{HOOK}/deliveries")["deliveries"]
+        if logged["state"] == "pending":
+            waits.append(round((logged["nextAttemptAtMs"] - logged["lastAttemptAtMs"]) / 1000))
+    assert (waits, logged["state"]) == ([10, 20, 40, 80, 160, 300, 300], "failed")
+
+
+def test_webhook_catches_up_after_a_mute(receiver: Receiver) -> None:
+    create(receiver)
+    before = start("before")
+    send()
+    Rest().call("PUT", f"{HOOK}/mute", {"seconds": 3600})
+    before.delete()
+    brief, _ = start("brief"), start("lasting")
+    Rest().call("POST", f"{HOOK}/test")
+    send()
+    brief.delete()
+    assert list_events(receiver) == [("started", "before"), ("test", None)]
+    Webhook.objects.update(muted_until=timezone.now())
+    send()
+    assert list_events(receiver)[2:] == [("ended", "before"), ("started", "lasting")]
+
+
+def test_queue_and_log_are_bounded_without_losing_a_problem(
+    receiver: Receiver, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(delivery, "MAX_PENDING", 2)
+    monkeypatch.setattr(delivery, "LOG_SIZE", 3)
+    create(receiver)
+    for name in "abcd":
+        start(name)
+    start("e", severity="critical")
+    delivery.announce()
+    delivery.announce()
+    assert WebhookDelivery.objects.count() == 2
+    for _ in range(3):
+        send()
+    assert list_events(receiver) == [("started", name) for name in "eabcd"]
+    assert WebhookDelivery.objects.count() == 3
+
+
+def test_slow_receiver_holds_neither_the_task_nor_other_webhooks(receiver: Receiver) -> None:
+    with receive_webhooks() as slow:
+        slow.responding.clear()
+        create(slow, "slow")
+        create(receiver)
+        start("a")
+        start("b")
+        delivery.announce()
+        send_notifications("slow")
+        wait_until(lambda: slow.requests)
+        assert delivery.start_sending(name="slow") is None
+        send()
+        assert (len(receiver.requests), len(slow.requests)) == (2, 1)
+        assert Rest().call("DELETE", f"{ROOT}/slow").status_code == 204
+
+
+def test_stalled_sender_is_replaced_and_fenced(receiver: Receiver) -> None:
+    with receive_webhooks() as stalled:
+        stalled.responding.clear()
+        stalled.status = 500
+        create(stalled)
+        start("a")
+        delivery.announce()
+        first = delivery.start_sending(name="ops")
+        assert first is not None
+        wait_until(lambda: stalled.requests)
+        Rest().call("POST", HOOK, {"url": receiver.url})
+        Webhook.objects.update(lease_expires_at=timezone.now())
+        send()
+        stalled.responding.set()
+        first.join()
+    assert [headers["webhook-id"] for _, headers in receiver.requests] == [
+        stalled.requests[0][1]["webhook-id"]
+    ]
+    assert list(WebhookDelivery.objects.values_list("state", "attempts")) == [("delivered", 1)]
+
+
+def test_failures_are_explained_without_the_url_or_secret(
+    receiver: Receiver, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch, settings: Settings
+) -> None:
+    def fail() -> str:
+        Rest().call("POST", f"{HOOK}/test")
+        send()
+        return str(Rest().json(ROOT)["webhooks"][0]["lastError"])
+
+    caplog.set_level(logging.DEBUG)
+    secret = create(receiver)
+    receiver.status, receiver.headers = 307, {"Location": receiver.url}
+    assert ("status 307" in fail(), len(receiver.requests)) == (True, 1)
+    Rest().call("POST", HOOK, {"url": f"http://127.0.0.1:1{SECRET_PATH}"}, Idempotency_Key="k")
+    assert "Could not connect" in fail()
+    Rest().call("POST", HOOK, {"url": receiver.url})
+    receiver.responding.clear()
+    monkeypatch.setattr(delivery, "TIMEOUT_SECONDS", 0.05)
+    assert "did not respond" in fail()
+    old_key, settings.SECRET_KEY = settings.SECRET_KEY, "another key"
+    assert "SCALABLE_SECRET_KEY_FALLBACK" in fail()
+    settings.SECRET_KEY_FALLBACKS = [old_key]
+    call_command("rotate_credentials")
+    settings.SECRET_KEY_FALLBACKS = []
+    assert "did not respond" in fail()
+
+    refusal = Rest().call("POST", HOOK, {"url": f"ftp://host{SECRET_PATH}"})
+    rows = [list(model.objects.values()) for model in (AuditEvent, IdempotentRequest, WebhookDelivery)]
+    visible = repr([caplog.text, refusal.json(), Rest().json(ROOT), rows])
+    assert "Could not notify webhook ops" in visible
+    assert SECRET_PATH not in visible
+    assert secret not in visible
+
+
+def test_bad_settings_change_nothing(receiver: Receiver) -> None:
+    create(receiver)
+    before = Rest().json(ROOT)
+    for name, body, expected in (
+        ("ops", {}, (409, "webhook_conflict")),
+        ("On Call", {}, (400, "invalid_name")),
+        ("new", {"url": "hooks.example"}, (400, "invalid_parameter")),
+        ("new", {"scope": "nobody"}, (404, "tenant_not_found")),
+        ("new", {"scope": "public/nothing"}, (404, "namespace_not_found")),
+        ("new", {"scope": "public//orders"}, (400, "invalid_name")),
+        ("new", {"scope": "public", "kinds": ["service"]}, (400, "invalid_parameter")),
+        ("new", {"kinds": ["weather"]}, (400, "malformed_body")),
+    ):
+        assert Rest().error("PUT", f"{ROOT}/{name}", {"url": receiver.url, **body}) == expected, body
+    assert Rest().json(ROOT) == before

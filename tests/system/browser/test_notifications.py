@@ -1,0 +1,69 @@
+"""The Notifications page."""
+
+import standardwebhooks
+from playwright.async_api import expect
+
+from scalable.models import Problem
+from scalable.services.webhooks.delivery import announce
+from tests.support.console import Console
+from tests.support.receiver import SECRET_PATH, receive_webhooks
+from tests.support.ws.peers import run_sync
+
+
+def announce_lag() -> None:
+    Problem.objects.create(
+        tenant="public",
+        namespace="default",
+        topic="orders",
+        subject="billing",
+        summary="Subscription billing is 4 min behind, with 250,000 messages.",
+        fix="Add consumers.",
+        kind="lag",
+        severity="warning",
+        details={},
+        started_at_ms=1,
+        found_at_ms=1,
+        is_open=True,
+    )
+    announce()
+
+
+async def test_add_test_mute_and_delete_a_webhook(working: Console) -> None:
+    page, dialog = working.page, working.page.get_by_role("dialog")
+    webhooks, deliveries = page.locator("#webhooks"), page.locator("#deliveries")
+    with receive_webhooks() as receiver:
+        await working.open("/notifications")
+        await webhooks.get_by_role("button", name="Add webhook").press("Enter")
+        await page.keyboard.type("on-call")
+        await page.keyboard.press("Tab")
+        await page.keyboard.type(receiver.url)
+        await dialog.get_by_label("Format").select_option("json")
+        await dialog.get_by_label("Scope").fill("public/nothing")
+        await page.keyboard.press("Enter")
+        await expect(dialog.locator("[name=scope] ~ .field-error")).to_contain_text("does not exist")
+        await working.screenshot("webhook-form")
+        await working.check_accessibility()
+        await dialog.get_by_label("Scope").fill("public/default")
+        await page.keyboard.press("Enter")
+        secret = await dialog.get_by_text("whsec_").inner_text()
+        await dialog.get_by_role("button", name="Done").press("Enter")
+
+        await page.get_by_role("button", name="Send test").press("Enter")
+        await expect(deliveries).to_contain_text("Delivered")
+        assert standardwebhooks.Webhook(secret).verify(*receiver.requests[0])["type"] == "webhook.test"
+        receiver.status = 503
+        await run_sync(announce_lag)
+        await expect(deliveries).to_contain_text("status 503")
+        await expect(webhooks).to_contain_text("Failing")
+        await working.screenshot("notifications")
+        await working.check_accessibility()
+        assert SECRET_PATH not in await page.content()
+
+    await page.get_by_role("button", name="Mute").press("Enter")
+    await dialog.get_by_label("Duration").press("Enter")
+    await expect(webhooks).to_contain_text("Muted")
+    await page.get_by_role("button", name="More").press("Enter")
+    await page.get_by_role("button", name="Delete").press("Enter")
+    await page.keyboard.type("on-call\n")
+    await expect(webhooks).to_contain_text("No webhooks yet")
+    await expect(deliveries).to_be_hidden()

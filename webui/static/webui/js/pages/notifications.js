@@ -1,0 +1,176 @@
+/** The webhooks. The `webhook` parameter selects the one whose deliveries are shown. */
+
+import { scopeUrl } from "../admin/scopes.js";
+import {
+  FORMATS,
+  KINDS,
+  muteRequest,
+  openDeleteWebhook,
+  openMute,
+  openRotateSecret,
+  openWebhook,
+} from "../admin/webhooks.js";
+import {
+  api,
+  button,
+  byId,
+  emptyState,
+  format,
+  h,
+  live,
+  localTable,
+  menu,
+  pageUrl,
+  params,
+  pill,
+  poll,
+  remoteTable,
+  render,
+  timestamp,
+  toast,
+} from "../kit/index.js";
+
+const EVENTS = {
+  "problem.started": "Started",
+  "problem.escalated": "Became critical",
+  "problem.ended": "Ended",
+  "webhook.test": "Test",
+};
+
+let webhooks = [];
+const findSelected = () => webhooks.find(({ name }) => name === params.get("webhook")) ?? webhooks[0];
+const change = (label, options) => button(label, { permission: "superuser", ...options });
+const addButton = () =>
+  change("Add webhook", { icon: "plus", variant: "primary", onclick: () => openWebhook() });
+const withNote = (content, note) => [content, note && h("p", { class: "muted small" }, note)];
+
+async function send(name, request, message) {
+  try {
+    await api.send(request);
+    toast(message);
+    params.set({ webhook: name });
+    live.refresh();
+  } catch (error) {
+    toast(error.message, "danger");
+  }
+}
+
+function selectionLink({ name }) {
+  function onclick(event) {
+    if (event.ctrlKey || event.metaKey || event.shiftKey) return;
+    event.preventDefault();
+    params.set({ webhook: name });
+  }
+  const href = pageUrl("notifications", { webhook: name });
+  return h("a", { href, onclick, "aria-current": name === findSelected().name }, name);
+}
+
+function status({ mutedUntilMs, lastError, delivered }) {
+  if (mutedUntilMs) return withNote(pill("Muted", "warning"), `Until ${format.dateTime(mutedUntilMs)}`);
+  if (lastError) return pill("Failing", "danger");
+  return delivered > 0 ? pill("Working", "success") : pill("Nothing sent yet");
+}
+
+function actions(webhook) {
+  const { name } = webhook;
+  const test = { method: "POST", path: api.path("webhooks", name, "test") };
+  return h(
+    "div",
+    { class: "row nowrap form-buttons" },
+    change("Send test", {
+      onclick: () => send(name, test, "Queued a test. The deliveries show its outcome."),
+    }),
+    webhook.mutedUntilMs
+      ? change("Unmute", { onclick: () => send(name, muteRequest(name, 0), `Unmuted ${name}.`) })
+      : change("Mute…", { onclick: () => openMute(webhook) }),
+    menu("More", [
+      change("Edit…", { onclick: () => openWebhook(webhook) }),
+      change("Replace secret…", { onclick: () => openRotateSecret(webhook) }),
+      change("Delete…", { variant: "danger", onclick: () => openDeleteWebhook(webhook) }),
+    ]),
+  );
+}
+
+const describeKinds = ({ kinds }) => kinds.map((kind) => KINDS[kind]).join(", ") || "All";
+
+const table = localTable(byId("webhooks"), {
+  label: "Webhooks",
+  key: ({ name }) => name,
+  pageSize: 10,
+  columns: [
+    { label: "Name", fullText: ({ name }) => name, cell: selectionLink },
+    { label: "Status", cell: status },
+    { label: "Format", cell: (webhook) => FORMATS[webhook.format] },
+    {
+      label: "Scope",
+      fullText: ({ scope }) => scope,
+      cell: ({ scope }) => (scope ? h("a", { href: scopeUrl(scope) }, scope) : "Cluster"),
+    },
+    { label: "Kinds", fullText: describeKinds, cell: describeKinds },
+    { label: "Pending", numeric: true, cell: ({ pending }) => format.number(pending) },
+    { label: "Actions", numeric: true, cell: actions },
+  ],
+  empty: () =>
+    emptyState({
+      icon: "bell",
+      title: "No webhooks yet",
+      text: "Add one to hear about lag, overload and failed services in Slack or in your own system.",
+      actions: addButton(),
+    }),
+});
+
+function outcome({ state, attempts, error, nextAttemptAtMs }) {
+  if (state === "delivered") return pill("Delivered", "success");
+  if (state === "failed") return withNote(pill("Failed", "danger"), error);
+  if (attempts === 0) return pill("Queued");
+  const next = nextAttemptAtMs > Date.now() ? ` Next attempt ${format.relative(nextAttemptAtMs)}.` : "";
+  return withNote(pill("Retrying", "warning"), error + next);
+}
+
+const describeProblem = (problem) => (problem ? `${problem.resource || "Cluster"}: ${problem.summary}` : "–");
+
+const deliveries = remoteTable(byId("deliveries"), {
+  label: "Deliveries",
+  prefix: "deliveries-",
+  dependsOn: ["webhook"],
+  intervalMs: 2000,
+  key: ({ id }) => id,
+  async load(query) {
+    if (!findSelected()) return { rows: [] };
+    const page = await api.get(api.path("webhooks", findSelected().name, "deliveries"), query);
+    return { ...page, rows: page.deliveries };
+  },
+  columns: [
+    { label: "Event", cell: ({ type }) => EVENTS[type] },
+    { label: "Outcome", cell: (delivery) => h("div", { class: "prose" }, outcome(delivery)) },
+    { label: "Problem", cell: ({ problem }) => h("div", { class: "prose" }, describeProblem(problem)) },
+    { label: "Attempts", numeric: true, cell: ({ attempts }) => format.number(attempts) },
+    { label: "Queued", numeric: true, cell: ({ createdAtMs }) => timestamp(createdAtMs) },
+  ],
+  empty: () =>
+    emptyState({ icon: "send", title: "No deliveries yet", text: "Send a test to check the receiver." }),
+});
+
+function show() {
+  table.update(webhooks);
+  byId("deliveries-card").hidden = !findSelected();
+  render(
+    byId("deliveries-header"),
+    h("h2", {}, `Deliveries of ${findSelected()?.name}`),
+    h("span", { class: "muted grow" }, "Sent in order, so one that is retried holds back the later ones"),
+  );
+}
+
+poll({
+  element: byId("webhooks"),
+  intervalMs: 3000,
+  load: () => api.get("webhooks"),
+  show(response) {
+    const before = findSelected()?.name;
+    ({ webhooks } = response);
+    show();
+    if (findSelected()?.name !== before) deliveries.refresh();
+  },
+});
+params.subscribe(["webhook"], show);
+render(byId("actions"), addButton());
