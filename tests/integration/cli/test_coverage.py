@@ -17,7 +17,6 @@ from scalable.client import Admin
 WITHOUT_COMMAND = {
     "close",
     "merge_pair",  # Covered by `segments merge`.
-    "publish_messages",  # `produce` uses a producer.
     "read_batches",  # Returns encoded batches; `consume` prints messages.
     "align_checkpoint",  # For callers of `read_batches`.
     "find_oldest_unread",
