@@ -5,12 +5,9 @@ import signal
 import subprocess
 import sys
 from collections import defaultdict
-from collections.abc import Iterator
-from uuid import uuid4
 
 import psycopg
 import pytest
-from psycopg.conninfo import make_conninfo
 
 from launch.processes.process import ProcessSpec
 from scalable.client import TEXT, Admin, StreamConsumer
@@ -21,25 +18,15 @@ from tests.support.waiting import TIMEOUT_SECONDS, wait_until
 APPLICATION = (sys.executable, "-m", "tests.support.outbox_app")
 
 
-@pytest.fixture
-def database_url(service_environment: dict[str, str]) -> Iterator[str]:
-    name, url = f"shop_{uuid4().hex}", service_environment["DATABASE_URL"]
-    with psycopg.connect(url, autocommit=True) as server:
-        server.execute(f"CREATE DATABASE {name}")
-    yield make_conninfo(url, dbname=name)
-    with psycopg.connect(url, autocommit=True) as server:
-        server.execute(f"DROP DATABASE {name} WITH (FORCE)")
-
-
 @pytest.mark.slow
 @pytest.mark.expected_errors("unconfirmed messages")  # A relay closes its producer after a takeover.
 def test_each_committed_message_arrives_once_and_in_order(
-    database_url: str, processes: ProcessFactory
+    empty_database_url: str, processes: ProcessFactory
 ) -> None:
     node = processes.node()
     processes.worker()
     variables = {
-        "APP_DATABASE_URL": database_url,
+        "APP_DATABASE_URL": empty_database_url,
         "SCALABLE_URL": node.url,
         "SCALABLE_TOKEN": node.admin_token,
     }
@@ -67,7 +54,7 @@ def test_each_committed_message_arrives_once_and_in_order(
         return False
 
     with (
-        psycopg.connect(database_url, autocommit=True) as database,
+        psycopg.connect(empty_database_url, autocommit=True) as database,
         Admin(node.url, node.admin_token) as admin,
     ):
         database.execute("CREATE TABLE counter (key text PRIMARY KEY, n integer)")
