@@ -76,6 +76,7 @@ nav:
       - Run in production:
           - how-to/deployment.md
           - how-to/upgrade.md
+          - how-to/kubernetes.md
           - how-to/nginx.md
           - how-to/pgbouncer.md
           - how-to/access-control.md

@@ -3,6 +3,53 @@
 groups:
   - name: scalable-topics
     rules:
+      - alert: ScalableOutage
+        expr: absent(scalable_node_ready == 1)
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "No node is ready, or Prometheus cannot scrape any"
+      - alert: ScalableNodeDown
+        expr: up{job="scalable-topics"} == 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "Node {{ $labels.instance }} does not answer"
+      # This also finds a dead node that service discovery has dropped.
+      - alert: ScalableComponentUnhealthy
+        expr: max by (kind) (scalable_unhealthy_components{kind=~"node|worker|beat|valkey"}) > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "A {{ $labels.kind }} process is down or stalled"
+      # The server applies each topic's thresholds. It names only its 200 worst problems, but counts all.
+      - alert: ScalableSubscriptionLagging
+        expr: |
+          max by (resource, subject) (scalable_problem_start_timestamp_seconds{kind="lag"})
+            or on () max(scalable_problems{kind="lag"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: 'A subscription is lagging{{ with $labels.resource }}: {{ $labels.subject }} of {{ . }}{{ end }}'
+      - alert: ScalableDeadLetters
+        expr: |
+          max by (resource, subject) (scalable_problem_start_timestamp_seconds{kind="dead_letters"})
+            or on () max(scalable_problems{kind="dead_letters"}) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: 'A subscription has dead letters{{ with $labels.resource }}: {{ $labels.subject }} of {{ . }}{{ end }}'
+      - alert: ScalableDiagnosisStale
+        expr: max(scalable_diagnosis_stale) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Topics are not being checked, so lag and dead letters raise no alert"
+      - alert: ScalableWebhookFailing
+        expr: max by (webhook) (scalable_webhook_failing) == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The webhook {{ $labels.webhook }} does not accept notifications"
       - alert: ScalableNodeNotReady
         expr: scalable_node_ready == 0
         for: 1m
@@ -16,7 +63,7 @@ groups:
         annotations:
           summary: "Node {{ $labels.instance }} is disconnected from Redis pub/sub and is polling for changes"
       - alert: ScalableLoadPipelineBehind
-        expr: max(scalable_load_pipeline_seen) == 1 and max(scalable_load_watermark_age_seconds) > 180
+        expr: max(scalable_load_watermark_age_seconds) > 180 and max(scalable_load_pipeline_seen) == 1
         for: 1m
         labels: {severity: warning}
         annotations:

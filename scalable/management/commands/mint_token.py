@@ -1,13 +1,15 @@
-"""`manage.py mint_token ROLE [--ttl-seconds N]` prints a bearer token.
+"""`manage.py mint_token ROLE [--ttl-seconds N] [--file PATH]` prints or saves a bearer token.
 
 If DATABASE_URL is set, the token is also recorded, so it appears in the token list.
 """
 
+from pathlib import Path
 from typing import Any
 
 from django.conf import settings
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
+from scalable.management.commands.prepare import write_token
 from scalable.services.access import authorization, tokens
 
 ACTOR = "manage.py mint_token"
@@ -18,12 +20,19 @@ class Command(BaseCommand):
 
     def add_arguments(self, parser: CommandParser) -> None:
         parser.add_argument("role")
-        parser.add_argument("--ttl-seconds", type=float, default=None)
+        lifetime = parser.add_mutually_exclusive_group()
+        lifetime.add_argument("--ttl-seconds", type=float, default=None)
+        lifetime.add_argument(
+            "--file", type=Path, help="Save the token here, unless the file has a valid one."
+        )
 
     def handle(self, *args: Any, **options: Any) -> str:
         if not settings.SCALABLE_TOKEN_SECRET_CONFIGURED:
             raise CommandError("SCALABLE_TOKEN_SECRET is not set. Set it to the secret that the nodes use.")
         role, ttl_seconds = options["role"], options["ttl_seconds"]
+        if options["file"]:
+            write_token(options["file"], role=role, actor=ACTOR)
+            return ""
         if not settings.SCALABLE_DATABASE_CONFIGURED:
             return authorization.mint_token(role=role, ttl_seconds=ttl_seconds)
         return tokens.issue_token(role=role, ttl_seconds=ttl_seconds, actor=ACTOR).token

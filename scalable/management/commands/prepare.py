@@ -19,17 +19,20 @@ LOGIN_LINK_SECONDS = 600
 ACTOR = "./run"
 
 
-def write_tokens(directory: Path) -> None:
-    """Write the admin and system token files. Valid tokens are kept and invalid ones are replaced."""
+def write_token(file: Path, *, role: str, actor: str) -> None:
+    """Write a token file. A valid token is kept and an invalid one is replaced."""
     # The launcher imports this module for its constants, without the django.setup() that the services need.
     from scalable.services.access import tokens
 
+    subject = tokens.find_issued(token=file.read_text().strip()) if file.exists() else None
+    if subject is None or subject.role != role:
+        issued = tokens.issue_token(role=role, actor=actor, enforce_quota=False)
+        write_private_file(file, issued.token + "\n")
+
+
+def write_tokens(directory: Path) -> None:
     for role in (ADMIN_ROLE, SYSTEM_ROLE):
-        file = directory / f"{role}-token"
-        subject = tokens.find_issued(token=file.read_text().strip()) if file.exists() else None
-        if subject is None or subject.role != role:
-            issued = tokens.issue_token(role=role, actor=ACTOR, enforce_quota=False)
-            write_private_file(file, issued.token + "\n")
+        write_token(directory / f"{role}-token", role=role, actor=ACTOR)
 
 
 def ensure_superuser(directory: Path) -> None:

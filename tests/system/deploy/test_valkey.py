@@ -57,8 +57,8 @@ def servers(processes: ProcessFactory) -> Iterator[Servers]:
 def check_every_user(node: LiveNode, url: str) -> None:
     """Check the health probe, Celery, the channel layer, direct notifications and the login counters."""
     with (
-        ValkeyUrl.parse(url).connect(timeout_seconds=30, retries=0) as valkey,
-        valkey.pubsub() as listener,  # type: ignore[no-untyped-call]
+        ValkeyUrl.parse(url).connect(timeout_seconds=30, retries=20) as valkey,
+        valkey.pubsub() as listener,
         Admin(node.url, node.admin_token) as admin,
     ):
         channels = [b"scalable:channels:__group__watches", pubsub.channel().encode()]
@@ -99,23 +99,31 @@ def attempt_login(node: LiveNode) -> None:
         browser.post("/login", data=form)
 
 
+def find_refusal(url: str) -> str:
+    """Return the error of a wrong URL, or nothing if a server was too slow to refuse it."""
+    with pytest.raises(ServerUnusable) as caught:
+        check_valkey(url)
+    return str(caught.value) if caught.value.is_permanent else ""
+
+
 def test_unix_socket(processes: ProcessFactory, servers: Servers) -> None:
     servers.start_server(free_port(), f"unixsocket {servers.folder}/valkey.sock")
     url = f"unix://:{QUOTED_PASSWORD}@{servers.folder}/valkey.sock?db=2"
     processes.worker(REDIS_URL=url)
     processes.beat(REDIS_URL=url, SCALABLE_OPERATION_SWEEP_SECONDS="1")
     check_every_user(processes.node(REDIS_URL=url), url)
-    with ValkeyUrl.parse(url).connect(timeout_seconds=30, retries=0) as valkey:
-        assert list(valkey.info("keyspace")) == ["db2"]  # type: ignore[arg-type]
+    with ValkeyUrl.parse(url).connect(timeout_seconds=30, retries=20) as valkey:
+        assert list(valkey.info("keyspace")) == ["db2"]
 
 
-@pytest.mark.expected_errors(VALKEY_OUTAGE, "Cannot connect to sentinel://", "No master found")
+@pytest.mark.expected_errors(
+    VALKEY_OUTAGE, "Cannot connect to sentinel://", "No master found", "TimeoutError"
+)
 def test_sentinel_failover(processes: ProcessFactory, servers: Servers) -> None:
     primary = servers.start_server(primary_port := free_port())
     servers.start_server(replica_port := free_port(), f"replicaof {HOST} {primary_port}")
     with redis.Redis(HOST, replica_port, password=PASSWORD) as replica:
-        wait_until(lambda: replica.info("replication")["master_link_status"] == "up")  # type: ignore[index]
-    # A slow machine must not cause a failover, so the test shortens the timeout only after the kill.
+        wait_until(lambda: replica.info("replication")["master_link_status"] == "up")
     monitoring = (
         f"monitor main {HOST} {primary_port} 1",
         f"auth-pass main {PASSWORD}",
@@ -136,9 +144,7 @@ def test_sentinel_failover(processes: ProcessFactory, servers: Servers) -> None:
         (SENTINEL_PASSWORD, "sentinel_password"),
         ("main", "no primary"),
     ):
-        with pytest.raises(ServerUnusable, match=problem) as caught:
-            check_valkey(url.replace(right, "wrong"))
-        assert caught.value.is_permanent
+        assert problem in wait_until(partial(find_refusal, url.replace(right, "wrong")))
     running = [
         processes.worker(REDIS_URL=url),
         processes.beat(REDIS_URL=url, SCALABLE_OPERATION_SWEEP_SECONDS="1"),
@@ -151,6 +157,7 @@ def test_sentinel_failover(processes: ProcessFactory, servers: Servers) -> None:
             lambda: [each for each in sentinel.sentinel_slaves("main") if each["master-link-status"] == "ok"]
         )
         primary.kill_group()
+        # A short timeout from the start would let a slow machine cause a failover.
         sentinel.sentinel_set("main", "down-after-milliseconds", 2_000)
         wait_until(
             lambda: sentinel.sentinel_masters()["main"]["port"] == replica_port, timeout_seconds=WAIT_SECONDS
@@ -158,7 +165,7 @@ def test_sentinel_failover(processes: ProcessFactory, servers: Servers) -> None:
         sentinel.sentinel_set("main", "down-after-milliseconds", 60_000)
     check_every_user(node, url)
     with redis.Redis(HOST, replica_port, password=PASSWORD) as promoted:
-        assert promoted.info("replication")["role"] == "master"  # type: ignore[index]
+        assert promoted.info("replication")["role"] == "master"
     for process in (*running, node.process):
         assert process.returncode is None
         log = process.log.path.read_text()

@@ -14,7 +14,8 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from launch import commands
 from launch.addresses import LOCAL_ONLY, Addresses, resolve_addresses
-from launch.instance import FILE_SETTINGS, SECRETS, Instance
+from launch.data_directory import SECRETS
+from launch.instance import FILE_SETTINGS, Instance
 from launch.ports import free_port, is_free
 from launch.processes.process import LaunchError
 from launch.services import reporter_spec

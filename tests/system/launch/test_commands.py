@@ -12,6 +12,7 @@ from celery.app.utils import find_app
 from django.core.management import call_command
 from pytest_django import Settings
 
+from launch.embedded import remove_postgres
 from launch.ports import HOST, free_port
 from launch.processes.process import ProcessSpec
 from launch.services import SERVER, is_healthy
@@ -124,3 +125,4 @@ def test_manage_py_migrates_and_serves_the_embedded_database(
     wait_until(lambda: "pubsub: ok" in httpx.get(f"{url}/readyz", timeout=60).text)
     server.stop()
     assert not (tmp_path / "data" / "processes.json").exists()
+    remove_postgres(directory=tmp_path / "data" / "postgres")

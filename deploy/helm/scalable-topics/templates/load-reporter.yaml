@@ -1,0 +1,27 @@
+{{- if .Values.loadReporter.enabled }}
+{{- $component := list . "load-reporter" }}
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: {{ include "topics.name" . }}-load-reporter
+  labels: {{- include "topics.labels" $component | nindent 4 }}
+spec:
+  replicas: 1
+  # Its checkpoint allows one writer.
+  strategy: {type: Recreate}
+  selector:
+    matchLabels: {{- include "topics.selector" $component | nindent 6 }}
+  template:
+    {{- include "topics.pod" $component | nindent 4 }}
+      # The reporter uses only the REST API. It gets a token, but not the servers' URLs or the signing keys.
+      initContainers:
+        - name: token
+          command: [scalable-topics-server, mint_token, system, --file=/srv/scalable-topics/system-token]
+          {{- include "topics.serverContainer" . | nindent 10 }}
+          resources: {{ toJson .Values.loadReporter.resources }}
+      containers:
+        - name: load-reporter
+          command: [scalable-topics-server, report_load, "--url={{ include "topics.serviceUrl" . }}"]
+          {{- include "topics.container" . | nindent 10 }}
+          resources: {{ toJson .Values.loadReporter.resources }}
+{{- end }}

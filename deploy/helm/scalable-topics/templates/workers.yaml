@@ -1,0 +1,21 @@
+{{- $component := list . "worker" }}
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: {{ include "topics.name" . }}-worker
+  labels: {{- include "topics.labels" $component | nindent 4 }}
+spec:
+  replicas: {{ .Values.workers.replicas }}
+  selector:
+    matchLabels: {{- include "topics.selector" $component | nindent 6 }}
+  template:
+    {{- include "topics.pod" $component | nindent 4 }}
+      # A worker finishes its tasks and requeues its batch job.
+      terminationGracePeriodSeconds: 45
+      # The pod's first process then reaps the JVMs of cancelled batch jobs.
+      shareProcessNamespace: true
+      containers:
+        - name: worker
+          command: [scalable-topics-server, worker, --concurrency={{ .Values.workers.concurrency }}]
+          {{- include "topics.serverContainer" . | nindent 10 }}
+          resources: {{ toJson .Values.workers.resources }}

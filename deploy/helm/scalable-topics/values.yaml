@@ -1,0 +1,97 @@
+# See docs/how-to/kubernetes.md. You provide PostgreSQL and Valkey.
+
+# Build the image from deploy/container/Containerfile. The tag defaults to the chart's appVersion.
+image:
+  repository: scalable-topics
+  tag: ""
+  pullPolicy: IfNotPresent
+  pullSecrets: []
+
+# An existing Secret with DATABASE_URL, REDIS_URL, SCALABLE_SECRET_KEY and SCALABLE_TOKEN_SECRET.
+# Each of its keys becomes a variable, so it can also hold settings such as PULSAR_TOKEN.
+secretName: scalable-topics
+
+# Other settings for all processes, such as `SCALABLE_LOG_LEVEL: debug`. See docs/reference/settings.md.
+settings: {}
+
+# An existing kubernetes.io/tls Secret that also has ca.crt. With it, the nodes accept only TLS.
+tlsSecretName: ""
+
+# An existing ReadWriteMany claim. Batch jobs need it to read the load history and to share their results.
+dataClaimName: ""
+
+nodes:
+  replicas: 2
+  port: 8080
+  # Host names that clients use, besides those of the chart's Services and Ingress.
+  allowedHosts: []
+  # A node uses about one core. Add nodes instead of cores.
+  resources:
+    requests: {cpu: 500m, memory: 512Mi}
+
+# The listener for Pulsar's clients inside the cluster.
+binary:
+  enabled: false
+  port: 6650
+
+workers:
+  replicas: 2
+  concurrency: 4
+  resources:
+    requests: {cpu: 100m, memory: 256Mi}
+
+beat:
+  resources:
+    requests: {cpu: 20m, memory: 192Mi}
+
+# Without the load reporter, topics scale by consumer count only.
+loadReporter:
+  enabled: false
+  resources:
+    requests: {cpu: 500m, memory: 1536Mi}
+
+# Only geo-replication needs replicators.
+replicators:
+  enabled: false
+  replicas: 2
+  resources:
+    requests: {cpu: 100m, memory: 256Mi}
+
+migration:
+  resources:
+    requests: {cpu: 100m, memory: 256Mi}
+
+# For clients outside the cluster. `host` reaches any node, and <pod>.<host> reaches one of them.
+ingress:
+  enabled: false
+  host: ""
+  className: ""
+  annotations: {}
+  # Its certificate must cover <host> and *.<host>.
+  tlsSecretName: ""
+  # The addresses or networks of the ingress controller, whose X-Forwarded-For headers the nodes trust.
+  proxyAddresses: []
+
+# Objects for the Prometheus Operator.
+metrics:
+  # An existing Secret whose key `token` has a token with the metrics permission. It adds a PodMonitor.
+  tokenSecretName: ""
+  # It adds a PrometheusRule: --set-file metrics.rules=deploy/prometheus/scalable-topics.rules.yml
+  rules: ""
+  # The labels by which your Prometheus selects these objects.
+  labels: {}
+
+# These apply to all pods.
+pods:
+  annotations: {}
+  serviceAccountName: ""
+  nodeSelector: {}
+  tolerations: []
+  # For example, the certificate authority of the database.
+  volumes: []
+  volumeMounts: []
+  securityContext:
+    runAsNonRoot: true
+    runAsUser: 10001
+    fsGroup: 10001
+    seccompProfile: {type: RuntimeDefault}

@@ -1,0 +1,95 @@
+# Run with: promtool test rules scalable-topics.test.yml
+rule_files: [scalable-topics.rules.yml]
+evaluation_interval: 1m
+tests:
+  - name: one of two nodes dies
+    interval: 1m
+    input_series:
+      - {series: 'up{job="scalable-topics",instance="a"}', values: 1+0x10}
+      - {series: 'up{job="scalable-topics",instance="b"}', values: 1 0 1 1 0+0x6}
+      - {series: 'up{job="other",instance="c"}', values: 0+0x10}
+      - {series: 'scalable_node_ready{instance="a"}', values: 1+0x10}
+      - {series: 'scalable_unhealthy_components{instance="a",kind="node"}', values: 0+0x4 1+0x5}
+      - {series: 'scalable_unhealthy_components{instance="a",kind="spark"}', values: 1+0x10}
+    alert_rule_test:
+      # The gap in minute 1 is a restart, as in a rolling upgrade.
+      - {eval_time: 1m, alertname: ScalableNodeDown, exp_alerts: []}
+      - eval_time: 7m
+        alertname: ScalableNodeDown
+        exp_alerts:
+          - exp_labels: {severity: critical, job: scalable-topics, instance: b}
+            exp_annotations: {summary: Node b does not answer}
+      - eval_time: 7m
+        alertname: ScalableComponentUnhealthy
+        exp_alerts:
+          - exp_labels: {severity: critical, kind: node}
+            exp_annotations: {summary: A node process is down or stalled}
+      - {eval_time: 7m, alertname: ScalableOutage, exp_alerts: []}
+
+  - name: the last node loses the database, recovers, and disappears
+    interval: 1m
+    input_series:
+      - {series: 'scalable_node_ready{instance="a"}', values: 1 1 0 0 1 stale}
+    alert_rule_test:
+      - eval_time: 3m
+        alertname: ScalableOutage
+        exp_alerts: &outage
+          - exp_labels: {severity: critical}
+            exp_annotations: {summary: "No node is ready, or Prometheus cannot scrape any"}
+      - {eval_time: 4m, alertname: ScalableOutage, exp_alerts: []}
+      - {eval_time: 6m, alertname: ScalableOutage, exp_alerts: *outage}
+
+  - name: a subscription lags and catches up, as seen by two nodes
+    interval: 1m
+    input_series:
+      - {series: 'scalable_problems{instance="a",kind="lag",severity="warning"}', values: 1+0x7 0}
+      - {series: 'scalable_problems{instance="a",kind="dead_letters",severity="warning"}', values: 0+0x8}
+      - series: 'scalable_problem_start_timestamp_seconds{instance="a",kind="lag",resource="acme/shop/orders",subject="billing"}'
+        values: 1+0x7 stale
+      - series: 'scalable_problem_start_timestamp_seconds{instance="b",kind="lag",resource="acme/shop/orders",subject="billing"}'
+        values: 1+0x7 stale
+    alert_rule_test:
+      - {eval_time: 4m, alertname: ScalableSubscriptionLagging, exp_alerts: []}
+      - eval_time: 6m
+        alertname: ScalableSubscriptionLagging
+        exp_alerts:
+          - exp_labels: {severity: warning, resource: acme/shop/orders, subject: billing}
+            exp_annotations: {summary: "A subscription is lagging: billing of acme/shop/orders"}
+      - {eval_time: 6m, alertname: ScalableDeadLetters, exp_alerts: []}
+      - {eval_time: 8m, alertname: ScalableSubscriptionLagging, exp_alerts: []}
+
+  - name: dead letters appear, and worse problems then push them off the list
+    interval: 1m
+    input_series:
+      - {series: 'scalable_problems{kind="dead_letters",severity="warning"}', values: 1 1 1}
+      - series: 'scalable_problem_start_timestamp_seconds{kind="dead_letters",resource="acme/shop/jobs",subject="workers"}'
+        values: 1 1 stale
+    alert_rule_test:
+      - eval_time: 1m
+        alertname: ScalableDeadLetters
+        exp_alerts:
+          - exp_labels: {severity: warning, resource: acme/shop/jobs, subject: workers}
+            exp_annotations: {summary: "A subscription has dead letters: workers of acme/shop/jobs"}
+      - eval_time: 2m
+        alertname: ScalableDeadLetters
+        exp_alerts:
+          - exp_labels: {severity: warning}
+            exp_annotations: {summary: A subscription has dead letters}
+
+  - name: the diagnosis and the load pipeline stop
+    interval: 1m
+    input_series:
+      - {series: scalable_diagnosis_stale, values: 1+0x6}
+      - {series: scalable_load_pipeline_seen, values: 1+0x6}
+      - {series: scalable_load_watermark_age_seconds, values: 0+60x6}
+    alert_rule_test:
+      - eval_time: 6m
+        alertname: ScalableDiagnosisStale
+        exp_alerts:
+          - exp_labels: {severity: warning}
+            exp_annotations: {summary: "Topics are not being checked, so lag and dead letters raise no alert"}
+      - eval_time: 6m
+        alertname: ScalableLoadPipelineBehind
+        exp_alerts:
+          - exp_labels: {severity: warning}
+            exp_annotations: {summary: The load pipeline is 6m 0s behind. Load-based scaling is paused.}
