@@ -3,11 +3,13 @@
 import pkgutil
 
 from django.core.management.base import CommandError
+from django.db import connection
 
 from scalable import migrations
 from scalable.domain.versions import OLDEST_COMPATIBLE_VERSION, VERSION, is_older
 from scalable.metadata import versions
 from scalable.services.cluster import HEARTBEAT_TIMEOUT_MS
+from scalable.utils.servers import await_servers
 
 RUNNING_SECONDS = HEARTBEAT_TIMEOUT_MS / 1_000
 """A process counts as running for this long after its last heartbeat."""
@@ -15,6 +17,15 @@ RUNNING_SECONDS = HEARTBEAT_TIMEOUT_MS / 1_000
 
 def find_last_migration() -> str:
     return max(module.name for module in pkgutil.iter_modules(migrations.__path__))
+
+
+def prepare_process(*, needs_valkey: bool) -> None:
+    """Wait for the servers of a starting process, and check the database's version. Raises CommandError."""
+    await_servers(needs_valkey=needs_valkey)
+    try:
+        require_usable_database()
+    finally:
+        connection.close()
 
 
 def require_usable_database() -> None:

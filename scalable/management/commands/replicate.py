@@ -7,7 +7,7 @@ from typing import Any
 from django.core.management.base import BaseCommand, CommandParser
 
 from scalable.replicator import Replicator
-from scalable.utils.servers import await_servers
+from scalable.services.versions import prepare_process
 
 
 class Command(BaseCommand):
@@ -21,7 +21,7 @@ class Command(BaseCommand):
 
     def handle(self, *args: Any, **options: Any) -> None:
         logging.getLogger("httpx").setLevel(logging.WARNING)  # It would log every shipment.
-        await_servers(needs_valkey=False)
+        prepare_process(needs_valkey=False)
         replicator = Replicator(process_name=options["name"])
         for number in (signal.SIGTERM, signal.SIGINT):
             signal.signal(number, lambda *_: replicator.stop())

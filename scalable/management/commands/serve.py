@@ -20,7 +20,6 @@ from django.core.management.base import BaseCommand, CommandError, CommandParser
 from environs import ValidationError
 
 from scalable.utils.env import validate_node_url
-from scalable.utils.servers import await_servers
 
 logger = logging.getLogger(__name__)
 
@@ -58,12 +57,19 @@ def run_node(*, host: str, port: int, options: Sequence[str], environment: Mappi
         os.execve(
             sys.executable, node_argv(host=host, port=port, options=options), {**os.environ, **environment}
         )
-    await_servers(needs_valkey=False)
+    _prepare_process()
     arguments = uvicorn_arguments("scalable.asgi:application", host=host, port=port)
     # This HTTP protocol times out slow requests.
     uvicorn.main(
         [*arguments, *options, "--http", "scalable.api.server.http:BoundedHttp"], prog_name="uvicorn"
     )
+
+
+def _prepare_process() -> None:
+    # The launcher imports this module without the django.setup() that the services need.
+    from scalable.services.versions import prepare_process
+
+    prepare_process(needs_valkey=False)
 
 
 def find_default_url(*, host: str, port: int, options: Sequence[str]) -> str:
@@ -177,7 +183,7 @@ class Command(BaseCommand):
         if processes == 1:  # The service manager can supervise a single node itself.
             run_node(host=host, port=port, options=extra, environment=nodes[0])
             return
-        await_servers(needs_valkey=False)  # Otherwise each node would fail and be restarted.
+        _prepare_process()  # Otherwise each node would fail and be restarted.
         _supervise(
             [
                 (node_argv(host=host, port=port + number, options=extra), environment)

@@ -7,7 +7,7 @@ from celery.bin.celery import celery
 from django.conf import settings
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
-from scalable.utils.servers import await_servers
+from scalable.services.versions import prepare_process
 
 
 class Command(BaseCommand):
@@ -30,7 +30,7 @@ class Command(BaseCommand):
             raise CommandError(
                 f"Cannot create {schedule.parent}: {error.strerror}. Set SCALABLE_DATA_DIR or --schedule."
             ) from None
-        await_servers(needs_valkey=True)
+        prepare_process(needs_valkey=True)
         arguments = [
             *("--app", "tasks.app", "--quiet", "beat", "--loglevel", "WARNING"),
             *("--pidfile", "", "--schedule", str(schedule)),

@@ -5,7 +5,7 @@ from typing import Any
 from celery.bin.celery import celery
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
-from scalable.utils.servers import await_servers
+from scalable.services.versions import prepare_process
 
 
 class Command(BaseCommand):
@@ -21,7 +21,7 @@ class Command(BaseCommand):
     def handle(self, *args: Any, name: str, concurrency: int, **options: Any) -> None:
         if concurrency < 1:
             raise CommandError("--concurrency must be at least 1.")
-        await_servers(needs_valkey=True)
+        prepare_process(needs_valkey=True)
         # Tasks mostly wait for the database. Threads save memory, and let one signal stop the whole worker.
         arguments = [
             *("--app", "tasks.app", "--quiet", "worker", "--hostname", name if "@" in name else f"{name}@%h"),
