@@ -20,6 +20,8 @@ from tools.sandbox import Sandbox
 
 RECORD = Path(__file__).parents[1] / "scalable/migrations/last_release.json"
 REMEDY = 'See "Change the schema" in CONTRIBUTING.md.'
+WHOLE_ROW_TABLES = ("segment_batch", "segment_pending", "transaction_hold")
+"""The SQL functions build their rows with ROW(), which needs a value for every column."""
 
 _OWN_TABLES = """
 SELECT oid, relname FROM pg_class
@@ -75,6 +77,7 @@ def read_catalog() -> Catalog:
 def compare_tables(old: Catalog, new: Catalog) -> Iterator[tuple[str, str]]:
     """Yield each column or constraint on which a statement of the old code could fail, with the reason."""
     yield from _compare_columns(old.columns, new.columns)
+    yield from _check_new_columns(old.columns, new.columns)
     for name, constraint in new.constraints.items():
         columns = [f"{constraint.table}.{column}" for column in constraint.columns]
         if constraint != old.constraints.get(name) and not old.columns.keys().isdisjoint(columns):
@@ -94,9 +97,16 @@ def _compare_columns(old: Mapping[str, Column], new: Mapping[str, Column]) -> It
             yield name, "becomes NOT NULL" if after.is_required else "can become NULL"
         elif before.has_default and not after.has_default:
             yield name, "loses its default"
+
+
+def _check_new_columns(old: Mapping[str, Column], new: Mapping[str, Column]) -> Iterator[tuple[str, str]]:
     tables = {column.table for column in old.values()}
     for name, added in new.items():
-        if name not in old and added.table in tables and added.is_required and not added.has_default:
+        if name in old or added.table not in tables:
+            continue
+        if added.table in WHOLE_ROW_TABLES:
+            yield name, "is new, but the installed functions build whole rows of its table"
+        elif added.is_required and not added.has_default:
             yield name, "is new and NOT NULL, but has no db_default"
 
 

@@ -23,15 +23,18 @@ from scalable.storage.types import (
 )
 from scalable.utils.prepared import Row
 
-_BEGIN = """
-SELECT * FROM transaction_begin(
+# Name the columns, because a later version can add some while this one runs.
+_COLUMNS = ", ".join(TransactionRecord._fields)
+_HEADER = ", ".join(f"(header).{name}" for name in TransactionRecord._fields)
+_BEGIN = f"""
+SELECT {_COLUMNS} FROM transaction_begin(
     %(id)s, %(owner)s, %(timeout)s, %(label)s, %(epoch)s, %(key)s, %(max_open)s, %(subject)s::jsonb)
 """
 _LOCK_LABEL = "SELECT * FROM transaction_lock_label(%(owner)s, %(label)s)"
-_LOCK = "SELECT * FROM transaction_header WHERE transaction_id = %(id)s FOR NO KEY UPDATE"
+_LOCK = f"SELECT {_COLUMNS} FROM transaction_header WHERE transaction_id = %(id)s FOR NO KEY UPDATE"
 _HELD = "SELECT DISTINCT subscription_id FROM transaction_hold WHERE transaction_id = %(id)s"
-_COMMIT = "SELECT (header).*, segments, holds FROM transaction_commit(%(id)s, %(owner)s)"
-_ABORT = "SELECT (header).*, segments, holds FROM transaction_abort(%(id)s, %(reason)s)"
+_COMMIT = f"SELECT {_HEADER}, segments, holds FROM transaction_commit(%(id)s, %(owner)s)"
+_ABORT = f"SELECT {_HEADER}, segments, holds FROM transaction_abort(%(id)s, %(reason)s)"
 
 _ADD_HOLDS = """
 SELECT cause, rejected_segment_id FROM transaction_add_holds(
@@ -45,11 +48,11 @@ FROM transaction_hold h JOIN segment_cursor c USING (cursor_id) JOIN segment_log
 WHERE h.subscription_id = %(id)s AND h.cursor_incarnation = c.incarnation AND h.generation < c.generation
 """
 
-_VISIBLE = """
-SELECT * FROM transaction_header
+_VISIBLE = f"""
+SELECT {_COLUMNS} FROM transaction_header
 WHERE (%(id)s::uuid IS NULL OR transaction_id = %(id)s)
   AND (%(owner)s::text IS NULL OR owner = %(owner)s OR cardinality(%(administered)s::bigint[]) > 0
-       AND nullif(coalesce(incarnations, transaction_topics(transaction_id)), '{}')
+       AND nullif(coalesce(incarnations, transaction_topics(transaction_id)), '{{}}')
            <@ %(administered)s::bigint[])
 """
 _OPEN = "AND ended_at IS NULL ORDER BY started_at, transaction_id"

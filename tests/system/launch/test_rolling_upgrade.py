@@ -29,16 +29,17 @@ pytestmark = [pytest.mark.slow, pytest.mark.fresh_servers, pytest.mark.timeout(6
 
 NEXT_VERSION = "99.0.0"
 TOPIC, TOKEN, KEYS = "public/default/upgraded", token("admin"), 8
+WIDENED_TABLES = (
+    *("scalable_topic", "scalable_segment", "scalable_subscription", "scalable_node", "segment_log"),
+    *("segment_cursor", "segment_position", "segment_sequence", "transaction_header"),
+)
 MIGRATION = """\
 from django.db import migrations
 
 
 class Migration(migrations.Migration):
     dependencies = [("scalable", "{previous}")]
-    operations = [
-        migrations.RunSQL(f"ALTER TABLE {{table}} ADD COLUMN added integer")
-        for table in ("scalable_topic", "scalable_subscription", "transaction_header", "segment_cursor")
-    ]
+    operations = [migrations.RunSQL("ALTER TABLE {table} ADD COLUMN added integer")]
 """
 
 
@@ -58,17 +59,23 @@ def servers(sandbox: Sandbox, environment: dict[str, str]) -> Iterator[ProcessFa
     factory = ProcessFactory(sandbox, environment)
     yield factory
     factory.stop()
+    for process in factory.processes:
+        sys.stdout.write(f"\n{process.log.path.name}:\n{process.log.tail(60)}\n")
 
 
 @pytest.fixture
 def next_release(tmp_path: Path) -> Path:
-    """A copy of the code with a new version, a migration and changed SQL functions."""
+    """A copy of the code with a new version, new SQL functions, and new columns in the busiest tables."""
     package = shutil.copytree(ROOT / "scalable", tmp_path / "scalable")
     versions = package / "domain/versions.py"
     versions.write_text(
         versions.read_text().replace(f'\nVERSION = "{VERSION}"', f'\nVERSION = "{NEXT_VERSION}"')
     )
-    (package / "migrations/9999_next.py").write_text(MIGRATION.format(previous=find_last_migration()))
+    previous = find_last_migration()
+    for table in sorted(WIDENED_TABLES):
+        migration = MIGRATION.format(previous=previous, table=table)
+        previous = f"9999_{table}"
+        (package / f"migrations/{previous}.py").write_text(migration)
     with (package / "storage/postgres/sql/append.sql").open("a") as sql:
         sql.write("CREATE FUNCTION added() RETURNS integer RETURN 1;\n")
     return tmp_path
@@ -137,7 +144,7 @@ class Applications:
 
 def run_command(*arguments: str, directory: Path, environment: dict[str, str]) -> tuple[int, str]:
     command, merged = [sys.executable, "-m", "scalable", *arguments], {**os.environ, **environment}
-    merged["PYTHONPATH"] = str(directory)
+    merged["PYTHONPATH"] = str(ROOT)  # The directory comes first.
     result = subprocess.run(command, cwd=directory, env=merged, capture_output=True, text=True, check=False)
     return result.returncode, result.stdout + result.stderr
 
@@ -148,7 +155,7 @@ def test_applications_notice_no_upgrade(
     def upgrade(process: ManagedProcess) -> None:
         process.stop()
         # `env` keeps the fork server, which has the old code, from starting the process.
-        argv = ("env", f"PYTHONPATH={next_release}{os.pathsep}{ROOT}", *process.spec.argv)
+        argv = ("env", f"PYTHONPATH={ROOT}", *process.spec.argv)
         servers.run(replace(process.spec, argv=argv, directory=next_release))
 
     def run_next(*arguments: str) -> tuple[int, str]:
@@ -165,7 +172,7 @@ def test_applications_notice_no_upgrade(
             status, output = run_next("serve")
             assert (status, "Run `scalable-topics-server migrate` first" in output) == (1, True), output
             status, output = run_next("migrate")
-            assert (status, "Applying scalable.9999_next" in output) == (0, True), output
+            assert (status, "Applying scalable.9999_" in output) == (0, True), output
             for segment_id, process in enumerate((*(node.process for node in nodes), worker)):
                 applications.wait_for_progress()
                 admin.split(TOPIC, segment_id)
