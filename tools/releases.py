@@ -20,8 +20,8 @@ from tools.sandbox import Sandbox
 
 RECORD = Path(__file__).parents[1] / "scalable/migrations/last_release.json"
 REMEDY = 'See "Change the schema" in CONTRIBUTING.md.'
-WHOLE_ROW_TABLES = ("segment_batch", "segment_pending", "transaction_hold")
-"""The SQL functions build their rows with ROW(), which needs a value for every column."""
+ROW_TYPE_PREFIXES = ("segment_", "transaction_", "scalable_timeline")
+"""The SQL functions use the row types of these tables. A new column fails the calls that are running."""
 
 _OWN_TABLES = """
 SELECT oid, relname FROM pg_class
@@ -104,8 +104,8 @@ def _check_new_columns(old: Mapping[str, Column], new: Mapping[str, Column]) -> 
     for name, added in new.items():
         if name in old or added.table not in tables:
             continue
-        if added.table in WHOLE_ROW_TABLES:
-            yield name, "is new, but the installed functions build whole rows of its table"
+        if added.table.startswith(ROW_TYPE_PREFIXES):
+            yield name, "is new, and changes a row type that the SQL functions use"
         elif added.is_required and not added.has_default:
             yield name, "is new and NOT NULL, but has no db_default"
 

@@ -108,6 +108,12 @@ def test_check_finds_changes_that_break_the_previous_version(change: str, breaks
     assert releases.report(problems, version=VERSION, accepted=[]) == bool(breaks)
 
 
+def test_check_finds_a_changed_row_type() -> None:
+    old = releases.read_catalog()
+    execute("ALTER TABLE transaction_header ADD COLUMN added integer")
+    assert list(dict(releases.compare_tables(old, releases.read_catalog()))) == ["transaction_header.added"]
+
+
 def test_check_finds_a_changed_signature() -> None:
     source = schema.read_source()
     old = schema.list_signatures(source)

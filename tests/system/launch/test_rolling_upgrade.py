@@ -29,10 +29,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.fresh_servers, pytest.mark.timeout(6
 
 NEXT_VERSION = "99.0.0"
 TOPIC, TOKEN, KEYS = "public/default/upgraded", token("admin"), 8
-WIDENED_TABLES = (
-    *("scalable_topic", "scalable_segment", "scalable_subscription", "scalable_node", "segment_log"),
-    *("segment_cursor", "segment_position", "segment_sequence", "transaction_header"),
-)
+WIDENED_TABLES = ("scalable_node", "scalable_segment", "scalable_subscription", "scalable_topic")
 MIGRATION = """\
 from django.db import migrations
 
@@ -65,14 +62,14 @@ def servers(sandbox: Sandbox, environment: dict[str, str]) -> Iterator[ProcessFa
 
 @pytest.fixture
 def next_release(tmp_path: Path) -> Path:
-    """A copy of the code with a new version, new SQL functions, and new columns in the busiest tables."""
+    """A copy of the code with a new version, new SQL functions, and new columns in busy tables."""
     package = shutil.copytree(ROOT / "scalable", tmp_path / "scalable")
     versions = package / "domain/versions.py"
     versions.write_text(
         versions.read_text().replace(f'\nVERSION = "{VERSION}"', f'\nVERSION = "{NEXT_VERSION}"')
     )
     previous = find_last_migration()
-    for table in sorted(WIDENED_TABLES):
+    for table in WIDENED_TABLES:
         migration = MIGRATION.format(previous=previous, table=table)
         previous = f"9999_{table}"
         (package / f"migrations/{previous}.py").write_text(migration)
