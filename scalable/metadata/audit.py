@@ -20,6 +20,9 @@ Json = Mapping[str, Any]
 IndexedColumn = Literal["action", "outcome"]
 """Low-cardinality columns that are the first column of an index."""
 
+MAX_TARGET_BYTES = 2_048
+"""An index entry can have about 2,700 bytes."""
+
 # A loose index scan: one index lookup per distinct value, regardless of the number of rows.
 _DISTINCT_VALUES = """
 WITH RECURSIVE found(value) AS (
@@ -79,6 +82,7 @@ def insert(
 ) -> None:
     """Append an event, truncating the actor, action, target and address to fit their columns."""
     target = target.replace("\x00", "%00")  # PostgreSQL text cannot contain NUL.
+    target = target.encode(errors="replace")[:MAX_TARGET_BYTES].decode(errors="ignore")
     values = (None if value is None else Jsonb(value) for value in (before, after))
     columns = [actor[:300], action[:64], target[:1024], *values, request_id, outcome, address[:64]]
     prepared.execute(_INSERT, columns)

@@ -173,11 +173,13 @@ def _verify_with_public_key(token: str, trust: _Trust) -> Claims:
 def _token_claims(
     payload: Mapping[str, Any], role: str, names: frozenset[ExternalName] = frozenset()
 ) -> Claims:
-    expiry = payload.get("exp")
+    expiry, token_id = payload.get("exp"), str(payload.get("jti", ""))
+    if not token_id.isprintable():  # The database could not store its revocation.
+        raise Unauthenticated(problem="the token's 'jti' claim has a control character")
     return Claims(
         role,
         names,
-        token_id=str(payload.get("jti", "")),
+        token_id=token_id,
         expires_at_seconds=None if expiry is None else float(expiry),
         issued_at_seconds=float(payload.get("iat", 0)) if find_username(role) else None,
     )

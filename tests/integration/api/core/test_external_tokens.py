@@ -183,6 +183,12 @@ def test_external_user_cannot_become_a_local_one(rest: Rest) -> None:
 
 
 @each_issuer
+def test_token_with_an_unstorable_id_is_refused(sign: Callable[..., str]) -> None:
+    with pytest.raises(Unauthenticated, match="jti"):
+        authenticate(token=sign(jti="a\0b"))
+
+
+@each_issuer
 def test_token_is_revoked_by_id_and_role(sign: Callable[..., str]) -> None:
     token, other = sign(jti="one"), sign(jti="other")
     with pytest.raises(TokenNotFound):

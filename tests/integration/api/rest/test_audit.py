@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from random import Random
 from typing import Any
 
 import pytest
@@ -73,6 +74,12 @@ def test_changes_are_audited_with_actor_and_request_id(db: None) -> None:
         assert (denied.action, denied.target, denied.outcome) == (action, target, "forbidden")
     changed = next(each for each in events(action="topic.properties", outcome="done"))
     assert (changed.before, changed.after) == ({"team": "a"}, {"team": "b"})
+
+
+def test_target_with_the_longest_names_is_audited(db: None) -> None:
+    characters = Random(0).choices(range(0x20000, 0x2A6DF), k=1_000)  # They take 4 bytes and do not compress.
+    audit.record("subscription.create", "".join(map(chr, characters)))
+    assert events()[0].target.startswith(chr(characters[0]))
 
 
 def test_no_op_is_not_audited(db: None) -> None:
