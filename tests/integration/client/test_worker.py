@@ -82,8 +82,9 @@ def test_blocking_handlers_run_concurrently_and_are_acknowledged(
 
 
 def test_dead_letter_keeps_the_last_reason_and_a_redrive_drops_it(
-    live_node: LiveNode, admin: Admin, topic: str
+    live_node: LiveNode, admin: Admin, topic: str, caplog: pytest.LogCaptureFixture
 ) -> None:
+    caplog.set_level("CRITICAL", "scalable.client")  # pytest-xdist cannot send a log that has a surrogate.
     errors: dict[str, Callable[[int], BaseException]] = {
         "rejected": lambda attempt: Reject(f"attempt {attempt}"),
         "raised": lambda _: KeyError("customer"),
