@@ -8,6 +8,7 @@ from django.db import connection
 from django.db.models import Case, Count, Exists, F, Min, OuterRef, Q, QuerySet, Sum, When
 from django.db.models.functions import Coalesce
 
+from scalable.domain import replication
 from scalable.domain.access import SYSTEM_TENANT
 from scalable.domain.diagnosis import KINDS, Problem, ProblemKind, Resource, Severity, Thresholds
 from scalable.domain.quotas import Quota
@@ -213,7 +214,11 @@ def read_dead_letter_topics() -> list[tuple[Watched, int | None]]:
     rows = _user_topics().filter(
         marked | Q(name__endswith=dead_letters.TOPIC_SUFFIX), stats__storage_bytes__gt=0
     )
-    backlogs = rows.values_list(*_TOPIC_COLUMNS).annotate(backlog=Min("subscriptions__stats__backlog"))
+    # Copying a dead letter to a peer does not handle it.
+    readers = ~Q(subscriptions__name__startswith=replication.SUBSCRIPTION_PREFIX)
+    backlogs = rows.values_list(*_TOPIC_COLUMNS).annotate(
+        backlog=Min("subscriptions__stats__backlog", filter=readers)
+    )
     return [(_to_watched(row), row[-1]) for row in backlogs]
 
 

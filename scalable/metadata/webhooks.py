@@ -135,8 +135,12 @@ def enqueue_ends(webhook: WebhookRecord) -> None:
 
 def enqueue_starts(webhook: WebhookRecord, *, limit: int) -> None:
     """Queue the starts of the matching problems that have not been announced, most urgent first."""
-    parts = zip(("tenant", "namespace", "topic"), filter(None, webhook.scope.split("/")), strict=False)
-    condition = Q(~Exists(_find_announcement(webhook)), *parts, kind__in=webhook.kinds or KINDS)
+    condition = Q(~Exists(_find_announcement(webhook)), kind__in=webhook.kinds or KINDS)
+    if webhook.scope:
+        tenant, *parts = webhook.scope.split("/")
+        # A full tenant or namespace also rejects the producers of the scopes inside it.
+        inside = zip(("namespace__in", "topic__in"), ([part, ""] for part in parts), strict=False)
+        condition &= Q(*inside, tenant=tenant)
     _announce(webhook, "problem.started", diagnosis.list_matching(condition, limit=limit))
 
 

@@ -127,6 +127,14 @@ def test_scope_and_kinds_select_problems(receiver: Receiver) -> None:
         assert {resource for _, resource in list_events(receiver)} == expected, name
 
 
+def test_scope_includes_the_full_namespace_and_tenant_around_it(receiver: Receiver) -> None:
+    for path in ("public", "public/default", "public/other", "other"):
+        start(path, kind="quota")
+    create(receiver, scope="public/default/orders")
+    send()
+    assert {resource for _, resource in list_events(receiver)} == {"public", "public/default"}
+
+
 def test_failed_start_is_retried_before_its_end(receiver: Receiver) -> None:
     create(receiver)
     receiver.status, receiver.headers = 503, {"Retry-After": "250"}

@@ -11,7 +11,7 @@ from django.db.models import F
 from django.test.utils import CaptureQueriesContext
 
 from scalable.domain.names import TopicName
-from scalable.domain.replication import GapCause
+from scalable.domain.replication import SUBSCRIPTION_PREFIX, GapCause
 from scalable.metadata import topics
 from scalable.metadata.clock import database_now
 from scalable.metadata.cluster import ScheduleEntry
@@ -22,6 +22,8 @@ from scalable.node.cluster_metrics import health_metrics
 from scalable.services import cluster, quotas
 from scalable.services.diagnosis import runs
 from scalable.services.stats.collector import collect_stats
+from scalable.storage.registry import get_storage
+from scalable.storage.types import SegmentKey
 from tests.support.rest.client import NAMESPACE, Rest, complete_operation
 from tests.support.scaling import evaluate_at_rate
 from tests.support.services.replication import add_link
@@ -194,6 +196,15 @@ def test_dead_letters_count_until_a_subscription_has_handled_them(rest: Rest) ->
     assert [each["details"]["messages"] for each in diagnose(rest)] == [2]
     call(rest, "POST", f"{letters}/thresholds", {"deadLetters": 3})
     assert diagnose(rest) == []
+
+
+def test_replication_does_not_handle_dead_letters(rest: Rest) -> None:
+    fill(rest, f"{ORDERS}-work-DLQ", 3)
+    letters = topics.read(TopicName.resolve(f"{PATH}/orders-work-DLQ"))
+    add_link(letters)
+    store = SegmentKey(letters.incarnation, 0)
+    get_storage().skip_to(store, subscription=f"{SUBSCRIPTION_PREFIX}west", position=3)
+    assert [each["details"]["messages"] for each in diagnose(rest)] == [3]
 
 
 @pytest.mark.parametrize(
