@@ -103,7 +103,7 @@ class Peak:
 
 def stale_after_seconds(rate_window_seconds: float) -> float:
     """Return the age of the load pipeline's watermark at which load is treated as unknown."""
-    return max(WATERMARK_WINDOWS * rate_window_seconds, MIN_STALE_SECONDS)
+    return float(max(WATERMARK_WINDOWS * rate_window_seconds, MIN_STALE_SECONDS))
 
 
 def exceeds_change(before: Any, after: Any, threshold: float) -> Any:

@@ -187,6 +187,13 @@ def test_unchanged_load_stays_fresh() -> None:
     assert operations(topic) == [("autoscaler", "msgRateIn", (0,))]
 
 
+def test_topics_with_different_rate_windows_share_a_batch(caplog: pytest.LogCaptureFixture) -> None:
+    for seconds in (5, 60):
+        topic_with_policy(f"window {seconds}", rateWindowSeconds=seconds, loadReportIntervalSeconds=1)
+    assert len(evaluate_due_topics()) == 2
+    assert not [record for record in caplog.records if record.levelname == "ERROR"]
+
+
 def test_batch_query_count_is_constant() -> None:
     few = [topic_with_policy(f"few {number}", segments=2) for number in range(2)]
     evaluate_due_topics()
