@@ -353,6 +353,15 @@ async def test_large_topics_are_folded_and_paged(console: Console) -> None:
 
 
 @pytest.mark.slow
+async def test_drained_segment_needs_no_consumer(console: Console) -> None:
+    create_topic(console)
+    console.call("PUT", f"{TOPIC}/subscriptions/billing")
+    await change_layout(console, "split/0")
+    await console.open_topic("orders", "topology?segment=0")
+    await expect(console.page.locator(".segment-subscription")).to_contain_text("Drained.")
+
+
+@pytest.mark.slow
 async def test_64_segments_are_drawn_individually_and_fit_a_phone(console: Console) -> None:
     page = console.page
     create_topic(console, segments=61)

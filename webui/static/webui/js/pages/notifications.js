@@ -42,7 +42,7 @@ const findSelected = () => webhooks.find(({ name }) => name === params.get("webh
 const change = (label, options) => button(label, { permission: "superuser", ...options });
 const addButton = () =>
   change("Add webhook", { icon: "plus", variant: "primary", onclick: () => openWebhook() });
-const withNote = (content, note) => [content, note && h("p", { class: "muted small" }, note)];
+const withNote = (content, note) => [content, note && h("p", { class: "prose muted small" }, note)];
 
 async function send(name, request, message) {
   try {
@@ -142,7 +142,7 @@ const deliveries = remoteTable(byId("deliveries"), {
   },
   columns: [
     { label: "Event", cell: ({ type }) => EVENTS[type] },
-    { label: "Outcome", cell: (delivery) => h("div", { class: "prose" }, outcome(delivery)) },
+    { label: "Outcome", cell: outcome },
     { label: "Problem", cell: ({ problem }) => h("div", { class: "prose" }, describeProblem(problem)) },
     { label: "Attempts", numeric: true, cell: ({ attempts }) => format.number(attempts) },
     { label: "Queued", numeric: true, cell: ({ createdAtMs }) => timestamp(createdAtMs) },

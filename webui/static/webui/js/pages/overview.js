@@ -1,6 +1,7 @@
 /** The overview of a namespace, or of all topics that the user can see. */
 
 import { mountAttention } from "../diagnosis/attention.js";
+import { watchDiagnosis } from "../diagnosis/store.js";
 import {
   api,
   banner,
@@ -56,7 +57,7 @@ function ranking(element, resource, sort, options) {
       resource
     ],
   });
-  remoteTable(element, { load, paged: false, ...options });
+  return remoteTable(element, { load, paged: false, ...options });
 }
 
 render(byId("actions"), createTopicButton());
@@ -83,6 +84,7 @@ ranking(byId("busiest"), "topics", "published", {
   columns: [
     {
       label: "Topic",
+      fullText: fullName,
       cell: (topic) => h("a", { href: topicUrl(fullName(topic)) }, namespace ? topic.name : fullName(topic)),
     },
     { label: "Segments", numeric: true, cell: (topic) => format.number(topic.activeSegments) },
@@ -92,7 +94,7 @@ ranking(byId("busiest"), "topics", "published", {
   empty: () =>
     emptyState({ icon: "layers", title: "No topics yet", text: "Create a topic to start sending messages." }),
 });
-ranking(byId("slowest"), "subscriptions", "lag", {
+const slowest = ranking(byId("slowest"), "subscriptions", "lag", {
   label: "Subscriptions by lag",
   key: subscriptionKey,
   columns: ["name", "topic", "status", "backlog", "lag"].map((name) => ({
@@ -105,4 +107,13 @@ ranking(byId("slowest"), "subscriptions", "lag", {
       title: "No subscriptions yet",
       text: "Start a consumer, or create one on a topic's Subscriptions tab.",
     }),
+});
+
+// The ranking reloads less often than "Needs attention", and must not contradict it meanwhile.
+let knownCounts;
+watchDiagnosis((diagnosis) => {
+  if (!diagnosis) return;
+  const counts = JSON.stringify(diagnosis.counts);
+  if (knownCounts && counts !== knownCounts) slowest.refresh();
+  knownCounts = counts;
 });

@@ -165,7 +165,8 @@ export function mountPanel(card, view) {
       consumers: consumers.slice(0, MAX_CONSUMERS),
       consumerCount: consumers.length,
     });
-    const owners = consumers.length > 0 ? `Read by ${names}` : names;
+    const isDrained = msgBacklog === 0 && !isActive(view.selected);
+    const owners = isDrained ? "Drained" : consumers.length > 0 ? `Read by ${names}` : names;
     const blockers = waitsFor.map((id) => view.lineage.byId.get(id)).filter(Boolean);
     const progress =
       ancestorCount > 0
