@@ -17,7 +17,9 @@ TIMEOUT_MS = 900_000
 READY = """() => document.querySelectorAll('.dag-node:is(.leaf, .group) .fill:not([width="0"])').length >= 4
   && document.querySelector('.dag-edge')
   && document.querySelector('.sparkline')
+  && document.querySelector('.hot-keys')
   && document.querySelector('#live').dataset.status === 'live'"""
+BELOW_LOAD_MAP = "() => Math.round(document.querySelector('#map-card').getBoundingClientRect().bottom) + 12"
 DRAWN = "() => new Promise(done => requestAnimationFrame(() => requestAnimationFrame(done)))"
 
 
@@ -27,11 +29,11 @@ def capture(data_directory: Path, topic: str, directory: Path) -> None:
     password = (data_directory / "admin-password").read_text().strip()
     with open_console(url, "admin", password) as context:
         page = context.new_page()
-        page.set_viewport_size({"width": 1440, "height": 1126})  # Ends below the load map.
         page.goto(f"{url}/topics/{topic}?range=15m")
         for scheme in ("light", "dark"):
             page.emulate_media(color_scheme=scheme, reduced_motion="reduce")
             page.wait_for_function(READY, timeout=TIMEOUT_MS, polling=500)
+            page.set_viewport_size({"width": 1440, "height": page.evaluate(BELOW_LOAD_MAP)})
             page.evaluate(DRAWN)
             page.screenshot(path=directory / f"console-{scheme}.png")
 
