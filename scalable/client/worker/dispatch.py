@@ -66,6 +66,10 @@ class Dispatcher(ABC, Generic[ConsumerT]):
         """Have the tasks end as soon as that repeats no finished work."""
         return
 
+    def start_no_more(self) -> None:
+        """Have the tasks end with the handlers that are running, even if finished work will be repeated."""
+        return
+
     async def _wait_for_room(self) -> None:
         async with self._slots:  # Keeping the slot during `receive` would block the retries.
             pass
@@ -152,7 +156,7 @@ class StreamDispatcher(Dispatcher[StreamConsumers]):
         self._sources: dict[Hashable, _Source] = {}
         self._last_of_key: dict[Hashable, asyncio.Task[None]] = {}
         self._task_ended = asyncio.Event()
-        self._is_stopping = False
+        self._is_stopping, self._may_start = False, True
 
     async def run(self) -> None:
         with self._timer:  # Only a handler can stall the consumer, not a wait for a retry.
@@ -163,9 +167,16 @@ class StreamDispatcher(Dispatcher[StreamConsumers]):
         for source in self._sources.values():
             source.end = min(source.end, source.started_end)
 
+    def start_no_more(self) -> None:
+        self._may_start = False
+
+    @property
+    def _is_full(self) -> bool:
+        unacknowledged = sum(len(each.jobs) for each in self._sources.values())
+        return max(len(self.tasks), unacknowledged) >= UNACKNOWLEDGED_PER_HANDLER * self._concurrency
+
     async def _wait_for_room(self) -> None:
-        limit = UNACKNOWLEDGED_PER_HANDLER * self._concurrency
-        while max(len(self.tasks), sum(len(each.jobs) for each in self._sources.values())) >= limit:
+        while self._is_full:
             self._task_ended.clear()
             await self._task_ended.wait()
         await super()._wait_for_room()
@@ -209,6 +220,10 @@ class StreamDispatcher(Dispatcher[StreamConsumers]):
                 failure = await self._call(message)
             if failure is None:
                 return True
+            if attempt > 1 and self._is_full:
+                logger.warning(
+                    "The worker reads no further until %s succeeds: %s", describe(message), failure.reason
+                )
             delay_seconds = failure.delay_seconds
             if delay_seconds is None:
                 delay_seconds = NegativeAckBackoff().delay_seconds(attempt)
@@ -224,7 +239,7 @@ class StreamDispatcher(Dispatcher[StreamConsumers]):
 
     def _may_run(self, source: _Source, message: Any) -> bool:
         is_owned = self._consumer._failure is None and self._consumer._owns(message)
-        return is_owned and message.message_id.offset < source.end
+        return self._may_start and is_owned and message.message_id.offset < source.end
 
     async def _call(self, message: Message) -> Failure | None:
         deadlines, attempt = self._timer.handler_deadlines, object()

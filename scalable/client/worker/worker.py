@@ -26,6 +26,8 @@ from scalable.client.worker.handler import Handler
 MAX_CONCURRENCY = 1_000
 DEFAULT_SHUTDOWN_TIMEOUT_SECONDS = 25.0
 """Shorter than the 30 seconds after which Kubernetes kills a pod."""
+CATCH_UP_FRACTION = 1 / 2
+"""The part of the shutdown timeout in which a stream's worker still starts the messages that it overtook."""
 
 
 class Worker:
@@ -150,8 +152,10 @@ class Worker:
         return abandoned
 
     async def _wait_for_handlers(self) -> None:
-        if self._dispatcher.tasks:
-            await asyncio.wait(self._dispatcher.tasks, timeout=self._shutdown_timeout_seconds)
+        for fraction in (CATCH_UP_FRACTION, 1 - CATCH_UP_FRACTION):
+            if self._dispatcher.tasks:
+                await asyncio.wait(self._dispatcher.tasks, timeout=fraction * self._shutdown_timeout_seconds)
+            self._dispatcher.start_no_more()
 
     @contextmanager
     def _handling_signals(self) -> Iterator[None]:

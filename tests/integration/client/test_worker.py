@@ -271,6 +271,44 @@ async def test_stopping_stream_worker_leaves_no_finished_message_unacknowledged(
     assert (handled, backlog(admin, topic, "group")) == ([2, 0, 1], 1)
 
 
+async def test_stopping_stream_worker_starts_no_handler_that_it_may_have_to_abandon(
+    live_node: LiveNode, admin: Admin, topic: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("scalable.client.worker.worker.CATCH_UP_FRACTION", 0)
+    await asyncio.to_thread(publish, live_node, topic, ("a", "0"), ("a", "1"), ("b", "2"))
+    handled = []
+
+    async def handle(message: Message[bytes]) -> None:
+        if message.value == b"0":
+            await eventually(lambda: handled)
+            runner.stop()
+            for _ in range(100):  # Turns of the event loop, in which the time for catching up ends.
+                await asyncio.sleep(0)
+        handled.append(int(message.value))
+
+    runner = Worker(
+        streams.member(live_node, topic, "a"), handle, concurrency=2, shutdown_timeout_seconds=600
+    )
+    await runner.run_async()
+    assert (handled, backlog(admin, topic, "group")) == ([2, 0], 2)
+
+
+async def test_stream_worker_names_the_message_that_holds_it_up(
+    live_node: LiveNode, topic: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    await streams.fill(live_node, topic, 0, 40, keys=2)
+
+    async def handle(message: Message[bytes]) -> None:
+        if message.value == b"3":
+            raise Reject("out of stock", delay_seconds=0.05)
+
+    running = asyncio.create_task(Worker(streams.member(live_node, topic, "a"), handle).run_async())
+    await eventually(lambda: "reads no further until message 0:3" in caplog.text)
+    running.cancel()
+    await asyncio.wait([running])
+    assert "succeeds: out of stock" in caplog.text
+
+
 def test_hung_stream_handler_gives_its_segment_to_another_worker(live_node: LiveNode, topic: str) -> None:
     publish(live_node, topic, ("k", "job"))
     hanging, release, taken_over = threading.Event(), threading.Event(), threading.Event()
