@@ -14,7 +14,7 @@ metadata:
 spec:
   replicas: {{ .Values.nodes.replicas }}
   serviceName: {{ $name }}-nodes
-  # Nodes start together, but an upgrade replaces one at a time and lets its clients settle.
+  # An upgrade still replaces one node at a time. With OrderedReady, a pod that fails would block the rollback.
   podManagementPolicy: Parallel
   updateStrategy: {type: RollingUpdate}
   minReadySeconds: 10
