@@ -31,7 +31,8 @@ from scalable.outbox.models import Message, Topic, delete_messages, ready_messag
 
 logger = logging.getLogger("scalable.outbox")
 
-BATCH_MESSAGES = 500
+FIRST_BATCH_MESSAGES, BATCH_MESSAGES = 8, 500
+"""Batches grow gradually. Under a rate limit, a large one would time out and hold up the topic's readers."""
 BATCH_BYTES = 4 * 1024 * 1024
 SLOW_BATCH_SECONDS = 2.0
 """A slower batch makes the next one smaller, because the topic's readers wait for an open transaction."""
@@ -72,7 +73,7 @@ class Publisher:
         self._label = f"outbox-{Topic.objects.using(using).get_or_create(name=topic)[0].label}"
         self._lease, self._lease_duration = uuid4(), lease
         self._producer: Producer[bytes] | None = None
-        self._batch_messages, self._pause_seconds = BATCH_MESSAGES, FIRST_PAUSE_SECONDS
+        self._batch_messages, self._pause_seconds = FIRST_BATCH_MESSAGES, FIRST_PAUSE_SECONDS
         self.published, self.has_failed, self.last_turn_monotonic = 0, False, time.monotonic()
 
     @property
@@ -156,7 +157,7 @@ class Publisher:
                 raise LeaseLost
         self._record(commit, is_published=True)
         is_slow = time.monotonic() - started > SLOW_BATCH_SECONDS
-        wanted = len(messages) // 2 if is_slow else 2 * self._batch_messages
+        wanted = len(messages) // 2 if is_slow else max(self._batch_messages, 2 * len(messages))
         self._batch_messages = max(1, min(wanted, BATCH_MESSAGES))
         self._pause_seconds = FIRST_PAUSE_SECONDS
         return True

@@ -8,6 +8,7 @@ from contextlib import suppress
 from datetime import timedelta
 from io import StringIO
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from django.core.management import CommandError, call_command, load_command_class
@@ -219,6 +220,20 @@ def test_full_topic_keeps_its_messages_in_order(admin: Admin) -> None:
     wait_until(lambda: not is_rejected(), "the quota's removal")
 
     assert published() == values
+
+
+def test_burst_after_a_quiet_time_begins_with_a_small_transaction(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A large one would outlast its timeout under a rate limit."""
+    with Relay() as relay:
+        for _ in range(4):
+            write("quiet")
+            relay.drain()
+        write(*["burst"] * 100)
+        monkeypatch.setattr(Publisher, "_record", Mock(side_effect=Killed))
+        with pytest.raises(Killed):
+            relay.drain()
+
+    assert 1 <= published().count("burst") <= 8
 
 
 def test_oversized_message_parks_only_its_key() -> None:
