@@ -276,11 +276,11 @@ async def test_stopping_stream_worker_starts_no_handler_that_it_may_have_to_aban
 ) -> None:
     monkeypatch.setattr("scalable.client.worker.worker.CATCH_UP_FRACTION", 0)
     await asyncio.to_thread(publish, live_node, topic, ("a", "0"), ("a", "1"), ("b", "2"))
-    handled = []
+    handled: list[int] = []
 
     async def handle(message: Message[bytes]) -> None:
         if message.value == b"0":
-            await eventually(lambda: handled)
+            await eventually(lambda: 2 in handled)
             runner.stop()
             for _ in range(100):  # Turns of the event loop, in which the time for catching up ends.
                 await asyncio.sleep(0)
