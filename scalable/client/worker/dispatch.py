@@ -22,7 +22,7 @@ from scalable.client.consumer.stream.consumer import AsyncStreamConsumer
 from scalable.client.consumer.stream.key_shared import AsyncKeySharedConsumer
 from scalable.client.errors import DeserializationError
 from scalable.client.worker.handler import Failure, Handler, describe, report_failure
-from scalable.domain.errors import DeadLetterFailed, LastAttemptShared, StoredBatchLost
+from scalable.domain.errors import DeadLetterFailed, Forbidden, LastAttemptShared, StoredBatchLost
 
 QueueConsumers = AsyncQueueConsumer | AsyncMultiTopicQueueConsumer
 StreamConsumers = AsyncStreamConsumer | AsyncKeySharedConsumer | AsyncMultiTopicStreamConsumer
@@ -55,7 +55,7 @@ class Dispatcher(ABC, Generic[ConsumerT]):
             except DeserializationError as error:
                 self._on_undecodable(error)
             except (DeadLetterFailed, LastAttemptShared, StoredBatchLost) as error:
-                if self._consumer._failure is not None:
+                if self._consumer._failure is not None or _needs_operator(error):
                     raise
                 logger.error("Worker %s continues after an error: %s", self._consumer.name, error)
             else:
@@ -99,6 +99,12 @@ class Dispatcher(ABC, Generic[ConsumerT]):
         return sum(task.cancel() for task in tasks)
 
 
+def _needs_operator(error: Exception) -> bool:
+    """Return whether no retry can store the dead letters. They would fill the consumer's prefetch window."""
+    cause = error.__cause__ or error
+    return isinstance(error, DeadLetterFailed) and isinstance(cause, DeadLetterFailed | Forbidden)
+
+
 class QueueDispatcher(Dispatcher[QueueConsumers]):
     """Handles messages in any order. The subscription redelivers those that fail."""
 
@@ -128,7 +134,7 @@ class QueueDispatcher(Dispatcher[QueueConsumers]):
 
 @dataclass(eq=False, slots=True)
 class _Job:
-    message: Message
+    message: Any
     is_done: bool = False
 
 
@@ -142,12 +148,16 @@ class _Source:
     """No message from this offset on has been started."""
     end: int = maxsize
     """The messages from this offset on are left to the next consumer."""
+    failures: dict[_Job, Failure] = field(default_factory=dict)
+    """The jobs that are being retried."""
+    is_paused: bool = False
 
 
 class StreamDispatcher(Dispatcher[StreamConsumers]):
     """Handles each key's messages one at a time, and retries a failed one in place.
 
-    An acknowledgement covers all earlier messages of its source, so it waits until they are done.
+    An acknowledgement covers all earlier messages of its source, so it waits until they are done. A source
+    with a failing message is paused when there is no more room, so that the other sources can go on.
     """
 
     def __init__(self, consumer: StreamConsumers, handler: Handler, concurrency: int) -> None:
@@ -155,7 +165,7 @@ class StreamDispatcher(Dispatcher[StreamConsumers]):
         self._timer = consumer._poll_timer
         self._sources: dict[Hashable, _Source] = {}
         self._last_of_key: dict[Hashable, asyncio.Task[None]] = {}
-        self._task_ended = asyncio.Event()
+        self._changed = asyncio.Event()
         self._is_stopping, self._may_start = False, True
 
     async def run(self) -> None:
@@ -172,14 +182,37 @@ class StreamDispatcher(Dispatcher[StreamConsumers]):
 
     @property
     def _is_full(self) -> bool:
+        paused = sum(len(each.jobs) for each in self._sources.values() if each.is_paused)
         unacknowledged = sum(len(each.jobs) for each in self._sources.values())
-        return max(len(self.tasks), unacknowledged) >= UNACKNOWLEDGED_PER_HANDLER * self._concurrency
+        return max(len(self.tasks), unacknowledged) - paused >= UNACKNOWLEDGED_PER_HANDLER * self._concurrency
 
     async def _wait_for_room(self) -> None:
         while self._is_full:
-            self._task_ended.clear()
-            await self._task_ended.wait()
+            if not self._pause_failing_source():
+                self._changed.clear()
+                await self._changed.wait()
         await super()._wait_for_room()
+
+    def _pause_failing_source(self) -> bool:
+        """Return whether there was one."""
+        for source in self._sources.values():
+            if source.failures and not source.is_paused:
+                job, failure = next(iter(source.failures.items()))
+                logger.warning(
+                    "The worker reads no further in the segment until %s succeeds: %s",
+                    describe(job.message),
+                    failure.reason,
+                )
+                source.is_paused = True
+                self._consumer._set_paused(job.message, True)
+                return True
+        return False
+
+    def _end_retries(self, source: _Source, job: _Job) -> None:
+        source.failures.pop(job, None)
+        if source.is_paused and not source.failures:
+            source.is_paused = False
+            self._consumer._set_paused(job.message, False)
 
     def _on_undecodable(self, error: DeserializationError) -> None:
         raise error  # A retry cannot succeed, and skipping the message would lose it.
@@ -194,7 +227,7 @@ class StreamDispatcher(Dispatcher[StreamConsumers]):
 
     def _on_done(self, task: asyncio.Task[None]) -> None:
         super()._on_done(task)
-        self._task_ended.set()
+        self._changed.set()
 
     async def _handle(
         self, source: _Source, job: _Job, key: Hashable, previous: asyncio.Task[None] | None
@@ -202,16 +235,18 @@ class StreamDispatcher(Dispatcher[StreamConsumers]):
         try:
             if previous is not None:
                 await asyncio.wait([previous])
-            job.is_done = await self._try_until_done(source, job.message)
+            job.is_done = await self._try_until_done(source, job)
         finally:
+            self._end_retries(source, job)
             if self._last_of_key.get(key) is asyncio.current_task():
                 del self._last_of_key[key]
             if not job.is_done:  # No later message of its key may overtake it.
                 source.end = min(source.end, job.message.message_id.offset)
             self._acknowledge_finished(source)
 
-    async def _try_until_done(self, source: _Source, message: Message) -> bool:
+    async def _try_until_done(self, source: _Source, job: _Job) -> bool:
         """Return False if the message is left to the next consumer."""
+        message = job.message
         for attempt in count(1):
             async with self._slots:
                 if not self._may_run(source, message):
@@ -220,10 +255,8 @@ class StreamDispatcher(Dispatcher[StreamConsumers]):
                 failure = await self._call(message)
             if failure is None:
                 return True
-            if attempt > 1 and self._is_full:
-                logger.warning(
-                    "The worker reads no further until %s succeeds: %s", describe(message), failure.reason
-                )
+            source.failures[job] = failure
+            self._changed.set()
             delay_seconds = failure.delay_seconds
             if delay_seconds is None:
                 delay_seconds = NegativeAckBackoff().delay_seconds(attempt)

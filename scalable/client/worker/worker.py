@@ -92,6 +92,7 @@ class Worker:
         Raises:
             ShutdownTimeout: Some handlers were still running when the wait ended.
             DeserializationError: The serializer could not decode a message of a stream.
+            DeadLetterFailed: The worker may not store the dead letters of its queue.
             ScalableError: The consumer could not start or has failed, for example with `TopicDeleted`.
             ConnectionLost: No node could be reached within 30 seconds of the start.
             RuntimeError: The worker has already run.

@@ -25,8 +25,10 @@ from scalable.client import (
     AsyncCheckpointConsumer,
     AsyncKeySharedConsumer,
     AsyncMultiTopicQueueConsumer,
+    AsyncMultiTopicStreamConsumer,
     AsyncQueueConsumer,
     AsyncStreamConsumer,
+    DeadLetterFailed,
     DeserializationError,
     Message,
     Producer,
@@ -303,10 +305,54 @@ async def test_stream_worker_names_the_message_that_holds_it_up(
             raise Reject("out of stock", delay_seconds=0.05)
 
     running = asyncio.create_task(Worker(streams.member(live_node, topic, "a"), handle).run_async())
-    await eventually(lambda: "reads no further until message 0:3" in caplog.text)
+    await eventually(lambda: "reads no further in the segment until message 0:3" in caplog.text)
     running.cancel()
     await asyncio.wait([running])
     assert "succeeds: out of stock" in caplog.text
+
+
+@pytest.mark.parametrize("kind", ["stream", "key-shared", "multi-topic"])
+async def test_failing_message_holds_up_only_its_segment(
+    live_node: LiveNode, admin: Admin, topic: str, kind: str
+) -> None:
+    name, token = f"{topic}-wide", live_node.admin_token
+    admin.create_topic(name, initial_segments=2, properties={"test": topic})
+    await streams.fill(live_node, name, 0, 600, keys=20)
+    handled: dict[int, list[int]] = defaultdict(list)
+    is_broken = True
+
+    async def handle(message: Message[bytes]) -> None:
+        if is_broken and message.message_id.segment_id == 0:
+            raise Reject("broken", delay_seconds=0.1)
+        handled[int(message.value) % 20].append(int(message.value))
+
+    consumers: dict[str, Callable[[], Any]] = {
+        "stream": lambda: AsyncStreamConsumer(live_node.url, name, "group", token),
+        "key-shared": lambda: AsyncKeySharedConsumer(live_node.url, name, "group", token),
+        "multi-topic": lambda: AsyncMultiTopicStreamConsumer(
+            live_node.url, "public/default", "group", token, properties={"test": topic}
+        ),
+    }
+    running = asyncio.create_task(Worker(consumers[kind](), handle).run_async())
+    healthy = sum(admin.locate(name, f"key-{key}")["lineage"][0]["segmentId"] == 1 for key in range(20))
+    await eventually(lambda: sum(map(len, handled.values())) == 30 * healthy)
+    is_broken = False
+    await eventually(lambda: backlog(admin, name, "group") == 0)
+    running.cancel()
+    await asyncio.wait([running])
+    assert handled == {key: list(range(key, 600, 20)) for key in range(20)}
+
+
+def test_worker_that_may_not_store_dead_letters_stops(live_node: LiveNode, admin: Admin, topic: str) -> None:
+    def handle(_: object) -> None:
+        raise Reject("always", delay_seconds=0)
+
+    publish(live_node, topic, (None, "job"))
+    admin.grant_on_topic(topic, "reader", ["consume"])
+    token = admin.mint_token("reader")["token"]
+    with pytest.raises(DeadLetterFailed):
+        Worker(AsyncQueueConsumer(live_node.url, topic, "tasks", token, max_deliveries=1), handle).run()
+    assert backlog(admin, topic) == 1
 
 
 def test_hung_stream_handler_gives_its_segment_to_another_worker(live_node: LiveNode, topic: str) -> None:

@@ -290,6 +290,10 @@ class AsyncMultiTopicStreamConsumer(
         consumer = self._consumers.get(message.consumer)
         return consumer is not None and consumer._owns(message)
 
+    def _set_paused(self, message: MultiTopicMessage, paused: bool) -> None:
+        if consumer := self._consumers.get(message.consumer):
+            consumer._set_paused(message, paused)
+
     def _peek(self, limit: int) -> list[MultiTopicMessage]:
         if self._last_abort != aborts.last:  # Topics without buffered messages must notice it too.
             self._last_abort = aborts.last

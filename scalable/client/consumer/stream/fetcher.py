@@ -288,6 +288,8 @@ class StreamFetcher:
         if segment.has_gap and segment.attached and not segment.detaching:
             segment.detaching = True
             yield Detach(segment_id=segment_id, bucket=bucket)
+        elif segment.paused:
+            return
         elif not (segment.releasing or segment.attached or self._attachments.get(segment.key) is segment):
             yield from self._attach(segment, prefetch)
         elif segment.attached and not segment.has_gap and (permits := segment.take_permits(prefetch)):

@@ -231,6 +231,14 @@ class GroupMember(BaseConsumer[Message[ReceivedT]]):
             is not None
         )
 
+    def _set_paused(self, message: Message, paused: bool) -> None:
+        """Stop or resume reading the message's segment or bucket, if it is still assigned."""
+        if segment := self._receive_queue.find(
+            message.message_id.segment_id, message.bucket, message.generation
+        ):
+            self._receive_queue.set_paused(segment, paused)
+            self._wake_fetchers()
+
     def _owns_all(self, messages: list[Message]) -> bool:
         sources = {(each.message_id.segment_id, each.bucket, each.generation) for each in messages}
         return all(self._receive_queue.find(*source) is not None for source in sources)

@@ -61,6 +61,8 @@ class OwnedSegment:
         """The end offset and size in bytes of each batch that has buffered messages."""
         self.attached = self.detaching = self.suspended = False
         self.releasing = False
+        self.paused = False
+        """Set while the application wants no messages. The segment is detached, but stays assigned."""
         self.held_from = maxsize
         """The first offset that a transaction holds. Ordinary acknowledgements wait there for its commit."""
         self._deferred = 0
@@ -380,6 +382,14 @@ class StreamReceiveQueue:
         self._drop_buffered(segment)
         segment.clear_buffer()
         segment.rewound = True
+
+    def set_paused(self, segment: OwnedSegment, paused: bool) -> None:
+        """Stop or resume reading a segment. Its buffered messages are dropped to make room for others."""
+        segment.paused = paused
+        if paused:
+            self._drop_buffered(segment)
+            segment.has_gap = segment.attached
+            segment.clear_buffer()
 
     def _drop_buffered(self, segment: OwnedSegment) -> None:
         if segment.buffer:

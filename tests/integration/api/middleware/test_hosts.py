@@ -15,7 +15,7 @@ def test_request_needs_exactly_one_allowed_host(live_node: LiveNode) -> None:
     own = live_node.url.removeprefix("http://")
     wrong = [(), ("",), (OTHER,), (own, own), (own, OTHER), (OTHER, own), (f"{own},{OTHER}",)]
     endpoints = {
-        "/livez": {"Connection": "close"},
+        "/login": {"Connection": "close"},
         "/admin/v2/tenants": {**live_node.headers, "Connection": "close"},
         "/ws/v2/scalable/topics/public/default": {**live_node.headers, **UPGRADE},
         "/ws/v2/scalable/lookup/public/default/none": {**live_node.headers, **UPGRADE},
