@@ -55,6 +55,7 @@ pytestmark = pytest.mark.django_db(transaction=True)
 
 KEPT = {
     "scalable_installation",
+    "scalable_release",
     "scalable_peer",
     "scalable_problem",  # The next diagnosis ends a deleted topic's problems.
     "scalable_timelineend",
@@ -193,6 +194,7 @@ def test_populate_covers_every_topic_table() -> None:
     unrelated_tables |= {"scalable_heartbeat", "scalable_process", "scalable_schedule", "scalable_loginlink"}
     unrelated_tables |= {"scalable_loadprogress", "scalable_mappedrole", "scalable_externalprofile"}
     unrelated_tables |= {"scalable_tokencutoff"}
+    unrelated_tables |= {"scalable_webhook", "scalable_announcedproblem", "scalable_webhookdelivery"}
     unrelated_tables |= {"scalable_topicmigration", "scalable_migrationpage"}  # They precede their topic.
     unrelated_tables |= {"scalable_attachedcluster", "scalable_attachedtopic"}  # The poller deletes these.
     unrelated_tables.add("scalable_clientconnection")  # A node deletes these rows when the sockets close.
