@@ -29,7 +29,8 @@ _SCHEDULE_UNSETTLED = """
 UPDATE scalable_topicstats SET due_at_ms = %(now_ms)s
 WHERE topic_id = ANY(ARRAY(
     SELECT topic_id FROM scalable_topicstats
-    WHERE due_at_ms > %(now_ms)s AND (backlog > 0 OR topic_id IN (SELECT incarnation FROM scalable_problem))
+    WHERE due_at_ms > %(now_ms)s
+      AND (backlog > 0 OR EXISTS (SELECT FROM scalable_problem p WHERE p.incarnation = topic_id))
     ORDER BY measured_at_ms LIMIT %(limit)s FOR UPDATE SKIP LOCKED))
 """
 _CLAIM_DUE = """

@@ -14,6 +14,7 @@ FOR_WORKERS = {
     events.OperationRequested,
     events.ConsumersChanged,
     events.JobRequested,
+    events.WebhookDue,
     events.ScheduleRunRequested,
 }
 
@@ -137,6 +138,7 @@ EVENTS: list[events.Event] = [
     events.AssignmentChanged(3, 1),
     events.QueueChanged(3, 2),
     events.AccessChanged(),
+    events.NodeStopped(),
 ]
 
 
