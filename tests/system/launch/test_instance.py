@@ -82,7 +82,12 @@ def test_restart_after_kills_and_stop_despite_second_ctrl_c(launched: Launched) 
 @pytest.mark.expected_errors(UNPLANNED_RESTART, DATABASE_OUTAGE, VALKEY_OUTAGE, KILLED_CLIENT)
 def test_every_service_is_restarted(launched: Launched) -> None:
     launched.start(with_replicator=True)
-    application = (("serve",), ("scalable", "worker"), ("scalable", "beat"), ("scalable", "replicate"))
+    application = (
+        ("scalable serve",),
+        ("scalable", "worker"),
+        ("scalable", "beat"),
+        ("scalable", "replicate"),
+    )
     for words in (*application, ("valkey",), ("postgres", "-D")):
         before = launched.child(*words)
         kill_hard(before.pid)
@@ -96,12 +101,12 @@ def test_node_restarts_independently_on_same_port(launched: Launched) -> None:
     urls = launched.urls
     assert len(set(urls)) == len(set(launched.binary_urls)) == 2
     assert all(is_healthy(url) and url in launched.output.read_text() for url in urls)
-    nodes, workers = launched.children("serve"), launched.children("scalable", "worker")
+    nodes, workers = launched.children("scalable serve"), launched.children("scalable", "worker")
     assert (len(nodes), len(workers)) == (2, 2)
     port = urls[1].rpartition(":")[2]
-    second = launched.child("serve", port)
+    second = launched.child("scalable serve", port)
     kill_hard(second.pid)
-    wait_until(partial(launched.replaced, second, "serve", port))
+    wait_until(partial(launched.replaced, second, "scalable serve", port))
     wait_until(lambda: is_healthy(urls[1]))
     assert all(process.is_running() for process in (*nodes, *workers) if process.pid != second.pid)
     assert launched.signal(signal.SIGTERM) == 0
@@ -144,7 +149,7 @@ def test_two_instances_start_concurrently(launched: Launched, tmp_path: Path) ->
 @pytest.mark.expected_errors(f"^web.*{UNPLANNED_RESTART}", KILLED_CLIENT)
 def test_port_stays_reserved_during_node_restart(launched: Launched) -> None:
     launched.start()
-    node, port = launched.child("serve"), int(launched.url.rpartition(":")[2])
+    node, port = launched.child("scalable serve"), int(launched.url.rpartition(":")[2])
     others = PortReservations(HOST)
     kill_hard(node.pid)
     wait_until(lambda: is_free(port))

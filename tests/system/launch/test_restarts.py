@@ -75,7 +75,7 @@ def test_rolling_and_full_restarts_lose_no_messages(launched: Launched) -> None:
     sender.wait_for_progress()
     ports = [url.rpartition(":")[2] for url in urls]
     for words in (
-        *(("serve", port) for port in ports),
+        *(("scalable serve", port) for port in ports),
         ("scalable", "worker"),
         ("scalable", "beat"),
         ("scalable", "replicate"),
