@@ -358,8 +358,8 @@ class Endurance:
         for admin in (east, west):
             await admin.create_topic(TOPIC)
         await east.set_policy(TOPIC, POLICY)
-        await east.create_subscription(TOPIC, STREAM, replicated=True)
-        await east.create_subscription(TOPIC, QUEUE, kind="QUEUE")
+        await east.create_subscription(TOPIC, STREAM, replicated=True, roles=[ROLE])
+        await east.create_subscription(TOPIC, QUEUE, kind="QUEUE", roles=[ROLE])
         await west.create_subscription(TOPIC, PEER)
         await east.enable_replication(TOPIC, self._west.name, both_ways=True)
         await east.grant_on_topic(TOPIC, ROLE, ["produce", "consume"])

@@ -15,7 +15,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, rule
 
 from scalable.client import Admin, BucketCountUnchanged, Checkpoint, TopicNotFound
 from tests.system.model.application import MAX_DELIVERIES, SUBSCRIPTIONS, Application, Keys, job_number
-from tests.system.model.installation import NAMESPACE, Installation
+from tests.system.model.installation import APPLICATION, NAMESPACE, Installation
 from tests.system.model.model import LATE_SECONDS, QUOTA_BYTES, Job, Ledger, Model
 
 T = TypeVar("T")
@@ -240,7 +240,7 @@ class TopicMachine(RuleBasedStateMachine):
 
     def _subscribe(self, name: str) -> None:
         options = {"replicated": self.model.is_replicated, **SUBSCRIPTIONS[name][1]}
-        self.site.admin.create_subscription(self.topic, name, **options)
+        self.site.admin.create_subscription(self.topic, name, roles=[APPLICATION], **options)
 
     def _move(self, ledger: Ledger, *, skipped: Collection[Job], replayed: Collection[Job]) -> None:
         self.model.move(ledger, skipped=skipped, replayed=replayed)
