@@ -79,7 +79,7 @@ async def test_schedule_a_window(console: Console) -> None:
     await page.get_by_text("Scheduled scaling").click()
     await click(page, "Add schedule")
     await page.get_by_label("Name", exact=True).fill("sale")
-    await page.get_by_label("Time zone").fill("Europe/Berlin")
+    await page.get_by_label("Time zone", exact=True).fill("Europe/Berlin")
     await cron.fill("0 25 * * *")
     await expect(page.get_by_role("group", name="Schedules")).to_contain_text("bad hour")
     await console.screenshot("schedule-editor")
