@@ -51,7 +51,8 @@ print(*(batch["value"][0] for part in reader.partitions() for batch in reader.re
 
 
 def run(*command: str | Path, cwd: Path, **variables: str) -> str:
-    environment = {**os.environ, **variables, "PYTHONPATH": ""}
+    inherited = {name: value for name, value in os.environ.items() if name != "DJANGO_SETTINGS_MODULE"}
+    environment = {**inherited, **variables, "PYTHONPATH": ""}
     result = subprocess.run(command, cwd=cwd, env=environment, capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stdout + result.stderr
     return result.stdout

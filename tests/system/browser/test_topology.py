@@ -304,6 +304,7 @@ async def test_map_agrees_with_the_table(console: Console) -> None:
     await console.check_accessibility()
 
     await run_sync(lambda: LoadWatermark.objects.update(watermark=timezone.now() - timedelta(minutes=20)))
+    await expect(rows).to_contain_text(["Unknown", "Unknown"])  # A row that moves would close its menu.
     await click(console, "Change segment 0")
     await click(console, "Rebucket segment 0")
     await page.get_by_label("Entry buckets").fill("7")
