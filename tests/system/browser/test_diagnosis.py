@@ -28,7 +28,7 @@ TOPICS = {
     "lag": ("orders", "Lagging", "Subscription billing is"),
     "transaction": ("payments", "Blocked", "with 100 messages waiting behind it"),
     "overload": ("clicks", "Overloaded", "the topic has reached its segment limit"),
-    "dead_letters": ("jobs-work-DLQ", "Dead letters", "3 dead letters"),
+    "dead_letters": ("jobs-mail-DLQ", "Dead letters", "3 dead letters"),
     "quota": ("logs", "Quota", "has reached its storage quota"),
     "replication": ("ledger", "Replication", "Replication to west has a gap"),
 }
@@ -63,7 +63,7 @@ async def provoke_problems(console: Console) -> None:
         console.call("PUT", f"{ROOT}/{name}")
     for path in ("orders/subscriptions/billing", "payments/subscriptions/audit"):
         console.call("PUT", f"{ROOT}/{path}")
-    console.call("PUT", f"{ROOT}/jobs/subscriptions/work?type=QUEUE")
+    console.call("PUT", f"{ROOT}/jobs/subscriptions/mail?type=QUEUE")
     send(console, "orders", 5)
     key = console.call("POST", "transactions", {"timeoutSeconds": 600})["transactionId"]
     send(console, "payments", 1, f"?transactionId={key}")
@@ -72,7 +72,7 @@ async def provoke_problems(console: Console) -> None:
         "POST", f"{ROOT}/clicks/autoScalePolicy", {"maxSegments": 1, "splitMsgRateInThreshold": 10_000}
     )
     report_load(console, "clicks", 13_400)
-    send(console, "jobs-work-DLQ", 3)
+    send(console, "jobs-mail-DLQ", 3)
     console.call("PUT", f"{ROOT}/logs/subscriptions/archive")
     send(console, "logs", 10)
     console.call("POST", f"{ROOT}/logs/quota", {"storageBytes": 1})
@@ -157,7 +157,7 @@ async def test_each_problem_appears_everywhere_and_clears(
     await press(attention.get_by_role("button", name="Raise limit"))
     await press(page.locator("dialog [type=submit]"))
     console.call("POST", f"{ROOT}/orders/subscriptions/billing/skip-all")
-    console.call("POST", f"{ROOT}/jobs/subscriptions/work/redrive")
+    console.call("POST", f"{ROOT}/jobs/subscriptions/mail/redrive")
     console.call("DELETE", f"{ROOT}/logs/quota")
     console.call("DELETE", f"{ROOT}/ledger/replication/peers/west/gaps")
     await expect(attention).to_contain_text("Nothing needs attention.")

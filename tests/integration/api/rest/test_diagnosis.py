@@ -184,13 +184,13 @@ def test_overload_is_a_problem_only_if_it_cannot_be_split(rest: Rest) -> None:
 
 
 def test_dead_letters_count_until_a_subscription_has_handled_them(rest: Rest) -> None:
-    letters = f"{ORDERS}-work-DLQ"
+    letters = f"{ORDERS}-mail-DLQ"
     call(rest, "PUT", ORDERS)
-    call(rest, "PUT", f"{ORDERS}/subscriptions/work?type=QUEUE")
+    call(rest, "PUT", f"{ORDERS}/subscriptions/mail?type=QUEUE")
     call(rest, "POST", f"{SETTINGS}/thresholds", {"lagSeconds": -1})
     fill(rest, letters, 3)
     assert [each["details"]["messages"] for each in diagnose(rest)] == [3]
-    call(rest, "POST", f"{ORDERS}/subscriptions/work/redrive")
+    call(rest, "POST", f"{ORDERS}/subscriptions/mail/redrive")
     assert diagnose(rest) == []
     fill(rest, letters, 2)
     assert [each["details"]["messages"] for each in diagnose(rest)] == [2]
@@ -199,8 +199,8 @@ def test_dead_letters_count_until_a_subscription_has_handled_them(rest: Rest) ->
 
 
 def test_replication_does_not_handle_dead_letters(rest: Rest) -> None:
-    fill(rest, f"{ORDERS}-work-DLQ", 3)
-    letters = topics.read(TopicName.resolve(f"{PATH}/orders-work-DLQ"))
+    fill(rest, f"{ORDERS}-mail-DLQ", 3)
+    letters = topics.read(TopicName.resolve(f"{PATH}/orders-mail-DLQ"))
     add_link(letters)
     store = SegmentKey(letters.incarnation, 0)
     get_storage().skip_to(store, subscription=f"{SUBSCRIPTION_PREFIX}west", position=3)
