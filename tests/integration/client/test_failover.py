@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import signal
 
 import pytest
@@ -218,6 +219,17 @@ async def wait_for_segments(consumer: AsyncStreamConsumer, count: int) -> None:
         return len(consumer.owned_segments) == count
 
     await eventually(check)
+
+
+async def test_redirect_to_leader_logs_no_warning(
+    nodes: list[LiveNode], caplog: pytest.LogCaptureFixture
+) -> None:
+    token = nodes[0].admin_token
+    async with (
+        AsyncStreamConsumer(nodes[0].url, TOPIC, "s", token),
+        AsyncStreamConsumer(nodes[1].url, TOPIC, "s", token),
+    ):
+        assert [each.getMessage() for each in caplog.records if each.levelno >= logging.WARNING] == []
 
 
 async def test_consumer_continues_without_leader(nodes: list[LiveNode], processes: ProcessFactory) -> None:

@@ -342,8 +342,8 @@ class GroupMember(BaseConsumer[Message[ReceivedT]]):
             self._receive_queue.discard_all()
             self._notify()
             raise error
-        # These errors are expected when a release races with a reassignment.
-        expected = isinstance(error, GenerationSuperseded | SegmentNotOwned)
+        # A release can race with a reassignment, and every node but one redirects to the leader.
+        expected = isinstance(error, GenerationSuperseded | SegmentNotOwned | NotLeader)
         logger.log(logging.DEBUG if expected else logging.WARNING, "consumer %s: %s", self.name, error)
 
     def _on_assignment(self, assignment: Assignment) -> None:
