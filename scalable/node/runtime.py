@@ -34,6 +34,7 @@ from scalable.services.access.authorization import rules
 from scalable.services.controller import sessions as session_service
 from scalable.services.subscriptions import reconcile
 from scalable.storage.pulsar.payloads import close_transfers
+from scalable.utils.servers import retry_during_outage
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -114,13 +115,7 @@ class Node:
         self._reserved = {
             share: ServiceExecutor(threads=1, name=f"{share.name} threads") for share in VITAL_SHARES
         }
-        self.timeline = await self._executor.call(current_timeline, refresh=True)
-        await self.call(
-            session_service.register_node, node_id=self.id, url=self.url, binary_urls=self.binary_urls
-        )
-        await self.call(cluster.record_start, "node", self.url)
-        await self.call(limit_metadata.cache.refresh)
-        await self.call(rules.refresh)  # They decide whose share the first requests use.
+        self.timeline = await self._executor.call(retry_during_outage, self._register)
         self._heartbeat_at, self._not_ready_reason = time.monotonic(), None
         if settings.SCALABLE_TOPICS_ENABLED:
             self._sample_publisher = SamplePublisher(node_id=str(self.id))
@@ -129,6 +124,15 @@ class Node:
         self._timeline_task = asyncio.create_task(
             _forever("timeline", follow, TIMELINE_SECONDS), name="timeline"
         )
+
+    def _register(self) -> int:
+        """Prepare the node's rows and caches, and return the timeline that they belong to."""
+        timeline = current_timeline(refresh=True)
+        session_service.register_node(node_id=self.id, url=self.url, binary_urls=self.binary_urls)
+        limit_metadata.cache.refresh()
+        rules.refresh()  # They decide whose share the first requests use.
+        cluster.record_start("node", self.url)  # This comes last, because a second call counts a restart.
+        return timeline
 
     def _start_tasks(self) -> None:
         self.appender.start()

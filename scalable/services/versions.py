@@ -9,7 +9,7 @@ from scalable import migrations
 from scalable.domain.versions import OLDEST_COMPATIBLE_VERSION, VERSION, is_older
 from scalable.metadata import versions
 from scalable.services.cluster import HEARTBEAT_TIMEOUT_MS
-from scalable.utils.servers import await_servers
+from scalable.utils.servers import await_servers, retry_during_outage
 
 RUNNING_SECONDS = HEARTBEAT_TIMEOUT_MS / 1_000
 """A process counts as running for this long after its last heartbeat."""
@@ -23,7 +23,7 @@ def prepare_process(*, needs_valkey: bool) -> None:
     """Wait for the servers of a starting process, and check the database's version. Raises CommandError."""
     await_servers(needs_valkey=needs_valkey)
     try:
-        require_usable_database()
+        retry_during_outage(require_usable_database)
     finally:
         connection.close()
 

@@ -5,16 +5,19 @@ import re
 import time
 from collections.abc import Callable, Mapping
 from itertools import cycle
-from typing import Any
+from typing import Any, TypeVar
 
 import psycopg
 import redis
 from django.conf import settings
 from django.core.management import CommandError
+from django.db import OperationalError, connection
 
 from scalable.utils.valkey import ValkeyUrl
 
 logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
 
 WAIT_SECONDS = 30
 RETRY_SECONDS = 0.5
@@ -99,9 +102,9 @@ def await_servers(*, needs_valkey: bool) -> None:
     Raises:
         ServerUnusable: A server rejects its URL, or a necessary one stays down for `WAIT_SECONDS`.
     """
-    _retry(lambda: check_database(settings.DATABASES["default"]))
+    retry_during_outage(lambda: check_database(settings.DATABASES["default"]))
     if needs_valkey:
-        _retry(lambda: check_valkey(settings.SCALABLE_REDIS_URL))
+        retry_during_outage(lambda: check_valkey(settings.SCALABLE_REDIS_URL))
         return
     try:
         check_valkey(settings.SCALABLE_REDIS_URL)
@@ -111,14 +114,16 @@ def await_servers(*, needs_valkey: bool) -> None:
         logger.warning("%s Starting without it", error)
 
 
-def _retry(check: Callable[[], None]) -> None:
+def retry_during_outage(step: Callable[[], T]) -> T:
+    """Run a step of a process's start. While a server is down, repeat it for up to `WAIT_SECONDS`."""
     deadline, is_logged = time.monotonic() + WAIT_SECONDS, False
     while True:
         try:
-            return check()
-        except ServerUnusable as error:
-            if error.is_permanent or time.monotonic() > deadline:
+            return step()
+        except (ServerUnusable, OperationalError) as error:
+            if (isinstance(error, ServerUnusable) and error.is_permanent) or time.monotonic() > deadline:
                 raise
+            connection.close()
             if not is_logged:
                 logger.warning("%s Waiting up to %d s", error, WAIT_SECONDS)
                 is_logged = True
