@@ -125,6 +125,8 @@ class ClientPool:
         for process in running:
             process.send_signal(process.spec.stop_signal)
         for process in running:
+            # A second signal could arrive while asyncio closes its loop, which logs an error.
+            process.wait(process.spec.stop_timeout_seconds)
             process.stop()
             # A client that has just started has no SIGTERM handler yet.
             if process.returncode not in (0, -signal.SIGTERM):
