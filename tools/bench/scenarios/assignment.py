@@ -19,6 +19,7 @@ from scalable.domain.keyspace import FULL_RANGE
 from scalable.domain.names import TopicName
 from scalable.domain.operations import Phase
 from scalable.domain.subscriptions.assignment import BucketKey, assign
+from scalable.services import limits
 from scalable.services.operations import executor
 from scalable.services.operations import requests as operation_requests
 from scalable.services.operations.executor import ProbePoint
@@ -219,6 +220,7 @@ async def seconds_to_stable(node: LiveNode) -> float:
 def assign_new_segments(bench: Bench) -> Iterator[Comparison]:
     """Add 900 segments. This takes four splits because a split has at most 256 children."""
     events.remove_listener(enqueue)
+    limits.set_limits(tenant="public", namespace="default", changes={"segmentsPerTopic": BEFORE + ADDED})
     node = bench.node()
     yield bench.compare(
         f"Hand {ADDED} new segments to {MEMBERS} consumers",

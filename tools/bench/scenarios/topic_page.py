@@ -3,13 +3,14 @@
 import secrets
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from functools import partial
 from typing import Any
 
 import httpx
 from django.contrib.auth import get_user_model
-from django.db import connection, transaction
+from django.db import connection, connections, transaction
 from django.db.models import F
 from playwright.sync_api import BrowserContext
 
@@ -68,6 +69,13 @@ def make_loads(topic: Topic, step: int) -> list[dict[str, Any]]:
     ]
 
 
+def publish_watermark(watermark_ms: int) -> None:
+    """Use another thread, because Django refuses queries on the one that runs Playwright's event loop."""
+    with ThreadPoolExecutor(1) as thread:
+        thread.submit(advance_watermark, reporter="bench", watermark_ms=watermark_ms).result()
+        thread.submit(connections.close_all).result()
+
+
 def measure_page(context: BrowserContext, node: LiveNode, topic: Topic, path: str, content: str) -> float:
     """Return the main thread's CPU seconds for loading a tab and following ten seconds of load updates."""
     page = context.new_page()
@@ -89,7 +97,7 @@ def measure_page(context: BrowserContext, node: LiveNode, topic: Topic, path: st
             timeout=60,
             trust_env=False,
         ).raise_for_status()
-        advance_watermark(reporter="bench", watermark_ms=now_ms)
+        publish_watermark(now_ms)
         page.wait_for_timeout(UPDATE_INTERVAL_MS)
     metrics = {each["name"]: each["value"] for each in session.send("Performance.getMetrics")["metrics"]}
     page.close()
