@@ -26,6 +26,7 @@ from scalable.client.fork import detach_in_children
 from scalable.client.history import ObservedHistory
 from scalable.domain.errors import (
     Forbidden,
+    HelloMissing,
     Internal,
     NoLeader,
     NotLeader,
@@ -86,6 +87,7 @@ RETRIABLE_ERRORS = (
     OSError,
     TimeoutError,
     WebSocketException,
+    HelloMissing,  # The client, the network or the node stalled during the handshake.
     Internal,
     NoLeader,
     NotLeader,

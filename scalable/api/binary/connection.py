@@ -121,8 +121,9 @@ class Connection(Lifetime):
         logger.info("Disconnecting the Pulsar client at %s: %s", self.address, known.reason)
         metrics.BINARY_DISCONNECTS.labels(known.code).inc()
         self._ended.set()
-        # Clients retry after a plain disconnect, but give up after most errors.
-        if not self._is_authenticated and not isinstance(known, TemporaryFailure):
+        # Clients retry after a plain disconnect, but give up after most errors. A handshake can time out
+        # through no fault of the client, for example while the database restarts.
+        if not self._is_authenticated and not isinstance(known, TemporaryFailure | HelloMissing):
             code = server_error(known)
             self.send(commands.Error(request_id=commands.NO_REQUEST, error=code, message=describe(known)))
         self._writer.close()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import signal
+import time
 
 import pytest
 
@@ -251,3 +252,30 @@ async def test_consumer_continues_without_leader(nodes: list[LiveNode], processe
         with Admin(other.url, token) as admin:
             left = await asyncio.to_thread(admin.get_subscription, TOPIC, "s")
         assert left["msgBacklog"] == 0
+
+
+class StallingProxy(TcpProxy):
+    """Blocks the event loop once, between the opening of a socket and the client's `hello`."""
+
+    stall_seconds = 0.0
+
+    def on_data(self, data: bytes, *, from_node: bool) -> None:
+        if data.startswith(b"HTTP/1.1 101"):
+            time.sleep(self.stall_seconds)
+            self.stall_seconds = 0.0
+
+
+async def test_client_reconnects_after_its_hello_came_too_late(processes: ProcessFactory) -> None:
+    node = processes.node(SCALABLE_SOCKET_HELLO_SECONDS="0.5")
+    with Admin(node.url, node.admin_token) as admin:
+        admin.create_topic(TOPIC)
+    async with (
+        StallingProxy(node.url) as proxy,
+        AsyncProducer(proxy.url, TOPIC, node.admin_token) as producer,
+    ):
+        await producer.send("key", b"before")
+        proxy.stall_seconds = 1.5
+        proxy.cut()
+        await eventually(lambda: not proxy.stall_seconds)
+
+        await producer.send("key", b"after")

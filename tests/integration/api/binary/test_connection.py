@@ -1,6 +1,7 @@
 """Authentication, limits and malformed input on a connection of Pulsar's protocol."""
 
 import ssl
+import time
 from contextlib import suppress
 from pathlib import Path
 
@@ -16,7 +17,7 @@ from scalable.services import schemas
 from scalable.services.access.authorization import mint_token
 from tests.support.binary import RawClient, connect_command
 from tests.support.certificates import LOCAL, Authority
-from tests.support.processes import LiveNode, ProcessFactory, token
+from tests.support.processes import LiveNode, ProcessFactory, paused, token
 from tests.support.topology import make_topic
 from tests.support.waiting import wait_until
 
@@ -150,4 +151,16 @@ def test_tls_anonymous_role_and_hello_timeout(processes: ProcessFactory, tmp_pat
             denied = client.request(lookup, commands.LookupResponse)
 
         assert (denied.error, "guest" in denied.message) == (ServerError.AUTHORIZATION, True)
-        assert [type(each) for each in silent.read_to_end()] == [commands.Error]
+        assert silent.read_to_end() == []
+
+
+def test_node_that_answers_connect_too_late_lets_the_client_retry(processes: ProcessFactory) -> None:
+    """After an error in reply to CONNECT, the Java client would fail all its pending sends."""
+    node = processes.node(SCALABLE_SOCKET_HELLO_SECONDS="5")
+    with RawClient(node.binary_url, None) as client:
+        RawClient(node.binary_url).close()  # Now the node has also accepted the first connection.
+        with paused(node):
+            client.send(connect_command(token("admin")))
+            time.sleep(5)
+
+        assert client.read_to_end() == []
