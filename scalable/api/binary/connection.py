@@ -10,7 +10,7 @@ from typing import Any, Protocol, TypeVar
 from django.conf import settings
 
 from scalable.api.binary import commands, frames
-from scalable.api.binary.errors import describe, error_reply, server_error
+from scalable.api.binary.errors import ServerError, describe, error_reply, server_error
 from scalable.api.binary.handlers import HANDLERS, handles
 from scalable.api.binary.protobuf import Message
 from scalable.api.binary.writer import FrameWriter
@@ -22,7 +22,6 @@ from scalable.domain.errors import (
     FrameTooLarge,
     FrameUnknownType,
     HelloMissing,
-    TemporaryFailure,
     Unauthenticated,
 )
 from scalable.node import callers, fairness, memory, metrics
@@ -121,10 +120,8 @@ class Connection(Lifetime):
         logger.info("Disconnecting the Pulsar client at %s: %s", self.address, known.reason)
         metrics.BINARY_DISCONNECTS.labels(known.code).inc()
         self._ended.set()
-        # Clients retry after a plain disconnect, but give up after most errors. A handshake can time out
-        # through no fault of the client, for example while the database restarts.
-        if not self._is_authenticated and not isinstance(known, TemporaryFailure | HelloMissing):
-            code = server_error(known)
+        # Clients retry after a plain disconnect, but give up after most errors.
+        if not self._is_authenticated and (code := server_error(known)) is not ServerError.SERVICE_NOT_READY:
             self.send(commands.Error(request_id=commands.NO_REQUEST, error=code, message=describe(known)))
         self._writer.close()
 

@@ -39,6 +39,8 @@ _CODES: dict[type, ServerError] = {
     errors.ConsumerClosed: ServerError.CONSUMER_NOT_FOUND,
     errors.SubscriptionInUse: ServerError.CONSUMER_BUSY,
     errors.TemporaryFailure: ServerError.SERVICE_NOT_READY,
+    errors.HelloMissing: ServerError.SERVICE_NOT_READY,  # Authentication may have waited for the database.
+    errors.SegmentStoreMissing: ServerError.SERVICE_NOT_READY,
     errors.NotLeader: ServerError.SERVICE_NOT_READY,
     errors.TermSuperseded: ServerError.SERVICE_NOT_READY,
     errors.QuotaExceeded: ServerError.QUOTA_EXCEEDED,
