@@ -176,7 +176,13 @@ class Processor:
         # Do not wait for a replaced process to exit. Transactions must keep the two from repeating work.
         self._client.journal.write(EntryKind.STARTED, None)
         concurrency = QUEUE_CONCURRENCY if self._client.role is Role.QUEUE_PROCESSOR else 1
-        await asyncio.gather(*(self._consume() for _ in range(concurrency)))
+        try:
+            await asyncio.gather(*(self._consume() for _ in range(concurrency)))
+        except SessionSuperseded:
+            # Messages of expired transactions may still wait for a broker that was killed.
+            with suppress(*EXPECTED_ERRORS):
+                await self._producer.close(FLUSH_SECONDS)
+            raise
         await self._consumer.close()
         await self._producer.close()
         await self._transactions.close()
