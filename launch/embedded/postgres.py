@@ -47,7 +47,7 @@ def embedded_postgres(*, directory: Path, port: int = 0, durable: bool = True) -
     password = get_or_create_secret(directory / "password")
     if not (home / "data").exists():
         _initialise(programs=programs, home=home, account=account, password=password)
-    port = free_port(port)
+    port = port or free_port()
     url = postgres_url(directory=directory, port=port)
     options = (*SERVER_OPTIONS, *(_wal_options(home) if durable else FAST_OPTIONS))
     spec = ProcessSpec(

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from launch.java import java_environment
-from launch.ports import HOST, PortReservations
+from launch.ports import HOST, free_port
 from launch.processes.process import LaunchError, ProcessSpec
 from launch.programs import cache_home
 from launch.services import is_healthy
@@ -118,9 +118,7 @@ def saved_admin_url(directory: Path) -> str | None:
 def _choose_ports(path: Path) -> list[int]:
     """Prefer the ports of the previous run, so that configured clients find the restarted broker."""
     previous = map(int, path.read_text().split()) if path.exists() else (0, 0, 0)
-    reservations = PortReservations(HOST)
-    ports = [reservations.reserve_free(port) for port in previous]
-    reservations.release()
+    ports = [free_port(port) for port in previous]
     path.write_text(" ".join(map(str, ports)))
     return ports
 
