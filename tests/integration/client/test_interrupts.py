@@ -23,6 +23,8 @@ from tests.support.processes import LiveNode
 WAIT_SECONDS = 60
 KINDS = ["Stream", "KeyShared", "Checkpoint", "Queue", "MultiTopicStream", "MultiTopicQueue"]
 INTERRUPTED = object()
+FINALIZER_PACKAGES = {"weakref", "_weakrefset", "hypothesis"}
+"""The garbage collector calls these at any time, and ignores their exceptions."""
 
 
 class Interrupt(BaseException):
@@ -34,8 +36,8 @@ def interrupt_at(step: int, call: Callable[[], Any]) -> Any:
     steps = count()
 
     def trace(frame: FrameType, event: str, _: object) -> Any:
-        if event != "line" or frame.f_globals["__name__"] in {"weakref", "_weakrefset"}:
-            return trace  # Python ignores an exception in a finalizer.
+        if event != "line" or frame.f_globals["__name__"].partition(".")[0] in FINALIZER_PACKAGES:
+            return trace
         # Only a trace function can raise between the end of a `with` block and the release of its lock.
         line = linecache.getline(frame.f_code.co_filename, frame.f_lineno).lstrip()
         if not line.startswith("with ") and next(steps) == step:
