@@ -40,7 +40,8 @@ DATABASE_OUTAGE = (
 )
 """Matches the errors that follow when PostgreSQL is killed or ends a session."""
 VALKEY_OUTAGE = (
-    r"(redis|kombu)\.exceptions\.(Connection|BusyLoading|Operational)Error|Cannot connect to redis://"
+    r"(redis|kombu)\.exceptions\.(Connection|BusyLoading|Operational)Error"
+    r"|Cannot connect to (redis|sentinel)://|beat: Connection error"
 )
 KILLED_CLIENT = r"FATAL:  connection to client lost"
 PAUSED_CLIENT = rf"due to (lock|idle-in-transaction) timeout|{_UNAVAILABLE}"

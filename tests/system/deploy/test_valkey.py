@@ -55,7 +55,7 @@ def servers(processes: ProcessFactory) -> Iterator[Servers]:
 
 
 def check_every_user(node: LiveNode, url: str) -> None:
-    """Check the health probe, Celery, the channel layer, direct notifications and the login counters."""
+    """Check the health probe, the worker, beat, the channel layer, direct notifications and login counters."""
     with (
         ValkeyUrl.parse(url).connect(timeout_seconds=30, retries=20) as valkey,
         valkey.pubsub() as listener,
@@ -85,6 +85,12 @@ def check_every_user(node: LiveNode, url: str) -> None:
             return bool(valkey.keys("scalable:login*"))
 
         wait_until(counts_logins)
+        runs = count_periodic_runs(admin)
+        wait_until(lambda: count_periodic_runs(admin) > runs, timeout_seconds=WAIT_SECONDS)
+
+
+def count_periodic_runs(admin: Admin) -> int:
+    return sum(each["runs"] for each in admin.list_schedules())
 
 
 def read_status(admin: Admin, kind: str) -> str:
@@ -116,9 +122,7 @@ def test_unix_socket(processes: ProcessFactory, servers: Servers) -> None:
         assert list(valkey.info("keyspace")) == ["db2"]
 
 
-@pytest.mark.expected_errors(
-    VALKEY_OUTAGE, "Cannot connect to sentinel://", "No master found", "TimeoutError"
-)
+@pytest.mark.expected_errors(VALKEY_OUTAGE, "No master found", "TimeoutError")
 def test_sentinel_failover(processes: ProcessFactory, servers: Servers) -> None:
     primary = servers.start_server(primary_port := free_port())
     servers.start_server(replica_port := free_port(), f"replicaof {HOST} {primary_port}")
