@@ -13,6 +13,7 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Sequence
+from contextlib import suppress
 from datetime import UTC, datetime
 from importlib.util import find_spec
 from pathlib import Path
@@ -24,7 +25,8 @@ PUBLISHED_BEFORE = datetime(2026, 12, 20, tzinfo=UTC)
 """Later builds are ignored, so that the libraries which the programs need are fixed too."""
 STATE_HOME = Path("/var/lib/scalable-topics")
 MARKER = ".installed"
-INSTALL_TIMEOUT_SECONDS = 1_800
+SILENCE_SECONDS: tuple[float, ...] = (30, 60, 120)
+"""How long each attempt may write nothing. Rattler can limit only the total time of a request."""
 NETWORK_HINT = (
     "check the network connection and the free disk space, then try again; "
     "behind a proxy, set HTTPS_PROXY and SSL_CERT_FILE (see docs/how-to/run-locally.md)"
@@ -107,20 +109,52 @@ def _install_once(prefix: Path, specs: Sequence[str]) -> None:
         if (prefix / MARKER).exists():
             return
         _log(f"installing {', '.join(specs)} from {CHANNEL} in {prefix} (first run only)")
-        shutil.rmtree(prefix, ignore_errors=True)
-        prefix.mkdir(mode=0o700)  # Other accounts stay out until the files are protected.
-        # A child process can have its own umask and event loop, and can be stopped in mid-download.
-        subprocess.run(
-            [sys.executable, "-m", "launch.programs", prefix, *specs],
-            cwd=ROOT,
-            stdin=subprocess.DEVNULL,
-            pass_fds=[lock.fileno()],  # If this process is killed, the lock lasts until the child exits.
-            umask=0o022,
-            timeout=INSTALL_TIMEOUT_SECONDS,
-            check=True,
-        )
+        for silence_seconds in SILENCE_SECONDS:
+            try:
+                _run_installer(prefix, specs, lock.fileno(), silence_seconds)
+                break
+            except subprocess.TimeoutExpired:
+                _log(f"the download made no progress for {silence_seconds:g} s")
+        else:
+            raise subprocess.SubprocessError("every attempt stalled")
         _protect(prefix)
         (prefix / MARKER).touch(mode=0o644)
+
+
+def _run_installer(prefix: Path, specs: Sequence[str], lock: int, silence_seconds: float) -> None:
+    """Fill an empty `prefix`. Raise `TimeoutExpired` if its size stays the same for `silence_seconds`."""
+    shutil.rmtree(prefix, ignore_errors=True)
+    prefix.mkdir(mode=0o700)  # Other accounts stay out until the files are protected.
+    # A child process can have its own umask and event loop, and can be stopped in mid-download.
+    with subprocess.Popen(
+        [sys.executable, "-m", "launch.programs", prefix, *specs],
+        cwd=ROOT,
+        stdin=subprocess.DEVNULL,
+        pass_fds=[lock],  # If this process is killed, the lock lasts until the child exits.
+        umask=0o022,
+    ) as installer:
+        try:
+            size_bytes = 0
+            while installer.returncode is None:
+                try:
+                    installer.wait(silence_seconds)
+                except subprocess.TimeoutExpired:
+                    previous_bytes, size_bytes = size_bytes, _measure_bytes(prefix)
+                    if size_bytes == previous_bytes:
+                        raise
+        finally:
+            installer.kill()
+    if installer.returncode != 0:
+        raise subprocess.CalledProcessError(installer.returncode, installer.args)
+
+
+def _measure_bytes(directory: Path) -> int:
+    total = 0
+    for parent, _, names in os.walk(directory):
+        for name in names:
+            with suppress(FileNotFoundError):
+                total += Path(parent, name).lstat().st_size
+    return total
 
 
 def _protect(prefix: Path) -> None:

@@ -21,6 +21,8 @@ VERSION = "5.0.1"
 MINIMUM_JAVA_VERSION = 21
 POM = Path(__file__).with_name("pulsar-pom.xml")
 DOWNLOAD_TIMEOUT_SECONDS = 1_800
+SILENCE_MS = 120_000
+"""Maven's own limit for a silent connection is 30 minutes."""
 PROGRESS_INTERVAL_SECONDS = 10
 INSTALL_HINT = (
     f"set PULSAR_HOME to an unpacked Apache Pulsar {VERSION} binary release, "
@@ -159,6 +161,8 @@ def _run_maven(artifact: str, project: str, report: Callable[[str], None]) -> No
         *("mvn", "--batch-mode", "--quiet", "dependency:copy-dependencies", f"-Dpulsar.version={VERSION}"),
         f"-Dpulsar.artifact={artifact}",
         *("-DoutputDirectory=lib", "-DincludeScope=runtime", "-Dmdep.prependGroupId=true"),
+        f"-Dmaven.wagon.rto={SILENCE_MS}",  # Maven 3.8
+        f"-Daether.connector.requestTimeout={SILENCE_MS}",  # Maven 3.9 and later
     )
     started = time.monotonic()
     with subprocess.Popen(

@@ -14,7 +14,7 @@ import httpx
 from launch.check import install_node
 from launch.ports import free_port
 from launch.processes.process import ProcessSpec
-from launch.programs import INSTALL_TIMEOUT_SECONDS, MARKER, programs_home
+from launch.programs import MARKER, programs_home
 from launch.services import is_healthy, web_spec
 from tests.support.processes import LiveNode, ProcessFactory, token
 
@@ -36,10 +36,17 @@ def _install(node: Path) -> Path:
             for name in ("package.json", "package-lock.json"):
                 shutil.copy(SOURCE / name, directory)
             subprocess.run(
-                [node / "bin/npm", "ci", "--ignore-scripts", "--no-audit", "--no-fund"],
+                [
+                    node / "bin/npm",
+                    "ci",
+                    "--ignore-scripts",
+                    "--no-audit",
+                    "--no-fund",
+                    "--fetch-timeout=60000",
+                ],
                 cwd=directory,
                 env={**os.environ, "PATH": f"{node / 'bin'}{os.pathsep}{os.environ['PATH']}"},
-                timeout=INSTALL_TIMEOUT_SECONDS,
+                timeout=600,
                 check=True,
             )
             (directory / MARKER).touch()

@@ -14,7 +14,7 @@ from nats.js.api import AckPolicy, ConsumerConfig
 
 from launch.ports import HOST, free_port
 from launch.processes.process import LaunchError, ProcessSpec
-from launch.programs import INSTALL_TIMEOUT_SECONDS, programs_home
+from launch.programs import programs_home
 from launch.services import is_healthy
 from tools.bench.harness import Bench
 from tools.bench.side_by_side.rounds import (
@@ -31,6 +31,7 @@ T = TypeVar("T")
 
 VERSION = "2.15.3"
 MODULE = f"github.com/nats-io/nats-server/v2@v{VERSION}"
+INSTALL_TIMEOUT_SECONDS = 1_800
 
 
 def _build_server(report: Callable[[str], None]) -> str:
