@@ -55,7 +55,7 @@ def servers(processes: ProcessFactory) -> Iterator[Servers]:
 
 
 def check_every_user(node: LiveNode, url: str) -> None:
-    """Check the health probe, the worker, beat, the channel layer, direct notifications and login counters."""
+    """Check the health probe, the worker, beat, the channel layer, notifications and the login counters."""
     with (
         ValkeyUrl.parse(url).connect(timeout_seconds=30, retries=20) as valkey,
         valkey.pubsub() as listener,
