@@ -1,4 +1,4 @@
-# The hook uses the tool versions that requirements-dev.txt and launch/check.py pin.
+# The hook uses the tool versions that locks/dev.in and launch/check.py pin.
 repos:
   - repo: local
     hooks:

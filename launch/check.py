@@ -10,9 +10,12 @@ from pathlib import Path
 from launch.processes.process import ROOT
 from launch.programs import install
 
+JAVASCRIPT_TOOLS = ("biome", "tsc")
+"""These run in `webui/`, which has their configuration."""
+SCRIPTS = ". ../examples ../tests"
 STEPS = {
-    "format": ["ruff format --check --quiet .", "biome format"],
-    "lint": ["ruff check --quiet .", "biome check --formatter-enabled=false --error-on-warnings"],
+    "format": ["ruff format --check --quiet .", f"biome format {SCRIPTS}"],
+    "lint": ["ruff check --quiet .", f"biome check --formatter-enabled=false --error-on-warnings {SCRIPTS}"],
     "types": ["mypy", "tsc"],
     "imports": ["lint-imports --no-logo"],
     # `makemigrations` warns when no database is running, but this check does not need one.
@@ -22,7 +25,7 @@ STEPS = {
     ],
     "docs": ["mkdocs build --strict"],
 }
-FIXES = ["ruff check --fix-only --quiet .", "ruff format --quiet .", "biome check --write"]
+FIXES = ["ruff check --fix-only --quiet .", "ruff format --quiet .", f"biome check --write {SCRIPTS}"]
 
 
 def main(argv: Sequence[str]) -> int:
@@ -41,7 +44,9 @@ def _passes(name: str, commands: Sequence[str]) -> bool:
     started_at = time.monotonic()
     print(f"{name} ...", flush=True)
     statuses = [
-        subprocess.call([*_locate(program), *arguments], cwd=ROOT)
+        subprocess.call(
+            [*_locate(program), *arguments], cwd=ROOT / "webui" if program in JAVASCRIPT_TOOLS else ROOT
+        )
         for program, *arguments in map(str.split, commands)
     ]
     state = "FAILED" if any(statuses) else "ok"

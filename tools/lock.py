@@ -17,10 +17,10 @@ LOCKS: dict[str, tuple[str, tuple[str, ...]]] = {
     "uv": ("locks/uv.in", ()),
     "build": ("locks/build.in", ()),
     "server": ("requirements.txt", ()),
-    "local": ("requirements-local.txt", ("server",)),
-    "pulsar": ("requirements-pulsar.txt", ("server",)),
-    "peers": ("requirements-peers.txt", ("server",)),
-    "dev": ("requirements-dev.txt", ("server", "local")),
+    "local": ("locks/local.in", ("server",)),
+    "pulsar": ("locks/pulsar.in", ("server",)),
+    "peers": ("locks/peers.in", ("server",)),
+    "dev": ("locks/dev.in", ("server", "local")),
 }
 """Maps each lock to its source, and to the locks that are installed with it, whose packages it omits."""
 

@@ -19,7 +19,7 @@ from scalable.domain.versions import VERSION
 from tools.sandbox import Sandbox
 
 RECORD = Path(__file__).parents[1] / "scalable/migrations/last_release.json"
-REMEDY = 'See "Change the schema" in CONTRIBUTING.md.'
+REMEDY = 'See "Change the schema" in .github/CONTRIBUTING.md.'
 ROW_TYPE_PREFIXES = ("segment_", "transaction_", "scalable_timeline")
 """The SQL functions use the row types of these tables. A new column fails the calls that are running."""
 

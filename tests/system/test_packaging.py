@@ -128,7 +128,7 @@ def client_wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def server_wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return build_wheel(ROOT / "packages" / "server", tmp_path_factory.mktemp("server"))
+    return build_wheel(ROOT / "deploy" / "server", tmp_path_factory.mktemp("server"))
 
 
 def test_each_product_file_is_in_exactly_one_wheel(client_wheel: Path, server_wheel: Path) -> None:

@@ -32,7 +32,7 @@ Journals = Sequence[Sequence[Entry]]
 def prepare_commands(folder: Path, report: Report) -> dict[Role, tuple[str, ...]]:
     """Compile the Java client, and return the start of each role's command line. Raises LaunchError."""
     if find_spec("pulsar") is None:
-        raise LaunchError("pulsar-client is not installed", "install requirements-pulsar.txt")
+        raise LaunchError("pulsar-client is not installed", "install locks/pulsar.txt")
     programs = Path(java_environment(minimum_version=MINIMUM_JAVA_VERSION)["JAVA_HOME"], "bin")
     class_path = f"{folder}{pathsep}{find_libraries(report, artifact='pulsar-client-tools') / '*'}"
     subprocess.run(

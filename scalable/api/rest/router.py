@@ -1,4 +1,4 @@
-"""Declare an endpoint as one function. CONTRIBUTING.md has an example.
+"""Declare an endpoint as one function. .github/CONTRIBUTING.md has an example.
 
 The function's name, in camel case, is the operation id, and the first line of its docstring is the summary.
 

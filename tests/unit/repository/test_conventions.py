@@ -15,9 +15,9 @@ def test_links_in_top_level_documents_resolve() -> None:
     """MkDocs checks the links inside `docs/`."""
     broken = [
         f"{page.name}: {target}"
-        for page in ROOT.glob("*.md")
+        for page in (*ROOT.glob("*.md"), *ROOT.glob(".github/*.md"))
         for target in re.findall(r"\]\((?![a-z]+:)([^)#\s]+)", page.read_text())
-        if not (ROOT / target).exists()
+        if not (page.parent / target).exists()
     ]
     assert broken == []
 

@@ -1,3 +1,0 @@
-from scalable.spark import by_key
-
-__all__ = ["by_key"]

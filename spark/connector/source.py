@@ -1,3 +1,0 @@
-from scalable.spark import DataLoss, ScalableTopicSource, TopicChanged
-
-__all__ = ["DataLoss", "ScalableTopicSource", "TopicChanged"]
