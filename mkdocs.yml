@@ -137,7 +137,7 @@ nav:
           - design/subscriptions.md
           - design/controller.md
           - design/stream-reads.md
-          - design/stamps.md
+          - design/commit-timestamps.md
           - design/queues.md
           - design/pulsar-consumers.md
       - Autoscaling:

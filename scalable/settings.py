@@ -321,7 +321,7 @@ SCALABLE_TENANT_TIME_FRACTION = env.float(
     "SCALABLE_TENANT_TIME_FRACTION", 0.25, validate=validate.Range(0.01, 1)
 )
 """The part of a node's time that a busy tenant gets while a quiet one is publishing. 1 turns this
-[pacing](docs/design/isolation.md#pacing) off."""
+[CPU throttling](docs/design/isolation.md#cpu-throttling) off."""
 _uses_pooler = env.bool("SCALABLE_TRANSACTION_POOLING", False)
 """`DATABASE_URL` points to a pooler such as [PgBouncer](docs/how-to/pgbouncer.md)."""
 _prepares_statements = env.bool("SCALABLE_PREPARED_STATEMENTS", not _uses_pooler)
@@ -553,7 +553,7 @@ TEMPLATES = [
 
 # Executor threads keep their connections, so request threads need additional ones. Without DATABASE_URL there
 # is no pool, because it would make development tools wait for a database.
-_RESERVED_THREADS = 3  # See VITAL_SHARES in scalable/node/runtime.py.
+_RESERVED_THREADS = 3  # See VITAL_ALLOCATIONS in scalable/node/runtime.py.
 _pool_size = SCALABLE_EXECUTOR_THREADS + SCALABLE_REQUEST_CONNECTIONS + _RESERVED_THREADS
 DATABASES = {
     "default": _database(

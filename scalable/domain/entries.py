@@ -1,4 +1,4 @@
-"""The ids that Pulsar's clients know stored batches by. See docs/design/stamps.md."""
+"""The ids that Pulsar's clients know stored batches by. See docs/design/commit-timestamps.md."""
 
 import re
 from collections.abc import Iterator
@@ -11,16 +11,16 @@ MAX_ID_PART = 2**63 - 1
 class EntryId(NamedTuple):
     """Pulsar's ledger id and entry id. Ids of one topic compare in commit order.
 
-    `stamp` is when the batch was stored, in Unix microseconds, or 0 for a client of a single segment.
+    `timestamp_us` is when the batch was stored, in Unix microseconds, or 0 for a client of a single segment.
     `entry` holds the segment's id and the offset of the first record.
     """
 
-    stamp: int
+    timestamp_us: int
     entry: int
 
     @classmethod
-    def of(cls, stamp: int, segment_id: int, offset: int) -> Self:
-        return cls(stamp, segment_id << OFFSET_BITS | offset)
+    def of(cls, timestamp_us: int, segment_id: int, offset: int) -> Self:
+        return cls(timestamp_us, segment_id << OFFSET_BITS | offset)
 
     @property
     def segment_id(self) -> int:

@@ -118,9 +118,9 @@ def _tenant_record(row: Tenant) -> TenantRecord:
 
 @dataclass(frozen=True, slots=True)
 class AccessRules:
-    """A snapshot of the grants and revoked tokens, with the stamp that identifies its version."""
+    """A snapshot of the grants and revoked tokens, with its version."""
 
-    stamp: UUID | None = None
+    version: UUID | None = None
     grants: dict[str, Grants] = field(default_factory=dict)
     """Grants by role. A tenant's admin roles have the admin permission on that tenant."""
     revoked: frozenset[str] = frozenset()
@@ -151,12 +151,12 @@ class GrantRecord:
     actions: frozenset[Permission]
 
 
-def read_rules_stamp() -> UUID | None:
+def read_rules_version() -> UUID | None:
     """Return the current version of the access rules."""
     return AccessStamp.objects.values_list("stamp", flat=True).first()
 
 
-def change_rules_stamp() -> None:
+def change_rules_version() -> None:
     """Make every process reload the rules after a change that no trigger observes."""
     AccessStamp.objects.update(stamp=uuid4())
 
@@ -164,9 +164,9 @@ def change_rules_stamp() -> None:
 def read_rules() -> AccessRules:
     """Read all access rules.
 
-    The stamp is read first, so a concurrent change makes the result look stale and it is reloaded.
+    The version is read first, so a concurrent change makes the result look stale and it is reloaded.
     """
-    stamp = read_rules_stamp()
+    version = read_rules_version()
     granted: defaultdict[str, dict[Scope, frozenset[Permission]]] = defaultdict(dict)
     for tenant, namespace, topic, role, actions in Grant.objects.values_list(
         "tenant", "namespace", "topic", "role", "actions"
@@ -178,7 +178,7 @@ def read_rules() -> AccessRules:
             scopes[Scope(tenant)] = scopes.get(Scope(tenant), frozenset()) | {Permission.ADMIN}
     inactive = User.objects.filter(is_active=False).values_list("username", flat=True)
     return AccessRules(
-        stamp,
+        version,
         dict(granted),
         _revoked_token_ids(),
         inactive=frozenset(map(user_role, inactive)),

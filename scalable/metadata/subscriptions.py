@@ -40,12 +40,12 @@ ON CONFLICT (subscription_id, segment_id, bucket) DO UPDATE SET
     owner = excluded.owner, next_owner = excluded.next_owner, generation = excluded.generation,
     release_deadline = excluded.release_deadline, drained = excluded.drained
 """
-_OTHER_STAMPS = """
+_OTHER_TIMESTAMPS = """
 ARRAY(SELECT stamp FROM unnest(sought_stamps) AS stamp WHERE stamp >= %(lowest)s AND stamp <> %(stamp)s)
 """
-_ADD_SOUGHT_STAMP = f"""
-UPDATE scalable_subscription SET sought_stamps = %(stamp)s::bigint || {_OTHER_STAMPS}
-WHERE id = %(id)s AND cardinality({_OTHER_STAMPS}) < %(limit)s
+_ADD_SOUGHT_TIMESTAMP = f"""
+UPDATE scalable_subscription SET sought_stamps = %(stamp)s::bigint || {_OTHER_TIMESTAMPS}
+WHERE id = %(id)s AND cardinality({_OTHER_TIMESTAMPS}) < %(limit)s
 """
 _KEY_COLUMNS = ("subscription_id", "segment_id", "bucket", "drained")
 _OWNER_COLUMNS = ("owner", "next_owner", "generation", "release_deadline")
@@ -414,15 +414,15 @@ def is_transactional(subscription_id: int, segment_id: int) -> bool:
     return rows.filter(is_transactional=True).exists()
 
 
-def add_sought_stamp(subscription_id: int, stamp: int, *, lowest: int, limit: int) -> bool:
-    """Remember a seek's stamp, and forget those below `lowest`. Return False if `limit` others remain."""
-    parameters = {"id": subscription_id, "stamp": stamp, "lowest": lowest, "limit": limit}
+def add_sought_timestamp(subscription_id: int, timestamp_us: int, *, lowest: int, limit: int) -> bool:
+    """Remember a seek's timestamp, and forget those below `lowest`. Return False if `limit` others remain."""
+    parameters = {"id": subscription_id, "stamp": timestamp_us, "lowest": lowest, "limit": limit}
     with connection.cursor() as cursor:
-        cursor.execute(_ADD_SOUGHT_STAMP, parameters)
+        cursor.execute(_ADD_SOUGHT_TIMESTAMP, parameters)
         return bool(cursor.rowcount)
 
 
-def sought_stamps(subscription_id: int) -> frozenset[int]:
+def sought_timestamps(subscription_id: int) -> frozenset[int]:
     rows = Subscription.objects.filter(pk=subscription_id).values_list("sought_stamps", flat=True)
     return frozenset(rows.first() or ())
 

@@ -16,7 +16,7 @@ class Subscription(models.Model):
     `remote_consumers` is the consumer count that Pulsar reports for an attached topic. `pairing` is a
     `scalable.domain.replication.Pairing`. It stays when the replication is disabled. `roles` may use the
     subscription. Its database default keeps subscriptions from before that column open to every consumer.
-    `sought_stamps` are from the message ids that Pulsar's Key_Shared consumers have sought.
+    `sought_stamps` are the commit timestamps that Pulsar's Key_Shared consumers have sought.
     """
 
     topic = models.ForeignKey(Topic, on_delete=models.CASCADE, related_name="subscriptions")

@@ -26,7 +26,7 @@ from scalable.metadata.engine.deadlines import SHORT_STATEMENT_SECONDS
 from scalable.node import fairness, pubsub
 from scalable.node.database import LoopConnection
 from scalable.node.executor import Call
-from scalable.node.fairness import Caller, FairQueue, Share
+from scalable.node.fairness import Caller, FairQueue, TenantAllocation
 from scalable.node.notifier import notifier, segment_key
 from scalable.node.tail_cache import tail_cache
 from scalable.services import quotas
@@ -35,7 +35,7 @@ from scalable.storage.postgres.appends import Refusal
 from scalable.storage.postgres.optimistic import OptimisticAppends
 from scalable.storage.pulsar.payloads import upload_async
 from scalable.storage.types import AppendRequest, AppendResult, LockWait, LogLocked, StoredBatch
-from scalable.utils.threads import step_aside
+from scalable.utils.threads import release_before_waiting
 
 logger = logging.getLogger(__name__)
 
@@ -99,13 +99,13 @@ class PendingAppend:
 class LaneKey(NamedTuple):
     """`unmeasured` is the incarnation of the topic whose quotas the lane checks before each append.
 
-    A lane whose `wait` is None stores nothing. It explains the rejections of the others. Each `share` has its
-    own lanes for locks and rejections, because those can be slow.
+    A lane whose `wait` is None stores nothing. It explains the rejections of the others. Each `allocation`
+    has its own lanes for locks and rejections, because those can be slow.
     """
 
     wait: LockWait | None
     unmeasured: int | None = None
-    share: Share | None = None
+    allocation: TenantAllocation | None = None
 
 
 MAIN_LANE = LaneKey("never")
@@ -115,29 +115,29 @@ MAIN_LANE = LaneKey("never")
 class Lane:
     task: asyncio.Task[None]
     waiting: FairQueue[PendingAppend] = field(default_factory=FairQueue)
-    waiting_bytes: dict[Share, int] = field(default_factory=dict)
+    waiting_bytes: dict[TenantAllocation, int] = field(default_factory=dict)
     group: list[PendingAppend] = field(default_factory=list)
 
     def start_group(self) -> None:
         """Replace the current group with the oldest waiting requests, taken from the tenants in turn."""
         self.group, batches, size_bytes, limit_bytes = [], 0, 0, MAX_GROUP_BYTES
-        if any(share.is_contended for share in self.waiting_bytes):
+        if any(allocation.is_contended for allocation in self.waiting_bytes):
             limit_bytes = CONTENDED_GROUP_BYTES
         while self.waiting and batches < MAX_GROUP_BATCHES and size_bytes < limit_bytes:
             pending = self.waiting.pop()
             self.group.append(pending)
             batches += len(pending.request.batches)
             size_bytes += pending.size_bytes
-            fairness.add_count(self.waiting_bytes, pending.caller.share, -pending.size_bytes)
+            fairness.add_count(self.waiting_bytes, pending.caller.allocation, -pending.size_bytes)
 
     def charge_group(self, seconds: float) -> None:
         """Divide the duration of the group's statement among its tenants, by size."""
-        sizes: dict[Share, int] = {}
+        sizes: dict[TenantAllocation, int] = {}
         for pending in self.group:
-            sizes[pending.caller.share] = sizes.get(pending.caller.share, 0) + pending.size_bytes
+            sizes[pending.caller.allocation] = sizes.get(pending.caller.allocation, 0) + pending.size_bytes
         total_bytes = COMMIT_BYTES + sum(sizes.values())
-        for share, size_bytes in sizes.items():
-            share.charge(seconds * size_bytes / total_bytes)
+        for allocation, size_bytes in sizes.items():
+            allocation.charge(seconds * size_bytes / total_bytes)
 
 
 class Appender:
@@ -181,9 +181,9 @@ class Appender:
             self._direct = None
             database.close()
 
-    async def renew_allowances(self) -> None:
+    async def renew_credits(self) -> None:
         if quotas.has_active_topics():
-            await self._call(quotas.renew_allowances)
+            await self._call(quotas.renew_credits)
 
     def start(self) -> None:
         """Accept requests from other threads too."""
@@ -204,7 +204,7 @@ class Appender:
     def submit(self, requests: Sequence[PendingAppend]) -> None:
         """Queue one or more requests for the same topic. A full lane fails them with TooManyRequests."""
         incarnation = requests[0].request.incarnation
-        requests[0].caller.share.note_publish()
+        requests[0].caller.allocation.note_publish()
         payloads = [batch.payload for pending in requests for batch in pending.request.batches]
         backend = quotas.admit_from_memory(incarnation, payloads)
         key = MAIN_LANE if backend else LaneKey("never", unmeasured=incarnation)
@@ -221,7 +221,7 @@ class Appender:
         """
         if (loop := self._loop) is None:
             raise Unavailable(reference="append interrupted")
-        step_aside()  # Waiting threads must leave a connection in the pool for the lane.
+        release_before_waiting()  # Waiting threads must leave a connection in the pool for the lane.
         result: Future[Outcome] = Future()
         loop.call_soon_threadsafe(self.submit, [PendingAppend(name, request, result.set_result)])
         try:
@@ -247,13 +247,13 @@ class Appender:
             self._uploads.pop(pending, None)
 
     def _enqueue(self, key: LaneKey, pending: PendingAppend) -> None:
-        lane, share = self._lanes.get(key), pending.caller.share
+        lane, allocation = self._lanes.get(key), pending.caller.allocation
         if lane is None:
-            context = fairness.shared_context(fairness.NODE.share if key == MAIN_LANE else share)
+            context = fairness.shared_context(fairness.NODE.allocation if key == MAIN_LANE else allocation)
             lane = self._lanes[key] = Lane(
                 asyncio.create_task(self._run(key), name="append", context=context)
             )
-        if lane.waiting_bytes.get(share, 0) >= MAX_LANE_BYTES:
+        if lane.waiting_bytes.get(allocation, 0) >= MAX_LANE_BYTES:
             pending.finish(
                 fairness.refusal(
                     pending.caller, "append lanes", "queued append bytes per tenant", MAX_LANE_BYTES
@@ -261,7 +261,7 @@ class Appender:
             )
         else:
             lane.waiting.put(pending.caller, pending)
-            fairness.add_count(lane.waiting_bytes, share, pending.size_bytes)
+            fairness.add_count(lane.waiting_bytes, allocation, pending.size_bytes)
 
     async def _run(self, key: LaneKey) -> None:
         lane = self._lanes[key]
@@ -305,12 +305,12 @@ class Appender:
             elif isinstance(outcome, LogLocked):
                 self._wait_for_lock(pending)
             elif isinstance(outcome, Refusal):  # Nothing was stored, so a service thread can start again.
-                self._enqueue(LaneKey("briefly", share=pending.caller.share), pending)
+                self._enqueue(LaneKey("briefly", allocation=pending.caller.allocation), pending)
             elif isinstance(outcome, appends.AdmissionDeferred):
                 self._enqueue(key, pending)
             elif isinstance(outcome, appends.Unexplained):
                 pending.rejection = appends.Rejection(pending.name, pending.request.incarnation, outcome)
-                self._enqueue(LaneKey(None, share=pending.caller.share), pending)
+                self._enqueue(LaneKey(None, allocation=pending.caller.allocation), pending)
             elif isinstance(outcome, appends.UploadRequired):
                 self._start_upload(pending)
             else:
@@ -324,7 +324,7 @@ class Appender:
             timeout_ms = settings.DATABASES[DEFAULT_DB_ALIAS]["TIMEOUTS_MS"]["lock_timeout"]
             pending.lock_deadline = monotonic() + (timeout_ms / 1000 or inf)
         if monotonic() < pending.lock_deadline:
-            self._enqueue(LaneKey("briefly", share=pending.caller.share), pending)
+            self._enqueue(LaneKey("briefly", allocation=pending.caller.allocation), pending)
         else:
             pending.finish(
                 OperationalError(f"An append to {pending.name} was blocked beyond the lock timeout.")
@@ -341,7 +341,9 @@ def _notify_readers(group: Sequence[PendingAppend], outcomes: Sequence[Outcome])
         if not result.duplicate
     ]
     for incarnation, batch, result in stored:
-        cached = StoredBatch(result.base_offset, batch.header.count, batch.payload, stamp=result.stamp)
+        cached = StoredBatch(
+            result.base_offset, batch.header.count, batch.payload, timestamp_us=result.timestamp_us
+        )
         tail_cache.add(incarnation, batch.segment_id, cached)
     if keys := {segment_key(incarnation, batch.segment_id) for incarnation, batch, _ in stored}:
         notifier.fire(*keys, skip=tail_cache)

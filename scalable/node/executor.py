@@ -57,7 +57,7 @@ class ServiceExecutor:
         return self._slots.used + self._slots.waiting
 
     async def call(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-        """Run `function` on a thread, in the caller's turn. Cancellation skips a call that has not started.
+        """Run `function` on a thread, after fair queuing. Cancellation skips a call that has not started.
 
         Raises TooManyRequests if the caller has too many calls waiting, or RuntimeError after `close`.
         """
@@ -66,7 +66,7 @@ class ServiceExecutor:
         return await self._submit(partial(function, *args, **kwargs), slot)
 
     async def call_now(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-        """Like `call`, for a caller that has had its turn and knows that a thread is free."""
+        """Like `call`, for a caller that has a time slice and knows that a thread is free."""
         slot = self._slots.reservation()
         slot.resize(1)
         return await self._submit(partial(function, *args, **kwargs), slot)
@@ -140,7 +140,7 @@ def _finish(
 ) -> None:
     if not future.cancelled():
         complete()
-    slot.caller.share.charge(cpu_seconds)
+    slot.caller.allocation.charge(cpu_seconds)
     slot.release()
 
 

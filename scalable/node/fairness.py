@@ -22,14 +22,14 @@ from scalable.domain.errors import TooManyRequests
 
 T = TypeVar("T")
 
-TURN_SECONDS = 0.002
-"""How long a share may keep the event loop before the others get their turn."""
-WAKES_PER_TURN = 16
+TIME_SLICE_SECONDS = 0.002
+"""How long a tenant may keep the event loop before it yields to the others."""
+WAKES_PER_TIME_SLICE = 16
 BURST_SECONDS = 1.0
-"""A share can save up the allowance of this much time."""
+"""A tenant can save up the CPU quota of this much time."""
 MAX_PAUSE_SECONDS = 2.0
 PROTECTION_SECONDS = 1.0
-"""How long a quiet share's publish keeps the busy shares paced."""
+"""How long a quiet tenant's publish keeps the busy tenants throttled."""
 TENANT_WAITING_FACTOR = 4
 """A tenant can have this many times as much waiting as one role."""
 RETRY_AFTER_SECONDS = 1.0
@@ -49,80 +49,80 @@ class Caller(NamedTuple):
     """The role is empty for work that the node does by itself, or for several clients at once."""
 
     role: str
-    share: Share
+    allocation: TenantAllocation
 
-    async def wait_for_turn(self) -> None:
-        """Wait until the share may use the event loop again. Call it before each frame or request."""
+    async def wait_for_time_slice(self) -> None:
+        """Wait until the tenant may use the event loop again. Call it before each frame or request."""
         _step.charge()  # A task that handles buffered frames would otherwise never be charged.
-        if self.share.must_wait:
-            turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-            self.share.call_in_turn(self, partial(_resolve, turn))
-            await turn
+        if self.allocation.must_wait:
+            resumed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+            self.allocation.call_in_time_slice(self, partial(_resolve, resumed))
+            await resumed
 
 
 class FairQueue(Generic[T]):
-    """A queue in which the shares take turns, as do the roles of a share. A role's items stay in order."""
+    """Serves the tenants round-robin, and likewise each tenant's roles. A role's items stay in order."""
 
     def __init__(self) -> None:
-        self._shares: dict[Share, dict[Caller, deque[T]]] = {}
+        self._allocations: dict[TenantAllocation, dict[Caller, deque[T]]] = {}
         self._length = 0
 
     def __len__(self) -> int:
         return self._length
 
     def __iter__(self) -> Iterator[T]:
-        return (item for roles in self._shares.values() for items in roles.values() for item in items)
+        return (item for roles in self._allocations.values() for items in roles.values() for item in items)
 
     def count_role(self, caller: Caller) -> int:
-        roles = self._shares.get(caller.share)
+        roles = self._allocations.get(caller.allocation)
         return len(roles.get(caller, ())) if roles else 0
 
-    def count_share(self, share: Share) -> int:
-        return sum(map(len, self._shares.get(share, {}).values()))
+    def count_allocation(self, allocation: TenantAllocation) -> int:
+        return sum(map(len, self._allocations.get(allocation, {}).values()))
 
-    def callers(self, rank: Callable[[Share], int]) -> Iterator[Caller]:
-        """Yield the waiting callers in the order of their turns, starting with the lowest rank."""
-        for share in sorted(self._shares, key=rank):
-            yield from self._shares[share]
+    def callers(self, rank: Callable[[TenantAllocation], int]) -> Iterator[Caller]:
+        """Yield the waiting callers in round-robin order, starting with the lowest rank."""
+        for allocation in sorted(self._allocations, key=rank):
+            yield from self._allocations[allocation]
 
     def put(self, caller: Caller, item: T) -> None:
-        self._shares.setdefault(caller.share, {}).setdefault(caller, deque()).append(item)
+        self._allocations.setdefault(caller.allocation, {}).setdefault(caller, deque()).append(item)
         self._length += 1
 
     def pop(self, caller: Caller | None = None) -> T:
         """Remove the oldest item of `caller`, or of whoever is next. That caller then goes to the back."""
-        caller = caller or next(iter(next(iter(self._shares.values()))))
-        roles = self._shares[caller.share] = self._shares.pop(caller.share)
+        caller = caller or next(iter(next(iter(self._allocations.values()))))
+        roles = self._allocations[caller.allocation] = self._allocations.pop(caller.allocation)
         items = roles[caller] = roles.pop(caller)
         item = items[0]
         self.remove(caller, item)
         return item
 
     def remove(self, caller: Caller, item: T) -> None:
-        roles = self._shares[caller.share]
+        roles = self._allocations[caller.allocation]
         roles[caller].remove(item)
         self._length -= 1
         if not roles[caller]:
             del roles[caller]
             if not roles:
-                del self._shares[caller.share]
+                del self._allocations[caller.allocation]
 
 
 # Time
 
 
-class Share:
+class TenantAllocation:
     """What one tenant gets of the node. It records the time that the tenant uses, and decides when it waits.
 
-    `weight` scales its memory limits. The node's own work has shares that are not `paced`.
+    `weight` scales its memory limits. The allocations of the node's own work are not `limited` in time.
     """
 
-    def __init__(self, name: str, *, weight: float = 1, paced: bool = True) -> None:
-        self.name, self.weight, self._is_paced = name, weight, paced
-        self._turn_seconds = 0.0
+    def __init__(self, name: str, *, weight: float = 1, limited: bool = True) -> None:
+        self.name, self.weight, self._is_limited = name, weight, limited
+        self._slice_seconds = 0.0
         self._ran_at = -inf
         self._spent_until = -inf
-        """The time up to which the allowance is spent. The share is paused while this is in the future."""
+        """The time up to which the CPU quota is spent. The tenant is paused while this is in the future."""
         self._waiting: FairQueue[Callable[[], None]] = FairQueue()
         self._serving_loop: asyncio.AbstractEventLoop | None = None
 
@@ -130,45 +130,45 @@ class Share:
     def must_wait(self) -> bool:
         return (
             self._serving_loop is not None
-            or self._turn_seconds >= TURN_SECONDS
+            or self._slice_seconds >= TIME_SLICE_SECONDS
             or self._spent_until > monotonic()
         )
 
     @property
     def is_contended(self) -> bool:
-        """Whether another share, which uses little time, is publishing."""
+        """Whether another tenant, which uses little time, is publishing."""
         return _quiet_publishers.has_other(self)
 
     @property
     def is_busy(self) -> bool:
-        """Whether the share has spent more than half of the allowance that it can save up."""
+        """Whether the tenant has spent more than half of the CPU quota that it can save up."""
         return self._spent_until >= monotonic() - BURST_SECONDS / 2
 
     def note_publish(self) -> None:
-        """Protect this share from the busy ones, unless it is busy itself. Any thread may call this."""
-        if self._is_paced and not self.is_busy:
+        """Protect this tenant from the busy ones, unless it is busy itself. Any thread may call this."""
+        if self._is_limited and not self.is_busy:
             _quiet_publishers.add(self, monotonic() + PROTECTION_SECONDS)
 
     def charge(self, seconds: float) -> None:
-        """Record time that a thread or the database spent for this share."""
+        """Record time that a thread or the database spent for this tenant."""
         fraction, now = settings.SCALABLE_TENANT_TIME_FRACTION, monotonic()
-        if self._is_paced and fraction < 1:
+        if self._is_limited and fraction < 1:
             until = max(self._spent_until, now - BURST_SECONDS) + seconds / fraction
             if until > now:
                 until = min(until, now + MAX_PAUSE_SECONDS) if self.is_contended else now
             self._spent_until = until
 
     def charge_loop(self, started_at: float) -> None:
-        """Record that the event loop has worked for this share since `started_at` (monotonic seconds)."""
-        if self._is_paced:
-            if started_at - self._ran_at > TURN_SECONDS:
-                self._turn_seconds = 0
+        """Record that the event loop has worked for this tenant since `started_at` (monotonic seconds)."""
+        if self._is_limited:
+            if started_at - self._ran_at > TIME_SLICE_SECONDS:
+                self._slice_seconds = 0
             now = self._ran_at = monotonic()
-            self._turn_seconds += now - started_at
+            self._slice_seconds += now - started_at
             self.charge(now - started_at)
 
-    def call_in_turn(self, caller: Caller, callback: Callable[[], None], *, once: bool = False) -> None:
-        """Run `callback` in a later turn. With `once`, do nothing if `caller` is already waiting."""
+    def call_in_time_slice(self, caller: Caller, callback: Callable[[], None], *, once: bool = False) -> None:
+        """Run `callback` in a later time slice. With `once`, do nothing if `caller` is already waiting."""
         if not (once and self._waiting.count_role(caller)):
             self._waiting.put(caller, callback)
         if self._serving_loop is not asyncio.get_running_loop():
@@ -183,11 +183,15 @@ class Share:
             loop.call_soon(self._serve, context=Context())
 
     def _serve(self) -> None:
-        self._turn_seconds = 0
+        self._slice_seconds = 0
         try:
-            # The work is charged only after it has run, so a paced share must start it piece by piece.
-            for _ in range(1 if self.is_contended else WAKES_PER_TURN):
-                if self._waiting and self._turn_seconds < TURN_SECONDS and self._spent_until <= monotonic():
+            # The work is charged only after it has run, so a throttled tenant must start it piece by piece.
+            for _ in range(1 if self.is_contended else WAKES_PER_TIME_SLICE):
+                if (
+                    self._waiting
+                    and self._slice_seconds < TIME_SLICE_SECONDS
+                    and self._spent_until <= monotonic()
+                ):
                     self._waiting.pop()()
         finally:
             self._serving_loop = None
@@ -196,25 +200,25 @@ class Share:
 
 
 class _QuietPublishers:
-    """Remembers the last two, which is enough to tell any share whether there is another."""
+    """Remembers the last two, which is enough to tell any tenant whether there is another."""
 
     def __init__(self) -> None:
-        self._last: tuple[Share | None, float] = (None, -inf)
-        self._previous: tuple[Share | None, float] = (None, -inf)
+        self._last: tuple[TenantAllocation | None, float] = (None, -inf)
+        self._previous: tuple[TenantAllocation | None, float] = (None, -inf)
 
-    def add(self, share: Share, until: float) -> None:
-        if self._last[0] is not share:
+    def add(self, allocation: TenantAllocation, until: float) -> None:
+        if self._last[0] is not allocation:
             self._previous = self._last
-        self._last = share, until
+        self._last = allocation, until
 
-    def has_other(self, share: Share) -> bool:
-        _, until = self._previous if self._last[0] is share else self._last
+    def has_other(self, allocation: TenantAllocation) -> bool:
+        _, until = self._previous if self._last[0] is allocation else self._last
         return until > monotonic()
 
 
 _quiet_publishers = _QuietPublishers()
 
-NODE = Caller("", Share("(node)", paced=False))
+NODE = Caller("", TenantAllocation("(node)", limited=False))
 _current: ContextVar[Caller] = ContextVar("scalable_caller", default=NODE)
 
 current = _current.get
@@ -226,13 +230,13 @@ def bind(caller: Caller) -> None:
     _current.set(caller)
 
 
-def shared_context(share: Share | None = None) -> Context:
-    """Return a context for a task that serves several clients of a share, by default the current one.
+def shared_context(allocation: TenantAllocation | None = None) -> Context:
+    """Return a context for a task that serves several clients of a tenant, by default the current one.
 
     No role's backlog delays such a task, and it is never refused. It inherits no log context either.
     """
     context = Context()
-    context.run(bind, Caller("", share or current().share))
+    context.run(bind, Caller("", allocation or current().allocation))
     return context
 
 
@@ -243,7 +247,7 @@ class _Step:
 
     def charge(self) -> None:
         if self.started_at is not None:
-            current().share.charge_loop(self.started_at)
+            current().allocation.charge_loop(self.started_at)
             self.started_at = monotonic()
 
 
@@ -285,8 +289,8 @@ class FairPool:
     """A limited amount, such as threads or bytes, that callers reserve.
 
     A caller that is below its limits gets all that it asks for, so nothing is too large to be served.
-    The last quarter is kept for the shares that have less than `floor`. The share that has least goes first.
-    Likewise, a share's roles have `per_role` together, and the rest is kept for those with less than `floor`.
+    The last quarter is kept for tenants that have less than `floor`. The tenant that has least goes first.
+    Likewise, a tenant's roles have `per_role` together, and the rest is kept for those below `floor`.
     `waiting_per_role` needs no limit if each connection waits for at most one reservation.
     `per_busy_tenant` applies next to a quiet tenant. It limits the work that has not been charged yet.
     """
@@ -306,7 +310,7 @@ class FairPool:
         self._per_tenant, self._per_role, self._floor = per_tenant, per_role, floor
         self._per_busy_tenant, self._waiting_per_role = per_busy_tenant, waiting_per_role
         self._common = total - max(1, total // 4)
-        self._by_share: dict[Share, int] = {}
+        self._by_allocation: dict[TenantAllocation, int] = {}
         self._by_role: dict[Caller, int] = {}
         self._waiting: FairQueue[Reservation] = FairQueue()
         pools[name] = self
@@ -334,12 +338,12 @@ class FairPool:
             raise refusal(caller, self.name, f"{self.name} per {level}", limit)
 
     def _find_limit(self, caller: Caller) -> tuple[str, float] | None:
-        used, weight = self._by_share.get(caller.share, 0), caller.share.weight
+        used, weight = self._by_allocation.get(caller.allocation, 0), caller.allocation.weight
         if self.used >= (self.total if used < self._floor else self._common):
             return "node", self.total
         if used >= self._per_role * weight and self._by_role.get(caller, 0) >= self._floor:
             return "role", self._per_role * weight
-        if used >= self._per_busy_tenant and caller.share.is_busy and caller.share.is_contended:
+        if used >= self._per_busy_tenant and caller.allocation.is_busy and caller.allocation.is_contended:
             return "busy tenant", self._per_busy_tenant
         if used >= self._per_tenant * weight:
             return "tenant", self._per_tenant * weight
@@ -347,41 +351,47 @@ class FairPool:
 
     def _add(self, caller: Caller, amount: int) -> None:
         self.used += amount
-        add_count(self._by_share, caller.share, amount)
+        add_count(self._by_allocation, caller.allocation, amount)
         add_count(self._by_role, caller, amount)
         if amount < 0 and self._waiting:
             self._dispatch()
 
     def _can_grant(self, caller: Caller) -> bool:
-        return not (self._waiting.count_role(caller) or caller.share.must_wait or self._find_limit(caller))
+        return not (
+            self._waiting.count_role(caller) or caller.allocation.must_wait or self._find_limit(caller)
+        )
 
     def _enqueue(self, reservation: Reservation) -> None:
         caller, per_role = reservation.caller, self._waiting_per_role
         if caller.role and len(self._waiting) >= per_role:
             if self._waiting.count_role(caller) >= per_role:
                 raise refusal(caller, self.name, f"waits for {self.name} per role", per_role)
-            if self._waiting.count_share(caller.share) >= (per_tenant := TENANT_WAITING_FACTOR * per_role):
+            if self._waiting.count_allocation(caller.allocation) >= (
+                per_tenant := TENANT_WAITING_FACTOR * per_role
+            ):
                 raise refusal(caller, self.name, f"waits for {self.name} per tenant", per_tenant)
         self._waiting.put(caller, reservation)
         if self.has_room(caller):
-            self._wait_for_turn(caller.share)
+            self._dispatch_later(caller.allocation)
 
-    def _dispatch(self, in_turn: Share | None = None) -> None:
-        while caller := self._find_next(in_turn):
-            if caller.share is in_turn:
-                in_turn = None
+    def _dispatch(self, scheduled: TenantAllocation | None = None) -> None:
+        while caller := self._find_next(scheduled):
+            if caller.allocation is scheduled:
+                scheduled = None
             self._waiting.pop(caller)._grant()
 
-    def _find_next(self, in_turn: Share | None) -> Caller | None:
-        for caller in self._waiting.callers(lambda share: self._by_share.get(share, 0)):
+    def _find_next(self, scheduled: TenantAllocation | None) -> Caller | None:
+        for caller in self._waiting.callers(lambda allocation: self._by_allocation.get(allocation, 0)):
             if self.has_room(caller):
-                if caller.share is in_turn or not caller.share.must_wait:
+                if caller.allocation is scheduled or not caller.allocation.must_wait:
                     return caller
-                self._wait_for_turn(caller.share)
+                self._dispatch_later(caller.allocation)
         return None
 
-    def _wait_for_turn(self, share: Share) -> None:
-        share.call_in_turn(Caller(f"pool {id(self)}", share), partial(self._dispatch, share), once=True)
+    def _dispatch_later(self, allocation: TenantAllocation) -> None:
+        allocation.call_in_time_slice(
+            Caller(f"pool {id(self)}", allocation), partial(self._dispatch, allocation), once=True
+        )
 
 
 class Reservation:
@@ -400,7 +410,7 @@ class Reservation:
         self.release()
 
     async def acquire(self, amount: int = 1) -> None:
-        """Wait for room and for the caller's turn, then add `amount`. Raises as `request` does."""
+        """Wait for room and for the caller's time slice, then add `amount`. Raises as `request` does."""
         if self._pool._can_grant(self.caller):
             self.resize(self.amount + amount)
             return
@@ -459,7 +469,7 @@ pools: dict[str, FairPool] = {}
 
 def refusal(caller: Caller, pool: str, limit_name: str, limit: float) -> TooManyRequests:
     """Count a refusal and return its error."""
-    REFUSALS.labels(pool, caller.share.name).inc()
+    REFUSALS.labels(pool, caller.allocation.name).inc()
     return TooManyRequests(limit=int(limit), limit_name=limit_name, retry_after_seconds=RETRY_AFTER_SECONDS)
 
 

@@ -11,7 +11,7 @@ from rest_framework.request import Request
 
 from scalable.node.runtime import node
 from scalable.services.access.authorization import mint_token
-from scalable.utils.threads import step_aside
+from scalable.utils.threads import release_before_waiting
 from scalable.wire.transport import client_context
 
 logger = logging.getLogger(__name__)
@@ -33,7 +33,7 @@ def forward_to_leader(request: Request, url: str | None) -> Any:
     headers = {name: request.headers[name] for name in _CREDENTIAL_HEADERS if name in request.headers}
     if isinstance(request.auth, bytes):  # A client certificate cannot be passed on.
         headers = {"Authorization": f"Bearer {mint_token(role=str(request.user), ttl_seconds=TOKEN_SECONDS)}"}
-    step_aside()  # The leader may be forwarding as many requests to this node.
+    release_before_waiting()  # The leader may be forwarding as many requests to this node.
     try:
         response = httpx.get(
             f"{url}{request.get_full_path_info()}",

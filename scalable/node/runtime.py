@@ -24,7 +24,7 @@ from scalable.node.connections import (
     refresh_provider_keys,
 )
 from scalable.node.executor import ServiceExecutor
-from scalable.node.fairness import Share
+from scalable.node.fairness import TenantAllocation
 from scalable.node.leader import SessionTracker
 from scalable.node.sampling import FINISH_SECONDS, SamplePublisher, sampler
 from scalable.node.tail_cache import tail_cache
@@ -46,8 +46,8 @@ SESSIONS_SECONDS = 1.0
 CANCEL_SECONDS = 5.0
 TIMELINE_SECONDS = 1.0
 
-VITAL_SHARES = HEARTBEAT, ACCESS, SESSIONS = tuple(
-    Share(name, paced=False) for name in ("heartbeat", "access", "sessions")
+VITAL_ALLOCATIONS = HEARTBEAT, ACCESS, SESSIONS = tuple(
+    TenantAllocation(name, limited=False) for name in ("heartbeat", "access", "sessions")
 )
 """The work that must never wait behind clients. Each has its own thread and database connection."""
 
@@ -62,7 +62,7 @@ class Node:
         self.presence = PresenceTracker(self.id, self.call)
         self.appender = Appender(self.call)
         self._executor: ServiceExecutor | None = None
-        self._reserved: dict[Share, ServiceExecutor] = {}
+        self._reserved: dict[TenantAllocation, ServiceExecutor] = {}
         self._sample_publisher: SamplePublisher | None = None
         self._reconciled_up_to = 0
         self.timeline = 0
@@ -113,7 +113,8 @@ class Node:
         self.presence = PresenceTracker(self.id, self.call)
         self._executor = ServiceExecutor(threads=settings.SCALABLE_EXECUTOR_THREADS)
         self._reserved = {
-            share: ServiceExecutor(threads=1, name=f"{share.name} threads") for share in VITAL_SHARES
+            allocation: ServiceExecutor(threads=1, name=f"{allocation.name} threads")
+            for allocation in VITAL_ALLOCATIONS
         }
         self.timeline = await self._executor.call(retry_during_outage, self._register)
         self._heartbeat_at, self._not_ready_reason = time.monotonic(), None
@@ -130,19 +131,21 @@ class Node:
         timeline = current_timeline(refresh=True)
         session_service.register_node(node_id=self.id, url=self.url, binary_urls=self.binary_urls)
         limit_metadata.cache.refresh()
-        rules.refresh()  # They decide whose share the first requests use.
+        rules.refresh()  # They decide whose allocation the first requests use.
         cluster.record_start("node", self.url)  # This comes last, because a second call counts a restart.
         return timeline
 
     def _start_tasks(self) -> None:
         self.appender.start()
         self._start_task("pubsub", pubsub.run)
-        self._start_task("connection_registry", partial(connection_registry.run, self.call), share=ACCESS)
+        self._start_task(
+            "connection_registry", partial(connection_registry.run, self.call), allocation=ACCESS
+        )
         self._start_task(
             "heartbeat",
             self._heartbeat,
             every_seconds=settings.SCALABLE_NODE_HEARTBEAT_SECONDS,
-            share=HEARTBEAT,
+            allocation=HEARTBEAT,
         )
         limit_sync = limits.LimitSync(self.id, connection_registry.counts, self.call)
         self._start_task("limits", limit_sync.run_once, every_seconds=limits.SYNC_SECONDS)
@@ -154,11 +157,13 @@ class Node:
     def _start_topic_tasks(self, publisher: SamplePublisher) -> None:
         self._start_task("append_connection", partial(self.appender.connect, self.timeline))
         self._start_task(
-            "allowances", self.appender.renew_allowances, every_seconds=quotas.RENEWAL_INTERVAL_SECONDS
+            "quota_credits", self.appender.renew_credits, every_seconds=quotas.RENEWAL_INTERVAL_SECONDS
         )
         self._start_task("presence", self.presence.reconcile, every_seconds=PRESENCE_RECONCILE_SECONDS)
         self._start_task("balance", self._balance_groups, every_seconds=SESSIONS_SECONDS)
-        self._start_task("sessions", self._sweep_sessions, every_seconds=SESSIONS_SECONDS, share=SESSIONS)
+        self._start_task(
+            "sessions", self._sweep_sessions, every_seconds=SESSIONS_SECONDS, allocation=SESSIONS
+        )
         self._start_task(
             "reconcile", self._reconcile_next_page, every_seconds=settings.SCALABLE_WATCH_RESYNC_SECONDS
         )
@@ -220,10 +225,10 @@ class Node:
         await asyncio.to_thread(close_transfers)
 
     async def call(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-        """Run a synchronous service in the caller's turn. Raises TooManyRequests if its queue is full."""
+        """Run a synchronous service on a thread. Raises TooManyRequests if the caller's queue is full."""
         if self._executor is None:
             self._executor = ServiceExecutor(threads=settings.SCALABLE_EXECUTOR_THREADS)
-        executor = self._reserved.get(fairness.current().share, self._executor)
+        executor = self._reserved.get(fairness.current().allocation, self._executor)
         if self.timeline:
             work = partial(function, *args, **kwargs)
             return await executor.call(timelines.run_on_timeline, self.timeline, work)
@@ -257,9 +262,9 @@ class Node:
         step: Callable[[], Awaitable[None]],
         *,
         every_seconds: float | None = None,
-        share: Share = fairness.NODE.share,
+        allocation: TenantAllocation = fairness.NODE.allocation,
     ) -> None:
-        context = fairness.shared_context(share)
+        context = fairness.shared_context(allocation)
         self._tasks.append(
             asyncio.create_task(_forever(name, step, every_seconds), name=name, context=context)
         )

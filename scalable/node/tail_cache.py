@@ -81,11 +81,11 @@ class TailCache:
         for follower in self._tails[key].followers:
             follower.on_changed()
 
-    def evict_unstamped(self, incarnation: int) -> None:
-        """Evict the batches from before a topic's stamps started, so that readers get their stamps."""
+    def evict_without_timestamps(self, incarnation: int) -> None:
+        """Evict the batches that were cached without a commit timestamp, so that readers load it."""
         prefix = segment_key(incarnation, 0).removesuffix("0")
         for key in [key for key in self._tails if key.startswith(prefix)]:
-            for batch in [batch for batch in self._tails[key].batches.values() if not batch.stamp]:
+            for batch in [batch for batch in self._tails[key].batches.values() if not batch.timestamp_us]:
                 self._evict(key, batch.base_offset)
 
     def shrink(self, limit_bytes: int) -> None:

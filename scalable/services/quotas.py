@@ -225,7 +225,7 @@ def set_quota(*, scope: SettingScope, changes: Changes, subject: Subject) -> Non
         authorization.require(subject=subject, permission=Permission.SUPERUSER)
     audit.record(f"{stored.level}.quota", scope, before=to_json(before), after=to_json(after))
     overrides.write(stored, after or None)
-    transaction.on_commit(invalidate_allowances)
+    transaction.on_commit(invalidate_credits)
 
 
 def to_json(values: Mapping[str, Any]) -> dict[str, Any]:
@@ -253,20 +253,20 @@ def find_tenants_off_disk() -> Iterable[str]:
 
 # Admission of appends
 #
-# Measuring on every append would be slow. After a measurement, a node may write a share of the remaining
+# Measuring on every append would be slow. After a measurement, a node may write a part of the remaining
 # space for a short time. Measurements therefore become more frequent as a limit gets closer. A node renews
-# these allowances in the background, so that the next message of a quiet topic does not wait for one.
+# these credits in the background, so that the next message of a quiet topic does not wait for one.
 
-ALLOWANCE_SECONDS = 1.0
+CREDIT_SECONDS = 1.0
 MAX_CACHE_ENTRIES = 10_000
-ALLOWANCE_SHARES = 8
-"""After measuring, a node may write one of this many shares of the remaining space."""
+CREDIT_DIVISOR = 8
+"""After measuring, a node may write the remaining space divided by this."""
 ADMISSION_EVICTION_ROUNDS = 2
-RENEWAL_INTERVAL_SECONDS = 0.7 * ALLOWANCE_SECONDS
+RENEWAL_INTERVAL_SECONDS = 0.7 * CREDIT_SECONDS
 RENEWAL_BUDGET_SECONDS = 0.1
-"""A renewal starts no measurement after this time. The other allowances expire."""
+"""A renewal starts no measurement after this time. The other credits expire."""
 ACTIVE_SECONDS = 30.0
-"""How long after its last append a topic's allowances are renewed."""
+"""How long after its last append a topic's credits are renewed."""
 MAX_ACTIVE_TOPICS = 256
 LARGEST_TENANT_SECONDS = 5.0
 
@@ -275,13 +275,13 @@ rejections = Counter(storage=0, backlog=0, total_storage=0, tenant_storage=0, di
 
 
 @dataclass(slots=True)
-class _Allowance:
+class _Credit:
     remaining_bytes: int
 
 
 _lock = threading.Lock()
-_allowances: TTLCache[Hashable, _Allowance] = TTLCache(MAX_CACHE_ENTRIES, ALLOWANCE_SECONDS)
-_quotas: TTLCache[int, QuotaRecord] = TTLCache(MAX_CACHE_ENTRIES, ALLOWANCE_SECONDS)
+_credits: TTLCache[Hashable, _Credit] = TTLCache(MAX_CACHE_ENTRIES, CREDIT_SECONDS)
+_quotas: TTLCache[int, QuotaRecord] = TTLCache(MAX_CACHE_ENTRIES, CREDIT_SECONDS)
 _active_topics: TTLCache[int, None] = TTLCache(MAX_ACTIVE_TOPICS, ACTIVE_SECONDS)
 _kept_off_disk: dict[bool, Mapping[str, int]] = {False: {}, True: {}}
 """For small and for large batches, the tenant that the last measurement of the disk refuses, and its size."""
@@ -342,16 +342,16 @@ def admit_from_memory(incarnation: int, batches: Sequence[bytes]) -> StorageBack
         topic = _quotas.get(incarnation)
         if topic is None or _find_disk_refusal(topic.name.tenant, batches):
             return None
-        allowances = [_allowances.get(key) or _Allowance(-1) for key, _ in _limits(topic, sizes)]
-        if any(allowance.remaining_bytes < size_bytes for allowance in allowances):
+        available = [_credits.get(key) or _Credit(-1) for key, _ in _limits(topic, sizes)]
+        if any(credit.remaining_bytes < size_bytes for credit in available):
             return None
-        for allowance in allowances:
-            allowance.remaining_bytes -= size_bytes
+        for credit in available:
+            credit.remaining_bytes -= size_bytes
     return topic.storage.backend
 
 
 def get_backend(incarnation: int) -> StorageBackend:
-    """Return the storage backend that a topic had at most `ALLOWANCE_SECONDS` ago. Raises TopicNotFound."""
+    """Return the storage backend that a topic had at most `CREDIT_SECONDS` ago. Raises TopicNotFound."""
     return _read_quota(incarnation).storage.backend
 
 
@@ -368,7 +368,7 @@ def _read_quota(incarnation: int) -> QuotaRecord:
 def _limits(
     topic: QuotaRecord, batch_sizes: Iterable[int], *, from_peer: bool = False
 ) -> Iterator[tuple[Hashable, Callable[[], int]]]:
-    """Yield the allowance key of each limit that applies, and a function that measures its free bytes."""
+    """Yield the credit key of each limit that applies, and a function that measures its free bytes."""
     if topic.quota.limits_topic_size:
         local_only = from_peer and topic.quota.action == "reject"
         yield ("topic", topic.incarnation, local_only), partial(_topic_space, topic, local_only=local_only)
@@ -384,11 +384,11 @@ def _limits(
             yield ("disk", is_large), partial(_disk_space, is_large=is_large)
 
 
-def invalidate_allowances() -> None:
+def invalidate_credits() -> None:
     """Make this process read quotas and usage again."""
     with _lock:
         _quotas.clear()
-        _allowances.clear()
+        _credits.clear()
         _active_topics.clear()
         _kept_off_disk.update({False: {}, True: {}})
     _find_largest_tenant.cache_clear()
@@ -399,8 +399,8 @@ def has_active_topics() -> bool:
         return bool(_active_topics)
 
 
-def renew_allowances() -> None:
-    """Read the quotas of the topics that recently received messages, and measure before allowances expire.
+def renew_credits() -> None:
+    """Read the quotas of the topics that recently received messages, and measure before credits expire.
 
     This only extends what an append has been granted. At a limit, the next append measures for itself.
     """
@@ -421,28 +421,28 @@ def renew_allowances() -> None:
 
 def _renew(key: Hashable, measure: Callable[[], int]) -> None:
     with _lock:
-        allowance = _allowances.get(key)
-        if allowance is None or (before_bytes := allowance.remaining_bytes) <= 0:
+        credit = _credits.get(key)
+        if credit is None or (before_bytes := credit.remaining_bytes) <= 0:
             return
     try:
         free_bytes = measure()
     except (QuotaExceeded, DiskFull, TopicNotFound):
         free_bytes = 0
     with _lock:
-        if _allowances.get(key) is allowance:
-            spent_bytes = before_bytes - allowance.remaining_bytes  # The measurement may have missed these.
-            _allowances[key] = _Allowance(free_bytes // ALLOWANCE_SHARES - spent_bytes)
+        if _credits.get(key) is credit:
+            spent_bytes = before_bytes - credit.remaining_bytes  # The measurement may have missed these.
+            _credits[key] = _Credit(free_bytes // CREDIT_DIVISOR - spent_bytes)
 
 
 def _spend(key: Hashable, size_bytes: int, measure: Callable[[], int]) -> int:
     with _lock:
-        if allowance := _allowances.get(key):
-            allowance.remaining_bytes -= size_bytes
-            if allowance.remaining_bytes >= 0:
+        if credit := _credits.get(key):
+            credit.remaining_bytes -= size_bytes
+            if credit.remaining_bytes >= 0:
                 return size_bytes
     free_bytes = measure()
     with _lock:
-        _allowances[key] = _Allowance(free_bytes // ALLOWANCE_SHARES - size_bytes)
+        _credits[key] = _Credit(free_bytes // CREDIT_DIVISOR - size_bytes)
     return min(free_bytes, size_bytes)
 
 

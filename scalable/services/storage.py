@@ -20,7 +20,7 @@ from scalable.storage.pulsar.namespace import StorageNamespace
 from scalable.storage.pulsar.payloads import find_recent_problem
 from scalable.storage.pulsar.sweep import sweep
 from scalable.storage.registry import get_storage
-from scalable.utils.threads import step_aside
+from scalable.utils.threads import release_before_waiting
 
 # Read and change storage policies. A change affects only new batches.
 
@@ -56,7 +56,7 @@ def set_policy(*, scope: SettingScope, backend: StorageBackend | None) -> None:
         f"{stored.level}.storage", scope, before={"backend": stored.own or None}, after={"backend": backend}
     )
     overrides.write(stored, backend or "")
-    transaction.on_commit(quotas.invalidate_allowances)
+    transaction.on_commit(quotas.invalidate_credits)
 
 
 def _resolve(scope: SettingScope, stored: overrides.Overrides) -> StoragePolicy:
@@ -95,7 +95,7 @@ def is_pulsar_used() -> bool:
 
 def find_pulsar_problem() -> str | None:
     """Return a sentence that says why this process cannot use Pulsar safely, or None."""
-    step_aside()
+    release_before_waiting()
     try:
         import_pulsar()
         with PulsarAdmin(PulsarConfig.from_settings(), timeout_seconds=HEALTH_TIMEOUT_SECONDS) as admin:
@@ -115,7 +115,7 @@ def sweep_storage() -> None:
     """Restore the namespace's policies, and free the space that no backup needs. Raises Pulsar's errors."""
     if not is_pulsar_used():
         return
-    step_aside()
+    release_before_waiting()
     with PulsarAdmin(
         PulsarConfig.from_settings(), timeout_seconds=settings.SCALABLE_PULSAR_TIMEOUT_SECONDS
     ) as admin:

@@ -135,12 +135,13 @@ class AppendResult(msgspec.Struct, frozen=True):
     """The first offset of an appended batch, and whether it was dropped as a duplicate.
 
     A duplicate has offset -1 if the original was batched differently, trimmed or stored in an ancestor
-    segment. `stamp` is 0 in that case, and on a topic without stamps (see `scalable.domain.entries`).
+    segment. `timestamp_us` is 0 in that case, and on a topic without commit timestamps (see
+    `scalable.domain.entries`).
     """
 
     base_offset: int
     duplicate: bool
-    stamp: int = 0
+    timestamp_us: int = 0
 
 
 class LogLocked(Exception):
@@ -165,7 +166,7 @@ class StoredBatch(msgspec.Struct, frozen=True, gc=False):
     origin: str | None = None
     location: EntryLocation | None = None
     """Set if the payload is empty because it has yet to be read from Pulsar."""
-    stamp: int = 0
+    timestamp_us: int = 0
     """As in `AppendResult`."""
 
 
@@ -438,7 +439,7 @@ class ClaimedBatch:
     ranges: tuple[ClaimedRange, ...]
     location: EntryLocation | None = None
     """Set if the payload is empty because it has yet to be read from Pulsar."""
-    stamp: int = 0
+    timestamp_us: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -239,7 +239,7 @@ def running_sites(sandbox: Sandbox, template: Site, monkeypatch: pytest.MonkeyPa
 def _switch(connection: DatabaseWrapper) -> None:
     connections[DEFAULT_DB_ALIAS] = connection
     authorization.rules.clear()
-    quotas.invalidate_allowances()
+    quotas.invalidate_credits()
     clear_bucket_cache()
 
 

@@ -187,7 +187,7 @@ class Connection(Lifetime):
             self.disconnect()
             return None
         self._waiting_since = None
-        await fairness.current().wait_for_turn()
+        await fairness.current().wait_for_time_slice()
         return None if self.is_closed else frame
 
     async def _reserve_frame(self, size_bytes: int) -> None:

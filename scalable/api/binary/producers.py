@@ -169,7 +169,7 @@ class Producer:
             record.incarnation, [b"", bytes(TOAST_THRESHOLD_BYTES + 1)]
         )  # They can be on different disks.
         if segment_id is None:
-            ordered.start_stamps(name=name)
+            ordered.start_commit_timestamps(name=name)
         return record, bool(
             policies.get_switch(name=NamespaceName(name.tenant, name.namespace), switch="deduplication")
         )
@@ -297,7 +297,7 @@ class Producer:
                 free_batches -= len(batches)
                 free_messages -= sum(each.batch.header.count for each in batches)
                 free_bytes -= sum(len(each.publish.batch) for each in batches)
-            await fairness.current().wait_for_turn()
+            await fairness.current().wait_for_time_slice()
 
     async def _recover(self, error: ScalableError, entries: int) -> None:
         """Prepare another attempt or fail an entry. Raise the error if the client must reconnect."""
@@ -340,14 +340,14 @@ class Producer:
         for batches in group:
             command, entry_id = self._pop().command, EARLIEST  # Pulsar confirms a duplicate with this id.
             if batches and (first := results[position]).base_offset >= 0:
-                stamp = first.stamp if self._route.segment_id is None else 0
-                entry_id = EntryId.of(stamp, batches[0].batch.segment_id, first.base_offset)
+                timestamp_us = first.timestamp_us if self._route.segment_id is None else 0
+                entry_id = EntryId.of(timestamp_us, batches[0].batch.segment_id, first.base_offset)
             position += len(batches)
             receipt = commands.SendReceipt(
                 producer_id=self._id,
                 sequence_id=command.sequence_id,
                 highest_sequence_id=command.highest_sequence_id,
-                message_id=commands.MessageId(ledger_id=entry_id.stamp, entry_id=entry_id.entry),
+                message_id=commands.MessageId(ledger_id=entry_id.timestamp_us, entry_id=entry_id.entry),
             )
             self._reply(receipt)
 

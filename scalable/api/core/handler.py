@@ -31,7 +31,7 @@ from scalable.api.core.request import NodeRequest, has_body, is_probe
 from scalable.node import fairness, memory
 from scalable.node.executor import WAITING_PER_THREAD, ServiceExecutor, drop_if_hung_up
 from scalable.node.fairness import FairPool, Reservation
-from scalable.utils.threads import on_step_aside
+from scalable.utils.threads import on_release
 
 BROWSING_PATHS = ("/messages", "/peek", "/trace", "/hotKeys")
 """Building one of their responses can take tens of megabytes."""
@@ -76,7 +76,7 @@ class HttpHandler(ASGIHandler):
     """Runs the middleware and the view synchronously on a pooled thread, as a WSGI server does.
 
     As many requests run at once as there are database connections for them. The others wait on the event
-    loop, where the tenants take turns. A request that sleeps, as for an operation, steps aside.
+    loop, in a fair queue. A request that sleeps, as for an operation, gives up its place.
 
     One more thread, the reader, keeps its database connection. It serves the reads that have a bearer token,
     unless it is busy. They save taking a connection from the pool, which tests it with a round trip.
@@ -125,12 +125,12 @@ class HttpHandler(ASGIHandler):
         if _is_browsing(scope):
             with self._browsing.reservation() as browsing:
                 await browsing.acquire()
-                return await self._run_in_turn(scope, body)
+                return await self._queue_and_run(scope, body)
         if self._suits_reader(scope) and memory.outgoing.has_room(fairness.current()):
             return await self._reader.call_now(self._read, scope)
-        return await self._run_in_turn(scope, body)
+        return await self._queue_and_run(scope, body)
 
-    async def _run_in_turn(self, scope: Any, body: IO[bytes]) -> HttpResponse:
+    async def _queue_and_run(self, scope: Any, body: IO[bytes]) -> HttpResponse:
         with self._running.reservation() as running, self._sleeping.reservation() as sleeping:
             await running.acquire()
             # A response's size is unknown in advance. Start none while the caller's clients do not read.
@@ -148,18 +148,18 @@ class HttpHandler(ASGIHandler):
     async def _run_on_pool(
         self, scope: Any, body: IO[bytes], running: Reservation, sleeping: Reservation
     ) -> HttpResponse:
-        def step_aside() -> None:
+        def release() -> None:
             if running.amount and self._sleeping.has_room(sleeping.caller):
                 sleeping.resize(1)
                 running.release()
 
         # With its own context, a request cannot pass its actor to the next one on the same connection.
         context = copy_context()
-        context.run(on_step_aside.set, partial(asyncio.get_running_loop().call_soon_threadsafe, step_aside))
+        context.run(on_release.set, partial(asyncio.get_running_loop().call_soon_threadsafe, release))
         pool = self._browsing_pool if _is_browsing(scope) else self._pool
         respond = sync_to_async(self._respond, thread_sensitive=False, executor=pool, context=context)
         response, cpu_seconds = await respond(scope, body)
-        running.caller.share.charge(cpu_seconds)
+        running.caller.allocation.charge(cpu_seconds)
         return response
 
     def _respond(self, scope: Any, body: IO[bytes]) -> tuple[HttpResponse, float]:

@@ -26,7 +26,7 @@ from scalable.domain.identity import is_external_name
 from scalable.services import audit
 from scalable.services.access import external_users, identity
 from scalable.services.access.provider import TIMEOUT_SECONDS, Metadata, provider
-from scalable.utils.threads import step_aside
+from scalable.utils.threads import release_before_waiting
 
 logger = logging.getLogger(__name__)
 
@@ -61,7 +61,7 @@ def _waiting_for_provider() -> Iterator[None]:
     if not _waiting_logins.acquire(blocking=False):
         raise ProviderUnavailable
     try:
-        step_aside()
+        release_before_waiting()
         if provider.metadata is None:
             provider.wait_for_refresh()
         yield
@@ -79,7 +79,7 @@ class ProviderBackend(OIDCAuthenticationBackend):  # type: ignore[misc]
         if not credentials.get("nonce"):  # Django also calls this backend for a wrong password.
             return None
         try:
-            step_aside()  # The library has taken a database connection to save the session.
+            release_before_waiting()  # The library has taken a database connection to save the session.
             user: User | None = super().authenticate(request, **credentials)
         except OSError as error:  # The base of the errors of `requests`.
             logger.warning("The identity provider did not complete a login: %.500s", error)

@@ -67,7 +67,7 @@ class AdmissionMiddleware:
                 waiting.resize_or_refuse(_estimate_bytes(scope))
                 if attribute := scope.get("extensions", {}).get(CALLER_EXTENSION):
                     attribute(caller)
-                await caller.wait_for_turn()
+                await caller.wait_for_time_slice()
                 if scope["type"] == "http":
                     await self._application(scope, receive, send)
         except ScalableError as error:
@@ -80,7 +80,7 @@ class AdmissionMiddleware:
         address = address_key(scope["client"][0]) if scope.get("client") else ""
         caller = callers.anonymous(address, callers.PROBES if is_probe(scope) else callers.ANONYMOUS)
         fairness.bind(caller)
-        if caller.share is callers.ANONYMOUS and (subject := await self._find_subject(scope)):
+        if caller.allocation is callers.ANONYMOUS and (subject := await self._find_subject(scope)):
             fairness.bind(caller := callers.of(subject))
         return caller
 

@@ -53,7 +53,7 @@ class BodyLimitMiddleware:
             await self._application(scope, _DiscardedBody(receive).receive, send)
         else:
             with memory.incoming.reservation() as reservation:
-                if reservation.caller.share in {callers.ANONYMOUS, callers.PROBES}:
+                if reservation.caller.allocation in {callers.ANONYMOUS, callers.PROBES}:
                     limit_bytes = ANONYMOUS_BODY_BYTES
                 body = _LimitedBody(receive, limit_bytes, content_length, reservation)
                 await self._application(scope, body.receive, send)

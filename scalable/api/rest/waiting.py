@@ -28,7 +28,7 @@ from scalable.node import fairness
 from scalable.node.notifier import notifier, operation_key
 from scalable.services.operations import requests as operation_requests
 from scalable.services.operations.requests import OperationRecord
-from scalable.utils.threads import step_aside
+from scalable.utils.threads import release_before_waiting
 from scalable.wire import rest
 
 IN_USE_DELAYS_SECONDS = (0.05, 0.2, 0.5, 1.0)
@@ -37,7 +37,7 @@ WAITING_REQUESTS_MAX = 64
 PREFERENCE_HEADER = "Preference-Applied"
 RESPOND_ASYNC = "respond-async"
 
-_waiting: Counter[fairness.Share] = Counter()
+_waiting: Counter[fairness.TenantAllocation] = Counter()
 _lock = threading.Lock()
 
 
@@ -73,7 +73,7 @@ def retry_while_in_use(request: Request, delete: Callable[[], None]) -> None:
     for delay_seconds in IN_USE_DELAYS_SECONDS:
         with suppress(TopicInUse, SubscriptionInUse):
             return delete()
-        step_aside()
+        release_before_waiting()
         with _wait_slot():
             time.sleep(delay_seconds)
         authorize_again(request)
@@ -110,7 +110,7 @@ def _is_finished_or_deleted(name: TopicName, operation_id: str) -> bool | None:
     except OperationNotFound:  # The topic was deleted.
         return True
     finally:
-        step_aside()
+        release_before_waiting()
     return operation.outcome is not None or None
 
 
@@ -119,15 +119,15 @@ def _wait_slot() -> Iterator[None]:
     # Callers take a slot before they create the operation, so a rejected request changes nothing.
     caller = fairness.current()
     with _lock:
-        if _waiting[caller.share] >= WAITING_REQUESTS_MAX:
+        if _waiting[caller.allocation] >= WAITING_REQUESTS_MAX:
             name = "requests that wait for an operation"
             raise fairness.refusal(caller, "sleeping requests", f"{name} per tenant", WAITING_REQUESTS_MAX)
-        _waiting[caller.share] += 1
+        _waiting[caller.allocation] += 1
     try:
         yield
     finally:
         with _lock:
-            fairness.add_count(_waiting, caller.share, -1)
+            fairness.add_count(_waiting, caller.allocation, -1)
 
 
 def _wait_until_finished(started: OperationRecord) -> OperationRecord:
@@ -142,7 +142,7 @@ def _wait_until_finished(started: OperationRecord) -> OperationRecord:
 
 def _get_if_finished(started: OperationRecord) -> OperationRecord | None:
     operation = operation_requests.get_operation(name=started.topic, operation_id=started.operation_id)
-    step_aside()
+    release_before_waiting()
     return operation if operation.outcome is not None else None
 
 

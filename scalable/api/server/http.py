@@ -13,7 +13,7 @@ from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol, RequestResp
 
 from scalable.api.core.authentication import CERTIFICATE_KEY
 from scalable.api.core.request import CALLER_EXTENSION
-from scalable.api.server.transport import PacedTransport
+from scalable.api.server.transport import FairTransport
 from scalable.api.server.websocket import BoundedSocket
 from scalable.domain.errors import TooManyRequests
 from scalable.node import fairness, memory
@@ -68,18 +68,18 @@ class BoundedHttp(HttpToolsProtocol):
     _header_bytes = 0
     _late_chunks = 0
     _is_reading_body = False
-    _paced: PacedTransport
+    _fair: FairTransport
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         if (tls := transport.get_extra_info("ssl_object")) is not None:
             # Uvicorn copies this into the scope of each request and WebSocket on the connection.
             self.app_state = {**self.app_state, CERTIFICATE_KEY: tls.getpeercert(binary_form=True)}
-        self._paced = PacedTransport(transport, self.loop, self._parse, on_overflow=self.refuse)
-        super().connection_made(cast(asyncio.Transport, self._paced))
+        self._fair = FairTransport(transport, self.loop, self._parse, on_overflow=self.refuse)
+        super().connection_made(cast(asyncio.Transport, self._fair))
         self._start_header_timer()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._paced.release()
+        self._fair.release()
         _unstarted_heads.record(self, 0)
         self._cancel_header_timer()
         self._cancel_response_timer()
@@ -99,7 +99,7 @@ class BoundedHttp(HttpToolsProtocol):
         super().resume_writing()
 
     def data_received(self, data: bytes) -> None:
-        self._paced.receive(data)
+        self._fair.receive(data)
 
     def _parse(self, data: bytes) -> None:
         self._header_bytes += len(data)
@@ -134,7 +134,7 @@ class BoundedHttp(HttpToolsProtocol):
         self._header_bytes = self._late_chunks = 0
         self._is_reading_body = True
         self._cancel_header_timer()
-        cast("dict[str, Any]", self.scope)["extensions"] = {CALLER_EXTENSION: self._paced.attribute}
+        cast("dict[str, Any]", self.scope)["extensions"] = {CALLER_EXTENSION: self._fair.attribute}
         super().on_headers_complete()
 
     def on_body(self, body: bytes) -> None:
@@ -160,7 +160,7 @@ class BoundedHttp(HttpToolsProtocol):
     def _forget_caller(self) -> None:
         """Behind a proxy, the next request may be anyone's."""
         if not self._is_reading_body and self._active_cycle is not None and self.cycle.response_complete:
-            self._paced.attribute(fairness.NODE)
+            self._fair.attribute(fairness.NODE)
 
     def _should_upgrade(self) -> bool:
         """Ignore an upgrade unless the connection is idle and the request has no body.
@@ -180,8 +180,8 @@ class BoundedHttp(HttpToolsProtocol):
 
     def handle_websocket_upgrade(self) -> None:
         self._cancel_response_timer()
-        self._paced.release()  # Frames are only valid after the handshake response.
-        self.transport = self._paced.raw
+        self._fair.release()  # Frames are only valid after the handshake response.
+        self.transport = self._fair.raw
         self.ws_protocol_class = BoundedSocket
         super().handle_websocket_upgrade()
 
@@ -202,7 +202,7 @@ class BoundedHttp(HttpToolsProtocol):
             self.transport.close()
 
     def _start_response_timer(self) -> None:
-        has_sent = self._paced.watch_sending()
+        has_sent = self._fair.watch_sending()
         self._response_timer = self.loop.call_later(
             settings.SCALABLE_RESPONSE_TIMEOUT_SECONDS,
             lambda: self._start_response_timer() if has_sent() else self.transport.abort(),

@@ -1,7 +1,7 @@
 """Parse incoming data in slices so that one connection cannot monopolize the event loop.
 
 Uvicorn alone parses everything it has read, even 50,000 empty frames, before it serves another connection.
-The connections of one tenant also share their turns, so that many of them get no more time than one.
+The connections of one tenant also share a time slice, so that many of them get no more time than one.
 """
 
 import asyncio
@@ -14,17 +14,15 @@ from typing import Any
 
 from scalable.domain.errors import TooManyRequests
 from scalable.node import fairness, memory
-from scalable.node.fairness import Caller
+from scalable.node.fairness import TIME_SLICE_SECONDS, Caller
 from scalable.wire.transport import SendMonitor
 
 SLICE_BYTES = 8_192
-TURN_SECONDS = 0.002
-"""How long one connection may parse before it yields to the event loop."""
 
 NO_LINGERING = struct.pack("ii", 1, 0)
 
 
-class PacedTransport:
+class FairTransport:
     """Wraps a transport and passes the data given to `receive` to a callback in slices.
 
     If `close_timeout_seconds` is set, a close that takes longer aborts the connection. `on_overflow` must
@@ -49,7 +47,7 @@ class PacedTransport:
         self._buffer = bytearray()
         self._on_overflow = on_overflow or (lambda _: transport.abort())
         self._unread = memory.unread.reservation(fairness.NODE)
-        self._is_paused = self._is_raw_paused = self._is_held = self._awaits_turn = False
+        self._is_paused = self._is_raw_paused = self._is_held = self._is_scheduled = False
         self._next_read: asyncio.Handle | None = None
         self._abort_timer: asyncio.TimerHandle | None = None
 
@@ -62,8 +60,8 @@ class PacedTransport:
 
     @property
     def is_waiting(self) -> bool:
-        """Whether the connection waits for memory or for its turn, and not for the client or the callback."""
-        return self._is_held or self._awaits_turn
+        """Whether the connection waits for memory or a time slice, and not for the client or the callback."""
+        return self._is_held or self._is_scheduled
 
     @property
     def caller(self) -> Caller:
@@ -76,8 +74,13 @@ class PacedTransport:
         self._count_unread()
 
     def receive(self, data: bytes) -> None:
-        share = self.caller.share
-        if self._buffer or self.is_paused or len(data) > self.opaque_bytes + SLICE_BYTES or share.must_wait:
+        allocation = self.caller.allocation
+        if (
+            self._buffer
+            or self.is_paused
+            or len(data) > self.opaque_bytes + SLICE_BYTES
+            or allocation.must_wait
+        ):
             self._buffer += data
             if self._next_read is None:
                 self._read()
@@ -86,7 +89,7 @@ class PacedTransport:
         else:
             started_at = monotonic()
             self._on_data(data)
-            share.charge_loop(started_at)
+            allocation.charge_loop(started_at)
 
     def hold(self) -> None:
         """Pause parsing until `proceed`, whatever `pause_reading` and `resume_reading` ask for."""
@@ -144,21 +147,21 @@ class PacedTransport:
 
     def _read(self) -> None:
         self._next_read = None
-        if not (self._awaits_turn or self.is_paused):
-            if self._buffer and self.caller.share.must_wait:
-                self._awaits_turn = True
-                self.caller.share.call_in_turn(self.caller, self._take_turn)
+        if not (self._is_scheduled or self.is_paused):
+            if self._buffer and self.caller.allocation.must_wait:
+                self._is_scheduled = True
+                self.caller.allocation.call_in_time_slice(self.caller, self._run_time_slice)
             else:
                 self._parse_slices()
         self._update_flow_control()
 
-    def _take_turn(self) -> None:
-        self._awaits_turn, self.resumed_at = False, self._loop.time()
+    def _run_time_slice(self) -> None:
+        self._is_scheduled, self.resumed_at = False, self._loop.time()
         self._parse_slices()
         self._update_flow_control()
 
     def _parse_slices(self) -> None:
-        share, started_at = self.caller.share, monotonic()
+        allocation, started_at = self.caller.allocation, monotonic()
         while self._buffer and not self.is_paused:
             if self.raw.is_closing():
                 self._buffer.clear()
@@ -166,14 +169,14 @@ class PacedTransport:
             piece = bytes(memoryview(self._buffer)[: self.opaque_bytes + SLICE_BYTES])
             del self._buffer[: len(piece)]
             self._on_data(piece)
-            if monotonic() - started_at >= TURN_SECONDS:
+            if monotonic() - started_at >= TIME_SLICE_SECONDS:
                 break
-        share.charge_loop(started_at)
+        allocation.charge_loop(started_at)
 
     def _update_flow_control(self) -> None:
         if self._buffer:
             self._pause_raw()
-            if not (self.is_paused or self._awaits_turn):
+            if not (self.is_paused or self._is_scheduled):
                 self._schedule()
         elif not self.is_paused:
             self._resume_raw()

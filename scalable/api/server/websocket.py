@@ -16,7 +16,7 @@ from websockets.exceptions import InvalidState
 from websockets.frames import CloseCode, Frame
 
 from scalable.api.middleware.body_limits import body_limit_seconds
-from scalable.api.server.transport import PacedTransport
+from scalable.api.server.transport import FairTransport
 from scalable.domain.errors import FrameTooLarge, ScalableError, TooManyRequests
 from scalable.node import fairness, memory
 from scalable.node.fairness import Reservation
@@ -34,13 +34,13 @@ MASK_BYTES = 4
 RESET_EXTENSION = "scalable.reset"
 """The ASGI scope extension that lets a consumer reset its connection."""
 WATCH_SENDING_EXTENSION = "scalable.watch_sending"
-"""The ASGI scope extension for `PacedTransport.watch_sending`."""
+"""The ASGI scope extension for `FairTransport.watch_sending`."""
 
 
 class BoundedSocket(WebSocketsSansIOProtocol):
     """Limits fragments, control frames, and the memory and time that a message takes."""
 
-    _paced: PacedTransport
+    _fair: FairTransport
     _message_timer: asyncio.TimerHandle | None = None
     _stall_timer: asyncio.TimerHandle | None = None
     _arriving: Reservation | None = None
@@ -57,18 +57,18 @@ class BoundedSocket(WebSocketsSansIOProtocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         raw, limit_seconds = cast(asyncio.Transport, transport), settings.SCALABLE_SOCKET_SEND_SECONDS
-        self._paced = PacedTransport(
+        self._fair = FairTransport(
             raw, self.loop, self._parse, close_timeout_seconds=limit_seconds, on_overflow=self._refuse
         )
         self._unsent = memory.outgoing.reservation()
         self._queued: list[Reservation] = []
         self._handled: list[Reservation] = []
-        super().connection_made(cast(asyncio.Transport, self._paced))
+        super().connection_made(cast(asyncio.Transport, self._fair))
 
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
         self._cancel_message_timer()
-        self._paced.release()
+        self._fair.release()
         self._end_stall()
         self._discard_message()
         self.conn.parser.close()
@@ -91,7 +91,7 @@ class BoundedSocket(WebSocketsSansIOProtocol):
     def data_received(self, data: bytes) -> None:
         self._has_received = True
         if self.handshake_initiated:
-            self._paced.receive(data)
+            self._fair.receive(data)
         else:
             self._parse_handshake(data)
 
@@ -99,28 +99,28 @@ class BoundedSocket(WebSocketsSansIOProtocol):
         """Start parsing frames. Uvicorn calls this in the task that has accepted the handshake."""
         super().start_keepalive()
         self._unsent = memory.outgoing.reservation()
-        self._paced.attribute(fairness.current())
-        self._paced.resume_reading()
+        self._fair.attribute(fairness.current())
+        self._fair.resume_reading()
 
     def send_keepalive_ping(self) -> None:
-        self._has_received, self._has_sent = False, self._paced.watch_sending()
+        self._has_received, self._has_sent = False, self._fair.watch_sending()
         super().send_keepalive_ping()
 
     def keepalive_timeout(self) -> None:
         """Ping again if data is moving, because the ping or its pong may be behind a large frame."""
-        if self._has_received or self._has_sent() or self._paced.is_waiting:
+        if self._has_received or self._has_sent() or self._fair.is_waiting:
             self.send_keepalive_ping()
         else:
             super().keepalive_timeout()
 
     async def receive(self) -> ASGIReceiveEvent:
-        """Return the next message in the caller's turn. The application has finished with the last one."""
+        """Return the next message in a time slice. The application has finished with the last one."""
         _release_all(self._handled)
         message = await super().receive()
         if self.queue.empty():
             self._handled, self._queued = self._queued, self._handled
         if message["type"] == "websocket.receive":
-            await self._paced.caller.wait_for_turn()
+            await self._fair.caller.wait_for_time_slice()
         return message
 
     async def send(self, message: ASGISendEvent) -> None:
@@ -133,14 +133,14 @@ class BoundedSocket(WebSocketsSansIOProtocol):
         super().pause_writing()
         self._unsent.resize(self.transport.get_write_buffer_size())
         self._stall_timer = self.loop.call_later(
-            memory.STALL_SECONDS, self._check_stall, self._paced.watch_sending()
+            memory.STALL_SECONDS, self._check_stall, self._fair.watch_sending()
         )
 
     def _check_stall(self, has_sent: Callable[[], bool]) -> None:
         if has_sent() or memory.outgoing.has_room(self._unsent.caller):
             self._stall_timer = self.loop.call_later(memory.STALL_SECONDS, self._check_stall, has_sent)
         else:
-            self._paced.reset()
+            self._fair.reset()
 
     def _end_stall(self) -> None:
         self._unsent.release()
@@ -205,20 +205,20 @@ class BoundedSocket(WebSocketsSansIOProtocol):
             self.transport.write(b"".join(self.conn.data_to_send()))
             self.transport.close()
         elif not self.close_sent:
-            self._paced.pause_reading()
+            self._fair.pause_reading()
             extensions = cast("dict[str, Any]", self.scope["extensions"])
-            extensions[RESET_EXTENSION] = self._paced.reset
-            extensions[WATCH_SENDING_EXTENSION] = self._paced.watch_sending
+            extensions[RESET_EXTENSION] = self._fair.reset
+            extensions[WATCH_SENDING_EXTENSION] = self._fair.watch_sending
 
     def _parse(self, data: bytes) -> None:
-        self._partial_header, self._paced.opaque_bytes = skip_frames(
-            self._partial_header + data, self._paced.opaque_bytes
+        self._partial_header, self._fair.opaque_bytes = skip_frames(
+            self._partial_header + data, self._fair.opaque_bytes
         )
         if self._is_refused:
             self._hang_up_between_frames()
             return
         super().data_received(data)
-        if self.frames or self.conn.reader.buffer or self._paced.opaque_bytes:
+        if self.frames or self.conn.reader.buffer or self._fair.opaque_bytes:
             self._message_bytes += len(data)
             if self._message_timer is None:
                 self._begin_message()
@@ -235,15 +235,15 @@ class BoundedSocket(WebSocketsSansIOProtocol):
 
         A fragmented message cannot wait to grow, because two of them could wait for each other.
         """
-        size_bytes = (self.conn.current_size or 0) + len(self.conn.reader.buffer) + self._paced.opaque_bytes
+        size_bytes = (self.conn.current_size or 0) + len(self.conn.reader.buffer) + self._fair.opaque_bytes
         if size_bytes > settings.SCALABLE_MAX_FRAME_BYTES + MASK_BYTES:  # The application checks exactly.
             raise FrameTooLarge(size_bytes=size_bytes, limit_bytes=settings.SCALABLE_MAX_FRAME_BYTES)
         if self._arriving is not None:
             self._arriving.resize_or_refuse(max(size_bytes, self._arriving.amount))
         elif size_bytes > memory.FREE_BYTES and not self.disconnected:
-            self._arriving = memory.incoming.reservation(self._paced.caller)
-            if not self._arriving.request(size_bytes, self._paced.proceed):
-                self._paced.hold()
+            self._arriving = memory.incoming.reservation(self._fair.caller)
+            if not self._arriving.request(size_bytes, self._fair.proceed):
+                self._fair.hold()
 
     def _refuse(self, error: ScalableError) -> None:
         """Send an error frame and close. Discard the input meanwhile, so that the client gets to read it."""
@@ -261,11 +261,11 @@ class BoundedSocket(WebSocketsSansIOProtocol):
         )
         self.close_sent, self.read_paused = True, False
         self.close_timer = self.loop.call_later(self.close_timeout, self.transport.close)
-        self._paced.resume_reading()
-        self._paced.proceed()
+        self._fair.resume_reading()
+        self._fair.proceed()
 
     def _hang_up_between_frames(self) -> None:
-        if not self._paced.opaque_bytes and self.transport.can_write_eof():
+        if not self._fair.opaque_bytes and self.transport.can_write_eof():
             self.transport.write_eof()
 
     def _begin_message(self) -> None:
@@ -273,11 +273,11 @@ class BoundedSocket(WebSocketsSansIOProtocol):
 
     def _check_message_timeout(self) -> None:
         """Close the connection if a message arrives too slowly. Time spent paused does not count."""
-        started_at = max(self._message_since, self._paced.resumed_at)
+        started_at = max(self._message_since, self._fair.resumed_at)
         limit_seconds = body_limit_seconds(self._message_bytes)
         remaining_seconds = (
             limit_seconds
-            if self._paced.is_paused or self._paced.is_waiting
+            if self._fair.is_paused or self._fair.is_waiting
             else started_at + limit_seconds - self.loop.time()
         )
         if remaining_seconds > 0:

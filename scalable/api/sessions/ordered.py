@@ -1,4 +1,4 @@
-"""Read a topic's segments as one log, and register its consumers. See docs/design/stamps.md."""
+"""Read a topic's segments as one log, and register its consumers. See docs/design/commit-timestamps.md."""
 
 import asyncio
 import uuid
@@ -86,7 +86,7 @@ class OrderedReader:
                 if not _watch_only(watch, wanted) and not has_read:
                     await watch.wait(settings.SCALABLE_WATCH_RESYNC_SECONDS)
 
-    async def locate(self, target: EntryId, *, by_stamp: bool) -> dict[int, int]:
+    async def locate(self, target: EntryId, *, by_timestamp: bool) -> dict[int, int]:
         """Return the offset of each segment's first batch at or above an id. Raises the errors of `run`."""
         return await node.call(
             ordered.locate,
@@ -94,11 +94,11 @@ class OrderedReader:
             name=self._topic,
             incarnation=self.incarnation,
             segment_id=self.segment_id,
-            by_stamp=by_stamp,
+            by_timestamp=by_timestamp,
         )
 
     async def find_batch(self, target: EntryId) -> OrderedBatch | None:
-        """Return the visible batch that has an id's offset and, on a whole topic, its stamp."""
+        """Return the visible batch that has an id's offset and, on a whole topic, its timestamp."""
         if target.entry < 0 or self.segment_id not in (None, target.segment_id):
             return None
         if self.segment_id is None and not await node.call(
@@ -150,7 +150,7 @@ class OrderedReader:
                 reservation.release()  # An outage of Pulsar must not stop the role's other topics.
                 batches = await _add_payloads(batches)
             for batch in batches:
-                await fairness.current().wait_for_turn()
+                await fairness.current().wait_for_time_slice()
                 key, stored, unread = batch
                 logs[key] = logs[key]._replace(offset=stored.base_offset + stored.count)
                 if messages := sum(end - first for first, end in unread):

@@ -51,8 +51,8 @@ MAX_QUEUED_BYTES = 8 * 1024 * 1024
 MAX_STREAMS = 4_096
 BATCH_OVERHEAD_BYTES = 1024 * 1024
 """Space for keys, properties and small messages in a batch that holds a message of the maximum size."""
-TURN_BYTES = 64 * 1024
-"""After validating this much of a frame, uncompressed, a connection waits for its next turn."""
+TIME_SLICE_BYTES = 64 * 1024
+"""After validating this much of a frame, uncompressed, a connection waits for its next time slice."""
 BATCH_ERRORS = (BatchInvalid, BatchPartlyDuplicate, TransactionSequenceUsed, QuotaExceeded, DiskFull)
 """Errors that may apply to only some batches of a request."""
 
@@ -407,13 +407,13 @@ class ProducerSession(BaseProducerSession):
 async def validate_all(batches: list[Publish]) -> list[Accepted | Invalid]:
     """Validate the batches of a frame, and let other tenants run between them."""
     await memory.appends.wait_for_room()
-    validated, turn_bytes = [], 0
+    validated, slice_bytes = [], 0
     for publish in batches:
-        if turn_bytes > TURN_BYTES:
-            turn_bytes = 0
-            await fairness.current().wait_for_turn()
+        if slice_bytes > TIME_SLICE_BYTES:
+            slice_bytes = 0
+            await fairness.current().wait_for_time_slice()
         size_bytes = peek_uncompressed_bytes(publish.batch)
-        turn_bytes += size_bytes
+        slice_bytes += size_bytes
         validated.append(await decoding.run(partial(validate, publish), size_bytes=size_bytes))
     return validated
 

@@ -33,7 +33,7 @@ from scalable.utils import log_context
 # Rule cache
 #
 # Each process caches the rules, so that authorization needs no query. An AccessChanged event invalidates the
-# cache. Events can be lost, so the cache also checks the database's change stamp every few seconds.
+# cache. Events can be lost, so the cache also checks the stored version every few seconds.
 
 
 class RuleCache:
@@ -69,7 +69,7 @@ class RuleCache:
         return self.fresh or self._load(accept_cached=True)
 
     def refresh(self) -> AccessRules:
-        """Reload the rules if the database's change stamp differs."""
+        """Reload the rules if the stored version differs."""
         return self._load(accept_cached=False)
 
     def invalidate(self) -> None:
@@ -96,8 +96,8 @@ class RuleCache:
 
     def _refresh(self) -> AccessRules:
         changes, started_at = self._changes, time.monotonic()
-        stamp = access.read_rules_stamp()
-        if stamp is None or stamp != self._rules.stamp:
+        version = access.read_rules_version()
+        if version is None or version != self._rules.version:
             self._rules = access.read_rules()
         self._read_at, self._changes_read = started_at, changes
         return self._rules

@@ -114,7 +114,7 @@ def apply_status(*, before: UserRecord, after: UserRecord, keep_issued: bool = F
         # A reactivation does this too, because a login may have been in progress during the deactivation.
         access.delete_logins(after.username)
         access.cut_off_tokens(role)
-        access.change_rules_stamp()
+        access.change_rules_version()
         authorization.publish_rules_change()
 
 
@@ -219,7 +219,7 @@ def _replace_roles(replacements: Mapping[str, str | None], actor: str) -> None:
             # A subscription without roles would take those of its copy on a peer.
             subscriptions.write_roles(subscription.subscription_id, sorted(roles) or [SYSTEM_ROLE])
         tokens.revoke_locked(own_tokens + issued, actor=actor)
-        access.change_rules_stamp()  # The rules list the inactive users by role.
+        access.change_rules_version()  # The rules list the inactive users by role.
         authorization.publish_rules_change()
         for role, new_role in sorted(replacements.items()):
             access.cut_off_tokens(role)

@@ -1,4 +1,4 @@
-"""Read and acknowledge all segments of a topic as one log. See docs/design/stamps.md."""
+"""Read and acknowledge all segments of a topic as one log. See docs/design/commit-timestamps.md."""
 
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
@@ -40,14 +40,14 @@ class EntryAck(NamedTuple):
     records: int | None = None
 
 
-def start_stamps(*, name: TopicName) -> None:
+def start_commit_timestamps(*, name: TopicName) -> None:
     """Make a topic's entry ids ascend in commit order from now on. Raises TopicNotFound."""
     storage = get_storage()
-    if not storage.has_stamps(incarnation=subscriptions.get_incarnation(name)):
+    if not storage.has_commit_timestamps(incarnation=subscriptions.get_incarnation(name)):
         with transaction.atomic():
             topic = topics.lock(name)
             parents = {key: segment.parent_ids for key, segment in topic.layout.segments.items()}
-            storage.start_stamps(incarnation=topic.incarnation, parents=parents)
+            storage.start_commit_timestamps(incarnation=topic.incarnation, parents=parents)
 
 
 def read(
@@ -77,10 +77,12 @@ def read(
 
 
 def locate(
-    target: EntryId, *, name: TopicName, incarnation: int, segment_id: int | None, by_stamp: bool
+    target: EntryId, *, name: TopicName, incarnation: int, segment_id: int | None, by_timestamp: bool
 ) -> dict[int, int]:
     """See `OrderedLogs.locate`. Raises TopicDeleted or SegmentNotFound."""
-    offsets = get_storage().locate(target, incarnation=incarnation, segment_id=segment_id, by_stamp=by_stamp)
+    offsets = get_storage().locate(
+        target, incarnation=incarnation, segment_id=segment_id, by_timestamp=by_timestamp
+    )
     if not offsets:
         raise _missing_error(name, incarnation, segment_id)
     return offsets
@@ -95,7 +97,7 @@ def _missing_error(name: TopicName, incarnation: int, segment_id: int | None) ->
 
 
 def exists(target: EntryId, *, incarnation: int) -> bool:
-    """Return whether a stored batch has an id's stamp and offset."""
+    """Return whether a stored batch has an id's timestamp and offset."""
     return bool(get_storage().find_entries([target], incarnation=incarnation))
 
 

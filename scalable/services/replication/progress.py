@@ -565,7 +565,9 @@ class DeliveryFilter:
                 )
             except BatchInvalid:
                 return [batch]
-            parts.append(StoredBatch(run.start, len(run), payload, batch.origin, stamp=batch.stamp))
+            parts.append(
+                StoredBatch(run.start, len(run), payload, batch.origin, timestamp_us=batch.timestamp_us)
+            )
         return parts
 
 

@@ -22,7 +22,7 @@ from scalable.metadata import topics
 from scalable.metadata.replication import peers
 from scalable.metadata.replication.peers import PeerRecord, get_installation
 from scalable.metadata.topics import TopicRecord
-from scalable.utils.threads import step_aside
+from scalable.utils.threads import release_before_waiting
 
 # Connections
 
@@ -187,7 +187,7 @@ class RemotePeer:
         return content
 
     def _exchange(self, method: str, path: str, body: object) -> tuple[int, bytes]:
-        step_aside()  # The peer may call back, and that request needs a connection too.
+        release_before_waiting()  # The peer may call back, and that request needs a connection too.
         deadline, content = time.monotonic() + TIMEOUT_SECONDS, bytearray()
         with httpx.stream(
             method,

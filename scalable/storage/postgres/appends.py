@@ -165,9 +165,9 @@ class AppendGroup:
         errors: Sequence[str | None],
         offsets: Sequence[int],
         duplicates: Sequence[bool],
-        stamps: Sequence[int],
+        timestamps_us: Sequence[int],
     ) -> list[AppendOutcome]:
-        results = list(map(AppendResult, offsets, duplicates, stamps))
+        results = list(map(AppendResult, offsets, duplicates, timestamps_us))
         outcomes: dict[int, AppendOutcome] = {}
         for index, request, span in self.spans:
             outcomes[index] = results[span]

@@ -50,7 +50,7 @@ class Tail:
     hash_end: int
     is_contended: bool
     """Set until this node has appended twice in a row, because a refusal costs a commit."""
-    is_stamped: bool = False
+    has_commit_timestamps: bool = False
     next_offset: int = 0
     end_bytes: int = 0
     end_entry_bytes: int | None = None
@@ -62,8 +62,8 @@ class Tail:
 class Row(msgspec.Struct, omit_defaults=True):
     """A row of `segment_batch`. `start` counts from 1, and locates the payload among the concatenated ones.
 
-    `starts_log` marks the group's first batch for a log. On a topic with stamps, `step_us` is added to the
-    group's time to make them unique.
+    `starts_log` marks the group's first batch for a log. On a topic with commit timestamps, `step_us` is
+    added to the group's time to make them unique.
     """
 
     log_id: int
@@ -86,7 +86,7 @@ class Row(msgspec.Struct, omit_defaults=True):
 
 
 class Plan(NamedTuple):
-    """A group's rows, the last one of each log, and the last step of each topic with stamps."""
+    """A group's rows, the last one of each log, and the last step of each topic with commit timestamps."""
 
     rows: list[Row]
     last_rows: dict[Tail, Row]
@@ -139,7 +139,7 @@ class OptimisticAppends:
                     # If the batch is not stored after all, this only sends its retry to `segment_append`.
                     tail.sequences[known_id] = row.last_sequence
                     row.producer_id, row.role, row.expiry = known_id, request.role, request.expiry
-                if tail.is_stamped:
+                if tail.has_commit_timestamps:
                     row.step_us = last_steps[request.incarnation] = (
                         last_steps.get(request.incarnation, -1) + 1
                     )
@@ -202,7 +202,7 @@ class OptimisticAppends:
             tail.is_contended = False
         tail.next_offset, tail.appended_at_us = offset + batch.header.count, stored.appended_at_us
         tail.end_bytes, tail.end_entry_bytes = stored.end_bytes, stored.end_entry_bytes
-        tail.is_stamped = result.stamp != 0
+        tail.has_commit_timestamps = result.timestamp_us != 0
         if stored.producer_id is not None:
             self._remembered += stored.producer_id not in tail.sequences
             self._producer_ids[request.incarnation, request.producer, request.role] = stored.producer_id

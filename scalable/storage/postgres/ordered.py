@@ -1,4 +1,4 @@
-"""Give a topic's batches stamps, and read them in that order. See docs/design/stamps.md.
+"""Read a topic's batches in commit order. See docs/design/commit-timestamps.md.
 
 A `segment_id` of None means all segments of the topic.
 """
@@ -11,11 +11,11 @@ from scalable.domain.entries import EntryId
 from scalable.storage.postgres.base import PostgresBase
 from scalable.storage.types import EntryLocation, OrderedBatch, OrderedLog, OrderedPage, StoredBatch
 
-MAX_STAMP = 2**53 - 2
+MAX_TIMESTAMP_US = 2**53 - 2
 """A time in the year 2255. PostgreSQL multiplies an interval by a float, which is exact up to here."""
 
-_HAS_STAMPS = "SELECT segment_newest_stamp(%(incarnation)s::bigint) IS NOT NULL"
-_START_STAMPS = "SELECT segment_start_stamps(%(incarnation)s::bigint, %(parents)s::jsonb)"
+_HAS_TIMESTAMPS = "SELECT segment_newest_stamp(%(incarnation)s::bigint) IS NOT NULL"
+_START_TIMESTAMPS = "SELECT segment_start_stamps(%(incarnation)s::bigint, %(parents)s::jsonb)"
 _READ = """
 SELECT * FROM segment_read_ordered(
     %(incarnation)s::bigint, %(segment_id)s::bigint, %(subscription)s::text, %(offsets)s::jsonb,
@@ -45,14 +45,14 @@ WHERE b.base_offset + b.count > wanted.at_offset AND segment_microseconds(b.appe
 
 
 class OrderedLogs(PostgresBase):
-    def has_stamps(self, *, incarnation: int) -> bool:
-        ((found,),) = self._execute(_HAS_STAMPS, {"incarnation": incarnation}, prepare=True).fetchall()
+    def has_commit_timestamps(self, *, incarnation: int) -> bool:
+        ((found,),) = self._execute(_HAS_TIMESTAMPS, {"incarnation": incarnation}, prepare=True).fetchall()
         return bool(found)
 
-    def start_stamps(self, *, incarnation: int, parents: Mapping[int, Sequence[int]]) -> None:
-        """Stamp all further batches of a topic. The caller holds the topic lock. Idempotent."""
+    def start_commit_timestamps(self, *, incarnation: int, parents: Mapping[int, Sequence[int]]) -> None:
+        """Start a topic's commit timestamps. The caller holds the topic lock. Idempotent."""
         parameters = {"incarnation": incarnation, "parents": msgspec.json.encode(parents).decode()}
-        self._execute(_START_STAMPS, parameters, prepare=False)
+        self._execute(_START_TIMESTAMPS, parameters, prepare=False)
 
     def read_ordered(
         self,
@@ -67,9 +67,9 @@ class OrderedLogs(PostgresBase):
     ) -> OrderedPage:
         """Read the next batches from one snapshot. Only the first may exceed the limits.
 
-        Several segments are in commit order only if the topic has stamps. A segment that `offsets` lacks
-        starts at the cursor of `subscription`, or at its first message. A batch in Pulsar has a location
-        instead of its payload.
+        Several segments are in commit order only if the topic has commit timestamps. A segment that `offsets`
+        lacks starts at the cursor of `subscription`, or at its first message. A batch in Pulsar has a
+        location instead of its payload.
         """
         parameters = {
             "incarnation": incarnation,
@@ -82,23 +82,23 @@ class OrderedLogs(PostgresBase):
         }
         page = OrderedPage({}, [])
         for row in self._execute(_READ, parameters, prepare=True).fetchall():
-            key, stamp, offset, end, cursor_incarnation, unread, payload, location = row
-            if stamp is None:
+            key, timestamp_us, offset, end, cursor_incarnation, unread, payload, location = row
+            if timestamp_us is None:
                 page.logs[key] = OrderedLog(offset, end, cursor_incarnation)
             else:
                 location = location and EntryLocation(*location)
-                batch = StoredBatch(offset, end - offset, payload or b"", None, location, stamp)
+                batch = StoredBatch(offset, end - offset, payload or b"", None, location, timestamp_us)
                 page.batches.append(OrderedBatch(key, batch, [(each.lower, each.upper) for each in unread]))
         return page
 
     def locate(
-        self, target: EntryId, *, incarnation: int, segment_id: int | None, by_stamp: bool = True
+        self, target: EntryId, *, incarnation: int, segment_id: int | None, by_timestamp: bool = True
     ) -> dict[int, int]:
         """Return the offset of each segment's first batch whose id is at least `target`.
 
-        No result exceeds the stable offset. Without `by_stamp`, the target's stamp is ignored.
+        No result exceeds the stable offset. Without `by_timestamp`, the target's timestamp is ignored.
         """
-        rows = self._locate(target, incarnation, segment_id, None, by_stamp)
+        rows = self._locate(target, incarnation, segment_id, None, by_timestamp)
         return {key: offset for key, offset, _ in rows}
 
     def find_unacknowledged(self, before: EntryId, *, incarnation: int, subscription: str) -> dict[int, int]:
@@ -107,10 +107,10 @@ class OrderedLogs(PostgresBase):
         return {key: offset for key, offset, position in rows if offset > position}
 
     def find_entries(self, ids: Collection[EntryId], *, incarnation: int) -> dict[EntryId, range]:
-        """Return the offsets of the batch that has each id's stamp and offset. Unknown ids are left out."""
+        """Return the offsets of the batch that each id names. Unknown ids are left out."""
         parameters = {
             "incarnation": incarnation,
-            "stamps": [each.stamp for each in ids],
+            "stamps": [each.timestamp_us for each in ids],
             "segment_ids": [each.segment_id for each in ids],
             "offsets": [each.offset for each in ids],
         }
@@ -129,13 +129,13 @@ class OrderedLogs(PostgresBase):
         incarnation: int,
         segment_id: int | None,
         subscription: str | None,
-        by_stamp: bool,
+        by_timestamp: bool,
     ) -> Sequence[tuple[int, ...]]:
         parameters = {
             "incarnation": incarnation,
             "segment_id": segment_id,
             "subscription": subscription,
-            "stamp": min(max(target.stamp, 0), MAX_STAMP) if by_stamp else None,
+            "stamp": min(max(target.timestamp_us, 0), MAX_TIMESTAMP_US) if by_timestamp else None,
             "id_segment": target.segment_id,
             "id_offset": target.offset,
         }

@@ -95,16 +95,16 @@ class QueueDispatch(PostgresBase):
         results: dict[int, ClaimResult] = {}
         batches: dict[int, tuple[int, bytes, EntryLocation | None, int, list[ClaimedRange]]] = {}
         for row in self._execute(CLAIM, parameters, prepare=True).fetchall():
-            segment_id, base_offset, count, payload, location, stamp = row[:6]
+            segment_id, base_offset, count, payload, location, timestamp_us = row[:6]
             claimed_range, cursor = row[6:10], row[10:]
             if base_offset is not None:
                 location = location and EntryLocation(*location)
-                *_, ranges = batches.setdefault(base_offset, (count, payload, location, stamp, []))
+                *_, ranges = batches.setdefault(base_offset, (count, payload, location, timestamp_us, []))
                 ranges.append(ClaimedRange(*claimed_range))
                 continue
             claimed = [
-                ClaimedBatch(offset, count, payload, tuple(sorted(ranges)), location, stamp)
-                for offset, (count, payload, location, stamp, ranges) in sorted(batches.items())
+                ClaimedBatch(offset, count, payload, tuple(sorted(ranges)), location, timestamp_us)
+                for offset, (count, payload, location, timestamp_us, ranges) in sorted(batches.items())
             ]
             results[segment_id] = ClaimResult(tuple(claimed), *cursor)
             batches.clear()

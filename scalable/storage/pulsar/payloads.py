@@ -24,7 +24,7 @@ from scalable.storage.pulsar.cluster import Cluster
 from scalable.storage.pulsar.downloader import TIMED_OUT, Downloader, Entries, Failure
 from scalable.storage.pulsar.uploader import Uploader
 from scalable.storage.types import AppendRequest, ClaimedBatch, EntryLocation, ReadResult, StoredBatch
-from scalable.utils.threads import step_aside
+from scalable.utils.threads import release_before_waiting
 
 # Transfers
 #
@@ -104,7 +104,7 @@ def upload(request: AppendRequest) -> AppendRequest:
     """Return the request with the locations of the batches that Pulsar stored. Raises PulsarUnavailable."""
     if connection.in_atomic_block:
         return request
-    step_aside()
+    release_before_waiting()
     try:
         return get_transfers().uploader.start(request).result(settings.SCALABLE_PULSAR_TIMEOUT_SECONDS)
     except TimeoutError:
@@ -127,7 +127,7 @@ def download(locations: Sequence[EntryLocation]) -> Entries:
     known, downloads = _start([each for each in locations if not isinstance(entries.get(each), bytes)])
     entries |= known
     if downloads and not connection.in_atomic_block:
-        step_aside()
+        release_before_waiting()
         for done in _wait(downloads):
             entries |= done.result()
     return entries

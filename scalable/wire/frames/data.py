@@ -57,8 +57,8 @@ class Delivery(msgspec.Struct, frozen=True):
     first_offset: int
     batch: bytes
     bucket: int = 0
-    stamp: int = 0
-    """The stored batch's stamp. It is not encoded."""
+    timestamp_us: int = 0
+    """The stored batch's commit timestamp. It is not encoded."""
 
 
 class Deliveries(msgspec.Struct, frozen=True):

@@ -148,8 +148,8 @@ class QueueDelivery(msgspec.Struct, frozen=True):
     base_offset: int
     ranges: tuple[DeliveredRange, ...]
     batch: bytes
-    stamp: int = 0
-    """The stored batch's stamp. It is not encoded."""
+    timestamp_us: int = 0
+    """The stored batch's commit timestamp. It is not encoded."""
 
 
 class QueueDeliveries(msgspec.Struct, frozen=True):

@@ -13,7 +13,7 @@ from scalable.domain.errors import TooManyRequests
 from scalable.node import executor as module
 from scalable.node import fairness
 from scalable.node.executor import ServiceExecutor
-from scalable.node.fairness import Caller, Share
+from scalable.node.fairness import Caller, TenantAllocation
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -95,7 +95,7 @@ def write_read_only() -> None:
 async def test_full_queue_rejects_calls(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "WAITING_PER_THREAD", 2)
     executor = ServiceExecutor(threads=1)
-    fairness.bind(Caller("app", Share("acme")))
+    fairness.bind(Caller("app", TenantAllocation("acme")))
     go_on = threading.Event()
     calls = [asyncio.create_task(executor.call(go_on.wait, 10)) for _ in range(3)]
     await asyncio.sleep(0)

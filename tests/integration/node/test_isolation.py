@@ -68,17 +68,17 @@ def announce_frame(size_bytes: int) -> bytes:
 
 
 @pytest.mark.django_db(transaction=True)
-def test_share_follows_the_grants() -> None:
-    def share(role: str) -> object:
-        return callers.of(Subject(role)).share
+def test_allocation_follows_the_grants() -> None:
+    def allocation(role: str) -> object:
+        return callers.of(Subject(role)).allocation
 
     create_tenant("noisy", roles=2)
     create_tenant("quiet", roles=2)
     grants.grant(scope=Scope("noisy"), role="quiet1", actions=["lookup"], actor=ACTOR)
     authorization.rules.refresh()
-    assert share("noisy0") is share("noisy1")
-    assert share("nobody") is share("nobody else")
-    assert len({share(role) for role in ("noisy0", "quiet0", "quiet1", "nobody")}) == 4
+    assert allocation("noisy0") is allocation("noisy1")
+    assert allocation("nobody") is allocation("nobody else")
+    assert len({allocation(role) for role in ("noisy0", "quiet0", "quiet1", "nobody")}) == 4
 
 
 async def test_blocked_requests_leave_threads_for_other_tenants(processes: ProcessFactory) -> None:

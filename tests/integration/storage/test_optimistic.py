@@ -236,11 +236,11 @@ async def test_memory_is_bounded(node: Node, monkeypatch: pytest.MonkeyPatch) ->
     assert (await node.append(batch(4, 5)), node.calls) == (new(5), [CHECKED])
 
 
-async def test_remembered_log_gets_stamps_once_they_start(node: Node) -> None:
+async def test_remembered_log_gets_timestamps_once_they_start(node: Node) -> None:
     async def store(*batches: bytes) -> tuple[list[int], list[str]]:
         results = await node.append(*batches)
         assert isinstance(results, list)
-        return [result.stamp for result in results], node.calls
+        return [result.timestamp_us for result in results], node.calls
 
     topic = [node.key.incarnation]
     node.execute("SELECT segment_start_stamps(%s, '{}')", topic)

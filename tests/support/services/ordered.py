@@ -33,7 +33,7 @@ class OrderedLog:
             for segment_id, stored, unread in batches:
                 self.offsets[segment_id] = stored.base_offset + stored.count
                 if unread:
-                    entry_id = EntryId.of(stored.stamp, segment_id, stored.base_offset)
+                    entry_id = EntryId.of(stored.timestamp_us, segment_id, stored.base_offset)
                     assert not self.ids or entry_id > self.ids[-1]
                     self.ids.append(entry_id)
                     records = dict(enumerate(decode_batch(stored.payload), start=stored.base_offset))
@@ -44,7 +44,7 @@ class OrderedLog:
 
 
 def set_clock_back(topic: TopicRecord) -> None:
-    """Leave a topic's stamps as if the database's clock had been an hour ahead until now."""
+    """Leave a topic's commit timestamps as if the database's clock had been an hour ahead until now."""
     prepared.execute(
         "SELECT segment_await_stamps(%(id)s), segment_save_stamp(%(id)s, now() + '1 hour')",
         {"id": topic.incarnation},

@@ -34,7 +34,7 @@ async def produce(peer: Peer, topic: TopicRecord, key: str, sent: list[str], sto
             segment_id = None
 
 
-async def test_ids_ascend_while_stamps_start_and_the_clock_is_set_back(processes: ProcessFactory) -> None:
+async def test_ids_ascend_while_timestamps_start_and_the_clock_is_set_back(processes: ProcessFactory) -> None:
     nodes = [await asyncio.to_thread(processes.node) for _ in range(2)]
     topic = await run_sync(make_topic, "stamped", segments=5)
     keys = [keys_within(topic.layout.get(segment_id).hash_range, 1)[0] for segment_id in range(4)]
@@ -55,7 +55,7 @@ async def test_ids_ascend_while_stamps_start_and_the_clock_is_set_back(processes
             await peer.expect(Welcome)
             tasks.create_task(produce(peer, topic, key, sent[key], stop))
         await run_stage(reads=False)
-        await run_sync(ordered.start_stamps, name=topic.name)
+        await run_sync(ordered.start_commit_timestamps, name=topic.name)
         earlier = len(await run_sync(log.catch_up, max_messages=1_000))
         await run_stage()
         await run_sync(split, topic, 0)
@@ -66,4 +66,4 @@ async def test_ids_ascend_while_stamps_start_and_the_clock_is_set_back(processes
 
     values = await run_sync(log.catch_up)
     assert {key: [value for value in values if value.split()[0] == key] for key in sent} == sent
-    assert len({each.stamp for each in log.ids[earlier:]}) == len(values) - earlier
+    assert len({each.timestamp_us for each in log.ids[earlier:]}) == len(values) - earlier

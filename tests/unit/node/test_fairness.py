@@ -1,4 +1,4 @@
-"""Tenants take turns for a pool and for the event loop, and a busy one is paced."""
+"""Tenants take turns for a pool and for the event loop, and a busy one is throttled."""
 
 import asyncio
 from collections.abc import Iterator
@@ -10,7 +10,7 @@ from pytest_django import Settings
 from scalable.domain.errors import TooManyRequests
 from scalable.node import fairness
 from scalable.node.coalescing import ReadCoalescer
-from scalable.node.fairness import Caller, FairPool, FairQueue, Metered, Reservation, Share
+from scalable.node.fairness import Caller, FairPool, FairQueue, Metered, Reservation, TenantAllocation
 
 
 @pytest.fixture(autouse=True)
@@ -24,8 +24,8 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Iterator[SimpleNamespace]:
 
 
 def roles(tenant: str, count: int) -> list[Caller]:
-    share = Share(tenant)
-    return [Caller(f"{tenant}{number}", share) for number in range(count)]
+    allocation = TenantAllocation(tenant)
+    return [Caller(f"{tenant}{number}", allocation) for number in range(count)]
 
 
 def request(pool: FairPool, caller: Caller, amount: int = 1) -> Reservation:
@@ -76,7 +76,7 @@ async def test_waiting_is_limited_per_role_and_tenant() -> None:
         with pytest.raises(TooManyRequests, match=f"waits for threads per {level}"):
             request(pool, caller)
     request(pool, roles("b", 1)[0])
-    request(pool, Caller("", first.share))
+    request(pool, Caller("", first.allocation))
     assert pool.waiting == 6
 
 
@@ -94,15 +94,15 @@ async def test_cancelled_waiter_keeps_nothing(is_granted: bool) -> None:
     assert (pool.used, pool.waiting) == (0, 0)
 
 
-async def test_flooding_sockets_share_their_turns(clock: SimpleNamespace) -> None:
+async def test_flooding_sockets_share_one_time_slice(clock: SimpleNamespace) -> None:
     handled: list[str] = []
 
     async def handle_frames(caller: Caller, frames: int) -> None:
         fairness.bind(caller)
         for _ in range(frames):
-            await caller.wait_for_turn()
+            await caller.wait_for_time_slice()
             clock.now += 0.001
-            handled.append(caller.share.name)
+            handled.append(caller.allocation.name)
             await asyncio.sleep(0)
 
     flood = [Metered(handle_frames(caller, 5)) for caller in roles("a", 200)]
@@ -111,18 +111,18 @@ async def test_flooding_sockets_share_their_turns(clock: SimpleNamespace) -> Non
     assert len(handled) == 1_001
 
 
-def test_busy_tenant_is_paced_only_while_a_quiet_one_publishes(
+def test_busy_tenant_is_throttled_only_while_a_quiet_one_publishes(
     clock: SimpleNamespace, settings: Settings
 ) -> None:
     settings.SCALABLE_TENANT_TIME_FRACTION = 0.25
-    busy, also_busy, quiet = Share("a"), Share("b"), Share("c")
+    busy, also_busy, quiet = TenantAllocation("a"), TenantAllocation("b"), TenantAllocation("c")
     busy.note_publish()
     busy.charge(10)
     assert not busy.must_wait
     clock.now += 2 * fairness.PROTECTION_SECONDS
-    for share in (busy, also_busy, busy, also_busy):
-        share.charge(10)
-        share.note_publish()
+    for allocation in (busy, also_busy, busy, also_busy):
+        allocation.charge(10)
+        allocation.note_publish()
     assert not busy.must_wait
     quiet.note_publish()
     busy.charge(0.1)
@@ -136,11 +136,11 @@ def test_busy_tenant_is_paced_only_while_a_quiet_one_publishes(
     assert not busy.must_wait
 
 
-async def test_paced_tenant_gets_a_free_thread_after_its_pause(clock: SimpleNamespace) -> None:
+async def test_throttled_tenant_gets_a_free_thread_after_its_pause(clock: SimpleNamespace) -> None:
     pool, (busy,) = FairPool("threads", total=8), roles("a", 1)
-    busy.share.charge(10)
-    Share("b").note_publish()
-    busy.share.charge(0.001)
+    busy.allocation.charge(10)
+    TenantAllocation("b").note_publish()
+    busy.allocation.charge(0.001)
     waiter = asyncio.create_task(pool.reservation(busy).acquire())
     await asyncio.sleep(0)
     assert (pool.used, pool.waiting) == (0, 1)
@@ -151,9 +151,9 @@ async def test_paced_tenant_gets_a_free_thread_after_its_pause(clock: SimpleName
 
 async def test_busy_tenant_runs_one_request_next_to_a_quiet_one() -> None:
     pool, (busy,) = FairPool("threads", total=8, per_busy_tenant=1), roles("a", 1)
-    busy.share.charge(0.2)
+    busy.allocation.charge(0.2)
     alone = [request(pool, busy) for _ in range(2)]
-    Share("b").note_publish()
+    TenantAllocation("b").note_publish()
     waiting = [request(pool, busy) for _ in range(2)]
     assert [each.amount for each in (*alone, *waiting)] == [1, 1, 0, 0]
     for each in alone:

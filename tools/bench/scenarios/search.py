@@ -2,7 +2,7 @@
 
 The topic has four segments of JSON orders, and one message matches. The baseline for a search reads and
 decodes the same batches without a server. The other requests use the same node and the same role, so neither
-the fair queues nor pacing protect them.
+the fair queues nor CPU throttling protect them.
 """
 
 import json

@@ -10,7 +10,7 @@ from scalable.domain.access import Permission
 from scalable.domain.entries import LATEST
 from scalable.domain.errors import FeatureUnsupported
 from scalable.domain.names import validate_part
-from scalable.metadata.subscriptions import add_sought_stamp, sought_stamps
+from scalable.metadata.subscriptions import add_sought_timestamp, sought_timestamps
 from scalable.node.runtime import node
 from scalable.node.tail_cache import tail_cache
 from scalable.services.controller import sessions
@@ -18,16 +18,16 @@ from scalable.services.messages import ordered
 from scalable.wire.frames import Delivery, QueueDelivery
 
 MAX_NAME_LENGTH = 200
-MAX_SOUGHT_STAMPS = 1_000
+MAX_SOUGHT_TIMESTAMPS = 1_000
 
 
 async def open_topic(consumer: Consumer, permission: Permission) -> int:
-    """Return the topic's incarnation. For a consumer of all segments, make sure that it has stamps."""
+    """Return the topic's incarnation. For a consumer of all segments, start its commit timestamps."""
     is_whole = consumer.segment_id is None
     create = is_whole and consumer.command.force_topic_creation
     incarnation = await find_topic(consumer.connection, consumer.topic, permission, create=create)
     if is_whole:
-        await node.call(ordered.start_stamps, name=consumer.topic)
+        await node.call(ordered.start_commit_timestamps, name=consumer.topic)
     return incarnation
 
 
@@ -72,7 +72,7 @@ class KeySharedConsumer(StreamConsumer):
         await self.session.authorize()
         incarnation = await open_topic(self, Permission.CONSUME)
         await node.leader.lead(self.topic, node_id=node.id)
-        tail_cache.evict_unstamped(incarnation)
+        tail_cache.evict_without_timestamps(incarnation)
         subscription = await node.call(
             sessions.find_or_create,
             name=self.topic,
@@ -83,36 +83,40 @@ class KeySharedConsumer(StreamConsumer):
             incarnation=incarnation,
             subject=self.subject,
         )
-        self._sought = await node.call(sought_stamps, subscription.subscription_id)
+        self._sought = await node.call(sought_timestamps, subscription.subscription_id)
         self._member = Member(self.topic, subscription, choose_member_name(self), self.fail)
         await self._member.join()
         await self.follow(subscription)
 
-    async def avoid_stamp(self, stamp: int) -> None:
+    async def avoid_timestamp(self, timestamp_us: int) -> None:
         """Keep a seek's target out of the ids of later deliveries.
 
         The client would drop the entry with that id and never acknowledge it, so its segment would not drain.
-        Raises FeatureUnsupported if the subscription cannot remember another stamp.
+        Raises FeatureUnsupported if the subscription cannot remember another timestamp.
         """
         subscription = self.session.subscription
         first = await node.call(
             ordered.first_entry, incarnation=subscription.incarnation, segment_id=None, offsets={}
         )
-        # No delivery gets a lower stamp than this, however far `make_id` has to go.
-        lowest = 0 if first is None else first.stamp - 1 - MAX_SOUGHT_STAMPS
-        if lowest <= stamp < LATEST.stamp and not await node.call(
-            add_sought_stamp, subscription.subscription_id, stamp, lowest=lowest, limit=MAX_SOUGHT_STAMPS
+        # No delivery gets a lower timestamp than this, however far `make_id` has to go.
+        lowest = 0 if first is None else first.timestamp_us - 1 - MAX_SOUGHT_TIMESTAMPS
+        if lowest <= timestamp_us < LATEST.timestamp_us and not await node.call(
+            add_sought_timestamp,
+            subscription.subscription_id,
+            timestamp_us,
+            lowest=lowest,
+            limit=MAX_SOUGHT_TIMESTAMPS,
         ):
             raise FeatureUnsupported(
-                feature=f"Key_Shared seeks to more than {MAX_SOUGHT_STAMPS} different stored messages",
+                feature=f"Key_Shared seeks to more than {MAX_SOUGHT_TIMESTAMPS} different stored messages",
                 remedy="Seek by time, or use another subscription.",
             )
 
     def make_id(self, delivery: Delivery | QueueDelivery, fence: int, offset: int) -> Id:
-        stamp, entry = super().make_id(delivery, fence, offset)
-        while stamp in self._sought:
-            stamp -= 1
-        return stamp, entry
+        timestamp_us, entry = super().make_id(delivery, fence, offset)
+        while timestamp_us in self._sought:
+            timestamp_us -= 1
+        return timestamp_us, entry
 
     async def closed(self) -> None:
         try:

@@ -12,7 +12,6 @@ from scalable.api.binary import commands
 from scalable.api.binary.connection import Connection
 from scalable.api.binary.consumers.base import Consumer, Id, Pending, decode_ack_set
 from scalable.api.binary.names import Target, transaction_id
-from scalable.api.server.transport import TURN_SECONDS
 from scalable.api.sessions.ack_batch import Range, merge_ranges
 from scalable.api.sessions.queue.session import QueueSession
 from scalable.api.sessions.stream.session import StreamSession
@@ -22,6 +21,7 @@ from scalable.domain.errors import FeatureUnsupported, ReaderTooSlow, ScalableEr
 from scalable.domain.subscriptions.assignment import BucketKey
 from scalable.domain.transactions import conflict_error
 from scalable.node import memory
+from scalable.node.fairness import TIME_SLICE_SECONDS
 from scalable.node.runtime import node
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.wire.frames import PROTOCOL_VERSION, Delivery, Frame, HeldMessages, Hello, Hold, QueueDelivery
@@ -120,10 +120,10 @@ class SessionConsumer(Consumer, Generic[S]):
     def make_id(self, delivery: Delivery | QueueDelivery, fence: int, offset: int) -> Id:
         """Return the id of the entry whose first record has this offset.
 
-        An id within a batch would make a seek start after the batch, so a later part gets a lower stamp.
+        An id within a batch would make a seek start after the batch, so a later part gets a lower timestamp.
         """
-        stamp = delivery.stamp - (offset > delivery.base_offset)
-        return EntryId.of(stamp if self.segment_id is None else 0, delivery.segment_id, offset)
+        timestamp_us = delivery.timestamp_us - (offset > delivery.base_offset)
+        return EntryId.of(timestamp_us if self.segment_id is None else 0, delivery.segment_id, offset)
 
     async def start_session(self, subscription_id: int, incarnation: int) -> None:
         self._hello = Hello(
@@ -277,7 +277,7 @@ class SessionConsumer(Consumer, Generic[S]):
     # Tasks
 
     async def _send_entries(self) -> None:
-        turn_ends_at = 0.0
+        slice_ends_at = 0.0
         while not self.is_closing:
             if self.outbox and self.permits > 0:
                 if self.connection.has_capacity:
@@ -285,7 +285,7 @@ class SessionConsumer(Consumer, Generic[S]):
                 else:
                     self._count_memory()
                     await self.connection.wait_until_ready()
-                    turn_ends_at = 0.0
+                    slice_ends_at = 0.0
             elif self._inbox and not self.outbox:
                 await self._inbox[0][0]()
                 self._held_bytes -= self._inbox.popleft()[1]
@@ -298,10 +298,10 @@ class SessionConsumer(Consumer, Generic[S]):
                 if self._held_bytes:
                     self.call_later("idle", IDLE_SECONDS, self._free_memory)
                 await self._changed.wait()
-                turn_ends_at = time.monotonic() + TURN_SECONDS
-            if time.monotonic() >= turn_ends_at:
+                slice_ends_at = time.monotonic() + TIME_SLICE_SECONDS
+            if time.monotonic() >= slice_ends_at:
                 await asyncio.sleep(0)
-                turn_ends_at = time.monotonic() + TURN_SECONDS
+                slice_ends_at = time.monotonic() + TIME_SLICE_SECONDS
 
     def _send(self, entry: DeliveredEntry) -> None:
         if not entry.pending or not self.prepare(entry):

@@ -1,6 +1,6 @@
 """The consumers that read in commit order: readers, and classic Exclusive and Failover consumers.
 
-They remember nothing about the entries that they have sent. See docs/design/stamps.md.
+They remember nothing about the entries that they have sent. See docs/design/commit-timestamps.md.
 """
 
 import asyncio
@@ -154,10 +154,15 @@ class Reader(OrderedConsumer):
         return {key: max(offset, self.start.get(key, 0)) for key, offset in offsets.items()}
 
     def send_batch(self, batch: OrderedBatch, entries: Sequence[Entry]) -> None:
-        base, stamp = batch.stored.base_offset, batch.stored.stamp if self.segment_id is None else 0
+        base, timestamp_us = (
+            batch.stored.base_offset,
+            batch.stored.timestamp_us if self.segment_id is None else 0,
+        )
         for start, end, messages, data in entries:
             if base + end > batch.unread[0][0]:
-                self.send_entry(EntryId.of(stamp, batch.segment_id, base + start), data, messages=messages)
+                self.send_entry(
+                    EntryId.of(timestamp_us, batch.segment_id, base + start), data, messages=messages
+                )
 
     def acknowledge(self, command: commands.Ack) -> Pending:
         refuse_transaction(command)
@@ -260,8 +265,8 @@ class SoleConsumer(OrderedConsumer):
         return {}
 
     def send_batch(self, batch: OrderedBatch, entries: Sequence[Entry]) -> None:
-        stamp, base = batch.stored.stamp, batch.stored.base_offset
-        last = EntryId.of(stamp, batch.segment_id, base + batch.stored.count - 1)
+        timestamp_us, base = batch.stored.timestamp_us, batch.stored.base_offset
+        last = EntryId.of(timestamp_us, batch.segment_id, base + batch.stored.count - 1)
         self._last_read = max(self._last_read, last)
         if len(entries) > 1:
             self._last_divided = max(self._last_divided, last)
@@ -269,7 +274,7 @@ class SoleConsumer(OrderedConsumer):
         for start, end, messages, data in entries:
             if pending := unread >> start & (1 << end - start) - 1:
                 is_exact = messages == end - start > 1 and self._understands_ack_sets
-                entry_id = EntryId.of(stamp, batch.segment_id, base + start)
+                entry_id = EntryId.of(timestamp_us, batch.segment_id, base + start)
                 self.send_entry(entry_id, data, messages=messages, pending=pending if is_exact else None)
 
     @property

@@ -34,7 +34,7 @@ async def find_entries(reader: OrderedReader, target: EntryId) -> list[StoredEnt
     base = batch.stored.base_offset
     return [
         StoredEntry(
-            EntryId.of(target.stamp, batch.segment_id, base + start),
+            EntryId.of(target.timestamp_us, batch.segment_id, base + start),
             range(base + start, base + end),
             messages,
         )
@@ -47,8 +47,8 @@ async def locate_id(reader: OrderedReader, target: EntryId, *, unread: int = 0) 
 
     If the id names an entry, and `unread` is its ack set, start at the first message whose bit is set.
     """
-    is_edge = target.stamp in {EARLIEST.stamp, LATEST.stamp}
-    offsets = await reader.locate(target, by_stamp=is_edge or reader.segment_id is None)
+    is_edge = target.timestamp_us in {EARLIEST.timestamp_us, LATEST.timestamp_us}
+    offsets = await reader.locate(target, by_timestamp=is_edge or reader.segment_id is None)
     entries = [] if is_edge else await find_entries(reader, target)
     entry = next((each for each in entries if each.id >= target), None)
     if entry is not None and target.segment_id in offsets:
@@ -59,7 +59,7 @@ async def locate_id(reader: OrderedReader, target: EntryId, *, unread: int = 0) 
 
 async def locate_time(reader: OrderedReader, time_ms: int) -> dict[int, int]:
     """Return the offsets of each segment's first entry that was stored at or after a Unix time."""
-    return await reader.locate(EntryId(time_ms * 1_000, -1), by_stamp=True)
+    return await reader.locate(EntryId(time_ms * 1_000, -1), by_timestamp=True)
 
 
 async def locate_start(reader: OrderedReader, command: commands.Subscribe) -> dict[int, int]:
@@ -95,5 +95,5 @@ async def find_id_before(reader: OrderedReader, offsets: Mapping[int, int]) -> c
 
 
 def _to_message_id(reader: OrderedReader, entry_id: EntryId) -> commands.MessageId:
-    ledger_id = entry_id.stamp if reader.segment_id is None else min(entry_id.stamp, 0)
+    ledger_id = entry_id.timestamp_us if reader.segment_id is None else min(entry_id.timestamp_us, 0)
     return commands.MessageId(ledger_id=ledger_id, entry_id=entry_id.entry)

@@ -32,7 +32,7 @@ async def seek(connection: Connection, command: commands.Seek) -> None:
     elif consumer.segment_id is None:
         start = await _find_start(consumer, command)
         if isinstance(consumer, KeySharedConsumer) and command.HasField("message_id"):
-            await consumer.avoid_stamp(command.message_id.ledger_id)
+            await consumer.avoid_timestamp(command.message_id.ledger_id)
     else:
         raise FeatureUnsupported(feature="seeks in one segment of a subscription", remedy="Seek over REST.")
     await consumer.close()
@@ -59,7 +59,7 @@ async def _locate(reader: OrderedReader, command: commands.Seek) -> dict[int, in
 async def _find_start(consumer: Consumer, command: commands.Seek) -> Start:
     if not command.HasField("message_id"):
         return AtTime(min(max(command.message_publish_time, 0), MAX_TIME_MS))
-    if command.message_id.ledger_id == LATEST.stamp:
+    if command.message_id.ledger_id == LATEST.timestamp_us:
         return "latest"
     reader = _open_reader(consumer)
     # Flink resumes at its last entry id plus one, even from the middle of a batch (FLINK-36180).

@@ -323,5 +323,5 @@ def _cut(attachment: Attachment, incarnation: int, batch: ClaimedBatch, budget: 
         with suppress(BatchInvalid):  # Send it whole. The consumer reports a corrupt batch with its location.
             payload = select_records(payload, [(each.first - base, each.end - base) for each in batch.ranges])
     ranges = tuple(DeliveredRange(*each) for each in batch.ranges)
-    delivery = QueueDelivery(attachment.segment_id, incarnation, base, ranges, payload, batch.stamp)
+    delivery = QueueDelivery(attachment.segment_id, incarnation, base, ranges, payload, batch.timestamp_us)
     return _Claim(attachment, delivery, messages)

@@ -122,7 +122,7 @@ class SegmentReader:
         self.reported_offset = self.offset
         segment_id, bucket = self.key
         delivery = Delivery(
-            segment_id, self.generation, batch.base_offset, first, payload, bucket, batch.stamp
+            segment_id, self.generation, batch.base_offset, first, payload, bucket, batch.timestamp_us
         )
         return delivery, count
 

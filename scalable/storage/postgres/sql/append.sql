@@ -1,6 +1,6 @@
 -- Append a group of requests to any number of logs. See docs/design/group-commit.md.
 
--- Wait for the locks of the transactions and logs that are marked as awaited, and for the stamps of those logs.
+-- Wait for the locks of the transactions and logs that are marked as awaited, and for the timestamps of those logs.
 CREATE FUNCTION segment_await_logs(logs jsonb, transactions jsonb) RETURNS void
 LANGUAGE plpgsql AS $$
 BEGIN
@@ -52,8 +52,8 @@ LANGUAGE sql STABLE AS $$ SELECT (extract(epoch FROM moment) * 1000000)::bigint 
 -- Each result has one element per batch. The first faulty batch of a request has an error: missing, terminated,
 -- locked, outside_range, partly_duplicate, sequence_used, or a result of segment_admit_transaction or segment_check_location.
 -- The other results of that request have no meaning. For each new batch, `reports` has what a node must remember
--- to call segment_append_optimistic (`Stored` in scalable/storage/postgres/optimistic.py). `stamps` are in
--- microseconds, and 0 on a topic without stamps.
+-- to call segment_append_optimistic (`Stored` in scalable/storage/postgres/optimistic.py). `timestamps` are in
+-- microseconds, and 0 on a topic without commit timestamps.
 CREATE FUNCTION segment_append(
     logs jsonb, transactions jsonb, batches jsonb, payloads bytea, p_wait text,
     OUT errors text[], OUT base_offsets bigint[], OUT duplicates boolean[], OUT stamps bigint[], OUT reports jsonb[]
@@ -88,10 +88,10 @@ DECLARE
     payload_starts  integer[] := '{}';
     is_in_table     boolean;
     stored_at       timestamptz;
-    -- The last topic that had stamps, and its next one. That is NULL if someone else holds its stamp lock.
+    -- The last topic that had timestamps, and its next one. That is NULL if someone else holds its commit-order lock.
     stamped_topic   bigint;
     next_stamp      timestamptz;
-    -- The topics that have used stamps, and the newest of each.
+    -- The topics that have used timestamps, and the newest of each.
     stamped_topics  bigint[] := '{}';
     newest_stamps   timestamptz[] := '{}';
 BEGIN

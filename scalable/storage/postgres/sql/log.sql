@@ -67,7 +67,7 @@ LANGUAGE sql STABLE AS $$
 $$;
 
 -- Create any missing logs and cursors. New cursors start at the earliest retained offset.
--- On an existing topic, the caller holds the topic lock, so that its stamps cannot start meanwhile.
+-- On an existing topic, the caller holds the topic lock, so that its timestamps cannot start meanwhile.
 CREATE FUNCTION segment_create(
     p_incarnation bigint, segment_ids bigint[], hash_starts integer[], hash_ends integer[],
     cursor_segment_ids bigint[], subscriptions text[]

@@ -6,7 +6,7 @@
 -- memory is current. scalable/storage/postgres/optimistic.py describes the fields. It never waits for a lock, so the
 -- order of the batches does not matter.
 --
--- `stamped_topics` maps the incarnation of each topic with stamps to the highest `step_us` of its batches, or is NULL.
+-- `stamped_topics` maps the incarnation of each topic with commit timestamps to the highest `step_us` of its batches, or is NULL.
 CREATE FUNCTION segment_append_optimistic(batches jsonb, payloads bytea, not_before_us bigint, stamped_topics jsonb)
 RETURNS bigint
 LANGUAGE plpgsql

@@ -1,11 +1,11 @@
--- Read the logs of a topic as one, in the order of their entry ids. See docs/design/stamps.md.
+-- Read the logs of a topic as one, in the order of their entry ids. See docs/design/commit-timestamps.md.
 --
 -- In all these functions, a p_segment_id of NULL means all segments.
 
 -- Merge the logs from `offsets`, which maps segment ids to offsets, up to the first batch of an open transaction.
 -- With a subscription, start no earlier than its cursors.
 --
--- The first rows describe the logs and have no stamp. They give the offset at which reading starts, the final offset if
+-- The first rows describe the logs and have no timestamp. They give the offset at which reading starts, the final offset if
 -- there is one, and the cursor's incarnation. Each further row is a batch. `unread` has the offsets to deliver. If it is
 -- empty, because they are aborted or acknowledged, there is no payload.
 CREATE FUNCTION segment_read_ordered(
@@ -113,7 +113,7 @@ BEGIN
     IF log.segment_id > p_segment_id THEN
         RETURN low;
     END IF;
-    -- The batches in [low, high) have exactly this stamp. Usually there is at most one.
+    -- The batches in [low, high) have exactly this timestamp. Usually there is at most one.
     high := CASE WHEN p_stamp IS NULL THEN segment_stable_offset(log)
                  WHEN (SELECT b.appended_at FROM segment_batch b
                        WHERE b.log_id = log.log_id AND b.base_offset = segment_batch_at(log.log_id, low)) > p_stamp THEN low

@@ -1,10 +1,10 @@
--- Stamps: on a topic that has them, appended_at is unique and ascends in commit order across all logs.
--- See docs/design/stamps.md.
+-- Commit timestamps ("stamp" in names): on a topic that has them, appended_at is unique and ascends in commit order across all logs.
+-- See docs/design/commit-timestamps.md.
 --
--- A topic has two advisory locks. An append holds the stamp lock from choosing its stamps until it commits. The start lock
--- keeps stamps from starting while an append waits for a log, because it would then need the stamp lock out of order.
+-- A topic has two advisory locks. An append holds the commit-order lock from choosing its timestamps until it commits. The start lock
+-- keeps timestamps from starting while an append waits for a log, because it would then need the commit-order lock out of order.
 
--- Return a topic's newest stamp, or NULL if it has no stamps.
+-- Return a topic's newest timestamp, or NULL if it has no commit timestamps.
 CREATE FUNCTION segment_newest_stamp(p_incarnation bigint) RETURNS timestamptz
 LANGUAGE plpgsql STABLE
 SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off AS $$
@@ -13,7 +13,7 @@ BEGIN
 END
 $$;
 
--- Wait for a topic's stamp lock, if it has stamps. Call this before waiting for one of its logs.
+-- Wait for a topic's commit-order lock, if it has commit timestamps. Call this before waiting for one of its logs.
 CREATE FUNCTION segment_await_stamps(p_incarnation bigint) RETURNS void
 LANGUAGE plpgsql AS $$
 BEGIN
@@ -24,7 +24,7 @@ BEGIN
 END
 $$;
 
--- Take a topic's stamp lock and return the lowest free stamp, or return NULL if someone else has the lock.
+-- Take a topic's commit-order lock and return the lowest free timestamp, or return NULL if someone else has the lock.
 CREATE FUNCTION segment_next_stamp(p_incarnation bigint) RETURNS timestamptz
 LANGUAGE plpgsql AS $$
 BEGIN
@@ -35,7 +35,7 @@ BEGIN
 END
 $$;
 
--- Replace a topic's newest stamp with a higher one. The caller holds the stamp lock.
+-- Replace a topic's newest timestamp with a higher one. The caller holds the commit-order lock.
 CREATE FUNCTION segment_save_stamp(p_incarnation bigint, p_stamp timestamptz) RETURNS void
 LANGUAGE plpgsql
 SET enable_seqscan = off SET enable_bitmapscan = off AS $$
@@ -47,7 +47,7 @@ BEGIN
 END
 $$;
 
--- Make all further appends to a topic stamp their batches. The caller holds the topic lock, so no log is being added.
+-- Make all further appends to a topic timestamp their batches. The caller holds the topic lock, so no log is being added.
 --
 -- The earlier batches keep their times, which already ascend within each log. If the clock was set back, a child can
 -- have batches that seem older than its parents'. These are moved forward. `parents` maps segment ids to their parents.

@@ -8,7 +8,7 @@ import pytest
 
 from scalable.api.binary import commands
 from scalable.api.binary.commands import MessageId, SubType
-from scalable.api.binary.consumers.classic import MAX_SOUGHT_STAMPS
+from scalable.api.binary.consumers.classic import MAX_SOUGHT_TIMESTAMPS
 from scalable.api.binary.errors import ServerError
 from scalable.client import Admin
 from scalable.domain.entries import EntryId
@@ -146,10 +146,10 @@ def test_key_shared_seek_is_refused_rather_than_an_earlier_one_forgotten(
     client: RawClient, topic: TopicRecord
 ) -> None:
     subscribe(client, topic, consumer_id=2, durable=False)
-    store(topic, [PLAIN], [PLAIN])  # Only now do they get different stamps.
+    store(topic, [PLAIN], [PLAIN])  # Only now do they get different timestamps.
     first, second = map(id_of, receive(client, 2))
     subscribe(client, topic, permits=0, sub_type=SubType.KEY_SHARED)
-    expired, later = 1, range(second.ledger_id + 1, second.ledger_id + MAX_SOUGHT_STAMPS)
+    expired, later = 1, range(second.ledger_id + 1, second.ledger_id + MAX_SOUGHT_TIMESTAMPS)
     Subscription.objects.update(sought_stamps=[expired, *later])
     seek(client, first)
 
@@ -201,7 +201,7 @@ def test_failover_consumers_learn_who_is_active(
     assert client.expect(commands.ActiveConsumerChange).is_active
 
 
-def test_reader_of_a_segment_reaches_its_end_and_starts_no_stamps(
+def test_reader_of_a_segment_reaches_its_end_and_starts_no_timestamps(
     client: RawClient, topic: TopicRecord
 ) -> None:
     segment = f"segment://{topic.name.path}/0000-ffff-0"
@@ -212,7 +212,7 @@ def test_reader_of_a_segment_reaches_its_end_and_starts_no_stamps(
     assert receive(client, 1)[0].message_id == MessageId(ledger_id=0, entry_id=2)
     split(topic, 0)
     client.expect(commands.ReachedEndOfTopic)
-    assert not get_storage().has_stamps(incarnation=topic.incarnation)
+    assert not get_storage().has_commit_timestamps(incarnation=topic.incarnation)
 
 
 def test_reader_needs_only_the_read_permission_and_loses_it_at_once(

@@ -78,8 +78,8 @@ def test_classic_producer_follows_a_split_unnoticed(client: RawClient, topic: To
     receipts = [client.expect(commands.SendReceipt) for _ in range(3)]
 
     assert [each.sequence_id for each in receipts] == [20, 40, 60]
-    stamps = [first.ledger_id, *(each.message_id.ledger_id for each in receipts)]
-    assert 0 < stamps[0] < stamps[1] < stamps[2] < stamps[3]
+    timestamps_us = [first.ledger_id, *(each.message_id.ledger_id for each in receipts)]
+    assert 0 < timestamps_us[0] < timestamps_us[1] < timestamps_us[2] < timestamps_us[3]
     stored = list(map(int, read_all(topic)))
     assert stored != sorted(stored) == list(range(80))
     assert all((own := [each for each in stored if each % 7 == key]) == sorted(own) for key in range(7))

@@ -1,4 +1,4 @@
-"""PacedTransport preserves data and order, and yields between slices."""
+"""FairTransport preserves data and order, and yields between slices."""
 
 import asyncio
 from collections.abc import Callable
@@ -9,17 +9,17 @@ from hypothesis import given
 from hypothesis import strategies as st
 from websockets.frames import Frame, Opcode
 
-from scalable.api.server.transport import SLICE_BYTES, PacedTransport
+from scalable.api.server.transport import SLICE_BYTES, FairTransport
 from scalable.api.server.websocket import skip_frames
 from tests.support.waiting import eventually
 from tests.support.ws.server import Network
 
 
-def paced(
+def make_transport(
     take: Callable[[bytes], None], *, close_timeout_seconds: float | None = None
-) -> tuple[PacedTransport, Network]:
+) -> tuple[FairTransport, Network]:
     network = Network()
-    return PacedTransport(
+    return FairTransport(
         network, asyncio.get_running_loop(), take, close_timeout_seconds=close_timeout_seconds
     ), network
 
@@ -47,7 +47,7 @@ async def play(actions: list[int | str], pause_each: int) -> None:
         if slices % pause_each == 0:
             transport.pause_reading()
 
-    transport, network = paced(take)
+    transport, network = make_transport(take)
     for action in actions:
         if isinstance(action, int):
             data = len(sent).to_bytes(8, "big") * (action // 8)
@@ -69,11 +69,11 @@ async def test_other_tasks_run_between_slices() -> None:
 
     def take(data: bytes) -> None:
         order.append("slice")
-        until = asyncio.get_running_loop().time() + 0.003  # Longer than TURN_SECONDS.
+        until = asyncio.get_running_loop().time() + 0.003  # Longer than TIME_SLICE_SECONDS.
         while asyncio.get_running_loop().time() < until:
             pass
 
-    transport, network = paced(take)
+    transport, network = make_transport(take)
     transport.receive(bytes(3 * SLICE_BYTES))
     for _ in range(2):
         assert not network.is_read
@@ -85,7 +85,7 @@ async def test_other_tasks_run_between_slices() -> None:
 
 async def test_paused_connection_reads_once_more() -> None:
     taken: list[bytes] = []
-    transport, network = paced(taken.append)
+    transport, network = make_transport(taken.append)
     transport.pause_reading()
     transport.receive(b"early")
     assert (taken, network.is_read) == ([], False)
@@ -98,7 +98,7 @@ async def test_rest_of_a_frame_is_not_sliced() -> None:
         sizes.append(len(data))
         transport.opaque_bytes = 0
 
-    transport, _ = paced(take)
+    transport, _ = make_transport(take)
     transport.opaque_bytes = 100_000
     transport.receive(bytes(100_000 + 2 * SLICE_BYTES))
     await eventually(lambda: len(sizes) == 2)
@@ -125,7 +125,7 @@ async def test_reset_tolerates_closed_socket(problem: Exception) -> None:
         def setsockopt(self, *_: object) -> None:
             raise problem
 
-    transport, network = paced(lambda data: None)
+    transport, network = make_transport(lambda data: None)
     network.sock = ClosedSocket()
     transport.reset()
     assert network.is_aborted
@@ -133,7 +133,7 @@ async def test_reset_tolerates_closed_socket(problem: Exception) -> None:
 
 async def test_no_data_is_delivered_after_close() -> None:
     taken: list[bytes] = []
-    transport, network = paced(taken.append)
+    transport, network = make_transport(taken.append)
     transport.pause_reading()
     transport.receive(b"early")
     network.close()
@@ -143,7 +143,7 @@ async def test_no_data_is_delivered_after_close() -> None:
 
 
 async def test_close_timeout_aborts_connection() -> None:
-    transport, network = paced(lambda _: None, close_timeout_seconds=0)
+    transport, network = make_transport(lambda _: None, close_timeout_seconds=0)
     transport.close()
     assert not network.is_aborted
     await asyncio.sleep(0.01)

@@ -1,4 +1,4 @@
-"""The lock order for access changes: access rows, the change stamp, then the idempotency key."""
+"""The lock order for access changes: access rows, the rules' version, then the idempotency key."""
 
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -106,7 +106,7 @@ def lock(role: str) -> str:
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("change", [rename, delete_grants, move, revoke_all])
 @pytest.mark.parametrize("held", [ROLE, NEW_ROLE])
-def test_grants_are_locked_in_order_before_the_stamp(
+def test_grants_are_locked_in_order_before_the_rules_version(
     change: Callable[[], None], held: str, second_connection: Callable[[str], None]
 ) -> None:
     grants.grant(scope=TOPIC, role=NEW_ROLE, actions=["produce"], actor=ACTOR)
@@ -172,7 +172,7 @@ def create_dead_letter_topic() -> None:
 
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("change", [create_dead_letter_topic, move])
-def test_limits_are_locked_before_the_stamp(
+def test_limits_are_locked_before_the_rules_version(
     change: Callable[[], None], second_connection: Callable[[str], None]
 ) -> None:
     create_subscription(name=NAME, subscription="work", kind=SubscriptionType.QUEUE)

@@ -50,7 +50,7 @@ def owner() -> Rest:
 def limit(path: str = LIMITS, **values: int | None) -> None:
     assert Rest().call("POST", path, values).status_code == 204
     limit_metadata.cache.refresh()  # The transaction of a test never commits.
-    quotas.invalidate_allowances()
+    quotas.invalidate_credits()
 
 
 def use(path: str = LIMITS) -> dict[str, int]:

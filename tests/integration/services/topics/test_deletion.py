@@ -33,7 +33,7 @@ from scalable.services.access import grants
 from scalable.services.controller import sessions as controller
 from scalable.services.load import advance_watermark, roll_up_history
 from scalable.services.messages import streams
-from scalable.services.messages.ordered import start_stamps
+from scalable.services.messages.ordered import start_commit_timestamps
 from scalable.services.operations import executor
 from scalable.services.operations import requests as operation_requests
 from scalable.services.schemas import register_schema
@@ -91,7 +91,7 @@ def populate(topic: TopicRecord, node_id: Any) -> None:
         scope=Scope(name.tenant, name.namespace, name.name), role="r", actions=["produce"], actor=ACTOR
     )
     register_schema(topic=name, schema=Schema(SchemaType.STRING), role=ACTOR)
-    start_stamps(name=name)
+    start_commit_timestamps(name=name)
     for kind in SubscriptionType:
         subscribe(topic, kind.value, kind=kind)
     subscribe(topic, "shared", key_shared=True)

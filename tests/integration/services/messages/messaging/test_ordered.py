@@ -34,9 +34,9 @@ pytestmark = pytest.mark.django_db
 
 @pytest.fixture
 def topic() -> TopicRecord:
-    """A topic with stamps, the segments 0 and 1, and the subscription `s`."""
+    """A topic with commit timestamps, the segments 0 and 1, and the subscription `s`."""
     topic = make_topic()
-    ordered.start_stamps(name=topic.name)
+    ordered.start_commit_timestamps(name=topic.name)
     subscribe(topic)
     return topic
 
@@ -51,13 +51,13 @@ def alternate(topic: TopicRecord, batches: int) -> list[EntryId]:
     for index in range(batches):
         segment_id = 1 - index % 2
         result = send(topic, range(3 * index, 3 * index + 3), segment_id=segment_id)
-        ids.append(EntryId.of(result.stamp, segment_id, result.base_offset))
+        ids.append(EntryId.of(result.timestamp_us, segment_id, result.base_offset))
     return ids
 
 
 def read_from(topic: TopicRecord, target: EntryId) -> list[str]:
     offsets = ordered.locate(
-        target, name=topic.name, incarnation=topic.incarnation, segment_id=None, by_stamp=True
+        target, name=topic.name, incarnation=topic.incarnation, segment_id=None, by_timestamp=True
     )
     return OrderedLog(topic, offsets=offsets).catch_up()
 
@@ -70,30 +70,35 @@ def acknowledge(topic: TopicRecord, **arguments: Any) -> list[str]:
     return OrderedLog(topic, "s").catch_up()
 
 
-def test_receipts_reads_and_claims_have_the_same_stamps(topic: TopicRecord) -> None:
+def test_receipts_reads_and_claims_have_the_same_timestamps(topic: TopicRecord) -> None:
     subscribe(topic, "jobs", kind=SubscriptionType.QUEUE)
     ids, log, key = alternate(topic, 5), OrderedLog(topic), SegmentKey(topic.incarnation, 1)
     assert (log.catch_up(), log.ids) == (numbers(0, 15), ids)
-    assert send(topic, range(3), segment_id=1).stamp == ids[0].stamp, "a duplicate has the original's"
+    assert send(topic, range(3), segment_id=1).timestamp_us == ids[0].timestamp_us, (
+        "a duplicate has the original's"
+    )
     page = get_storage().read(key, offset=0, max_bytes=10**6, max_batches=10)
     limits: dict[str, Any] = {"max_messages": 100, "max_bytes": 10**6, "lease_seconds": 60}
     claim = get_storage().claim(key, subscription="jobs", consumer="c", session="s", **limits)
-    assert [each.stamp for each in page.batches] == [each.stamp for each in ids[::2]]
-    assert [each.stamp for each in claim.batches] == [each.stamp for each in ids[::2]]
+    assert [each.timestamp_us for each in page.batches] == [each.timestamp_us for each in ids[::2]]
+    assert [each.timestamp_us for each in claim.batches] == [each.timestamp_us for each in ids[::2]]
 
 
-def test_topic_has_no_stamps_until_they_start() -> None:
-    assert send(make_topic(), range(3)).stamp == 0
+def test_topic_has_no_timestamps_until_they_start() -> None:
+    assert send(make_topic(), range(3)).timestamp_us == 0
     assert prepared.execute("SELECT count(*) FROM segment_stamp") == [(0,)]
 
 
-def test_stamps_ascend_after_the_clock_was_set_back_and_the_log_was_emptied(topic: TopicRecord) -> None:
+def test_timestamps_ascend_after_the_clock_was_set_back_and_the_log_was_emptied(topic: TopicRecord) -> None:
     set_clock_back(topic)
     ids = alternate(topic, 4)
     drive(request(OperationKind.MERGE, topic))
     get_storage().delete(incarnation=topic.incarnation, segment_ids=[0, 1])
-    stamps = [*(each.stamp for each in ids), send(topic, range(12, 15), segment_id=2).stamp]
-    assert stamps == list(range(stamps[0], stamps[0] + 5))
+    timestamps_us = [
+        *(each.timestamp_us for each in ids),
+        send(topic, range(12, 15), segment_id=2).timestamp_us,
+    ]
+    assert timestamps_us == list(range(timestamps_us[0], timestamps_us[0] + 5))
 
 
 def test_earlier_batches_keep_parents_before_children_although_the_clock_was_set_back() -> None:
@@ -104,20 +109,20 @@ def test_earlier_batches_keep_parents_before_children_although_the_clock_was_set
     split(topic, 1)
     for value in "abc":
         append(topic, 3, value)
-    ordered.start_stamps(name=topic.name)
+    ordered.start_commit_timestamps(name=topic.name)
     append(topic, 2, "new")
     log = OrderedLog(topic)
     assert log.catch_up() == ["parent", "a", "b", "c", "new"]
-    assert len({each.stamp for each in log.ids}) == 2
+    assert len({each.timestamp_us for each in log.ids}) == 2
     assert [read_from(topic, each) for each in log.ids] == [log.values[index:] for index in range(5)]
 
 
 def test_id_names_a_position_in_every_segment(topic: TopicRecord) -> None:
     ids = alternate(topic, 6)
-    for index, (stamp, entry) in enumerate(ids):
-        assert read_from(topic, EntryId(stamp, entry)) == numbers(3 * index, 18)
-        assert read_from(topic, EntryId(stamp, entry - 1)) == numbers(3 * index, 18)
-        assert read_from(topic, EntryId(stamp, entry + 1)) == numbers(3 * index + 3, 18)
+    for index, (timestamp_us, entry) in enumerate(ids):
+        assert read_from(topic, EntryId(timestamp_us, entry)) == numbers(3 * index, 18)
+        assert read_from(topic, EntryId(timestamp_us, entry - 1)) == numbers(3 * index, 18)
+        assert read_from(topic, EntryId(timestamp_us, entry + 1)) == numbers(3 * index + 3, 18)
     assert (read_from(topic, EARLIEST), read_from(topic, LATEST)) == (numbers(0, 18), [])
 
 
@@ -136,7 +141,7 @@ def test_open_transaction_holds_back_all_segments(topic: TopicRecord) -> None:
 
 def test_cumulative_acknowledgement_covers_all_segments(topic: TopicRecord) -> None:
     ids = alternate(topic, 6)
-    entry_before = EntryId(ids[2].stamp, ids[2].entry - 1)
+    entry_before = EntryId(ids[2].timestamp_us, ids[2].entry - 1)
     assert acknowledge(topic, cumulative=[EntryAck(entry_before)]) == numbers(6, 18)
     assert acknowledge(topic, cumulative=[EntryAck(ids[3], excluded=0b100)]) == numbers(11, 18)
     assert acknowledge(topic, cumulative=[EntryAck(ids[0])]) == numbers(11, 18)
@@ -145,8 +150,8 @@ def test_cumulative_acknowledgement_covers_all_segments(topic: TopicRecord) -> N
 
 def test_individual_acknowledgements_leave_the_other_messages(topic: TopicRecord) -> None:
     ids = alternate(topic, 4)
-    wrong_stamp, within_batch = ids[0]._replace(stamp=1), ids[0]._replace(entry=ids[0].entry + 1)
-    ignored = [EntryAck(wrong_stamp), EntryAck(within_batch), EntryAck(ids[0], excluded=0b1000)]
+    wrong_timestamp, within_batch = ids[0]._replace(timestamp_us=1), ids[0]._replace(entry=ids[0].entry + 1)
+    ignored = [EntryAck(wrong_timestamp), EntryAck(within_batch), EntryAck(ids[0], excluded=0b1000)]
     entries = [*ignored, EntryAck(ids[2]), EntryAck(ids[3], excluded=0b101)]
     assert acknowledge(topic, entries=entries) == [*numbers(0, 6), "9", "11"]
 
@@ -160,13 +165,13 @@ def test_acknowledgements_are_fenced(topic: TopicRecord) -> None:
     assert acknowledge(topic) == numbers(0, 6)
 
 
-def test_deleted_topic_leaves_no_stamp(topic: TopicRecord) -> None:
+def test_deleted_topic_leaves_no_timestamp(topic: TopicRecord) -> None:
     delete_topic(name=topic.name, actor=ACTOR)
     assert prepared.execute("SELECT count(*) FROM segment_stamp") == [(0,)]
 
 
 @pytest.mark.django_db(transaction=True)
-def test_uncommitted_append_holds_back_the_start_of_stamps_and_then_other_segments() -> None:
+def test_uncommitted_append_holds_back_the_start_of_timestamps_and_then_other_segments() -> None:
     topic = make_topic()
     with psycopg.connect(**connection.get_connection_params()) as other, ThreadPoolExecutor() as pool:
 
@@ -175,7 +180,7 @@ def test_uncommitted_append_holds_back_the_start_of_stamps_and_then_other_segmen
             other.execute(APPEND, {**group_parameters([slow], awaited=slow), "wait": "fully"})
 
         append_without_commit(range(3))
-        starting = pool.submit(in_threads, [partial(ordered.start_stamps, name=topic.name)])
+        starting = pool.submit(in_threads, [partial(ordered.start_commit_timestamps, name=topic.name)])
         wait_for_lock_waiters()
         other.commit()
         starting.result()

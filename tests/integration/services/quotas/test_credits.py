@@ -29,7 +29,7 @@ Wait = Callable[[float], None]
 def wait(monkeypatch: pytest.MonkeyPatch) -> Wait:
     """A function that advances the otherwise stopped clock of the measurements."""
     clock = SimpleNamespace(seconds=0.0)
-    for name in ("_quotas", "_allowances", "_active_topics"):
+    for name in ("_quotas", "_credits", "_active_topics"):
         cache = getattr(quotas, name)
         monkeypatch.setattr(quotas, name, TTLCache(cache.maxsize, cache.ttl, lambda: clock.seconds))
     monkeypatch.setattr(quotas, "RENEWAL_BUDGET_SECONDS", 3_600)
@@ -56,9 +56,9 @@ def test_measurement_lasts_only_while_it_is_renewed(topic: TopicRecord, wait: Wa
     admit_first(topic)
     for _ in range(5):
         wait(quotas.RENEWAL_INTERVAL_SECONDS)
-        quotas.renew_allowances()
+        quotas.renew_credits()
     assert is_admitted(topic)
-    wait(quotas.ALLOWANCE_SECONDS)
+    wait(quotas.CREDIT_SECONDS)
     assert not is_admitted(topic)
     wait(quotas.ACTIVE_SECONDS)
     assert not quotas.has_active_topics()
@@ -68,7 +68,7 @@ def test_renewal_finds_a_topic_that_another_node_has_filled(topic: TopicRecord) 
     admit_first(topic)
     append(topic, 0, "x" * 40 * BATCH_BYTES)
     before = quotas.rejections.copy()
-    quotas.renew_allowances()
+    quotas.renew_credits()
     assert (is_admitted(topic), quotas.rejections) == (False, before)
     with pytest.raises(QuotaExceeded):
         quotas.admit(topic.incarnation, BATCHES)
@@ -77,7 +77,7 @@ def test_renewal_finds_a_topic_that_another_node_has_filled(topic: TopicRecord) 
 def test_renewal_finds_a_limit_that_another_node_has_lowered(topic: TopicRecord) -> None:
     admit_first(topic)
     Topic.objects.filter(pk=topic.incarnation).update(quota={"storage_bytes": 1})
-    quotas.renew_allowances()
+    quotas.renew_credits()
     assert not is_admitted(topic)
 
 
@@ -88,7 +88,7 @@ def test_renewal_finds_a_full_disk(topic: TopicRecord, monkeypatch: pytest.Monke
     admit_first(topic)
     assert is_admitted(topic)
     monkeypatch.setattr(disk, "measure", lambda: DiskSpace(0, 0, 10**9))
-    quotas.renew_allowances()
+    quotas.renew_credits()
     assert not is_admitted(topic)
     with pytest.raises(DiskFull):
         quotas.admit(topic.incarnation, BATCHES)
@@ -100,7 +100,7 @@ def test_largest_of_several_tenants_is_refused_before_the_disk_is_full(
     def leave_available(size_bytes: int) -> None:
         space = DiskSpace(MIN_MARGIN_BYTES + size_bytes, 2 * MIN_MARGIN_BYTES, MIN_MARGIN_BYTES)
         monkeypatch.setattr(disk, "measure", lambda: space)
-        wait(quotas.ALLOWANCE_SECONDS)
+        wait(quotas.CREDIT_SECONDS)
 
     monkeypatch.setattr(disk, "is_monitored", lambda: True)
     monkeypatch.setattr(disk, "limit_wal", lambda: None)
@@ -113,7 +113,7 @@ def test_largest_of_several_tenants_is_refused_before_the_disk_is_full(
         assert Rest().call("PUT", f"/admin/v2/{path}").status_code == 204
     small = create_topic(name=TopicName("acme", "shop", "small"), initial_segments=1, actor="test")
     append(small, 0, "x")
-    quotas.invalidate_allowances()
+    quotas.invalidate_credits()
     with pytest.raises(QuotaExceeded, match="public has reached its disk quota"):
         quotas.admit(large.incarnation, BATCHES)
     assert quotas.admit(small.incarnation, BATCHES)
@@ -133,7 +133,7 @@ def test_appends_during_a_renewal_count_against_it(
 
     admit_first(topic)
     monkeypatch.setattr(quotas, "measure_topic", measure_slowly)
-    quotas.renew_allowances()
+    quotas.renew_credits()
     assert [is_admitted(topic) for _ in range(3)] == [True, True, False]
 
 
@@ -148,6 +148,6 @@ def test_renewal_does_not_undo_a_new_setting(topic: TopicRecord, monkeypatch: py
     admit_first(topic)
     append(topic, 0, "message")
     monkeypatch.setattr(quota_metadata, "read_many", read_slowly)
-    quotas.renew_allowances()
+    quotas.renew_credits()
     with pytest.raises(QuotaExceeded):
         quotas.admit(topic.incarnation, BATCHES)
