@@ -20,7 +20,7 @@ from scalable.metadata.presence import ConnectionRecord
 from scalable.metadata.subscriptions import SubscriptionPath, read_roles
 from scalable.node import callers, fairness
 from scalable.node.executor import Call
-from scalable.node.limits import ConnectionCounts, SegmentReader
+from scalable.node.limits import ConnectionCounts, SegmentConnection
 from scalable.node.notifier import access_key, notifier
 from scalable.services.access import authorization, identity
 from scalable.services.access.authorization import rules
@@ -87,7 +87,7 @@ class ConnectionRegistry:
         credentials: Credentials,
         *,
         is_follow_up: bool = False,
-        reader: SegmentReader | None = None,
+        reader: SegmentConnection | None = None,
     ) -> None:
         """Authorize and register a socket. Raises Unauthenticated, Forbidden or TooManyRequests.
 

@@ -152,7 +152,7 @@ def _refuse(path: str, name: Limit, limit: int, seconds: float = RETRY_AFTER_SEC
 # Connections
 
 
-class SegmentReader(NamedTuple):
+class SegmentConnection(NamedTuple):
     """A V5 client opens a consumer for each segment. `group` is its TCP connection and the topic."""
 
     group: Hashable
@@ -171,7 +171,7 @@ class ConnectionCounts:
         self.by_role: Counter[str] = Counter()
         self._places: Counter[str] = Counter()
         self._readers: defaultdict[Hashable, Counter[int]] = defaultdict(Counter)
-        self._added: dict[object, tuple[str, tuple[str, ...], SegmentReader | None]] = {}
+        self._added: dict[object, tuple[str, tuple[str, ...], SegmentConnection | None]] = {}
 
     def add(
         self,
@@ -181,7 +181,7 @@ class ConnectionCounts:
         *,
         granted: Collection[Scope] | None,
         is_follow_up: bool,
-        reader: SegmentReader | None,
+        reader: SegmentConnection | None,
     ) -> None:
         """Count a connection, or raise TooManyRequests. `granted` is None for a role that has no tenant.
 
@@ -225,7 +225,7 @@ class ConnectionCounts:
             _decrement(self.by_role, [role])
             _decrement(self.by_path, paths)
 
-    def _is_counted(self, reader: SegmentReader | None) -> bool:
+    def _is_counted(self, reader: SegmentConnection | None) -> bool:
         """A group counts as often as it reads its most popular segment."""
         counts = self._readers.get(reader.group) if reader else None
         return not (reader and counts) or counts[reader.segment_id] == max(counts.values())

@@ -11,7 +11,7 @@ on_release: ContextVar[Callable[[], object] | None] = ContextVar("scalable_on_re
 def release_before_waiting() -> None:
     """Give up this thread's database connection before a long wait, unless it is in a transaction.
 
-    A request also gives up its place among those that may run at once. It should do little afterwards.
+    A request also gives up its slot among those that may run at once. It should do little afterwards.
     """
     if not connection.in_atomic_block:
         connection.close()

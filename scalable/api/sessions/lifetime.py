@@ -13,7 +13,7 @@ from scalable.domain.attached import require_local
 from scalable.domain.errors import ReadOnly, ScalableError, Unauthenticated
 from scalable.node.connections import Credentials, connection_registry, load_rules
 from scalable.node.fairness import Metered
-from scalable.node.limits import SegmentReader
+from scalable.node.limits import SegmentConnection
 from scalable.node.runtime import node
 
 EXPIRY_RECHECK_SECONDS = 60.0
@@ -28,7 +28,7 @@ class Lifetime:
     subject: Subject
     is_follow_up = False
     """Whether a consumer opens this after it has joined. A refusal would leave its segments unread."""
-    segment_reader: SegmentReader | None = None
+    segment_connection: SegmentConnection | None = None
 
     def __init__(self) -> None:
         super().__init__()
@@ -56,7 +56,7 @@ class Lifetime:
         """
         connection_registry.remove(self)
         connection_registry.admit(
-            self, credentials, is_follow_up=self.is_follow_up, reader=self.segment_reader
+            self, credentials, is_follow_up=self.is_follow_up, reader=self.segment_connection
         )
         self.subject = credentials.subject
         if credentials.permission is not Permission.LOOKUP:

@@ -83,7 +83,7 @@ def test_segments_cannot_take_a_joined_consumer_beyond_a_limit(
     connect(registry, "a", "public", "default", "t")
 
     def read(segment_id: int) -> Client:
-        client, reader = Client(), limits.SegmentReader("connection", segment_id)
+        client, reader = Client(), limits.SegmentConnection("connection", segment_id)
         credentials = Credentials(Subject("a"), Permission.PRODUCE, Scope("public", "default", "t"))
         registry.admit(client, credentials, is_follow_up=True, reader=reader)
         return client

@@ -13,7 +13,7 @@ from scalable.api.sessions.lifetime import Lifetime, known_error
 from scalable.domain.errors import FeatureUnsupported, FrameInvalid, ScalableError
 from scalable.domain.names import segment_suffix
 from scalable.metadata.presence import NO_SUBSCRIPTION
-from scalable.node.limits import SegmentReader
+from scalable.node.limits import SegmentConnection
 from scalable.node.runtime import node
 from scalable.services.subscriptions.cursors import Edge
 
@@ -42,7 +42,7 @@ class Consumer(Lifetime):
         self.topic, self.segment_id = target.topic, target.segment_id
         if target.segment_id is not None:
             self.is_follow_up = True
-            self.segment_reader = SegmentReader(
+            self.segment_connection = SegmentConnection(
                 (connection, self.topic, self.subject.role), target.segment_id
             )
         self.name = command.consumer_name or f"consumer-{secrets.token_hex(4)}"

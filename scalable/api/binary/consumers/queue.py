@@ -57,7 +57,10 @@ class QueueConsumer(SessionConsumer[QueueSession]):
     def __init__(self, connection: Connection, command: commands.Subscribe, target: Target) -> None:
         super().__init__(connection, command, target)
         self.session = QueueSession(self, self.subject, self.topic, command.subscription)
-        self.session.is_follow_up, self.session.segment_reader = self.is_follow_up, self.segment_reader
+        self.session.is_follow_up, self.session.segment_connection = (
+            self.is_follow_up,
+            self.segment_connection,
+        )
         self.session.is_listed = False
         self.session.priority = command.priority_level
         self.session.counts_on_release = False  # In Pulsar, a disconnect does not count as a redelivery.

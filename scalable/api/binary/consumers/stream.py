@@ -114,7 +114,10 @@ class StreamConsumer(SessionConsumer[StreamSession]):
     def __init__(self, connection: Connection, command: commands.Subscribe, target: Target) -> None:
         super().__init__(connection, command, target)
         self.session = StreamSession(self, self.subject, self.topic, command.subscription)
-        self.session.is_follow_up, self.session.segment_reader = self.is_follow_up, self.segment_reader
+        self.session.is_follow_up, self.session.segment_connection = (
+            self.is_follow_up,
+            self.segment_connection,
+        )
         self.cursors: dict[BucketKey, Cursor] = {}
         self._hungry: set[Cursor] = set()
         self._releasable: set[Cursor] = set()
