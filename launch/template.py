@@ -4,6 +4,8 @@ import fcntl
 import hashlib
 import os
 import shutil
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import django
@@ -20,16 +22,12 @@ KEPT_TEMPLATES = 4
 
 def copy_template(directory: DataDirectory, report: Report) -> None:
     """Fill a new data directory with a migrated database, its secrets and its tokens."""
-    home = programs_home() / "templates"
-    home.mkdir(exist_ok=True)
-    home.chmod(0o711)  # Under root, PostgreSQL runs as another account.
-    template = home / _fingerprint()
-    with (home.parent / "templates.lock").open("w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
-        if not (template / MARKER).exists():
-            report("creating the template database (first run only)")
-            _build(template, report)
-        os.utime(template)
+
+    def build(template: Path) -> None:
+        report("creating the template database (first run only)")
+        Instance(template, port=None, report=report, with_spark=False).prepare()
+
+    with cached_template("templates", _fingerprint(), build, report) as template:
         directory.acquire(report)
         try:
             copy_postgres(source=template / "postgres", directory=directory.path / "postgres")
@@ -38,19 +36,36 @@ def copy_template(directory: DataDirectory, report: Report) -> None:
                     shutil.copy(path, directory.path)
         finally:
             directory.release()
+
+
+@contextmanager
+def cached_template(
+    cache: str, fingerprint: str, build: Callable[[Path], None], report: Report = print
+) -> Iterator[Path]:
+    """Lock a cache and yield one of its directories. `build` creates the directory if it is missing."""
+    home = programs_home() / cache
+    home.mkdir(exist_ok=True)
+    home.chmod(0o711)  # Under root, PostgreSQL runs as another account.
+    template = home / fingerprint
+    with home.with_suffix(".lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not (template / MARKER).exists():
+            _remove_interrupted(template, report)
+            build(template)
+            os.sync()  # After a power cut, the marker must not vouch for files that were never written.
+            (template / MARKER).touch()
+        os.utime(template)
+        yield template
         for unused in sorted(home.iterdir(), key=lambda path: path.stat().st_mtime)[:-KEPT_TEMPLATES]:
             _remove(unused)
 
 
-def _build(template: Path, report: Report) -> None:
+def _remove_interrupted(template: Path, report: Report) -> None:
     if template.exists():
         interrupted = DataDirectory(template)
-        interrupted.acquire(report)  # Wait until the processes of an interrupted build have stopped.
+        interrupted.acquire(report)  # Wait until the processes of the build have stopped.
         interrupted.release()
         _remove(template)
-    Instance(template, port=None, report=report, with_spark=False).prepare()
-    os.sync()  # After a power cut, the marker must not vouch for files that were never written.
-    (template / MARKER).touch()
 
 
 def _remove(template: Path) -> None:

@@ -5,7 +5,6 @@ import os
 import signal
 import sys
 from collections.abc import Generator, Iterator
-from urllib.parse import quote, urlsplit
 
 import django
 import hypothesis
@@ -20,13 +19,13 @@ from xdist.remote import Producer
 from launch.processes.process import ManagedProcess
 from tests.support.chromium import NO_CHROMIUM
 from tests.support.passwords import use_fast_hashing
-from tests.support.processes import LiveNode, ProcessFactory, Sandbox
+from tests.support.processes import LiveNode, ProcessFactory
 from tests.support.pulsar import PulsarCluster, start_cluster
 from tests.support.scheduling import LongestFirstScheduling, sort_longest_first
 from tests.support.shared_servers import SharedServers, renew_namespaces
 from tests.support.warm_processes import WarmSandbox
 
-SANDBOX = pytest.StashKey[Sandbox]()
+SANDBOX = pytest.StashKey[WarmSandbox]()
 FAILED = pytest.StashKey[bool]()
 shared_servers = SharedServers()
 SMALL_TABLE_BYTES = 256 * 1024
@@ -169,7 +168,7 @@ def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> 
 
 
 @pytest.fixture(scope="session")
-def sandbox(pytestconfig: pytest.Config) -> Sandbox:
+def sandbox(pytestconfig: pytest.Config) -> WarmSandbox:
     """The running PostgreSQL and Valkey servers of this pytest process."""
     running = pytestconfig.stash[SANDBOX]
     running.start()
@@ -177,7 +176,7 @@ def sandbox(pytestconfig: pytest.Config) -> Sandbox:
 
 
 @pytest.fixture(scope="session")
-def pulsar_cluster(sandbox: Sandbox) -> PulsarCluster:
+def pulsar_cluster(sandbox: WarmSandbox) -> PulsarCluster:
     """The Apache Pulsar broker of this run."""
     return start_cluster(sandbox)
 
@@ -190,9 +189,10 @@ def pulsar_namespace(pulsar_cluster: PulsarCluster) -> str:
 
 @pytest.fixture(scope="session")
 def django_db_modify_db_settings(
-    django_db_modify_db_settings_parallel_suffix: None, sandbox: Sandbox
+    django_db_modify_db_settings_parallel_suffix: None, sandbox: WarmSandbox
 ) -> None:
-    """Start the servers before pytest-django creates the test database."""
+    """Start the servers before pytest-django creates the test database, and give it the template."""
+    connection.settings_dict["TEST"]["TEMPLATE"] = sandbox.template
 
 
 @pytest.fixture(scope="session")
@@ -270,7 +270,7 @@ def _disable_triggers(cursor: CursorWrapper) -> int:
 
 
 @pytest.fixture
-def redis_url(sandbox: Sandbox) -> str:
+def redis_url(sandbox: WarmSandbox) -> str:
     """The URL of Valkey, which is emptied unless shared servers are using it."""
     if not shared_servers.running:
         sandbox.clear_redis()
@@ -278,19 +278,14 @@ def redis_url(sandbox: Sandbox) -> str:
 
 
 @pytest.fixture
-def service_environment(transactional_db: None, redis_url: str, sandbox: Sandbox) -> dict[str, str]:
+def service_environment(transactional_db: None, redis_url: str, sandbox: WarmSandbox) -> dict[str, str]:
     """Environment variables that point a child process at the test database."""
-    values = connection.settings_dict
-    user, password = quote(values["USER"]), quote(values["PASSWORD"])
-    host = f"{values['HOST']}:{values['PORT']}" if values["PORT"] else values["HOST"]
-    query = urlsplit(os.environ["DATABASE_URL"]).query
-    url = f"postgresql://{user}:{password}@{host}/{quote(values['NAME'])}" + (f"?{query}" if query else "")
-    return {**sandbox.environment(), "DATABASE_URL": url}
+    return {**sandbox.environment(), "DATABASE_URL": sandbox.database_url(connection.settings_dict["NAME"])}
 
 
 @pytest.fixture
 def processes(
-    request: pytest.FixtureRequest, sandbox: Sandbox, service_environment: dict[str, str]
+    request: pytest.FixtureRequest, sandbox: WarmSandbox, service_environment: dict[str, str]
 ) -> Iterator[ProcessFactory]:
     """A factory for nodes and workers, for example `processes.node(SCALABLE_PUBSUB_ENABLED="false")`."""
     factory = ProcessFactory(sandbox, service_environment)

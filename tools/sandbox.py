@@ -68,14 +68,17 @@ class Sandbox:
         if self._watchdog is not None:
             return
         self._watchdog = Watchdog()
+        self._start_postgres()
+        if self._embeds_valkey:
+            directory = self.directory / "valkey"
+            self.run(embedded_valkey(directory=directory, port=self._valkey_port, durable=self._durable).spec)
+
+    def _start_postgres(self) -> None:
         if self._embeds_postgres:
             directory = self.directory / "postgres"
             postgres = embedded_postgres(directory=directory, port=self._postgres_port, durable=self._durable)
             self.postgres_settings = postgres.settings
             self.run(postgres.spec)
-        if self._embeds_valkey:
-            directory = self.directory / "valkey"
-            self.run(embedded_valkey(directory=directory, port=self._valkey_port, durable=self._durable).spec)
 
     def run(self, spec: ProcessSpec) -> ManagedProcess:
         """Start a process. The sandbox stops it on exit."""

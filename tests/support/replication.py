@@ -4,16 +4,12 @@ from __future__ import annotations
 
 import copy
 import itertools
-import os
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple, Self
-from urllib.parse import urlsplit
 from uuid import uuid4
 
 import httpx
-import psycopg
 import pytest
-from django.core.management import call_command
 from django.db import DEFAULT_DB_ALIAS, connections
 from django.test import Client
 from django.urls import get_resolver
@@ -37,7 +33,8 @@ from scalable.services.subscriptions.reconcile import clear_bucket_cache
 from scalable.storage.registry import get_storage
 from scalable.storage.types import SegmentKey, StoredBatch
 from scalable.wire.records.batch import Record, decode_batch
-from tests.support.processes import ProcessFactory, Sandbox
+from tests.support.databases import MigratedSandbox
+from tests.support.processes import ProcessFactory
 from tests.support.topology import ACTOR, drive, make_topic, topic_name
 
 TOPIC = topic_name("orders")
@@ -52,11 +49,12 @@ class Site:
     Any blocking httpx client reaches its REST API at `url`. Replace `handle` to inject network faults.
     """
 
-    def __init__(self, name: str, sandbox: Sandbox, template: str) -> None:
+    def __init__(self, name: str, sandbox: MigratedSandbox) -> None:
         self.name, self.url = name, f"http://{name}.test"
         self.handle: Callable[[httpx.Request], httpx.Response] = self.serve
         self.database = f"site_{uuid4().hex}"
-        _execute(f"CREATE DATABASE {self.database} TEMPLATE {template}")
+        self._sandbox = sandbox
+        database_url = sandbox.create_database(self.database)
         self._connection = DatabaseWrapper(
             {**copy.deepcopy(connections[DEFAULT_DB_ALIAS].settings_dict), "NAME": self.database}
         )
@@ -65,7 +63,6 @@ class Site:
         self._client = Client()
         self._previous: list[Any] = []
         self._numbers = itertools.count()
-        database_url = urlsplit(os.environ["DATABASE_URL"])._replace(path=f"/{self.database}").geturl()
         self.processes = ProcessFactory(sandbox, {**sandbox.environment(), "DATABASE_URL": database_url})
 
     def __enter__(self) -> Self:
@@ -136,12 +133,12 @@ class Site:
 
     def back_up(self) -> None:
         self.disconnect()
-        _execute(f"CREATE DATABASE {self.database}_backup TEMPLATE {self.database}")
+        self._sandbox.create_database(f"{self.database}_backup", template=self.database)
 
     def restore(self) -> None:
         self.disconnect()
-        _execute(f"DROP DATABASE {self.database} WITH (FORCE)")
-        _execute(f"ALTER DATABASE {self.database}_backup RENAME TO {self.database}")
+        self._sandbox.drop_database(self.database)
+        self._sandbox.execute(f"ALTER DATABASE {self.database}_backup RENAME TO {self.database}")
 
     def restart(self) -> None:
         """Start a new timeline without losing anything."""
@@ -156,7 +153,7 @@ class Site:
     def remove(self) -> None:
         self.processes.stop()
         self.disconnect()
-        _execute(f"DROP DATABASE {self.database} WITH (FORCE)")
+        self._sandbox.drop_database(self.database)
 
 
 class Message(NamedTuple):
@@ -206,25 +203,18 @@ class Link:
 class Sites:
     """Creates the installations of one test."""
 
-    def __init__(self, sandbox: Sandbox, template: str) -> None:
-        self._sandbox, self._template = sandbox, template
+    def __init__(self, sandbox: MigratedSandbox) -> None:
+        self._sandbox = sandbox
         self.by_host: dict[str, Site] = {}
 
     def add(self, name: str) -> Site:
-        site = self.by_host[f"{name}.test"] = Site(name, self._sandbox, self._template)
+        site = self.by_host[f"{name}.test"] = Site(name, self._sandbox)
         return site
 
 
-def migrated_template(sandbox: Sandbox) -> Site:
-    with Site("template", sandbox, "template1") as site:
-        call_command("migrate", verbosity=0)
-    site.disconnect()
+def running_sites(sandbox: MigratedSandbox, monkeypatch: pytest.MonkeyPatch) -> Iterator[Sites]:
     get_resolver().check()  # Otherwise the first request imports all views, and can miss its deadline.
-    return site
-
-
-def running_sites(sandbox: Sandbox, template: Site, monkeypatch: pytest.MonkeyPatch) -> Iterator[Sites]:
-    sites, send = Sites(sandbox, template.database), httpx.HTTPTransport.handle_request
+    sites, send = Sites(sandbox), httpx.HTTPTransport.handle_request
 
     def route(transport: httpx.HTTPTransport, request: httpx.Request) -> httpx.Response:
         site = sites.by_host.get(request.url.host)
@@ -241,8 +231,3 @@ def _switch(connection: DatabaseWrapper) -> None:
     authorization.rules.clear()
     quotas.invalidate_credits()
     clear_bucket_cache()
-
-
-def _execute(statement: str) -> None:
-    with psycopg.connect(os.environ["DATABASE_URL"], autocommit=True) as connection:
-        connection.execute(statement)

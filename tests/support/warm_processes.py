@@ -14,7 +14,7 @@ from typing import IO
 
 from launch.processes.logs import RotatingLog
 from launch.processes.process import ROOT, ManagedProcess, ProcessSpec, Watchdog
-from tools.sandbox import Sandbox
+from tests.support.databases import MigratedSandbox
 
 PR_SET_CHILD_SUBREAPER = 36
 """The prctl option that makes this process the parent of its orphaned descendants."""
@@ -143,7 +143,7 @@ class WarmProcess(ManagedProcess):
         return WarmChild(pid, os.fdopen(reader, "rb", buffering=0))
 
 
-class WarmSandbox(Sandbox):
+class WarmSandbox(MigratedSandbox):
     """A sandbox that uses the fork server where possible."""
 
     def __init__(self) -> None:

@@ -8,30 +8,20 @@ from typing import TYPE_CHECKING
 import pytest
 from pytest_django import DjangoDbBlocker
 
-from tests.support.processes import Sandbox
+from tests.support.databases import MigratedSandbox
 
 if TYPE_CHECKING:
     from tests.support.replication import Link, Site, Sites
 
 
-@pytest.fixture(scope="session")
-def template_site(sandbox: Sandbox, django_db_blocker: DjangoDbBlocker) -> Iterator[Site]:
-    from tests.support.replication import migrated_template
-
-    with django_db_blocker.unblock():
-        site = migrated_template(sandbox)
-    yield site
-    site.remove()
-
-
 @pytest.fixture
 def sites(
-    sandbox: Sandbox, template_site: Site, django_db_blocker: DjangoDbBlocker, monkeypatch: pytest.MonkeyPatch
+    sandbox: MigratedSandbox, django_db_blocker: DjangoDbBlocker, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[Sites]:
     from tests.support.replication import running_sites
 
     with django_db_blocker.unblock():
-        yield from running_sites(sandbox, template_site, monkeypatch)
+        yield from running_sites(sandbox, monkeypatch)
 
 
 @pytest.fixture

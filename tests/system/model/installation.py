@@ -9,7 +9,8 @@ from anyio.from_thread import BlockingPortal, start_blocking_portal
 
 from scalable.client import Admin
 from tests.support.client.proxy import TcpProxy
-from tests.support.processes import Sandbox, token
+from tests.support.databases import MigratedSandbox
+from tests.support.processes import token
 from tests.support.replication import Site
 
 NAMESPACE = "public/default"
@@ -42,14 +43,14 @@ class Installation:
 
 @contextmanager
 def running_installation(
-    name: str, sandbox: Sandbox, template: Site, *, redis_database: int
+    name: str, sandbox: MigratedSandbox, *, redis_database: int
 ) -> Iterator[Installation]:
     redis_url = urlsplit(sandbox.environment()["REDIS_URL"])._replace(path=f"/{redis_database}").geturl()
     settings = {**SETTINGS, "REDIS_URL": redis_url}
     with ExitStack() as stack:
         portal = stack.enter_context(start_blocking_portal())
         proxy = stack.enter_context(portal.wrap_async_context_manager(TcpProxy()))
-        site = Site(name, sandbox, template.database)
+        site = Site(name, sandbox)
         stack.callback(site.remove)
         node = site.processes.node(SCALABLE_NODE_URL=proxy.url, **settings)
         proxy.target_url = node.url

@@ -11,10 +11,8 @@ from collections.abc import Callable, Iterator
 import hypothesis
 import pytest
 from hypothesis.stateful import run_state_machine_as_test
-from pytest_django import DjangoDbBlocker
 
-from tests.support.processes import Sandbox
-from tests.support.replication import Site, migrated_template
+from tests.support.databases import MigratedSandbox
 from tests.system.model.installation import Installation, running_installation
 from tests.system.model.machines import ReplicatedTopicMachine, TopicMachine
 
@@ -35,22 +33,14 @@ def omit_request_log(caplog: pytest.LogCaptureFixture) -> None:
 
 
 @pytest.fixture(scope="module")
-def template(sandbox: Sandbox, django_db_blocker: DjangoDbBlocker) -> Iterator[Site]:
-    with django_db_blocker.unblock():
-        site = migrated_template(sandbox)
-    yield site
-    site.remove()
-
-
-@pytest.fixture(scope="module")
-def east(sandbox: Sandbox, template: Site) -> Iterator[Installation]:
-    with running_installation("east", sandbox, template, redis_database=1) as installation:
+def east(sandbox: MigratedSandbox) -> Iterator[Installation]:
+    with running_installation("east", sandbox, redis_database=1) as installation:
         yield installation
 
 
 @pytest.fixture(scope="module")
-def west(sandbox: Sandbox, template: Site, east: Installation) -> Iterator[Installation]:
-    with running_installation("west", sandbox, template, redis_database=2) as installation:
+def west(sandbox: MigratedSandbox, east: Installation) -> Iterator[Installation]:
+    with running_installation("west", sandbox, redis_database=2) as installation:
         east.register_peer(installation)
         installation.register_peer(east)
         yield installation
