@@ -37,7 +37,7 @@ from scalable.domain.names import TopicName
 from scalable.domain.replication import LinkState, subscription_name
 from scalable.metadata import topics
 from scalable.metadata.replication import links, peers, progress
-from scalable.metadata.replication.links import Lease
+from scalable.metadata.replication.links import LinkLease
 from scalable.metadata.replication.peers import get_installation, read_signing_key
 from scalable.metadata.timelines import current_timeline
 from scalable.node.executor import drop
@@ -160,7 +160,7 @@ MAX_REASON_LENGTH = 2_000
 class LinkStatus:
     """Writes only changes, so an idle link updates nothing."""
 
-    def __init__(self, lease: Lease) -> None:
+    def __init__(self, lease: LinkLease) -> None:
         self._lease = lease
         self._written: dict[str, Any] = {}
         self._window_started_at = time.monotonic()
@@ -196,7 +196,7 @@ class LinkStatus:
         if status == self._written:
             return
         lease = self._lease
-        links.write_leased(lease, **status)
+        lease.update(**status)
         if state != self._written.get("state"):
             level = logging.WARNING if reason else logging.INFO
             logger.log(
@@ -253,7 +253,7 @@ class PeerState:
 class LinkReplicator:
     """Runs a link for the duration of one lease. Only one thread may use it at a time."""
 
-    def __init__(self, lease: Lease) -> None:
+    def __init__(self, lease: LinkLease) -> None:
         self.lease = lease
         self._cursors = LinkCursors(lease)
         self._status = LinkStatus(lease)
@@ -294,7 +294,7 @@ class LinkReplicator:
         return delay_seconds
 
     def _open(self) -> PeerState:
-        link, topic = links.read_leased(self.lease), topics.read_incarnation(self.lease.incarnation)
+        link, topic = self.lease.read(), topics.read_incarnation(self.lease.incarnation)
         lineage_id, registered = get_installation().lineage_id, peers.read(self.lease.peer)
         peer = PeerTopic(PeerConnection.from_peer(registered), topic.name)
         is_new, age_seconds = link.confirmed is None, links.read_lease_age_seconds(self.lease)
@@ -399,8 +399,8 @@ class Replicator:
         self._process_name = process_name or socket.gethostname()
         self._is_start_recorded = False
         self._name = f"{socket.gethostname()}-{os.getpid()}-{secrets.token_hex(3)}"
-        self._links: dict[Lease, LinkReplicator] = {}
-        self._due_at: dict[Lease, float] = {}
+        self._links: dict[LinkLease, LinkReplicator] = {}
+        self._due_at: dict[LinkLease, float] = {}
         """The time of the next step of each link that is not running."""
         self._running: Counter[str] = Counter()
         self._finished: SimpleQueue[tuple[LinkReplicator, float] | None] = SimpleQueue()
@@ -491,7 +491,7 @@ class Replicator:
             connections.close_all()
 
 
-def find_busy_links(owned: Collection[Lease]) -> set[Lease]:
+def find_busy_links(owned: Collection[LinkLease]) -> set[LinkLease]:
     """Return the links that have messages to send or replicated subscriptions."""
     incarnations = list({lease.incarnation for lease in owned})
     lags, subscribed = get_storage().lags(incarnations=incarnations), progress.filter_topics(incarnations)

@@ -17,9 +17,11 @@ from scalable.domain.attached import (
     RemoteSubscription,
     tenant_prefix,
 )
-from scalable.domain.errors import AttachedClusterNotFound, LeaseLost, TopicNotFound
+from scalable.domain.errors import AttachedClusterNotFound, TopicNotFound
 from scalable.domain.names import NamespaceName, TopicName
+from scalable.metadata import leases
 from scalable.metadata.clock import ClockTimestamp, optional_milliseconds, seconds_from_now, to_datetime
+from scalable.metadata.leases import Lease
 from scalable.models import AttachedCluster, AttachedTopic, Namespace, SegmentLoad, Subscription
 from scalable.models.credentials import Credential
 from scalable.pulsar.client import PulsarConfig
@@ -53,11 +55,9 @@ class ClusterRecord:
 
 
 @dataclass(frozen=True, slots=True)
-class PollLease:
+class PollLease(Lease[AttachedCluster]):
     """A worker's exclusive right to poll a cluster, and the cluster's settings when it was granted."""
 
-    cluster_id: int
-    token: int
     cluster: str
     namespaces: list[str]
     detaching: bool
@@ -150,43 +150,31 @@ def lease_due_cluster(*, interval_seconds: float) -> list[PollLease]:
         Q(next_poll_at=None) | Q(next_poll_at__lte=ClockTimestamp()),
         Q(lease_expires_at=None) | Q(lease_expires_at__lte=ClockTimestamp()),
     )
-    leases = [
-        PollLease(row.pk, row.lease_token + 1, row.name, row.namespaces, row.detaching, row.forced)
-        for row in due.select_for_update(no_key=True, skip_locked=True)
-    ]
-    AttachedCluster.objects.filter(pk__in=[lease.cluster_id for lease in leases]).update(
-        lease_token=F("lease_token") + 1,
-        lease_expires_at=seconds_from_now(LEASE_SECONDS),
-        next_poll_at=seconds_from_now(interval_seconds),
-    )
-    return leases
+    rows = list(due.select_for_update(no_key=True, skip_locked=True))
+    return [_lease_cluster(row, interval_seconds) for row in rows]
+
+
+def _lease_cluster(row: AttachedCluster, interval_seconds: float) -> PollLease:
+    expires_at, next_poll_at = seconds_from_now(LEASE_SECONDS), seconds_from_now(interval_seconds)
+    token = leases.take(AttachedCluster, row.pk, lease_expires_at=expires_at, next_poll_at=next_poll_at).token
+    return PollLease(AttachedCluster, row.pk, token, row.name, row.namespaces, row.detaching, row.forced)
 
 
 def renew_lease(lease: PollLease) -> None:
     """Extend a lease, or raise LeaseLost. This fences the rest of the caller's transaction."""
-    _fenced_update(lease, lease_expires_at=seconds_from_now(LEASE_SECONDS))
+    lease.update(lease_expires_at=seconds_from_now(LEASE_SECONDS))
 
 
 def release_lease(lease: PollLease, *, reachable: bool, error: str | None) -> None:
     """Record the result of a poll, or raise LeaseLost."""
     polled_at = ClockTimestamp() if reachable else F("polled_at")
-    _fenced_update(lease, lease_expires_at=None, reachable=reachable, error=error, polled_at=polled_at)
+    lease.update(lease_expires_at=None, reachable=reachable, error=error, polled_at=polled_at)
 
 
 def take_sample_sequence(lease: PollLease) -> int:
     """Number the sample message that the caller's transaction stores, or raise LeaseLost."""
-    _fenced_update(lease, next_sample_sequence=F("next_sample_sequence") + 1)
-    return AttachedCluster.objects.get(pk=lease.cluster_id).next_sample_sequence - 1
-
-
-def delete_cluster(lease: PollLease) -> None:
-    """Delete a cluster that has no topics, unless the lease was lost."""
-    AttachedCluster.objects.filter(pk=lease.cluster_id, lease_token=lease.token).delete()
-
-
-def _fenced_update(lease: PollLease, **columns: Any) -> None:
-    if not AttachedCluster.objects.filter(pk=lease.cluster_id, lease_token=lease.token).update(**columns):
-        raise LeaseLost(resource=f"Pulsar cluster {lease.cluster}", token=lease.token)
+    lease.update(next_sample_sequence=F("next_sample_sequence") + 1)
+    return lease.read().next_sample_sequence - 1
 
 
 # Mirrors

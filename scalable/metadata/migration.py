@@ -10,7 +10,7 @@ from django.db import transaction
 from django.db.models import F, Q, Sum
 
 from scalable.domain.access import Subject
-from scalable.domain.errors import LeaseLost, MigrationNotFound, TopicMigrating
+from scalable.domain.errors import MigrationNotFound, TopicMigrating
 from scalable.domain.migration import (
     MigrationState,
     PartitionCopy,
@@ -20,7 +20,9 @@ from scalable.domain.migration import (
     source_name,
 )
 from scalable.domain.names import TopicName
+from scalable.metadata import leases
 from scalable.metadata.clock import ClockTimestamp, milliseconds, optional_milliseconds, seconds_from_now
+from scalable.metadata.leases import Lease
 from scalable.models import MigrationPage, TopicMigration
 from scalable.utils import prepared
 
@@ -65,7 +67,7 @@ class MigrationRecord:
     source: TopicName
     state: MigrationState
     details: MigrationDetails
-    lease_token: int
+    lease: Lease[TopicMigration]
     is_blocked: bool
     created_at_ms: int
     ended_at_ms: int | None
@@ -124,8 +126,7 @@ def unfinished() -> list[MigrationRecord]:
 
 def take_over(incarnation: int) -> MigrationRecord:
     """Lock a migration and revoke its lease."""
-    TopicMigration.objects.filter(pk=incarnation).update(lease_token=F("lease_token") + 1)
-    return _to_record(TopicMigration.objects.get(pk=incarnation))
+    return _to_record(leases.take(TopicMigration, incarnation).read())
 
 
 def claim_due(*, lease_seconds: float) -> MigrationRecord | None:
@@ -137,35 +138,30 @@ def claim_due(*, lease_seconds: float) -> MigrationRecord | None:
         )
         if incarnation is None:
             return None
-        TopicMigration.objects.filter(pk=incarnation).update(due_at=seconds_from_now(lease_seconds))
-        return take_over(incarnation)
+        lease = leases.take(TopicMigration, incarnation, due_at=seconds_from_now(lease_seconds))
+        return _to_record(lease.read())
 
 
 def reload(migration: MigrationRecord) -> MigrationRecord:
     """Return a migration without its unsaved changes, or raise LeaseLost."""
-    row = TopicMigration.objects.filter(pk=migration.incarnation, lease_token=migration.lease_token).first()
-    if row is None:
-        raise _lost(migration)
-    return _to_record(row)
+    return _to_record(migration.lease.read())
 
 
 def save(migration: MigrationRecord, *, due_in_seconds: float | None) -> None:
     """Write and lock a migration, or raise LeaseLost. This fences the rest of the transaction."""
-    rows = TopicMigration.objects.filter(pk=migration.incarnation, lease_token=migration.lease_token)
     ends_now = migration.state.is_finished and migration.ended_at_ms is None
-    if not rows.update(
+    migration.lease.update(
         state=migration.state,
         details=msgspec.to_builtins(migration.details),
         due_at=None if due_in_seconds is None else seconds_from_now(due_in_seconds),
         ended_at=ClockTimestamp() if ends_now else F("ended_at"),
-    ):
-        raise _lost(migration)
+    )
 
 
 def repeat_cleanup(incarnation: int) -> None:
     """Make a migration due again if it has finished."""
     rows = TopicMigration.objects.filter(pk=incarnation, ended_at__isnull=False)
-    rows.update(due_at=ClockTimestamp(), lease_token=F("lease_token") + 1)
+    leases.revoke(rows, due_at=ClockTimestamp())
 
 
 def insert_page(
@@ -213,10 +209,6 @@ def delete_pages(incarnation: int) -> None:
     MigrationPage.objects.filter(migration_id=incarnation).delete()
 
 
-def _lost(migration: MigrationRecord) -> LeaseLost:
-    return LeaseLost(resource=f"the migration to {migration.topic}", token=migration.lease_token)
-
-
 def _to_record(row: TopicMigration) -> MigrationRecord:
     return MigrationRecord(
         incarnation=row.pk,
@@ -224,7 +216,7 @@ def _to_record(row: TopicMigration) -> MigrationRecord:
         source=parse_source(row.source),
         state=MigrationState(row.state),
         details=msgspec.convert(row.details, MigrationDetails),
-        lease_token=row.lease_token,
+        lease=Lease(TopicMigration, row.pk, row.lease_token),
         is_blocked=row.due_at is None and row.ended_at is None,
         created_at_ms=milliseconds(row.created_at),
         ended_at_ms=optional_milliseconds(row.ended_at),

@@ -11,7 +11,7 @@ from django.db.models import Count, Exists, F, OuterRef, Q, QuerySet
 from scalable.domain.diagnosis import KINDS, Problem, ProblemKind
 from scalable.domain.errors import WebhookNotFound
 from scalable.domain.webhooks import DeliveryState, EventType, Format
-from scalable.metadata import diagnosis
+from scalable.metadata import diagnosis, leases
 from scalable.metadata.clock import (
     ClockTimestamp,
     database_now,
@@ -19,9 +19,12 @@ from scalable.metadata.clock import (
     optional_milliseconds,
     seconds_from_now,
 )
+from scalable.metadata.leases import Lease
 from scalable.models.credentials import Credential
 from scalable.models.diagnosis import Problem as ProblemRow
 from scalable.models.webhooks import AnnouncedProblem, Webhook, WebhookDelivery
+
+WebhookLease = Lease[Webhook]
 
 
 @dataclass(frozen=True, slots=True)
@@ -210,28 +213,17 @@ def end_backoff(webhook_id: int) -> None:
     _pending(webhook_id).filter(attempts__gt=0).update(next_attempt_at=ClockTimestamp())
 
 
-def take_lease(webhook_id: int, *, seconds: float) -> int:
-    """Lease a locked webhook, and return the lease's token."""
-    rows = Webhook.objects.filter(pk=webhook_id)
-    rows.update(lease_token=F("lease_token") + 1, lease_expires_at=seconds_from_now(seconds))
-    return rows.values_list("lease_token", flat=True).get()
+def take_lease(webhook_id: int, *, seconds: float) -> WebhookLease:
+    return leases.take(Webhook, webhook_id, lease_expires_at=seconds_from_now(seconds))
 
 
 def record_attempt(
-    webhook_id: int,
-    delivery_id: int,
-    *,
-    lease_token: int,
-    status: int | None,
-    error: str | None,
-    retry_seconds: int | None,
-) -> bool:
-    """Lock the webhook, store an outcome and release the lease. Return False if the lease was lost."""
+    lease: WebhookLease, delivery_id: int, *, status: int | None, error: str | None, retry_seconds: int | None
+) -> None:
+    """Lock the webhook, store an outcome and release the lease. Raises LeaseLost."""
     state = "delivered" if error is None else "failed" if retry_seconds is None else "pending"
     counted = {} if state == "pending" else {state: F(state) + 1}
-    leased = Webhook.objects.filter(pk=webhook_id, lease_token=lease_token)
-    if not leased.update(lease_expires_at=None, last_error=error, **counted):
-        return False
+    lease.update(lease_expires_at=None, last_error=error, **counted)
     now = database_now()
     WebhookDelivery.objects.filter(pk=delivery_id).update(
         state=state,
@@ -241,7 +233,6 @@ def record_attempt(
         status=status,
         error=error,
     )
-    return True
 
 
 def trim_log(webhook_id: int, *, keep: int) -> None:

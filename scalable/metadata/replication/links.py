@@ -3,18 +3,18 @@
 from collections import Counter, defaultdict
 from collections.abc import Collection
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from django.db.models import Case, Count, Exists, F, FloatField, Max, OuterRef, Q, QuerySet, Sum, Value, When
 from django.db.models.functions import Cast, Now
 
 from scalable.domain.access import Scope
-from scalable.domain.errors import LeaseLost
 from scalable.domain.names import TopicName
 from scalable.domain.replication import STATES_BY_URGENCY, GapCause, LinkState, subscription_name
-from scalable.metadata import access
+from scalable.metadata import access, leases
 from scalable.metadata.access import TopicSelector
 from scalable.metadata.clock import ClockTimestamp, database_now, milliseconds, optional_milliseconds
+from scalable.metadata.leases import Lease
 from scalable.metadata.replication import rules
 from scalable.metadata.replication.rules import EffectiveRule, RuleKey
 from scalable.models import ReplicationGap, ReplicationLink, ReplicationRule, Subscription
@@ -86,14 +86,8 @@ def write_backlog(link_id: int, *, messages: int, size_bytes: int, lag_seconds: 
 
 def restart(link_ids: Collection[int], **columns: object) -> None:
     """Revoke the leases of locked links, so that replicators start over with the current configuration."""
-    ReplicationLink.objects.filter(pk__in=link_ids).update(
-        lease_token=F("lease_token") + 1,
-        owner="",
-        lease_expires_at=None,
-        state=LinkState.WAITING,
-        reason="",
-        **columns,
-    )
+    rows = ReplicationLink.objects.filter(pk__in=link_ids)
+    leases.revoke(rows, owner="", lease_expires_at=None, state=LinkState.WAITING, reason="", **columns)
 
 
 def delete(link_id: int) -> None:
@@ -160,21 +154,19 @@ WHERE id = ANY (ARRAY(
     WHERE NOT paused FOR NO KEY UPDATE OF scalable_replicationlink SKIP LOCKED))
 """
 _OWNED = """
-SELECT link.id, link.owner, link.lease_token, link.topic_id, peer.name
+SELECT link.id, link.lease_token, link.topic_id, peer.name
 FROM scalable_replicationlink link JOIN scalable_peer peer ON peer.id = link.peer_id
 WHERE link.owner = %s AND NOT link.paused
 """
 
 
-class Lease(NamedTuple):
-    link_id: int
-    owner: str
-    token: int
+@dataclass(frozen=True, slots=True)
+class LinkLease(Lease[ReplicationLink]):
     incarnation: int
     peer: str
 
 
-def acquire_leases(owner: str, *, lease_seconds: float) -> list[Lease]:
+def acquire_leases(owner: str, *, lease_seconds: float) -> list[LinkLease]:
     """Renew a replicator's leases, take its share of the other links, and return all its leases.
 
     It takes every free link, and links of any replicator that has at least two more than itself.
@@ -193,48 +185,25 @@ def acquire_leases(owner: str, *, lease_seconds: float) -> list[Lease]:
     if wanted:
         values = {"owner": owner, "seconds": lease_seconds, "ids": [*wanted], "tokens": [*wanted.values()]}
         prepared.execute(_EXTEND_LEASES, values)
-    return [Lease(*row) for row in prepared.execute(_OWNED, [owner])]
+    return [LinkLease(ReplicationLink, *row) for row in prepared.execute(_OWNED, [owner])]
 
 
 def release_leases(owner: str) -> None:
     """Free a replicator's links, so that another one need not wait for the leases to expire."""
-    ReplicationLink.objects.filter(owner=owner).update(
-        owner="", lease_expires_at=None, msg_rate=0, byte_rate=0
-    )
+    rows = ReplicationLink.objects.filter(owner=owner)
+    leases.revoke(rows, owner="", lease_expires_at=None, msg_rate=0, byte_rate=0)
 
 
-def read_leased(lease: Lease) -> ReplicationLink:
-    """Return the link. Raises LeaseLost."""
-    link = ReplicationLink.objects.filter(**_fence(lease)).first()
-    if link is None:
-        raise _lost(lease)
-    return link
-
-
-def read_lease_age_seconds(lease: Lease) -> float:
+def read_lease_age_seconds(lease: LinkLease) -> float:
     """Return the age of the link, which is that of its reserved subscription. Raises LeaseLost."""
     row = Subscription.objects.filter(topic_id=lease.incarnation, name=subscription_name(lease.peer)).first()
     if row is None:
-        raise _lost(lease)
+        raise lease.lost_error()
     return max(0.0, (database_now() - row.created_at).total_seconds())
-
-
-def write_leased(lease: Lease, **columns: Any) -> None:
-    """Update the link. Inside a transaction, this prevents a takeover until the commit. Raises LeaseLost."""
-    if not ReplicationLink.objects.filter(**_fence(lease)).update(**columns):
-        raise _lost(lease)
 
 
 def find_link(link_id: int) -> ReplicationLink | None:
     return ReplicationLink.objects.select_related("peer").filter(pk=link_id).first()
-
-
-def _fence(lease: Lease) -> dict[str, object]:
-    return {"pk": lease.link_id, "owner": lease.owner, "lease_token": lease.token}
-
-
-def _lost(lease: Lease) -> LeaseLost:
-    return LeaseLost(resource=f"replication link {lease.link_id}", token=lease.token)
 
 
 # Status

@@ -50,7 +50,7 @@ def create_mirror(lease: PollLease, remote_name: TopicName, remote: RemoteTopic)
     topic = topics.insert(name=name, layout=layout, properties=remote.properties, created_at=database_now())
     topics.increment_revision(topic.incarnation, **_cooldown_columns(layout, after_epoch=offset))
     attached.insert_mirror(
-        topic.incarnation, cluster_id=lease.cluster_id, remote_name=remote_name, epoch_offset=offset
+        topic.incarnation, cluster_id=lease.row_id, remote_name=remote_name, epoch_offset=offset
     )
     events.publish(events.NamespaceChanged(name.tenant, name.namespace))
     return attached.read_mirror(topic.incarnation)

@@ -185,7 +185,7 @@ class _Poll:
         if attached.list_mirrors(self.lease.cluster):
             return False
         mirror.delete_empty_namespaces(self.lease, keep=())
-        attached.delete_cluster(self.lease)
+        self.lease.delete()
         return True
 
     @contextmanager
@@ -345,7 +345,7 @@ def publish_samples(lease: PollLease, samples: Sequence[Sample], *, at_ms: int) 
     for start in range(0, len(samples), MAX_SAMPLES):
         with transaction.atomic():
             message = SampleMessage(
-                node=f"{POLLER_PREFIX}{lease.cluster_id}",
+                node=f"{POLLER_PREFIX}{lease.row_id}",
                 sequence=attached.take_sample_sequence(lease),
                 at_ms=at_ms,
                 every_ms=round(settings.SCALABLE_ATTACHED_POLL_SECONDS * 1000),

@@ -29,8 +29,7 @@ from scalable.domain.schemas import MAX_VERSIONS, Schema
 from scalable.domain.segments import Segment
 from scalable.domain.subscriptions.assignment import assignable
 from scalable.metadata import subscriptions, timelines, topics
-from scalable.metadata.replication import links
-from scalable.metadata.replication.links import Lease, record_gap
+from scalable.metadata.replication.links import LinkLease, record_gap
 from scalable.metadata.replication.peers import get_installation
 from scalable.metadata.schemas import find as find_schema
 from scalable.metadata.topics import TopicRecord
@@ -254,7 +253,7 @@ class Confirmed(msgspec.Struct, frozen=True):
 class LinkCursors:
     """The cursors of a link's reserved subscription."""
 
-    def __init__(self, lease: Lease) -> None:
+    def __init__(self, lease: LinkLease) -> None:
         self._lease = lease
         self._name = subscription_name(lease.peer)
         self._generations: dict[int, int] = {}
@@ -280,7 +279,7 @@ class LinkCursors:
             return
         with transaction.atomic():
             total = F("replicated_messages") + messages
-            links.write_leased(self._lease, confirmed=confirmed.to_json(), replicated_messages=total)
+            self._lease.update(confirmed=confirmed.to_json(), replicated_messages=total)
             positions = get_storage().try_acknowledge(incarnation=incarnation, acks=acks)
         has_drained = any(reached.is_finished(ack.segment_id) for ack in acks)
         if None in positions or len(self._generations) > len(cursors):
@@ -313,13 +312,13 @@ def sign(key: bytes, peer_lineage_id: str, state: SourceState) -> str:
     return hmac.new(key, msgspec.json.encode(fields), "sha256").hexdigest()
 
 
-def resume_link(lease: Lease, replica: ReplicaState, sign: Callable[[SourceState], str]) -> SourceState:
+def resume_link(lease: LinkLease, replica: ReplicaState, sign: Callable[[SourceState], str]) -> SourceState:
     """Return the state to continue from, after recording any gap and rewinding to what the peer lacks.
 
     Raises LeaseLost, also after giving a restored installation its new id.
     """
     timeline, installation_id = timelines.current_timeline(), get_installation().installation_id
-    link, topic, stored = links.read_leased(lease), topics.read_incarnation(lease.incarnation), replica.source
+    link, topic, stored = lease.read(), topics.read_incarnation(lease.incarnation), replica.source
     confirmed = Confirmed.from_json(link.confirmed)
     known = confirmed.progress if confirmed else LinkPosition()
     reached, surviving, has_replicated = LinkPosition(), None, False
@@ -336,14 +335,14 @@ def resume_link(lease: Lease, replica: ReplicaState, sign: Callable[[SourceState
         reached = surviving = known
     elif stored and stored.progress != LinkPosition():
         detail = "The topic was recreated here. The peer keeps any messages that the deleted topic had sent."
-        record_gap(lease.link_id, GapCause.TOPIC_RECREATED, detail=detail)
+        record_gap(lease.row_id, GapCause.TOPIC_RECREATED, detail=detail)
     peer_is_behind = not reached.covers(known)
 
     if stored and surviving is not None:
         if stored.installation_id == installation_id:
             renew_installation(installation_id, evidence=f"Peer {lease.peer} is ahead of {topic.name}.")
             raise LeaseLost(resource=f"installation id {installation_id}", token=lease.token)
-        record_gap(lease.link_id, cause, detail=detail)
+        record_gap(lease.row_id, cause, detail=detail)
         reached = surviving if peer_is_behind else surviving.advance({}, known.finished)
 
     current, pruned = (
@@ -360,21 +359,21 @@ def resume_link(lease: Lease, replica: ReplicaState, sign: Callable[[SourceState
         _rewind(lease, current, known, GapCause.DROPPED)
     else:
         with transaction.atomic():
-            links.write_leased(lease, confirmed=current.to_json())
+            lease.update(confirmed=current.to_json())
             if confirmed is None:
                 _record_kept_jobs(lease)
     reached = _retire(reached, pruned)  # A later rewind must not count these segments again.
     return SourceState(installation_id, topic.incarnation, topic.created_at_ms, timeline, reached)
 
 
-def _record_kept_jobs(lease: Lease) -> None:
+def _record_kept_jobs(lease: LinkLease) -> None:
     """Report the jobs that a trim had already passed when the link began. Only their queues can read them."""
     if any(cursor.first_offset < cursor.start_offset for cursor in LinkCursors(lease).read().values()):
         detail = "Unfinished jobs from before the replication began stay on this installation."
-        record_gap(lease.link_id, GapCause.DROPPED, detail=detail)
+        record_gap(lease.row_id, GapCause.DROPPED, detail=detail)
 
 
-def _rewind(lease: Lease, current: Confirmed, known: LinkPosition, cause: GapCause) -> None:
+def _rewind(lease: LinkLease, current: Confirmed, known: LinkPosition, cause: GapCause) -> None:
     """Move the cursors back to the peer's position, and record a gap for messages that no longer exist."""
     reached, name = current.progress, subscription_name(lease.peer)
     with transaction.atomic():
@@ -383,7 +382,7 @@ def _rewind(lease: Lease, current: Confirmed, known: LinkPosition, cause: GapCau
         if record is None:
             raise SubscriptionNotFound(subscription=name)
         subscription = subscriptions.lock(record.subscription_id)
-        links.write_leased(lease, confirmed=current.to_json())
+        lease.update(confirmed=current.to_json())
         deleted, moved = 0, []
         for key, cursor in LinkCursors(lease).read().items():
             if reached.is_finished(key):
@@ -405,7 +404,7 @@ def _rewind(lease: Lease, current: Confirmed, known: LinkPosition, cause: GapCau
         if deleted or lacks_uncounted:
             detail = "The peer lacks messages that retention has deleted here."
             suffix = " The count may leave out old segments." if lacks_uncounted else ""
-            record_gap(lease.link_id, cause, messages=deleted, detail=detail + suffix)
+            record_gap(lease.row_id, cause, messages=deleted, detail=detail + suffix)
     if moved:
         logger.warning("Sending messages of %s to peer %s again (%s)", topic.name, lease.peer, cause)
 

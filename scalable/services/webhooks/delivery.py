@@ -14,10 +14,10 @@ import httpx
 from django.db import Error, connection, transaction
 
 from scalable import events
-from scalable.domain.errors import CredentialUnreadable, WebhookNotFound
+from scalable.domain.errors import CredentialUnreadable, LeaseLost, WebhookNotFound
 from scalable.domain.webhooks import build_payload, retry_delay_seconds, sign
 from scalable.metadata import webhooks
-from scalable.metadata.webhooks import DeliveryRecord, WebhookRecord
+from scalable.metadata.webhooks import DeliveryRecord, WebhookLease, WebhookRecord
 
 logger = logging.getLogger(__name__)
 
@@ -50,7 +50,7 @@ def announce() -> None:
 class _Claim:
     webhook: WebhookRecord
     delivery: DeliveryRecord
-    lease_token: int
+    lease: WebhookLease
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,6 +93,9 @@ def _send_all(claim: _Claim | None) -> None:
             with closing(connection):  # Do not keep a pooled connection while waiting for the receiver.
                 _record(claim, outcome)
                 claim = _claim(name)
+        except LeaseLost:
+            logger.info("Webhook %s was deleted, or another worker has taken it over", name)
+            return
         except Error as error:
             logger.warning("Could not update webhook %s, so it may get a duplicate: %s", name, error)
             return
@@ -107,17 +110,16 @@ def _record(claim: _Claim, outcome: _Outcome) -> None:
         status=outcome.status,
         retry_after_seconds=outcome.retry_after_seconds,
     )
-    if webhooks.record_attempt(
-        webhook_id,
+    webhooks.record_attempt(
+        claim.lease,
         delivery.delivery_id,
-        lease_token=claim.lease_token,
         status=outcome.status,
         error=outcome.error,
         retry_seconds=retry_seconds,
-    ):
-        webhooks.trim_log(webhook_id, keep=LOG_SIZE)
-        if outcome.error is None:  # A test has shown that the receiver is back.
-            webhooks.end_backoff(webhook_id)
+    )
+    webhooks.trim_log(webhook_id, keep=LOG_SIZE)
+    if outcome.error is None:  # A test has shown that the receiver is back.
+        webhooks.end_backoff(webhook_id)
 
 
 def _attempt(webhook: WebhookRecord, delivery: DeliveryRecord) -> _Outcome:

@@ -13,7 +13,7 @@ from tests.support.waiting import wait_until
 def test_links_are_shared_evenly_and_then_stay(east: Site, west: Site) -> None:
     east.replicate_to(west)
 
-    def poll(owners: str) -> list[set[links.Lease]]:
+    def poll(owners: str) -> list[set[links.LinkLease]]:
         return [set(links.acquire_leases(owner, lease_seconds=3600)) for owner in owners]
 
     with east:
