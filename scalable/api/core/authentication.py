@@ -14,7 +14,7 @@ from rest_framework.throttling import BaseThrottle
 from scalable.api.core.access_log import ACTOR_KEY
 from scalable.api.core.endpoint import Endpoint
 from scalable.api.core.errors import AUTHENTICATE_HEADER
-from scalable.api.core.throttling import address_key, request_buckets
+from scalable.api.core.throttling import address_key, request_limiter
 from scalable.domain.access import Scope, Subject, user_role
 from scalable.domain.errors import ProviderUnavailable, Unauthenticated
 from scalable.services.access import authorization, identity
@@ -98,7 +98,7 @@ class CertificateAuthentication(BaseAuthentication):
 
 
 def _count_failure(request: Request) -> None:
-    request_buckets.take(f"address {address_key(request.META.get('REMOTE_ADDR', ''))}")
+    request_limiter.admit(f"address {address_key(request.META.get('REMOTE_ADDR', ''))}")
 
 
 def user_to_subject(user: "TokenUser | AbstractBaseUser | AnonymousUser") -> Subject | None:
@@ -120,7 +120,7 @@ class RoleThrottle(BaseThrottle):
 
     def allow_request(self, request: Request, view: "APIView") -> bool:
         if (subject := user_to_subject(request.user)) is not None:
-            request_buckets.take(f"role {subject.role}")
+            request_limiter.admit(f"role {subject.role}")
         return True
 
 

@@ -1,10 +1,8 @@
 """Let a request wait for an operation, with a timeout and without holding a database connection."""
 
-import threading
 import time
-from collections import Counter
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import AbstractContextManager, suppress
 from functools import partial
 
 from django.conf import settings
@@ -28,17 +26,14 @@ from scalable.node import fairness
 from scalable.node.notifier import notifier, operation_key
 from scalable.services.operations import requests as operation_requests
 from scalable.services.operations.requests import OperationRecord
-from scalable.utils.threads import release_before_waiting
+from scalable.utils.threads import ConcurrencyLimit, release_before_waiting
 from scalable.wire import rest
 
 IN_USE_DELAYS_SECONDS = (0.05, 0.2, 0.5, 1.0)
-WAITING_REQUESTS_MAX = 64
-"""Per tenant."""
 PREFERENCE_HEADER = "Preference-Applied"
 RESPOND_ASYNC = "respond-async"
 
-_waiting: Counter[fairness.TenantAllocation] = Counter()
-_lock = threading.Lock()
+_waiting = ConcurrencyLimit(per_tenant=64)
 
 
 def run_operation(request: Request, start: Callable[[], OperationRecord]) -> Accepted[rest.Operation] | None:
@@ -114,20 +109,10 @@ def _is_finished_or_deleted(name: TopicName, operation_id: str) -> bool | None:
     return operation.outcome is not None or None
 
 
-@contextmanager
-def _wait_slot() -> Iterator[None]:
+def _wait_slot() -> AbstractContextManager[None]:
     # Callers take a slot before they create the operation, so a rejected request changes nothing.
-    caller = fairness.current()
-    with _lock:
-        if _waiting[caller.allocation] >= WAITING_REQUESTS_MAX:
-            name = "requests that wait for an operation"
-            raise fairness.refusal(caller, "sleeping requests", f"{name} per tenant", WAITING_REQUESTS_MAX)
-        _waiting[caller.allocation] += 1
-    try:
-        yield
-    finally:
-        with _lock:
-            fairness.add_count(_waiting, caller.allocation, -1)
+    caller, name = fairness.current(), "requests that wait for an operation per tenant"
+    return _waiting.slot(caller.allocation, partial(fairness.refusal, caller, "sleeping requests", name))
 
 
 def _wait_until_finished(started: OperationRecord) -> OperationRecord:

@@ -18,6 +18,7 @@ from websockets.frames import CloseCode, Frame
 from scalable.api.middleware.body_limits import body_limit_seconds
 from scalable.api.server.transport import FairTransport
 from scalable.domain.errors import FrameTooLarge, ScalableError, TooManyRequests
+from scalable.domain.limits import Meter
 from scalable.node import fairness, memory
 from scalable.node.fairness import Reservation
 from scalable.wire.frames import ErrorFrame, encode
@@ -50,13 +51,13 @@ class BoundedSocket(WebSocketsSansIOProtocol):
     _partial_header = b""
     _message_bytes = 0
     _message_since = 0.0
-    _controls = 0
-    _controls_since = 0.0
+    _controls: Meter
     _has_received = False
     _has_sent: Callable[[], bool]
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         raw, limit_seconds = cast(asyncio.Transport, transport), settings.SCALABLE_SOCKET_SEND_SECONDS
+        self._controls = Meter(CONTROLS_PER_SECOND_MAX)
         self._fair = FairTransport(
             raw, self.loop, self._parse, close_timeout_seconds=limit_seconds, on_overflow=self._refuse
         )
@@ -294,12 +295,10 @@ class BoundedSocket(WebSocketsSansIOProtocol):
         if not self.frames:
             self._begin_message()
         now = self.loop.time()
-        if now - self._controls_since >= 1:
-            self._controls, self._controls_since = 0, now
-        self._controls += 1
-        if self._controls > CONTROLS_PER_SECOND_MAX:
+        self._controls.add(1, now)
+        if is_exceeded := self._controls.wait_seconds(now) > 0:
             self._fail(CloseCode.POLICY_VIOLATION, "too many pings and pongs")
-        return self._controls > CONTROLS_PER_SECOND_MAX
+        return is_exceeded
 
     def _fail(self, code: CloseCode, reason: str) -> None:
         self.conn.fail(code, reason)

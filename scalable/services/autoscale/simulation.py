@@ -1,6 +1,5 @@
 """Compare a topic's policy with a proposed one on the topic's recorded load."""
 
-import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -30,14 +29,13 @@ from scalable.replay.recorded import Period, PolicyRun, Recording, estimate_peak
 from scalable.replay.traces import Series
 from scalable.services.load import MAX_ROLLUPS_READ
 from scalable.services.policies import resolve_auto_scale_policy, resolve_retention
+from scalable.utils.threads import ConcurrencyLimit
 
 MAX_CONCURRENT = 3
 MAX_CONCURRENT_PER_TENANT = 2
 MAX_CPU_SECONDS = 10.0
 
-_lock = threading.Lock()
-_running: list[str] = []
-"""The tenant of each running simulation."""
+_running = ConcurrencyLimit(per_tenant=MAX_CONCURRENT_PER_TENANT, total=MAX_CONCURRENT)
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,21 +84,12 @@ def _cpu_budget(tenant: str, window_seconds: int) -> Iterator[Callable[[], None]
             problem = "the simulation takes too long, so choose a shorter window or a lower maxSegments"
             raise InvalidParameter(parameter="windowSeconds", value=window_seconds, problem=problem)
 
-    with _lock:
-        for count, limit in (
-            (len(_running), MAX_CONCURRENT),
-            (_running.count(tenant), MAX_CONCURRENT_PER_TENANT),
-        ):
-            if count >= limit:
-                raise TooManyRequests(
-                    limit=limit, limit_name="running simulations", retry_after_seconds=MAX_CPU_SECONDS
-                )
-        _running.append(tenant)
-    try:
+    with _running.slot(tenant, _too_many_error):
         yield check
-    finally:
-        with _lock:
-            _running.remove(tenant)
+
+
+def _too_many_error(limit: int) -> TooManyRequests:
+    return TooManyRequests(limit=limit, limit_name="running simulations", retry_after_seconds=MAX_CPU_SECONDS)
 
 
 def _read_rollups(incarnation: int, window: TimeRange) -> Sequence[RollupRecord]:

@@ -8,7 +8,7 @@ from django.contrib.auth.models import User
 from django.test import Client
 from pytest_django.fixtures import Settings
 
-from scalable.api.core.throttling import MAX_CALLERS, TokenBuckets, address_key, request_buckets
+from scalable.api.core.throttling import MAX_CALLERS, RequestLimiter, address_key, request_limiter
 from scalable.domain.errors import TooManyRequests
 from scalable.models.audit import AuditEvent
 from tests.support.rest.client import NAMESPACE, Rest
@@ -20,37 +20,37 @@ PASSWORD = "correct horse battery"
 # Requests.
 
 
-def test_token_bucket_empties_and_refills(settings: Settings) -> None:
+def test_caller_gets_a_burst_and_then_the_rate(settings: Settings) -> None:
     settings.SCALABLE_REQUESTS_PER_SECOND = 2
     now = 100.0
-    buckets = TokenBuckets(lambda: now)
+    limiter = RequestLimiter(lambda: now)
     for _ in range(4):
-        buckets.take("one")
+        limiter.admit("one")
     with pytest.raises(TooManyRequests) as rejected:
-        buckets.take("one")
+        limiter.admit("one")
     assert (rejected.value.limit, rejected.value.retry_after_seconds) == (2, 0.5)
-    buckets.take("other")
+    limiter.admit("other")
     now += 0.5
-    buckets.take("one")
+    limiter.admit("one")
     with pytest.raises(TooManyRequests):
-        buckets.take("one")
+        limiter.admit("one")
 
 
 def test_bucket_count_is_bounded(settings: Settings) -> None:
     settings.SCALABLE_REQUESTS_PER_SECOND = 1
-    buckets = TokenBuckets(lambda: 0.0)
+    limiter = RequestLimiter(lambda: 0.0)
     for number in range(MAX_CALLERS + 10):
-        buckets.take(str(number))
-    assert len(buckets._buckets) == MAX_CALLERS
+        limiter.admit(str(number))
+    assert len(limiter._meters) == MAX_CALLERS
 
 
 @pytest.fixture
 def low_rate_limit(settings: Settings) -> Iterator[None]:
     """Allow one request per caller."""
     settings.SCALABLE_REQUESTS_PER_SECOND = 0.001
-    request_buckets._buckets.clear()
+    request_limiter._meters.clear()
     yield
-    request_buckets._buckets.clear()
+    request_limiter._meters.clear()
 
 
 def test_throttled_request_has_retry_after(db: None, low_rate_limit: None) -> None:

@@ -45,7 +45,7 @@ BROKEN = {
         raw_frame(BINARY, final=False) + raw_frame(CONTINUATION, final=False) * FRAGMENTS_MAX,
         1008,
     ),
-    "many pings": (raw_frame(PING) * (CONTROLS_PER_SECOND_MAX + 1), 1008),
+    "many pings": (raw_frame(PING) * 2 * CONTROLS_PER_SECOND_MAX, 1008),
     "invalid UTF-8 after close": (raw_frame(CLOSE, b"\x03\xe8") + raw_frame(TEXT, INVALID_UTF8), 1000),
 }
 LONG = {
