@@ -14,18 +14,19 @@ from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.backends.utils import CursorDebugWrapper, CursorWrapper
 
 Row = tuple[Any, ...]
+Values = Sequence[Any] | Mapping[str, Any]
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
 
 
-class PreparedCursor(psycopg.Cursor[Row]):
-    """Prepares a statement on first use, unless SCALABLE_PREPARED_STATEMENTS is off. Results are binary."""
+class _Cursor(psycopg.Cursor[Row]):
+    """Binds parameters on the server, and receives binary results. Django's cursors do neither."""
 
-    def execute(
-        self, query: Any, params: Any = None, *, prepare: bool | None = True, binary: bool | None = True
-    ) -> Self:
+    prepare: bool
+
+    def execute(self, query: Any, params: Any = None, **_: Any) -> Self:
         try:
-            return super().execute(query, params, prepare=prepare, binary=binary)
+            return super().execute(query, params, prepare=self.prepare, binary=True)
         except psycopg.errors.FeatureNotSupported as error:
             if error.diag.source_function != "RevalidateCachedQuery":
                 raise
@@ -34,19 +35,33 @@ class PreparedCursor(psycopg.Cursor[Row]):
             raise psycopg.OperationalError("A migration changed a statement's result type.") from error
 
 
-def execute(statement: str, values: Sequence[Any] | Mapping[str, Any] = ()) -> list[Row]:
-    """Run one statement and return its rows, if it has any. Raises Django's database errors.
+def run(statement: str, values: Values = (), *, prepare: bool) -> psycopg.Cursor[Row]:
+    """Run one statement and return its cursor. Raises Django's database errors.
+
+    `prepare` lets PostgreSQL keep the plan, unless SCALABLE_PREPARED_STATEMENTS is off. A plan that was made
+    for an empty table scans the whole table until the next ANALYZE. So do not prepare a statement that reads
+    or joins a table that grows with traffic. The SQL functions forbid such plans, so calls of them are safe.
 
     JSON columns are decoded. Wrap JSON parameters in `psycopg.types.json.Jsonb`.
     """
     connection = connections[DEFAULT_DB_ALIAS]
     connection.ensure_connection()
+    connection.validate_no_broken_transaction()
     with connection.wrap_database_errors:
-        cursor = PreparedCursor(connection.connection)
+        cursor = _Cursor(connection.connection)
+        cursor.prepare = prepare
+        if not (connection.queries_logged or connection.execute_wrappers):
+            return cursor.execute(statement, values)
     # The wrappers make the statement visible to Django's query log and instrumentation.
     log = CursorDebugWrapper(cursor, connection).debug_sql
     with log(statement, values) if connection.queries_logged else nullcontext():
         CursorWrapper(cursor, connection).execute(statement, values)
+    return cursor
+
+
+def execute(statement: str, values: Values = (), *, prepare: bool = True) -> list[Row]:
+    """Like `run`, but return the rows, if the statement has any."""
+    cursor = run(statement, values, prepare=prepare)
     return [] if cursor.rownumber is None else cursor.fetchall()
 
 

@@ -1,5 +1,6 @@
 """Helpers for tests that use segment storage directly."""
 
+import re
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import cache, partial
@@ -7,6 +8,7 @@ from itertools import count, islice
 from typing import TypeVar
 
 from django.db import connections
+from django.test.utils import CaptureQueriesContext
 
 from scalable.domain.keyspace import FULL_RANGE, HashRange, key_hash, segment_hash
 from scalable.storage.registry import SegmentStorage
@@ -117,3 +119,8 @@ def in_threads(functions: Sequence[Callable[[], Result]]) -> list[Result]:
 
     with ThreadPoolExecutor(len(functions)) as pool:
         return [future.result(60) for future in [pool.submit(run, function) for function in functions]]
+
+
+def storage_statements(queries: CaptureQueriesContext) -> list[str]:
+    """Return the captured statements that use the storage's tables or functions."""
+    return [each["sql"] for each in queries if re.search(r"\b(FROM|JOIN|SELECT) segment_(?!id)", each["sql"])]

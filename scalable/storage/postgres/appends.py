@@ -34,6 +34,7 @@ from scalable.storage.types import (
     SequenceUse,
     TransactionRef,
 )
+from scalable.utils import prepared
 from scalable.wire.records.deduplication import SequenceRange, flatten
 from scalable.wire.records.header import NO_SEQUENCE, BatchHeader
 from scalable.wire.records.validation import validate_batch
@@ -210,7 +211,7 @@ class Appends(PostgresBase):
         Only `fully` waits for producers. A request that is not stored because of a lock gets LogLocked.
         """
         group = AppendGroup(requests)
-        (results,) = self._execute(APPEND, {**group.parameters, "wait": wait}, prepare=True).fetchall()
+        (results,) = prepared.run(APPEND, {**group.parameters, "wait": wait}, prepare=True).fetchall()
         return [
             self._resolve(each.error, requests[index], each.batch, "never" if index else wait)
             if isinstance(each, Refusal)
@@ -264,7 +265,7 @@ class Appends(PostgresBase):
         return _partly_duplicate_error(key, batch.header, sequences)
 
     def _find_log(self, key: SegmentKey) -> tuple[int, HashRange, bool]:
-        row = self._execute(_LOG, key_parameters(key), prepare=True).fetchone()
+        row = prepared.run(_LOG, key_parameters(key), prepare=True).fetchone()
         if row is None:
             raise SegmentStoreMissing(segment_id=key.segment_id)
         log_id, start, end, terminated = row
@@ -272,7 +273,7 @@ class Appends(PostgresBase):
 
     def _read_sequences(self, log_id: int, producer: str | None, role: str) -> list[SequenceRange]:
         parameters = {"log_id": log_id, "producer": producer, "role": role}
-        return [SequenceRange(*row) for row in self._execute(_PRODUCER_SEQUENCES, parameters, prepare=False)]
+        return [SequenceRange(*row) for row in prepared.run(_PRODUCER_SEQUENCES, parameters, prepare=False)]
 
 
 class ProducerStore(PostgresBase):
@@ -281,7 +282,7 @@ class ProducerStore(PostgresBase):
     def last_sequence(self, *, incarnation: int, producer: str, role: str) -> int:
         """Return a producer's highest stored sequence, or -1."""
         parameters = {"incarnation": incarnation, "producer": producer, "role": role}
-        ((sequence,),) = self._execute(_LAST_SEQUENCE, parameters, prepare=False).fetchall()
+        ((sequence,),) = prepared.run(_LAST_SEQUENCE, parameters, prepare=False).fetchall()
         return int(sequence)
 
     def find_sequence(
@@ -289,7 +290,7 @@ class ProducerStore(PostgresBase):
     ) -> SequenceUse:
         parameters = {"incarnation": incarnation, "producer": producer, "role": role}
         use = {"sequence": sequence, "transaction_id": transaction_id}
-        (row,) = self._execute(_SEQUENCE_USE, parameters | use, prepare=False).fetchall()
+        (row,) = prepared.run(_SEQUENCE_USE, parameters | use, prepare=False).fetchall()
         return SequenceUse(*row)
 
     def delete_producer(
@@ -297,18 +298,18 @@ class ProducerStore(PostgresBase):
     ) -> bool:
         """Delete a producer's state and return whether it had any. `role` and `expiry` filter unless None."""
         parameters = {"incarnation": incarnation, "producer": producer, "role": role, "expiry": expiry}
-        return self._execute(_DELETE_PRODUCER, parameters, prepare=False).rowcount > 0
+        return prepared.run(_DELETE_PRODUCER, parameters, prepare=False).rowcount > 0
 
     def transfer_producers(self, role: str, *, new_role: str | None) -> None:
         """Move a role's state in all topics to `new_role`, which keeps its own. None deletes the state."""
         if new_role is not None:
-            self._execute(_RENAME_PRODUCER_ROLE, {"role": role, "new_role": new_role}, prepare=False)
-        self._execute(_DELETE_PRODUCER_ROLE, {"role": role}, prepare=False)
+            prepared.run(_RENAME_PRODUCER_ROLE, {"role": role, "new_role": new_role}, prepare=False)
+        prepared.run(_DELETE_PRODUCER_ROLE, {"role": role}, prepare=False)
 
     def expire_producers(self, *, expiry: DeduplicationExpiry, idle_seconds: float, limit: int) -> int:
         """Delete the state of up to `limit` idle producers of any topic. Return the count."""
         parameters = {"expiry": expiry, "idle_seconds": idle_seconds, "limit": limit}
-        return self._execute(_EXPIRE_PRODUCERS, parameters, prepare=False).rowcount
+        return prepared.run(_EXPIRE_PRODUCERS, parameters, prepare=False).rowcount
 
 
 def validate_batches(segment_id: int, batches: Sequence[bytes]) -> list[NewBatch]:

@@ -1,16 +1,9 @@
-"""Run the statements of the storage. The functions that they call are defined in `sql/`."""
-
-from collections.abc import Mapping
-from typing import TypeVar
-
-import psycopg
-from django.db import DEFAULT_DB_ALIAS, connections
+"""What the parts of the storage share. The SQL functions that they call are defined in `sql/`."""
 
 from scalable.domain.errors import SegmentStoreMissing, SegmentTerminated, SubscriptionNotFound
 from scalable.storage.types import MAX_ACKNOWLEDGED_RANGES, CursorState, Ranges, SegmentKey
-from scalable.utils.prepared import PreparedCursor, Query, Row
-
-T = TypeVar("T")
+from scalable.utils import prepared
+from scalable.utils.prepared import Row
 
 CURSORS = """
 SELECT * FROM segment_cursors(
@@ -19,30 +12,11 @@ SELECT * FROM segment_cursors(
 
 
 class PostgresBase:
-    """Runs queries on the Django connection of the current thread."""
-
-    def _execute(self, statement: str, values: Mapping[str, object], *, prepare: bool) -> psycopg.Cursor[Row]:
-        """Run a statement. `prepare` says whether PostgreSQL may keep its plan.
-
-        A plan that was made for an empty table scans the whole table until the next ANALYZE. So do not
-        prepare a statement that joins tables, or that reads a table that grows with traffic. The SQL
-        functions forbid such plans, so calls of them are safe.
-        """
-        # Bypass Django's cursor to get prepared statements, server-side binding and binary results.
-        connection = connections[DEFAULT_DB_ALIAS]
-        connection.ensure_connection()
-        connection.validate_no_broken_transaction()
-        with connection.wrap_database_errors:
-            cursor = PreparedCursor(connection.connection)
-            return cursor.execute(statement, values, prepare=prepare)
-
-    def _run(self, query: Query[T], **values: object) -> T:
-        """Run a query that only calls a SQL function."""
-        return query.parse(self._execute(query.statement, values, prepare=True).fetchall())
+    """Calls SQL functions on one store, and reads its cursors."""
 
     def _call(self, statement: str, key: SegmentKey, **values: object) -> Row:
         """Call a SQL function on one store and return its result row."""
-        (row,) = self._execute(statement, {**key_parameters(key), **values}, prepare=True).fetchall()
+        (row,) = prepared.run(statement, {**key_parameters(key), **values}, prepare=True).fetchall()
         return row
 
     def _read_cursors(self, key: SegmentKey, subscription: str | None) -> tuple[list[CursorState], int, int]:
@@ -52,7 +26,7 @@ class PostgresBase:
             "subscription": subscription,
             "max_ranges": MAX_ACKNOWLEDGED_RANGES,
         }
-        rows = self._execute(CURSORS, parameters, prepare=True).fetchall()
+        rows = prepared.run(CURSORS, parameters, prepare=True).fetchall()
         if not rows:
             raise SegmentStoreMissing(segment_id=key.segment_id)
         end_offset, start_offset = rows[0][5:]

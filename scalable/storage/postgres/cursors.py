@@ -22,6 +22,7 @@ from scalable.storage.types import (
     Ranges,
     SegmentKey,
 )
+from scalable.utils import prepared
 
 # FOR KEY SHARE blocks deletion of the log but not appends.
 _CREATE_CURSOR = """
@@ -87,12 +88,12 @@ class CursorStore(PostgresBase):
     def create_cursor(self, key: SegmentKey, *, subscription: str, position: int | None) -> None:
         """Create a cursor unless it exists. A `position` of None means the earliest retained offset."""
         parameters = {**key_parameters(key), "subscription": subscription, "position": position}
-        if self._execute(_CREATE_CURSOR, parameters, prepare=True).fetchone() is None:
+        if prepared.run(_CREATE_CURSOR, parameters, prepare=True).fetchone() is None:
             raise SegmentStoreMissing(segment_id=key.segment_id)
 
     def delete_cursor(self, key: SegmentKey, *, subscription: str) -> None:
         """Delete a cursor. Do nothing if the cursor or the store is missing."""
-        self._execute(_DELETE_CURSOR, {**key_parameters(key), "subscription": subscription}, prepare=True)
+        prepared.run(_DELETE_CURSOR, {**key_parameters(key), "subscription": subscription}, prepare=True)
 
     def cursors(self, key: SegmentKey, *, subscription: str | None = None) -> Sequence[CursorState]:
         """Return a store's cursors in name order, or only the one named `subscription`."""
@@ -107,7 +108,7 @@ class CursorStore(PostgresBase):
     ) -> Mapping[tuple[str, int], OffsetState]:
         """Return the states by cursor name and offset. Missing stores and cursors are left out."""
         parameters = {**key_parameters(key), "cursors": list(cursors), "offsets": list(offsets)}
-        rows = self._execute(_OFFSET_STATES, parameters, prepare=True).fetchall()
+        rows = prepared.run(_OFFSET_STATES, parameters, prepare=True).fetchall()
         return {(row[0], row[1]): OffsetState(*row[2:]) for row in rows}
 
     def lock_cursors(self, *, incarnation: int, segment_ids: Sequence[int], subscription: str) -> None:
@@ -117,7 +118,7 @@ class CursorStore(PostgresBase):
             "segment_ids": list(segment_ids),
             "subscription": subscription,
         }
-        self._execute(_LOCK_CURSORS, parameters, prepare=False)
+        prepared.run(_LOCK_CURSORS, parameters, prepare=False)
 
     def advance_generations(self, *, incarnation: int, generations: Sequence[tuple[int, str, int]]) -> None:
         """Fence off the previous owners of cursors, given (segment id, cursor name, generation) triples.
@@ -126,7 +127,7 @@ class CursorStore(PostgresBase):
         """
         segment_ids, cursors, values = zip(*generations, strict=True) if generations else ((), (), ())
         parameters = {"segment_ids": list(segment_ids), "cursors": list(cursors), "generations": list(values)}
-        self._execute(ADVANCE_GENERATIONS, {"incarnation": incarnation, **parameters}, prepare=True)
+        prepared.run(ADVANCE_GENERATIONS, {"incarnation": incarnation, **parameters}, prepare=True)
 
     def acknowledge(
         self,
@@ -175,7 +176,7 @@ class CursorStore(PostgresBase):
             "positions": [ack.position for ack in acks],
         }
         return [
-            position for (position,) in self._execute(_TRY_ACKNOWLEDGE, parameters, prepare=True).fetchall()
+            position for (position,) in prepared.run(_TRY_ACKNOWLEDGE, parameters, prepare=True).fetchall()
         ]
 
     def acknowledge_ranges(

@@ -15,6 +15,7 @@ from scalable.storage.types import (
     Spare,
     Trimmed,
 )
+from scalable.utils import prepared
 
 CREATE = """
 SELECT segment_create(
@@ -66,7 +67,7 @@ class SegmentLifecycle(StorageStats):
             "cursor_segment_ids": [segment_id for segment_id, _ in cursors],
             "cursors": [cursor for _, cursor in cursors],
         }
-        self._execute(CREATE, parameters, prepare=True)
+        prepared.run(CREATE, parameters, prepare=True)
 
     def terminate(self, key: SegmentKey) -> int:
         """Reject all further appends and return the final end offset."""
@@ -100,7 +101,7 @@ class SegmentLifecycle(StorageStats):
             "max_inline_bytes": MAX_TRIM_BYTES,
         }
         found: dict[int, list[tuple[int, int]]] = {}
-        for segment_id, first, end in self._execute(_DELETABLE, parameters, prepare=False).fetchall():
+        for segment_id, first, end in prepared.run(_DELETABLE, parameters, prepare=False).fetchall():
             found.setdefault(segment_id, []).append((first, end))
         return found
 
@@ -121,9 +122,7 @@ class SegmentLifecycle(StorageStats):
             "offsets": [multirange(ranges) for ranges in batches.values()],
             "queues": list(queues),
         }
-        return {
-            row[0]: Trimmed(*row[1:]) for row in self._execute(_TRIM, parameters, prepare=True).fetchall()
-        }
+        return {row[0]: Trimmed(*row[1:]) for row in prepared.run(_TRIM, parameters, prepare=True).fetchall()}
 
     def trim(self, key: SegmentKey, *, before_offset: int, max_batches: int) -> int:
         """Find and delete up to `max_batches` batches below an offset. Return the new start offset."""
@@ -135,13 +134,13 @@ class SegmentLifecycle(StorageStats):
         if segment_ids and disk.is_monitored():
             self._shrink(incarnation, segment_ids)
         parameters = {"incarnation": incarnation, "segment_ids": list(segment_ids)}
-        self._execute(DELETE, parameters, prepare=True)
+        prepared.run(DELETE, parameters, prepare=True)
 
     def keys(self, *, incarnation: int | None = None) -> Sequence[SegmentKey]:
         """Return the sorted keys of all stores, or of one topic's stores."""
         return [
             SegmentKey(*row)
-            for row in self._execute(KEYS, {"incarnation": incarnation}, prepare=True).fetchall()
+            for row in prepared.run(KEYS, {"incarnation": incarnation}, prepare=True).fetchall()
         ]
 
     def _shrink(self, incarnation: int, segment_ids: Sequence[int]) -> None:

@@ -19,6 +19,7 @@ from scalable.storage.types import (
     SegmentKey,
     StoredBatch,
 )
+from scalable.utils import prepared
 
 READ = """
 SELECT payload, at_offset, end_offset, terminated, start_offset, stable_offset, origin, location, stamp
@@ -157,7 +158,7 @@ class SegmentLog(PostgresBase):
         }
         pages: list[ReadResult | None] = []
         batches = []
-        for row in self._execute(READ, parameters, prepare=True).fetchall():
+        for row in prepared.run(READ, parameters, prepare=True).fetchall():
             payload, offset, end_offset = row[:3]
             if payload is not None:
                 location = row[7] and EntryLocation(*row[7])
@@ -172,7 +173,7 @@ class SegmentLog(PostgresBase):
 
         A batch in Pulsar has a location instead of its payload.
         """
-        row = self._execute(_FIND_BATCH, {**key_parameters(key), "offset": offset}, prepare=False).fetchone()
+        row = prepared.run(_FIND_BATCH, {**key_parameters(key), "offset": offset}, prepare=False).fetchone()
         if row is None:
             return None
         base_offset, count, payload, origin, location = row
@@ -190,19 +191,19 @@ class SegmentLog(PostgresBase):
     def find_ended(self, *, incarnation: int, positions: Mapping[int, int]) -> Sequence[int]:
         """Return the ids of the terminated segments whose given position is at their end."""
         parameters = {"incarnation": incarnation, "segment_ids": list(positions)}
-        rows = self._execute(_FINAL_OFFSETS, parameters, prepare=True).fetchall()
+        rows = prepared.run(_FINAL_OFFSETS, parameters, prepare=True).fetchall()
         return [segment_id for segment_id, end_offset in rows if positions[segment_id] >= end_offset]
 
     def aborted_ranges(self, key: SegmentKey, *, first: int, end: int) -> Ranges:
         """Return the aborted parts of the retained offsets [first, end). A missing store has none."""
         parameters = {**key_parameters(key), "first": first, "end": end}
-        return self._execute(_ABORTED_RANGES, parameters, prepare=True).fetchall()
+        return prepared.run(_ABORTED_RANGES, parameters, prepare=True).fetchall()
 
     def count_visible_many(self, *, incarnation: int, spans: Mapping[int, range]) -> Mapping[int, int]:
         """Count the stored offsets that are not aborted, by segment id. Spans must be stable."""
         bounds = range_parameters([(span.start, span.stop) for span in spans.values()])
         parameters = {"incarnation": incarnation, "segment_ids": list(spans), **bounds}
-        hidden: dict[int, int] = dict(self._execute(_COUNT_INVISIBLE, parameters, prepare=False).fetchall())
+        hidden: dict[int, int] = dict(prepared.run(_COUNT_INVISIBLE, parameters, prepare=False).fetchall())
         return {segment_id: len(span) - hidden.get(segment_id, 0) for segment_id, span in spans.items()}
 
     def count_visible(self, key: SegmentKey, *, first: int, end: int) -> int:
@@ -226,7 +227,7 @@ class SegmentLog(PostgresBase):
             "backward": backward,
             "limit": limit,
         }
-        rows = self._execute(_LIST_BATCHES, parameters, prepare=False).fetchall()
+        rows = prepared.run(_LIST_BATCHES, parameters, prepare=False).fetchall()
         return sorted((BatchSummary(*row) for row in rows), reverse=backward)
 
     def read_listed(
@@ -240,7 +241,7 @@ class SegmentLog(PostgresBase):
         Raises PulsarUnavailable or StoredBatchLost for the first batch.
         """
         parameters = {**key_parameters(key), "offsets": list(base_offsets), "max_bytes": max_bytes}
-        rows = self._execute(_READ_LISTED, parameters, prepare=True).fetchall()
+        rows = prepared.run(_READ_LISTED, parameters, prepare=True).fetchall()
         stored = [
             StoredBatch(row[0], row[1], row[2], None, row[3] and EntryLocation(*row[3])) for row in rows
         ]
@@ -258,7 +259,7 @@ class SegmentLog(PostgresBase):
 
     def find_pins(self, *, incarnation: int) -> Mapping[int, Pin]:
         """Return the pin of each segment that an open transaction has written to."""
-        rows = self._execute(_PINS, {"incarnation": incarnation}, prepare=False).fetchall()
+        rows = prepared.run(_PINS, {"incarnation": incarnation}, prepare=False).fetchall()
         return {row[0]: Pin(*row[1:]) for row in rows}
 
     def offsets_at(self, *, incarnation: int, time_ms: int, kept: bool = False) -> Mapping[int, int]:
@@ -267,17 +268,17 @@ class SegmentLog(PostgresBase):
         `time_ms` is Unix time on the database clock. `kept` allows results below the start offset.
         """
         parameters = {"incarnation": incarnation, "time_ms": time_ms, "kept": kept}
-        return dict(self._execute(_OFFSETS_AT, parameters, prepare=True).fetchall())
+        return dict(prepared.run(_OFFSETS_AT, parameters, prepare=True).fetchall())
 
     def find_delayed(self, *, incarnation: int, due_after_ms: int) -> frozenset[int]:
         """Return the ids of the segments with a batch that is delayed until `due_after_ms` or later."""
         parameters = {"incarnation": incarnation, "due_after_ms": due_after_ms}
         return frozenset(
-            key for (key,) in self._execute(_DELAYED_SEGMENTS, parameters, prepare=False).fetchall()
+            key for (key,) in prepared.run(_DELAYED_SEGMENTS, parameters, prepare=False).fetchall()
         )
 
     def _read_kept(self, key: SegmentKey, offset: int) -> StoredBatch | None:
-        row = self._execute(_READ_KEPT, {**key_parameters(key), "offset": offset}, prepare=False).fetchone()
+        row = prepared.run(_READ_KEPT, {**key_parameters(key), "offset": offset}, prepare=False).fetchone()
         if row is None:
             return None
         batch = StoredBatch(row[0], row[1], row[2], row[3], row[4] and EntryLocation(*row[4]))

@@ -10,6 +10,7 @@ import msgspec
 from scalable.domain.entries import EntryId
 from scalable.storage.postgres.base import PostgresBase
 from scalable.storage.types import EntryLocation, OrderedBatch, OrderedLog, OrderedPage, StoredBatch
+from scalable.utils import prepared
 
 MAX_TIMESTAMP_US = 2**53 - 2
 """A time in the year 2255. PostgreSQL multiplies an interval by a float, which is exact up to here."""
@@ -46,13 +47,13 @@ WHERE b.base_offset + b.count > wanted.at_offset AND segment_microseconds(b.appe
 
 class OrderedLogs(PostgresBase):
     def has_commit_timestamps(self, *, incarnation: int) -> bool:
-        ((found,),) = self._execute(_HAS_TIMESTAMPS, {"incarnation": incarnation}, prepare=True).fetchall()
+        ((found,),) = prepared.run(_HAS_TIMESTAMPS, {"incarnation": incarnation}, prepare=True).fetchall()
         return bool(found)
 
     def start_commit_timestamps(self, *, incarnation: int, parents: Mapping[int, Sequence[int]]) -> None:
         """Start a topic's commit timestamps. The caller holds the topic lock. Idempotent."""
         parameters = {"incarnation": incarnation, "parents": msgspec.json.encode(parents).decode()}
-        self._execute(_START_TIMESTAMPS, parameters, prepare=False)
+        prepared.run(_START_TIMESTAMPS, parameters, prepare=False)
 
     def read_ordered(
         self,
@@ -81,7 +82,7 @@ class OrderedLogs(PostgresBase):
             "max_batches": max_batches,
         }
         page = OrderedPage({}, [])
-        for row in self._execute(_READ, parameters, prepare=True).fetchall():
+        for row in prepared.run(_READ, parameters, prepare=True).fetchall():
             key, timestamp_us, offset, end, cursor_incarnation, unread, payload, location = row
             if timestamp_us is None:
                 page.logs[key] = OrderedLog(offset, end, cursor_incarnation)
@@ -114,13 +115,13 @@ class OrderedLogs(PostgresBase):
             "segment_ids": [each.segment_id for each in ids],
             "offsets": [each.offset for each in ids],
         }
-        rows = self._execute(_FIND_ENTRIES, parameters, prepare=False).fetchall()
+        rows = prepared.run(_FIND_ENTRIES, parameters, prepare=False).fetchall()
         return {EntryId.of(*parts): range(base, base + count) for *parts, base, count in rows}
 
     def last_entry(self, *, incarnation: int, segment_id: int | None) -> EntryId | None:
         """Return the id of the last batch that `read_ordered` can deliver now."""
         parameters = {"incarnation": incarnation, "segment_id": segment_id}
-        row = self._execute(_LAST_ENTRY, parameters, prepare=True).fetchone()
+        row = prepared.run(_LAST_ENTRY, parameters, prepare=True).fetchone()
         return None if row is None else EntryId.of(*row)
 
     def _locate(
@@ -139,4 +140,4 @@ class OrderedLogs(PostgresBase):
             "id_segment": target.segment_id,
             "id_offset": target.offset,
         }
-        return self._execute(_LOCATE, parameters, prepare=False).fetchall()
+        return prepared.run(_LOCATE, parameters, prepare=False).fetchall()

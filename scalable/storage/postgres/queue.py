@@ -15,6 +15,7 @@ from scalable.storage.types import (
     Ranges,
     SegmentKey,
 )
+from scalable.utils import prepared
 
 CLAIM = """
 SELECT * FROM segment_claim(
@@ -94,7 +95,7 @@ class QueueDispatch(PostgresBase):
         }
         results: dict[int, ClaimResult] = {}
         batches: dict[int, tuple[int, bytes, EntryLocation | None, int, list[ClaimedRange]]] = {}
-        for row in self._execute(CLAIM, parameters, prepare=True).fetchall():
+        for row in prepared.run(CLAIM, parameters, prepare=True).fetchall():
             segment_id, base_offset, count, payload, location, timestamp_us = row[:6]
             claimed_range, cursor = row[6:10], row[10:]
             if base_offset is not None:
@@ -127,7 +128,7 @@ class QueueDispatch(PostgresBase):
             "cursor_incarnations": [ack.incarnation for ack in acks],
             "offsets": [multirange(ack.ranges) for ack in acks],
         }
-        ((written,),) = self._execute(_ACKNOWLEDGE_CLAIMS, parameters, prepare=True).fetchall()
+        ((written,),) = prepared.run(_ACKNOWLEDGE_CLAIMS, parameters, prepare=True).fetchall()
         return list(written)
 
     def renew(

@@ -10,6 +10,7 @@ from scalable.storage.types import (
     Ranges,
     Span,
 )
+from scalable.utils import prepared
 
 _ORIGINS = """
 segment_list_origins(
@@ -50,17 +51,17 @@ class ProgressStore(PostgresBase):
     def list_origins(self, *, incarnation: int, spans: Sequence[Span], limit: int) -> list[BatchOrigin]:
         """Return the first `limit` batches that overlap each span, by segment id and offset."""
         parameters = {**_span_parameters(incarnation, spans), "limit": limit}
-        return [BatchOrigin(*row) for row in self._execute(_LIST, parameters, prepare=True).fetchall()]
+        return [BatchOrigin(*row) for row in prepared.run(_LIST, parameters, prepare=True).fetchall()]
 
     def summarize_origins(self, *, incarnation: int, spans: Sequence[Span]) -> list[OriginRun]:
         """Summarize the batches that lie completely within a span. Local offsets omit only hidden ones."""
-        rows = self._execute(_SUMMARIZE, _span_parameters(incarnation, spans), prepare=True).fetchall()
+        rows = prepared.run(_SUMMARIZE, _span_parameters(incarnation, spans), prepare=True).fetchall()
         return [OriginRun(*row) for row in rows]
 
     def find_hidden_end(self, *, incarnation: int, span: Span) -> int:
         """Return the end of the last hidden batch that overlaps the span, or 0."""
         parameters = {**_span_parameters(incarnation, [span]), "limit": None}
-        return int(self._execute(_HIDDEN_END, parameters, prepare=True).fetchall()[0][0])
+        return int(prepared.run(_HIDDEN_END, parameters, prepare=True).fetchall()[0][0])
 
     def follow(self, *, incarnation: int, subscription: str, positions: Mapping[int, int]) -> dict[int, int]:
         """Move a subscription's cursors forward. Return the lowest resulting position, by segment id.
@@ -74,7 +75,7 @@ class ProgressStore(PostgresBase):
             "segment_ids": list(positions),
             "positions": list(positions.values()),
         }
-        return dict(self._execute(_FOLLOW, parameters, prepare=True).fetchall())
+        return dict(prepared.run(_FOLLOW, parameters, prepare=True).fetchall())
 
     def follow_ranges(
         self, *, incarnation: int, subscription: str, ranges: Mapping[int, Ranges]
@@ -87,7 +88,7 @@ class ProgressStore(PostgresBase):
             "ranges": [multirange(each) for each in ranges.values()],
             "max_ranges": MAX_PENDING_RANGES // 2,  # A cursor at the limit would dispatch no new messages.
         }
-        rows = self._execute(_FOLLOW_RANGES, parameters, prepare=True).fetchall()
+        rows = prepared.run(_FOLLOW_RANGES, parameters, prepare=True).fetchall()
         return {segment_id: position for segment_id, position in rows if position is not None}
 
 

@@ -14,6 +14,7 @@ from scalable.storage.types import (
     SegmentLag,
     SegmentStats,
 )
+from scalable.utils import prepared
 from scalable.utils.prepared import Query
 
 _Row = TypeVar("_Row")
@@ -126,44 +127,44 @@ PRODUCERS = Query(
 class StorageStats(PostgresBase):
     def stats(self, key: SegmentKey) -> SegmentStats:
         """Return the offsets and size of one store."""
-        row = self._execute(_STATS, key_parameters(key), prepare=False).fetchone()
+        row = prepared.run(_STATS, key_parameters(key), prepare=False).fetchone()
         if row is None:
             raise SegmentStoreMissing(segment_id=key.segment_id)
         return SegmentStats(*row[1:])
 
     def segment_stats(self, *, incarnation: int) -> Mapping[int, SegmentStats]:
         """Return `stats` by segment id. They share a snapshot, so no transaction ends between two of them."""
-        rows = self._execute(_SEGMENT_STATS, {"incarnation": incarnation}, prepare=False).fetchall()
+        rows = prepared.run(_SEGMENT_STATS, {"incarnation": incarnation}, prepare=False).fetchall()
         return {row[0]: SegmentStats(*row[1:]) for row in rows}
 
     def sizes(self, *, incarnation: int) -> Mapping[int, int]:
         """Return the stored bytes of each of a topic's segments."""
-        return self._run(SIZES, incarnation=incarnation)
+        return SIZES(incarnation=incarnation)
 
     def topic_sizes(self, *, incarnations: Sequence[int] | None = None) -> Mapping[int, int]:
         """Return the stored bytes of these topics (default: all), largest first."""
         parameters = {"incarnations": None if incarnations is None else list(incarnations)}
-        return dict(self._execute(_TOPIC_SIZES, parameters, prepare=False).fetchall())
+        return dict(prepared.run(_TOPIC_SIZES, parameters, prepare=False).fetchall())
 
     def backlogs(self, *, incarnation: int, subscription: str | None = None) -> Sequence[CursorBacklog]:
         """Return the backlog of each of a topic's cursors, sorted by segment id and cursor name.
 
         `subscription` selects one subscription, including its entry bucket cursors (`name/...`).
         """
-        return self._run(BACKLOGS, incarnation=incarnation, subscription=subscription)
+        return BACKLOGS(incarnation=incarnation, subscription=subscription)
 
     def usage(self, *, incarnation: int, subscription: str | None = None) -> Sequence[CursorUsage]:
         """Return byte backlogs and claim counts for the same cursors as `backlogs`."""
-        return self._run(USAGE, incarnation=incarnation, subscription=subscription)
+        return USAGE(incarnation=incarnation, subscription=subscription)
 
     def producers(self, *, incarnation: int, limit: int, offset: int = 0) -> Sequence[ProducerRecord]:
         """Return a page of the producers that have deduplication state, sorted by name and role."""
-        return self._run(PRODUCERS, incarnation=incarnation, limit=limit, offset=offset)
+        return PRODUCERS(incarnation=incarnation, limit=limit, offset=offset)
 
     def lags(self, *, incarnations: Sequence[int]) -> Sequence[SegmentLag]:
         """Return the lag of every subscription of these topics, in each segment."""
         parameters = {"incarnations": list(incarnations)}
-        return [SegmentLag(*row) for row in self._execute(_LAGS, parameters, prepare=False).fetchall()]
+        return [SegmentLag(*row) for row in prepared.run(_LAGS, parameters, prepare=False).fetchall()]
 
     def backlogs_by_topic(self, *, incarnations: Sequence[int]) -> Mapping[int, Sequence[CursorBacklog]]:
         """Return `backlogs` for many topics."""
@@ -178,16 +179,16 @@ class StorageStats(PostgresBase):
     ) -> dict[int, list[_Row]]:
         found: dict[int, list[_Row]] = {key: [] for key in incarnations}
         statement = _OF_TOPICS.format(function=function)
-        for key, *values in self._execute(statement, {"incarnations": list(found)}, prepare=False):
+        for key, *values in prepared.run(statement, {"incarnations": list(found)}, prepare=False):
             found[key].append(build(*values))
         return found
 
     def count_messages(self, *, incarnations: Sequence[int]) -> Mapping[int, int]:
         """Return the number of readable messages that each of these topics stores."""
         parameters = {"incarnations": list(incarnations)}
-        return dict(self._execute(_MESSAGE_COUNTS, parameters, prepare=False).fetchall())
+        return dict(prepared.run(_MESSAGE_COUNTS, parameters, prepare=False).fetchall())
 
     def find_blocks(self, *, incarnation: int | None = None) -> Mapping[int, Block]:
         """Return the transaction that has kept messages waiting longest, for one topic or for each."""
-        rows = self._execute(_BLOCKS, {"incarnation": incarnation, "batches": _BLOCK_BATCHES}, prepare=False)
+        rows = prepared.run(_BLOCKS, {"incarnation": incarnation, "batches": _BLOCK_BATCHES}, prepare=False)
         return {row[0]: Block(*row[1:]) for row in rows}

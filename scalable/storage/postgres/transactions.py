@@ -21,6 +21,7 @@ from scalable.storage.types import (
     TransactionRecord,
     TransactionStats,
 )
+from scalable.utils import prepared
 from scalable.utils.prepared import Row
 
 # Name the columns, because a later version can add some while this one runs.
@@ -152,35 +153,35 @@ class TransactionStore(PostgresBase):
             "key": attempt_key,
             "max_open": max_open,
         }
-        row = self._execute(_BEGIN, parameters, prepare=True).fetchone()
+        row = prepared.run(_BEGIN, parameters, prepare=True).fetchone()
         return None if row is None else TransactionRecord(*row)
 
     def lock_label(self, *, owner: str, label: str) -> LabelState:
         """Lock a label and its open attempt."""
-        (row,) = self._execute(_LOCK_LABEL, {"owner": owner, "label": label}, prepare=True)
+        (row,) = prepared.run(_LOCK_LABEL, {"owner": owner, "label": label}, prepare=True)
         return LabelState(*row)
 
     def lock_transaction(self, transaction_id: UUID) -> TransactionRecord:
         """Wait for the transaction's writers and exclude new ones. Raises TransactionUnknown."""
-        row = self._execute(_LOCK, {"id": transaction_id}, prepare=False).fetchone()
+        row = prepared.run(_LOCK, {"id": transaction_id}, prepare=False).fetchone()
         if row is None:
             raise TransactionUnknown(transaction_id=str(transaction_id))
         return TransactionRecord(*row)
 
     def held_subscriptions(self, transaction_id: UUID) -> list[int]:
         """Return the ids of the subscriptions on which the transaction has acknowledged messages."""
-        return [key for (key,) in self._execute(_HELD, {"id": transaction_id}, prepare=False)]
+        return [key for (key,) in prepared.run(_HELD, {"id": transaction_id}, prepare=False)]
 
     def commit_transaction(self, transaction_id: UUID, *, owner: str | None) -> TransactionEnd:
         """Commit and apply a transaction. Abort it if it stays open. Raises TransactionUnknown."""
-        (row,) = self._execute(_COMMIT, {"id": transaction_id, "owner": owner}, prepare=True)
+        (row,) = prepared.run(_COMMIT, {"id": transaction_id, "owner": owner}, prepare=True)
         if row[0] is None:
             raise TransactionUnknown(transaction_id=str(transaction_id))
         return _parse_end(row)
 
     def abort_transaction(self, transaction_id: UUID, *, reason: AbortReason) -> TransactionEnd:
         """Abort an open transaction that the caller has locked."""
-        (row,) = self._execute(_ABORT, {"id": transaction_id, "reason": reason}, prepare=True)
+        (row,) = prepared.run(_ABORT, {"id": transaction_id, "reason": reason}, prepare=True)
         return _parse_end(row)
 
 
@@ -216,7 +217,7 @@ class HoldStore(PostgresBase):
             "max_ranges": MAX_HELD_RANGES,
             "max_ahead": MAX_BATCHES_AHEAD,
         }
-        ((cause, segment_id),) = self._execute(_ADD_HOLDS, parameters, prepare=True).fetchall()
+        ((cause, segment_id),) = prepared.run(_ADD_HOLDS, parameters, prepare=True).fetchall()
         if cause is None:
             return
         if segment_id is None:
@@ -225,7 +226,7 @@ class HoldStore(PostgresBase):
 
     def inherited_holds(self, subscription_id: int) -> set[tuple[int, str]]:
         """Return the segment id and name of each cursor with a hold from an earlier generation."""
-        return set(self._execute(_INHERITED_HOLDS, {"id": subscription_id}, prepare=False).fetchall())
+        return set(prepared.run(_INHERITED_HOLDS, {"id": subscription_id}, prepare=False).fetchall())
 
 
 class TransactionCatalog(PostgresBase):
@@ -254,7 +255,7 @@ class TransactionCatalog(PostgresBase):
             "limit": limit,
             "offset": offset,
         }
-        rows = self._execute(
+        rows = prepared.run(
             f"{_VISIBLE} {selection} LIMIT %(limit)s OFFSET %(offset)s", parameters, prepare=False
         )
         return [TransactionRecord(*row) for row in rows]
@@ -262,14 +263,13 @@ class TransactionCatalog(PostgresBase):
     def topic_uses(self, transaction_ids: Sequence[UUID]) -> list[TopicUse]:
         """Return one entry per open transaction and topic."""
         return [
-            TopicUse(*row)
-            for row in self._execute(_TOPIC_USES, {"ids": list(transaction_ids)}, prepare=False)
+            TopicUse(*row) for row in prepared.run(_TOPIC_USES, {"ids": list(transaction_ids)}, prepare=False)
         ]
 
     def transaction_access(self, transaction_id: UUID | None = None) -> list[TransactionAccess]:
         """Return the access that one open transaction needs, or that all of them need."""
         statement = _ALL_ACCESS if transaction_id is None else _ONE_ACCESS
-        rows = self._execute(statement, {"id": transaction_id}, prepare=transaction_id is not None)
+        rows = prepared.run(statement, {"id": transaction_id}, prepare=transaction_id is not None)
         return [
             TransactionAccess(
                 msgspec.convert(subject, Subject), Scope(*topic) if topic[0] else None, roles, ids
@@ -279,24 +279,24 @@ class TransactionCatalog(PostgresBase):
 
     def transaction_stats(self) -> TransactionStats:
         """Count the open and recently aborted transactions."""
-        (row,) = self._execute(_STATS, {}, prepare=False)
+        (row,) = prepared.run(_STATS, {}, prepare=False)
         return TransactionStats(*row)
 
     def failed_transactions(self, *, limit: int) -> list[UUID]:
         """Return open transactions that have timed out or lost a log or cursor, earliest deadline first."""
-        return [key for (key,) in self._execute(_FAILED, {"limit": limit}, prepare=False)]
+        return [key for (key,) in prepared.run(_FAILED, {"limit": limit}, prepare=False)]
 
     def advance_pin_floors(self, *, limit: int) -> None:
         """Record the stable offset of up to `limit` pinned logs, so that readers search from there."""
-        self._execute(_ADVANCE_PIN_FLOORS, {"limit": limit}, prepare=False)
+        prepared.run(_ADVANCE_PIN_FLOORS, {"limit": limit}, prepare=False)
 
     def delete_ended_transactions(self, *, age_seconds: float, limit: int) -> int:
         """Delete up to `limit` headers that ended at least `age_seconds` ago. Return the count."""
-        return self._execute(_DELETE_ENDED, {"age": age_seconds, "limit": limit}, prepare=False).rowcount
+        return prepared.run(_DELETE_ENDED, {"age": age_seconds, "limit": limit}, prepare=False).rowcount
 
     def delete_unused_labels(self, *, age_seconds: float, limit: int) -> int:
         """Delete up to `limit` labels that are idle or whose topics are deleted. Return the count."""
-        return self._execute(_DELETE_LABELS, {"age": age_seconds, "limit": limit}, prepare=False).rowcount
+        return prepared.run(_DELETE_LABELS, {"age": age_seconds, "limit": limit}, prepare=False).rowcount
 
 
 def _parse_end(row: Row) -> TransactionEnd:

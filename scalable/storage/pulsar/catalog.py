@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 from django.db import connection
 
 from scalable.storage.types import MAX_TRIM_BYTES, EntryLocation, SegmentKey
+from scalable.utils import prepared
 
 FLOORS_PER_WINDOW = 24
 """How often a topic's floor may rise within one backup window."""
@@ -21,7 +22,7 @@ ON CONFLICT DO NOTHING
 """
 _REGISTER = f"""
 INSERT INTO segment_pulsar_topic AS t (name, log_id)
-SELECT {_PREFIX} || concat_ws('-', incarnation, segment_id, %(suffix)s), log_id FROM segment_log
+SELECT {_PREFIX} || concat_ws('-', incarnation, segment_id, %(suffix)s::text), log_id FROM segment_log
 WHERE incarnation = %(incarnation)s AND segment_id = %(segment_id)s AND end_offset IS NULL FOR KEY SHARE
 ON CONFLICT (log_id) DO UPDATE SET is_created = t.is_created RETURNING name, is_created
 """
@@ -195,7 +196,8 @@ def mark_applied(floor: Floor) -> None:
 
 def stored_bytes(incarnations: Sequence[int] | None = None) -> int:
     """Return the size of the retained batches that these topics (default: all) have in Pulsar."""
-    return int(_query(_STORED_BYTES, incarnations=incarnations)[0][0])
+    selected = None if incarnations is None else list(incarnations)
+    return int(_query(_STORED_BYTES, incarnations=selected)[0][0])
 
 
 def release_connection() -> None:
@@ -205,6 +207,4 @@ def release_connection() -> None:
 
 
 def _query(statement: str, **values: Any) -> list[tuple[Any, ...]]:
-    with connection.cursor() as cursor:
-        cursor.execute(statement, values)
-        return cursor.fetchall() if cursor.description else []
+    return prepared.execute(statement, values, prepare=False)

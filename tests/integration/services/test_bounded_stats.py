@@ -1,10 +1,8 @@
 """Stats and previews use a constant number of queries, regardless of topic size."""
 
 import time
-from collections.abc import Callable, Mapping
-from typing import Any
+from collections.abc import Callable
 
-import psycopg
 import pytest
 from django.db import connection
 from django.test.utils import CaptureQueriesContext
@@ -14,24 +12,12 @@ from scalable.services.operations import requests as operation_requests
 from scalable.services.stats import subscriptions as subscription_stats
 from scalable.services.subscriptions import reconcile, seek
 from scalable.services.subscriptions.cursors import AtTime
-from scalable.storage.registry import SegmentStorage, override_storage
 from tests.support.services.consumer_group import Group
 from tests.support.services.subscriptions import create
+from tests.support.storage import storage_statements
 from tests.support.topology import ACTOR, append_everywhere, drive, make_topic
 
 pytestmark = pytest.mark.django_db
-
-
-class _Counted(SegmentStorage):
-    """Counts storage queries, which bypass Django's query log."""
-
-    statements = 0
-
-    def _execute(
-        self, statement: str, values: Mapping[str, object], *, prepare: bool
-    ) -> psycopg.Cursor[tuple[Any, ...]]:
-        self.statements += 1
-        return super()._execute(statement, values, prepare=prepare)
 
 
 def _preview_seek(name: TopicName) -> object:
@@ -51,30 +37,25 @@ CALLS: dict[str, Callable[[TopicName], object]] = {
 def test_query_count_is_constant(call: str) -> None:
     costs = []
     for segments, subscriptions, messages in ((1, 1, 1), (40, 6, 5)):
-        with override_storage(_Counted()) as storage:
-            assert isinstance(storage, _Counted)
-            topic = make_topic(f"of-{segments}", segments=segments)
-            for number in range(subscriptions):
-                create(topic, f"s{number}", key_shared=number % 2 == 1)
-            for number in range(messages):
-                append_everywhere(topic, str(number))
-            storage.statements = 0
-            with CaptureQueriesContext(connection) as seen:
-                CALLS[call](topic.name)
-            costs.append((storage.statements, len(seen)))
+        topic = make_topic(f"of-{segments}", segments=segments)
+        for number in range(subscriptions):
+            create(topic, f"s{number}", key_shared=number % 2 == 1)
+        for number in range(messages):
+            append_everywhere(topic, str(number))
+        with CaptureQueriesContext(connection) as seen:
+            CALLS[call](topic.name)
+        costs.append(len(seen))
     assert costs[0] == costs[1]
 
 
 @pytest.mark.parametrize(("sealed", "reads"), [(0, 0), (1, 1), (6, 1)])
 def test_reconciliation_reads_cursors_once_and_only_if_needed(sealed: int, reads: int) -> None:
-    with override_storage(_Counted()) as storage:
-        assert isinstance(storage, _Counted)
-        topic = make_topic("settled", segments=8)
-        group = Group(topic, key_shared=True)
-        append_everywhere(topic, "unread")
-        group.join("a")
-        for segment_id in range(sealed):
-            drive(operation_requests.request_split(name=topic.name, segment_id=segment_id, actor=ACTOR))
-        storage.statements = 0
+    topic = make_topic("settled", segments=8)
+    group = Group(topic, key_shared=True)
+    append_everywhere(topic, "unread")
+    group.join("a")
+    for segment_id in range(sealed):
+        drive(operation_requests.request_split(name=topic.name, segment_id=segment_id, actor=ACTOR))
+    with CaptureQueriesContext(connection) as seen:
         assert not reconcile.reconcile_subscription(subscription_id=group.subscription_id)
-        assert storage.statements == reads
+    assert len(storage_statements(seen)) == reads

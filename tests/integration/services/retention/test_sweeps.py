@@ -15,6 +15,7 @@ from scalable.services import retention as pruning
 from scalable.services.topics import lifecycle as topics
 from scalable.storage.registry import SegmentStorage, get_storage, override_storage
 from scalable.storage.types import CursorBacklog, SegmentKey
+from scalable.utils import prepared
 from tests.support.services.aged_topics import acknowledge, set_retention, split, subscribe
 from tests.support.topology import append, append_everywhere, make_topic
 
@@ -104,7 +105,7 @@ def test_lock_timeout_is_not_an_error(caplog: pytest.LogCaptureFixture) -> None:
 
     class Locked(SegmentStorage):
         def backlogs(self, **_: Any) -> Sequence[CursorBacklog]:
-            self._execute("DO $$ BEGIN RAISE lock_not_available; END $$", {}, prepare=False)
+            prepared.run("DO $$ BEGIN RAISE lock_not_available; END $$", {}, prepare=False)
             raise AssertionError
 
     with override_storage(Locked()):

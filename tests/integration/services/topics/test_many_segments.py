@@ -1,9 +1,8 @@
 """Batched creation and deletion of topics with many segments."""
 
 import logging
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 
-import psycopg
 import pytest
 from django.db import connection
 from django.test.utils import CaptureQueriesContext
@@ -14,24 +13,12 @@ from scalable.services.topics import lifecycle as topics
 from scalable.storage.postgres.lifecycle import CREATE, DELETE, KEYS
 from scalable.storage.registry import SegmentStorage, override_storage
 from scalable.storage.types import STORE_BATCH_SIZE
-from scalable.utils.prepared import Row
+from tests.support.storage import storage_statements
 from tests.support.topology import ACTOR, make_topic, store_ids
 
 pytestmark = pytest.mark.django_db
 
 MANY = 2 * STORE_BATCH_SIZE + 1
-
-
-class CountingStorage(SegmentStorage):
-    """Storage that records its queries."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.statements: list[str] = []
-
-    def _execute(self, statement: str, values: Mapping[str, object], *, prepare: bool) -> psycopg.Cursor[Row]:
-        self.statements.append(statement)
-        return super()._execute(statement, values, prepare=prepare)
 
 
 class FailingStorage(SegmentStorage):
@@ -46,13 +33,6 @@ class FailingStorage(SegmentStorage):
 
 
 @pytest.fixture
-def counting() -> Iterator[CountingStorage]:
-    with override_storage(CountingStorage()) as storage:
-        assert isinstance(storage, CountingStorage)
-        yield storage
-
-
-@pytest.fixture
 def failing() -> Iterator[FailingStorage]:
     with override_storage(FailingStorage()) as storage:
         assert isinstance(storage, FailingStorage)
@@ -63,17 +43,16 @@ def log_records(topic: topics.TopicRecord, caplog: pytest.LogCaptureFixture) -> 
     return [record for record in caplog.records if record.getMessage().endswith(f"topic {topic.incarnation}")]
 
 
-def test_stores_are_created_and_deleted_in_batches(counting: CountingStorage) -> None:
+def test_stores_are_created_and_deleted_in_batches() -> None:
     with CaptureQueriesContext(connection) as created:
         topic = make_topic("many", segments=MANY)
-    assert counting.statements == [CREATE] * 3
+    assert storage_statements(created) == [CREATE] * 3
     assert store_ids(topic) == set(range(MANY))
-    counting.statements.clear()
     with CaptureQueriesContext(connection) as deleted:
         topics.delete_topic(name=topic.name, actor=ACTOR)
-    assert counting.statements == [KEYS, *[DELETE] * 3]
+    assert storage_statements(deleted) == [KEYS, *[DELETE] * 3]
     assert store_ids(topic) == set()
-    assert max(len(created), len(deleted)) <= 40
+    assert max(len(created) - 3, len(deleted) - 4) <= 40
 
 
 def test_created_topic_matches_stored_topic() -> None:
