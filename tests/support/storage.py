@@ -11,8 +11,10 @@ from django.db import connections
 from django.test.utils import CaptureQueriesContext
 
 from scalable.domain.keyspace import FULL_RANGE, HashRange, key_hash, segment_hash
+from scalable.domain.producers import DeduplicationExpiry
+from scalable.storage.postgres.appends import validate_batches
 from scalable.storage.registry import SegmentStorage
-from scalable.storage.types import NewStore, SegmentKey
+from scalable.storage.types import AppendRequest, AppendResult, NewStore, SegmentKey
 from scalable.wire.records.batch import Record, decode_batch, encode_batch
 
 Result = TypeVar("Result")
@@ -30,6 +32,22 @@ def create_store(
     storage: SegmentStorage, key: SegmentKey, *, hash_range: HashRange, subscriptions: Sequence[str]
 ) -> None:
     storage.create(incarnation=key.incarnation, stores=[NewStore(key.segment_id, hash_range, subscriptions)])
+
+
+def append_batches(
+    storage: SegmentStorage,
+    key: SegmentKey,
+    batches: Sequence[bytes],
+    *,
+    producer: str | None,
+    expiry: DeduplicationExpiry = "idle",
+) -> list[AppendResult]:
+    """Validate and store one request, and raise its error."""
+    request = AppendRequest(key.incarnation, validate_batches(key.segment_id, batches), producer, expiry)
+    (outcome,) = storage.append_group([request], wait="fully")
+    if isinstance(outcome, Exception):
+        raise outcome
+    return outcome
 
 
 def remove_store(storage: SegmentStorage, key: SegmentKey) -> None:

@@ -18,6 +18,7 @@ from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.registry import SegmentStorage, get_storage
 from scalable.storage.types import SegmentKey
 from scalable.wire.records.batch import Record, decode_batch, encode_batch
+from tests.support.storage import append_batches
 from tests.support.values import non_null
 
 ACTOR = "test"
@@ -75,7 +76,7 @@ def store_ids(topic: TopicRecord) -> set[int]:
 def append(topic: TopicRecord, segment_id: int, value: str) -> None:
     """Append one keyless message to a segment."""
     batch = encode_batch([Record(None, value.encode(), 0, 0)], published_at_ms=0)
-    get_storage().append(SegmentKey(topic.incarnation, segment_id), [batch], producer=None)
+    append_batches(get_storage(), SegmentKey(topic.incarnation, segment_id), [batch], producer=None)
 
 
 def append_everywhere(topic: TopicRecord, text: str) -> set[str]:

@@ -23,6 +23,7 @@ from scalable.storage.registry import SegmentStorage, get_storage
 from scalable.storage.types import NewStore, SegmentKey
 from scalable.wire.records.batch import Record, encode_batch
 from tools.bench.results import machine
+from tools.bench.storage import append_batch
 from tools.sandbox import Sandbox
 
 KEY = SegmentKey(10**9, 0)
@@ -120,7 +121,7 @@ class HotTables:
 
     def _append(self) -> None:
         records = [Record("key", b"value", self._sequence + index) for index in range(RECORDS_PER_BATCH)]
-        self._storage.append(KEY, [encode_batch(records, published_at_ms=0)], producer="bench")
+        append_batch(KEY, encode_batch(records, published_at_ms=0), producer="bench")
         self._sequence += RECORDS_PER_BATCH
 
     def _acknowledge(self) -> None:

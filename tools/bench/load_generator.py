@@ -16,10 +16,10 @@ from launch.java import java_environment
 from launch.processes.process import ManagedProcess, ProcessSpec
 from scalable.domain.names import TopicName
 from scalable.services.topics import lifecycle as topics
-from scalable.storage.registry import get_storage
 from scalable.storage.types import SegmentKey
 from scalable.wire.load import MAX_SAMPLES
 from scalable.wire.records.batch import Record, encode_batch
+from tools.bench.storage import append_batch
 from tools.sandbox import ProcessFactory
 
 INTERVAL_MS = 10_000
@@ -116,7 +116,7 @@ class LoadGenerator:
         with transaction.atomic():
             for node in range(NODES):
                 for batch in self._batches(node, samples[node:segments:NODES]):
-                    get_storage().append(SegmentKey(self._topic.incarnation, node), [batch], producer=None)
+                    append_batch(SegmentKey(self._topic.incarnation, node), batch)
         self._wait(lambda: _watermark_ms(self._status_file) >= self._at_ms)
         behind = (
             f"{(self._at_ms - self._rollups_ms()) // 1000} s behind" if self._rollups_ms() else "starting"

@@ -181,30 +181,13 @@ class AppendGroup:
 class Appends(PostgresBase):
     """Append batches, and drop the duplicates."""
 
-    def append(
-        self,
-        key: SegmentKey,
-        batches: Sequence[bytes],
-        *,
-        producer: str | None,
-        expiry: DeduplicationExpiry = "idle",
-    ) -> list[AppendResult]:
-        """Append encoded batches atomically and in order.
-
-        A batch is deduplicated only if it has sequence numbers and `producer` is set.
-
-        Raises BatchInvalid if a batch is corrupt or has keys outside the segment's range, and
-        BatchPartlyDuplicate if the producer must rebuild it. Raises SegmentTerminated with epoch 0,
-        because storage does not know the layout.
-        """
-        request = AppendRequest(key.incarnation, validate_batches(key.segment_id, batches), producer, expiry)
-        (outcome,) = self.append_group([request], wait="fully")
-        if isinstance(outcome, Exception):
-            raise outcome
-        return outcome
-
     def append_group(self, requests: Sequence[AppendRequest], *, wait: LockWait) -> list[AppendOutcome]:
-        """Store independent requests with one statement. The errors of `append` are returned, not raised.
+        """Store independent requests with one statement, each atomically. Errors are returned, not raised.
+
+        A batch is deduplicated only if it has sequence numbers and its request has a producer.
+
+        A request gets BatchInvalid if it has keys outside the segment's range, and BatchPartlyDuplicate if
+        the producer must rebuild a batch. SegmentTerminated has epoch 0, because storage has no layout.
 
         A request also fails if its transaction is unusable, or with TransactionSequenceUsed. `wait` applies
         to the transaction and the logs of the first request. The other requests never wait for either.

@@ -14,7 +14,7 @@ from scalable.metadata import schema
 from scalable.models import Topic
 from scalable.storage.registry import get_storage
 from scalable.wire.records.batch import Record, encode_batch
-from tests.support.storage import new_store, read_all
+from tests.support.storage import append_batches, new_store, read_all
 
 pytestmark = pytest.mark.django_db
 
@@ -74,11 +74,11 @@ def test_upgrade_moves_a_cursor_that_a_trim_left_behind() -> None:
 def test_payloads_survive_a_downgrade_and_an_upgrade() -> None:
     storage, batch = get_storage(), encode_batch([Record("k", bytes(10_000))], published_at_ms=0)
     key = new_store(storage)
-    storage.append(key, [batch], producer=None)
+    append_batches(storage, key, [batch], producer=None)
     call_command("migrate", "scalable", "0030", verbosity=0)
     assert fetch_value("SELECT payload FROM segment_batch") == batch
     call_command("migrate", verbosity=0)
-    storage.append(key, [batch], producer=None)
+    append_batches(storage, key, [batch], producer=None)
     assert len(read_all(storage, key)) == 2
     assert storage.trim(key, before_offset=2, max_batches=2) == 2
     assert fetch_value("SELECT count(*) FROM segment_batch") == 0

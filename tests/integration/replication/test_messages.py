@@ -32,12 +32,13 @@ from scalable.wire.replication import MAX_POSITION_ENTRIES, Shipment, SourceBatc
 from tests.support.replication import PEER_ROLE, TOPIC, Link, Message, Site, Sites, by_key
 from tests.support.rest.client import NAMESPACE, Rest
 from tests.support.services.transactional_writes import abort, commit, send, send_open
+from tests.support.storage import append_batches
 from tests.support.values import non_null
 
 
 def append(site: Site, *batches: bytes, producer: str | None = None) -> None:
     with site:
-        get_storage().append(SegmentKey(site.topic.incarnation, 0), batches, producer=producer)
+        append_batches(get_storage(), SegmentKey(site.topic.incarnation, 0), batches, producer=producer)
 
 
 def test_missing_topic_is_created_like_the_source(east: Site, west: Site) -> None:

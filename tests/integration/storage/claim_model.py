@@ -12,7 +12,14 @@ from scalable.domain.errors import CursorReset
 from scalable.storage.registry import SegmentStorage
 from scalable.storage.types import ClaimAck, SegmentKey
 from scalable.wire.records.batch import decode_header
-from tests.support.storage import batch, delayed, get_backlog, get_cursor_incarnation, new_store
+from tests.support.storage import (
+    append_batches,
+    batch,
+    delayed,
+    get_backlog,
+    get_cursor_incarnation,
+    new_store,
+)
 
 HOUR = 3600.0
 SESSIONS = st.sampled_from(["x", "y", "z"])
@@ -49,7 +56,7 @@ class ClaimModel:
     def append(self, count: int, *, later: bool) -> None:
         first = len(self.messages)
         payload = delayed(first, first + count) if later else batch(first, first + count)
-        self.storage.append(self.key, [payload], producer="p")
+        append_batches(self.storage, self.key, [payload], producer="p")
         self.messages += [Message(until=HOUR if later else 0) for _ in range(count)]
 
     def claim(self, session: str, count: int, lease: float) -> None:

@@ -15,7 +15,7 @@ from scalable.storage.registry import SegmentStorage
 from scalable.storage.types import SegmentKey
 from scalable.wire.records.batch import Record, encode_batch
 from tests.support.deduplication import rebatch_unstored
-from tests.support.storage import create_store, fresh_key, read_all, remove_store
+from tests.support.storage import append_batches, create_store, fresh_key, read_all, remove_store
 
 PRODUCER = "producer"
 KEYS = tuple(f"key-{index}" for index in range(12))
@@ -111,19 +111,24 @@ class Sender:
 
     def _append(self, key: SegmentKey, records: list[Record]) -> None:
         try:
-            self.lineage.storage.append(key, [encode_batch(records, published_at_ms=0)], producer=PRODUCER)
+            append_batches(
+                self.lineage.storage, key, [encode_batch(records, published_at_ms=0)], producer=PRODUCER
+            )
         except BatchPartlyDuplicate as error:
             for part in rebatch_unstored(records, error.sequence_ranges):
-                (result,) = self.lineage.storage.append(
-                    key, [encode_batch(part, published_at_ms=0)], producer=PRODUCER
+                (result,) = append_batches(
+                    self.lineage.storage, key, [encode_batch(part, published_at_ms=0)], producer=PRODUCER
                 )
                 assert not result.duplicate
 
     def send_late(self, key: SegmentKey) -> None:
         """Check that a sealed segment rejects a producer with a stale layout."""
         try:
-            self.lineage.storage.append(
-                key, [encode_batch(self.pending[:1], published_at_ms=0)], producer=PRODUCER
+            append_batches(
+                self.lineage.storage,
+                key,
+                [encode_batch(self.pending[:1], published_at_ms=0)],
+                producer=PRODUCER,
             )
         except SegmentTerminated:
             return

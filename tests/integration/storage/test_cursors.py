@@ -10,6 +10,7 @@ from scalable.domain.keyspace import FULL_RANGE
 from scalable.storage.registry import SegmentStorage
 from scalable.storage.types import CumulativeAck, CursorState, NewStore, SegmentKey
 from tests.support.storage import (
+    append_batches,
     batch,
     create_store,
     get_backlog,
@@ -21,7 +22,7 @@ from tests.support.storage import (
 
 def filled_store(storage: SegmentStorage) -> SegmentKey:
     key = new_store(storage, "s")
-    storage.append(key, [batch(0, 10)], producer="p")
+    append_batches(storage, key, [batch(0, 10)], producer="p")
     return key
 
 
@@ -114,14 +115,14 @@ def recreate_cursor(storage: SegmentStorage, key: SegmentKey) -> None:
 def recreate_store(storage: SegmentStorage, key: SegmentKey) -> None:
     storage.delete(incarnation=key.incarnation, segment_ids=[key.segment_id])
     storage.create(incarnation=key.incarnation, stores=[NewStore(key.segment_id, FULL_RANGE, ["s"])])
-    storage.append(key, [batch(0, 10)], producer="p")
+    append_batches(storage, key, [batch(0, 10)], producer="p")
 
 
 def test_create_and_delete_cursor(storage: SegmentStorage) -> None:
     key = filled_store(storage)
     storage.create_cursor(key, subscription="latest", position=10)
     storage.create_cursor(key, subscription="latest", position=4)
-    storage.append(key, [batch(10, 11)], producer="p")
+    append_batches(storage, key, [batch(10, 11)], producer="p")
     storage.trim(key, before_offset=10, max_batches=1)
     storage.create_cursor(key, subscription="earliest", position=None)
     found = {cursor.subscription: cursor.position for cursor in storage.cursors(key)}
@@ -177,7 +178,7 @@ def test_generations_advance_in_bulk_and_never_decrease(storage: SegmentStorage)
 
 def test_grouped_acks_skip_locked_and_rejected_cursors(storage: SegmentStorage) -> None:
     key = new_store(storage, "locked", "fenced", "free")
-    storage.append(key, [batch(0, 3)], producer="p")
+    append_batches(storage, key, [batch(0, 3)], producer="p")
     storage.advance_generations(incarnation=key.incarnation, generations=[(0, "fenced", 1)])
     acks = [CumulativeAck(0, cursor, 0, 2) for cursor in ("locked", "fenced", "missing", "free")]
     with transaction.atomic():
@@ -189,7 +190,7 @@ def test_grouped_acks_skip_locked_and_rejected_cursors(storage: SegmentStorage) 
 
 def test_grouped_acks_keep_the_rules_of_single_acks(storage: SegmentStorage) -> None:
     key = new_store(storage, "backward", "gaps", "past-end", "twice")
-    storage.append(key, [batch(0, 9)], producer="p")
+    append_batches(storage, key, [batch(0, 9)], producer="p")
     storage.acknowledge(key, subscription="backward", generation=0, position=5)
     storage.acknowledge_ranges(key, subscription="gaps", generation=0, ranges=[(2, 4)])
     targets = [("backward", 3), ("gaps", 2), ("past-end", 10), ("twice", 9), ("twice", 9)]

@@ -24,7 +24,7 @@ from scalable.storage.postgres.queue import CLAIM
 from scalable.storage.registry import SegmentStorage
 from scalable.storage.types import AppendRequest, SegmentKey
 from tests.support.services.transactional_writes import commit, send_open
-from tests.support.storage import batch, create_store, fresh_key
+from tests.support.storage import append_batches, batch, create_store, fresh_key
 from tests.support.topology import make_topic, read_all
 
 SECONDS = 30
@@ -72,7 +72,7 @@ class Load:
         create_store(storage, self.key, hash_range=FULL_RANGE, subscriptions=["s", "shared"])
 
     def step(self) -> None:
-        self.storage.append(self.key, [batch(self.sequence, self.sequence + 2)], producer="p")
+        append_batches(self.storage, self.key, [batch(self.sequence, self.sequence + 2)], producer="p")
         self.sequence += 2
         self.storage.acknowledge(self.key, subscription="s", generation=0, position=self.sequence)
 
@@ -283,7 +283,9 @@ def test_queries_on_long_log_touch_few_pages(storage: SegmentStorage) -> None:
     load = Load(storage)
     key: SegmentKey = load.key
     for first in range(0, 2_000, 100):
-        storage.append(key, [batch(number, number + 1) for number in range(first, first + 100)], producer="p")
+        append_batches(
+            storage, key, [batch(number, number + 1) for number in range(first, first + 100)], producer="p"
+        )
     load.sequence = 2_000
     pages = load.pages_without_planning()
     assert max(pages[name] for name in ("append", "acknowledge", "cursor", "read")) < 60

@@ -7,6 +7,7 @@ from scalable.domain.keyspace import FULL_RANGE
 from scalable.storage.registry import SegmentStorage
 from scalable.storage.types import STORE_BATCH_SIZE, NewStore, SegmentKey
 from tests.support.storage import (
+    append_batches,
     batch,
     create_store,
     fresh_key,
@@ -20,7 +21,7 @@ from tests.support.storage import (
 
 def test_create_adds_missing_cursors_to_existing_store(storage: SegmentStorage) -> None:
     key = new_store(storage, "a")
-    storage.append(key, [batch(0, 3)], producer="p")
+    append_batches(storage, key, [batch(0, 3)], producer="p")
     storage.acknowledge(key, subscription="a", generation=0, position=2)
     create_store(storage, key, hash_range=FULL_RANGE, subscriptions=["a", "b"])
     assert [(cursor.subscription, cursor.position) for cursor in storage.cursors(key)] == [
@@ -32,11 +33,11 @@ def test_create_adds_missing_cursors_to_existing_store(storage: SegmentStorage) 
 
 def test_terminate_is_permanent_and_idempotent(storage: SegmentStorage) -> None:
     key = new_store(storage)
-    storage.append(key, [batch(0, 3)], producer="p")
+    append_batches(storage, key, [batch(0, 3)], producer="p")
     assert [storage.terminate(key), storage.terminate(key)] == [3, 3]
     for producer, payload in [("p", batch(3, 4)), ("p", batch(0, 3)), (None, unnumbered(1))]:
         with pytest.raises(SegmentTerminated):
-            storage.append(key, [payload], producer=producer)
+            append_batches(storage, key, [payload], producer=producer)
     assert storage.stats(key).terminated
     page = storage.read(key, offset=0, max_bytes=1, max_batches=1)
     assert page.at_end
@@ -44,7 +45,7 @@ def test_terminate_is_permanent_and_idempotent(storage: SegmentStorage) -> None:
 
 def test_delete_removes_contents_and_is_idempotent(storage: SegmentStorage) -> None:
     key, other = new_store(storage, "a"), new_store(storage, "a")
-    storage.append(key, [batch(0, 3)], producer="p")
+    append_batches(storage, key, [batch(0, 3)], producer="p")
     for _ in range(2):
         remove_store(storage, key)
     assert storage.keys(incarnation=key.incarnation) == []
@@ -58,7 +59,7 @@ def test_delete_removes_contents_and_is_idempotent(storage: SegmentStorage) -> N
 
 def test_bulk_create_preserves_existing_stores(storage: SegmentStorage) -> None:
     key = new_store(storage, "a")
-    storage.append(key, [batch(0, 3), batch(3, 5)], producer="p")
+    append_batches(storage, key, [batch(0, 3), batch(3, 5)], producer="p")
     storage.acknowledge(key, subscription="a", generation=0, position=4)
     storage.trim(key, before_offset=3, max_batches=1)
     stores = [NewStore(number, FULL_RANGE, ["a", "b"]) for number in reversed(range(STORE_BATCH_SIZE))]
@@ -71,7 +72,7 @@ def test_bulk_create_preserves_existing_stores(storage: SegmentStorage) -> None:
     }
     assert found.pop(key) == [("a", 4), ("b", 3)]
     assert all(cursors == [("a", 0), ("b", 0)] for cursors in found.values())
-    storage.append(created[-1], [batch(0, 3)], producer="p")
+    append_batches(storage, created[-1], [batch(0, 3)], producer="p")
     assert sequences(storage, created[-1]) == [0, 1, 2]
 
 
@@ -80,7 +81,7 @@ def test_bulk_delete_removes_only_listed_stores(storage: SegmentStorage) -> None
     stores = [NewStore(number, FULL_RANGE, ["a"]) for number in range(4)]
     storage.create(incarnation=key.incarnation, stores=stores)
     for number in range(4):
-        storage.append(SegmentKey(key.incarnation, number), [batch(0, 3)], producer="p")
+        append_batches(storage, SegmentKey(key.incarnation, number), [batch(0, 3)], producer="p")
     for _ in range(2):
         storage.delete(incarnation=key.incarnation, segment_ids=[2, 0, 77])
     kept = [SegmentKey(key.incarnation, number) for number in (1, 3)]
@@ -103,7 +104,7 @@ def test_create_and_delete_accept_empty_lists(storage: SegmentStorage) -> None:
 def test_missing_store_raises(storage: SegmentStorage) -> None:
     key = fresh_key()
     for call in (
-        lambda: storage.append(key, [batch(0, 1)], producer="p"),
+        lambda: append_batches(storage, key, [batch(0, 1)], producer="p"),
         lambda: storage.read(key, offset=0, max_bytes=1, max_batches=1),
         lambda: storage.terminate(key),
         lambda: storage.stats(key),

@@ -12,6 +12,7 @@ from scalable.wire.records.batch import Record, encode_batch
 from tests.support.storage import (
     HIGH,
     LOW,
+    append_batches,
     batch,
     create_store,
     fresh_key,
@@ -27,9 +28,9 @@ from tests.support.storage import (
 
 def test_offsets_are_contiguous_and_ordered(storage: SegmentStorage) -> None:
     key = new_store(storage)
-    results = storage.append(key, [batch(0, 3), batch(3, 4)], producer="p")
-    results += storage.append(key, [unnumbered(2)], producer=None)
-    results += storage.append(key, [batch(4, 9)], producer="p")
+    results = append_batches(storage, key, [batch(0, 3), batch(3, 4)], producer="p")
+    results += append_batches(storage, key, [unnumbered(2)], producer=None)
+    results += append_batches(storage, key, [batch(4, 9)], producer="p")
     assert results == [AppendResult(offset, False) for offset in (0, 3, 4, 6)]
     assert sequences(storage, key) == [0, 1, 2, 3, -1, -1, 4, 5, 6, 7, 8]
     assert (storage.stats(key).start_offset, storage.stats(key).end_offset) == (0, 11)
@@ -38,7 +39,7 @@ def test_offsets_are_contiguous_and_ordered(storage: SegmentStorage) -> None:
 def test_read_respects_offset_and_limits(storage: SegmentStorage) -> None:
     key = new_store(storage)
     payloads = [batch(start, start + 10) for start in range(0, 50, 10)]
-    storage.append(key, payloads, producer="p")
+    append_batches(storage, key, payloads, producer="p")
     size = len(payloads[0])
 
     def page(offset: int, max_bytes: int = 10**6, max_batches: int = 100) -> list[int]:
@@ -63,8 +64,8 @@ def test_read_respects_offset_and_limits(storage: SegmentStorage) -> None:
 def test_size_excludes_trimmed_batches(storage: SegmentStorage) -> None:
     key = new_store(storage)
     payloads = [batch(0, 10), batch(10, 12), batch(12, 50)]
-    storage.append(key, payloads[:2], producer="p")
-    storage.append(key, payloads[2:], producer="p")
+    append_batches(storage, key, payloads[:2], producer="p")
+    append_batches(storage, key, payloads[2:], producer="p")
     assert storage.stats(key).bytes_stored == sum(map(len, payloads))
     storage.trim(key, before_offset=11, max_batches=10)
     assert storage.stats(key).bytes_stored == len(payloads[1]) + len(payloads[2])
@@ -81,10 +82,10 @@ def test_corrupt_or_misrouted_batch_is_rejected(storage: SegmentStorage) -> None
     both = encode_batch([Record(keys_within(part, 1)[0], b"") for part in (LOW, HIGH)], published_at_ms=0)
     for invalid in (b"", b"garbage", good[:-1], good + b"\0", bytes(flipped), foreign, misrouted, both):
         with pytest.raises(BatchInvalid):
-            storage.append(key, [good, invalid], producer="p")
+            append_batches(storage, key, [good, invalid], producer="p")
     for number in (0, 1_001):
         with pytest.raises(BatchInvalid):
-            storage.append(key, [good] * number, producer="p")
+            append_batches(storage, key, [good] * number, producer="p")
     assert storage.stats(key).end_offset == 0
 
 
@@ -97,8 +98,8 @@ def test_concurrent_appends_leave_no_gap(storage: SegmentStorage) -> None:
         return [
             result
             for first in range(0, 40, 4)
-            for result in storage.append(
-                key, [batch(first, first + 1), batch(first + 1, first + 4)], producer=name
+            for result in append_batches(
+                storage, key, [batch(first, first + 1), batch(first + 1, first + 4)], producer=name
             )
         ]
 
@@ -114,7 +115,7 @@ def test_tailing_reader_misses_no_batch(storage: SegmentStorage) -> None:
 
     def appender(name: str) -> list[tuple[int, int]]:
         for first in range(0, 60, 2):
-            storage.append(key, [batch(first, first + 2)], producer=name)
+            append_batches(storage, key, [batch(first, first + 2)], producer=name)
         return []
 
     def reader() -> list[tuple[int, int]]:
@@ -142,7 +143,7 @@ def test_concurrent_terminate_keeps_exactly_the_acknowledged_appends(
         start.wait(20)
         with suppress(SegmentTerminated):
             for sequence in range(10_000):
-                (result,) = storage.append(key, [batch(sequence, sequence + 1)], producer=name)
+                (result,) = append_batches(storage, key, [batch(sequence, sequence + 1)], producer=name)
                 acknowledged.append(result.base_offset)
                 if sequence >= attempt:
                     enough.set()

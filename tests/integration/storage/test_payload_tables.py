@@ -28,7 +28,7 @@ from scalable.storage.registry import get_storage
 from scalable.storage.types import AppendRequest, SegmentKey
 from scalable.wire.records.batch import Record, encode_batch
 from tests.support.locks import wait_for_lock_waiters
-from tests.support.storage import new_store, remove_store
+from tests.support.storage import append_batches, new_store, remove_store
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -71,7 +71,7 @@ def large(size_bytes: int = 100_000) -> bytes:
 
 def append(key: SegmentKey, count: int = 1, size_bytes: int = 100_000) -> list[bytes]:
     batches = [large(size_bytes) for _ in range(count)]
-    storage.append(key, batches, producer=None)
+    append_batches(storage, key, batches, producer=None)
     return batches
 
 
@@ -144,7 +144,7 @@ def open_snapshot(connect: Connect) -> psycopg.Connection[Any]:
 
 def test_only_large_payloads_go_to_a_table(key: SegmentKey) -> None:
     batches = [large(size) for size in (10, 5_000, 1_000, 300_000)]
-    storage.append(key, batches, producer=None)
+    append_batches(storage, key, batches, producer=None)
     assert places() == [None, FIRST, None, FIRST]
     assert read(key) == batches
     assert storage.sizes(incarnation=key.incarnation) == {0: sum(map(len, batches))}

@@ -21,6 +21,7 @@ from scalable.wire.records.batch import decode_batch
 from tests.integration.storage.claim_model import HOUR, check_claims
 from tests.support.pulsar_storage import example_count
 from tests.support.storage import (
+    append_batches,
     batch,
     create_store,
     delayed,
@@ -63,7 +64,7 @@ def filled_store(storage: SegmentStorage, number: int = 30, each: int = 10) -> S
     """Create a store with the cursor `s` and `number` messages."""
     key = new_store(storage, "s")
     for first in range(0, number, each):
-        storage.append(key, [batch(first, first + each)], producer="p")
+        append_batches(storage, key, [batch(first, first + each)], producer="p")
     return key
 
 
@@ -151,7 +152,7 @@ def test_ack_is_accepted_after_lease_expires(storage: SegmentStorage) -> None:
 def test_delayed_batch_does_not_block_later_batches(storage: SegmentStorage) -> None:
     key = new_store(storage, "s")
     past = batch(4, 6, deliver_at_ms=1)
-    storage.append(key, [delayed(0, 2), batch(2, 4), past, delayed(6, 9)], producer="p")
+    append_batches(storage, key, [delayed(0, 2), batch(2, 4), past, delayed(6, 9)], producer="p")
     storage.terminate(key)
     result = claim(storage, key)
     assert ranges(result) == [(2, 4, 1), (4, 6, 1)]
@@ -207,7 +208,9 @@ def test_missing_cursor_or_store_raises(storage: SegmentStorage) -> None:
 def test_ack_far_past_the_frontier_is_rejected(storage: SegmentStorage) -> None:
     key = new_store(storage, "s")
     for first in (0, 600):
-        storage.append(key, [batch(number, number + 1) for number in range(first, first + 600)], producer="p")
+        append_batches(
+            storage, key, [batch(number, number + 1) for number in range(first, first + 600)], producer="p"
+        )
     with pytest.raises(PositionInvalid):
         storage.acknowledge_ranges(key, subscription="s", generation=None, ranges=[(1_199, 1_200)])
     storage.acknowledge_ranges(key, subscription="s", generation=None, ranges=[(900, 901)])
@@ -228,7 +231,7 @@ def test_trim_discards_claims_on_deleted_messages(storage: SegmentStorage) -> No
 def test_large_backlog_is_fully_dispatched(storage: SegmentStorage) -> None:
     key = new_store(storage, "s")
     for first in range(0, 100_000, 5_000):
-        storage.append(key, [batch(first, first + 5_000)], producer="p")
+        append_batches(storage, key, [batch(first, first + 5_000)], producer="p")
     total = 0
     while found := ranges(claim(storage, key, messages=3_000)):
         total += sum(end - first for first, end, _ in found)
@@ -255,7 +258,7 @@ def test_offsets_by_time_are_monotonic(storage: SegmentStorage) -> None:
 
 def test_backlogs_include_every_cursor(storage: SegmentStorage) -> None:
     key = new_store(storage, "s", "s/8000-ffff", "other")
-    storage.append(key, [batch(0, 10)], producer="p")
+    append_batches(storage, key, [batch(0, 10)], producer="p")
     storage.acknowledge(key, subscription="other", generation=0, position=4)
     storage.acknowledge_ranges(key, subscription="s", generation=None, ranges=[(1, 3)])
     found = {
@@ -271,7 +274,7 @@ def test_backlogs_include_every_cursor(storage: SegmentStorage) -> None:
 def test_usage_reports_backlog_bytes_and_claims(storage: SegmentStorage) -> None:
     key = new_store(storage, "s", "s/8000-ffff", "other")
     batches = [batch(first, first + 10) for first in (0, 10, 20)]
-    storage.append(key, batches, producer="p")
+    append_batches(storage, key, batches, producer="p")
     sizes = [len(each) for each in batches]
     storage.acknowledge(key, subscription="other", generation=0, position=14)
     storage.acknowledge(key, subscription="s/8000-ffff", generation=0, position=30)
@@ -303,13 +306,13 @@ def test_empty_store_has_no_usage(storage: SegmentStorage) -> None:
 
 def test_last_sequences_include_inherited_producers(storage: SegmentStorage) -> None:
     key = new_store(storage)
-    storage.append(key, [batch(0, 10)], producer="a")
-    storage.append(key, [batch(0, 5)], producer="b")
-    storage.append(key, [batch(0, 3)], producer=None)
+    append_batches(storage, key, [batch(0, 10)], producer="a")
+    append_batches(storage, key, [batch(0, 5)], producer="b")
+    append_batches(storage, key, [batch(0, 3)], producer=None)
     child = SegmentKey(key.incarnation, 1)
     create_store(storage, child, hash_range=FULL_RANGE, subscriptions=())
     storage.terminate(key)
-    storage.append(child, [batch(5, 25)], producer="b")
+    append_batches(storage, child, [batch(5, 25)], producer="b")
     assert {
         each.name: each.last_sequence for each in storage.producers(incarnation=key.incarnation, limit=10)
     } == {"a": 9, "b": 24}

@@ -12,16 +12,24 @@ from scalable.domain.keyspace import FULL_RANGE
 from scalable.storage.registry import SegmentStorage
 from scalable.storage.types import NewStore, ReadResult, SegmentKey
 from tests.support.locks import wait_for_lock_waiters
-from tests.support.storage import batch, fresh_key, in_threads, new_store, remove_store, sequences
+from tests.support.storage import (
+    append_batches,
+    batch,
+    fresh_key,
+    in_threads,
+    new_store,
+    remove_store,
+    sequences,
+)
 
 
 def test_writes_roll_back_with_the_callers_transaction(storage: SegmentStorage) -> None:
     key = new_store(storage)
     with transaction.atomic():
-        storage.append(key, [batch(0, 3)], producer="p")
+        append_batches(storage, key, [batch(0, 3)], producer="p")
         storage.terminate(key)
         transaction.set_rollback(True)
-    assert storage.append(key, [batch(0, 3)], producer="p")[0].duplicate is False
+    assert append_batches(storage, key, [batch(0, 3)], producer="p")[0].duplicate is False
     assert sequences(storage, key) == [0, 1, 2]
 
 
@@ -30,8 +38,8 @@ def test_rejected_append_leaves_transaction_usable(storage: SegmentStorage) -> N
     storage.terminate(key)
     with transaction.atomic():
         with pytest.raises(SegmentTerminated):
-            storage.append(key, [batch(0, 1)], producer="p")
-        storage.append(other, [batch(0, 1)], producer="p")
+            append_batches(storage, key, [batch(0, 1)], producer="p")
+        append_batches(storage, other, [batch(0, 1)], producer="p")
     assert sequences(storage, other) == [0]
 
 
@@ -43,7 +51,7 @@ def test_reader_does_not_pass_uncommitted_append(storage: SegmentStorage, commit
 
     def first() -> ReadResult:
         with transaction.atomic():
-            storage.append(key, [batch(0, 3)], producer="first")
+            append_batches(storage, key, [batch(0, 3)], producer="first")
             stored.set()
             release.wait(20)
             transaction.set_rollback(not commits)
@@ -51,7 +59,7 @@ def test_reader_does_not_pass_uncommitted_append(storage: SegmentStorage, commit
 
     def second() -> ReadResult:
         stored.wait(20)
-        storage.append(key, [batch(0, 2)], producer="second")
+        append_batches(storage, key, [batch(0, 2)], producer="second")
         return storage.read(key, offset=offset, max_bytes=1, max_batches=9)
 
     def reader() -> ReadResult:
@@ -72,7 +80,7 @@ def test_terminate_includes_concurrent_append(storage: SegmentStorage) -> None:
 
     def appender() -> int:
         with transaction.atomic():
-            storage.append(key, [batch(0, 3)], producer="p")
+            append_batches(storage, key, [batch(0, 3)], producer="p")
             appended.set()
             wait_for_lock_waiters("default")
         return 0
@@ -87,7 +95,7 @@ def test_terminate_includes_concurrent_append(storage: SegmentStorage) -> None:
 def test_ack_blocked_by_takeover_is_rejected(storage: SegmentStorage) -> None:
     key = new_store(storage)
     storage.create_cursor(key, subscription="s", position=None)
-    storage.append(key, [batch(0, 3)], producer="p")
+    append_batches(storage, key, [batch(0, 3)], producer="p")
     owned = Event()
 
     def new_owner() -> None:
@@ -108,7 +116,7 @@ def test_ack_blocked_by_takeover_is_rejected(storage: SegmentStorage) -> None:
 def test_blocked_ack_sees_concurrent_ack(storage: SegmentStorage) -> None:
     key = new_store(storage)
     storage.create_cursor(key, subscription="s", position=None)
-    storage.append(key, [batch(0, 9)], producer="p")
+    append_batches(storage, key, [batch(0, 9)], producer="p")
     acknowledged = Event()
 
     def first() -> int:
@@ -129,7 +137,7 @@ def test_blocked_ack_sees_concurrent_ack(storage: SegmentStorage) -> None:
 def test_delete_removes_rows_of_concurrent_claim(storage: SegmentStorage, delete_store: bool) -> None:
     key = new_store(storage)
     storage.create_cursor(key, subscription="s", position=None)
-    storage.append(key, [batch(0, 9)], producer="p")
+    append_batches(storage, key, [batch(0, 9)], producer="p")
     before = _count_cursor_rows()
     claimed = Event()
 

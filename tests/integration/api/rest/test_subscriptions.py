@@ -10,7 +10,7 @@ from scalable.services.topics import lifecycle as topics
 from scalable.storage.registry import get_storage
 from scalable.storage.types import SegmentKey
 from tests.support.rest.client import NAMESPACE, Rest, complete_operation
-from tests.support.storage import LOW, batch
+from tests.support.storage import LOW, append_batches, batch
 from tests.support.topology import append
 
 PATH = f"{NAMESPACE}/orders"
@@ -137,7 +137,7 @@ def test_stats_and_assignments_without_consumers(api: Rest) -> None:
 def test_stats_include_unacked_messages_and_producers(api: Rest) -> None:
     assert_no_content(api, "PUT", f"{SUBSCRIPTION}?type=QUEUE")
     topic = topics.get_topic(name=TopicName("public", "default", "orders")).incarnation
-    get_storage().append(SegmentKey(topic, 1), [batch(0, 3, within=LOW)], producer="till")
+    append_batches(get_storage(), SegmentKey(topic, 1), [batch(0, 3, within=LOW)], producer="till")
     get_storage().claim(
         SegmentKey(topic, 0),
         subscription="s",

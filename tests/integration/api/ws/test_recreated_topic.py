@@ -42,6 +42,7 @@ from scalable.wire.frames import (
     TopicDeletedFrame,
     Welcome,
 )
+from tests.support.storage import append_batches
 from tests.support.topology import ACTOR, make_topic, read_all
 from tests.support.ws.peers import Peer, any_keys, batch, raw_socket, run_sync, socket, wait_until_subscribed
 from tests.support.ws.queue_members import queue_peer
@@ -67,7 +68,7 @@ def create_topic() -> TopicRecord:
     topic = make_topic("orders", segments=1)
     for name, kind in SUBSCRIPTIONS.items():
         subscriptions.create_subscription(name=topic.name, subscription=name, kind=kind)
-    get_storage().append(SegmentKey(topic.incarnation, 0), [batch(KEYS)], producer=None)
+    append_batches(get_storage(), SegmentKey(topic.incarnation, 0), [batch(KEYS)], producer=None)
     return topic
 
 

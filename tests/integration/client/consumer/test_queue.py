@@ -27,6 +27,7 @@ from tests.support.client.queues import LONG_ACK_TIMEOUT, WAIT_SECONDS, member, 
 from tests.support.client.streams import fill
 from tests.support.client.topic_reader import active_ids
 from tests.support.processes import LiveNode, ProcessFactory
+from tests.support.storage import append_batches
 from tests.support.waiting import eventually
 from tests.support.ws.peers import run_sync
 
@@ -232,7 +233,7 @@ async def test_parts_of_compressed_batches_arrive_beyond_the_decoding_budget(
         records = [Record("k", b"small"), Record("k", bytes(4_000_000))]
         batches = [encode_batch(records, published_at_ms=1, codec=Codec.ZSTD)] * 7
         incarnation = await run_sync(get_incarnation, TopicName.parse(topic))
-        await run_sync(get_storage().append, SegmentKey(incarnation, 0), batches, producer=None)
+        await run_sync(append_batches, get_storage(), SegmentKey(incarnation, 0), batches, producer=None)
         messages = await take(consumer, 14)
         for message in messages[1::2]:
             consumer.acknowledge(message)

@@ -19,7 +19,7 @@ from scalable.storage.types import SegmentKey
 from scalable.wire.records.batch import Record, encode_batch
 from scalable.wire.records.slices import decode_slice, slice_batch
 from tests.support.services.subscriptions import create
-from tests.support.storage import keys_within
+from tests.support.storage import append_batches, keys_within
 from tests.support.topology import ACTOR, drive, make_topic, read_layout
 
 pytestmark = pytest.mark.django_db
@@ -65,7 +65,7 @@ class History:
         records = [Record(self.rng.choice(keys), b"value") for _ in range(self.rng.randrange(1, 12))]
         starts = [span.start for span in bucket_ranges(segment.entry_bucket_splits)[1:]]
         batch = encode_batch(records, published_at_ms=0, bucket_starts=starts)
-        self.storage.append(self.key(segment), [batch], producer=None)
+        append_batches(self.storage, self.key(segment), [batch], producer=None)
 
     def acknowledge(self) -> None:
         segment = self.any_segment()

@@ -23,6 +23,7 @@ from scalable.storage.types import SegmentKey
 from scalable.wire.records.batch import Record, encode_batch
 from tests.support.processes import LiveNode
 from tests.support.services.transactional_writes import abort, send, send_open
+from tests.support.storage import append_batches
 from tests.support.topology import drive, make_topic, read_layout, request
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -71,7 +72,7 @@ def append(topic: TopicRecord, *values: int, segment_id: int = 0) -> int:
     records = [Record(None, b"%d" % value) for value in values]
     hash_start = read_layout(topic).segments[segment_id].hash_range.start
     batch = encode_batch(records, published_at_ms=1, keyless_hash=hash_start)
-    get_storage().append(SegmentKey(topic.incarnation, segment_id), [batch], producer=None)
+    append_batches(get_storage(), SegmentKey(topic.incarnation, segment_id), [batch], producer=None)
     return time_ms
 
 

@@ -41,6 +41,7 @@ from scalable.wire.records.batch import Codec, Record, encode_batch
 from tests.support.processes import LiveNode
 from tests.support.services.aged_topics import split
 from tests.support.services.transactional_writes import abort, commit, send, send_open
+from tests.support.storage import append_batches
 from tests.support.topology import ACTOR, drive, make_topic, read_layout, request
 from tests.system.spark.streaming.reporter import append_values
 
@@ -129,7 +130,7 @@ def test_all_message_fields_are_read(stream: Stream, topic: TopicRecord) -> None
         encode_batch(keyed, published_at_ms=1_700_000_001_000, codec=Codec.ZSTD, bucket_starts=[32768]),
         encode_batch(keyless, published_at_ms=1_700_000_002_000),
     ]
-    get_storage().append(SegmentKey(topic.incarnation, 0), batches, producer="p")
+    append_batches(get_storage(), SegmentKey(topic.incarnation, 0), batches, producer="p")
     rows = [row for batch in stream.run() for row in batch]
     assert [row["offset"] for row in rows] == [0, 1, 2]
     assert [row["key"] for row in rows] == ["N12345", "ключ", None]
@@ -315,7 +316,7 @@ def test_watermark_drops_nothing_across_a_split(
             drive(request_split(name=topic.name, segment_id=1, actor=ACTOR))
         hash_start = read_layout(topic).segments[segment_id].hash_range.start
         batch = encode_batch([Record(None, b"")], published_at_ms=hour * 3_600_000, keyless_hash=hash_start)
-        get_storage().append(SegmentKey(topic.incarnation, segment_id), [batch], producer=None)
+        append_batches(get_storage(), SegmentKey(topic.incarnation, segment_id), [batch], producer=None)
         time.sleep(0.002)  # Storage times are compared in milliseconds.
     source = session.readStream.format("scalable-topic").options(**stream.options, maxMessagesPerSegment=1)
     on_time = source.load().withWatermark("timestamp", "1 second").dropDuplicates(["timestamp"])

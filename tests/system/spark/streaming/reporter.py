@@ -25,6 +25,7 @@ from scalable.wire.records.batch import Record, encode_batch
 from spark.streaming.load_report import Pipeline
 from spark.streaming.options import ReportOptions, parse_options
 from tests.support.processes import LiveNode, ProcessFactory
+from tests.support.storage import append_batches
 from tests.system.spark.streaming.oracle import Message, encoded
 from tests.system.spark.waiting import wait_until
 
@@ -34,7 +35,7 @@ SAMPLES_SEGMENTS = 2
 def append_values(topic: TopicRecord, segment_id: int, values: Sequence[bytes]) -> None:
     """Append the values to a segment as one batch."""
     batch = encode_batch([Record(None, value) for value in values], published_at_ms=1_000)
-    get_storage().append(SegmentKey(topic.incarnation, segment_id), [batch], producer=None)
+    append_batches(get_storage(), SegmentKey(topic.incarnation, segment_id), [batch], producer=None)
 
 
 class Reporter:

@@ -16,6 +16,7 @@ from scalable.storage.registry import get_storage
 from scalable.storage.types import SegmentKey, StoredBatch
 from scalable.wire.frames import Attach, decode_delivery
 from scalable.wire.records.batch import Record, encode_batch
+from tests.support.storage import append_batches
 from tests.support.topology import make_topic
 from tests.support.ws.peers import WAIT_SECONDS, run_sync
 
@@ -39,7 +40,7 @@ class Socket:
 
     def append(self) -> None:
         for segment_id in SEGMENTS:
-            get_storage().append(SegmentKey(self.incarnation, segment_id), [BATCH], producer=None)
+            append_batches(get_storage(), SegmentKey(self.incarnation, segment_id), [BATCH], producer=None)
 
     async def verify(self, claims: Sequence[OwnershipClaim]) -> list[ReadPosition]:
         return [ReadPosition(claim.key.segment_id, 1, 0) for claim in claims]

@@ -5,6 +5,7 @@ import httpx
 from scalable.storage.registry import get_storage
 from scalable.storage.types import SegmentKey
 from scalable.wire.frames import Delivery, Flow, Publish, Receipt, Welcome
+from tests.support.storage import append_batches
 from tests.support.topology import make_topic
 from tests.support.ws.peers import batch, run_sync, socket
 from tests.support.ws.stream_members import PRODUCE, attach, member, reader
@@ -45,7 +46,7 @@ async def test_reader_misses_nothing_around_the_cache(processes: ProcessFactory)
         assert await run_sync(metric, node, "hits_total") > 0
 
         # Storage sends no notification, like a node that cannot reach Redis.
-        await run_sync(get_storage().append, key, [batch(["k"])], producer=None)
+        await run_sync(append_batches, get_storage(), key, [batch(["k"])], producer=None)
         await produce(6)
         await expect(5, 6)
 

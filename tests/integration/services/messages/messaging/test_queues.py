@@ -30,7 +30,7 @@ from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.registry import get_storage
 from scalable.storage.types import ClaimedBatch, ClaimRequest, ClaimResult, SegmentKey
 from scalable.wire.records.batch import Record, decode_batch, encode_batch
-from tests.support.storage import get_backlog, get_cursor_incarnation
+from tests.support.storage import append_batches, get_backlog, get_cursor_incarnation
 from tests.support.topology import ACTOR, append, append_everywhere, drive, make_topic, read_layout, request
 from tests.support.values import non_null
 
@@ -170,7 +170,7 @@ def test_delayed_message_does_not_hide_lag() -> None:
         late = encode_batch(
             [Record(None, b"late")], published_at_ms=0, deliver_at_ms=now_ms + minutes * 60_000
         )
-        get_storage().append(SegmentKey(topic.incarnation, 0), [late], producer=None)
+        append_batches(get_storage(), SegmentKey(topic.incarnation, 0), [late], producer=None)
     assert (lag_minutes(queue), lag_minutes(stream)) == (0, 10)
     append(topic, 0, "prompt")
     assert lag_minutes(queue) == 10
@@ -186,7 +186,7 @@ def test_delayed_message_blocks_pruning() -> None:
     worker = Worker(topic, create_queue(topic))
     due_ms = time.time_ns() // 1_000_000 + 1_500
     late = encode_batch([Record(None, b"late")], published_at_ms=0, deliver_at_ms=due_ms)
-    get_storage().append(SegmentKey(topic.incarnation, 0), [late], producer=None)
+    append_batches(get_storage(), SegmentKey(topic.incarnation, 0), [late], producer=None)
     append(topic, 0, "prompt")
     drive(request(OperationKind.SPLIT, topic))
     first = worker.claim()
@@ -234,7 +234,7 @@ def test_unacked_message_does_not_block_later_ones() -> None:
     batches = [encode_batch([Record(None, b"x")], published_at_ms=0)] * 1_000
     key = SegmentKey(topic.incarnation, 0)
     for _ in range(3):
-        get_storage().append(key, batches, producer=None)
+        append_batches(get_storage(), key, batches, producer=None)
     seen = 0
     while seen < 3_000:
         claimed = offsets(worker.claim(count=500))
@@ -253,7 +253,7 @@ def test_ack_far_beyond_delivery_is_rejected() -> None:
     worker = Worker(topic, create_queue(topic))
     batches = [encode_batch([Record(None, b"x")], published_at_ms=0)] * 1_000
     for _ in range(2):
-        get_storage().append(SegmentKey(topic.incarnation, 0), batches, producer=None)
+        append_batches(get_storage(), SegmentKey(topic.incarnation, 0), batches, producer=None)
     for offset in (1_999, 2_000, 9_000):
         with pytest.raises(PositionInvalid):
             worker.acknowledge(offset)
@@ -353,7 +353,7 @@ def test_indefinitely_delayed_message_blocks_nothing() -> None:
     topic = make_topic(segments=1)
     worker = Worker(topic, create_queue(topic))
     never = encode_batch([Record(None, b"never")], published_at_ms=0, deliver_at_ms=2**63 - 1)
-    get_storage().append(SegmentKey(topic.incarnation, 0), [never], producer=None)
+    append_batches(get_storage(), SegmentKey(topic.incarnation, 0), [never], producer=None)
     append(topic, 0, "prompt")
     assert values(worker.claim()) == {"prompt"}
     worker.acknowledge(1)
