@@ -1,5 +1,6 @@
 """Policy simulation, and the searches for decisions and operations."""
 
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
@@ -7,6 +8,7 @@ import pytest
 
 from scalable.models import LoadRollup
 from scalable.services.autoscale import simulation
+from tests.support.locks import wait_for_lock_waiters
 from tests.support.rest.client import NAMESPACE, Rest, complete_operation, snapshot_rows
 from tests.support.scaling import evaluate_at_rate, record_history
 from tests.support.storage import in_threads
@@ -57,8 +59,9 @@ def test_simulation_rejects_bad_input_and_excess_work(rest: Rest, monkeypatch: p
         assert rest.error("POST", SIMULATE, {}) == (400, "invalid_parameter")
 
 
-@pytest.mark.django_db(transaction=True)
-def test_one_tenant_leaves_a_simulation_slot_for_others(rest: Rest, second_connection: Execute) -> None:
+def test_one_tenant_leaves_a_simulation_slot_for_others(
+    rest: Rest, second_connection: Callable[[str], None]
+) -> None:
     other = "/admin/v2/scalable/other/default/orders"
     rest.call("PUT", "/admin/v2/tenants/other", {})
     rest.call("PUT", "/admin/v2/namespaces/other/default")
@@ -69,7 +72,7 @@ def test_one_tenant_leaves_a_simulation_slot_for_others(rest: Rest, second_conne
         for path, slots, limit in ((SIMULATE, 2, 2), (f"{other}/autoScalePolicy/simulate", 1, 3)):
             for _ in range(slots):
                 running.append(pool.submit(in_threads, [partial(rest.call, "POST", path, {})]))
-                wait_for_lock_waiters(len(running))
+                wait_for_lock_waiters(count=len(running))
             refused = rest.call("POST", path, {})
             assert (refused.status_code, refused.json()["fields"]["limit"]) == (429, limit)
         second_connection("ROLLBACK")

@@ -2,6 +2,7 @@
 
 import pytest
 
+from scalable.api.server.websocket import CONTROLS_PER_SECOND_MAX
 from tests.support.ws.raw_peer import CLOSE, PING, raw_frame
 from tests.support.ws.server import opened
 
@@ -28,4 +29,18 @@ async def test_close_is_confirmed_while_pongs_are_withheld() -> None:
     socket.pause_writing()
     socket.data_received(raw_frame(PING, b"a") + raw_frame(CLOSE, b"\x03\xe8"))
     assert b"".join(network.written) == b"\x88\x02\x03\xe8"
+    socket.connection_lost(None)
+
+
+async def test_pings_are_limited_per_second(monkeypatch: pytest.MonkeyPatch) -> None:
+    socket, network = await opened()
+    now = int(socket.loop.time())
+    with monkeypatch.context() as patch:
+        patch.setattr(socket.loop, "time", lambda: now)
+        for _ in range(2):
+            now += 1
+            socket.data_received(raw_frame(PING) * CONTROLS_PER_SECOND_MAX)
+        assert b"".join(network.written) == b"\x8a\x00" * 2 * CONTROLS_PER_SECOND_MAX
+        socket.data_received(raw_frame(PING))
+    assert b"".join(network.written).endswith(b"too many pings and pongs")
     socket.connection_lost(None)
