@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from scalable.domain.errors import InvalidName, SubscriptionReserved
 from scalable.domain.keyspace import MAX_HASH, HashRange, key_hash
+from scalable.domain.ranges import Ranges, clip_ranges, merge_ranges, subtract_ranges
 from scalable.domain.timelines import Counters, counter_offsets
 
 # Links
@@ -172,36 +173,6 @@ def surviving_position(position: LinkPosition, kept: Counters) -> LinkPosition |
 MAX_RANGES = 8_192
 """The ranges kept per origin stream. Dropping one can only cause repeats."""
 
-Ranges = tuple[tuple[int, int], ...]
-"""Offset ranges [first, end) that are sorted and do not touch."""
-
-
-def unite_ranges(ranges: Iterable[tuple[int, int]]) -> Ranges:
-    united: list[tuple[int, int]] = []
-    for first, end in sorted(ranges):
-        if united and first <= united[-1][1]:
-            united[-1] = united[-1][0], max(end, united[-1][1])
-        elif first < end:
-            united.append((first, end))
-    return tuple(united)
-
-
-def clip_ranges(ranges: Ranges, first: int, end: int) -> Ranges:
-    """Return the parts of the ranges within [first, end)."""
-    index, parts = bisect_right(ranges, first, key=itemgetter(1)), []
-    while index < len(ranges) and max(first, ranges[index][0]) < end:
-        parts.append((max(first, ranges[index][0]), min(end, ranges[index][1])))
-        index += 1
-    return tuple(parts)
-
-
-def subtract_ranges(ranges: Iterable[tuple[int, int]], removed: Ranges) -> Ranges:
-    parts: list[tuple[int, int]] = []
-    for first, end in ranges:
-        bounds = [first, *chain.from_iterable(clip_ranges(removed, first, end)), end]
-        parts += zip(bounds[::2], bounds[1::2], strict=True)
-    return unite_ranges(parts)
-
 
 @dataclass(frozen=True, slots=True)
 class Coverage:
@@ -220,7 +191,7 @@ class Coverage:
     @classmethod
     def within(cls, hash_range: HashRange, ranges: Iterable[tuple[int, int]]) -> Coverage:
         """Cover some source offsets in one hash range."""
-        steps = {0: (), hash_range.start: unite_ranges(ranges), hash_range.end + 1: ()}
+        steps = {0: (), hash_range.start: merge_ranges(ranges), hash_range.end + 1: ()}
         return _coalesce(step for step in steps.items() if step[0] <= MAX_HASH)
 
     @classmethod
@@ -230,7 +201,7 @@ class Coverage:
         for start, *bounds in rows:
             if len(bounds) % 2 == 0:
                 raise ValueError("a step must have a hash, an offset, and then pairs of offsets")
-            steps.append((start, unite_ranges(zip([0, *bounds[1::2]], bounds[::2], strict=True))))
+            steps.append((start, merge_ranges(zip([0, *bounds[1::2]], bounds[::2], strict=True))))
         return cls(tuple(steps))
 
     def to_rows(self) -> tuple[tuple[int, ...], ...]:
@@ -260,7 +231,7 @@ class Coverage:
     def merge(self, other: Coverage) -> Coverage:
         """Return the union, within `MAX_RANGES`."""
         starts = sorted({start for start, _ in self.steps + other.steps})
-        return _coalesce((start, unite_ranges(self.at(start) + other.at(start))) for start in starts).fit(
+        return _coalesce((start, merge_ranges(self.at(start) + other.at(start))) for start in starts).fit(
             MAX_RANGES
         )
 

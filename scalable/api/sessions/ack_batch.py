@@ -1,11 +1,9 @@
 """Batch a queue consumer's acknowledgements, negative acknowledgements and renewals."""
 
-from collections.abc import Iterable
 from dataclasses import dataclass, field
 
+from scalable.domain.ranges import Range
 from scalable.wire.frames import NegativeAck, QueueAck, Renew
-
-Range = tuple[int, int]
 
 
 @dataclass(slots=True)
@@ -29,14 +27,3 @@ class AckBatch:
 
     def renew(self, frame: Renew) -> None:
         self.renewals.setdefault(frame.attempt, []).append(frame)
-
-
-def merge_ranges(ranges: Iterable[Range]) -> list[Range]:
-    """Sort ranges and merge those that touch or overlap."""
-    merged: list[Range] = []
-    for first, end in sorted(ranges):
-        if merged and first <= merged[-1][1]:
-            merged[-1] = merged[-1][0], max(end, merged[-1][1])
-        else:
-            merged.append((first, end))
-    return merged

@@ -16,7 +16,7 @@ from scalable.domain.errors import (
     TopicDeleted,
 )
 from scalable.domain.names import TopicName
-from scalable.domain.replication import unite_ranges
+from scalable.domain.ranges import merge_ranges
 from scalable.metadata import subscriptions, topics
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.services.controller.sessions import ConsumerSession
@@ -161,7 +161,7 @@ def acknowledge(
                     SegmentKey(incarnation, segment_id),
                     subscription=subscription.name,
                     generation=None,
-                    ranges=unite_ranges(ranges),
+                    ranges=merge_ranges(ranges),
                     incarnation=cursor_incarnations.get(segment_id),
                     max_ahead=MAX_PENDING_RANGES,
                 ).position

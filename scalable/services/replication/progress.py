@@ -21,22 +21,19 @@ from scalable.domain.errors import (
 )
 from scalable.domain.keyspace import FULL_RANGE, bucket_hash, key_hash, segment_hash
 from scalable.domain.names import TopicName
+from scalable.domain.ranges import Ranges, clip_ranges, merge_ranges, subtract_ranges
 from scalable.domain.replication import (
     NOTHING,
     Coverage,
     Identify,
     Origin,
     Progress,
-    Ranges,
     SegmentScan,
     SourceBatch,
-    clip_ranges,
     find_sources,
     find_uncovered,
     keyless_hash,
     pass_covered,
-    subtract_ranges,
-    unite_ranges,
 )
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.checkpoint import Checkpoint, Resumption, SegmentExtent, resume
@@ -246,7 +243,7 @@ class TopicStreams:
                     covered[key] += subtract_ranges([offsets], tuple((run.start, run.stop) for run in runs))
                 if any(batch.first_source < ends.get(batch.stream, 0) for batch in page):
                     todo += [(key, rest)] if (rest := range(page[-1].end_offset, span.stop)) else []
-        return {key: unite_ranges(ranges) for key, ranges in covered.items() if ranges}
+        return {key: merge_ranges(ranges) for key, ranges in covered.items() if ranges}
 
     def _group(self, rows: Iterable[BatchOrigin]) -> dict[int, list[SourceBatch]]:
         batches: dict[int, list[SourceBatch]] = {}
@@ -313,7 +310,7 @@ def collect(
     done = {key: scan.done for key, scan in before.items()}
     if subscription.type is not SubscriptionType.QUEUE:
         # Eviction moves these cursors past batches that the log keeps for a queue.
-        done = {key: unite_ranges([*done[key], (0, row.start_offset)]) for key, row in cursors.items()}
+        done = {key: merge_ranges([*done[key], (0, row.start_offset)]) for key, row in cursors.items()}
     progress, done = topic.scan(acknowledged, done, identify)
     after = {key: replace(scan, done=done[key]) for key, scan in before.items()}
     return CollectedProgress(progress, after, cursors, acknowledged)
@@ -350,7 +347,7 @@ def _read_cursors(
     for row in sorted(rows, key=lambda row: -row.next_offset):
         if (key := row.segment_id) in layout.segments:
             cursors[key] = row
-            unread[key] = unite_ranges(unread.get(key, ()) + _read_unacknowledged(topic, row))
+            unread[key] = merge_ranges(unread.get(key, ()) + _read_unacknowledged(topic, row))
     return cursors, {key: subtract_ranges([(0, maxsize)], ranges) for key, ranges in unread.items()}
 
 
@@ -623,7 +620,7 @@ def export_checkpoint(*, name: TopicName, checkpoint: Checkpoint) -> PortableChe
     topic = TopicStreams(subscriptions.get_incarnation(name))
     extents, resumption = _resume(name, topic, checkpoint)
     read = {
-        key: unite_ranges([(extents[key].start_offset, end)]) for key, end in resumption.positions.items()
+        key: merge_ranges([(extents[key].start_offset, end)]) for key, end in resumption.positions.items()
     }
     progress, _ = topic.scan(read, {}, topic.identify_within_budget)
     if not resumption.skipped:  # The reader has also seen the local messages that have been deleted.

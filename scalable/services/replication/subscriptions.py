@@ -23,7 +23,8 @@ from scalable.domain.errors import (
     TopicNotFound,
 )
 from scalable.domain.names import TopicName, validate_part
-from scalable.domain.replication import Origin, Pairing, Progress, Ranges, reject_reserved, subtract_ranges
+from scalable.domain.ranges import Ranges, subtract_ranges
+from scalable.domain.replication import Origin, Pairing, Progress, reject_reserved
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.metadata import subscriptions as subscription_metadata
 from scalable.metadata import topics

@@ -9,15 +9,14 @@ from typing import NamedTuple
 import pytest
 
 from scalable.domain.keyspace import FULL_RANGE, MAX_HASH, HashRange
+from scalable.domain.ranges import clip_ranges, merge_ranges
 from scalable.domain.replication import (
     NOTHING,
     Coverage,
     SourceBatch,
-    clip_ranges,
     find_advances,
     find_sources,
     find_uncovered,
-    unite_ranges,
 )
 from scalable.domain.topics import Layout
 
@@ -92,7 +91,7 @@ class Site:
     def collect(self) -> None:
         for batch in self.batches:
             offsets = enumerate(self.messages(batch), batch.base_offset)
-            done = unite_ranges((offset, offset + 1) for offset, each in offsets if each in self.finished)
+            done = merge_ranges((offset, offset + 1) for offset, each in offsets if each in self.finished)
             sources = find_sources(batch, done, self.identify) or ()
             coverage = Coverage.within(self.layout.get(batch.segment_id).hash_range, sources)
             self.progress |= find_advances(self.progress, {batch.stream: coverage})

@@ -12,12 +12,12 @@ from scalable.api.binary import commands
 from scalable.api.binary.connection import Connection
 from scalable.api.binary.consumers.base import Consumer, Id, Pending, decode_ack_set
 from scalable.api.binary.names import Target, transaction_id
-from scalable.api.sessions.ack_batch import Range, merge_ranges
 from scalable.api.sessions.queue.session import QueueSession
 from scalable.api.sessions.stream.session import StreamSession
 from scalable.api.sessions.transactions import HoldsSession
 from scalable.domain.entries import EntryId, bit_ranges
 from scalable.domain.errors import FeatureUnsupported, ReaderTooSlow, ScalableError, SubscriptionInUse
+from scalable.domain.ranges import Range, merge_ranges
 from scalable.domain.subscriptions.assignment import BucketKey
 from scalable.domain.transactions import conflict_error
 from scalable.node import memory
@@ -352,7 +352,7 @@ def group_ranges(chosen: Selection) -> dict[tuple[BucketKey, int], list[Range]]:
     grouped: dict[tuple[BucketKey, int], list[Range]] = {}
     for entry, bits in chosen:
         grouped.setdefault((entry.key, entry.fence), []).extend(entry.ranges(bits))
-    return {key: merge_ranges(ranges) for key, ranges in grouped.items() if ranges}
+    return {key: list(merge_ranges(ranges)) for key, ranges in grouped.items() if ranges}
 
 
 def build_holds(chosen: Selection, *, cumulative: bool = False) -> list[HeldMessages]:

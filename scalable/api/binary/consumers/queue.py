@@ -19,12 +19,12 @@ from scalable.api.binary.consumers.delivery import (
 from scalable.api.binary.entries import Entry, batch_entries, encode_entries, transcode, transcoding_cost
 from scalable.api.binary.names import Target
 from scalable.api.binary.topics import find_topic
-from scalable.api.sessions.ack_batch import Range
 from scalable.api.sessions.base import error_from_frame
 from scalable.api.sessions.queue.reader import LOST_RETRY_SECONDS
 from scalable.api.sessions.queue.session import QueueSession, default_ack_timeout_ms
 from scalable.domain.access import Permission
 from scalable.domain.errors import BatchInvalid, MessageTooLarge, SegmentNotFound
+from scalable.domain.ranges import Range
 from scalable.domain.subscriptions.assignment import BucketKey, SubscriptionType
 from scalable.node.runtime import node
 from scalable.node.watch.topics import TopicFeed, TopicUpdate, feeds

@@ -25,7 +25,6 @@ from scalable.api.binary.consumers.delivery import (
 )
 from scalable.api.binary.entries import Entry, batch_entries, encode_entries, transcode, transcoding_cost
 from scalable.api.binary.names import Target
-from scalable.api.sessions.ack_batch import Range
 from scalable.api.sessions.base import error_from_frame
 from scalable.api.sessions.stream.session import StreamSession
 from scalable.domain.errors import (
@@ -38,6 +37,7 @@ from scalable.domain.errors import (
     SegmentNotOwned,
 )
 from scalable.domain.keyspace import HashRange
+from scalable.domain.ranges import Range
 from scalable.domain.subscriptions.assignment import BucketKey
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.node.notifier import notifier, subscription_key

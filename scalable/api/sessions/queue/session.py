@@ -11,7 +11,7 @@ from functools import partial
 
 from django.conf import settings
 
-from scalable.api.sessions.ack_batch import AckBatch, Range, merge_ranges
+from scalable.api.sessions.ack_batch import AckBatch
 from scalable.api.sessions.base import QueueSink, SubscriptionSession
 from scalable.api.sessions.lifetime import known_error, run_limited
 from scalable.api.sessions.queue.dispatcher import QueueDispatcher, queue_dispatchers
@@ -24,6 +24,7 @@ from scalable.domain.errors import (
     TopicDeleted,
 )
 from scalable.domain.names import TopicName, validate_part
+from scalable.domain.ranges import Range, merge_ranges
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.node.notifier import notifier, subscription_key

@@ -6,11 +6,11 @@ from collections.abc import Callable, Sequence
 import msgspec
 
 from scalable.api.core.errors import internal_error
-from scalable.api.sessions.ack_batch import merge_ranges
 from scalable.domain.errors import (
     FrameInvalid,
     ScalableError,
 )
+from scalable.domain.ranges import merge_ranges
 from scalable.domain.subscriptions.assignment import BucketKey, SubscriptionType
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.node.runtime import node
@@ -175,5 +175,7 @@ def _confirmation(ack: Ack, position: int) -> Acked:
 
 
 def _merged(previous: Ack, later: Ack) -> Ack:
-    ranges = merge_ranges([*previous.ranges, *later.ranges])
+    ranges = [*previous.ranges, *later.ranges]
+    if all(first < end for first, end in ranges):  # Merging would hide an invalid range from the storage.
+        ranges = list(merge_ranges(ranges))
     return msgspec.structs.replace(later, position=max(previous.position, later.position), ranges=ranges)

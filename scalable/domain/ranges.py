@@ -1,0 +1,38 @@
+"""Sets of offsets, as half-open ranges [first, end)."""
+
+from bisect import bisect_right
+from collections.abc import Iterable
+from itertools import chain
+from operator import itemgetter
+
+Range = tuple[int, int]
+Ranges = tuple[Range, ...]
+"""Ranges that are sorted and do not touch."""
+
+
+def merge_ranges(ranges: Iterable[Range]) -> Ranges:
+    """Sort ranges, merge those that touch or overlap, and drop the empty ones."""
+    merged: list[Range] = []
+    for first, end in sorted(ranges):
+        if merged and first <= merged[-1][1]:
+            merged[-1] = merged[-1][0], max(end, merged[-1][1])
+        elif first < end:
+            merged.append((first, end))
+    return tuple(merged)
+
+
+def clip_ranges(ranges: Ranges, first: int, end: int) -> Ranges:
+    """Return the parts of the ranges within [first, end)."""
+    index, parts = bisect_right(ranges, first, key=itemgetter(1)), []
+    while index < len(ranges) and max(first, ranges[index][0]) < end:
+        parts.append((max(first, ranges[index][0]), min(end, ranges[index][1])))
+        index += 1
+    return tuple(parts)
+
+
+def subtract_ranges(ranges: Iterable[Range], removed: Ranges) -> Ranges:
+    parts: list[Range] = []
+    for first, end in ranges:
+        bounds = [first, *chain.from_iterable(clip_ranges(removed, first, end)), end]
+        parts += zip(bounds[::2], bounds[1::2], strict=True)
+    return merge_ranges(parts)
