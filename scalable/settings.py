@@ -2,7 +2,7 @@
 
 Every setting has a default, so that mypy and `makemigrations` can load the module without any
 configuration. The tables in docs/reference/settings.md are generated from this module: read one variable per
-statement, in a section above "Django", and describe it in a docstring below.
+statement, in a section above "Internal", and describe it in a docstring below.
 """
 
 import os
@@ -229,8 +229,6 @@ SCALABLE_OIDC_TLS_CA = env.file("SCALABLE_OIDC_TLS_CA")
 """The CA file for connecting to the provider."""
 SCALABLE_SUPERUSER_ROLES = env.csv("SCALABLE_SUPERUSER_ROLES", "admin")
 """The superuser roles."""
-SCALABLE_ACCESS_RESYNC_SECONDS = env.float("SCALABLE_ACCESS_RESYNC_SECONDS", 2, validate=_POSITIVE)
-"""The maximum delay before a revocation reaches every node."""
 SCALABLE_TLS_CA = env.file("SCALABLE_TLS_CA")
 """The CA file for connecting to nodes. The SDK, CLI and Spark also read it and the next two."""
 SCALABLE_TLS_CERT = env.file("SCALABLE_TLS_CERT")
@@ -255,13 +253,11 @@ SCALABLE_REQUESTS_PER_SECOND = env.float("SCALABLE_REQUESTS_PER_SECOND", 1_000, 
 """The REST rate limit per role and node, with a two-second burst. Invalid tokens count per address. 0
 disables it."""
 SCALABLE_LOGIN_ATTEMPTS = env.int("SCALABLE_LOGIN_ATTEMPTS", 10, validate=_POSITIVE_INT)
-"""Login attempts per window for one username from one address."""
+"""Login attempts in five minutes for one username from one address."""
 SCALABLE_LOGIN_ATTEMPTS_PER_ADDRESS = env.int(
     "SCALABLE_LOGIN_ATTEMPTS_PER_ADDRESS", 50, validate=_POSITIVE_INT
 )
-"""Login attempts per window from one address."""
-SCALABLE_LOGIN_WINDOW_SECONDS = env.int("SCALABLE_LOGIN_WINDOW_SECONDS", 300, validate=_POSITIVE_INT)
-"""The length of that window."""
+"""Login attempts in five minutes from one address."""
 _tenant_limits = env.csv("SCALABLE_TENANT_LIMITS", "")
 """Other [default limits](docs/how-to/limits.md) for tenants, such as `topics=500,connections=unlimited`.
 `unlimited` alone lifts them all."""
@@ -296,16 +292,8 @@ SCALABLE_REQUEST_BODY_SECONDS = env.float("SCALABLE_REQUEST_BODY_SECONDS", 30, v
 """Time to receive a request's body. A body gets one more second per 8 KiB."""
 SCALABLE_RESPONSE_TIMEOUT_SECONDS = env.float("SCALABLE_RESPONSE_TIMEOUT_SECONDS", 30, validate=_POSITIVE)
 """Disconnect a client that reads nothing for this long while more than 64 KiB is pending."""
-SCALABLE_PRODUCE_PERMITS = env.int("SCALABLE_PRODUCE_PERMITS", 256, validate=_POSITIVE_INT)
-"""Unacknowledged batches per producer and node."""
 SCALABLE_TAIL_CACHE_BYTES = env.int("SCALABLE_TAIL_CACHE_BYTES", 32 * 1024 * 1024, validate=_POSITIVE_INT)
 """Memory per node for new batches, which stream consumers then read without a query."""
-SCALABLE_CONSUME_MAX_PERMITS = env.int("SCALABLE_CONSUME_MAX_PERMITS", 10_000, validate=_POSITIVE_INT)
-"""The maximum permits of a consumer for one segment."""
-SCALABLE_WATCH_QUEUE_FRAMES = env.int("SCALABLE_WATCH_QUEUE_FRAMES", 64, validate=_POSITIVE_INT)
-"""Frames buffered for a slow watcher."""
-SCALABLE_SOCKET_HELLO_SECONDS = env.float("SCALABLE_SOCKET_HELLO_SECONDS", 10, validate=_POSITIVE)
-"""Time to receive a WebSocket's hello frame."""
 SCALABLE_SOCKET_SEND_SECONDS = env.float("SCALABLE_SOCKET_SEND_SECONDS", 10, validate=_POSITIVE)
 """The timeout of a WebSocket send that makes no progress."""
 SCALABLE_EXECUTOR_THREADS = env.int("SCALABLE_EXECUTOR_THREADS", 8, validate=_POSITIVE_INT)
@@ -348,18 +336,8 @@ if SCALABLE_NODE_HEARTBEAT_SECONDS >= SCALABLE_NODE_TIMEOUT_SECONDS:
     )
 SCALABLE_OPERATION_LEASE_SECONDS = env.float("SCALABLE_OPERATION_LEASE_SECONDS", 30, validate=_POSITIVE)
 """Time before another worker takes over a stalled operation."""
-SCALABLE_OPERATION_SWEEP_SECONDS = env.float("SCALABLE_OPERATION_SWEEP_SECONDS", 5, validate=_POSITIVE)
-"""The interval between checks for stalled operations."""
 SCALABLE_OPERATION_WAIT_SECONDS = env.float("SCALABLE_OPERATION_WAIT_SECONDS", 30, validate=_NON_NEGATIVE)
 """How long a request waits for its operation before it returns 202."""
-SCALABLE_REPLICATION_LEASE_SECONDS = env.float("SCALABLE_REPLICATION_LEASE_SECONDS", 10, validate=_POSITIVE)
-"""Time before another replicator takes over the links of a stalled one."""
-_task_visibility_seconds = env.int("SCALABLE_TASK_VISIBILITY_SECONDS", 300, validate=_POSITIVE_INT)
-"""Time before Celery redelivers a dead worker's task."""
-SCALABLE_WATCH_RESYNC_SECONDS = env.float("SCALABLE_WATCH_RESYNC_SECONDS", 4, validate=_POSITIVE)
-"""The polling interval that makes up for missed notifications."""
-SCALABLE_PUBSUB_ENABLED = env.bool("SCALABLE_PUBSUB_ENABLED", True)
-"""Send notifications through Redis. If disabled, nodes rely on polling."""
 SCALABLE_AUDIT_RETENTION_DAYS = env.int(
     "SCALABLE_AUDIT_RETENTION_DAYS", 365, validate=validate.Range(0, 36_600)
 )
@@ -377,8 +355,6 @@ SCALABLE_RETENTION_SECONDS = env.int(
 SCALABLE_DATABASE_VOLUME = env.str("SCALABLE_DATABASE_VOLUME", "")
 """The PostgreSQL data directory, for [disk protection](docs/how-to/quotas.md#when-the-disk-is-nearly-full).
 `./run` sets it for the embedded server."""
-SCALABLE_RETENTION_SWEEP_SECONDS = env.float("SCALABLE_RETENTION_SWEEP_SECONDS", 30, validate=_POSITIVE)
-"""The interval between retention checks. Idle topics back off to 16 times this value."""
 SCALABLE_MAX_OPEN_TRANSACTIONS = env.int("SCALABLE_MAX_OPEN_TRANSACTIONS", 1_000, validate=_POSITIVE_INT)
 """Open [transactions](docs/reference/transactions.md) per role."""
 SCALABLE_TRANSACTION_MAX_TIMEOUT_SECONDS = env.int(
@@ -412,12 +388,8 @@ SCALABLE_ENTRY_BUCKET_MAX_PER_SEGMENT = env.int(
 
 # Autoscaling and monitoring
 
-SCALABLE_AUTOSCALE_TICK_SECONDS = env.float("SCALABLE_AUTOSCALE_TICK_SECONDS", 1, validate=_POSITIVE)
-"""The interval between autoscaler runs."""
 SCALABLE_POLICY_DEFAULTS = _read_broker_settings(policy_defaults)
 SCALABLE_LOAD_CHANGE_THRESHOLD = _read_broker_settings(change_threshold)
-SCALABLE_FLAP_WINDOW_SECONDS = env.float("SCALABLE_FLAP_WINDOW_SECONDS", 3_600, validate=_NON_NEGATIVE)
-"""A change that is reversed within this time counts as flapping."""
 _utc_offset = env.str("SCALABLE_UTC_OFFSET", "+00:00")
 """The time zone of the days in the load history and its [reports](docs/how-to/spark-jobs.md). Also set it for
 the load reporter."""
@@ -491,6 +463,32 @@ SCALABLE_PULSAR_BACKUP_WINDOW_SECONDS = env.int(
     "SCALABLE_PULSAR_BACKUP_WINDOW_SECONDS", 172_800, validate=_NON_NEGATIVE_INT
 )
 """How long Pulsar keeps deleted messages. It must exceed the age of any database backup that you restore."""
+
+# Internal
+
+# Tests and benchmarks change these in the processes that they start. The reference omits them.
+SCALABLE_PUBSUB_ENABLED = env.bool("SCALABLE_PUBSUB_ENABLED", True)
+"""Send notifications through Redis. If disabled, nodes rely on polling."""
+SCALABLE_WATCH_RESYNC_SECONDS = env.float("SCALABLE_WATCH_RESYNC_SECONDS", 4, validate=_POSITIVE)
+"""The polling interval that makes up for missed notifications."""
+SCALABLE_ACCESS_RESYNC_SECONDS = env.float("SCALABLE_ACCESS_RESYNC_SECONDS", 2, validate=_POSITIVE)
+"""The maximum delay before a revocation reaches every node."""
+SCALABLE_OPERATION_SWEEP_SECONDS = env.float("SCALABLE_OPERATION_SWEEP_SECONDS", 5, validate=_POSITIVE)
+"""The interval between checks for stalled operations."""
+SCALABLE_RETENTION_SWEEP_SECONDS = env.float("SCALABLE_RETENTION_SWEEP_SECONDS", 30, validate=_POSITIVE)
+"""The interval between retention checks. Idle topics back off to 16 times this value."""
+SCALABLE_AUTOSCALE_TICK_SECONDS = env.float("SCALABLE_AUTOSCALE_TICK_SECONDS", 1, validate=_POSITIVE)
+"""The interval between autoscaler runs."""
+SCALABLE_REPLICATION_LEASE_SECONDS = env.float("SCALABLE_REPLICATION_LEASE_SECONDS", 10, validate=_POSITIVE)
+"""Time before another replicator takes over the links of a stalled one."""
+SCALABLE_SOCKET_HELLO_SECONDS = env.float("SCALABLE_SOCKET_HELLO_SECONDS", 10, validate=_POSITIVE)
+"""Time to receive a WebSocket's hello frame."""
+SCALABLE_WATCH_QUEUE_FRAMES = env.int("SCALABLE_WATCH_QUEUE_FRAMES", 64, validate=_POSITIVE_INT)
+"""Frames buffered for a slow watcher."""
+SCALABLE_PRODUCE_PERMITS = env.int("SCALABLE_PRODUCE_PERMITS", 256, validate=_POSITIVE_INT)
+"""Unacknowledged batches per producer and node."""
+SCALABLE_CONSUME_MAX_PERMITS = env.int("SCALABLE_CONSUME_MAX_PERMITS", 10_000, validate=_POSITIVE_INT)
+"""The maximum permits of a consumer for one segment."""
 
 # Django
 
@@ -705,7 +703,7 @@ CHANNEL_LAYERS = {
 
 _broker = _valkey.celery_settings(
     global_keyprefix=f"{SCALABLE_REDIS_PREFIX}celery:",
-    visibility_timeout=_task_visibility_seconds,
+    visibility_timeout=300,  # Seconds before a dead worker's task is redelivered.
     socket_connect_timeout=5,
     socket_timeout=5,
     socket_keepalive=True,

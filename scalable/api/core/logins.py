@@ -53,6 +53,7 @@ def _is_from_client(request: HttpRequest) -> bool:
 
 # Attempts
 
+WINDOW_SECONDS = 300
 REDIS_TIMEOUT_SECONDS = 0.5
 
 
@@ -73,7 +74,7 @@ def _create_limiter(url: str) -> FixedWindowRateLimiter:
 
 
 def per_window(attempts: int) -> RateLimitItem:
-    return RateLimitItemPerSecond(attempts, settings.SCALABLE_LOGIN_WINDOW_SECONDS)
+    return RateLimitItemPerSecond(attempts, WINDOW_SECONDS)
 
 
 def count_attempt(key: str, *, allowed: int) -> None:

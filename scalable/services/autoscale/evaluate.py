@@ -9,7 +9,6 @@ from collections.abc import Collection
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 
-from django.conf import settings
 from django.db import transaction
 
 from scalable import events
@@ -53,6 +52,8 @@ BATCHES_PER_TICK = 20
 MAX_MARKED_PER_TICK = 1_000
 MIN_INTERVAL_SECONDS = 0.1
 LAG_POLL_MS = 30_000
+FLAP_WINDOW_MS = 3_600_000
+"""A change that is reversed within this time counts as flapping."""
 MAX_IDLE_MS = 3_600_000
 """Unchanged topics are still evaluated at this interval, in case a change was missed."""
 
@@ -207,12 +208,11 @@ def _act(result: _Evaluation) -> None:
 
 def _is_flap(result: _Evaluation, action: Action) -> bool:
     layout, now_ms = result.topic.layout, result.decision.at_ms
-    window_ms = round(settings.SCALABLE_FLAP_WINDOW_SECONDS * 1000)
-    recent_segments = recent_flaps(layout, action, now_ms=now_ms, window_ms=window_ms)
+    recent_segments = recent_flaps(layout, action, now_ms=now_ms, window_ms=FLAP_WINDOW_MS)
     if not recent_segments:  # The common case needs no query.
         return False
     parents = segments.all_parents(result.topic.incarnation, recent_segments)
-    return undoes(layout, action, parents, now_ms=now_ms, window_ms=window_ms)
+    return undoes(layout, action, parents, now_ms=now_ms, window_ms=FLAP_WINDOW_MS)
 
 
 def _request(topic: TopicRecord, action: Action, reason: str) -> list[OperationRecord]:
