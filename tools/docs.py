@@ -2,6 +2,7 @@
 
 It replaces the line `<!-- table: NAME ARGUMENT... -->` with the rows that the function NAME of this module
 yields. The first row is the header. Descriptions come from the docstring below each attribute.
+The line `<!-- endpoints -->` becomes a heading and a table for each section of the REST API.
 """
 
 import ast
@@ -11,10 +12,12 @@ import os
 import re
 import shlex
 from collections.abc import Callable, Iterator
-from itertools import pairwise
+from itertools import groupby, pairwise
 from types import ModuleType
+from typing import TYPE_CHECKING
 
 import django
+import msgspec
 
 from scalable import settings as server_settings
 from scalable.cli import exit_codes
@@ -24,13 +27,26 @@ from scalable.domain.autoscale.policy import ATTRIBUTES, AutoScalePolicy, resolv
 from scalable.domain.errors import BY_CODE
 from scalable.domain.jobs import OPTIONS
 
+if TYPE_CHECKING:
+    from scalable.api.core.endpoint import Endpoint
+
 Rows = Iterator[tuple[object, ...]]
 
 MARKER = re.compile(r"^<!-- table: (.+) -->$", re.MULTILINE)
+ENDPOINTS_MARKER = "<!-- endpoints -->"
+PATH_ABBREVIATIONS = {
+    "TOPIC": "/admin/v2/scalable/{tenant}/{namespace}/{topic}",
+    "NAMESPACE": "/admin/v2/namespaces/{tenant}/{namespace}",
+    "SEGMENT": "/admin/v2/segments/{tenant}/{namespace}/{topic}/{descriptor}",
+}
 TABLES: dict[str, Callable[..., Rows]] = {}
 
 
 def on_page_markdown(markdown: str, **_: object) -> str:
+    if ENDPOINTS_MARKER in markdown:
+        legend = [f"* `{name}` stands for `{path}`." for name, path in PATH_ABBREVIATIONS.items()]
+        sections = [f"\n### {tag}\n\n{_render('endpoints', tag)}" for tag in server_settings.REST_TAGS]
+        markdown = markdown.replace(ENDPOINTS_MARKER, "\n".join(legend + sections))
     return MARKER.sub(lambda marker: _render(*shlex.split(marker[1])), markdown)
 
 
@@ -71,6 +87,47 @@ def _docstring(statement: ast.stmt) -> str | None:
     return None
 
 
+def _set_up_django() -> None:
+    os.environ.setdefault("DJANGO_SETTINGS_MODULE", "scalable.settings")
+    django.setup()
+
+
+def _load_endpoints() -> "list[Endpoint]":
+    _set_up_django()
+    from scalable.api.rest.urls import ENDPOINTS  # It imports the models.
+
+    return ENDPOINTS
+
+
+@table
+def audit_actions() -> Rows:
+    """List the actions that endpoints declare, and those that any other code records."""
+    yield "Subject", "Actions"
+    actions = {each.audit for each in _load_endpoints() if each.audit}
+    for path in (server_settings.BASE_DIR / "scalable").rglob("*.py"):
+        for node in ast.walk(ast.parse(path.read_text())):
+            match node:
+                case ast.Call(
+                    func=ast.Attribute(value=ast.Name(id="audit" | "audit_service"), attr="record"),
+                    args=[ast.Constant(value=str(action)), *_],
+                ):
+                    actions.add(action)
+    for subject, names in groupby(sorted(actions), key=lambda name: name.partition(".")[0]):
+        yield subject.capitalize(), _code(*names)
+
+
+@table
+def endpoints(tag: str) -> Rows:
+    yield "Request", "Permission", "Purpose", "Query parameters"
+    for each in _load_endpoints():
+        if each.tag == tag:
+            path = re.sub(r"<str:(\w+)>", r"{\1}", f"/{each.route}")
+            for name, prefix in PATH_ABBREVIATIONS.items():
+                path = path.replace(prefix, name)
+            query = (field.encode_name for field in msgspec.structs.fields(each.query))
+            yield _code(f"{each.method} {path}"), _code(each.permission), f"{each.summary}.", _code(*query)
+
+
 @table
 def exit_statuses() -> Rows:
     yield "Status", "Meaning"
@@ -96,8 +153,7 @@ def job_options() -> Rows:
 
 @table
 def page_sizes() -> Rows:
-    os.environ.setdefault("DJANGO_SETTINGS_MODULE", "scalable.settings")
-    django.setup()
+    _set_up_django()
     from scalable.api.rest.openapi import openapi_schema  # It imports the models.
 
     yield "Default limit", "Maximum limit", "Operations"

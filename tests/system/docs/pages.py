@@ -1,12 +1,11 @@
-"""Extract sections, tables and code spans from documentation pages."""
+"""Extract sections and tables from documentation pages."""
 
 import re
 
 from tests.support.paths import ROOT
 
-__all__ = ["ROOT", "names", "page", "rows", "section"]
+__all__ = ["ROOT", "page", "rows", "section"]
 
-NAME = re.compile(r"`([^`]+)`")
 CELL_END = re.compile(r"(?<!\\)\|")
 
 
@@ -18,11 +17,6 @@ def page(name: str) -> str:
 def section(text: str, heading: str) -> str:
     """Return the text under a second-level heading."""
     return text.split(f"\n## {heading}\n")[1].split("\n## ")[0]
-
-
-def names(text: str) -> list[str]:
-    """Return the inline code spans in order."""
-    return NAME.findall(text)
 
 
 def rows(text: str, *header: str) -> list[tuple[str, ...]]:

@@ -158,3 +158,9 @@ def test_fuzzed_requests_conform_to_schema(
         check=False,
     )
     assert run.returncode == 0, run.stdout[-30_000:] + run.stderr[-2_000:]
+
+
+def test_every_list_with_a_limit_takes_an_offset() -> None:
+    for path, methods in openapi_schema()["paths"].items():
+        parameters = {item["name"] for item in methods.get("get", {}).get("parameters", [])}
+        assert "offset" in parameters or "limit" not in parameters, path
