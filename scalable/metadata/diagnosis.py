@@ -33,7 +33,10 @@ _ORDER = (
 
 
 class Stored(NamedTuple):
-    """A problem, or a finding that has not lasted long enough to be open."""
+    """A problem's row. Some kinds must persist for a while after `found_at_ms` before users see them.
+
+    Until then, `is_open` is false, like a Prometheus alert that is still pending.
+    """
 
     problem: Problem
     found_at_ms: int

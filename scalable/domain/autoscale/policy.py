@@ -295,8 +295,9 @@ class AutoScalePolicy:
     merge_peak_seconds: float = 0.0
     """Base merges on the peak load in this period."""
     merge_idle_share: float = 0.0
-    """While a segment's inbound message rate is below this fraction of its peak, the peak period is at most a
-    minute. If above 0, segments below all merge thresholds also skip `mergeRepeatSeconds`."""
+    """Merge sooner after traffic stops. With 0.1, a segment whose inbound message rate is below a tenth of
+    its peak uses at most a minute as its `mergePeakSeconds`. With any value above 0, a segment that is below
+    all merge thresholds does not wait for `mergeRepeatSeconds`."""
     merge_min_age_seconds: float = 0.0
     """The minimum age of a segment before it merges."""
     merge_repeat_seconds: float = 0.0
