@@ -335,7 +335,7 @@ def publish_messages(
     transaction = None
     if query.transaction_id is not UNSET:
         transaction = transactions.build_reference(subject, parse_transaction_id(query.transaction_id))
-    fairness.current().share.note_publish()
+    fairness.current().allocation.note_publish()
     # An idempotency key must commit with its messages, so such a request cannot join a group.
     can_join = node.appender.is_started and "Idempotency-Key" not in request.headers
     append = node.appender.append_from_thread if can_join else append_in_transaction
