@@ -23,21 +23,6 @@ WITHOUT_COMMAND = {
     "get_checkpoint_at",
     "hold_checkpoint",
     # The commands pass a `NamespaceName` to the method that each of these calls.
-    "get_namespace_retention",
-    "set_namespace_retention",
-    "remove_namespace_retention",
-    "get_namespace_session_grace",
-    "set_namespace_session_grace",
-    "remove_namespace_session_grace",
-    "set_namespace_quota",
-    "remove_namespace_quota",
-    "get_namespace_storage_policy",
-    "set_namespace_storage_policy",
-    "remove_namespace_storage_policy",
-    "get_namespace_policy",
-    "set_namespace_policy",
-    "remove_namespace_policy",
-    "get_effective_namespace_policy",
     # Queue consumers call it.
     "create_dead_letter_topic",
     # Internal APIs for the system role.

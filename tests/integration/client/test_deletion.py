@@ -7,6 +7,7 @@ from django.core.management import call_command
 
 from scalable import client
 from scalable.client import Admin, Producer, QueueConsumer, SubscriptionInUse, TopicInUse, TopicNotFound
+from scalable.domain.names import NamespaceName
 from scalable.models import ClientConnection
 from tests.support.processes import LiveNode, ProcessFactory
 from tests.support.waiting import wait_until
@@ -102,5 +103,5 @@ def test_migrate_does_not_recreate_the_default_namespace(admin: Admin) -> None:
 def test_default_retention_is_one_day(processes: ProcessFactory) -> None:
     node = processes.node(SCALABLE_RETENTION_SECONDS="")  # Undo the sandbox's setting.
     with Admin(node.url, node.admin_token) as admin:
-        assert admin.get_namespace_retention("public/default")["effective"]["value"] == 86_400
-        assert admin.get_namespace_retention("system/load")["effective"]["value"] == 3_600
+        assert admin.get_retention(NamespaceName.parse("public/default"))["effective"]["value"] == 86_400
+        assert admin.get_retention(NamespaceName.parse("system/load"))["effective"]["value"] == 3_600

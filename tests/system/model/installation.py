@@ -8,6 +8,7 @@ from urllib.parse import urlsplit
 from anyio.from_thread import BlockingPortal, start_blocking_portal
 
 from scalable.client import Admin
+from scalable.domain.names import NamespaceName
 from tests.support.client.proxy import TcpProxy
 from tests.support.databases import MigratedSandbox
 from tests.support.processes import token
@@ -58,7 +59,7 @@ def running_installation(
         site.processes.beat(**settings)
         site.processes.replicator(**settings)
         admin = stack.enter_context(Admin(node.url, node.admin_token))
-        admin.set_namespace_policy(NAMESPACE, {"enabled": False})
+        admin.set_policy(NamespaceName.parse(NAMESPACE), {"enabled": False})
         for role, actions in GRANTS.items():
             admin.grant_on_namespace(NAMESPACE, role, actions)  # type: ignore[arg-type]
         yield Installation(name, proxy.url, node.url, admin, proxy, portal)

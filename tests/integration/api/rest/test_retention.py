@@ -105,7 +105,7 @@ def admin(live_node: LiveNode) -> Iterator[Admin]:
 
 def test_sdk_manages_retention_and_namespaces(admin: Admin) -> None:
     admin.create_namespace("public/apart")
-    admin.set_namespace_session_grace("public/apart", 7)
+    admin.set_session_grace(NamespaceName.parse("public/apart"), 7)
     topic = "topic://public/apart/kept"
     admin.create_topic(topic)
     admin.set_retention(topic, -1)
