@@ -20,6 +20,7 @@ from scalable.client.consumer.multi_topic.stream import (
     MultiTopicMessage,
     PositionVector,
 )
+from scalable.client.consumer.options import ConsumerOptions, QueueOptions, SubscriptionOptions
 from scalable.client.consumer.queue.consumer import AsyncQueueConsumer, NegativeAckBackoff
 from scalable.client.consumer.queue.segment import QueueMessage
 from scalable.client.consumer.stream.checkpoint import AsyncCheckpointConsumer
@@ -71,6 +72,7 @@ __all__ = [
     "Checkpoint",
     "CheckpointConsumer",
     "ConnectionLost",
+    "ConsumerOptions",
     "DeserializationError",
     "FrameOverLimit",
     "KeySharedConsumer",
@@ -88,6 +90,7 @@ __all__ = [
     "Producer",
     "QueueConsumer",
     "QueueMessage",
+    "QueueOptions",
     "Reject",
     "SchemaDecoder",
     "SendTimeout",
@@ -96,6 +99,7 @@ __all__ = [
     "ServiceAddress",
     "ShutdownTimeout",
     "StreamConsumer",
+    "SubscriptionOptions",
     "TokenFile",
     "TopicName",
     "TopicsChange",

@@ -22,7 +22,7 @@ from time import monotonic
 from typing import Any, ParamSpec, TypeVar
 
 from scalable.client.blocking.portal import MAX_WAIT_SECONDS, Portal, require_application_thread
-from scalable.client.consumer.base import BaseConsumer
+from scalable.client.consumer.base import BaseConsumer, ConsumerControl
 from scalable.client.errors import DeserializationError
 from scalable.client.fork import require_process
 from scalable.client.serializers import Serializer, deserialize_batch
@@ -106,7 +106,7 @@ def _deserialize(messages: list[T], serializer: Serializer) -> list[T]:
 class ConsumerPortal(Portal):
     """The portal of one consumer. Most receive calls and acknowledgements do not wait for its event loop."""
 
-    consumer: BaseConsumer[Any]
+    control: ConsumerControl[Any]
 
     def __init__(self) -> None:
         self._offer: _Offer | None = None
@@ -124,7 +124,7 @@ class ConsumerPortal(Portal):
     def receive(self, max_messages: int | None, timeout_seconds: float | None) -> Any:
         """Return a batch, or one message if `max_messages` is None. The caller must return it at once."""
         require_process(self._process, "client")
-        batch_size, serializer = max_messages or 1, self.consumer._serializer
+        batch_size, serializer = max_messages or 1, self.control.serializer
         deadline = inf if timeout_seconds is None else monotonic() + timeout_seconds
         raw: list[Any] = []
         batch: list[Any] = []
@@ -198,11 +198,11 @@ class ConsumerPortal(Portal):
         self._is_settled = False
         offer, self._offer = self._offer, None
         if offer is not None and (taken := offer.withdraw()):
-            self.consumer._poll_timer.reset()
-            self._apply(partial(self.consumer._take, batch_size=offer.batch_size), taken)
+            self.control.poll_timer.reset()
+            self._apply(partial(self.control.take, batch_size=offer.batch_size), taken)
             self._offer_messages = min(4 * len(taken), MAX_OFFER_MESSAGES)
         elif self._requests:
-            self.consumer._poll_timer.reset()  # Waiting counts as progress.
+            self.control.poll_timer.reset()  # Waiting counts as progress.
         for _ in range(len(self._deferred)):
             self._apply(*self._deferred.popleft())
 
@@ -211,7 +211,7 @@ class ConsumerPortal(Portal):
         try:
             function(argument)
         except Exception as error:
-            self.consumer._fail(error)
+            self.control.fail(error)
 
     def after_step(self) -> None:
         if self._requests and not self._is_answering:
@@ -270,22 +270,21 @@ class ConsumerPortal(Portal):
                 request.reply.put(failure or offer is not None)
 
     def _make_offer(self, request: _Request) -> None:
-        consumer, last_abort = self.consumer, aborts.last
-        consumer._poll_timer.reset()
+        control, last_abort = self.control, aborts.last
+        control.poll_timer.reset()
         batches = max(1, self._offer_messages // request.batch_size)
         with acting_for(request.caller):
-            messages = consumer._peek_usable(batches * request.batch_size)
+            messages = control.peek(batches * request.batch_size)
         if messages:
             self._offer, self._needs_wakeup = _Offer(messages, request.batch_size, last_abort), False
             self._attend_within(BUSY_INTERVAL_SECONDS)
         else:
-            consumer._raise_before_waiting()
+            control.raise_before_waiting()
 
 
-def start_consumer(
-    factory: Callable[P, ConsumerT], /, *args: P.args, **kwargs: P.kwargs
-) -> tuple[ConsumerPortal, ConsumerT]:
+def start_consumer(factory: Callable[[], ConsumerT]) -> tuple[ConsumerPortal, ConsumerT]:
     """Create and start an asyncio consumer in the shared event loop."""
     portal = ConsumerPortal()
-    portal.consumer = consumer = portal.start(partial(factory, *args, **kwargs))
+    consumer = portal.start(factory)
+    portal.control = ConsumerControl(consumer)
     return portal, consumer

@@ -2,23 +2,19 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager
-from datetime import datetime
 from functools import partial
 from types import TracebackType
-from typing import Any, Generic, Literal, Self
+from typing import Any, Generic, Self, Unpack
 
-from scalable.client.admin.subscriptions import Edge
 from scalable.client.blocking.consumer_portal import ConsumerPortal, start_consumer
 from scalable.client.connection import ConnectionLost, Urls
 from scalable.client.consumer.base import (
     DEFAULT_BATCH_MESSAGES,
-    DEFAULT_MAX_POLL_INTERVAL_SECONDS,
-    DEFAULT_RECEIVE_BUFFER_BYTES,
     DEFAULT_TIMEOUT_SECONDS,
     BaseConsumer,
-    InitialPosition,
     MessageT,
     validate_max_messages,
 )
@@ -30,16 +26,12 @@ from scalable.client.consumer.multi_topic.stream import (
     MultiTopicMessage,
     PositionVector,
 )
-from scalable.client.consumer.queue.consumer import (
-    DEFAULT_QUEUE_PREFETCH_MESSAGES,
-    AsyncQueueConsumer,
-    NegativeAckBackoff,
-    validate_rejection,
-)
+from scalable.client.consumer.options import ConsumerOptions, QueueOptions, SubscriptionOptions
+from scalable.client.consumer.queue.consumer import AsyncQueueConsumer, validate_rejection
 from scalable.client.consumer.queue.segment import QueueMessage
 from scalable.client.consumer.stream.checkpoint import AsyncCheckpointConsumer
-from scalable.client.consumer.stream.consumer import AsyncStreamConsumer, Positions
-from scalable.client.consumer.stream.group_member import DEFAULT_PREFETCH_MESSAGES, GroupMember
+from scalable.client.consumer.stream.consumer import AsyncStreamConsumer, BaseStreamConsumer, Positions
+from scalable.client.consumer.stream.group_member import GroupMember
 from scalable.client.consumer.stream.key_shared import AsyncKeySharedConsumer
 from scalable.client.credentials import Token
 from scalable.client.serializers import ReceivedT, Serializer
@@ -130,7 +122,7 @@ class BlockingConsumer(Generic[MessageT]):
         """Call an acknowledgement method. Only one in a transaction has to wait for the event loop."""
         if transaction is not None:
             return bool(self._portal.call(method, message, transaction=transaction))
-        accepted = self._consumer._owns(message)
+        accepted = self._portal.control.owns(message)
         self._portal.defer(method, message)
         return accepted
 
@@ -140,7 +132,7 @@ class BlockingConsumer(Generic[MessageT]):
         messages = list(messages)
         if transaction is not None:
             return bool(self._portal.call(method, messages, transaction=transaction))
-        accepted = self._consumer._owns_all(messages)
+        accepted = self._portal.control.owns_all(messages)
         self._portal.defer(method, messages)
         return accepted
 
@@ -151,7 +143,7 @@ class BlockingConsumer(Generic[MessageT]):
 
         Args:
             timeout_seconds: How long to wait for pending acknowledgements. Leaving a stream subscription
-                or checkpoint group can take up to 5 seconds more.
+                can take up to 5 seconds more.
         """
         self._portal.close(lambda: self._consumer.close(timeout_seconds))
 
@@ -176,8 +168,8 @@ class _BlockingGroupMember(BlockingConsumer[Message[ReceivedT]]):
 
 
 class _BlockingStreamMember(_BlockingGroupMember[ReceivedT]):
-    _consumer: AsyncStreamConsumer[ReceivedT] | AsyncKeySharedConsumer[ReceivedT]
-    _consumer_class: Callable[..., AsyncStreamConsumer[ReceivedT] | AsyncKeySharedConsumer[ReceivedT]]
+    _consumer: BaseStreamConsumer[ReceivedT]
+    _consumer_class: Callable[..., BaseStreamConsumer[ReceivedT]]
 
     def __init__(
         self,
@@ -187,26 +179,10 @@ class _BlockingStreamMember(_BlockingGroupMember[ReceivedT]):
         token: Token | None = None,
         *,
         serializer: Serializer[ReceivedT] | None = None,
-        name: str | None = None,
-        initial_position: InitialPosition = "earliest",
-        replicated: bool = False,
-        prefetch_messages: int = DEFAULT_PREFETCH_MESSAGES,
-        receive_buffer_bytes: int = DEFAULT_RECEIVE_BUFFER_BYTES,
-        max_poll_interval_seconds: float = DEFAULT_MAX_POLL_INTERVAL_SECONDS,
+        **options: Unpack[SubscriptionOptions],
     ) -> None:
         self._portal, self._consumer = start_consumer(
-            self._consumer_class,
-            url,
-            topic,
-            subscription,
-            token,
-            serializer=serializer,
-            name=name,
-            initial_position=initial_position,
-            replicated=replicated,
-            prefetch_messages=prefetch_messages,
-            receive_buffer_bytes=receive_buffer_bytes,
-            max_poll_interval_seconds=max_poll_interval_seconds,
+            lambda: self._consumer_class(url, topic, subscription, token, serializer=serializer, **options)
         )
 
     def acknowledge(self, message: Message, *, transaction: BaseTransaction | None = None) -> bool:
@@ -269,20 +245,14 @@ class StreamConsumer(_BlockingStreamMember[ReceivedT]):
         token: The bearer token, or a function that returns the current one. Defaults to `SCALABLE_TOKEN`,
             then to the file `SCALABLE_TOKEN_FILE`.
         serializer: Decodes each value, such as `JSON` or `TEXT`. By default, values are bytes.
-        name: The consumer name; random by default. A consumer that reconnects under the same name within
-            the session grace period keeps its assignment.
-        initial_position: Where a new subscription starts: `"earliest"`, `"latest"`, an aware `datetime`,
-            Unix time in milliseconds or a `Checkpoint`.
-        replicated: Mark the subscription as replicated, so that consumers can move to a peer installation.
-        prefetch_messages: How many messages to buffer per segment.
-        receive_buffer_bytes: How many bytes to buffer in total. One batch can exceed the limit.
-        max_poll_interval_seconds: If the application calls neither `receive` nor `acknowledge` for
-            this long, its work goes to other consumers. The next `receive` rejoins. At most 7 days.
+        **options: See [`ConsumerOptions`][scalable.client.ConsumerOptions] and
+            [`SubscriptionOptions`][scalable.client.SubscriptionOptions].
 
     Raises:
         InvalidParameter: `initial_position` is invalid.
         InvalidName: A name is malformed.
         ValueError: The URL, the token or an option is invalid.
+        TypeError: An option is unknown.
         TopicNotFound: The topic does not exist.
         SubscriptionTypeMismatch: The subscription exists with a different type.
         Unauthenticated: The token was rejected.
@@ -297,12 +267,15 @@ class StreamConsumer(_BlockingStreamMember[ReceivedT]):
         """Return the position after the last received message of each assigned segment."""
         return self._portal.call(self._consumer.positions)
 
-    def acknowledge_positions(self, positions: Mapping[int, int]) -> None:
+    def acknowledge_positions(self, positions: Positions) -> None:
         """Acknowledge all messages before the positions, skipping segments that were reassigned.
 
         Args:
-            positions: Offsets by segment id. Pass a result of `positions()` to also skip segments whose
-                cursor has been reset since.
+            positions: An earlier result of `positions()`. Segments whose cursor has been reset since are
+                skipped too.
+
+        Raises:
+            TypeError: `positions` was converted, for example to a dict, which loses that protection.
         """
         self._portal.call(self._consumer.acknowledge_positions, positions)
 
@@ -370,12 +343,10 @@ class CheckpointConsumer(_BlockingGroupMember[ReceivedT]):
 
     Args:
         group: The group name. It is created if it does not exist.
-        initial_position: Where a new group starts. A `Checkpoint` also restores an existing group that has no
-            other members.
-        max_poll_interval_seconds: If the application does not call `receive` for this long, its work goes to
-            other consumers. The next `receive` rejoins. At most 7 days.
         auto_commit_interval_seconds: How often to commit in the background; never by default. A message
             counts as processed once the application calls `receive` again.
+        **options: See [`ConsumerOptions`][scalable.client.ConsumerOptions]. A `Checkpoint` as
+            `initial_position` also restores an existing group that has no other members.
     """
 
     _consumer: AsyncCheckpointConsumer[ReceivedT]
@@ -388,26 +359,19 @@ class CheckpointConsumer(_BlockingGroupMember[ReceivedT]):
         *,
         serializer: Serializer[ReceivedT] | None = None,
         group: str,
-        name: str | None = None,
-        initial_position: InitialPosition = "earliest",
-        prefetch_messages: int = DEFAULT_PREFETCH_MESSAGES,
-        receive_buffer_bytes: int = DEFAULT_RECEIVE_BUFFER_BYTES,
-        max_poll_interval_seconds: float = DEFAULT_MAX_POLL_INTERVAL_SECONDS,
         auto_commit_interval_seconds: float | None = None,
+        **options: Unpack[ConsumerOptions],
     ) -> None:
         self._portal, self._consumer = start_consumer(
-            AsyncCheckpointConsumer,
-            url,
-            topic,
-            token,
-            serializer=serializer,
-            group=group,
-            name=name,
-            initial_position=initial_position,
-            prefetch_messages=prefetch_messages,
-            receive_buffer_bytes=receive_buffer_bytes,
-            max_poll_interval_seconds=max_poll_interval_seconds,
-            auto_commit_interval_seconds=auto_commit_interval_seconds,
+            lambda: AsyncCheckpointConsumer(
+                url,
+                topic,
+                token,
+                serializer=serializer,
+                group=group,
+                auto_commit_interval_seconds=auto_commit_interval_seconds,
+                **options,
+            )
         )
 
     def checkpoint(self) -> Checkpoint:
@@ -453,6 +417,24 @@ class CheckpointConsumer(_BlockingGroupMember[ReceivedT]):
         """
         return self._portal.run(self._consumer.restore, checkpoint, timeout_seconds)
 
+    def close(self, timeout_seconds: float = 10.0) -> None:
+        """Leave the group and disconnect. The next owner resumes after the last received message.
+
+        While an exception is being handled, as in a `finally` block, that message may be unfinished. The next
+        owner then resumes from the last commit.
+
+        Args:
+            timeout_seconds: How long to wait for the server. Leaving can take up to 5 seconds more.
+        """
+        error = sys.exception()  # The event loop's thread cannot see it.
+
+        async def close() -> None:
+            if error is not None:
+                self._portal.control.abort()
+            await self._consumer.close(timeout_seconds)
+
+        self._portal.close(close)
+
     @property
     def skipped(self) -> tuple[Skipped, ...]:
         """The segments whose unread messages were deleted, each with the segments where reading resumed.
@@ -485,20 +467,7 @@ class QueueConsumer(BlockingConsumer[QueueMessage[ReceivedT]]):
         ```
 
     Args:
-        name: The consumer name; random by default.
-        initial_position: Where a new subscription starts: `"earliest"`, `"latest"`, Unix time in milliseconds
-            or a `Checkpoint`.
-        ack_timeout_seconds: The minimum time to process a message before it is redelivered, from 0.1
-            seconds to 12 hours. Defaults to the server's setting.
-        max_deliveries: Move a message to the dead-letter topic after this many failed attempts. Unlimited
-            by default. Prefetching does not count, nor does the first crash that a message causes, nor a
-            last attempt that fails together with other messages.
-        dead_letter_topic: Defaults to `<topic>-<subscription>-DLQ`. It is created on first use, which needs
-            the `admin` permission only for another name.
-        negative_ack_backoff: The redelivery delay after a negative acknowledgement; see
-            `NegativeAckBackoff`.
-        max_poll_interval_seconds: If the application neither receives nor acknowledges for this long, the
-            consumer releases its messages until the next call. Defaults to three acknowledgement timeouts.
+        **options: See [`QueueOptions`][scalable.client.QueueOptions].
     """
 
     _consumer: AsyncQueueConsumer[ReceivedT]
@@ -511,34 +480,10 @@ class QueueConsumer(BlockingConsumer[QueueMessage[ReceivedT]]):
         token: Token | None = None,
         *,
         serializer: Serializer[ReceivedT] | None = None,
-        name: str | None = None,
-        initial_position: Edge | int | Checkpoint = "earliest",
-        replicated: bool = False,
-        ack_timeout_seconds: float | None = None,
-        max_deliveries: int | None = None,
-        dead_letter_topic: TopicName | str | None = None,
-        negative_ack_backoff: tuple[float, float, float] = NegativeAckBackoff(),
-        prefetch_messages: int = DEFAULT_QUEUE_PREFETCH_MESSAGES,
-        receive_buffer_bytes: int = DEFAULT_RECEIVE_BUFFER_BYTES,
-        max_poll_interval_seconds: float | None = None,
+        **options: Unpack[QueueOptions],
     ) -> None:
         self._portal, self._consumer = start_consumer(
-            AsyncQueueConsumer,
-            url,
-            topic,
-            subscription,
-            token,
-            serializer=serializer,
-            name=name,
-            initial_position=initial_position,
-            replicated=replicated,
-            ack_timeout_seconds=ack_timeout_seconds,
-            max_deliveries=max_deliveries,
-            dead_letter_topic=dead_letter_topic,
-            negative_ack_backoff=negative_ack_backoff,
-            receive_buffer_bytes=receive_buffer_bytes,
-            max_poll_interval_seconds=max_poll_interval_seconds,
-            prefetch_messages=prefetch_messages,
+            lambda: AsyncQueueConsumer(url, topic, subscription, token, serializer=serializer, **options)
         )
 
     def acknowledge(self, message: QueueMessage, *, transaction: BaseTransaction | None = None) -> None:
@@ -674,10 +619,9 @@ class MultiTopicStreamConsumer(_BlockingMultiTopicConsumer[MultiTopicMessage[Rec
     Args:
         namespace: The namespace, such as `public/default`.
         properties: Include only topics that have all of these properties. The default is every topic.
-        initial_position: Where new subscriptions start: `"earliest"`, `"latest"`, an aware `datetime` or
-            Unix time in milliseconds. For topics that appear later, `"latest"` means `"earliest"`.
-        prefetch_messages: How many messages to buffer across all topics (at least one per segment).
-        receive_buffer_bytes: How many bytes to buffer in total. One batch per topic can exceed the limit.
+        **options: Those of `StreamConsumer`, with two differences. `prefetch_messages` is the total across
+            all topics (at least one per segment). `initial_position` cannot be a `Checkpoint`, and `"latest"`
+            means `"earliest"` for topics that appear later.
 
     Raises:
         NamespaceNotFound: The namespace does not exist. The other errors are those of `StreamConsumer`,
@@ -695,27 +639,12 @@ class MultiTopicStreamConsumer(_BlockingMultiTopicConsumer[MultiTopicMessage[Rec
         *,
         serializer: Serializer[ReceivedT] | None = None,
         properties: Mapping[str, str] | None = None,
-        name: str | None = None,
-        initial_position: Literal["earliest", "latest"] | datetime | int = "earliest",
-        replicated: bool = False,
-        prefetch_messages: int = DEFAULT_PREFETCH_MESSAGES,
-        receive_buffer_bytes: int = DEFAULT_RECEIVE_BUFFER_BYTES,
-        max_poll_interval_seconds: float = DEFAULT_MAX_POLL_INTERVAL_SECONDS,
+        **options: Unpack[SubscriptionOptions],
     ) -> None:
         self._portal, self._consumer = start_consumer(
-            AsyncMultiTopicStreamConsumer,
-            url,
-            namespace,
-            subscription,
-            token,
-            serializer=serializer,
-            properties=properties,
-            name=name,
-            initial_position=initial_position,
-            replicated=replicated,
-            prefetch_messages=prefetch_messages,
-            receive_buffer_bytes=receive_buffer_bytes,
-            max_poll_interval_seconds=max_poll_interval_seconds,
+            lambda: AsyncMultiTopicStreamConsumer(
+                url, namespace, subscription, token, serializer=serializer, properties=properties, **options
+            )
         )
 
     def acknowledge(self, message: MultiTopicMessage, *, transaction: BaseTransaction | None = None) -> bool:
@@ -776,8 +705,8 @@ class MultiTopicQueueConsumer(_BlockingMultiTopicConsumer[MultiTopicQueueMessage
     Topics are added and removed as they start or stop matching. The subscription's own dead-letter topics
     are excluded. A failing topic is retried with a backoff of 100 ms to 30 minutes.
 
-    See `MultiTopicStreamConsumer` for the errors, `namespace`, `properties`, `initial_position` and the two
-    buffer limits. Here, `initial_position` cannot be a `datetime`. See `QueueConsumer` for the rest.
+    See `MultiTopicStreamConsumer` for the errors, `namespace`, `properties`, `initial_position` and
+    `prefetch_messages`. See `QueueConsumer` for the rest.
 
     Example:
         ```python
@@ -801,35 +730,12 @@ class MultiTopicQueueConsumer(_BlockingMultiTopicConsumer[MultiTopicQueueMessage
         *,
         serializer: Serializer[ReceivedT] | None = None,
         properties: Mapping[str, str] | None = None,
-        name: str | None = None,
-        initial_position: Edge | int = "earliest",
-        replicated: bool = False,
-        ack_timeout_seconds: float | None = None,
-        max_deliveries: int | None = None,
-        dead_letter_topic: TopicName | str | None = None,
-        negative_ack_backoff: tuple[float, float, float] = NegativeAckBackoff(),
-        prefetch_messages: int = DEFAULT_QUEUE_PREFETCH_MESSAGES,
-        receive_buffer_bytes: int = DEFAULT_RECEIVE_BUFFER_BYTES,
-        max_poll_interval_seconds: float | None = None,
+        **options: Unpack[QueueOptions],
     ) -> None:
         self._portal, self._consumer = start_consumer(
-            AsyncMultiTopicQueueConsumer,
-            url,
-            namespace,
-            subscription,
-            token,
-            serializer=serializer,
-            properties=properties,
-            name=name,
-            initial_position=initial_position,
-            replicated=replicated,
-            ack_timeout_seconds=ack_timeout_seconds,
-            max_deliveries=max_deliveries,
-            dead_letter_topic=dead_letter_topic,
-            negative_ack_backoff=negative_ack_backoff,
-            receive_buffer_bytes=receive_buffer_bytes,
-            max_poll_interval_seconds=max_poll_interval_seconds,
-            prefetch_messages=prefetch_messages,
+            lambda: AsyncMultiTopicQueueConsumer(
+                url, namespace, subscription, token, serializer=serializer, properties=properties, **options
+            )
         )
 
     def acknowledge(

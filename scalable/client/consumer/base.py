@@ -1,25 +1,34 @@
-"""The consumer base class, and shared helpers for identity, prefetching and start positions."""
+"""The consumer base classes, their internal interface, and helpers for prefetching and start positions."""
 
 from __future__ import annotations
 
 import asyncio
 import uuid
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field
 from datetime import datetime
+from enum import IntEnum, auto
+from functools import partial
 from math import ceil
 from time import monotonic
 from types import TracebackType
-from typing import Generic, Literal, Self, TypeVar
+from typing import ClassVar, Generic, Literal, Self, TypeVar
 
 from scalable.client._utils import Yielder, require_new, time_limit
-from scalable.client.connection import ConnectionLost
+from scalable.client.connection import Backoff, ConnectionLost, ServiceAddress
 from scalable.client.consumer.message import BaseMessage
+from scalable.client.consumer.options import (
+    ConsumerOptions,
+    InitialPosition,
+    SubscriptionOptions,
+    reject_unknown,
+)
 from scalable.client.errors import DeserializationError
 from scalable.client.fork import current_process, require_process
 from scalable.client.history import ObservedHistory
+from scalable.client.names import resolve_topic
 from scalable.client.serializers import Serializer, deserialize_batch, validate_serializer
 from scalable.client.tracing import trace_processing
 from scalable.domain.errors import (
@@ -28,6 +37,7 @@ from scalable.domain.errors import (
     StoredBatchLost,
     SubscriptionNotFound,
     TopicDeleted,
+    TopicNotFound,
 )
 from scalable.domain.names import TopicName, validate_part
 from scalable.domain.subscriptions.checkpoint import Checkpoint
@@ -48,7 +58,9 @@ class PollTimer:
     The timer is paused inside a `with` block, where the application waits for the consumer.
     """
 
-    def __init__(self, interval_seconds: float) -> None:
+    def __init__(self, interval_seconds: float | None) -> None:
+        if interval_seconds is None:
+            interval_seconds = DEFAULT_MAX_POLL_INTERVAL_SECONDS
         if not MIN_INTERVAL_SECONDS <= interval_seconds <= MAX_INTERVAL_SECONDS:
             raise ValueError("max_poll_interval_seconds must be between 0.1 seconds and 7 days.")
         self.interval_seconds = interval_seconds
@@ -118,9 +130,28 @@ MessageT = TypeVar("MessageT")
 DEFAULT_TIMEOUT_SECONDS = 30.0
 DEFAULT_BATCH_MESSAGES = 1_000
 DEFAULT_RECEIVE_BUFFER_BYTES = 64 * 1024 * 1024
+DEFAULT_PREFETCH_MESSAGES = 10_000
 
-InitialPosition = Literal["earliest", "latest"] | datetime | int | Checkpoint
-"""A start position. A time is an aware `datetime` or Unix time in milliseconds."""
+
+class State(IntEnum):
+    """The stages of a consumer's life. It can skip stages, but never returns to one.
+
+    A failure is not a stage, because a failed consumer still has to leave and close.
+    """
+
+    NEW = auto()
+    RUNNING = auto()
+    FLUSHING = auto()
+    """`close` waits for the pending acknowledgements."""
+    LEAVING = auto()
+    """The application gets no more messages. The consumer hands over its work and leaves."""
+    ABORTING = auto()
+    """Like LEAVING, but the application did not finish its messages, so no progress is handed over."""
+    CLOSED = auto()
+    """The consumer sends nothing more, whether or not it has left."""
+
+
+_LEAVING = State.LEAVING  # Looking up an enum member for each message is slow before Python 3.12.
 
 
 class BaseConsumer(ABC, Generic[MessageT]):
@@ -130,23 +161,25 @@ class BaseConsumer(ABC, Generic[MessageT]):
     loop. A blocking consumer observes those tasks to withdraw its offer in time.
     """
 
-    name: str
-    subscription: str
+    _declared_options: ClassVar[type] = SubscriptionOptions
+    _default_prefetch_messages: ClassVar[int] = DEFAULT_PREFETCH_MESSAGES
 
-    def __init__(
-        self,
-        max_poll_interval_seconds: float = DEFAULT_MAX_POLL_INTERVAL_SECONDS,
-        *,
-        serializer: Serializer | None = None,
-    ) -> None:
+    def __init__(self, subscription: str, serializer: Serializer | None, options: ConsumerOptions) -> None:
+        reject_unknown(options, self._declared_options)
+        self.name = options.get("name") or f"consumer-{uuid.uuid4().hex[:12]}"
+        self.subscription = subscription
+        self._initial_position = options.get("initial_position", "earliest")
+        self._prefetch = Prefetch(
+            options.get("prefetch_messages", self._default_prefetch_messages),
+            options.get("receive_buffer_bytes", DEFAULT_RECEIVE_BUFFER_BYTES),
+        )
         self._serializer = validate_serializer(serializer)
         self._process = current_process()
-        self._poll_timer = PollTimer(max_poll_interval_seconds)
+        self._poll_timer = PollTimer(options.get("max_poll_interval_seconds"))
         self._yielder = Yielder()
         self._changed = asyncio.Event()
         self._failure: BaseException | None = None
-        self._leaving = False
-        self._started = False
+        self._state = State.NEW
         self.on_change: Callable[[], None] | None = None
         """Called in the event loop when a message may be available or the consumer stops.
 
@@ -179,6 +212,10 @@ class BaseConsumer(ABC, Generic[MessageT]):
     def _owns_all(self, messages: list[MessageT]) -> bool:
         return all(map(self._owns, messages))
 
+    def _set_paused(self, message: MessageT, paused: bool) -> None:
+        """Stop or resume reading the message's segment or bucket, if it is assigned to this consumer."""
+        return
+
     def _next_message(self) -> MessageT | None:
         """Take the next prefetched message, if a subclass can do that faster than `_peek` and `_take`."""
         return None
@@ -187,14 +224,18 @@ class BaseConsumer(ABC, Generic[MessageT]):
         require_process(self._process, "consumer")
         self._poll_timer.reset()
 
-    def _mark_started(self) -> None:
-        self._require_open()
-        require_new("consumer", started=self._started)
-        self._started = True
+    def _advance(self, state: State) -> None:
+        self._state = max(self._state, state)
 
-    def _require_open(self) -> None:
+    def _mark_started(self) -> None:
         require_process(self._process, "consumer")
-        require_new("consumer", ended=self._leaving or self._failure is not None)
+        ended = self._state > State.RUNNING or self._failure is not None
+        require_new("consumer", started=self._state is State.RUNNING, ended=ended)
+        self._advance(State.RUNNING)
+
+    def _mark_closed(self) -> None:
+        self._advance(State.CLOSED)
+        self._fail(ConnectionLost(1000, "the consumer was closed"))
 
     async def __aenter__(self) -> Self:
         await self.start()
@@ -223,7 +264,12 @@ class BaseConsumer(ABC, Generic[MessageT]):
         # Yield before taking a message, so that a cancellation cannot lose it.
         if monotonic() >= self._yielder.due_at:  # Checking here saves a coroutine per message.
             await self._yielder.yield_if_due()
-        if self._serializer is None and self._failure is None and (message := self._next_message()):
+        if (
+            self._state < _LEAVING
+            and self._failure is None
+            and self._serializer is None
+            and (message := self._next_message())
+        ):
             return message
         return (await self._wait_for_batch(1, timeout_seconds))[0]
 
@@ -288,14 +334,14 @@ class BaseConsumer(ABC, Generic[MessageT]):
         # After a failure, the buffered messages may belong to another consumer. A corrupt batch is the
         # exception: it does not affect the messages before it.
         usable = self._failure is None or isinstance(self._failure, BatchInvalid | StoredBatchLost)
-        return self._peek(limit) if usable else []
+        return self._peek(limit) if usable and self._state < _LEAVING else []
 
     def _raise_before_waiting(self) -> None:
         """Raise the reason, if there is one, why waiting for messages may be futile."""
         self._raise_failure()
 
     def _raise_unless_closed(self) -> None:
-        if not self._leaving:
+        if self._state < State.LEAVING:
             self._raise_failure()
 
     async def _wait_for_failure(self) -> BaseException:
@@ -308,11 +354,11 @@ class BaseConsumer(ABC, Generic[MessageT]):
         return self._messages()
 
     async def _messages(self) -> AsyncIterator[MessageT]:
-        while not self._leaving:
+        while self._state < _LEAVING:
             try:
                 yield await self.receive()
             except ConnectionLost:
-                if not self._leaving:
+                if self._state < State.LEAVING:
                     raise
 
     def _notify(self) -> None:
@@ -322,9 +368,8 @@ class BaseConsumer(ABC, Generic[MessageT]):
             return
         try:
             self.on_change()
-        except (
-            Exception
-        ) as error:  # Caught here so that the retry loop cannot mistake it for a network error.
+        except Exception as error:
+            # Caught here so that the retry loop cannot mistake it for a network error.
             self.on_change = None
             self._fail(error)
 
@@ -337,6 +382,60 @@ class BaseConsumer(ABC, Generic[MessageT]):
         require_process(self._process, "consumer")
         if self._failure is not None:
             raise self._failure
+
+
+class ConsumerControl(Generic[MessageT]):
+    """What the worker, blocking and multi-topic layers may use of a consumer, besides its public API.
+
+    `BaseConsumer` documents the methods. They are bound once, so a message costs no further call.
+    """
+
+    def __init__(self, consumer: BaseConsumer[MessageT]) -> None:
+        self._consumer = consumer
+        self.serializer = consumer._serializer
+        self.poll_timer = consumer._poll_timer
+        # Receiving in two steps
+        self.peek = consumer._peek_usable
+        self.take = consumer._take
+        self.raise_before_waiting = consumer._raise_before_waiting
+        # Ownership
+        self.owns = consumer._owns
+        self.owns_all = consumer._owns_all
+        self.set_paused = consumer._set_paused
+        # Failure
+        self.abort = partial(consumer._advance, State.ABORTING)
+        self.fail = consumer._fail
+        self.wait_for_failure = consumer._wait_for_failure
+
+    @property
+    def failure(self) -> BaseException | None:
+        return self._consumer._failure
+
+
+class SingleTopicConsumer(BaseConsumer[MessageT]):
+    """Base class of the consumers of one topic."""
+
+    def __init__(
+        self,
+        address: ServiceAddress,
+        topic: TopicName | str,
+        subscription: str,
+        serializer: Serializer | None,
+        options: ConsumerOptions,
+    ) -> None:
+        super().__init__(subscription, serializer, options)
+        self.topic = resolve_topic(topic)
+        self._membership = Membership(self.name, self.topic, subscription)
+        self._address = address
+        self._backoff = Backoff()
+
+    async def _serve(self, fetch: Callable[[], Awaitable[None]]) -> None:
+        try:
+            await fetch()
+        except TopicNotFound:
+            self._fail(TopicDeleted(topic=str(self.topic)))
+        except Exception as error:
+            self._fail(error)
 
 
 def validate_max_messages(max_messages: object) -> None:
@@ -403,10 +502,6 @@ class Prefetch:
             raise ValueError("prefetch_messages must be at least 1.")
         self._messages = messages
         self._buffer_bytes = buffer_bytes
-
-    @classmethod
-    def of(cls, value: int | Prefetch, buffer_bytes: int = DEFAULT_RECEIVE_BUFFER_BYTES) -> Prefetch:
-        return value if isinstance(value, Prefetch) else cls(value, buffer_bytes)
 
     @property
     def bytes_per_topic(self) -> int:
@@ -514,7 +609,7 @@ def registration(position: InitialPosition, *, kind: Literal["STREAM", "CHECKPOI
     if isinstance(position, Checkpoint):
         return Register(kind=kind, checkpoint=checkpoint_body(position))
     if isinstance(position, datetime):
-        return Register(kind=kind, start_time_ms=_validate_time_ms(_to_unix_ms(position)))
+        return Register(kind=kind, start_time_ms=_validate_time_ms(to_unix_ms(position)))
     if isinstance(position, int):
         return Register(kind=kind, start_time_ms=_validate_time_ms(position))
     if position not in ("earliest", "latest"):
@@ -549,7 +644,7 @@ def _validate_time_ms(time_ms: int) -> int:
     return time_ms
 
 
-def _to_unix_ms(timestamp: datetime) -> int:
+def to_unix_ms(timestamp: datetime) -> int:
     if timestamp.tzinfo is None:
         raise InvalidParameter(
             parameter="initial_position",

@@ -7,6 +7,7 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Coroutine, Hashable
 from dataclasses import dataclass, field
+from enum import Enum, auto
 from functools import partial
 from itertools import count
 from sys import maxsize
@@ -14,18 +15,18 @@ from time import monotonic
 from typing import Any, Generic, TypeVar
 
 from scalable.client.connection import logger
+from scalable.client.consumer.base import ConsumerControl
 from scalable.client.consumer.message import Message
 from scalable.client.consumer.multi_topic.queue import AsyncMultiTopicQueueConsumer
 from scalable.client.consumer.multi_topic.stream import AsyncMultiTopicStreamConsumer
 from scalable.client.consumer.queue.consumer import AsyncQueueConsumer, NegativeAckBackoff
-from scalable.client.consumer.stream.consumer import AsyncStreamConsumer
-from scalable.client.consumer.stream.key_shared import AsyncKeySharedConsumer
+from scalable.client.consumer.stream.consumer import BaseStreamConsumer
 from scalable.client.errors import DeserializationError
 from scalable.client.worker.handler import Failure, Handler, describe, report_failure
 from scalable.domain.errors import DeadLetterFailed, Forbidden, LastAttemptShared, StoredBatchLost
 
 QueueConsumers = AsyncQueueConsumer | AsyncMultiTopicQueueConsumer
-StreamConsumers = AsyncStreamConsumer | AsyncKeySharedConsumer | AsyncMultiTopicStreamConsumer
+StreamConsumers = BaseStreamConsumer | AsyncMultiTopicStreamConsumer
 ConsumerT = TypeVar("ConsumerT", bound=QueueConsumers | StreamConsumers)
 
 UNACKNOWLEDGED_PER_HANDLER = 32
@@ -34,7 +35,7 @@ RETRY_CHECK_SECONDS = 0.25
 """How often a message that waits for a retry checks for a seek, a reassignment or a shutdown."""
 
 
-class Dispatcher(ABC, Generic[ConsumerT]):
+class BaseDispatcher(ABC, Generic[ConsumerT]):
     """Runs one task per message. It receives a message only when a handler is free.
 
     Until then the message stays in the consumer's buffer, where its deadline has not begun.
@@ -42,6 +43,7 @@ class Dispatcher(ABC, Generic[ConsumerT]):
 
     def __init__(self, consumer: ConsumerT, handler: Handler, concurrency: int) -> None:
         self._consumer: ConsumerT = consumer
+        self._control = ConsumerControl[Any](consumer)
         self._handler, self._concurrency = handler, concurrency
         self._slots = asyncio.Semaphore(concurrency)
         self.tasks: set[asyncio.Task[None]] = set()
@@ -55,7 +57,7 @@ class Dispatcher(ABC, Generic[ConsumerT]):
             except DeserializationError as error:
                 self._on_undecodable(error)
             except (DeadLetterFailed, LastAttemptShared, StoredBatchLost) as error:
-                if self._consumer._failure is not None or _needs_operator(error):
+                if self._control.failure is not None or _needs_operator(error):
                     raise
                 logger.error("Worker %s continues after an error: %s", self._consumer.name, error)
             else:
@@ -88,9 +90,9 @@ class Dispatcher(ABC, Generic[ConsumerT]):
 
     def _on_done(self, task: asyncio.Task[None]) -> None:
         if task in self.tasks and task.cancelled():
-            self._consumer._fail(RuntimeError("A handler's task was cancelled, so the worker stops."))
+            self._control.fail(RuntimeError("A handler's task was cancelled, so the worker stops."))
         elif not task.cancelled() and (error := task.exception()) is not None:
-            self._consumer._fail(error)
+            self._control.fail(error)
         self.tasks.discard(task)
 
     def cancel(self) -> int:
@@ -105,7 +107,7 @@ def _needs_operator(error: Exception) -> bool:
     return isinstance(error, DeadLetterFailed) and isinstance(cause, DeadLetterFailed | Forbidden)
 
 
-class QueueDispatcher(Dispatcher[QueueConsumers]):
+class UnorderedDispatcher(BaseDispatcher[QueueConsumers]):
     """Handles messages in any order. The subscription redelivers those that fail."""
 
     def _dispatch(self, message: Any) -> None:
@@ -153,7 +155,15 @@ class _Source:
     is_paused: bool = False
 
 
-class StreamDispatcher(Dispatcher[StreamConsumers]):
+class _Phase(Enum):
+    RUNNING = auto()
+    CATCHING_UP = auto()
+    """The worker is stopping, and starts only the messages that it has overtaken."""
+    FINISHING = auto()
+    """The worker only waits for the running handlers."""
+
+
+class KeyOrderedDispatcher(BaseDispatcher[StreamConsumers]):
     """Handles each key's messages one at a time, and retries a failed one in place.
 
     An acknowledgement covers all earlier messages of its source, so it waits until they are done. A source
@@ -162,23 +172,23 @@ class StreamDispatcher(Dispatcher[StreamConsumers]):
 
     def __init__(self, consumer: StreamConsumers, handler: Handler, concurrency: int) -> None:
         super().__init__(consumer, handler, concurrency)
-        self._timer = consumer._poll_timer
+        self._timer = self._control.poll_timer
         self._sources: dict[Hashable, _Source] = {}
         self._last_of_key: dict[Hashable, asyncio.Task[None]] = {}
         self._changed = asyncio.Event()
-        self._is_stopping, self._may_start = False, True
+        self._phase = _Phase.RUNNING
 
     async def run(self) -> None:
         with self._timer:  # Only a handler can stall the consumer, not a wait for a retry.
             await super().run()
 
     def wind_down(self) -> None:
-        self._is_stopping = True
+        self._phase = _Phase.CATCHING_UP
         for source in self._sources.values():
             source.end = min(source.end, source.started_end)
 
     def start_no_more(self) -> None:
-        self._may_start = False
+        self._phase = _Phase.FINISHING
 
     @property
     def _is_full(self) -> bool:
@@ -204,7 +214,7 @@ class StreamDispatcher(Dispatcher[StreamConsumers]):
                     failure.reason,
                 )
                 source.is_paused = True
-                self._consumer._set_paused(job.message, True)
+                self._control.set_paused(job.message, True)
                 return True
         return False
 
@@ -212,7 +222,7 @@ class StreamDispatcher(Dispatcher[StreamConsumers]):
         source.failures.pop(job, None)
         if source.is_paused and not source.failures:
             source.is_paused = False
-            self._consumer._set_paused(job.message, False)
+            self._control.set_paused(job.message, False)
 
     def _on_undecodable(self, error: DeserializationError) -> None:
         raise error  # A retry cannot succeed, and skipping the message would lose it.
@@ -261,18 +271,18 @@ class StreamDispatcher(Dispatcher[StreamConsumers]):
             if delay_seconds is None:
                 delay_seconds = NegativeAckBackoff().delay_seconds(attempt)
             await self._wait_for_retry(source, message, monotonic() + delay_seconds)
-            if self._is_stopping:
+            if self._phase is not _Phase.RUNNING:
                 break
         return False
 
     async def _wait_for_retry(self, source: _Source, message: Message, due_at: float) -> None:
         await asyncio.sleep(0)  # A coroutine that fails without awaiting must not take over the event loop.
-        while not self._is_stopping and self._may_run(source, message) and monotonic() < due_at:  # noqa: ASYNC110
+        while self._phase is _Phase.RUNNING and self._may_run(source, message) and monotonic() < due_at:  # noqa: ASYNC110
             await asyncio.sleep(min(RETRY_CHECK_SECONDS, due_at - monotonic()))
 
     def _may_run(self, source: _Source, message: Any) -> bool:
-        is_owned = self._consumer._failure is None and self._consumer._owns(message)
-        return self._may_start and is_owned and message.message_id.offset < source.end
+        is_owned = self._control.failure is None and self._control.owns(message)
+        return self._phase is not _Phase.FINISHING and is_owned and message.message_id.offset < source.end
 
     async def _call(self, message: Message) -> Failure | None:
         deadlines, attempt = self._timer.handler_deadlines, object()

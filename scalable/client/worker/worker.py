@@ -13,13 +13,13 @@ from typing import Self
 
 from scalable.client._utils import require_new
 from scalable.client.connection import logger, race
-from scalable.client.consumer.base import BaseConsumer, MessageT
+from scalable.client.consumer.base import BaseConsumer, ConsumerControl, MessageT
 from scalable.client.errors import ShutdownTimeout
 from scalable.client.worker.dispatch import (
+    KeyOrderedDispatcher,
     QueueConsumers,
-    QueueDispatcher,
     StreamConsumers,
-    StreamDispatcher,
+    UnorderedDispatcher,
 )
 from scalable.client.worker.handler import Handler
 
@@ -137,7 +137,7 @@ class Worker:
         await race(self._dispatcher.run(), self._raise_failure())
 
     async def _raise_failure(self) -> None:
-        raise await self._consumer._wait_for_failure()
+        raise await ConsumerControl(self._consumer).wait_for_failure()
 
     async def _shut_down(self) -> int:
         """Wait for the handlers and close the consumer. Return the number of unfinished messages."""
@@ -206,11 +206,11 @@ class Worker:
 
 def _make_dispatcher(
     consumer: object, handler: Handler, concurrency: int
-) -> QueueDispatcher | StreamDispatcher:
+) -> UnorderedDispatcher | KeyOrderedDispatcher:
     if isinstance(consumer, QueueConsumers):
-        return QueueDispatcher(consumer, handler, concurrency)
+        return UnorderedDispatcher(consumer, handler, concurrency)
     if isinstance(consumer, StreamConsumers):
-        return StreamDispatcher(consumer, handler, concurrency)
+        return KeyOrderedDispatcher(consumer, handler, concurrency)
     raise ValueError(
         "consumer must be an asyncio queue, stream or key-shared consumer, such as AsyncQueueConsumer, "
         f"even for a blocking handler. Got {type(consumer).__name__}."

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from scalable.client import (
+    Admin,
     AsyncCheckpointConsumer,
     AsyncKeySharedConsumer,
     AsyncMultiTopicQueueConsumer,
@@ -20,6 +21,7 @@ from scalable.client import (
 from scalable.client.connection import ConnectionLost
 from scalable.wire.frames import Frame, Leave
 from tests.support.processes import LiveNode
+from tests.support.waiting import eventually
 
 Make = Callable[[str, str, str], Any]
 MEMBERS: dict[str, Make] = {
@@ -41,16 +43,35 @@ async def test_client_cannot_be_restarted(live_node: LiveNode, topic: str, kind:
     client = CLIENTS[kind](live_node.url, topic, live_node.admin_token)
     await client.start()
     try:
-        if kind == "queue":
-            await client.start()
-        else:
-            with pytest.raises(RuntimeError, match="already started"):
-                async with client:
-                    pass
+        with pytest.raises(RuntimeError, match="already started"):
+            async with client:
+                pass
     finally:
         await client.close()
     with pytest.raises(RuntimeError, match="cannot be restarted"):
         await client.start()
+
+
+@pytest.mark.parametrize("kind", MEMBERS)
+async def test_cancelled_start_keeps_the_assignment_for_a_restart(
+    live_node: LiveNode, admin: Admin, topic: str, kind: str
+) -> None:
+    """The cancellation coincides with a frame, which wakes the task that would send `leave`."""
+    member = MEMBERS[kind](live_node.url, topic, live_node.admin_token)
+    starting = asyncio.create_task(member.start())
+
+    def cancel_once() -> None:
+        member.on_change = None
+        starting.cancel()
+
+    def connected() -> list[bool | None]:
+        return [each["connected"] for each in admin.get_subscription(topic, member.subscription)["consumers"]]
+
+    member.on_change = cancel_once
+    with pytest.raises(asyncio.CancelledError):
+        await starting
+    await eventually(lambda: not any(connected()))
+    assert connected() == [False]
 
 
 class Session:

@@ -9,6 +9,7 @@ from collections.abc import Callable
 import pytest
 
 from scalable import client
+from scalable.domain.errors import InvalidParameter
 
 CLIENTS = [name for name in client.__all__ if f"Async{name}" in client.__all__]
 ASYNC_ONLY = {"start", "segment_count"}
@@ -25,8 +26,8 @@ def public_members(cls: type) -> dict[str, Callable[..., object]]:
 
 
 def signature(function: Callable[..., object]) -> str:
-    """Format a signature, ignoring the asyncio variants of types and the internal `Prefetch` type."""
-    return re.sub(r"asyncio\.|Async| \| Prefetch", "", str(inspect.signature(function)))
+    """Format a signature, ignoring the asyncio variants of types."""
+    return re.sub(r"asyncio\.|Async", "", str(inspect.signature(function)))
 
 
 @pytest.mark.parametrize("name", CLIENTS)
@@ -40,7 +41,7 @@ def test_blocking_and_async_signatures_agree(name: str) -> None:
     for member in blocking.keys() & asynchronous.keys():
         assert signature(blocking[member]) == signature(asynchronous[member]), member
         assert callable(getattr(blocking_class, member)) == callable(getattr(async_class, member)), member
-        assert "**" not in signature(blocking[member]), member
+        assert "**" not in signature(blocking[member]).replace("**options: 'Unpack[", ""), member
 
 
 def test_async_admin_methods_are_documented_coroutines() -> None:
@@ -48,3 +49,26 @@ def test_async_admin_methods_are_documented_coroutines() -> None:
         method = getattr(client.AsyncAdmin, name)
         assert inspect.iscoroutinefunction(method)
         assert method.__doc__ == getattr(client.Admin, name).__doc__
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        name
+        for name in client.__all__
+        if re.fullmatch(r"\w*(Stream|KeyShared|Queue|Checkpoint)Consumer", name)
+    ],
+)
+def test_consumer_rejects_an_option_of_another_type(name: str) -> None:
+    source = "public/default" if "MultiTopic" in name else "orders"
+    subscription = "group" if "Checkpoint" in name else "subscription"
+    unknown = "group" if "Queue" in name else "replicated" if "Checkpoint" in name else "max_deliveries"
+    with pytest.raises(TypeError, match=f"no option '{unknown}'.*prefetch_messages"):
+        getattr(client, name)("http://127.0.0.1:1", source, token="t", **{subscription: "s", unknown: 1})
+
+
+def test_multi_topic_consumer_rejects_a_checkpoint() -> None:
+    with pytest.raises(InvalidParameter, match="one topic"):
+        client.AsyncMultiTopicStreamConsumer(
+            "http://node", "public/default", "s", "t", initial_position=client.Checkpoint(1, {0: 0})
+        )

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-import uuid
 from abc import abstractmethod
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping
@@ -12,39 +11,35 @@ from contextlib import suppress
 from itertools import count, groupby
 from operator import attrgetter
 from types import MappingProxyType
-from typing import Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
-from scalable.client.connection import (
-    Backoff,
-    ConnectionLost,
-    ServiceAddress,
-    Urls,
-    logger,
-    requested_delay_seconds,
-)
+from scalable.client.connection import Backoff, ServiceAddress, Urls, logger, requested_delay_seconds
 from scalable.client.consumer.base import (
-    DEFAULT_MAX_POLL_INTERVAL_SECONDS,
-    DEFAULT_RECEIVE_BUFFER_BYTES,
     DEFAULT_TIMEOUT_SECONDS,
     BaseConsumer,
+    ConsumerControl,
     JoinedIds,
     MessageT,
+    PollTimer,
     SharedPrefetch,
+    SingleTopicConsumer,
+    State,
 )
-from scalable.client.consumer.queue.consumer import AsyncQueueConsumer
-from scalable.client.consumer.stream.consumer import AsyncStreamConsumer
+from scalable.client.consumer.options import SubscriptionOptions
 from scalable.client.credentials import Token
 from scalable.client.fork import current_process
 from scalable.client.serializers import Serializer
 from scalable.client.watch import AsyncNamespaceWatch, TopicsChange
 from scalable.domain.errors import (
     DatabaseRolledBack,
+    InvalidParameter,
     SessionSuperseded,
     SubscriptionNotFound,
     TopicDeleted,
     TopicNotFound,
 )
 from scalable.domain.names import NamespaceName, TopicName
+from scalable.domain.subscriptions.checkpoint import Checkpoint
 
 MIN_RETRY_SECONDS = 0.1
 MAX_RETRY_SECONDS = 30 * 60.0
@@ -53,13 +48,37 @@ STABLE_SECONDS = 10.0
 START_TIMEOUT_SECONDS = 30.0
 CANCEL_INTERVAL_SECONDS = 5.0
 """How long a cancelled consumer may take to close its sockets before it is cancelled again."""
-
-ConsumerT = TypeVar("ConsumerT", bound=AsyncStreamConsumer | AsyncQueueConsumer)
-
 MAX_CONCURRENT_STARTS = 16
 LEAVE_SECONDS = 10.0
 NUMBER_BITS = 64
 """A consumer number is a random per-instance prefix followed by a counter, each of this many bits."""
+
+
+class TopicMember(SingleTopicConsumer[Any]):
+    """The part of a multi-topic consumer that reads one topic."""
+
+    control: ConsumerControl[Any]
+
+    def share(self, prefetch: SharedPrefetch, poll_timer: PollTimer) -> None:
+        """Use the limits of the whole consumer. Progress on any topic shows that the application is alive."""
+        self._prefetch, self._poll_timer = prefetch, poll_timer
+        self.control = ConsumerControl(self)
+
+    async def join(self, inherited_ids: JoinedIds | None) -> JoinedIds:
+        """Start on the subscription that the previous member joined, if there was one."""
+        self._membership.inherited_ids = inherited_ids
+        await self.start(START_TIMEOUT_SECONDS)
+        return self._membership.incarnation, self._membership.subscription_id
+
+    @property
+    @abstractmethod
+    def segment_count(self) -> int: ...
+
+    @abstractmethod
+    async def flush(self, timeout_seconds: float) -> None: ...
+
+
+ConsumerT = TypeVar("ConsumerT", bound=TopicMember)
 
 
 class TopicSupervisor(Generic[ConsumerT]):
@@ -136,14 +155,12 @@ class TopicSupervisor(Generic[ConsumerT]):
         """Run one consumer until it fails, and raise its error."""
         async with self._semaphore:
             consumer = self._pending_consumer = self._make_consumer()
-            consumer._membership.inherited_ids = self._joined_ids
-            await consumer.start(START_TIMEOUT_SECONDS)
-        self._joined_ids = consumer._membership.incarnation, consumer._membership.subscription_id
+            self._joined_ids = await consumer.join(self._joined_ids)
         self._pending_consumer, self._consumer, self.last_error = None, consumer, None
         opened_at = asyncio.get_running_loop().time()
         self._on_open(self, consumer)
         self.attempted.set()
-        error = await consumer._wait_for_failure()
+        error = await consumer.control.wait_for_failure()
         if asyncio.get_running_loop().time() - opened_at > STABLE_SECONDS:
             self._backoff.reset()
         self._pending_consumer = consumer
@@ -185,23 +202,21 @@ class BaseMultiTopicConsumer(BaseConsumer[MessageT], Generic[MessageT, ConsumerT
 
     def __init__(
         self,
-        url: Urls | None = None,
-        namespace: NamespaceName | str = "",
-        subscription: str = "",
-        token: Token | None = None,
-        *,
-        serializer: Serializer | None = None,
+        url: Urls | None,
+        namespace: NamespaceName | str,
+        subscription: str,
+        token: Token | None,
+        serializer: Serializer | None,
         properties: Mapping[str, str] | None,
-        name: str | None,
-        prefetch_messages: int,
-        receive_buffer_bytes: int = DEFAULT_RECEIVE_BUFFER_BYTES,
-        max_poll_interval_seconds: float = DEFAULT_MAX_POLL_INTERVAL_SECONDS,
+        options: SubscriptionOptions,
     ) -> None:
-        super().__init__(max_poll_interval_seconds, serializer=serializer)
-        self.name = name or f"consumer-{uuid.uuid4().hex[:12]}"
-        self.subscription = subscription
-        self._url, self._token = url, token
-        self._prefetch = SharedPrefetch(prefetch_messages, receive_buffer_bytes)
+        super().__init__(subscription, serializer, options)
+        if isinstance(self._initial_position, Checkpoint):
+            raise InvalidParameter(
+                parameter="initial_position", value="checkpoint", problem="a checkpoint belongs to one topic"
+            )
+        self._url, self._token, self._options = url, token, options
+        self._shared_prefetch = SharedPrefetch(self._prefetch.per_segment, self._prefetch.bytes_per_topic)
         self._watch = AsyncNamespaceWatch(
             ServiceAddress(url, token),
             namespace,
@@ -219,12 +234,14 @@ class BaseMultiTopicConsumer(BaseConsumer[MessageT], Generic[MessageT, ConsumerT
         self._ready: OrderedDict[ConsumerT, None] = OrderedDict()
         """The consumers that may have prefetched messages, next first."""
         self._task: asyncio.Task[None] | None = None
+        # Validate the options now. Otherwise each topic would fail and retry in the background.
+        self._make_consumer(TopicName(self.namespace.tenant, self.namespace.namespace, "any"), options)
 
     # Subclass hooks
 
     @abstractmethod
-    def _make_consumer(self, topic: TopicName, *, added_later: bool) -> ConsumerT:
-        """Create the consumer for a topic. `added_later` is true if the topic appeared after startup."""
+    def _make_consumer(self, topic: TopicName, options: SubscriptionOptions) -> ConsumerT:
+        """Create the consumer for a topic. The constructor already calls this."""
 
     @abstractmethod
     def _peek_topic(self, consumer: ConsumerT, number: int, limit: int, *, index: int) -> list[MessageT]:
@@ -311,7 +328,7 @@ class BaseMultiTopicConsumer(BaseConsumer[MessageT], Generic[MessageT, ConsumerT
         await self._stop(timeout_seconds)
 
     async def _stop(self, timeout_seconds: float) -> None:
-        self._leaving = True
+        self._advance(State.LEAVING)
         self._notify()
         if self._task is not None:
             self._task.cancel()
@@ -320,7 +337,7 @@ class BaseMultiTopicConsumer(BaseConsumer[MessageT], Generic[MessageT, ConsumerT
         for topic in tuple(self._supervisors):
             self._leave(topic, timeout_seconds)
         await asyncio.gather(*(supervisor.wait_closed() for supervisor in self._closing_topics.values()))
-        self._fail(ConnectionLost(1000, "the consumer was closed"))
+        self._mark_closed()
 
     async def _propagate_watch_failure(self) -> None:
         try:
@@ -331,7 +348,7 @@ class BaseMultiTopicConsumer(BaseConsumer[MessageT], Generic[MessageT, ConsumerT
     # Topics
 
     def _follow_topics(self, change: TopicsChange) -> None:
-        if self._leaving or self._failure is not None:
+        if self._state >= State.LEAVING or self._failure is not None:
             return
         for topic in change.removed:
             self._leave(topic, LEAVE_SECONDS)
@@ -351,11 +368,15 @@ class BaseMultiTopicConsumer(BaseConsumer[MessageT], Generic[MessageT, ConsumerT
             on_fatal=self._fail,
             previous=self._closing_topics.get(topic),
         )
-        self._prefetch.set_segment_count(supervisor, 1)
+        self._shared_prefetch.set_segment_count(supervisor, 1)
 
     def _make_member(self, topic: TopicName, *, added_later: bool) -> ConsumerT:
-        consumer = self._make_consumer(topic, added_later=added_later)
-        consumer._poll_timer = self._poll_timer  # Progress on any topic shows that the application is alive.
+        options = self._options.copy()
+        options["name"] = self.name
+        if added_later and self._initial_position == "latest":
+            options["initial_position"] = "earliest"
+        consumer = self._make_consumer(topic, options)
+        consumer.share(self._shared_prefetch, self._poll_timer)
         return consumer
 
     def _leave(self, topic: TopicName, timeout_seconds: float) -> None:
@@ -365,7 +386,7 @@ class BaseMultiTopicConsumer(BaseConsumer[MessageT], Generic[MessageT, ConsumerT
             supervisor.leave(timeout_seconds).add_done_callback(lambda _: self._on_left(supervisor))
 
     def _on_left(self, supervisor: TopicSupervisor[ConsumerT]) -> None:
-        self._prefetch.set_segment_count(supervisor, 0)
+        self._shared_prefetch.set_segment_count(supervisor, 0)
         if self._closing_topics.get(supervisor.topic) is supervisor:
             del self._closing_topics[supervisor.topic]
 
@@ -388,9 +409,9 @@ class BaseMultiTopicConsumer(BaseConsumer[MessageT], Generic[MessageT, ConsumerT
         self._notify()
 
     def _on_consumer_change(self, supervisor: TopicSupervisor[ConsumerT], consumer: ConsumerT) -> None:
-        if isinstance(consumer._failure, SessionSuperseded | DatabaseRolledBack):
-            self._fail(consumer._failure)  # The supervisor reports it only after closing the consumer.
-        self._prefetch.set_segment_count(supervisor, max(1, consumer.segment_count))
+        if isinstance(consumer.control.failure, SessionSuperseded | DatabaseRolledBack):
+            self._fail(consumer.control.failure)  # The supervisor reports it only after closing the consumer.
+        self._shared_prefetch.set_segment_count(supervisor, max(1, consumer.segment_count))
         self._ready[consumer] = None
         self._notify()
 
@@ -400,7 +421,7 @@ class BaseMultiTopicConsumer(BaseConsumer[MessageT], Generic[MessageT, ConsumerT
         """Let each topic in turn give as many messages as it has."""
         messages: list[MessageT] = []
         givers: dict[ConsumerT, None] = {}
-        while self._ready and len(messages) < limit and not self._leaving:
+        while self._ready and len(messages) < limit:
             consumer, _ = self._ready.popitem(last=False)
             number, index = self._consumer_numbers[consumer], len(messages)
             if consumer not in givers and (
@@ -421,9 +442,11 @@ class BaseMultiTopicConsumer(BaseConsumer[MessageT], Generic[MessageT, ConsumerT
             yield consumer, list(group)
 
 
-async def _flush(consumer: AsyncStreamConsumer | AsyncQueueConsumer, timeout_seconds: float) -> None:
+async def _flush(consumer: TopicMember, timeout_seconds: float) -> None:
     try:
         await consumer.flush(timeout_seconds)
     except Exception:
-        if consumer._failure is None:  # If the consumer has stopped, the server redelivers its messages.
+        if (
+            consumer.control.failure is None
+        ):  # If the consumer has stopped, the server redelivers its messages.
             raise

@@ -2,22 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
+from time import monotonic
+from typing import Unpack
 
 from msgspec.structs import astuple
 
-from scalable.client.admin.subscriptions import Edge
 from scalable.client.connection import Urls
-from scalable.client.consumer.base import DEFAULT_RECEIVE_BUFFER_BYTES
 from scalable.client.consumer.hold_sender import report_conflict
-from scalable.client.consumer.multi_topic.base import BaseMultiTopicConsumer
-from scalable.client.consumer.queue.consumer import (
-    DEFAULT_QUEUE_PREFETCH_MESSAGES,
-    AsyncQueueConsumer,
-    NegativeAckBackoff,
-)
+from scalable.client.consumer.multi_topic.base import BaseMultiTopicConsumer, TopicMember
+from scalable.client.consumer.options import QueueOptions, SubscriptionOptions
+from scalable.client.consumer.queue.consumer import DEFAULT_QUEUE_PREFETCH_MESSAGES, AsyncQueueConsumer
 from scalable.client.consumer.queue.isolation import SuspectIsolation, mark_batches
-from scalable.client.consumer.queue.segment import QueueMessage
+from scalable.client.consumer.queue.segment import Claimed, QueueMessage
 from scalable.client.credentials import Token
 from scalable.client.names import resolve_topic
 from scalable.client.serializers import ReceivedT, Serializer, ValueT_co
@@ -34,9 +31,33 @@ class MultiTopicQueueMessage(QueueMessage[ValueT_co], frozen=True, kw_only=True)
     """Identifies the per-topic consumer that acknowledgements are routed to."""
 
 
-class AsyncMultiTopicQueueConsumer(
-    BaseMultiTopicConsumer[MultiTopicQueueMessage[ReceivedT], AsyncQueueConsumer]
-):
+class QueueMember(AsyncQueueConsumer, TopicMember):
+    def share_isolation(self, isolation: SuspectIsolation) -> None:
+        self._receive_queue.isolation = isolation
+
+    @property
+    def has_prefetched(self) -> bool:
+        return any(self._receive_queue.prefetched())
+
+    @property
+    def has_dead_letter_error(self) -> bool:
+        return self._dead_letter_error is not None
+
+    def take_claims(self, messages: Sequence[QueueMessage]) -> list[Claimed]:
+        return self._receive_queue.take(messages, monotonic())
+
+    def _peek(self, limit: int) -> list[QueueMessage]:
+        """Extend the batch that the multi-topic consumer has started."""
+        messages = self._receive_queue.peek(monotonic(), limit)
+        if self._lost_batch is not None and self._failure is None and not self.has_prefetched:
+            self._fail(self._lost_batch)
+        return messages
+
+    def _raise_before_waiting(self) -> None:
+        self._raise_dead_letter_error()  # A failure appears in `topic_errors`, and the other topics go on.
+
+
+class AsyncMultiTopicQueueConsumer(BaseMultiTopicConsumer[MultiTopicQueueMessage[ReceivedT], QueueMember]):
     """Consumes a QUEUE subscription on every matching topic in a namespace.
 
     This is the asyncio version of `MultiTopicQueueConsumer`, which documents the arguments. Connect with
@@ -51,6 +72,9 @@ class AsyncMultiTopicQueueConsumer(
         ```
     """
 
+    _declared_options = QueueOptions
+    _default_prefetch_messages = DEFAULT_QUEUE_PREFETCH_MESSAGES
+
     def __init__(
         self,
         url: Urls | None = None,
@@ -60,45 +84,16 @@ class AsyncMultiTopicQueueConsumer(
         *,
         serializer: Serializer[ReceivedT] | None = None,
         properties: Mapping[str, str] | None = None,
-        name: str | None = None,
-        initial_position: Edge | int = "earliest",
-        replicated: bool = False,
-        ack_timeout_seconds: float | None = None,
-        max_deliveries: int | None = None,
-        dead_letter_topic: TopicName | str | None = None,
-        negative_ack_backoff: tuple[float, float, float] = NegativeAckBackoff(),
-        prefetch_messages: int = DEFAULT_QUEUE_PREFETCH_MESSAGES,
-        receive_buffer_bytes: int = DEFAULT_RECEIVE_BUFFER_BYTES,
-        max_poll_interval_seconds: float | None = None,
+        **options: Unpack[QueueOptions],
     ) -> None:
-        super().__init__(
-            url,
-            namespace,
-            subscription,
-            token,
-            serializer=serializer,
-            properties=properties,
-            name=name,
-            prefetch_messages=prefetch_messages,
-            receive_buffer_bytes=receive_buffer_bytes,
-        )
-        self._initial_position = initial_position
-        self._replicated = replicated
-        self._max_poll_interval_seconds = max_poll_interval_seconds
         self._isolation = SuspectIsolation()
         self._held_back: dict[int, None] = {}
         """The numbers of the consumers whose messages wait for an isolated one, possibly of another topic."""
         self._failing: dict[int, None] = {}
         """The numbers of the consumers that could not store a dead letter."""
-        self._ack_timeout_seconds, self._max_deliveries = ack_timeout_seconds, max_deliveries
-        self._negative_ack_backoff = negative_ack_backoff
-        self._dead_letter_topic = (
-            resolve_topic(dead_letter_topic) if isinstance(dead_letter_topic, str) else dead_letter_topic
-        )
-        # Validate the options now. Otherwise each topic would fail and retry in the background.
-        self._make_consumer(
-            TopicName(self.namespace.tenant, self.namespace.namespace, "any"), added_later=False
-        )
+        dead_letter_topic = options.get("dead_letter_topic")
+        self._dead_letter_topic = None if dead_letter_topic is None else resolve_topic(dead_letter_topic)
+        super().__init__(url, namespace, subscription, token, serializer, properties, options)
 
     def acknowledge(
         self, message: MultiTopicQueueMessage, *, transaction: BaseTransaction | None = None
@@ -136,24 +131,9 @@ class AsyncMultiTopicQueueConsumer(
         consumer = self._consumers.get(message.consumer)
         return consumer is not None and consumer.extend_deadline(message, seconds)
 
-    def _make_consumer(self, topic: TopicName, *, added_later: bool) -> AsyncQueueConsumer:
-        late = added_later and self._initial_position == "latest"
-        consumer = AsyncQueueConsumer(
-            self._url,
-            topic,
-            self.subscription,
-            self._token,
-            name=self.name,
-            initial_position="earliest" if late else self._initial_position,
-            replicated=self._replicated,
-            ack_timeout_seconds=self._ack_timeout_seconds,
-            max_deliveries=self._max_deliveries,
-            dead_letter_topic=self._dead_letter_topic,
-            negative_ack_backoff=self._negative_ack_backoff,
-            prefetch_messages=self._prefetch,
-            max_poll_interval_seconds=self._max_poll_interval_seconds,
-        )
-        consumer._receive_queue.isolation = self._isolation  # A crash affects the messages of every topic.
+    def _make_consumer(self, topic: TopicName, options: SubscriptionOptions) -> QueueMember:
+        consumer = QueueMember(self._url, topic, self.subscription, self._token, **options)
+        consumer.share_isolation(self._isolation)  # A crash affects the messages of every topic.
         return consumer
 
     def _should_subscribe(self, topic: TopicName) -> bool:
@@ -170,7 +150,7 @@ class AsyncMultiTopicQueueConsumer(
     def _raise_before_waiting(self) -> None:
         self._raise_failure()
         while self._failing:
-            self._consumers[self._failing.popitem()[0]]._raise_dead_letter_error()
+            self._consumers[self._failing.popitem()[0]].control.raise_before_waiting()
 
     def _peek(self, limit: int) -> list[MultiTopicQueueMessage]:
         for number in self._held_back:
@@ -180,17 +160,15 @@ class AsyncMultiTopicQueueConsumer(
         return super()._peek(limit)
 
     def _peek_topic(
-        self, consumer: AsyncQueueConsumer, number: int, limit: int, *, index: int
+        self, consumer: QueueMember, number: int, limit: int, *, index: int
     ) -> list[MultiTopicQueueMessage]:
-        messages = consumer._extend_batch(limit)
-        if not messages and any(consumer._receive_queue.prefetched()):
+        messages = consumer.control.peek(limit)
+        if not messages and consumer.has_prefetched:
             self._held_back[number] = None
-        elif not messages and consumer._lost_batch is not None and consumer._failure is None:
-            consumer._fail(consumer._lost_batch)  # It appears in `topic_errors`, and the other topics go on.
-        if consumer._dead_letter_error is not None:
+        if consumer.has_dead_letter_error:
             self._failing[number] = None
         return [MultiTopicQueueMessage(*astuple(message), consumer=number) for message in messages]
 
     def _take(self, messages: list[MultiTopicQueueMessage], batch_size: int) -> None:
         turns = self._end_turns(messages)
-        mark_batches([each for consumer, taken in turns for each in consumer._take_claims(taken)], batch_size)
+        mark_batches([each for consumer, taken in turns for each in consumer.take_claims(taken)], batch_size)

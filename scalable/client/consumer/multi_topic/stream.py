@@ -4,19 +4,17 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Iterable, Mapping
-from datetime import datetime
-from typing import Literal, NamedTuple
+from typing import NamedTuple, Unpack
 from weakref import WeakSet
 
 import msgspec
 
 from scalable.client.connection import Urls
-from scalable.client.consumer.base import DEFAULT_MAX_POLL_INTERVAL_SECONDS, DEFAULT_RECEIVE_BUFFER_BYTES
 from scalable.client.consumer.hold_sender import report_conflict
 from scalable.client.consumer.message import Message
-from scalable.client.consumer.multi_topic.base import BaseMultiTopicConsumer
+from scalable.client.consumer.multi_topic.base import BaseMultiTopicConsumer, TopicMember
+from scalable.client.consumer.options import SubscriptionOptions
 from scalable.client.consumer.stream.consumer import AsyncStreamConsumer
-from scalable.client.consumer.stream.group_member import DEFAULT_PREFETCH_MESSAGES
 from scalable.client.consumer.stream.holds import StreamHolds
 from scalable.client.credentials import Token
 from scalable.client.serializers import ReceivedT, Serializer, ValueT_co
@@ -119,14 +117,22 @@ PositionVector = Mapping[TopicName, Mapping[int, SegmentPosition]]
 """Positions by topic and segment id. Valid only while the same consumer owns the segments."""
 
 
-class _TopicConsumer(AsyncStreamConsumer):
+class StreamMember(AsyncStreamConsumer, TopicMember):
+    def share_aborts(self, peers: WeakSet[StreamHolds]) -> None:
+        self._holds.join(peers)
+
+    def acknowledge_up_to(self, ownership: Ownership, position: int) -> bool:
+        """Return False if the ownership has ended."""
+        self._record_activity()
+        return self._receive_queue.acknowledge(
+            ownership.segment_id, position, generation=ownership.generation
+        )
+
     def _registration(self) -> Register:
         return msgspec.structs.replace(super()._registration(), multi_topic=True)
 
 
-class AsyncMultiTopicStreamConsumer(
-    BaseMultiTopicConsumer[MultiTopicMessage[ReceivedT], AsyncStreamConsumer]
-):
+class AsyncMultiTopicStreamConsumer(BaseMultiTopicConsumer[MultiTopicMessage[ReceivedT], StreamMember]):
     """Consumes a STREAM subscription on every matching topic in a namespace.
 
     This is the asyncio version of `MultiTopicStreamConsumer`, which documents the arguments. Connect with
@@ -150,34 +156,12 @@ class AsyncMultiTopicStreamConsumer(
         *,
         serializer: Serializer[ReceivedT] | None = None,
         properties: Mapping[str, str] | None = None,
-        name: str | None = None,
-        initial_position: Literal["earliest", "latest"] | datetime | int = "earliest",
-        replicated: bool = False,
-        prefetch_messages: int = DEFAULT_PREFETCH_MESSAGES,
-        receive_buffer_bytes: int = DEFAULT_RECEIVE_BUFFER_BYTES,
-        max_poll_interval_seconds: float = DEFAULT_MAX_POLL_INTERVAL_SECONDS,
+        **options: Unpack[SubscriptionOptions],
     ) -> None:
-        super().__init__(
-            url,
-            namespace,
-            subscription,
-            token,
-            serializer=serializer,
-            properties=properties,
-            name=name,
-            prefetch_messages=prefetch_messages,
-            receive_buffer_bytes=receive_buffer_bytes,
-            max_poll_interval_seconds=max_poll_interval_seconds,
-        )
-        self._initial_position = initial_position
-        self._replicated = replicated
         self._tracker = DeliveryTracker()
         self._holds: WeakSet[StreamHolds] = WeakSet()
         self._last_abort = aborts.last
-        # Validate the options now. Otherwise each topic would fail and retry in the background.
-        self._make_consumer(
-            TopicName(self.namespace.tenant, self.namespace.namespace, "any"), added_later=False
-        )
+        super().__init__(url, namespace, subscription, token, serializer, properties, options)
 
     @property
     def owned_segments(self) -> dict[TopicName, tuple[int, ...]]:
@@ -235,9 +219,10 @@ class AsyncMultiTopicStreamConsumer(
         """Return the position after the last received message, by topic and segment id."""
         positions: dict[TopicName, dict[int, SegmentPosition]] = {}
         for number, consumer in self._consumers.items():
+            owned = consumer.positions()
             positions[consumer.topic] = {
-                segment_id: SegmentPosition(number, generation, position)
-                for segment_id, generation, position in consumer._owned_positions()
+                segment_id: SegmentPosition(number, generation, owned[segment_id])
+                for segment_id, generation in owned.generations.items()
             }
         return positions
 
@@ -263,24 +248,12 @@ class AsyncMultiTopicStreamConsumer(
         accepted = True
         for ownership, position in positions.items():
             consumer = self._consumers.get(ownership.consumer)
-            accepted &= consumer is not None and consumer._acknowledge_owned(
-                ownership.segment_id, position, generation=ownership.generation
-            )
+            accepted &= consumer is not None and consumer.acknowledge_up_to(ownership, position)
         return accepted
 
-    def _make_consumer(self, topic: TopicName, *, added_later: bool) -> AsyncStreamConsumer:
-        late = added_later and self._initial_position == "latest"
-        consumer = _TopicConsumer(
-            self._url,
-            topic,
-            self.subscription,
-            self._token,
-            name=self.name,
-            initial_position="earliest" if late else self._initial_position,
-            replicated=self._replicated,
-            prefetch_messages=self._prefetch,
-        )
-        consumer._holds.join(self._holds)
+    def _make_consumer(self, topic: TopicName, options: SubscriptionOptions) -> StreamMember:
+        consumer = StreamMember(self._url, topic, self.subscription, self._token, **options)
+        consumer.share_aborts(self._holds)
         return consumer
 
     def _discard_state(self, number: int) -> None:
@@ -288,11 +261,11 @@ class AsyncMultiTopicStreamConsumer(
 
     def _owns(self, message: MultiTopicMessage) -> bool:
         consumer = self._consumers.get(message.consumer)
-        return consumer is not None and consumer._owns(message)
+        return consumer is not None and consumer.control.owns(message)
 
     def _set_paused(self, message: MultiTopicMessage, paused: bool) -> None:
         if consumer := self._consumers.get(message.consumer):
-            consumer._set_paused(message, paused)
+            consumer.control.set_paused(message, paused)
 
     def _peek(self, limit: int) -> list[MultiTopicMessage]:
         if self._last_abort != aborts.last:  # Topics without buffered messages must notice it too.
@@ -302,16 +275,16 @@ class AsyncMultiTopicStreamConsumer(
         return super()._peek(limit)
 
     def _peek_topic(
-        self, consumer: AsyncStreamConsumer, number: int, limit: int, *, index: int
+        self, consumer: StreamMember, number: int, limit: int, *, index: int
     ) -> list[MultiTopicMessage]:
         return [
             MultiTopicMessage(*msgspec.structs.astuple(message), consumer=number, number=order)
-            for order, message in enumerate(consumer._peek(limit), self._tracker.next_number + index)
+            for order, message in enumerate(consumer.control.peek(limit), self._tracker.next_number + index)
         ]
 
     def _take(self, messages: list[MultiTopicMessage], batch_size: int) -> None:
         for consumer, taken in self._end_turns(messages):
-            consumer._receive_queue.next_messages(len(taken))
+            consumer.control.take(taken, batch_size)
         for message in messages:
             ownership = Ownership(message.consumer, message.message_id.segment_id, message.generation)
             self._tracker.record(ownership, message.message_id.offset + 1)

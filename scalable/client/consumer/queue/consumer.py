@@ -3,24 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-import uuid
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
+from datetime import datetime
 from time import monotonic
-from typing import NamedTuple
+from typing import NamedTuple, Unpack
 
 from scalable.client._utils import time_limit
 from scalable.client.admin.client import Admin
-from scalable.client.admin.subscriptions import Edge
-from scalable.client.connection import Backoff, ConnectionLost, ServiceAddress, Urls, logger, run_with_retries
-from scalable.client.consumer.base import (
-    DEFAULT_RECEIVE_BUFFER_BYTES,
-    DEFAULT_TIMEOUT_SECONDS,
-    BaseConsumer,
-    Membership,
-    PollTimer,
-    Prefetch,
-)
+from scalable.client.connection import ConnectionLost, ServiceAddress, Urls, logger, run_with_retries
+from scalable.client.consumer.base import DEFAULT_TIMEOUT_SECONDS, SingleTopicConsumer, State, to_unix_ms
 from scalable.client.consumer.hold_sender import HoldSender, PendingHold
+from scalable.client.consumer.options import QueueOptions
 from scalable.client.consumer.queue.dead_letter import DeadLetterPublisher
 from scalable.client.consumer.queue.fetcher import TICK_FRACTION, QueueFetcher
 from scalable.client.consumer.queue.holds import QueueHolds
@@ -33,15 +26,8 @@ from scalable.client.names import resolve_topic
 from scalable.client.serializers import ReceivedT, Serializer
 from scalable.client.transactions.work import BaseTransaction, work_of
 from scalable.client.watch import AsyncTopologyWatch, Topology
-from scalable.domain.errors import (
-    DeadLetterFailed,
-    StoredBatchLost,
-    SubscriptionNotFound,
-    TopicDeleted,
-    TopicNotFound,
-)
+from scalable.domain.errors import DeadLetterFailed, StoredBatchLost, SubscriptionNotFound
 from scalable.domain.names import TopicName
-from scalable.domain.subscriptions.checkpoint import Checkpoint
 from scalable.domain.subscriptions.dead_letters import default_topic, shorten_reason
 
 DEFAULT_QUEUE_PREFETCH_MESSAGES = 200
@@ -74,7 +60,7 @@ class NegativeAckBackoff(NamedTuple):
         return min(self.max_seconds, self.min_seconds * growth)
 
 
-class AsyncQueueConsumer(BaseConsumer[QueueMessage[ReceivedT]]):
+class AsyncQueueConsumer(SingleTopicConsumer[QueueMessage[ReceivedT]]):
     """Consumes a QUEUE subscription, sharing its messages with any number of other consumers.
 
     This is the asyncio version of `QueueConsumer`, which documents the arguments. Connect with `async with`
@@ -89,6 +75,9 @@ class AsyncQueueConsumer(BaseConsumer[QueueMessage[ReceivedT]]):
         ```
     """
 
+    _declared_options = QueueOptions
+    _default_prefetch_messages = DEFAULT_QUEUE_PREFETCH_MESSAGES
+
     def __init__(
         self,
         url: Urls | None = None,
@@ -97,31 +86,17 @@ class AsyncQueueConsumer(BaseConsumer[QueueMessage[ReceivedT]]):
         token: Token | None = None,
         *,
         serializer: Serializer[ReceivedT] | None = None,
-        name: str | None = None,
-        initial_position: Edge | int | Checkpoint = "earliest",
-        replicated: bool = False,
-        ack_timeout_seconds: float | None = None,
-        max_deliveries: int | None = None,
-        dead_letter_topic: TopicName | str | None = None,
-        negative_ack_backoff: tuple[float, float, float] = NegativeAckBackoff(),
-        prefetch_messages: int | Prefetch = DEFAULT_QUEUE_PREFETCH_MESSAGES,
-        receive_buffer_bytes: int = DEFAULT_RECEIVE_BUFFER_BYTES,
-        max_poll_interval_seconds: float | None = None,
+        **options: Unpack[QueueOptions],
     ) -> None:
-        super().__init__(serializer=serializer)
-        if max_poll_interval_seconds is not None:
-            self._poll_timer = PollTimer(max_poll_interval_seconds)
-        self._max_poll_interval_seconds = max_poll_interval_seconds
-        _validate_options(ack_timeout_seconds, max_deliveries)
-        self.name = name or f"consumer-{uuid.uuid4().hex[:12]}"
-        self.topic = resolve_topic(topic)
-        self.subscription = subscription
-        self._membership = Membership(self.name, self.topic, subscription)
-        self._address = ServiceAddress(url, token)
-        self._initial_position = initial_position
-        self._replicated = replicated
-        self._max_deliveries = max_deliveries
-        self._negative_ack_backoff = _validate_backoff(negative_ack_backoff)
+        super().__init__(ServiceAddress(url, token), topic, subscription, serializer, options)
+        self._max_poll_interval_seconds = options.get("max_poll_interval_seconds")
+        self._replicated = options.get("replicated", False)
+        self._ack_timeout_seconds = options.get("ack_timeout_seconds")
+        self._max_deliveries = max_deliveries = options.get("max_deliveries")
+        _validate_options(self._ack_timeout_seconds, max_deliveries)
+        self._negative_ack_backoff = _validate_backoff(
+            options.get("negative_ack_backoff", NegativeAckBackoff())
+        )
         self._receive_queue = QueueReceiveQueue(
             self._membership, max_deliveries=max_deliveries, on_buffer_change=self._on_buffer_change
         )
@@ -136,18 +111,15 @@ class AsyncQueueConsumer(BaseConsumer[QueueMessage[ReceivedT]]):
         self._holds = QueueHolds(
             self._receive_queue, self._hold_sender, limits_attempts=max_deliveries is not None
         )
-        self._dead_letters = self._make_dead_letters(url, token, dead_letter_topic)
+        self._dead_letters = self._make_dead_letters(url, token, options.get("dead_letter_topic"))
         self._dead_letter_error: DeadLetterFailed | None = None
         self._lost_batch: StoredBatchLost | None = None
         self._dead_letter_tasks: dict[tuple[int, int], asyncio.Task[None]] = {}
         self._watch = AsyncTopologyWatch(
             self._address, self.topic, client=self.name, on_change=self._follow_topology
         )
-        self._prefetch = Prefetch.of(prefetch_messages, receive_buffer_bytes)
-        self._ack_timeout_seconds = ack_timeout_seconds
         self._fetchers: list[QueueFetcher] = []
         """One per socket. A socket can attach only a limited number of segments."""
-        self._backoff = Backoff()
         self._fetcher_tasks: list[asyncio.Task[None]] = []
         self._tasks: list[asyncio.Task[None]] = []
 
@@ -185,9 +157,9 @@ class AsyncQueueConsumer(BaseConsumer[QueueMessage[ReceivedT]]):
             Forbidden: The token's role lacks the required permission.
             ConnectionLost: No node could be reached in time.
             TimeoutError: The node did not respond in time.
-            RuntimeError: The consumer is closed.
+            RuntimeError: The consumer was already started.
         """
-        self._require_open()
+        self._mark_started()
         try:
             async with self._backoff.within(timeout_seconds, self._watch.backoff):
                 await self._watch.start(timeout_seconds)
@@ -205,12 +177,13 @@ class AsyncQueueConsumer(BaseConsumer[QueueMessage[ReceivedT]]):
             await asyncio.to_thread(self._create_by_rest)
 
     def _create_by_rest(self) -> None:
+        position = self._initial_position
         with Admin(self._address.urls, self._address.token) as admin:
             admin.create_subscription(
                 self.topic,
                 self.subscription,
                 kind="QUEUE",
-                initial_position=self._initial_position,
+                initial_position=to_unix_ms(position) if isinstance(position, datetime) else position,
                 replicated=self._replicated,
             )
 
@@ -225,7 +198,7 @@ class AsyncQueueConsumer(BaseConsumer[QueueMessage[ReceivedT]]):
             fetcher = self._make_fetcher(len(self._fetchers))
             self._fetchers.append(fetcher)
             self._fetcher_tasks.append(
-                asyncio.create_task(self._serve(fetcher), name=f"consumer {self.name}")
+                asyncio.create_task(self._serve(fetcher.run), name=f"consumer {self.name}")
             )
 
     def _make_fetcher(self, socket: int) -> QueueFetcher:
@@ -249,12 +222,13 @@ class AsyncQueueConsumer(BaseConsumer[QueueMessage[ReceivedT]]):
         """Flush acknowledgements for up to `timeout_seconds`, release all other messages and disconnect."""
         if self._process != current_process():
             return  # The session belongs to the parent process.
+        self._advance(State.FLUSHING)
         try:
             if self._failure is None and self._fetcher_tasks:
                 async with time_limit(timeout_seconds):
                     await self._flush_dead_letters()
                     await self._wait_for_acks()
-                    self._leaving = True
+                    self._advance(State.LEAVING)
                     for fetcher in self._fetchers:
                         fetcher.leave()
                     await asyncio.wait(self._fetcher_tasks)
@@ -273,7 +247,7 @@ class AsyncQueueConsumer(BaseConsumer[QueueMessage[ReceivedT]]):
             await asyncio.gather(*self._dead_letter_tasks.values())
 
     async def _stop(self) -> None:
-        self._leaving = True
+        self._mark_closed()
         tasks = [*self._fetcher_tasks, *self._tasks, *self._dead_letter_tasks.values()]
         for task in tasks:
             task.cancel()
@@ -281,7 +255,6 @@ class AsyncQueueConsumer(BaseConsumer[QueueMessage[ReceivedT]]):
         if self._dead_letters is not None:
             await self._dead_letters.close()
         await self._watch.close()
-        self._fail(ConnectionLost(1000, "the consumer was closed"))
         await self._hold_sender.wait_stopped()
 
     def _fail(self, error: BaseException) -> None:
@@ -291,20 +264,14 @@ class AsyncQueueConsumer(BaseConsumer[QueueMessage[ReceivedT]]):
     # Messages
 
     def _next_message(self) -> QueueMessage | None:
-        return None if self._leaving else self._receive_queue.take_ordinary(monotonic())
+        return self._receive_queue.take_ordinary(monotonic())
 
     def _peek(self, limit: int) -> list[QueueMessage]:
         self._receive_queue.isolation.start_batch()
-        return self._extend_batch(limit)
-
-    def _extend_batch(self, limit: int) -> list[QueueMessage]:
-        return [] if self._leaving else self._receive_queue.peek(monotonic(), limit)
+        return self._receive_queue.peek(monotonic(), limit)
 
     def _take(self, messages: list[QueueMessage], batch_size: int) -> None:
-        mark_batches(self._take_claims(messages), batch_size)
-
-    def _take_claims(self, messages: Sequence[QueueMessage]) -> list[Claimed]:
-        return self._receive_queue.take(messages, monotonic())
+        mark_batches(self._receive_queue.take(messages, monotonic()), batch_size)
 
     def _raise_before_waiting(self) -> None:
         """Raise each problem once, after the readable messages. It is reported again while it lasts."""
@@ -316,7 +283,7 @@ class AsyncQueueConsumer(BaseConsumer[QueueMessage[ReceivedT]]):
 
     def _raise_dead_letter_error(self) -> None:
         error, self._dead_letter_error = self._dead_letter_error, None
-        if error is not None and not self._leaving:
+        if error is not None and self._state < State.LEAVING:
             raise error
 
     def _on_dead_letter_result(self, error: DeadLetterFailed | None) -> None:
@@ -420,14 +387,6 @@ class AsyncQueueConsumer(BaseConsumer[QueueMessage[ReceivedT]]):
 
     # Background tasks
 
-    async def _serve(self, fetcher: QueueFetcher) -> None:
-        try:
-            await fetcher.run()
-        except TopicNotFound:
-            self._fail(TopicDeleted(topic=str(self.topic)))
-        except Exception as error:
-            self._fail(error)
-
     async def _enforce_deadlines(self) -> None:
         """Report attempts that time out, and give up the prefetched messages if the application stalls."""
         connected_at = monotonic()
@@ -484,7 +443,7 @@ class AsyncQueueConsumer(BaseConsumer[QueueMessage[ReceivedT]]):
 
     def _follow_topology(self, topology: Topology) -> None:
         self._receive_queue.set_segments(topology.segments.keys())
-        if self._fetchers and not self._leaving:
+        if self._fetchers and self._state < State.LEAVING:
             self._add_fetchers()
         self._wake_fetchers()
         self._notify()

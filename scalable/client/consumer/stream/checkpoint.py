@@ -3,25 +3,33 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from dataclasses import replace
 from itertools import count
 from types import TracebackType
+from typing import Unpack
 
 from scalable.client._utils import time_limit
-from scalable.client.connection import Connection, ConnectionLost, Urls, error_from_frame, race
+from scalable.client.connection import (
+    Connection,
+    ConnectionLost,
+    ServiceAddress,
+    Urls,
+    error_from_frame,
+    race,
+)
 from scalable.client.consumer.base import (
-    DEFAULT_MAX_POLL_INTERVAL_SECONDS,
-    DEFAULT_RECEIVE_BUFFER_BYTES,
     DEFAULT_TIMEOUT_SECONDS,
-    InitialPosition,
+    State,
     checkpoint_body,
     parse_checkpoint_body,
     registration,
 )
 from scalable.client.consumer.message import Message
-from scalable.client.consumer.stream.group_member import DEFAULT_PREFETCH_MESSAGES, GroupMember
+from scalable.client.consumer.options import ConsumerOptions
+from scalable.client.consumer.stream.group_member import GroupMember, SessionState
 from scalable.client.consumer.stream.receive_queue import OwnedSegment, StreamReceiveQueue
 from scalable.client.credentials import Token
 from scalable.client.fork import require_process
@@ -126,6 +134,8 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
         ```
     """
 
+    _declared_options = ConsumerOptions
+
     def __init__(
         self,
         url: Urls | None = None,
@@ -134,36 +144,23 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
         *,
         serializer: Serializer[ReceivedT] | None = None,
         group: str,
-        name: str | None = None,
-        initial_position: InitialPosition = "earliest",
-        prefetch_messages: int = DEFAULT_PREFETCH_MESSAGES,
-        receive_buffer_bytes: int = DEFAULT_RECEIVE_BUFFER_BYTES,
-        max_poll_interval_seconds: float = DEFAULT_MAX_POLL_INTERVAL_SECONDS,
         auto_commit_interval_seconds: float | None = None,
+        **options: Unpack[ConsumerOptions],
     ) -> None:
-        super().__init__(
-            url,
-            topic,
-            group,
-            token,
-            serializer=serializer,
-            name=name,
-            prefetch_messages=prefetch_messages,
-            receive_buffer_bytes=receive_buffer_bytes,
-            max_poll_interval_seconds=max_poll_interval_seconds,
-        )
+        super().__init__(ServiceAddress(url, token), topic, group, serializer, options)
         if auto_commit_interval_seconds is not None and not auto_commit_interval_seconds > 0:
             raise ValueError("auto_commit_interval_seconds must be positive.")
         self._auto_commit_seconds = auto_commit_interval_seconds
         self.skipped: list[Skipped] = []
         self._receive_queue = StreamReceiveQueue(self.topic, self._own)
-        self._initial_registration = registration(initial_position, kind="CHECKPOINT")
+        self._initial_registration = registration(self._initial_position, kind="CHECKPOINT")
         self._finished: dict[int, int] = {}
         self._requests: dict[int, asyncio.Future[Committed]] = {}
         self._pending_frames: dict[int, Commit | Restore] = {}
         self._outgoing: list[Commit | Restore] = []
         self._request_ids = count(1)
-        self._failed = self._restoring = False
+        self._restores: set[int] = set()
+        """The ids of the unfinished restore requests. Meanwhile, the application gets no messages."""
         self._restored = 0
         self._processing: dict[int, int] = {}
         """The first offset, by segment id, of the messages that the application received last."""
@@ -204,9 +201,9 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
 
         See `CheckpointConsumer.restore`.
         """
-        self._restoring = True
+        frame = Restore(checkpoint=checkpoint_body(checkpoint), request_id=next(self._request_ids))
+        self._restores.add(frame.request_id)
         try:
-            frame = Restore(checkpoint=checkpoint_body(checkpoint), request_id=next(self._request_ids))
             with self._poll_timer:
                 async with time_limit(timeout_seconds):
                     committed = await self._request(frame)
@@ -214,7 +211,7 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
                         self._raise_failure()
                         await self._changed.wait()
         finally:
-            self._restoring = False
+            self._restores.remove(frame.request_id)
             self._notify()
         return parse_checkpoint_body(committed.checkpoint)
 
@@ -228,7 +225,7 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
         try:
             while not response.done():
                 self._raise_failure()
-                if self._stalled and self._poll_timer.expired:
+                if self._session_state is SessionState.STALLED and self._poll_timer.expired:
                     raise ConsumerStalled(consumer=self.name)
                 await self._changed.wait()
         finally:
@@ -243,7 +240,7 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
         while True:
             await asyncio.sleep(interval_seconds)
             checkpoint = self._processed_checkpoint()
-            if checkpoint is not None and checkpoint != committed and not self._restoring:
+            if checkpoint is not None and checkpoint != committed and not self._restores:
                 # The next commit covers this one.
                 with suppress(TimeoutError, CheckpointSuperseded, ConsumerStalled):
                     await self.commit(checkpoint)
@@ -345,7 +342,7 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
 
     def _next_message(self) -> Message | None:
         """Return the next message. The call implies that the previous message has been processed."""
-        if self._restoring:
+        if self._restores:
             return None
         self._finish_processed()
         message = super()._next_message()
@@ -354,7 +351,7 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
         return message
 
     def _peek(self, limit: int) -> list[Message]:
-        if self._restoring:
+        if self._restores:
             return []
         self._finish_processed()
         return super()._peek(limit)
@@ -410,9 +407,8 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
                 await self._release(connection, segment)
 
     async def _before_leave(self, connection: Connection) -> None:
-        if not self._failed:
-            for segment in self._receive_queue.owned.values():
-                await self._release(connection, segment)
+        for segment in list(self._receive_queue.owned.values()):
+            await self._release(connection, segment)
 
     async def _release(self, connection: Connection, segment: OwnedSegment) -> None:
         self._finished[segment.segment_id] = segment.consumed
@@ -423,9 +419,16 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
     async def _finish(self) -> None:
         """Do nothing: there are no acknowledgements, and `_before_leave` reports the positions."""
 
+    async def close(self, timeout_seconds: float = 10.0) -> None:
+        """Leave the group and disconnect. See `CheckpointConsumer.close`."""
+        if sys.exception() is not None:
+            self._advance(State.ABORTING)
+        await super().close(timeout_seconds)
+
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         """Close the consumer. After an exception, the next owner resumes from the last commit."""
-        self._failed = error is not None
-        await self.close()
+        if error is not None:
+            self._advance(State.ABORTING)
+        await super().close()

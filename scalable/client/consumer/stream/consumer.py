@@ -2,22 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
-from typing import Any, Self
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Unpack
 
 import msgspec
 
-from scalable.client.connection import Connection, Urls
-from scalable.client.consumer.base import (
-    DEFAULT_MAX_POLL_INTERVAL_SECONDS,
-    DEFAULT_RECEIVE_BUFFER_BYTES,
-    DEFAULT_TIMEOUT_SECONDS,
-    InitialPosition,
-    Prefetch,
-    registration,
-)
+from scalable.client._utils import time_limit
+from scalable.client.connection import Connection, ServiceAddress, Urls
+from scalable.client.consumer.base import DEFAULT_TIMEOUT_SECONDS, registration
 from scalable.client.consumer.message import Message
-from scalable.client.consumer.stream.group_member import DEFAULT_PREFETCH_MESSAGES, GroupMember
+from scalable.client.consumer.options import SubscriptionOptions
+from scalable.client.consumer.stream.group_member import GroupMember
 from scalable.client.credentials import Token
 from scalable.client.serializers import ReceivedT, Serializer
 from scalable.client.transactions.work import BaseTransaction, work_of
@@ -25,49 +20,105 @@ from scalable.domain.names import TopicName
 from scalable.wire.frames import Register, Released
 
 
-class Positions(dict[int, int]):
-    """A mapping from segment id to the offset after the last received message.
+class Positions(Mapping[int, int]):
+    """A read-only mapping from segment id to the offset after the last received message.
 
     Each position remembers its assignment generation, so acknowledging it after a seek or reassignment has
-    no effect. Positions that you set yourself, or convert to a plain dict or JSON, lose this protection.
+    no effect. You can copy and pickle it.
     """
 
     def __init__(self, owned: Iterable[tuple[int, int, int]] = ()) -> None:
         """Build the mapping from (segment id, generation, position) tuples."""
-        super().__init__()
-        self.generations: dict[int, int] = {}
-        for segment_id, generation, position in owned:
-            self[segment_id], self.generations[segment_id] = position, generation
+        self._owned = {segment_id: (generation, position) for segment_id, generation, position in owned}
 
-    def __setitem__(self, segment_id: int, position: int) -> None:
-        super().__setitem__(segment_id, position)
-        self.generations.pop(segment_id, None)
+    @property
+    def generations(self) -> Mapping[int, int]:
+        """The assignment generations by segment id."""
+        return {segment_id: generation for segment_id, (generation, _) in self._owned.items()}
 
-    def update(self, *others: Any, **kwargs: Any) -> None:
-        """Like `dict.update`, but also copy the generations of another `Positions`."""
-        copied = [dict(getattr(other, "generations", {})) for other in others]
-        for segment_id, position in dict(*others, **kwargs).items():
-            self[segment_id] = position
-        for generations in copied:
-            self.generations.update(generations)
+    def __getitem__(self, segment_id: int) -> int:
+        return self._owned[segment_id][1]
 
-    def __reduce__(self) -> tuple[Any, ...]:
-        """Preserve the generations in copies and pickles without sharing them."""
-        return _restore_positions, (dict(self), dict(self.generations))
+    def __iter__(self) -> Iterator[int]:
+        return iter(self._owned)
 
-    def __ior__(self, other: Any) -> Self:  # type: ignore[override,misc]
-        self.update(other)
-        return self
+    def __len__(self) -> int:
+        return len(self._owned)
+
+    def __repr__(self) -> str:
+        return f"<Positions {dict(self)}>"
 
 
-def _restore_positions(positions: dict[int, int], generations: dict[int, int]) -> Positions:
-    restored = Positions()
-    restored.update(positions)
-    restored.generations.update(generations)
-    return restored
+class BaseStreamConsumer(GroupMember[ReceivedT]):
+    """Base class of the stream and key-shared consumers."""
+
+    def __init__(
+        self,
+        url: Urls | None = None,
+        topic: TopicName | str = "",
+        subscription: str = "",
+        token: Token | None = None,
+        *,
+        serializer: Serializer[ReceivedT] | None = None,
+        **options: Unpack[SubscriptionOptions],
+    ) -> None:
+        super().__init__(ServiceAddress(url, token), topic, subscription, serializer, options)
+        self._register = msgspec.structs.replace(
+            registration(self._initial_position), replicated=options.get("replicated", False)
+        )
+
+    def acknowledge(self, message: Message, *, transaction: BaseTransaction | None = None) -> bool:
+        """Acknowledge a message and all earlier messages in its segment, or in its bucket if key-shared.
+
+        See `StreamConsumer.acknowledge`.
+        """
+        self._record_activity()
+        if transaction is not None:
+            return self._holds.acknowledge((message,), work_of(transaction))
+        message_id = message.message_id
+        return self._receive_queue.acknowledge(
+            message_id.segment_id, message_id.offset + 1, generation=message.generation, bucket=message.bucket
+        )
+
+    def acknowledge_batch(
+        self, messages: Iterable[Message], *, transaction: BaseTransaction | None = None
+    ) -> bool:
+        """Acknowledge several messages. See `StreamConsumer.acknowledge_batch`."""
+        self._record_activity()
+        if transaction is not None:
+            return self._holds.acknowledge(messages, work_of(transaction))
+        return self._receive_queue.acknowledge_messages(messages)
+
+    async def flush(self, timeout_seconds: float = DEFAULT_TIMEOUT_SECONDS) -> None:
+        """Wait until all acknowledgements are stored durably. See `StreamConsumer.flush`."""
+        async with time_limit(timeout_seconds):
+            await self._yielder.yield_if_due()
+            await self._finish()
+        self._raise_unless_closed()
+
+    def _registration(self) -> Register:
+        return self._register
+
+    async def _finish(self) -> None:
+        """Wait for one segment at a time, so that each wakeup does not scan all segments."""
+        while self._hold_sender.is_busy:
+            await self._changed.wait()
+        self._holds.apply_outcomes()
+        self._wake_fetchers()
+        while pending := self._receive_queue.unconfirmed:
+            for segment in pending:
+                while segment.unconfirmed and self._receive_queue.owned.get(segment.key) is segment:
+                    self._raise_failure()
+                    await self._changed.wait()
+
+    async def _release_segments(self, connection: Connection) -> None:
+        for segment in self._receive_queue.take_released():
+            segment_id, bucket = segment.key
+            released = Released(segment_id=segment_id, generation=segment.generation, bucket=bucket)
+            await connection.send(released)
 
 
-class AsyncStreamConsumer(GroupMember[ReceivedT]):
+class AsyncStreamConsumer(BaseStreamConsumer[ReceivedT]):
     """Consumes a STREAM subscription in key order, with at-least-once delivery.
 
     This is the asyncio version of `StreamConsumer`, which documents the arguments. Connect with `async with`
@@ -82,96 +133,22 @@ class AsyncStreamConsumer(GroupMember[ReceivedT]):
         ```
     """
 
-    def __init__(
-        self,
-        url: Urls | None = None,
-        topic: TopicName | str = "",
-        subscription: str = "",
-        token: Token | None = None,
-        *,
-        serializer: Serializer[ReceivedT] | None = None,
-        name: str | None = None,
-        initial_position: InitialPosition = "earliest",
-        replicated: bool = False,
-        prefetch_messages: int | Prefetch = DEFAULT_PREFETCH_MESSAGES,
-        receive_buffer_bytes: int = DEFAULT_RECEIVE_BUFFER_BYTES,
-        max_poll_interval_seconds: float = DEFAULT_MAX_POLL_INTERVAL_SECONDS,
-    ) -> None:
-        super().__init__(
-            url,
-            topic,
-            subscription,
-            token,
-            serializer=serializer,
-            name=name,
-            prefetch_messages=prefetch_messages,
-            receive_buffer_bytes=receive_buffer_bytes,
-            max_poll_interval_seconds=max_poll_interval_seconds,
-        )
-        self._register = msgspec.structs.replace(registration(initial_position), replicated=replicated)
-
-    def acknowledge(self, message: Message, *, transaction: BaseTransaction | None = None) -> bool:
-        """Acknowledge a message and all earlier messages in its segment.
-
-        See `StreamConsumer.acknowledge`.
-        """
-        self._record_activity()
-        if transaction is not None:
-            return self._holds.acknowledge((message,), work_of(transaction))
-        message_id = message.message_id
-        return self._receive_queue.acknowledge(
-            message_id.segment_id, message_id.offset + 1, generation=message.generation
-        )
-
-    def acknowledge_batch(
-        self, messages: Iterable[Message], *, transaction: BaseTransaction | None = None
-    ) -> bool:
-        """Acknowledge several messages. See `StreamConsumer.acknowledge_batch`."""
-        self._record_activity()
-        if transaction is not None:
-            return self._holds.acknowledge(messages, work_of(transaction))
-        return self._receive_queue.acknowledge_messages(messages)
-
     def positions(self) -> Positions:
         """Return the position after the last received message of each assigned segment."""
-        return Positions(self._owned_positions())
+        owned = self._receive_queue.owned.values()
+        return Positions((segment.segment_id, segment.generation, segment.consumed) for segment in owned)
 
-    def acknowledge_positions(self, positions: Mapping[int, int]) -> None:
-        """Acknowledge all messages before the positions, skipping segments that were reassigned.
-
-        See `StreamConsumer.acknowledge_positions`.
-        """
+    def acknowledge_positions(self, positions: Positions) -> None:
+        """Acknowledge all messages before the positions. See `StreamConsumer.acknowledge_positions`."""
+        if not isinstance(positions, Positions):
+            raise TypeError(
+                f"Pass a result of positions(). After a seek, a {type(positions).__name__} of offsets "
+                "could acknowledge messages that are still being processed."
+            )
         self._record_activity()
-        generations = positions.generations if isinstance(positions, Positions) else {}
-        for segment_id, position in positions.items():
-            self._receive_queue.acknowledge(segment_id, position, generation=generations.get(segment_id))
-
-    def _owned_positions(self) -> list[tuple[int, int, int]]:
-        """Return (segment id, generation, position) for each assigned segment."""
-        return [
-            (segment.segment_id, segment.generation, segment.consumed)
-            for segment in self._receive_queue.owned.values()
-        ]
-
-    def _acknowledge_owned(self, segment_id: int, position: int, *, generation: int) -> bool:
-        """Acknowledge up to `position`. Return False if the segment's generation has changed."""
-        self._record_activity()
-        return self._receive_queue.acknowledge(segment_id, position, generation=generation)
+        for segment_id, generation in positions.generations.items():
+            self._receive_queue.acknowledge(segment_id, positions[segment_id], generation=generation)
 
     def acknowledge_all(self) -> None:
         """Acknowledge every message received so far."""
         self.acknowledge_positions(self.positions())
-
-    async def flush(self, timeout_seconds: float = DEFAULT_TIMEOUT_SECONDS) -> None:
-        """Wait until all acknowledgements are stored durably. See `StreamConsumer.flush`."""
-        await self._flush(timeout_seconds)
-
-    def _registration(self) -> Register:
-        return self._register
-
-    async def _finish(self) -> None:
-        await self._wait_until_durable()
-
-    async def _release_segments(self, connection: Connection) -> None:
-        for segment in self._receive_queue.take_released():
-            await connection.send(Released(segment_id=segment.segment_id, generation=segment.generation))

@@ -4,32 +4,29 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import uuid
 from abc import abstractmethod
+from enum import Enum, auto
 
 from scalable.client._utils import time_limit
 from scalable.client.connection import (
-    Backoff,
     Connection,
     ConnectionLost,
     ServiceAddress,
     SpareSocket,
-    Urls,
     error_from_frame,
     logger,
     open_connection,
     race,
     run_with_retries,
 )
-from scalable.client.consumer.base import BaseConsumer, Membership, Prefetch
+from scalable.client.consumer.base import SingleTopicConsumer, State
 from scalable.client.consumer.hold_sender import HoldSender
 from scalable.client.consumer.message import Message
+from scalable.client.consumer.options import ConsumerOptions
 from scalable.client.consumer.stream.fetcher import NodeRoute, StreamFetcher
 from scalable.client.consumer.stream.holds import StreamHolds
 from scalable.client.consumer.stream.receive_queue import StreamReceiveQueue
-from scalable.client.credentials import Token
 from scalable.client.fork import current_process, require_process
-from scalable.client.names import resolve_topic
 from scalable.client.serializers import ReceivedT, Serializer
 from scalable.client.transactions.work import aborts
 from scalable.domain.errors import (
@@ -45,7 +42,6 @@ from scalable.domain.errors import (
 from scalable.domain.names import TopicName
 from scalable.wire.frames import Assignment, ErrorFrame, Frame, Heartbeat, Leave, Register
 
-DEFAULT_PREFETCH_MESSAGES = 10_000
 LEAVE_SECONDS = 5.0
 """The time allowed for leaving the subscription, in addition to the flush timeout."""
 MAX_LEAVE_RETRY_SECONDS = 1.0
@@ -56,30 +52,29 @@ CLOSE_LEFT = 1000
 """The close code with which the server confirms a leave."""
 
 
-class GroupMember(BaseConsumer[Message[ReceivedT]]):
+class SessionState(Enum):
+    """How far the latest controller session has come."""
+
+    OPEN = auto()
+    STALLED = auto()
+    """The server ended it because the application made no progress."""
+    LEAVE_SENT = auto()
+
+
+class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
     """Base class of the stream, key-shared and checkpoint consumers."""
 
     def __init__(
         self,
-        url: Urls | None = None,
-        topic: TopicName | str = "",
-        subscription: str = "",
-        token: Token | None = None,
-        *,
-        serializer: Serializer[ReceivedT] | None = None,
-        name: str | None,
-        prefetch_messages: int | Prefetch,
-        receive_buffer_bytes: int,
-        max_poll_interval_seconds: float,
+        address: ServiceAddress,
+        topic: TopicName | str,
+        subscription: str,
+        serializer: Serializer[ReceivedT] | None,
+        options: ConsumerOptions,
     ) -> None:
-        super().__init__(max_poll_interval_seconds, serializer=serializer)
-        self.name = name or f"consumer-{uuid.uuid4().hex[:12]}"
-        self.topic = resolve_topic(topic)
-        self.subscription = subscription
-        self._membership = Membership(self.name, self.topic, subscription)
-        self._address = self._controller_address = ServiceAddress(url, token)
+        super().__init__(address, topic, subscription, serializer, options)
+        self._controller_address = address
         self._leader_url: str | None = None
-        self._prefetch = Prefetch.of(prefetch_messages, receive_buffer_bytes)
         self._receive_queue = self._make_receive_queue()
         self._hold_sender = HoldSender(
             self._address, self._membership, on_change=self._notify, on_failure=self._fail
@@ -87,9 +82,8 @@ class GroupMember(BaseConsumer[Message[ReceivedT]]):
         self._holds = StreamHolds(self._receive_queue, self._hold_sender, self._notify)
         self._fetchers: dict[str, tuple[StreamFetcher, asyncio.Task[None]]] = {}
         self._spare = SpareSocket()
-        self._backoff = Backoff()
         self._task: asyncio.Task[None] | None = None
-        self._closing = self._leave_sent = self._stalled = False
+        self._session_state = SessionState.OPEN
 
     # Subclass hooks
 
@@ -135,7 +129,7 @@ class GroupMember(BaseConsumer[Message[ReceivedT]]):
         """
         self._mark_started()
         self._hold_sender.start()
-        self._task = asyncio.create_task(self._control(), name=f"consumer {self.name}")
+        self._task = asyncio.create_task(self._keep_session(), name=f"consumer {self.name}")
         try:
             async with self._backoff.within(timeout_seconds):
                 with self._poll_timer:
@@ -160,7 +154,7 @@ class GroupMember(BaseConsumer[Message[ReceivedT]]):
         """
         if self._process != current_process():
             return  # The session belongs to the parent process.
-        self._closing = True
+        self._advance(State.FLUSHING)
         now = asyncio.get_running_loop().time
         deadline = now() + timeout_seconds + min(timeout_seconds, LEAVE_SECONDS)
         try:
@@ -183,7 +177,7 @@ class GroupMember(BaseConsumer[Message[ReceivedT]]):
             logger.info("Consumer %s timed out flushing acknowledgements", self.name)
 
     async def _leave(self, session: asyncio.Task[None], seconds: float) -> None:
-        self._leaving = True
+        self._advance(State.LEAVING)
         self._backoff.cap_delay(MAX_LEAVE_RETRY_SECONDS)
         self._notify()
         _, pending = await asyncio.wait([session], timeout=seconds)
@@ -193,12 +187,11 @@ class GroupMember(BaseConsumer[Message[ReceivedT]]):
             )
 
     async def _stop(self) -> None:
-        self._leaving = True
+        self._mark_closed()
         tasks = [task for _, task in self._fetchers.values()] + ([self._task] if self._task else [])
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-        self._fail(ConnectionLost(1000, "the consumer was closed"))
         await self._hold_sender.wait_stopped()
 
     def _fail(self, error: BaseException) -> None:
@@ -216,11 +209,11 @@ class GroupMember(BaseConsumer[Message[ReceivedT]]):
     def _next_message(self) -> Message | None:
         if aborts.last or self._holds.is_transactional:  # Checking here saves a call per message.
             self._holds.before_receive()
-        return None if self._leaving else self._receive_queue.next_message()
+        return self._receive_queue.next_message()
 
     def _peek(self, limit: int) -> list[Message]:
         self._holds.before_receive()
-        return [] if self._leaving else self._receive_queue.peek(limit)
+        return self._receive_queue.peek(limit)
 
     def _take(self, messages: list[Message], batch_size: int) -> None:
         self._receive_queue.next_messages(len(messages))
@@ -232,7 +225,6 @@ class GroupMember(BaseConsumer[Message[ReceivedT]]):
         )
 
     def _set_paused(self, message: Message, paused: bool) -> None:
-        """Stop or resume reading the message's segment or bucket, if it is still assigned."""
         if segment := self._receive_queue.find(
             message.message_id.segment_id, message.bucket, message.generation
         ):
@@ -260,7 +252,7 @@ class GroupMember(BaseConsumer[Message[ReceivedT]]):
 
     # Controller session
 
-    async def _control(self) -> None:
+    async def _keep_session(self) -> None:
         try:
             await self._run_sessions()
         except TopicNotFound as error:
@@ -277,7 +269,7 @@ class GroupMember(BaseConsumer[Message[ReceivedT]]):
             except ConsumerStalled as error:
                 logger.warning("%s: %s %s", self.topic, error.reason, error.hint)
                 await self._poll_timer.wait_while_expired()
-                self._stalled = False
+                self._session_state = SessionState.OPEN
 
     async def _session(self) -> None:
         hello = self._membership.hello()
@@ -294,9 +286,9 @@ class GroupMember(BaseConsumer[Message[ReceivedT]]):
         except NotLeader as redirect:
             self._leader_url = redirect.url
             raise
-        self._controller_address, self._leave_sent = address, False
+        self._controller_address, self._session_state = address, SessionState.OPEN
         try:
-            if self._closing and self._membership.subscription_id:
+            if self._state >= State.FLUSHING and self._membership.subscription_id:
                 # Do not register again: that would evict a newer consumer with the same name.
                 await race(self._receive_frames(connection), self._leave_after_flush(connection))
             else:
@@ -315,7 +307,7 @@ class GroupMember(BaseConsumer[Message[ReceivedT]]):
             raise
         except ConnectionLost as lost:
             # Without the server's confirmation, the leave must be repeated at the next leader.
-            if not self._leave_sent or lost.close_code != CLOSE_LEFT:
+            if self._session_state is not SessionState.LEAVE_SENT or lost.close_code != CLOSE_LEFT:
                 raise
         finally:
             await connection.close()
@@ -338,7 +330,7 @@ class GroupMember(BaseConsumer[Message[ReceivedT]]):
             self._fail(error)
             raise error
         if isinstance(error, ConsumerStalled):
-            self._stalled = True
+            self._session_state = SessionState.STALLED
             self._receive_queue.discard_all()
             self._notify()
             raise error
@@ -356,11 +348,11 @@ class GroupMember(BaseConsumer[Message[ReceivedT]]):
 
     async def _report(self, connection: Connection) -> None:
         """Report released segments until the consumer closes, then leave."""
-        while not self._leaving:
+        while self._state < State.LEAVING:
             changed = self._changed
             await self._release_segments(connection)
             await changed.wait()
-        if self._failure is None:
+        if self._state is State.LEAVING and self._failure is None:
             await self._before_leave(connection)
         await self._send_leave(connection)
 
@@ -375,13 +367,15 @@ class GroupMember(BaseConsumer[Message[ReceivedT]]):
 
     async def _leave_after_flush(self, connection: Connection) -> None:
         """Wait for the flush to finish, then leave without registering."""
-        while not self._leaving:
+        while self._state < State.LEAVING:
             await self._changed.wait()
         await self._send_leave(connection)
 
     async def _send_leave(self, connection: Connection) -> None:
+        if self._state is State.CLOSED:  # This task can run once more before its cancellation arrives.
+            return
         await connection.send(Leave())
-        self._leave_sent = True
+        self._session_state = SessionState.LEAVE_SENT
         # Wait for the server to close the socket. Closing it first could abort the leave.
         await asyncio.Event().wait()
 
@@ -398,7 +392,8 @@ class GroupMember(BaseConsumer[Message[ReceivedT]]):
             on_urgent=self._yielder.make_due,
             spare=self._spare,
         )
-        self._fetchers[url] = fetcher, asyncio.create_task(self._serve(fetcher), name=f"{self.name} at {url}")
+        task = asyncio.create_task(self._serve(fetcher.run), name=f"{self.name} at {url}")
+        self._fetchers[url] = fetcher, task
 
     async def _close_unused_fetchers(self) -> None:
         """Disconnect from nodes that serve no segment. Not at once, since a child segment may follow."""
@@ -409,32 +404,6 @@ class GroupMember(BaseConsumer[Message[ReceivedT]]):
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
-
-    async def _serve(self, fetcher: StreamFetcher) -> None:
-        try:
-            await fetcher.run()
-        except TopicNotFound:
-            self._fail(TopicDeleted(topic=str(self.topic)))
-        except Exception as error:
-            self._fail(error)
-
-    async def _flush(self, timeout_seconds: float) -> None:
-        async with time_limit(timeout_seconds):
-            await self._yielder.yield_if_due()
-            await self._wait_until_durable()
-        self._raise_unless_closed()
-
-    async def _wait_until_durable(self) -> None:
-        """Wait for one segment at a time, so that each wakeup does not scan all segments."""
-        while self._hold_sender.is_busy:
-            await self._changed.wait()
-        self._holds.apply_outcomes()
-        self._wake_fetchers()
-        while pending := self._receive_queue.unconfirmed:
-            for segment in pending:
-                while segment.unconfirmed and self._receive_queue.owned.get(segment.key) is segment:
-                    self._raise_failure()
-                    await self._changed.wait()
 
     def _wake_fetchers(self) -> None:
         require_process(self._process, "consumer")

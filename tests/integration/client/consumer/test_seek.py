@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 import pickle
 from collections import Counter
 
@@ -57,8 +58,10 @@ async def test_positions_from_before_seek_acknowledge_nothing(
         await until_backlog(admin, topic, 0)
         await asyncio.to_thread(admin.seek, topic, "group", 0)
         await read(consumer, 10, acknowledge=False)
-        for kept in (before, pickle.loads(pickle.dumps(before))):
+        for kept in (before, copy.copy(before), pickle.loads(pickle.dumps(before))):
             consumer.acknowledge_positions(kept)
+        with pytest.raises(TypeError, match="result of positions"):
+            consumer.acknowledge_positions({**before})  # type: ignore[arg-type]
         await consumer.flush()
         await until_backlog(admin, topic, 20)
         consumer.acknowledge_positions(consumer.positions())

@@ -1,11 +1,13 @@
-"""The initial position of a subscription created by a stream consumer."""
+"""The initial position of a subscription created by a consumer."""
 
 from __future__ import annotations
 
+from datetime import UTC, datetime
+
 import pytest
 
-from scalable.client import Admin, AsyncStreamConsumer
-from scalable.client.consumer.base import InitialPosition
+from scalable.client import Admin, AsyncQueueConsumer, AsyncStreamConsumer
+from scalable.client.consumer.options import InitialPosition
 from scalable.domain.errors import InvalidParameter
 from scalable.domain.subscriptions.checkpoint import Checkpoint
 from tests.support.client.streams import fill, read
@@ -39,3 +41,13 @@ async def test_checkpoint_from_another_incarnation_is_rejected(
     incarnation = admin.get_positions(topic)["incarnation"]
     with pytest.raises(InvalidParameter):
         await first_value(live_node, topic, Checkpoint(incarnation + 1, {0: 7}))
+
+
+async def test_queue_starts_at_datetime(live_node: LiveNode, admin: Admin, topic: str) -> None:
+    await fill(live_node, topic, 0, 3)
+    for year, backlog in ((2000, 3), (3000, 0)):
+        start = datetime(year, 1, 1, tzinfo=UTC)
+        async with AsyncQueueConsumer(
+            live_node.url, topic, f"s{year}", live_node.admin_token, initial_position=start
+        ):
+            assert admin.get_subscription(topic, f"s{year}")["msgBacklog"] == backlog

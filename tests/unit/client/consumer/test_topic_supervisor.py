@@ -6,28 +6,25 @@ import asyncio
 
 import pytest
 
-from scalable.client.consumer.base import Membership
+from scalable.client.consumer.base import PollTimer, SharedPrefetch
 from scalable.client.consumer.multi_topic.base import TopicSupervisor
-from scalable.client.consumer.queue.consumer import AsyncQueueConsumer
+from scalable.client.consumer.multi_topic.queue import QueueMember
 from scalable.domain.names import TopicName
 
 TOPIC = TopicName.parse("topic://public/default/restless")
 LIMIT_SECONDS = 30
 
 
-class SlowClosingConsumer(AsyncQueueConsumer):
+class SlowClosingConsumer(QueueMember):
     """A consumer whose `close` blocks until `may_close` is set."""
 
     def __init__(self) -> None:
+        super().__init__("http://node", TOPIC, "subscription", "token")
+        self.share(SharedPrefetch(1), PollTimer(None))
         self.may_close = asyncio.Event()
         self.is_closed = False
-        self._membership = Membership("consumer", TOPIC, "subscription")
 
     async def start(self, timeout_seconds: float = 0) -> None: ...
-
-    async def _wait_for_failure(self) -> Exception:
-        await asyncio.Event().wait()
-        raise AssertionError
 
     async def close(self, timeout_seconds: float = 0) -> None:
         await self.may_close.wait()
