@@ -1,10 +1,12 @@
-"""The `manage.py` of an application with an outbox in APP_DATABASE_URL. It adds the command `write`."""
+"""The `manage.py` of an application with an outbox in APP_DATABASE_URL. It adds `write` and `die`."""
 
 import os
 import random
+import signal
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from unittest.mock import patch
 
 import django
 from django.conf import settings
@@ -13,6 +15,7 @@ from django.db import connection, transaction
 from psycopg.conninfo import conninfo_to_dict
 
 from scalable import outbox
+from scalable.client import Transaction
 
 WRITERS = 20
 KEYS = 40
@@ -41,6 +44,18 @@ def write_until_input_ends() -> None:
         writer.result()
 
 
+def drain_and_die(*, after_commit: bool) -> None:
+    """Kill this process just before or after it commits its first batch on the server."""
+
+    def die(batch: Transaction, *_: object) -> None:
+        if after_commit:
+            batch.commit()
+        signal.raise_signal(signal.SIGKILL)
+
+    with patch.object(Transaction, "__exit__", die):
+        outbox.drain()
+
+
 if __name__ == "__main__":
     options = conninfo_to_dict(os.environ["APP_DATABASE_URL"], application_name=sys.argv[1])
     database = {"ENGINE": "django.db.backends.postgresql", "NAME": options.pop("dbname"), "OPTIONS": options}
@@ -48,5 +63,8 @@ if __name__ == "__main__":
     if sys.argv[1] == "write":
         django.setup()
         write_until_input_ends()
+    elif sys.argv[1] == "die":
+        django.setup()
+        drain_and_die(after_commit=sys.argv[2] == "after")
     else:
         execute_from_command_line()

@@ -35,6 +35,7 @@ def topic(command: Command) -> str:
     return name
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
 def test_shell_completion(shell: str) -> None:
     environment = {**os.environ, "COMP_WORDS": "scalable-topics top", "COMP_CWORD": "1"}
@@ -347,8 +348,11 @@ def test_each_consumer_type_reads_messages_once(command: Command, topic: str, ki
     command("produce", topic, "-m", "a", "-m", "b", "-k", "k")
     read = command("consume", topic, "-s", "group", "--type", kind, "-n", "2")
     assert [line.split("\t")[2] for line in read.out.splitlines()] == ["a", "b"]
-    again = command("consume", topic, "-s", "group", "--type", kind, "--idle", "1s")
-    assert (again.status, again.out) == (0, "")
+    command("produce", topic, "-m", "c", "-k", "k")
+    again = command("consume", topic, "-s", "group", "--type", kind, "-n", "1")
+    assert [line.split("\t")[2] for line in again.out.splitlines()] == ["c"]
+    idle = command("consume", topic, "-s", "group", "--type", kind, "--idle", "0.05")
+    assert (idle.status, idle.out) == (0, "")
 
 
 def test_unacknowledged_message_is_redelivered(command: Command, topic: str) -> None:

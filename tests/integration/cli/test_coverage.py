@@ -22,7 +22,6 @@ WITHOUT_COMMAND = {
     "find_oldest_unread",
     "get_checkpoint_at",
     "hold_checkpoint",
-    # The commands pass a `NamespaceName` to the method that each of these calls.
     # Queue consumers call it.
     "create_dead_letter_topic",
     # Internal APIs for the system role.

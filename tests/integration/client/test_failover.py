@@ -62,44 +62,54 @@ def nodes(processes: ProcessFactory) -> list[LiveNode]:
     return started
 
 
-def test_admin_fails_over(nodes: list[LiveNode]) -> None:
+def test_admin_fails_over(live_node: LiveNode, topic: str) -> None:
     dead = f"http://127.0.0.1:{free_port()}"
-    with Admin([dead, nodes[1].url], nodes[0].admin_token) as admin:
+    with Admin([dead, live_node.url], live_node.admin_token) as admin:
         with pytest.raises(TopicExists):
-            admin.create_topic(TOPIC)
-        admin.create_topic(TOPIC, exist_ok=True)
-        assert admin.get_topic(TOPIC)["epoch"] == 0
+            admin.create_topic(topic)
+        admin.create_topic(topic, exist_ok=True)
+        assert admin.get_topic(topic)["epoch"] == 0
     with (
-        Admin([dead, f"http://127.0.0.1:{free_port()}"], nodes[0].admin_token) as admin,
+        Admin([dead, f"http://127.0.0.1:{free_port()}"], live_node.admin_token) as admin,
         pytest.raises(ConnectionLost),
     ):
-        admin.get_topic(TOPIC)
+        admin.get_topic(topic)
 
 
-async def test_retried_write_is_applied_once(nodes: list[LiveNode]) -> None:
-    """The first node's response is withheld, so the second replays it by idempotency key."""
-    async with TcpProxy(nodes[0].url) as proxy:
-        proxy.pause_responses()
+class ResponseLosingProxy(TcpProxy):
+    """Forwards requests. Then it cuts the connection, or lets the client wait for its timeout."""
 
-        def request() -> dict[str, str]:
-            with Admin([proxy.url, nodes[1].url], nodes[0].admin_token, timeout_seconds=5.0) as admin:
-                admin.create_topic(f"{TOPIC}-too", properties={"a": "b"})
-                return admin.get_properties(f"{TOPIC}-too")
+    def __init__(self, target_url: str, fault: str) -> None:
+        super().__init__(target_url)
+        if fault == "timeout":
+            self.pause_responses()
 
-        assert await asyncio.to_thread(request) == {"a": "b"}
+    def on_data(self, data: bytes, *, from_node: bool) -> None:
+        if from_node:
+            self.cut()
+
+
+LOST_RESPONSES = pytest.mark.parametrize("fault", ["cut", pytest.param("timeout", marks=pytest.mark.slow)])
+
+
+@LOST_RESPONSES
+async def test_retried_write_is_applied_once(nodes: list[LiveNode], fault: str) -> None:
+    """The first node's response is lost, so the second replays it by idempotency key."""
+    async with ResponseLosingProxy(nodes[0].url, fault) as proxy:
+        with Admin([proxy.url, nodes[1].url], nodes[0].admin_token, timeout_seconds=5.0) as admin:
+            await asyncio.to_thread(admin.create_topic, f"{TOPIC}-too", properties={"a": "b"})
+            assert await asyncio.to_thread(admin.get_properties, f"{TOPIC}-too") == {"a": "b"}
         assert proxy.connections == 1
 
 
-async def test_mint_token_is_not_retried(nodes: list[LiveNode]) -> None:
-    async with TcpProxy(nodes[0].url) as proxy:
-        proxy.pause_responses()
-
-        def request() -> None:
-            with Admin([proxy.url, nodes[1].url], nodes[0].admin_token, timeout_seconds=5.0) as admin:
-                admin.mint_token("worker")
-
-        with pytest.raises(ConnectionLost):
-            await asyncio.to_thread(request)
+@LOST_RESPONSES
+async def test_mint_token_is_not_retried(live_node: LiveNode, fault: str) -> None:
+    async with ResponseLosingProxy(live_node.url, fault) as proxy:
+        with (
+            Admin([proxy.url, live_node.url], live_node.admin_token, timeout_seconds=5.0) as admin,
+            pytest.raises(ConnectionLost),
+        ):
+            await asyncio.to_thread(admin.mint_token, "worker")
 
 
 async def test_producer_and_consumer_survive_node_kill(
@@ -125,7 +135,7 @@ async def test_producer_and_consumer_survive_node_kill(
         await consumer.flush()
 
 
-@pytest.mark.parametrize("end", [signal.SIGKILL, signal.SIGTERM])
+@pytest.mark.parametrize("end", [pytest.param(signal.SIGKILL, marks=pytest.mark.slow), signal.SIGTERM])
 async def test_leave_is_repeated_at_new_leader(processes: ProcessFactory, end: signal.Signals) -> None:
     """Segments are reassigned after the 7-second failover, well before the 60-second grace period."""
     slow = {**QUICK_FAILOVER, "SCALABLE_NODE_TIMEOUT_SECONDS": "7"}
@@ -233,12 +243,12 @@ async def test_redirect_to_leader_logs_no_warning(
         assert [each.getMessage() for each in caplog.records if each.levelno >= logging.WARNING] == []
 
 
-async def test_consumer_continues_without_leader(nodes: list[LiveNode], processes: ProcessFactory) -> None:
+async def test_consumer_continues_without_leader(processes: ProcessFactory) -> None:
     """The dead leader's one-hour lease prevents the other node from taking over."""
     leader = processes.node(**{**QUICK_FAILOVER, "SCALABLE_NODE_TIMEOUT_SECONDS": "3600"})
     other = processes.node(**{**QUICK_FAILOVER, "SCALABLE_NODE_TIMEOUT_SECONDS": "3600"})
-    for node in nodes:
-        node.process.stop()
+    with Admin(leader.url, leader.admin_token) as admin:
+        admin.create_topic(TOPIC, initial_segments=2)
     urls, token = [leader.url, other.url], leader.admin_token
     async with AsyncStreamConsumer(urls, TOPIC, "s", token, name="a") as consumer:
         leader.process.send_signal(signal.SIGKILL)
@@ -252,6 +262,7 @@ async def test_consumer_continues_without_leader(nodes: list[LiveNode], processe
         with Admin(other.url, token) as admin:
             left = await asyncio.to_thread(admin.get_subscription, TOPIC, "s")
         assert left["msgBacklog"] == 0
+        await consumer.close(0)  # No leader could confirm a leave.
 
 
 class StallingProxy(TcpProxy):

@@ -1,6 +1,10 @@
 """The outbox against a real node. Its tables are added to the test database."""
 
 import json
+import os
+import signal
+import subprocess
+import sys
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -8,7 +12,6 @@ from contextlib import suppress
 from datetime import timedelta
 from io import StringIO
 from typing import Any
-from unittest.mock import Mock
 
 import pytest
 from django.core.management import CommandError, call_command, load_command_class
@@ -16,23 +19,30 @@ from django.db import connection, transaction
 from django.db.models.functions import Now
 from opentelemetry.sdk.trace import TracerProvider
 from prometheus_client.parser import text_string_to_metric_families
+from psycopg.conninfo import make_conninfo
 
 from scalable import outbox
-from scalable.client import JSON, Admin, Producer, QueueConsumer, StreamConsumer, Transaction
+from scalable.client import (
+    JSON,
+    Admin,
+    Producer,
+    QueueConsumer,
+    StreamConsumer,
+    Transaction,
+    TransactionClient,
+)
 from scalable.domain.errors import BatchInvalid, InvalidName, MessageTooLarge
 from scalable.outbox.models import Message, Topic
 from scalable.outbox.publisher import Publisher
 from scalable.outbox.relay import Relay
+from tests.support import outbox_app
+from tests.support.paths import ROOT
 from tests.support.processes import LiveNode
 from tests.support.waiting import TIMEOUT_SECONDS, wait_until
 
 pytestmark = pytest.mark.usefixtures("admin")
 
 OVERSIZED = b"x" * (5 * 1024 * 1024 + 1)
-
-
-class Killed(BaseException):
-    """Ends a turn without any of the relay's error handling."""
 
 
 @pytest.fixture
@@ -94,12 +104,12 @@ def interrupt(target: type, method: str, action: Callable[[], object]) -> None:
 
 
 def kill_relay(*, after_commit: bool) -> None:
-    def kill() -> None:
-        raise Killed
-
-    target, method = (Publisher, "_record") if after_commit else (Transaction, "__exit__")
-    with pytest.raises(Killed):
-        interrupt(target, method, kill)
+    info = connection.connection.info
+    environment = {**os.environ, "APP_DATABASE_URL": make_conninfo(info.dsn, password=info.password)}
+    command = [sys.executable, "-m", outbox_app.__name__, "die", "after" if after_commit else "before"]
+    relay = subprocess.run(command, cwd=ROOT, env=environment, timeout=TIMEOUT_SECONDS, check=False)
+    assert relay.returncode == -signal.SIGKILL
+    Topic.objects.update(available_at=Now())  # The lease ends.
 
 
 def expire_on_server(admin: Admin, *tables: str) -> None:
@@ -224,16 +234,22 @@ def test_full_topic_keeps_its_messages_in_order(admin: Admin) -> None:
 
 def test_burst_after_a_quiet_time_begins_with_a_small_transaction(monkeypatch: pytest.MonkeyPatch) -> None:
     """A large one would outlast its timeout under a rate limit."""
+    waiting: list[int] = []
+    original = TransactionClient.transaction
+
+    def begin(*args: Any, **kwargs: Any) -> Any:
+        waiting.append(Message.objects.count())
+        return original(*args, **kwargs)
+
     with Relay() as relay:
         for _ in range(4):
             write("quiet")
             relay.drain()
         write(*["burst"] * 100)
-        monkeypatch.setattr(Publisher, "_record", Mock(side_effect=Killed))
-        with pytest.raises(Killed):
-            relay.drain()
+        monkeypatch.setattr(TransactionClient, "transaction", begin)
+        relay.drain()
 
-    assert 1 <= published().count("burst") <= 8
+    assert 1 <= waiting[0] - waiting[1] <= 8
 
 
 def test_oversized_message_parks_only_its_key() -> None:

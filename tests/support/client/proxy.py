@@ -4,9 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import socket
+from collections.abc import AsyncIterator, Callable
+from contextlib import AsyncExitStack, asynccontextmanager
 from types import TracebackType
-from typing import Self
+from typing import Any, Self, TypeVar
 from urllib.parse import urlsplit
+
+from scalable.client.consumer.base import BaseConsumer
+
+ConsumerT = TypeVar("ConsumerT", bound=BaseConsumer[Any])
 
 CHUNK_BYTES = 65_536
 
@@ -117,3 +123,13 @@ class TcpProxy:
         finally:
             sink.close()
             self._writers.discard(sink)
+
+
+@asynccontextmanager
+async def crashing(node_url: str, make: Callable[[str], ConsumerT]) -> AsyncIterator[ConsumerT]:
+    """Start the consumer `make(url)`. After the block, cut its connections for good, so it cannot leave."""
+    async with AsyncExitStack() as cleanup, TcpProxy(node_url) as proxy:
+        consumer = make(proxy.url)
+        cleanup.push_async_callback(consumer.close, 0)
+        await consumer.start()
+        yield consumer

@@ -29,3 +29,8 @@ def numbers(messages: list[QueueMessage]) -> list[int]:
 async def wait_for_topic(admin: Admin, topic: str) -> str:
     await eventually(lambda: topic in admin.list_topics("public/default"))
     return topic
+
+
+async def wait_for_claims(admin: Admin, topic: str, count: int) -> None:
+    """Wait until the consumers hold at least `count` messages, received or prefetched."""
+    await eventually(lambda: (admin.get_subscription(topic, "tasks")["unackedMessages"] or 0) >= count)

@@ -1,9 +1,8 @@
 """Starting a client when no node is listening."""
 
+import asyncio
 from collections.abc import Callable
 from typing import Any
-
-import pytest
 
 from launch.ports import free_port
 from scalable.client import (
@@ -37,8 +36,9 @@ CLIENTS: dict[str, Callable[[str], Any]] = {
 }
 
 
-@pytest.mark.parametrize("kind", CLIENTS)
-async def test_start_reports_last_connection_error(kind: str) -> None:
-    client = CLIENTS[kind](f"http://127.0.0.1:{free_port()}")
-    with pytest.raises(ConnectionLost, match=r"[Cc]onnect"):
-        await client.start(2)
+async def test_start_reports_last_connection_error() -> None:
+    url = f"http://127.0.0.1:{free_port()}"
+    errors = await asyncio.gather(*(make(url).start(2) for make in CLIENTS.values()), return_exceptions=True)
+    for kind, error in zip(CLIENTS, errors, strict=True):
+        assert isinstance(error, ConnectionLost), kind
+        assert "connect" in str(error).lower(), kind

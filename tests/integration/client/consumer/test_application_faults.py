@@ -17,6 +17,7 @@ from scalable.client import (
     AsyncQueueConsumer,
     AsyncStreamConsumer,
 )
+from scalable.client.consumer.base import ConsumerControl
 from scalable.domain.errors import ConsumerStalled, SessionSuperseded
 from tests.support.client.proxy import TcpProxy
 from tests.support.processes import LiveNode
@@ -57,7 +58,7 @@ async def test_replaced_consumer_raises_despite_buffered_messages(
     async with make(kind, live_node, topic, name="a") as old:
         message = await old.receive(WAIT_SECONDS)
         async with make(kind, live_node, topic, name="a") as new:
-            await old._wait_for_failure()
+            await ConsumerControl(old).wait_for_failure()
             with pytest.raises(SessionSuperseded):
                 await old.receive(0)
             assert kind == "checkpoint" or not old.acknowledge(message)

@@ -4,20 +4,23 @@ from __future__ import annotations
 
 import asyncio
 import signal
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 from dataclasses import replace
 
 import pytest
 
 from launch.processes.process import ManagedProcess
-from scalable.client import Admin, AsyncCheckpointConsumer
-from scalable.client.consumer.base import InitialPosition
+from scalable.client import Admin, AsyncCheckpointConsumer, CheckpointConsumer
+from scalable.client.consumer.options import InitialPosition
 from scalable.domain.errors import CheckpointSuperseded, InvalidParameter, TopicDeleted
 from scalable.domain.keyspace import FULL_RANGE
 from scalable.domain.names import SegmentName, TopicName
 from scalable.domain.subscriptions.checkpoint import Checkpoint, Skipped
-from tests.support.client.proxy import TcpProxy
+from tests.support.client.proxy import TcpProxy, crashing
 from tests.support.client.streams import fill
 from tests.support.processes import LiveNode, ProcessFactory
+from tests.support.waiting import eventually
 
 
 def member(
@@ -103,17 +106,63 @@ async def test_start_checkpoint_applies_only_to_first_member(live_node: LiveNode
             assert await values(consumer, 2) == [8, 9], "joining an active group must not move it"
 
 
-async def test_successor_resumes_from_committed_checkpoint(processes: ProcessFactory, topic: str) -> None:
-    node = processes.node(SCALABLE_SESSION_GRACE_SECONDS="1")
-    await fill(node, topic, 0, 10)
-    lost = member(node, topic, "lost")
-    await lost.start()
-    await values(lost, 4)
-    await lost.commit(lost.checkpoint())
-    await values(lost, 3)
-    await lost._stop()  # simulate a crash
-    async with member(node, topic, "heir") as successor:
+async def commit_four_of_seven(consumer: AsyncCheckpointConsumer) -> None:
+    await values(consumer, 4)
+    await consumer.commit(consumer.checkpoint())
+    await values(consumer, 3)
+
+
+async def test_successor_resumes_from_committed_checkpoint(
+    live_node: LiveNode, admin: Admin, topic: str
+) -> None:
+    admin.set_session_grace(topic, 0.1)
+    await fill(live_node, topic, 0, 10)
+    async with crashing(
+        live_node.url, lambda url: AsyncCheckpointConsumer(url, topic, live_node.admin_token, group="group")
+    ) as lost:
+        await commit_four_of_seven(lost)
+    async with member(live_node, topic, "heir") as successor:
         assert await values(successor, 6) == list(range(4, 10))
+
+
+@asynccontextmanager
+async def closed_in_finally(consumer: AsyncCheckpointConsumer) -> AsyncIterator[None]:
+    await consumer.start()
+    try:
+        yield
+    finally:
+        await consumer.close()
+
+
+@pytest.mark.parametrize("block", ["with", "finally"])
+@pytest.mark.parametrize("error", [None, asyncio.CancelledError])
+async def test_only_a_clean_exit_hands_over_uncommitted_progress(
+    live_node: LiveNode, topic: str, block: str, error: type[BaseException] | None
+) -> None:
+    await fill(live_node, topic, 0, 10)
+    first = member(live_node, topic, "first")
+    async with AsyncExitStack() as stack:
+        with suppress(asyncio.CancelledError):
+            async with first if block == "with" else closed_in_finally(first):
+                await commit_four_of_seven(first)
+                successor = await stack.enter_async_context(member(live_node, topic, "heir"))
+                if error is not None:
+                    raise error
+        assert await values(successor, 1) == [7 if error is None else 4]
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_blocking_close_hands_over_no_unfinished_message(
+    live_node: LiveNode, admin: Admin, topic: str, fails: bool
+) -> None:
+    admin.publish_messages(topic, [{"key": "k", "value": value} for value in "01"])
+    first = CheckpointConsumer(live_node.url, topic, live_node.admin_token, group="group", name="first")
+    with CheckpointConsumer(live_node.url, topic, live_node.admin_token, group="group", name="heir") as heir:
+        with suppress(KeyError), closing(first):
+            first.receive(60)
+            if fails:
+                raise KeyError
+        assert heir.receive(60).value == (b"0" if fails else b"1")
 
 
 async def test_segment_pruned_while_reading_is_reported_as_skipped(
@@ -126,9 +175,7 @@ async def test_segment_pruned_while_reading_is_reported_as_skipped(
         pruned = SegmentName(TopicName.parse(topic), FULL_RANGE, 0)
         with Admin(live_node.url, live_node.system_token) as system:
             await asyncio.to_thread(system.delete_segment, pruned, force=True)
-        async with asyncio.timeout(60):
-            while not consumer.skipped:
-                await consumer._changed.wait()
+        await eventually(lambda: consumer.skipped)
         assert consumer.skipped == [Skipped(0, (1, 2))]
         await fill(live_node, topic, 20, 30)
         assert sorted(await values(consumer, 10)) == list(range(20, 30))
@@ -185,10 +232,7 @@ async def test_expired_member_resumes_from_its_own_position(processes: ProcessFa
                 assert await values(consumer, 7) == list(range(7))
                 proxy.pause_responses()
                 proxy.cut()
-                async with asyncio.timeout(60):
-                    # Poll, because session expiry has no notification.
-                    while (await asyncio.to_thread(admin.get_assignments, topic, "group"))["consumers"]:  # noqa: ASYNC110
-                        await asyncio.sleep(0.05)
+                await eventually(lambda: not admin.get_assignments(topic, "group")["consumers"])
                 proxy.resume_responses()
                 assert await values(consumer, 3) == [7, 8, 9]
                 assert consumer.checkpoint().positions == {0: 10}

@@ -27,8 +27,16 @@ from scalable.domain.errors import Forbidden, InvalidName, InvalidParameter, Top
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.dead_letters import default_topic
 from scalable.wire.records.header import NO_ATTRIBUTES
-from tests.support.client.proxy import TcpProxy
-from tests.support.client.queues import LONG_ACK_TIMEOUT, WAIT_SECONDS, member, numbers, take, wait_for_topic
+from tests.support.client.proxy import crashing
+from tests.support.client.queues import (
+    LONG_ACK_TIMEOUT,
+    WAIT_SECONDS,
+    member,
+    numbers,
+    take,
+    wait_for_claims,
+    wait_for_topic,
+)
 from tests.support.client.streams import fill
 from tests.support.processes import LiveNode, ProcessFactory
 from tests.support.waiting import eventually
@@ -64,7 +72,7 @@ async def test_poison_message_is_dead_lettered(live_node: LiveNode, admin: Admin
             "original-message-id": f"{poison.segment_id}:{poison.offset}",
             "deliveries": "3",
         }
-        await eventually(lambda: not consumer._receive_queue.waiting_count)
+        await wait_until_drained(admin, topic, "tasks")
         await consumer.flush()
     async with member(live_node, topic, "late") as late:
         with pytest.raises(TimeoutError):
@@ -101,23 +109,21 @@ async def test_large_dead_letter_omits_origin_properties(
         ) as dlq_consumer:
             (letter,) = await take(dlq_consumer, 1)
         assert letter.properties == {"a": "b"}
-        await eventually(lambda: not consumer._receive_queue.waiting_count)
+        await wait_until_drained(admin, topic, "tasks")
 
 
 async def test_consumer_crashes_count_towards_max_deliveries(
     live_node: LiveNode, admin: Admin, topic: str
 ) -> None:
     await fill(live_node, topic, 0, 1)
-    async with TcpProxy(live_node.url) as proxy:
-        for deliveries in (1, 1, 2):  # The first crash only makes the message a suspect.
-            consumer = AsyncQueueConsumer(
-                proxy.url, topic, "tasks", live_node.admin_token, max_deliveries=2, **LONG_ACK_TIMEOUT
-            )
-            await consumer.start()
+    options = {"max_deliveries": 2, **LONG_ACK_TIMEOUT}
+    for deliveries in (1, 1, 2):  # The first crash only makes the message a suspect.
+        async with crashing(
+            live_node.url,
+            lambda url: AsyncQueueConsumer(url, topic, "tasks", live_node.admin_token, **options),
+        ) as consumer:
             (message,) = await take(consumer, 1)
             assert message.deliveries == deliveries
-            proxy.cut()
-            await consumer._stop()
     async with member(live_node, topic, "a", max_deliveries=2) as consumer:
         dead_letter_topic = await wait_for_topic(admin, str(consumer.dead_letter_topic))
         async with AsyncQueueConsumer(
@@ -132,7 +138,7 @@ async def test_skip_does_not_count_as_delivery(live_node: LiveNode, admin: Admin
         (first,) = await take(consumer, 1)
         consumer.acknowledge(first)
         await consumer.flush()
-        await eventually(lambda: consumer._receive_queue.waiting_count == 9)
+        await wait_for_claims(admin, topic, 9)
         for _ in range(2):
             admin.skip(topic, "tasks", 1)
         left: list[QueueMessage] = []
@@ -175,7 +181,6 @@ async def test_message_is_kept_while_dead_letter_topic_is_unavailable(
     options = {"max_deliveries": 1, "dead_letter_topic": "topic://public/elsewhere/dead-letters"}
     async with member(live_node, topic, "a", **options) as consumer:
         consumer.negative_acknowledge(await consumer.receive(timeout_seconds=WAIT_SECONDS))
-        await eventually(lambda: consumer._receive_queue.waiting_count == 1)
         with pytest.raises(DeadLetterFailed, match="public/elsewhere"):
             await consumer.receive(timeout_seconds=WAIT_SECONDS)
     async with member(live_node, topic, "b") as consumer:
@@ -183,7 +188,7 @@ async def test_message_is_kept_while_dead_letter_topic_is_unavailable(
 
 
 async def process_jobs(
-    consumer: AsyncQueueConsumer, client: AsyncTransactionClient, style: str, done: set[int]
+    consumer: AsyncQueueConsumer, client: AsyncTransactionClient, style: str, limit: int, done: set[int]
 ) -> int:
     """Fail each batch with job 1 until no job has an attempt left, and return how often job 1 ran."""
     runs, failed_alone = 0, False
@@ -192,7 +197,7 @@ async def process_jobs(
         jobs = numbers(batch)
         if 1 in jobs:
             runs += 1
-            failed_alone = jobs == [1] and batch[0].deliveries == consumer._max_deliveries
+            failed_alone = jobs == [1] and batch[0].deliveries == limit
         else:
             done.update(jobs)
         if style == "negative":
@@ -224,7 +229,7 @@ async def test_only_the_bad_job_of_a_batch_is_dead_lettered(
                 negative_ack_backoff=(0, 0, 1),
                 **LONG_ACK_TIMEOUT,
             ) as consumer:
-                assert await process_jobs(consumer, client, style, done) == max(limit, 2), name
+                assert await process_jobs(consumer, client, style, limit, done) == max(limit, 2), name
                 await wait_until_drained(admin, topic, name)
             (letter,) = admin.browse_messages(f"{topic}-{name}-DLQ")["messages"]
             assert letter["properties"]["original-message-id"] == "0:1"

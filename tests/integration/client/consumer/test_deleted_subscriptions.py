@@ -28,6 +28,7 @@ from scalable.models import ConsumerRegistration
 from tests.support.client.proxy import TcpProxy
 from tests.support.client.streams import fill
 from tests.support.processes import QUICK_FAILOVER, LiveNode, ProcessFactory
+from tests.support.waiting import eventually
 from tests.support.ws.peers import run_sync
 
 pytestmark = pytest.mark.slow
@@ -224,11 +225,9 @@ async def test_multi_topic_consumer_drops_only_the_affected_topic(
         await scenario.delete(consumers, recreate=recreate)
         await fill(scenario.node, str(other), 0, 1)
         scenario.proxy.block()
+        await eventually(lambda: all(TOPIC in each.topic_errors for each in consumers.values()))
         for each in consumers.values():
             assert (await each.receive(timeout_seconds=WAIT_SECONDS)).topic == other
-            async with asyncio.timeout(WAIT_SECONDS):
-                while TOPIC not in each.topic_errors:
-                    await each._changed.wait()
             assert isinstance(each.topic_errors[TOPIC], SubscriptionNotFound)
             with pytest.raises(TimeoutError):  # long enough for several retries
                 await each.receive(timeout_seconds=1.0)

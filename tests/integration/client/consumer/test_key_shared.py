@@ -11,16 +11,12 @@ import pytest
 from launch.processes.process import ManagedProcess
 from scalable.client import Admin, AsyncKeySharedConsumer, AsyncProducer, Message
 from scalable.domain.subscriptions.assignment import BucketKey
+from tests.support.client.proxy import crashing
 from tests.support.client.streams import fill
 from tests.support.processes import LiveNode, ProcessFactory
+from tests.support.waiting import eventually
 
 TIMEOUT_SECONDS = 120
-
-
-@pytest.fixture
-def live_node(processes: ProcessFactory) -> LiveNode:
-    """A node with a long handover timeout, so that a slow machine does not cause redeliveries."""
-    return processes.node(SCALABLE_HANDOVER_SECONDS=str(TIMEOUT_SECONDS))
 
 
 def make_consumer(node: LiveNode, topic: str, name: str) -> AsyncKeySharedConsumer:
@@ -66,18 +62,12 @@ class Group:
 
 
 async def wait_for_bucket(consumer: AsyncKeySharedConsumer) -> None:
-    """Wait until the consumer owns a bucket."""
-    async with asyncio.timeout(TIMEOUT_SECONDS):
-        while not consumer.owned_buckets:  # noqa: ASYNC110 - as below
-            await asyncio.sleep(0.02)
+    await eventually(lambda: consumer.owned_buckets)
 
 
 async def wait_for_shares(shares: list[int], *consumers: AsyncKeySharedConsumer) -> None:
     """Wait until the consumers' sorted bucket counts equal `shares`."""
-    async with asyncio.timeout(TIMEOUT_SECONDS):
-        # Poll, because assignments have no public notification.
-        while sorted(len(consumer.owned_buckets) for consumer in consumers) != shares:  # noqa: ASYNC110
-            await asyncio.sleep(0.02)
+    await eventually(lambda: sorted(len(consumer.owned_buckets) for consumer in consumers) == shares)
 
 
 async def test_consumers_share_segment_by_entry_bucket(live_node: LiveNode, topic: str) -> None:
@@ -139,15 +129,16 @@ async def test_keyless_messages_are_delivered(live_node: LiveNode, topic: str) -
 
 async def test_individual_acks_survive_owner_change(live_node: LiveNode, topic: str) -> None:
     await fill(live_node, topic, 0, 200, keys=40)
-    crashed = make_consumer(live_node, topic, "a")
-    await crashed.start()
-    received = [await crashed.receive(timeout_seconds=TIMEOUT_SECONDS) for _ in range(200)]
-    acknowledged = [message for message in received if int(message.value) % 3]
-    for message in acknowledged:
-        assert crashed.acknowledge_individually(message)
-        assert crashed.acknowledge_individually(message)
-    await crashed.flush()
-    await crashed._stop()  # simulate a crash
+    async with crashing(
+        live_node.url,
+        lambda url: AsyncKeySharedConsumer(url, topic, "shared", live_node.admin_token, name="a"),
+    ) as crashed:
+        received = [await crashed.receive(timeout_seconds=TIMEOUT_SECONDS) for _ in range(200)]
+        acknowledged = [message for message in received if int(message.value) % 3]
+        for message in acknowledged:
+            assert crashed.acknowledge_individually(message)
+            assert crashed.acknowledge_individually(message)
+        await crashed.flush()
     async with make_consumer(live_node, topic, "a") as again:
         left = [await again.receive(timeout_seconds=TIMEOUT_SECONDS) for _ in range(200 - len(acknowledged))]
         assert sorted(int(message.value) for message in left) == list(range(0, 200, 3))
@@ -181,10 +172,15 @@ async def test_order_survives_split_merge_and_rebucket(
 
 @pytest.mark.slow
 async def test_membership_churn_preserves_order_without_loss_or_duplicates(
-    live_node: LiveNode, admin: Admin, topic: str, worker: ManagedProcess
+    processes: ProcessFactory, worker: ManagedProcess
 ) -> None:
+    # A long handover timeout keeps a slow machine from causing redeliveries.
+    live_node, topic = processes.node(SCALABLE_HANDOVER_SECONDS=str(TIMEOUT_SECONDS)), "churn"
     total = 100_000
-    admin.rebucket(topic, 0, 8)
+    with Admin(live_node.url, live_node.admin_token) as admin:
+        admin.create_topic(topic)
+        admin.set_policy(topic, {"enabled": False})
+        admin.rebucket(topic, 0, 8)
     group, sharing = Group(), asyncio.Barrier(5)
 
     async def join_and_leave(number: int) -> None:

@@ -23,7 +23,7 @@ from scalable.storage.registry import get_storage
 from scalable.storage.types import SegmentKey
 from scalable.wire.records.batch import Codec, Record, encode_batch
 from tests.support.client.proxy import TcpProxy
-from tests.support.client.queues import LONG_ACK_TIMEOUT, WAIT_SECONDS, member, numbers, take
+from tests.support.client.queues import LONG_ACK_TIMEOUT, WAIT_SECONDS, member, numbers, take, wait_for_claims
 from tests.support.client.streams import fill
 from tests.support.client.topic_reader import active_ids
 from tests.support.processes import LiveNode, ProcessFactory
@@ -191,11 +191,13 @@ async def test_consumer_fails_over_to_another_node(processes: ProcessFactory) ->
 
 
 @pytest.mark.slow
-async def test_ack_timeout_does_not_apply_to_prefetched_messages(live_node: LiveNode, topic: str) -> None:
+async def test_ack_timeout_does_not_apply_to_prefetched_messages(
+    live_node: LiveNode, admin: Admin, topic: str
+) -> None:
     await fill(live_node, topic, 0, 10)
     options = {"ack_timeout_seconds": 4.0, "prefetch_messages": 10, "max_poll_interval_seconds": 600}
     async with member(live_node, topic, "slow", **options) as slow:
-        await eventually(lambda: slow._receive_queue.waiting_count == 10)
+        await wait_for_claims(admin, topic, 10)
         (forgotten,) = await take(slow, 1)
         # `slow` has no free permits, so the redelivery goes to `quick`.
         async with member(live_node, topic, "quick") as quick:
@@ -222,8 +224,9 @@ async def test_paused_process_discards_expired_messages(live_node: LiveNode, top
         slow.acknowledge(*await take(slow, 1))
         await slow.flush()
         others_take_all()  # blocks the event loop, like SIGSTOP
-        with pytest.raises(TimeoutError):
-            await slow.receive(timeout_seconds=2)
+        following = asyncio.create_task(take(slow, 1))
+        await fill(live_node, topic, 10, 11)
+        assert numbers(await following) == [10]
 
 
 async def test_parts_of_compressed_batches_arrive_beyond_the_decoding_budget(

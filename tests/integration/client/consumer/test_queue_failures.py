@@ -1,13 +1,13 @@
 """Queue workers that crash, hang or fall behind."""
 
-import asyncio
 import subprocess
 import sys
 
 import pytest
 
-from scalable.client import Admin, AsyncProducer, Producer
-from tests.support.client.queues import WAIT_SECONDS, member, numbers, take, wait_for_topic
+from scalable.client import Admin, AsyncProducer, AsyncQueueConsumer, Producer
+from tests.support.client.proxy import TcpProxy
+from tests.support.client.queues import WAIT_SECONDS, member, numbers, take, wait_for_claims, wait_for_topic
 from tests.support.client.streams import fill
 from tests.support.processes import LiveNode
 from tests.support.waiting import eventually
@@ -80,19 +80,19 @@ async def test_only_the_message_that_hangs_is_dead_lettered(
 ) -> None:
     await fill(live_node, topic, 0, 10)
     async with member(live_node, topic, "hung", max_deliveries=1, max_poll_interval_seconds=1.5) as hung:
+        await wait_for_claims(admin, topic, 10)  # It only stalls with a buffer.
         await take(hung, 1)
-        await eventually(lambda: hung._receive_queue.waiting_count == 9)  # It only stalls with a buffer.
         async with member(live_node, topic, "healthy", max_deliveries=1) as healthy:
             assert numbers(await take(healthy, 9)) == list(range(1, 10))
             await wait_for_topic(admin, f"{topic}-tasks-DLQ")
 
 
-async def test_prefetching_stops_at_the_byte_budget(live_node: LiveNode, topic: str) -> None:
+async def test_prefetching_stops_at_the_byte_budget(live_node: LiveNode, admin: Admin, topic: str) -> None:
     async with AsyncProducer(live_node.url, topic, live_node.admin_token) as producer:
         for _ in range(20):
             await producer.send("k", bytes(10_000))
     async with member(live_node, topic, "small", receive_buffer_bytes=25_000) as small:
-        await eventually(lambda: small._receive_queue.waiting_count > 0)
+        await wait_for_claims(admin, topic, 1)
         async with member(live_node, topic, "other") as other:
             assert {message.deliveries for message in await take(other, 17)} == {1}
         assert len({message.message_id for message in await take(small, 20)}) == 20
@@ -100,9 +100,12 @@ async def test_prefetching_stops_at_the_byte_budget(live_node: LiveNode, topic: 
 
 async def test_flush_times_out_without_a_server(live_node: LiveNode, topic: str) -> None:
     await fill(live_node, topic, 0, 1)
-    async with member(live_node, topic, "a") as consumer:
+    async with (
+        TcpProxy(live_node.url) as proxy,
+        AsyncQueueConsumer(proxy.url, topic, "tasks", live_node.admin_token) as consumer,
+    ):
         (message,) = await take(consumer, 1)
-        await asyncio.to_thread(live_node.process.stop)
+        proxy.block("/")
         consumer.acknowledge(message)
         with pytest.raises(TimeoutError):
             await consumer.flush(0.1)
