@@ -5,6 +5,7 @@ from contextlib import AsyncExitStack
 
 import pytest
 
+from scalable.api.sessions.producer import MAX_QUEUED_BYTES
 from scalable.client import Admin, AsyncProducer
 from scalable.client.producer import connections
 from scalable.domain.errors import Forbidden, QuotaExceeded, TopicDeleted, TopicNotFound
@@ -87,7 +88,7 @@ async def test_stalled_producer_does_not_stall_the_others(
     ):
         async with locked_log(locked):
             ids = await stalled.submit_batch([("k", bytes(MIB))] * 36)
-            await eventually(lambda: sent_bytes > 32 * MIB)
+            await eventually(lambda: sent_bytes > MAX_QUEUED_BYTES)
             await healthy.send("k", "not behind")
             assert not ids.done()
         assert [each.offset for each in await ids] == list(range(36))
