@@ -1,13 +1,14 @@
 """Policy simulation, and the searches for decisions and operations."""
 
-from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 import pytest
+from django.db import transaction
 
 from scalable.models import LoadRollup
 from scalable.services.autoscale import simulation
+from scalable.utils import prepared
 from tests.support.locks import wait_for_lock_waiters
 from tests.support.rest.client import NAMESPACE, Rest, complete_operation, snapshot_rows
 from tests.support.scaling import evaluate_at_rate, record_history
@@ -59,23 +60,21 @@ def test_simulation_rejects_bad_input_and_excess_work(rest: Rest, monkeypatch: p
         assert rest.error("POST", SIMULATE, {}) == (400, "invalid_parameter")
 
 
-def test_one_tenant_leaves_a_simulation_slot_for_others(
-    rest: Rest, second_connection: Callable[[str], None]
-) -> None:
+@pytest.mark.django_db(transaction=True)
+def test_one_tenant_leaves_a_simulation_slot_for_others(rest: Rest) -> None:
     other = "/admin/v2/scalable/other/default/orders"
     rest.call("PUT", "/admin/v2/tenants/other", {})
     rest.call("PUT", "/admin/v2/namespaces/other/default")
     rest.call("PUT", other)
     running = []
-    with ThreadPoolExecutor() as pool:
-        second_connection(f"LOCK TABLE {LoadRollup._meta.db_table}")  # A simulation reads it in its slot.
+    with ThreadPoolExecutor() as pool, transaction.atomic():
+        prepared.execute(f"LOCK TABLE {LoadRollup._meta.db_table}")  # A simulation reads it in its slot.
         for path, slots, limit in ((SIMULATE, 2, 2), (f"{other}/autoScalePolicy/simulate", 1, 3)):
             for _ in range(slots):
                 running.append(pool.submit(in_threads, [partial(rest.call, "POST", path, {})]))
                 wait_for_lock_waiters(count=len(running))
             refused = rest.call("POST", path, {})
             assert (refused.status_code, refused.json()["fields"]["limit"]) == (429, limit)
-        second_connection("ROLLBACK")
     assert [each.result()[0].status_code for each in running] == [204] * 3
 
 
