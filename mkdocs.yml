@@ -136,6 +136,7 @@ nav:
       - Consuming:
           - design/subscriptions.md
           - design/controller.md
+          - design/delivery.md
           - design/stream-reads.md
           - design/commit-timestamps.md
           - design/queues.md

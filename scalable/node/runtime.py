@@ -61,6 +61,7 @@ class Node:
         self.coalesced = CoalescedServices(self.call)
         self.presence = PresenceTracker(self.id, self.call)
         self.appender = Appender(self.call)
+        self._loop: asyncio.AbstractEventLoop | None = None
         self._executor: ServiceExecutor | None = None
         self._reserved: dict[TenantAllocation, ServiceExecutor] = {}
         self._sample_publisher: SamplePublisher | None = None
@@ -120,6 +121,7 @@ class Node:
         self._heartbeat_at, self._not_ready_reason = time.monotonic(), None
         if settings.SCALABLE_TOPICS_ENABLED:
             self._sample_publisher = SamplePublisher(node_id=str(self.id))
+        self._loop = asyncio.get_running_loop()
         self._start_tasks()
         follow = partial(self._follow_timeline, self._reserved[HEARTBEAT])
         self._timeline_task = asyncio.create_task(
@@ -179,7 +181,7 @@ class Node:
         self.appender.stop()
         if self._executor is not None:
             await self._deregister(self._executor)
-        self._executor = self._sample_publisher = self._timeline_task = None
+        self._loop = self._executor = self._sample_publisher = self._timeline_task = None
         self.timeline, self.changing_timeline = 0, False
 
     async def _stop_tasks(self) -> None:
@@ -233,6 +235,13 @@ class Node:
             work = partial(function, *args, **kwargs)
             return await executor.call(timelines.run_on_timeline, self.timeline, work)
         return await executor.call(function, *args, **kwargs)
+
+    def call_on_loop(self, function: Callable[P, None], *args: P.args, **kwargs: P.kwargs) -> None:
+        """Pass work from a request's thread to the event loop without waiting. A stopped node runs it now."""
+        if loop := self._loop:
+            loop.call_soon_threadsafe(partial(function, *args, **kwargs))
+        else:
+            function(*args, **kwargs)
 
     async def _heartbeat(self) -> None:
         started_at = time.monotonic()

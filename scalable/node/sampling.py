@@ -340,12 +340,13 @@ class Sampler:
     def count_out(
         self, topic: TopicName, incarnation: int, segment_id: int, *, messages: int, size: int
     ) -> None:
-        """Count a batch that was delivered."""
+        """Count a batch that was delivered, unless it has load samples. An idle cluster reads those too."""
+        if topic.tenant == SYSTEM_TENANT:
+            return
         for traffic in (self.totals, self.traffic.counts[incarnation]):
             traffic.messages_out += messages
             traffic.bytes_out += size
-        if topic.tenant != SYSTEM_TENANT:
-            self._get_counts(incarnation, segment_id).add_out(messages, size)
+        self._get_counts(incarnation, segment_id).add_out(messages, size)
 
     async def run(self, publisher: SamplePublisher, call: Call) -> None:
         """Sample until cancelled. Restarting after an error loses no counts."""

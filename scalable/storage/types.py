@@ -429,8 +429,7 @@ class ClaimedRange(NamedTuple):
     unreported: int = 0
 
 
-@dataclass(frozen=True, slots=True)
-class ClaimedBatch:
+class ClaimedBatch(msgspec.Struct, frozen=True):
     """A complete batch, of which the consumer may process only the messages in `ranges`."""
 
     base_offset: int

@@ -34,10 +34,7 @@ class UploadingStorage(SegmentStorage):
     def claim(self, key: SegmentKey, **options: Any) -> ClaimResult:
         result = super().claim(key, **options)
         entries = payloads.download([batch.location for batch in result.batches if batch.location])
-        batches = [
-            replace(batch, payload=payloads.get_payload(key.segment_id, batch, entries))
-            for batch in result.batches
-        ]
+        batches = [payloads.fill(key.segment_id, batch, entries) for batch in result.batches]
         return replace(result, batches=tuple(batches))
 
 

@@ -52,13 +52,13 @@ class V5Client(RawClient):
         return self.take(reply)
 
     def join(
-        self, consumer_type: int = commands.ConsumerType.STREAM
+        self, consumer_type: int = commands.ConsumerType.STREAM, subscription: str = SUBSCRIPTION
     ) -> commands.ScalableTopicSubscribeResponse:
         return self.call(
             commands.ScalableTopicSubscribe,
             commands.ScalableTopicSubscribeResponse,
             topic=str(self.topic.name),
-            subscription=SUBSCRIPTION,
+            subscription=subscription,
             consumer_name=self.name,
             consumer_id=MEMBER_ID,
             consumer_type=consumer_type,

@@ -5,12 +5,12 @@ message and its value.
 """
 
 from base64 import b64decode
-from collections import OrderedDict
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import NamedTuple, ParamSpec, TypeVar
 
+from cachetools import FIFOCache
 from crc32c import crc32c
 from google.protobuf.message import DecodeError
 
@@ -22,6 +22,7 @@ from scalable.api.binary.commands import (
     SingleMessageMetadata,
 )
 from scalable.api.binary.frames import MAX_ENTRY_BYTES, SIZE
+from scalable.domain.entries import bit_ranges
 from scalable.domain.errors import MessageTooLarge
 from scalable.node import decoding
 from scalable.wire.records import reserved
@@ -74,9 +75,11 @@ def encode_entries(header: BatchHeader, records: Sequence[Record]) -> list[Entry
     return entries
 
 
-def _encode_batch(header: BatchHeader, records: Sequence[Record], start: int) -> Entry | None:
-    """Return None unless at least two records can share the entry."""
-    if start + 1 == len(records):
+def _encode_batch(
+    header: BatchHeader, records: Sequence[Record], start: int, *, minimum: int = 2
+) -> Entry | None:
+    """Return None unless at least `minimum` records can share the entry."""
+    if len(records) - start < minimum:
         return None
     parts: list[bytes] = []
     free_bytes, end, pack = BATCH_ENTRY_BYTES, start, SIZE.pack
@@ -91,7 +94,7 @@ def _encode_batch(header: BatchHeader, records: Sequence[Record], start: int) ->
             break
         parts += pack(len(head)), head, value
         end += 1
-    if end - start < 2:
+    if end - start < minimum:
         return None
     metadata, payload = _start_metadata(header, records[start]), b"".join(parts)
     metadata.num_messages_in_batch, metadata.uncompressed_size = end - start, len(payload)
@@ -165,34 +168,40 @@ def join_entry(metadata: MessageMetadata, payload: bytes) -> bytes:
     return b"".join((CHECKSUM_MARK, SIZE.pack(crc32c(payload, crc32c(head))), head, payload))
 
 
+async def encode_remainder(batch: bytes, entry: Entry, pending: int) -> Entry:
+    """Reduce one of a batch's entries to the messages whose bits are set in `pending`."""
+    header = decode_header(batch)
+
+    def encode() -> Entry:
+        records = decode_batch(batch)[entry.start : entry.end]
+        kept = [each for first, end in bit_ranges(pending, len(records)) for each in records[first:end]]
+        # Even one message stays a batch, so that its id has a batch index. See `positions.locate_start`.
+        return _encode_batch(header, kept, 0, minimum=1) or entry
+
+    return await transcode(transcoding_cost(header), encode)
+
+
 # The entries of recent batches, which several subscriptions usually read at about the same time
 
 CACHE_BYTES = 8 * 1024 * 1024
 CACHE_OVERHEAD_BYTES = 400
 
 
-class EntryCache:
-    def __init__(self) -> None:
-        self._entries: OrderedDict[bytes, Sequence[Entry]] = OrderedDict()
-        self._size_bytes = 0
-
-    async def get(self, batch: bytes) -> Sequence[Entry]:
-        """Return the entries of a whole batch. Raises BatchInvalid or MessageTooLarge."""
-        if entries := self._entries.get(batch):
-            return entries
-        header = decode_header(batch)
-        cost_bytes = transcoding_cost(header)
-        entries = await transcode(cost_bytes, lambda: encode_entries(header, decode_batch(batch)))
-        if cost_bytes <= CACHE_BYTES // 4 and batch not in self._entries:
-            self._entries[batch] = entries
-            self._size_bytes += _cached_bytes(batch, entries)
-            while self._size_bytes > CACHE_BYTES:
-                self._size_bytes -= _cached_bytes(*self._entries.popitem(last=False))
-        return entries
+class _Cached(NamedTuple):
+    entries: Sequence[Entry]
+    size_bytes: int
 
 
-def _cached_bytes(batch: bytes, entries: Sequence[Entry]) -> int:
-    return len(batch) + sum(len(entry.data) + CACHE_OVERHEAD_BYTES for entry in entries)
+_cache: FIFOCache[bytes, _Cached] = FIFOCache(CACHE_BYTES, getsizeof=lambda cached: cached.size_bytes)
 
 
-batch_entries = EntryCache().get
+async def batch_entries(batch: bytes) -> Sequence[Entry]:
+    """Return the entries of a whole batch. Raises BatchInvalid or MessageTooLarge."""
+    if cached := _cache.get(batch):
+        return cached.entries
+    header = decode_header(batch)
+    entries = await transcode(transcoding_cost(header), lambda: encode_entries(header, decode_batch(batch)))
+    size_bytes = len(batch) + sum(len(entry.data) + CACHE_OVERHEAD_BYTES for entry in entries)
+    if size_bytes <= CACHE_BYTES // 2:
+        _cache[batch] = _Cached(entries, size_bytes)
+    return entries

@@ -10,7 +10,11 @@ from scalable.domain.names import NamespaceName, TopicName
 from scalable.domain.stats import MAX_WINDOW_MS, TimeRange
 from scalable.metadata.access import TopicSelector
 from scalable.node.limits import Throttle
+from scalable.node.runtime import node
+from scalable.node.sampling import sampler
+from scalable.wire.frames import Publish
 from scalable.wire.records.batch import Record
+from scalable.wire.records.header import decode_header
 
 TOPICS = "admin/v2/scalable"
 TOPIC = f"{TOPICS}/<str:tenant>/<str:namespace>/<str:topic>"
@@ -101,3 +105,13 @@ def spend_on_records(throttle: Throttle, records: Sequence[Record], *, max_value
         for record in records
     )
     throttle.spend(len(records), size_bytes)
+
+
+def count_stored(topic: TopicName, incarnation: int, batches: Sequence[Publish]) -> None:
+    """Add the batches that a request has stored to the statistics."""
+
+    def count() -> None:
+        for batch in batches:
+            sampler.count_in(topic, incarnation, batch, decode_header(batch.batch))
+
+    node.call_on_loop(count)  # The sampler is not thread-safe.

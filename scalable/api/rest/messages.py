@@ -4,12 +4,19 @@ from collections.abc import Sequence
 from dataclasses import astuple
 from typing import Annotated, Literal
 
-from asgiref.sync import async_to_sync
 from msgspec import UNSET, Meta, Raw, UnsetType
 from rest_framework.request import Request
 
 from scalable.api.core.parsing import Query, read_body
-from scalable.api.rest.common import TOPIC, Identifier, PageQuery, PageSize, TimeMs, spend_on_records
+from scalable.api.rest.common import (
+    TOPIC,
+    Identifier,
+    PageQuery,
+    PageSize,
+    TimeMs,
+    count_stored,
+    spend_on_records,
+)
 from scalable.api.rest.router import Router, require_json
 from scalable.domain.access import Permission, Scope, Subject
 from scalable.domain.attached import require_local
@@ -42,7 +49,6 @@ from scalable.domain.transactions import parse_transaction_id
 from scalable.node import fairness
 from scalable.node.limits import Throttle
 from scalable.node.runtime import node
-from scalable.node.sampling import sampler
 from scalable.services import segments as segment_service
 from scalable.services import transactions
 from scalable.services.access import authorization
@@ -55,9 +61,8 @@ from scalable.services.messages.search import Search
 from scalable.services.messages.values import decode_values
 from scalable.storage.types import ProducerRecord
 from scalable.wire import rest
-from scalable.wire.frames import Publish
 from scalable.wire.json_messages import JsonMessage, labels_to_json, value_to_json
-from scalable.wire.records.header import MAX_UNCOMPRESSED_BYTES, decode_header
+from scalable.wire.records.header import MAX_UNCOMPRESSED_BYTES
 
 api = Router("Messages")
 
@@ -343,7 +348,7 @@ def publish_messages(
     size_bytes = sum(message.size_bytes + len(message.record.key or "") for message in messages)
     Throttle.for_publishing(topic).admit(len(messages), size_bytes)
     published = publish(name=topic, messages=messages, append=append, transaction=transaction)
-    async_to_sync(count_load)(topic, published.incarnation, published.batches)
+    count_stored(topic, published.incarnation, published.batches)
     return {"messageIds": [{"segmentId": key, "offset": offset} for key, offset in published.message_ids]}
 
 
@@ -361,12 +366,6 @@ def _parse_messages(body: bytes) -> list[NewMessage]:
         except ValueError as error:
             raise MalformedBody(problem=f"{error}{location}") from error
     return messages
-
-
-async def count_load(name: TopicName, incarnation: int, batches: list[Publish]) -> None:
-    """Runs on the event loop, because the sampler is not thread-safe."""
-    for batch in batches:
-        sampler.count_in(name, incarnation, batch, decode_header(batch.batch))
 
 
 class SkipCorruptBatchQuery(Query):

@@ -3,13 +3,11 @@
 from typing import Annotated
 
 import msgspec
-from asgiref.sync import async_to_sync
 from msgspec import Meta
 from rest_framework.request import Request
 
 from scalable.api.core.parsing import Body, Query
-from scalable.api.rest.common import MAX_BIGINT, SUBSCRIPTION, TOPIC, TopicSelectorQuery
-from scalable.api.rest.messages import count_load
+from scalable.api.rest.common import MAX_BIGINT, SUBSCRIPTION, TOPIC, TopicSelectorQuery, count_stored
 from scalable.api.rest.router import Router
 from scalable.api.rest.segments import ReaderCheckpointBody, serialize_checkpoint
 from scalable.api.rest.topics import Properties
@@ -458,5 +456,5 @@ def receive_shipment(topic: TopicName, subject: Subject, request: Request) -> Sh
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise MalformedBody(problem=str(error)) from error
     received = inbound.receive(name=topic, shipment=shipment, role=subject.role)
-    async_to_sync(count_load)(topic, received.incarnation, received.batches)
+    count_stored(topic, received.incarnation, received.batches)
     return ShipmentReceipt(version=received.version)

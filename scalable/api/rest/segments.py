@@ -2,7 +2,6 @@
 
 import struct
 from collections.abc import Iterable
-from dataclasses import replace
 from typing import Annotated, cast
 
 from msgspec import Meta
@@ -32,13 +31,14 @@ from scalable.domain.errors import (
 )
 from scalable.domain.names import SegmentName, TopicName, validate_part
 from scalable.domain.subscriptions.checkpoint import Checkpoint
+from scalable.metadata.subscriptions import get_incarnation
 from scalable.metadata.timelines import current_timeline
-from scalable.node.limits import Throttle
+from scalable.node.delivery import DeliveryStages
 from scalable.services import segments as segment_service
 from scalable.services import timelines
 from scalable.services.messages import streams
 from scalable.services.subscriptions import cursors
-from scalable.storage.types import ReadResult, StoredBatch
+from scalable.storage.types import StoredBatch
 from scalable.wire import rest
 
 api = Router("Segments (system)")
@@ -248,20 +248,13 @@ class BatchesQuery(Query):
 )
 def read_batches(topic: TopicName, segment_id: int, query: BatchesQuery) -> BinaryResponse:
     """Read batches, each framed as base offset (u64), length (u32) and payload, big-endian."""
-    throttle = Throttle.for_delivery(topic)
-    throttle.admit()
-    room, room_bytes = throttle.measure_room()
     timeline = current_timeline()  # A read from Pulsar releases the connection.
-    page = streams.read_by_name(
-        name=topic,
-        incarnation=query.incarnation,
-        segment_id=segment_id,
-        offset=query.offset,
-        max_bytes=min(query.max_bytes, room_bytes),
-        max_batches=MAX_BATCHES,
+    incarnation = get_incarnation(topic)
+    if query.incarnation not in (None, incarnation):
+        raise TopicDeleted(topic=str(topic))
+    page = DeliveryStages(topic, incarnation, subscription=None).serve_request(
+        segment_id, query.offset, max_bytes=query.max_bytes, max_batches=MAX_BATCHES
     )
-    page = _end_after(page, messages=room)
-    throttle.spend(sum(each.count for each in page.batches), sum(len(each.payload) for each in page.batches))
     headers = {
         NEXT_OFFSET_HEADER: str(page.next_offset),
         START_OFFSET_HEADER: str(page.start_offset),
@@ -271,17 +264,6 @@ def read_batches(topic: TopicName, segment_id: int, query: BatchesQuery) -> Bina
         TIMELINE_HEADER: str(timeline),
     }
     return BinaryResponse(pack_batches(page.batches), content_type=BINARY_TYPE, headers=headers)
-
-
-def _end_after(page: ReadResult, *, messages: int) -> ReadResult:
-    """End a page with the batch that takes it to this many messages."""
-    for index, batch in enumerate(page.batches[:-1]):
-        messages -= batch.count
-        if messages <= 0:
-            return replace(
-                page, batches=page.batches[: index + 1], next_offset=batch.base_offset + batch.count
-            )
-    return page
 
 
 def pack_batches(batches: Iterable[StoredBatch]) -> bytes:

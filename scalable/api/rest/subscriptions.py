@@ -18,6 +18,7 @@ from scalable.api.rest.common import (
     Identifier,
     SegmentIdText,
     TimeMs,
+    count_stored,
     spend_on_records,
 )
 from scalable.api.rest.router import Router
@@ -675,7 +676,7 @@ def redrive(topic: TopicName, subscription: str, query: RedriveQuery, subject: S
         before_ms=None if query.before_ms is UNSET else query.before_ms,
         subject=subject,
     )
-    metrics.REDRIVEN.inc(result.redriven)
+    _count_redriven(topic, result)
     return {
         "redriven": result.redriven,
         "skipped": result.skipped,
@@ -726,5 +727,11 @@ def redrive_selected(
     result = redrive_service.redrive_selected(
         name=topic, subscription=subscription, dead_letter_topic=source, selection=selection, subject=subject
     )
-    metrics.REDRIVEN.inc(result.redriven)
+    _count_redriven(topic, result)
     return {"redriven": result.redriven, "skipped": result.skipped, "remaining": result.remaining}
+
+
+def _count_redriven(topic: TopicName, result: redrive_service.RedriveResult) -> None:
+    metrics.REDRIVEN.inc(result.redriven)
+    if result.published:
+        count_stored(topic, result.published.incarnation, result.published.batches)

@@ -2,35 +2,33 @@
 
 import asyncio
 import uuid
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Protocol
 
 from django.conf import settings
-from msgspec.structs import replace
 
 from scalable.domain.entries import EntryId
 from scalable.domain.errors import (
     ConsumerBusy,
     CursorReset,
-    ScalableError,
     SessionSuperseded,
     TermSuperseded,
     TopicDeleted,
 )
 from scalable.domain.names import TopicName
+from scalable.domain.ranges import subtract_ranges
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.node import fairness, memory
+from scalable.node.delivery import DeliveryStages, Prepared
 from scalable.node.leader import LedTopic, SessionState
-from scalable.node.limits import Throttle
 from scalable.node.notifier import Watch, notifier, segment_key, subscription_key, topic_key
 from scalable.node.runtime import node
-from scalable.node.sampling import sampler
 from scalable.services.controller.sessions import ConsumerSession, Leader, register_sole_consumer
 from scalable.services.messages import ordered
-from scalable.storage.pulsar import payloads
-from scalable.storage.types import OrderedBatch, OrderedLog, OrderedPage
+from scalable.storage.types import OrderedBatch, OrderedLog, OrderedPage, StoredBatch
 
 
 class OrderedSink(Protocol):
@@ -38,7 +36,56 @@ class OrderedSink(Protocol):
         """Wait until the client can take messages, and return how many."""
 
     async def deliver(self, batch: OrderedBatch) -> bool:
-        """Take a batch. Return False if the client is too slow to keep the rest of the page in memory."""
+        """Send a batch, and return whether the client is ready for another.
+
+        If it is not, the reader frees the other batches that it has read, and reads them again later.
+        """
+
+
+@dataclass(slots=True)
+class _OrderedRead:
+    """Reads the next batches, and acknowledges the covered messages instead of delivering them."""
+
+    topic: TopicName
+    incarnation: int
+    segment_id: int | None
+    subscription: SubscriptionRecord | None
+    offsets: Mapping[int, int]
+    max_messages: int
+    _page: OrderedPage = field(init=False)
+
+    def fetch(self) -> list[tuple[int, StoredBatch]]:
+        self._page = ordered.read(
+            name=self.topic,
+            incarnation=self.incarnation,
+            segment_id=self.segment_id,
+            subscription=self.subscription.name if self.subscription else None,
+            offsets=self.offsets,
+            max_messages=self.max_messages,
+        )
+        return [(key, stored) for key, stored, unread in self._page.batches if unread]
+
+    def assemble(self, prepared: Iterator[Prepared[StoredBatch]]) -> OrderedPage:
+        """End before an unreadable batch, or raise its error if it is the first."""
+        batches: list[OrderedBatch] = []
+        covered: dict[int, list[tuple[int, int]]] = {}
+        for key, stored, unread in self._page.batches:
+            each = next(prepared, None) if unread else Prepared(stored)
+            if each and each.error and not batches:
+                raise each.error
+            if each is None or each.error:
+                break
+            if each.covered:
+                covered.setdefault(key, []).extend(each.covered)
+            remaining = subtract_ranges(unread, each.covered) if each.covered else unread
+            batches.append(OrderedBatch(key, each.batch, remaining))
+        if covered and self.subscription:
+            ordered.acknowledge_covered(self.subscription, covered, _cursor_incarnations(self._page.logs))
+        return OrderedPage(self._page.logs, batches)
+
+
+def _cursor_incarnations(logs: Mapping[int, OrderedLog]) -> dict[int, int]:
+    return {key: log.cursor_incarnation or 0 for key, log in logs.items()}
 
 
 class OrderedReader:
@@ -57,9 +104,9 @@ class OrderedReader:
     ) -> None:
         self._topic, self.incarnation = topic, incarnation
         self.segment_id, self._subscription = segment_id, subscription
-        self._throttle = Throttle.for_delivery(topic)
+        self._stages = DeliveryStages(topic, incarnation, subscription)
         self.cursor_incarnations: dict[int, int] = {}
-        """Those under which it has read, by segment id."""
+        """The incarnation of each segment's cursor at the last read. A seek changes it."""
 
     async def run(self, offsets: Mapping[int, int], sink: OrderedSink) -> None:
         """Deliver from `offsets` until cancelled, or until a single segment has ended.
@@ -73,8 +120,7 @@ class OrderedReader:
             await self._wait_for_holds(watch)
             while True:
                 permits = await sink.wait_for_permits()
-                if not self._throttle.is_open:
-                    await self._throttle.wait()
+                await self._stages.wait_for_room()
                 watch.clear()
                 logs, has_read = await self._deliver_round(offsets, permits, sink)
                 offsets = {key: log.offset for key, log in logs.items()}
@@ -105,31 +151,20 @@ class OrderedReader:
             ordered.exists, target, incarnation=self.incarnation
         ):
             return None
-        page = await self._read(target.segment_id, None, {target.segment_id: target.offset}, 1)
-        found = [each for each in page.batches if each.unread and each.stored.base_offset <= target.offset]
-        return next(iter(await _add_payloads(found)), None)
+        offsets = {target.segment_id: target.offset}
+        read = _OrderedRead(self._topic, self.incarnation, target.segment_id, None, offsets, max_messages=1)
+        page = await DeliveryStages(self._topic, self.incarnation, subscription=None).read(read)
+        found = (each for each in page.batches if each.unread and each.stored.base_offset <= target.offset)
+        return next(found, None)
 
     async def _wait_for_holds(self, watch: Watch) -> None:
         while self._subscription is not None and await node.call(ordered.is_held, self._subscription):
             await watch.wait(settings.SCALABLE_WATCH_RESYNC_SECONDS)
 
-    async def _read(
-        self, segment_id: int | None, subscription: str | None, offsets: Mapping[int, int], max_messages: int
-    ) -> OrderedPage:
-        return await node.call(
-            ordered.read,
-            name=self._topic,
-            incarnation=self.incarnation,
-            segment_id=segment_id,
-            subscription=subscription,
-            offsets=offsets,
-            max_messages=max_messages,
-        )
-
     def _check_cursors(self, logs: Mapping[int, OrderedLog]) -> None:
         if self._subscription is None:
             return
-        current = {key: log.cursor_incarnation or 0 for key, log in logs.items()}
+        current = _cursor_incarnations(logs)
         for key, known in self.cursor_incarnations.items():
             if current.get(key, known) != known:
                 name = self._subscription.name
@@ -140,24 +175,21 @@ class OrderedReader:
         self, offsets: Mapping[int, int], permits: int, sink: OrderedSink
     ) -> tuple[dict[int, OrderedLog], bool]:
         """Return the logs with their next offsets, and whether there was anything to read."""
-        max_messages, max_bytes = self._throttle.measure_room()
-        name = self._subscription.name if self._subscription else None
+        room, max_bytes = self._stages.measure_room()
+        read = _OrderedRead(
+            self._topic, self.incarnation, self.segment_id, self._subscription, offsets, min(permits, room)
+        )
         with memory.outgoing.reservation() as reservation:
             await reservation.acquire(ordered.PAGE_BYTES)
-            logs, batches = await self._read(self.segment_id, name, offsets, min(permits, max_messages))
+            logs, batches = await self._stages.read(read, reservation)
             self._check_cursors(logs)
-            if any(batch.stored.location for batch in batches):
-                reservation.release()  # An outage of Pulsar must not stop the role's other topics.
-                batches = await _add_payloads(batches)
             for batch in batches:
                 await fairness.current().wait_for_time_slice()
                 key, stored, unread = batch
                 logs[key] = logs[key]._replace(offset=stored.base_offset + stored.count)
                 if messages := sum(end - first for first, end in unread):
-                    size = len(stored.payload)
-                    max_bytes -= size
-                    self._throttle.spend(messages, size)
-                    sampler.count_out(self._topic, self.incarnation, key, messages=messages, size=size)
+                    max_bytes -= len(stored.payload)
+                    self._stages.record([(key, messages, len(stored.payload))])
                     if not await sink.deliver(batch) or max_bytes <= 0:
                         break
         return logs, bool(batches)
@@ -171,25 +203,6 @@ def _watch_only(watch: Watch, keys: set[str]) -> bool:
     for key in keys - watched:
         watch.add(key)
     return not keys <= watched
-
-
-async def _add_payloads(batches: list[OrderedBatch]) -> list[OrderedBatch]:
-    """Read the payloads that are in Pulsar. End before an unreadable batch, or raise if it is the first."""
-    if not (locations := [batch.stored.location for batch in batches if batch.stored.location]):
-        return batches
-    entries = await payloads.download_async(
-        locations, timeout_seconds=settings.SCALABLE_PULSAR_TIMEOUT_SECONDS
-    )
-    filled: list[OrderedBatch] = []
-    for batch in batches:
-        try:
-            payload = payloads.get_payload(batch.segment_id, batch.stored, entries)
-        except ScalableError:
-            if not filled:
-                raise
-            break
-        filled.append(batch._replace(stored=replace(batch.stored, payload=payload, location=None)))
-    return filled
 
 
 # Members
@@ -256,9 +269,9 @@ class Member:
 
 
 class SoleMember(Member):
-    """Owns all segments of a STREAM subscription. Those that accept standbys form a line.
+    """Owns all segments of a STREAM subscription. Standbys take over in the order of their arrival.
 
-    Only the first in line registers. Standbys would make the autoscaler add segments in vain.
+    Only the active member registers. Standbys would make the autoscaler add segments in vain.
     """
 
     def __init__(
@@ -271,18 +284,18 @@ class SoleMember(Member):
         accepts_standbys: bool,
     ) -> None:
         """Raises ConsumerBusy."""
-        first = _first_in_line(subscription)
+        first = _find_active(subscription)
         if first is not None and not (accepts_standbys and first._accepts_standbys):
             raise ConsumerBusy(subscription=subscription.name)
         super().__init__(topic, subscription, name, fail)
         self._accepts_standbys: bool = accepts_standbys
-        self._has_turn = asyncio.Event()
+        self._is_active = asyncio.Event()
         if first is None:
-            self._has_turn.set()
+            self._is_active.set()
 
     @property
     def is_standby(self) -> bool:
-        return not self._has_turn.is_set()
+        return not self._is_active.is_set()
 
     @property
     def is_alone(self) -> bool:
@@ -290,7 +303,7 @@ class SoleMember(Member):
 
     async def join(self) -> None:
         """Wait for the earlier members to leave, and register."""
-        await self._has_turn.wait()
+        await self._is_active.wait()
         await super().join()
 
     async def _register(self, leader: Leader, session: ConsumerSession) -> None:
@@ -303,10 +316,10 @@ class SoleMember(Member):
         try:
             await super().leave()
         finally:
-            if following := _first_in_line(self._subscription):
-                following._has_turn.set()
+            if following := _find_active(self._subscription):
+                following._is_active.set()
 
 
-def _first_in_line(subscription: SubscriptionRecord) -> SoleMember | None:
+def _find_active(subscription: SubscriptionRecord) -> SoleMember | None:
     members = _members.get(subscription.subscription_id, {}).values()
     return next((member for member in members if isinstance(member, SoleMember)), None)

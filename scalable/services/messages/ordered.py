@@ -9,6 +9,7 @@ from django.db import transaction
 
 from scalable.domain.entries import EntryId, bit_ranges
 from scalable.domain.errors import (
+    PositionInvalid,
     ScalableError,
     SegmentStoreMissing,
     SessionSuperseded,
@@ -23,7 +24,7 @@ from scalable.services.controller.sessions import ConsumerSession
 from scalable.services.messages.appends import not_found_error
 from scalable.services.subscriptions.reconcile import reconcile_drained
 from scalable.storage.registry import get_storage
-from scalable.storage.types import MAX_PENDING_RANGES, OrderedPage, SegmentKey
+from scalable.storage.types import MAX_PENDING_RANGES, OrderedPage, Ranges, SegmentKey
 
 PAGE_BYTES = 1024 * 1024
 PAGE_BATCHES = 512
@@ -142,31 +143,56 @@ def acknowledge(
     Ids that name no stored entry are ignored, as in Pulsar. Raises SessionSuperseded unless `owner` is
     registered, CursorReset if a cursor has another incarnation, SubscriptionNotFound or PositionInvalid.
     """
-    storage, incarnation = get_storage(), subscription.incarnation
-    reached = {}
     with transaction.atomic():
         subscriptions.lock(subscription.subscription_id)
         if owner is not None:
             known = subscriptions.session_ids(subscription.subscription_id, [owner.consumer])
             if known.get(owner.consumer) != owner.session_id:
                 raise SessionSuperseded(consumer=owner.consumer)
-        found = _find_ranges(subscription, entries, cumulative)
-        if len(found) > 1:
-            storage.lock_cursors(
-                incarnation=incarnation, segment_ids=list(found), subscription=subscription.name
-            )
-        for segment_id, ranges in found.items():
-            with suppress(SegmentStoreMissing):  # Retention has just pruned it.
-                reached[segment_id] = storage.acknowledge_ranges(
-                    SegmentKey(incarnation, segment_id),
-                    subscription=subscription.name,
-                    generation=None,
-                    ranges=merge_ranges(ranges),
-                    incarnation=cursor_incarnations.get(segment_id),
-                    max_ahead=MAX_PENDING_RANGES,
-                ).position
-    # Look for seals after the commit. The worker that commits a later seal sees these acknowledgements.
-    for segment_id in storage.find_ended(incarnation=incarnation, positions=reached):
+        reached = _store(subscription, _find_ranges(subscription, entries, cumulative), cursor_incarnations)
+    _report_drained(subscription, reached)
+
+
+def acknowledge_covered(
+    subscription: SubscriptionRecord, covered: Mapping[int, Ranges], cursor_incarnations: Mapping[int, int]
+) -> None:
+    """Acknowledge the offsets that the replication filter has dropped, by segment id.
+
+    Raises CursorReset or SubscriptionNotFound.
+    """
+    # A consumer can be too far ahead of its last acknowledgement. The stored progress still covers these.
+    with suppress(PositionInvalid):
+        with transaction.atomic():
+            subscriptions.lock(subscription.subscription_id)
+            reached = _store(subscription, covered, cursor_incarnations)
+        _report_drained(subscription, reached)
+
+
+def _store(
+    subscription: SubscriptionRecord, offsets: Mapping[int, Ranges], cursor_incarnations: Mapping[int, int]
+) -> dict[int, int]:
+    """Return the new positions. The caller holds the subscription's lock."""
+    storage, incarnation, reached = get_storage(), subscription.incarnation, {}
+    if len(offsets) > 1:
+        storage.lock_cursors(
+            incarnation=incarnation, segment_ids=list(offsets), subscription=subscription.name
+        )
+    for segment_id, ranges in offsets.items():
+        with suppress(SegmentStoreMissing):  # Retention has just pruned it.
+            reached[segment_id] = storage.acknowledge_ranges(
+                SegmentKey(incarnation, segment_id),
+                subscription=subscription.name,
+                generation=None,
+                ranges=merge_ranges(ranges),
+                incarnation=cursor_incarnations.get(segment_id),
+                max_ahead=MAX_PENDING_RANGES,
+            ).position
+    return reached
+
+
+def _report_drained(subscription: SubscriptionRecord, reached: Mapping[int, int]) -> None:
+    """Call this after the commit. The worker that commits a later seal then sees the acknowledgements."""
+    for segment_id in get_storage().find_ended(incarnation=subscription.incarnation, positions=reached):
         reconcile_drained(subscription=subscription, segment_id=segment_id, position=reached[segment_id])
 
 

@@ -32,7 +32,7 @@ from scalable.metadata.subscriptions import get_incarnation
 from scalable.services import audit, quotas, schemas
 from scalable.services.decoding import Scan
 from scalable.services.messages import appends
-from scalable.services.messages.publish import NewMessage, publish
+from scalable.services.messages.publish import NewMessage, Published, publish
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.subscriptions import roles
 from scalable.services.subscriptions.backlog import read_batches
@@ -68,6 +68,7 @@ class RedriveResult(NamedTuple):
     skipped: int
     remaining: int
     before_ms: int = 0
+    published: Published | None = None
 
 
 def redrive(
@@ -204,11 +205,10 @@ class _Attempt(ABC):
 
     def run(self) -> RedriveResult:
         if self._messages:
-            publish(name=self._route.name, messages=self._messages, append=self._append)
-        else:
-            with self._advance():
-                pass
-        return self._result
+            published = publish(name=self._route.name, messages=self._messages, append=self._append)
+            return self._result._replace(published=published)
+        with self._advance():
+            return self._result
 
     def _append(self, name: TopicName, request: AppendRequest) -> list[AppendResult]:
         quotas.admit(request.incarnation, [batch.payload for batch in request.batches])

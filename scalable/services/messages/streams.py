@@ -5,8 +5,6 @@ from dataclasses import dataclass
 
 from scalable.domain.errors import (
     ScalableError,
-    SegmentStoreMissing,
-    TopicDeleted,
 )
 from scalable.domain.names import TopicName
 from scalable.domain.producers import DeduplicationExpiry
@@ -83,18 +81,6 @@ def append(
     return appends.append(name, request, admitted=admitted)
 
 
-def read(
-    *, name: TopicName, incarnation: int, segment_id: int, offset: int, max_bytes: int, max_batches: int
-) -> ReadResult:
-    """Read a segment's batches starting at an offset. Raises SegmentNotFound or TopicDeleted."""
-    try:
-        return get_storage().read(
-            SegmentKey(incarnation, segment_id), offset=offset, max_bytes=max_bytes, max_batches=max_batches
-        )
-    except SegmentStoreMissing as error:
-        raise not_found_error(name, incarnation, segment_id) from error
-
-
 def read_index(
     *, name: TopicName, incarnation: int, requests: Sequence[ReadRequest], max_bytes: int, max_batches: int
 ) -> list[ReadResult | ScalableError]:
@@ -109,32 +95,6 @@ def read_index(
         page or not_found_error(name, incarnation, request.segment_id)
         for request, page in zip(requests, pages, strict=False)
     ]
-
-
-def read_by_name(
-    *,
-    name: TopicName,
-    segment_id: int,
-    offset: int,
-    max_bytes: int,
-    max_batches: int,
-    incarnation: int | None = None,
-) -> ReadResult:
-    """Read batches by topic name. If `incarnation` is set, the topic must match it.
-
-    Raises TopicNotFound, SegmentNotFound or TopicDeleted.
-    """
-    current = subscriptions.get_incarnation(name)
-    if incarnation not in (None, current):
-        raise TopicDeleted(topic=str(name))
-    return read(
-        name=name,
-        incarnation=current,
-        segment_id=segment_id,
-        offset=offset,
-        max_bytes=max_bytes,
-        max_batches=max_batches,
-    )
 
 
 def acknowledge_many(*, subscription: SubscriptionRecord, acks: Sequence[Ack]) -> list[int | ScalableError]:

@@ -6,17 +6,13 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from contextlib import suppress
 from dataclasses import replace
 from functools import cached_property
-from itertools import takewhile
 from operator import attrgetter
 from sys import maxsize
 from typing import NamedTuple
 
 from scalable.domain.errors import (
     BatchInvalid,
-    CursorReset,
-    ScalableError,
     SegmentStoreMissing,
-    SubscriptionNotFound,
     TopicDeleted,
 )
 from scalable.domain.keyspace import FULL_RANGE, bucket_hash, key_hash, segment_hash
@@ -52,10 +48,7 @@ from scalable.storage.registry import get_storage
 from scalable.storage.types import (
     BatchOrigin,
     ClaimedBatch,
-    ClaimedRange,
     CursorBacklog,
-    ReadRequest,
-    ReadResult,
     SegmentKey,
     Span,
     StoredBatch,
@@ -471,15 +464,15 @@ def _read_sources(topic: TopicStreams) -> dict[str, SourceState]:
 # A cursor stops at the first uncovered message. Without this filter, one slow origin stream would make a
 # consumer repeat the later messages of all the other streams in the segment.
 
-MAX_PAGE_BATCHES = 1_024
-
 
 class DeliveryFilter:
-    """Filters one read or claim, given its batches as (segment id, base offset). Raises TopicNotFound."""
+    """Filters one read or claim, given its batches with their segment ids. Raises TopicNotFound."""
 
-    def __init__(self, subscription: SubscriptionRecord, batches: Sequence[tuple[int, int]]) -> None:
-        self._subscription, self._topic = subscription, TopicStreams(subscription.incarnation)
-        spans = [(key, range(offset, offset + 1)) for key, offset in set(batches)]
+    def __init__(
+        self, subscription: SubscriptionRecord, batches: Sequence[tuple[int, StoredBatch | ClaimedBatch]]
+    ) -> None:
+        self._topic = TopicStreams(subscription.incarnation)
+        spans = list({(key, range(batch.base_offset, batch.base_offset + 1)) for key, batch in batches})
         state = progress_metadata.find_state(subscription.subscription_id) if spans else None
         self._sources = {
             (key, batch.base_offset): batch
@@ -491,115 +484,45 @@ class DeliveryFilter:
         self._progress = progress_metadata.read(subscription.subscription_id, streams)
         self.budget = Budget()
 
-    def filter_page(self, request: ReadRequest, page: ReadResult) -> ReadResult:
-        """Remove the covered messages. Readers pass the resulting gaps like those of aborted transactions.
-
-        The page ends early if the budget is spent.
-        """
-        kept: list[StoredBatch] = []
-        for batch in page.batches:
-            uncovered = self._find_uncovered(request.segment_id, batch, may_decode=True)
-            runs = [run for run in uncovered if run.stop > request.offset]
-            kept += self._cut(batch, runs[:MAX_PAGE_BATCHES])
-            if len(kept) >= MAX_PAGE_BATCHES:
-                return replace(page, batches=tuple(kept), next_offset=kept[-1].base_offset + kept[-1].count)
-            if self.budget.is_spent:
-                return replace(page, batches=tuple(kept), next_offset=batch.base_offset + batch.count)
-        return replace(page, batches=tuple(kept))
-
-    def filter_claim(self, segment_id: int, cursor_incarnation: int, batch: ClaimedBatch) -> ClaimedBatch:
-        """Acknowledge the covered messages, and return the batch with its remaining ranges, if any.
-
-        Once the budget is spent, a batch that only decoding could divide is delivered again in full.
-        """
-        runs = self._find_uncovered(segment_id, batch, may_decode=not self.budget.is_spent)
-        parts = [part for claimed in batch.ranges for part in _divide(claimed, runs)]
-        if covered := [(part.first, part.end) for part, is_covered in parts if is_covered]:
-            with suppress(CursorReset, SegmentStoreMissing, SubscriptionNotFound):  # The claims are gone too.
-                get_storage().acknowledge_ranges(
-                    SegmentKey(self._topic.incarnation, segment_id),
-                    subscription=self._subscription.name,
-                    generation=None,
-                    ranges=covered,
-                    incarnation=cursor_incarnation,
-                )
-        return replace(batch, ranges=tuple(part for part, is_covered in parts if not is_covered))
-
-    def _find_uncovered(
-        self, segment_id: int, batch: StoredBatch | ClaimedBatch, *, may_decode: bool
-    ) -> list[range]:
+    def find_covered(self, segment_id: int, batch: StoredBatch | ClaimedBatch) -> Ranges:
+        """Return the batch's offsets that the progress covers. Decoding it is charged to `budget`."""
         source = self._sources.get((segment_id, batch.base_offset))
         if source is None:
-            return [range(batch.base_offset, batch.base_offset + batch.count)]
-        return find_uncovered(
-            self._progress, source, lambda each: self._identify(each, batch.payload) if may_decode else []
-        )
+            return ()
+        runs = find_uncovered(self._progress, source, lambda each: self._identify(each, batch.payload))
+        uncovered = tuple((run.start, run.stop) for run in runs)
+        return subtract_ranges([(source.base_offset, source.end_offset)], uncovered)
 
     def _identify(self, source: SourceBatch, payload: bytes) -> list[tuple[int, int]]:
         self.budget.charge(payload)
         return self._topic.identify(source, payload)
 
-    def _cut(self, batch: StoredBatch, runs: Sequence[range]) -> list[StoredBatch]:
-        """Return one batch per run, or the whole batch if it cannot be cut."""
-        if not runs or len(runs[0]) == batch.count:
-            return [batch] if runs else []
-        self.budget.charge(batch.payload)
+
+def cut_batch(batch: StoredBatch, runs: Sequence[range], *, key_shared: bool) -> list[StoredBatch]:
+    """Return one batch per run of offsets, or the whole batch if it cannot be cut."""
+    try:
         base, header, records = batch.base_offset, decode_header(batch.payload), decode_batch(batch.payload)
-        if self._subscription.key_shared:
-            # A keyless message's entry bucket depends on its batch. All owners must agree on the bucket.
-            by_key = [None if each.key_hash is None else bucket_hash(each.key_hash) for each in records]
-            if by_key != record_bucket_hashes(batch.payload, base_offset=base):
-                return [batch]
-        parts = []
-        for run in runs:
-            selected = records[run.start - base : run.stop - base]
-            try:
-                payload = encode_batch(
-                    selected,
-                    published_at_ms=header.published_at_ms,
-                    codec=header.codec,
-                    attributes=header.attributes,
-                )
-            except BatchInvalid:
-                return [batch]
-            parts.append(
-                StoredBatch(run.start, len(run), payload, batch.origin, timestamp_us=batch.timestamp_us)
+    except BatchInvalid:  # The consumer reports a corrupt batch with its location.
+        return [batch]
+    if key_shared:
+        # A keyless message's entry bucket depends on its batch. All owners must agree on the bucket.
+        by_key = [None if each.key_hash is None else bucket_hash(each.key_hash) for each in records]
+        if by_key != record_bucket_hashes(batch.payload, base_offset=base):
+            return [batch]
+    parts = []
+    for run in runs:
+        selected = records[run.start - base : run.stop - base]
+        try:
+            payload = encode_batch(
+                selected,
+                published_at_ms=header.published_at_ms,
+                codec=header.codec,
+                attributes=header.attributes,
             )
-        return parts
-
-
-def _divide(claimed: ClaimedRange, uncovered: Sequence[range]) -> Iterator[tuple[ClaimedRange, bool]]:
-    """Yield the consecutive parts of a claim, and whether each is covered."""
-    position = claimed.first
-    for run in uncovered:
-        first, end = max(run.start, claimed.first), min(run.stop, claimed.end)
-        if first < end:
-            if position < first:
-                yield claimed._replace(first=position, end=first), True
-            yield claimed._replace(first=first, end=end), False
-            position = end
-    if position < claimed.end:
-        yield claimed._replace(first=position), True
-
-
-def filter_pages(
-    subscription: SubscriptionRecord,
-    requests: Sequence[ReadRequest],
-    pages: Sequence[ReadResult | ScalableError],
-) -> list[ReadResult | ScalableError]:
-    """Filter the result of a stream read. Like the read, this can leave out the last pages."""
-    pairs = list(zip(requests, pages, strict=False))
-    batches = [
-        (request.segment_id, batch.base_offset)
-        for request, page in pairs
-        if isinstance(page, ReadResult)
-        for batch in page.batches
-    ]
-    delivery = DeliveryFilter(subscription, batches)
-    return [
-        delivery.filter_page(request, page) if isinstance(page, ReadResult) else page
-        for request, page in takewhile(lambda _: not delivery.budget.is_spent, pairs)
-    ]
+        except BatchInvalid:
+            return [batch]
+        parts.append(StoredBatch(run.start, len(run), payload, batch.origin, timestamp_us=batch.timestamp_us))
+    return parts
 
 
 # Portable checkpoints

@@ -3,8 +3,6 @@
 import dataclasses
 from collections.abc import Mapping, Sequence
 
-from msgspec.structs import replace
-
 from scalable.domain.errors import PulsarUnavailable, SegmentStoreMissing, StoredBatchLost
 from scalable.storage.postgres.base import PostgresBase, key_parameters, range_parameters
 from scalable.storage.pulsar import payloads
@@ -283,4 +281,4 @@ class SegmentLog(PostgresBase):
             return None
         batch = StoredBatch(row[0], row[1], row[2], row[3], row[4] and EntryLocation(*row[4]))
         entries = payloads.download([batch.location]) if batch.location else {}
-        return replace(batch, payload=payloads.get_payload(key.segment_id, batch, entries), location=None)
+        return payloads.fill(key.segment_id, batch, entries)

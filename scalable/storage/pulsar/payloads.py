@@ -14,6 +14,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import replace
 from time import monotonic
+from typing import TypeVar
 
 import msgspec
 from django.conf import settings
@@ -25,6 +26,8 @@ from scalable.storage.pulsar.downloader import TIMED_OUT, Downloader, Entries, F
 from scalable.storage.pulsar.uploader import Uploader
 from scalable.storage.types import AppendRequest, ClaimedBatch, EntryLocation, ReadResult, StoredBatch
 from scalable.utils.threads import release_before_waiting
+
+B = TypeVar("B", StoredBatch, ClaimedBatch)
 
 # Transfers
 #
@@ -186,17 +189,23 @@ def get_payload(segment_id: int, batch: StoredBatch | ClaimedBatch, entries: Ent
     raise PulsarUnavailable(problem=outcome.problem)
 
 
+def fill(segment_id: int, batch: B, entries: Entries) -> B:
+    """Return the batch with its payload. Raises PulsarUnavailable or StoredBatchLost."""
+    if batch.location is None:
+        return batch
+    return msgspec.structs.replace(batch, payload=get_payload(segment_id, batch, entries), location=None)
+
+
 def fill_page(segment_id: int, page: ReadResult, entries: Entries) -> ReadResult:
     """Add the payloads. The page ends before an unreadable batch, or raises its error if it is the first."""
     batches: list[StoredBatch] = []
     for batch in page.batches:
         try:
-            payload = get_payload(segment_id, batch, entries)
+            batches.append(fill(segment_id, batch, entries))
         except ScalableError:
             if not batches:
                 raise
             return replace(page, batches=tuple(batches), next_offset=batch.base_offset)
-        batches.append(msgspec.structs.replace(batch, payload=payload, location=None))
     return replace(page, batches=tuple(batches))
 
 

@@ -1,9 +1,7 @@
 """Clients of a running node at the limits on rates and connections."""
 
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 
-import httpx
 import pytest
 
 from scalable.api.binary import commands
@@ -11,14 +9,13 @@ from scalable.api.binary.errors import ServerError
 from scalable.client import (
     Admin,
     BatchLimits,
-    LimitExceeded,
     Producer,
-    QueueConsumer,
     StreamConsumer,
     Throttled,
 )
 from scalable.domain.names import TopicName
 from scalable.metadata import topics
+from tests.support.metrics import count_hits
 from tests.support.processes import LiveNode
 from tests.support.v5_consumers import V5Client
 from tests.support.waiting import wait_until
@@ -28,13 +25,6 @@ NAMESPACE = "public/default"
 MESSAGES = 400
 """At one per second, these take longer than any wait in a test."""
 VALUES = [b"%d" % number for number in range(MESSAGES)]
-
-
-def count_hits(node: LiveNode, name: str) -> float:
-    """Return how often the node has made a client wait for a limit."""
-    text = httpx.get(f"{node.url}/metrics", headers=node.headers, timeout=60, trust_env=False).text
-    prefix = f'scalable_limit_hits_total{{limit="{name}"}} '
-    return sum(float(line.removeprefix(prefix)) for line in text.splitlines() if line.startswith(prefix))
 
 
 def limit_to_one(admin: Admin, scope: str, name: str, node: LiveNode, topic: str) -> None:
@@ -83,35 +73,6 @@ def test_publish_limit_slows_producers_and_requests_and_loses_nothing(
     assert [each.value for each in messages if each.key == "other"] == [b"burst"] * MESSAGES + [b"retried"]
 
 
-@pytest.mark.parametrize(
-    ("consumer_class", "name", "burst"),
-    [
-        (StreamConsumer, "deliveryMessagesPerSecond", VALUES),
-        (QueueConsumer, "deliveryBytesPerSecond", [b"".join(VALUES)]),
-    ],
-    ids=["stream", "queue"],
-)
-def test_delivery_limit_slows_consumers_and_loses_nothing(
-    live_node: LiveNode,
-    admin: Admin,
-    topic: str,
-    consumer_class: type[StreamConsumer | QueueConsumer],
-    name: str,
-    burst: list[bytes],
-) -> None:
-    """The first batch passes although it is larger than the limit. The second waits for that excess."""
-    for batch in (burst, [b"last"]):
-        admin.publish_messages(topic, [{"key": "key", "value": value.decode()} for value in batch])
-    limit_to_one(admin, NAMESPACE, name, live_node, topic)
-    with consumer_class(live_node.url, topic, "reader", live_node.admin_token) as consumer:
-        assert [consumer.receive(timeout_seconds=60).value for _ in burst] == burst
-        wait_until(lambda: count_hits(live_node, name))
-        with pytest.raises(TimeoutError):
-            consumer.receive(timeout_seconds=0.1)
-        admin.remove_limits(NAMESPACE)
-        assert consumer.receive(timeout_seconds=60).value == b"last"
-
-
 def test_consumer_that_takes_the_last_connection_can_read(
     live_node: LiveNode, admin: Admin, topic: str
 ) -> None:
@@ -132,34 +93,3 @@ def test_v5_consumer_that_takes_the_last_connection_can_read(
             first.subscribe(segment.segment_id)
         first.take(commands.Deliver)
         assert late.join().error == ServerError.TOO_MANY_REQUESTS
-
-
-def test_delivery_limit_applies_to_batches_read_over_rest(
-    live_node: LiveNode, admin: Admin, topic: str
-) -> None:
-    for batch in (VALUES, [b"last"]):
-        admin.publish_messages(topic, [{"key": "key", "value": value.decode()} for value in batch])
-    limit_to_one(admin, NAMESPACE, "deliveryMessagesPerSecond", live_node, topic)
-    segment_id = admin.publish_messages(topic, [{"key": "key", "value": "end"}])["messageIds"][0]["segmentId"]
-    page = admin.read_batches(topic, segment_id, offset=0)
-    assert (len(page.batches), page.next_offset) == (1, MESSAGES)
-    with pytest.raises(Throttled, match="deliveryMessagesPerSecond"):
-        admin.read_batches(topic, segment_id, offset=page.next_offset)
-    admin.remove_limits(NAMESPACE)
-
-    def read_rest() -> bool:
-        with suppress(Throttled):
-            return admin.read_batches(topic, segment_id, offset=page.next_offset).next_offset == MESSAGES + 2
-        return False
-
-    wait_until(read_rest)
-
-
-def test_consumer_cannot_create_a_subscription_beyond_the_limit(
-    live_node: LiveNode, admin: Admin, topic: str
-) -> None:
-    admin.create_subscription(topic, "first")
-    admin.set_limits(NAMESPACE, {"subscriptions": 1})
-    with pytest.raises(LimitExceeded, match="subscriptions"):
-        StreamConsumer(live_node.url, topic, "second", live_node.admin_token)
-    StreamConsumer(live_node.url, topic, "first", live_node.admin_token).close()

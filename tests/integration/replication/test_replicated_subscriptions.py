@@ -12,15 +12,16 @@ from scalable.domain.replication import Coverage
 from scalable.metadata import subscriptions as subscription_metadata
 from scalable.metadata.replication import progress as progress_metadata
 from scalable.metadata.subscriptions import SubscriptionRecord
+from scalable.node import delivery
 from scalable.node.cluster_metrics import replicated_subscription_metrics
 from scalable.services import quotas, retention
 from scalable.services.access.authorization import mint_token
 from scalable.services.replication import progress, rules, subscriptions
-from scalable.services.replication.progress import filter_pages, read_timelines
+from scalable.services.replication.progress import DeliveryFilter, read_timelines
 from scalable.services.segments import skip_corrupt_batch
 from scalable.services.subscriptions import seek
 from scalable.storage.registry import get_storage
-from scalable.storage.types import ReadRequest, ReadResult, SegmentKey
+from scalable.storage.types import ReadRequest, SegmentKey
 from scalable.utils.budget import Budget
 from scalable.wire.records.batch import decode_batch
 from tests.support.replication import NAMESPACE, TOPIC, Link, Message, Site, by_key
@@ -69,8 +70,8 @@ def backlog(site: Site) -> int:
     return admin(site).get_subscription(TOPIC, "s")["msgBacklog"]
 
 
-def deliverable(site: Site) -> list[Message]:
-    """Return what a consumer would receive."""
+def unacknowledged(site: Site) -> list[Message]:
+    """Return the messages after the cursors that the exchanged progress does not cover."""
     requests = [ReadRequest(*each) for each in sorted(positions(site).items())]
     subscription, messages = record(site), []
     with site:
@@ -79,11 +80,14 @@ def deliverable(site: Site) -> list[Message]:
             stored = get_storage().read(
                 key, offset=request.offset, max_bytes=2**30, max_batches=1_000, kept=True
             )
-            (page,) = filter_pages(subscription, [request], [stored])
-            assert isinstance(page, ReadResult)
-            for batch in page.batches:
-                records = decode_batch(batch.payload)[max(0, request.offset - batch.base_offset) :]
-                messages += [Message(each.key, each.value) for each in records]
+            replicas = DeliveryFilter(subscription, [(key.segment_id, each) for each in stored.batches])
+            for batch in stored.batches:
+                done = [(0, request.offset), *replicas.find_covered(key.segment_id, batch)]
+                messages += [
+                    Message(each.key, each.value)
+                    for offset, each in enumerate(decode_batch(batch.payload), start=batch.base_offset)
+                    if not any(first <= offset < end for first, end in done)
+                ]
     return by_key(messages)
 
 
@@ -112,13 +116,13 @@ def test_failover_and_failback_over_one_link(
     sent += east.produce(60)
     consume(east, {0: 30})
     run(link)
-    assert deliverable(west) == by_key(sent[30:])
+    assert unacknowledged(west) == by_key(sent[30:])
     assert backlog(west) == 130
 
     consume(west, {2: positions(west)[2] + 5})
     run(link, steps=1)
-    assert deliverable(east) == deliverable(west)
-    assert len(deliverable(east)) == 125
+    assert unacknowledged(east) == unacknowledged(west)
+    assert len(unacknowledged(east)) == 125
 
     consume(west)
     with west:  # Retention deletes the batches before the next exchange.
@@ -137,10 +141,10 @@ def test_slow_stream_does_not_cause_repeats_of_the_others(east: Site, west: Site
     east.produce(50)
     consume(east)
     run(link)
-    assert (backlog(west), deliverable(west)) == (53, by_key(only_west))
+    assert (backlog(west), unacknowledged(west)) == (53, by_key(only_west))
 
     run(back := west.replicate_to(east))
-    assert deliverable(east) == by_key(only_west)
+    assert unacknowledged(east) == by_key(only_west)
     consume(east)
     with east:
         set_retention(east.topic, 0)
@@ -159,14 +163,10 @@ def test_filter_ends_a_page_when_its_budget_is_spent(
     east.produce(4)
     consume(east, {0: 2})
     run(link)
-    monkeypatch.setattr(progress, "Budget", partial(Budget, batches=1))
-    subscription, request = record(west), ReadRequest(0, 0)
+    monkeypatch.setattr(delivery, "Budget", partial(Budget, batches=1))
+    stages = delivery.DeliveryStages(TOPIC, west.topic.incarnation, record(west))
     with west:
-        stored = get_storage().read(
-            SegmentKey(subscription.incarnation, 0), offset=0, max_bytes=2**20, max_batches=9
-        )
-        (page,) = filter_pages(subscription, [request, request], [stored, stored])
-    assert isinstance(page, ReadResult)
+        page = stages.serve_request(0, 0, max_bytes=2**20, max_batches=9)
     assert ([(each.base_offset, each.count) for each in page.batches], page.next_offset) == (
         [(0, 1), (3, 2)],
         5,
@@ -178,7 +178,7 @@ def test_progress_applies_to_later_messages_without_the_peer(east: Site, west: S
     sent = east.produce(20)
     consume(east, {0: 15})
     link.step()
-    assert (backlog(west), deliverable(west)) == (20, by_key(sent[15:]))
+    assert (backlog(west), unacknowledged(west)) == (20, by_key(sent[15:]))
     with west:
         subscriptions.sweep(seconds=60)
     assert backlog(west) == 5
@@ -212,7 +212,7 @@ def test_lowest_bucket_decides_and_evicted_messages_do_not_count(east: Site, wes
         quotas.enforce_size(east.topic.incarnation)
     assert positions(east) == {0: 20}
     run(link)
-    assert deliverable(west) == by_key(sent)
+    assert unacknowledged(west) == by_key(sent)
 
 
 def test_peer_cannot_acknowledge_future_messages(east: Site, west: Site, link: Link) -> None:
@@ -228,7 +228,7 @@ def test_peer_cannot_acknowledge_future_messages(east: Site, west: Site, link: L
     later = east.produce(5)
     east.split(0)
     later += east.produce(20)
-    assert deliverable(east) == by_key(later)
+    assert unacknowledged(east) == by_key(later)
 
 
 def test_backward_seek_stays_local(
@@ -239,7 +239,7 @@ def test_backward_seek_stays_local(
     consume(east)
     admin(east).seek(TOPIC, "s", 0)
     run(link)
-    assert (deliverable(east), backlog(west)) == (by_key(sent), 0)
+    assert (unacknowledged(east), backlog(west)) == (by_key(sent), 0)
 
     sent += east.produce(5)
     consume(east)
@@ -256,7 +256,7 @@ def test_backward_seek_stays_local(
         patch.setattr(progress.TopicStreams, "pass_covered", seek_after_planning)
         subscriptions.sweep(seconds=60)
     run(link)
-    assert (backlog(east), deliverable(west)) == (0, by_key(sent))
+    assert (backlog(east), unacknowledged(west)) == (0, by_key(sent))
 
 
 def test_peer_progress_waits_for_a_local_transaction_and_leaves_consumers_their_segments(
@@ -399,11 +399,11 @@ def test_old_progress_does_not_cover_reused_offsets(
     sent = east.produce(10)
     back.take_over()
     run(back)
-    assert deliverable(east) == by_key(sent)
+    assert unacknowledged(east) == by_key(sent)
     if not replicated_before_restore:  # The installation keeps its id.
         link.take_over()
         run(link, back)
-        assert deliverable(east) == deliverable(west) == by_key(sent)
+        assert unacknowledged(east) == unacknowledged(west) == by_key(sent)
 
 
 def test_peer_does_not_acknowledge_the_messages_of_a_gap(east: Site, west: Site, link: Link) -> None:
@@ -420,7 +420,7 @@ def test_peer_does_not_acknowledge_the_messages_of_a_gap(east: Site, west: Site,
     run(link, steps=1)
     consume(west)
     run(link, steps=2)
-    assert (positions(east), deliverable(east)) == ({0: 20}, by_key(over_quota))
+    assert (positions(east), unacknowledged(east)) == ({0: 20}, by_key(over_quota))
 
     evicted = east.produce(20)
     run(link, steps=1)
@@ -432,7 +432,7 @@ def test_peer_does_not_acknowledge_the_messages_of_a_gap(east: Site, west: Site,
     run(link, steps=1)
     consume(west)
     run(link, steps=1)
-    assert deliverable(east) == by_key(over_quota + evicted)
+    assert unacknowledged(east) == by_key(over_quota + evicted)
 
 
 def test_source_does_not_acknowledge_the_messages_that_it_dropped(east: Site, west: Site, link: Link) -> None:
@@ -452,7 +452,7 @@ def test_source_does_not_acknowledge_the_messages_that_it_dropped(east: Site, we
         skip_corrupt_batch(name=TOPIC, segment_id=0, offset=25)
     consume(east)
     run(link, steps=1)
-    assert deliverable(west) == by_key(evicted + corrupt)
+    assert unacknowledged(west) == by_key(evicted + corrupt)
 
 
 def test_unfinished_job_is_the_only_one_left_on_either_side(east: Site, west: Site, link: Link) -> None:
@@ -466,7 +466,7 @@ def test_unfinished_job_is_the_only_one_left_on_either_side(east: Site, west: Si
     sent = east.produce(10) + east.produce(10) + east.produce(20)
     finish(east, 0, (1, 25), (26, 40))
     run(link, steps=2)
-    assert (backlog(west), deliverable(west)) == (2, by_key([sent[0], sent[25]]))
+    assert (backlog(west), unacknowledged(west)) == (2, by_key([sent[0], sent[25]]))
 
     for site in (east, west):  # The finished jobs make room, and their deletion loses no acknowledgement.
         with site:
@@ -476,7 +476,7 @@ def test_unfinished_job_is_the_only_one_left_on_either_side(east: Site, west: Si
     late, *_ = east.produce(20)
     finish(east, 0, (41, 60))
     run(link, steps=2)
-    assert (backlog(east), backlog(west), deliverable(west)) == (1, 1, [late])
+    assert (backlog(east), backlog(west), unacknowledged(west)) == (1, 1, [late])
 
 
 def test_recreated_or_late_subscription_shares_no_progress(east: Site, west: Site, link: Link) -> None:
@@ -492,19 +492,19 @@ def test_recreated_or_late_subscription_shares_no_progress(east: Site, west: Sit
     admin(east).delete_subscription(TOPIC, "s")
     subscribe(east)
     assert_conflict("recreated")
-    assert deliverable(east) == by_key(sent)
+    assert unacknowledged(east) == by_key(sent)
 
     admin(west).delete_subscription(TOPIC, "s")
     run(link, steps=2)
     assert admin(east).get_subscription_replication(TOPIC, "s")["conflict"] is None
-    assert deliverable(east) == deliverable(west) == by_key(sent)
+    assert unacknowledged(east) == unacknowledged(west) == by_key(sent)
 
     for site in (east, west):
         admin(site).delete_subscription(TOPIC, "s")
     subscribe(east)
     subscribe(west, initial_position="latest")
     assert_conflict("created separately")
-    assert deliverable(east) == by_key(sent)
+    assert unacknowledged(east) == by_key(sent)
 
 
 def test_copy_starts_where_its_original_is(east: Site, west: Site, link: Link) -> None:
@@ -516,7 +516,7 @@ def test_copy_starts_where_its_original_is(east: Site, west: Site, link: Link) -
     subscribe(east, initial_position="latest")
     later = east.produce(5)
     run(link)
-    assert (backlog(west), deliverable(west)) == (5, by_key(later))
+    assert (backlog(west), unacknowledged(west)) == (5, by_key(later))
 
 
 def test_job_that_predates_the_link_is_a_gap_and_stays(east: Site, west: Site) -> None:
@@ -531,7 +531,7 @@ def test_job_that_predates_the_link_is_a_gap_and_stays(east: Site, west: Site) -
     run(link := east.replicate_to(west), steps=1)
     consume(west)
     run(link, steps=2)
-    assert (link.gaps, backlog(east), deliverable(east)) == ({"dropped": 0}, 1, job)
+    assert (link.gaps, backlog(east), unacknowledged(east)) == ({"dropped": 0}, 1, job)
 
 
 def test_another_role_cannot_acknowledge_messages(east: Site, west: Site, link: Link) -> None:
@@ -561,7 +561,7 @@ def test_another_role_cannot_acknowledge_messages(east: Site, west: Site, link: 
             body = {"report": report | {field: east_ids[field]}, "since": {}}
             assert Rest("north").error("POST", path, body) == (409, "replication_source_taken")
     run(link, steps=1)
-    assert (deliverable(west), backlog(east)) == (by_key(sent), 20)
+    assert (unacknowledged(west), backlog(east)) == (by_key(sent), 20)
 
 
 def test_checkpoint_moves_there_and_back(
@@ -575,7 +575,7 @@ def test_checkpoint_moves_there_and_back(
     original = Checkpoint(east.topic.incarnation, {0: 135})
     moved = admin(west).import_checkpoint(TOPIC, admin(east).export_checkpoint(TOPIC, original))
     admin(west).create_subscription(TOPIC, "s", initial_position=moved)
-    assert deliverable(west) == by_key(sent[135:])
+    assert unacknowledged(west) == by_key(sent[135:])
     assert admin(east).import_checkpoint(TOPIC, admin(west).export_checkpoint(TOPIC, moved)) == original
 
 
@@ -593,4 +593,4 @@ def test_export_beyond_its_budget_repeats_messages_and_skips_none(
     back = admin(east).import_checkpoint(TOPIC, exported)
     assert back.positions[0] < 50
     admin(east).create_subscription(TOPIC, "s", initial_position=back)
-    assert deliverable(east) == by_key(sent[back.positions[0] :])
+    assert unacknowledged(east) == by_key(sent[back.positions[0] :])

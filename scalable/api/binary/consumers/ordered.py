@@ -15,7 +15,7 @@ from scalable.api.binary.connection import Connection
 from scalable.api.binary.consumers import positions
 from scalable.api.binary.consumers.base import Consumer, Id, Pending, decode_ack_set
 from scalable.api.binary.consumers.classic import choose_member_name, open_topic, refuse_transaction
-from scalable.api.binary.entries import Entry, batch_entries
+from scalable.api.binary.entries import Entry, batch_entries, encode_remainder
 from scalable.api.binary.names import Target
 from scalable.api.binary.topics import topic_scope
 from scalable.api.sessions.lifetime import known_error
@@ -62,7 +62,7 @@ class OrderedConsumer(Consumer):
         """Return the offsets of the first unacknowledged messages. The cursors need not be included."""
         raise NotImplementedError
 
-    def send_batch(self, batch: OrderedBatch, entries: Sequence[Entry]) -> None:
+    async def send_batch(self, batch: OrderedBatch, entries: Sequence[Entry]) -> None:
         raise NotImplementedError
 
     def granted(self) -> None:
@@ -97,7 +97,7 @@ class OrderedConsumer(Consumer):
     async def deliver(self, batch: OrderedBatch) -> bool:
         entries = await batch_entries(batch.stored.payload)
         if self.is_active:
-            self.send_batch(batch, entries)
+            await self.send_batch(batch, entries)
         if not self.connection.has_capacity:
             with suppress(TimeoutError):
                 async with asyncio.timeout(SLOW_CLIENT_SECONDS):
@@ -153,7 +153,7 @@ class Reader(OrderedConsumer):
         offsets = await positions.locate_id(self.reader, self._acknowledged)
         return {key: max(offset, self.start.get(key, 0)) for key, offset in offsets.items()}
 
-    def send_batch(self, batch: OrderedBatch, entries: Sequence[Entry]) -> None:
+    async def send_batch(self, batch: OrderedBatch, entries: Sequence[Entry]) -> None:
         base, timestamp_us = (
             batch.stored.base_offset,
             batch.stored.timestamp_us if self.segment_id is None else 0,
@@ -264,18 +264,31 @@ class SoleConsumer(OrderedConsumer):
         await self._flush()
         return {}
 
-    def send_batch(self, batch: OrderedBatch, entries: Sequence[Entry]) -> None:
+    async def send_batch(self, batch: OrderedBatch, entries: Sequence[Entry]) -> None:
         timestamp_us, base = batch.stored.timestamp_us, batch.stored.base_offset
         last = EntryId.of(timestamp_us, batch.segment_id, base + batch.stored.count - 1)
         self._last_read = max(self._last_read, last)
-        if len(entries) > 1:
-            self._last_divided = max(self._last_divided, last)
         unread = sum((1 << end - base) - (1 << first - base) for first, end in batch.unread)
-        for start, end, messages, data in entries:
-            if pending := unread >> start & (1 << end - start) - 1:
-                is_exact = messages == end - start > 1 and self._understands_ack_sets
-                entry_id = EntryId.of(timestamp_us, batch.segment_id, base + start)
-                self.send_entry(entry_id, data, messages=messages, pending=pending if is_exact else None)
+        if len(entries) > 1 or (unread.bit_count() < batch.stored.count and not self._is_java):
+            self._last_divided = max(self._last_divided, last)
+        for entry in entries:
+            start, end, messages, data = entry
+            pending = unread >> start & (1 << end - start) - 1
+            entry_id = EntryId.of(timestamp_us, batch.segment_id, base + start)
+            if pending.bit_count() == end - start:
+                self.send_entry(entry_id, data, messages=messages)
+            elif pending and self._understands_ack_sets:
+                self.send_entry(entry_id, data, messages=messages, pending=pending)
+            elif pending:
+                remainder = await encode_remainder(batch.stored.payload, entry, pending)
+                if not self.is_active:
+                    return
+                remainder_id = EntryId.of(timestamp_us, batch.segment_id, base + end - 1)
+                self.send_entry(remainder_id, remainder.data, messages=remainder.messages)
+
+    @property
+    def _is_java(self) -> bool:
+        return "Java" in self.connection.client_version
 
     @property
     def _understands_ack_sets(self) -> bool:
@@ -283,7 +296,7 @@ class SoleConsumer(OrderedConsumer):
 
         Unless it uses ack sets itself, the C++ client would wait forever for the skipped messages.
         """
-        return "Java" in self.connection.client_version or self.subscription.subscription_id in _use_ack_sets
+        return self._is_java or self.subscription.subscription_id in _use_ack_sets
 
     # Acknowledgements
 
@@ -341,20 +354,24 @@ class SoleConsumer(OrderedConsumer):
             cursor_incarnations=self.reader.cursor_incarnations,
             entries=individual,
             cumulative=[
-                await self._measure(ack, cumulative=True)
+                await self._measure(ack)
                 for ack in dict.fromkeys(
                     ack for ack, is_cumulative in acks if is_cumulative and ack.id == last
                 )
             ],
         )
 
-    async def _measure(self, ack: EntryAck, *, cumulative: bool = False) -> EntryAck:
+    async def _measure(self, ack: EntryAck) -> EntryAck:
         """Add the entry's size if its batch may have others, which the acknowledgement must not cover."""
         if self._last_divided < ack.id <= self._last_read:
             return ack
         entries = [each for each in await positions.find_entries(self.reader, ack.id) if each.id <= ack.id]
-        if entries and entries[-1].id == ack.id:
-            return ack._replace(records=len(entries[-1].offsets))
-        if entries and cumulative:  # Java names the entry before another by subtracting 1 from its id.
-            return EntryAck(entries[-1].id, records=len(entries[-1].offsets))
-        return ack
+        if not entries:
+            return ack
+        entry_id, offsets, _ = entries[-1]
+        if entry_id == ack.id:
+            return ack._replace(records=len(offsets))
+        # The last offset names the entry's remainder. Its ack sets count other positions, so they cover
+        # nothing. Clients also reach that offset when they subtract 1 from the id of the next entry.
+        is_complete = ack.id.offset == offsets[-1] and not ack.excluded
+        return EntryAck(entry_id, 0 if is_complete else (1 << len(offsets)) - 1, len(offsets))

@@ -42,6 +42,12 @@ async def find_entries(reader: OrderedReader, target: EntryId) -> list[StoredEnt
     ]
 
 
+async def resolve_remainder(reader: OrderedReader, target: EntryId) -> EntryId:
+    """Return the id of the original entry if `target` names the remainder of a partly acknowledged one."""
+    entries = await find_entries(reader, target)
+    return next((each.id for each in entries if each.offsets[-1] == target.offset), target)
+
+
 async def locate_id(reader: OrderedReader, target: EntryId, *, unread: int = 0) -> dict[int, int]:
     """Return the offsets of each segment's first entry at or above an id.
 
@@ -68,7 +74,12 @@ async def locate_start(reader: OrderedReader, command: commands.Subscribe) -> di
             reader, round((time.time() - command.start_message_rollback_duration_sec) * 1_000)
         )
     if command.HasField("start_message_id"):  # The client drops the messages that it has seen.
-        return await locate_id(reader, parse_id(command.start_message_id))
+        start_id = command.start_message_id
+        target = parse_id(start_id)
+        # Without a batch index, the client may have subtracted 1 from the id of the next entry.
+        if reader.segment_id is None and start_id.HasField("batch_index") and start_id.batch_index >= 0:
+            target = await resolve_remainder(reader, target)
+        return await locate_id(reader, target)
     return await locate_id(
         reader, EARLIEST if command.initial_position == commands.InitialPosition.EARLIEST else LATEST
     )

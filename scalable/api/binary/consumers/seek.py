@@ -52,8 +52,10 @@ async def seek(connection: Connection, command: commands.Seek) -> None:
 async def _locate(reader: OrderedReader, command: commands.Seek) -> dict[int, int]:
     if not command.HasField("message_id"):
         return await positions.locate_time(reader, command.message_publish_time)
-    unread = decode_ack_set(command.message_id.ack_set)
-    return await positions.locate_id(reader, positions.parse_id(command.message_id), unread=unread)
+    target = positions.parse_id(command.message_id)
+    if reader.segment_id is None and (whole := await positions.resolve_remainder(reader, target)) != target:
+        return await positions.locate_id(reader, whole)
+    return await positions.locate_id(reader, target, unread=decode_ack_set(command.message_id.ack_set))
 
 
 async def _find_start(consumer: Consumer, command: commands.Seek) -> Start:

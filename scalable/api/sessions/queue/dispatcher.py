@@ -1,7 +1,7 @@
 """Decide which consumer of a QUEUE subscription claims next, and from which segments.
 
-The consumers of a subscription on this node take turns. A turn covers the segments that may have messages,
-so it needs one query however many consumers and segments there are.
+The consumers of a subscription on this node claim in round-robin order. A claim covers the segments that may
+have messages, so it needs one query however many consumers and segments there are.
 """
 
 import asyncio
@@ -27,19 +27,19 @@ RECHECKS_PER_SECOND = 100
 FOLLOW_UP_SECONDS = 0.1
 """Only an empty claim reports the next due time, so one follows when a segment has been quiet this long."""
 PRIORITY_WAIT_SECONDS = 0.25
-"""How long a consumer may take to pass on a delivery before one with a lower priority gets its turn."""
-MIN_SHARE_ALONE = 500
-MIN_SHARE = 50
-MAX_SHARE = 5_000
-"""The messages per turn. The share doubles with each round of a backlog, so a short burst is still split."""
+"""How long a consumer may take to pass on a delivery before one with a lower priority may claim."""
+MIN_CLAIM_SIZE_ALONE = 500
+MIN_CLAIM_SIZE = 50
+MAX_CLAIM_SIZE = 5_000
+"""In messages. The size starts small, so that consumers divide a burst, and doubles while a backlog lasts."""
 
 
 class QueueDispatcher:
-    """Gives this node's consumers of one subscription their turns."""
+    """Schedules the claims of this node's consumers of one subscription."""
 
     def __init__(self, subscription: SubscriptionRecord, *, resync_seconds: Callable[[], float]) -> None:
         self.readers: dict[QueueReader, None] = {}
-        """The next in line comes first."""
+        """In round-robin order: a reader that has received messages moves to the end."""
         self.attached: Counter[int] = Counter()
         """The number of readers of each segment."""
         self.has_priorities = False
@@ -53,11 +53,11 @@ class QueueDispatcher:
         self._due_at: dict[int, float] = {}
         self._at_end: set[int] = set()
         self._acknowledged: set[int] = set()
-        self._shares: dict[QueueReader, int] = {}
+        self._claim_sizes: dict[QueueReader, int] = {}
         self._poll_at = 0.0
 
     def wake(self) -> None:
-        """Look for a turn again, because a reader's permits, window or segments have changed."""
+        """Make `run` check whether a reader can claim now, for example because it has new permits."""
         self._watch.notify(WAKE)
 
     def attach(self, reader: QueueReader, attachment: Attachment) -> None:
@@ -84,7 +84,7 @@ class QueueDispatcher:
     def leave(self, reader: QueueReader) -> list[Attachment]:
         """Remove a reader and return its attachments. The dispatcher stops after the last reader."""
         del self.readers[reader]
-        self._shares.pop(reader, None)
+        self._claim_sizes.pop(reader, None)
         self.wake()
         return [self.detach(reader, segment_id) for segment_id in list(reader.attachments)]
 
@@ -97,7 +97,7 @@ class QueueDispatcher:
     async def run(self) -> None:
         with self._watch:
             while self.readers:
-                if await self._take_turn():
+                if await self._serve_next():
                     self.wake()
                 wake_at = min([self._poll_at, *self._due_at.values()])
                 self._mark_ready(await self._watch.wait(wake_at - monotonic()))
@@ -121,14 +121,13 @@ class QueueDispatcher:
             self._ready[segment_id] = None
             self._due_at.pop(segment_id, None)
 
-    async def _take_turn(self) -> bool:
+    async def _serve_next(self) -> bool:
         """Serve the first reader that has permits for a ready segment. Return False if there is none."""
         if not self._ready:
-            self._shares.clear()
+            self._claim_sizes.clear()
             return False
         # Wait before claiming, so that no lease runs meanwhile. All readers have the same limits.
-        if not (throttle := next(iter(self.readers)).throttle).is_open:
-            await throttle.wait()
+        await next(iter(self.readers)).stages.wait_for_room()
         for reader in sorted(self.readers, key=_priority) if self.has_priorities else self.readers:
             permitted = (each for each in map(reader.attachments.get, self._ready) if each and each.permits)
             if reader.can_claim and (attachments := list(islice(permitted, MAX_SEGMENTS))):
@@ -139,9 +138,11 @@ class QueueDispatcher:
         return False
 
     async def _serve(self, reader: QueueReader, attachments: Sequence[Attachment]) -> None:
-        share = self._shares.get(reader, MIN_SHARE if len(self.readers) > 1 else MIN_SHARE_ALONE)
+        claim_size = self._claim_sizes.get(
+            reader, MIN_CLAIM_SIZE if len(self.readers) > 1 else MIN_CLAIM_SIZE_ALONE
+        )
         try:
-            results = await reader.claim(attachments, share)
+            results = await reader.claim(attachments, claim_size)
         except TooManyRequests as error:
             await asyncio.sleep(error.retry_after_seconds)
             return
@@ -154,9 +155,9 @@ class QueueDispatcher:
         if reader in self.readers and any(result.batches for result in results.values()):
             self.readers[reader] = self.readers.pop(reader)
             if any(result.has_more for result in results.values()):
-                self._shares[reader] = min(2 * share, MAX_SHARE)
+                self._claim_sizes[reader] = min(2 * claim_size, MAX_CLAIM_SIZE)
             elif len(results) == len(attachments):
-                self._shares.pop(reader, None)
+                self._claim_sizes.pop(reader, None)
 
     def _record(self, segment_id: int, result: ClaimResult) -> None:
         self._ready.pop(segment_id, None)
@@ -164,7 +165,7 @@ class QueueDispatcher:
             self._at_end.add(segment_id)
         else:
             self._at_end.discard(segment_id)
-        if result.has_more or result.drained:  # Each reader learns of the drain in its own turn.
+        if result.has_more or result.drained:  # Each reader learns of the drain from its own claim.
             self._ready[segment_id] = None
         elif result.batches:
             # Round up, so that the segments share their follow-up claim.

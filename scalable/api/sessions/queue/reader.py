@@ -2,28 +2,26 @@
 
 import asyncio
 import logging
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from time import monotonic
 from typing import Any, NamedTuple, Protocol
 
-from django.conf import settings
+from msgspec.structs import replace
 
 from scalable.api.sessions.base import QueueSink
 from scalable.api.sessions.window import SendWindow
 from scalable.domain.errors import BatchInvalid, PulsarUnavailable, ScalableError, StoredBatchLost
 from scalable.domain.names import TopicName
+from scalable.domain.ranges import clip_ranges, subtract_ranges, merge_ranges
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.node import decoding, memory
-from scalable.node.limits import Throttle
+from scalable.node.delivery import DeliveryStages, Prepared
 from scalable.node.runtime import node
-from scalable.node.sampling import sampler
 from scalable.services.messages import queues
-from scalable.services.replication.progress import DeliveryFilter
-from scalable.storage.pulsar import payloads
-from scalable.storage.types import ClaimedBatch, ClaimRequest, ClaimResult, Ranges
+from scalable.storage.types import ClaimAck, ClaimedBatch, ClaimedRange, ClaimRequest, ClaimResult, Ranges
 from scalable.utils.budget import Budget
 from scalable.wire.frames import DeliveredRange, QueueDelivery
 from scalable.wire.records.header import peek_uncompressed_bytes
@@ -72,11 +70,83 @@ class _Claim(NamedTuple):
     delivery: QueueDelivery
     messages: int
 
+    @property
+    def ranges(self) -> Sequence[DeliveredRange]:
+        return self.delivery.ranges
+
 
 class _Batch(NamedTuple):
     attachment: Attachment
     incarnation: int
     batch: ClaimedBatch
+
+    @property
+    def ranges(self) -> Sequence[ClaimedRange]:
+        return self.batch.ranges
+
+
+class _ClaimRead:
+    """Claims with one statement, and acknowledges the covered messages instead of delivering them."""
+
+    def __init__(
+        self, owner: ReaderOwner, consumer: str, attachments: Sequence[Attachment], limits: tuple[int, int]
+    ) -> None:
+        self._owner, self._consumer, self._attachments = owner, consumer, attachments
+        self._max_messages, self._max_bytes = limits
+        self._claimed: list[_Batch] = []
+        self.claimed_at = 0.0
+        self.results: Mapping[int, ClaimResult] = {}
+        self.unprepared: list[tuple[_Batch, ScalableError | None]] = []
+        """The batches that are unreadable, or beyond the filter's budget."""
+
+    def fetch(self) -> list[tuple[int, ClaimedBatch]]:
+        self.claimed_at = monotonic()
+        self.results = queues.claim(
+            topic=self._owner.topic,
+            subscription=self._owner.subscription,
+            consumer=self._consumer,
+            requests=[
+                ClaimRequest(each.segment_id, each.session, each.permits, each.lease_seconds)
+                for each in self._attachments
+            ],
+            max_messages=self._max_messages,
+            max_bytes=self._max_bytes,
+        )
+        for segment_id, outcome in self.results.items():
+            if outcome.drained:
+                queues.publish_drained(subscription=self._owner.subscription, segment_id=segment_id)
+        self._claimed = [
+            _Batch(attachment, result.incarnation, batch)
+            for attachment in self._attachments
+            if (result := self.results.get(attachment.segment_id))
+            for batch in result.batches
+        ]
+        return [(each.attachment.segment_id, each.batch) for each in self._claimed]
+
+    def assemble(self, prepared: Iterator[Prepared[ClaimedBatch]]) -> tuple[list[_Claim], list[_Batch]]:
+        """Return the claims ready to send, or else their batches if cutting them needs a decode thread."""
+        batches: list[_Batch] = []
+        covered: dict[tuple[int, int], list[tuple[int, int]]] = {}
+        for claimed in self._claimed:
+            attachment, incarnation, _ = claimed
+            if (each := next(prepared, None)) is None or each.error:
+                self.unprepared.append((claimed, each.error if each else None))
+                continue
+            batch = each.batch
+            if each.covered:
+                kept: list[ClaimedRange] = []
+                for part in batch.ranges:
+                    if dropped := clip_ranges(each.covered, part.first, part.end):
+                        covered.setdefault((attachment.segment_id, incarnation), []).extend(dropped)
+                    rest = subtract_ranges([(part.first, part.end)], dropped)
+                    kept += [part._replace(first=first, end=end) for first, end in rest]
+                batch = replace(batch, ranges=tuple(kept))
+            if batch.ranges:
+                batches.append(_Batch(attachment, incarnation, batch))
+        if covered:  # Only a seek or a deletion rejects this, and it removes the claims too.
+            acks = [ClaimAck(*cursor, merge_ranges(ranges)) for cursor, ranges in covered.items()]
+            queues.acknowledge_all(subscription=self._owner.subscription, acks=acks)
+        return ([], batches) if _bytes_to_cut(batches) > decoding.LOOP_BYTES else (_cut_all(batches), [])
 
 
 class QueueReader:
@@ -86,7 +156,7 @@ class QueueReader:
         self.owner = owner
         self.window = SendWindow()
         self.attachments: dict[int, Attachment] = {}
-        self.throttle = Throttle.for_delivery(owner.topic)
+        self.stages = DeliveryStages(owner.topic, owner.subscription.incarnation, owner.subscription)
         self.shared_permits: int | None = None
         """A limit for all attachments together."""
         self._consumer = consumer
@@ -107,33 +177,32 @@ class QueueReader:
         """Claim with one statement and queue one frame. Never waits for the consumer."""
         if self.shared_permits is not None:
             max_messages = min(max_messages, self.shared_permits)
+        wait_seconds = min(each.lease_seconds for each in attachments) * DOWNLOAD_LEASE_FRACTION
         async with self._claiming:
             try:
                 with self._page_memory:  # The sink counts the deliveries afterwards.
                     await self._page_memory.acquire(PAGE_BYTES)
-                    room, room_bytes = self.throttle.measure_room()
-                    claimed_at, results, claims, incomplete = await node.call(
-                        self._claim_in_thread,
-                        attachments,
-                        min(max_messages, room),
-                        min(PAGE_BYTES, room_bytes),
+                    room, room_bytes = self.stages.measure_room()
+                    limits = min(max_messages, room), min(PAGE_BYTES, room_bytes)
+                    read = _ClaimRead(self.owner, self._consumer, attachments, limits)
+                    claims, uncut = await self.stages.read(
+                        read, self._page_memory, timeout_seconds=wait_seconds
                     )
+                if uncut:
+                    claims = await decoding.run(partial(_cut_all, uncut), size_bytes=_bytes_to_cut(uncut))
             except Exception:
                 for attachment in attachments:
                     attachment.may_hold = True
                 raise
-            errors: list[ScalableError] = []
-            if incomplete:
-                claims, errors = await self._download(incomplete)
             if claims:
-                self._deliver(claims, claimed_at)
-            for error in errors:  # They come last, so that the consumer first gets the readable messages.
-                self.owner.send_error(error)
+                self._deliver(claims, read.claimed_at)
+            if read.unprepared:  # Errors come last, so that the consumer first gets the readable messages.
+                self._return_unprepared(read.unprepared)
         for attachment in attachments:
-            result = results.get(attachment.segment_id)
+            result = read.results.get(attachment.segment_id)
             if result is not None and result.drained and self._is_attached(attachment):
                 self.owner.segment_drained(attachment.segment_id)
-        return results
+        return read.results
 
     async def wait_until_sent(self, timeout_seconds: float) -> None:
         if self._sending:
@@ -151,73 +220,19 @@ class QueueReader:
     def _is_attached(self, attachment: Attachment) -> bool:
         return self.attachments.get(attachment.segment_id) is attachment
 
-    def _claim_in_thread(
-        self, attachments: Sequence[Attachment], max_messages: int, max_bytes: int
-    ) -> tuple[float, Mapping[int, ClaimResult], list[_Claim], list[_Batch]]:
-        """Return the claimed batches ready to send, or else uncut if they are in Pulsar or large."""
-        claimed_at = monotonic()
-        results = queues.claim(
-            topic=self.owner.topic,
-            subscription=self.owner.subscription,
-            consumer=self._consumer,
-            requests=[
-                ClaimRequest(each.segment_id, each.session, each.permits, each.lease_seconds)
-                for each in attachments
-            ],
-            max_messages=max_messages,
-            max_bytes=max_bytes,
-        )
-        for segment_id, outcome in results.items():
-            if outcome.drained:
-                queues.publish_drained(subscription=self.owner.subscription, segment_id=segment_id)
-        batches = [
-            _Batch(attachment, result.incarnation, batch)
-            for attachment in attachments
-            if (result := results.get(attachment.segment_id))
-            for batch in result.batches
-        ]
-        if any(each.batch.location for each in batches) or _bytes_to_cut(batches) > decoding.LOOP_BYTES:
-            return claimed_at, results, [], batches
-        return claimed_at, results, _cut_all(self._filter(batches)), []
-
-    def _filter(self, batches: Sequence[_Batch]) -> Sequence[_Batch]:
-        """Leave out what a replica has acknowledged. Only a replicated subscription uses the database."""
-        if not self.owner.subscription.replicated:
-            return batches
-        offsets = [(each.attachment.segment_id, each.batch.base_offset) for each in batches]
-        apply = DeliveryFilter(self.owner.subscription, offsets).filter_claim
-        return [
-            _Batch(attachment, incarnation, apply(attachment.segment_id, incarnation, batch))
-            for attachment, incarnation, batch in batches
-        ]
-
-    async def _download(self, batches: Sequence[_Batch]) -> tuple[list[_Claim], list[ScalableError]]:
-        """Read any payloads from Pulsar, and cut. Return unreadable claims without counting a delivery."""
-        wait_seconds = min(each.attachment.lease_seconds for each in batches) * DOWNLOAD_LEASE_FRACTION
-        entries = await payloads.download_async(
-            [each.batch.location for each in batches if each.batch.location],
-            timeout_seconds=min(wait_seconds, settings.SCALABLE_PULSAR_TIMEOUT_SECONDS),
-        )
-        loaded: list[_Batch] = []
-        errors: list[ScalableError] = []
-        failed: dict[type[ScalableError], list[_Claim]] = {}
-        for attachment, incarnation, batch in batches:
-            attachment.may_hold = True
-            try:
-                payload = payloads.get_payload(attachment.segment_id, batch, entries)
-            except ScalableError as error:
-                if type(error) not in failed:
-                    errors.append(error)
-                failed.setdefault(type(error), []).extend(_cut_all([_Batch(attachment, incarnation, batch)]))
-            else:
-                loaded.append(_Batch(attachment, incarnation, replace(batch, payload=payload)))
-        if lost := failed.get(StoredBatchLost):
-            self._pause_for(self._return_unsent(lost, delay_seconds=LOST_RETRY_SECONDS), self._returning)
-        if unavailable := failed.get(PulsarUnavailable):
-            self._pause_for(self._return_unsent(unavailable), self._returning)
+    def _return_unprepared(self, unprepared: Sequence[tuple[_Batch, ScalableError | None]]) -> None:
+        """Return the claims without counting a delivery, and report one error of each kind."""
+        by_cause: dict[type, list[_Batch]] = {}
+        for batch, error in unprepared:
+            batch.attachment.may_hold = True
+            if error and type(error) not in by_cause:
+                self.owner.send_error(error)
+            by_cause.setdefault(type(error), []).append(batch)
+        for cause, batches in by_cause.items():
+            delay_seconds = LOST_RETRY_SECONDS if cause is StoredBatchLost else 0
+            self._pause_for(self._return_unsent(batches, delay_seconds=delay_seconds), self._returning)
+        if PulsarUnavailable in by_cause:
             self._pause_for(asyncio.sleep(UNAVAILABLE_RETRY_SECONDS), self._sending)
-        kept = await node.call(self._filter, loaded) if self.owner.subscription.replicated else loaded
-        return await decoding.run(partial(_cut_all, kept), size_bytes=_bytes_to_cut(kept)), errors
 
     def _deliver(self, claims: Sequence[_Claim], claimed_at: float) -> None:
         owner, sent, unsent = self.owner, [], []
@@ -230,19 +245,10 @@ class QueueReader:
             sent.append(claim)
             self._charge(attachment, messages)
             self.window.on_delivery(delivery.batch)
-            sampler.count_out(
-                owner.topic,
-                owner.subscription.incarnation,
-                delivery.segment_id,
-                messages=messages,
-                size=len(delivery.batch),
-            )
         if unsent:
             self._pause_for(self._return_unsent(unsent), self._returning)
         if sent:
-            self.throttle.spend(
-                sum(each.messages for each in sent), sum(len(each.delivery.batch) for each in sent)
-            )
+            self.stages.record([(each.segment_id, count, len(each.batch)) for _, each, count in sent])
             # After a long pause, another consumer may hold the messages.
             deadline = claimed_at + min(each.attachment.lease_seconds for each in sent) * MAX_LEASE_FRACTION
             on_late = partial(self._on_send_expired, sent, claimed_at)
@@ -266,10 +272,10 @@ class QueueReader:
         held = [each for each in claims if monotonic() < claimed_at + each.attachment.lease_seconds]
         self._pause_for(self._return_unsent(held), self._returning)
 
-    async def _return_unsent(self, claims: Sequence[_Claim], *, delay_seconds: float = 0) -> None:
+    async def _return_unsent(self, claims: Sequence[_Claim | _Batch], *, delay_seconds: float = 0) -> None:
         ranges: dict[Attachment, list[tuple[int, int]]] = {}
-        for attachment, delivery, _ in claims:
-            ranges.setdefault(attachment, []).extend((each.first, each.end) for each in delivery.ranges)
+        for claim in claims:
+            ranges.setdefault(claim.attachment, []).extend((each.first, each.end) for each in claim.ranges)
         try:
             for attachment, unsent in ranges.items():
                 await self._release(attachment, unsent, count_delivery=False, delay_seconds=delay_seconds)
@@ -312,7 +318,7 @@ def _bytes_to_cut(batches: Sequence[_Batch]) -> int:
 
 def _cut_all(batches: Sequence[_Batch]) -> list[_Claim]:
     budget = Budget()
-    return [_cut(*each, budget) for each in batches if each.batch.ranges]
+    return [_cut(*each, budget) for each in batches]
 
 
 def _cut(attachment: Attachment, incarnation: int, batch: ClaimedBatch, budget: Budget) -> _Claim:

@@ -10,8 +10,6 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 from sys import maxsize
 
-from django.conf import settings
-
 from scalable.api.sessions.base import StreamSink
 from scalable.api.sessions.stream.acks import OwnershipVerifier
 from scalable.api.sessions.window import SendWindow
@@ -20,14 +18,9 @@ from scalable.domain.keyspace import HashRange
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import BucketKey
 from scalable.node import memory
-from scalable.node.limits import Throttle
-from scalable.node.runtime import node
-from scalable.node.sampling import sampler
+from scalable.node.delivery import DeliveryStages, PageRead, Sent
 from scalable.node.tail_cache import tail_cache
-from scalable.services.messages import streams
-from scalable.services.replication.progress import filter_pages
 from scalable.services.subscriptions.lifecycle import OwnershipClaim, ReadPosition
-from scalable.storage.pulsar import payloads
 from scalable.storage.types import ReadRequest, ReadResult, StoredBatch
 from scalable.utils.budget import Budget
 from scalable.wire.frames import (
@@ -153,13 +146,14 @@ SKIPPED_SECONDS = 1.0
 class _Round:
     """The deliveries of one frame."""
 
-    def __init__(self, window: SendWindow, throttle: Throttle) -> None:
+    def __init__(self, window: SendWindow, stages: DeliveryStages) -> None:
         self.deliveries: list[Delivery] = []
+        self.sent: list[Sent] = []
         self.scanned_batches = 0
         self.budget = Budget(size_bytes=maxsize, records=maxsize, cpu_seconds=ROUND_CPU_SECONDS)
         self.messages = self.size_bytes = 0
         self._window = window
-        self._max_messages, room_bytes = throttle.measure_room()
+        self._max_messages, room_bytes = stages.measure_room()
         self._max_bytes = min(room_bytes, ROUND_BYTES)
 
     @property
@@ -174,6 +168,7 @@ class _Round:
 
     def add(self, delivery: Delivery, messages: int) -> None:
         self.deliveries.append(delivery)
+        self.sent.append((delivery.segment_id, messages, len(delivery.batch)))
         self.messages += messages
         self.size_bytes += len(delivery.batch)
         self._window.on_delivery(delivery.batch)
@@ -192,10 +187,9 @@ class Dispatcher:
     ) -> None:
         self.readers: dict[BucketKey, SegmentReader] = {}
         self.window = SendWindow()
-        self._throttle = Throttle.for_delivery(topic)
         self._topic, self._incarnation = topic, ownership.subscription.incarnation
         self._ownership, self._sink, self._on_error = ownership, sink, on_error
-        self._is_replicated = ownership.subscription.replicated
+        self._stages = DeliveryStages(topic, self._incarnation, ownership.subscription)
         self._starting: OrderedDict[SegmentReader, None] = OrderedDict()
         self._ready: OrderedDict[SegmentReader, None] = OrderedDict()
         self._skipping: set[SegmentReader] = set()
@@ -259,14 +253,13 @@ class Dispatcher:
         while True:
             await self._has_ready.wait()
             while self._ready and not self._sink.is_ended:
-                if not self._throttle.is_open:
-                    await self._throttle.wait()
+                await self._stages.wait_for_room()
                 await self._sink.wait_until_ready()
                 await self.window.wait_until_open()
                 with self._round_memory:  # The sink counts the deliveries afterwards.
                     await self._round_memory.acquire(ROUND_BYTES)
                     readers = list(islice(self._ready, ROUND_READERS))
-                    misses = [reader for reader in readers if reader.stale or not self._is_cached(reader)]
+                    misses = [reader for reader in readers if reader.stale or not self._get_cached(reader)]
                     self._deliver_round(readers, await self._read(misses) if misses else {})
                 if self._ready:
                     await asyncio.sleep(0)  # Rounds from the cache never suspend.
@@ -306,10 +299,8 @@ class Dispatcher:
         if retries != self._retries:  # A transaction may have ended during the query.
             self.retry_held()
 
-    def _is_cached(self, reader: SegmentReader) -> bool:
-        if self._is_replicated:  # Its batches must pass the filter.
-            return False
-        return tail_cache.get(self._incarnation, reader.key.segment_id, reader.offset) is not None
+    def _get_cached(self, reader: SegmentReader) -> StoredBatch | None:
+        return self._stages.get_cached(reader.key.segment_id, reader.offset)
 
     async def _read(self, readers: Sequence[SegmentReader]) -> dict[SegmentReader, ReadResult]:
         """Read pages for as many readers as fit in a round. Buckets at the same offset share a page."""
@@ -333,39 +324,18 @@ class Dispatcher:
         return pages
 
     async def _read_pages(self, requests: Sequence[ReadRequest]) -> Sequence[ReadResult | ScalableError]:
+        key_shared = self._ownership.subscription.key_shared
+        read = PageRead(self._topic, self._incarnation, requests, ROUND_BYTES, ROUND_BATCHES, key_shared)
         try:
-            pages = await node.call(
-                streams.read_index,
-                name=self._topic,
-                incarnation=self._incarnation,
-                requests=requests,
-                max_bytes=ROUND_BYTES,
-                max_batches=ROUND_BATCHES,
-            )
+            return await self._stages.read(read, self._round_memory)
         except ScalableError as error:
             return [error] * len(requests)
-        if locations := payloads.find_locations(pages):
-            self._round_memory.release()  # An outage of Pulsar must not stop the role's other topics.
-            timeout_seconds = settings.SCALABLE_PULSAR_TIMEOUT_SECONDS
-            entries = await payloads.download_async(locations, timeout_seconds=timeout_seconds)
-            for index, page in enumerate(pages):
-                if isinstance(page, ReadResult):
-                    try:
-                        pages[index] = payloads.fill_page(requests[index].segment_id, page, entries)
-                    except ScalableError as error:
-                        pages[index] = error
-        if self._is_replicated:
-            try:
-                return await node.call(filter_pages, self._ownership.subscription, requests, pages)
-            except ScalableError as error:
-                return [error] * len(requests)
-        return pages
 
     def _deliver_round(
         self, readers: Sequence[SegmentReader], pages: Mapping[SegmentReader, ReadResult]
     ) -> None:
-        """Serve readers in order until the round is full. The others stay at the front of the line."""
-        current, served = _Round(self.window, self._throttle), []
+        """Serve readers in order until the round is full. The others go first in the next round."""
+        current, served = _Round(self.window, self._stages), []
         for reader in readers:
             if current.is_full:
                 break
@@ -378,13 +348,13 @@ class Dispatcher:
                 tail_cache.misses += self._take(reader, page.batches, current)
             served.append(reader)
         if current.deliveries:
-            self._throttle.spend(current.messages, current.size_bytes)
+            self._stages.record(current.sent)
             self._sink.deliver(current.deliveries)
         for reader in served:
-            self._end_turn(reader)
+            self._finish_round(reader)
 
     def _cached_batches(self, reader: SegmentReader) -> Iterator[StoredBatch]:
-        while batch := tail_cache.get(self._incarnation, reader.key.segment_id, reader.offset):
+        while batch := self._get_cached(reader):
             yield batch
 
     def _take(self, reader: SegmentReader, batches: Iterable[StoredBatch], current: _Round) -> int:
@@ -395,17 +365,12 @@ class Dispatcher:
             if reader.bucket_range is not None:
                 current.budget.charge(batch.payload)
             if taken := reader.take(batch):
-                delivery, count = taken
-                current.add(delivery, count)
-                size = len(delivery.batch)
-                sampler.count_out(
-                    self._topic, self._incarnation, delivery.segment_id, messages=count, size=size
-                )
+                current.add(*taken)
             if reader.permits <= 0 or current.is_full:
                 break
         return current.scanned_batches - before
 
-    def _end_turn(self, reader: SegmentReader) -> None:
+    def _finish_round(self, reader: SegmentReader) -> None:
         del self._ready[reader]
         if reader.aborted:
             self._send_skipped(reader)

@@ -2,6 +2,7 @@
 
 from base64 import b64encode
 from collections.abc import Iterator
+from functools import partial
 from typing import Any
 
 import pytest
@@ -10,12 +11,14 @@ from scalable.api.binary import commands
 from scalable.api.binary.commands import MessageId, SubType
 from scalable.api.binary.consumers.classic import MAX_SOUGHT_TIMESTAMPS
 from scalable.api.binary.errors import ServerError
+from scalable.api.binary.records import split_entry, to_records
 from scalable.client import Admin
 from scalable.domain.entries import EntryId
 from scalable.models import Subscription
 from scalable.services.messages import streams
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.registry import get_storage
+from scalable.storage.types import SegmentKey
 from scalable.wire.records import reserved
 from scalable.wire.records.batch import Record, encode_batch
 from tests.support.binary import RawClient
@@ -112,6 +115,43 @@ def test_acknowledgement_covers_only_its_own_entry_of_a_divided_batch(
     close(client)
     subscribe(client, topic)
     assert describe(receive(client, 4)) == [(2, []), (3, [0b10]), (6, []), (7, [])]
+
+
+def receive_remainder(client: RawClient, topic: TopicRecord) -> commands.Deliver:
+    subscribe(client, topic)
+    delivery, entry = client.receive()
+    assert isinstance(delivery, commands.Deliver)
+    values = [each.value for each in to_records(split_entry(entry), routes=False)]
+    assert (values, list(delivery.ack_set)) == ([b"0", b"2", b"3"], [])
+    return delivery
+
+
+@pytest.mark.parametrize("reconnects", [False, True])
+def test_client_without_ack_sets_gets_the_remainder_of_an_entry(
+    live_node: LiveNode, topic: TopicRecord, reconnects: bool
+) -> None:
+    store(topic, [Record("k", b"%d" % number) for number in range(5)])
+    with RawClient(live_node.binary_url) as client:
+        subscribe(client, topic, permits=0)
+        close(client)
+        key = SegmentKey(topic.incarnation, 0)
+        get_storage().acknowledge_ranges(key, subscription="s", generation=None, ranges=[(1, 2), (4, 5)])
+        backlog = partial(get_storage().count_unacknowledged, key, subscription="s", before=5)
+        remainder = receive_remainder(client, topic)
+        if reconnects:
+            close(client)
+            subscribe(client, topic, permits=0)
+        acknowledge(client, id_of(remainder, shift=-1), cumulative=True)
+        acknowledge(client, id_of(remainder, 0b110), cumulative=True)
+        assert backlog() == 3
+        acknowledge(client, id_of(remainder))
+        assert backlog() == 0
+
+        seek(client, start := id_of(remainder))
+        assert backlog() == 5
+        start.batch_index = 0
+        subscribe(client, topic, durable=False, start_message_id=start)
+        assert describe(receive(client, 1)) == [(0, [])]
 
 
 def test_reader_starts_within_a_divided_batch(client: RawClient, topic: TopicRecord) -> None:

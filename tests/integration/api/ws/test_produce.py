@@ -7,7 +7,6 @@ from msgspec import convert
 
 from scalable.domain.keyspace import FULL_RANGE, HashRange
 from scalable.domain.operations import Outcome
-from scalable.services.messages import streams
 from scalable.services.operations import requests as operation_requests
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics.lifecycle import TopicRecord
@@ -26,6 +25,7 @@ from scalable.wire.frames import (
 )
 from scalable.wire.records.batch import Codec, Record, decode_batch, encode_batch
 from tests.support.services.corrupt_batches import corrupt_batch
+from tests.support.services.pages import read_page
 from tests.support.services.transactional_writes import abort, commit
 from tests.support.services.transactions import begin
 from tests.support.topology import ACTOR, drive, make_topic
@@ -62,14 +62,7 @@ class Sender:
 
 async def stored(topic: TopicRecord, segment_id: int) -> list[bytes]:
     """The values of a segment's records, in order."""
-    page = await run_sync(
-        streams.read_by_name,
-        name=topic.name,
-        segment_id=segment_id,
-        offset=0,
-        max_bytes=100 * MIB,
-        max_batches=1_000,
-    )
+    page = await run_sync(read_page, topic.name, segment_id)
     return [non_null(record.value) for one in page.batches for record in decode_batch(one.payload)]
 
 

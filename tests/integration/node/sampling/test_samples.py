@@ -9,11 +9,11 @@ import pytest
 from scalable.domain.keyspace import HashRange, key_hash, segment_hash
 from scalable.domain.names import TopicName
 from scalable.services import policies
-from scalable.services.messages import streams
 from scalable.services.messages.load_samples import SAMPLES_TOPIC
 from scalable.services.topics import lifecycle as topics
 from scalable.wire.frames import Publish, Receipt, Welcome, count_parts
 from scalable.wire.records.batch import decode_batch
+from tests.support.services.pages import read_page
 from tests.support.services.transactions import begin
 from tests.support.values import non_null
 from tests.support.waiting import eventually
@@ -43,17 +43,7 @@ async def sample_messages() -> list[dict[str, Any]]:
     """All messages of the samples topic."""
     layout = (await run_sync(topics.get_topic, name=SAMPLES_TOPIC)).layout
     assert len(layout.active) == 8
-    pages = [
-        await run_sync(
-            streams.read_by_name,
-            name=SAMPLES_TOPIC,
-            segment_id=segment_id,
-            offset=0,
-            max_bytes=10_000_000,
-            max_batches=10_000,
-        )
-        for segment_id in layout.segments
-    ]
+    pages = [await run_sync(read_page, SAMPLES_TOPIC, segment_id) for segment_id in layout.segments]
     return [
         json.loads(non_null(record.value))
         for page in pages

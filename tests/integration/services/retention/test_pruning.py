@@ -13,10 +13,10 @@ from scalable.domain.operations import OperationKind, Phase
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.metadata import retention
 from scalable.models import Assignment, LoadRollup, Namespace, PrunedSegment, SegmentLoad, Subscription
+from scalable.node.delivery import DeliveryStages
 from scalable.services import load, policies
 from scalable.services import retention as pruning
 from scalable.services.load import advance_watermark
-from scalable.services.messages import streams
 from scalable.services.operations import executor
 from scalable.services.operations import requests as operation_requests
 from scalable.services.operations.executor import ProbePoint
@@ -333,14 +333,7 @@ def test_new_subscription_starts_at_oldest_retained_segment() -> None:
     group.join("consumer")
     assert set(group.owned("consumer")) == {1, 2}
     with pytest.raises(SegmentNotFound):
-        streams.read(
-            name=topic.name,
-            incarnation=topic.incarnation,
-            segment_id=0,
-            offset=0,
-            max_bytes=1,
-            max_batches=1,
-        )
+        DeliveryStages(topic.name, topic.incarnation, None).serve_request(0, 0, max_bytes=1, max_batches=1)
     assert read_all(topic) == ["kept"]
 
 

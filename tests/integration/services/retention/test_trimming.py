@@ -7,7 +7,6 @@ from scalable.domain.errors import PositionInvalid
 from scalable.domain.retention import Resolved, SettingSource
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.services import policies, retention
-from scalable.services.messages import streams
 from scalable.services.messages.load_samples import SAMPLES_TOPIC
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics.lifecycle import TopicRecord
@@ -22,6 +21,7 @@ from tests.support.services.aged_topics import (
     subscribe,
 )
 from tests.support.services.consumer_group import Group
+from tests.support.services.pages import read_page
 from tests.support.topology import append, make_topic
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -126,7 +126,7 @@ def test_read_of_trimmed_offset_resumes_at_start() -> None:
     subscribe(topic, "fast")
     acknowledge(topic, 6, cursor="fast")
     assert trim(topic) == 6
-    page = streams.read_by_name(name=topic.name, segment_id=0, offset=2, max_bytes=10_000, max_batches=99)
+    page = read_page(topic.name, 0, offset=2)
     assert (page.batches[0].base_offset, page.next_offset) == (6, 10)
     group = Group(topic)
     group.join("consumer")

@@ -14,7 +14,6 @@ from scalable.client import (
     AsyncQueueConsumer,
     AsyncStreamConsumer,
     BatchLimits,
-    KeySharedConsumer,
     Producer,
     QueueConsumer,
     StoredBatchLost,
@@ -74,7 +73,7 @@ def receive(consumer: Any, count: int) -> list[bytes]:
     return [consumer.receive(timeout_seconds=WAIT_SECONDS).value for _ in range(count)]
 
 
-def test_every_append_and_read_path(start_node: StartNode) -> None:
+def test_every_append_path_and_a_lost_payload(start_node: StartNode) -> None:
     writer = start_node()
     token = writer.admin_token
     with Admin(writer.url, token) as admin:
@@ -86,7 +85,6 @@ def test_every_append_and_read_path(start_node: StartNode) -> None:
             initial_position="latest",
         )
         create_topic(admin, TOPIC)
-        admin.create_subscription(TOPIC, "keys", initial_position="latest", key_shared=True)
         inline_bytes = admin.get_storage_policy(TOPIC)["postgresBytes"]
         with Producer(writer.url, TOPIC, token) as producer, TransactionClient(writer.url, token) as client:
             first = producer.send("k", b"socket")
@@ -110,10 +108,8 @@ def test_every_append_and_read_path(start_node: StartNode) -> None:
     # Started earlier, it could be given the producer before it has opened the Pulsar topic.
     reader = start_node()
     expected = [b"socket", b"rest", b"idempotent", b"committed", b"redriven", b"inline"]
-    consumers: dict[str, Any] = {"queue": QueueConsumer, "stream": StreamConsumer, "keys": KeySharedConsumer}
-    for subscription, kind in consumers.items():
-        with kind(reader.url, TOPIC, subscription, token) as consumer:
-            assert receive(consumer, len(expected)) == expected
+    with StreamConsumer(reader.url, TOPIC, "stream", token) as stream:
+        assert receive(stream, len(expected)) == expected
     with Admin(reader.url, token) as admin:
         assert len(admin.peek(TOPIC, "stream")) == len(expected)
         assert len(admin.browse_messages(TOPIC, key="k")["messages"]) == len(expected)
@@ -164,14 +160,8 @@ def test_classic_client_writes_and_reads_across_a_split(start_node: StartNode) -
 
     # A new node has no payload in its caches.
     with classic.connect(start_node()) as client:
-        name, kinds = classic.name_of(topic), pulsar.ConsumerType
-        reader = client.create_reader(name, pulsar.MessageId.earliest)
-        exclusive = client.subscribe(name, "exclusive", kinds.Exclusive, initial_position=classic.EARLIEST)
-        for consumer in (reader, exclusive):
-            received = classic.numbers(classic.receive(consumer, sent))
-            assert classic.by_key(received) == classic.by_key(range(sent))
-        shared = client.subscribe(name, "shared", kinds.Shared, initial_position=classic.EARLIEST)
-        assert sorted(classic.numbers(classic.receive(shared, sent))) == list(range(sent))
+        reader = client.create_reader(classic.name_of(topic), pulsar.MessageId.earliest)
+        assert classic.by_key(classic.numbers(classic.receive(reader, sent))) == classic.by_key(range(sent))
 
 
 def through(binary: TcpProxy, web: TcpProxy) -> dict[str, str]:

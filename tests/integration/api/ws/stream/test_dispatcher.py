@@ -9,6 +9,7 @@ import pytest
 
 from scalable.api.sessions.stream import dispatcher as module
 from scalable.api.ws.sessions import ConsumeSocket
+from scalable.node import delivery
 from scalable.node.notifier import notifier, segment_key
 from scalable.node.tail_cache import tail_cache
 from scalable.services.subscriptions.lifecycle import OwnershipClaim, ReadPosition
@@ -31,7 +32,7 @@ class Socket:
         topic = make_topic("orders", segments=len(SEGMENTS))
         sink = ConsumeSocket()
         self.incarnation, self.reads, self.queue = topic.incarnation, 0, sink.send_queue
-        subscription = SimpleNamespace(incarnation=topic.incarnation, replicated=False)
+        subscription = SimpleNamespace(incarnation=topic.incarnation, replicated=False, key_shared=False)
         ownership: Any = SimpleNamespace(subscription=subscription, verify=self.verify)
         self.dispatcher = module.Dispatcher(
             topic.name, ownership, sink=sink, on_error=lambda _, error: pytest.fail(str(error))
@@ -58,8 +59,8 @@ class Socket:
 @pytest.fixture
 async def socket(transactional_db: None, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Socket]:
     socket = await run_sync(Socket)
-    monkeypatch.setattr(module, "node", socket)
-    monkeypatch.setattr(module, "sampler", SimpleNamespace(count_out=lambda *_, **__: None))
+    monkeypatch.setattr(delivery, "node", socket)
+    monkeypatch.setattr(delivery, "sampler", SimpleNamespace(count_out=lambda *_, **__: None))
     dispatcher = socket.dispatcher
     for segment_id in SEGMENTS:
         dispatcher.attach(Attach(segment_id=segment_id, generation=1, permits=0)).grant(100)
@@ -80,7 +81,7 @@ async def test_segments_share_one_frame_and_at_most_one_read(socket: Socket) -> 
     assert socket.reads == 1
 
 
-async def test_segments_take_turns_in_full_rounds(socket: Socket, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_segments_alternate_in_full_rounds(socket: Socket, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "ROUND_BYTES", len(BATCH) + 1)
     for _ in range(2):
         await run_sync(socket.append)

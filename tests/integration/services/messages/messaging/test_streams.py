@@ -1,7 +1,6 @@
 """Appending, reading and acknowledging messages, and the errors that they raise."""
 
 from collections.abc import Iterator
-from functools import partial
 
 import pytest
 
@@ -17,6 +16,7 @@ from scalable.domain.errors import (
 from scalable.domain.keyspace import FULL_RANGE
 from scalable.domain.operations import OperationKind
 from scalable.events import Event, SegmentAppended
+from scalable.node.delivery import DeliveryStages
 from scalable.services.messages import streams
 from scalable.services.messages.appends import MAX_SUCCESSORS
 from scalable.services.operations import requests as operation_requests
@@ -25,7 +25,9 @@ from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.registry import get_storage
 from scalable.storage.types import AppendResult
 from scalable.wire.records.batch import Record, encode_batch
+from tests.support.rest.client import NAMESPACE, Rest
 from tests.support.services.consumer_group import Group
+from tests.support.services.pages import read_page
 from tests.support.topology import ACTOR, drive, make_topic, request, topic_name
 
 pytestmark = pytest.mark.django_db
@@ -124,22 +126,18 @@ def test_error_identifies_the_missing_resource() -> None:
     with pytest.raises(TopicDeleted):
         append(topic, 0, batch())
     with pytest.raises(TopicDeleted):
-        streams.read(
-            name=topic.name, incarnation=topic.incarnation, segment_id=0, offset=0, max_bytes=1, max_batches=1
-        )
+        DeliveryStages(topic.name, topic.incarnation, None).serve_request(0, 0, max_bytes=1, max_batches=1)
 
 
-def test_read_rejects_old_incarnation() -> None:
+def test_read_rejects_old_incarnation(rest: Rest) -> None:
     former = make_topic(segments=1)
     topics.delete_topic(name=former.name, actor=ACTOR)
     topic = make_topic(segments=1)
     append(topic, 0, batch())
-    read = partial(
-        streams.read_by_name, name=topic.name, segment_id=0, offset=0, max_bytes=10_000, max_batches=9
-    )
-    assert len(read().batches) == len(read(incarnation=topic.incarnation).batches) == 1
-    with pytest.raises(TopicDeleted):
-        read(incarnation=former.incarnation)
+    url = f"{NAMESPACE}/{topic.name.name}/segments/0/batches"
+    assert rest.call("GET", url).content.endswith(stored := read_page(topic.name, 0).batches[0].payload)
+    assert rest.call("GET", f"{url}?incarnation={topic.incarnation}").content.endswith(stored)
+    assert rest.call("GET", f"{url}?incarnation={former.incarnation}").json()["code"] == TopicDeleted.code
 
 
 def test_append_rejects_old_incarnation() -> None:

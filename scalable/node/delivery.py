@@ -1,0 +1,212 @@
+"""The stages that every message passes on its way to a consumer. See docs/design/delivery.md."""
+
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from itertools import islice
+from math import inf
+from typing import Generic, NamedTuple, Protocol, TypeVar
+
+from django.conf import settings
+
+from scalable.domain.errors import ScalableError
+from scalable.domain.names import TopicName
+from scalable.domain.ranges import Ranges, subtract_ranges
+from scalable.metadata.subscriptions import SubscriptionRecord
+from scalable.node.fairness import Reservation
+from scalable.node.limits import Throttle
+from scalable.node.runtime import node
+from scalable.node.sampling import sampler
+from scalable.node.tail_cache import tail_cache
+from scalable.services.messages import streams
+from scalable.services.replication.progress import DeliveryFilter, cut_batch
+from scalable.storage.pulsar import payloads
+from scalable.storage.pulsar.downloader import Entries
+from scalable.storage.types import ClaimedBatch, EntryLocation, ReadRequest, ReadResult, StoredBatch
+from scalable.utils.budget import Budget
+
+B = TypeVar("B", StoredBatch, ClaimedBatch)
+T = TypeVar("T")
+T_co = TypeVar("T_co", covariant=True)
+
+Sent = tuple[int, int, int]
+"""A segment id, and the messages and bytes that a consumer got from it."""
+
+
+class Prepared(NamedTuple, Generic[B]):
+    """A batch with its payload, or the `error` that makes it unreadable.
+
+    The `covered` offsets were acknowledged on another installation, and must not be delivered.
+    """
+
+    batch: B
+    covered: Ranges = ()
+    error: ScalableError | None = None
+
+
+class Read(Protocol[B, T_co]):
+    """What is specific to a read path: which batches come next, and the form in which it sends them."""
+
+    def fetch(self) -> Sequence[tuple[int, B]]:
+        """Query the database. Return each batch with its segment id."""
+
+    def assemble(self, prepared: Iterator[Prepared[B]]) -> T_co:
+        """Build the result. It may use the database only for covered offsets.
+
+        `prepared` follows the order of `fetch`. It ends early if filtering has used up its budget.
+        """
+
+
+class DeliveryStages:
+    """One consumer's rate limits, payloads, replication filter and statistics.
+
+    A session calls `wait_for_room`, `read` and `record` in a loop. A REST request calls `serve_request`.
+    """
+
+    def __init__(self, topic: TopicName, incarnation: int, subscription: SubscriptionRecord | None) -> None:
+        self._topic, self._incarnation = topic, incarnation
+        self._replicated = subscription if subscription and subscription.replicated else None
+        self._throttle = Throttle.for_delivery(topic)
+
+    async def wait_for_room(self) -> None:
+        """Wait until the rate limits allow a delivery."""
+        if not self._throttle.is_open:
+            await self._throttle.wait()
+
+    def measure_room(self) -> tuple[int, int]:
+        """Return the messages and bytes after which a delivery should end. Both are at least 1."""
+        return self._throttle.measure_room()
+
+    def get_cached(self, segment_id: int, offset: int) -> StoredBatch | None:
+        """Return the batch at an offset from the tail cache, unless it would have to pass the filter."""
+        return None if self._replicated else tail_cache.get(self._incarnation, segment_id, offset)
+
+    async def read(
+        self, read: Read[B, T], memory: Reservation | None = None, *, timeout_seconds: float = inf
+    ) -> T:
+        """Fetch batches, load their payloads and filter them. Without Pulsar, this is one service call.
+
+        It releases `memory` before it waits for Pulsar, whose outage must not stop the role's other topics.
+        """
+        fetched, results = await node.call(self._fetch_and_try_to_finish, read)
+        if results:
+            return results[0]
+        if memory is not None:
+            memory.release()
+        timeout_seconds = min(timeout_seconds, settings.SCALABLE_PULSAR_TIMEOUT_SECONDS)
+        entries = await payloads.download_async(_locations(fetched), timeout_seconds=timeout_seconds)
+        prepared = self._prepare(fetched, entries)
+        return await node.call(read.assemble, prepared) if self._replicated else read.assemble(prepared)
+
+    def record(self, sent: Sequence[Sent]) -> None:
+        """Count a delivery towards the rate limits and the statistics."""
+        self._spend(sent)
+        self._count(sent)
+
+    def serve_request(self, segment_id: int, offset: int, *, max_bytes: int, max_batches: int) -> ReadResult:
+        """Run all stages for one page, in a request's thread. Raises Throttled or the page's error."""
+        self._throttle.admit()
+        room, room_bytes = self.measure_room()
+        requests = [ReadRequest(segment_id, offset, room)]
+        read = PageRead(self._topic, self._incarnation, requests, min(max_bytes, room_bytes), max_batches)
+        fetched = read.fetch()
+        (page,) = read.assemble(self._prepare(fetched, payloads.download(_locations(fetched))))
+        if isinstance(page, ScalableError):
+            raise page
+        if batches := page.batches:
+            messages = sum(each.count for each in batches) - max(0, offset - batches[0].base_offset)
+            sent = [(segment_id, messages, sum(len(each.payload) for each in batches))]
+            self._spend(sent)
+            node.call_on_loop(self._count, sent)
+        return page
+
+    def _fetch_and_try_to_finish(self, read: Read[B, T]) -> tuple[Sequence[tuple[int, B]], list[T]]:
+        fetched = read.fetch()
+        return fetched, [] if _locations(fetched) else [read.assemble(self._prepare(fetched, {}))]
+
+    def _prepare(self, fetched: Sequence[tuple[int, B]], entries: Entries) -> Iterator[Prepared[B]]:
+        replicas = DeliveryFilter(self._replicated, fetched) if self._replicated else None
+        for segment_id, batch in fetched:
+            try:
+                loaded = payloads.fill(segment_id, batch, entries)
+            except ScalableError as error:
+                yield Prepared(batch, error=error)
+            else:
+                yield Prepared(loaded, replicas.find_covered(segment_id, loaded) if replicas else ())
+            if replicas and replicas.budget.is_spent:
+                return
+
+    def _spend(self, sent: Sequence[Sent]) -> None:
+        _, messages, sizes = zip(*sent, strict=True)
+        self._throttle.spend(sum(messages), sum(sizes))
+
+    def _count(self, sent: Sequence[Sent]) -> None:
+        for segment_id, messages, size_bytes in sent:
+            sampler.count_out(self._topic, self._incarnation, segment_id, messages=messages, size=size_bytes)
+
+
+def _locations(fetched: Iterable[tuple[int, StoredBatch | ClaimedBatch]]) -> list[EntryLocation]:
+    return [batch.location for _, batch in fetched if batch.location]
+
+
+@dataclass(slots=True)
+class PageRead:
+    """Reads a page or an error per request, for streams and REST. The limits can leave out the last ones.
+
+    Covered messages leave gaps, which readers pass like those of aborted transactions.
+    """
+
+    topic: TopicName
+    incarnation: int
+    requests: Sequence[ReadRequest]
+    max_bytes: int
+    max_batches: int
+    key_shared: bool = False
+    _pages: Sequence[ReadResult | ScalableError] = field(default=(), init=False)
+
+    def fetch(self) -> list[tuple[int, StoredBatch]]:
+        self._pages = streams.read_index(
+            name=self.topic,
+            incarnation=self.incarnation,
+            requests=self.requests,
+            max_bytes=self.max_bytes,
+            max_batches=self.max_batches,
+        )
+        return [
+            (request.segment_id, batch)
+            for request, page in zip(self.requests, self._pages, strict=False)
+            if isinstance(page, ReadResult)
+            for batch in page.batches
+        ]
+
+    def assemble(self, prepared: Iterator[Prepared[StoredBatch]]) -> list[ReadResult | ScalableError]:
+        pages, budget = list[ReadResult | ScalableError](), Budget()
+        for request, page in zip(self.requests, self._pages, strict=False):
+            if isinstance(page, ScalableError) or not page.batches:
+                pages.append(page)
+            elif not budget.is_spent and (batches := list(islice(prepared, len(page.batches)))):
+                pages.append(batches[0].error or self._build_page(request.offset, page, batches, budget))
+            else:
+                break
+        return pages
+
+    def _build_page(
+        self, offset: int, page: ReadResult, prepared: Sequence[Prepared[StoredBatch]], budget: Budget
+    ) -> ReadResult:
+        """End before the first batch that is unreadable, unprepared or beyond the budget for cutting."""
+        kept: list[StoredBatch] = []
+        taken = 0
+        for batch, covered, error in prepared:
+            if error or (taken and budget.is_spent):
+                break
+            taken += 1
+            if not covered:
+                kept.append(batch)
+                continue
+            uncovered = subtract_ranges([(batch.base_offset, batch.base_offset + batch.count)], covered)
+            if runs := [range(first, end) for first, end in uncovered if end > offset]:
+                budget.charge(batch.payload)
+                kept += cut_batch(batch, runs[: self.max_batches], key_shared=self.key_shared)
+            if len(kept) >= self.max_batches:
+                return replace(page, batches=tuple(kept), next_offset=kept[-1].base_offset + kept[-1].count)
+        next_offset = page.batches[taken].base_offset if taken < len(page.batches) else page.next_offset
+        return replace(page, batches=tuple(kept), next_offset=next_offset)
