@@ -130,7 +130,7 @@ def test_new_token_must_have_the_same_identity(live_node: LiveNode) -> None:
         assert client.read_to_end() == []
 
 
-def test_tls_anonymous_role_and_hello_timeout(processes: ProcessFactory, tmp_path: Path) -> None:
+def test_tls_and_anonymous_role(processes: ProcessFactory, tmp_path: Path) -> None:
     authority = Authority(tmp_path, "ca")
     issued, url = authority.issue("node", *LOCAL), f"pulsar+ssl://localhost:{free_port()}"
     node = processes.node(
@@ -138,29 +138,27 @@ def test_tls_anonymous_role_and_hello_timeout(processes: ProcessFactory, tmp_pat
         SCALABLE_BINARY_TLS_CERT=str(issued.cert),
         SCALABLE_BINARY_TLS_KEY=str(issued.key),
         SCALABLE_BINARY_ANONYMOUS_ROLE="guest",
-        SCALABLE_SOCKET_HELLO_SECONDS="5",
     )
     context = ssl.create_default_context(cafile=authority.file)
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     lookup = commands.Lookup(topic="orders", request_id=1)
-    with RawClient(node.binary_url, None) as silent:
-        with RawClient(url, tls=context) as client:
-            assert client.request(lookup, commands.LookupResponse).broker_service_url_tls == url
-        with RawClient(node.binary_url, None) as client:
-            client.request(commands.Connect(client_version="x"), commands.Connected)
-            denied = client.request(lookup, commands.LookupResponse)
+    with RawClient(url, tls=context) as client:
+        assert client.request(lookup, commands.LookupResponse).broker_service_url_tls == url
+    with RawClient(node.binary_url, None) as client:
+        client.request(commands.Connect(client_version="x"), commands.Connected)
+        denied = client.request(lookup, commands.LookupResponse)
 
-        assert (denied.error, "guest" in denied.message) == (ServerError.AUTHORIZATION, True)
-        assert silent.read_to_end() == []
+    assert (denied.error, "guest" in denied.message) == (ServerError.AUTHORIZATION, True)
 
 
+@pytest.mark.slow
 def test_node_that_answers_connect_too_late_lets_the_client_retry(processes: ProcessFactory) -> None:
     """After an error in reply to CONNECT, the Java client would fail all its pending sends."""
     node = processes.node(SCALABLE_SOCKET_HELLO_SECONDS="5")
-    with RawClient(node.binary_url, None) as client:
-        RawClient(node.binary_url).close()  # Now the node has also accepted the first connection.
+    with RawClient(node.binary_url, None) as client, RawClient(node.binary_url, None) as silent:
+        RawClient(node.binary_url).close()  # Now the node has also accepted the earlier connections.
         with paused(node):
             client.send(connect_command(token("admin")))
             time.sleep(5)
 
-        assert client.read_to_end() == []
+        assert client.read_to_end() == silent.read_to_end() == []

@@ -287,6 +287,7 @@ async def test_non_leader_redirects_to_leader(processes: ProcessFactory, topic: 
         assert await elsewhere.close_code() == 4421
 
 
+@pytest.mark.slow
 async def test_failover_keeps_assignments_for_grace_period(
     processes: ProcessFactory, topic: TopicRecord
 ) -> None:

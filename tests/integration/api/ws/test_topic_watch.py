@@ -144,6 +144,7 @@ async def test_frame_of_other_endpoint_closes(live_node: LiveNode) -> None:
         assert other.topology.epoch == 0
 
 
+@pytest.mark.slow
 async def test_unresponsive_client_fails_keepalive(processes: ProcessFactory) -> None:
     """Pings also keep an idle watch open behind a proxy."""
     node = processes.node(UVICORN_WS_PING_INTERVAL="0.2", UVICORN_WS_PING_TIMEOUT="2")
@@ -157,6 +158,7 @@ async def test_unresponsive_client_fails_keepalive(processes: ProcessFactory) ->
         await watcher.until_epoch(1)  # The responsive client is still connected.
 
 
+@pytest.mark.slow
 async def test_polling_recovers_lost_notification(live_node: LiveNode, settings: Settings) -> None:
     assert settings.SCALABLE_WATCH_RESYNC_SECONDS < 5, "a watch must catch up within five seconds by default"
     await run_sync(create, NAME)

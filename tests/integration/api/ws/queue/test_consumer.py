@@ -10,6 +10,7 @@ from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics.lifecycle import TopicRecord
+from scalable.utils.prepared import execute
 from scalable.wire.frames import (
     Close,
     Detached,
@@ -28,6 +29,7 @@ from scalable.wire.frames import (
 )
 from scalable.wire.records.batch import Record, encode_batch
 from tests.support.topology import ACTOR
+from tests.support.waiting import eventually
 from tests.support.ws.peers import any_keys, batch, run_sync, socket
 from tests.support.ws.queue_members import QUEUE, make_queue, offsets, publish, queue_peer, some, split
 from tools.sandbox import LiveNode, ProcessFactory
@@ -104,29 +106,30 @@ async def test_lost_claim_fails_only_its_own_renewal(live_node: LiveNode, topic:
         assert [each.request_id for each in replies if not each.complete] == [4]
 
 
+async def reach_next_due_time() -> None:
+    """End the earliest lease or delay now. A node notices that at its next claim."""
+    earliest = "SELECT min(due_at) FROM segment_pending"
+    await run_sync(execute, f"UPDATE segment_pending SET due_at = now() WHERE due_at = ({earliest})", [])
+
+
 async def test_claim_expires_unless_renewed(live_node: LiveNode, topic: TopicRecord) -> None:
     await publish(topic, some(2))
     async with queue_peer(live_node, "a") as a, queue_peer(live_node, "b") as b:
-        await a.attach(permits=2, ack_timeout_ms=3_000)  # No spare permit for the redelivery.
+        await a.attach(permits=2, ack_timeout_ms=FOREVER_MS)  # No spare permit for the redelivery.
         kept, lost = await a.take(2)
-        await b.attach(ack_timeout_ms=FOREVER_MS)
-
-        async def keep() -> None:
-            while True:
-                await a.peer.send(Renew(segment_id=0, ranges=[(kept.offset, kept.offset + 1)]))
-                await asyncio.sleep(0.2)
-
-        keeping = asyncio.create_task(keep())
-        (again,) = await b.take(1)
-        assert (again.offset, again.deliveries) == (lost.offset, 2)
-        await b.assert_no_delivery(3.5)
-        keeping.cancel()
         await a.peer.send(Renew(segment_id=0, ranges=[(kept.offset, kept.offset + 1)], request_id=7))
         assert await a.wait_for(Renewed) == Renewed(segment_id=0, request_id=7, complete=True)
+        await reach_next_due_time()
+        await b.attach(ack_timeout_ms=FOREVER_MS)
+        (again,) = await b.take(1)
+        assert (again.offset, again.deliveries) == (lost.offset, 2)
+        await b.assert_no_delivery(0.1)
         await a.peer.send(Renew(segment_id=0, ranges=[(0, 9)], request_id=8))
         assert await a.wait_for(Renewed) == Renewed(segment_id=0, request_id=8, complete=False)
         # An acknowledgement is accepted even after its claim has expired.
         await a.acknowledge(lost)
+        await reach_next_due_time()
+        await b.attach(ack_timeout_ms=FOREVER_MS)
         (kept_again,) = await b.take(1)
         assert (kept_again.offset, kept_again.deliveries) == (kept.offset, 2)
         await b.peer.send(QueueDetach(segment_id=0))
@@ -234,12 +237,15 @@ async def test_claims_of_killed_node_expire(processes: ProcessFactory) -> None:
     await publish(topic, some(3))
     async with queue_peer(second, "b") as b:
         async with queue_peer(first, "a") as a:
-            await a.attach(ack_timeout_ms=4_000)
+            await a.attach(ack_timeout_ms=FOREVER_MS)
             taken = await a.take(3)
             await a.acknowledge(taken[2])
             await b.attach()
             await b.assert_no_delivery()
             psutil.Process(first.process.pid).kill()
+            await eventually(lambda: first.process.returncode is not None)
+        await reach_next_due_time()
+        await b.attach()
         assert [(each.offset, each.deliveries) for each in sorted(await b.take(2))] == [(0, 2), (1, 2)]
 
 
@@ -288,16 +294,21 @@ async def test_delayed_message_does_not_block_others(live_node: LiveNode, topic:
 async def test_delayed_messages_survive_a_restart(processes: ProcessFactory) -> None:
     first = processes.node()
     topic = await run_sync(make_queue)
-    due_ms = now_ms() + 6_000
-    await publish(topic, delayed("late", due_ms))
+    await publish(topic, delayed("late", now_ms() + FOREVER_MS))
     async with queue_peer(first, "a") as a:
         await a.attach()
         await a.assert_no_delivery()
         first.process.stop()
     async with queue_peer(processes.node(), "a") as a:
         await a.attach()
+        await publish(topic, some(1, 1))
+        (prompt,) = await a.take(1)
+        assert prompt.offset == 1
+        await a.acknowledge(prompt)
+        await a.assert_no_delivery(0.1)
+        await reach_next_due_time()
+        await a.attach()
         assert (await a.take(1))[0].value == b"late"
-        assert now_ms() >= due_ms - 50
 
 
 async def test_burst_is_shared_between_consumers(live_node: LiveNode, topic: TopicRecord) -> None:
@@ -311,6 +322,7 @@ async def test_burst_is_shared_between_consumers(live_node: LiveNode, topic: Top
         assert len({each.offset for taken in found for each in taken}) == 600
 
 
+@pytest.mark.slow
 async def test_stalled_consumer_does_not_block_others(processes: ProcessFactory) -> None:
     node = processes.node(SCALABLE_SOCKET_SEND_SECONDS="3")
     topic = await run_sync(make_queue)

@@ -136,6 +136,7 @@ async def test_idle_consumer_reclaims_late_delivery(
     assert await kept(live_node, member) == [(0, 1), (1, 1), (2, 1)]
 
 
+@pytest.mark.slow
 async def test_expired_delivery_does_not_return_newer_claim(
     live_node: LiveNode, member: StalledPeer, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -29,6 +29,7 @@ from scalable.wire.frames import (
 from scalable.wire.records.batch import decode_batch
 from tests.support.storage import get_backlog
 from tests.support.topology import ACTOR, drive, make_topic
+from tests.support.waiting import eventually
 from tests.support.ws.peers import any_keys, batch, keys_in, run_sync, socket
 from tests.support.ws.stream_members import PRODUCE, assert_no_delivery, attach, member, publish, reader
 from tools.sandbox import LiveNode, ProcessFactory
@@ -255,7 +256,7 @@ async def test_slow_reader_is_disconnected(processes: ProcessFactory) -> None:
         before = process.memory_info().rss
         await attach(stuck, a, 0)
         await attach(other, a, 1)
-        await asyncio.sleep(3)  # Stop reading for longer than the send timeout.
+        await eventually(lambda: " closed with " in node.process.log.tail(20), "the send timeout")
         assert process.memory_info().rss - before < 40 * MIB
         await publish(topic, 1, batch(keys_in(HIGH, 1)))
         assert (await other.expect(Delivery)).segment_id == 1
