@@ -15,7 +15,7 @@ from scalable.api.sessions.base import QueueSink
 from scalable.api.sessions.window import SendWindow
 from scalable.domain.errors import BatchInvalid, PulsarUnavailable, ScalableError, StoredBatchLost
 from scalable.domain.names import TopicName
-from scalable.domain.ranges import clip_ranges, subtract_ranges, merge_ranges
+from scalable.domain.ranges import clip_ranges, merge_ranges, subtract_ranges
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.node import decoding, memory
 from scalable.node.delivery import DeliveryStages, Prepared

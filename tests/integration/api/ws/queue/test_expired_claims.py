@@ -12,7 +12,10 @@ from scalable.api.sessions.queue import reader
 from scalable.api.ws.core import send_queue
 from scalable.node.runtime import node
 from scalable.services.messages import queues
+from scalable.services.replication import progress
+from scalable.services.subscriptions.lifecycle import set_replicated
 from scalable.storage.types import ClaimResult
+from scalable.utils.budget import Budget
 from scalable.wire.frames import QueueAttach, Renew, decode_queue_delivery
 from tests.support.ws.communicator import Message
 from tests.support.ws.peers import any_keys, batch, run_sync
@@ -99,6 +102,22 @@ async def test_late_delivery_is_retried_without_counting(
     await member.until(lambda sent: bool(taken(sent)))
     assert [(each.offset, each.deliveries) for each in taken(member.sent)] == [(0, 1), (1, 1), (2, 1)]
     assert not lags_seconds
+
+
+async def test_claims_beyond_the_filters_budget_are_delivered_later_without_counting(
+    member: StalledPeer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (spent := Budget(batches=1)).charge(batch(any_keys(1)))
+    monkeypatch.setattr(progress, "Budget", lambda: spent)
+    topic = await run_sync(make_queue)
+    await run_sync(set_replicated, name=topic.name, subscription=QUEUE.rpartition("/")[2], replicated=True)
+    await publish(topic, *(batch(any_keys(1), first_sequence=number) for number in range(3)))
+    member.flowing.set()
+    await member.open(consumer="a")
+    await member.say(QueueAttach(segment_id=0, permits=3, ack_timeout_ms=LONG_MS))
+    await member.until(lambda sent: len(taken(sent)) == 3)
+    frames = [[(each.offset, each.deliveries) for each in taken([frame])] for frame in member.sent]
+    assert sorted(filter(None, frames)) == [[(0, 1)], [(1, 1)], [(2, 1)]]
 
 
 async def stall(member: StalledPeer) -> None:
