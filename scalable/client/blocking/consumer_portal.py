@@ -1,9 +1,9 @@
 """Let application threads use an asyncio consumer without changing its state.
 
 A signal handler can raise an exception anywhere in the main thread, so only the event loop changes the
-consumer. A round trip per message would cost two thread switches. Instead, the loop *offers* its next
-messages. Application threads take them and queue their acknowledgements, each in one atomic step. Before any
-task of the consumer continues, the loop withdraws the offer and applies what the threads did.
+consumer. A round trip per message would cost two thread switches. Instead, the loop publishes a snapshot of
+its next messages. Application threads take them and queue their acknowledgements, each in one atomic step.
+Before any task of the consumer continues, the loop withdraws the snapshot and applies what the threads did.
 """
 
 from __future__ import annotations
@@ -35,45 +35,45 @@ ConsumerT = TypeVar("ConsumerT", bound=BaseConsumer[Any])
 BUSY_INTERVAL_SECONDS = 0.01
 """How often the loop attends to a busy application. Acknowledgements need not wake it meanwhile."""
 MAX_POSTPONEMENTS = 10
-"""How many iterations of the loop an offer waits for the consumer's tasks to settle."""
-OFFER_SECONDS = 0.05
-"""How long an offer is valid. After a longer pause of the process, its claims may have expired."""
-MAX_OFFER_MESSAGES = 4_096
+"""How many iterations of the loop a snapshot waits for the consumer's tasks to settle."""
+SNAPSHOT_SECONDS = 0.05
+"""How long a snapshot is valid. After a longer pause of the process, its claims may have expired."""
+MAX_SNAPSHOT_MESSAGES = 4_096
 MAX_DEFERRED_CALLS = 10_000
 
 
-class _Offer:
+class _Snapshot:
     """Buffered messages that application threads can take, `batch_size` at a time, without waking the loop.
 
-    `turn` is a dict with one key, the index of the first message that is still on offer. Dict operations
+    `cursor` is a dict with one key, the index of the first message that is not yet taken. Dict operations
     are atomic, so it needs no lock: a thread takes messages by replacing the key, and the event loop
     withdraws the rest by removing it.
     """
 
     def __init__(self, messages: list[Any], batch_size: int, last_abort: int) -> None:
         self.messages, self.batch_size, self._last_abort = messages, batch_size, last_abort
-        self.turn: dict[int, None] = {0: None}
-        self._expires_at = monotonic() + OFFER_SECONDS
+        self.cursor: dict[int, None] = {0: None}
+        self._expires_at = monotonic() + SNAPSHOT_SECONDS
 
     def find_start(self, batch_size: int) -> int | None:
         """Return the index at which a call may take messages, if any."""
         if batch_size != self.batch_size or aborts.last != self._last_abort or monotonic() > self._expires_at:
             return None
-        for start in self.turn.copy():
+        for start in self.cursor.copy():
             if start < len(self.messages) and not start % batch_size:
                 return start
         return None
 
     def withdraw(self) -> list[Any]:
-        """End the offer and return the messages that were taken."""
+        """End the snapshot and return the messages that were taken."""
         while True:
             with suppress(KeyError):  # Without a GIL, a thread can be between the old key and the new one.
-                return self.messages[: self.turn.popitem()[0]]
+                return self.messages[: self.cursor.popitem()[0]]
 
 
 @dataclass(slots=True, eq=False)
 class _Request:
-    """A thread's wait for an offer. The reply says whether there is one, or is the error to raise."""
+    """A thread's wait for a snapshot. The reply says whether there is one, or is the error to raise."""
 
     batch_size: int
     deadline: float
@@ -109,10 +109,10 @@ class ConsumerPortal(Portal):
     control: ConsumerControl[Any]
 
     def __init__(self) -> None:
-        self._offer: _Offer | None = None
+        self._snapshot: _Snapshot | None = None
         self._requests: deque[_Request] = deque()
         self._deferred: deque[tuple[Callable[[Any], object], Any]] = deque()
-        self._offer_messages = 0
+        self._snapshot_messages = 0
         self._timer: asyncio.TimerHandle | None = None
         self._is_busy = self._is_answering = self._is_settled = False
         self._needs_wakeup = True
@@ -130,31 +130,31 @@ class ConsumerPortal(Portal):
         batch: list[Any] = []
         error: DeserializationError | None = None
         while True:
-            offer = self._offer
-            if offer is None or (start := offer.find_start(batch_size)) is None:
-                self._wait_for_offer(batch_size, deadline)
+            snapshot = self._snapshot
+            if snapshot is None or (start := snapshot.find_start(batch_size)) is None:
+                self._wait_for_snapshot(batch_size, deadline)
                 continue
-            # The loop can withdraw an offer during a slow serializer, which must not start over forever.
-            if not raw or offer.messages[start : start + len(raw)] != raw:
-                raw = batch = offer.messages[start : start + batch_size]
+            # The loop can withdraw a snapshot during a slow serializer, which must not start over forever.
+            if not raw or snapshot.messages[start : start + len(raw)] != raw:
+                raw = batch = snapshot.messages[start : start + batch_size]
                 if serializer is not None:
                     try:
                         batch, error = _deserialize(raw, serializer), None
                     except DeserializationError as undecodable:
                         batch, error = [], undecodable
                     raw = raw[: len(batch) or 1]
-            turn, end = offer.turn, start + len(raw)
+            cursor, end = snapshot.cursor, start + len(raw)
             result = batch[0] if batch and max_messages is None else batch
             # Python runs signal handlers at calls and loops, and trace functions between lines. Neither
             # can happen within the two lines below, so a call takes messages only if it ends there.
             try:
                 if error is not None:
-                    del turn[start]; turn[end] = None; raise error  # noqa: E702 # fmt: skip
-                del turn[start]; turn[end] = None; return result  # noqa: E702 # fmt: skip
+                    del cursor[start]; cursor[end] = None; raise error  # noqa: E702 # fmt: skip
+                del cursor[start]; cursor[end] = None; return result  # noqa: E702 # fmt: skip
             except KeyError:
                 continue  # The loop or another thread came first.
 
-    def _wait_for_offer(self, batch_size: int, deadline: float) -> None:
+    def _wait_for_snapshot(self, batch_size: int, deadline: float) -> None:
         self._require_running()
         require_application_thread()
         request = _Request(batch_size, min(deadline, monotonic() + MAX_WAIT_SECONDS))
@@ -194,13 +194,13 @@ class ConsumerPortal(Portal):
     # The event loop
 
     def before_step(self) -> None:
-        """Withdraw the offer and apply what the threads did, because the consumer is about to change."""
+        """Withdraw the snapshot and apply what the threads did, because the consumer is about to change."""
         self._is_settled = False
-        offer, self._offer = self._offer, None
-        if offer is not None and (taken := offer.withdraw()):
+        snapshot, self._snapshot = self._snapshot, None
+        if snapshot is not None and (taken := snapshot.withdraw()):
             self.control.poll_timer.reset()
-            self._apply(partial(self.control.take, batch_size=offer.batch_size), taken)
-            self._offer_messages = min(4 * len(taken), MAX_OFFER_MESSAGES)
+            self._apply(partial(self.control.take, batch_size=snapshot.batch_size), taken)
+            self._snapshot_messages = min(4 * len(taken), MAX_SNAPSHOT_MESSAGES)
         elif self._requests:
             self.control.poll_timer.reset()  # Waiting counts as progress.
         for _ in range(len(self._deferred)):
@@ -239,7 +239,7 @@ class ConsumerPortal(Portal):
         self._attend()
 
     def _answer_when_settled(self, postponements: int) -> None:
-        """Let the tasks that the last step has woken go first. They would withdraw an offer at once."""
+        """Let the tasks that the last step has woken go first. They would withdraw a snapshot at once."""
         if self._deferred:
             self.before_step()
         if postponements and not self._is_settled:
@@ -256,27 +256,27 @@ class ConsumerPortal(Portal):
             return
         failure = None
         try:
-            self._make_offer(self._requests[0])
+            self._make_snapshot(self._requests[0])
         except Exception as error:
             failure = error
-        offer, now = self._offer, monotonic()
+        snapshot, now = self._snapshot, monotonic()
         for request in self._requests.copy():
-            if offer is not None and offer.batch_size != request.batch_size:
-                continue  # It gets the next offer.
-            if offer is None and failure is None and now < request.deadline:
+            if snapshot is not None and snapshot.batch_size != request.batch_size:
+                continue  # It gets the next snapshot.
+            if snapshot is None and failure is None and now < request.deadline:
                 self._attend_within(request.deadline - now)
             else:
                 self._requests.remove(request)
-                request.reply.put(failure or offer is not None)
+                request.reply.put(failure or snapshot is not None)
 
-    def _make_offer(self, request: _Request) -> None:
+    def _make_snapshot(self, request: _Request) -> None:
         control, last_abort = self.control, aborts.last
         control.poll_timer.reset()
-        batches = max(1, self._offer_messages // request.batch_size)
+        batches = max(1, self._snapshot_messages // request.batch_size)
         with acting_for(request.caller):
             messages = control.peek(batches * request.batch_size)
         if messages:
-            self._offer, self._needs_wakeup = _Offer(messages, request.batch_size, last_abort), False
+            self._snapshot, self._needs_wakeup = _Snapshot(messages, request.batch_size, last_abort), False
             self._attend_within(BUSY_INTERVAL_SECONDS)
         else:
             control.raise_before_waiting()

@@ -158,7 +158,7 @@ class BaseConsumer(ABC, Generic[MessageT]):
     """Base class of the asyncio consumers. Subclasses fetch messages in background tasks.
 
     Only the consumer's own tasks may drop buffered messages or stop it, never a plain callback of the event
-    loop. A blocking consumer observes those tasks to withdraw its offer in time.
+    loop. A blocking consumer observes those tasks to withdraw its snapshot in time.
     """
 
     _declared_options: ClassVar[type] = SubscriptionOptions
