@@ -115,9 +115,11 @@ def test_failover_repeats_nothing_and_leaves_no_backlog(
         for name, options in kinds.items():
             admin.create_subscription(TOPIC, name, replicated=True, **options)
         store(topic := east.topic, VALUES[:4], VALUES[4:9], [LAST])
-        for row in get_storage().backlogs(incarnation=topic.incarnation):
-            acknowledge(topic, 6, cursor=row.cursor, segment_id=0)
+        for name in kinds:
+            for row in get_storage().backlogs(incarnation=topic.incarnation, subscription=name):
+                acknowledge(topic, 6, cursor=row.cursor, segment_id=0)
     link.drain()
+    assert [each.value for each in west.messages()] == [*local, *VALUES[:9], LAST]
     with west:
         subscriptions.sweep(seconds=60)
     node = west.processes.node()
