@@ -1,9 +1,12 @@
 """Shared fixtures: real servers, product processes and the test database."""
 
+import fcntl
 import gc
+import itertools
 import os
 import signal
 import sys
+from collections import defaultdict
 from collections.abc import Generator, Iterator
 
 import django
@@ -22,12 +25,14 @@ from tests.support.passwords import use_fast_hashing
 from tests.support.processes import LiveNode, ProcessFactory
 from tests.support.pulsar import PulsarCluster, start_cluster
 from tests.support.scheduling import LongestFirstScheduling, sort_longest_first
-from tests.support.shared_servers import SharedServers, renew_namespaces
+from tests.support.shared_servers import SharedServers, renew_installation, shared_fixtures
 from tests.support.warm_processes import WarmSandbox
 
 SANDBOX = pytest.StashKey[WarmSandbox]()
 FAILED = pytest.StashKey[bool]()
 shared_servers = SharedServers()
+sweep_cases: defaultdict[str, Iterator[int]] = defaultdict(itertools.count)
+SWEEP_STEP = 10
 SMALL_TABLE_BYTES = 256 * 1024
 TABLE_SIZES = """
 SELECT name, pg_relation_size(name::regclass), pg_relation_size(('pristine.' || name)::regclass)
@@ -94,11 +99,28 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.enable()
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, object, object]:
+    """Let one worker compile a module, and the others load its bytecode."""
+    if not isinstance(collector, pytest.Module):
+        return (yield)
+    with collector.path.open() as source:
+        fcntl.flock(source, fcntl.LOCK_EX)
+        return (yield)
+
+
 def pytest_itemcollected(item: pytest.Item) -> None:
-    if "pulsar_cluster" in getattr(item, "fixturenames", ()):
+    """Add the markers that follow from a test's fixtures. They decide its tier."""
+    fixtures = getattr(item, "fixturenames", ())
+    if "pulsar_cluster" in fixtures:
         item.add_marker("pulsar")
+    if "sites" in fixtures or ("processes" in fixtures and not shared_fixtures(item)):
+        item.add_marker("slow")
+    if item.get_closest_marker("sweep") and next(sweep_cases[item.nodeid.partition("[")[0]]) % SWEEP_STEP:
+        item.add_marker("slow")
 
 
+@pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Replace Django's flush after each transactional test with the faster `reset_database`."""
     TransactionTestCase._fixture_teardown = lambda _: None  # type: ignore[attr-defined]
@@ -108,8 +130,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         transactional = marker is not None and marker.kwargs.get("transaction")
         if (transactional or "transactional_db" in names) and "reset_database" not in names:
             names.insert(0, "reset_database")  # set up first, so torn down last
-    if hasattr(config, "workerinput"):
-        sort_longest_first(items)
+    sort_longest_first(items)
 
 
 @pytest.hookimpl(optionalhook=True)
@@ -223,13 +244,13 @@ def tables(django_db_setup: None, django_db_blocker: DjangoDbBlocker) -> tuple[s
 
 @pytest.fixture
 def reset_database(tables: tuple[str, ...], django_db_blocker: DjangoDbBlocker) -> Iterator[None]:
-    """Restore the freshly migrated state after the test, or only the namespaces if its servers live on."""
+    """Restore the freshly migrated state after the test, or clean up beside its servers if they live on."""
     from scalable.metadata import timelines  # needs Django to be set up
 
     yield
     if shared_servers.hand_over():
         with django_db_blocker.unblock():
-            renew_namespaces()
+            renew_installation()
         return
     with django_db_blocker.unblock(), transaction.atomic(), connection.cursor() as cursor:
         _restore_tables(cursor, tables)
@@ -298,7 +319,7 @@ def processes(
 
 @pytest.fixture
 def live_node(processes: ProcessFactory) -> Iterator[LiveNode]:
-    """A uvicorn node that serves the test database. It may have served the previous tests of this file."""
+    """A uvicorn node that serves the test database. It may have served earlier tests of this directory."""
     yield from shared_servers.provide("live_node", processes, processes.node)
 
 

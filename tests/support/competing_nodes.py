@@ -6,8 +6,6 @@ from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
 
-import httpx
-
 from scalable.domain.keyspace import key_hash, segment_hash
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.services import retention
@@ -16,6 +14,7 @@ from scalable.storage.registry import get_storage
 from scalable.storage.types import SegmentKey
 from scalable.wire.frames import Publish, Receipt, SendError, Welcome
 from scalable.wire.records.batch import Record, decode_batch, encode_batch
+from tests.support import plain_http
 from tests.support.processes import LiveNode
 from tests.support.services.aged_topics import set_retention, split, subscribe
 from tests.support.topology import make_topic, read_layout
@@ -87,7 +86,7 @@ def work(topic: TopicRecord, finished: dict[Position, bytes], *, splits: bool = 
 
 
 def has_stored_and_refused(node: LiveNode) -> bool:
-    lines = httpx.get(f"{node.url}/metrics", headers=node.headers, timeout=60).text.splitlines()
+    lines = plain_http.get(f"{node.url}/metrics", headers=node.headers, timeout=60).text.splitlines()
     counts = [
         line.split()[-1] for line in lines if line.startswith("scalable_append_optimistic_groups_total")
     ]

@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import quote, urlsplit
 
-import httpx
 from axe_playwright_python.async_playwright import Axe
 from django.conf import settings
 from django.contrib.auth import get_user_model
@@ -15,6 +14,7 @@ from django.db import connections
 from django.test import Client, override_settings
 from playwright.async_api import Page, ViewportSize
 
+from tests.support import plain_http
 from tests.support.processes import LiveNode
 from tools.sandbox import SECRET_KEY
 
@@ -58,8 +58,10 @@ class Console:
     async def check_accessibility(self) -> None:
         """Fail on serious axe-core violations in either theme, or if the page overflows a phone."""
         for scheme in ("dark", "light"):
+            # The themes differ only in their colours.
+            rules = {"runOnly": ["color-contrast", "link-in-text-block"]} if scheme == "light" else {}
             await self.page.emulate_media(color_scheme=scheme)
-            results = await Axe().run(self.page)
+            results = await Axe().run(self.page, options={"resultTypes": ["violations"], **rules})
             impacts = {violation["impact"] for violation in results.response["violations"]}
             assert not impacts & {"serious", "critical"}, results.generate_report()
         await self.page.set_viewport_size(PHONE)
@@ -80,7 +82,7 @@ class Console:
     ) -> Any:
         """Send a REST request and return the decoded response body."""
         token = self.node.admin_token if role == "admin" else self.node.system_token
-        response = httpx.request(
+        response = plain_http.request(
             method,
             f"{self.node.url}/admin/v2/{path}",
             json=body,

@@ -1,9 +1,12 @@
-"""Distribute test files over xdist workers so that the workers finish at about the same time."""
+"""Distribute the tests over xdist workers so that the workers finish at about the same time."""
 
-from collections import Counter
+from collections import defaultdict
+from pathlib import Path
 
 import pytest
 from xdist.scheduler import LoadFileScheduling
+
+from tests.support.shared_servers import SHARING_DIRECTORIES, shared_fixtures
 
 SPARK = "tests/system/spark/"
 SPARK_BATCH = f"{SPARK}batch/"
@@ -12,33 +15,47 @@ INSTALLATIONS = tuple(f"tests/system/{name}/" for name in ("docs", "faults", "jo
 """These files have few tests, but each slow test runs a whole installation for a minute or more."""
 
 
-class LongestFirstScheduling(LoadFileScheduling):  # type: ignore[misc]  # xdist is untyped
-    """Assign files in collection order.
+def group_of(nodeid: str) -> str:
+    """Name the group of tests that one worker runs together, because they share something expensive.
 
     The Spark tests form two groups, each of which shares a session. As one group, they would outlast all
-    other tests. All tests with "pulsar" in their id share one worker's broker.
+    other tests. All tests with "pulsar" in their id share a broker, and those of a directory share nodes.
     """
+    if nodeid.startswith(SPARK):
+        return SPARK_BATCH if nodeid.startswith(SPARK_BATCH) else SPARK
+    if PULSAR in nodeid.lower():
+        return PULSAR
+    path = nodeid.partition("::")[0]
+    return path.rpartition("/")[0] if path.startswith(SHARING_DIRECTORIES) else path
+
+
+class LongestFirstScheduling(LoadFileScheduling):  # type: ignore[misc]  # xdist is untyped
+    """Assign the groups in collection order."""
 
     def _split_scope(self, nodeid: str) -> str:
-        if nodeid.startswith(SPARK):
-            return SPARK_BATCH if nodeid.startswith(SPARK_BATCH) else SPARK
-        return PULSAR if PULSAR in nodeid.lower() else str(super()._split_scope(nodeid))
+        return group_of(nodeid)
 
 
 def sort_longest_first(items: list[pytest.Item]) -> None:
-    """Sort by the expected duration of each test's group or file, so that the run ends with short files."""
-    slow = {item.path for item in items if item.get_closest_marker("slow")}
-    pulsar = {item.path for item in items if item.get_closest_marker("pulsar")}
-    count = Counter(item.path for item in items)
+    """Put the longest groups first. Within a group, put the tests together that can share servers."""
+    seconds: defaultdict[str, float] = defaultdict(float)
+    for item in items:
+        seconds[group_of(item.nodeid)] += _estimate_seconds(item)
 
-    def rank(item: pytest.Item) -> tuple[bool, bool, bool, bool, int, str]:
-        return (
-            not item.nodeid.startswith(SPARK),
-            item.path not in pulsar,
-            item.path not in slow,
-            not item.nodeid.startswith(INSTALLATIONS),
-            -count[item.path],
-            str(item.path),
-        )
+    def rank(item: pytest.Item) -> tuple[float, str, tuple[str, ...], Path]:
+        group = group_of(item.nodeid)
+        return -seconds[group], group, shared_fixtures(item), item.path
 
-    items.sort(key=rank)  # stable, so the order within a file is kept
+    items.sort(key=rank)
+
+
+def _estimate_seconds(item: pytest.Item) -> float:
+    markers = {marker.name for marker in item.iter_markers()}
+    fixtures = getattr(item, "fixturenames", ())
+    if "spark" in markers or ("slow" in markers and item.nodeid.startswith(INSTALLATIONS)):
+        return 60
+    if markers & {"browser", "pulsar"}:
+        return 10
+    if "processes" in fixtures:
+        return 3 if "slow" in markers else 1
+    return 0.2 if "sandbox" in fixtures or markers & {"slow", "django_db"} else 0.02

@@ -1,31 +1,42 @@
-"""Pass a test's node and worker on to the next test in its file, which gets new namespaces instead."""
+"""Pass a test's node and worker on to the next test in its directory, and delete what the test created."""
 
 from collections.abc import Callable, Iterator
 from typing import TypeVar, cast
 
 import pytest
+from django.apps import apps
+from django.db import connection
 
 from launch.processes.process import ManagedProcess
 from tests.support.processes import LiveNode, ProcessFactory
 
 Server = TypeVar("Server", LiveNode, ManagedProcess)
 SHARED_FIXTURES = ("live_node", "celery_worker_process")
+SHARING_DIRECTORIES = ("tests/integration/", "tests/system/browser/")
+INSTALLATION_MODELS = (
+    *("auth.User", "sessions.Session", "scalable.Grant", "scalable.MappedRole", "scalable.ServiceToken"),
+    *("scalable.TokenCutoff", "scalable.TopicTombstone", "scalable.Peer", "scalable.Webhook"),
+    *("scalable.Problem", "scalable.SparkJob", "scalable.Schedule", "scalable.IdempotentRequest"),
+    *("scalable.LoadProgress", "scalable.LoadWatermark"),
+)
+"""What a test can create outside of namespaces."""
 UNSHARED_MARKERS = ("fresh_servers", "skip", "skipif")
 
 
-def can_share(item: pytest.Item) -> bool:
-    """Return whether a test needs only an ordinary node and worker. A shared node would join any other."""
-    if not isinstance(item, pytest.Function) or not item.nodeid.startswith("tests/integration/"):
-        return False
+def shared_fixtures(item: pytest.Item) -> tuple[str, ...]:
+    """Return the servers that a test can share. It cannot if it starts others, which they would join."""
+    if not isinstance(item, pytest.Function) or not item.nodeid.startswith(SHARING_DIRECTORIES):
+        return ()
     info = item._fixtureinfo  # Pytest has no public way to tell who asked for a fixture.
     others = (
         found[-1].argnames for name, found in info.name2fixturedefs.items() if name not in SHARED_FIXTURES
     )
-    return (
+    can_share = (
         not any(map(item.get_closest_marker, UNSHARED_MARKERS))
-        and "live_node" in item.fixturenames
+        and len(info.name2fixturedefs.get("live_node", ())) == 1  # A module can override the fixture.
         and all("processes" not in names for names in (info.argnames, *others))
     )
+    return tuple(name for name in SHARED_FIXTURES if can_share and name in item.fixturenames)
 
 
 class SharedServers:
@@ -33,7 +44,7 @@ class SharedServers:
 
     def __init__(self) -> None:
         self._waiting: dict[str, LiveNode | ManagedProcess] = {}
-        self._wanted: list[str] = []
+        self._wanted: tuple[str, ...] = ()
 
     @property
     def running(self) -> bool:
@@ -42,11 +53,12 @@ class SharedServers:
     def end_test(self, item: pytest.Item, following: pytest.Item | None, *, failed: bool) -> None:
         """Choose the servers to keep. Call this before the test's fixtures are torn down."""
         self._stop()  # The test may have ended before it asked for its servers.
-        self._wanted = []
-        if failed or not isinstance(following, pytest.Function) or following.path != item.path:
+        self._wanted = ()
+        # Which directory follows depends on timing, and a failure must not.
+        if failed or following is None or following.path.parent != item.path.parent:
             return
-        if can_share(item) and can_share(following):
-            self._wanted = following.fixturenames
+        if shared_fixtures(item) == shared_fixtures(following):
+            self._wanted = shared_fixtures(item)
 
     def hand_over(self) -> bool:
         """Return whether the next test gets this test's node. A worker is not kept without it."""
@@ -75,10 +87,10 @@ def _process_of(server: LiveNode | ManagedProcess) -> ManagedProcess:
     return server.process if isinstance(server, LiveNode) else server
 
 
-def renew_namespaces() -> None:
-    """Replace all tenants and namespaces with an empty `public/default`, as an operator would."""
+def renew_installation() -> None:
+    """Leave only an empty `public/default`. The services delete the topics, so that the node notices."""
     # These modules need Django to be set up.
-    from scalable.models import Namespace, Tenant, TopicTombstone
+    from scalable.models import Namespace, Tenant
     from scalable.services.access import tenants
     from scalable.services.topics import namespaces
 
@@ -87,6 +99,9 @@ def renew_namespaces() -> None:
             pass
     for tenant in Tenant.objects.exclude(name="system").values_list("name", flat=True):
         tenants.delete_tenant(tenant=tenant, actor="test")
-    TopicTombstone.objects.all().delete()
+    for model in INSTALLATION_MODELS:
+        apps.get_model(model).objects.all().delete()
     tenants.create_tenant(tenant="public")
     namespaces.create_namespace(tenant="public", namespace="default")
+    with connection.cursor() as cursor:
+        cursor.execute("TRUNCATE scalable_auditevent")

@@ -45,6 +45,7 @@ def test_only_expected_settings_are_unvalidated() -> None:
     assert strings == UNVALIDATED | PARSED_BY_THE_DOMAIN
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     "name", sorted(name for name, (reader, _) in declared_settings().items() if reader in INVALID_VALUES)
 )
@@ -54,6 +55,7 @@ def test_invalid_setting_is_named_in_error(name: str, monkeypatch: pytest.Monkey
             load(monkeypatch, **{name: value})
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("name", sorted({*SETTINGS, CHANGE_THRESHOLD_SETTING}))
 def test_invalid_policy_default_is_named_in_error(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     for value in ("ture", "fast", "5parsecs"):

@@ -50,7 +50,10 @@ class PeerConnection:
 
     def ssl_context(self) -> ssl.SSLContext:
         """Create the TLS context. Raises SSLError if a certificate or the key is invalid."""
-        context = ssl.create_default_context(cadata=self.ca_certificate or None)
+        if self.ca_certificate or self.url.lower().startswith("https:"):
+            context = ssl.create_default_context(cadata=self.ca_certificate or None)
+        else:
+            context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # Unused, so skip the system's certificates.
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
         if self.client_certificate or self.client_key:
             # The ssl module loads a key only from a file. Only this user can read the temporary one.

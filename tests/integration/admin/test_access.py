@@ -63,6 +63,7 @@ def form(**fields: object) -> dict[str, object]:
     return {"tenant": "public", "namespace": "default", "topic": "orders", "role": "worker", **fields}
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("address", _addresses())
 def test_only_superusers_have_access(db: None, address: str) -> None:
     anonymous = Client().get(address)

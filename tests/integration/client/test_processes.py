@@ -109,6 +109,7 @@ def run(script: str, node: LiveNode, topic: str) -> subprocess.CompletedProcess[
     return subprocess.run(command, env=environment, capture_output=True, text=True, timeout=90, check=False)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("ending", ENDINGS)
 def test_submitted_message_is_stored(live_node: LiveNode, admin: Admin, topic: str, ending: str) -> None:
     script, status = ENDINGS[ending]

@@ -19,6 +19,7 @@ from scalable.node import callers
 from scalable.services.access import authorization, grants, tenants
 from scalable.services.topics import lifecycle, namespaces
 from scalable.wire.frames import ErrorFrame, Hello, Welcome
+from tests.support import plain_http
 from tests.support.locks import wait_for_lock_waiters
 from tests.support.processes import LiveNode, ProcessFactory
 from tests.support.rest.slow_requests import RawRequest, head, send_raw, stop_and_read_log
@@ -50,7 +51,7 @@ def connect(node: LiveNode, token: str) -> httpx.AsyncClient:
 
 
 def read_gauge(node: LiveNode, name: str, pool: str) -> float:
-    text = httpx.get(f"{node.url}/metrics", headers=node.headers, timeout=60, trust_env=False).text
+    text = plain_http.get(f"{node.url}/metrics", headers=node.headers, timeout=60, trust_env=False).text
     samples = (sample for family in text_string_to_metric_families(text) for sample in family.samples)
     return next(each.value for each in samples if (each.name, each.labels.get("pool")) == (name, pool))
 

@@ -99,6 +99,7 @@ def test_peer_refuses_a_shipment_that_takes_too_long(
     assert west.messages() == by_key(sent)
 
 
+@pytest.mark.essential
 def test_copies_keep_all_fields_on_another_layout(east: Site, west: Site, link: Link) -> None:
     west.create_topic(3)
     keyed = [Record(f"k{n}", b"v" * n if n % 7 else None, n, 1_000 + n, {"n": str(n)}) for n in range(300)]
@@ -171,6 +172,7 @@ def test_shipments_grow_while_the_peer_answers_in_time(
     assert stored == [1, 9, 17, 18]
 
 
+@pytest.mark.essential
 def test_only_committed_messages_are_replicated(east: Site, west: Site, link: Link) -> None:
     with east:
         send(east.topic, range(2))

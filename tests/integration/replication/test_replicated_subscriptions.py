@@ -173,6 +173,7 @@ def test_filter_ends_a_page_when_its_budget_is_spent(
     )
 
 
+@pytest.mark.essential
 def test_progress_applies_to_later_messages_without_the_peer(east: Site, west: Site, link: Link) -> None:
     subscribe(east)
     sent = east.produce(20)

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from django.apps import apps
+from django.db import connection
 from django.test import Client
 
 from scalable.domain.keyspace import HashRange
@@ -94,11 +95,13 @@ def make_orders(rest: Rest) -> Orders:
     )
 
 
-def snapshot_rows() -> dict[str, list[str]]:
-    """Return a snapshot of all rows except audit events and idempotency keys."""
-    models = apps.get_app_config("scalable").get_models()
-    return {
-        model.__name__: sorted(map(repr, model._default_manager.values_list()))
-        for model in models
+def snapshot_rows() -> list[tuple[str, str]]:
+    """Return each row and its table, except audit events and idempotency keys."""
+    tables = [
+        model._meta.db_table
+        for model in apps.get_app_config("scalable").get_models()
         if model.__name__ not in {"AuditEvent", "IdempotentRequest"}
-    }
+    ]
+    with connection.cursor() as cursor:
+        cursor.execute(" UNION ALL ".join(f"SELECT '{name}', {name}::text FROM {name}" for name in tables))
+        return sorted(cursor.fetchall())

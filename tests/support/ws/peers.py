@@ -34,6 +34,7 @@ from scalable.wire.frames import (
     encode_publish,
 )
 from scalable.wire.records.batch import Codec, Record, encode_batch
+from tests.support import plain_http
 from tests.support.waiting import wait_until
 from tools.sandbox import LiveNode
 
@@ -178,12 +179,12 @@ def any_keys(count: int) -> list[str]:
 def wait_until_subscribed(node: LiveNode) -> None:
     """Wait for a node's first Redis subscription, which makes all its sockets reread the database."""
     url = f"{node.url}/readyz"
-    wait_until(lambda: "pubsub: ok" in httpx.get(url, timeout=30).text, what="the node to subscribe")
+    wait_until(lambda: "pubsub: ok" in plain_http.get(url, timeout=30).text, what="the node to subscribe")
 
 
 def rest(node: LiveNode, method: str, path: str, **options: object) -> httpx.Response:
     """Call the REST API of a node as the superuser."""
     url = f"{node.url}/admin/v2/scalable/{path}"
-    response = httpx.request(method, url, headers=node.headers, timeout=30, **options)  # type: ignore[arg-type]
+    response = plain_http.request(method, url, headers=node.headers, timeout=30, **options)  # type: ignore[arg-type]
     response.raise_for_status()
     return response

@@ -7,9 +7,10 @@ import pytest
 import pytest_asyncio
 from playwright.async_api import Browser, Page, Request, Response, async_playwright, expect
 
+from launch.processes.process import ManagedProcess
 from tests.support.chromium import ARGUMENTS, CHROMIUM, NO_CHROMIUM
 from tests.support.console import DESKTOP, Console
-from tests.support.processes import LiveNode, ProcessFactory
+from tests.support.processes import LiveNode
 
 TIMEOUT_MS = 60_000
 
@@ -68,7 +69,6 @@ async def console(transactional_db: None, live_node: LiveNode, browser: Browser)
 
 
 @pytest.fixture
-def working(console: Console, processes: ProcessFactory) -> Console:
+def working(console: Console, celery_worker_process: ManagedProcess) -> Console:
     """The `console` fixture with a running Celery worker."""
-    processes.worker(concurrency=2)
     return console

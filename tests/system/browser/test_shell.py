@@ -2,7 +2,6 @@
 
 import re
 
-import pytest
 from playwright.async_api import WebSocketRoute, expect
 
 from tests.support.console import PASSWORD, PHONE, Console
@@ -11,7 +10,6 @@ from tests.support.processes import ProcessFactory
 ORDERS = "scalable/public/default/orders"
 
 
-@pytest.mark.essential
 async def test_search_finds_a_topic_in_another_namespace(console: Console) -> None:
     page = console.page
     console.call("PUT", "namespaces/public/shop")

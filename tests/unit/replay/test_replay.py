@@ -120,6 +120,7 @@ def test_recommended_converges_faster_than_pip_483_after_load_step() -> None:
     assert pip_483.converged_after_step_seconds >= 14 * 60
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("profile", ["pip-483", "pulsar-5.0", "recommended"])
 @pytest.mark.parametrize("segments", [1, 4, 8])
 @pytest.mark.parametrize("period_seconds", [240, 3_600])

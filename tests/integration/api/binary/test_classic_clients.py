@@ -1,6 +1,5 @@
 """Apache's classic client sees one topic, whatever happens to its segments."""
 
-# ruff: noqa: E402
 import re
 import time
 from collections.abc import Iterator
@@ -9,9 +8,8 @@ from datetime import timedelta
 from functools import partial
 from typing import Any
 
+import pulsar
 import pytest
-
-pulsar = pytest.importorskip("pulsar")
 
 from scalable.client import Admin, StreamConsumer
 from scalable.domain.errors import ConsumerBusy
@@ -104,6 +102,7 @@ def test_cumulative_acknowledgements_hide_no_later_message(
     wait_until_drained(admin, topic)
 
 
+@pytest.mark.essential
 def test_consumer_reads_past_unacknowledged_parents_and_resumes_with_the_rest(
     client: Any, admin: Admin, topic: TopicRecord
 ) -> None:

@@ -4,7 +4,6 @@ import uuid
 from collections.abc import Iterator
 from typing import Any
 
-import httpx
 import pytest
 
 from scalable.api.binary import commands
@@ -20,6 +19,7 @@ from scalable.services import transactions
 from scalable.services.messages import appends
 from scalable.services.subscriptions.lifecycle import list_subscriptions
 from scalable.storage.types import AppendRequest
+from tests.support import plain_http
 from tests.support.binary import RawClient
 from tests.support.binary_producer import (
     batch_entry,
@@ -238,7 +238,7 @@ def test_rate_limit_delays_entries_and_loses_none(
     live_node: LiveNode, client: RawClient, admin: Admin, topic: TopicRecord
 ) -> None:
     def count_waits() -> str:
-        metrics = httpx.get(
+        metrics = plain_http.get(
             f"{live_node.url}/metrics", headers=live_node.headers, timeout=TIMEOUT_SECONDS
         ).text
         return "".join(

@@ -32,13 +32,16 @@ from tests.support.rest.client import NAMESPACE, Orders, Rest
 from tests.support.rest.endpoints import ENDPOINTS, PUBLIC, _path
 from tests.support.ws.communicator import Session, socket_scope
 
+Route = tuple[str, str, Endpoint]
 AUTHORIZED_STATUSES = {200, 202, 204, 400, 404, 409, 412}
 
 
-def each_endpoint(*permissions: Permission) -> pytest.MarkDecorator:
-    """Parametrize a test with every endpoint that requires one of these permissions."""
-    chosen = {name: case for name, case in ENDPOINTS.items() if case[2].permission in permissions}
-    return pytest.mark.parametrize(("method", "path", "endpoint"), chosen.values(), ids=chosen)
+def endpoints_with(*permissions: Permission) -> pytest.MarkDecorator:
+    """Run a test with one endpoint of each of these permissions, and in the extended tier with all."""
+    chosen = [route for route in ENDPOINTS.values() if route[2].permission in permissions]
+    sample = list({route[2].permission: route for route in chosen}.values())
+    cases = [pytest.param(sample, id="sample"), pytest.param(chosen, id="all", marks=pytest.mark.slow)]
+    return pytest.mark.parametrize("routes", cases)
 
 
 @pytest.fixture
@@ -63,19 +66,24 @@ def _request(token: str, method: str, path: str) -> tuple[int, str]:
     return response.status_code, body.get("code", "")
 
 
-@each_endpoint(*Permission)
-def test_endpoint_authorization(callers: dict[str, str], method: str, path: str, endpoint: Endpoint) -> None:
-    for caller in INVALID:
-        assert _request(callers[caller], method, path) == (401, "unauthenticated"), caller
-    authorized = authorized_callers(endpoint.permission, endpoint.level)
-    if endpoint.operation_id in {"redrive", "createDeadLetterTopic"}:  # They also need consume.
-        authorized &= AUTHORIZED[Permission.CONSUME]
-    for caller in VALID - authorized:
-        assert _request(callers[caller], method, path) == (403, "forbidden"), caller
-    for caller in authorized:
-        assert _request(callers[caller], method, path)[0] in AUTHORIZED_STATUSES, caller
+@endpoints_with(*Permission)
+def test_endpoint_authorization(
+    callers: dict[str, str], routes: list[Route], subtests: pytest.Subtests
+) -> None:
+    for method, path, endpoint in routes:
+        with subtests.test(endpoint.operation_id):
+            for caller in INVALID:
+                assert _request(callers[caller], method, path) == (401, "unauthenticated"), caller
+            authorized = authorized_callers(endpoint.permission, endpoint.level)
+            if endpoint.operation_id in {"redrive", "createDeadLetterTopic"}:  # They also need consume.
+                authorized &= AUTHORIZED[Permission.CONSUME]
+            for caller in VALID - authorized:
+                assert _request(callers[caller], method, path) == (403, "forbidden"), caller
+            for caller in authorized:
+                assert _request(callers[caller], method, path)[0] in AUTHORIZED_STATUSES, caller
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("caller", EXTERNAL)
 def test_external_caller_is_authorized_like_its_roles(
     callers: dict[str, str], issuers: None, tmp_path: Path, caller: str
@@ -93,16 +101,18 @@ def test_external_caller_is_authorized_like_its_roles(
         )
 
 
-@each_endpoint(*GRANTABLE)
+@endpoints_with(*GRANTABLE)
 def test_only_system_role_can_modify_system_tenant(
-    callers: dict[str, str], method: str, path: str, endpoint: Endpoint
+    callers: dict[str, str], routes: list[Route], subtests: pytest.Subtests
 ) -> None:
-    path = path.replace("/public", "/system")
-    readers = {"superuser"} if endpoint.permission is Permission.LOOKUP else set()
-    for caller in {"superuser", "tenant admin", "namespace admin"} - readers:
-        assert _request(callers[caller], method, path) == (403, "forbidden"), caller
-    for caller in {"system"} | readers:
-        assert _request(callers[caller], method, path)[0] in AUTHORIZED_STATUSES, caller
+    for method, path, endpoint in routes:
+        with subtests.test(endpoint.operation_id):
+            path = path.replace("/public", "/system")
+            readers = {"superuser"} if endpoint.permission is Permission.LOOKUP else set()
+            for caller in {"superuser", "tenant admin", "namespace admin"} - readers:
+                assert _request(callers[caller], method, path) == (403, "forbidden"), caller
+            for caller in {"system"} | readers:
+                assert _request(callers[caller], method, path)[0] in AUTHORIZED_STATUSES, caller
 
 
 def test_grantable_permissions_have_a_scope() -> None:
@@ -110,19 +120,27 @@ def test_grantable_permissions_have_a_scope() -> None:
         assert endpoint.permission not in GRANTABLE or "/public" in path, name
 
 
-@each_endpoint(*set(Permission) - {Permission.AUTHENTICATED})
-def test_unauthorized_response_leaks_nothing(db: None, method: str, path: str, endpoint: Endpoint) -> None:
+@endpoints_with(*set(Permission) - {Permission.AUTHENTICATED})
+def test_unauthorized_response_leaks_nothing(
+    db: None, routes: list[Route], subtests: pytest.Subtests
+) -> None:
     """The response is the same for valid and malformed requests."""
-    somebody = f"Bearer {mint_token(role='somebody')}"
-    for address in (path, path.replace("nothing", "%00"), f"{path}?odd=1"):
-        for body in (None, b"{"):
-            assert _anonymous().error(method, address, body, Authorization=somebody) == (403, "forbidden")
-            assert _anonymous().error(method, address, body) == (401, "unauthenticated")
+    for method, path, endpoint in routes:
+        with subtests.test(endpoint.operation_id):
+            somebody = f"Bearer {mint_token(role='somebody')}"
+            for address in (path, path.replace("nothing", "%00"), f"{path}?odd=1"):
+                for body in (None, b"{"):
+                    assert _anonymous().error(method, address, body, Authorization=somebody) == (
+                        403,
+                        "forbidden",
+                    )
+                    assert _anonymous().error(method, address, body) == (401, "unauthenticated")
 
 
-@each_endpoint(Permission.LOOKUP, Permission.READ, Permission.METRICS)
-def test_read_only_permissions_change_nothing(method: str, path: str, endpoint: Endpoint) -> None:
-    assert not endpoint.changes()
+def test_read_only_permissions_change_nothing() -> None:
+    read_only = {Permission.LOOKUP, Permission.READ, Permission.METRICS}
+    for name, (_, _, endpoint) in ENDPOINTS.items():
+        assert endpoint.permission not in read_only or not endpoint.changes(), name
 
 
 def test_topic_grant_applies_only_to_that_topic(rest: Rest, orders: Orders) -> None:

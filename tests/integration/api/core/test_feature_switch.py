@@ -4,18 +4,18 @@ from __future__ import annotations
 
 import json
 
-import httpx
 import pytest
 from websockets.asyncio.client import connect
 from websockets.exceptions import InvalidStatus
 
+from tests.support import plain_http
 from tests.support.processes import LiveNode, ProcessFactory
 
 TOPIC = "/admin/v2/scalable/public/default/kept"
 
 
 def request(node: LiveNode, method: str, path: str) -> tuple[int, str]:
-    response = httpx.request(method, node.url + path, headers=node.headers, trust_env=False, timeout=25)
+    response = plain_http.request(method, node.url + path, headers=node.headers, trust_env=False, timeout=25)
     return response.status_code, response.json().get("code", "") if response.content[:1] == b"{" else ""
 
 

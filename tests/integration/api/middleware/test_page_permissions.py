@@ -30,6 +30,7 @@ def test_every_page_declares_a_permission() -> None:
     assert set(PATHS) == set(PAGE_PERMISSIONS) | PUBLIC_PAGES
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("name", sorted(PAGE_PERMISSIONS))
 def test_page_authorization(db: None, name: str) -> None:
     for role, action in GRANTED.items():

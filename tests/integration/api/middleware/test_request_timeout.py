@@ -11,6 +11,7 @@ from launch.ports import free_port
 from launch.services import server_argv, web_spec
 from launch.tls import Tls
 from scalable.wire.transport import client_context
+from tests.support import plain_http
 from tests.support.certificates import LOCAL, Authority
 from tests.support.processes import LiveNode, ProcessFactory
 from tests.support.rest.slow_requests import (
@@ -113,7 +114,9 @@ def test_incomplete_body_times_out(processes: ProcessFactory) -> None:
 
 
 def is_missing(node: LiveNode) -> bool:
-    return httpx.get(node.url + TOPIC, headers=node.headers, trust_env=False, timeout=25).status_code == 404
+    return (
+        plain_http.get(node.url + TOPIC, headers=node.headers, trust_env=False, timeout=25).status_code == 404
+    )
 
 
 def cookie_name(node: LiveNode) -> str:

@@ -10,6 +10,7 @@ from tests.support.ws.peers import raw_socket
 from tools.sandbox import LiveNode
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("query", ["q=%00", "role__exact=%00", "%00=1", "actor=a&actor=%00", "o=%00"])
 @pytest.mark.parametrize(
     "page", ["scalable/auditevent", "scalable/servicetoken", "scalable/grant", "auth/user"]

@@ -2,7 +2,6 @@
 
 from collections.abc import Iterator
 
-import httpx
 import pytest
 from django.contrib.auth.models import User
 from django.test import Client
@@ -11,6 +10,7 @@ from pytest_django.fixtures import Settings
 from scalable.api.core.throttling import MAX_CALLERS, RequestLimiter, address_key, request_limiter
 from scalable.domain.errors import TooManyRequests
 from scalable.models.audit import AuditEvent
+from tests.support import plain_http
 from tests.support.rest.client import NAMESPACE, Rest
 from tools.sandbox import ProcessFactory
 
@@ -77,7 +77,7 @@ def test_forwarded_address_is_trusted_only_behind_proxy(
 ) -> None:
     node = processes.node(SCALABLE_REQUESTS_PER_SECOND="0.001", SCALABLE_BEHIND_PROXY=behind)
     responses = [
-        httpx.get(
+        plain_http.get(
             f"{node.url}{NAMESPACE}",
             headers={"Authorization": "Bearer guess", "X-Forwarded-For": address},
             trust_env=False,

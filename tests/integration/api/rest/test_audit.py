@@ -180,6 +180,7 @@ def test_only_reports_and_previews_are_exempt(db: None) -> None:
     assert changing - audited == LOAD_REPORTS | PREVIEWS | {"reportRestart"}
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(("method", "path"), CHANGES)
 def test_denied_attempt_is_audited(db: None, method: str, path: str) -> None:
     assert Rest("somebody").error(method, path) == (403, "forbidden")
@@ -267,6 +268,7 @@ def test_expiry_keeps_at_least_30_days(db: None) -> None:
 # Read-only mode
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(("method", "path"), CHANGES)
 def test_read_only_mode_rejects_changes(db: None, method: str, path: str) -> None:
     role = "system" if path.startswith("/admin/v2/segments") else "admin"

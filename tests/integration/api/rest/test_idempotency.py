@@ -8,6 +8,7 @@ import pytest
 from scalable.domain.errors import IdempotencyKeyBusy, IdempotencyKeyReused
 from scalable.models.audit import IdempotentRequest
 from scalable.services import idempotency
+from tests.support import plain_http
 from tests.support.processes import LiveNode
 from tests.support.rest.client import NAMESPACE, Orders, Rest, snapshot_rows
 from tests.support.rest.idempotency import age_key, expire_keys, key_header
@@ -161,7 +162,7 @@ def test_repeated_header_is_rejected(live_node: LiveNode) -> None:
     headers = [*live_node.headers.items(), ("Idempotency-Key", "one"), ("Idempotency-Key", "two")]
     response = httpx.put(f"{live_node.url}{PATH}", json={}, headers=headers, trust_env=False, timeout=25)
     assert (response.status_code, response.json()["code"]) == (400, "invalid_parameter")
-    assert httpx.get(f"{live_node.url}{PATH}", headers=live_node.headers, timeout=25).status_code == 404
+    assert plain_http.get(f"{live_node.url}{PATH}", headers=live_node.headers, timeout=25).status_code == 404
 
 
 def test_concurrent_requests_run_once(live_node: LiveNode) -> None:
@@ -186,4 +187,6 @@ def test_concurrent_requests_run_once(live_node: LiveNode) -> None:
         sum("Idempotency-Replayed" not in response.headers for response in responses if not response.is_error)
         == 1
     )
-    assert httpx.get(f"{live_node.url}{PATH}", headers=live_node.headers, timeout=25).json()["epoch"] == 0
+    assert (
+        plain_http.get(f"{live_node.url}{PATH}", headers=live_node.headers, timeout=25).json()["epoch"] == 0
+    )

@@ -16,6 +16,7 @@ from scalable.client.consumer.stream.receive_queue import StreamReceiveQueue
 from scalable.metadata import controller
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.wire.frames import Assignment, ErrorFrame, Register, Welcome
+from tests.support import plain_http
 from tests.support.client.proxy import TcpProxy
 from tests.support.processes import LiveNode, ProcessFactory, paused
 from tests.support.topology import make_topic
@@ -39,7 +40,7 @@ STARTED_MS = time.time() * 1000
 
 
 def get(node: LiveNode, path: str) -> httpx.Response:
-    return httpx.get(f"{node.url}{path}", headers=node.headers, timeout=30, trust_env=False)
+    return plain_http.get(f"{node.url}{path}", headers=node.headers, timeout=30, trust_env=False)
 
 
 async def list_nodes(node: LiveNode) -> dict[str, dict[str, Any]]:
@@ -102,7 +103,7 @@ def test_unknown_node_and_invalid_page_are_rejected(live_node: LiveNode) -> None
         rejected = get(live_node, f"{NODES}?{query}")
         assert (rejected.status_code, rejected.json()["code"]) == (400, "invalid_parameter"), query
     assert get(live_node, f"{NODES}?offset=1").json()["nodes"] == []
-    assert httpx.get(f"{live_node.url}{NODES}", trust_env=False, timeout=25).status_code == 401
+    assert plain_http.get(f"{live_node.url}{NODES}", trust_env=False, timeout=25).status_code == 401
 
 
 async def test_paused_leader_steps_down(processes: ProcessFactory, topic: TopicRecord) -> None:

@@ -57,6 +57,7 @@ def test_every_endpoint_that_changes_a_subscription_is_covered() -> None:
     assert {name for name, endpoint in routes.items() if endpoint.changes()} == CHANGES.keys()
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("operation", CHANGES)
 def test_only_the_creator_can_change_a_subscription(operation: str) -> None:
     (method, path, body), kind = CHANGES[operation], "QUEUE"

@@ -192,6 +192,7 @@ REJECTED: list[tuple[str, str, object, int, str]] = [
 ]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(("method", "endpoint", "body", "status", "code"), REJECTED)
 def test_invalid_requests_change_nothing(
     api: Rest, method: str, endpoint: str, body: object, status: int, code: str

@@ -4,11 +4,11 @@ import asyncio
 import signal
 import socket
 
-import httpx
 import pytest
 
 from scalable.api.server.websocket import CONTROLS_PER_SECOND_MAX, FRAGMENTS_MAX
 from scalable.domain.names import TopicName
+from tests.support import plain_http
 from tests.support.processes import LiveNode, ProcessFactory
 from tests.support.rest.slow_requests import RawRequest, send_all_raw
 from tests.support.ws import peers
@@ -76,7 +76,7 @@ def test_protocol_violation_closes_with_code(live_node: LiveNode, what: str) -> 
     with accepted(live_node, TOPICS) as sock:
         sock.sendall(sent)
         assert read_close_code(sock) == code
-    assert httpx.get(f"{live_node.url}/livez", timeout=25).status_code == 200
+    assert plain_http.get(f"{live_node.url}/livez", timeout=25).status_code == 200
     assert logged_errors(live_node) == []
 
 
@@ -154,7 +154,7 @@ def test_flooding_client_is_disconnected(live_node: LiveNode, flood: str) -> Non
         )
         with pytest.raises((BrokenPipeError, ConnectionResetError)):
             _send_forever(sock, FLOODS[flood][1])
-    assert httpx.get(f"{live_node.url}/livez", timeout=25).status_code == 200
+    assert plain_http.get(f"{live_node.url}/livez", timeout=25).status_code == 200
 
 
 def _send_forever(sock: socket.socket, data: bytes) -> None:

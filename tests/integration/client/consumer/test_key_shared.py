@@ -149,6 +149,7 @@ async def test_individual_acks_survive_owner_change(live_node: LiveNode, topic: 
         assert int((await again.receive(timeout_seconds=TIMEOUT_SECONDS)).value) == 200
 
 
+@pytest.mark.essential
 async def test_order_survives_split_merge_and_rebucket(
     live_node: LiveNode, admin: Admin, topic: str, worker: ManagedProcess
 ) -> None:

@@ -97,6 +97,7 @@ def backdate(topic: TopicRecord, seconds: float) -> None:
     ended.update(finished_at=F("finished_at") - timedelta(seconds=seconds))
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("outcome", ENDS, ids=str)
 @pytest.mark.parametrize("make", [hot, short_of_segments, cold, short_of_buckets])
 def test_unsuccessful_operation_is_retried_with_backoff(

@@ -102,6 +102,7 @@ def test_invalid_limit_is_rejected(body: dict[str, Any]) -> None:
 # Counts
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(("path", "resource"), [(LIMITS, "public/default"), (TENANT_LIMITS, "public")])
 @pytest.mark.parametrize(
     ("name", "room", "method", "template", "body"),

@@ -49,6 +49,7 @@ def acknowledge_all(topic: TopicRecord) -> None:
         )
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("kind", KINDS.values(), ids=KINDS)
 @pytest.mark.parametrize("skip", SKIPS.values(), ids=SKIPS)
 def test_skip_preserves_concurrent_acks(

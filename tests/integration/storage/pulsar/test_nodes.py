@@ -6,6 +6,7 @@ from functools import partial
 from typing import Any
 
 import httpx
+import pulsar
 import pytest
 
 from scalable.client import (
@@ -132,7 +133,6 @@ def test_every_append_path_and_a_lost_payload(start_node: StartNode) -> None:
 
 
 def test_classic_client_writes_and_reads_across_a_split(start_node: StartNode) -> None:
-    pulsar = pytest.importorskip("pulsar")
     from tests.support import classic  # needs pulsar-client
 
     writer, topic = start_node(), make_topic("orders", segments=1)

@@ -1,10 +1,9 @@
 """Stream reads that mix cached batches with changes that the node did not make."""
 
-import httpx
-
 from scalable.storage.registry import get_storage
 from scalable.storage.types import SegmentKey
 from scalable.wire.frames import Delivery, Flow, Publish, Receipt, Welcome
+from tests.support import plain_http
 from tests.support.storage import append_batches
 from tests.support.topology import make_topic
 from tests.support.ws.peers import batch, run_sync, socket
@@ -15,7 +14,7 @@ CACHE_BYTES = 2_000
 
 
 def metric(node: LiveNode, name: str) -> float:
-    lines = httpx.get(f"{node.url}/metrics", headers=node.headers, timeout=60).text.splitlines()
+    lines = plain_http.get(f"{node.url}/metrics", headers=node.headers, timeout=60).text.splitlines()
     return next(float(line.split()[1]) for line in lines if line.startswith(f"scalable_tail_cache_{name} "))
 
 
