@@ -245,6 +245,7 @@ def test_unknown_setting_warning_omits_value(
     assert "hunter2" not in reported
 
 
+@pytest.mark.slow
 def test_known_settings_cause_no_warning(monkeypatch: pytest.MonkeyPatch) -> None:
     names = [
         name for name in (*declared_settings(), *CLIENT_VARIABLES) if name.lower().startswith("scalable")

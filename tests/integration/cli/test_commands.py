@@ -169,6 +169,7 @@ def test_server_errors_map_to_exit_statuses(command: Command, topic: str) -> Non
     assert (unreachable.status, unreachable.error["code"]) == (3, "unreachable")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "arguments",
     [
@@ -305,6 +306,7 @@ def test_produce_file_and_consume(
     assert left.body["msgBacklog"] == 0
 
 
+@pytest.mark.slow
 def test_produce_shows_progress_on_terminal(command: Command, topic: str, tmp_path: Path) -> None:
     source = tmp_path / "lines"
     source.write_text("one\ntwo\n")

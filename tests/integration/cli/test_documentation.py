@@ -20,6 +20,7 @@ BLOCK = re.compile(r"^```console\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 STEP = re.compile(r"^\$ scalable-topics (.*)\n((?:(?!\$ ).*\n)*)", re.MULTILINE)
 
 
+@pytest.mark.slow
 def test_console_examples_match_output(command: Command, celery_worker_process: ManagedProcess) -> None:
     steps = [step for block in BLOCK.findall(PAGE.read_text()) for step in STEP.findall(block)]
     assert len(steps) > 15
@@ -28,6 +29,7 @@ def test_console_examples_match_output(command: Command, celery_worker_process: 
         assert result.out + result.err == expected, line
 
 
+@pytest.mark.slow
 def test_token_examples_work(live_node: LiveNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SCALABLE_TOKEN", "must be ignored")
     monkeypatch.setenv("SCALABLE_CONFIG", "must-be-ignored.toml")

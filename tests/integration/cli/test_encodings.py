@@ -85,6 +85,7 @@ def test_encoding_error_reports_line_number(
     )
 
 
+@pytest.mark.slow
 def test_endless_line_is_rejected(command: Command) -> None:
     """The memory limit would kill a process that tried to read the entire line."""
     command("topics", "create", TOPIC)

@@ -49,6 +49,7 @@ def add_dead_letters(keys: Iterable[int], subscription: str = "s") -> None:
     publish(name=DEAD, messages=[NewMessage(record) for record in records])
 
 
+@pytest.mark.slow
 def test_concurrent_redrives_publish_each_dead_letter_once(live_node: LiveNode) -> None:
     add_dead_letters(range(100, 105), "other")
     add_dead_letters(range(30))
@@ -135,6 +136,7 @@ def selection(*letters: Any) -> dict[str, Any]:
     return {"messages": [{"segmentId": each["segmentId"], "offset": each["offset"]} for each in letters]}
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("seed", range(4))
 def test_selected_and_bulk_redrives_publish_each_dead_letter_once(seed: int) -> None:
     chance, rest, done = random.Random(seed), Rest(), 0

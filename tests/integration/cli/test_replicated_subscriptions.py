@@ -3,6 +3,7 @@
 from pathlib import Path
 from typing import Any
 
+import pytest
 from django.db import transaction
 
 from scalable.client import Admin, Checkpoint, KeySharedConsumer, Producer, QueueConsumer, StreamConsumer
@@ -23,6 +24,7 @@ CONSUMERS: dict[str, Any] = {
 }
 
 
+@pytest.mark.slow
 def test_consumers_receive_only_what_the_peer_has_not_acknowledged(live_node: LiveNode) -> None:
     url, token, keys = live_node.url, live_node.admin_token, [str(number) for number in range(300)]
     with Admin(url, token) as admin:

@@ -21,6 +21,7 @@ def has_received(receiver: Receiver, count: int) -> bool:
     return len(receiver.requests) >= count
 
 
+@pytest.mark.slow
 def test_manage_a_webhook_that_reports_a_problem(command: Command, tmp_path: Path) -> None:
     with receive_webhooks() as receiver:
         url_file = tmp_path / "url"

@@ -136,6 +136,7 @@ print(consumer.receive().value.decode())
 """
 
 
+@pytest.mark.slow
 def test_script_exits_without_close(live_node: LiveNode, topic: str) -> None:
     command = [sys.executable, "-c", UNCLOSED_CLIENTS, live_node.url, topic, live_node.admin_token]
     result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)

@@ -56,6 +56,7 @@ WATCHES: dict[str, WatchFactory] = {
 }
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("kind", WATCHES)
 @pytest.mark.parametrize("error", ERRORS, ids=lambda error: type(error).__name__)
 async def test_callback_error_stops_watch(

@@ -73,6 +73,7 @@ def test_dead_letters_wait_for_a_deleted_dead_letter_topic(
             assert inspector.receive(WAIT_SECONDS).value == b"poison"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [client.AsyncMultiTopicStreamConsumer, client.AsyncMultiTopicQueueConsumer])
 async def test_multi_topic_consumer_does_not_recreate_subscription_after_another_error(
     live_node: LiveNode,

@@ -25,6 +25,7 @@ GUIDES = [
 CODE_BLOCK = re.compile(r"^```(python|text)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 
 
+@pytest.mark.slow
 def test_examples_print_documented_output(
     live_node: LiveNode, worker: ManagedProcess, monkeypatch: pytest.MonkeyPatch
 ) -> None:

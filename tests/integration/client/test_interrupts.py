@@ -122,6 +122,7 @@ def check_calls(consumer: Any, messages: int) -> None:
         interrupt_each_line(consumer.flush)
 
 
+@pytest.mark.slow
 def test_interrupted_consumer_calls_lose_nothing(live_node: LiveNode, admin: Admin, topic: str) -> None:
     fill(live_node, topic, 20)
     for kind in KINDS:

@@ -15,7 +15,6 @@ from scalable.client import (
 )
 from scalable.domain.names import TopicName
 from scalable.metadata import topics
-from tests.support import plain_http
 from tests.support.metrics import count_hits
 from tests.support.processes import LiveNode
 from tests.support.v5_consumers import V5Client
@@ -26,13 +25,6 @@ NAMESPACE = "public/default"
 MESSAGES = 400
 """At one per second, these take longer than any wait in a test."""
 VALUES = [b"%d" % number for number in range(MESSAGES)]
-
-
-def count_hits(node: LiveNode, name: str) -> float:
-    """Return how often the node has made a client wait for a limit."""
-    text = plain_http.get(f"{node.url}/metrics", headers=node.headers, timeout=60, trust_env=False).text
-    prefix = f'scalable_limit_hits_total{{limit="{name}"}} '
-    return sum(float(line.removeprefix(prefix)) for line in text.splitlines() if line.startswith(prefix))
 
 
 def limit_to_one(admin: Admin, scope: str, name: str, node: LiveNode, topic: str) -> None:
@@ -53,6 +45,7 @@ def submit_all(producer: Producer) -> None:
         producer.submit("key", value)
 
 
+@pytest.mark.slow
 def test_publish_limit_slows_producers_and_requests_and_loses_nothing(
     live_node: LiveNode, admin: Admin, topic: str
 ) -> None:
@@ -81,6 +74,7 @@ def test_publish_limit_slows_producers_and_requests_and_loses_nothing(
     assert [each.value for each in messages if each.key == "other"] == [b"burst"] * MESSAGES + [b"retried"]
 
 
+@pytest.mark.slow
 def test_consumer_that_takes_the_last_connection_can_read(
     live_node: LiveNode, admin: Admin, topic: str
 ) -> None:

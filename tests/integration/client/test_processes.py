@@ -120,6 +120,7 @@ def test_submitted_message_is_stored(live_node: LiveNode, admin: Admin, topic: s
     assert "outside the main thread" not in result.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("target", ["blocking", "lambda: asyncio.run(unclosed())"])
 def test_missing_sigterm_handler_is_reported_once(live_node: LiveNode, topic: str, target: str) -> None:
     result = run(f"for _ in range(2): in_thread({target})", live_node, topic)
@@ -140,6 +141,7 @@ def test_exit_reports_messages_that_cannot_be_flushed(live_node: LiveNode, topic
     assert f"{topic} has 1 unconfirmed" in run(script, live_node, topic).stderr
 
 
+@pytest.mark.slow
 def test_child_does_not_disturb_its_parent(live_node: LiveNode, admin: Admin, topic: str) -> None:
     result = run(FORK, live_node, topic)
     assert (result.returncode, result.stderr) == (0, "")

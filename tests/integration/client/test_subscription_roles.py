@@ -28,6 +28,7 @@ def tokens(admin: Admin, topic: str) -> dict[str, str]:
     return {role: admin.mint_token(role)["token"] for role in ("billing", "stranger")}
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("is_prepared", [False, True], ids=["created", "prepared"])
 @pytest.mark.parametrize("kind", CONSUMERS)
 def test_only_the_role_of_a_subscription_can_consume_it(
@@ -51,6 +52,7 @@ def test_only_the_role_of_a_subscription_can_consume_it(
     assert admin.get_subscription(topic, "s")["roles"] == ["billing"]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("endpoint", ["controller", "consume", "queue", "holds"])
 async def test_socket_closes_when_its_subscription_goes_to_another_role(
     live_node: LiveNode, admin: Admin, topic: str, tokens: dict[str, str], endpoint: str

@@ -160,6 +160,7 @@ with Producer(topic=sys.argv[1]) as producer:
 """
 
 
+@pytest.mark.slow
 def test_nothing_is_imported_or_stored_without_a_provider(
     live_node: LiveNode, admin: Admin, topic: str
 ) -> None:

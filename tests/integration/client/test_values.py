@@ -32,6 +32,7 @@ def test_null_differs_from_empty(name: str) -> None:
         assert [message["value"] for message in admin.peek(name, "s", count=4)] == [None, "", "w6k=", None]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     "kind", ["Stream", "KeyShared", "Checkpoint", "Queue", "MultiTopicStream", "MultiTopicQueue"]
 )

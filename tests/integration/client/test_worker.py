@@ -311,6 +311,7 @@ async def test_stream_worker_names_the_message_that_holds_it_up(
     assert "succeeds: out of stock" in caplog.text
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("kind", ["stream", "key-shared", "multi-topic"])
 async def test_failing_message_holds_up_only_its_segment(
     live_node: LiveNode, admin: Admin, topic: str, kind: str
@@ -428,6 +429,7 @@ def handle(message):
 """
 
 
+@pytest.mark.slow
 def test_command_finishes_the_running_handler_on_sigterm(
     live_node: LiveNode, admin: Admin, topic: str, tmp_path: Path
 ) -> None:

@@ -40,6 +40,7 @@ def test_migrations_match_models() -> None:
     assert "No changes" in output.getvalue()
 
 
+@pytest.mark.slow
 def test_migrations_are_reversible() -> None:
     triggers = fetch_value(TRIGGERS)
     call_command("migrate", "scalable", "zero", verbosity=0)
@@ -57,6 +58,7 @@ def test_migrations_are_reversible() -> None:
     assert ends == [3, *[None] * 8], "existing samples stay readable in the sealed parent"
 
 
+@pytest.mark.slow
 def test_upgrade_moves_a_cursor_that_a_trim_left_behind() -> None:
     call_command("migrate", "scalable", "0026", verbosity=0)
     with connection.cursor() as cursor:
@@ -71,6 +73,7 @@ def test_upgrade_moves_a_cursor_that_a_trim_left_behind() -> None:
     assert fetch_value(state) == [12, 14, 1, 1]
 
 
+@pytest.mark.slow
 def test_payloads_survive_a_downgrade_and_an_upgrade() -> None:
     storage, batch = get_storage(), encode_batch([Record("k", bytes(10_000))], published_at_ms=0)
     key = new_store(storage)

@@ -194,6 +194,7 @@ def prune_history(topic: TopicRecord) -> None:
     gone.delete()
 
 
+@pytest.mark.sweep
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("going", [delete_topic, delete_subscription, prune_history])
 def test_deletions_do_not_change_counters(

@@ -273,6 +273,7 @@ def test_oversized_message_parks_only_its_key() -> None:
     assert published() == ["before", "other key", "no key", "after"]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("expired", [(), ("transaction_header",)], ids=["at once", "much later"])
 @pytest.mark.parametrize("after_commit", [False, True], ids=["before commit", "after commit"])
 def test_batch_of_a_killed_relay_is_published_once(
@@ -300,6 +301,7 @@ def test_expiry_of_an_idle_label_is_harmless(admin: Admin) -> None:
     assert published() == ["1", "2"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cause", ["expiry", "another role"])
 def test_batch_with_an_unknown_outcome_is_parked(
     admin: Admin, monkeypatch: pytest.MonkeyPatch, cause: str
@@ -320,6 +322,7 @@ def test_batch_with_an_unknown_outcome_is_parked(
     assert published() == ["1", "2"]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("target", "method"),
     [(Publisher, "_read_epoch"), (Publisher, "_send"), (Transaction, "__exit__"), (Publisher, "_record")],

@@ -33,6 +33,7 @@ CALLS: dict[str, Callable[[TopicName], object]] = {
 }
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("call", CALLS)
 def test_query_count_is_constant(call: str) -> None:
     costs = []

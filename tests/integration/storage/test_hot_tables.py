@@ -172,6 +172,7 @@ def _analyze() -> None:
         cursor.execute("ANALYZE " + ", ".join(f"segment_{name}" for name in TABLES))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "seconds", [pytest.param(2, id="short"), pytest.param(SECONDS, id="long", marks=pytest.mark.slow)]
 )
@@ -204,6 +205,7 @@ def test_query_cost_does_not_grow_with_deleted_cursors(storage: SegmentStorage, 
     assert {name: pages for name, pages in final.items() if pages > baseline[name] + 25} == {}
 
 
+@pytest.mark.slow
 @pytest.mark.django_db(transaction=True)
 def test_stable_offset_lookup_skips_ended_transactions(old_snapshot: None) -> None:
     topic = make_topic("ledger", segments=1)
@@ -258,6 +260,7 @@ def test_appends_and_acks_update_no_rows(storage: SegmentStorage) -> None:
     assert _versions(load) != before
 
 
+@pytest.mark.slow
 def test_queries_use_indexes_despite_misleading_statistics(
     storage: SegmentStorage, old_snapshot: None
 ) -> None:

@@ -28,6 +28,7 @@ JSON_KEYS = {
 }
 
 
+@pytest.mark.slow
 def test_replay_reproduces_reference_results() -> None:
     load = load_named("Twitter_volume_AMZN", ReplayConfig())
     for rule, violation, segments, actions in (("pip-483", 0.34, 4.07, 77), ("pravega", 1.36, 1.78, 1888)):
@@ -50,6 +51,7 @@ def test_traces_are_scaled_capped_and_interpolated_by_time(name: str) -> None:
         assert load[int(step)] == pytest.approx(min(config.cap_rate, trace.values[point] * scale), rel=0.2)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("rule", RULES)
 def test_a_replay_is_deterministic_and_within_bounds(rule: str) -> None:
     load = load_named("elb_request_count_8c0756", SHORT)
@@ -295,6 +297,7 @@ def test_table_is_not_truncated(capsys: pytest.CaptureFixture[str]) -> None:
         assert word in printed
 
 
+@pytest.mark.slow
 def test_command_writes_json_and_plot(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     policy, picture = tmp_path / "policy.json", tmp_path / "picture.png"
     policy.write_text('{"maxSegments": 12}')

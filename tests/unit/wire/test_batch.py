@@ -48,6 +48,7 @@ def test_records_round_trip_in_order(
     assert decode_batch(memoryview(batch)) == records
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.text(), st.binary()), min_size=1), st.sampled_from(Codec), BUCKET_STARTS)
 @example([("k", b"v")], Codec.NONE, [])
 def test_columns_encode_like_records(pairs: list[tuple[str, bytes]], codec: Codec, starts: list[int]) -> None:
@@ -58,6 +59,7 @@ def test_columns_encode_like_records(pairs: list[tuple[str, bytes]], codec: Code
     assert batch == encode_batch(records, published_at_ms=7, codec=codec, bucket_starts=starts)
 
 
+@pytest.mark.slow
 @given(record_lists(), st.sampled_from(Codec), BUCKET_STARTS)
 def test_each_bucket_decodes_independently(records: list[Record], codec: Codec, starts: list[int]) -> None:
     batch = encode_batch(records, published_at_ms=7, codec=codec, bucket_starts=starts)
@@ -72,6 +74,7 @@ def test_each_bucket_decodes_independently(records: list[Record], codec: Codec, 
         assert list(zip(*decode_block(header, index, batch[begin:end]), strict=True)) == expected
 
 
+@pytest.mark.slow
 @given(record_lists(), BUCKET_STARTS)
 def test_header_decodes_without_body(records: list[Record], starts: list[int]) -> None:
     batch = encode_batch(records, published_at_ms=99, bucket_starts=starts)
@@ -84,6 +87,7 @@ def test_header_decodes_without_body(records: list[Record], starts: list[int]) -
     assert header.unrouted == (header.mode is Mode.KEYLESS) == (not hashes)
 
 
+@pytest.mark.slow
 @given(record_lists(), st.sampled_from(Codec), BUCKET_STARTS, DELAYS, st.data())
 def test_any_flipped_bit_is_rejected(
     records: list[Record], codec: Codec, starts: list[int], deliver_at_ms: int, data: st.DataObject
@@ -100,6 +104,7 @@ def test_any_flipped_bit_is_rejected(
             read(bytes(batch))
 
 
+@pytest.mark.slow
 @given(record_lists(), st.sampled_from(Codec), BUCKET_STARTS, DELAYS, st.data())
 def test_truncated_or_padded_batch_is_rejected(
     records: list[Record], codec: Codec, starts: list[int], deliver_at_ms: int, data: st.DataObject

@@ -37,6 +37,7 @@ def parts(batch: bytes, splits: Sequence[int], *, base_offset: int = 0) -> list[
     return by_bucket
 
 
+@pytest.mark.slow
 @given(record_lists(), st.sampled_from(Codec), BUCKET_STARTS, BUCKET_STARTS, st.integers(0, 2**62))
 def test_buckets_partition_the_records(
     records: list[Record], codec: Codec, written: list[int], splits: list[int], base_offset: int

@@ -99,6 +99,7 @@ def seek(client: RawClient, target: MessageId) -> None:
     client.expect(commands.Success)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reconnects", [False, True])
 def test_acknowledgement_covers_only_its_own_entry_of_a_divided_batch(
     client: RawClient, topic: TopicRecord, reconnects: bool

@@ -71,6 +71,7 @@ def test_bad_frame_closes_only_its_connection(live_node: LiveNode, data: bytes) 
     assert " ERROR " not in live_node.process.log.tail(1_000)
 
 
+@pytest.mark.slow
 def test_client_that_does_not_read_is_disconnected(live_node: LiveNode) -> None:
     schema = Schema(SchemaType.STRING, bytes(250_000))
     schemas.register_schema(topic=make_topic("orders").name, schema=schema, role="admin")

@@ -82,6 +82,7 @@ READS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shape", ["text/plain", "multipart/form-data; boundary=b"])
 def test_content_type_charset_does_not_affect_query(live_node: LiveNode, shape: str) -> None:
     expected = dict.fromkeys(READS, (200,)) | {READS[2]: (404,)}
@@ -113,6 +114,7 @@ def form(node: LiveNode, path: str, content_type: str, part: str) -> RawRequest:
     return RawRequest(head(f"POST {path}", **fields) + b"\r\n" + body)
 
 
+@pytest.mark.slow
 def test_malformed_forms_cause_no_server_error(live_node: LiveNode) -> None:
     shape = "multipart/form-data; boundary=b"
     for kind, part in PARTS.items():

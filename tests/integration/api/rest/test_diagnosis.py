@@ -106,6 +106,7 @@ def subscription_row(rest: Rest) -> tuple[str, bool]:
     return row["status"], row["lagging"]
 
 
+@pytest.mark.slow
 def test_lag_follows_the_inherited_threshold(rest: Rest, announced: Announced) -> None:
     fill(rest, ORDERS, 5, subscription="billing")
     age_messages(3_600)
@@ -145,6 +146,7 @@ def test_idle_backlog_is_watched_until_its_topic_is_deleted(rest: Rest, announce
     assert (announced()[-1], ProblemRow.objects.count()) == (("ended", problem["id"]), 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_split", [False, True])
 def test_transaction_blocks_only_what_waits_behind_it(rest: Rest, is_split: bool) -> None:
     call(rest, "PUT", ORDERS)
@@ -207,6 +209,7 @@ def test_replication_does_not_handle_dead_letters(rest: Rest) -> None:
     assert [each["details"]["messages"] for each in diagnose(rest)] == [3]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("scope", "limit", "cause"),
     [

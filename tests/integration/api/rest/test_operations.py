@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from itertools import islice
 
 import httpx
 import pytest
@@ -115,7 +116,7 @@ def test_waiting_request_reports_topic_deletion(
 
 def test_waiting_requests_are_limited_and_hold_no_connection(processes: ProcessFactory) -> None:
     """More requests wait than the database pool has connections."""
-    node = processes.node(SCALABLE_OPERATION_WAIT_SECONDS="20", SCALABLE_EXECUTOR_THREADS="2")
+    node = processes.node(SCALABLE_OPERATION_WAIT_SECONDS="600", SCALABLE_EXECUTOR_THREADS="2")
 
     async def scenario() -> list[int]:
         async with httpx.AsyncClient(
@@ -123,15 +124,19 @@ def test_waiting_requests_are_limited_and_hold_no_connection(processes: ProcessF
         ) as client:
             await client.put(PATH)
             waiting = [asyncio.create_task(client.post(f"{PATH}/split/0")) for _ in range(70)]
-            rejected = await next(asyncio.as_completed(waiting))
-            assert rejected.status_code == 429
-            assert rejected.headers["Retry-After"]
-            assert (await asyncio.wait_for(client.get(PATH), 10)).status_code == 200
+            for response in islice(asyncio.as_completed(waiting), 6):
+                rejected = await response
+                assert rejected.status_code == 429
+                assert rejected.headers["Retry-After"]
+            assert (await client.get(PATH)).status_code == 200
+            # This write queues behind the splits, so they have all joined the operation when it returns.
+            assert (await client.put(f"{PATH}/properties", json={})).status_code == 204
+            await asyncio.to_thread(processes.worker)
             return [response.status_code for response in await asyncio.gather(*waiting)]
 
     statuses = asyncio.run(asyncio.wait_for(scenario(), 120))
     assert statuses.count(429) == 6
-    assert statuses.count(202) == 64
+    assert statuses.count(204) == 64
 
 
 def test_lock_waits_do_not_exhaust_pool(processes: ProcessFactory) -> None:

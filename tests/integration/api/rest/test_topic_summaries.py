@@ -54,6 +54,7 @@ def names(rest: Rest, query: str) -> list[str]:
     return [each["name"] for each in rest.json(f"{COLLECTION}?{query}")["topics"]]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("sort", SORTS)
 def test_pagination_is_consistent_for_every_sort(many: Rest, sort: str) -> None:
     all_names = names(many, f"sort={sort}&limit=1000")
@@ -97,6 +98,7 @@ def statements(rest: Rest, query: str) -> int:
     return len(captured)
 
 
+@pytest.mark.slow
 def test_summary_query_count_is_constant(many: Rest) -> None:
     queries = [f"sort={sort}&{filtered}&limit=50" for sort in SORTS for filtered in FILTERS]
     before = [statements(many, query) for query in queries]
@@ -107,6 +109,7 @@ def test_summary_query_count_is_constant(many: Rest) -> None:
     assert [statements(many, query) for query in queries] == before
 
 
+@pytest.mark.slow
 def test_name_list_query_count_is_constant(many: Rest) -> None:
     def cost() -> int:
         with CaptureQueriesContext(connection) as captured:

@@ -261,6 +261,7 @@ def random_change(random: Random) -> None:
         return
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, 2])
 async def test_snapshot_plus_diffs_equals_fresh_snapshot(live_node: LiveNode, seed: int) -> None:
     random = Random(seed)

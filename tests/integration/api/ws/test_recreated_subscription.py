@@ -108,6 +108,7 @@ async def first_frame(
         return frame
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("kind", [None, STREAM, CHECKPOINT, QUEUE])
 async def test_stale_subscription_id_is_rejected(
     live_node: LiveNode, db: None, kind: SubscriptionType | None

@@ -50,6 +50,7 @@ def stats(admin: Admin, topic: str) -> Any:
     return admin.get_subscription(topic, "s")
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("kind", ASSIGNED)
 async def test_replaced_consumer_raises_despite_buffered_messages(
     live_node: LiveNode, topic: str, kind: str
@@ -67,6 +68,7 @@ async def test_replaced_consumer_raises_despite_buffered_messages(
             assert (await new.receive(WAIT_SECONDS)).value == b"0"
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("kind", ["stream", "key-shared", "queue", "multi-topic"])
 async def test_blocking_handler_does_not_starve_acknowledgements(
     live_node: LiveNode, admin: Admin, topic: str, kind: str
@@ -126,6 +128,7 @@ async def test_auto_commit_excludes_the_message_in_progress(
             assert (await new.receive(WAIT_SECONDS)).value == b"2"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["stream", "key-shared"])
 async def test_segments_share_the_byte_budget(live_node: LiveNode, admin: Admin, kind: str) -> None:
     admin.create_topic("large", initial_segments=4)

@@ -27,6 +27,7 @@ def publish(node: LiveNode, topic: str, *values: str) -> None:
             producer.submit("key", value)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("kind", [StreamConsumer, KeySharedConsumer, QueueConsumer])
 def test_acknowledged_batches_are_not_redelivered(live_node: LiveNode, topic: str, kind: Any) -> None:
     publish(live_node, topic, *map(str, range(50)))

@@ -134,6 +134,7 @@ async def closed_in_finally(consumer: AsyncCheckpointConsumer) -> AsyncIterator[
         await consumer.close()
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("block", ["with", "finally"])
 @pytest.mark.parametrize("error", [None, asyncio.CancelledError])
 async def test_only_a_clean_exit_hands_over_uncommitted_progress(

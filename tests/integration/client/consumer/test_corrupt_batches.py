@@ -54,6 +54,7 @@ async def skip_and_resume(admin: Admin, topic: str, consumer: Any) -> None:
     assert [value for value in values if value != b"0"] == [b"2", b"3"]  # The first can be unacknowledged.
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("at", BYTES)
 @pytest.mark.parametrize("kind", KINDS)
 async def test_corrupt_batch_stops_consumer_until_skipped(
@@ -72,6 +73,7 @@ async def test_corrupt_batch_stops_consumer_until_skipped(
     await skip_and_resume(admin, topic, consumer())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("at", BYTES)
 async def test_corrupt_batch_stops_key_shared_consumer_but_not_peek(
     live_node: LiveNode, admin: Admin, topic: str, at: str

@@ -212,6 +212,7 @@ async def process_jobs(
     return runs
 
 
+@pytest.mark.slow
 async def test_only_the_bad_job_of_a_batch_is_dead_lettered(
     live_node: LiveNode, admin: Admin, topic: str
 ) -> None:
@@ -272,6 +273,7 @@ async def abort_fixed_batch(
     await transaction.abort()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("style", ["at-once", "one-by-one"])
 async def test_transaction_of_fixed_size_dead_letters_no_healthy_job(
     live_node: LiveNode, admin: Admin, topic: str, monkeypatch: pytest.MonkeyPatch, style: str
@@ -325,6 +327,7 @@ async def test_conflict_of_another_message_does_not_count_a_last_attempt(
         assert numbers(await take(consumer, 1)) == numbers([healthy])
 
 
+@pytest.mark.slow
 async def test_worker_needs_only_produce_and_consume(live_node: LiveNode, admin: Admin, topic: str) -> None:
     await fill(live_node, topic, 0, 1)
     url, foreign = live_node.url, f"{topic}-taken-DLQ"
@@ -391,6 +394,7 @@ def test_worker_cannot_reach_another_topic_through_its_dead_letters(
         admin.mint_token("topic:orders")
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("creator", ["nobody", "worker", "administrator"])
 async def test_two_topics_never_share_a_default_dead_letter_topic(
     live_node: LiveNode, admin: Admin, topic: str, creator: str

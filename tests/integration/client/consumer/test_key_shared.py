@@ -114,6 +114,7 @@ async def test_single_bucket_segment_has_one_consumer(
         assert (a.owned_buckets, b.owned_buckets, b.standby) == ((BucketKey(1, 0),), (), True)
 
 
+@pytest.mark.slow
 async def test_keyless_messages_are_delivered(live_node: LiveNode, topic: str) -> None:
     group = Group()
     async with (

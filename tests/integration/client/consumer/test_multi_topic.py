@@ -113,6 +113,7 @@ async def test_acks_are_routed_to_their_topic(live_node: LiveNode, admin: Admin,
             await workers.receive(timeout_seconds=0.5)
 
 
+@pytest.mark.slow
 async def test_cumulative_ack_spans_topics(live_node: LiveNode, admin: Admin, space: str) -> None:
     topics = [make(admin, space, name) for name in ("one", "two", "three")]
     for topic in topics:
@@ -136,6 +137,7 @@ async def test_cumulative_ack_spans_topics(live_node: LiveNode, admin: Admin, sp
             await consumer.receive(timeout_seconds=0.5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("make_consumer", [stream, queue])
 async def test_ack_of_another_consumers_message_is_ignored(
     live_node: LiveNode, admin: Admin, space: str, make_consumer: Callable[..., Any]
@@ -199,6 +201,7 @@ def connections(node: LiveNode) -> int:
     return sum(1 for each in psutil.Process().net_connections() if each.raddr and each.raddr.port == port)
 
 
+@pytest.mark.slow
 async def test_topic_churn_leaks_no_tasks_or_sockets(live_node: LiveNode, admin: Admin, space: str) -> None:
     make(admin, space, "lasting")
     before = len(asyncio.all_tasks())

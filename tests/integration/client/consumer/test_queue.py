@@ -210,6 +210,7 @@ async def test_ack_timeout_does_not_apply_to_prefetched_messages(
             assert {message.deliveries for message in rest} == {1}
 
 
+@pytest.mark.slow
 async def test_paused_process_discards_expired_messages(live_node: LiveNode, topic: str) -> None:
     def others_take_all() -> None:
         with Producer(live_node.url, topic, live_node.admin_token) as producer:
@@ -229,6 +230,7 @@ async def test_paused_process_discards_expired_messages(live_node: LiveNode, top
         assert numbers(await following) == [10]
 
 
+@pytest.mark.slow
 async def test_parts_of_compressed_batches_arrive_beyond_the_decoding_budget(
     live_node: LiveNode, topic: str
 ) -> None:

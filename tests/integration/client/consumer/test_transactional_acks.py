@@ -60,6 +60,7 @@ def backlog(admin: Admin, topic: str, kind: str) -> int:
     return admin.get_subscription(topic, kind)["msgBacklog"]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("kind", KINDS)
 async def test_batch_loop_commits_each_message_once_across_aborts_and_a_split(
     live_node: LiveNode, admin: Admin, topic: str, transactions: AsyncTransactionClient, kind: str
@@ -89,6 +90,7 @@ async def test_batch_loop_commits_each_message_once_across_aborts_and_a_split(
         assert backlog(admin, topic, kind) == 0
 
 
+@pytest.mark.slow
 def test_blocking_consumers(live_node: LiveNode, admin: Admin, topic: str) -> None:
     with client.Producer(live_node.url, topic, live_node.admin_token) as producer:
         producer.send("key", b"0")
@@ -145,6 +147,7 @@ async def test_abort_halfway_through_a_batch_redelivers_all_of_it(
         assert sorted(numbers(await take(consumer, 2))) == [0, 1]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("kind", ORDERED)
 async def test_abort_before_the_acknowledgement_skips_nothing(
     live_node: LiveNode, admin: Admin, topic: str, transactions: AsyncTransactionClient, kind: str

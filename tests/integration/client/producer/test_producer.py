@@ -266,6 +266,7 @@ async def test_disconnects_cause_no_loss_duplicates_or_reordering(
     assert stored == sent
 
 
+@pytest.mark.slow
 async def test_memory_is_bounded_when_node_stalls(live_node: LiveNode, admin: Admin, topic: str) -> None:
     async with TcpProxy(live_node.url) as proxy:
         producer = AsyncProducer(
@@ -361,6 +362,7 @@ async def test_close_is_idempotent_and_concurrent(live_node: LiveNode, topic: st
     await never_started.close()
 
 
+@pytest.mark.slow
 async def test_cancelled_close_fails_pending_messages(live_node: LiveNode, topic: str) -> None:
     async with TcpProxy(live_node.url) as proxy:
         producer = AsyncProducer(proxy.url, topic, live_node.admin_token)

@@ -271,6 +271,7 @@ WRITES: dict[str, Callable[[CheckpointGroup], object]] = {
 """Every write that a leader makes on behalf of a member."""
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("write", WRITES)
 def test_superseded_leader_cannot_write(write: str) -> None:
     group = split_group()

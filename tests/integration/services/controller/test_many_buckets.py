@@ -124,6 +124,7 @@ def test_pending_rebuckets_count_toward_the_limit() -> None:
         rebucket(topic, FULL, MAX_BUCKETS)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("order", [1, -1, 37], ids=["first to last", "last to first", "mixed"])
 def test_only_last_drained_bucket_reconciles(monkeypatch: pytest.MonkeyPatch, order: int) -> None:
     """Reconciliation visits every bucket, so running it per bucket would be quadratic."""

@@ -66,6 +66,7 @@ def test_topic_overrides_namespace_field_by_field(rest: Rest, topic: TopicRecord
     assert rest.json(QUOTA)["effective"]["storageBytes"] == 5
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("kind", KINDS)
 def test_backlog_quota_rejects_or_drops_oldest(rest: Rest, topic: TopicRecord, kind: str) -> None:
     subscribe(topic, **KINDS[kind])

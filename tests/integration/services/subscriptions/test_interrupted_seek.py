@@ -65,6 +65,7 @@ def state(group: Group) -> list[object]:
     return [group.bucket_owners(), segments]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("key_shared", [False, True])
 @pytest.mark.parametrize("move", MOVES)
 def test_crash_before_commit_changes_nothing(move: str, key_shared: bool) -> None:

@@ -79,6 +79,7 @@ def claim_offsets(key: SegmentKey) -> list[int]:
     return offsets
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("seed", range(3))
 def test_readers_agree_on_interleaved_transactions(topic: TopicRecord, seed: int) -> None:
     rng, storage, key = random.Random(seed), get_storage(), SegmentKey(topic.incarnation, 0)

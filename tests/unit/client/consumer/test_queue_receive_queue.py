@@ -246,6 +246,7 @@ def test_pruned_segment_state_is_discarded() -> None:
     )
 
 
+@pytest.mark.slow
 @given(st.data())
 def test_every_permit_is_returned(data: st.DataObject) -> None:
     receive_queue = make_queue(0, max_deliveries=2)

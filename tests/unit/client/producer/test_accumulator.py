@@ -201,6 +201,7 @@ class RoutedSimulation(Simulation):
             super().disconnect()
 
 
+@pytest.mark.slow
 @settings(max_examples=100, deadline=None)
 @given(seed=st.integers(0, 2**32), steps=st.integers(1, 600), max_records=st.integers(3, 6))
 def test_order_holds_for_batch_calls_and_moving_segments(seed: int, steps: int, max_records: int) -> None:
@@ -258,6 +259,7 @@ class ExplicitSequenceSimulation(Simulation):
                 self._put(message)
 
 
+@pytest.mark.slow
 @settings(max_examples=300, deadline=None)
 @given(seed=st.integers(0, 2**32), steps=st.integers(1, 600), max_records=st.integers(1, 5))
 def test_explicit_sequence_ids_survive_crashes(seed: int, steps: int, max_records: int) -> None:

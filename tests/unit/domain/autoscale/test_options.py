@@ -287,6 +287,7 @@ def snapshots(draw: st.DrawFn) -> Snapshot:
     )
 
 
+@pytest.mark.slow
 @given(snapshots())
 def test_actions_are_disjoint_valid_bounded_and_deterministic(case: Snapshot) -> None:
     decision = decide(case, NOW_MS)

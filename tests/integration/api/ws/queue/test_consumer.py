@@ -112,6 +112,7 @@ async def reach_next_due_time() -> None:
     await run_sync(execute, f"UPDATE segment_pending SET due_at = now() WHERE due_at = ({earliest})", [])
 
 
+@pytest.mark.slow
 async def test_claim_expires_unless_renewed(live_node: LiveNode, topic: TopicRecord) -> None:
     await publish(topic, some(2))
     async with queue_peer(live_node, "a") as a, queue_peer(live_node, "b") as b:

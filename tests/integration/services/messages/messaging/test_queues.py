@@ -29,6 +29,7 @@ from scalable.services.topics import lifecycle as topics
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.registry import get_storage
 from scalable.storage.types import ClaimedBatch, ClaimRequest, ClaimResult, SegmentKey
+from scalable.utils.prepared import execute
 from scalable.wire.records.batch import Record, decode_batch, encode_batch
 from tests.support.storage import append_batches, get_backlog, get_cursor_incarnation
 from tests.support.topology import ACTOR, append, append_everywhere, drive, make_topic, read_layout, request
@@ -184,7 +185,7 @@ def test_delayed_message_does_not_hide_lag() -> None:
 def test_delayed_message_blocks_pruning() -> None:
     topic = make_topic(segments=1)
     worker = Worker(topic, create_queue(topic))
-    due_ms = time.time_ns() // 1_000_000 + 1_500
+    due_ms = time.time_ns() // 1_000_000 + 3_600_000
     late = encode_batch([Record(None, b"late")], published_at_ms=0, deliver_at_ms=due_ms)
     append_batches(get_storage(), SegmentKey(topic.incarnation, 0), [late], producer=None)
     append(topic, 0, "prompt")
@@ -196,8 +197,8 @@ def test_delayed_message_blocks_pruning() -> None:
     waiting = worker.claim()
     assert (waiting.batches, waiting.drained) == ((), False)
     assert waiting.next_due_seconds is not None
-    assert 0 < waiting.next_due_seconds <= 1.5
-    time.sleep(waiting.next_due_seconds)
+    assert 3_000 < waiting.next_due_seconds <= 3_600
+    execute("UPDATE segment_pending SET due_at = now()", [])
     assert values(worker.claim()) == {"late"}
     assert retention.prune_topic(incarnation=topic.incarnation) == ()
     worker.acknowledge(0)
