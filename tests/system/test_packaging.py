@@ -9,15 +9,19 @@ import sysconfig
 import tomllib
 import zipfile
 from dataclasses import replace
+from functools import partial
+from itertools import product
 from pathlib import Path
 
 import httpx
 import psutil
 import pytest
+from packaging.requirements import Requirement
 
 from launch.ports import free_port
+from launch.programs import install as install_program
 from launch.services import web_spec, worker_spec
-from scalable.client import Admin
+from tests.support.client import application
 from tests.support.paths import ROOT
 from tests.support.processes import LiveNode, ProcessFactory, token
 from tools.lock import entries, lock_path
@@ -28,17 +32,11 @@ pytestmark = pytest.mark.slow
 TOPIC = "public/default/packaged"
 MAX_CLIENT_BYTES = 80_000_000
 UV = shutil.which("uv") or shutil.which("uv", path=Path(sys.executable).parent)
-APPLICATION = """
-import sys
+SERVER = ROOT / "deploy" / "server"
+NEWEST_PYTHON = ("python==3.15.0", "python_abi 3.15 *_cp315")
+FIND_SERVER_MODULES = """
 from importlib.util import find_spec
-from scalable.client import Producer, StreamConsumer
-
-assert not any(map(find_spec, ["django", "pyspark", "tasks", "spark", "webui", "scalable.settings"]))
-url, topic, token = sys.argv[1:]
-with StreamConsumer(url=url, topic=topic, subscription="billing", token=token) as consumer:
-    with Producer(url=url, topic=topic, token=token) as producer:
-        producer.send("key", b"hello")
-    print(consumer.receive(30).value.decode())
+print(*filter(find_spec, ["django", "pyspark", "tasks", "spark", "webui", "scalable.settings"]))
 """
 SPARK_JOB = """
 import sys
@@ -46,7 +44,8 @@ from scalable.spark import ScalableTopicSource
 
 url, topic, token = sys.argv[1:]
 reader = ScalableTopicSource({"url": url, "topic": topic, "token": token}).reader(None)
-print(*(batch["value"][0] for part in reader.partitions() for batch in reader.read(part)))
+for part in reader.partitions():
+    print(*(int(value) for batch in reader.read(part) for value in batch["value"].to_pylist()))
 """
 
 
@@ -64,48 +63,48 @@ def build_wheel(project: Path, directory: Path) -> Path:
     return wheel
 
 
-def pinned_versions(lock: str = "server") -> str:
-    return "\n".join(entry.partition(" \\\n")[0] for entry in entries(lock_path(lock).read_text()))
+def read_ranges(*projects: Path) -> list[Requirement]:
+    files = [tomllib.loads((project / "pyproject.toml").read_text()) for project in projects]
+    return [Requirement(each) for file in files for each in file["project"]["dependencies"]]
 
 
-def oldest_client_versions() -> str:
-    """Pin each client dependency to its lower bound. All other tests use the pinned versions."""
-    ranges = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
-    return "\n".join(ranges).replace(">=", "==")
+def locked_versions() -> list[Requirement]:
+    locks = [lock_path(name).read_text() for name in ("server", "local", "dev")]
+    return [Requirement(entry.partition(" \\\n")[0]) for lock in locks for entry in entries(lock)]
 
 
-def install(directory: Path, *wheels: Path | str, pins: str) -> Path:
+def lowest_versions(*projects: Path) -> list[Requirement]:
+    """Pin the direct dependencies to their lower bounds, and the others as locked. The last project wins."""
+    lowest = {
+        each.name: bound.version
+        for each in read_ranges(*projects)
+        for bound in each.specifier
+        if bound.operator in (">=", "~=")
+    }
+    # Psycopg requires the same version of its binary package.
+    others = [each for each in locked_versions() if each.name.removesuffix("-binary") not in lowest]
+    return [*others, *(Requirement(f"{name}=={version}") for name, version in lowest.items())]
+
+
+def install(
+    directory: Path, *wheels: Path | str, pins: list[Requirement], python: Path | str = sys.executable
+) -> Path:
     """Install the wheels into a new environment, constrained by `pins`. Return its `bin` directory."""
-    run(sys.executable, "-m", "venv", "--without-pip", "venv", cwd=directory)
-    python = directory / "venv" / "bin" / "python"
-    (directory / "pins.txt").write_text(re.sub(r"\[.*?\]", "", pins))  # constraints cannot have extras
-    if UV:
-        run(
-            UV,
-            "pip",
-            "install",
-            "--python",
-            python,
-            "-c",
-            "pins.txt",
-            *wheels,
-            cwd=directory,
-            UV_SYSTEM_CERTS="1",
-        )
-    else:
-        run(
-            sys.executable,
-            "-m",
-            "pip",
-            "--python",
-            python,
-            "install",
-            "-c",
-            "pins.txt",
-            *wheels,
-            cwd=directory,
-        )
-    return python.parent
+    run(python, "-m", "venv", "--without-pip", "venv", cwd=directory)
+    programs = directory / "venv" / "bin"
+    (directory / "pins.txt").write_text("\n".join(map(str, pins)))
+    target = f"--python={programs / 'python'}"
+    installer = (UV, "pip", "install", target) if UV else (sys.executable, "-m", "pip", target, "install")
+    run(*installer, "-c", "pins.txt", *wheels, cwd=directory, UV_SYSTEM_CERTS="1")
+    return programs
+
+
+def use_cli_and_sdk(programs: Path, url: str, directory: Path) -> None:
+    call = partial(run, cwd=directory, SCALABLE_URL=url, SCALABLE_TOKEN=token("admin"))
+    (directory / "tests").symlink_to(ROOT / "tests")  # ROOT itself would hide the installed package.
+    call(programs / "scalable-topics", "topics", "create", TOPIC)
+    call(programs / "python", "-W", "error::DeprecationWarning", "-m", application.__name__, TOPIC)
+    assert "packaged" in call(programs / "scalable-topics", "topics", "list", "public/default")
 
 
 def link_spark_extra(programs: Path) -> None:
@@ -128,7 +127,14 @@ def client_wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def server_wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return build_wheel(ROOT / "deploy" / "server", tmp_path_factory.mktemp("server"))
+    return build_wheel(SERVER, tmp_path_factory.mktemp("server"))
+
+
+@pytest.fixture(scope="module")
+def server_programs(client_wheel: Path, server_wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Both wheels on their lowest versions. The tests in other files use the locked versions."""
+    directory = tmp_path_factory.mktemp("installed")
+    return install(directory, client_wheel, f"{server_wheel}[dev]", pins=lowest_versions(ROOT, SERVER))
 
 
 def test_each_product_file_is_in_exactly_one_wheel(client_wheel: Path, server_wheel: Path) -> None:
@@ -144,45 +150,50 @@ def test_each_product_file_is_in_exactly_one_wheel(client_wheel: Path, server_wh
     assert "launch/commands.py" not in server
 
 
-def test_client_wheel_is_small_and_works(client_wheel: Path, live_node: LiveNode, tmp_path: Path) -> None:
-    programs = install(tmp_path, client_wheel, pins=oldest_client_versions())
-    url, admin_token = live_node.url, live_node.admin_token
+def test_wheels_allow_the_locked_versions() -> None:
+    for allowed, locked in product(read_ranges(ROOT, SERVER), locked_versions()):
+        if allowed.name == locked.name:
+            assert all(pin.version in allowed.specifier for pin in locked.specifier), allowed
 
-    run(
-        programs / "scalable-topics",
-        "topics",
-        "create",
-        TOPIC,
-        cwd=tmp_path,
-        SCALABLE_URL=url,
-        SCALABLE_TOKEN=admin_token,
-    )
-    assert run(programs / "python", "-c", APPLICATION, url, TOPIC, admin_token, cwd=tmp_path) == "hello\n"
+
+@pytest.mark.usefixtures("celery_worker_process")
+def test_client_wheel_is_small_and_works_on_its_lowest_versions(
+    client_wheel: Path, live_node: LiveNode, tmp_path: Path
+) -> None:
+    programs = install(tmp_path, client_wheel, pins=lowest_versions(ROOT))
+    use_cli_and_sdk(programs, live_node.url, tmp_path)
+    assert run(programs / "python", "-c", FIND_SERVER_MODULES, cwd=tmp_path).split() == []
     assert sum(path.stat().st_size for path in (programs.parent / "lib").rglob("*")) < MAX_CLIENT_BYTES
     link_spark_extra(programs)
-    assert run(programs / "python", "-c", SPARK_JOB, url, TOPIC, admin_token, cwd=tmp_path) == "b'hello'\n"
+    values = run(programs / "python", "-c", SPARK_JOB, live_node.url, TOPIC, token("admin"), cwd=tmp_path)
+    assert list(map(int, values.split())) == list(range(application.MESSAGES))
 
 
-def test_server_wheel_runs_a_node_and_a_worker(
-    client_wheel: Path,
-    server_wheel: Path,
-    processes: ProcessFactory,
-    service_environment: dict[str, str],
-    tmp_path: Path,
+@pytest.mark.timeout(900)
+@pytest.mark.usefixtures("celery_worker_process")
+def test_client_wheel_works_on_the_newest_python(
+    client_wheel: Path, live_node: LiveNode, tmp_path: Path
 ) -> None:
-    programs = install(tmp_path, client_wheel, server_wheel, pins=pinned_versions())
-    run(programs / "scalable-topics-server", "prepare", tmp_path, cwd=tmp_path, **service_environment)
+    python = install_program("python", *NEWEST_PYTHON) / "bin" / "python"
+    programs = install(tmp_path, client_wheel, pins=locked_versions(), python=python)
+    use_cli_and_sdk(programs, live_node.url, tmp_path)
+
+
+@pytest.mark.timeout(900)
+def test_server_wheel_runs_a_node_and_a_worker_on_its_lowest_versions(
+    server_programs: Path, processes: ProcessFactory, service_environment: dict[str, str], tmp_path: Path
+) -> None:
+    run(server_programs / "scalable-topics-server", "prepare", tmp_path, cwd=tmp_path, **service_environment)
     assert (tmp_path / "system-token").exists()
     environment = {**service_environment, "PYTHONPATH": ""}
     port = free_port()
     for spec in (web_spec(port=port, environment=environment), worker_spec(environment=environment)):
-        processes.run(replace(spec, argv=(str(programs / "python"), *spec.argv[1:]), directory=tmp_path))
+        processes.run(
+            replace(spec, argv=(str(server_programs / "python"), *spec.argv[1:]), directory=tmp_path)
+        )
     url = f"http://127.0.0.1:{port}"
 
-    with Admin(url, token("admin")) as admin:
-        admin.create_topic(TOPIC)
-        admin.split(TOPIC, 0)
-        assert len(admin.get_topic(TOPIC)["segments"]) == 3
+    use_cli_and_sdk(server_programs, url, tmp_path)
     login_page = httpx.get(url, follow_redirects=True, timeout=25).raise_for_status()
     assets = re.findall(r'"(/static/[^"]+)"', login_page.text)
     assets += [f"/static/webui/vendor/{each.name}/{name}" for each in vendor.PACKAGES for name in each.files]
@@ -191,15 +202,13 @@ def test_server_wheel_runs_a_node_and_a_worker(
 
 @pytest.mark.timeout(900)
 def test_example_project_passes_its_tests_with_only_the_wheels(
-    client_wheel: Path, server_wheel: Path, tmp_path: Path
+    client_wheel: Path, server_programs: Path, tmp_path: Path
 ) -> None:
     """The project has only the client and Django. The fixtures find the server in another environment."""
-    pins = "\n".join(pinned_versions(name) for name in ("server", "local", "dev"))
-    server, project = tmp_path / "server", tmp_path / "project"
-    server.mkdir()
-    shutil.copytree(ROOT / "examples" / "django_shop", project)
-    server_programs = install(server, client_wheel, f"{server_wheel}[dev]", pins=pins)
-    programs = install(project, f"{client_wheel}[django]", "pytest-django", "pytest-xdist", pins=pins)
+    project = shutil.copytree(ROOT / "examples" / "django_shop", tmp_path / "project")
+    programs = install(
+        project, f"{client_wheel}[django]", "pytest-django", "pytest-xdist", pins=locked_versions()
+    )
     assert not (programs / "celery").exists()
 
     run(programs / "python", "manage.py", "makemigrations", "--check", cwd=project)
@@ -210,5 +219,7 @@ def test_example_project_passes_its_tests_with_only_the_wheels(
 
     assert "4 passed" in output
     commands = [" ".join(each.info["cmdline"] or ()) for each in psutil.process_iter(["cmdline"])]
-    assert [command for command in commands if str(tmp_path) in command] == []
+    assert [
+        command for command in commands if str(tmp_path) in command or str(server_programs) in command
+    ] == []
     assert not list((tmp_path / "run").glob("scalable-topics/*/data/postgres"))
