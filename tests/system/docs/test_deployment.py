@@ -11,7 +11,6 @@ import stat
 import subprocess
 import sys
 from collections.abc import Iterator
-from functools import partial
 from itertools import takewhile
 from pathlib import Path
 
@@ -214,15 +213,16 @@ def one_off(word: str) -> str:
     return found
 
 
-@pytest.mark.slow
-@pytest.mark.timeout(600)
-async def test_documented_installation_survives_rolling_restart(
+@pytest.mark.spark
+@pytest.mark.timeout(900)
+async def test_documented_installation_reports_load_and_survives_rolling_restart(
     installation: Installation,
 ) -> None:
     await asyncio.to_thread(start_all, installation)
     with Admin(",".join(map(installation.url, (1, 2))), installation.token("admin")) as admin:
         await asyncio.to_thread(check_processes, installation, admin)
         await restart_nodes_under_load(installation, admin)
+        await asyncio.to_thread(check_load_reporter_needs_no_server_credentials, installation, admin)
     for process in installation.running():
         process.send_signal(signal.SIGTERM)
     for process in installation.running():
@@ -261,22 +261,16 @@ def metric(admin: Admin, name: str) -> float | None:
     return float(found[1]) if found else None
 
 
-@pytest.mark.slow
-@pytest.mark.spark
-@pytest.mark.timeout(600)
-def test_documented_load_reporter_works_without_server_credentials(installation: Installation) -> None:
-    start_all(installation)
+def check_load_reporter_needs_no_server_credentials(installation: Installation, admin: Admin) -> None:
     reporter = installation.start("load-report")
-    with Admin(installation.url(1), installation.token("admin")) as admin:
-        admin.create_topic(TOPIC)
-        # A finished micro-batch has sent its report, but nodes cache metrics for a while.
-        done = installation.data / "spark" / "load-report" / "status.json"
-        wait_until(done.exists, timeout_seconds=SPARK_SECONDS)
-        seen = partial(metric, admin, "scalable_load_pipeline_seen")
-        wait_until(lambda: seen() == 1, timeout_seconds=START_SECONDS)
+    # A finished micro-batch has sent its report, but nodes cache metrics for a while.
+    done = installation.data / "spark" / "load-report" / "status.json"
+    wait_until(done.exists, timeout_seconds=SPARK_SECONDS)
+    wait_until(lambda: metric(admin, "scalable_load_pipeline_seen") == 1, timeout_seconds=START_SECONDS)
     environment = psutil.Process(reporter.pid).environ()
     assert "SCALABLE_DATA_DIR" in environment
     assert not {"DATABASE_URL", "REDIS_URL", "SCALABLE_TOKEN_SECRET_FILE"} & set(environment)
+    reporter.stop()
 
 
 async def restart_nodes_under_load(installation: Installation, admin: Admin) -> None:

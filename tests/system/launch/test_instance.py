@@ -14,7 +14,7 @@ import pytest
 
 from launch import commands
 from launch.ports import HOST, PortReservations, is_free
-from launch.processes.logs import DATABASE_OUTAGE, KILLED_CLIENT, UNPLANNED_RESTART, VALKEY_OUTAGE
+from launch.processes.logs import KILLED_CLIENT, UNPLANNED_RESTART
 from launch.processes.process import ROOT
 from scalable.api.binary.commands import Connected
 from scalable.client import Admin
@@ -41,12 +41,12 @@ def test_instance_starts_and_stops_cleanly_on_sigterm(launched: Launched) -> Non
     reporter = launched.child("report_load").environ()
     assert secrets.isdisjoint(reporter.values())
     assert not {"DATABASE_URL", "REDIS_URL"} & set(reporter)
+    check_login_link_works_once_and_is_not_logged(launched)
     assert launched.signal(signal.SIGTERM) == 0
     assert marked(launched.mark) == []
 
 
-def test_login_link_works_once_and_is_not_logged(launched: Launched) -> None:
-    launched.start()
+def check_login_link_works_once_and_is_not_logged(launched: Launched) -> None:
     token = (launched.data / "login-link").read_text().partition(f"{launched.url}/login#token=")[2].split()[0]
     assert token not in launched.output.read_text()
     for expected_status in (200, 401):
@@ -61,16 +61,12 @@ def test_login_link_works_once_and_is_not_logged(launched: Launched) -> None:
 def test_restart_after_kills_and_stop_despite_second_ctrl_c(launched: Launched) -> None:
     launched.start()
     first_password = (launched.data / "admin-password").read_text()
+    kill_hard(launched.child("watchdog.py").pid)
     launched.signal(signal.SIGKILL)
-    launched.start()  # The new launcher must wait for the old watchdog.
+    launched.start()  # Without the watchdog, the new launcher itself must stop the old processes.
     assert is_healthy(launched.url)
     assert (launched.data / "admin-password").read_text() == first_password
     assert first_password.strip() not in launched.output.read_text()
-
-    kill_hard(launched.child("watchdog.py").pid)
-    launched.signal(signal.SIGKILL)
-    launched.start()  # Now the launcher itself must stop the old processes.
-    assert is_healthy(launched.url)
 
     assert launched.process is not None
     launched.process.send_signal(signal.SIGINT)
@@ -79,24 +75,8 @@ def test_restart_after_kills_and_stop_despite_second_ctrl_c(launched: Launched) 
     assert marked(launched.mark) == []
 
 
-@pytest.mark.expected_errors(UNPLANNED_RESTART, DATABASE_OUTAGE, VALKEY_OUTAGE, KILLED_CLIENT)
-def test_every_service_is_restarted(launched: Launched) -> None:
-    launched.start(with_replicator=True)
-    application = (
-        ("scalable serve",),
-        ("scalable", "worker"),
-        ("scalable", "beat"),
-        ("scalable", "replicate"),
-    )
-    for words in (*application, ("valkey",), ("postgres", "-D")):
-        before = launched.child(*words)
-        kill_hard(before.pid)
-        wait_until(partial(launched.replaced, before, *words))
-        wait_until(lambda: is_healthy(launched.url))
-
-
 @pytest.mark.expected_errors(f"^web.*{UNPLANNED_RESTART}", KILLED_CLIENT)
-def test_node_restarts_independently_on_same_port(launched: Launched) -> None:
+def test_node_restarts_independently_on_its_reserved_port(launched: Launched) -> None:
     launched.start("--nodes", "2", "--workers", "2")
     urls = launched.urls
     assert len(set(urls)) == len(set(launched.binary_urls)) == 2
@@ -105,13 +85,16 @@ def test_node_restarts_independently_on_same_port(launched: Launched) -> None:
     assert (len(nodes), len(workers)) == (2, 2)
     port = urls[1].rpartition(":")[2]
     second = launched.child("scalable serve", port)
+    others = PortReservations(HOST)
     kill_hard(second.pid)
+    wait_until(lambda: is_free(int(port)))
+    assert not others.reserve(int(port))
     wait_until(partial(launched.replaced, second, "scalable serve", port))
     wait_until(lambda: is_healthy(urls[1]))
     assert all(process.is_running() for process in (*nodes, *workers) if process.pid != second.pid)
     assert launched.signal(signal.SIGTERM) == 0
-    launched.start("--nodes", "2")
-    assert launched.urls == urls
+    assert others.reserve(int(port))
+    others.release()
 
 
 @pytest.mark.parametrize("option", ["--nodes", "--workers"])
@@ -144,20 +127,6 @@ def test_two_instances_start_concurrently(launched: Launched, tmp_path: Path) ->
     finally:
         second.clean()
     assert marked(second.mark) == []
-
-
-@pytest.mark.expected_errors(f"^web.*{UNPLANNED_RESTART}", KILLED_CLIENT)
-def test_port_stays_reserved_during_node_restart(launched: Launched) -> None:
-    launched.start()
-    node, port = launched.child("scalable serve"), int(launched.url.rpartition(":")[2])
-    others = PortReservations(HOST)
-    kill_hard(node.pid)
-    wait_until(lambda: is_free(port))
-    assert not others.reserve(port)
-    wait_until(lambda: is_healthy(launched.url))
-    assert launched.signal(signal.SIGTERM) == 0
-    assert others.reserve(port)
-    others.release()
 
 
 def test_port_in_use_is_reported_with_hint(tmp_path: Path) -> None:

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from launch.ports import free_port
 from launch.processes.logs import DATABASE_OUTAGE, KILLED_CLIENT, UNPLANNED_RESTART, VALKEY_OUTAGE
 from scalable.client import Admin, Producer, StreamConsumer
 from tests.support.children import kill_hard
@@ -67,7 +68,8 @@ def kill_and_wait(instance: Launched, *words: str) -> None:
 
 @pytest.mark.expected_errors(UNPLANNED_RESTART, DATABASE_OUTAGE, VALKEY_OUTAGE, KILLED_CLIENT)
 def test_rolling_and_full_restarts_lose_no_messages(launched: Launched) -> None:
-    launched.start("--nodes", "2", with_replicator=True)
+    # During a restart, the instance of another test could take the default port.
+    launched.start("--nodes", "2", "--port", str(free_port()), with_replicator=True)
     urls, token = launched.urls, read_admin_token(launched.data)
     with Admin(urls, token) as admin:
         admin.create_topic(TOPIC, initial_segments=2)
@@ -86,12 +88,14 @@ def test_rolling_and_full_restarts_lose_no_messages(launched: Launched) -> None:
         sender.wait_for_progress()
     killed = dict.fromkeys((*urls, "worker@127.0.0.1", "beat", "replicator", "valkey", "postgres"), 1)
     wait_until(lambda: count_restarts(urls, token) == killed)
+    wait_until(lambda: all(map(is_healthy, urls)))
     assert launched.signal(signal.SIGTERM) == 0
     launched.start("--nodes", "2")
+    assert launched.urls == urls
     sender.wait_for_progress()
     assert count_restarts(urls, token) == killed, "a clean stop is not a failure"
     launched.signal(signal.SIGKILL)
-    launched.start("--nodes", "2")
+    launched.start("--nodes", "2")  # The new launcher must wait for the old watchdog.
     assert launched.urls == urls
     assert all(is_healthy(url) for url in urls)
     sender.wait_for_progress()
