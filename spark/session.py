@@ -30,6 +30,8 @@ _DEFAULTS = {
     "spark.driver.extraJavaOptions": _SMALL_JVM,
     "spark.executor.extraJavaOptions": f"{_SMALL_JVM} {_EXECUTOR_LOGGING}",
     "spark.executorEnv.PYTHONPATH": str(ROOT),
+    # The jobs add no artifacts. With isolation, each query compiles its code and starts its workers again.
+    "spark.sql.artifact.isolation.enabled": "false",
     # The history and the reports use UTC days.
     "spark.sql.session.timeZone": "UTC",
     # Spark's web UI has no authentication, and its progress bar would garble the log.

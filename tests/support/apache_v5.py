@@ -50,7 +50,10 @@ class Suite:
                 for match in filter(None, map(_CLASS.fullmatch, archive.namelist()))
                 if b"v5/V5ClientBaseTest" in archive.read(match[0]) and match[1] != "V5ClientBaseTest"
             )
-        self._run("javac", "-proc:none", "-d", str(directory), *map(str, sorted(SOURCES.glob("*.java"))))
+        options = (f"-J{option}" for option in JAVA_OPTIONS)
+        self._run(
+            "javac", *options, "-proc:none", "-d", str(directory), *map(str, sorted(SOURCES.glob("*.java")))
+        )
 
     def run(self, node: LiveNode, names: Iterable[str], *, threads: int) -> dict[str, Result]:
         """Run classes or single tests in one JVM, and return the results by `Class.method`."""

@@ -1,6 +1,7 @@
 """Start a complete instance with the launcher."""
 
 import json
+import os
 import signal
 import subprocess
 import sys
@@ -8,16 +9,25 @@ import urllib.request
 import uuid
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import patch
 
 import psutil
 import pytest
 
+from launch.data_directory import DataDirectory
 from launch.embedded import remove_postgres
 from launch.processes.process import ROOT
+from launch.template import copy_template
 from tests.support.children import MARK, marked, user_environment
 from tests.support.waiting import wait_until
 
 START_SECONDS = 180
+
+
+def fill_from_template(data: Path) -> None:
+    """Give a new data directory the state after a first start, which saves initdb and the migrations."""
+    with patch.dict(os.environ, user_environment(), clear=True):
+        copy_template(DataDirectory(data), print)
 
 
 class Launched:
@@ -104,8 +114,11 @@ def command_line(process: psutil.Process) -> str:
 
 
 @pytest.fixture
-def launched(tmp_path: Path) -> Iterator[Launched]:
+def launched(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Launched]:
+    """An instance that is not started yet. With the marker `fresh_servers`, it has no data directory."""
     instance = Launched(tmp_path)
+    if not request.node.get_closest_marker("fresh_servers"):
+        fill_from_template(instance.data)
     yield instance
     instance.clean()
 

@@ -4,7 +4,7 @@ import os
 import shutil
 import subprocess
 import uuid
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from importlib.util import find_spec
 from pathlib import Path
 from typing import NoReturn
@@ -15,6 +15,7 @@ from launch.embedded.pulsar import embedded_pulsar, find_libraries
 from launch.processes.process import LaunchError
 from scalable.pulsar.admin import PulsarAdmin
 from scalable.pulsar.client import PulsarConfig
+from tests.support.jvm import FAST_OPTIONS
 from tools.sandbox import Sandbox
 
 BROKER_SETTINGS = {
@@ -24,7 +25,7 @@ BROKER_SETTINGS = {
     "defaultNumberOfNamespaceBundles": "1",
     "journalSyncData": "false",
 }
-JAVA_OPTIONS = ("-Xmx512m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC")
+JAVA_OPTIONS = ("-Xmx512m", *FAST_OPTIONS)
 
 
 @dataclass(frozen=True)
@@ -66,7 +67,8 @@ def start_cluster(sandbox: Sandbox) -> PulsarCluster:
         )
     except LaunchError as error:
         skip_or_fail(f"{error.message}: {error.hint}")
-    sandbox.run(broker.spec)
+    java, *arguments = broker.spec.argv
+    sandbox.run(replace(broker.spec, argv=(java, *FAST_OPTIONS, *arguments)))
     return PulsarCluster(broker.service_url, broker.admin_url)
 
 

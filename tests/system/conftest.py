@@ -11,6 +11,7 @@ import pytest
 
 from launch.processes.logs import SLOW_SPARK_START, LogCheck
 from tests.conftest import SANDBOX
+from tests.support.jvm import spark_options
 from tests.support.processes import Sandbox
 
 CHECKS = pytest.StashKey[list[LogCheck]]()
@@ -30,6 +31,11 @@ def expected_errors(item: pytest.Item) -> list[str]:
 def pytest_runtest_setup(item: pytest.Item) -> None:
     logs = item.config.stash[SANDBOX].directory / "logs"
     item.stash[CHECKS] = [LogCheck(logs, expected=expected_errors(item))]
+    if item.get_closest_marker("spark"):
+        # The default tier starts only one JVM, which would not repay the archive of shared classes.
+        os.environ["SPARK_SUBMIT_OPTS"] = spark_options(
+            share_classes=not item.get_closest_marker("essential")
+        )
 
 
 @pytest.hookimpl(wrapper=True)

@@ -33,7 +33,7 @@ TOPIC = "public/default/packaged"
 MAX_CLIENT_BYTES = 80_000_000
 UV = shutil.which("uv") or shutil.which("uv", path=Path(sys.executable).parent)
 SERVER = ROOT / "deploy" / "server"
-NEWEST_PYTHON = ("python==3.15.0", "python_abi 3.15 *_cp315")
+NEWEST_PYTHON = ("python==3.15.0", "python_abi 3.15.* *_cp315")
 FIND_SERVER_MODULES = """
 from importlib.util import find_spec
 print(*filter(find_spec, ["django", "pyspark", "tasks", "spark", "webui", "scalable.settings"]))
@@ -74,16 +74,16 @@ def locked_versions() -> list[Requirement]:
 
 
 def lowest_versions(*projects: Path) -> list[Requirement]:
-    """Pin the direct dependencies to their lower bounds, and the others as locked. The last project wins."""
+    """Pin the direct dependencies to their lower bounds. For a shared one, the last project decides."""
     lowest = {
         each.name: bound.version
         for each in read_ranges(*projects)
         for bound in each.specifier
         if bound.operator in (">=", "~=")
     }
-    # Psycopg requires the same version of its binary package.
-    others = [each for each in locked_versions() if each.name.removesuffix("-binary") not in lowest]
-    return [*others, *(Requirement(f"{name}=={version}") for name, version in lowest.items())]
+    # A new release of an indirect dependency must not change the result.
+    ceilings = [Requirement(str(each).replace("==", "<=", 1)) for each in locked_versions()]
+    return [*ceilings, *(Requirement(f"{name}=={version}") for name, version in lowest.items())]
 
 
 def install(

@@ -20,7 +20,7 @@ from tests.system.faults.injection import Fault, FaultKind, wait_for_event
 from tests.system.faults.scenarios import PHASES, Scenario, create_scenarios, finished
 from tests.system.faults.workers import Workers
 
-pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.slow, pytest.mark.essential]
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.slow]
 
 
 @pytest.mark.expected_errors(r"signal 9 \(SIGKILL\)")
@@ -41,6 +41,7 @@ def test_operation_resumes_after_kill_at_any_point(workers: Workers, broker: red
     assert executor.sweep_stores() == []
 
 
+@pytest.mark.essential
 @pytest.mark.parametrize("kind", OperationKind)
 def test_new_worker_takes_over_after_lease_expires(
     workers: Workers, broker: redis.Redis, kind: OperationKind

@@ -21,7 +21,7 @@ from tests.system.faults.injection import Event, Fault, FaultKind, wait_for_even
 from tests.system.faults.scenarios import PHASES, create_scenarios, finished
 from tests.system.faults.workers import Workers
 
-pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.slow, pytest.mark.essential]
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.slow]
 
 SHORT_TIMEOUTS = {"SCALABLE_OPERATION_LEASE_SECONDS": "1", "SCALABLE_IDLE_TRANSACTION_TIMEOUT_MS": "500"}
 

@@ -17,7 +17,7 @@ from launch.processes.process import ROOT
 from tests.support.certificates import LOCAL, Authority
 from tests.support.children import user_environment
 from tests.support.chromium import CHROMIUM
-from tests.support.launched import START_SECONDS, Launched, launched
+from tests.support.launched import START_SECONDS, Launched, fill_from_template, launched
 from tests.support.waiting import wait_until
 from tests.system.journeys.dag_watcher import watch_topic
 
@@ -95,7 +95,6 @@ def test_short_demo_waits_for_its_own_load_report(launched: Launched) -> None:
 
 
 def test_sample_traffic_follows_a_failed_demo(launched: Launched) -> None:
-    launched.data.mkdir()
     with exclusive_lock(launched.data / "demo-flights.lock", "another demo", ""):
         launched.start(without="--no-replicator")
         wait_until(lambda: launched.output.read_text().count("Ctrl-C") == 2, timeout_seconds=START_SECONDS)
@@ -109,7 +108,7 @@ def test_demo_works_with_mutual_tls(tmp_path: Path) -> None:
     node = authority.issue("node", *LOCAL)
     files = ("--tls-cert", str(node.cert), "--tls-key", str(node.key), "--tls-client-ca", str(authority.file))
     data = tmp_path / "data"
-    data.mkdir()
+    fill_from_template(data)
     with (data / "progress").open("w+") as progress:
         port = free_port()
         run = start_demo(data, progress, "--port", str(port), *files, events=FEW_EVENTS)

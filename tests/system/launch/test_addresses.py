@@ -3,7 +3,6 @@
 import ast
 import secrets
 import socket
-from collections.abc import Iterator
 from pathlib import Path
 
 import httpx
@@ -23,9 +22,11 @@ from launch.tls import Tls
 from scalable import settings
 from spark.master import WITHHELD
 from tests.support.certificates import LOCAL, Authority
-from tests.support.launched import Launched
+from tests.support.launched import Launched, launched
 from tests.support.processes import Sandbox
 from tests.support.settings import declared_settings
+
+__all__ = ["launched"]
 
 PUBLIC = ("https://one.example.com", "https://two.example.com")
 SET_BY_OPTIONS = {"SCALABLE_DATA_DIR", "SCALABLE_NODE_URL"}  # Set by --data-dir and --url.
@@ -197,15 +198,9 @@ def test_public_urls_require_fixed_ports(
     assert f"port {port + taken} is in use" in capsys.readouterr().err
 
 
-@pytest.fixture
-def launched(tmp_path: Path) -> Iterator[Launched]:
-    instance = Launched(tmp_path)
-    yield instance
-    instance.clean()
-
-
 @pytest.mark.slow
 @pytest.mark.timeout(600)
+@pytest.mark.fresh_servers
 def test_proxied_nodes_use_public_urls_and_configured_secrets(
     launched: Launched,
 ) -> None:

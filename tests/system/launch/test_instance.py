@@ -29,6 +29,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 
 @pytest.mark.spark
+@pytest.mark.fresh_servers
 def test_instance_starts_and_stops_cleanly_on_sigterm(launched: Launched) -> None:
     launched.start(without="--no-demo")
     assert is_healthy(launched.url)
@@ -107,6 +108,7 @@ def test_invalid_process_count_is_rejected(
     assert f"{number!r} is not a number between 1 and 16" in capsys.readouterr().err
 
 
+@pytest.mark.fresh_servers  # A copied database would give one instance a head start.
 def test_two_instances_start_concurrently(launched: Launched, tmp_path: Path) -> None:
     (tmp_path / "second").mkdir()
     second = Launched(tmp_path / "second")

@@ -51,12 +51,14 @@ def python(*arguments: str, path: Path = ROOT, blocked: bool = False) -> subproc
     "name",
     ["sitecustomize", "argparse", "launch.commands", "launch.demo", "django.http.request", "scalable.replay"],
 )
+@pytest.mark.slow
 def test_ctrl_c_during_import_exits_quietly(tmp_path: Path, name: str) -> None:
     (tmp_path / "sitecustomize.py").write_text(INTERRUPTING.format(name=name))
     result = python("-m", "launch", "up", "--help", path=tmp_path, blocked=True)
     assert (result.returncode, result.stdout, result.stderr) == (-signal.SIGINT, "", "")
 
 
+@pytest.mark.slow
 def test_ignored_sigint_stays_ignored(tmp_path: Path) -> None:
     ignoring = "import signal; signal.signal(signal.SIGINT, signal.SIG_IGN)\n"
     (tmp_path / "sitecustomize.py").write_text(ignoring + INTERRUPTING.format(name="launch.demo"))

@@ -12,6 +12,8 @@ from scalable.domain.errors import Unauthenticated
 from scalable.services.access import authorization, tokens
 from tools.sandbox import TOKEN_SECRET
 
+pytestmark = pytest.mark.slow
+
 
 def mint(**environment: str) -> subprocess.CompletedProcess[str]:
     excluded = {"SCALABLE_TOKEN_SECRET", "DATABASE_URL"}

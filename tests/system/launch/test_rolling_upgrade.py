@@ -12,16 +12,15 @@ from contextlib import suppress
 from dataclasses import replace
 from itertools import count
 from pathlib import Path
-from urllib.parse import urlsplit
 from uuid import uuid4
 
-import psycopg
 import pytest
 
 from launch.processes.process import ROOT, ManagedProcess
 from scalable.client import Admin, Producer, QueueConsumer, StreamConsumer, TransactionClient
 from scalable.domain.versions import VERSION
 from scalable.services.versions import find_last_migration
+from tests.support.databases import MigratedSandbox
 from tests.support.waiting import wait_until
 from tools.sandbox import ProcessFactory, Sandbox, token
 
@@ -41,14 +40,11 @@ class Migration(migrations.Migration):
 
 
 @pytest.fixture
-def environment(sandbox: Sandbox) -> Iterator[dict[str, str]]:
-    """An empty database, because the test changes its schema."""
-    sandbox.start()
-    name, server = f"upgrade_{uuid4().hex}", os.environ["DATABASE_URL"]
-    with psycopg.connect(server, autocommit=True) as connection:
-        connection.execute(f"CREATE DATABASE {name}")
-        yield {**sandbox.environment(), "DATABASE_URL": urlsplit(server)._replace(path=f"/{name}").geturl()}
-        connection.execute(f"DROP DATABASE {name} WITH (FORCE)")
+def environment(sandbox: MigratedSandbox) -> Iterator[dict[str, str]]:
+    """A separate database, because the test changes its schema."""
+    name = f"upgrade_{uuid4().hex}"
+    yield {**sandbox.environment(), "DATABASE_URL": sandbox.create_database(name)}
+    sandbox.drop_database(name)
 
 
 @pytest.fixture
@@ -158,7 +154,6 @@ def test_applications_notice_no_upgrade(
     def run_next(*arguments: str) -> tuple[int, str]:
         return run_command(*arguments, directory=next_release, environment=environment)
 
-    assert run_command("migrate", directory=ROOT, environment=environment)[0] == 0
     nodes, worker = [servers.node(), servers.node()], servers.worker()
     urls = [node.url for node in nodes]
     with Admin(urls, TOKEN) as admin, ThreadPoolExecutor(4) as pool:

@@ -13,6 +13,8 @@ from tests.support.paths import ROOT
 from tests.support.processes import ProcessFactory
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.slow
+
 TYPO = {"SCALABLE_READONLY": "hunter2"}
 WARNING = "Ignoring unknown setting SCALABLE_READONLY. Did you mean SCALABLE_READ_ONLY?"
 

@@ -13,7 +13,10 @@ from launch.processes.logs import RotatingLog
 from launch.processes.process import ManagedProcess, ProcessSpec
 from tests.support.warm_processes import WarmProcess, WarmStarter
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="requires Linux child subreapers")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(sys.platform != "linux", reason="requires Linux child subreapers"),
+]
 WAIT_SECONDS = 60
 Program = Callable[..., ManagedProcess]
 PROGRAM = """

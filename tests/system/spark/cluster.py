@@ -11,12 +11,11 @@ import pyspark
 
 from launch.ports import HOST, free_port
 from launch.processes.process import ManagedProcess, ProcessSpec
+from tests.support.jvm import spark_options
 from tests.system.spark.waiting import wait_until
 from tools.sandbox import ProcessFactory
 
 SPARK_CLASS = Path(pyspark.__file__).parent / "bin" / "spark-class"
-# The executors inherit these options. The tests that use local Spark verify the same bytecode.
-FAST_START = "-XX:+IgnoreUnrecognizedVMOptions -XX:+UnlockDiagnosticVMOptions -XX:-BytecodeVerificationRemote"
 
 
 @dataclass(frozen=True)
@@ -59,11 +58,10 @@ def spark_daemon(name: str, *arguments: str, java: Mapping[str, str], directory:
         argv=(str(SPARK_CLASS), f"org.apache.spark.deploy.{name}", "--host", HOST, *arguments),
         environment={
             **java,
-            "JAVA_TOOL_OPTIONS": FAST_START,
+            "JAVA_TOOL_OPTIONS": spark_options(share_classes=True),  # The executors inherit these.
             "SPARK_HOME": str(SPARK_CLASS.parent.parent),
             "SPARK_LOCAL_IP": HOST,
             "SPARK_DAEMON_MEMORY": "256m",
-            "SPARK_DAEMON_JAVA_OPTS": "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC",
             "SPARK_WORKER_DIR": str(directory / "work"),
             "SPARK_LOCAL_DIRS": str(directory / "local"),
         },

@@ -11,6 +11,15 @@ from spark.session import make_session
 from tests.system.spark.cluster import Cluster, start_cluster
 from tools.sandbox import ProcessFactory, Sandbox
 
+SETTINGS = {
+    "spark.sql.shuffle.partitions": "1",
+    "spark.sql.adaptive.enabled": "false",
+    # The tests run the same queries many times, and nobody reads their plans.
+    "spark.sql.codegen.cache.maxEntries": "2000",
+    "spark.sql.ui.explainMode": "simple",
+    "spark.sql.ui.retainedExecutions": "20",
+}
+
 
 @pytest.fixture(scope="session")
 def java() -> dict[str, str]:
@@ -26,7 +35,7 @@ def session(java: dict[str, str], tmp_path_factory: pytest.TempPathFactory) -> I
         name="tests",
         master="local[2]",
         directory=tmp_path_factory.mktemp("spark"),
-        configuration={"spark.sql.shuffle.partitions": "1", "spark.sql.adaptive.enabled": "false"},
+        configuration=SETTINGS,
     )
     yield started
     started.stop()

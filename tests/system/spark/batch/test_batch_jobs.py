@@ -101,10 +101,13 @@ def test_daily_report_finds_hot_spots_and_excess_capacity(session: SparkSession,
 SPECIAL_KEYS = ['{"a":1,"b":2}', " spaced ", "a,b", "a line\nand another", 'back\\slash\\"', '"', "", "é"]
 
 
-def test_csv_preserves_special_characters(session: SparkSession, tmp_path: Path) -> None:
+def test_report_preserves_special_characters_in_keys_and_unreadable_files(
+    session: SparkSession, tmp_path: Path
+) -> None:
     keys = [{"key": text, "count": 60 + number} for number, text in enumerate(SPECIAL_KEYS)]
     row = minute("public/default/we ird'\"é", 0, 0, 100.0, hot_keys=keys, keys_seen=600, keys_error=0)
     history = record(tmp_path / "history", [row])
+    (history / f"day={DAY}" / "<cut>.parquet").write_bytes(b"PAR1")
     arguments = ["--day", str(DAY), "--history", str(history), "--output", str(tmp_path / "out")]
     options = daily_report.parse_options(arguments, {})
     result = daily_report.report(session.newSession(), options)
@@ -113,6 +116,9 @@ def test_csv_preserves_special_characters(session: SparkSession, tmp_path: Path)
         found = list(csv.DictReader(lines))
     assert sorted(each["key"] for each in found) == sorted(SPECIAL_KEYS)
     assert {each["topic"] for each in found} == {row["topic"]}
+    assert (result["topics"], result["unreadable"]) == (1, [f"day={DAY}/<cut>.parquet"])
+    note = f"Unreadable files skipped (1): day={DAY}/&lt;cut&gt;.parquet."
+    assert note in Path(result["report"]).read_text()
 
 
 def read_day(session: SparkSession, directory: Path, rows: list[Row]) -> DataFrame:
@@ -204,16 +210,6 @@ def test_jobs_say_that_the_day_has_no_history(session: SparkSession, tmp_path: P
     assert "0 of the day's 1,440 minutes have data." in page
     result = policy_replay.run(session, policy_replay.parse_options(arguments, {}))
     assert (result["policies"], result["notice"].endswith(f"recorded load {reason}")) == ([], True)
-
-
-def test_report_lists_unreadable_files(session: SparkSession, tmp_path: Path) -> None:
-    history = record(tmp_path / "history", [minute("public/default/a", 0, 0, 1.0)])
-    (history / f"day={DAY}" / "<cut>.parquet").write_bytes(b"PAR1")
-    arguments = ["--day", str(DAY), "--history", str(history), "--output", str(tmp_path)]
-    result = daily_report.report(session, daily_report.parse_options(arguments, {}))
-    assert (result["topics"], result["unreadable"]) == (1, [f"day={DAY}/<cut>.parquet"])
-    note = f"Unreadable files skipped (1): day={DAY}/&lt;cut&gt;.parquet."
-    assert note in Path(result["report"]).read_text()
 
 
 def test_compaction_preserves_rows(session: SparkSession, tmp_path: Path) -> None:

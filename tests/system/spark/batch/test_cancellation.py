@@ -32,6 +32,7 @@ def work(session):
     except runner.Cancelled:  # Swallow it, as a library callback might.
         threading.Event().wait()
 
+runner.EXIT_TIMEOUT_SECONDS = 1
 history, directory = sys.argv[1:]
 sys.exit(runner.run_job("stuck", argparse.Namespace(
     history=history, directory=Path(directory), master="local[1]", conf=[], with_parent=False), work))

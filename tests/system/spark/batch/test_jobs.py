@@ -115,31 +115,12 @@ def test_worker_runs_every_job_kind(
     assert policies["early"]["actions"] > policies["pip-483"]["actions"] > 0
 
 
-def test_cancelling_job_stops_its_process(
-    admin: Admin, processes: ProcessFactory, java: dict[str, str], tmp_path: Path
-) -> None:
-    write_slow_history(tmp_path)
-    start_worker(processes, java, tmp_path)
-    job = admin.start_job("policy_replay", {"day": str(DAY)})
-    wait_until(
-        lambda: admin.get_job(job["jobId"])["tasks"]["total"] > 0,
-        "tasks",
-        timeout_seconds=JOB_TIMEOUT_SECONDS,
-    )
-    pid = json.loads((tmp_path / "spark" / "jobs" / "policy_replay.json").read_text())["pid"]
-    admin.cancel_job(job["jobId"])
-    job = wait_for_job(admin, job)
-    assert (job["state"], job["cancelRequested"], job["result"]) == ("CANCELLED", True, None)
-    assert job["tasks"]["done"] < job["tasks"]["total"]
-    assert not psutil.pid_exists(pid)
-
-
-def test_job_is_retried_after_worker_crash(
+def test_job_is_retried_after_worker_crash_and_cancelled_in_mid_run(
     admin: Admin, processes: ProcessFactory, java: dict[str, str], tmp_path: Path
 ) -> None:
     write_slow_history(tmp_path)
     worker = start_worker(processes, java, tmp_path)
-    job = admin.start_job("policy_replay", {"day": str(DAY), "profiles": ["pip-483"]})
+    job = admin.start_job("policy_replay", {"day": str(DAY)})
     status = tmp_path / "spark" / "jobs" / "policy_replay.json"
     wait_until(status.exists, "the status file")
     child = psutil.Process(json.loads(status.read_text())["pid"])
@@ -150,5 +131,15 @@ def test_job_is_retried_after_worker_crash(
     start_worker(processes, java, tmp_path)
     jobs.sweep_jobs()
     wait_until(lambda: admin.get_job(job["jobId"])["attempts"] == 2, "another worker")
+    wait_until(
+        lambda: admin.get_job(job["jobId"])["tasks"]["total"] > 0,
+        "tasks",
+        timeout_seconds=JOB_TIMEOUT_SECONDS,
+    )
+    pid = json.loads(status.read_text())["pid"]
+    assert pid != child.pid
     admin.cancel_job(job["jobId"])
-    assert wait_for_job(admin, job)["state"] == "CANCELLED"
+    job = wait_for_job(admin, job)
+    assert (job["state"], job["cancelRequested"], job["result"]) == ("CANCELLED", True, None)
+    assert job["tasks"]["done"] < job["tasks"]["total"]
+    assert not psutil.pid_exists(pid)

@@ -229,6 +229,10 @@ def test_replayed_epoch_is_deduplicated(
 def test_transactional_stream_and_batches_commit_once(
     session: SparkSession, live_node: LiveNode, source: TopicRecord, target: TopicRecord, tmp_path: Path
 ) -> None:
+    # Unlike the product's jobs, an application has Spark's default: separate Python workers for each query.
+    session = session.newSession()
+    session.conf.set("spark.sql.artifact.isolation.enabled", "true")
+    session.dataSource.register(ScalableTopicSource)
     rows = numbered(session, 0, 60)
     write(by_key(rows, parts=2), live_node, source, transactional="true")
     copy(session, live_node, source, target, tmp_path, parts=2, transactional="true")

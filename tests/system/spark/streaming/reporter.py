@@ -124,16 +124,17 @@ class Reporter:
         return counts
 
     def wait_until_committed(self, job: ManagedProcess | Pipeline) -> None:
-        """Wait until both queries have committed all published messages."""
+        """Wait until the job's queries have committed all published messages."""
+        queries = len(job.queries) if isinstance(job, Pipeline) else 2
 
         def is_committed() -> bool:
             if isinstance(job, ManagedProcess):
                 assert job.returncode is None, job.log.tail()
             else:
                 assert job.supervise() is None
-            return self.read_messages("commits") == [self._published] * 2
+            return self.read_messages("commits") == [self._published] * queries
 
-        wait_until(is_committed, f"both queries to commit {self._published} messages")
+        wait_until(is_committed, f"the queries to commit {self._published} messages")
 
     def status(self) -> dict[str, Any]:
         """Read the job's status file."""

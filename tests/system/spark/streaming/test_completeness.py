@@ -79,6 +79,7 @@ def seconds(number: float) -> range:
 
 
 @pytest.mark.parametrize(("interval", "window"), INTERVALS)
+@pytest.mark.slow
 async def test_steady_load_is_unaffected_by_other_topics(interval: int, window: int) -> None:
     pipeline = Pipeline(interval * 1000, window * 1000)
     late, created = Random(interval), 1
@@ -97,6 +98,7 @@ async def test_steady_load_is_unaffected_by_other_topics(interval: int, window: 
 
 
 @pytest.mark.parametrize(("interval", "window"), INTERVALS)
+@pytest.mark.slow
 async def test_all_messages_reach_the_history(interval: int, window: int) -> None:
     pipeline, random = Pipeline(interval * 1000, window * 1000), Random(window)
     counted = 0

@@ -45,7 +45,7 @@ from tests.system.spark.streaming.oracle import (
 from tests.system.spark.streaming.reporter import Reporter, kill_jvm
 from tests.system.spark.waiting import WAIT_SECONDS, wait_until
 
-pytestmark = [pytest.mark.spark, pytest.mark.django_db(transaction=True)]
+pytestmark = [pytest.mark.spark, pytest.mark.timeout(900), pytest.mark.django_db(transaction=True)]
 
 SEGMENTS = 4
 STORE_EVERY_CHANGE = {CHANGE_THRESHOLD_SETTING: "0"}
@@ -68,21 +68,37 @@ def recent_messages(*topics: TopicRecord, seed: int) -> list[Message]:
     return make_messages(Random(seed), refs=refs, start_ms=start_ms, seconds=90)
 
 
-def check(reporter: Reporter, topic: TopicRecord, messages: list[Message], *, history: bool = True) -> None:
-    """Compare the rates and the two finished minutes with the oracle."""
+def check_rates(reporter: Reporter, topic: TopicRecord, messages: list[Message]) -> None:
     watermark_ms = expected_watermark(message for message in messages if message["node"].startswith("node"))
     assert reporter.watermark_ms(topic) == watermark_ms
     rates = reporter.rates(topic)
-    outputs = [reporter.rollups(topic), *([reporter.history(topic)] if history else [])]
     for segment_id in range(SEGMENTS):
         oracle = Oracle(messages, (topic.incarnation, segment_id))
         assert rates[segment_id].values == pytest.approx(oracle.rates(watermark_ms // 1000 * 1000).values)
+
+
+def check(reporter: Reporter, topic: TopicRecord, messages: list[Message], *, history: bool = True) -> None:
+    """Compare the rates and the two finished minutes with the oracle."""
+    check_rates(reporter, topic, messages)
+    outputs = [reporter.rollups(topic), *([reporter.history(topic)] if history else [])]
+    for segment_id in range(SEGMENTS):
+        oracle = Oracle(messages, (topic.incarnation, segment_id))
         for minute_ms in (oracle.start_ms, oracle.start_ms + MINUTE_MS):
             for row in (output[segment_id, minute_ms] for output in outputs):
                 np.testing.assert_allclose([row["mean"], row["max"]], oracle.rollup(minute_ms), 1e-5)
 
 
 @pytest.mark.essential
+def test_samples_become_rates(session: SparkSession, reporter: Reporter, topic: TopicRecord) -> None:
+    messages = recent_messages(topic, seed=0)
+    reporter.publish(messages)
+    with reporter.configured(session) as options:
+        pipeline = Pipeline(session, options)
+        pipeline.start_rates()
+        reporter.wait_until_committed(pipeline)
+    check_rates(reporter, topic, messages)
+
+
 def test_results_are_exact_despite_faulty_samples(
     session: SparkSession, reporter: Reporter, topic: TopicRecord
 ) -> None:
@@ -177,7 +193,6 @@ def is_progress_blocked() -> bool:
         return bool(cursor.rowcount)
 
 
-@pytest.mark.timeout(600)
 @pytest.mark.expected_errors(r"^spark")
 def test_job_killed_in_mid_batch_resumes_exactly(
     reporter: Reporter, topic: TopicRecord, processes: ProcessFactory, service_environment: dict[str, str]
@@ -232,7 +247,6 @@ if sys.orig_argv[-1].endswith("source_runner") and not os.path.exists(__file__ +
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(900)
 @pytest.mark.expected_errors("failed to connect back", "CANNOT_OPEN_SOCKET")
 def test_job_compacts_its_checkpoint_and_resumes_from_a_snapshot(
     session: SparkSession, reporter: Reporter, topic: TopicRecord, tmp_path: Path

@@ -33,7 +33,7 @@ from tests.system.spark.nodes import FakeDatabase, Node
 from tests.system.spark.streaming.oracle import Message
 from tests.system.spark.streaming.reporter import Reporter
 
-pytestmark = [pytest.mark.spark, pytest.mark.django_db(transaction=True)]
+pytestmark = [pytest.mark.spark, pytest.mark.timeout(900), pytest.mark.django_db(transaction=True)]
 
 STEP_SECONDS = 30
 TRACE = [5_000, 5_200, 9_000, 14_000, 19_000, 21_000, 4_000, 3_000, 3_000, 3_000, 3_000]

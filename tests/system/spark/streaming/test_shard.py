@@ -155,6 +155,7 @@ class TestBounds:
         assert [later - earlier for earlier, later in pairwise(reported[1:])] == [30_000] * 2
 
     @pytest.mark.parametrize("seed", range(2))
+    @pytest.mark.slow
     def test_stored_rates_stay_within_threshold(self, seed: int) -> None:
         """The server stores only material changes, so a periodic resend must not reset the baseline."""
         random, state, load = Random(seed), Shard(), 1_000.0
