@@ -22,14 +22,13 @@ FAST_OPTIONS = (
     *("-Xlog:disable", "-Xlog:all=error:stderr"),
 )
 SAMPLE_JOB = """
-import pathlib, tempfile
+import pathlib, sys
 from spark.session import make_session
 
-with tempfile.TemporaryDirectory() as directory:
-    session = make_session(name="sample", master="local[1]", directory=pathlib.Path(directory))
-    session.range(9).repartition(2, "id").groupBy("id").count().write.parquet(f"{directory}/rows")
-    session.read.parquet(f"{directory}/rows").orderBy("id").cache().toArrow()
-    session.stop()
+session = make_session(name="sample", master="local[1]", directory=pathlib.Path(sys.argv[1]))
+session.range(9).repartition(2, "id").groupBy("id").count().write.parquet(f"{sys.argv[1]}/rows")
+session.read.parquet(f"{sys.argv[1]}/rows").orderBy("id").cache().toArrow()
+session.stop()
 """
 
 
@@ -42,18 +41,12 @@ def spark_options(*, share_classes: bool) -> str:
     jars = Path(str(distribution("pyspark").locate_file("pyspark/jars")))
     identity = repr([SAMPLE_JOB, *((path, path.stat().st_mtime) for path in (java, jars))])
     fingerprint = hashlib.sha256(identity.encode()).hexdigest()[:16]
-    with cached_template("spark-classes", fingerprint, partial(_archive_classes, java, jars)) as directory:
+    with cached_template("spark-classes", fingerprint, partial(_archive_classes, java)) as directory:
         return shlex.join([*FAST_OPTIONS, f"-XX:SharedArchiveFile={directory / 'classes.jsa'}"])
 
 
-def _archive_classes(java: Path, jars: Path, directory: Path) -> None:
-    directory.mkdir()
-    recording = shlex.join([*FAST_OPTIONS, f"-XX:DumpLoadedClassList={directory / 'classes.txt'}"])
-    environment = {**os.environ, "JAVA_HOME": str(java.parents[1]), "SPARK_SUBMIT_OPTS": recording}
-    subprocess.run([sys.executable, "-c", SAMPLE_JOB], cwd=ROOT, env=environment, check=True)
-    # The JVM ignores the archive unless Spark's launcher builds the same class path.
-    class_path = os.pathsep.join(map(str, [*jars.glob("slf4j-api-*.jar"), jars / "*"]))
-    files = ("-XX:SharedClassListFile=classes.txt", "-XX:SharedArchiveFile=classes.jsa")
-    subprocess.run(
-        [java, *FAST_OPTIONS, "-Xshare:dump", *files, "-cp", class_path], cwd=directory, check=True
-    )
+def _archive_classes(java: Path, directory: Path) -> None:
+    options = shlex.join([*FAST_OPTIONS, f"-XX:ArchiveClassesAtExit={directory / 'classes.jsa'}"])
+    environment = {**os.environ, "JAVA_HOME": str(java.parents[1]), "SPARK_SUBMIT_OPTS": options}
+    # The JVM writes the archive after Python has exited. Reading their shared output waits for both.
+    subprocess.check_output([sys.executable, "-c", SAMPLE_JOB, directory], cwd=ROOT, env=environment)

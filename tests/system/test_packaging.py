@@ -175,7 +175,12 @@ def test_client_wheel_works_on_the_newest_python(
     client_wheel: Path, live_node: LiveNode, tmp_path: Path
 ) -> None:
     python = install_program("python", *NEWEST_PYTHON) / "bin" / "python"
-    programs = install(tmp_path, client_wheel, pins=locked_versions(), python=python)
+    # The locked zstandard has no wheel for this Python, and would need a compiler.
+    pins = [
+        Requirement("zstandard==0.26.0"),
+        *(each for each in locked_versions() if each.name != "zstandard"),
+    ]
+    programs = install(tmp_path, client_wheel, pins=pins, python=python)
     use_cli_and_sdk(programs, live_node.url, tmp_path)
 
 
