@@ -229,13 +229,11 @@ def test_replayed_epoch_is_deduplicated(
 def test_transactional_stream_and_batches_commit_once(
     session: SparkSession, live_node: LiveNode, source: TopicRecord, target: TopicRecord, tmp_path: Path
 ) -> None:
-    # Unlike the product's jobs, an application has Spark's default: separate Python workers for each query.
-    session = session.newSession()
-    session.conf.set("spark.sql.artifact.isolation.enabled", "true")
-    session.dataSource.register(ScalableTopicSource)
     rows = numbered(session, 0, 60)
     write(by_key(rows, parts=2), live_node, source, transactional="true")
-    copy(session, live_node, source, target, tmp_path, parts=2, transactional="true")
+    # Unlike the product's jobs, an application has Spark's default: separate Python workers for each query.
+    with override_settings(session, {"spark.sql.artifact.isolation.enabled": "true"}):
+        copy(session, live_node, source, target, tmp_path, parts=2, transactional="true")
     uncommit_last_epoch(tmp_path)
     copy(session, live_node, source, target, tmp_path, parts=1, transactional="true")
     failing = by_key(rows.unionByName(oversized(session, "z")), parts=1)
