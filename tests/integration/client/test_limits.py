@@ -9,6 +9,7 @@ from scalable.api.binary.errors import ServerError
 from scalable.client import (
     Admin,
     BatchLimits,
+    LimitExceeded,
     Producer,
     StreamConsumer,
     Throttled,
@@ -95,3 +96,13 @@ def test_v5_consumer_that_takes_the_last_connection_can_read(
             first.subscribe(segment.segment_id)
         first.take(commands.Deliver)
         assert late.join().error == ServerError.TOO_MANY_REQUESTS
+
+
+def test_consumer_cannot_create_a_subscription_beyond_the_limit(
+    live_node: LiveNode, admin: Admin, topic: str
+) -> None:
+    admin.create_subscription(topic, "first")
+    admin.set_limits(NAMESPACE, {"subscriptions": 1})
+    with pytest.raises(LimitExceeded, match="subscriptions"):
+        StreamConsumer(live_node.url, topic, "second", live_node.admin_token)
+    StreamConsumer(live_node.url, topic, "first", live_node.admin_token).close()
