@@ -24,6 +24,7 @@ from scalable.client.consumer.base import (
     SharedPrefetch,
     SingleTopicConsumer,
     State,
+    registration,
 )
 from scalable.client.consumer.options import SubscriptionOptions
 from scalable.client.credentials import Token
@@ -235,6 +236,7 @@ class BaseMultiTopicConsumer(BaseConsumer[MessageT], Generic[MessageT, ConsumerT
         """The consumers that may have prefetched messages, next first."""
         self._task: asyncio.Task[None] | None = None
         # Validate the options now. Otherwise each topic would fail and retry in the background.
+        registration(self._initial_position)
         self._make_consumer(TopicName(self.namespace.tenant, self.namespace.namespace, "any"), options)
 
     # Subclass hooks
@@ -446,7 +448,6 @@ async def _flush(consumer: TopicMember, timeout_seconds: float) -> None:
     try:
         await consumer.flush(timeout_seconds)
     except Exception:
-        if (
-            consumer.control.failure is None
-        ):  # If the consumer has stopped, the server redelivers its messages.
+        # If the consumer has stopped, the server redelivers its messages.
+        if consumer.control.failure is None:
             raise

@@ -277,6 +277,8 @@ def test_constructor_rejects_invalid_options() -> None:
         AsyncMultiTopicStreamConsumer(url, "no-namespace", "s", token)
     with pytest.raises(InvalidParameter):
         AsyncMultiTopicStreamConsumer(url, "a/b", "s", token, initial_position="middle")  # type: ignore[arg-type]
+    with pytest.raises(InvalidParameter):
+        AsyncMultiTopicQueueConsumer(url, "a/b", "s", token, initial_position="middle")  # type: ignore[arg-type]
     with pytest.raises(ValueError, match="prefetch"):
         AsyncMultiTopicStreamConsumer(url, "a/b", "s", token, prefetch_messages=0)
     with pytest.raises(ValueError, match="ack_timeout"):
