@@ -269,7 +269,7 @@ class SoleConsumer(OrderedConsumer):
         last = EntryId.of(timestamp_us, batch.segment_id, base + batch.stored.count - 1)
         self._last_read = max(self._last_read, last)
         unread = sum((1 << end - base) - (1 << first - base) for first, end in batch.unread)
-        if len(entries) > 1 or (unread.bit_count() < batch.stored.count and not self._is_java):
+        if len(entries) > 1 or (unread.bit_count() < batch.stored.count and self._gets_remainders):
             self._last_divided = max(self._last_divided, last)
         for entry in entries:
             start, end, messages, data = entry
@@ -277,8 +277,9 @@ class SoleConsumer(OrderedConsumer):
             entry_id = EntryId.of(timestamp_us, batch.segment_id, base + start)
             if pending.bit_count() == end - start:
                 self.send_entry(entry_id, data, messages=messages)
-            elif pending and self._understands_ack_sets:
-                self.send_entry(entry_id, data, messages=messages, pending=pending)
+            elif pending and not self._gets_remainders:
+                ack_set = pending if self._understands_ack_sets else None
+                self.send_entry(entry_id, data, messages=messages, pending=ack_set)
             elif pending:
                 remainder = await encode_remainder(batch.stored.payload, entry, pending)
                 if not self.is_active:
@@ -289,6 +290,15 @@ class SoleConsumer(OrderedConsumer):
     @property
     def _is_java(self) -> bool:
         return "Java" in self.connection.client_version
+
+    @property
+    def _gets_remainders(self) -> bool:
+        """Whether a partly acknowledged entry is reduced to its other messages, under a higher id.
+
+        This must not change when the client sends an ack set. After a cumulative acknowledgement within the
+        remainder, it would drop the original entry as a duplicate.
+        """
+        return self.subscription.replicated and not self._is_java
 
     @property
     def _understands_ack_sets(self) -> bool:

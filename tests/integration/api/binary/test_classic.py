@@ -128,12 +128,12 @@ def receive_remainder(client: RawClient, topic: TopicRecord) -> commands.Deliver
 
 
 @pytest.mark.parametrize("reconnects", [False, True])
-def test_client_without_ack_sets_gets_the_remainder_of_an_entry(
+def test_replicated_subscription_gets_the_remainder_of_an_entry(
     live_node: LiveNode, topic: TopicRecord, reconnects: bool
 ) -> None:
     store(topic, [Record("k", b"%d" % number) for number in range(5)])
     with RawClient(live_node.binary_url) as client:
-        subscribe(client, topic, permits=0)
+        subscribe(client, topic, permits=0, replicate_subscription_state=True)
         close(client)
         key = SegmentKey(topic.incarnation, 0)
         get_storage().acknowledge_ranges(key, subscription="s", generation=None, ranges=[(1, 2), (4, 5)])

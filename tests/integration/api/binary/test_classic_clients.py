@@ -139,6 +139,36 @@ def test_consumer_finishes_a_batch_that_another_client_began(
     wait_until_drained(admin, topic)
 
 
+@pytest.mark.parametrize(
+    ("replicated", "first", "again"), [(False, range(10), range(6, 10)), (True, range(3, 10), range(3, 10))]
+)
+def test_rewind_after_a_cumulative_acknowledgement_within_a_resumed_batch_skips_nothing(
+    client: Any, admin: Admin, replicated: bool, first: range, again: range
+) -> None:
+    topic = make_topic(segments=1)
+    admin.create_subscription(topic.name, "s", replicated=replicated)
+    send(client, topic, range(10), batch_messages=8)
+    admin.skip(topic.name, "s", 3)
+    consumer = subscribe(client, topic, batch_index_ack_enabled=True)
+
+    def receive_rest() -> dict[int, Any]:
+        messages = receive(consumer, 1)
+        while messages[-1].data() != b"9":
+            messages += receive(consumer, 1)
+        return dict(zip(numbers(messages), messages, strict=True))
+
+    assert list(received := receive_rest()) == list(first)
+    consumer.acknowledge_cumulative(received[5])
+    consumer.acknowledge(received[8])  # The client sends it with the other one, or later.
+    unread = [number for number in again if number != 8]
+    wait_until(lambda: admin.get_subscription(topic.name, "s")["msgBacklog"] == len(unread))
+    consumer.redeliver_unacknowledged_messages()
+    assert list(received := receive_rest()) == unread
+    for message in received.values():
+        consumer.acknowledge(message)
+    wait_until_drained(admin, topic)
+
+
 def test_negative_acknowledgement_rewinds_an_exclusive_consumer(client: Any, topic: TopicRecord) -> None:
     consumer = subscribe(client, topic, negative_ack_redelivery_delay_ms=100)
     send(client, topic, range(3))
