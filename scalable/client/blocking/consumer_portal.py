@@ -12,7 +12,7 @@ import asyncio
 import sys
 import threading
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -187,6 +187,15 @@ class ConsumerPortal(Portal):
                 return function(*args, **kwargs)
 
         return super().call(invoke)
+
+    def close(self, cleanup: Callable[[], Awaitable[None]]) -> None:
+        caller = current_caller()
+
+        async def invoke() -> None:
+            with acting_for(caller):
+                await cleanup()
+
+        super().close(invoke)
 
     def _wake(self) -> None:
         self._call_soon(self._attend)

@@ -421,7 +421,9 @@ class CheckpointConsumer(_BlockingGroupMember[ReceivedT]):
         """Leave the group and disconnect. The next owner resumes after the last received message.
 
         While an exception is being handled, as in a `finally` block, that message may be unfinished. The next
-        owner then resumes from the last commit.
+        owner then resumes from the last commit. If another thread received the last message or batch, the
+        next owner gets it again unless it is committed. So it does if another task received it, and has not
+        returned.
 
         Args:
             timeout_seconds: How long to wait for the server. Leaving can take up to 5 seconds more.

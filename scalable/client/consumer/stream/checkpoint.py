@@ -34,6 +34,7 @@ from scalable.client.consumer.stream.receive_queue import OwnedSegment, StreamRe
 from scalable.client.credentials import Token
 from scalable.client.fork import require_process
 from scalable.client.serializers import ReceivedT, Serializer
+from scalable.client.transactions.work import current_caller
 from scalable.domain.errors import CheckpointSuperseded, ConsumerStalled
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import BucketKey
@@ -164,6 +165,8 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
         self._restored = 0
         self._processing: dict[int, int] = {}
         """The first offset, by segment id, of the messages that the application received last."""
+        self._receiver: object = None
+        """The task or thread that last asked for messages."""
         self._ended: set[CheckpointSegment] = set()
         """The segments whose end has arrived since the application last asked for messages."""
         self._reportable: dict[OwnedSegment, None] = {}
@@ -344,6 +347,7 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
         """Return the next message. The call implies that the previous message has been processed."""
         if self._restores:
             return None
+        self._receiver = current_caller()
         self._finish_processed()
         message = super()._next_message()
         if message is not None:
@@ -353,6 +357,7 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
     def _peek(self, limit: int) -> list[Message]:
         if self._restores:
             return []
+        self._receiver = current_caller()
         self._finish_processed()
         return super()._peek(limit)
 
@@ -412,8 +417,9 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
 
     async def _release(self, connection: Connection, segment: OwnedSegment) -> None:
         self._finished[segment.segment_id] = segment.consumed
+        position = self._processing.get(segment.segment_id, segment.consumed)
         await connection.send(
-            Released(segment_id=segment.segment_id, generation=segment.generation, position=segment.consumed)
+            Released(segment_id=segment.segment_id, generation=segment.generation, position=position)
         )
 
     async def _finish(self) -> None:
@@ -421,14 +427,26 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
 
     async def close(self, timeout_seconds: float = 10.0) -> None:
         """Leave the group and disconnect. See `CheckpointConsumer.close`."""
-        if sys.exception() is not None:
-            self._advance(State.ABORTING)
+        self._end_processing(sys.exception())
         await super().close(timeout_seconds)
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         """Close the consumer. After an exception, the next owner resumes from the last commit."""
+        self._end_processing(error)
+        await super().close()
+
+    def _end_processing(self, error: BaseException | None) -> None:
+        """Count the last messages as processed if their receiver closes the consumer, or has returned."""
         if error is not None:
             self._advance(State.ABORTING)
-        await super().close()
+        elif self._receiver is current_caller() or _has_returned(self._receiver):
+            self._processing.clear()
+
+
+def _has_returned(caller: object) -> bool:
+    """Return False for a thread, which does not tell how it ended."""
+    if not isinstance(caller, asyncio.Task) or not caller.done() or caller.cancelled():
+        return False
+    return caller.exception() is None

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import signal
 from collections.abc import AsyncIterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 from dataclasses import replace
 
@@ -152,18 +153,39 @@ async def test_only_a_clean_exit_hands_over_uncommitted_progress(
         assert await values(successor, 1) == [7 if error is None else 4]
 
 
-@pytest.mark.parametrize("fails", [False, True])
+@pytest.mark.parametrize("receiver", ["finishes", "fails", "is another thread"])
 def test_blocking_close_hands_over_no_unfinished_message(
-    live_node: LiveNode, admin: Admin, topic: str, fails: bool
+    live_node: LiveNode, admin: Admin, topic: str, receiver: str
 ) -> None:
     admin.publish_messages(topic, [{"key": "k", "value": value} for value in "01"])
     first = CheckpointConsumer(live_node.url, topic, live_node.admin_token, group="group", name="first")
     with CheckpointConsumer(live_node.url, topic, live_node.admin_token, group="group", name="heir") as heir:
-        with suppress(KeyError), closing(first):
-            first.receive(60)
-            if fails:
+        with suppress(KeyError), closing(first), ThreadPoolExecutor() as pool:
+            if receiver == "is another thread":
+                pool.submit(first.receive, 60).result()
+            else:
+                first.receive(60)
+            if receiver == "fails":
                 raise KeyError
-        assert heir.receive(60).value == (b"0" if fails else b"1")
+        assert heir.receive(60).value == (b"1" if receiver == "finishes" else b"0")
+
+
+@pytest.mark.parametrize(("receiver", "resumes_at"), [("cancelled", 6), ("committed", 7), ("returned", 7)])
+async def test_closing_from_another_task_skips_no_unfinished_message(
+    live_node: LiveNode, topic: str, receiver: str, resumes_at: int
+) -> None:
+    async def work() -> None:
+        await commit_four_of_seven(first)
+        if receiver == "committed":
+            await first.commit(first.checkpoint())
+        if receiver != "returned":
+            raise asyncio.CancelledError
+
+    await fill(live_node, topic, 0, 10)
+    async with member(live_node, topic, "first") as first, member(live_node, topic, "heir") as successor:
+        await asyncio.wait([asyncio.create_task(work())])
+        await first.close()
+        assert await values(successor, 1) == [resumes_at]
 
 
 async def test_segment_pruned_while_reading_is_reported_as_skipped(
