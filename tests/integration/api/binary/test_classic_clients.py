@@ -157,13 +157,15 @@ def test_rewind_after_a_cumulative_acknowledgement_within_a_resumed_batch_skips_
             messages += receive(consumer, 1)
         return dict(zip(numbers(messages), messages, strict=True))
 
-    assert list(received := receive_rest()) == list(first)
+    received = receive_rest()
+    assert list(received) == list(first)
     consumer.acknowledge_cumulative(received[5])
     consumer.acknowledge(received[8])  # The client sends it with the other one, or later.
     unread = [number for number in again if number != 8]
     wait_until(lambda: admin.get_subscription(topic.name, "s")["msgBacklog"] == len(unread))
     consumer.redeliver_unacknowledged_messages()
-    assert list(received := receive_rest()) == unread
+    received = receive_rest()
+    assert list(received) == unread
     for message in received.values():
         consumer.acknowledge(message)
     wait_until_drained(admin, topic)
