@@ -106,10 +106,11 @@ async def test_lost_claim_fails_only_its_own_renewal(live_node: LiveNode, topic:
         assert [each.request_id for each in replies if not each.complete] == [4]
 
 
-async def reach_next_due_time() -> None:
-    """End the earliest lease or delay now. A node notices that at its next claim."""
+async def approach_next_due_time() -> None:
+    """End the earliest lease or delay in a second. A node sets its timer for that at its next claim."""
     earliest = "SELECT min(due_at) FROM segment_pending"
-    await run_sync(execute, f"UPDATE segment_pending SET due_at = now() WHERE due_at = ({earliest})", [])
+    soon = "now() + interval '1 second'"
+    await run_sync(execute, f"UPDATE segment_pending SET due_at = {soon} WHERE due_at = ({earliest})", [])
 
 
 @pytest.mark.slow
@@ -120,7 +121,7 @@ async def test_claim_expires_unless_renewed(live_node: LiveNode, topic: TopicRec
         kept, lost = await a.take(2)
         await a.peer.send(Renew(segment_id=0, ranges=[(kept.offset, kept.offset + 1)], request_id=7))
         assert await a.wait_for(Renewed) == Renewed(segment_id=0, request_id=7, complete=True)
-        await reach_next_due_time()
+        await approach_next_due_time()
         await b.attach(ack_timeout_ms=FOREVER_MS)
         (again,) = await b.take(1)
         assert (again.offset, again.deliveries) == (lost.offset, 2)
@@ -129,7 +130,7 @@ async def test_claim_expires_unless_renewed(live_node: LiveNode, topic: TopicRec
         assert await a.wait_for(Renewed) == Renewed(segment_id=0, request_id=8, complete=False)
         # An acknowledgement is accepted even after its claim has expired.
         await a.acknowledge(lost)
-        await reach_next_due_time()
+        await approach_next_due_time()
         await b.attach(ack_timeout_ms=FOREVER_MS)
         (kept_again,) = await b.take(1)
         assert (kept_again.offset, kept_again.deliveries) == (kept.offset, 2)
@@ -245,7 +246,7 @@ async def test_claims_of_killed_node_expire(processes: ProcessFactory) -> None:
             await b.assert_no_delivery()
             psutil.Process(first.process.pid).kill()
             await eventually(lambda: first.process.returncode is not None)
-        await reach_next_due_time()
+        await approach_next_due_time()
         await b.attach()
         assert [(each.offset, each.deliveries) for each in sorted(await b.take(2))] == [(0, 2), (1, 2)]
 
@@ -307,7 +308,7 @@ async def test_delayed_messages_survive_a_restart(processes: ProcessFactory) -> 
         assert prompt.offset == 1
         await a.acknowledge(prompt)
         await a.assert_no_delivery(0.1)
-        await reach_next_due_time()
+        await approach_next_due_time()
         await a.attach()
         assert (await a.take(1))[0].value == b"late"
 
