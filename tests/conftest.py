@@ -248,12 +248,12 @@ def reset_database(tables: tuple[str, ...], django_db_blocker: DjangoDbBlocker) 
     from scalable.metadata import timelines  # needs Django to be set up
 
     yield
-    if shared_servers.hand_over():
-        with django_db_blocker.unblock():
+    with django_db_blocker.unblock():
+        if shared_servers.hand_over():
             renew_installation()
-        return
-    with django_db_blocker.unblock(), transaction.atomic(), connection.cursor() as cursor:
-        _restore_tables(cursor, tables)
+            return
+        with transaction.atomic(), connection.cursor() as cursor:
+            _restore_tables(cursor, tables)
     # Unlike a real restore, this one leaves the connections open, and each has cached its timeline.
     timelines._direct_connections.clear()
 

@@ -20,6 +20,8 @@ INSTALLATION_MODELS = (
     *("scalable.LoadProgress", "scalable.LoadWatermark"),
 )
 """What a test can create outside of namespaces."""
+MAX_DELETED_TOPICS = 30
+"""Deleting more topics takes longer than starting new servers."""
 UNSHARED_MARKERS = ("fresh_servers", "skip", "skipif")
 
 
@@ -62,7 +64,8 @@ class SharedServers:
 
     def hand_over(self) -> bool:
         """Return whether the next test gets this test's node. A worker is not kept without it."""
-        if "live_node" not in self._waiting:
+        topics = apps.get_model("scalable.Topic").objects
+        if "live_node" not in self._waiting or topics.count() > MAX_DELETED_TOPICS:
             self._stop()
         return self.running
 

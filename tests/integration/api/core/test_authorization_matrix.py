@@ -33,6 +33,8 @@ from tests.support.rest.endpoints import ENDPOINTS, PUBLIC, _path
 from tests.support.ws.communicator import Session, socket_scope
 
 Route = tuple[str, str, Endpoint]
+PARTS = 10
+"""The endpoints of a part share their callers. One test for all would be too long for a busy machine."""
 AUTHORIZED_STATUSES = {200, 202, 204, 400, 404, 409, 412}
 
 
@@ -40,8 +42,8 @@ def endpoints_with(*permissions: Permission) -> pytest.MarkDecorator:
     """Run a test with one endpoint of each of these permissions, and in the extended tier with all."""
     chosen = [route for route in ENDPOINTS.values() if route[2].permission in permissions]
     sample = list({route[2].permission: route for route in chosen}.values())
-    cases = [pytest.param(sample, id="sample"), pytest.param(chosen, id="all", marks=pytest.mark.slow)]
-    return pytest.mark.parametrize("routes", cases)
+    parts = [pytest.param(chosen[part::PARTS], id=str(part), marks=pytest.mark.slow) for part in range(PARTS)]
+    return pytest.mark.parametrize("routes", [pytest.param(sample, id="sample"), *parts])
 
 
 @pytest.fixture
