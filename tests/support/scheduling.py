@@ -56,6 +56,6 @@ def _estimate_seconds(item: pytest.Item) -> float:
         return 60
     if markers & {"browser", "pulsar"}:
         return 10
-    if "processes" in fixtures:
+    if "processes" in fixtures or "sites" in fixtures:
         return 3 if "slow" in markers else 1
     return 0.2 if "sandbox" in fixtures or markers & {"slow", "django_db"} else 0.02
