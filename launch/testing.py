@@ -28,9 +28,7 @@ def pytest_arguments(argv: Sequence[str]) -> list[str]:
         arguments += ["-m", f"not ({EXTENDED_TIER})"]
     if not has_paths:
         # Most tests wait for other processes, so one worker per core would leave the cores idle.
-        # An extended test often keeps several processes busy.
-        spare_workers = 1 if options.extended or options.all else 2
-        workers = min((os.cpu_count() or 1) + spare_workers, MAX_WORKERS)
+        workers = min((os.cpu_count() or 1) + 1, MAX_WORKERS)
         arguments += ["-n", str(workers), "--dist", "loadfile"]
     return [*arguments, *others]
 

@@ -39,6 +39,7 @@ def act(client: Client, action: str, *rows: Model) -> str:
     return " ".join(map(str, get_messages(response.wsgi_request)))
 
 
+@pytest.mark.slow
 def test_pages_are_searchable_read_only_and_escaped(admin_client: Client, segments: list[Segment]) -> None:
     topic, now = Topic.objects.get(name="orders"), timezone.now()
     request_split(name=ORDERS, segment_id=0, actor=MARKUP, reason=MARKUP)

@@ -56,6 +56,7 @@ def test_shell_completion(shell: str) -> None:
     assert "topics" in printed[1]
 
 
+@pytest.mark.slow
 def test_console_script_is_installed() -> None:
     version = subprocess.run([SCRIPT, "--version"], capture_output=True, text=True, timeout=60, check=True)
     assert version.stdout.startswith("scalable-topics")
@@ -345,6 +346,7 @@ def test_json_lines_carry_keys_and_properties(command: Command, topic: str, tmp_
     assert (rejected.status, "line 2" in rejected.err) == (2, True)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("kind", ["stream", "key-shared", "queue", "checkpoint"])
 def test_each_consumer_type_reads_messages_once(command: Command, topic: str, kind: str) -> None:
     command("produce", topic, "-m", "a", "-m", "b", "-k", "k")
@@ -364,6 +366,7 @@ def test_unacknowledged_message_is_redelivered(command: Command, topic: str) -> 
         assert read.out.endswith("a\n")
 
 
+@pytest.mark.slow
 def test_watch_shows_split(
     command: Command, topic: str, live_node: LiveNode, celery_worker_process: ManagedProcess
 ) -> None:

@@ -53,6 +53,7 @@ def test_interrupted_consumer_calls_lose_nothing(live_node: LiveNode, admin: Adm
         assert admin.get_subscription(topic, kind)["msgBacklog"] == 0, kind
 
 
+@pytest.mark.slow
 async def test_interrupted_serializer_and_cancellation_take_nothing(
     live_node: LiveNode, admin: Admin, topic: str
 ) -> None:
@@ -98,6 +99,7 @@ def test_interrupted_close_can_be_repeated(live_node: LiveNode, topic: str) -> N
         assert consumer.receive(WAIT_SECONDS).value in {b"0", b"1"}
 
 
+@pytest.mark.slow
 def test_interrupted_send_uses_its_sequence_only_if_it_is_stored(
     live_node: LiveNode, admin: Admin, topic: str
 ) -> None:

@@ -85,6 +85,7 @@ def test_consumer_that_takes_the_last_connection_can_read(
         assert consumer.receive(timeout_seconds=60).value == b"stored"
 
 
+@pytest.mark.slow
 def test_v5_consumer_that_takes_the_last_connection_can_read(
     live_node: LiveNode, admin: Admin, topic: str
 ) -> None:

@@ -32,6 +32,7 @@ def explain(statement: str) -> str:
         return "\n".join(line for (line,) in cursor.fetchall())
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("criteria", "index", "count"),
     [

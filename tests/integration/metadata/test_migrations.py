@@ -91,6 +91,7 @@ def test_current_functions_are_not_reinstalled() -> None:
     assert not schema.install_functions(connection)
 
 
+@pytest.mark.slow
 def test_migrate_adds_changes_and_removes_functions(extra_sql: Path) -> None:
     triggers = fetch_value(TRIGGERS)
     for return_type, expected in (("integer", 1), ("text", "1")):

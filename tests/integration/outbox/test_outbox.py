@@ -185,6 +185,7 @@ def test_message_that_commits_late_is_published() -> None:
     assert published() == ["second id", "first id"]
 
 
+@pytest.mark.slow
 def test_failing_topics_are_reported_and_stall_no_other(
     admin: Admin, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -252,6 +253,7 @@ def test_burst_after_a_quiet_time_begins_with_a_small_transaction(monkeypatch: p
     assert 1 <= waiting[0] - waiting[1] <= 8
 
 
+@pytest.mark.slow
 def test_oversized_message_parks_only_its_key() -> None:
     write("before", OVERSIZED, "after")
     write("other key", key="bob")

@@ -70,6 +70,7 @@ def test_deletion_during_split_leaves_no_stores() -> None:
         assert store_ids(topic) == set()
 
 
+@pytest.mark.slow
 def test_children_unblock_when_final_ack_races_with_seal() -> None:
     """Neither transaction sees the other before it commits, and no sweep runs."""
     topic = make_topic("settled", segments=1)
@@ -134,6 +135,7 @@ def test_subscription_deletion_races_with_consumers() -> None:
         run(delete_subscription, topic)
 
 
+@pytest.mark.slow
 def test_topic_deletion_races_with_consumers_and_load_reports() -> None:
     for _ in range(ROUNDS):
         topic = make_topic("doomed", segments=4)

@@ -36,6 +36,7 @@ def drain_repeatedly(group: Group) -> None:
                 continue
 
 
+@pytest.mark.slow
 def test_concurrent_seeks_keep_positions_consistent() -> None:
     executor.sweep_stores()
     topic = make_topic("moved", segments=2)

@@ -111,6 +111,7 @@ def test_all_flights_can_be_read() -> None:
         next(read_flights(0))
 
 
+@pytest.mark.slow
 def test_weather_is_ordered_and_keyed_by_airport() -> None:
     rows = [(event.key, json.loads(event.value)) for event in read_weather(TOTAL_OBSERVATIONS)]
     assert [row["number"] for _, row in rows] == list(range(TOTAL_OBSERVATIONS))

@@ -175,6 +175,7 @@ def test_delivery_time_must_be_positive(deliver_at_ms: int) -> None:
         encode_batch([Record("a", b"1")], published_at_ms=0, deliver_at_ms=-1)
 
 
+@pytest.mark.slow
 def test_decompression_bomb_is_rejected_before_decompressing() -> None:
     bomb = zstandard.ZstdCompressor(level=19).compress(b"\0" * (MAX_UNCOMPRESSED_BYTES * 8))
     batch = encode_batch([Record("a", b"1")], published_at_ms=0, codec=Codec.ZSTD)

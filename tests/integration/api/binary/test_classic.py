@@ -127,6 +127,7 @@ def receive_remainder(client: RawClient, topic: TopicRecord) -> commands.Deliver
     return delivery
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reconnects", [False, True])
 def test_replicated_subscription_gets_the_remainder_of_an_entry(
     live_node: LiveNode, topic: TopicRecord, reconnects: bool

@@ -58,6 +58,7 @@ def test_deployment_check_reports_short_secret(settings: Settings, length: int, 
     assert [each.id for each in checks.check_lengths(None)] == found
 
 
+@pytest.mark.slow
 def test_world_readable_secret_file_is_rejected(tmp_path: Path) -> None:
     secret = tmp_path / "secret"
     secret.write_text(PRODUCTION["SCALABLE_SECRET_KEY"] + "\n")

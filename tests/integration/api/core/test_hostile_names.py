@@ -127,6 +127,7 @@ def test_invalid_names_are_rejected_everywhere(admin: httpx.Client) -> None:
     assert request(admin, "GET", f"{TOPICS}/public/default").json() == []
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("part", ["%ff", "%C3%28", "%ED%A0%80", "a%2Fb", "a%2fb"])
 def test_ambiguous_path_encoding_is_rejected(admin: httpx.Client, part: str) -> None:
     response = request(admin, "PUT", f"{TOPICS}/public/default/{part}")
@@ -134,6 +135,7 @@ def test_ambiguous_path_encoding_is_rejected(admin: httpx.Client, part: str) -> 
     assert request(admin, "GET", f"{TOPICS}/public/default").json() == []
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("query", ["key=%FF", "key=a&at=%C3%28", "%ff=1", "key=%ED%A0%80"])
 def test_invalid_utf8_query_is_rejected(admin: httpx.Client, query: str) -> None:
     orders = f"{TOPICS}/public/default/orders"

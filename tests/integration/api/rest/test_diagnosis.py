@@ -167,6 +167,7 @@ def test_transaction_blocks_only_what_waits_behind_it(rest: Rest, is_split: bool
     assert diagnose(rest) == []
 
 
+@pytest.mark.slow
 def test_overload_is_a_problem_only_if_it_cannot_be_split(rest: Rest) -> None:
     name = f"{PATH}/orders"
     call(rest, "PUT", ORDERS)
@@ -185,6 +186,7 @@ def test_overload_is_a_problem_only_if_it_cannot_be_split(rest: Rest) -> None:
     assert causes(rest) == ["POLICY_INVALID"]
 
 
+@pytest.mark.slow
 def test_dead_letters_count_until_a_subscription_has_handled_them(rest: Rest) -> None:
     letters = f"{ORDERS}-mail-DLQ"
     call(rest, "PUT", ORDERS)
@@ -233,6 +235,7 @@ def test_quota_warns_at_its_threshold_and_is_critical_when_it_rejects(
         assert rest.json(f"{ORDERS}/quota")["blockedBy"] == ([cause] if factor == 1 else [])
 
 
+@pytest.mark.slow
 def test_dropping_unacknowledged_messages_is_a_problem_below_the_limit(rest: Rest) -> None:
     call(rest, "POST", f"{SETTINGS}/thresholds", {"lagSeconds": -1})
     for number in range(20):
@@ -245,6 +248,7 @@ def test_dropping_unacknowledged_messages_is_a_problem_below_the_limit(rest: Res
     assert causes(rest) == []
 
 
+@pytest.mark.slow
 def test_replication_reports_its_worst_fault(rest: Rest) -> None:
     call(rest, "PUT", ORDERS)
     link_id = add_link(topics.read(TopicName.resolve(f"{PATH}/orders")))

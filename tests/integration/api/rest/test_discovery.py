@@ -19,6 +19,7 @@ def search(caller: Rest, query: str = "") -> tuple[list[str], int]:
     return [f"{topic['namespace']}/{topic['name']}" for topic in page["topics"]], page["total"]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("resource", "scope", "visible", "namespaces"),
     [

@@ -165,6 +165,7 @@ def test_repeated_header_is_rejected(live_node: LiveNode) -> None:
     assert plain_http.get(f"{live_node.url}{PATH}", headers=live_node.headers, timeout=25).status_code == 404
 
 
+@pytest.mark.slow
 def test_concurrent_requests_run_once(live_node: LiveNode) -> None:
     responses: list[httpx.Response] = []
 

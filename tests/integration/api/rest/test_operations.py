@@ -100,6 +100,7 @@ def test_waiting_request_reports_abort(admin: httpx.Client, live_node: LiveNode)
     assert (response.status_code, response.json()["code"]) == (409, "operation_aborted")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("recreated", [False, True])
 def test_waiting_request_reports_topic_deletion(
     admin: httpx.Client, live_node: LiveNode, recreated: bool

@@ -49,6 +49,7 @@ def column(rows: list[dict[str, Any]], field: str) -> list[Any]:
     return [row[field] for row in rows]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("query", ["type=STREAM", "type=QUEUE", "keyShared=true"])
 def test_history_follows_traffic_backlog_and_layout(rest: Rest, advance: Advance, query: str) -> None:
     key = fill(rest, "orders", 40, query)
@@ -187,6 +188,7 @@ def test_clear_time_is_estimated_only_while_a_lagging_backlog_shrinks(rest: Rest
     assert estimates == [None, 60, None]
 
 
+@pytest.mark.slow
 def test_ancestor_backlog_counts_more_ancestors_than_are_listed(rest: Rest) -> None:
     fill(rest, "orders", 0)
     for segment_id in range(22):

@@ -70,6 +70,7 @@ def logged_errors(node: LiveNode) -> list[str]:
     return [line for line in lines if "Traceback" in line or "ERROR" in line or "Error" in line]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("what", BROKEN)
 def test_protocol_violation_closes_with_code(live_node: LiveNode, what: str) -> None:
     sent, code = BROKEN[what]
@@ -80,6 +81,7 @@ def test_protocol_violation_closes_with_code(live_node: LiveNode, what: str) -> 
     assert logged_errors(live_node) == []
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("what", BROKEN)
 def test_frames_are_not_parsed_before_handshake(live_node: LiveNode, what: str) -> None:
     """A session cookie delays the handshake by a database query."""

@@ -135,6 +135,7 @@ async def test_current_or_absent_subscription_id_is_accepted(live_node: LiveNode
             assert frame.subscription_id == known.subscription_id
 
 
+@pytest.mark.slow
 async def test_registration_without_id_creates_subscription_once(live_node: LiveNode, db: None) -> None:
     """A client that missed the response retries without an id."""
     topic, previous = await run_sync(create_all)

@@ -258,6 +258,7 @@ async def test_snapshot_plus_deltas_equals_fresh_snapshot(live_node: LiveNode, d
             await watcher.until(lambda topology: topology.detail == seen.detail)
 
 
+@pytest.mark.slow
 async def test_watchers_joining_during_splits_converge(live_node: LiveNode) -> None:
     await run_sync(create, NAME, segments=8)
 

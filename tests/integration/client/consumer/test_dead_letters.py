@@ -95,6 +95,7 @@ def test_custom_topic_gets_dead_letter_retention(processes: ProcessFactory) -> N
         assert admin.get_retention(failed)["retentionSeconds"] == 14 * 86_400
 
 
+@pytest.mark.slow
 async def test_large_dead_letter_omits_origin_properties(
     live_node: LiveNode, admin: Admin, topic: str
 ) -> None:
@@ -149,6 +150,7 @@ async def test_skip_does_not_count_as_delivery(live_node: LiveNode, admin: Admin
     assert {message.deliveries for message in left} == {1}
 
 
+@pytest.mark.slow
 async def test_close_waits_for_dead_letters_in_flight(live_node: LiveNode, admin: Admin, topic: str) -> None:
     await fill(live_node, topic, 0, 300)
     options = {"max_deliveries": 1, "prefetch_messages": 300}

@@ -72,6 +72,7 @@ async def test_messages_identify_their_topic(live_node: LiveNode, admin: Admin, 
         assert contents(await take(workers, 3)) == {("one", "a"), ("one", "b"), ("two", "c")}
 
 
+@pytest.mark.slow
 async def test_topics_are_added_and_removed_by_filter(live_node: LiveNode, admin: Admin, space: str) -> None:
     red = make(admin, space, "red", team="red")
     blue = make(admin, space, "blue", team="blue")
@@ -93,6 +94,7 @@ async def test_topics_are_added_and_removed_by_filter(live_node: LiveNode, admin
         assert consumer.topics == {red, blue, later}
 
 
+@pytest.mark.slow
 async def test_acks_are_routed_to_their_topic(live_node: LiveNode, admin: Admin, space: str) -> None:
     one, two = make(admin, space, "one"), make(admin, space, "two")
     await send(live_node, one, "a", "b")
@@ -163,6 +165,7 @@ def acknowledge_with_all_before(consumer: Any, message: Any) -> bool:
     return bool((consumer.acknowledge_cumulative if several else consumer.negative_acknowledge)(message))
 
 
+@pytest.mark.slow
 async def test_failed_topic_is_retried(live_node: LiveNode, admin: Admin, space: str) -> None:
     good, bad = make(admin, space, "good"), make(admin, space, "bad")
     admin.create_subscription(bad, "sub", kind="QUEUE")
@@ -177,6 +180,7 @@ async def test_failed_topic_is_retried(live_node: LiveNode, admin: Admin, space:
         assert not consumer.topic_errors
 
 
+@pytest.mark.slow
 async def test_old_acks_do_not_affect_recreated_topic(live_node: LiveNode, admin: Admin, space: str) -> None:
     topic = make(admin, space, "again")
     await send(live_node, topic, "old")

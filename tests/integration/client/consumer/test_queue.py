@@ -63,6 +63,7 @@ class Group:
                 await self.grew.wait()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("per_socket", [receive_queue.SEGMENTS_PER_SOCKET, 1])
 async def test_each_message_goes_to_one_consumer(
     live_node: LiveNode,

@@ -75,6 +75,7 @@ async def test_hung_consumer_releases_its_messages_and_can_resume(
         assert numbers(await take(hung, 1)) == [10]
 
 
+@pytest.mark.slow
 async def test_only_the_message_that_hangs_is_dead_lettered(
     live_node: LiveNode, admin: Admin, topic: str
 ) -> None:

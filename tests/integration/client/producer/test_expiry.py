@@ -2,6 +2,7 @@
 
 import asyncio
 
+import pytest
 from django.db import connection
 
 from scalable.client import Admin, Producer
@@ -10,6 +11,7 @@ from tests.support.processes import LiveNode
 from tests.support.waiting import eventually
 
 
+@pytest.mark.slow
 def test_state_expires_by_kind_of_producer(live_node: LiveNode, admin: Admin, topic: str) -> None:
     def expiries_after(interval: str) -> list[str]:
         with connection.cursor() as cursor:

@@ -67,6 +67,7 @@ async def wait_for_samples(incarnation: int, *, until: int) -> list[dict[str, An
     return await eventually(poll)
 
 
+@pytest.mark.slow
 async def test_node_publishes_numbered_busy_and_idle_samples(
     live_node: LiveNode, topic: topics.TopicRecord
 ) -> None:

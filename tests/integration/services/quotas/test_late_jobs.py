@@ -132,6 +132,7 @@ def kept(topic: TopicRecord) -> TopicRecord:
     return topic
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("quota", "action", "retention_seconds", "delayed"),
     [

@@ -230,6 +230,7 @@ def test_trimming_and_deletion_leave_no_rows(sink: TopicRecord, settings: Any) -
     assert row_counts() == {}
 
 
+@pytest.mark.slow
 def test_rolling_transactions_across_layout_changes_leave_no_state(settings: Any) -> None:
     settings.SCALABLE_TRANSACTION_RETENTION_SECONDS = 0
     topic = make_topic("restless", segments=1)

@@ -115,6 +115,7 @@ async def test_all_messages_reach_the_history(interval: int, window: int) -> Non
     assert sorted(minutes) == list(range(min(minutes), max(minutes) + 1, MINUTE_MS))
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(("interval", "window"), INTERVALS)
 async def test_new_segment_is_reported_after_half_a_window(interval: int, window: int) -> None:
     pipeline = Pipeline(interval * 1000, window * 1000)
@@ -152,6 +153,7 @@ async def test_stopping_node_reports_partial_interval(seconds_more: int) -> None
 class TestClocks:
     """Clock skew between nodes and the streaming job."""
 
+    @pytest.mark.sweep
     @pytest.mark.parametrize("skew_seconds", [1, 45, 59, -20])
     async def test_small_skew_does_not_affect_rates(self, skew_seconds: int) -> None:
         pipeline = Pipeline(10_000, 60_000, skews_ms=[0, 0, skew_seconds * 1000])

@@ -38,6 +38,7 @@ def feed_heartbeat(state: Shard, at_ms: int, sequence: int, **fields: Any) -> Sh
     return state.advance(shard_rows([make_message(at_ms, sequence, **fields)]), now_ms=LONG_AFTER_MS)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("seed", range(8))
 def test_rates_match_oracle_and_repeated_batches_are_identical(seed: int) -> None:
     random = Random(seed)

@@ -195,6 +195,7 @@ async def test_pending_acks_are_written_before_detach(
         await a.assert_no_delivery()
 
 
+@pytest.mark.slow
 async def test_pending_acks_are_written_before_close(live_node: LiveNode, topic: TopicRecord) -> None:
     await publish(topic, some(330))
     async with queue_peer(live_node, "a") as a:
