@@ -46,6 +46,9 @@ TABLES = ("log", "batch", "producer", "sequence", "cursor", "position", "pending
 @pytest.fixture
 def storage(transactional_db: None) -> SegmentStorage:
     """These tests measure the database alone."""
+    # The dead rows of earlier tests would decide when an index gains a level, which every insert then pays.
+    with connections["default"].cursor() as cursor:
+        cursor.execute(f"TRUNCATE {', '.join(f'segment_{name}' for name in TABLES)} CASCADE")
     return SegmentStorage()
 
 
@@ -173,17 +176,12 @@ def _analyze() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "seconds", [pytest.param(2, id="short"), pytest.param(SECONDS, id="long", marks=pytest.mark.slow)]
-)
-def test_query_cost_does_not_grow_with_dead_rows(
-    storage: SegmentStorage, old_snapshot: None, seconds: int
-) -> None:
+def test_query_cost_does_not_grow_with_dead_rows(storage: SegmentStorage, old_snapshot: None) -> None:
     load = Load(storage)
     for _ in range(100):
         load.step()
     baseline = load.pages_without_planning()
-    until = time.perf_counter() + seconds
+    until = time.perf_counter() + SECONDS
     while time.perf_counter() < until:
         load.step()
     final = load.pages_without_planning()
