@@ -136,7 +136,7 @@ class Reader(OrderedConsumer):
         if sought is not None and sought.incarnation == incarnation:
             self.start = sought.offsets
         else:
-            self.start = await positions.locate_start(self.reader, self.command)
+            self.start = await positions.locate_start(self.reader, self.command, self.connection)
         await self.announce(incarnation)
         self.start_reading()
 

@@ -8,9 +8,11 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from scalable.api.binary import commands
+from scalable.api.binary.connection import Connection
 from scalable.api.binary.entries import batch_entries
 from scalable.api.sessions.ordered import OrderedReader
 from scalable.domain.entries import EARLIEST, LATEST, EntryId
+from scalable.domain.errors import FeatureUnsupported
 from scalable.node.runtime import node
 from scalable.services.messages import ordered
 
@@ -48,6 +50,15 @@ async def resolve_remainder(reader: OrderedReader, target: EntryId) -> EntryId:
     return next((each.id for each in entries if each.offsets[-1] == target.offset), target)
 
 
+async def refuse_remainder(reader: OrderedReader, target: EntryId) -> None:
+    """Refuse to start at a remainder. The original entry has a lower id, so the client would pass over it."""
+    if reader.segment_id is None and await resolve_remainder(reader, target) != target:
+        raise FeatureUnsupported(
+            feature="starting at an id from a partly acknowledged batch of a replicated subscription",
+            remedy="Seek by time, or use the id of a message from an earlier batch.",
+        )
+
+
 async def locate_id(reader: OrderedReader, target: EntryId, *, unread: int = 0) -> dict[int, int]:
     """Return the offsets of each segment's first entry at or above an id.
 
@@ -68,7 +79,9 @@ async def locate_time(reader: OrderedReader, time_ms: int) -> dict[int, int]:
     return await reader.locate(EntryId(time_ms * 1_000, -1), by_timestamp=True)
 
 
-async def locate_start(reader: OrderedReader, command: commands.Subscribe) -> dict[int, int]:
+async def locate_start(
+    reader: OrderedReader, command: commands.Subscribe, connection: Connection
+) -> dict[int, int]:
     if command.start_message_rollback_duration_sec > 0:
         return await locate_time(
             reader, round((time.time() - command.start_message_rollback_duration_sec) * 1_000)
@@ -76,9 +89,11 @@ async def locate_start(reader: OrderedReader, command: commands.Subscribe) -> di
     if command.HasField("start_message_id"):  # The client drops the messages that it has seen.
         start_id = command.start_message_id
         target = parse_id(start_id)
-        # Without a batch index, the client may have subtracted 1 from the id of the next entry.
-        if reader.segment_id is None and start_id.HasField("batch_index") and start_id.batch_index >= 0:
-            target = await resolve_remainder(reader, target)
+        # Without a batch index, Java and C++ may have subtracted 1 from the id of the next entry.
+        # Go never sends the index.
+        has_index = start_id.HasField("batch_index") and start_id.batch_index >= 0
+        if has_index or not (connection.is_java or connection.is_cpp):
+            await refuse_remainder(reader, target)
         return await locate_id(reader, target)
     return await locate_id(
         reader, EARLIEST if command.initial_position == commands.InitialPosition.EARLIEST else LATEST

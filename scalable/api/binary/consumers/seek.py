@@ -27,6 +27,8 @@ async def seek(connection: Connection, command: commands.Seek) -> None:
     """Close the consumer and move it. The client then drops its buffer and subscribes again."""
     consumer = require_consumer(connection, command.consumer_id)
     if isinstance(consumer, Reader):
+        if command.HasField("message_id"):
+            await positions.refuse_remainder(consumer.reader, positions.parse_id(command.message_id))
         consumer.keep_position(await _locate(consumer.reader, command))
         start = None
     elif consumer.segment_id is None:
@@ -64,6 +66,8 @@ async def _find_start(consumer: Consumer, command: commands.Seek) -> Start:
     if command.message_id.ledger_id == LATEST.timestamp_us:
         return "latest"
     reader = _open_reader(consumer)
+    if not (consumer.connection.is_java or consumer.connection.is_cpp):  # Go drops all lower ids.
+        await positions.refuse_remainder(reader, positions.parse_id(command.message_id))
     # Flink resumes at its last entry id plus one, even from the middle of a batch (FLINK-36180).
     previous = EntryId(command.message_id.ledger_id, command.message_id.entry_id - 1)
     entries = await positions.find_entries(reader, previous)

@@ -149,11 +149,11 @@ def test_replicated_subscription_gets_the_remainder_of_an_entry(
         acknowledge(client, id_of(remainder))
         assert backlog() == 0
 
-        seek(client, start := id_of(remainder))
-        assert backlog() == 5
-        start.batch_index = 0
-        subscribe(client, topic, durable=False, start_message_id=start)
-        assert describe(receive(client, 1)) == [(0, [])]
+        for command in (  # The Go client sends these, without a batch index.
+            commands.Seek(consumer_id=1, request_id=4, message_id=id_of(remainder)),
+            build_subscribe(topic, consumer_id=2, durable=False, start_message_id=id_of(remainder)),
+        ):
+            assert "partly acknowledged batch" in client.request(command, commands.Error).message
 
 
 def test_reader_starts_within_a_divided_batch(client: RawClient, topic: TopicRecord) -> None:

@@ -220,6 +220,37 @@ def test_shared_consumer_honours_delays_and_counts_redeliveries(client: Any, top
         consumer.negative_acknowledge(message)
 
 
+def test_reader_is_refused_the_id_of_a_remainder(client: Any, admin: Admin) -> None:
+    topic = make_topic(segments=1)
+    admin.create_subscription(topic.name, "s", replicated=True)
+    producer, receipts = (
+        client.create_producer(
+            name_of(topic), batching_enabled=True, batching_max_publish_delay_ms=3_600_000
+        ),
+        [],
+    )
+    for number in range(5):
+        producer.send_async(b"%d" % number, lambda _, sent: receipts.append(sent.serialize()))
+    producer.flush()
+    key = SegmentKey(topic.incarnation, 0)
+    get_storage().acknowledge_ranges(key, subscription="s", generation=None, ranges=[(1, 2)])
+    consumer = subscribe(client, topic)
+    remainder = receive(consumer, 4)
+    assert numbers(remainder) == [0, 2, 3, 4]
+    start = remainder[1].message_id()
+
+    with pytest.raises(pulsar.NotAllowedError):
+        client.create_reader(name_of(topic), start)
+    last = pulsar.MessageId.deserialize(receipts[4])
+    reader = client.create_reader(name_of(topic), last, start_message_id_inclusive=True)
+    assert reader.has_message_available()
+    assert numbers(receive(reader, 1)) == [4]
+    with pytest.raises(pulsar.NotAllowedError):
+        reader.seek(start)
+    consumer.seek(start)
+    assert numbers(receive(consumer, 5)) == [0, 1, 2, 3, 4]
+
+
 def test_reader_starts_at_any_id_and_knows_the_end(client: Any, topic: TopicRecord) -> None:
     def read_all(start: Any, **options: Any) -> list[Any]:
         reader, messages = client.create_reader(name_of(topic), start, **options), []
