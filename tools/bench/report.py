@@ -134,7 +134,7 @@ def documents(root: Path = ROOT) -> dict[Path, str]:
     causes = tomllib.loads((root / RESULTS / "causes.toml").read_text())
     generated = {
         PAGE: [block for name, result in results.items() for block in _section(result, causes.get(name, {}))],
-        README: _summary(results),
+        README: [*_elasticity(results), *_summary(results)],
     }
     if "pulsar-storage" in results:
         generated[CAPACITY_GUIDE] = _capacity_limits(results["pulsar-storage"])
@@ -205,6 +205,23 @@ def _status(row: Comparison) -> str:
     return "short of the goal" if row.goal else ""
 
 
+def _elasticity(results: Mapping[str, Result]) -> Iterator[str]:
+    if (result := results.get("elasticity")) is None:
+        return
+    yield (
+        "In `./run bench elasticity`, one consumer falls behind on a topic with default settings, and 15 more"
+        " join it.\nThe load is 500 messages a second on 1,000 keys, and each message takes 20 ms."
+    )
+    rows = (row for row in result.comparisons if row.label.startswith("Time to catch up"))
+    yield _table(
+        ("Measure", "Baseline", "Baseline's result", "Scalable Topics", "Difference"),
+        ((row.label, row.sides[0], *_values(row), _difference(row)) for row in rows),
+    )
+    failures = " ".join(f"**Missed: {row.label}.**" for row in result.comparisons if row.is_failure)
+    verdict = failures or "No message was repeated or reordered."
+    yield f"{verdict} See the [method and all results]({PAGE.as_posix()}#elasticity)."
+
+
 def _summary(results: Mapping[str, Result]) -> list[str]:
     """Show the `HEADLINES` that have been measured, and the largest loss against any peer."""
     compared = [results[name] for name in catalog.SIDE_BY_SIDE if name in results]
@@ -217,6 +234,9 @@ def _summary(results: Mapping[str, Result]) -> list[str]:
     losses = sum(row.speedup < 1 for row in rows)
     measured = " and ".join(sorted({f"{result.date} ({result.machine})" for result in compared}))
     return [
+        "`./run bench pulsar` compares one node with an Apache Pulsar standalone on the same machine."
+        " Both sync to disk, and each serves\none Python client."
+        " Unless a row says otherwise, Pulsar's journal has its default wait of 1 ms.",
         _table(
             ("Measure", "Peer", "Peer's result", "Scalable Topics", "Difference"),
             ((title, row.sides[0], *_values(row), _difference(row)) for title, row in shown),

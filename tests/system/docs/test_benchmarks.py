@@ -42,7 +42,16 @@ def test_publishing_shows_losses_and_their_causes(tmp_path: Path) -> None:
                 date="2026-01-01",
                 machine="test",
                 comparisons=comparisons,
-            )
+            ),
+            Result(
+                scenario="elasticity",
+                date="2026-01-01",
+                machine="test",
+                comparisons=[
+                    row(label="Time to catch up, SDK", unit="s"),
+                    row(label="Repeats", unit="", baseline=[0], required="<= 1", correctness=True),
+                ],
+            ),
         ],
         tmp_path,
     )
@@ -52,6 +61,11 @@ def test_publishing_shows_losses_and_their_causes(tmp_path: Path) -> None:
         ("Split a segment", "Theirs", "2 ms", "1 ms", "2.00x faster"),
         ("Latency (asyncio)", "Theirs", "2 ms", "6 ms", "**3.00x slower**"),
     ]
+    assert (
+        readme.index("| Time to catch up, SDK")
+        < readme.index("**Missed: Repeats.**")
+        < readme.index("| Split a")
+    )
     assert "slower in 2 of [all 3 comparisons]" in readme
     page = (tmp_path / report.PAGE).read_text()
     assert "**Missed: Latency (asyncio).** A timer." in page

@@ -54,14 +54,14 @@ class _ClientSide:
         self._service_url, self._authentication, self._batched = service_url, authentication, batched
         self.send_options: Mapping[str, object] = BATCH_SEND
 
-    def _connect(self) -> closing[Any]:
+    def connect(self) -> closing[Any]:
         logger = pulsar.ConsoleLogger(pulsar.LoggerLevel.Error)
         return closing(pulsar.Client(self._service_url, self._authentication, logger=logger))
 
     def produce(self, topic: str, batches: Iterable[Batch]) -> float:
         # The client has no batch call. Its fastest mode is to go without a receipt per message.
         on_receipt = None if self._batched else lambda result, message_id: None
-        with self._connect() as client:
+        with self.connect() as client:
             producer = client.create_producer(topic, **self.send_options)
             started = perf_counter()
             for batch in batches:
@@ -71,7 +71,7 @@ class _ClientSide:
             return perf_counter() - started
 
     def consume(self, topic: str, subscription: str, reading: Reading) -> None:
-        with self._connect() as client:
+        with self.connect() as client:
             consumer = client.subscribe(topic, subscription, **(BATCH_RECEIVE if self._batched else {}))
             while not reading.done:
                 if self._batched:
@@ -82,7 +82,7 @@ class _ClientSide:
                 reading.add([message.data() for message in messages])
 
     def ping(self, topic: str, subscription: str, messages: Batch, gap_seconds: float) -> list[Ping]:
-        with self._connect() as client:
+        with self.connect() as client:
             producer, consumer = client.create_producer(topic), client.subscribe(topic, subscription)
 
             def receive() -> tuple[float, bytes]:

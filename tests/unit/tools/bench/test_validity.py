@@ -8,6 +8,7 @@ from tools.bench import __main__ as command
 from tools.bench.__main__ import parse
 from tools.bench.messages import DeliveryError, MessageSource, verify
 from tools.bench.results import Comparison, Result, p99
+from tools.bench.scaling_out import Call, Faults, count_faults
 from tools.bench.side_by_side.rounds import Reading, prepared_batches
 
 
@@ -25,6 +26,22 @@ def test_wrong_delivery_is_detected(order: list[int], error: str) -> None:
     verify([values[1], values[0], values[2]], [3])  # Different keys may overtake each other.
     with pytest.raises(DeliveryError, match=error):
         verify([values[index] for index in order], [3])
+
+
+@pytest.mark.parametrize(
+    ("started", "key", "number", "faults"),
+    [
+        (4, 7, 1, Faults(0, 0, 0)),
+        (2.5, 8, 1, Faults(0, 0, 0)),
+        (4, 7, 0, Faults(1, 1, 0)),
+        (0, 7, 1, Faults(0, 0, 1)),
+        (2.5, 7, 1, Faults(0, 0, 1)),
+    ],
+    ids=["in order", "another key", "repeated", "overtaken", "at once"],
+)
+def test_faults_of_a_handover_are_counted(started: float, key: int, number: int, faults: Faults) -> None:
+    first = Call(started=2, ended=3, consumer=0, key=7, number=0)
+    assert count_faults([first, Call(started, started + 1, 1, key, number)], sent=2) == faults
 
 
 def test_gap_in_a_repeated_backlog_is_detected() -> None:
