@@ -137,6 +137,7 @@ nav:
           - design/subscriptions.md
           - design/controller.md
           - design/delivery.md
+          - design/key-ranges.md
           - design/stream-reads.md
           - design/commit-timestamps.md
           - design/queues.md

@@ -13,13 +13,8 @@ from typing import Any, NamedTuple
 from scalable.domain.errors import MalformedLoadReport
 from scalable.domain.keyspace import HashRange, key_hash
 from scalable.domain.segments import Segment
-from scalable.domain.subscriptions.assignment import (
-    BucketKey,
-    assign,
-    assignable,
-    assignment_units,
-    parent_owners,
-)
+from scalable.domain.subscriptions.assignment import assign, assignable, assignment_units, parent_owners
+from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.domain.topics import Layout
 
 # Rates, as PIP-483 defines them
@@ -169,7 +164,7 @@ def abbreviate_key(key: str) -> str:
 class Reassignment(NamedTuple):
     """A segment or entry bucket that would change owner. `before` is None if it has no owner."""
 
-    key: BucketKey
+    key: KeyRange
     before: str | None
     after: str
 
@@ -209,7 +204,7 @@ def predict_reassignments(
     after: Layout,
     *,
     drained: Collection[int],
-    owners: Mapping[BucketKey, str],
+    owners: Mapping[KeyRange, str],
     consumers: Collection[str],
     key_shared: bool,
 ) -> tuple[Reassignment, ...]:

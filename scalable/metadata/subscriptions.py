@@ -17,8 +17,9 @@ from scalable.domain.names import TopicName
 from scalable.domain.replication import is_reserved
 from scalable.domain.segments import Segment as SegmentValue
 from scalable.domain.segments import SegmentState
-from scalable.domain.subscriptions.assignment import BucketKey, Ownership, SubscriptionType
+from scalable.domain.subscriptions.assignment import Ownership, SubscriptionType
 from scalable.domain.subscriptions.checkpoint import PrunedExtent
+from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.domain.topics import Layout
 from scalable.metadata import autoscale
 from scalable.metadata.clock import ClockTimestamp, milliseconds, optional_milliseconds, to_datetime
@@ -126,7 +127,7 @@ class SubscriptionRecord:
 class Ownerships:
     """The owners of a subscription's segments or entry buckets, and which segments it has drained."""
 
-    owned: Mapping[BucketKey, Ownership]
+    owned: Mapping[KeyRange, Ownership]
     drained: frozenset[int]
 
 
@@ -367,24 +368,24 @@ def ownerships(subscription_id: int) -> Ownerships:
 
 
 def ownerships_by_subscription(subscription_ids: Collection[int]) -> dict[int, Ownerships]:
-    owned: dict[int, dict[BucketKey, Ownership]] = {key: {} for key in subscription_ids}
+    owned: dict[int, dict[KeyRange, Ownership]] = {key: {} for key in subscription_ids}
     drained: dict[int, set[int]] = {key: set() for key in subscription_ids}
     rows = prepared.execute(_OWNERSHIPS, [list(subscription_ids)])
     for key, segment_id, bucket, is_drained, *columns in rows:
-        owned[key][BucketKey(segment_id, bucket)] = _ownership(*columns)
+        owned[key][KeyRange(segment_id, bucket)] = _ownership(*columns)
         if is_drained:
             drained[key].add(segment_id)
     return {key: Ownerships(owned[key], frozenset(drained[key])) for key in owned}
 
 
-def ownership(subscription_id: int, key: BucketKey) -> Ownership | None:
+def ownership(subscription_id: int, key: KeyRange) -> Ownership | None:
     """Return the ownership of a segment or entry bucket, or None if it was never assigned."""
     rows = prepared.execute(_OWNERSHIP, [subscription_id, *key])
     return _ownership(*rows[0]) if rows else None
 
 
 def write_ownerships(
-    changes: Mapping[int, tuple[Mapping[BucketKey, Ownership], Collection[int]]],
+    changes: Mapping[int, tuple[Mapping[KeyRange, Ownership], Collection[int]]],
 ) -> None:
     """Insert or update assignments. The caller must hold the subscription locks.
 
@@ -483,7 +484,7 @@ def _ownership(
     return Ownership(owner, next_owner, generation, optional_milliseconds(deadline))
 
 
-def _row(subscription_id: int, key: BucketKey, owned: Ownership, drained: bool) -> tuple[object, ...]:
+def _row(subscription_id: int, key: KeyRange, owned: Ownership, drained: bool) -> tuple[object, ...]:
     deadline = None if owned.release_deadline_ms is None else to_datetime(owned.release_deadline_ms)
     owners = owned.owner, owned.next_owner, owned.generation, deadline
     return (subscription_id, key.segment_id, key.bucket, *owners, drained)
@@ -557,7 +558,7 @@ SELECT subscription_id, segment_id, bucket, owner, next_owner FROM scalable_assi
 class AssignedUnit:
     """An assigned segment or entry bucket. `next_owner` is set during a handover."""
 
-    key: BucketKey
+    key: KeyRange
     owner: str
     next_owner: str | None
     generation: int
@@ -614,7 +615,7 @@ def registered_assignment(subscription_id: int) -> frozenset[str]:
 def _unit(row: tuple[Any, ...]) -> AssignedUnit:
     segment_id, bucket, owner, next_owner, generation, start, end, state = row
     return AssignedUnit(
-        key=BucketKey(segment_id, bucket),
+        key=KeyRange(segment_id, bucket),
         owner=owner,
         next_owner=next_owner,
         generation=generation,
@@ -628,7 +629,7 @@ class AssignedConsumer(NamedTuple):
 
     name: str
     registered_at_ms: int
-    units: tuple[BucketKey, ...]
+    units: tuple[KeyRange, ...]
     standby: bool
 
     @property
@@ -643,10 +644,10 @@ def list_consumers(incarnation: int) -> Mapping[int, tuple[AssignedConsumer, ...
 
 def _to_consumers(rows: list[prepared.Row]) -> Mapping[int, tuple[AssignedConsumer, ...]]:
     ((owners, registrations),) = rows
-    owned: dict[tuple[int, str | None], set[BucketKey]] = {}
+    owned: dict[tuple[int, str | None], set[KeyRange]] = {}
     next_owners: set[tuple[int, str | None]] = set()
     for key, segment_id, bucket, owner, next_owner in owners:
-        owned.setdefault((key, owner), set()).add(BucketKey(segment_id, bucket))
+        owned.setdefault((key, owner), set()).add(KeyRange(segment_id, bucket))
         next_owners.add((key, next_owner))
     by_subscription: dict[int, list[AssignedConsumer]] = {}
     for key, name, created_at in registrations:

@@ -22,7 +22,8 @@ from scalable.domain.errors import (
     TransactionUnknown,
     Unauthenticated,
 )
-from scalable.domain.subscriptions.assignment import BucketKey, SubscriptionType
+from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.domain.transactions import (
     DEFAULT_TIMEOUT_SECONDS,
     AbortReason,
@@ -296,7 +297,7 @@ def _build_request(subscription: SubscriptionRecord, held: HeldMessages) -> Hold
 
 
 def redeliver_owned(
-    *, subscription: SubscriptionRecord, consumer: str, generations: Mapping[BucketKey, int]
+    *, subscription: SubscriptionRecord, consumer: str, generations: Mapping[KeyRange, int]
 ) -> None:
     """Restart delivery wherever the consumer still owns the generation. Raises SubscriptionNotFound."""
     with transaction.atomic():

@@ -8,7 +8,8 @@ from scalable.api.sessions.stream.acks import OwnershipVerifier
 from scalable.domain.access import Subject
 from scalable.domain.errors import GenerationSuperseded, ScalableError, SegmentNotOwned
 from scalable.domain.names import validate_part
-from scalable.domain.subscriptions.assignment import BucketKey, SubscriptionType
+from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.domain.transactions import conflict_error, parse_transaction_id
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.node.runtime import node
@@ -109,7 +110,7 @@ class HoldsSession(SubscriptionSession):
                 transaction_service.redeliver_owned,
                 subscription=self.subscription,
                 consumer=self._ownership.consumer,
-                generations={BucketKey(*entry[:2]): entry[2] for entry in frame.cursors},
+                generations={KeyRange(*entry[:2]): entry[2] for entry in frame.cursors},
             )
         self.sink.push(Accepted())
 
@@ -117,7 +118,7 @@ class HoldsSession(SubscriptionSession):
         claims = [
             OwnershipClaim(key, each.fence)
             for each in frame.cursors
-            if not self._ownership.is_verified(key := BucketKey(each.segment_id, each.bucket), each.fence)
+            if not self._ownership.is_verified(key := KeyRange(each.segment_id, each.bucket), each.fence)
         ]
         for outcome in await self._ownership.verify(claims):
             if isinstance(outcome, GenerationSuperseded | SegmentNotOwned):

@@ -37,8 +37,8 @@ from scalable.client.credentials import Token
 from scalable.client.serializers import ReceivedT, Serializer
 from scalable.client.transactions.work import BaseTransaction
 from scalable.domain.names import NamespaceName, TopicName
-from scalable.domain.subscriptions.assignment import BucketKey
 from scalable.domain.subscriptions.checkpoint import Checkpoint, Skipped
+from scalable.domain.subscriptions.key_ranges import KeyRange
 
 
 class BlockingConsumer(Generic[MessageT]):
@@ -317,7 +317,7 @@ class KeySharedConsumer(_BlockingStreamMember[ReceivedT]):
         return self._settle(self._consumer.acknowledge_individually, message, transaction)
 
     @property
-    def owned_buckets(self) -> tuple[BucketKey, ...]:
+    def owned_buckets(self) -> tuple[KeyRange, ...]:
         """The assigned entry buckets, as (segment id, bucket index) pairs."""
         return self._portal.call(lambda: self._consumer.owned_buckets)
 

@@ -12,6 +12,7 @@ from typing import NamedTuple, TypeVar
 from scalable.domain.errors import GenerationSuperseded, SegmentNotOwned
 from scalable.domain.keyspace import FULL_RANGE, HashRange
 from scalable.domain.segments import Segment
+from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.domain.topics import Layout
 
 # Assignment
@@ -28,13 +29,6 @@ class SubscriptionType(StrEnum):
     STREAM = "STREAM"
     QUEUE = "QUEUE"
     CHECKPOINT = "CHECKPOINT"
-
-
-class BucketKey(NamedTuple):
-    """The unit of assignment: a whole segment (bucket 0), or an entry bucket if keys are shared."""
-
-    segment_id: int
-    bucket: int = 0
 
 
 def assignable(layout: Layout, drained: Collection[int]) -> tuple[int, ...]:
@@ -66,41 +60,39 @@ def _finished(layout: Layout, drained: Collection[int]) -> frozenset[int]:
     )
 
 
-def assignment_units(
-    layout: Layout, segment_ids: Iterable[int], *, key_shared: bool
-) -> tuple[BucketKey, ...]:
+def assignment_units(layout: Layout, segment_ids: Iterable[int], *, key_shared: bool) -> tuple[KeyRange, ...]:
     """Return the assignment units of the segments, in assignment order.
 
     For a key-shared subscription, the first bucket of every segment comes before any second bucket. This
     minimizes the number of segments that consumers share.
     """
     if not key_shared:
-        return tuple(BucketKey(segment_id) for segment_id in segment_ids)
+        return tuple(KeyRange(segment_id) for segment_id in segment_ids)
     keys = [key for segment_id in segment_ids for key in segment_units(layout.get(segment_id), key_shared)]
     return tuple(sorted(keys, key=lambda key: key.bucket))
 
 
-def segment_units(segment: Segment, key_shared: bool) -> list[BucketKey]:
+def segment_units(segment: Segment, key_shared: bool) -> list[KeyRange]:
     """Return one unit for the segment, or one per entry bucket if `key_shared` is true."""
     count = segment.bucket_count if key_shared else 1
-    return [BucketKey(segment.segment_id, bucket) for bucket in range(count)]
+    return [KeyRange(segment.segment_id, bucket) for bucket in range(count)]
 
 
 def parent_owners(
-    layout: Layout, keys: Iterable[BucketKey], owners: Mapping[BucketKey, str], *, key_shared: bool = False
-) -> dict[BucketKey, str]:
+    layout: Layout, keys: Iterable[KeyRange], owners: Mapping[KeyRange, str], *, key_shared: bool = False
+) -> dict[KeyRange, str]:
     """Map each segment or entry bucket to the consumer that owns its parent.
 
     With several parents, the first that has an owner is used. The parent of an entry bucket is the bucket
     of the parent segment that contains its first hash.
     """
-    inherited: dict[BucketKey, str] = {}
+    inherited: dict[KeyRange, str] = {}
     for key in keys:
         segment = layout.get(key.segment_id)
         start = segment.entry_bucket_splits[key.bucket - 1] if key.bucket else 0
         for parent_id in segment.parent_ids:
             splits = layout.segments[parent_id].entry_bucket_splits if key_shared else ()
-            parent = BucketKey(parent_id, bisect_right(splits, start))
+            parent = KeyRange(parent_id, bisect_right(splits, start))
             if parent in owners:
                 inherited.setdefault(key, owners[parent])
     return inherited

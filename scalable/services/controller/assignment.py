@@ -19,7 +19,6 @@ from scalable.domain.keyspace import FULL_RANGE, HashRange
 from scalable.domain.names import SegmentName
 from scalable.domain.segments import SegmentState, place_segments
 from scalable.domain.subscriptions.assignment import (
-    BucketKey,
     Ownership,
     SubscriptionType,
     assignable,
@@ -27,6 +26,7 @@ from scalable.domain.subscriptions.assignment import (
     cursor_name,
     waits_for,
 )
+from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.domain.topics import Layout
 from scalable.metadata import controller, subscriptions
 from scalable.metadata.subscriptions import (
@@ -74,7 +74,7 @@ class AssignmentRecord:
     generation: int
     epoch: int
     segments: tuple[OwnedSegment, ...]
-    releasing: tuple[BucketKey, ...]
+    releasing: tuple[KeyRange, ...]
     shared: Mapping[int, tuple[HashRange, ...]]
     registered: bool
     restored: int = 0
@@ -197,9 +197,9 @@ def release_owned(*, subscription_id: int, releases: Sequence[Release]) -> list[
 
 
 def _release(
-    subscription: SubscriptionRecord, after: dict[BucketKey, Ownership], layout: Layout, release: Release
+    subscription: SubscriptionRecord, after: dict[KeyRange, Ownership], layout: Layout, release: Release
 ) -> ReleaseError | None:
-    key = BucketKey(release.segment_id, release.bucket)
+    key = KeyRange(release.segment_id, release.bucket)
     owned = after.get(key)
     if owned is None or key.segment_id not in layout.segments:
         return SegmentNotOwned(consumer=release.consumer, segment_id=key.segment_id)
@@ -284,7 +284,7 @@ def _positions(subscription_id: int, found: AssignmentSnapshot) -> dict[tuple[in
 class Unit:
     """An assigned segment or entry bucket. `next_owner` is set during a handover."""
 
-    key: BucketKey
+    key: KeyRange
     bucket_range: HashRange
     owner: str
     next_owner: str | None

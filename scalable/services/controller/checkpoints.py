@@ -20,8 +20,9 @@ from scalable.domain.errors import (
     SubscriptionTypeMismatch,
 )
 from scalable.domain.names import TopicName
-from scalable.domain.subscriptions.assignment import BucketKey, Ownership, SubscriptionType
+from scalable.domain.subscriptions.assignment import Ownership, SubscriptionType
 from scalable.domain.subscriptions.checkpoint import Checkpoint, Resumption, SegmentExtent, Skipped, resume
+from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.domain.topics import Layout
 from scalable.metadata import subscriptions, topics
 from scalable.metadata.stats_schedule import schedule_measurement_on_commit
@@ -73,7 +74,7 @@ def report_end(
         require_leader(leader)
         locked = _require_checkpoint_type(subscriptions.lock(subscription_id))
         known = subscriptions.ownerships(subscription_id)
-        owned = known.owned.get(BucketKey(segment_id), Ownership())
+        owned = known.owned.get(KeyRange(segment_id), Ownership())
         if segment_id in known.drained and owned.generation == generation:
             return
         _require_owner(owned, consumer=consumer, segment_id=segment_id, generation=generation)

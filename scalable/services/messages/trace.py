@@ -13,7 +13,8 @@ from scalable.domain.keyspace import bucket_hash, key_hash, segment_hash
 from scalable.domain.names import TopicName
 from scalable.domain.segments import Segment
 from scalable.domain.subscriptions import dead_letters
-from scalable.domain.subscriptions.assignment import BucketKey, SubscriptionType, cursor_names
+from scalable.domain.subscriptions.assignment import SubscriptionType, cursor_names
+from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.domain.trace import MessageState
 from scalable.metadata import subscriptions, topics
 from scalable.metadata.clock import database_now, milliseconds
@@ -161,7 +162,7 @@ class _Deliveries:
             return self._describe_job(message, state)
         if self._waits[subscription.name].get(segment.segment_id):
             return Delivery("waiting_for_parent")
-        unit = BucketKey(segment.segment_id, self._find_bucket(subscription, segment))
+        unit = KeyRange(segment.segment_id, self._find_bucket(subscription, segment))
         ownership = self._owners[subscription.subscription_id].owned.get(unit)
         return Delivery("unacknowledged", consumer=ownership.owner if ownership else None)
 

@@ -26,8 +26,9 @@ from scalable.domain.stats import (
     history_steps,
     reported_until_ms,
 )
-from scalable.domain.subscriptions.assignment import BucketKey, SubscriptionType
+from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.backlog import blocking_ancestors, drained_segments
+from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.domain.topics import Layout
 from scalable.metadata import access, attached, presence, stats, stats_schedule, subscriptions
 from scalable.metadata.clock import database_now, milliseconds
@@ -229,7 +230,7 @@ def to_usage(remote: RemoteSubscription) -> dict[int, SegmentUsage]:
 def to_consumers(remote: RemoteSubscription) -> tuple[AssignedConsumer, ...]:
     return tuple(
         AssignedConsumer(
-            each.consumer_name, 0, tuple(BucketKey(key, 0) for key in each.segment_ids), not each.segment_ids
+            each.consumer_name, 0, tuple(KeyRange(key, 0) for key in each.segment_ids), not each.segment_ids
         )
         for each in remote.consumers
     )

@@ -25,7 +25,8 @@ from scalable.domain.errors import (
 from scalable.domain.keyspace import HashRange
 from scalable.domain.names import TopicName, validate_part
 from scalable.domain.replication import Pairing, reject_reserved
-from scalable.domain.subscriptions.assignment import BucketKey, Ownership, SubscriptionType
+from scalable.domain.subscriptions.assignment import Ownership, SubscriptionType
+from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.metadata import presence, subscriptions, topics
 from scalable.metadata.replication import progress
 from scalable.metadata.subscriptions import SubscriptionRecord
@@ -51,7 +52,7 @@ from scalable.wire.replication import MAX_REPLICATED_SUBSCRIPTIONS
 MAX_OWNER_LOOKUPS = 4
 """For more segments than this, it is cheaper to read all owners of the subscription at once."""
 
-Owned = Mapping[BucketKey, Ownership]
+Owned = Mapping[KeyRange, Ownership]
 """Owners by segment and entry bucket."""
 
 
@@ -59,7 +60,7 @@ Owned = Mapping[BucketKey, Ownership]
 class OwnershipClaim:
     """A consumer's claim to own a segment or bucket. `begin_at` is its own start offset, if it has one."""
 
-    key: BucketKey
+    key: KeyRange
     generation: int
     begin_at: int | None = None
 
@@ -371,10 +372,10 @@ def owned(*, subscription: SubscriptionRecord) -> Owned:
 
 
 def lost_segments(
-    owned: Owned, consumer: str, generations: Mapping[BucketKey, int]
-) -> dict[BucketKey, GenerationSuperseded | SegmentNotOwned]:
+    owned: Owned, consumer: str, generations: Mapping[KeyRange, int]
+) -> dict[KeyRange, GenerationSuperseded | SegmentNotOwned]:
     """Return an error for each segment or bucket in `generations` that the consumer has lost."""
-    lost: dict[BucketKey, GenerationSuperseded | SegmentNotOwned] = {}
+    lost: dict[KeyRange, GenerationSuperseded | SegmentNotOwned] = {}
     for key, generation in generations.items():
         current, segment_id = owned.get(key), key.segment_id
         if current is None or (current.generation == generation and current.owner not in (consumer, None)):

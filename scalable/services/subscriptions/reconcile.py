@@ -16,7 +16,6 @@ from scalable.domain.errors import SegmentNotOwned, SegmentStoreMissing
 from scalable.domain.keyspace import HashRange
 from scalable.domain.segments import Segment
 from scalable.domain.subscriptions.assignment import (
-    BucketKey,
     Ownership,
     SubscriptionType,
     Transfer,
@@ -29,6 +28,7 @@ from scalable.domain.subscriptions.assignment import (
     plan_transfers,
     rebalance,
 )
+from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.domain.topics import Layout
 from scalable.metadata import subscriptions as subscription_metadata
 from scalable.metadata.clock import database_now, milliseconds
@@ -173,7 +173,7 @@ def reconcile_after_abort(subscription: SubscriptionRecord, *, cursors: Collecti
     for segment_id in {segment_id for segment_id, _ in cursors} & state.layout.segments.keys():
         for bucket, name in enumerate(list_cursor_names(subscription, state.layout.get(segment_id))):
             if (segment_id, name) in cursors:
-                key = BucketKey(segment_id, bucket)
+                key = KeyRange(segment_id, bucket)
                 owned[key] = owned[key].after_abort()
     apply_plans([_plan_assignment(state, subscription, current, owned, current.drained)])
 
@@ -236,11 +236,11 @@ class AssignmentPlan:
     subscription: SubscriptionRecord
     layout: Layout
     current: Ownerships
-    after: Mapping[BucketKey, Ownership]
+    after: Mapping[KeyRange, Ownership]
     drained: frozenset[int]
 
     @property
-    def changed(self) -> dict[BucketKey, Ownership]:
+    def changed(self) -> dict[KeyRange, Ownership]:
         """The ownerships that differ from the stored state."""
         marked, current = self.drained ^ self.current.drained, self.current.owned
         return {
@@ -249,7 +249,7 @@ class AssignmentPlan:
             if owned != current[key] or key.segment_id in marked
         }
 
-    def fences(self, changed: Mapping[BucketKey, Ownership]) -> list[tuple[int, str, int]]:
+    def fences(self, changed: Mapping[KeyRange, Ownership]) -> list[tuple[int, str, int]]:
         """Return (segment id, cursor name, generation) for each cursor whose generation increased."""
         current = self.current.owned
         raised = sorted(key for key in changed if changed[key].generation > current[key].generation)
@@ -277,7 +277,7 @@ def _plan_assignment(
     state: _TopicState,
     subscription: SubscriptionRecord,
     current: Ownerships,
-    owned: Mapping[BucketKey, Ownership],
+    owned: Mapping[KeyRange, Ownership],
     drained: frozenset[int],
 ) -> AssignmentPlan:
     layout = state.layout

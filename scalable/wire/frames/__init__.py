@@ -28,6 +28,7 @@ from scalable.wire.frames.consume import (
     Detached,
     EndOfSegment,
     Flow,
+    Isolate,
     Requests,
     Skipped,
     Window,
@@ -153,6 +154,7 @@ __all__ = [
     "Hello",
     "Hold",
     "HoldsClientFrame",
+    "Isolate",
     "Leave",
     "LookupClientFrame",
     "NamespaceClientFrame",
@@ -219,7 +221,7 @@ ControllerClientFrame = (
 )
 ProduceClientFrame = Hello | Close
 ProducersClientFrame = Hello | OpenProducer | CloseProducer | Close
-ConsumeClientFrame = Hello | Attach | Detach | Flow | Window | Ack | Requests | Close
+ConsumeClientFrame = Hello | Attach | Detach | Flow | Window | Ack | Isolate | Requests | Close
 QueueClientFrame = Hello | QueueRequest | QueueBatch | Close
 HoldsClientFrame = Hello | Hold | Redeliver | Close
 TransactionClientFrame = Hello | BeginTransaction | EndTransaction | Close

@@ -5,7 +5,9 @@ from typing import Annotated, Literal
 import msgspec
 
 from scalable.domain.errors import FrameInvalid, FrameUnknownType
+from scalable.domain.keyspace import MAX_HASH
 from scalable.domain.producers import DeduplicationExpiry
+from scalable.domain.subscriptions.key_ranges import ALL_HASHES, Hashes
 
 # Base classes and encoding
 #
@@ -15,6 +17,8 @@ from scalable.domain.producers import DeduplicationExpiry
 MAX_BIGINT = 2**63 - 1
 
 Number = Annotated[int, msgspec.Meta(ge=0, le=MAX_BIGINT)]
+BucketHash = Annotated[int, msgspec.Meta(ge=0, le=MAX_HASH)]
+HashBounds = tuple[BucketHash, BucketHash]
 
 
 class Frame(msgspec.Struct, forbid_unknown_fields=True, tag_field="type", frozen=True, kw_only=True):
@@ -125,7 +129,7 @@ class Welcome(ServerSent, frozen=True, tag="welcome"):
 class ErrorFrame(ServerSent, frozen=True, tag="error"):
     """An error from the server, which may close the socket afterwards.
 
-    `segment_id`, `bucket` and `generation` limit the error to one ownership of a segment. `request_id`
+    `segment_id`, `hashes` and `generation` limit the error to one ownership of a key range. `request_id`
     identifies the request that failed.
     """
 
@@ -134,7 +138,7 @@ class ErrorFrame(ServerSent, frozen=True, tag="error"):
     fields: dict[str, object] = {}
     hint: str = ""
     segment_id: int | None = None
-    bucket: int = 0
+    hashes: Hashes = ALL_HASHES
     request_id: int | None = None
     generation: int | None = None
 

@@ -1,29 +1,32 @@
-"""Frames of the consume socket, which delivers the segments that a consumer owns.
+"""Frames of the consume socket, which delivers the key ranges that a consumer owns.
 
-`bucket` is the entry bucket index on a key-shared subscription, and 0 otherwise. Server frames carry the
-ownership `generation`, so a client that already has a newer assignment can discard them.
+`segment_id` and `hashes` name a key range. If it has been divided, a request applies to the parts that still
+have its `generation`, and the responses repeat its `hashes`. Server frames carry the generation too, so a
+client that already has a newer assignment can discard them.
 """
 
 from typing import Annotated
 
 import msgspec
 
-from scalable.wire.frames.base import Frame, Number, ServerSent
+from scalable.domain.subscriptions.key_ranges import ALL_HASHES, Hashes
+from scalable.wire.frames.base import BucketHash, Frame, HashBounds, Number, ServerSent
 
 MAX_ACK_RANGES = 1_000
 MAX_GROUPED_FRAMES = 256
+MAX_ISOLATED_HASHES = 256
 
 
 class Attach(Frame, frozen=True, tag="attach"):
-    """Client request to deliver up to `permits` messages from a segment, starting at the cursor.
+    """Client request to deliver up to `permits` messages of a key range.
 
-    A member of a CHECKPOINT group sets the starting `position` itself.
+    Delivery starts at `position`, or else at the cursor. It leaves out acknowledged messages.
     """
 
     segment_id: Number
     generation: Number
     permits: Number
-    bucket: Number = 0
+    hashes: HashBounds = ALL_HASHES
     position: Number | None = None
 
 
@@ -31,14 +34,14 @@ class Detach(Frame, frozen=True, tag="detach"):
     """Client request to stop delivering a segment. The server sends `detached` after the last delivery."""
 
     segment_id: Number
-    bucket: Number = 0
+    hashes: HashBounds = ALL_HASHES
 
 
 class Detached(ServerSent, frozen=True, tag="detached"):
     """Confirmation that delivery has stopped. `generation` is 0 if the segment was not attached."""
 
     segment_id: int
-    bucket: int = 0
+    hashes: Hashes = ALL_HASHES
     generation: int = 0
 
 
@@ -47,7 +50,7 @@ class Flow(Frame, frozen=True, tag="flow"):
 
     segment_id: Number
     permits: Number
-    bucket: Number = 0
+    hashes: HashBounds = ALL_HASHES
 
 
 class Window(Frame, frozen=True, tag="window"):
@@ -63,31 +66,38 @@ class Window(Frame, frozen=True, tag="window"):
 class Ack(Frame, frozen=True, tag="ack"):
     """Cumulative acknowledgement of all messages below `position`.
 
-    On a key-shared subscription, `ranges` also acknowledges individual [first, end) offset ranges.
+    `ranges` also acknowledges individual [first, end) offset ranges.
     """
 
     segment_id: Number
     generation: Number
     position: Number
-    bucket: Number = 0
+    hashes: HashBounds = ALL_HASHES
     ranges: Annotated[list[tuple[Number, Number]], msgspec.Meta(max_length=MAX_ACK_RANGES)] = []
 
 
 class Acked(ServerSent, frozen=True, tag="acked"):
-    """Confirmation that all messages below `position` and within `ranges` are durably acknowledged.
-
-    On a key-shared subscription, the server also sends this frame after each attach and before the first
-    delivery, so that the client can drop messages that were already processed.
-    """
+    """Confirmation that all messages below `position` and within `ranges` are durably acknowledged."""
 
     segment_id: int
     position: int
-    bucket: int = 0
+    hashes: Hashes = ALL_HASHES
     ranges: list[tuple[int, int]] = []
     generation: int = 0
 
 
-Request = Attach | Detach | Flow | Window | Ack
+class Isolate(Frame, frozen=True, tag="isolate"):
+    """Client request to give each of the `stuck` bucket hashes a key range of its own.
+
+    The result is a new assignment. Nothing happens on an exclusive subscription, or at the limit of ranges.
+    """
+
+    segment_id: Number
+    generation: Number
+    stuck: Annotated[list[BucketHash], msgspec.Meta(max_length=MAX_ISOLATED_HASHES)]
+
+
+Request = Attach | Detach | Flow | Window | Ack | Isolate
 
 
 class Requests(Frame, frozen=True, tag="requests"):
@@ -103,14 +113,14 @@ class Confirmations(ServerSent, frozen=True, tag="confirmations"):
 
 
 class Skipped(ServerSent, frozen=True, tag="skipped"):
-    """Notification that this segment or entry bucket has no undelivered messages below `position`.
+    """Notification that this key range has no undelivered messages below `position`.
 
     The last `aborted` offsets below it belong to aborted transactions.
     """
 
     segment_id: int
-    bucket: int
     position: int
+    hashes: Hashes = ALL_HASHES
     generation: int = 0
     aborted: int = 0
 
@@ -120,7 +130,7 @@ class EndOfSegment(ServerSent, frozen=True, tag="end_of_segment"):
 
     segment_id: int
     end_offset: int
-    bucket: int = 0
+    hashes: Hashes = ALL_HASHES
     generation: int = 0
 
 

@@ -5,7 +5,8 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from scalable.wire.frames.base import Frame, Number, ServerSent
+from scalable.domain.subscriptions.key_ranges import ALL_HASHES, Hashes
+from scalable.wire.frames.base import Frame, HashBounds, Number, ServerSent
 from scalable.wire.load import TimeMs
 
 SegmentIdText = Annotated[str, msgspec.Meta(pattern=r"^(0|[1-9][0-9]{0,18})\Z")]
@@ -28,7 +29,7 @@ class Register(Frame, frozen=True, tag="register"):
     """Client request to join the subscription under the consumer name from `hello`.
 
     The start position applies only to a new subscription. Either `start_time_ms` or `checkpoint` can
-    override `initial_position`. For an existing subscription, `kind` and `key_shared` must match. A
+    override `initial_position`. For an existing subscription, `kind` must match. A
     CHECKPOINT group with no members is restored to `checkpoint`.
     """
 
@@ -36,7 +37,8 @@ class Register(Frame, frozen=True, tag="register"):
     start_time_ms: TimeMs | None = None
     checkpoint: CheckpointBody | None = None
     kind: Literal["STREAM", "CHECKPOINT"] = "STREAM"
-    key_shared: bool = False
+    exclusive: bool = False
+    """Create the subscription with exclusive assignment. An existing one must have it."""
     multi_topic: bool = False
     """Balance the subscription together with those of the same name in the namespace."""
     replicated: bool = False
@@ -44,14 +46,14 @@ class Register(Frame, frozen=True, tag="register"):
 
 
 class Released(Frame, frozen=True, tag="released"):
-    """Client notification that it has finished with a segment and the next owner can start.
+    """Client notification that it has finished with a key range. This always ends the generation.
 
     A member of a CHECKPOINT group sets `position` to the offset where the next owner resumes.
     """
 
     segment_id: Number
     generation: Number
-    bucket: Number = 0
+    hashes: HashBounds = ALL_HASHES
     position: Number | None = None
 
 
@@ -107,10 +109,10 @@ class Leave(Frame, frozen=True, tag="leave"):
 
 
 class AssignedSegment(msgspec.Struct, frozen=True, kw_only=True):
-    """A segment or entry bucket that the consumer owns. Acknowledgements must carry its `generation`.
+    """A key range that the consumer owns. Acknowledgements must carry its `generation`.
 
-    On a key-shared subscription, `bucket` is the entry bucket index and `bucket_start`..`bucket_end` is
-    its range of bucket hashes. Otherwise there is a single bucket 0 that covers the full range.
+    `start` and `end` are the segment's hash range, and `hashes` the bucket hashes within it. If `releasing` is
+    set, the client acknowledges what the application has received and then sends `released`.
     """
 
     segment_id: int
@@ -121,20 +123,16 @@ class AssignedSegment(msgspec.Struct, frozen=True, kw_only=True):
     generation: int
     position: int
     url: str
-    bucket: int = 0
-    bucket_start: int = 0
-    bucket_end: int = 65535
+    hashes: Hashes = ALL_HASHES
+    releasing: bool = False
 
 
 class Assignment(ServerSent, frozen=True, tag="assignment"):
-    """The complete set of segments that a consumer owns.
+    """The complete set of key ranges that a consumer owns.
 
     Assignments are ordered by (term, generation, epoch), and clients ignore outdated ones.
 
     Attributes:
-        releasing: The [segment ID, bucket] pairs to hand over. The client acknowledges the delivered
-            messages and then sends `released`.
-        shared_buckets: The [start, end] of every entry bucket, for each segment that has several owners.
         restored: The generation at which a member last moved the group to a checkpoint, or 0. When it
             rises, the client discards its positions.
         subscription_id: The ID to send in `hello` on later connections.
@@ -145,9 +143,7 @@ class Assignment(ServerSent, frozen=True, tag="assignment"):
     epoch: int
     incarnation: int
     segments: list[AssignedSegment]
-    releasing: list[tuple[int, int]]
     standby: bool = False
-    shared_buckets: dict[str, list[tuple[int, int]]] = {}
     restored: int = 0
     subscription_id: int = 0
 

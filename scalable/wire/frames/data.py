@@ -7,6 +7,7 @@ import msgspec
 
 from scalable.domain.errors import FrameInvalid, FrameUnknownType
 from scalable.domain.keyspace import HashRange
+from scalable.domain.subscriptions.key_ranges import ALL_HASHES, Hashes
 from scalable.wire.frames.base import MAX_BIGINT
 
 PUBLISH = 0x01
@@ -24,7 +25,7 @@ _PRODUCER_ID = struct.Struct(">I")
 _PARTS = struct.Struct(f">{PARTS}H")
 PUBLISH_OVERHEAD_BYTES = 1 + _PUBLISH.size + _PARTS.size + TRANSACTION_ID_BYTES + _PRODUCER_ID.size
 """The most that a publish frame adds to the size of each batch."""
-_DELIVERY = struct.Struct(">BHQQQQI")
+_DELIVERY = struct.Struct(">BHHQQQQIII")
 
 
 class Publish(msgspec.Struct, frozen=True):
@@ -47,8 +48,11 @@ class Publish(msgspec.Struct, frozen=True):
 class Delivery(msgspec.Struct, frozen=True):
     """An encoded batch that the server delivers to a consumer.
 
-    The client skips records below `first_offset` and, on a key-shared subscription, records outside
-    `bucket`. If `first_offset` is below `base_offset`, the offsets between them were aborted.
+    The client skips records below `first_offset`. If that is below `base_offset`, the offsets between them
+    were aborted.
+
+    If there are `positions`, `batch` has only those of the stored batch's `stored_count` records. The others
+    are acknowledged or belong to other key ranges. A record's offset is `base_offset` plus its position.
     """
 
     segment_id: int
@@ -56,7 +60,9 @@ class Delivery(msgspec.Struct, frozen=True):
     base_offset: int
     first_offset: int
     batch: bytes
-    bucket: int = 0
+    hashes: Hashes = ALL_HASHES
+    positions: tuple[int, ...] = ()
+    stored_count: int = 0
     timestamp_us: int = 0
     """The stored batch's commit timestamp. It is not encoded."""
 
@@ -130,13 +136,18 @@ def decode_publish(data: bytes) -> list[Publish]:
 def encode_delivery(*deliveries: Delivery) -> bytes:
     """Encode a delivery frame with one entry per batch.
 
-    An entry has kind (u8), bucket (u16), segment ID, generation, base and first offset (u64 each), batch
-    length (u32) and batch.
+    An entry has kind (u8), first and last hash (u16 each), segment ID, generation, base and first offset (u64
+    each), stored count, number of positions and batch length (u32 each), positions (u16 each) and batch.
     """
     parts: list[bytes] = []
     for each in deliveries:
-        location = each.bucket, each.segment_id, each.generation, each.base_offset, each.first_offset
-        parts += _DELIVERY.pack(DELIVERY, *location, len(each.batch)), each.batch
+        location = *each.hashes, each.segment_id, each.generation, each.base_offset, each.first_offset
+        parts.append(
+            _DELIVERY.pack(DELIVERY, *location, each.stored_count, len(each.positions), len(each.batch))
+        )
+        if each.positions:
+            parts.append(struct.pack(f">{len(each.positions)}H", *each.positions))
+        parts.append(each.batch)
     return b"".join(parts)
 
 
@@ -148,13 +159,17 @@ def decode_delivery(data: bytes) -> Deliveries:
         start = end + _DELIVERY.size
         if len(data) < start:
             raise FrameInvalid(problem=f"a delivery must have at least {_DELIVERY.size} bytes")
-        kind, bucket, segment_id, generation, base_offset, first_offset, size = _DELIVERY.unpack_from(
-            data, end
+        kind, low, high, segment_id, generation, base, first, stored_count, selected, size = (
+            _DELIVERY.unpack_from(data, end)
         )
         if kind != DELIVERY:
             raise FrameUnknownType(problem=f"binary frame kind {kind}")
-        end = start + size
+        end = start + 2 * selected + size
         if len(data) < end:
             raise FrameInvalid(problem="a delivered batch is truncated")
-        batches.append(Delivery(segment_id, generation, base_offset, first_offset, data[start:end], bucket))
+        positions = struct.unpack_from(f">{selected}H", data, start) if selected else ()
+        batch = data[end - size : end]
+        batches.append(
+            Delivery(segment_id, generation, base, first, batch, (low, high), positions, stored_count)
+        )
     return Deliveries(batches)

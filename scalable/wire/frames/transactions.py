@@ -4,8 +4,9 @@ from typing import Annotated
 
 import msgspec
 
+from scalable.domain.subscriptions.key_ranges import ALL_HASHES
 from scalable.domain.transactions import TransactionState
-from scalable.wire.frames.base import Frame, Number, ServerSent
+from scalable.wire.frames.base import Frame, HashBounds, Number, ServerSent
 from scalable.wire.frames.queue import MAX_RANGES, Ranges
 
 # The transactions socket
@@ -47,13 +48,13 @@ class TransactionStatus(ServerSent, frozen=True, tag="transaction_status"):
 
 
 class HeldMessages(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_only=True, omit_defaults=True):
-    """Delivered messages of one segment or entry bucket, as ascending [first, end) offset ranges."""
+    """Delivered messages of one key range, as ascending [first, end) offset ranges."""
 
     segment_id: Number
     fence: Number
     """The generation of a stream delivery, or the cursor incarnation of a queue delivery."""
     ranges: Ranges
-    bucket: Number = 0
+    hashes: HashBounds = ALL_HASHES
     position: Number = 0
     """For a cumulative acknowledgement, the commit also acknowledges everything below this offset."""
     acknowledged: Number = 0
@@ -86,8 +87,8 @@ class Hold(Frame, frozen=True, tag="hold", omit_defaults=True):
 class Redeliver(Frame, frozen=True, tag="redeliver"):
     """A stream consumer's request to receive its unacknowledged messages again, under a new generation."""
 
-    cursors: Annotated[list[tuple[Number, Number, Number]], msgspec.Meta(max_length=MAX_RANGES)]
-    """Each entry is a segment id, a bucket and a generation. The server ignores outdated entries."""
+    cursors: Annotated[list[tuple[Number, HashBounds, Number]], msgspec.Meta(max_length=MAX_RANGES)]
+    """Each entry is a segment id, its hashes and a generation. The server ignores outdated entries."""
 
 
 class Accepted(ServerSent, frozen=True, tag="accepted"):

@@ -5,7 +5,8 @@ from __future__ import annotations
 from scalable.client.consumer.stream.receive_queue import OwnedBucket, StreamReceiveQueue
 from scalable.domain.keyspace import bucket_hash, key_hash
 from scalable.domain.segments import equal_splits
-from scalable.domain.subscriptions.assignment import BucketKey, bucket_ranges
+from scalable.domain.subscriptions.assignment import bucket_ranges
+from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.wire.frames import AssignedSegment, Delivery
 from scalable.wire.records.batch import Record, encode_batch
 from scalable.wire.records.slices import slice_batch
@@ -39,6 +40,6 @@ def delivery(owners: str, *, base_offset: int = 0, written: tuple[int, ...] = SP
 def owning(*, position: int = 0) -> tuple[StreamReceiveQueue, OwnedBucket]:
     receive_queue = StreamReceiveQueue(TOPIC, OwnedBucket)
     receive_queue.apply(assignment(bucket(position=position)))
-    segment = receive_queue.owned[BucketKey(0)]
+    segment = receive_queue.owned[KeyRange(0)]
     assert isinstance(segment, OwnedBucket)
     return receive_queue, segment

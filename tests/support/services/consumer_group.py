@@ -5,7 +5,7 @@ from typing import Literal
 
 from django.db import transaction
 
-from scalable.domain.subscriptions.assignment import BucketKey
+from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.metadata import subscriptions, topics
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.services.controller import assignment
@@ -84,12 +84,12 @@ class Group:
         """Return the generation of each segment that the consumer owns."""
         return {owned.name.segment_id: owned.generation for owned in self.view(consumer).segments}
 
-    def units(self, consumer: str) -> dict[BucketKey, int]:
+    def units(self, consumer: str) -> dict[KeyRange, int]:
         """Return the generation of each entry bucket that the consumer owns."""
         owned = self.view(consumer).segments
-        return {BucketKey(segment.name.segment_id, segment.bucket): segment.generation for segment in owned}
+        return {KeyRange(segment.name.segment_id, segment.bucket): segment.generation for segment in owned}
 
-    def bucket_owners(self) -> dict[BucketKey, str]:
+    def bucket_owners(self) -> dict[KeyRange, str]:
         owned = subscriptions.ownerships(self.subscription_id).owned
         return {key: known.owner for key, known in sorted(owned.items()) if known.owner is not None}
 
@@ -154,7 +154,7 @@ class Group:
             reconcile.reconcile_after_seek(locked, segment_ids=set(positions))
 
     def generation(self, segment_id: int, bucket: int = 0) -> int:
-        known = subscriptions.ownership(self.subscription_id, BucketKey(segment_id, bucket))
+        known = subscriptions.ownership(self.subscription_id, KeyRange(segment_id, bucket))
         return 0 if known is None else known.generation
 
     def key(self, segment_id: int) -> SegmentKey:

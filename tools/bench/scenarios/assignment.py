@@ -18,7 +18,8 @@ from scalable.client.connection import Connection, ServiceAddress, open_connecti
 from scalable.domain.keyspace import FULL_RANGE
 from scalable.domain.names import TopicName
 from scalable.domain.operations import Phase
-from scalable.domain.subscriptions.assignment import BucketKey, assign
+from scalable.domain.subscriptions.assignment import assign
+from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.services import limits
 from scalable.services.operations import executor
 from scalable.services.operations import requests as operation_requests
@@ -42,12 +43,12 @@ class Rebalance:
     """A balanced assignment in which `CHANGED` consumers join and half as many leave."""
 
     def __init__(self) -> None:
-        self.keys = [BucketKey(number) for number in Random(10).sample(range(SEGMENTS), SEGMENTS)]
+        self.keys = [KeyRange(number) for number in Random(10).sample(range(SEGMENTS), SEGMENTS)]
         self.order = numpy.array([key.segment_id for key in self.keys])
         names = [f"consumer-{number}" for number in range(CONSUMERS + CHANGED // 2)]
         self.before = assign(self.keys, names[: CONSUMERS - CHANGED // 2], {})
         self.consumers = names[CHANGED // 2 :]
-        self.after: Mapping[BucketKey, str] = {}
+        self.after: Mapping[KeyRange, str] = {}
 
     def assign_ms(self) -> float:
         started_at = time.perf_counter()

@@ -18,7 +18,7 @@ from scalable.api.sessions.transactions import HoldsSession
 from scalable.domain.entries import EntryId, bit_ranges
 from scalable.domain.errors import FeatureUnsupported, ReaderTooSlow, ScalableError, SubscriptionInUse
 from scalable.domain.ranges import Range, merge_ranges
-from scalable.domain.subscriptions.assignment import BucketKey
+from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.domain.transactions import conflict_error
 from scalable.node import memory
 from scalable.node.fairness import TIME_SLICE_SECONDS
@@ -45,7 +45,7 @@ class DeliveredEntry:
     """
 
     id: Id
-    key: BucketKey
+    key: KeyRange
     fence: int
     offsets: Sequence[int]
     messages: int
@@ -347,9 +347,9 @@ class SessionConsumer(Consumer, Generic[S]):
             self._changed.set()
 
 
-def group_ranges(chosen: Selection) -> dict[tuple[BucketKey, int], list[Range]]:
+def group_ranges(chosen: Selection) -> dict[tuple[KeyRange, int], list[Range]]:
     """Return the offsets of pending messages by segment or bucket, and fence."""
-    grouped: dict[tuple[BucketKey, int], list[Range]] = {}
+    grouped: dict[tuple[KeyRange, int], list[Range]] = {}
     for entry, bits in chosen:
         grouped.setdefault((entry.key, entry.fence), []).extend(entry.ranges(bits))
     return {key: list(merge_ranges(ranges)) for key, ranges in grouped.items() if ranges}

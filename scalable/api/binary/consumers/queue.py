@@ -25,7 +25,8 @@ from scalable.api.sessions.queue.session import QueueSession, default_ack_timeou
 from scalable.domain.access import Permission
 from scalable.domain.errors import BatchInvalid, MessageTooLarge, SegmentNotFound
 from scalable.domain.ranges import Range
-from scalable.domain.subscriptions.assignment import BucketKey, SubscriptionType
+from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.node.runtime import node
 from scalable.node.watch.topics import TopicFeed, TopicUpdate, feeds
 from scalable.services.subscriptions import lifecycle as subscriptions
@@ -152,7 +153,7 @@ class QueueConsumer(SessionConsumer[QueueSession]):
                 self.add(
                     DeliveredEntry(
                         id=(ledger_id, entry_id),
-                        key=BucketKey(segment_id),
+                        key=KeyRange(segment_id),
                         fence=fence,
                         offsets=range(first + start, first + end),
                         messages=messages,
@@ -183,7 +184,7 @@ class QueueConsumer(SessionConsumer[QueueSession]):
         for (key, _), ranges in self._take(chosen).items():
             self.request(NegativeAck(segment_id=key.segment_id, ranges=ranges))
 
-    def _take(self, chosen: Selection) -> dict[tuple[BucketKey, int], list[Range]]:
+    def _take(self, chosen: Selection) -> dict[tuple[KeyRange, int], list[Range]]:
         grouped = group_ranges(chosen)
         for entry, bits in chosen:
             self.clear(entry, bits)

@@ -14,7 +14,8 @@ from scalable.api.binary.names import Target
 from scalable.domain.entries import EntryId
 from scalable.domain.errors import ConsumerBusy, ConsumerClosed, FeatureUnsupported
 from scalable.domain.names import TopicName
-from scalable.domain.subscriptions.assignment import BucketKey, SubscriptionType
+from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.domain.transactions import conflict_error
 from scalable.metadata.subscriptions import is_transactional, mark_delivered, mark_transactional
 from scalable.node.notifier import creation_key, notifier
@@ -118,7 +119,7 @@ class SegmentConsumer(StreamConsumer):
 
     @property
     def _cursor(self) -> Cursor | None:
-        return self.cursors.get(BucketKey(self.segment_id or 0))
+        return self.cursors.get(KeyRange(self.segment_id or 0))
 
     # Repeated deliveries
     #
@@ -148,7 +149,7 @@ class SegmentConsumer(StreamConsumer):
             transactions.redeliver_owned,
             subscription=self.session.subscription,
             consumer=self.member_name,
-            generations={BucketKey(self.segment_id or 0): generation},
+            generations={KeyRange(self.segment_id or 0): generation},
         )
 
     # Transactions

@@ -38,7 +38,7 @@ from scalable.domain.errors import (
 )
 from scalable.domain.keyspace import HashRange
 from scalable.domain.ranges import Range
-from scalable.domain.subscriptions.assignment import BucketKey
+from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.node.notifier import notifier, subscription_key
 from scalable.node.runtime import node
@@ -80,7 +80,7 @@ class Cursor:
         parked: The entries that are kept back during a handover.
     """
 
-    key: BucketKey
+    key: KeyRange
     generation: int
     bucket_range: HashRange | None = None
     entries: OrderedDict[int, DeliveredEntry] = field(default_factory=OrderedDict)
@@ -118,7 +118,7 @@ class StreamConsumer(SessionConsumer[StreamSession]):
             self.is_follow_up,
             self.segment_connection,
         )
-        self.cursors: dict[BucketKey, Cursor] = {}
+        self.cursors: dict[KeyRange, Cursor] = {}
         self._hungry: set[Cursor] = set()
         self._releasable: set[Cursor] = set()
         self._has_releasable = asyncio.Event()
@@ -164,7 +164,7 @@ class StreamConsumer(SessionConsumer[StreamSession]):
             if cursor.is_releasing != ownership.in_hand_over:
                 self._set_releasing(cursor, ownership.in_hand_over)
 
-    def _attach(self, key: BucketKey, generation: int) -> Cursor:
+    def _attach(self, key: KeyRange, generation: int) -> Cursor:
         cursor = self.cursors[key] = Cursor(key, generation)
         self._hungry.add(cursor)
         self.request(Attach(segment_id=key.segment_id, bucket=key.bucket, generation=generation, permits=0))
@@ -218,7 +218,7 @@ class StreamConsumer(SessionConsumer[StreamSession]):
                 await node.call(release_owned, subscription_id=subscription_id, releases=releases)
 
     def find_cursor(self, segment_id: int, bucket: int, generation: int | None) -> Cursor | None:
-        cursor = self.cursors.get(BucketKey(segment_id, bucket))
+        cursor = self.cursors.get(KeyRange(segment_id, bucket))
         return cursor if cursor is not None and cursor.generation == generation else None
 
     # The session's output

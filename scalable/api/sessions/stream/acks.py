@@ -11,7 +11,8 @@ from scalable.domain.errors import (
     ScalableError,
 )
 from scalable.domain.ranges import merge_ranges
-from scalable.domain.subscriptions.assignment import BucketKey, SubscriptionType
+from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.node.runtime import node
 from scalable.services.messages import streams
@@ -32,12 +33,12 @@ class OwnershipVerifier:
 
     def __init__(self, subscription: SubscriptionRecord, consumer: str, session_id: str) -> None:
         self.subscription, self.consumer, self._session_id = subscription, consumer, session_id
-        self._verified: dict[BucketKey, int] = {}
+        self._verified: dict[KeyRange, int] = {}
 
-    def is_verified(self, key: BucketKey, generation: int) -> bool:
+    def is_verified(self, key: KeyRange, generation: int) -> bool:
         return self._verified.get(key) == generation
 
-    def forget(self, key: BucketKey) -> None:
+    def forget(self, key: KeyRange) -> None:
         self._verified.pop(key, None)
 
     async def verify(self, claims: Sequence[OwnershipClaim]) -> Sequence[ReadPosition | ScalableError]:
@@ -90,7 +91,7 @@ class Acknowledgements:
     ) -> None:
         self._subscription, self._ownership = ownership.subscription, ownership
         self._push, self._reject = push, send_error
-        self._waiting: dict[BucketKey, Ack] = {}
+        self._waiting: dict[KeyRange, Ack] = {}
         self._has_pending = asyncio.Event()
         self._writing = asyncio.Lock()
 
@@ -100,7 +101,7 @@ class Acknowledgements:
             raise FrameInvalid(problem="a CHECKPOINT group must commit checkpoints instead of acknowledging")
         if ack.ranges and not self._subscription.key_shared:
             raise FrameInvalid(problem="this subscription only supports cumulative acknowledgements")
-        key = BucketKey(ack.segment_id, ack.bucket)
+        key = KeyRange(ack.segment_id, ack.bucket)
         if not self._has_capacity(key):
             await self.flush()
         previous = self._waiting.get(key)
@@ -109,7 +110,7 @@ class Acknowledgements:
         self._waiting[key] = ack
         self._has_pending.set()
 
-    def _has_capacity(self, key: BucketKey) -> bool:
+    def _has_capacity(self, key: KeyRange) -> bool:
         previous = self._waiting.get(key)
         if previous is None:
             return len(self._waiting) < MAX_WAITING_ACKS
@@ -139,7 +140,7 @@ class Acknowledgements:
         confirmed = []
         for ack, outcome in zip(acks, outcomes, strict=True):
             if isinstance(outcome, ScalableError):
-                self._ownership.forget(BucketKey(ack.segment_id, ack.bucket))
+                self._ownership.forget(KeyRange(ack.segment_id, ack.bucket))
                 self._reject(ack, outcome)
             else:
                 confirmed.append(_confirmation(ack, outcome))
@@ -150,7 +151,7 @@ class Acknowledgements:
         """Return the acknowledgements for segments that the consumer owns, and reject the others."""
         owned, unverified = [], {}
         for ack in acks:
-            key = BucketKey(ack.segment_id, ack.bucket)
+            key = KeyRange(ack.segment_id, ack.bucket)
             if self._ownership.is_verified(key, ack.generation):
                 owned.append(ack)
             else:

@@ -16,7 +16,7 @@ from scalable.api.sessions.window import SendWindow
 from scalable.domain.errors import BatchInvalid, ScalableError
 from scalable.domain.keyspace import HashRange
 from scalable.domain.names import TopicName
-from scalable.domain.subscriptions.assignment import BucketKey
+from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.node import memory
 from scalable.node.delivery import DeliveryStages, PageRead, Sent
 from scalable.node.tail_cache import tail_cache
@@ -44,7 +44,7 @@ class SegmentReader:
     """
 
     def __init__(self, attach: Attach, on_ready: Callable[["SegmentReader"], None]) -> None:
-        self.key = BucketKey(attach.segment_id, attach.bucket)
+        self.key = KeyRange(attach.segment_id, attach.bucket)
         self.generation = attach.generation
         self.requested_offset = attach.position
         self.permits = 0
@@ -185,7 +185,7 @@ class Dispatcher:
         sink: StreamSink,
         on_error: Callable[[SegmentReader, ScalableError], None],
     ) -> None:
-        self.readers: dict[BucketKey, SegmentReader] = {}
+        self.readers: dict[KeyRange, SegmentReader] = {}
         self.window = SendWindow()
         self._topic, self._incarnation = topic, ownership.subscription.incarnation
         self._ownership, self._sink, self._on_error = ownership, sink, on_error
@@ -211,7 +211,7 @@ class Dispatcher:
         self._has_starting.set()
         return reader
 
-    def detach(self, key: BucketKey) -> SegmentReader | None:
+    def detach(self, key: KeyRange) -> SegmentReader | None:
         """Stop a reader and return it. The dispatcher queues no further frames for it."""
         reader = self.readers.pop(key, None)
         if reader is not None:

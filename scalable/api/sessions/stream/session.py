@@ -18,7 +18,7 @@ from scalable.domain.errors import (
     TopicDeleted,
 )
 from scalable.domain.names import validate_part
-from scalable.domain.subscriptions.assignment import BucketKey
+from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.node.notifier import notifier, subscription_key
 from scalable.node.runtime import node
@@ -74,7 +74,7 @@ class StreamSession(SubscriptionSession):
             self.spawn(self._dispatcher.report_skipped())
 
     @property
-    def readers(self) -> Mapping[BucketKey, SegmentReader]:
+    def readers(self) -> Mapping[KeyRange, SegmentReader]:
         return self._dispatcher.readers
 
     async def flush(self) -> None:
@@ -100,10 +100,10 @@ class StreamSession(SubscriptionSession):
                 # Send no `detached` for a replaced reader: the client would apply it to the new one.
                 self._grant(self._dispatcher.attach(frame), frame.permits)
             case Detach():
-                self._detach(BucketKey(frame.segment_id, frame.bucket))
+                self._detach(KeyRange(frame.segment_id, frame.bucket))
 
     def _flow(self, frame: Flow) -> None:
-        reader = self._dispatcher.readers.get(BucketKey(frame.segment_id, frame.bucket))
+        reader = self._dispatcher.readers.get(KeyRange(frame.segment_id, frame.bucket))
         if reader is not None:  # The segment may have been detached while the frame was in flight.
             self._grant(reader, frame.permits)
 
@@ -112,7 +112,7 @@ class StreamSession(SubscriptionSession):
             raise PermitsExceeded(limit=settings.SCALABLE_CONSUME_MAX_PERMITS)
         reader.grant(permits)
 
-    def _detach(self, key: BucketKey) -> None:
+    def _detach(self, key: KeyRange) -> None:
         reader = self._dispatcher.detach(key)
         self.sink.push(_detached(key, 0 if reader is None else reader.generation))
 
@@ -153,23 +153,23 @@ class StreamSession(SubscriptionSession):
             self.sink.push(_detached(key, generation))
 
     def _reject_ack(self, ack: Ack, error: ScalableError) -> None:
-        reader = self._dispatcher.readers.get(BucketKey(ack.segment_id, ack.bucket))
+        reader = self._dispatcher.readers.get(KeyRange(ack.segment_id, ack.bucket))
         lost = isinstance(error, GenerationSuperseded | SegmentNotOwned)
         if lost and reader is not None and reader.generation == ack.generation:
             self._detach_with_error(reader, error)
         else:
-            self._reject(error, BucketKey(ack.segment_id, ack.bucket), ack.generation)
+            self._reject(error, KeyRange(ack.segment_id, ack.bucket), ack.generation)
 
-    def _reject(self, error: ScalableError, key: BucketKey, generation: int) -> None:
+    def _reject(self, error: ScalableError, key: KeyRange, generation: int) -> None:
         self.sink.push(_bucket_error(error, key, generation))
         if isinstance(error, SessionSuperseded):
             self.sink.end(error)
 
 
-def _bucket_error(error: ScalableError, key: BucketKey, generation: int) -> ErrorFrame:
+def _bucket_error(error: ScalableError, key: KeyRange, generation: int) -> ErrorFrame:
     frame = error_frame(error, segment_id=key.segment_id, bucket=key.bucket)
     return msgspec.structs.replace(frame, generation=generation)
 
 
-def _detached(key: BucketKey, generation: int) -> Detached:
+def _detached(key: KeyRange, generation: int) -> Detached:
     return Detached(segment_id=key.segment_id, bucket=key.bucket, generation=generation)

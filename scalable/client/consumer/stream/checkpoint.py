@@ -37,8 +37,8 @@ from scalable.client.serializers import ReceivedT, Serializer
 from scalable.client.transactions.work import current_caller
 from scalable.domain.errors import CheckpointSuperseded, ConsumerStalled
 from scalable.domain.names import TopicName
-from scalable.domain.subscriptions.assignment import BucketKey
 from scalable.domain.subscriptions.checkpoint import Checkpoint, Skipped
+from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.wire.frames import (
     AssignedSegment,
     Assignment,
@@ -377,7 +377,7 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
 
     def _finish_processed(self, keep: Collection[int] = ()) -> None:
         """Finish the segments that the application has passed. It is still processing those in `keep`."""
-        segments = [*self._ended, *map(self._receive_queue.owned.get, map(BucketKey, self._processing))]
+        segments = [*self._ended, *map(self._receive_queue.owned.get, map(KeyRange, self._processing))]
         self._ended.clear()
         self._processing.clear()
         for segment in segments:

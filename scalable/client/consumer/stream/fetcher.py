@@ -31,7 +31,7 @@ from scalable.domain.errors import (
     SessionSuperseded,
     StoredBatchLost,
 )
-from scalable.domain.subscriptions.assignment import BucketKey
+from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.wire.frames import (
     Ack,
     Acked,
@@ -137,9 +137,9 @@ class StreamFetcher:
         self._wake = asyncio.Event()
         self._backoff = Backoff()
         self._window = ReceiveWindow(prefetch, 0)
-        self._attachments: dict[BucketKey, OwnedSegment] = {}
+        self._attachments: dict[KeyRange, OwnedSegment] = {}
         """Segments for which `attach` was sent and `detached` has not arrived."""
-        self._detaching: set[BucketKey] = set()
+        self._detaching: set[KeyRange] = set()
         """Attachments for which `detach` was sent."""
 
     @property
@@ -332,12 +332,12 @@ class StreamFetcher:
 
     def _on_delivery(self, delivery: Delivery) -> None:
         self._window.on_delivery(delivery.batch)
-        segment = self._receive_queue.owned.get(BucketKey(delivery.segment_id, delivery.bucket))
+        segment = self._receive_queue.owned.get(KeyRange(delivery.segment_id, delivery.bucket))
         if segment is not None and self._accepts_deliveries(segment):
             self._receive_queue.deliver(delivery)
 
     def _on_segment_update(self, frame: Acked | Detached | Skipped | EndOfSegment) -> None:
-        key = BucketKey(frame.segment_id, frame.bucket)
+        key = KeyRange(frame.segment_id, frame.bucket)
         segment = self._receive_queue.owned.get(key)
         accepted = segment is not None and self._accepts_deliveries(segment)
         if isinstance(frame, Detached):
@@ -357,7 +357,7 @@ class StreamFetcher:
                 segment.end_at(frame.end_offset)
         self._receive_queue.check_releasable(segment)
 
-    def _end_attachment(self, key: BucketKey, generation: int) -> None:
+    def _end_attachment(self, key: KeyRange, generation: int) -> None:
         attached = self._attachments.get(key)
         if attached is not None and attached.generation == generation:
             del self._attachments[key]
@@ -370,7 +370,7 @@ class StreamFetcher:
         if isinstance(error, SessionSuperseded):
             self._receive_queue.discard_all()
             raise error
-        key = None if frame.segment_id is None else BucketKey(frame.segment_id, frame.bucket)
+        key = None if frame.segment_id is None else KeyRange(frame.segment_id, frame.bucket)
         segment = None if key is None else self._receive_queue.owned.get(key)
         if segment is None or frame.generation not in (None, segment.generation):
             # Errors about an earlier generation are normal during a handover.

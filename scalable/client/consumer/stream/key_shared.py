@@ -9,7 +9,7 @@ from scalable.client.consumer.stream.consumer import BaseStreamConsumer
 from scalable.client.consumer.stream.receive_queue import OwnedBucket, StreamReceiveQueue
 from scalable.client.serializers import ReceivedT
 from scalable.client.transactions.work import BaseTransaction, work_of
-from scalable.domain.subscriptions.assignment import BucketKey
+from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.wire.frames import Register
 
 
@@ -43,7 +43,7 @@ class AsyncKeySharedConsumer(BaseStreamConsumer[ReceivedT]):
         return True
 
     @property
-    def owned_buckets(self) -> tuple[BucketKey, ...]:
+    def owned_buckets(self) -> tuple[KeyRange, ...]:
         """The assigned entry buckets, as (segment id, bucket index) pairs."""
         return tuple(sorted(self._receive_queue.owned))
 

@@ -14,7 +14,7 @@ from scalable.client.consumer.message import Message
 from scalable.client.producer.batches import MessageId
 from scalable.domain.keyspace import HashRange
 from scalable.domain.names import TopicName
-from scalable.domain.subscriptions.assignment import BucketKey
+from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.wire.frames import Ack, Acked, AssignedSegment, Assignment, Delivery
 from scalable.wire.frames.consume import MAX_ACK_RANGES
 from scalable.wire.records.batch import (
@@ -50,7 +50,7 @@ class OwnedSegment:
 
     def __init__(self, assigned: AssignedSegment) -> None:
         self.assigned = assigned
-        self.key = BucketKey(assigned.segment_id, assigned.bucket)
+        self.key = KeyRange(assigned.segment_id, assigned.bucket)
         self.segment_id, self.generation = assigned.segment_id, assigned.generation
         self.sender: Sender | None = None
         self.received = self.consumed = self.acknowledged = self.sent = assigned.position
@@ -321,8 +321,8 @@ class StreamReceiveQueue:
         self.restored = 0
         self._rotation: deque[OwnedSegment] = deque()
         """The segments that have buffered messages, in round-robin order."""
-        self._releasable: dict[BucketKey, OwnedSegment] = {}
-        self.owned: dict[BucketKey, OwnedSegment] = {}
+        self._releasable: dict[KeyRange, OwnedSegment] = {}
+        self.owned: dict[KeyRange, OwnedSegment] = {}
         self.standby = False
         self._by_pair = cast("Mapping[tuple[int, int], OwnedSegment]", self.owned)
         """`owned`, for lookups by a plain tuple, which is much cheaper to build."""
@@ -336,8 +336,8 @@ class StreamReceiveQueue:
             return False
         self._order, self.standby = order, assignment.standby
         self.restored = assignment.restored
-        assigned_keys = {BucketKey(assigned.segment_id, assigned.bucket) for assigned in assignment.segments}
-        releasing = {BucketKey(*key) for key in assignment.releasing}
+        assigned_keys = {KeyRange(assigned.segment_id, assigned.bucket) for assigned in assignment.segments}
+        releasing = {KeyRange(*key) for key in assignment.releasing}
         for key in self.owned.keys() - assigned_keys - releasing:
             self.discard(key)
         for assigned in assignment.segments:
@@ -354,7 +354,7 @@ class StreamReceiveQueue:
         return self._order[1]
 
     def _own(self, assigned: AssignedSegment) -> None:
-        key = BucketKey(assigned.segment_id, assigned.bucket)
+        key = KeyRange(assigned.segment_id, assigned.bucket)
         segment = self.owned.get(key)
         if segment is None or segment.generation != assigned.generation:
             self.discard(key)
@@ -366,7 +366,7 @@ class StreamReceiveQueue:
             # If a handover was in progress, it has been cancelled.
             segment.releasing = segment.suspended = False
 
-    def discard(self, key: BucketKey) -> None:
+    def discard(self, key: KeyRange) -> None:
         """Drop a segment or bucket and its buffered messages."""
         if (segment := self.owned.pop(key, None)) is not None:
             self._drop_buffered(segment)

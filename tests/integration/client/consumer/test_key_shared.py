@@ -10,7 +10,7 @@ import pytest
 
 from launch.processes.process import ManagedProcess
 from scalable.client import Admin, AsyncKeySharedConsumer, AsyncProducer, Message
-from scalable.domain.subscriptions.assignment import BucketKey
+from scalable.domain.subscriptions.key_ranges import KeyRange
 from tests.support.client.proxy import crashing
 from tests.support.client.streams import fill
 from tests.support.processes import LiveNode, ProcessFactory
@@ -91,7 +91,7 @@ async def test_consumers_share_segment_by_entry_bucket(live_node: LiveNode, topi
 async def test_surplus_consumers_stand_by(live_node: LiveNode, admin: Admin, topic: str) -> None:
     """With four buckets, the fifth consumer is idle."""
     async with make_consumer(live_node, topic, "c0") as first:
-        assert first.owned_buckets == tuple(BucketKey(0, bucket) for bucket in range(4))
+        assert first.owned_buckets == tuple(KeyRange(0, bucket) for bucket in range(4))
         others = [make_consumer(live_node, topic, f"c{number}") for number in range(1, 5)]
         for other in others:
             await other.start()
@@ -111,7 +111,7 @@ async def test_single_bucket_segment_has_one_consumer(
         await fill(live_node, topic, 0, 100)
         received = [await a.receive(timeout_seconds=TIMEOUT_SECONDS) for _ in range(100)]
         assert [int(message.value) for message in received] == list(range(100))
-        assert (a.owned_buckets, b.owned_buckets, b.standby) == ((BucketKey(1, 0),), (), True)
+        assert (a.owned_buckets, b.owned_buckets, b.standby) == ((KeyRange(1, 0),), (), True)
 
 
 @pytest.mark.slow

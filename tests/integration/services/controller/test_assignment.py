@@ -8,7 +8,8 @@ from django.db import connections, transaction
 
 from scalable.domain.errors import GenerationSuperseded, KeySharingMismatch, SegmentNotOwned
 from scalable.domain.operations import OperationKind
-from scalable.domain.subscriptions.assignment import BucketKey, SubscriptionType
+from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.metadata import subscriptions as subscription_metadata
 from scalable.models import Topic
 from scalable.services.controller import assignment
@@ -249,7 +250,7 @@ def test_child_bucket_stays_with_parent_bucket_owner() -> None:
     drive(request(OperationKind.REBUCKET, topic))
     after = group.bucket_owners()
     assert {key.segment_id for key in after} == {1}
-    kept = sum(after[key] == owners[BucketKey(0, key.bucket // 2)] for key in after)
+    kept = sum(after[key] == owners[KeyRange(0, key.bucket // 2)] for key in after)
     assert kept == len(after) == 8
 
 
@@ -284,7 +285,7 @@ def test_stats_show_owners_and_blocked_segments() -> None:
     split(topic)
     seen = membership(subscription_id=group.subscription_id)
     assert [consumer.name for consumer in seen.consumers] == ["a", "b"]
-    assert [(unit.key, unit.owner) for unit in seen.units] == [(BucketKey(0), "a")]
+    assert [(unit.key, unit.owner) for unit in seen.units] == [(KeyRange(0), "a")]
     assert seen.waits == {1: (0,), 2: (0,)}
     assert (seen.is_standby("a"), seen.is_standby("b")) == (False, True)
     assert (seen.term, seen.leader_url) == (group.leader.term, "http://node")
@@ -334,7 +335,7 @@ def test_consumption_continues_without_a_leader() -> None:
     append(topic, 0, "only")
     controller.remove_node(node_id=group.leader.node_id)
     split(topic)
-    claim = subscriptions.OwnershipClaim(BucketKey(0), group.generation(0))
+    claim = subscriptions.OwnershipClaim(KeyRange(0), group.generation(0))
     (start,) = subscriptions.verify_ownership(subscription=group.subscription, consumer="a", claims=[claim])
     assert isinstance(start, subscriptions.ReadPosition)
     assert start.position == 0

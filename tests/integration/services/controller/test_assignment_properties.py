@@ -8,7 +8,8 @@ from pytest_django import Settings
 
 from scalable.domain.errors import GenerationSuperseded, SegmentNotOwned
 from scalable.domain.operations import Outcome
-from scalable.domain.subscriptions.assignment import BucketKey, assignable, assignment_units
+from scalable.domain.subscriptions.assignment import assignable, assignment_units
+from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.metadata import subscriptions
 from scalable.models import Assignment
 from scalable.services.operations import requests as operation_requests
@@ -29,7 +30,7 @@ class Simulation:
         self.key_shared = seed % 2 == 1
         self.topic = make_topic(segments=2)
         self.group = Group(self.topic, key_shared=self.key_shared)
-        self.former: dict[BucketKey, int] = {}
+        self.former: dict[KeyRange, int] = {}
         self.done: Counter[str] = Counter()
 
     def step(self, number: int) -> None:

@@ -15,8 +15,9 @@ from scalable.domain.errors import (
     TermSuperseded,
 )
 from scalable.domain.operations import OperationKind
-from scalable.domain.subscriptions.assignment import BucketKey, SubscriptionType
+from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.checkpoint import Checkpoint, Skipped
+from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.metadata import subscriptions as subscription_metadata
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.services import retention
@@ -323,7 +324,7 @@ def test_unknown_segment_is_rejected() -> None:
 def test_reader_defaults_to_released_position() -> None:
     group = split_group()
     group.release("a", 0, position=2)
-    claim = subscriptions.OwnershipClaim(BucketKey(0), group.generation(0))
+    claim = subscriptions.OwnershipClaim(KeyRange(0), group.generation(0))
     (start,) = subscriptions.verify_ownership(subscription=group.subscription, consumer="a", claims=[claim])
     assert isinstance(start, subscriptions.ReadPosition)
     assert start.position == 2

@@ -5,7 +5,8 @@ from django.db import connection
 from django.test.utils import CaptureQueriesContext
 
 from scalable.domain.operations import OperationKind
-from scalable.domain.subscriptions.assignment import BucketKey, SubscriptionType
+from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.metadata import subscriptions as subscription_metadata
 from scalable.services.controller import sessions as controller
 from scalable.services.controller.sessions import Leader
@@ -27,7 +28,7 @@ def subscribe(leader: Leader, name: str, *consumers: str, key_shared: bool = Fal
     return found.subscription_id
 
 
-def owners(subscription_id: int) -> dict[BucketKey, str]:
+def owners(subscription_id: int) -> dict[KeyRange, str]:
     owned = subscription_metadata.ownerships(subscription_id).owned
     return {key: known.owner for key, known in owned.items() if known.owner is not None}
 
@@ -50,10 +51,10 @@ def test_result_is_independent_of_batch_size(monkeypatch: pytest.MonkeyPatch, ba
     }
     drive(request(OperationKind.SPLIT, topic))
     children = [segment.segment_id for segment in read_layout(topic).active]
-    assert owners(behind) == {BucketKey(0): "a"}
+    assert owners(behind) == {KeyRange(0): "a"}
     assert subscription_metadata.lock(behind).generation == before[behind]
     for name, key in done.items():
-        assert owners(key) == {BucketKey(child): name[at % len(name)] for at, child in enumerate(children)}
+        assert owners(key) == {KeyRange(child): name[at % len(name)] for at, child in enumerate(children)}
         assert subscription_metadata.lock(key).generation == before[key] + 1
     assert set(owners(shared).values()) == {"f"}
     assert {key.segment_id for key in owners(shared)} == set(children)

@@ -13,8 +13,8 @@ from scalable.client.consumer.base import Prefetch
 from scalable.client.consumer.stream.fetcher import NodeRoute, StreamFetcher
 from scalable.client.consumer.stream.receive_queue import StreamReceiveQueue
 from scalable.domain.errors import GenerationSuperseded
-from scalable.domain.subscriptions.assignment import BucketKey
 from scalable.domain.subscriptions.checkpoint import Skipped
+from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.wire.frames import (
     Assignment,
     Commit,
@@ -148,7 +148,7 @@ async def test_finished_segment_is_not_checked_for_pruning() -> None:
     member, connection = OfflineConsumer(), RecordingConnection()
     member.feed(with_segment(1))
     member.receive_queue.deliver(delivery(0, 3, skip_to=2))
-    member.receive_queue.owned[BucketKey(0)].end_at(3)
+    member.receive_queue.owned[KeyRange(0)].end_at(3)
     assert member.drain() == [2]
     await member._release_segments(connection)  # type: ignore[arg-type]
     member.feed(without_segment(2))
@@ -178,7 +178,7 @@ async def test_batch_counts_as_processed_only_at_the_next_call() -> None:
     member.feed(assignment(assigned(0), assigned(1)))
     for segment_id in (0, 1):
         member.receive_queue.deliver(delivery(0, 3, segment_id=segment_id))
-    member.receive_queue.owned[BucketKey(0)].end_at(3)
+    member.receive_queue.owned[KeyRange(0)].end_at(3)
     assert len(await member.receive_batch(100)) == 6
     processed = member._processed_checkpoint()
     assert processed is not None

@@ -26,7 +26,7 @@ from scalable.domain.errors import (
     SegmentNotFound,
     SegmentNotOwned,
 )
-from scalable.domain.subscriptions.assignment import BucketKey
+from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.wire.frames import (
     Ack,
     AssignedSegment,
@@ -77,7 +77,7 @@ class Consumer:
 
     async def until_received(self, position: int) -> None:
         async with asyncio.timeout(TIMEOUT_SECONDS):
-            while self.receive_queue.owned[BucketKey(0)].received < position:
+            while self.receive_queue.owned[KeyRange(0)].received < position:
                 self._changed.clear()
                 await self._changed.wait()
 

@@ -17,7 +17,7 @@ from scalable.client.consumer.stream.checkpoint import CheckpointSegment
 from scalable.client.consumer.stream.fetcher import NodeRoute, StreamFetcher
 from scalable.client.consumer.stream.receive_queue import OwnedBucket, OwnedSegment, StreamReceiveQueue
 from scalable.domain.errors import Internal
-from scalable.domain.subscriptions.assignment import BucketKey
+from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.wire.frames import (
     Ack,
     AssignedSegment,
@@ -71,7 +71,7 @@ class TwoNodeConsumer:
 
     async def until(self, predicate: Callable[[OwnedSegment], bool]) -> None:
         async with asyncio.timeout(TIMEOUT_SECONDS):
-            while not predicate(self.receive_queue.owned[BucketKey(0)]):
+            while not predicate(self.receive_queue.owned[KeyRange(0)]):
                 self._changed.clear()
                 await self._changed.wait()
 
@@ -173,4 +173,4 @@ async def test_old_nodes_error_does_not_suspend_segment() -> None:
         consumer.receive_queue.acknowledge(0, 1)
         consumer.fetchers[1].wake()
         assert await other.receive() == Ack(segment_id=0, generation=1, position=1)
-        assert not consumer.receive_queue.owned[BucketKey(0)].suspended
+        assert not consumer.receive_queue.owned[KeyRange(0)].suspended

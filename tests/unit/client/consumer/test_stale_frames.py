@@ -19,7 +19,7 @@ from scalable.client.consumer.stream.checkpoint import CheckpointSegment
 from scalable.client.consumer.stream.fetcher import NodeRoute, StreamFetcher
 from scalable.client.consumer.stream.receive_queue import OwnedBucket, OwnedSegment, StreamReceiveQueue
 from scalable.domain.errors import GenerationSuperseded, Internal, ScalableError, SegmentNotOwned
-from scalable.domain.subscriptions.assignment import BucketKey
+from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.wire.frames import Acked, AssignedSegment, Detached, EndOfSegment, ErrorFrame, Skipped
 from tests.support.client.stream_frames import TOPIC, assigned, assignment, delivery, offsets, take
 
@@ -65,7 +65,7 @@ async def test_stale_frames_are_ignored(
     receive_queue.deliver(delivery(0, 5))
     assert offsets(take(receive_queue)) == [0, 1, 2, 3, 4]
     receive_queue.apply(assignment(assigned(0, generation=2), generation=2))  # a seek to the beginning
-    segment = receive_queue.owned[BucketKey(0)]
+    segment = receive_queue.owned[KeyRange(0)]
     segment.attached = True
     fetcher._attachments[segment.key] = segment
 
@@ -74,7 +74,7 @@ async def test_stale_frames_are_ignored(
     else:
         fetcher._on_segment_update(late)
 
-    assert (receive_queue.owned[BucketKey(0)] is segment, segment.attached, segment.suspended) == (
+    assert (receive_queue.owned[KeyRange(0)] is segment, segment.attached, segment.suspended) == (
         True,
         True,
         False,

@@ -5,8 +5,8 @@ from __future__ import annotations
 from scalable.client.consumer.message import Message
 from scalable.client.consumer.stream.checkpoint import CheckpointSegment
 from scalable.client.consumer.stream.receive_queue import OwnedSegment, StreamReceiveQueue
-from scalable.domain.subscriptions.assignment import BucketKey
 from scalable.domain.subscriptions.checkpoint import Skipped
+from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.wire.frames import Acked
 from tests.support.client.stream_frames import TOPIC, assigned, assignment, delivery, offsets, owning, take
 
@@ -26,7 +26,7 @@ def test_redelivery_after_reconnect_is_deduplicated() -> None:
     receive_queue = owning(assigned(0))
     receive_queue.deliver(delivery(0, 3))
     first = receive_queue.next_message()
-    receive_queue.owned[BucketKey(0)].on_connection_lost()
+    receive_queue.owned[KeyRange(0)].on_connection_lost()
     receive_queue.deliver(delivery(0, 3))
     receive_queue.deliver(delivery(3, 2))
     assert first is not None
@@ -65,7 +65,7 @@ def test_release_waits_for_durable_acks() -> None:
     receive_queue = owning(assigned(0))
     receive_queue.deliver(delivery(0, 4))
     segment, first, second = (
-        receive_queue.owned[BucketKey(0)],
+        receive_queue.owned[KeyRange(0)],
         receive_queue.next_message(),
         receive_queue.next_message(),
     )
@@ -78,9 +78,9 @@ def test_release_waits_for_durable_acks() -> None:
     assert not segment.may_be_released
     receive_queue.acknowledge(0, 2)
     assert not segment.may_be_released
-    receive_queue.owned[BucketKey(0)].on_acked(Acked(segment_id=0, position=1))
+    receive_queue.owned[KeyRange(0)].on_acked(Acked(segment_id=0, position=1))
     assert not segment.may_be_released
-    receive_queue.owned[BucketKey(0)].on_acked(Acked(segment_id=0, position=2))
+    receive_queue.owned[KeyRange(0)].on_acked(Acked(segment_id=0, position=2))
     assert segment.may_be_released
 
 
@@ -88,7 +88,7 @@ def test_cancelled_handover_skips_nothing() -> None:
     receive_queue = owning(assigned(0))
     receive_queue.deliver(delivery(0, 4))
     assert offsets([message for message in [receive_queue.next_message()] if message]) == [0]
-    segment = receive_queue.owned[BucketKey(0)]
+    segment = receive_queue.owned[KeyRange(0)]
     segment.attached = True
     receive_queue.apply(assignment(assigned(0), generation=2, releasing=(0,)))
     receive_queue.apply(assignment(assigned(0), generation=3))
@@ -104,7 +104,7 @@ def test_ack_is_capped_at_consumed_position() -> None:
     receive_queue.deliver(delivery(0, 4))
     receive_queue.next_message()
     receive_queue.acknowledge(0, 1_000)
-    assert receive_queue.owned[BucketKey(0)].acknowledged == 1
+    assert receive_queue.owned[KeyRange(0)].acknowledged == 1
 
 
 def test_every_permit_is_returned() -> None:
@@ -112,7 +112,7 @@ def test_every_permit_is_returned() -> None:
     receive_queue.deliver(delivery(0, 3))
     receive_queue.deliver(delivery(0, 3))
     take(receive_queue)
-    assert receive_queue.owned[BucketKey(0)].owed_permits == 6
+    assert receive_queue.owned[KeyRange(0)].owed_permits == 6
 
 
 def test_segments_are_read_round_robin() -> None:
@@ -150,11 +150,11 @@ def test_next_message_does_not_scan_idle_segments() -> None:
 
 def test_segment_is_released_once_unless_handover_is_cancelled() -> None:
     receive_queue = owning(assigned(0), assigned(1), assigned(2))
-    receive_queue.owned[BucketKey(2)].attached = True
+    receive_queue.owned[KeyRange(2)].attached = True
     receive_queue.apply(assignment(assigned(0), assigned(1), assigned(2), generation=2, releasing=(0, 1, 2)))
     receive_queue.apply(assignment(assigned(0), assigned(1), assigned(2), generation=3, releasing=(1, 2)))
     assert [segment.segment_id for segment in receive_queue.take_released()] == [1]
-    receive_queue.owned[BucketKey(2)].end_attachment()
-    receive_queue.check_releasable(receive_queue.owned[BucketKey(2)])
+    receive_queue.owned[KeyRange(2)].end_attachment()
+    receive_queue.check_releasable(receive_queue.owned[KeyRange(2)])
     assert [segment.segment_id for segment in receive_queue.take_released()] == [2]
-    assert (receive_queue.take_released(), list(receive_queue.owned)) == ([], [BucketKey(0)])
+    assert (receive_queue.take_released(), list(receive_queue.owned)) == ([], [KeyRange(0)])

@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from scalable.domain.keyspace import FULL_RANGE, HashRange
 from scalable.domain.load import SegmentRates, estimate_share, predict_reassignments, scale_rates, sum_rates
-from scalable.domain.subscriptions.assignment import BucketKey
+from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.domain.topics import Layout
 
 
@@ -42,7 +42,7 @@ def test_rates_are_scaled_and_added() -> None:
 def test_child_kept_by_parent_owner_is_not_a_reassignment() -> None:
     layout = Layout.initial(1, 0)
     after = layout.apply(layout.plan_split(0), 1)
-    owners = {BucketKey(0): "a"}
+    owners = {KeyRange(0): "a"}
     alone = predict_reassignments(after, drained={0}, owners=owners, consumers=["a"], key_shared=False)
     assert alone == ()
     (moved,) = predict_reassignments(

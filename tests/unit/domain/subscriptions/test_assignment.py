@@ -11,13 +11,13 @@ from hypothesis import strategies as st
 
 from scalable.domain.errors import SegmentNotFound
 from scalable.domain.subscriptions.assignment import (
-    BucketKey,
     assign,
     assignable,
     assignment_units,
     parent_owners,
     waits_for,
 )
+from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.domain.topics import Layout
 from tests.support.layouts import initial, merge, random_step, split
 from tests.unit.domain.subscriptions.oracle import fewest_moves
@@ -218,11 +218,11 @@ def test_children_stay_with_parent_owner() -> None:
     before = {0: "a", 1: "b"}
     open_ids = assignable(layout, [1])
     keys = assignment_units(layout, open_ids, key_shared=False)
-    held = {BucketKey(segment_id): name for segment_id, name in before.items()}
+    held = {KeyRange(segment_id): name for segment_id, name in before.items()}
     preferred = parent_owners(layout, keys, held)
-    assert preferred == {BucketKey(2): "b", BucketKey(3): "b"}
+    assert preferred == {KeyRange(2): "b", KeyRange(3): "b"}
     owners = assign(keys, ["a", "b"], held, preferred)
-    assert owners == {BucketKey(0): "a", BucketKey(2): "b", BucketKey(3): "b"}
+    assert owners == {KeyRange(0): "a", KeyRange(2): "b", KeyRange(3): "b"}
 
 
 def test_segments_that_prefer_another_owner_move_first() -> None:
@@ -238,9 +238,9 @@ def test_balance_and_stickiness_override_preferences() -> None:
 
 def test_merged_child_prefers_first_owned_parent() -> None:
     layout = merge(initial(3), 1, 0, 2)
-    held = {BucketKey(0): "a", BucketKey(2): "c"}
-    assert parent_owners(layout, [BucketKey(3)], held) == {BucketKey(3): "a"}
-    assert parent_owners(layout, [BucketKey(0), BucketKey(3)], {}) == {}
+    held = {KeyRange(0): "a", KeyRange(2): "c"}
+    assert parent_owners(layout, [KeyRange(3)], held) == {KeyRange(3): "a"}
+    assert parent_owners(layout, [KeyRange(0), KeyRange(3)], {}) == {}
 
 
 def test_assignment_scales_to_65536_segments_and_10000_consumers() -> None:

@@ -7,20 +7,20 @@ from random import Random
 import pytest
 
 from scalable.domain.subscriptions.assignment import (
-    BucketKey,
     Ownership,
     assignable,
     assignment_units,
     parent_owners,
     rebalance,
 )
+from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.domain.topics import Layout
 from tests.support.layouts import random_merge, random_split
 from tests.unit.domain.subscriptions.oracle import fewest_moves
 
 HAND_OVER_MS = 10_000
 GRACE_MS = 60_000
-Ownerships = dict[BucketKey, Ownership]
+Ownerships = dict[KeyRange, Ownership]
 
 
 class SubscriptionModel:
@@ -39,7 +39,7 @@ class SubscriptionModel:
         self.disconnected_at_ms: dict[str, int] = {}
         self.joined = 0
         self.ownerships: Ownerships = {}
-        self.granted: dict[tuple[BucketKey, int], str] = {}
+        self.granted: dict[tuple[KeyRange, int], str] = {}
         self.done: Counter[str] = Counter()
 
     def step(self) -> None:
@@ -167,7 +167,7 @@ class SubscriptionModel:
 
     # Assignment.
 
-    def keys(self) -> tuple[BucketKey, ...]:
+    def keys(self) -> tuple[KeyRange, ...]:
         return assignment_units(
             self.layout, assignable(self.layout, self.drained), key_shared=self.key_shared
         )
@@ -182,7 +182,7 @@ class SubscriptionModel:
             self.write(key, state)
         assert self.rebalanced(keys, preferred) == self.ownerships
 
-    def rebalanced(self, keys: Sequence[BucketKey], preferred: Mapping[BucketKey, str]) -> Ownerships:
+    def rebalanced(self, keys: Sequence[KeyRange], preferred: Mapping[KeyRange, str]) -> Ownerships:
         blocked = {key for key in self.ownerships if key.segment_id not in self.drained} - set(keys)
         return rebalance(
             self.ownerships,
@@ -194,7 +194,7 @@ class SubscriptionModel:
             hand_over_ms=HAND_OVER_MS,
         )
 
-    def write(self, key: BucketKey, state: Ownership) -> None:
+    def write(self, key: KeyRange, state: Ownership) -> None:
         """Record an ownership, asserting that generations never decrease and each has one owner."""
         if state.owner is not None:
             holder = self.granted.setdefault((key, state.generation), state.owner)
@@ -208,8 +208,8 @@ class SubscriptionModel:
         self,
         before: Ownerships,
         after: Ownerships,
-        keys: Sequence[BucketKey],
-        preferred: Mapping[BucketKey, str],
+        keys: Sequence[KeyRange],
+        preferred: Mapping[KeyRange, str],
     ) -> None:
         due = {key: self.when_due(state) for key, state in before.items()}
         held = {
@@ -229,7 +229,7 @@ class SubscriptionModel:
                 names = sorted(self.consumers)
                 assert goal == {key: names[turn % len(names)] for turn, key in enumerate(keys)}
 
-    def check_closed(self, before: Ownerships, after: Ownerships, keys: Sequence[BucketKey]) -> None:
+    def check_closed(self, before: Ownerships, after: Ownerships, keys: Sequence[KeyRange]) -> None:
         """Assert that unreadable units have no owner and that blocked ones fence their previous owner."""
         for key, state in after.items():
             if key not in keys or not self.consumers:
@@ -237,7 +237,7 @@ class SubscriptionModel:
             if key not in keys and key.segment_id not in self.drained and before[key].owner is not None:
                 assert state.generation > before[key].generation
 
-    def check_balance(self, held: Mapping[BucketKey, str], goal: Mapping[BucketKey, str]) -> None:
+    def check_balance(self, held: Mapping[KeyRange, str], goal: Mapping[KeyRange, str]) -> None:
         counts = Counter(goal.values())
         assert set(counts) <= set(self.consumers)
         assert max(counts[name] for name in self.consumers) - min(
@@ -248,9 +248,9 @@ class SubscriptionModel:
 
     def check_preferences(
         self,
-        held: Mapping[BucketKey, str],
-        goal: Mapping[BucketKey, str],
-        preferred: Mapping[BucketKey, str],
+        held: Mapping[KeyRange, str],
+        goal: Mapping[KeyRange, str],
+        preferred: Mapping[KeyRange, str],
     ) -> None:
         """Assert that a consumer denied a preferred unit did not get a non-preferred one instead."""
         denied = {

@@ -8,7 +8,8 @@ import pytest
 
 from scalable.domain.keyspace import bucket_hash, key_hash
 from scalable.domain.segments import equal_splits
-from scalable.domain.subscriptions.assignment import BucketKey, bucket_ranges
+from scalable.domain.subscriptions.assignment import bucket_ranges
+from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.services.operations import requests as operation_requests
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.registry import get_storage
@@ -55,10 +56,10 @@ class KeySharedMember:
         self.peer, self.assignment = peer, assignment
 
     @property
-    def owned(self) -> dict[BucketKey, int]:
+    def owned(self) -> dict[KeyRange, int]:
         """The generation of each owned bucket that is not being released."""
         releasing = set(map(tuple, self.assignment.releasing))
-        found = {BucketKey(one.segment_id, one.bucket): one.generation for one in self.assignment.segments}
+        found = {KeyRange(one.segment_id, one.bucket): one.generation for one in self.assignment.segments}
         return {key: generation for key, generation in found.items() if key not in releasing}
 
     async def until_owning(self, count: int) -> None:
@@ -83,7 +84,7 @@ def make_batch(*buckets: int, starts: tuple[int, ...] = FOUR) -> bytes:
 
 
 async def attach(peer: Peer, owner: KeySharedMember, bucket: int, *, permits: int = 1_000) -> None:
-    generation = owner.owned[BucketKey(0, bucket)]
+    generation = owner.owned[KeyRange(0, bucket)]
     await peer.send(Attach(segment_id=0, generation=generation, permits=permits, bucket=bucket))
 
 
@@ -97,7 +98,7 @@ def delivered_keys(delivery: Delivery) -> list[tuple[int, str | None]]:
 async def test_four_buckets_are_spread_over_consumers(live_node: LiveNode, topic: TopicRecord) -> None:
     shared = {"0": [(one.start, one.end) for one in RANGES]}
     async with key_shared_member(live_node, "c0") as first:
-        assert sorted(first.owned) == [BucketKey(0, bucket) for bucket in range(4)]
+        assert sorted(first.owned) == [KeyRange(0, bucket) for bucket in range(4)]
         assert first.assignment.shared_buckets == {}
         assert [(one.bucket_start, one.bucket_end) for one in first.assignment.segments] == shared["0"]
         async with key_shared_member(live_node, "c1") as second:
@@ -146,7 +147,7 @@ async def test_bucket_receives_only_its_sub_blocks(live_node: LiveNode, topic: T
     await publish(topic, 0, make_batch(0, 1, 2, 1), make_batch(2, 3), make_batch(1, 0, starts=()))
     async with key_shared_member(live_node, "a") as a, reader(live_node, "a") as peer:
         await attach(peer, a, 1)
-        generation = a.owned[BucketKey(0, 1)]
+        generation = a.owned[KeyRange(0, 1)]
         assert await peer.expect(Acked) == Acked(segment_id=0, position=0, bucket=1, generation=generation)
         cut, unfiltered = await peer.expect(Delivery), await peer.expect(Delivery)
         assert delivered_keys(cut) == [(1, KEYS[1]), (3, KEYS[1])]
@@ -215,7 +216,7 @@ async def test_consumer_can_only_acknowledge_own_buckets(live_node: LiveNode, to
 async def test_attach_reports_individual_acks(live_node: LiveNode, topic: TopicRecord) -> None:
     await publish(topic, 0, make_batch(1, 1, 1))
     async with key_shared_member(live_node, "a") as a:
-        generation = a.owned[BucketKey(0, 1)]
+        generation = a.owned[KeyRange(0, 1)]
         async with reader(live_node, "a") as peer:
             await peer.send(
                 Ack(segment_id=0, bucket=1, generation=generation, position=0, ranges=[(1, 2), (2, 3)])
@@ -238,12 +239,12 @@ async def test_segment_drains_when_all_buckets_drain(live_node: LiveNode, topic:
             await attach(peer, a, bucket)
             end = await peer.wait_for(EndOfSegment)
             assert (end.bucket, end.end_offset) == (bucket, 1)
-            generation = a.owned[BucketKey(0, bucket)]
+            generation = a.owned[KeyRange(0, bucket)]
             await peer.send(Ack(segment_id=0, bucket=bucket, generation=generation, position=1))
             await peer.wait_for(Acked)
         while {segment_id for segment_id, _ in a.owned} != {1}:
             a.assignment = await a.peer.expect(Assignment)
-        assert sorted(a.owned) == [BucketKey(1, 0), BucketKey(1, 1)]
+        assert sorted(a.owned) == [KeyRange(1, 0), KeyRange(1, 1)]
 
 
 async def test_individual_acks_require_key_sharing(live_node: LiveNode, topic: TopicRecord) -> None:

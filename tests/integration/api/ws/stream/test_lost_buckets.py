@@ -11,7 +11,7 @@ from scalable.api.sessions.stream.session import StreamSession
 from scalable.api.ws.sessions import ConsumeSocket
 from scalable.domain.access import Subject
 from scalable.domain.names import TopicName
-from scalable.domain.subscriptions.assignment import BucketKey
+from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.node.runtime import node
 from scalable.wire.frames import Attach
 
@@ -19,7 +19,7 @@ MANY = 2_000
 
 
 async def test_mass_reassignment_does_not_overflow_send_queue(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def owned(_: object) -> dict[BucketKey, Any]:
+    async def owned(_: object) -> dict[KeyRange, Any]:
         return {}
 
     monkeypatch.setattr(node.coalesced, "owned", owned)

@@ -1,0 +1,94 @@
+"""Key ranges, the parts of segments that consumers own. See docs/design/key-ranges.md."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from itertools import pairwise
+from typing import NamedTuple
+
+from scalable.domain.keyspace import MAX_HASH, bucket_hash, key_hash
+from scalable.domain.ranges import Range, Ranges, clip_ranges, merge_ranges
+from scalable.domain.topics import Layout
+
+Hashes = tuple[int, int]
+"""The first and the last bucket hash of a key range."""
+
+ALL_HASHES: Hashes = (0, MAX_HASH)
+MAX_DIVISIONS = 1_024
+"""How many more key ranges than segments a subscription can have."""
+
+
+def message_hash(key: str | None, offset: int) -> int:
+    """Return the bucket hash that decides a message's key range."""
+    return bucket_hash(key_hash(str(offset) if key is None else key))
+
+
+class KeyRange(NamedTuple):
+    """The unit of assignment: the messages of a segment whose bucket hashes are within `hashes`."""
+
+    segment_id: int
+    hashes: Hashes = ALL_HASHES
+
+    @property
+    def is_whole(self) -> bool:
+        return self.hashes == ALL_HASHES
+
+    @property
+    def size(self) -> int:
+        """The number of hashes."""
+        return self.hashes[1] - self.hashes[0] + 1
+
+    @property
+    def span(self) -> Range:
+        """The hashes as a half-open range."""
+        return self.hashes[0], self.hashes[1] + 1
+
+    def has_hash(self, hash16: int) -> bool:
+        return self.hashes[0] <= hash16 <= self.hashes[1]
+
+    def contains(self, part: KeyRange) -> bool:
+        return part.segment_id == self.segment_id and all(map(self.has_hash, part.hashes))
+
+    def overlaps(self, other: KeyRange) -> bool:
+        return other.segment_id == self.segment_id and bool(clip_ranges((self.span,), *other.span))
+
+    def divide(self, starts: Iterable[int]) -> list[KeyRange]:
+        """Return the parts if a new one begins at each of `starts`. Those outside the range are ignored."""
+        edges = sorted({*self.span, *filter(self.has_hash, starts)})
+        return [KeyRange(self.segment_id, (first, end - 1)) for first, end in pairwise(edges)]
+
+    def isolate(self, hashes: Iterable[int]) -> list[KeyRange]:
+        """Return the parts if each of these hashes gets its own."""
+        return self.divide(edge for hash16 in hashes for edge in (hash16, hash16 + 1))
+
+
+def by_segment(keys: Iterable[KeyRange]) -> dict[int, list[KeyRange]]:
+    """Group ranges by segment id. The segments and their ranges are sorted."""
+    groups: dict[int, list[KeyRange]] = {}
+    for key in sorted(keys):
+        groups.setdefault(key.segment_id, []).append(key)
+    return groups
+
+
+def count_spare_divisions(keys: Collection[KeyRange]) -> int:
+    """Return how many ranges a subscription can add to these."""
+    return max(0, MAX_DIVISIONS - len(keys) + len({key.segment_id for key in keys}))
+
+
+def find_blocked_hashes(layout: Layout, undrained: Iterable[KeyRange]) -> dict[int, Ranges]:
+    """Return each segment's hashes that have an undrained range in any of its ancestors."""
+    own = by_segment(undrained)
+    blocked: dict[int, Ranges] = {}
+    passed_on: dict[int, Ranges] = {}
+    for segment_id in sorted(layout.segments):  # Parents have lower ids than their children.
+        parent_ids = layout.segments[segment_id].parent_ids
+        blocked[segment_id] = spans = merge_ranges(span for key in parent_ids for span in passed_on[key])
+        passed_on[segment_id] = merge_ranges([*spans, *(key.span for key in own.get(segment_id, ()))])
+    return blocked
+
+
+def find_readable(layout: Layout, undrained: Collection[KeyRange]) -> list[KeyRange]:
+    """Return the undrained ranges that wait for no ancestor, in the order of their segments' hashes."""
+    blocked = find_blocked_hashes(layout, undrained)
+    readable = (key for key in undrained if not clip_ranges(blocked[key.segment_id], *key.span))
+    return sorted(readable, key=lambda key: (layout.segments[key.segment_id].hash_range, key))
