@@ -36,3 +36,11 @@ def subtract_ranges(ranges: Iterable[Range], removed: Ranges) -> Ranges:
         bounds = [first, *chain.from_iterable(clip_ranges(removed, first, end)), end]
         parts += zip(bounds[::2], bounds[1::2], strict=True)
     return merge_ranges(parts)
+
+
+def intersect_ranges(ranges: Ranges, other: Ranges) -> Ranges:
+    return tuple(part for first, end in ranges for part in clip_ranges(other, first, end))
+
+
+def count_offsets(ranges: Iterable[Range]) -> int:
+    return sum(end - first for first, end in ranges)

@@ -3,18 +3,23 @@
 from __future__ import annotations
 
 import re
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
+from functools import cached_property, reduce
 from itertools import chain, groupby, pairwise
-from operator import itemgetter
-from typing import NamedTuple
+from operator import attrgetter, itemgetter
+from typing import NamedTuple, TypeVar
 
 from scalable.domain.errors import InvalidName, SubscriptionReserved
-from scalable.domain.keyspace import MAX_HASH, HashRange, key_hash
-from scalable.domain.ranges import Ranges, clip_ranges, merge_ranges, subtract_ranges
+from scalable.domain.keyspace import FULL_RANGE, KEYSPACE_SIZE, MAX_HASH, HashRange, key_hash
+from scalable.domain.ranges import Range, Ranges, clip_ranges, intersect_ranges, merge_ranges, subtract_ranges
+from scalable.domain.subscriptions.backlog import even_shares
+from scalable.domain.subscriptions.key_ranges import Hashes, message_hash
 from scalable.domain.timelines import Counters, counter_offsets
+
+T = TypeVar("T")
 
 # Links
 #
@@ -171,12 +176,24 @@ def surviving_position(position: LinkPosition, kept: Counters) -> LinkPosition |
 # of a stream the ranges of source offsets that it covers. See docs/design/replicated-subscriptions.md.
 
 MAX_RANGES = 8_192
-"""The ranges kept per origin stream. Dropping one can only cause repeats."""
+"""The ranges kept per origin stream, and again for its key ranges. Dropping one can only cause repeats."""
+MAX_MERGE_STEPS = 2**17
+"""Bounds the work of comparing each key range with the common layer."""
+
+KEYLESS = KEYSPACE_SIZE
+"""The first selector of keyless messages, which are selected by the bucket hash of their source offset."""
+ANY_KEYLESS = 2 * KEYSPACE_SIZE
 
 
-@dataclass(frozen=True, slots=True)
-class Coverage:
-    """The acknowledged source offsets for each hash of one origin stream.
+def find_selectors(key: str | None, source_offset: int) -> tuple[int, ...]:
+    """Return the numbers by which progress can select a message. With a key, that is its bucket hash."""
+    hash16 = message_hash(key, source_offset)
+    return (KEYLESS + hash16, ANY_KEYLESS) if key is None else (hash16,)
+
+
+@dataclass(frozen=True)
+class Layer:
+    """Source offsets for each segment hash of one origin stream.
 
     Each step is (first hash, ranges) and lasts until the next one. Raises ValueError for invalid steps.
     """
@@ -189,13 +206,13 @@ class Coverage:
             raise ValueError(f"the hashes of a stream must start at 0 and ascend to at most {MAX_HASH}")
 
     @classmethod
-    def within(cls, hash_range: HashRange, ranges: Iterable[tuple[int, int]]) -> Coverage:
+    def within(cls, hash_range: HashRange, ranges: Iterable[tuple[int, int]]) -> Layer:
         """Cover some source offsets in one hash range."""
         steps = {0: (), hash_range.start: merge_ranges(ranges), hash_range.end + 1: ()}
-        return _coalesce(step for step in steps.items() if step[0] <= MAX_HASH)
+        return _build_layer(step for step in steps.items() if step[0] <= MAX_HASH)
 
     @classmethod
-    def from_rows(cls, rows: Iterable[Sequence[int]]) -> Coverage:
+    def from_rows(cls, rows: Iterable[Sequence[int]]) -> Layer:
         """Parse the output of `to_rows`, or raise ValueError."""
         steps = []
         for start, *bounds in rows:
@@ -212,11 +229,11 @@ class Coverage:
             rows.append((start, *bounds[1:]) if bounds[:1] == [0] else (start, 0, *bounds))
         return tuple(rows)
 
-    @property
+    @cached_property
     def size(self) -> int:
         return sum(max(1, len(ranges)) for _, ranges in self.steps)
 
-    @property
+    @cached_property
     def end(self) -> int:
         """The offset after the last covered one."""
         return max((ranges[-1][1] for _, ranges in self.steps if ranges), default=0)
@@ -228,29 +245,154 @@ class Coverage:
         """Return the ranges of each step in an inclusive range of hashes."""
         return [ranges for _, ranges in self.steps[self._index(hash_min) : self._index(hash_max) + 1]]
 
-    def merge(self, other: Coverage) -> Coverage:
+    def merge(self, other: Layer) -> Layer:
         """Return the union, within `MAX_RANGES`."""
         starts = sorted({start for start, _ in self.steps + other.steps})
-        return _coalesce((start, merge_ranges(self.at(start) + other.at(start))) for start in starts).fit(
+        return _build_layer((start, merge_ranges(self.at(start) + other.at(start))) for start in starts).fit(
             MAX_RANGES
         )
 
-    def limit(self, end: int) -> Coverage:
-        return _coalesce((start, clip_ranges(ranges, 0, end)) for start, ranges in self.steps)
+    def beyond(self, other: Layer) -> Layer:
+        """Cut off the ends of ranges that `other` has too. Cutting out their middles would multiply them."""
+        starts = sorted({start for start, _ in self.steps + other.steps})
+        return _build_layer(
+            (start, merge_ranges(_trim(each, other.at(start)) for each in self.at(start))) for start in starts
+        )
 
-    def fit(self, size: int) -> Coverage:
+    def limit(self, end: int) -> Layer:
+        return _build_layer((start, clip_ranges(ranges, 0, end)) for start, ranges in self.steps)
+
+    def fit(self, size: int) -> Layer:
         """Shrink to about `size` ranges. Keep the first, which is usually the longest, and the newest."""
         if self.size <= size:
             return self
         newest = max(1, size // len(self.steps) - 1)
-        return _coalesce((start, ranges[:1] + ranges[1:][-newest:]) for start, ranges in self.steps)
+        return _build_layer((start, ranges[:1] + ranges[1:][-newest:]) for start, ranges in self.steps)
 
     def _index(self, hash16: int) -> int:
         return bisect_right(self.steps, hash16, key=itemgetter(0)) - 1
 
 
-def _coalesce(steps: Iterable[tuple[int, Ranges]]) -> Coverage:
-    return Coverage(tuple(next(group) for _, group in groupby(steps, key=itemgetter(1))))
+def _trim(span: Range, removed: Ranges) -> Range:
+    first, end = span
+    if index := bisect_right(removed, first, key=itemgetter(0)):
+        first = max(first, removed[index - 1][1])
+    if (index := bisect_left(removed, end, key=itemgetter(1))) < len(removed):
+        end = min(end, removed[index][0])
+    return first, end
+
+
+def _coalesce(steps: Iterable[tuple[int, T]]) -> tuple[tuple[int, T], ...]:
+    return tuple(next(group) for _, group in groupby(steps, key=itemgetter(1)))
+
+
+def _build_layer(steps: Iterable[tuple[int, Ranges]]) -> Layer:
+    return Layer(_coalesce(steps))
+
+
+_EMPTY = Layer()
+_NO_PARTS = ((0, _EMPTY),)
+
+
+def _fit_layers(layers: Sequence[Layer], size: int) -> list[Layer]:
+    """Shrink the largest layers, until all have about `size` ranges together."""
+    shares = even_shares({index: layer.size for index, layer in enumerate(layers)}, size)
+    return [
+        layer.fit(shares[index]) if len(layer.steps) <= shares.get(index, 0) else _EMPTY
+        for index, layer in enumerate(layers)
+    ]
+
+
+@dataclass(frozen=True)
+class Coverage:
+    """The acknowledged messages of one origin stream. Raises ValueError for invalid parts.
+
+    Attributes:
+        common: Covers every message at its offsets.
+        parts: What key ranges have acknowledged beyond that. Each is (first selector, layer), lasts until the
+            next one, and covers only the messages with such a selector.
+    """
+
+    common: Layer = _EMPTY
+    parts: tuple[tuple[int, Layer], ...] = _NO_PARTS
+
+    def __post_init__(self) -> None:
+        starts = [*(start for start, _ in self.parts), ANY_KEYLESS + 1]
+        if starts[0] != 0 or any(low >= high for low, high in pairwise(starts)):
+            raise ValueError(f"the selectors of a stream must start at 0 and ascend to at most {ANY_KEYLESS}")
+
+    @classmethod
+    def within(cls, hash_range: HashRange, ranges: Iterable[Range]) -> Coverage:
+        """Cover some source offsets in one range of segment hashes."""
+        return cls(Layer.within(hash_range, ranges))
+
+    @classmethod
+    def selecting(cls, hash_range: HashRange, ranges: Mapping[tuple[int, int], Iterable[Range]]) -> Coverage:
+        """Like `within`, with separate offsets for each (first, last) interval of selectors."""
+        layers = {0: _EMPTY} | {last + 1: _EMPTY for _, last in ranges if last < ANY_KEYLESS}
+        layers |= {first: Layer.within(hash_range, each) for (first, _), each in ranges.items()}
+        return cls(parts=_coalesce(sorted(layers.items())))
+
+    @classmethod
+    def from_rows(cls, rows: Iterable[Sequence[int]]) -> Coverage:
+        """Parse the output of `to_rows`, or raise ValueError."""
+        starts: list[int] = []
+        groups: list[list[Sequence[int]]] = [[]]
+        for row in rows:
+            if len(row) == 1:
+                starts.append(row[0])
+                groups.append([])
+            else:
+                groups[-1].append(row)
+        common, *layers = map(Layer.from_rows, groups)
+        return cls(common, tuple(zip(starts, layers, strict=True)) or _NO_PARTS)
+
+    def to_rows(self) -> tuple[tuple[int, ...], ...]:
+        """Return the common layer's rows, then those of each part after a row with its first selector."""
+        parts = self.parts if self.parts_end else ()
+        return *self.common.to_rows(), *(row for start, each in parts for row in ((start,), *each.to_rows()))
+
+    @property
+    def size(self) -> int:
+        return self.common.size + sum(layer.size for _, layer in self.parts if self.parts_end)
+
+    @cached_property
+    def parts_end(self) -> int:
+        return max(layer.end for _, layer in self.parts)
+
+    @property
+    def end(self) -> int:
+        """The offset after the last covered one."""
+        return max(self.common.end, self.parts_end)
+
+    def covers(self, message: SourceMessage) -> bool:
+        hash16, offset, selectors = message
+        layers = self.common, *map(self._select, selectors)
+        return any(clip_ranges(layer.at(hash16), offset, offset + 1) for layer in layers)
+
+    def merge(self, other: Coverage) -> Coverage:
+        """Return the union, within `MAX_RANGES`."""
+        common = self.common.merge(other.common)
+        if not (self.parts_end or other.parts_end):
+            return Coverage(common)
+        starts = sorted({start for start, _ in self.parts + other.parts})
+        kept = starts[: min(MAX_RANGES, MAX_MERGE_STEPS // len(common.steps))]
+        ours, theirs = (_fit_layers(list(map(each._select, kept)), MAX_RANGES) for each in (self, other))
+        layers = _fit_layers([layer.beyond(common) for layer in map(Layer.merge, ours, theirs)], MAX_RANGES)
+        return Coverage(common, _coalesce(zip(starts, [*layers, _EMPTY], strict=False)))
+
+    def limit(self, end: int) -> Coverage:
+        return Coverage(
+            self.common.limit(end), _coalesce((start, each.limit(end)) for start, each in self.parts)
+        )
+
+    def fit(self, size: int) -> Coverage:
+        """Shrink the common layer to about `size` ranges, and likewise the parts."""
+        starts, layers = zip(*self.parts, strict=True)
+        return Coverage(self.common.fit(size), _coalesce(zip(starts, _fit_layers(layers, size), strict=True)))
+
+    def _select(self, selector: int) -> Layer:
+        return self.parts[bisect_right(self.parts, selector, key=itemgetter(0)) - 1][1]
 
 
 NOTHING = Coverage()
@@ -290,24 +432,29 @@ class SourceBatch(NamedTuple):
         return self.last_source - self.first_source < self.end_offset - self.base_offset
 
 
-Identify = Callable[[SourceBatch], Sequence[tuple[int, int]]]
-"""Returns the (hash, source offset) of each message of a batch, or nothing if the batch is unreadable."""
+SourceMessage = tuple[int, int, tuple[int, ...]]
+"""A message's segment hash, source offset and selectors."""
+
+Identify = Callable[[SourceBatch], Sequence[SourceMessage]]
+"""Returns the messages of a batch, or nothing if the batch is unreadable."""
 
 
 def find_uncovered(progress: Progress, batch: SourceBatch, identify: Identify) -> list[range]:
     """Return the offsets that still need a delivery. `identify` is called only if the bounds cannot tell."""
     coverage, sources = progress.get(batch.stream, NOTHING), (batch.first_source, batch.last_source + 1)
-    overlaps = [clip_ranges(ranges, *sources) for ranges in coverage.between(batch.hash_min, batch.hash_max)]
+    overlaps = [
+        clip_ranges(ranges, *sources) for ranges in coverage.common.between(batch.hash_min, batch.hash_max)
+    ]
     if batch.aborted or all(overlap == (sources,) for overlap in overlaps):
         return []
-    if batch.is_consecutive and len(set(overlaps)) == 1:
+    needs_keys = batch.first_source < coverage.parts_end
+    if batch.is_consecutive and len(set(overlaps)) == 1 and not needs_keys:
         shift = batch.base_offset - batch.first_source
         return [range(first + shift, end + shift) for first, end in subtract_ranges([sources], overlaps[0])]
-    if not any(overlaps) or not (messages := identify(batch)):
+    if not (any(overlaps) or needs_keys) or not (messages := identify(batch)):
         return [range(batch.base_offset, batch.end_offset)]
-    covered = (bool(clip_ranges(coverage.at(hash16), source, source + 1)) for hash16, source in messages)
     runs, end = [], batch.base_offset
-    for is_covered, group in groupby(covered):
+    for is_covered, group in groupby(messages, key=coverage.covers):
         first, end = end, end + len(list(group))
         if not is_covered:
             runs.append(range(first, end))
@@ -331,15 +478,22 @@ def pass_covered(
 
 @dataclass(frozen=True, slots=True)
 class SegmentScan:
-    """How much of a subscription's cursor in one segment has been turned into progress.
+    """How much of a subscription's cursors in one segment has been turned into progress.
 
     Attributes:
         done: The offsets that need no further scan.
         replay_end: A seek has asked for the messages below this offset, so progress does not apply to them.
+        parts: Like `done`, for each key range of a divided segment.
     """
 
     done: Ranges = ()
     replay_end: int = 0
+    parts: tuple[tuple[Hashes, Ranges], ...] = ()
+
+    def find_done(self, hashes: Hashes) -> Ranges:
+        """Return what is done for a key range, which may have been divided or rejoined since the scan."""
+        low, high = (bisect_right(self.parts, each, key=lambda part: part[0][0]) for each in hashes)
+        return reduce(intersect_ranges, (done for _, done in self.parts[low - 1 : high])) if low else ()
 
 
 def find_sources(batch: SourceBatch, acknowledged: Ranges, identify: Identify) -> Ranges | None:
@@ -349,12 +503,63 @@ def find_sources(batch: SourceBatch, acknowledged: Ranges, identify: Identify) -
     if parts == ((base, batch.end_offset),):
         return ((batch.origin_start, batch.last_source + 1),)
     sources: Sequence[int] = range(batch.first_source, batch.last_source + 1)
-    if not batch.is_consecutive and not (sources := [source for _, source in identify(batch)]):
+    if not batch.is_consecutive and not (sources := [source for _, source, _ in identify(batch)]):
         return None
     return tuple(
         (sources[first - base - 1] + 1 if first > base else batch.origin_start, sources[end - base - 1] + 1)
         for first, end in parts
     )
+
+
+def cover_local_ranges(acknowledged: Mapping[Hashes, Ranges]) -> Coverage:
+    """Cover the offsets that key ranges have acknowledged in the segment where the messages originated."""
+    keyless = {(KEYLESS + low, KEYLESS + high): each for (low, high), each in acknowledged.items()}
+    return Coverage.selecting(FULL_RANGE, {**acknowledged, **keyless})
+
+
+def cover_replicated_ranges(
+    acknowledged: Mapping[Hashes, Ranges],
+    batches: Sequence[SourceBatch],
+    hash_range: HashRange,
+    identify: Identify,
+) -> tuple[Coverage, Ranges]:
+    """Cover what all key ranges of a segment have acknowledged among the sorted batches of a peer's stream.
+
+    Also return the offsets of the batches that were needed but are unreadable.
+    """
+    stored = merge_ranges((batch.origin_start, batch.last_source + 1) for batch in batches)
+    found: dict[Hashes, list[Range]] = {hashes: [] for hashes in acknowledged}
+    unreadable = []
+    for hashes, ranges in acknowledged.items():
+        for first, end in ranges:
+            low = bisect_right(batches, first, key=attrgetter("end_offset"))
+            high = bisect_left(batches, end, key=attrgetter("base_offset")) - 1
+            if low > high:
+                continue
+            found[hashes] += clip_ranges(stored, batches[low].last_source + 1, batches[high].origin_start)
+            for edge in {batches[low], batches[high]}:
+                if (sources := find_sources(edge, ((first, end),), identify)) is None:
+                    unreadable.append((edge.base_offset, edge.end_offset))
+                found[hashes] += sources or ()
+    found[ANY_KEYLESS, ANY_KEYLESS] = _find_keyless_sources(acknowledged, batches)
+    return Coverage.selecting(hash_range, found), merge_ranges(unreadable)
+
+
+def _find_keyless_sources(
+    acknowledged: Mapping[Hashes, Ranges], batches: Sequence[SourceBatch]
+) -> list[Range]:
+    """Return source offsets without an unacknowledged keyless message. Their ranges follow local offsets."""
+    cursors = sorted(acknowledged)
+    sources: list[Range] = []
+    for batch in batches:
+        passed = [(batch.base_offset, batch.end_offset)]
+        if batch.is_consecutive and batch.hash_min == batch.hash_max:  # Any other batch has keys.
+            passed = []
+            for offset in range(batch.base_offset, batch.end_offset):
+                hashes = cursors[bisect_left(cursors, message_hash(None, offset), key=itemgetter(1))]
+                passed += clip_ranges(acknowledged[hashes], offset, offset + 1)
+        sources += find_sources(batch, merge_ranges(passed), lambda _: ()) or ()
+    return sources
 
 
 # Which subscriptions share progress

@@ -11,13 +11,19 @@ import pytest
 from scalable.domain.keyspace import FULL_RANGE, MAX_HASH, HashRange
 from scalable.domain.ranges import clip_ranges, merge_ranges
 from scalable.domain.replication import (
+    MAX_RANGES,
     NOTHING,
     Coverage,
     SourceBatch,
+    SourceMessage,
+    cover_local_ranges,
+    cover_replicated_ranges,
     find_advances,
+    find_selectors,
     find_sources,
     find_uncovered,
 )
+from scalable.domain.subscriptions.key_ranges import KeyRange, message_hash
 from scalable.domain.topics import Layout
 
 
@@ -25,6 +31,7 @@ class Message(NamedTuple):
     stream: str
     source: int
     hash16: int
+    key: str | None
 
 
 class Site:
@@ -36,7 +43,7 @@ class Site:
         self.logs: dict[int, list[Message]] = defaultdict(list)
         self.batches: list[SourceBatch] = []
         self.finished: set[Message] = set()
-        self.unsent: list[Message] = []
+        self.unsent: list[list[Message]] = []
         self.origin_starts: dict[tuple[int, str], int] = {}
         self.progress: dict[str, Coverage] = {}
         self.peer = self
@@ -44,8 +51,10 @@ class Site:
     def messages(self, batch: SourceBatch) -> list[Message]:
         return self.logs[batch.segment_id][batch.base_offset : batch.end_offset]
 
-    def identify(self, batch: SourceBatch) -> list[tuple[int, int]]:
-        return [(each.hash16, each.source) for each in self.messages(batch)]
+    def identify(self, batch: SourceBatch) -> list[SourceMessage]:
+        return [
+            (each.hash16, each.source, find_selectors(each.key, each.source)) for each in self.messages(batch)
+        ]
 
     def store(self, messages: list[Message]) -> None:
         def route(message: Message) -> tuple[int, str]:
@@ -54,7 +63,7 @@ class Site:
         for (key, stream), group in groupby(sorted(messages, key=route), key=route):
             base = len(self.logs[key])
             self.logs[key] += group
-            _, sources, hashes = zip(*self.logs[key][base:], strict=True)
+            _, sources, hashes, _ = zip(*self.logs[key][base:], strict=True)
             start = self.origin_starts.get((key, stream), sources[0])
             self.origin_starts[key, stream] = sources[-1] + 1
             bounds = start, sources[0], sources[-1], min(hashes), max(hashes)
@@ -64,17 +73,23 @@ class Site:
         segment = self.random.choice(self.layout.active)
         key, low, high = segment.segment_id, segment.hash_range.start, segment.hash_range.end
         hashes = self.random.choices([low, high, self.random.randint(low, high)], k=self.random.randint(1, 8))
-        messages = [Message(f"{self.name}:{key}", *each) for each in enumerate(hashes, len(self.logs[key]))]
+        pairs: list[tuple[int, str | None]] = [(each, self.random.choice("abcdef")) for each in hashes]
+        if self.random.random() < 0.4:
+            pairs = [(hashes[0], None)] * len(hashes)
+        messages = [
+            Message(f"{self.name}:{key}", at, *each) for at, each in enumerate(pairs, len(self.logs[key]))
+        ]
         self.store(messages)
-        self.unsent += messages
+        self.unsent.append(messages)
 
     def replicate(self) -> None:
-        count = self.random.randint(1, 12)
-        self.peer.store(self.unsent[:count])
+        count = self.random.randint(1, 3)
+        for messages in self.unsent[:count]:
+            self.peer.store(messages)
         del self.unsent[:count]
 
     def leave_gap(self) -> None:
-        del self.unsent[:2]
+        del self.unsent[:1]
         self.peer.origin_starts.clear()
 
     def change_layout(self) -> None:
@@ -87,6 +102,28 @@ class Site:
         messages = {each for each in sorted(self.retained()) if self.random.random() < 0.3}
         self.finished |= messages
         self.acknowledged |= messages
+
+    def consume_key_ranges(self) -> None:
+        """Divide a segment anew, and let each range acknowledge some offsets."""
+        key = self.random.choice(list(self.layout.segments))
+        batches = [each for each in self.batches if each.segment_id == key]
+        stored = merge_ranges((each.base_offset, each.end_offset) for each in batches)
+        passed = {}
+        for part in KeyRange(key).divide(self.random.sample(range(MAX_HASH), 3)):
+            passed[part.hashes] = clip_ranges(stored, *sorted(self.random.sample(range(30), 2)))
+            self.acknowledged |= {
+                each
+                for first, end in passed[part.hashes]
+                for offset, each in enumerate(self.logs[key][first:end], first)
+                if part.has_hash(message_hash(each.key, offset))
+            }
+        found = {f"{self.name}:{key}": cover_local_ranges(passed)}
+        for stream in {each.stream for each in batches} - found.keys():
+            own = [each for each in batches if each.stream == stream]
+            found[stream], _ = cover_replicated_ranges(
+                passed, own, self.layout.get(key).hash_range, self.identify
+            )
+        self.progress |= find_advances(self.progress, found)
 
     def collect(self) -> None:
         for batch in self.batches:
@@ -118,7 +155,7 @@ class Site:
 
 
 def test_progress_covers_exactly_the_acknowledged_messages() -> None:
-    steps = [Site.produce, Site.replicate] * 3
+    steps = [Site.produce, Site.replicate, Site.consume_key_ranges] * 3
     steps += [Site.change_layout, Site.consume, Site.leave_gap, Site.evict, Site.report]
     for seed in range(40):
         random, acknowledged = Random(seed), set[Message]()
@@ -144,12 +181,20 @@ def test_merge_is_the_union_in_any_order() -> None:
         assert merged == reduce(Coverage.merge, reversed(parts), NOTHING) == merged.merge(merged)
         for hash16, offset in product((0, 1, 2, 3, 9, 10, MAX_HASH), range(5)):
             expected = any(span.contains(hash16) and offset == each for span, each in marks)
-            assert bool(clip_ranges(merged.at(hash16), offset, offset + 1)) == expected
+            assert bool(clip_ranges(merged.common.at(hash16), offset, offset + 1)) == expected
 
 
 def test_size_limit_drops_ranges_and_never_joins_them() -> None:
     coverage = Coverage.within(FULL_RANGE, [(first, first + 5) for first in range(0, 100, 10)])
-    assert coverage.fit(3).at(0) == ((0, 5), (80, 85), (90, 95))
+    assert coverage.fit(3).common.at(0) == ((0, 5), (80, 85), (90, 95))
+
+
+def test_progress_of_key_ranges_is_bounded_and_ends_when_all_catch_up() -> None:
+    offsets = tuple((first, first + 1) for first in range(0, 100, 2))
+    coverage = NOTHING.merge(cover_local_ranges({(each, each): offsets for each in range(0, 400, 2)}))
+    assert MAX_RANGES / 2 < coverage.size <= MAX_RANGES + 1
+    assert not any(coverage.covers((0, offset, (2,))) for offset in range(1, 100, 2))
+    assert coverage.merge(Coverage.within(FULL_RANGE, [(0, 100)])).to_rows() == ((0, 100),)
 
 
 def test_position_from_an_older_checkpoint_covers_a_prefix() -> None:
