@@ -803,7 +803,7 @@ class ProtocolUnsupported(InvalidRequest):
     code = "protocol_unsupported"
     close_code = 4426
     message_template = "Protocol version {version} is not supported."
-    hint_template = "Supported versions: {supported}."
+    hint_template = "Supported versions: {supported}. Install the SDK of the server's version."
     version: int
     supported: list[int]
 

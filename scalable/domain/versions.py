@@ -2,9 +2,9 @@
 
 import re
 
-VERSION = "0.1.0"
-OLDEST_COMPATIBLE_VERSION = "0.1.0"
-"""The first release of the previous minor version. Version 0.1 has no predecessor."""
+VERSION = "0.2.0"
+OLDEST_COMPATIBLE_VERSION = "0.2.0"
+"""Usually the first release of the previous minor version. Version 0.1 cannot read key ranges."""
 
 
 def is_older(version: str, other: str) -> bool:

@@ -89,7 +89,7 @@ class Attacker:
             proxy=None,
         )
         try:
-            await exchange(socket, type="hello", protocol=1, **hello)
+            await exchange(socket, type="hello", protocol=2, **hello)
             yield socket
         finally:
             socket.transport.abort()

@@ -68,7 +68,7 @@ class Command(migrate.Command):
             if time.monotonic() > deadline:
                 raise CommandError(
                     f"These processes are older than version {OLDEST_COMPATIBLE_VERSION}: {', '.join(names)}."
-                    " Stop them, or upgrade one minor version at a time. Nothing has been changed."
+                    " Stop them, and run this command again. Nothing has been changed."
                 )
             time.sleep(RETRY_SECONDS)
 
