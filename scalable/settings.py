@@ -375,8 +375,6 @@ SCALABLE_UNNAMED_PRODUCER_EXPIRY_SECONDS = env.int(
 """The same for an unnamed producer that did not close cleanly."""
 SCALABLE_SESSION_GRACE_SECONDS = env.float("SCALABLE_SESSION_GRACE_SECONDS", 60, validate=_NON_NEGATIVE)
 """How long a disconnected consumer keeps its segments."""
-SCALABLE_HANDOVER_SECONDS = env.float("SCALABLE_HANDOVER_SECONDS", 10, validate=_NON_NEGATIVE)
-"""Time for a consumer to release a reassigned segment."""
 SCALABLE_QUEUE_ACK_TIMEOUT_SECONDS = env.float("SCALABLE_QUEUE_ACK_TIMEOUT_SECONDS", 30, validate=_POSITIVE)
 """The default time before an unacknowledged queue message is redelivered."""
 SCALABLE_ENTRY_BUCKET_BUDGET = env.int("SCALABLE_ENTRY_BUCKET_BUDGET", 4, validate=_POSITIVE_INT)

@@ -112,7 +112,7 @@ class SegmentAdmin(TopicDataAdmin):
 @admin.register(Subscription, site=site)
 class SubscriptionAdmin(TopicDataAdmin):
     creation_hint = "Create subscriptions in the console or with `scalable-topics subscriptions create`."
-    list_display = ("name", "topic", "type", "key_shared", "holds_pruning", "created_at")
+    list_display = ("name", "topic", "type", "exclusive", "holds_pruning", "created_at")
     list_filter = ("type",)
     search_fields = ("name", *_topic_fields("topic__"))
 

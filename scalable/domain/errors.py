@@ -952,12 +952,21 @@ class SubscriptionTypeMismatch(Conflict):
     requested_type: str
 
 
-class KeySharingMismatch(Conflict):
-    code = "key_sharing_mismatch"
-    message_template = "Subscription {subscription} was created with key sharing set to {key_shared}."
-    hint_template = "Key sharing cannot be changed. Use the same setting or another subscription."
+class SubscriptionNotExclusive(Conflict):
+    code = "subscription_not_exclusive"
+    message_template = "Subscription {subscription} shares its segments, but the consumer needs whole ones."
+    hint_template = "Make the subscription exclusive, or use another subscription."
     subscription: str
-    key_shared: bool
+
+
+class KeyRangesApart(Conflict):
+    code = "key_ranges_apart"
+    message_template = (
+        "The key ranges of subscription {subscription} in segment {segment_id} cannot be joined yet."
+    )
+    hint_template = "Let stream or Key_Shared consumers catch up and end their transactions, or seek."
+    subscription: str
+    segment_id: int
 
 
 class SegmentNotOwned(Conflict):

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 from scalable.domain.errors import MalformedLoadReport
 from scalable.domain.keyspace import HashRange, key_hash
 from scalable.domain.segments import Segment
-from scalable.domain.subscriptions.assignment import assign, assignable, assignment_units, parent_owners
+from scalable.domain.subscriptions.assignment import assign, assignable, parent_owners
 from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.domain.topics import Layout
 
@@ -162,7 +162,7 @@ def abbreviate_key(key: str) -> str:
 
 
 class Reassignment(NamedTuple):
-    """A segment or entry bucket that would change owner. `before` is None if it has no owner."""
+    """A segment that would change owner. `before` is None if it has no owner."""
 
     key: KeyRange
     before: str | None
@@ -206,14 +206,13 @@ def predict_reassignments(
     drained: Collection[int],
     owners: Mapping[KeyRange, str],
     consumers: Collection[str],
-    key_shared: bool,
 ) -> tuple[Reassignment, ...]:
     """Predict the ownership changes after a layout change. `drained` must include its parents.
 
     A child that stays with its parent's consumer does not count as a change.
     """
-    keys = assignment_units(after, assignable(after, drained), key_shared=key_shared)
-    inherited = parent_owners(after, keys, owners, key_shared=key_shared)
+    keys = [KeyRange(segment_id) for segment_id in assignable(after, drained)]
+    inherited = parent_owners(after, keys, owners)
     before = {key: owners.get(key, inherited.get(key)) for key in keys}
     target = assign(keys, consumers, owners, inherited)
     return tuple(

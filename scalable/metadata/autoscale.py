@@ -299,10 +299,12 @@ def count_consumers(incarnations: Collection[int]) -> dict[int, ConsumerCounts]:
     rows = Subscription.objects.filter(topic_id__in=incarnations).exclude(type="QUEUE")
     by_topic: dict[int, ConsumerCounts] = {}
     counted = rows.annotate(count=Count("consumers") + F("remote_consumers"))
-    for topic_id, name, key_shared, count in counted.values_list("topic_id", "name", "key_shared", "count"):
+    for topic_id, name, kind, exclusive, count in counted.values_list(
+        "topic_id", "name", "type", "exclusive", "count"
+    ):
         counts = by_topic.setdefault(topic_id, ConsumerCounts())
         counts.assigned[name] = count
-        if key_shared:
+        if kind == "STREAM" and not exclusive:
             counts.sharing[name] = count
     return by_topic
 

@@ -126,10 +126,7 @@ JOIN scalable_operation AS operation
 CROSS JOIN jsonb_array_elements(operation.plan -> 'children') AS child
 """
 _SEGMENTS = "topic.active_segments + topic.sealed_segments"
-_BUCKETS = (
-    "(SELECT sum(cardinality(entry_bucket_splits) + 1) FROM scalable_segment WHERE topic_id = topic.id)"
-)
-_PLANNED_BUCKETS = "coalesce(jsonb_array_length(child -> 'entryBucketSplits'), 0) + 1"
+_DIVISIONS = " JOIN scalable_assignment ON subscription_id = subscription.id AND hash_start > 0"
 _MIGRATED_SEGMENTS = "(details ->> 'segments')::integer + jsonb_array_length(details -> 'partitions')"
 _MIGRATED_SUBSCRIPTIONS = "(SELECT count(*) FROM jsonb_object_keys(details -> 'observed_modes'))"
 _PROPERTY_BYTES = "(SELECT sum(octet_length(key || value)) FROM jsonb_each_text(topic.properties))"
@@ -140,8 +137,9 @@ _AMOUNTS: Mapping[Limit, list[tuple[str, str]]] = {
     "segments": [(_SEGMENTS, _TOPICS), ("1", _TOPICS + _PLANNED_SEGMENTS), (_MIGRATED_SEGMENTS, _MIGRATIONS)],
     "subscriptions": [("1", _SUBSCRIPTIONS), (_MIGRATED_SUBSCRIPTIONS, _MIGRATIONS)],
     "cursors": [
-        (f"CASE WHEN key_shared THEN {_BUCKETS} ELSE {_SEGMENTS} END", _SUBSCRIPTIONS),
-        (f"CASE WHEN key_shared THEN {_PLANNED_BUCKETS} ELSE 1 END", _SUBSCRIPTIONS + _PLANNED_SEGMENTS),
+        (_SEGMENTS, _SUBSCRIPTIONS),
+        ("1", _SUBSCRIPTIONS + _DIVISIONS),
+        ("1", _SUBSCRIPTIONS + _PLANNED_SEGMENTS),
         (f"({_MIGRATED_SEGMENTS}) * {_MIGRATED_SUBSCRIPTIONS}", _MIGRATIONS),
     ],
     "grants": [("1", "(SELECT tenant, namespace AS name FROM scalable_grant) AS namespace")],

@@ -177,12 +177,12 @@ def all_parents(incarnation: int, segments: Collection[Segment]) -> dict[int, se
 
 
 def owners(incarnation: int, segment_ids: Collection[int]) -> dict[tuple[int, int, int], str]:
-    """Return the consumers that own these segments, keyed by (subscription id, segment id, bucket)."""
+    """Return the consumers that own these segments, keyed by (subscription id, segment id, first hash)."""
     rows = Assignment.objects.filter(
         subscription__topic_id=incarnation, segment_id__in=segment_ids, owner__isnull=False
     )
-    found = rows.values_list("subscription_id", "segment_id", "bucket", "owner")
-    return {(key, segment_id, bucket): str(owner) for key, segment_id, bucket, owner in found}
+    found = rows.values_list("subscription_id", "segment_id", "hash_start", "owner")
+    return {(key, segment_id, first): str(owner) for key, segment_id, first, owner in found}
 
 
 def _pruned_records(rows: QuerySet[PrunedSegment]) -> list[PrunedSegmentRecord]:

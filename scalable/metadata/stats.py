@@ -161,7 +161,7 @@ class SubscriptionSummary:
     name: str
     topic: str
     type: str
-    key_shared: bool
+    exclusive: bool
     consumers: int
     backlog: int | None
     backlog_exact: bool
@@ -191,7 +191,7 @@ class SubscriptionSummary:
 
     @property
     def suggested_consumers(self) -> int:
-        shares_segments = self.key_shared or self.type == SubscriptionType.QUEUE
+        shares_segments = not self.exclusive and self.type != SubscriptionType.CHECKPOINT
         return self._consumption.suggest_consumers(
             msg_rate_in=self.msg_rate_in,
             capacity=self.consumer_capacity,
@@ -304,7 +304,7 @@ def _to_summary(row: Subscription, consumers: int) -> SubscriptionSummary:
         name=row.name,
         topic=str(row.topic),
         type=row.type,
-        key_shared=row.key_shared,
+        exclusive=row.exclusive,
         consumers=consumers,
         backlog=stats.backlog if stats else None,
         backlog_exact=stats.backlog_exact if stats else True,

@@ -4,7 +4,6 @@ import uuid
 from collections import defaultdict
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
-from datetime import datetime
 from operator import itemgetter
 from typing import Any, NamedTuple
 
@@ -12,7 +11,7 @@ from django.db import connection
 from django.db.models import Exists, F, OuterRef
 
 from scalable.domain.errors import SubscriptionNotFound, SubscriptionTypeMismatch, TopicNotFound
-from scalable.domain.keyspace import HashRange
+from scalable.domain.keyspace import MAX_HASH, HashRange
 from scalable.domain.names import TopicName
 from scalable.domain.replication import is_reserved
 from scalable.domain.segments import Segment as SegmentValue
@@ -22,7 +21,7 @@ from scalable.domain.subscriptions.checkpoint import PrunedExtent
 from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.domain.topics import Layout
 from scalable.metadata import autoscale
-from scalable.metadata.clock import ClockTimestamp, milliseconds, optional_milliseconds, to_datetime
+from scalable.metadata.clock import ClockTimestamp, milliseconds, optional_milliseconds
 from scalable.metadata.segments import LAYOUT_SEGMENTS, parse_segments, read_segments
 from scalable.metadata.stats_schedule import schedule_measurement_on_commit
 from scalable.models import Assignment, ConsumerRegistration, PrunedSegment, Segment, Subscription, Topic
@@ -31,15 +30,15 @@ from scalable.utils import prepared
 # A wide split changes hundreds of rows. Passing arrays avoids the cost of building model instances.
 _WRITE_OWNERSHIPS = """
 INSERT INTO scalable_assignment (
-    subscription_id, segment_id, bucket, owner, next_owner, generation, release_deadline, drained
+    subscription_id, segment_id, hash_start, hash_end, owner, next_owner, generation, drained
 )
 SELECT * FROM unnest(
-    %s::bigint[], %s::bigint[], %s::integer[], %s::text[], %s::text[], %s::bigint[], %s::timestamptz[],
+    %s::bigint[], %s::bigint[], %s::integer[], %s::integer[], %s::text[], %s::text[], %s::bigint[],
     %s::boolean[]
 )
-ON CONFLICT (subscription_id, segment_id, bucket) DO UPDATE SET
+ON CONFLICT (subscription_id, segment_id, hash_start) DO UPDATE SET
     owner = excluded.owner, next_owner = excluded.next_owner, generation = excluded.generation,
-    release_deadline = excluded.release_deadline, drained = excluded.drained
+    hash_end = excluded.hash_end, drained = excluded.drained
 """
 _OTHER_TIMESTAMPS = """
 ARRAY(SELECT stamp FROM unnest(sought_stamps) AS stamp WHERE stamp >= %(lowest)s AND stamp <> %(stamp)s)
@@ -48,17 +47,19 @@ _ADD_SOUGHT_TIMESTAMP = f"""
 UPDATE scalable_subscription SET sought_stamps = %(stamp)s::bigint || {_OTHER_TIMESTAMPS}
 WHERE id = %(id)s AND cardinality({_OTHER_TIMESTAMPS}) < %(limit)s
 """
-_KEY_COLUMNS = ("subscription_id", "segment_id", "bucket", "drained")
-_OWNER_COLUMNS = ("owner", "next_owner", "generation", "release_deadline")
 
 _SUBSCRIPTIONS = """
-SELECT id, topic_id, name, type, assignment_generation, created_at, key_shared, holds_pruning,
+SELECT id, topic_id, name, type, assignment_generation, created_at, exclusive, holds_pruning,
        restored_generation, multi_topic, replicated, missed_messages, skipped_messages, roles
   FROM scalable_subscription
 """
-_OWNERSHIPS = f"""
-SELECT {", ".join(_KEY_COLUMNS + _OWNER_COLUMNS)} FROM scalable_assignment
- WHERE subscription_id = ANY(%s::bigint[])
+_OWNERSHIPS = """
+SELECT subscription_id, segment_id, hash_start, hash_end, drained, owner, next_owner, generation
+  FROM scalable_assignment WHERE subscription_id = ANY(%s::bigint[])
+"""
+_NEEDS_BALANCING = f"""
+id = ANY(%s::bigint[]) AND type = 'STREAM' AND (id = ANY(%s::bigint[]) AND NOT exclusive OR EXISTS (
+    SELECT FROM scalable_assignment WHERE subscription_id = id AND hash_end < {MAX_HASH}))
 """
 _CONSUMERS = """
 SELECT subscription_id, name FROM scalable_consumerregistration WHERE subscription_id = ANY(%s::bigint[])
@@ -72,10 +73,6 @@ _WRITE_CONSUMERS = """
 INSERT INTO scalable_consumerregistration (subscription_id, is_sole, name, session_id, created_at)
 SELECT %s, %s, *, clock_timestamp() FROM unnest(%s::text[], %s::text[])
 ON CONFLICT (subscription_id, name) DO UPDATE SET session_id = excluded.session_id
-"""
-_OWNERSHIP = f"""
-SELECT {", ".join(_OWNER_COLUMNS)} FROM scalable_assignment
- WHERE subscription_id = %s AND segment_id = %s AND bucket = %s
 """
 _ASSIGNMENT_VERSION = """
 SELECT coalesce(lease.term, 0), lease.node_id, subscription.assignment_generation, topic.epoch
@@ -113,7 +110,7 @@ class SubscriptionRecord:
     type: SubscriptionType
     generation: int
     created_at_ms: int
-    key_shared: bool = False
+    exclusive: bool = False
     holds_pruning: bool = True
     restored_generation: int = 0
     multi_topic: bool = False
@@ -122,13 +119,24 @@ class SubscriptionRecord:
     skipped_messages: int = 0
     roles: tuple[str, ...] = ()
 
+    @property
+    def shares_segments(self) -> bool:
+        """Whether its segments can be divided into key ranges."""
+        return self.type is SubscriptionType.STREAM and not self.exclusive
+
 
 @dataclass(frozen=True, slots=True)
 class Ownerships:
-    """The owners of a subscription's segments or entry buckets, and which segments it has drained."""
+    """The owners of a subscription's key ranges, and which of them it has drained."""
 
     owned: Mapping[KeyRange, Ownership]
-    drained: frozenset[int]
+    drained_ranges: frozenset[KeyRange]
+
+    @property
+    def drained(self) -> frozenset[int]:
+        """The segments whose ranges are all drained."""
+        undrained = {key.segment_id for key in self.owned.keys() - self.drained_ranges}
+        return frozenset(key.segment_id for key in self.drained_ranges) - undrained
 
 
 class ConsumerRecord(NamedTuple):
@@ -191,6 +199,13 @@ def find(incarnation: int, name: str) -> SubscriptionRecord | None:
     return next(iter(_select("topic_id = %s AND name = %s", incarnation, name)), None)
 
 
+def get(subscription_id: int) -> SubscriptionRecord:
+    """Return a subscription, or raise SubscriptionNotFound."""
+    for subscription in _select("id = %s", subscription_id):
+        return subscription
+    raise SubscriptionNotFound(subscription=f"#{subscription_id}")
+
+
 def check_type(subscription: SubscriptionRecord, expected: SubscriptionType) -> None:
     """Raise SubscriptionTypeMismatch unless the subscription has the expected type."""
     if subscription.type is not expected:
@@ -228,12 +243,19 @@ def list_for_topics(incarnations: Collection[int]) -> list[SubscriptionRecord]:
     return _select("topic_id = ANY(%s::bigint[])", list(incarnations))
 
 
+def list_to_balance(consumer_counts: Mapping[int, int]) -> list[SubscriptionRecord]:
+    """Return those of these subscriptions, given by id, that have divided segments or could need them."""
+    return _select(
+        _NEEDS_BALANCING, list(consumer_counts), [key for key, count in consumer_counts.items() if count > 1]
+    )
+
+
 def insert(
     incarnation: int,
     name: str,
     kind: SubscriptionType,
     *,
-    key_shared: bool = False,
+    exclusive: bool = False,
     holds_pruning: bool = True,
     roles: Collection[str] = (),
 ) -> SubscriptionRecord:
@@ -242,13 +264,13 @@ def insert(
         topic_id=incarnation,
         name=name,
         type=kind.value,
-        key_shared=key_shared,
+        exclusive=exclusive,
         holds_pruning=holds_pruning,
         roles=list(roles),
         created_at=ClockTimestamp(),
     )
     schedule_measurement_on_commit(incarnation)
-    return _select("id = %s", row.pk)[0]
+    return get(row.pk)
 
 
 def delete(subscription_id: int) -> None:
@@ -269,6 +291,10 @@ def delete(subscription_id: int) -> None:
 def increment_generations(subscription_ids: Collection[int]) -> None:
     """Record that assignments changed. The caller must hold the subscription locks."""
     prepared.execute(_INCREMENT_GENERATIONS, [list(subscription_ids)])
+
+
+def write_exclusive(subscription_id: int, exclusive: bool) -> None:
+    Subscription.objects.filter(pk=subscription_id).update(exclusive=exclusive)
 
 
 def mark_multi_topic(subscription_id: int) -> None:
@@ -363,40 +389,52 @@ def remove_consumers(subscription_id: int, names: Collection[str]) -> bool:
 # Code that changes ownership must hold the subscription lock for both its reads and its writes.
 
 
-def ownerships(subscription_id: int) -> Ownerships:
-    return ownerships_by_subscription([subscription_id])[subscription_id]
+def ownerships(subscription_id: int, segment_ids: Collection[int] | None = None) -> Ownerships:
+    """Return the stored key ranges of all segments, or of some."""
+    if segment_ids is None:
+        return ownerships_by_subscription([subscription_id])[subscription_id]
+    statement = f"{_OWNERSHIPS} AND segment_id = ANY(%s::bigint[])"
+    return _to_ownerships(prepared.execute(statement, [[subscription_id], list(segment_ids)]))
 
 
 def ownerships_by_subscription(subscription_ids: Collection[int]) -> dict[int, Ownerships]:
-    owned: dict[int, dict[KeyRange, Ownership]] = {key: {} for key in subscription_ids}
-    drained: dict[int, set[int]] = {key: set() for key in subscription_ids}
-    rows = prepared.execute(_OWNERSHIPS, [list(subscription_ids)])
-    for key, segment_id, bucket, is_drained, *columns in rows:
-        owned[key][KeyRange(segment_id, bucket)] = _ownership(*columns)
+    rows: dict[int, list[prepared.Row]] = {key: [] for key in subscription_ids}
+    for row in prepared.execute(_OWNERSHIPS, [list(subscription_ids)]):
+        rows[row[0]].append(row)
+    return {key: _to_ownerships(each) for key, each in rows.items()}
+
+
+def _to_ownerships(rows: list[prepared.Row]) -> Ownerships:
+    owned, drained = {}, []
+    for _, segment_id, first, last, is_drained, *columns in rows:
+        key = KeyRange(segment_id, (first, last))
+        owned[key] = Ownership(*columns)
         if is_drained:
-            drained[key].add(segment_id)
-    return {key: Ownerships(owned[key], frozenset(drained[key])) for key in owned}
+            drained.append(key)
+    return Ownerships(owned, frozenset(drained))
 
 
-def ownership(subscription_id: int, key: KeyRange) -> Ownership | None:
-    """Return the ownership of a segment or entry bucket, or None if it was never assigned."""
-    rows = prepared.execute(_OWNERSHIP, [subscription_id, *key])
-    return _ownership(*rows[0]) if rows else None
-
-
-def write_ownerships(
-    changes: Mapping[int, tuple[Mapping[KeyRange, Ownership], Collection[int]]],
-) -> None:
-    """Insert or update assignments. The caller must hold the subscription locks.
-
-    `changes` maps each subscription id to its changed ownerships and its drained segment ids.
-    """
+def write_ownerships(changes: Mapping[int, Ownerships]) -> None:
+    """Insert or update assignments, given by subscription id. The caller must hold the subscription locks."""
     rows = [
-        _row(subscription_id, key, owned[key], key.segment_id in drained)
-        for subscription_id, (owned, drained) in sorted(changes.items())
-        for key in sorted(owned)
+        (
+            subscription_id,
+            key.segment_id,
+            *key.hashes,
+            each.owner,
+            each.next_owner,
+            each.generation,
+            key in changed.drained_ranges,
+        )
+        for subscription_id, changed in sorted(changes.items())
+        for key, each in sorted(changed.owned.items())
     ]
     prepared.execute(_WRITE_OWNERSHIPS, [list(column) for column in zip(*rows, strict=True)])
+
+
+def delete_ownerships(subscription_id: int, within: KeyRange) -> None:
+    rows = Assignment.objects.filter(subscription_id=subscription_id, segment_id=within.segment_id)
+    rows.filter(hash_start__range=within.hashes).delete()
 
 
 def mark_delivered(subscription_id: int, segment_id: int, *, generation: int) -> bool:
@@ -428,20 +466,14 @@ def sought_timestamps(subscription_id: int) -> frozenset[int]:
     return frozenset(rows.first() or ())
 
 
-def with_overdue_release(*, limit: int) -> list[int]:
-    """Return the ids of subscriptions in which a consumer missed its deadline to release a segment."""
-    rows = Assignment.objects.filter(release_deadline__lte=ClockTimestamp())
-    return list(rows.order_by("subscription_id").values_list("subscription_id", flat=True).distinct()[:limit])
-
-
 def with_undrained_segments(*, above: int, limit: int) -> list[int]:
     """Return the sorted ids of STREAM subscriptions that have consumers and an undrained sealed segment."""
-    drained = Assignment.objects.filter(
-        subscription_id=OuterRef(OuterRef("pk")), segment_id=OuterRef("segment_id"), drained=True
+    ranges = Assignment.objects.filter(
+        subscription_id=OuterRef(OuterRef("pk")), segment_id=OuterRef("segment_id")
     )
     sealed = Segment.objects.filter(topic_id=OuterRef("topic_id"), state=SegmentState.SEALED)
     rows = Subscription.objects.filter(
-        Exists(sealed.exclude(Exists(drained))),
+        Exists(sealed.filter(~Exists(ranges) | Exists(ranges.filter(drained=False)))),
         Exists(ConsumerRegistration.objects.filter(subscription_id=OuterRef("pk"))),
         type=SubscriptionType.STREAM,
         pk__gt=above,
@@ -478,18 +510,6 @@ def _to_records(rows: list[prepared.Row]) -> list[SubscriptionRecord]:
 OF_TOPIC = prepared.Query(f"{_SUBSCRIPTIONS} WHERE topic_id = %(incarnation)s ORDER BY name", _to_records)
 
 
-def _ownership(
-    owner: str | None, next_owner: str | None, generation: int, deadline: datetime | None
-) -> Ownership:
-    return Ownership(owner, next_owner, generation, optional_milliseconds(deadline))
-
-
-def _row(subscription_id: int, key: KeyRange, owned: Ownership, drained: bool) -> tuple[object, ...]:
-    deadline = None if owned.release_deadline_ms is None else to_datetime(owned.release_deadline_ms)
-    owners = owned.owner, owned.next_owner, owned.generation, deadline
-    return (subscription_id, key.segment_id, key.bucket, *owners, drained)
-
-
 # Idle subscriptions
 #
 # The expiry sweep starts the clock. Every consumer that connects resets it, however briefly it stays. So does
@@ -511,29 +531,24 @@ def idle_since_ms(subscription_id: int) -> int | None:
 
 # Lock-free reads of assignments
 
-# One statement gives a consistent snapshot. It returns one row even if nothing is assigned. Only a segment's
-# first row carries the bucket splits, or the result would be quadratic in the bucket count.
+# One statement gives a consistent snapshot. It returns one row even if nothing is assigned.
 _ASSIGNED = """
 SELECT coalesce(lease.term, 0), lease.node_id, topic.id, topic.epoch,
-       subscription.name, subscription.type, subscription.key_shared, subscription.assignment_generation,
+       subscription.name, subscription.type, subscription.assignment_generation,
        subscription.restored_generation, owned.*
   FROM scalable_subscription AS subscription
   JOIN scalable_topic AS topic ON topic.id = subscription.topic_id
   LEFT JOIN scalable_controllerlease AS lease ON lease.topic_id = topic.id
   LEFT JOIN LATERAL (
-       SELECT unit.segment_id, unit.bucket, unit.owner, unit.next_owner, unit.generation,
-              segment.hash_start, segment.hash_end, segment.state,
-              CASE WHEN subscription.key_shared
-                    AND lag(unit.segment_id) OVER (ORDER BY unit.segment_id, unit.bucket)
-                        IS DISTINCT FROM unit.segment_id
-                   THEN segment.entry_bucket_splits END
+       SELECT unit.segment_id, unit.hash_start, unit.hash_end, unit.owner, unit.next_owner, unit.generation,
+              segment.hash_start, segment.hash_end, segment.state
          FROM scalable_assignment AS unit
          JOIN scalable_segment AS segment
            ON segment.topic_id = subscription.topic_id AND segment.segment_id = unit.segment_id
         WHERE unit.subscription_id = subscription.id AND unit.owner IS NOT NULL
-  ) AS owned (segment_id, bucket) ON true
+  ) AS owned (segment_id, first_hash) ON true
  WHERE subscription.id = %s
- ORDER BY owned.segment_id, owned.bucket
+ ORDER BY owned.segment_id, owned.first_hash
 """
 
 _IN_TOPIC = """
@@ -549,14 +564,14 @@ _REGISTRATIONS = f"""
 SELECT subscription_id, name, created_at FROM scalable_consumerregistration WHERE {_IN_TOPIC} ORDER BY name
 """
 _OWNERS = f"""
-SELECT subscription_id, segment_id, bucket, owner, next_owner FROM scalable_assignment
+SELECT subscription_id, segment_id, hash_start, hash_end, owner, next_owner FROM scalable_assignment
  WHERE {_IN_TOPIC} AND (owner IS NOT NULL OR next_owner IS NOT NULL)
 """
 
 
 @dataclass(frozen=True, slots=True)
 class AssignedUnit:
-    """An assigned segment or entry bucket. `next_owner` is set during a handover."""
+    """An assigned key range. `next_owner` is set during a handover."""
 
     key: KeyRange
     owner: str
@@ -568,10 +583,7 @@ class AssignedUnit:
 
 @dataclass(frozen=True, slots=True)
 class AssignmentSnapshot:
-    """A subscription's assignments, sorted by segment and bucket, and its topic's leader.
-
-    For a key-shared subscription, `splits` maps segment ids to their entry bucket boundaries.
-    """
+    """A subscription's assignments, sorted by key range, and its topic's leader."""
 
     term: int
     node_id: uuid.UUID | None
@@ -579,11 +591,9 @@ class AssignmentSnapshot:
     epoch: int
     name: str
     type: SubscriptionType
-    key_shared: bool
     generation: int
     restored_generation: int
     units: tuple[AssignedUnit, ...]
-    splits: Mapping[int, tuple[int, ...]]
 
 
 def read_assignment(subscription_id: int) -> AssignmentSnapshot:
@@ -591,7 +601,7 @@ def read_assignment(subscription_id: int) -> AssignmentSnapshot:
     rows = prepared.execute(_ASSIGNED, [subscription_id])
     if not rows:
         raise SubscriptionNotFound(subscription=f"#{subscription_id}")
-    term, node_id, incarnation, epoch, name, kind, key_shared, generation, restored = rows[0][:9]
+    term, node_id, incarnation, epoch, name, kind, generation, restored = rows[0][:8]
     return AssignmentSnapshot(
         term=term,
         node_id=node_id,
@@ -599,11 +609,9 @@ def read_assignment(subscription_id: int) -> AssignmentSnapshot:
         epoch=epoch,
         name=name,
         type=SubscriptionType(kind),
-        key_shared=key_shared,
         generation=generation,
         restored_generation=restored,
-        units=tuple(_unit(row[9:-1]) for row in rows if row[9] is not None),
-        splits={row[9]: tuple(row[-1]) for row in rows if row[-1] is not None},
+        units=tuple(_unit(row[8:]) for row in rows if row[8] is not None),
     )
 
 
@@ -613,9 +621,9 @@ def registered_assignment(subscription_id: int) -> frozenset[str]:
 
 
 def _unit(row: tuple[Any, ...]) -> AssignedUnit:
-    segment_id, bucket, owner, next_owner, generation, start, end, state = row
+    segment_id, first, last, owner, next_owner, generation, start, end, state = row
     return AssignedUnit(
-        key=KeyRange(segment_id, bucket),
+        key=KeyRange(segment_id, (first, last)),
         owner=owner,
         next_owner=next_owner,
         generation=generation,
@@ -625,7 +633,7 @@ def _unit(row: tuple[Any, ...]) -> AssignedUnit:
 
 
 class AssignedConsumer(NamedTuple):
-    """A consumer and its segments or entry buckets. A standby consumer owns none and awaits none."""
+    """A consumer and its key ranges. A standby consumer owns none and awaits none."""
 
     name: str
     registered_at_ms: int
@@ -646,8 +654,8 @@ def _to_consumers(rows: list[prepared.Row]) -> Mapping[int, tuple[AssignedConsum
     ((owners, registrations),) = rows
     owned: dict[tuple[int, str | None], set[KeyRange]] = {}
     next_owners: set[tuple[int, str | None]] = set()
-    for key, segment_id, bucket, owner, next_owner in owners:
-        owned.setdefault((key, owner), set()).add(KeyRange(segment_id, bucket))
+    for key, segment_id, first, last, owner, next_owner in owners:
+        owned.setdefault((key, owner), set()).add(KeyRange(segment_id, (first, last)))
         next_owners.add((key, next_owner))
     by_subscription: dict[int, list[AssignedConsumer]] = {}
     for key, name, created_at in registrations:
@@ -714,7 +722,8 @@ def pruned_extents(incarnation: int) -> Mapping[int, PrunedExtent]:
 
 # Multi-topic subscriptions
 
-# A segment in handover counts for its next owner. Otherwise it would be moved twice.
+# A segment in handover counts for its next owner. Otherwise it would be moved twice. A subscription
+# with divided segments is balanced by its backlog instead.
 _GROUP_COUNTS = """
 SELECT topic.namespace_id, subscription.name, subscription.id, subscription.assignment_generation,
        member.name, count(unit.segment_id)
@@ -724,6 +733,7 @@ SELECT topic.namespace_id, subscription.name, subscription.id, subscription.assi
   LEFT JOIN scalable_assignment AS unit
     ON unit.subscription_id = subscription.id AND coalesce(unit.next_owner, unit.owner) = member.name
  WHERE subscription.multi_topic
+   AND NOT EXISTS (SELECT FROM scalable_assignment WHERE subscription_id = subscription.id AND hash_start > 0)
  GROUP BY topic.namespace_id, subscription.id, member.name
 """
 

@@ -1,7 +1,7 @@
 """Queries for topics and their layouts."""
 
 import functools
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from typing import Any, NamedTuple
@@ -20,7 +20,6 @@ from scalable.domain.errors import (
 )
 from scalable.domain.names import TopicName
 from scalable.domain.operations import OperationKind
-from scalable.domain.subscriptions.assignment import cursor_names
 from scalable.domain.topics import Layout
 from scalable.metadata import autoscale
 from scalable.metadata.autoscale import DecisionRecord
@@ -189,22 +188,10 @@ def page(
     return [TopicName(tenant, namespace, name) for name in names], topics.count()
 
 
-def list_subscription_modes(incarnation: int) -> list[tuple[str, bool]]:
-    """Return (name, key_shared) for each subscription. The list is stable while the topic is locked."""
-    return prepared.execute(
-        "SELECT name, key_shared FROM scalable_subscription WHERE topic_id = %s ORDER BY name", [incarnation]
-    )
-
-
-def list_cursor_names(
-    subscriptions: Iterable[tuple[str, bool]], entry_bucket_splits: Sequence[int]
-) -> list[str]:
-    """Return the cursor names that these subscriptions need in a segment with these entry buckets."""
-    return [
-        cursor
-        for name, key_shared in subscriptions
-        for cursor in cursor_names(name, key_shared, entry_bucket_splits)
-    ]
+def list_subscription_names(incarnation: int) -> list[str]:
+    """Return the sorted names. The list is stable while the topic is locked."""
+    statement = "SELECT name FROM scalable_subscription WHERE topic_id = %s ORDER BY name"
+    return [name for (name,) in prepared.execute(statement, [incarnation])]
 
 
 def segment_ids(incarnations: Collection[int]) -> set[tuple[int, int]]:

@@ -4,6 +4,7 @@ from django.contrib.postgres.fields import ArrayField
 from django.db import models
 from django.db.models import Q
 
+from scalable.domain.keyspace import MAX_HASH
 from scalable.models.topics import Topic
 
 
@@ -16,7 +17,8 @@ class Subscription(models.Model):
     `remote_consumers` is the consumer count that Pulsar reports for an attached topic. `pairing` is a
     `scalable.domain.replication.Pairing`. It stays when the replication is disabled. `roles` may use the
     subscription. Its database default keeps subscriptions from before that column open to every consumer.
-    `sought_stamps` are the commit timestamps that Pulsar's Key_Shared consumers have sought.
+    `sought_stamps` are the commit timestamps that Pulsar's Key_Shared consumers have sought. An
+    `exclusive` STREAM subscription assigns only whole segments.
     """
 
     topic = models.ForeignKey(Topic, on_delete=models.CASCADE, related_name="subscriptions")
@@ -25,7 +27,7 @@ class Subscription(models.Model):
         max_length=10, choices=[(kind, kind) for kind in ("STREAM", "QUEUE", "CHECKPOINT")]
     )
     roles = ArrayField(models.CharField(max_length=255), default=list, db_default=["*"])
-    key_shared = models.BooleanField(default=False)
+    exclusive = models.BooleanField(default=False)
     multi_topic = models.BooleanField(db_default=False, default=False)
     replicated = models.BooleanField(db_default=False, default=False)
     pairing = models.JSONField(null=True)
@@ -46,7 +48,7 @@ class Subscription(models.Model):
         constraints = [
             models.UniqueConstraint(fields=["topic", "name"], name="subscription_unique"),
             models.CheckConstraint(
-                condition=Q(key_shared=False) | Q(type="STREAM"), name="subscription_key_shared"
+                condition=Q(exclusive=False) | Q(type="STREAM"), name="subscription_exclusive"
             ),
             models.CheckConstraint(
                 condition=Q(replicated=False) | ~Q(type="CHECKPOINT"), name="subscription_replicated"
@@ -78,25 +80,25 @@ class ConsumerRegistration(models.Model):
 
 
 class Assignment(models.Model):
-    """The consumer that owns a segment or entry bucket. The primary key rules out a second owner.
+    """The consumer that owns a key range. A segment without rows is one range that was never assigned.
 
-    `bucket` is 0 unless the subscription is key-shared. `position` is the offset at which the last owner
+    `next_owner` is empty before a rejoin. `position` is the offset at which the last owner
     in a CHECKPOINT group stopped. `delivered_generation` and `is_transactional` let a V5 stream consumer
     recognize a repeated delivery. See docs/design/pulsar-consumers.md.
     """
 
-    pk = models.CompositePrimaryKey("subscription_id", "segment_id", "bucket")
+    pk = models.CompositePrimaryKey("subscription_id", "segment_id", "hash_start")
     subscription = models.ForeignKey(Subscription, on_delete=models.CASCADE, related_name="assignments")
     segment_id = models.BigIntegerField()
-    bucket = models.IntegerField(default=0)
+    hash_start = models.IntegerField(default=0)
+    hash_end = models.IntegerField(db_default=MAX_HASH)
     owner = models.CharField(max_length=255, null=True)
     next_owner = models.CharField(max_length=255, null=True)
     generation = models.BigIntegerField(default=0)
-    release_deadline = models.DateTimeField(null=True)
     drained = models.BooleanField(default=False)
     position = models.BigIntegerField(null=True)
     delivered_generation = models.BigIntegerField(db_default=-1)
     is_transactional = models.BooleanField(db_default=False)
 
     def __str__(self) -> str:
-        return f"Segment {self.segment_id}, bucket {self.bucket}: {self.owner or 'unassigned'}"
+        return f"Segment {self.segment_id}, hashes {self.hash_start}-{self.hash_end}"

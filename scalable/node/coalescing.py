@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
 from typing import Generic, TypeVar
 
 from scalable.domain.errors import SessionSuperseded
+from scalable.domain.subscriptions.assignment import Owned
 from scalable.metadata.subscriptions import AssignmentVersion, SubscriptionRecord
 from scalable.node import fairness
 from scalable.node.executor import Call
@@ -18,7 +19,6 @@ from scalable.services.controller.assignment import Assignments, Release, Releas
 from scalable.services.controller.sessions import ConsumerSession, Leader
 from scalable.services.messages import streams
 from scalable.services.subscriptions import lifecycle as subscriptions
-from scalable.services.subscriptions.lifecycle import Owned
 
 K = TypeVar("K", bound=Hashable)
 T = TypeVar("T")

@@ -80,6 +80,11 @@ class DeliveryStages:
         """Return the batch at an offset from the tail cache, unless it would have to pass the filter."""
         return None if self._replicated else tail_cache.get(self._incarnation, segment_id, offset)
 
+    def share(self, segment_id: int, batch: StoredBatch) -> None:
+        """Cache a valid batch for the segment's other readers, unless the filter may have cut it."""
+        if not self._replicated:
+            tail_cache.keep(self._incarnation, segment_id, batch)
+
     async def read(
         self, read: Read[B, T], memory: Reservation | None = None, *, timeout_seconds: float = inf
     ) -> T:
@@ -160,7 +165,6 @@ class PageRead:
     requests: Sequence[ReadRequest]
     max_bytes: int
     max_batches: int
-    key_shared: bool = False
     _pages: Sequence[ReadResult | ScalableError] = field(default=(), init=False)
 
     def fetch(self) -> list[tuple[int, StoredBatch]]:
@@ -205,7 +209,7 @@ class PageRead:
             uncovered = subtract_ranges([(batch.base_offset, batch.base_offset + batch.count)], covered)
             if runs := [range(first, end) for first, end in uncovered if end > offset]:
                 budget.charge(batch.payload)
-                kept += cut_batch(batch, runs[: self.max_batches], key_shared=self.key_shared)
+                kept += cut_batch(batch, runs[: self.max_batches])
             if len(kept) >= self.max_batches:
                 return replace(page, batches=tuple(kept), next_offset=kept[-1].base_offset + kept[-1].count)
         next_offset = page.batches[taken].base_offset if taken < len(page.batches) else page.next_offset

@@ -156,6 +156,15 @@ class SessionTracker:
             return SessionState.UNKNOWN
         return SessionState.GRACE if session.connection is None else SessionState.CONNECTED
 
+    def list_connected(self) -> dict[int, list[str]]:
+        """Return the connected consumers by subscription id."""
+        connected: dict[int, list[str]] = {}
+        for led in self._led.values():
+            for (subscription_id, consumer), session in led.sessions.items():
+                if session.connection is not None:
+                    connected.setdefault(subscription_id, []).append(consumer)
+        return connected
+
     def address(self, incarnation: int, key: SessionKey) -> str:
         """Return a consumer's IP address, which is empty unless it has connected to this leader."""
         led = self._led.get(incarnation)

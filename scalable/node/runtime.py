@@ -31,6 +31,7 @@ from scalable.node.tail_cache import tail_cache
 from scalable.services import cluster, quotas, timelines
 from scalable.services.access import provider
 from scalable.services.access.authorization import rules
+from scalable.services.controller import balancer
 from scalable.services.controller import sessions as session_service
 from scalable.services.subscriptions import reconcile
 from scalable.storage.pulsar.payloads import close_transfers
@@ -162,6 +163,11 @@ class Node:
             "quota_credits", self.appender.renew_credits, every_seconds=quotas.RENEWAL_INTERVAL_SECONDS
         )
         self._start_task("presence", self.presence.reconcile, every_seconds=PRESENCE_RECONCILE_SECONDS)
+        self._start_task(
+            "key_ranges",
+            partial(self._balance_key_ranges, balancer.Balancer()),
+            every_seconds=balancer.INTERVAL_SECONDS,
+        )
         self._start_task("balance", self._balance_groups, every_seconds=SESSIONS_SECONDS)
         self._start_task(
             "sessions", self._sweep_sessions, every_seconds=SESSIONS_SECONDS, allocation=SESSIONS
@@ -208,7 +214,6 @@ class Node:
         self.appender.stop()
         sampler.reset()
         tail_cache.shrink(0)
-        reconcile.clear_bucket_cache()
         self.timeline, self.changing_timeline = timeline, False
         self._start_tasks()
 
@@ -256,11 +261,17 @@ class Node:
 
     async def _sweep_sessions(self) -> None:
         await self.leader.sweep(node_id=self.id)
-        await self.call(reconcile.force_releases)
 
     async def _balance_groups(self) -> None:
         if self.leader.led:  # Only leaders balance. If there are consumers, some node is a leader.
             await self.call(reconcile.balance_groups)
+
+    async def _balance_key_ranges(self, ranges: balancer.Balancer) -> None:
+        if connected := self.leader.list_connected():
+            await self.call(ranges.run, connected, now_seconds=time.monotonic())
+        while ranges.rejoining:
+            await asyncio.sleep(balancer.REJOIN_POLL_SECONDS)
+            await self.call(ranges.run, connected, now_seconds=time.monotonic(), only_rejoining=True)
 
     async def _reconcile_next_page(self) -> None:
         self._reconciled_up_to = await self.call(reconcile.sweep, above=self._reconciled_up_to)

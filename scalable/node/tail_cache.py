@@ -61,6 +61,13 @@ class TailCache:
 
     def add(self, incarnation: int, segment_id: int, batch: StoredBatch) -> None:
         """Cache a committed batch and wake the segment's followers."""
+        if tail := self._tails.get(segment_key(incarnation, segment_id)):
+            self.keep(incarnation, segment_id, batch)
+            for follower in tail.followers:
+                follower.on_appended(batch.base_offset + batch.count)
+
+    def keep(self, incarnation: int, segment_id: int, batch: StoredBatch) -> None:
+        """Cache a committed batch, if its segment has followers."""
         key = segment_key(incarnation, segment_id)
         tail = self._tails.get(key)
         if tail is None or batch.base_offset in tail.batches:
@@ -69,8 +76,6 @@ class TailCache:
         self._oldest_first[key, batch.base_offset] = None
         self.size_bytes += len(batch.payload) + ENTRY_OVERHEAD_BYTES
         self.shrink(settings.SCALABLE_TAIL_CACHE_BYTES)
-        for follower in tail.followers:
-            follower.on_appended(batch.base_offset + batch.count)
 
     def get(self, incarnation: int, segment_id: int, base_offset: int) -> StoredBatch | None:
         """Return the batch that starts at an offset, if it is cached."""

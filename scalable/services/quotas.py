@@ -126,10 +126,10 @@ def _to_usage(
 ) -> TopicUsage:
     sizes: dict[str, dict[int, int]] = {name: {} for name in holders}
     positions: dict[str, dict[int, int]] = {name: {} for name in holders}
-    ahead = {(row.segment_id, row.cursor): row for row in usages}
+    ahead = {(row.segment_id, row.subscription, row.hashes): row for row in usages}
     for cursor in cursors:
-        name, segment_id = cursor.cursor.partition("/")[0], cursor.segment_id
-        row = ahead.get((segment_id, cursor.cursor))
+        name, segment_id = cursor.subscription, cursor.segment_id
+        row = ahead.get((segment_id, name, cursor.hashes))
         if row is None or name not in sizes:
             continue
         # Count the messages behind an open transaction too, or it would suspend the quota.

@@ -44,8 +44,7 @@ from scalable.services import audit
 from scalable.services.decoding import Scan
 from scalable.services.policies import resolve_retention
 from scalable.services.replication.progress import preserve
-from scalable.services.subscriptions.backlog import count_key_shared, read_backlog
-from scalable.services.subscriptions.cursors import cursors_in
+from scalable.services.subscriptions.backlog import count_key_shared, index_backlogs, read_backlog
 from scalable.services.subscriptions.reconcile import reconcile_subscriptions
 from scalable.services.topics.lifecycle import delete_stores
 from scalable.storage.registry import get_storage
@@ -83,7 +82,7 @@ class Constraints:
     retention_seconds: int
     now_ms: int
     subscriptions: list[SubscriptionRecord]
-    cursors: Mapping[tuple[int, str], CursorBacklog]
+    cursors: Mapping[tuple[int, str], Sequence[CursorBacklog]]
     stores: Mapping[int, SegmentStats]
     expired_offsets: Mapping[int, int]
     claimed: frozenset[int]
@@ -134,10 +133,10 @@ class Constraints:
         return store is not None and self.trim_point(segment) > store.first_offset
 
     def _needed_from(self, cursor: CursorBacklog) -> int:
-        if cursor.cursor in self.spare.holders:
+        if cursor.subscription in self.spare.holders:
             return max(cursor.frontier, cursor.next_offset)
         # A checkpoint's reader would report deleted messages as lost even if they were aborted.
-        return cursor.position if cursor.cursor in self._checkpoint_groups else cursor.next_offset
+        return cursor.position if cursor.subscription in self._checkpoint_groups else cursor.next_offset
 
     @cached_property
     def _checkpoint_groups(self) -> frozenset[str]:
@@ -145,8 +144,11 @@ class Constraints:
 
     def _cursors(self, segment: Segment) -> list[CursorBacklog | None]:
         """Return the cursors that block deletion. A missing cursor (None) protects the whole segment."""
-        named = [cursor for holder in self.holders for cursor in cursors_in(holder, segment)]
-        return [self.cursors.get((segment.segment_id, cursor.name)) for cursor in named]
+        return [
+            cursor
+            for holder in self.holders
+            for cursor in self.cursors.get((segment.segment_id, holder.name), [None])
+        ]
 
 
 @dataclass(frozen=True, slots=True)
@@ -302,7 +304,7 @@ def _remove_segments(topic: TopicRecord, pruning: Pruning) -> None:
 
 def _count_missed(topic: TopicRecord, locked: Sequence[SubscriptionRecord], pruned: Sequence[int]) -> None:
     cursors = get_storage().backlogs(incarnation=topic.incarnation)
-    behind = {each.cursor.partition("/")[0] for each in cursors if each.segment_id in pruned and each.backlog}
+    behind = {each.subscription for each in cursors if each.segment_id in pruned and each.backlog}
     scan = Scan()
     for subscription in locked:
         if subscription.name in behind:
@@ -399,7 +401,7 @@ def count_key_shared_losses(
     return {
         (record.name, key): count
         for record in records
-        if record.key_shared
+        if record.type is SubscriptionType.STREAM
         for key, count in count_key_shared(record, subscriptions.read_layout(incarnation), ends, scan).items()
     }
 
@@ -436,9 +438,7 @@ def read_constraints(incarnation: int) -> Constraints:
         retention_seconds=retention_seconds,
         now_ms=now_ms,
         subscriptions=records,
-        cursors={
-            (cursor.segment_id, cursor.cursor): cursor for cursor in storage.backlogs(incarnation=incarnation)
-        },
+        cursors=index_backlogs(storage.backlogs(incarnation=incarnation)),
         stores=storage.segment_stats(incarnation=incarnation),
         expired_offsets=storage.offsets_at(incarnation=incarnation, time_ms=oldest_ms)
         if retention_seconds > 0

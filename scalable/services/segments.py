@@ -30,7 +30,7 @@ from scalable.metadata.topics import TopicRecord
 from scalable.services import audit, retention
 from scalable.services.subscriptions import seek
 from scalable.services.subscriptions.backlog import read_backlog
-from scalable.services.subscriptions.cursors import AtTime, Start, cursors_in
+from scalable.services.subscriptions.cursors import AtTime, Start
 from scalable.services.subscriptions.reconcile import reconcile_subscriptions
 from scalable.services.topics.lifecycle import create_stores
 from scalable.storage.pulsar import payloads
@@ -116,11 +116,11 @@ def ensure_cursor(*, name: SegmentName, subscription: str) -> None:
     """
     with transaction.atomic():
         topic, segment = _lock(name)
-        for cursor in cursors_in(_subscription(topic, subscription), segment):
-            try:
-                get_storage().create_cursor(cursor.key, subscription=cursor.name, position=None)
-            except SegmentStoreMissing as error:
-                raise SegmentNotLoaded(segment_id=segment.segment_id) from error
+        found = _subscription(topic, subscription)
+        try:
+            get_storage().create_cursor(_key(topic, segment), subscription=found.name, position=None)
+        except SegmentStoreMissing as error:
+            raise SegmentNotLoaded(segment_id=segment.segment_id) from error
         audit.record("segment.cursor.create", _target(name, subscription))
 
 
@@ -136,10 +136,7 @@ def delete_cursor(*, name: SegmentName, subscription: str) -> None:
             return
         if subscriptions.find(topic.incarnation, subscription) is not None:
             raise CursorInUse(subscription=subscription, segment_id=segment.segment_id)
-        key, storage = _key(topic, segment), get_storage()
-        for cursor in storage.cursors(key):
-            if cursor.subscription.partition("/")[0] == subscription:
-                storage.delete_cursor(key, subscription=cursor.subscription)
+        get_storage().delete_cursor(_key(topic, segment), subscription=subscription)
         audit.record("segment.cursor.delete", _target(name, subscription))
 
 

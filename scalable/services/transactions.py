@@ -4,6 +4,7 @@ import logging
 import time
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime
 from uuid import UUID, uuid4
@@ -15,15 +16,18 @@ from scalable import events
 from scalable.domain.access import Permission, Subject
 from scalable.domain.errors import (
     FrameInvalid,
+    GenerationSuperseded,
     InvalidParameter,
+    SegmentNotOwned,
     TransactionCommitted,
+    TransactionConflict,
     TransactionEpochCommitted,
     TransactionLimitExceeded,
     TransactionUnknown,
     Unauthenticated,
 )
-from scalable.domain.subscriptions.assignment import SubscriptionType
-from scalable.domain.subscriptions.key_ranges import KeyRange
+from scalable.domain.subscriptions.assignment import SubscriptionType, find_owned_parts
+from scalable.domain.subscriptions.key_ranges import KeyRange, by_segment
 from scalable.domain.transactions import (
     DEFAULT_TIMEOUT_SECONDS,
     AbortReason,
@@ -41,7 +45,6 @@ from scalable.services.access import authorization
 from scalable.services.access.authorization import rules, visible_scopes
 from scalable.services.subscriptions import roles
 from scalable.services.subscriptions.reconcile import (
-    find_cursor_name,
     reconcile_after_abort,
     reconcile_subscription,
 )
@@ -272,8 +275,33 @@ def add_holds(*, subject: Subject, subscription: SubscriptionRecord, request: Ho
     Raises FrameInvalid, TransactionConflict, or the error that explains why the transaction is unusable.
     """
     requests = [_build_request(subscription, each) for each in request.cursors]
-    if len({(each.segment_id, each.cursor) for each in requests}) < len(requests):
-        raise FrameInvalid(problem="a hold must list each segment or bucket only once")
+    while True:
+        try:
+            return _store_holds(subject, subscription, request, requests)
+        except TransactionConflict:
+            parts = _follow_divisions(subscription, requests)
+            if parts == requests:
+                raise
+            requests = parts
+
+
+def _follow_divisions(subscription: SubscriptionRecord, requests: Sequence[HoldRequest]) -> list[HoldRequest]:
+    """Repeat each request for the current parts of its key range."""
+    keys = by_segment(subscriptions.ownerships(subscription.subscription_id).owned)
+    followed = []
+    for each in requests:
+        key = KeyRange(each.segment_id, each.hashes)
+        parts = list(filter(key.contains, keys.get(key.segment_id, ())))
+        is_divided = parts and sum(part.size for part in parts) == key.size
+        followed += [each._replace(hashes=part.hashes) for part in parts] if is_divided else [each]
+    return followed
+
+
+def _store_holds(
+    subject: Subject, subscription: SubscriptionRecord, request: Hold, requests: Sequence[HoldRequest]
+) -> None:
+    if len({(each.segment_id, each.hashes) for each in requests}) < len(requests):
+        raise FrameInvalid(problem="a hold must list each key range only once")
     get_storage().add_holds(
         requests,
         transaction_id=parse_transaction_id(request.transaction_id),
@@ -287,13 +315,17 @@ def add_holds(*, subject: Subject, subscription: SubscriptionRecord, request: Ho
 
 
 def _build_request(subscription: SubscriptionRecord, held: HeldMessages) -> HoldRequest:
-    if subscription.type is SubscriptionType.QUEUE:
-        if held.position or held.acknowledged:
-            raise FrameInvalid(problem="a queue only supports individual acknowledgements")
-    elif not subscription.key_shared and held.position != held.ranges[-1][1]:
-        raise FrameInvalid(problem="this subscription only supports cumulative acknowledgements")
-    cursor = find_cursor_name(subscription, held.segment_id, held.bucket)
-    return HoldRequest(held.segment_id, cursor, held.fence, held.ranges, held.position, held.acknowledged)
+    if subscription.type is SubscriptionType.QUEUE and (held.position or held.acknowledged):
+        raise FrameInvalid(problem="a queue only supports individual acknowledgements")
+    return HoldRequest(
+        held.segment_id,
+        subscription.name,
+        held.fence,
+        held.ranges,
+        held.position,
+        held.acknowledged,
+        held.hashes,
+    )
 
 
 def redeliver_owned(
@@ -302,13 +334,12 @@ def redeliver_owned(
     """Restart delivery wherever the consumer still owns the generation. Raises SubscriptionNotFound."""
     with transaction.atomic():
         locked = subscriptions.lock(subscription.subscription_id)
-        cursors = {
-            (key.segment_id, find_cursor_name(locked, *key))
-            for key, ownership in subscriptions.ownerships(locked.subscription_id).owned.items()
-            if (ownership.owner, ownership.generation) == (consumer, generations.get(key))
-        }
-        if cursors:
-            reconcile_after_abort(locked, cursors=cursors)
+        owned, keys = subscriptions.ownerships(locked.subscription_id).owned, []
+        for key, generation in generations.items():
+            with suppress(GenerationSuperseded, SegmentNotOwned):
+                keys += find_owned_parts(owned, key, consumer=consumer, generation=generation)
+        if keys:
+            reconcile_after_abort(locked, keys=keys)
 
 
 def redeliver(subscription: SubscriptionRecord, released: Sequence[ResolvedHold]) -> None:
@@ -317,7 +348,9 @@ def redeliver(subscription: SubscriptionRecord, released: Sequence[ResolvedHold]
         for each in released:
             events.publish(events.QueueChanged(subscription.subscription_id, each.segment_id))
     else:
-        reconcile_after_abort(subscription, cursors={(each.segment_id, each.cursor) for each in released})
+        reconcile_after_abort(
+            subscription, keys={KeyRange(each.segment_id, each.hashes) for each in released}
+        )
 
 
 def after_commit(applied: Sequence[ResolvedHold]) -> None:

@@ -3,19 +3,22 @@
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
+from sys import maxsize
 from typing import Literal, NamedTuple
 from uuid import UUID
 
 import msgspec
 
+from scalable.domain import ranges as offset_sets
 from scalable.domain.access import Scope, Subject
-from scalable.domain.keyspace import HashRange
+from scalable.domain.keyspace import MAX_HASH, HashRange
 from scalable.domain.producers import NO_ROLE, DeduplicationExpiry
+from scalable.domain.subscriptions.key_ranges import ALL_HASHES, Hashes, KeyRange
 from scalable.domain.transactions import AbortReason, TransactionState
 from scalable.wire.records.header import BatchHeader
 
 MAX_ACKNOWLEDGED_RANGES = 1_000
-"""The maximum length of `CursorState.acknowledged`."""
+"""The default limit on the length of `CursorState.acknowledged`."""
 
 MAX_PENDING_RANGES = 100_000
 """A cursor with this many delivered but unacknowledged ranges stops dispatching new messages."""
@@ -182,9 +185,10 @@ class CumulativeAck(NamedTuple):
     """An acknowledgement of all messages below `position`."""
 
     segment_id: int
-    cursor: str
+    subscription: str
     generation: int
     position: int
+    hashes: Hashes = ALL_HASHES
 
 
 class BatchSummary(NamedTuple):
@@ -268,7 +272,7 @@ class OrderedPage(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class CursorState:
-    """A subscription's position in one segment. All messages below `position` are acknowledged.
+    """A subscription's position in one key range. All messages below `position` are acknowledged.
 
     `acknowledged` lists the lowest acknowledged ranges [first, end) above the position. Only `cursor` and
     `cursors` populate it. `incarnation` is less than 2**53 and unique across all cursors, including
@@ -280,6 +284,12 @@ class CursorState:
     incarnation: int
     generation: int
     acknowledged: tuple[tuple[int, int], ...] = ()
+    hashes: Hashes = ALL_HASHES
+
+    @property
+    def unacknowledged(self) -> offset_sets.Ranges:
+        """The other offsets from `position` on, with those of other key ranges. The last run is endless."""
+        return offset_sets.subtract_ranges([(self.position, maxsize)], self.acknowledged)
 
 
 class OffsetState(NamedTuple):
@@ -307,7 +317,7 @@ class CursorBacklog:
     """
 
     segment_id: int
-    cursor: str
+    subscription: str
     position: int
     acknowledged: int
     start_offset: int
@@ -320,6 +330,16 @@ class CursorBacklog:
     first_offset: int
     missed_from: int | None = None
     """For a checkpoint group, the committed position if a trim has since moved the cursor past messages."""
+    first_hash: int = 0
+    last_hash: int = MAX_HASH
+
+    @property
+    def hashes(self) -> Hashes:
+        return self.first_hash, self.last_hash
+
+    @property
+    def key_range(self) -> KeyRange:
+        return KeyRange(self.segment_id, self.hashes)
 
     @property
     def backlog(self) -> int:
@@ -335,12 +355,18 @@ class CursorUsage(NamedTuple):
     """
 
     segment_id: int
-    cursor: str
+    subscription: str
     first_offset: int
     bytes_ahead: int
     claimed: int
     pending: int
     pending_bytes: int
+    first_hash: int = 0
+    last_hash: int = MAX_HASH
+
+    @property
+    def hashes(self) -> Hashes:
+        return self.first_hash, self.last_hash
 
     def estimate_bytes(self, messages: int, *, end_offset: int) -> int:
         """Return the size of a backlog with this many messages, in a store that ends at `end_offset`."""
@@ -522,7 +548,7 @@ class ResolvedHold(NamedTuple):
     subscription_id: int
     incarnation: int
     segment_id: int
-    cursor: str
+    hashes: Hashes
     position: int
     reassigned: bool
     """Whether the cursor has a new owner, which waits for the hold."""
@@ -568,11 +594,12 @@ class HoldRequest(NamedTuple):
     """Messages to hold on one cursor. The frame `HeldMessages` describes the fields."""
 
     segment_id: int
-    cursor: str
+    subscription: str
     fence: int
     ranges: Sequence[tuple[int, int]]
     position: int
     acknowledged: int
+    hashes: Hashes = ALL_HASHES
 
 
 # Replicated subscriptions

@@ -111,7 +111,7 @@ class SubscriptionProgress(_Document, kw_only=True):
 
     name: Text
     type: Literal["STREAM", "QUEUE"]
-    key_shared: bool
+    whole_segments: bool
     create: bool
     state_id: Text
     version: Bigint

@@ -18,6 +18,7 @@ from scalable.domain.errors import (
     error_from_json,
 )
 from scalable.domain.names import TopicName
+from scalable.domain.subscriptions.key_ranges import ALL_HASHES, Hashes
 from scalable.node.connections import Credentials
 from scalable.node.runtime import node
 from scalable.node.watch.topics import wait_for_deletion
@@ -81,11 +82,11 @@ class Session(Lifetime):
         error: ScalableError,
         *,
         segment_id: int | None = None,
-        bucket: int = 0,
+        hashes: Hashes = ALL_HASHES,
         request_id: int | None = None,
     ) -> None:
         """Report an error and continue."""
-        self.sink.push(error_frame(error, segment_id=segment_id, bucket=bucket, request_id=request_id))
+        self.sink.push(error_frame(error, segment_id=segment_id, hashes=hashes, request_id=request_id))
 
     def fail(self, error: BaseException) -> None:
         known = known_error(error)
@@ -151,7 +152,7 @@ def error_frame(
     error: ScalableError,
     *,
     segment_id: int | None = None,
-    bucket: int = 0,
+    hashes: Hashes = ALL_HASHES,
     request_id: int | None = None,
 ) -> ErrorFrame:
     fields = cast("dict[str, object]", error.fields)
@@ -161,7 +162,7 @@ def error_frame(
         fields=fields,
         hint=error.hint,
         segment_id=segment_id,
-        bucket=bucket,
+        hashes=hashes,
         request_id=request_id,
     )
 

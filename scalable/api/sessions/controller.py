@@ -27,6 +27,7 @@ from scalable.domain.errors import (
 from scalable.domain.names import TopicName, validate_part
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.checkpoint import Checkpoint
+from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.node.leader import LedTopic
 from scalable.node.metrics import CONSUMER_STALLS
@@ -221,7 +222,7 @@ class ControllerSession(SubscriptionSession):
             subscription=self.subscription_name,
             initial_position=_parse_start(frame),
             kind=kind,
-            key_shared=frame.key_shared,
+            exclusive=frame.exclusive,
             multi_topic=frame.multi_topic,
             replicated=frame.replicated,
             incarnation=led.leader.incarnation,
@@ -242,11 +243,13 @@ class ControllerSession(SubscriptionSession):
         await asyncio.gather(*map(self._release, frames))
 
     async def _release(self, frame: Released) -> None:
-        release = Release(self.consumer, frame.segment_id, frame.generation, frame.bucket, frame.position)
+        release = Release(
+            self.consumer, KeyRange(frame.segment_id, frame.hashes), frame.generation, frame.position
+        )
         led, subscription = self._registered
         error = await node.coalesced.release(led.leader, subscription.subscription_id, release)
         if error is not None:
-            self.send_error(error, segment_id=frame.segment_id, bucket=frame.bucket)
+            self.send_error(error, segment_id=frame.segment_id, hashes=frame.hashes)
 
     async def _report_end(self, frame: SegmentEnded) -> None:
         led, group = self._registered
@@ -404,12 +407,7 @@ def _assignment_frame(
         epoch=record.epoch,
         incarnation=leader.incarnation,
         segments=list(map(_assigned_segment, record.segments, urls)),
-        releasing=[(segment_id, bucket) for segment_id, bucket in record.releasing],
         standby=record.standby,
-        shared_buckets={
-            str(segment_id): [(item.start, item.end) for item in ranges]
-            for segment_id, ranges in record.shared.items()
-        },
         restored=record.restored,
         subscription_id=subscription.subscription_id,
     )
@@ -425,7 +423,6 @@ def _assigned_segment(owned: OwnedSegment, url: str) -> AssignedSegment:
         generation=owned.generation,
         position=owned.position,
         url=url,
-        bucket=owned.bucket,
-        bucket_start=owned.bucket_range.start,
-        bucket_end=owned.bucket_range.end,
+        hashes=owned.hashes,
+        releasing=owned.releasing,
     )

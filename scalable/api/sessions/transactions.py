@@ -118,7 +118,7 @@ class HoldsSession(SubscriptionSession):
         claims = [
             OwnershipClaim(key, each.fence)
             for each in frame.cursors
-            if not self._ownership.is_verified(key := KeyRange(each.segment_id, each.bucket), each.fence)
+            if not self._ownership.is_verified(key := KeyRange(each.segment_id, each.hashes), each.fence)
         ]
         for outcome in await self._ownership.verify(claims):
             if isinstance(outcome, GenerationSuperseded | SegmentNotOwned):

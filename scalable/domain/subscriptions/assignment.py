@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from bisect import bisect_right
 from collections import Counter
 from collections.abc import Collection, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -10,8 +9,6 @@ from enum import StrEnum
 from typing import NamedTuple, TypeVar
 
 from scalable.domain.errors import GenerationSuperseded, SegmentNotOwned
-from scalable.domain.keyspace import FULL_RANGE, HashRange
-from scalable.domain.segments import Segment
 from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.domain.topics import Layout
 
@@ -60,42 +57,17 @@ def _finished(layout: Layout, drained: Collection[int]) -> frozenset[int]:
     )
 
 
-def assignment_units(layout: Layout, segment_ids: Iterable[int], *, key_shared: bool) -> tuple[KeyRange, ...]:
-    """Return the assignment units of the segments, in assignment order.
-
-    For a key-shared subscription, the first bucket of every segment comes before any second bucket. This
-    minimizes the number of segments that consumers share.
-    """
-    if not key_shared:
-        return tuple(KeyRange(segment_id) for segment_id in segment_ids)
-    keys = [key for segment_id in segment_ids for key in segment_units(layout.get(segment_id), key_shared)]
-    return tuple(sorted(keys, key=lambda key: key.bucket))
-
-
-def segment_units(segment: Segment, key_shared: bool) -> list[KeyRange]:
-    """Return one unit for the segment, or one per entry bucket if `key_shared` is true."""
-    count = segment.bucket_count if key_shared else 1
-    return [KeyRange(segment.segment_id, bucket) for bucket in range(count)]
-
-
 def parent_owners(
-    layout: Layout, keys: Iterable[KeyRange], owners: Mapping[KeyRange, str], *, key_shared: bool = False
+    layout: Layout, keys: Iterable[KeyRange], owners: Mapping[KeyRange, str]
 ) -> dict[KeyRange, str]:
-    """Map each segment or entry bucket to the consumer that owns its parent.
-
-    With several parents, the first that has an owner is used. The parent of an entry bucket is the bucket
-    of the parent segment that contains its first hash.
-    """
-    inherited: dict[KeyRange, str] = {}
-    for key in keys:
-        segment = layout.get(key.segment_id)
-        start = segment.entry_bucket_splits[key.bucket - 1] if key.bucket else 0
-        for parent_id in segment.parent_ids:
-            splits = layout.segments[parent_id].entry_bucket_splits if key_shared else ()
-            parent = KeyRange(parent_id, bisect_right(splits, start))
-            if parent in owners:
-                inherited.setdefault(key, owners[parent])
-    return inherited
+    """Map each key range to a consumer that owns a part of its first parent with an owner."""
+    by_id = {key.segment_id: owner for key, owner in sorted(owners.items())}
+    return {
+        key: by_id[parent_id]
+        for key in keys
+        for parent_id in reversed(layout.get(key.segment_id).parent_ids)
+        if parent_id in by_id
+    }
 
 
 def assign(
@@ -181,34 +153,38 @@ def _round_robin(keys: Sequence[KeyT], free_slots: Mapping[str, int]) -> dict[Ke
 
 # Handover
 #
-# A segment never has two owners.
+# A key range never has two owners.
 #
-# The current owner is asked to release the segment, and keeps it until it does so or the deadline passes.
-# Each new owner gets a higher generation, which fences the previous owner's acknowledgements. If the next
-# owner leaves first, the handover is cancelled and the generation is unchanged.
-#
-# The same rules apply to the entry buckets of a key-shared subscription.
+# The current owner is asked to release the range, and keeps it until it does so or its session ends. Each new
+# owner gets a higher generation, which fences the previous owner's acknowledgements. If the next owner leaves
+# first, the handover is cancelled and the generation is unchanged.
+
+NOBODY = ""
+"""The next owner of a range that must be without an owner, so that it can rejoin its neighbours."""
 
 
 @dataclass(frozen=True, slots=True)
 class Ownership:
-    """The owner of a segment within a subscription.
-
-    `next_owner` and `release_deadline_ms` are set during a handover.
-    """
+    """The owner of a key range. `next_owner` is set during a handover."""
 
     owner: str | None = None
     next_owner: str | None = None
     generation: int = 0
-    release_deadline_ms: int | None = None
 
     @property
     def in_hand_over(self) -> bool:
-        """Whether the owner has been asked to release the segment."""
+        """Whether the owner has been asked to release the range."""
         return self.next_owner is not None
 
+    @property
+    def target(self) -> str | None:
+        """The owner after any pending handover."""
+        return self.owner if self.next_owner is None else self.next_owner
+
     def granted(self, consumer: str) -> Ownership:
-        """Assign the segment to `consumer` under a new generation."""
+        """Assign the range to `consumer` under a new generation."""
+        if consumer == NOBODY:
+            return Ownership(next_owner=NOBODY, generation=self.generation + 1)
         return Ownership(owner=consumer, generation=self.generation + 1)
 
     def vacated(self) -> Ownership:
@@ -217,96 +193,41 @@ class Ownership:
 
     def withdrawn(self) -> Ownership:
         """Remove the owner and reject its late acknowledgements."""
-        return self if self.owner is None else Ownership(generation=self.generation + 1)
+        return self.vacated() if self.owner is None else Ownership(generation=self.generation + 1)
 
     def after_seek(self) -> Ownership:
         """Start a new generation, so that messages delivered before the seek cannot be acknowledged."""
         return replace(self, generation=self.generation + 1)
 
-    def after_abort(self) -> Ownership:
-        """Start a new generation. A pending handover completes, because the owner has nothing to finish."""
+    def restarted(self) -> Ownership:
+        """Start a new generation when the owner has nothing left to finish. A pending handover completes."""
         return self.after_seek() if self.next_owner is None else self.granted(self.next_owner)
 
-    def after_takeover(self, replaced: Collection[str]) -> Ownership:
-        """Start a new generation if another consumer instance has taken over the owner's name.
-
-        A pending handover completes immediately, because the new instance has no messages to finish.
-        """
-        if self.owner is None or self.owner not in replaced:
-            return self
-        return self.granted(self.next_owner or self.owner)
-
-    def released(self, *, segment_id: int, consumer: str, generation: int) -> Ownership:
-        """Complete the handover after the owner's release. An unrequested release changes nothing.
-
-        Raises SegmentNotOwned or GenerationSuperseded.
-        """
-        if generation < self.generation:
-            raise GenerationSuperseded(
-                segment_id=segment_id, generation=generation, current_generation=self.generation
-            )
-        if consumer != self.owner or generation != self.generation:
-            raise SegmentNotOwned(consumer=consumer, segment_id=segment_id)
-        return self if self.next_owner is None else self.granted(self.next_owner)
-
-    def past_deadline(self, now_ms: int) -> Ownership:
-        """Complete the handover if the release deadline has passed."""
-        if self.next_owner is None or self.release_deadline_ms is None or now_ms < self.release_deadline_ms:
-            return self
-        return self.granted(self.next_owner)
-
-    def reassigned_to(
-        self, target: str, consumers: Collection[str], *, now_ms: int, hand_over_ms: int
-    ) -> Ownership:
-        """Start a handover to `target`, or assign the segment immediately if it has no live owner.
-
-        A redirected handover keeps its deadline, so that joining consumers cannot postpone it
-        indefinitely.
-        """
-        if self.owner not in consumers:
-            return self.granted(target)
-        if target == self.owner:
-            return replace(self, next_owner=None, release_deadline_ms=None)
-        if self.in_hand_over:
-            return replace(self, next_owner=target).past_deadline(now_ms)
-        return replace(self, next_owner=target, release_deadline_ms=now_ms + hand_over_ms)
+    def reassigned_to(self, target: str, consumers: Collection[str]) -> Ownership:
+        """Start a handover to `target`, or assign the range immediately if it has no live owner."""
+        if self.owner in consumers:
+            return replace(self, next_owner=None if target == self.owner else target)
+        return self if self.owner is None and self.next_owner == target else self.granted(target)
 
 
-def rebalance(
-    ownerships: Mapping[KeyT, Ownership],
-    assignable: Sequence[KeyT],
-    consumers: Collection[str],
-    *,
-    blocked: Collection[KeyT] = (),
-    preferred: Mapping[KeyT, str] | None = None,
-    keep_handovers: bool = False,
-    now_ms: int,
-    hand_over_ms: int,
-) -> dict[KeyT, Ownership]:
-    """Recompute all ownerships after a join, leave, drain, seek, layout change or deadline.
+Owned = Mapping[KeyRange, Ownership]
 
-    Overdue handovers are completed, and pending ones continue if the balance allows. `blocked` units must
-    wait for their ancestors again and are withdrawn. Other units that are not `assignable` are vacated.
-    `preferred` is passed to `assign`. With `keep_handovers`, a handover continues even if cancelling it
-    would be equally balanced, because it may serve the balance across topics. The function is idempotent.
+
+def find_owned_parts(owned: Owned, key: KeyRange, *, consumer: str, generation: int) -> list[KeyRange]:
+    """Return what a consumer still owns of a key range, which may have been divided since it got it.
+
+    Raises GenerationSuperseded or SegmentNotOwned if that is nothing.
     """
-    live = frozenset(consumers)
-    before = {key: _complete_if_overdue(ownerships.get(key, Ownership()), live, now_ms) for key in assignable}
-    current = {key: state.owner for key, state in before.items() if state.owner is not None}
-    pending = {key: state.next_owner for key, state in before.items() if state.next_owner is not None}
-    if keep_handovers:
-        current |= {key: name for key, name in pending.items() if name in live}
-    target = assign(assignable, live, current, {**(preferred or {}), **pending})
-    after = {
-        key: state.withdrawn() if key in blocked else state.vacated() for key, state in ownerships.items()
-    }
-    for key, consumer in target.items():
-        after[key] = before[key].reassigned_to(consumer, live, now_ms=now_ms, hand_over_ms=hand_over_ms)
-    return after
-
-
-def _complete_if_overdue(state: Ownership, live: Collection[str], now_ms: int) -> Ownership:
-    return state.past_deadline(now_ms) if state.next_owner in live else state
+    parts = [key] if key in owned else sorted(filter(key.overlaps, owned))
+    lowest = min((owned[part].generation for part in parts), default=-1)
+    if lowest > generation:
+        raise GenerationSuperseded(
+            segment_id=key.segment_id, generation=generation, current_generation=lowest
+        )
+    parts = [part for part in parts if owned[part].generation == generation]
+    if lowest < generation or not all(key.contains(part) and owned[part].owner == consumer for part in parts):
+        raise SegmentNotOwned(consumer=consumer, segment_id=key.segment_id)
+    return parts
 
 
 # Balance across topics
@@ -339,29 +260,3 @@ def plan_transfers(counts: Mapping[int, Mapping[str, int]]) -> list[Transfer]:
             totals[target] += 1
             transfers.append(Transfer(subscription_id, source, target))
     return transfers
-
-
-# Cursor names
-#
-# A subscription has one cursor per segment. A key-shared subscription has one per entry bucket (PIP-486), and
-# a segment is drained when all of them have reached its end.
-
-
-def bucket_ranges(entry_bucket_splits: Sequence[int]) -> tuple[HashRange, ...]:
-    """Return the hash range of each entry bucket."""
-    return FULL_RANGE.split_at(entry_bucket_splits) if entry_bucket_splits else (FULL_RANGE,)
-
-
-def cursor_name(subscription: str, bucket_range: HashRange | None) -> str:
-    """Return a name such as `orders` for a whole segment, or `orders/4000-7fff` for a bucket.
-
-    Subscription names cannot contain a slash, so cursor names are unique.
-    """
-    return subscription if bucket_range is None else f"{subscription}/{bucket_range.hex}"
-
-
-def cursor_names(subscription: str, key_shared: bool, entry_bucket_splits: Sequence[int]) -> list[str]:
-    """Return the names of a subscription's cursors in a segment, in bucket order."""
-    if not key_shared:
-        return [cursor_name(subscription, None)]
-    return [cursor_name(subscription, hash_range) for hash_range in bucket_ranges(entry_bucket_splits)]

@@ -70,6 +70,16 @@ def by_segment(keys: Iterable[KeyRange]) -> dict[int, list[KeyRange]]:
     return groups
 
 
+def find_runs(keys: Iterable[KeyRange]) -> dict[KeyRange, list[KeyRange]]:
+    """Return the runs of two or more adjacent ranges, by the range that joins them."""
+    runs = {}
+    for segment_id, parts in by_segment(keys).items():
+        for first, end in merge_ranges(part.span for part in parts):
+            if (joined := KeyRange(segment_id, (first, end - 1))) not in parts:
+                runs[joined] = list(filter(joined.contains, parts))
+    return runs
+
+
 def count_spare_divisions(keys: Collection[KeyRange]) -> int:
     """Return how many ranges a subscription can add to these."""
     return max(0, MAX_DIVISIONS - len(keys) + len({key.segment_id for key in keys}))

@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping, Sequence
 from collections.abc import Set as AbstractSet
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 
 from django.conf import settings
@@ -15,18 +15,16 @@ from scalable.domain.errors import (
     SegmentStoreMissing,
     TermSuperseded,
 )
-from scalable.domain.keyspace import FULL_RANGE, HashRange
 from scalable.domain.names import SegmentName
 from scalable.domain.segments import SegmentState, place_segments
 from scalable.domain.subscriptions.assignment import (
-    Ownership,
     SubscriptionType,
     assignable,
-    bucket_ranges,
-    cursor_name,
+    find_owned_parts,
     waits_for,
 )
-from scalable.domain.subscriptions.key_ranges import KeyRange
+from scalable.domain.subscriptions.balance import AssignmentPlan
+from scalable.domain.subscriptions.key_ranges import Hashes, KeyRange
 from scalable.domain.topics import Layout
 from scalable.metadata import controller, subscriptions
 from scalable.metadata.subscriptions import (
@@ -39,7 +37,7 @@ from scalable.metadata.subscriptions import (
 from scalable.metadata.topics import TopicRecord
 from scalable.services.controller.sessions import Leader, require_leader
 from scalable.services.subscriptions.cursors import validate_position
-from scalable.services.subscriptions.reconcile import AssignmentPlan, apply_plans
+from scalable.services.subscriptions.reconcile import change_assignment
 from scalable.storage.registry import get_storage
 from scalable.storage.types import SegmentKey
 
@@ -48,14 +46,14 @@ from scalable.storage.types import SegmentKey
 
 @dataclass(frozen=True, slots=True)
 class OwnedSegment:
-    """An assigned segment or entry bucket. `position` is the first unacknowledged offset."""
+    """An assigned key range. `position` is the first unacknowledged offset."""
 
     name: SegmentName
     state: SegmentState
     generation: int
     position: int
-    bucket: int = 0
-    bucket_range: HashRange = FULL_RANGE
+    hashes: Hashes
+    releasing: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,8 +61,6 @@ class AssignmentRecord:
     """One consumer's assignment at (`generation`, `epoch`).
 
     Attributes:
-        releasing: The segments or buckets that the consumer must release.
-        shared: All bucket ranges of the segments that it shares with other consumers.
         registered: Whether the consumer is a member of the subscription.
         restored: The subscription's generation when a checkpoint consumer last called `restore`, or 0.
             When it rises, every member discards its positions, because the group has moved elsewhere.
@@ -74,8 +70,6 @@ class AssignmentRecord:
     generation: int
     epoch: int
     segments: tuple[OwnedSegment, ...]
-    releasing: tuple[KeyRange, ...]
-    shared: Mapping[int, tuple[HashRange, ...]]
     registered: bool
     restored: int = 0
     standby: bool = False
@@ -83,11 +77,7 @@ class AssignmentRecord:
     @property
     def fingerprint(self) -> tuple[object, ...]:
         """The fields whose change must be sent to the consumer. Positions matter only to a new owner."""
-        owned = tuple(
-            (segment.name.segment_id, segment.bucket, segment.generation, segment.state.value)
-            for segment in self.segments
-        )
-        return owned, self.releasing, self.shared, self.restored, self.standby
+        return [replace(segment, position=0) for segment in self.segments], self.restored, self.standby
 
 
 @dataclass(frozen=True)
@@ -96,7 +86,7 @@ class Assignments:
 
     leader: Leader
     stored: AssignmentSnapshot
-    positions: Mapping[tuple[int, str], int]
+    positions: Mapping[KeyRange, int]
     consumers: frozenset[str]
 
     def for_consumer(self, consumer: str) -> AssignmentRecord:
@@ -105,8 +95,6 @@ class Assignments:
             generation=self.stored.generation,
             epoch=self.stored.epoch,
             segments=tuple(map(self._owned_segment, units)),
-            releasing=tuple(unit.key for unit in units if unit.next_owner is not None),
-            shared=self._shared(units),
             registered=consumer in self.consumers,
             restored=self.stored.restored_generation,
             standby=not units and consumer not in self._next_owners,
@@ -123,49 +111,27 @@ class Assignments:
     def _next_owners(self) -> frozenset[str | None]:
         return frozenset(unit.next_owner for unit in self.stored.units)
 
-    @cached_property
-    def _owners(self) -> Mapping[int, set[str]]:
-        found: dict[int, set[str]] = {}
-        for unit in self.stored.units:
-            found.setdefault(unit.key.segment_id, set()).add(unit.owner)
-        return found
-
-    def _shared(self, units: Sequence[AssignedUnit]) -> dict[int, tuple[HashRange, ...]]:
-        if not self.stored.key_shared:
-            return {}
-        segment_ids = dict.fromkeys(unit.key.segment_id for unit in units)
-        return {key: self._ranges[key] for key in segment_ids if len(self._owners[key]) > 1}
-
-    @cached_property
-    def _ranges(self) -> Mapping[int, tuple[HashRange, ...]]:
-        """The bucket ranges of each segment, for a key-shared subscription."""
-        return {key: bucket_ranges(splits) for key, splits in self.stored.splits.items()}
-
     def _owned_segment(self, unit: AssignedUnit) -> OwnedSegment:
-        key_shared, name = self.stored.key_shared, self.stored.name
-        bucket_range = self._ranges[unit.key.segment_id][unit.key.bucket] if key_shared else FULL_RANGE
-        cursor = cursor_name(name, bucket_range) if key_shared else name
         return OwnedSegment(
             name=SegmentName(self.leader.topic, unit.hash_range, unit.key.segment_id),
             state=unit.state,
             generation=unit.generation,
-            position=self.positions.get((unit.key.segment_id, cursor), 0),
-            bucket=unit.key.bucket,
-            bucket_range=bucket_range,
+            position=self.positions.get(unit.key, 0),
+            hashes=unit.key.hashes,
+            releasing=unit.next_owner is not None,
         )
 
 
 @dataclass(frozen=True, slots=True)
 class Release:
-    """A consumer's release of a segment or entry bucket.
+    """A consumer's release of a key range.
 
     A CHECKPOINT consumer includes the `position` at which the next owner resumes.
     """
 
     consumer: str
-    segment_id: int
+    key: KeyRange
     generation: int
-    bucket: int = 0
     position: int | None = None
 
 
@@ -188,29 +154,19 @@ def release_owned(*, subscription_id: int, releases: Sequence[Release]) -> list[
     """Like `release_segments`, on any node. The owner's name and generation fence each release."""
     with transaction.atomic(savepoint=False):
         subscription = subscriptions.lock(subscription_id)
-        known = subscriptions.ownerships(subscription_id)
-        layout = subscriptions.read_layout(subscription.incarnation)
-        after = dict(known.owned)
-        errors = [_release(subscription, after, layout, release) for release in releases]
-        apply_plans([AssignmentPlan(subscription, layout, known, after, known.drained)])
-        return errors
+        with change_assignment(subscription) as plan:
+            return [_release(subscription, plan, release) for release in releases]
 
 
-def _release(
-    subscription: SubscriptionRecord, after: dict[KeyRange, Ownership], layout: Layout, release: Release
-) -> ReleaseError | None:
-    key = KeyRange(release.segment_id, release.bucket)
-    owned = after.get(key)
-    if owned is None or key.segment_id not in layout.segments:
-        return SegmentNotOwned(consumer=release.consumer, segment_id=key.segment_id)
+def _release(subscription: SubscriptionRecord, plan: AssignmentPlan, release: Release) -> ReleaseError | None:
     try:
-        released = owned.released(
-            segment_id=key.segment_id, consumer=release.consumer, generation=release.generation
+        parts = find_owned_parts(
+            plan.owned, release.key, consumer=release.consumer, generation=release.generation
         )
         _save_position(subscription, release)
     except (SegmentNotOwned, GenerationSuperseded, PositionInvalid, SegmentStoreMissing) as error:
         return error
-    after[key] = released
+    plan.owned |= {part: plan.owned[part].restarted() for part in parts}
     return None
 
 
@@ -221,9 +177,9 @@ def _save_position(subscription: SubscriptionRecord, release: Release) -> None:
     """
     if release.position is None or subscription.type is not SubscriptionType.CHECKPOINT:
         return
-    validate_position(SegmentKey(subscription.incarnation, release.segment_id), release.position)
+    validate_position(SegmentKey(subscription.incarnation, release.key.segment_id), release.position)
     subscriptions.write_checkpoint_position(
-        subscription.subscription_id, release.segment_id, release.position
+        subscription.subscription_id, release.key.segment_id, release.position
     )
 
 
@@ -257,18 +213,18 @@ def _require_term(leader: Leader, current: AssignmentVersion | AssignmentSnapsho
         raise TermSuperseded(topic=str(leader.topic), term=leader.term, current_term=current.term)
 
 
-def _positions(subscription_id: int, found: AssignmentSnapshot) -> dict[tuple[int, str], int]:
-    """Return the start position for a new owner, by segment and cursor.
+def _positions(subscription_id: int, found: AssignmentSnapshot) -> dict[KeyRange, int]:
+    """Return the start position for a new owner, by key range.
 
     A CHECKPOINT group resumes where the previous owner stopped, but never before its last commit. If a trim
     has passed that position, the new owner notices the gap and reports it.
     """
     rows = get_storage().backlogs(incarnation=found.incarnation, subscription=found.name)
     if found.type is not SubscriptionType.CHECKPOINT:
-        return {(row.segment_id, row.cursor): row.position for row in rows}
+        return {row.key_range: row.position for row in rows}
     stopped = subscriptions.checkpoint_positions(subscription_id)
     return {
-        (row.segment_id, row.cursor): max(
+        row.key_range: max(
             row.position if row.missed_from is None else row.missed_from, stopped.get(row.segment_id, 0)
         )
         for row in rows
@@ -282,14 +238,12 @@ def _positions(subscription_id: int, found: AssignmentSnapshot) -> dict[tuple[in
 
 @dataclass(frozen=True, slots=True)
 class Unit:
-    """An assigned segment or entry bucket. `next_owner` is set during a handover."""
+    """An assigned key range. `next_owner` is set during a handover."""
 
     key: KeyRange
-    bucket_range: HashRange
     owner: str
     next_owner: str | None
     generation: int
-    release_deadline_ms: int | None
 
 
 @dataclass(frozen=True)
@@ -342,7 +296,7 @@ def membership(*, subscription_id: int) -> Membership:
             generation=subscription.generation,
             epoch=layout.epoch,
             consumers=tuple(subscriptions.consumer_records(subscription_id)),
-            units=_units(subscription, layout, ownerships),
+            units=_units(layout, ownerships),
             waits={} if subscription.type is SubscriptionType.QUEUE else _waits(layout, ownerships.drained),
         )
 
@@ -352,26 +306,12 @@ def _waits(layout: Layout, drained: AbstractSet[int]) -> dict[int, tuple[int, ..
     return {key: waits_for(layout, drained, key) for key in sorted(blocked)}
 
 
-def _units(
-    subscription: SubscriptionRecord, layout: Layout, ownerships: subscriptions.Ownerships
-) -> tuple[Unit, ...]:
-    ranges = _ranges_by_segment(layout) if subscription.key_shared else {}
+def _units(layout: Layout, ownerships: subscriptions.Ownerships) -> tuple[Unit, ...]:
     return tuple(
-        Unit(
-            key=key,
-            bucket_range=ranges[key.segment_id][key.bucket] if ranges else FULL_RANGE,
-            owner=owned.owner,
-            next_owner=owned.next_owner,
-            generation=owned.generation,
-            release_deadline_ms=owned.release_deadline_ms,
-        )
+        Unit(key, owned.owner, owned.next_owner, owned.generation)
         for key, owned in sorted(ownerships.owned.items())
         if owned.owner is not None and key.segment_id in layout.segments
     )
-
-
-def _ranges_by_segment(layout: Layout) -> dict[int, tuple[HashRange, ...]]:
-    return {key: bucket_ranges(segment.entry_bucket_splits) for key, segment in layout.segments.items()}
 
 
 # Placement of stream reads

@@ -13,7 +13,13 @@ from django.db import transaction
 
 from scalable import events
 from scalable.domain.access import Subject
-from scalable.domain.errors import ConsumerBusy, KeySharingMismatch, NodeNotFound, NoLeader, SessionSuperseded
+from scalable.domain.errors import (
+    ConsumerBusy,
+    NodeNotFound,
+    NoLeader,
+    SessionSuperseded,
+    SubscriptionNotExclusive,
+)
 from scalable.domain.names import TopicName
 from scalable.domain.retention import resolve
 from scalable.domain.subscriptions.assignment import SubscriptionType
@@ -21,7 +27,7 @@ from scalable.metadata import autoscale, controller, subscriptions, topics
 from scalable.metadata.controller import NO_LISTENER, BinaryUrls, ControllerLeaseRecord, LedTopic, NodeRecord
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.services import limits
-from scalable.services.subscriptions import roles
+from scalable.services.subscriptions import key_ranges, roles
 from scalable.services.subscriptions.cursors import Start
 from scalable.services.subscriptions.lifecycle import create_subscription, find_subscription
 from scalable.services.subscriptions.reconcile import reconcile_locked
@@ -143,7 +149,7 @@ def find_or_create(
     name: TopicName,
     subscription: str,
     initial_position: Start = "earliest",
-    key_shared: bool = False,
+    exclusive: bool = False,
     multi_topic: bool = False,
     replicated: bool = False,
     kind: SubscriptionType = SubscriptionType.STREAM,
@@ -155,7 +161,7 @@ def find_or_create(
 
     It is created if necessary, unless `subscription_id` is set.
 
-    Raises TopicNotFound, InvalidName, SubscriptionTypeMismatch, KeySharingMismatch, TopicDeleted,
+    Raises TopicNotFound, InvalidName, SubscriptionTypeMismatch, SubscriptionNotExclusive, TopicDeleted,
     SubscriptionNotFound, SubscriptionForbidden, InvalidParameter or LimitExceeded.
     """
     if subscription_id is None:
@@ -165,7 +171,7 @@ def find_or_create(
             subscription=subscription,
             kind=kind,
             start=initial_position,
-            key_shared=key_shared,
+            exclusive=exclusive,
             replicated=replicated,
             incarnation=incarnation,
             subject=subject,
@@ -179,9 +185,9 @@ def find_or_create(
             incarnation=incarnation,
             subscription_id=subscription_id,
         )
-    if found.key_shared is not key_shared:
-        raise KeySharingMismatch(subscription=subscription, key_shared=found.key_shared)
     roles.require(subject, name, found)
+    if exclusive and found.shares_segments:
+        raise SubscriptionNotExclusive(subscription=subscription)
     if multi_topic and not found.multi_topic:
         subscriptions.mark_multi_topic(found.subscription_id)
     return found
@@ -227,13 +233,17 @@ def register_consumers(
 def register_sole_consumer(*, leader: Leader, subscription_id: int, session: ConsumerSession) -> None:
     """Register a consumer that excludes all others. It replaces an earlier one of its kind.
 
-    Raises ConsumerBusy if the subscription has ordinary consumers, TermSuperseded or SubscriptionNotFound.
+    Raises ConsumerBusy if the subscription has ordinary consumers, KeyRangesApart, TermSuperseded or
+    SubscriptionNotFound.
     """
+    if key_ranges.list_divided(subscription_id) and not subscriptions.consumers(subscription_id):
+        key_ranges.make_whole(subscriptions.get(subscription_id))
     with transaction.atomic():
         require_leader(leader)
         locked = subscriptions.lock(subscription_id)
         former = subscriptions.consumers(subscription_id)
-        if former and subscriptions.sole_consumer(subscription_id) is None:
+        is_shared = former and subscriptions.sole_consumer(subscription_id) is None
+        if is_shared or key_ranges.list_divided(subscription_id):
             raise ConsumerBusy(subscription=locked.name)
         subscriptions.remove_consumers(subscription_id, former)
         subscriptions.write_consumers(subscription_id, {session.consumer: session.session_id}, is_sole=True)

@@ -22,7 +22,7 @@ from scalable.metadata import subscriptions, topics
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.services.controller.sessions import ConsumerSession
 from scalable.services.messages.appends import not_found_error
-from scalable.services.subscriptions.reconcile import reconcile_drained
+from scalable.services.subscriptions.reconcile import reconcile_subscription
 from scalable.storage.registry import get_storage
 from scalable.storage.types import MAX_PENDING_RANGES, OrderedPage, Ranges, SegmentKey
 
@@ -192,8 +192,8 @@ def _store(
 
 def _report_drained(subscription: SubscriptionRecord, reached: Mapping[int, int]) -> None:
     """Call this after the commit. The worker that commits a later seal then sees the acknowledgements."""
-    for segment_id in get_storage().find_ended(incarnation=subscription.incarnation, positions=reached):
-        reconcile_drained(subscription=subscription, segment_id=segment_id, position=reached[segment_id])
+    if get_storage().find_ended(incarnation=subscription.incarnation, positions=reached):
+        reconcile_subscription(subscription_id=subscription.subscription_id)
 
 
 def _find_ranges(

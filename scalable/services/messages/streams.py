@@ -1,10 +1,13 @@
 """Append, read and acknowledge messages."""
 
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 
 from scalable.domain.errors import (
+    GenerationSuperseded,
     ScalableError,
+    SubscriptionNotFound,
 )
 from scalable.domain.names import TopicName
 from scalable.domain.producers import DeduplicationExpiry
@@ -15,10 +18,11 @@ from scalable.metadata.timelines import current_timeline
 from scalable.services import limits
 from scalable.services.messages import appends
 from scalable.services.messages.appends import not_found_error
-from scalable.services.subscriptions.reconcile import find_cursor_name, reconcile_drained
+from scalable.services.subscriptions.reconcile import reconcile_subscription
 from scalable.storage.postgres.appends import validate_batches
 from scalable.storage.registry import get_storage
 from scalable.storage.types import (
+    MAX_PENDING_RANGES,
     AppendRequest,
     AppendResult,
     CumulativeAck,
@@ -101,47 +105,74 @@ def acknowledge_many(*, subscription: SubscriptionRecord, acks: Sequence[Ack]) -
     """Store acknowledgements, and return the cursor's new position or an error for each.
 
     Draining a sealed segment unblocks its children. The errors are GenerationSuperseded, PositionInvalid,
-    SubscriptionNotFound, SegmentStoreMissing and SegmentNotOwned.
+    SubscriptionNotFound and SegmentStoreMissing.
     """
     storage, incarnation = get_storage(), subscription.incarnation
-    outcomes: dict[int, int | ScalableError] = {}
-    requests = {}
-    for index, ack in enumerate(acks):
-        try:
-            cursor = find_cursor_name(subscription, ack.segment_id, ack.bucket)
-            requests[index] = CumulativeAck(ack.segment_id, cursor, ack.generation, ack.position)
-        except ScalableError as error:
-            outcomes[index] = error
-    stored = storage.try_acknowledge(incarnation=incarnation, acks=list(requests.values()))
+    requests = [
+        CumulativeAck(ack.segment_id, subscription.name, ack.generation, ack.position, ack.hashes)
+        for ack in acks
+    ]
+    stored = storage.try_acknowledge(incarnation=incarnation, acks=requests)
+    outcomes: list[int | ScalableError] = []
     reached: dict[int, int] = {}
-    for (index, request), position in zip(requests.items(), stored, strict=True):
+    for ack, request, position in zip(acks, requests, stored, strict=True):
         try:
-            outcomes[index] = final = _complete_ack(incarnation, request, position, acks[index].ranges)
-            reached[request.segment_id] = max(final, reached.get(request.segment_id, 0))
+            outcomes.append(final := _complete_ack(incarnation, request, position, ack.ranges))
+            reached[ack.segment_id] = max(final, reached.get(ack.segment_id, 0))
         except ScalableError as error:
-            outcomes[index] = error
+            outcomes.append(error)
     # Look for seals after the commit. The worker that commits a later seal sees these acknowledgements.
-    for segment_id in storage.find_ended(incarnation=incarnation, positions=reached):
-        reconcile_drained(subscription=subscription, segment_id=segment_id, position=reached[segment_id])
-    return [outcomes[index] for index in range(len(acks))]
+    if storage.find_ended(incarnation=incarnation, positions=reached):
+        reconcile_subscription(subscription_id=subscription.subscription_id)
+    return outcomes
 
 
 def _complete_ack(
     incarnation: int, ack: CumulativeAck, position: int | None, ranges: Sequence[tuple[int, int]]
 ) -> int:
-    """Do what the shared statement cannot: wait for a locked cursor, explain a rejection or store ranges."""
-    if position is not None and not ranges:
-        return position
+    """Do what the shared statement cannot: wait for a lock, store ranges, follow a division or explain."""
     storage, key = get_storage(), SegmentKey(incarnation, ack.segment_id)
-    if position is None:
-        state = storage.acknowledge(
-            key, subscription=ack.cursor, generation=ack.generation, position=ack.position
+    name, hashes, generation = ack.subscription, ack.hashes, ack.generation
+    try:
+        if position is None:
+            position = storage.acknowledge(
+                key, subscription=name, hashes=hashes, generation=generation, position=ack.position
+            ).position
+        if ranges:
+            position = storage.acknowledge_ranges(
+                key,
+                subscription=name,
+                hashes=hashes,
+                generation=generation,
+                ranges=ranges,
+                max_ahead=MAX_PENDING_RANGES,
+            ).position
+    except SubscriptionNotFound:  # No cursor has these bounds.
+        return _acknowledge_parts(key, ack, ranges)
+    return position
+
+
+def _acknowledge_parts(key: SegmentKey, ack: CumulativeAck, ranges: Sequence[tuple[int, int]]) -> int:
+    """Apply an acknowledgement to what its sender still owns of a range that was divided or joined."""
+    cursors = get_storage().cursors(key, subscription=ack.subscription, max_ranges=0)
+    if not cursors:
+        raise SubscriptionNotFound(subscription=ack.subscription)
+    positions = []
+    for each in cursors:
+        if (
+            each.generation == ack.generation
+            and ack.hashes[0] <= each.hashes[0] <= each.hashes[1] <= ack.hashes[1]
+        ):
+            with suppress(GenerationSuperseded):
+                positions.append(
+                    _complete_ack(key.incarnation, ack._replace(hashes=each.hashes), None, ranges)
+                )
+    if not positions:
+        current = max(each.generation for each in cursors)
+        raise GenerationSuperseded(
+            segment_id=key.segment_id, generation=ack.generation, current_generation=current
         )
-    if ranges:
-        state = storage.acknowledge_ranges(
-            key, subscription=ack.cursor, generation=ack.generation, ranges=ranges
-        )
-    return state.position
+    return min(positions)
 
 
 def topic_exists(*, incarnation: int) -> bool:

@@ -1,6 +1,5 @@
 """Follow one key through a topic's segments and subscriptions (see docs/design/search.md)."""
 
-from bisect import bisect_right
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -13,7 +12,7 @@ from scalable.domain.keyspace import bucket_hash, key_hash, segment_hash
 from scalable.domain.names import TopicName
 from scalable.domain.segments import Segment
 from scalable.domain.subscriptions import dead_letters
-from scalable.domain.subscriptions.assignment import SubscriptionType, cursor_names
+from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.domain.trace import MessageState
 from scalable.metadata import subscriptions, topics
@@ -128,20 +127,15 @@ class _Deliveries:
         for segment_id in {each.segment_id for each in messages} & self._topic.layout.segments.keys():
             segment = self._topic.layout.get(segment_id)
             stored = {each.offset: each for each in messages if each.segment_id == segment_id}
-            cursors = {self._find_cursor(each, segment): each for each in self._listed}
+            cursors = {each.name: each for each in self._listed}
             store = SegmentKey(self._topic.incarnation, segment_id)
-            states = get_storage().offset_states(store, cursors=cursors, offsets=stored)
+            states = get_storage().offset_states(
+                store, cursors=cursors, offsets=stored, bucket_hash=self._bucket_hash
+            )
             for (cursor, offset), state in sorted(states.items()):
                 delivery = self._describe(stored[offset], cursors[cursor], segment, state)
                 found.setdefault((segment_id, offset), {})[cursors[cursor].name] = delivery
         return (found.get((each.segment_id, each.offset), {}) for each in messages)
-
-    def _find_bucket(self, subscription: SubscriptionRecord, segment: Segment) -> int:
-        return bisect_right(segment.entry_bucket_splits, self._bucket_hash) if subscription.key_shared else 0
-
-    def _find_cursor(self, subscription: SubscriptionRecord, segment: Segment) -> str:
-        names = cursor_names(subscription.name, subscription.key_shared, segment.entry_bucket_splits)
-        return names[self._find_bucket(subscription, segment)]
 
     def _describe(
         self, message: BrowsedMessage, subscription: SubscriptionRecord, segment: Segment, state: OffsetState
@@ -162,8 +156,9 @@ class _Deliveries:
             return self._describe_job(message, state)
         if self._waits[subscription.name].get(segment.segment_id):
             return Delivery("waiting_for_parent")
-        unit = KeyRange(segment.segment_id, self._find_bucket(subscription, segment))
-        ownership = self._owners[subscription.subscription_id].owned.get(unit)
+        unit = KeyRange(segment.segment_id, (self._bucket_hash, self._bucket_hash))
+        owned = self._owners[subscription.subscription_id].owned
+        ownership = next((each for key, each in owned.items() if key.contains(unit)), None)
         return Delivery("unacknowledged", consumer=ownership.owner if ownership else None)
 
     def _describe_job(self, message: BrowsedMessage, state: OffsetState) -> Delivery:

@@ -27,7 +27,7 @@ from scalable.domain.errors import (
 from scalable.domain.keyspace import FULL_RANGE
 from scalable.domain.migration import MigrationState, SubscriptionMode, migrated_layout, source_name
 from scalable.domain.names import NamespaceName
-from scalable.domain.subscriptions.assignment import SubscriptionType, cursor_name
+from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.topics import Layout
 from scalable.metadata import migration as migration_metadata
 from scalable.metadata.clock import database_now, milliseconds
@@ -348,7 +348,7 @@ def complete(migration: MigrationRecord, partitions: Sequence[Partition]) -> Non
                 name=migration.topic,
                 subscription=name,
                 kind=kind,
-                key_shared=mode == "KEY_SHARED",
+                exclusive=mode == "STREAM",
                 limited=False,
             )
         for index, partition in enumerate(partitions):
@@ -362,7 +362,7 @@ def complete(migration: MigrationRecord, partitions: Sequence[Partition]) -> Non
 
 def _copy_cursor(key: SegmentKey, subscription: str, mode: SubscriptionMode, cursor: SourceCursor) -> None:
     """Acknowledge the entries that are completely acknowledged in Pulsar."""
-    storage, name = get_storage(), cursor_name(subscription, FULL_RANGE if mode == "KEY_SHARED" else None)
+    storage, name = get_storage(), subscription
     # A plain STREAM cursor is a single offset.
     ranges = () if mode == "STREAM" else cursor.acknowledged[:MAX_ACKNOWLEDGED_RANGES]
     offsets = migration_metadata.offsets_after(

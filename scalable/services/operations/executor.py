@@ -183,13 +183,9 @@ class _Attempt:
         self.probe(Phase.NOTIFIED, ProbePoint.AFTER_RECORDING)
 
     def _create_children(self) -> None:
-        subscriptions = topics.list_subscription_modes(self.operation.incarnation)
+        subscriptions = topics.list_subscription_names(self.operation.incarnation)
         stores = [
-            NewStore(
-                child.segment_id,
-                child.hash_range,
-                topics.list_cursor_names(subscriptions, child.entry_bucket_splits),
-            )
+            NewStore(child.segment_id, child.hash_range, subscriptions)
             for child in self.operation.plan.children
         ]
         get_storage().create(incarnation=self.operation.incarnation, stores=stores)

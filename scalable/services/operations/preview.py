@@ -169,5 +169,4 @@ def _reassignments(
         drained=known.drained | set(plan.parent_ids),
         owners=owners,
         consumers=subscriptions.consumers(subscription.subscription_id),
-        key_shared=subscription.key_shared,
     )

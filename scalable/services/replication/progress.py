@@ -15,7 +15,7 @@ from scalable.domain.errors import (
     SegmentStoreMissing,
     TopicDeleted,
 )
-from scalable.domain.keyspace import FULL_RANGE, bucket_hash, key_hash, segment_hash
+from scalable.domain.keyspace import FULL_RANGE, key_hash, segment_hash
 from scalable.domain.names import TopicName
 from scalable.domain.ranges import Ranges, clip_ranges, merge_ranges, subtract_ranges
 from scalable.domain.replication import (
@@ -56,7 +56,6 @@ from scalable.storage.types import (
 from scalable.utils.budget import Budget
 from scalable.wire.records.batch import decode_batch, decode_blocks, encode_batch, in_publish_order
 from scalable.wire.records.header import decode_header
-from scalable.wire.records.slices import record_bucket_hashes
 from scalable.wire.replication import PortableCheckpoint, SourceState, decode_progress, encode_progress
 
 # Origin streams
@@ -348,7 +347,7 @@ def _read_unacknowledged(topic: TopicStreams, row: CursorBacklog) -> Ranges:
     key, state = SegmentKey(topic.incarnation, row.segment_id), None
     if row.acknowledged:
         with suppress(SegmentStoreMissing):  # It has just been pruned.
-            state = get_storage().cursor(key, subscription=row.cursor)
+            state = get_storage().cursor(key, subscription=row.subscription, hashes=row.hashes)
     return subtract_ranges([(row.next_offset, maxsize)], state.acknowledged if state else ())
 
 
@@ -498,17 +497,12 @@ class DeliveryFilter:
         return self._topic.identify(source, payload)
 
 
-def cut_batch(batch: StoredBatch, runs: Sequence[range], *, key_shared: bool) -> list[StoredBatch]:
+def cut_batch(batch: StoredBatch, runs: Sequence[range]) -> list[StoredBatch]:
     """Return one batch per run of offsets, or the whole batch if it cannot be cut."""
     try:
         base, header, records = batch.base_offset, decode_header(batch.payload), decode_batch(batch.payload)
     except BatchInvalid:  # The consumer reports a corrupt batch with its location.
         return [batch]
-    if key_shared:
-        # A keyless message's entry bucket depends on its batch. All owners must agree on the bucket.
-        by_key = [None if each.key_hash is None else bucket_hash(each.key_hash) for each in records]
-        if by_key != record_bucket_hashes(batch.payload, base_offset=base):
-            return [batch]
     parts = []
     for run in runs:
         selected = records[run.start - base : run.stop - base]

@@ -251,7 +251,7 @@ def _build_report(topic: TopicStreams, since: Mapping[str, int], conflicts: dict
             SubscriptionProgress(
                 name=subscription.name,
                 type="QUEUE" if subscription.type is SubscriptionType.QUEUE else "STREAM",
-                key_shared=subscription.key_shared,
+                whole_segments=subscription.exclusive,
                 create=not state.created_by_peer,
                 state_id=state_id,
                 version=version,
@@ -307,7 +307,7 @@ def _create(name: TopicName, topic: TopicStreams, entry: SubscriptionProgress) -
         name=name,
         subscription=entry.name,
         kind=SubscriptionType(entry.type),
-        key_shared=entry.key_shared,
+        exclusive=entry.whole_segments,
         incarnation=topic.incarnation,
         roles=entry.roles,
     )

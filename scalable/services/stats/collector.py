@@ -116,7 +116,7 @@ def measure(
     key_shared = [
         record
         for record in records
-        if record.key_shared and any(lag.backlog for lag in lags[record.incarnation, record.name])
+        if record.shares_segments and any(lag.backlog for lag in lags[record.incarnation, record.name])
     ]
     counted = _count_key_shared(key_shared, counter or KeySharedCounter()) if key_shared else {}
     by_subscription: dict[int, dict[int, SubscriptionLevels]] = defaultdict(dict)
@@ -154,7 +154,7 @@ def _subscription_levels(
     record: SubscriptionRecord, segments: Sequence[SegmentLag], counted: Backlog | None, now_ms: int
 ) -> SubscriptionLevels:
     pending = {segment.segment_id: segment.backlog for segment in segments}
-    is_exact = not (record.key_shared and any(pending.values()))
+    is_exact = not (record.shares_segments and any(pending.values()))
     if counted is not None:
         pending, is_exact = pending | counted.pending, counted.exact
     is_queue = record.type == SubscriptionType.QUEUE
@@ -230,7 +230,7 @@ def to_usage(remote: RemoteSubscription) -> dict[int, SegmentUsage]:
 def to_consumers(remote: RemoteSubscription) -> tuple[AssignedConsumer, ...]:
     return tuple(
         AssignedConsumer(
-            each.consumer_name, 0, tuple(KeyRange(key, 0) for key in each.segment_ids), not each.segment_ids
+            each.consumer_name, 0, tuple(KeyRange(key) for key in each.segment_ids), not each.segment_ids
         )
         for each in remote.consumers
     )

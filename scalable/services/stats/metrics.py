@@ -16,6 +16,7 @@ from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.metadata.topics import TopicRecord
 from scalable.services.quotas import TopicUsage, measure_topic
 from scalable.services.subscriptions.backlog import read_backlogs
+from scalable.services.subscriptions.key_ranges import list_divided
 from scalable.storage.postgres import disk, payload_tables
 from scalable.storage.registry import get_storage
 
@@ -101,7 +102,7 @@ def _subscriptions(topic: TopicRecord) -> Iterator[SubscriptionMetrics]:
         return
     selected = subscriptions.list_for_topic(topic.incarnation)[:SUBSCRIPTIONS_PER_TOPIC]
     # A key-shared backlog can require scanning messages, which is too slow for every scrape.
-    counted = [record for record in selected if not record.key_shared]
+    counted = [record for record in selected if not list_divided(record.subscription_id)]
     backlogs = dict(zip(counted, read_backlogs(topic, counted), strict=True))
     for record in selected:
         yield SubscriptionMetrics(

@@ -245,15 +245,10 @@ def _readings(
     for segment in segments:
         one = backlog.segments.get(segment.segment_id)
         if isinstance(segment, Segment) and one is not None:
-            bucket = _bucket(segment, hash32) if subscription.key_shared else 0
-            owner = owners.get((subscription.subscription_id, segment.segment_id, bucket))
-            found.append(_reading(one, bucket, owner))
+            cursor = next(each for each in one.cursors if each.key_range.has_hash(bucket_hash(hash32)))
+            owner = owners.get((subscription.subscription_id, segment.segment_id, cursor.first_hash))
+            found.append(KeyReading(segment.segment_id, cursor.position, one.end_offset, one.messages, owner))
     return tuple(found)
-
-
-def _reading(one: SegmentBacklog, bucket: int, owner: str | None) -> KeyReading:
-    cursor = one.cursors[bucket]
-    return KeyReading(one.segment.segment_id, cursor.position, one.end_offset, one.messages, owner)
 
 
 # Load map

@@ -13,8 +13,9 @@ from sys import maxsize
 from typing import NamedTuple
 
 from scalable.domain.errors import BatchInvalid, PulsarUnavailable, StoredBatchLost
-from scalable.domain.subscriptions.assignment import SubscriptionType, cursor_names
+from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.backlog import BlockingAncestor, blocking_ancestors, drained_segments
+from scalable.domain.subscriptions.key_ranges import Hashes
 from scalable.domain.topics import Layout, Segment
 from scalable.metadata import subscriptions as subscription_metadata
 from scalable.metadata.subscriptions import SubscriptionRecord
@@ -30,7 +31,7 @@ PAGE_BATCHES = 1_000
 WAITS_LIMIT = 20
 
 
-Usages = Mapping[tuple[int, str], CursorUsage]
+Usages = Mapping[tuple[int, str, Hashes], CursorUsage]
 
 
 class AckState(NamedTuple):
@@ -38,6 +39,7 @@ class AckState(NamedTuple):
 
     position: int
     acknowledged: tuple[tuple[int, int], ...] = ()
+    first_hash: int = 0
 
     @property
     def frontier(self) -> int:
@@ -130,7 +132,7 @@ class Backlog:
 def read_backlog(subscription: SubscriptionRecord, layout: Layout, scan: Scan | None = None) -> Backlog:
     """Pass a `scan` to share one budget between several calls."""
     rows = get_storage().backlogs(incarnation=subscription.incarnation, subscription=subscription.name)
-    return _backlog(subscription, layout, _index_backlogs(rows), _ended([subscription]), scan or Scan())
+    return _backlog(subscription, layout, index_backlogs(rows), _ended([subscription]), scan or Scan())
 
 
 def read_backlogs(topic: TopicRecord, subscriptions: Sequence[SubscriptionRecord]) -> list[Backlog]:
@@ -146,7 +148,7 @@ def build_backlogs(
     ended: Mapping[int, frozenset[int]],
 ) -> list[Backlog]:
     """Like `read_backlogs`, for a caller that has read the cursors and the `ENDED_SEGMENTS`."""
-    indexed, scan = _index_backlogs(rows), Scan()
+    indexed, scan = index_backlogs(rows), Scan()
     return [_backlog(subscription, topic.layout, indexed, ended, scan) for subscription in subscriptions]
 
 
@@ -157,22 +159,26 @@ def _ended(subscriptions: Sequence[SubscriptionRecord]) -> Mapping[int, frozense
     return subscription_metadata.ENDED_SEGMENTS(incarnation=subscriptions[0].incarnation)
 
 
-def _index_backlogs(rows: Sequence[CursorBacklog]) -> dict[tuple[int, str], CursorBacklog]:
-    return {(cursor.segment_id, cursor.cursor): cursor for cursor in rows}
+def index_backlogs(rows: Sequence[CursorBacklog]) -> dict[tuple[int, str], list[CursorBacklog]]:
+    """Group cursors by segment id and subscription."""
+    indexed: dict[tuple[int, str], list[CursorBacklog]] = {}
+    for cursor in rows:
+        indexed.setdefault((cursor.segment_id, cursor.subscription), []).append(cursor)
+    return indexed
 
 
 def _backlog(
     subscription: SubscriptionRecord,
     layout: Layout,
-    rows: Mapping[tuple[int, str], CursorBacklog],
+    rows: Mapping[tuple[int, str], Sequence[CursorBacklog]],
     ended: Mapping[int, frozenset[int]],
     scan: Scan,
 ) -> Backlog:
     segments = {}
     for segment_id, segment in sorted(layout.segments.items()):
-        names = cursor_names(subscription.name, subscription.key_shared, segment.entry_bucket_splits)
-        cursors = tuple(rows[segment_id, name] for name in names if (segment_id, name) in rows)
-        if len(cursors) == len(names):  # A concurrent deletion may have removed cursors.
+        if cursors := tuple(
+            rows.get((segment_id, subscription.name), ())
+        ):  # They may just have been deleted.
             segments[segment_id] = _segment_backlog(subscription.incarnation, segment, cursors, scan)
     pending = {key: segment.messages for key, segment in segments.items()}
     pinned = {key for key, segment in segments.items() if segment.stable_offset < segment.end_offset}
@@ -202,7 +208,7 @@ def _segment_backlog(
     with payloads.optional(), suppress(PulsarUnavailable, StoredBatchLost):  # The count is then inexact.
         for batch in read_batches(key, range(low, high), scan):
             scan.charge(batch.payload)
-            count += bisect_left(pending_offsets(batch, segment, ack_states), high)
+            count += bisect_left(pending_offsets(batch, ack_states), high)
             scanned_to = batch.base_offset + batch.count
     unscanned = storage.count_visible(key, first=scanned_to, end=high)
     return SegmentBacklog(segment, cursors, count + unscanned, ack_states, exact=not unscanned)
@@ -222,11 +228,15 @@ def count_key_shared(
 
 
 def _read_ack_state(key: SegmentKey, cursor: CursorBacklog) -> AckState:
-    state = get_storage().cursor(key, subscription=cursor.cursor) if cursor.acknowledged else None
-    return AckState(cursor.next_offset, () if state is None else state.acknowledged)
+    state = (
+        get_storage().cursor(key, subscription=cursor.subscription, hashes=cursor.hashes)
+        if cursor.acknowledged
+        else None
+    )
+    return AckState(cursor.next_offset, () if state is None else state.acknowledged, cursor.first_hash)
 
 
-def pending_offsets(batch: StoredBatch, segment: Segment, ack_states: Sequence[AckState]) -> list[int]:
+def pending_offsets(batch: StoredBatch, ack_states: Sequence[AckState]) -> list[int]:
     """Return the offsets of the messages that their entry buckets have not acknowledged.
 
     The messages of a corrupt batch are pending until every bucket has acknowledged them.
@@ -234,11 +244,12 @@ def pending_offsets(batch: StoredBatch, segment: Segment, ack_states: Sequence[A
     offsets = range(batch.base_offset, batch.base_offset + batch.count)
     if len(ack_states) > 1:
         with suppress(BatchInvalid):
+            starts = [state.first_hash for state in ack_states[1:]]
             hashes = record_bucket_hashes(batch.payload, base_offset=batch.base_offset)
             return [
                 offset
                 for offset, hash16 in zip(offsets, hashes, strict=True)
-                if ack_states[bisect_right(segment.entry_bucket_splits, hash16)].is_pending(offset)
+                if ack_states[bisect_right(starts, hash16)].is_pending(offset)
             ]
     return [offset for offset in offsets if any(state.is_pending(offset) for state in ack_states)]
 
@@ -281,7 +292,7 @@ class SegmentUsage:
 
 def by_cursor(rows: Sequence[CursorUsage]) -> Usages:
     """Index usage rows by (segment id, cursor name)."""
-    return {(cursor.segment_id, cursor.cursor): cursor for cursor in rows}
+    return {(cursor.segment_id, cursor.subscription, cursor.hashes): cursor for cursor in rows}
 
 
 def compute_usage(
@@ -291,7 +302,11 @@ def compute_usage(
     queue = subscription.type is SubscriptionType.QUEUE
     usages = {}
     for key, segment in backlog.segments.items():
-        cursors = [rows[key, cursor.cursor] for cursor in segment.cursors if (key, cursor.cursor) in rows]
+        cursors = [
+            rows[key, cursor.subscription, cursor.hashes]
+            for cursor in segment.cursors
+            if (key, cursor.subscription, cursor.hashes) in rows
+        ]
         claimed = sum(cursor.claimed for cursor in cursors) if queue else None
         usages[key] = SegmentUsage(_backlog_bytes(segment, cursors), claimed)
     return usages

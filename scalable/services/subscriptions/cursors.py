@@ -11,9 +11,9 @@ from scalable.domain.errors import (
     TopicDeleted,
 )
 from scalable.domain.names import TopicName
-from scalable.domain.subscriptions.assignment import cursor_names
 from scalable.domain.subscriptions.checkpoint import Checkpoint
-from scalable.domain.topics import Layout, Segment
+from scalable.domain.subscriptions.key_ranges import ALL_HASHES, Hashes
+from scalable.domain.topics import Layout
 from scalable.metadata import topics
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.metadata.timelines import current_timeline
@@ -25,13 +25,12 @@ from scalable.storage.types import SegmentKey, SegmentStats
 # Cursors
 #
 # These functions run in the caller's transaction.
-#
-# A subscription has one cursor per segment, or one per entry bucket if it is key-shared.
 
 
 class Cursor(NamedTuple):
     key: SegmentKey
     name: str
+    hashes: Hashes = ALL_HASHES
 
 
 class Move(NamedTuple):
@@ -46,20 +45,13 @@ class Move(NamedTuple):
     skip_count: int = 0
 
 
-def cursors_in(subscription: SubscriptionRecord, segment: Segment) -> list[Cursor]:
-    """Return a subscription's cursors in a segment, in bucket order."""
-    key = SegmentKey(subscription.incarnation, segment.segment_id)
-    names = cursor_names(subscription.name, subscription.key_shared, segment.entry_bucket_splits)
-    return [Cursor(key, name) for name in names]
-
-
-def _all_cursors(subscription: SubscriptionRecord, layout: Layout) -> list[Cursor]:
-    """Return all cursors of a subscription, in lock order."""
-    return [
-        cursor
-        for segment_id in sorted(layout.segments)
-        for cursor in cursors_in(subscription, layout.segments[segment_id])
-    ]
+def lock_cursors(subscription: SubscriptionRecord, layout: Layout) -> None:
+    """Lock all cursors of a subscription in lock order, which is not the order of their segments."""
+    get_storage().lock_cursors(
+        incarnation=subscription.incarnation,
+        segment_ids=list(layout.segments),
+        subscription=subscription.name,
+    )
 
 
 def create_cursors(subscription: SubscriptionRecord, layout: Layout, positions: Mapping[int, int]) -> None:
@@ -69,14 +61,17 @@ def create_cursors(subscription: SubscriptionRecord, layout: Layout, positions: 
 
     Raises SegmentStoreMissing.
     """
-    for cursor in _all_cursors(subscription, layout):
-        position = positions.get(cursor.key.segment_id)
-        get_storage().create_cursor(cursor.key, subscription=cursor.name, position=position)
+    for segment_id in sorted(layout.segments):
+        key = SegmentKey(subscription.incarnation, segment_id)
+        get_storage().create_cursor(key, subscription=subscription.name, position=positions.get(segment_id))
 
 
 def delete_cursors(subscription: SubscriptionRecord, layout: Layout) -> None:
-    for cursor in _all_cursors(subscription, layout):
-        get_storage().delete_cursor(cursor.key, subscription=cursor.name)
+    lock_cursors(subscription, layout)
+    for segment_id in layout.segments:
+        get_storage().delete_cursor(
+            SegmentKey(subscription.incarnation, segment_id), subscription=subscription.name
+        )
 
 
 def move_cursors(moves: Mapping[Cursor, Move]) -> None:
@@ -87,11 +82,13 @@ def move_cursors(moves: Mapping[Cursor, Move]) -> None:
     storage = get_storage()
     for cursor, move in sorted(moves.items()):
         if move.skip_count:
-            storage.skip(cursor.key, subscription=cursor.name, count=move.skip_count)
+            storage.skip(cursor.key, subscription=cursor.name, hashes=cursor.hashes, count=move.skip_count)
         elif move.forward_only:
-            storage.skip_to(cursor.key, subscription=cursor.name, position=move.position)
+            storage.skip_to(
+                cursor.key, subscription=cursor.name, hashes=cursor.hashes, position=move.position
+            )
         else:
-            storage.seek(cursor.key, subscription=cursor.name, position=move.position)
+            storage.seek(cursor.key, subscription=cursor.name, hashes=cursor.hashes, position=move.position)
 
 
 # Start positions (PIP-468, Admin API, seek)

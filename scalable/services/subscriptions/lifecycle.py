@@ -6,6 +6,7 @@ belongs to other roles.
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
+from sys import maxsize
 
 from django.db import transaction
 
@@ -22,10 +23,10 @@ from scalable.domain.errors import (
     SubscriptionTypeMismatch,
     TopicDeleted,
 )
-from scalable.domain.keyspace import HashRange
 from scalable.domain.names import TopicName, validate_part
+from scalable.domain.ranges import Ranges
 from scalable.domain.replication import Pairing, reject_reserved
-from scalable.domain.subscriptions.assignment import Ownership, SubscriptionType
+from scalable.domain.subscriptions.assignment import Owned, Ownership, SubscriptionType, find_owned_parts
 from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.metadata import presence, subscriptions, topics
 from scalable.metadata.replication import progress
@@ -42,23 +43,19 @@ from scalable.services.subscriptions.cursors import (
     resolve_start,
     validate_position,
 )
-from scalable.services.subscriptions.reconcile import find_bucket, find_cursor_name
 from scalable.storage.registry import get_storage
 from scalable.storage.types import SegmentKey
 from scalable.wire.replication import MAX_REPLICATED_SUBSCRIPTIONS
 
 # Subscriptions
 
-MAX_OWNER_LOOKUPS = 4
-"""For more segments than this, it is cheaper to read all owners of the subscription at once."""
-
-Owned = Mapping[KeyRange, Ownership]
-"""Owners by segment and entry bucket."""
+ACKNOWLEDGED_PAGE_RANGES = 40_000
+"""How many acknowledged ranges a reader loads at once. One batch cannot have this many."""
 
 
 @dataclass(frozen=True, slots=True)
 class OwnershipClaim:
-    """A consumer's claim to own a segment or bucket. `begin_at` is its own start offset, if it has one."""
+    """A consumer's claim to own a key range. `begin_at` is its own start offset, if it has one."""
 
     key: KeyRange
     generation: int
@@ -67,17 +64,14 @@ class OwnershipClaim:
 
 @dataclass(frozen=True, slots=True)
 class ReadPosition:
-    """The first unacknowledged offset of a segment that a consumer owns.
-
-    For a key-shared subscription it covers one entry bucket, and includes the ranges acknowledged beyond
-    the position.
-    """
+    """The offset at which a consumer starts to read a key range, and the ranges acknowledged beyond it."""
 
     segment_id: int
     generation: int
     position: int
-    bucket_range: HashRange | None = None
-    acknowledged: tuple[tuple[int, int], ...] = ()
+    acknowledged: Ranges = ()
+    known_until: int = maxsize
+    """The offset up to which `acknowledged` is complete."""
     is_held: bool = False
     """Whether an earlier owner's open transaction may still move the position."""
 
@@ -88,7 +82,7 @@ def create_subscription(
     subscription: str,
     kind: SubscriptionType,
     start: Start = "earliest",
-    key_shared: bool = False,
+    exclusive: bool = False,
     holds_pruning: bool = True,
     replicated: bool = False,
     incarnation: int | None = None,
@@ -107,11 +101,11 @@ def create_subscription(
     SegmentNotFound, PositionInvalid or LimitExceeded.
     """
     reject_reserved(validate_part(subscription, "subscription"))
-    if key_shared and kind is not SubscriptionType.STREAM:
+    if exclusive and kind is not SubscriptionType.STREAM:
         raise InvalidParameter(
-            parameter="keyShared",
+            parameter="exclusive",
             value=True,
-            problem=f"key sharing requires a STREAM subscription, not {kind.value}",
+            problem=f"exclusive assignment requires a STREAM subscription, not {kind.value}",
         )
     found = subscriptions.find(_resolve_incarnation(name, incarnation), subscription)
     if found is None or roles or (replicated and not found.replicated):
@@ -120,7 +114,7 @@ def create_subscription(
             topic = topics.lock(name)
             _check_incarnation(topic.incarnation, name, incarnation)
             found = _create(
-                topic, subscription, kind, start, key_shared, holds_pruning, chosen, limited=limited
+                topic, subscription, kind, start, exclusive, holds_pruning, chosen, limited=limited
             )
             subscriptions.check_type(found, kind)
             if replicated and not found.replicated:
@@ -284,7 +278,7 @@ def delete_subscription(
         audit.record(
             "subscription.delete",
             f"{name}/subscriptions/{subscription}",
-            before={"type": found.type.value, "keyShared": found.key_shared},
+            before={"type": found.type.value, "exclusive": found.exclusive},
         )
         delete_cursors(found, topic.layout)
         events.publish(events.AssignmentChanged(found.subscription_id, topic.incarnation))
@@ -297,7 +291,9 @@ def verify_ownership(
 
     The errors are SegmentNotOwned, GenerationSuperseded, PositionInvalid and SegmentStoreMissing.
     """
-    owners = _read_owners(subscription.subscription_id, claims)
+    owners = subscriptions.ownerships(
+        subscription.subscription_id, {claim.key.segment_id for claim in claims}
+    ).owned
     # Check the session after reading the ownership. If another instance takes over the consumer's name later,
     # it raises the generation, so this consumer's acknowledgements are still rejected.
     verify_session(subscription.subscription_id, consumer, session_id)
@@ -314,41 +310,39 @@ def verify_ownership(
     return outcomes
 
 
-def _read_owners(subscription_id: int, claims: Sequence[OwnershipClaim]) -> Owned:
-    if len(claims) > MAX_OWNER_LOOKUPS:
-        return subscriptions.ownerships(subscription_id).owned
-    return {
-        claim.key: found for claim in claims if (found := subscriptions.ownership(subscription_id, claim.key))
-    }
-
-
 def _verify_claim(
     subscription: SubscriptionRecord,
     consumer: str,
     claim: OwnershipClaim,
     owners: Owned,
     released: Mapping[int, int],
-    held: Collection[tuple[int, str]],
+    held: Collection[KeyRange],
 ) -> ReadPosition:
-    segment_id, bucket = claim.key
-    owned, generation = owners.get(claim.key), claim.generation
-    if owned is None or generation > owned.generation:
-        raise SegmentNotOwned(consumer=consumer, segment_id=segment_id)
-    if generation < owned.generation:
-        raise GenerationSuperseded(
-            segment_id=segment_id, generation=generation, current_generation=owned.generation
-        )
+    (segment_id, hashes), generation = claim.key, claim.generation
+    find_owned_parts(owners, claim.key, consumer=consumer, generation=generation)
     key = SegmentKey(subscription.incarnation, segment_id)
-    cursor = get_storage().cursor(key, subscription=find_cursor_name(subscription, segment_id, bucket))
-    if owned.owner != consumer or cursor is None:
+    cursors = get_storage().cursors(
+        key,
+        subscription=subscription.name,
+        within=hashes,
+        low=claim.begin_at or 0,
+        max_ranges=ACKNOWLEDGED_PAGE_RANGES,
+    )
+    # Until the owner learns of a division, its acknowledgements go to all parts, so their states are equal.
+    cursor = min(cursors, key=lambda each: (each.generation, each.position), default=None)
+    if cursor is None:
         raise SegmentNotOwned(consumer=consumer, segment_id=segment_id)
     if claim.begin_at is not None:
         validate_position(key, claim.begin_at)
-    bucket_range = find_bucket(subscription, segment_id, bucket)
     # The previous owner in a checkpoint group may have read beyond the cursor.
-    position = max(cursor.position, released.get(segment_id, 0))
-    is_held = (segment_id, cursor.subscription) in held
-    return ReadPosition(segment_id, generation, position, bucket_range, cursor.acknowledged, is_held)
+    position, ranges = max(cursor.position, released.get(segment_id, 0)), cursor.acknowledged
+    known_until = ranges[-1][1] if len(ranges) == ACKNOWLEDGED_PAGE_RANGES else maxsize
+    if claim.begin_at is not None:
+        is_stream = subscription.type is SubscriptionType.STREAM
+        position = max(claim.begin_at, position) if is_stream else claim.begin_at
+    return ReadPosition(
+        segment_id, generation, position, ranges, known_until, any(map(claim.key.overlaps, held))
+    )
 
 
 def verify_session(subscription_id: int, consumer: str, session_id: str) -> None:
@@ -361,7 +355,7 @@ def verify_session(subscription_id: int, consumer: str, session_id: str) -> None
 
 
 def owned(*, subscription: SubscriptionRecord) -> Owned:
-    """Return the owners of a subscription's segments or buckets.
+    """Return the owners of a subscription's key ranges.
 
     Raises SubscriptionNotFound if the subscription was deleted but its topic still exists.
     """
@@ -374,16 +368,18 @@ def owned(*, subscription: SubscriptionRecord) -> Owned:
 def lost_segments(
     owned: Owned, consumer: str, generations: Mapping[KeyRange, int]
 ) -> dict[KeyRange, GenerationSuperseded | SegmentNotOwned]:
-    """Return an error for each segment or bucket in `generations` that the consumer has lost."""
+    """Return an error for each key range in `generations` that the consumer has lost."""
     lost: dict[KeyRange, GenerationSuperseded | SegmentNotOwned] = {}
     for key, generation in generations.items():
-        current, segment_id = owned.get(key), key.segment_id
-        if current is None or (current.generation == generation and current.owner not in (consumer, None)):
-            lost[key] = SegmentNotOwned(consumer=consumer, segment_id=segment_id)
-        elif current.generation != generation:
-            lost[key] = GenerationSuperseded(
-                segment_id=segment_id, generation=generation, current_generation=current.generation
-            )
+        try:
+            find_owned_parts(owned, key, consumer=consumer, generation=generation)
+        except (GenerationSuperseded, SegmentNotOwned) as error:
+            # A drained range has no owner, but its last one may still be reading up to the end.
+            if not any(
+                key.contains(part) and each == Ownership(generation=generation)
+                for part, each in owned.items()
+            ):
+                lost[key] = error
     return lost
 
 
@@ -399,7 +395,7 @@ def _create(
     subscription: str,
     kind: SubscriptionType,
     start: Start,
-    key_shared: bool,
+    exclusive: bool,
     holds_pruning: bool,
     roles: Collection[str],
     *,
@@ -412,7 +408,7 @@ def _create(
             topic.incarnation,
             subscription,
             kind,
-            key_shared=key_shared,
+            exclusive=exclusive,
             holds_pruning=holds_pruning,
             roles=roles,
         )
@@ -428,7 +424,7 @@ def _create(
             f"{topic.name}/subscriptions/{subscription}",
             after={
                 "type": kind.value,
-                "keyShared": key_shared,
+                "exclusive": exclusive,
                 "holdsPruning": holds_pruning,
                 "roles": list(roles),
             },

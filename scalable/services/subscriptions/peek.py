@@ -94,7 +94,7 @@ def _messages(
     for gap in starmap(range, _gaps(key, subscription, backlog)):
         for batch in read_batches(key, gap, scan, page_bytes=PAGE_BYTES, page_batches=count):
             scan.charge(batch.payload)
-            offsets = [each for each in pending_offsets(batch, backlog.segment, ack_states) if each in gap]
+            offsets = [each for each in pending_offsets(batch, ack_states) if each in gap]
             found = _decode(key.segment_id, batch, offsets[:count]) if offsets else []
             yield from found
             if not (count := count - len(found)):

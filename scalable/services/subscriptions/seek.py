@@ -41,7 +41,7 @@ from scalable.services.subscriptions.cursors import (
     Extent,
     Move,
     Start,
-    cursors_in,
+    lock_cursors,
     move_cursors,
     resolve_start,
 )
@@ -159,6 +159,11 @@ def move_segment(*, name: TopicName, subscription: str, segment_id: int, start: 
     return _move(name, subscription, plan, verb=verb, preview=False, subject=None)
 
 
+def _list_cursors(subscription: SubscriptionRecord, entry: SegmentBacklog) -> list[Cursor]:
+    key = SegmentKey(subscription.incarnation, entry.segment.segment_id)
+    return [Cursor(key, subscription.name, cursor.hashes) for cursor in entry.cursors]
+
+
 def _extent(subscription: SubscriptionRecord, entry: SegmentBacklog) -> Extent:
     is_queue = subscription.type is SubscriptionType.QUEUE
     return Extent(entry.cursors[0].first_offset if is_queue else entry.start_offset, entry.stable_offset)
@@ -231,14 +236,17 @@ def _count_skipped(
     topic: TopicRecord, subscription: SubscriptionRecord, plan: _Plan, backlog: Backlog
 ) -> int:
     """Lock the cursors that will move, and count the unacknowledged messages that they will pass."""
+    lock_cursors(subscription, topic.layout)
     counts: dict[int, int] = {}
     ends = {}
     for cursor, move in sorted(plan.moves.items()):
         key = cursor.key.segment_id
         ends[key] = backlog.segments[key].stable_offset if move.skip_count else move.position
-        count = get_storage().count_unacknowledged(cursor.key, subscription=cursor.name, before=ends[key])
+        count = get_storage().count_unacknowledged(
+            cursor.key, subscription=cursor.name, hashes=cursor.hashes, before=ends[key]
+        )
         counts[key] = min(count, move.skip_count or count)
-    if subscription.key_shared:
+    if any(len(entry.cursors) > 1 for entry in backlog.segments.values()):
         counts |= count_key_shared(subscription, topic.layout, ends, Scan())
     return sum(counts.values())
 
@@ -277,7 +285,7 @@ def _plan_seek(
         spans[segment_id] = range(position, entry.stable_offset)
         # A sealed segment that is drained before and after the seek needs no move.
         if entry.messages or spans[segment_id] or entry.segment.is_active:
-            moves |= dict.fromkeys(cursors_in(subscription, entry.segment), Move(position, forward_only))
+            moves |= dict.fromkeys(_list_cursors(subscription, entry), Move(position, forward_only))
     return _Plan(moves, get_storage().count_visible_many(incarnation=subscription.incarnation, spans=spans))
 
 
@@ -292,7 +300,7 @@ def _plan_skip(subscription: SubscriptionRecord, backlog: Backlog, counts: Mappi
     )
     for segment_id, count in counts.items():
         entry = backlog.segments[segment_id]
-        cursors = cursors_in(subscription, entry.segment)
+        cursors = _list_cursors(subscription, entry)
         if count >= entry.messages:
             moves |= dict.fromkeys(cursors, Move(entry.stable_offset, forward_only=True))
         elif len(cursors) == 1:
@@ -332,7 +340,7 @@ def _offset_after_skip(key: SegmentKey, entry: SegmentBacklog, count: int, scan:
     high = max(state.frontier for state in entry.ack_states)
     for batch in read_batches(key, range(scanned_to, high), scan):
         scan.charge(batch.payload)
-        offsets = pending_offsets(batch, entry.segment, entry.ack_states)
+        offsets = pending_offsets(batch, entry.ack_states)
         if count <= (found := bisect_left(offsets, high)):
             return offsets[count - 1] + 1, 0
         count, scanned_to = count - found, batch.base_offset + batch.count

@@ -244,16 +244,9 @@ Item = TypeVar("Item")
 
 def create_stores(topic: TopicRecord, segments: Sequence[Segment]) -> None:
     """Create any missing stores for these segments, with cursors for every subscription."""
-    subscriptions = topics.list_subscription_modes(topic.incarnation)
+    subscriptions = topics.list_subscription_names(topic.incarnation)
     for chunk in _chunks(segments):
-        stores = [
-            NewStore(
-                segment.segment_id,
-                segment.hash_range,
-                topics.list_cursor_names(subscriptions, segment.entry_bucket_splits),
-            )
-            for segment in chunk
-        ]
+        stores = [NewStore(segment.segment_id, segment.hash_range, subscriptions) for segment in chunk]
         get_storage().create(incarnation=topic.incarnation, stores=stores)
 
 

@@ -1,13 +1,15 @@
 """What the parts of the storage share. The SQL functions that they call are defined in `sql/`."""
 
 from scalable.domain.errors import SegmentStoreMissing, SegmentTerminated, SubscriptionNotFound
+from scalable.domain.subscriptions.key_ranges import ALL_HASHES, Hashes
 from scalable.storage.types import MAX_ACKNOWLEDGED_RANGES, CursorState, Ranges, SegmentKey
 from scalable.utils import prepared
 from scalable.utils.prepared import Row
 
 CURSORS = """
 SELECT * FROM segment_cursors(
-    %(incarnation)s::bigint, %(segment_id)s::bigint, %(subscription)s::text, %(max_ranges)s::integer)
+    %(incarnation)s::bigint, %(segment_id)s::bigint, %(subscription)s::text, %(hashes)s::integer[],
+    %(low)s::bigint, %(max_ranges)s::integer)
 """
 
 
@@ -19,22 +21,34 @@ class PostgresBase:
         (row,) = prepared.run(statement, {**key_parameters(key), **values}, prepare=True).fetchall()
         return row
 
-    def _read_cursors(self, key: SegmentKey, subscription: str | None) -> tuple[list[CursorState], int, int]:
+    def _read_cursors(
+        self,
+        key: SegmentKey,
+        subscription: str | None,
+        hashes: Hashes,
+        *,
+        low: int = 0,
+        max_ranges: int = MAX_ACKNOWLEDGED_RANGES,
+    ) -> tuple[list[CursorState], int, int]:
         """Return the matching cursors and the start and end offsets of the log."""
         parameters = {
             **key_parameters(key),
             "subscription": subscription,
-            "max_ranges": MAX_ACKNOWLEDGED_RANGES,
+            "hashes": list(hashes),
+            "low": low,
+            "max_ranges": max_ranges,
         }
         rows = prepared.run(CURSORS, parameters, prepare=True).fetchall()
         if not rows:
             raise SegmentStoreMissing(segment_id=key.segment_id)
-        end_offset, start_offset = rows[0][5:]
+        end_offset, start_offset = rows[0][6:]
         return [_cursor_state(row) for row in rows if row[0] is not None], start_offset, end_offset
 
-    def _require_cursor(self, key: SegmentKey, subscription: str) -> tuple[CursorState, int, int]:
-        cursors, start_offset, end_offset = self._read_cursors(key, subscription)
-        if not cursors:
+    def _require_cursor(
+        self, key: SegmentKey, subscription: str, hashes: Hashes = ALL_HASHES
+    ) -> tuple[CursorState, int, int]:
+        cursors, start_offset, end_offset = self._read_cursors(key, subscription, hashes)
+        if not cursors or cursors[0].hashes != hashes:
             raise SubscriptionNotFound(subscription=subscription)
         return cursors[0], start_offset, end_offset
 
@@ -65,6 +79,6 @@ def raise_for_error(error: str | None, key: SegmentKey) -> None:
 
 
 def _cursor_state(row: Row) -> CursorState:
-    name, position, incarnation, generation, acknowledged = row[:5]
+    name, position, incarnation, generation, acknowledged, hashes = row[:6]
     ranges = tuple((bounds.lower, bounds.upper) for bounds in acknowledged)
-    return CursorState(name, position, incarnation, generation, ranges)
+    return CursorState(name, position, incarnation, generation, ranges, tuple(hashes))

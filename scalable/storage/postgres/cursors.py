@@ -9,12 +9,14 @@ from scalable.domain.errors import (
     ScalableError,
     SegmentStoreMissing,
 )
+from scalable.domain.subscriptions.key_ranges import ALL_HASHES, Hashes, KeyRange
 from scalable.storage.postgres.base import (
     PostgresBase,
     key_parameters,
     range_parameters,
 )
 from scalable.storage.types import (
+    MAX_ACKNOWLEDGED_RANGES,
     MAX_BATCHES_AHEAD,
     CumulativeAck,
     CursorState,
@@ -38,53 +40,73 @@ WHERE incarnation = %(incarnation)s AND segment_id = %(segment_id)s
 """
 ADVANCE_GENERATIONS = """
 SELECT segment_advance_generations(
-    %(incarnation)s::bigint, %(segment_ids)s::bigint[], %(cursors)s::text[], %(generations)s::bigint[])
+    %(incarnation)s::bigint, %(segment_ids)s::bigint[], %(names)s::text[], %(hash_starts)s::integer[],
+    %(generations)s::bigint[])
 """
 ACKNOWLEDGE = """
 SELECT rejected, cursor_position, cursor_incarnation FROM segment_acknowledge(
-    %(incarnation)s::bigint, %(segment_id)s::bigint, %(subscription)s::text, %(generation)s::bigint,
-    %(cursor_incarnation)s::bigint, %(position)s::bigint)
+    %(incarnation)s::bigint, %(segment_id)s::bigint, %(subscription)s::text, %(hashes)s::integer[],
+    %(generation)s::bigint, %(cursor_incarnation)s::bigint, %(position)s::bigint)
 """
 _TRY_ACKNOWLEDGE = """
 SELECT * FROM segment_try_acknowledge(
-    %(incarnation)s::bigint, %(segment_ids)s::bigint[], %(cursors)s::text[], %(generations)s::bigint[],
-    %(positions)s::bigint[])
+    %(incarnation)s::bigint, %(segment_ids)s::bigint[], %(names)s::text[], %(hash_starts)s::integer[],
+    %(hash_ends)s::integer[], %(generations)s::bigint[], %(positions)s::bigint[])
 """
 ACKNOWLEDGE_RANGES = """
 SELECT rejected, too_far_offset, cursor_position, cursor_incarnation, cursor_generation
 FROM segment_acknowledge_ranges(
-    %(incarnation)s::bigint, %(segment_id)s::bigint, %(subscription)s::text, %(generation)s::bigint,
+    %(incarnation)s::bigint, %(segment_id)s::bigint, %(subscription)s::text, %(hashes)s::integer[],
+    %(generation)s::bigint,
     %(cursor_incarnation)s::bigint, %(firsts)s::bigint[], %(ends)s::bigint[], %(max_ahead)s::integer)
 """
 _LOCK_CURSORS = """
-SELECT FROM segment_cursor WHERE subscription = %(subscription)s AND log_id = ANY (ARRAY(
+SELECT FROM segment_cursor
+WHERE subscription = coalesce(%(subscription)s::text, subscription) AND log_id = ANY (ARRAY(
     SELECT log_id FROM segment_log
     WHERE incarnation = %(incarnation)s AND segment_id = ANY (%(segment_ids)s::bigint[])))
 ORDER BY cursor_id FOR NO KEY UPDATE
 """
 _COUNT_UNACKNOWLEDGED = """
 SELECT segment_count_unacknowledged(
-    %(incarnation)s::bigint, %(segment_id)s::bigint, %(subscription)s::text, %(before)s::bigint)
+    %(incarnation)s::bigint, %(segment_id)s::bigint, %(subscription)s::text, %(hashes)s::integer[],
+    %(before)s::bigint)
 """
 _OFFSET_STATES = """
 SELECT * FROM segment_offset_states(
-    %(incarnation)s::bigint, %(segment_id)s::bigint, %(cursors)s::text[], %(offsets)s::bigint[])
+    %(incarnation)s::bigint, %(segment_id)s::bigint, %(cursors)s::text[], %(hash)s::integer,
+    %(offsets)s::bigint[])
+"""
+_DIVIDE = """
+SELECT segment_divide_cursor(
+    %(incarnation)s::bigint, %(segment_id)s::bigint, %(subscription)s::text, %(hash_starts)s::integer[],
+    %(hash_ends)s::integer[])
+"""
+_JOIN = """
+SELECT segment_join_cursors(
+    %(incarnation)s::bigint, %(segment_id)s::bigint, %(subscription)s::text, %(hashes)s::integer[],
+    %(generation)s::bigint, %(firsts)s::bigint[], %(ends)s::bigint[], %(frontier)s::bigint)
 """
 _SEEK = """
 SELECT rejected, cursor_incarnation, cursor_generation FROM segment_seek(
-    %(incarnation)s::bigint, %(segment_id)s::bigint, %(subscription)s::text, %(position)s::bigint)
+    %(incarnation)s::bigint, %(segment_id)s::bigint, %(subscription)s::text, %(hashes)s::integer[],
+    %(position)s::bigint)
 """
 _SKIP = """
 SELECT rejected, cursor_position, cursor_incarnation, cursor_generation FROM segment_skip(
-    %(incarnation)s::bigint, %(segment_id)s::bigint, %(subscription)s::text, %(count)s::bigint)
+    %(incarnation)s::bigint, %(segment_id)s::bigint, %(subscription)s::text, %(hashes)s::integer[],
+    %(count)s::bigint)
 """
 _SKIP_TO = """
 SELECT rejected, cursor_position, cursor_incarnation, cursor_generation FROM segment_skip_to(
-    %(incarnation)s::bigint, %(segment_id)s::bigint, %(subscription)s::text, %(position)s::bigint)
+    %(incarnation)s::bigint, %(segment_id)s::bigint, %(subscription)s::text, %(hashes)s::integer[],
+    %(position)s::bigint)
 """
 
 
 class CursorStore(PostgresBase):
+    """A store, a subscription and the `hashes` of a key range identify a cursor."""
+
     def create_cursor(self, key: SegmentKey, *, subscription: str, position: int | None) -> None:
         """Create a cursor unless it exists. A `position` of None means the earliest retained offset."""
         parameters = {**key_parameters(key), "subscription": subscription, "position": position}
@@ -92,26 +114,66 @@ class CursorStore(PostgresBase):
             raise SegmentStoreMissing(segment_id=key.segment_id)
 
     def delete_cursor(self, key: SegmentKey, *, subscription: str) -> None:
-        """Delete a cursor. Do nothing if the cursor or the store is missing."""
+        """Delete a subscription's cursors in a store, if there are any."""
         prepared.run(_DELETE_CURSOR, {**key_parameters(key), "subscription": subscription}, prepare=True)
 
-    def cursors(self, key: SegmentKey, *, subscription: str | None = None) -> Sequence[CursorState]:
-        """Return a store's cursors in name order, or only the one named `subscription`."""
-        return self._read_cursors(key, subscription)[0]
+    def cursors(
+        self,
+        key: SegmentKey,
+        *,
+        subscription: str | None = None,
+        within: Hashes = ALL_HASHES,
+        low: int = 0,
+        max_ranges: int = MAX_ACKNOWLEDGED_RANGES,
+    ) -> Sequence[CursorState]:
+        """Return cursors by subscription and hash. Each lists up to `max_ranges` ranges from offset `low`."""
+        return self._read_cursors(key, subscription, within, low=low, max_ranges=max_ranges)[0]
 
-    def cursor(self, key: SegmentKey, *, subscription: str) -> CursorState | None:
+    def cursor(
+        self, key: SegmentKey, *, subscription: str, hashes: Hashes = ALL_HASHES
+    ) -> CursorState | None:
         """Return one cursor, or None if it does not exist. A shorthand for `cursors`."""
-        return next(iter(self.cursors(key, subscription=subscription)), None)
+        found = self.cursors(key, subscription=subscription, within=hashes)
+        return next((each for each in found if each.hashes == hashes), None)
+
+    def divide_cursor(self, key: SegmentKey, *, subscription: str, parts: Sequence[Hashes]) -> None:
+        """Replace a locked cursor by ascending parts, which inherit its state and its holds."""
+        starts, ends = zip(*parts, strict=True)
+        self._call(_DIVIDE, key, subscription=subscription, hash_starts=list(starts), hash_ends=list(ends))
+
+    def join_cursors(
+        self, key: SegmentKey, *, subscription: str, hashes: Hashes, generation: int, unacknowledged: Ranges
+    ) -> bool:
+        """Replace the locked cursors within `hashes` by one. Return False if a transaction prevents that.
+
+        `unacknowledged` has the form of `CursorState.unacknowledged`.
+        """
+        *pending, (frontier, _) = unacknowledged
+        (is_joined,) = self._call(
+            _JOIN,
+            key,
+            subscription=subscription,
+            hashes=list(hashes),
+            generation=generation,
+            frontier=frontier,
+            **range_parameters(pending),
+        )
+        return bool(is_joined)
 
     def offset_states(
-        self, key: SegmentKey, *, cursors: Iterable[str], offsets: Iterable[int]
+        self, key: SegmentKey, *, cursors: Iterable[str], offsets: Iterable[int], bucket_hash: int = 0
     ) -> Mapping[tuple[str, int], OffsetState]:
         """Return the states by cursor name and offset. Missing stores and cursors are left out."""
-        parameters = {**key_parameters(key), "cursors": list(cursors), "offsets": list(offsets)}
+        parameters = {
+            **key_parameters(key),
+            "cursors": list(cursors),
+            "hash": bucket_hash,
+            "offsets": list(offsets),
+        }
         rows = prepared.run(_OFFSET_STATES, parameters, prepare=True).fetchall()
         return {(row[0], row[1]): OffsetState(*row[2:]) for row in rows}
 
-    def lock_cursors(self, *, incarnation: int, segment_ids: Sequence[int], subscription: str) -> None:
+    def lock_cursors(self, *, incarnation: int, segment_ids: Sequence[int], subscription: str | None) -> None:
         """Lock cursors in lock order, before a transaction changes several. Missing ones are ignored."""
         parameters = {
             "incarnation": incarnation,
@@ -120,13 +182,19 @@ class CursorStore(PostgresBase):
         }
         prepared.run(_LOCK_CURSORS, parameters, prepare=False)
 
-    def advance_generations(self, *, incarnation: int, generations: Sequence[tuple[int, str, int]]) -> None:
-        """Fence off the previous owners of cursors, given (segment id, cursor name, generation) triples.
+    def advance_generations(
+        self, *, incarnation: int, generations: Sequence[tuple[KeyRange, str, int]]
+    ) -> None:
+        """Fence off the previous owners of cursors, given (key range, subscription, generation) triples.
 
         A generation never decreases. Missing cursors are ignored.
         """
-        segment_ids, cursors, values = zip(*generations, strict=True) if generations else ((), (), ())
-        parameters = {"segment_ids": list(segment_ids), "cursors": list(cursors), "generations": list(values)}
+        parameters = {
+            "segment_ids": [key.segment_id for key, _, _ in generations],
+            "hash_starts": [key.hashes[0] for key, _, _ in generations],
+            "names": [name for _, name, _ in generations],
+            "generations": [generation for _, _, generation in generations],
+        }
         prepared.run(ADVANCE_GENERATIONS, {"incarnation": incarnation, **parameters}, prepare=True)
 
     def acknowledge(
@@ -136,6 +204,7 @@ class CursorStore(PostgresBase):
         subscription: str,
         generation: int,
         position: int,
+        hashes: Hashes = ALL_HASHES,
         incarnation: int | None = None,
     ) -> CursorState:
         """Acknowledge all messages below `position`. The cursor never moves back.
@@ -147,12 +216,13 @@ class CursorStore(PostgresBase):
             ACKNOWLEDGE,
             key,
             subscription=subscription,
+            hashes=list(hashes),
             generation=generation,
             cursor_incarnation=incarnation,
             position=position,
         )
         if rejected:
-            cursor, _, end_offset = self._require_cursor(key, subscription)
+            cursor, _, end_offset = self._require_cursor(key, subscription, hashes)
             raise _find_ack_error(
                 key,
                 cursor,
@@ -161,7 +231,7 @@ class CursorStore(PostgresBase):
                 incarnation=incarnation,
                 end_offset=end_offset,
             ) or _concurrent_change_error(key, subscription)
-        return CursorState(subscription, new_position, cursor_incarnation, generation)
+        return CursorState(subscription, new_position, cursor_incarnation, generation, hashes=hashes)
 
     def try_acknowledge(self, *, incarnation: int, acks: Sequence[CumulativeAck]) -> list[int | None]:
         """Acknowledge on several cursors without waiting for locks, and return their new positions.
@@ -171,7 +241,9 @@ class CursorStore(PostgresBase):
         parameters = {
             "incarnation": incarnation,
             "segment_ids": [ack.segment_id for ack in acks],
-            "cursors": [ack.cursor for ack in acks],
+            "names": [ack.subscription for ack in acks],
+            "hash_starts": [ack.hashes[0] for ack in acks],
+            "hash_ends": [ack.hashes[1] for ack in acks],
             "generations": [ack.generation for ack in acks],
             "positions": [ack.position for ack in acks],
         }
@@ -186,6 +258,7 @@ class CursorStore(PostgresBase):
         subscription: str,
         generation: int | None,
         ranges: Ranges,
+        hashes: Hashes = ALL_HASHES,
         incarnation: int | None = None,
         max_ahead: int = MAX_BATCHES_AHEAD,
     ) -> CursorState:
@@ -195,45 +268,56 @@ class CursorStore(PostgresBase):
         PositionInvalid if a range is empty, ends past the log, or starts more than `max_ahead` batches after
         the last claimed or acknowledged message.
         """
-        rejected, too_far_offset, *state = self._call(
+        rejected, too_far_offset, position, cursor_incarnation, cursor_generation = self._call(
             ACKNOWLEDGE_RANGES,
             key,
             subscription=subscription,
+            hashes=list(hashes),
             generation=generation,
             cursor_incarnation=incarnation,
             max_ahead=max_ahead,
             **range_parameters(ranges),
         )
         if rejected:
-            cursor, _, end_offset = self._require_cursor(key, subscription)
+            cursor, _, end_offset = self._require_cursor(key, subscription, hashes)
             error = _find_fencing_error(key, cursor, generation=generation, incarnation=incarnation)
             error = error or _find_range_error(key, ranges, end_offset=end_offset)
             raise error or _concurrent_change_error(key, subscription)
         if too_far_offset is not None:
             raise _too_far_ahead_error(key, too_far_offset, max_ahead)
-        return CursorState(subscription, *state)
+        return CursorState(subscription, position, cursor_incarnation, cursor_generation, hashes=hashes)
 
-    def count_unacknowledged(self, key: SegmentKey, *, subscription: str, before: int) -> int:
+    def count_unacknowledged(
+        self, key: SegmentKey, *, subscription: str, before: int, hashes: Hashes = ALL_HASHES
+    ) -> int:
         """Lock a cursor and count its backlog below a stable offset. A missing cursor has none."""
-        return int(self._call(_COUNT_UNACKNOWLEDGED, key, subscription=subscription, before=before)[0])
+        return int(
+            self._call(
+                _COUNT_UNACKNOWLEDGED, key, subscription=subscription, hashes=list(hashes), before=before
+            )[0]
+        )
 
-    def seek(self, key: SegmentKey, *, subscription: str, position: int) -> CursorState:
+    def seek(
+        self, key: SegmentKey, *, subscription: str, position: int, hashes: Hashes = ALL_HASHES
+    ) -> CursorState:
         """Move a cursor in either direction and increment its incarnation.
 
         Only a queue may move below the start offset, to the kept batches. Raises PositionInvalid if the
         position is outside the retained offsets.
         """
         rejected, cursor_incarnation, cursor_generation = self._call(
-            _SEEK, key, subscription=subscription, position=position
+            _SEEK, key, subscription=subscription, hashes=list(hashes), position=position
         )
         if rejected:
-            _, low, high = self._require_cursor(key, subscription)
+            _, low, high = self._require_cursor(key, subscription, hashes)
             raise _find_position_error(
                 key, position=position, low=low, high=high
             ) or _concurrent_change_error(key, subscription)
-        return CursorState(subscription, position, cursor_incarnation, cursor_generation)
+        return CursorState(subscription, position, cursor_incarnation, cursor_generation, hashes=hashes)
 
-    def skip(self, key: SegmentKey, *, subscription: str, count: int) -> CursorState:
+    def skip(
+        self, key: SegmentKey, *, subscription: str, count: int, hashes: Hashes = ALL_HASHES
+    ) -> CursorState:
         """Acknowledge up to `count` of the oldest unacknowledged messages.
 
         This increments the cursor's incarnation and revokes all claims. An unexpired claim does not count
@@ -241,17 +325,23 @@ class CursorStore(PostgresBase):
         """
         if count < 0:
             raise ValueError(f"cannot skip {count} messages")
-        return self._skip(_SKIP, key, subscription, count=count)
+        return self._skip(_SKIP, key, subscription, hashes, count=count)
 
-    def skip_to(self, key: SegmentKey, *, subscription: str, position: int) -> CursorState:
+    def skip_to(
+        self, key: SegmentKey, *, subscription: str, position: int, hashes: Hashes = ALL_HASHES
+    ) -> CursorState:
         """Like `skip`, but acknowledge all messages below `position`. The cursor never moves back."""
-        return self._skip(_SKIP_TO, key, subscription, position=position)
+        return self._skip(_SKIP_TO, key, subscription, hashes, position=position)
 
-    def _skip(self, statement: str, key: SegmentKey, subscription: str, **target: int) -> CursorState:
-        rejected, *state = self._call(statement, key, subscription=subscription, **target)
+    def _skip(
+        self, statement: str, key: SegmentKey, subscription: str, hashes: Hashes, **target: int
+    ) -> CursorState:
+        rejected, position, cursor_incarnation, cursor_generation = self._call(
+            statement, key, subscription=subscription, hashes=list(hashes), **target
+        )
         if rejected:
             self._raise_missing(key, subscription)
-        return CursorState(subscription, *state)
+        return CursorState(subscription, position, cursor_incarnation, cursor_generation, hashes=hashes)
 
 
 def _find_ack_error(

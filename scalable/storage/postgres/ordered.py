@@ -28,7 +28,7 @@ SELECT l.segment_id, segment_offset_of(
     %(id_offset)s::bigint, bounds.low), bounds.low
 FROM segment_log l, LATERAL (
     SELECT greatest(l.start_offset, (
-        SELECT (segment_current_position(c.cursor_id)).position FROM segment_cursor c
+        SELECT min((segment_current_position(c.cursor_id)).position) FROM segment_cursor c
         WHERE c.log_id = l.log_id AND c.subscription = %(subscription)s::text)) AS low OFFSET 0) AS bounds
 WHERE l.incarnation = %(incarnation)s AND l.segment_id = coalesce(%(segment_id)s::bigint, l.segment_id)
 """

@@ -40,7 +40,7 @@ GROUP BY 1 ORDER BY 2 DESC, 1
 # A delayed batch stays at a queue's position and would hide the lag of the messages behind it. In that case
 # the query also reads the pending ranges that are due first and the next undispatched batches.
 _LAGS = """
-SELECT l.incarnation, split_part(c.subscription, '/', 1), l.segment_id, max(log_end),
+SELECT l.incarnation, c.subscription, l.segment_id, max(log_end),
        max(greatest(0, log_end - at.frontier) + at.pending
            - segment_count_offsets(segment_aborted_offsets(l.log_id, at.frontier, log_end)))::bigint,
        min(head.stored_at_ms),
@@ -108,6 +108,10 @@ FROM segment_log l, segment_first_offset(l) AS log_start, segment_stable_offset(
 WHERE l.incarnation = ANY(%(incarnations)s::bigint[]) GROUP BY 1
 """
 _OF_TOPICS = "SELECT id, found.* FROM unnest(%(incarnations)s::bigint[]) AS id, {function}(id, NULL) AS found"
+_OF_SUBSCRIPTIONS = """
+SELECT id, found.*
+FROM unnest(%s::bigint[], %s::text[]) AS wanted (id, name), segment_backlogs(id, name) AS found
+"""
 
 SIZES: Query[dict[int, int]] = Query("SELECT * FROM segment_sizes(%(incarnation)s::bigint)", dict)
 BACKLOGS = Query(
@@ -147,10 +151,7 @@ class StorageStats(PostgresBase):
         return dict(prepared.run(_TOPIC_SIZES, parameters, prepare=False).fetchall())
 
     def backlogs(self, *, incarnation: int, subscription: str | None = None) -> Sequence[CursorBacklog]:
-        """Return the backlog of each of a topic's cursors, sorted by segment id and cursor name.
-
-        `subscription` selects one subscription, including its entry bucket cursors (`name/...`).
-        """
+        """Return the backlog of each of a topic's cursors, sorted by segment, subscription and hash."""
         return BACKLOGS(incarnation=incarnation, subscription=subscription)
 
     def usage(self, *, incarnation: int, subscription: str | None = None) -> Sequence[CursorUsage]:
@@ -169,6 +170,17 @@ class StorageStats(PostgresBase):
     def backlogs_by_topic(self, *, incarnations: Sequence[int]) -> Mapping[int, Sequence[CursorBacklog]]:
         """Return `backlogs` for many topics."""
         return self._read_topics("segment_backlogs", CursorBacklog, incarnations)
+
+    def backlogs_by_subscription(
+        self, keys: Sequence[tuple[int, str]]
+    ) -> Mapping[tuple[int, str], Sequence[CursorBacklog]]:
+        """Return `backlogs` for many pairs of an incarnation and a subscription."""
+        found: dict[tuple[int, str], list[CursorBacklog]] = {key: [] for key in keys}
+        columns = [[incarnation for incarnation, _ in keys], [name for _, name in keys]]
+        for incarnation, *values in prepared.execute(_OF_SUBSCRIPTIONS, columns):
+            cursor = CursorBacklog(*values)
+            found[incarnation, cursor.subscription].append(cursor)
+        return found
 
     def usage_by_topic(self, *, incarnations: Sequence[int]) -> Mapping[int, Sequence[CursorUsage]]:
         """Return `usage` for many topics."""

@@ -7,11 +7,12 @@ import msgspec
 
 from scalable.domain.access import Scope, Subject
 from scalable.domain.errors import TransactionUnknown
+from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.domain.transactions import AbortReason, TransactionState, conflict_error, rejection_error
 from scalable.storage.postgres.base import PostgresBase, multirange
 from scalable.storage.types import (
-    MAX_BATCHES_AHEAD,
     MAX_HELD_RANGES,
+    MAX_PENDING_RANGES,
     HoldRequest,
     LabelState,
     ResolvedHold,
@@ -44,7 +45,7 @@ SELECT cause, rejected_segment_id FROM transaction_add_holds(
     %(max_ranges)s::integer, %(max_ahead)s::integer)
 """
 _INHERITED_HOLDS = """
-SELECT l.segment_id, c.subscription
+SELECT l.segment_id, c.hash_start, c.hash_end
 FROM transaction_hold h JOIN segment_cursor c USING (cursor_id) JOIN segment_log l USING (log_id)
 WHERE h.subscription_id = %(id)s AND h.cursor_incarnation = c.incarnation AND h.generation < c.generation
 """
@@ -64,12 +65,12 @@ SELECT used.transaction_id, l.incarnation,
        coalesce(array_agg(DISTINCT name) FILTER (WHERE written AND name IS NOT NULL), '{}'),
        coalesce(array_agg(DISTINCT name) FILTER (WHERE NOT written), '{}')
 FROM (
-    SELECT p.transaction_id, p.log_id, c.subscription, true AS written
+    SELECT p.transaction_id, p.log_id, c.subscription AS name, true AS written
     FROM transaction_participant p LEFT JOIN segment_cursor c USING (log_id)
     UNION ALL
     SELECT h.transaction_id, c.log_id, c.subscription, false
     FROM transaction_hold h JOIN segment_cursor c USING (cursor_id)
-) used JOIN segment_log l USING (log_id), split_part(used.subscription, '/', 1) AS name
+) used JOIN segment_log l USING (log_id)
 WHERE used.transaction_id = ANY (%(ids)s::uuid[]) GROUP BY 1, 2
 """
 _ACCESS = """
@@ -215,7 +216,7 @@ class HoldStore(PostgresBase):
             "max_deliveries": max_deliveries,
             "shared": shared,
             "max_ranges": MAX_HELD_RANGES,
-            "max_ahead": MAX_BATCHES_AHEAD,
+            "max_ahead": MAX_PENDING_RANGES,
         }
         ((cause, segment_id),) = prepared.run(_ADD_HOLDS, parameters, prepare=True).fetchall()
         if cause is None:
@@ -224,9 +225,10 @@ class HoldStore(PostgresBase):
             raise rejection_error(transaction_id, cause)
         raise conflict_error(transaction_id, segment_id, cause)
 
-    def inherited_holds(self, subscription_id: int) -> set[tuple[int, str]]:
-        """Return the segment id and name of each cursor with a hold from an earlier generation."""
-        return set(prepared.run(_INHERITED_HOLDS, {"id": subscription_id}, prepare=False).fetchall())
+    def inherited_holds(self, subscription_id: int) -> set[KeyRange]:
+        """Return the key ranges that have a hold from an earlier generation."""
+        rows = prepared.run(_INHERITED_HOLDS, {"id": subscription_id}, prepare=False)
+        return {KeyRange(segment_id, (first, last)) for segment_id, first, last in rows}
 
 
 class TransactionCatalog(PostgresBase):
@@ -304,5 +306,5 @@ def _parse_end(row: Row) -> TransactionEnd:
     segments: dict[int, list[int]] = {}
     for incarnation, segment_id in written or ():
         segments.setdefault(incarnation, []).append(segment_id)
-    resolved = [ResolvedHold(*hold) for hold in holds or ()]
+    resolved = msgspec.convert(holds or [], list[ResolvedHold])
     return TransactionEnd(TransactionRecord(*header), written is not None, segments, resolved)

@@ -111,7 +111,7 @@ class Leave(Frame, frozen=True, tag="leave"):
 class AssignedSegment(msgspec.Struct, frozen=True, kw_only=True):
     """A key range that the consumer owns. Acknowledgements must carry its `generation`.
 
-    `start` and `end` are the segment's hash range, and `hashes` the bucket hashes within it. If `releasing` is
+    `start` and `end` are the segment's hash range, and `hashes` the range's bucket hashes. If `releasing` is
     set, the client acknowledges what the application has received and then sends `released`.
     """
 

@@ -164,11 +164,8 @@ def _decode_attributes(data: bytes | memoryview, start: int) -> tuple[BatchAttri
     raise BatchInvalid(problem="its attributes are truncated or out of range")
 
 
-def decode_header(data: bytes | memoryview, *, sliced: bool = False) -> BatchHeader:
-    """Decode and validate a header without reading the body, or raise BatchInvalid.
-
-    A `sliced` batch may omit sub-blocks that its index lists (see `scalable.wire.records.slices`).
-    """
+def decode_header(data: bytes | memoryview) -> BatchHeader:
+    """Decode and validate a header without reading the body, or raise BatchInvalid."""
     fixed = _fixed_struct(data[2] if len(data) > 2 else VERSION)
     if len(data) < fixed.size:
         raise BatchInvalid(problem=f"a header must have at least {fixed.size} bytes")
@@ -190,9 +187,7 @@ def decode_header(data: bytes | memoryview, *, sliced: bool = False) -> BatchHea
     header = BatchHeader(
         *(version, _CODECS[codec], _MODES[mode], *numbers, entries, crc, deliver_at_ms, attributes),
     )
-    problem = _find_header_problem(header) or _find_index_problem(
-        header, _total_size(header) if sliced else len(data)
-    )
+    problem = _find_header_problem(header) or _find_index_problem(header, len(data))
     if problem:
         raise BatchInvalid(problem=problem)
     return header

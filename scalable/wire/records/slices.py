@@ -1,22 +1,20 @@
 """Deliver only a part of a batch."""
 
 import struct
-from collections.abc import Iterator, Sequence, Set
-from dataclasses import dataclass
-from itertools import accumulate
+from bisect import bisect_left, bisect_right
+from collections.abc import Sequence, Set
 
 from crc32c import crc32c
 
 from scalable.domain.errors import BatchInvalid
-from scalable.domain.keyspace import MAX_HASH, HashRange, bucket_hash, key_hash
+from scalable.domain.keyspace import MAX_HASH, bucket_hash, encoded_key_hash
+from scalable.domain.subscriptions.key_ranges import Hashes, message_hash
 from scalable.wire.records.batch import (
     HAS_PROPERTIES,
     NULL_LENGTH,
     ColumnReader,
-    Record,
     column_formats,
     compress,
-    decode_block,
     decode_blocks,
     decompress,
     in_publish_order,
@@ -33,133 +31,30 @@ from scalable.wire.records.header import (
     encode_header,
 )
 
-# Slices by entry bucket
-#
-# A record's bucket hash (0..65535) is the low 16 bits of its key hash. A keyless record uses the batch's base
-# offset, in decimal, as its key. The hash is clamped to the range of the record's sub-block, so every record
-# belongs to exactly one bucket even if the producer put it in the wrong sub-block.
-#
-# A slice has the original header followed by the sub-blocks that overlap the bucket. A sub-block that spans
-# two buckets is sent to both consumers, and each drops the other's records.
-
 RECORDS_PER_SUB_BLOCK = 32
 """The minimum average number of records in a sub-block."""
-
-
-@dataclass(frozen=True, slots=True)
-class BatchSlice:
-    """An encoded slice. `count` includes records of other buckets that share its sub-blocks."""
-
-    payload: bytes
-    count: int
-
-
-@dataclass(frozen=True, slots=True)
-class BucketBatch:
-    """A decoded slice, with the bucket's records as ascending (position in the batch, record) pairs."""
-
-    header: BatchHeader
-    count: int
-    records: Sequence[tuple[int, Record]]
 
 
 def sub_block_starts(entry_bucket_splits: Sequence[int], records: int) -> Sequence[int]:
     """Choose the bucket boundaries at which to divide a batch into sub-blocks.
 
-    Small batches use fewer boundaries, because a tiny sub-block costs more than it saves a key-shared
-    consumer.
+    Small batches use fewer boundaries, because a tiny sub-block compresses badly.
     """
     step = -(-RECORDS_PER_SUB_BLOCK * (len(entry_bucket_splits) + 1) // records)
     return entry_bucket_splits[step - 1 :: step]
-
-
-def slice_batch(batch: bytes, bucket_range: HashRange, *, base_offset: int) -> BatchSlice | None:
-    """Slice a stored batch without decompressing it. Return None if it has no records for the bucket."""
-    header = decode_header(batch)
-    indexes = _overlapping(header, bucket_range, base_offset)
-    if len(indexes) == len(header.buckets):
-        return BatchSlice(batch, header.count)
-    if not indexes:
-        return None
-    starts = list(accumulate([entry.stored_bytes for entry in header.buckets], initial=header.size))
-    payload = b"".join(
-        [batch[: header.size], *(batch[starts[index] : starts[index + 1]] for index in indexes)]
-    )
-    return BatchSlice(payload, sum(header.buckets[index].count for index in indexes))
-
-
-def decode_slice(payload: bytes, bucket_range: HashRange, *, base_offset: int) -> BucketBatch:
-    """Decode a slice and drop the records of other buckets, or raise BatchInvalid."""
-    header = decode_header(payload, sliced=True)
-    indexes = _overlapping(header, bucket_range, base_offset)
-    decoded: list[tuple[int, Record]] = []
-    start = header.size
-    for index in indexes:
-        entry = header.buckets[index]
-        stored = payload[start : start + entry.stored_bytes]
-        start += entry.stored_bytes
-        decoded.extend(_decode_bucket_records(header, index, stored, bucket_range, base_offset))
-    if start != len(payload):
-        raise BatchInvalid(problem="it was sliced for another bucket")
-    if len(indexes) > 1:
-        decoded.sort(key=lambda pair: pair[0])
-    return BucketBatch(header, sum(header.buckets[index].count for index in indexes), decoded)
 
 
 def record_bucket_hashes(batch: bytes, *, base_offset: int) -> list[int]:
     """Return the bucket hash of each record in publish order, or raise BatchInvalid."""
     header = decode_header(batch)
     blocks = decode_blocks(header, batch, properties=False)
-    hashes = (
-        [_key_bucket_hash(key, entry, base_offset) for key in block.keys]
-        for entry, block in zip(header.buckets, blocks, strict=True)
-    )
-    return in_publish_order(blocks, hashes)
-
-
-def _decode_bucket_records(
-    header: BatchHeader, index: int, stored: bytes, bucket_range: HashRange, base_offset: int
-) -> Iterator[tuple[int, Record]]:
-    entry = header.buckets[index]
-    block = zip(*decode_block(header, index, stored), strict=True)
-    if bucket_range.start <= entry.start and entry.end <= bucket_range.end:
-        return block
-    return (
-        pair for pair in block if bucket_range.contains(_key_bucket_hash(pair[1].key, entry, base_offset))
-    )
-
-
-def _overlapping(header: BatchHeader, bucket_range: HashRange, base_offset: int) -> list[int]:
-    """Return the indexes of the sub-blocks that can contain records of the bucket."""
-    if header.mode is Mode.KEYLESS:
-        hash16 = _keyless_hash(base_offset)
-        return [
-            index
-            for index, entry in enumerate(header.buckets)
-            if bucket_range.contains(_clamp(hash16, entry))
-        ]
-    return [
-        index
-        for index, entry in enumerate(header.buckets)
-        if bucket_range.start <= entry.end and entry.start <= bucket_range.end
-    ]
-
-
-def _key_bucket_hash(key: str | None, entry: BucketEntry, base_offset: int) -> int:
-    return _clamp(_keyless_hash(base_offset) if key is None else bucket_hash(key_hash(key)), entry)
-
-
-def _clamp(hash16: int, entry: BucketEntry) -> int:
-    return min(max(hash16, entry.start), entry.end)
-
-
-def _keyless_hash(base_offset: int) -> int:
-    return bucket_hash(key_hash(str(base_offset)))
+    keys = in_publish_order(blocks, [block.keys for block in blocks])
+    return [message_hash(key, offset) for offset, key in enumerate(keys, base_offset)]
 
 
 # Selections
 #
-# A queue consumer receives a new batch with only the records that it claimed.
+# A consumer receives a new batch with only the records that it claimed, or those of its key range.
 
 Ranges = Sequence[tuple[int, int]]
 _Row = tuple[int, int, int, bytes, bytes, bytes]
@@ -174,6 +69,34 @@ def select_records(batch: bytes, ranges: Ranges) -> bytes:
     """
     header = check_batch(batch)
     selected = [position for bounds in ranges for position in range(*bounds)]
+    return _encode_rows(header, _select_rows(batch, header, selected))
+
+
+class HashIndex:
+    """A stored batch, decoded once for the readers of all its key ranges. Raises BatchInvalid."""
+
+    def __init__(self, batch: bytes, *, base_offset: int) -> None:
+        self.header = header = check_batch(batch)
+        self._rows = _select_rows(batch, header, list(range(header.count)))
+        if header.mode is Mode.KEYED:
+            hashes = [bucket_hash(encoded_key_hash(row[3])) for row in self._rows]
+        else:
+            hashes = [message_hash(None, base_offset + position) for position in range(header.count)]
+        self._positions = sorted(range(header.count), key=hashes.__getitem__)
+        self._hashes = sorted(hashes)
+
+    def find(self, hashes: Hashes) -> list[int]:
+        """Return the ascending positions of a key range's records."""
+        return sorted(
+            self._positions[bisect_left(self._hashes, hashes[0]) : bisect_right(self._hashes, hashes[1])]
+        )
+
+    def select(self, positions: Sequence[int]) -> bytes:
+        """Like `select_records`, for ascending positions."""
+        return _encode_rows(self.header, [self._rows[position] for position in positions])
+
+
+def _select_rows(batch: bytes, header: BatchHeader, selected: list[int]) -> list[_Row]:
     wanted, start = set(selected), header.size
     rows: list[_Row] = []
     for entry in header.buckets:
@@ -186,6 +109,10 @@ def select_records(batch: bytes, ranges: Ranges) -> bytes:
     rows.sort()
     if [row[0] for row in rows] != selected:
         raise BatchInvalid(problem="its record positions are missing or repeated")
+    return rows
+
+
+def _encode_rows(header: BatchHeader, rows: Sequence[_Row]) -> bytes:
     plain = _pack_rows(rows, header.mode)
     stored = compress(plain, header.codec)
     head = encode_header(

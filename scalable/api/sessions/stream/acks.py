@@ -74,9 +74,9 @@ class OwnershipVerifier:
 # One write runs at a time. The acknowledgements that arrive meanwhile are merged and form the next write.
 
 MAX_WAITING_ACKS = 4_096
-"""With this many segments or buckets pending, the session flushes before it takes another frame."""
+"""With this many key ranges pending, the session flushes before it takes another frame."""
 MAX_WAITING_RANGES = 16_384
-"""The same limit for the ranges of a single segment or bucket."""
+"""The same limit for the ranges of a single key range."""
 
 
 class Acknowledgements:
@@ -99,9 +99,7 @@ class Acknowledgements:
         """Queue an acknowledgement, flushing first if the buffer is full. Raises FrameInvalid."""
         if self._subscription.type is SubscriptionType.CHECKPOINT:
             raise FrameInvalid(problem="a CHECKPOINT group must commit checkpoints instead of acknowledging")
-        if ack.ranges and not self._subscription.key_shared:
-            raise FrameInvalid(problem="this subscription only supports cumulative acknowledgements")
-        key = KeyRange(ack.segment_id, ack.bucket)
+        key = KeyRange(ack.segment_id, ack.hashes)
         if not self._has_capacity(key):
             await self.flush()
         previous = self._waiting.get(key)
@@ -140,7 +138,7 @@ class Acknowledgements:
         confirmed = []
         for ack, outcome in zip(acks, outcomes, strict=True):
             if isinstance(outcome, ScalableError):
-                self._ownership.forget(KeyRange(ack.segment_id, ack.bucket))
+                self._ownership.forget(KeyRange(ack.segment_id, ack.hashes))
                 self._reject(ack, outcome)
             else:
                 confirmed.append(_confirmation(ack, outcome))
@@ -151,7 +149,7 @@ class Acknowledgements:
         """Return the acknowledgements for segments that the consumer owns, and reject the others."""
         owned, unverified = [], {}
         for ack in acks:
-            key = KeyRange(ack.segment_id, ack.bucket)
+            key = KeyRange(ack.segment_id, ack.hashes)
             if self._ownership.is_verified(key, ack.generation):
                 owned.append(ack)
             else:
@@ -169,7 +167,7 @@ def _confirmation(ack: Ack, position: int) -> Acked:
     return Acked(
         segment_id=ack.segment_id,
         position=position,
-        bucket=ack.bucket,
+        hashes=ack.hashes,
         ranges=ack.ranges,
         generation=ack.generation,
     )

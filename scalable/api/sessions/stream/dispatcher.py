@@ -1,12 +1,14 @@
-"""Deliver the segments and entry buckets of one stream session, subject to flow control.
+"""Deliver the key ranges of one stream session, subject to flow control.
 
 One task serves all readers in rounds. A round visits only the readers that are ready. It needs at most one
 database statement, for the batches that the tail cache lacks, and sends one delivery frame.
 """
 
 import asyncio
+from bisect import bisect_right
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from itertools import islice
 from sys import maxsize
 
@@ -14,41 +16,47 @@ from scalable.api.sessions.base import StreamSink
 from scalable.api.sessions.stream.acks import OwnershipVerifier
 from scalable.api.sessions.window import SendWindow
 from scalable.domain.errors import BatchInvalid, ScalableError
-from scalable.domain.keyspace import HashRange
+from scalable.domain.keyspace import KEYSPACE_SIZE
 from scalable.domain.names import TopicName
+from scalable.domain.ranges import Ranges, clip_ranges
 from scalable.domain.subscriptions.key_ranges import KeyRange
-from scalable.node import memory
+from scalable.node import decoding, memory
 from scalable.node.delivery import DeliveryStages, PageRead, Sent
+from scalable.node.selection import Selection, estimate_decoded_bytes, select
 from scalable.node.tail_cache import tail_cache
 from scalable.services.subscriptions.lifecycle import OwnershipClaim, ReadPosition
 from scalable.storage.types import ReadRequest, ReadResult, StoredBatch
 from scalable.utils.budget import Budget
 from scalable.wire.frames import (
-    Acked,
     Attach,
     Delivery,
     EndOfSegment,
     Frame,
     Skipped,
 )
-from scalable.wire.records.slices import slice_batch
 
-# A consumer's read position and permits in one segment or entry bucket. Performs no I/O.
+# A consumer's read position and permits in one key range. Performs no I/O.
+
+MAX_READ_FACTOR = 16
+"""A narrow key range reads up to this many messages for each that it may deliver."""
 
 
 class SegmentReader:
     """Tracks one attachment, and calls `on_ready` whenever it may have something to deliver.
 
     Each record costs one permit. Batches are delivered whole, so permits can go negative by less than a
-    batch. An entry bucket receives only the sub-blocks that contain its records.
+    batch.
     """
 
     def __init__(self, attach: Attach, on_ready: Callable[["SegmentReader"], None]) -> None:
-        self.key = KeyRange(attach.segment_id, attach.bucket)
+        self.key = KeyRange(attach.segment_id, attach.hashes)
         self.generation = attach.generation
         self.requested_offset = attach.position
         self.permits = 0
-        self.bucket_range: HashRange | None = None
+        self.known_until = maxsize
+        """The offset up to which the reader knows which messages are acknowledged."""
+        self._acknowledged: Ranges = ()
+        self._is_whole = self.key.is_whole
         self.offset = self.end_offset = 0
         self.reported_offset = 0
         """The offset that the consumer knows this reader has reached."""
@@ -71,10 +79,14 @@ class SegmentReader:
         """Whether the reader must wait for an append, or for the end of a transaction."""
         return self.offset >= (self.end_offset if self._pinned_at is None else self._pinned_at)
 
-    def start(self, ownership: ReadPosition) -> None:
-        self.bucket_range, self.active = ownership.bucket_range, True
-        self.offset = ownership.position if self.requested_offset is None else self.requested_offset
-        self.reported_offset = self.offset
+    @property
+    def wanted_offsets(self) -> int:
+        """How many offsets to read for the permits."""
+        return self.permits * min(MAX_READ_FACTOR, KEYSPACE_SIZE // self.key.size)
+
+    def start(self, start: ReadPosition) -> None:
+        self.active, self._acknowledged, self.known_until = True, start.acknowledged, start.known_until
+        self.offset = self.reported_offset = start.position
         self.check_ready()
 
     def grant(self, permits: int) -> None:
@@ -102,34 +114,39 @@ class SegmentReader:
         if self.active and self.permits > 0 and (self.stale or not self.is_caught_up):
             self._on_ready(self)
 
-    def take(self, batch: StoredBatch) -> tuple[Delivery, int] | None:
-        """Move past the next batch. Return its delivery and record count, unless it has none to deliver."""
-        first = self.offset - self.aborted
-        self.offset, self.aborted = batch.base_offset + batch.count, 0
-        payload, count = batch.payload, min(batch.count, self.offset - first)
-        if self.bucket_range is not None:
-            payload, count = _filter_batch(batch, self.bucket_range)
-        if not count:
+    def pass_acknowledged(self) -> None:
+        """Move past acknowledged offsets without reading them, and forget those that are behind."""
+        if index := bisect_right(self._acknowledged, (self.offset, maxsize)):
+            self.offset = max(self.offset, self._acknowledged[index - 1][1])
+            self._acknowledged = self._acknowledged[index:]
+
+    def must_select(self, batch: StoredBatch) -> bool:
+        end = batch.base_offset + batch.count
+        return not self._is_whole or bool(
+            self._acknowledged and clip_ranges(self._acknowledged, self.offset, end)
+        )
+
+    def select(self, batch: StoredBatch) -> Selection | None:
+        """Return None for a corrupt batch. It is delivered whole, so that the consumer reports the error."""
+        try:
+            return select(batch, self.key.hashes, first_offset=self.offset, acknowledged=self._acknowledged)
+        except BatchInvalid:
             return None
+
+    def take(self, batch: StoredBatch, selection: Selection | None) -> tuple[Delivery, int] | None:
+        """Move past the next batch. Return its delivery and record count, unless it has none to deliver."""
+        payload, positions, scanned = selection or (batch.payload, (), batch.count)
+        base, first = batch.base_offset, self.offset - self.aborted
+        self.offset, self.aborted = base + scanned, 0
+        if selection is not None and not payload:
+            return None
+        count = len(positions) or min(batch.count, self.offset - first)
         self.permits -= count
         self.reported_offset = self.offset
-        segment_id, bucket = self.key
-        delivery = Delivery(
-            segment_id, self.generation, batch.base_offset, first, payload, bucket, batch.timestamp_us
-        )
-        return delivery, count
-
-
-def _filter_batch(batch: StoredBatch, bucket_range: HashRange) -> tuple[bytes, int]:
-    """Return the part of a batch that belongs to a bucket, and its record count.
-
-    A batch with a corrupt header is returned whole so that the consumer reports the error.
-    """
-    try:
-        cut = slice_batch(batch.payload, bucket_range, base_offset=batch.base_offset)
-    except BatchInvalid:
-        return batch.payload, batch.count
-    return (b"", 0) if cut is None else (cut.payload, cut.count)
+        segment_id, hashes = self.key
+        return Delivery(
+            segment_id, self.generation, base, first, payload, hashes, positions, scanned, batch.timestamp_us
+        ), count
 
 
 # Dispatcher
@@ -138,9 +155,9 @@ ROUND_BYTES = 1024 * 1024
 ROUND_BATCHES = 1_024
 ROUND_READERS = 256
 ROUND_CPU_SECONDS = 0.02
-"""For slicing batches by entry bucket. That reads only their indexes, but an index can be long."""
+"""For selecting the records of key ranges."""
 SKIPPED_SECONDS = 1.0
-"""How often idle entry buckets report the offsets that they have skipped."""
+"""How often readers report the offsets that they have skipped."""
 
 
 class _Round:
@@ -150,6 +167,8 @@ class _Round:
         self.deliveries: list[Delivery] = []
         self.sent: list[Sent] = []
         self.scanned_batches = 0
+        self.oversized: tuple[SegmentReader, StoredBatch] | None = None
+        """A batch that is too large to decode on the event loop. It ends the round."""
         self.budget = Budget(size_bytes=maxsize, records=maxsize, cpu_seconds=ROUND_CPU_SECONDS)
         self.messages = self.size_bytes = 0
         self._window = window
@@ -163,6 +182,7 @@ class _Round:
             or self.messages >= self._max_messages
             or self.scanned_batches >= ROUND_BATCHES
             or not self._window.is_open
+            or self.oversized is not None
             or self.budget.is_spent
         )
 
@@ -202,7 +222,7 @@ class Dispatcher:
         self._has_skipping = asyncio.Event()
 
     def attach(self, frame: Attach) -> SegmentReader:
-        """Create a reader without permits. It replaces any reader of the same segment or bucket."""
+        """Create a reader without permits. It replaces any reader of the same key range."""
         reader = SegmentReader(frame, self._on_ready)
         self.detach(reader.key)
         self.readers[reader.key] = reader
@@ -260,13 +280,15 @@ class Dispatcher:
                     await self._round_memory.acquire(ROUND_BYTES)
                     readers = list(islice(self._ready, ROUND_READERS))
                     misses = [reader for reader in readers if reader.stale or not self._get_cached(reader)]
-                    self._deliver_round(readers, await self._read(misses) if misses else {})
+                    current = self._deliver_round(readers, await self._read(misses) if misses else {})
+                    if current.oversized:
+                        await self._deliver_oversized(*current.oversized)
                 if self._ready:
                     await asyncio.sleep(0)  # Rounds from the cache never suspend.
             self._has_ready.clear()
 
     async def report_skipped(self) -> None:
-        """Report the offsets that idle readers skipped because other buckets own them, until cancelled."""
+        """Report the offsets that readers have passed without a delivery, until cancelled."""
         while True:
             await self._has_skipping.wait()
             self._has_skipping.clear()
@@ -294,8 +316,6 @@ class Dispatcher:
                 self._held.add(reader)
             else:
                 reader.start(outcome)
-                if outcome.bucket_range is not None:
-                    self._send(reader, Acked, position=outcome.position, ranges=list(outcome.acknowledged))
         if retries != self._retries:  # A transaction may have ended during the query.
             self.retry_held()
 
@@ -303,12 +323,14 @@ class Dispatcher:
         return self._stages.get_cached(reader.key.segment_id, reader.offset)
 
     async def _read(self, readers: Sequence[SegmentReader]) -> dict[SegmentReader, ReadResult]:
-        """Read pages for as many readers as fit in a round. Buckets at the same offset share a page."""
+        """Read pages for as many readers as fit in a round. Readers at the same offset share a page."""
         groups: dict[tuple[int, int], list[SegmentReader]] = {}
         for reader in readers:
             reader.stale = False  # Reset it first, so that a change during the read is not lost.
             groups.setdefault((reader.key.segment_id, reader.offset), []).append(reader)
-        requests = [ReadRequest(*at, sum(each.permits for each in group)) for at, group in groups.items()]
+        requests = [
+            ReadRequest(*at, max(each.wanted_offsets for each in group)) for at, group in groups.items()
+        ]
         outcomes = iter(await self._read_pages(requests))
         pages = {}
         for group in groups.values():
@@ -324,8 +346,7 @@ class Dispatcher:
         return pages
 
     async def _read_pages(self, requests: Sequence[ReadRequest]) -> Sequence[ReadResult | ScalableError]:
-        key_shared = self._ownership.subscription.key_shared
-        read = PageRead(self._topic, self._incarnation, requests, ROUND_BYTES, ROUND_BATCHES, key_shared)
+        read = PageRead(self._topic, self._incarnation, requests, ROUND_BYTES, ROUND_BATCHES)
         try:
             return await self._stages.read(read, self._round_memory)
         except ScalableError as error:
@@ -333,7 +354,7 @@ class Dispatcher:
 
     def _deliver_round(
         self, readers: Sequence[SegmentReader], pages: Mapping[SegmentReader, ReadResult]
-    ) -> None:
+    ) -> _Round:
         """Serve readers in order until the round is full. The others go first in the next round."""
         current, served = _Round(self.window, self._stages), []
         for reader in readers:
@@ -347,6 +368,21 @@ class Dispatcher:
             else:
                 tail_cache.misses += self._take(reader, page.batches, current)
             served.append(reader)
+        self._send_round(current, served)
+        return current
+
+    async def _deliver_oversized(self, reader: SegmentReader, batch: StoredBatch) -> None:
+        if reader.offset >= batch.base_offset + batch.count:  # It is acknowledged.
+            return
+        selection = await decoding.run(
+            partial(reader.select, batch), size_bytes=estimate_decoded_bytes(batch)
+        )
+        if reader.active:
+            current = _Round(self.window, self._stages)
+            self._add(reader, batch, selection, current)
+            self._send_round(current, [reader])
+
+    def _send_round(self, current: _Round, served: Sequence[SegmentReader]) -> None:
         if current.deliveries:
             self._stages.record(current.sent)
             self._sink.deliver(current.deliveries)
@@ -361,25 +397,47 @@ class Dispatcher:
         """Add batches to the round while it has room and the reader has permits. Return their number."""
         before = current.scanned_batches
         for batch in batches:
+            end, selection = batch.base_offset + batch.count, None
+            if end > reader.known_until:
+                self._restart(reader)
+                break
             current.scanned_batches += 1
-            if reader.bucket_range is not None:
+            if reader.must_select(batch):
+                if estimate_decoded_bytes(batch) > decoding.LOOP_BYTES:
+                    current.oversized = reader, batch
+                    break
                 current.budget.charge(batch.payload)
-            if taken := reader.take(batch):
-                current.add(*taken)
-            if reader.permits <= 0 or current.is_full:
+                selection = reader.select(batch)
+            self._add(reader, batch, selection, current)
+            if reader.permits <= 0 or reader.offset < end or current.is_full:
                 break
         return current.scanned_batches - before
 
+    def _add(
+        self, reader: SegmentReader, batch: StoredBatch, selection: Selection | None, current: _Round
+    ) -> None:
+        if selection is not None:
+            self._stages.share(reader.key.segment_id, batch)
+        if taken := reader.take(batch, selection):
+            current.add(*taken)
+
+    def _restart(self, reader: SegmentReader) -> None:
+        """Load the next acknowledged ranges."""
+        reader.active, reader.requested_offset = False, reader.offset
+        self._starting[reader] = None
+        self._has_starting.set()
+
     def _finish_round(self, reader: SegmentReader) -> None:
-        del self._ready[reader]
+        self._ready.pop(reader, None)
+        if not reader.active:
+            return
         if reader.aborted:
             self._send_skipped(reader)
+        reader.pass_acknowledged()
         if reader.at_end:
             reader.active = False
             self._send(reader, EndOfSegment, end_offset=reader.end_offset)
-        elif (
-            reader.bucket_range is not None and reader.reported_offset < reader.offset and reader.is_caught_up
-        ):
+        elif reader.reported_offset < reader.offset and not reader.key.is_whole:
             self._skipping.add(reader)
             self._has_skipping.set()
         reader.check_ready()
@@ -389,6 +447,6 @@ class Dispatcher:
         reader.reported_offset, reader.aborted = reader.offset, 0
 
     def _send(self, reader: SegmentReader, frame_type: Callable[..., Frame], **fields: object) -> None:
-        segment_id, bucket = reader.key
-        frame = frame_type(segment_id=segment_id, bucket=bucket, generation=reader.generation, **fields)
+        segment_id, hashes = reader.key
+        frame = frame_type(segment_id=segment_id, hashes=hashes, generation=reader.generation, **fields)
         self._sink.push(frame)

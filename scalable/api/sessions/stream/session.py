@@ -22,6 +22,7 @@ from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.node.notifier import notifier, subscription_key
 from scalable.node.runtime import node
+from scalable.services.subscriptions import key_ranges
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.wire.frames import (
     Ack,
@@ -32,6 +33,7 @@ from scalable.wire.frames import (
     Flow,
     Frame,
     Hello,
+    Isolate,
     Requests,
     Window,
 )
@@ -70,8 +72,7 @@ class StreamSession(SubscriptionSession):
         self.spawn(self._acks.write())
         self.spawn(self._dispatcher.start_readers())
         self.spawn(self._dispatcher.deliver())
-        if self.subscription.key_shared:
-            self.spawn(self._dispatcher.report_skipped())
+        self.spawn(self._dispatcher.report_skipped())
 
     @property
     def readers(self) -> Mapping[KeyRange, SegmentReader]:
@@ -100,10 +101,20 @@ class StreamSession(SubscriptionSession):
                 # Send no `detached` for a replaced reader: the client would apply it to the new one.
                 self._grant(self._dispatcher.attach(frame), frame.permits)
             case Detach():
-                self._detach(KeyRange(frame.segment_id, frame.bucket))
+                self._detach(KeyRange(frame.segment_id, frame.hashes))
+            case Isolate():
+                await self.flush()  # Otherwise, each part would have to store them.
+                await node.call(
+                    key_ranges.isolate,
+                    subscription_id=self.subscription.subscription_id,
+                    consumer=self._ownership.consumer,
+                    segment_id=frame.segment_id,
+                    generation=frame.generation,
+                    hashes=frame.stuck,
+                )
 
     def _flow(self, frame: Flow) -> None:
-        reader = self._dispatcher.readers.get(KeyRange(frame.segment_id, frame.bucket))
+        reader = self._dispatcher.readers.get(KeyRange(frame.segment_id, frame.hashes))
         if reader is not None:  # The segment may have been detached while the frame was in flight.
             self._grant(reader, frame.permits)
 
@@ -149,27 +160,27 @@ class StreamSession(SubscriptionSession):
         for key in revoked:  # There can be thousands, so wait for capacity in the sink.
             generation = generations[key]
             await self.sink.wait_until_ready()
-            self.sink.push(_bucket_error(lost[key], key, generation))
+            self.sink.push(_range_error(lost[key], key, generation))
             self.sink.push(_detached(key, generation))
 
     def _reject_ack(self, ack: Ack, error: ScalableError) -> None:
-        reader = self._dispatcher.readers.get(KeyRange(ack.segment_id, ack.bucket))
+        reader = self._dispatcher.readers.get(KeyRange(ack.segment_id, ack.hashes))
         lost = isinstance(error, GenerationSuperseded | SegmentNotOwned)
         if lost and reader is not None and reader.generation == ack.generation:
             self._detach_with_error(reader, error)
         else:
-            self._reject(error, KeyRange(ack.segment_id, ack.bucket), ack.generation)
+            self._reject(error, KeyRange(ack.segment_id, ack.hashes), ack.generation)
 
     def _reject(self, error: ScalableError, key: KeyRange, generation: int) -> None:
-        self.sink.push(_bucket_error(error, key, generation))
+        self.sink.push(_range_error(error, key, generation))
         if isinstance(error, SessionSuperseded):
             self.sink.end(error)
 
 
-def _bucket_error(error: ScalableError, key: KeyRange, generation: int) -> ErrorFrame:
-    frame = error_frame(error, segment_id=key.segment_id, bucket=key.bucket)
+def _range_error(error: ScalableError, key: KeyRange, generation: int) -> ErrorFrame:
+    frame = error_frame(error, segment_id=key.segment_id, hashes=key.hashes)
     return msgspec.structs.replace(frame, generation=generation)
 
 
 def _detached(key: KeyRange, generation: int) -> Detached:
-    return Detached(segment_id=key.segment_id, bucket=key.bucket, generation=generation)
+    return Detached(segment_id=key.segment_id, hashes=key.hashes, generation=generation)

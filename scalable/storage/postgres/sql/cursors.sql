@@ -1,5 +1,7 @@
 -- Cursors: create, acknowledge, seek and skip.
 --
+-- A subscription has one cursor per key range of a segment. p_hashes is the first and last hash of that range.
+--
 -- A writer locks the segment_cursor row, loads the current segment_position into a variable, passes it
 -- through the helper functions and stores it with segment_save_position.
 
@@ -32,7 +34,7 @@ BEGIN
 END
 $$;
 
--- Delete one cursor, or all cursors of the log if p_subscription is NULL. The first DELETE waits for
+-- Delete a subscription's cursors, or all cursors of the log if p_subscription is NULL. The first DELETE waits for
 -- concurrent writers, so the later ones see their rows.
 CREATE FUNCTION segment_delete_cursors(p_log_id bigint, p_subscription text) RETURNS void
 LANGUAGE plpgsql VOLATILE AS $$
@@ -160,18 +162,21 @@ $$;
 
 -- Raise the generations of cursors. Lock them by id, as a transaction with holds does.
 -- A join would take quadratic time whenever the statistics predate the cursors.
-CREATE FUNCTION segment_advance_generations(p_incarnation bigint, segment_ids bigint[], names text[], generations bigint[])
-RETURNS void LANGUAGE plpgsql
+CREATE FUNCTION segment_advance_generations(
+    p_incarnation bigint, segment_ids bigint[], names text[], hash_starts integer[], generations bigint[]
+) RETURNS void LANGUAGE plpgsql
 SET enable_seqscan = off SET enable_bitmapscan = off SET plan_cache_mode = force_generic_plan AS $$
 DECLARE
     target record;
 BEGIN
     FOR target IN
         SELECT requested.generation, (
-            SELECT c.cursor_id FROM segment_cursor c WHERE c.subscription = requested.name AND c.log_id = (
+            SELECT c.cursor_id FROM segment_cursor c
+            WHERE c.subscription = requested.name AND c.hash_start = requested.hash_start AND c.log_id = (
                 SELECT l.log_id FROM segment_log l
                 WHERE l.incarnation = p_incarnation AND l.segment_id = requested.segment_id)) AS cursor_id
-        FROM unnest(segment_ids, names, generations) AS requested (segment_id, name, generation) ORDER BY 2
+        FROM unnest(segment_ids, names, hash_starts, generations) AS requested (segment_id, name, hash_start, generation)
+        ORDER BY 2
     LOOP
         UPDATE segment_cursor SET generation = target.generation
         WHERE cursor_id = target.cursor_id AND generation < target.generation;
@@ -180,14 +185,16 @@ END
 $$;
 
 -- Lock a cursor and count its unacknowledged messages below an offset.
-CREATE FUNCTION segment_count_unacknowledged(p_incarnation bigint, p_segment_id bigint, p_subscription text, high bigint)
-RETURNS bigint LANGUAGE plpgsql
+CREATE FUNCTION segment_count_unacknowledged(
+    p_incarnation bigint, p_segment_id bigint, p_subscription text, p_hashes integer[], high bigint
+) RETURNS bigint LANGUAGE plpgsql
 SET enable_seqscan = off SET enable_bitmapscan = off AS $$
 DECLARE
     cursor segment_cursor;
     state  segment_position;
 BEGIN
-    SELECT * INTO cursor FROM segment_cursor c WHERE c.subscription = p_subscription AND c.log_id = (
+    SELECT * INTO cursor FROM segment_cursor c WHERE c.subscription = p_subscription
+      AND (c.hash_start, c.hash_end) = (p_hashes[1], p_hashes[2]) AND c.log_id = (
         SELECT l.log_id FROM segment_log l WHERE l.incarnation = p_incarnation AND l.segment_id = p_segment_id)
     FOR NO KEY UPDATE;
     IF NOT FOUND THEN
@@ -224,7 +231,7 @@ BEGIN
     INSERT INTO segment_aborted (log_id, first_offset, end_offset) VALUES (log.log_id, low, high);
     missed := '{}';
     FOR target IN
-        SELECT c.cursor_id, split_part(c.subscription, '/', 1) AS name FROM segment_cursor c
+        SELECT c.cursor_id, c.subscription AS name FROM segment_cursor c
         WHERE c.log_id = log.log_id ORDER BY c.cursor_id FOR NO KEY UPDATE
     LOOP
         before := segment_current_position(target.cursor_id);
@@ -240,8 +247,8 @@ BEGIN
 END
 $$;
 
--- Return the lowest acknowledged ranges above the position, which are the gaps between pending ranges.
-CREATE FUNCTION segment_acknowledged_ranges(state segment_position, max_ranges integer) RETURNS int8range[]
+-- Return the lowest acknowledged ranges that end after `low`, which are the gaps between pending ranges.
+CREATE FUNCTION segment_acknowledged_ranges(state segment_position, low bigint, max_ranges integer) RETURNS int8range[]
 LANGUAGE plpgsql STABLE
 SET enable_seqscan = off SET enable_bitmapscan = off AS $$
 BEGIN
@@ -255,17 +262,18 @@ BEGIN
                        lead(p.first_offset, 1, state.frontier) OVER (ORDER BY p.first_offset) AS end_offset
                 FROM segment_pending p WHERE p.cursor_id = state.cursor_id AND p.first_offset >= state.position
             ) AS row
-            WHERE row.first_offset < row.end_offset ORDER BY row.first_offset LIMIT max_ranges
+            WHERE greatest(row.first_offset, low) < row.end_offset ORDER BY row.first_offset LIMIT max_ranges
         ) AS gap), '{}');
 END
 $$;
 
--- Return one cursor of a log, or all of them if p_subscription is NULL. If there is none, return one row with
--- only the log's offsets. If the log is missing, return no row.
-CREATE FUNCTION segment_cursors(p_incarnation bigint, p_segment_id bigint, p_subscription text, max_ranges integer)
-RETURNS TABLE (
+-- Return the cursors of a log that lie within p_hashes, for one subscription or for all if it is NULL. If there is none,
+-- return one row with only the log's offsets. If the log is missing, return no row.
+CREATE FUNCTION segment_cursors(
+    p_incarnation bigint, p_segment_id bigint, p_subscription text, p_hashes integer[], low bigint, max_ranges integer
+) RETURNS TABLE (
     subscription text, cursor_position bigint, incarnation bigint, generation bigint, acknowledged int8range[],
-    stable_offset bigint, start_offset bigint
+    hashes integer[], stable_offset bigint, start_offset bigint
 ) LANGUAGE plpgsql STABLE
 SET enable_seqscan = off SET enable_bitmapscan = off AS $$
 DECLARE
@@ -275,18 +283,21 @@ BEGIN
     IF FOUND THEN
         RETURN QUERY
         SELECT c.subscription::text, at.position, c.incarnation::bigint, c.generation,
-               segment_acknowledged_ranges(at, max_ranges), offsets.stable, log.start_offset
+               segment_acknowledged_ranges(at, low, max_ranges), ARRAY[c.hash_start, c.hash_end], offsets.stable, log.start_offset
         FROM segment_stable_offset(log) AS offsets (stable)
         LEFT JOIN segment_cursor c ON c.log_id = log.log_id AND c.subscription = coalesce(p_subscription, c.subscription)
+            AND c.hash_start >= p_hashes[1] AND c.hash_end <= p_hashes[2]
         LEFT JOIN LATERAL segment_current_position(c.cursor_id) AS at ON true
-        ORDER BY c.subscription;
+        ORDER BY c.subscription, c.hash_start;
     END IF;
 END
 $$;
 
--- Return what each of the named cursors knows about each offset. A claim whose lease has ended has no claimant.
-CREATE FUNCTION segment_offset_states(p_incarnation bigint, p_segment_id bigint, names text[], offsets bigint[])
-RETURNS TABLE (
+-- Return what each subscription knows about the offsets of messages with a bucket hash.
+-- A claim whose lease has ended has no claimant.
+CREATE FUNCTION segment_offset_states(
+    p_incarnation bigint, p_segment_id bigint, names text[], p_hash integer, offsets bigint[]
+) RETURNS TABLE (
     cursor_name text, at_offset bigint, is_acknowledged boolean, is_trimmed boolean, delivery_count integer,
     claimant text, due_at_ms bigint, held_by uuid
 ) LANGUAGE plpgsql STABLE
@@ -297,7 +308,10 @@ DECLARE
     state  segment_position;
 BEGIN
     SELECT * INTO log FROM segment_log l WHERE l.incarnation = p_incarnation AND l.segment_id = p_segment_id;
-    FOR cursor IN SELECT * FROM segment_cursor c WHERE c.log_id = log.log_id AND c.subscription = ANY (names) LOOP
+    FOR cursor IN
+        SELECT * FROM segment_cursor c
+        WHERE c.log_id = log.log_id AND c.subscription = ANY (names) AND p_hash BETWEEN c.hash_start AND c.hash_end
+    LOOP
         state := segment_current_position(cursor.cursor_id);
         RETURN QUERY
         SELECT cursor.subscription::text, wanted.at, wanted.at < state.frontier AND pending.end_offset IS NULL,
@@ -318,7 +332,8 @@ $$;
 -- Acknowledge everything below new_position. The generation and incarnation are checked under the cursor
 -- lock, so an acknowledgement cannot take effect after a change of owner or a seek.
 CREATE FUNCTION segment_acknowledge(
-    p_incarnation bigint, p_segment_id bigint, p_subscription text, p_generation bigint, p_cursor_incarnation bigint,
+    p_incarnation bigint, p_segment_id bigint, p_subscription text, p_hashes integer[],
+    p_generation bigint, p_cursor_incarnation bigint,
     new_position bigint, OUT rejected boolean, OUT cursor_position bigint, OUT cursor_incarnation bigint
 ) LANGUAGE plpgsql
 SET enable_seqscan = off SET enable_bitmapscan = off AS $$
@@ -330,7 +345,8 @@ DECLARE
 BEGIN
     SELECT * INTO log FROM segment_log WHERE incarnation = p_incarnation AND segment_id = p_segment_id;
     SELECT * INTO cursor FROM segment_cursor c
-    WHERE c.log_id = log.log_id AND c.subscription = p_subscription AND c.generation = p_generation
+    WHERE c.log_id = log.log_id AND c.subscription = p_subscription
+      AND (c.hash_start, c.hash_end) = (p_hashes[1], p_hashes[2]) AND c.generation = p_generation
       AND c.incarnation = coalesce(p_cursor_incarnation, c.incarnation)
     FOR NO KEY UPDATE;
     rejected := NOT FOUND OR new_position NOT BETWEEN 0 AND segment_stable_offset(log);
@@ -352,7 +368,8 @@ $$;
 -- Acknowledge on several cursors. Return the new position of each, or NULL if it is locked or rejects the request.
 -- The function never waits for a lock, so it cannot deadlock with a transaction that changes several cursors.
 CREATE FUNCTION segment_try_acknowledge(
-    p_incarnation bigint, segment_ids bigint[], cursors text[], generations bigint[], positions bigint[]
+    p_incarnation bigint, segment_ids bigint[], names text[], hash_starts integer[], hash_ends integer[],
+    generations bigint[], positions bigint[]
 ) RETURNS SETOF bigint LANGUAGE plpgsql
 SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off SET jit = off
 SET plan_cache_mode = force_generic_plan AS $$
@@ -362,10 +379,12 @@ DECLARE
 BEGIN
     locked := ARRAY(
         SELECT (SELECT c.cursor_id FROM segment_cursor c
-                WHERE c.subscription = ack.name AND c.generation = ack.generation AND c.log_id = (
+                WHERE (c.subscription, c.hash_start, c.hash_end) = (ack.name, ack.hash_start, ack.hash_end)
+                  AND c.generation = ack.generation AND c.log_id = (
                     SELECT l.log_id FROM segment_log l WHERE l.incarnation = p_incarnation AND l.segment_id = ack.segment_id)
                 FOR NO KEY UPDATE SKIP LOCKED)
-        FROM unnest(segment_ids, cursors, generations) AS ack (segment_id, name, generation));
+        FROM unnest(segment_ids, names, hash_starts, hash_ends, generations)
+             AS ack (segment_id, name, hash_start, hash_end, generation));
     -- Most cursors have no pending ranges and only move forward. One statement handles all of those.
     WITH moved AS (
         SELECT DISTINCT ON (ack.cursor_id) ack.*, before.*
@@ -385,7 +404,8 @@ BEGIN
     SELECT array_agg(number) INTO advanced FROM moved;
     FOR i IN 1 .. cardinality(segment_ids) LOOP
         RETURN NEXT CASE WHEN i = ANY (advanced) THEN positions[i] WHEN locked[i] IS NOT NULL THEN (
-            segment_acknowledge(p_incarnation, segment_ids[i], cursors[i], generations[i], NULL, positions[i])
+            segment_acknowledge(
+                p_incarnation, segment_ids[i], names[i], ARRAY[hash_starts[i], hash_ends[i]], generations[i], NULL, positions[i])
         ).cursor_position END;
     END LOOP;
 END
@@ -397,7 +417,8 @@ $$;
 -- `too_far_offset` is set if a range starts more than max_ahead batches after the frontier. Nothing changes
 -- in either case.
 CREATE FUNCTION segment_acknowledge_ranges(
-    p_incarnation bigint, p_segment_id bigint, p_subscription text, p_generation bigint, p_cursor_incarnation bigint,
+    p_incarnation bigint, p_segment_id bigint, p_subscription text, p_hashes integer[],
+    p_generation bigint, p_cursor_incarnation bigint,
     firsts bigint[], ends bigint[], max_ahead integer,
     OUT rejected boolean, OUT too_far_offset bigint, OUT cursor_position bigint, OUT cursor_incarnation bigint,
     OUT cursor_generation bigint
@@ -413,6 +434,7 @@ BEGIN
     SELECT * INTO log FROM segment_log WHERE incarnation = p_incarnation AND segment_id = p_segment_id;
     SELECT * INTO cursor FROM segment_cursor c
     WHERE c.log_id = log.log_id AND c.subscription = p_subscription
+      AND (c.hash_start, c.hash_end) = (p_hashes[1], p_hashes[2])
       AND c.generation = coalesce(p_generation, c.generation)
       AND c.incarnation = coalesce(p_cursor_incarnation, c.incarnation)
     FOR NO KEY UPDATE;
@@ -450,7 +472,8 @@ $$;
 
 -- Move a cursor to any retained offset, discard its pending ranges and increment its incarnation.
 CREATE FUNCTION segment_seek(
-    p_incarnation bigint, p_segment_id bigint, p_subscription text, new_position bigint,
+    p_incarnation bigint, p_segment_id bigint, p_subscription text, p_hashes integer[],
+    new_position bigint,
     OUT rejected boolean, OUT cursor_incarnation bigint, OUT cursor_generation bigint
 ) LANGUAGE plpgsql
 SET enable_seqscan = off SET enable_bitmapscan = off AS $$
@@ -465,6 +488,7 @@ BEGIN
     END IF;
     UPDATE segment_cursor c SET incarnation = c.incarnation + 1
     WHERE c.log_id = log.log_id AND c.subscription = p_subscription
+      AND (c.hash_start, c.hash_end) = (p_hashes[1], p_hashes[2])
     RETURNING c.cursor_id, c.incarnation, c.generation INTO target_id, cursor_incarnation, cursor_generation;
     rejected := NOT FOUND;
     IF rejected THEN
@@ -500,7 +524,8 @@ $$;
 
 -- Skip the next p_count unacknowledged messages and increment the cursor's incarnation.
 CREATE FUNCTION segment_skip(
-    p_incarnation bigint, p_segment_id bigint, p_subscription text, p_count bigint,
+    p_incarnation bigint, p_segment_id bigint, p_subscription text, p_hashes integer[],
+    p_count bigint,
     OUT rejected boolean, OUT cursor_position bigint, OUT cursor_incarnation bigint, OUT cursor_generation bigint
 ) LANGUAGE plpgsql
 SET enable_seqscan = off SET enable_bitmapscan = off AS $$
@@ -513,6 +538,7 @@ BEGIN
     SELECT * INTO log FROM segment_log WHERE incarnation = p_incarnation AND segment_id = p_segment_id;
     UPDATE segment_cursor c SET incarnation = c.incarnation + 1
     WHERE c.log_id = log.log_id AND c.subscription = p_subscription
+      AND (c.hash_start, c.hash_end) = (p_hashes[1], p_hashes[2])
     RETURNING c.cursor_id, c.incarnation, c.generation INTO before.cursor_id, cursor_incarnation, cursor_generation;
     rejected := NOT FOUND;
     IF rejected THEN
@@ -539,7 +565,8 @@ $$;
 -- Skip to an offset and increment the cursor's incarnation. Unlike a seek, this never undoes
 -- acknowledgements.
 CREATE FUNCTION segment_skip_to(
-    p_incarnation bigint, p_segment_id bigint, p_subscription text, new_position bigint,
+    p_incarnation bigint, p_segment_id bigint, p_subscription text, p_hashes integer[],
+    new_position bigint,
     OUT rejected boolean, OUT cursor_position bigint, OUT cursor_incarnation bigint, OUT cursor_generation bigint
 ) LANGUAGE plpgsql
 SET enable_seqscan = off SET enable_bitmapscan = off AS $$
@@ -551,6 +578,7 @@ BEGIN
     SELECT * INTO log FROM segment_log WHERE incarnation = p_incarnation AND segment_id = p_segment_id;
     UPDATE segment_cursor c SET incarnation = c.incarnation + 1
     WHERE c.log_id = log.log_id AND c.subscription = p_subscription
+      AND (c.hash_start, c.hash_end) = (p_hashes[1], p_hashes[2])
     RETURNING c.cursor_id, c.incarnation, c.generation INTO before.cursor_id, cursor_incarnation, cursor_generation;
     rejected := NOT FOUND;
     IF rejected THEN
@@ -567,7 +595,7 @@ CREATE FUNCTION segment_backlogs(p_incarnation bigint, p_subscription text)
 RETURNS TABLE (
     segment bigint, cursor_name text, cursor_position bigint, acknowledged bigint, log_start bigint, log_end bigint,
     terminated boolean, stable_offset bigint, aborted bigint, next_offset bigint, frontier bigint, first_offset bigint,
-    missed_from bigint
+    missed_from bigint, first_hash integer, last_hash integer
 )
 LANGUAGE plpgsql STABLE
 SET enable_seqscan = off SET enable_bitmapscan = off SET plan_cache_mode = force_generic_plan AS $$
@@ -578,7 +606,8 @@ BEGIN
            CASE WHEN bounds.has_aborted THEN segment_count_offsets(segment_aborted_offsets(
                l.log_id, at.frontier, coalesce(bounds.pin, bounds.log_end))) ELSE 0 END,
            CASE WHEN bounds.has_aborted THEN segment_pass_aborted(l.log_id, at.position) ELSE at.position END,
-           at.frontier, CASE WHEN l.kept_bytes > 0 THEN segment_first_offset(l) ELSE l.start_offset END, at.missed_from
+           at.frontier, CASE WHEN l.kept_bytes > 0 THEN segment_first_offset(l) ELSE l.start_offset END, at.missed_from,
+           c.hash_start, c.hash_end
     FROM segment_log l
     CROSS JOIN LATERAL (
         SELECT segment_end_offset(l) AS log_end,
@@ -589,7 +618,7 @@ BEGIN
     CROSS JOIN LATERAL (SELECT * FROM segment_cursor WHERE log_id = l.log_id OFFSET 0) AS c
     CROSS JOIN LATERAL segment_current_position(c.cursor_id) AS at
     WHERE l.incarnation = p_incarnation
-      AND (p_subscription IS NULL OR split_part(c.subscription, '/', 1) = p_subscription)
-    ORDER BY l.segment_id, c.subscription;
+      AND (p_subscription IS NULL OR c.subscription = p_subscription)
+    ORDER BY l.segment_id, c.subscription, c.hash_start;
 END
 $$;

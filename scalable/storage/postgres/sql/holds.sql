@@ -66,15 +66,18 @@ BEGIN
     capacity := transaction_capacity(p_id);
     FOR request IN
         SELECT r.*, stored.log, (SELECT c.cursor_id FROM segment_cursor c
-                                 WHERE c.log_id = (stored.log).log_id AND c.subscription = r.cursor) AS cursor_id
+                                 WHERE c.log_id = (stored.log).log_id AND c.subscription = r.subscription
+                                   AND c.hash_start = r.hashes[1]) AS cursor_id
         FROM jsonb_to_recordset(requests) AS r (
-            segment_id bigint, cursor text, fence bigint, ranges int8multirange, position bigint, acknowledged bigint)
+            segment_id bigint, subscription text, hashes integer[], fence bigint, ranges int8multirange, position bigint,
+            acknowledged bigint)
         LEFT JOIN LATERAL (SELECT l AS log FROM segment_log l
                            WHERE l.incarnation = p_incarnation AND l.segment_id = r.segment_id LIMIT 1) stored ON true
         ORDER BY cursor_id
     LOOP
         rejected_segment_id := request.segment_id;
-        SELECT * INTO cursor FROM segment_cursor c WHERE c.cursor_id = request.cursor_id FOR NO KEY UPDATE;
+        SELECT * INTO cursor FROM segment_cursor c
+        WHERE c.cursor_id = request.cursor_id AND c.hash_end = request.hashes[2] FOR NO KEY UPDATE;
         state := segment_current_position(cursor.cursor_id);
         cause := CASE
             WHEN request.fence IS DISTINCT FROM (CASE WHEN is_queue THEN cursor.incarnation ELSE cursor.generation END)
@@ -123,7 +126,8 @@ BEGIN
                 p_id, state, cursor.log_id, hold.offsets, CASE WHEN shared THEN max_deliveries END);
         ELSIF request.acknowledged > state.position THEN
             PERFORM segment_acknowledge(
-                p_incarnation, request.segment_id, request.cursor, cursor.generation, NULL, request.acknowledged);
+                p_incarnation, request.segment_id, request.subscription, request.hashes, cursor.generation, NULL,
+                request.acknowledged);
         END IF;
         holds := holds || hold;
     END LOOP;
@@ -152,12 +156,20 @@ DECLARE
     hold   transaction_hold;
     log    segment_log;
     intact boolean := true;
+    locked bigint;
 BEGIN
-    FOR hold IN SELECT * FROM transaction_hold WHERE transaction_id = p_id ORDER BY cursor_id LOOP
-        SELECT * INTO log FROM segment_log l WHERE l.log_id = (
-            SELECT c.log_id FROM segment_cursor c
-            WHERE c.cursor_id = hold.cursor_id AND c.incarnation = hold.cursor_incarnation FOR NO KEY UPDATE);
-        intact := intact AND FOUND AND segment_is_unacknowledged(segment_current_position(hold.cursor_id), log, hold.offsets);
+    LOOP
+        locked := 0;
+        FOR hold IN SELECT * FROM transaction_hold WHERE transaction_id = p_id ORDER BY cursor_id LOOP
+            SELECT * INTO log FROM segment_log l WHERE l.log_id = (
+                SELECT c.log_id FROM segment_cursor c
+                WHERE c.cursor_id = hold.cursor_id AND c.incarnation = hold.cursor_incarnation FOR NO KEY UPDATE);
+            intact := intact AND FOUND AND segment_is_unacknowledged(segment_current_position(hold.cursor_id), log, hold.offsets);
+            locked := locked + 1;
+        END LOOP;
+        -- A division that had one of the locks has copied that hold to its parts.
+        EXIT WHEN locked = 0;
+        EXIT WHEN locked = (SELECT count(*) FROM transaction_hold WHERE transaction_id = p_id);
     END LOOP;
     RETURN intact;
 END
@@ -177,7 +189,8 @@ DECLARE
 BEGIN
     FOR hold IN
         WITH deleted AS (DELETE FROM transaction_hold WHERE transaction_id = p_id RETURNING *)
-        SELECT h.*, c.subscription, c.log_id, c.generation > h.generation AS reassigned, stored.log FROM deleted h,
+        SELECT h.*, ARRAY[c.hash_start, c.hash_end] AS hashes, c.log_id, c.generation > h.generation AS reassigned, stored.log
+        FROM deleted h,
         LATERAL (SELECT * FROM segment_cursor WHERE cursor_id = h.cursor_id LIMIT 1) c,
         LATERAL (SELECT l AS log FROM segment_log l WHERE l.log_id = c.log_id LIMIT 1) stored
     LOOP
@@ -202,7 +215,7 @@ BEGIN
             CONTINUE WHEN NOT FOUND AND before.incarnation <> hold.cursor_incarnation;
         END IF;
         resolved := resolved || jsonb_build_array(
-            hold.subscription_id, (hold.log).incarnation, (hold.log).segment_id, hold.subscription, after.position,
+            hold.subscription_id, (hold.log).incarnation, (hold.log).segment_id, hold.hashes, after.position,
             hold.reassigned);
     END LOOP;
     RETURN to_jsonb(resolved);

@@ -3,7 +3,7 @@
 -- In all these functions, a p_segment_id of NULL means all segments.
 
 -- Merge the logs from `offsets`, which maps segment ids to offsets, up to the first batch of an open transaction.
--- With a subscription, start no earlier than its cursors.
+-- With a subscription, start no earlier than its cursors. If they are divided, the reader has lost the subscription.
 --
 -- The first rows describe the logs and have no timestamp. They give the offset at which reading starts, the final offset if
 -- there is one, and the cursor's incarnation. Each further row is a batch. `unread` has the offsets to deliver. If it is
@@ -36,7 +36,7 @@ BEGIN
     FOR target IN
         SELECT l.log_id, l.segment_id, l.start_offset, l.end_offset, (
             SELECT segment_current_position(c.cursor_id) FROM segment_cursor c
-            WHERE c.log_id = l.log_id AND c.subscription = p_subscription) AS state
+            WHERE c.log_id = l.log_id AND c.subscription = p_subscription AND c.hash_start = 0) AS state
         FROM segment_log l
         WHERE l.incarnation = p_incarnation
           AND l.segment_id BETWEEN coalesce(p_segment_id, 0) AND coalesce(p_segment_id, 9223372036854775807)

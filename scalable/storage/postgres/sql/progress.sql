@@ -45,7 +45,7 @@ BEGIN
         SELECT * INTO log FROM segment_log l WHERE l.incarnation = p_incarnation AND l.segment_id = segment;
         FOR target_id IN
             SELECT c.cursor_id FROM segment_cursor c
-            WHERE c.log_id = log.log_id AND split_part(c.subscription, '/', 1) = p_subscription
+            WHERE c.log_id = log.log_id AND c.subscription = p_subscription
         LOOP
             SELECT * INTO cursor FROM segment_cursor c WHERE c.cursor_id = target_id FOR NO KEY UPDATE SKIP LOCKED;
             cursor_position := (segment_current_position(target_id)).position;
@@ -58,7 +58,8 @@ BEGIN
                     WHERE p.cursor_id = target_id AND p.first_offset BETWEEN cursor_position AND positions[i]
                       AND p.session IS NOT NULL AND p.due_at > clock_timestamp()));
                 cursor_position := (segment_acknowledge(
-                    p_incarnation, segment, cursor.subscription, cursor.generation, NULL, target)).cursor_position;
+                    p_incarnation, segment, cursor.subscription, ARRAY[cursor.hash_start, cursor.hash_end],
+                    cursor.generation, NULL, target)).cursor_position;
             END IF;
             RETURN NEXT;
         END LOOP;

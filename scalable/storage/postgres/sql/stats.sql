@@ -15,7 +15,7 @@ $$;
 CREATE FUNCTION segment_usage(p_incarnation bigint, p_subscription text)
 RETURNS TABLE (
     segment bigint, cursor_name text, next_batch bigint, bytes_ahead bigint, claimed bigint, pending_messages bigint,
-    pending_bytes bigint
+    pending_bytes bigint, first_hash integer, last_hash integer
 )
 LANGUAGE plpgsql STABLE
 SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off SET plan_cache_mode = force_generic_plan AS $$
@@ -34,15 +34,16 @@ BEGIN
                ) p, LATERAL (
                    SELECT segment_batch_bytes(b)::numeric / count AS message_bytes
                    FROM segment_batch b WHERE log_id = l.log_id AND base_offset = p.batch_offset LIMIT 1) b
-           ) END::bigint
+           ) END::bigint,
+           c.hash_start, c.hash_end
     FROM segment_log l
     -- OFFSET 0 forces one index lookup per log, however small the tables were when this was planned.
     CROSS JOIN LATERAL (SELECT * FROM segment_cursor WHERE log_id = l.log_id OFFSET 0) AS c
     CROSS JOIN LATERAL segment_current_position(c.cursor_id) AS at
     CROSS JOIN LATERAL greatest(l.start_offset, segment_batch_at(l.log_id, at.frontier)) AS ahead
     WHERE l.incarnation = p_incarnation
-      AND (p_subscription IS NULL OR split_part(c.subscription, '/', 1) = p_subscription)
-    ORDER BY l.segment_id, c.subscription;
+      AND (p_subscription IS NULL OR c.subscription = p_subscription)
+    ORDER BY l.segment_id, c.subscription, c.hash_start;
 END
 $$;
 

@@ -109,8 +109,8 @@ BEGIN
             after.frontier := greatest(after.frontier, new_start);
             after.missed_from := coalesce(before.missed_from, CASE WHEN messages > 0 THEN before.position END);
             PERFORM segment_save_position(before, after);
-            missed := missed || jsonb_build_object(split_part(cursor.subscription, '/', 1), greatest(
-                messages, (missed -> split_part(cursor.subscription, '/', 1))::bigint));
+            missed := missed || jsonb_build_object(cursor.subscription, greatest(
+                messages, (missed -> cursor.subscription)::bigint));
         END LOOP;
 
         DELETE FROM segment_aborted a WHERE a.log_id = log.log_id AND a.end_offset <= new_start AND NOT EXISTS (

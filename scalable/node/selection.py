@@ -1,0 +1,73 @@
+"""Select the records of a batch that the reader of a key range needs."""
+
+import threading
+from collections import OrderedDict
+from typing import NamedTuple
+
+from scalable.domain.errors import BatchInvalid
+from scalable.domain.ranges import Ranges, clip_ranges
+from scalable.domain.subscriptions.key_ranges import Hashes
+from scalable.storage.types import StoredBatch
+from scalable.wire.records.header import peek_uncompressed_bytes
+from scalable.wire.records.slices import HashIndex
+
+CACHE_BYTES = 64 * 1024 * 1024
+RECORD_OVERHEAD_BYTES = 300
+INDEX_OVERHEAD_BYTES = 1_200
+
+
+class Selection(NamedTuple):
+    """The wanted records of a batch's first `scanned`. Without `positions`, `payload` is empty or whole."""
+
+    payload: bytes
+    positions: tuple[int, ...]
+    scanned: int
+
+
+def estimate_decoded_bytes(batch: StoredBatch) -> int:
+    return peek_uncompressed_bytes(batch.payload) + batch.count * RECORD_OVERHEAD_BYTES
+
+
+def select(batch: StoredBatch, hashes: Hashes, *, first_offset: int, acknowledged: Ranges) -> Selection:
+    """Select a key range's unacknowledged records from an offset on. Thread-safe. Raises BatchInvalid."""
+    index, base, scanned = _indexes.get(batch), batch.base_offset, batch.count
+    positions = index.find(hashes)
+    passed = clip_ranges(acknowledged, base, base + batch.count)
+    if passed or first_offset > base:
+        unwanted = {offset - base for run in ((base, first_offset), *passed) for offset in range(*run)}
+        positions = [each for each in positions if each not in unwanted]
+    if len(positions) in (0, batch.count):
+        return Selection(batch.payload if positions else b"", (), scanned)
+    while True:
+        try:
+            return Selection(index.select(positions), tuple(positions), scanned)
+        except BatchInvalid:  # A part can compress worse than the whole, and exceed the size limit.
+            if len(positions) == 1:
+                raise
+            half = len(positions) // 2
+            positions, scanned = positions[:half], positions[half]
+
+
+class _IndexCache:
+    """The most recently decoded batches. Their content is the key, so an entry is never outdated."""
+
+    def __init__(self) -> None:
+        self._entries: OrderedDict[tuple[int, bytes], tuple[HashIndex, int]] = OrderedDict()
+        self._size_bytes = 0
+        self._lock = threading.Lock()
+
+    def get(self, batch: StoredBatch) -> HashIndex:
+        key = batch.base_offset, batch.payload
+        if entry := self._entries.get(key):
+            return entry[0]
+        size_bytes = len(batch.payload) + estimate_decoded_bytes(batch) + INDEX_OVERHEAD_BYTES
+        entry = HashIndex(batch.payload, base_offset=batch.base_offset), size_bytes
+        with self._lock:
+            if self._entries.setdefault(key, entry) is entry:
+                self._size_bytes += size_bytes
+            while self._size_bytes > CACHE_BYTES:
+                self._size_bytes -= self._entries.popitem(last=False)[1][1]
+        return entry[0]
+
+
+_indexes = _IndexCache()

@@ -1,0 +1,233 @@
+"""Isolate, sample and rejoin a subscription's key ranges. See docs/design/key-ranges.md."""
+
+from bisect import bisect_right
+from collections import Counter
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from itertools import chain
+from sys import maxsize
+from typing import NamedTuple
+
+from django.db import transaction
+
+from scalable.domain.access import Subject
+from scalable.domain.errors import BatchInvalid, KeyRangesApart
+from scalable.domain.names import TopicName
+from scalable.domain.ranges import Range, Ranges, clip_ranges, merge_ranges, subtract_ranges
+from scalable.domain.subscriptions.assignment import Ownership, SubscriptionType
+from scalable.domain.subscriptions.key_ranges import KeyRange, find_runs
+from scalable.metadata import autoscale, subscriptions
+from scalable.metadata.subscriptions import Ownerships, SubscriptionRecord
+from scalable.services import audit
+from scalable.services.decoding import Scan
+from scalable.services.subscriptions.lifecycle import find_subscription
+from scalable.services.subscriptions.reconcile import change_assignment, reconcile_locked
+from scalable.storage.registry import get_storage
+from scalable.storage.types import MAX_PENDING_RANGES, CursorState, SegmentKey
+from scalable.wire.records.slices import record_bucket_hashes
+
+PAGE_BYTES = 1024 * 1024
+PAGE_BATCHES = 256
+SAMPLE_MESSAGES = 1_000
+JOIN_RECORDS = 1_000_000
+JOIN_BYTES = 256 * 1024 * 1024
+JOIN_CPU_SECONDS = 2.0
+
+# Division
+
+
+def divide_locked(subscription: SubscriptionRecord, divisions: Mapping[KeyRange, Sequence[KeyRange]]) -> None:
+    """Replace ranges of a locked subscription by their parts, unless it is exclusive or at its limit."""
+    with change_assignment(subscription) as plan:
+        for key, parts in divisions.items():
+            plan.divide(key, parts)
+
+
+@transaction.atomic
+def isolate(
+    *, subscription_id: int, consumer: str, segment_id: int, generation: int, hashes: Collection[int]
+) -> None:
+    """Give each hash a range of its own, if the consumer still owns it. Raises SubscriptionNotFound."""
+    with change_assignment(subscriptions.lock(subscription_id)) as plan:
+        for key, each in list(plan.owned.items()):
+            if (key.segment_id, each.owner, each.generation) == (segment_id, consumer, generation):
+                plan.divide(key, key.isolate(hashes))
+
+
+# Sampling
+
+
+class Sample(NamedTuple):
+    """The first waiting messages of a range by bucket hash. They were found among `offsets` offsets."""
+
+    counts: Counter[int]
+    offsets: int
+
+
+def sample_hashes(subscription: SubscriptionRecord, key: KeyRange, scan: Scan) -> Sample:
+    """Read the oldest unacknowledged messages of a range. That can wait for Pulsar, so hold no lock."""
+    store = SegmentKey(subscription.incarnation, key.segment_id)
+    cursor = get_storage().cursor(store, subscription=subscription.name, hashes=key.hashes)
+    found: list[int] = []
+    offsets = 0
+    for (first, end), hashes in _read_hashes(store, cursor.unacknowledged if cursor else (), scan):
+        offsets += end - first
+        found += filter(key.has_hash, hashes)
+        if len(found) >= SAMPLE_MESSAGES:
+            break
+    return Sample(Counter(found), offsets)
+
+
+def _read_hashes(store: SegmentKey, offsets: Ranges, scan: Scan) -> Iterator[tuple[Range, Sequence[int]]]:
+    """Yield runs of the offsets with their bucket hashes, until the scan is spent. Corrupt runs have none."""
+    position = 0
+    for first, end in offsets:
+        while (position := max(position, first)) < end:
+            limit = min(PAGE_BATCHES, offsets[-1][1] - position)
+            page = get_storage().read(store, offset=position, max_bytes=PAGE_BYTES, max_batches=limit)
+            if not page.batches:
+                return
+            for batch in page.batches:
+                if scan.is_spent:
+                    return
+                base, hashes = batch.base_offset, []
+                scan.charge(batch.payload)
+                if runs := clip_ranges(offsets, base, base + batch.count):
+                    with suppress(BatchInvalid):
+                        hashes = record_bucket_hashes(batch.payload, base_offset=base)
+                yield from (((low, high), hashes[low - base : high - base]) for low, high in runs)
+            position = page.next_offset
+
+
+# Rejoining
+
+
+class Join(NamedTuple):
+    """The range that replaces `cursors`, and its unacknowledged offsets."""
+
+    key: KeyRange
+    cursors: Sequence[CursorState]
+    unacknowledged: Ranges
+
+
+def plan_joins(subscription: SubscriptionRecord, keys: Collection[KeyRange]) -> list[Join]:
+    """Plan to replace the ranges within each of `keys` by one. Hold no lock. Raises KeyRangesApart."""
+    scan = Scan(
+        size_bytes=JOIN_BYTES, records=JOIN_RECORDS, batches=JOIN_RECORDS, cpu_seconds=JOIN_CPU_SECONDS
+    )
+    return [_plan_join(subscription, key, scan) for key in keys]
+
+
+def _plan_join(subscription: SubscriptionRecord, key: KeyRange, scan: Scan) -> Join:
+    """Read only the messages that some cursors have passed and others have not."""
+    cursors = _read_cursors(subscription, key)
+    starts, pending = [each.hashes[0] for each in cursors], [each.unacknowledged for each in cursors]
+    passed = merge_ranges(run for each in cursors for run in ((0, each.position), *each.acknowledged))
+    agreed = subtract_ranges([(0, maxsize)], passed)
+    disputed, found = subtract_ranges(chain.from_iterable(pending), agreed), list(agreed)
+    for run, hashes in _read_hashes(SegmentKey(subscription.incarnation, key.segment_id), disputed, scan):
+        if not hashes:
+            found.append(run)
+        found += [
+            (offset, offset + 1)
+            for offset, hash16 in enumerate(hashes, run[0])
+            if key.has_hash(hash16)
+            and clip_ranges(pending[bisect_right(starts, hash16) - 1], offset, offset + 1)
+        ]
+    unacknowledged = merge_ranges(found)
+    if (disputed and scan.is_spent) or max(map(len, [unacknowledged, *pending])) > MAX_PENDING_RANGES:
+        raise KeyRangesApart(subscription=subscription.name, segment_id=key.segment_id)
+    return Join(key, cursors, unacknowledged)
+
+
+def _read_cursors(subscription: SubscriptionRecord, within: KeyRange) -> Sequence[CursorState]:
+    store = SegmentKey(subscription.incarnation, within.segment_id)
+    return get_storage().cursors(
+        store, subscription=subscription.name, within=within.hashes, max_ranges=MAX_PENDING_RANGES
+    )
+
+
+@transaction.atomic
+def apply_joins(subscription: SubscriptionRecord, joins: Sequence[Join]) -> None:
+    """Join all the ranges or none. Raises KeyRangesApart if one has an owner or a hold, or has changed."""
+    locked = subscriptions.lock(subscription.subscription_id)
+    stored = subscriptions.ownerships(locked.subscription_id)
+    # The new owners of a joined range's descendants are fenced in this transaction too.
+    segment_ids = list(subscriptions.read_layout(locked.incarnation).segments)
+    get_storage().lock_cursors(
+        incarnation=locked.incarnation, segment_ids=segment_ids, subscription=locked.name
+    )
+    for join in joins:
+        if not _try_to_join(locked, stored, join):
+            raise KeyRangesApart(subscription=locked.name, segment_id=join.key.segment_id)
+    reconcile_locked(locked)
+
+
+def _try_to_join(locked: SubscriptionRecord, stored: Ownerships, join: Join) -> bool:
+    key = join.key
+    parts = {part: each for part, each in stored.owned.items() if key.contains(part) and each.owner is None}
+    if sum(part.size for part in parts) != key.size or _read_cursors(locked, key) != join.cursors:
+        return False
+    generation = max(each.generation for each in parts.values()) + 1
+    subscriptions.delete_ownerships(locked.subscription_id, key)
+    drained = frozenset([key] if stored.drained_ranges.issuperset(parts) else [])
+    subscriptions.write_ownerships(
+        {locked.subscription_id: Ownerships({key: Ownership(generation=generation)}, drained)}
+    )
+    return get_storage().join_cursors(
+        SegmentKey(locked.incarnation, key.segment_id),
+        subscription=locked.name,
+        hashes=key.hashes,
+        generation=generation,
+        unacknowledged=join.unacknowledged,
+    )
+
+
+# Whole segments
+
+
+def list_divided(subscription_id: int) -> list[KeyRange]:
+    """Return the whole range of each divided segment."""
+    return list(find_runs(subscriptions.ownerships(subscription_id).owned))
+
+
+def make_whole(subscription: SubscriptionRecord) -> None:
+    """Join all ranges of a subscription without consumers. Hold no lock. Raises KeyRangesApart."""
+    if keys := list_divided(subscription.subscription_id):
+        apply_joins(subscription, plan_joins(subscription, keys))
+
+
+def set_exclusive(
+    *, name: TopicName, subscription: str, exclusive: bool, subject: Subject | None = None
+) -> SubscriptionRecord:
+    """Choose between whole segments (PIP-468) and key ranges. Connected consumers follow by handovers.
+
+    Raises KeyRangesApart or an error of `find_subscription`.
+    """
+    found = find_subscription(
+        name=name, subscription=subscription, kind=SubscriptionType.STREAM, subject=subject
+    )
+    if exclusive and subscriptions.consumers(found.subscription_id):
+        plan_joins(found, list_divided(found.subscription_id))  # Refuse what the leader could not do.
+    elif exclusive:
+        make_whole(found)
+    return write_exclusive(name=name, subscription_id=found.subscription_id, exclusive=exclusive)
+
+
+@transaction.atomic
+def write_exclusive(*, name: TopicName, subscription_id: int, exclusive: bool) -> SubscriptionRecord:
+    """Like `set_exclusive`, without checks. The leader joins the ranges once they are close enough."""
+    before = subscriptions.lock(subscription_id)
+    after = replace(before, exclusive=exclusive)
+    if after != before:
+        subscriptions.write_exclusive(subscription_id, exclusive)
+        reconcile_locked(after)
+        autoscale.schedule(after.incarnation)
+        audit.record(
+            "subscription.exclusive",
+            f"{name}/subscriptions/{after.name}",
+            before={"exclusive": before.exclusive},
+            after={"exclusive": exclusive},
+        )
+    return after

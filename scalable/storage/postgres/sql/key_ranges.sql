@@ -1,0 +1,91 @@
+-- Divide and join the cursors of key ranges. See docs/design/key-ranges.md.
+--
+-- The caller has locked the subscription and its cursors.
+
+-- Divide a cursor into parts with these bounds, which inherit its state and its holds.
+CREATE FUNCTION segment_divide_cursor(
+    p_incarnation bigint, p_segment_id bigint, p_subscription text, hash_starts integer[], hash_ends integer[]
+) RETURNS void LANGUAGE plpgsql
+SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off AS $$
+DECLARE
+    original segment_cursor;
+    part     segment_cursor;
+    state    segment_position;
+BEGIN
+    -- The first part keeps the row, so a writer that waits for its lock finds other bounds and is rejected.
+    UPDATE segment_cursor c SET hash_end = hash_ends[1]
+    WHERE c.subscription = p_subscription AND c.hash_start = hash_starts[1] AND c.log_id = (
+        SELECT l.log_id FROM segment_log l WHERE l.incarnation = p_incarnation AND l.segment_id = p_segment_id)
+    RETURNING * INTO STRICT original;
+    state := segment_current_position(original.cursor_id);
+    FOR part IN
+        INSERT INTO segment_cursor (log_id, subscription, generation, hash_start, hash_end)
+        SELECT original.log_id, p_subscription, original.generation, * FROM unnest(hash_starts[2:], hash_ends[2:]) RETURNING *
+    LOOP
+        state.cursor_id := part.cursor_id;
+        state.incarnation := part.incarnation;
+        INSERT INTO segment_position SELECT state.*;
+        INSERT INTO segment_pending (cursor_id, first_offset, end_offset, batch_offset, due_at, deliveries)
+        SELECT part.cursor_id, p.first_offset, p.end_offset, p.batch_offset, p.due_at, 0 FROM segment_pending p
+        WHERE p.cursor_id = original.cursor_id AND p.first_offset >= state.position;
+        INSERT INTO transaction_hold
+        SELECT h.transaction_id, part.cursor_id, part.incarnation, h.subscription_id, h.offsets, h.position, h.generation
+        FROM transaction_hold h WHERE h.cursor_id = original.cursor_id AND h.cursor_incarnation = original.incarnation;
+    END LOOP;
+END
+$$;
+
+-- Replace the cursors within p_hashes by one that has acknowledged everything below p_frontier except the ranges
+-- [firsts, ends). Return false and change nothing if a transaction holds messages on any of them.
+CREATE FUNCTION segment_join_cursors(
+    p_incarnation bigint, p_segment_id bigint, p_subscription text, p_hashes integer[], p_generation bigint,
+    firsts bigint[], ends bigint[], p_frontier bigint
+) RETURNS boolean LANGUAGE plpgsql
+SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off AS $$
+DECLARE
+    target_id bigint := (SELECT l.log_id FROM segment_log l WHERE l.incarnation = p_incarnation AND l.segment_id = p_segment_id);
+    part_ids  bigint[] := ARRAY(
+        SELECT c.cursor_id FROM segment_cursor c
+        WHERE c.log_id = target_id AND c.subscription = p_subscription AND c.hash_start BETWEEN p_hashes[1] AND p_hashes[2]);
+    joined    segment_cursor;
+    before    segment_position;
+    after     segment_position;
+BEGIN
+    IF EXISTS (SELECT FROM transaction_hold h WHERE h.cursor_id = ANY (part_ids)) THEN
+        RETURN false;
+    END IF;
+    DELETE FROM segment_cursor WHERE cursor_id = ANY (part_ids);
+    DELETE FROM segment_pending WHERE cursor_id = ANY (part_ids);
+    DELETE FROM segment_position WHERE cursor_id = ANY (part_ids);
+    INSERT INTO segment_cursor (log_id, subscription, generation, hash_start, hash_end)
+    VALUES (target_id, p_subscription, p_generation, p_hashes[1], p_hashes[2]) RETURNING * INTO joined;
+    INSERT INTO segment_position (cursor_id, incarnation, position, frontier)
+    VALUES (joined.cursor_id, joined.incarnation, 0, 0) RETURNING * INTO before;
+    after := before;
+    FOR i IN 1 .. cardinality(firsts) LOOP
+        after.frontier := firsts[i];
+        after := segment_advance_frontier(after, target_id, ends[i]);
+    END LOOP;
+    after.frontier := p_frontier;
+    PERFORM segment_save_position(before, after);
+    RETURN true;
+END
+$$;
+
+-- A hash without a cursor would lose messages, and a hash with two would repeat them.
+CREATE FUNCTION segment_check_key_ranges() RETURNS trigger LANGUAGE plpgsql
+SET enable_seqscan = off SET enable_bitmapscan = off AS $$
+BEGIN
+    IF (SELECT sum(c.hash_end - c.hash_start + 1) <> 65536
+               OR range_agg(int4range(c.hash_start, c.hash_end, '[]')) <> '{[0,65536)}'
+        FROM segment_cursor c WHERE c.log_id = NEW.log_id AND c.subscription = NEW.subscription)
+    THEN
+        RAISE check_violation USING MESSAGE = format('The key ranges of %s must cover each hash once.', NEW.subscription);
+    END IF;
+    RETURN NULL;
+END
+$$;
+
+CREATE CONSTRAINT TRIGGER segment_cursor_coverage AFTER INSERT OR UPDATE OF hash_start, hash_end ON segment_cursor
+DEFERRABLE INITIALLY DEFERRED FOR EACH ROW WHEN (NEW.hash_end - NEW.hash_start < 65535)
+EXECUTE FUNCTION segment_check_key_ranges();
