@@ -356,7 +356,7 @@ class PrunedSegmentPage(Page):
 
 
 class KeyProgress(TypedDict):
-    """A subscription's progress in a segment. `position` and `owner` refer to the key's entry bucket."""
+    """A subscription's progress in a segment. `position` and `owner` refer to the key's range."""
 
     segmentId: int
     position: int
@@ -401,11 +401,16 @@ class PlannedSegment(TypedDict):
     estimatedRates: Rates | None
 
 
-class Reassignment(TypedDict):
-    """A segment or entry bucket that would move to another consumer."""
+class KeyRange(TypedDict):
+    """The messages of a segment whose bucket hashes, the low 16 bits of the key hash, are within `hashes`."""
 
     segmentId: int
-    bucket: int
+    hashes: HashRange
+
+
+class Reassignment(KeyRange):
+    """A key range that would move to another consumer."""
+
     fromConsumer: str | None
     toConsumer: str
 
@@ -619,12 +624,12 @@ class SubscriptionSettings(TypedDict):
     """The settings of a subscription.
 
     Only its `roles` and the topic's administrators may consume or change it. `*` stands for every role with
-    the consume permission.
+    the consume permission. An `exclusive` STREAM subscription gives each segment to one consumer (PIP-468).
     """
 
     type: SubscriptionKind
     roles: list[str]
-    keyShared: bool
+    exclusive: bool
     holdsPruning: bool
     replicated: bool
     createdAtMs: int
@@ -681,13 +686,11 @@ class ConsumerSegments(ConsumerConnection):
     """A registered consumer, or a connected queue consumer or reader.
 
     `connected` is null if the topic's leader could not be reached. A `standby` consumer has no current or
-    pending assignment. For key-shared subscriptions, `entryBuckets` lists the buckets that the consumer
-    owns in each segment, as ranges of the low 16 bits of the key hash.
+    pending assignment.
     """
 
     standby: bool
     segmentIds: list[int]
-    entryBuckets: dict[str, list[str]] | None
 
 
 class ConsumerStats(ConsumerSegments):
@@ -700,7 +703,7 @@ class ConsumerStats(ConsumerSegments):
 class SubscriptionStats(SubscriptionSettings):
     """A subscription's backlog and consumers.
 
-    If `backlogExact` is false, `msgBacklog` is an upper bound, because the entry buckets' cursors are too
+    If `backlogExact` is false, `msgBacklog` is an estimate, because the key ranges' cursors are too
     far apart to count. `backlogSize` and `unackedMessages` are totals over all segments.
     `missedMessages` counts the unacknowledged messages that were ever deleted, and `skippedMessages` those
     that a skip or a seek has passed.
@@ -828,22 +831,15 @@ class TopicStats(TypedDict):
     subscriptions: dict[str, SubscriptionStats]
 
 
-class AssignmentUnit(TypedDict):
-    """An assigned segment or entry bucket. Acknowledgements must carry its `generation`.
+class AssignmentUnit(KeyRange):
+    """An assigned key range. It moves to `nextOwner` when its owner has finished the messages that it has."""
 
-    If `nextOwner` is set, the current owner must release the unit by `releaseDeadlineMs`.
-    """
-
-    segmentId: int
-    bucket: int
-    bucketRange: str
     generation: int
     nextOwner: str | None
-    releaseDeadlineMs: int | None
 
 
 class AssignedConsumer(ConsumerSegments):
-    """A consumer and its assigned segments or entry buckets."""
+    """A consumer and its key ranges."""
 
     units: list[AssignmentUnit]
 
@@ -1067,14 +1063,14 @@ class SubscriptionSummary(Diagnosed):
 
     It is `lagging` from its topic's threshold. The stats are null until the first measurement.
     `suggestedConsumers` would handle the incoming rate and clear the backlog in five minutes.
-    If `backlogExact` is false, `msgBacklog` is an upper bound. `clearsInSeconds` estimates when the backlog
+    If `backlogExact` is false, `msgBacklog` is an estimate. `clearsInSeconds` estimates when the backlog
     is gone at the current rates. It is null unless the subscription is lagging and the backlog is shrinking.
     """
 
     name: str
     topic: str
     type: SubscriptionKind
-    keyShared: bool
+    exclusive: bool
     consumerCount: int
     msgBacklog: int | None
     backlogExact: bool

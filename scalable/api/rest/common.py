@@ -8,10 +8,12 @@ from msgspec import UNSET, Meta, UnsetType
 from scalable.api.core.parsing import Query
 from scalable.domain.names import NamespaceName, TopicName
 from scalable.domain.stats import MAX_WINDOW_MS, TimeRange
+from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.metadata.access import TopicSelector
 from scalable.node.limits import Throttle
 from scalable.node.runtime import node
 from scalable.node.sampling import sampler
+from scalable.wire import rest
 from scalable.wire.frames import Publish
 from scalable.wire.records.batch import Record
 from scalable.wire.records.header import decode_header
@@ -115,3 +117,7 @@ def count_stored(topic: TopicName, incarnation: int, batches: Sequence[Publish])
             sampler.count_in(topic, incarnation, batch, decode_header(batch.batch))
 
     node.call_on_loop(count)  # The sampler is not thread-safe.
+
+
+def serialize_key_range(key: KeyRange) -> rest.KeyRange:
+    return {"segmentId": key.segment_id, "hashes": {"start": key.hashes[0], "end": key.hashes[1]}}

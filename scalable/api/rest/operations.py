@@ -8,7 +8,15 @@ from rest_framework.request import Request
 
 from scalable.api.core.authentication import get_subject
 from scalable.api.core.parsing import Body, Query
-from scalable.api.rest.common import MAX_BIGINT, TOPIC, EpochQuery, Identifier, PageQuery, TopicSelectorQuery
+from scalable.api.rest.common import (
+    MAX_BIGINT,
+    TOPIC,
+    EpochQuery,
+    Identifier,
+    PageQuery,
+    TopicSelectorQuery,
+    serialize_key_range,
+)
 from scalable.api.rest.load import serialize_rates
 from scalable.api.rest.router import Accepted, Router
 from scalable.api.rest.topics import serialize_range
@@ -148,8 +156,7 @@ def _serialize_child(child: Child) -> rest.PlannedSegment:
 
 def _serialize_reassignment(move: Reassignment) -> rest.Reassignment:
     return {
-        "segmentId": move.key.segment_id,
-        "bucket": move.key.bucket,
+        **serialize_key_range(move.key),
         "fromConsumer": move.before,
         "toConsumer": move.after,
     }

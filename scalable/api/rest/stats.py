@@ -222,7 +222,7 @@ def serialize_subscription_summary(summary: SubscriptionSummary, status: Status)
         "topic": summary.topic,
         **serialize_status(status),
         "type": SubscriptionType(summary.type).value,
-        "keyShared": summary.key_shared,
+        "exclusive": summary.exclusive,
         "consumerCount": summary.consumers,
         "msgBacklog": summary.backlog,
         "backlogExact": summary.backlog_exact,

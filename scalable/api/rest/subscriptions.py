@@ -19,6 +19,7 @@ from scalable.api.rest.common import (
     SegmentIdText,
     TimeMs,
     count_stored,
+    serialize_key_range,
     spend_on_records,
 )
 from scalable.api.rest.router import Router
@@ -33,6 +34,7 @@ from scalable.domain.errors import (
     DeadLetterFailed,
     DiskFull,
     InvalidParameter,
+    KeyRangesApart,
     LimitExceeded,
     MalformedBody,
     MessageTooLarge,
@@ -54,12 +56,11 @@ from scalable.domain.errors import (
     TopicNameReserved,
     TopicNotFound,
 )
-from scalable.domain.keyspace import HashRange
 from scalable.domain.names import TopicName, validate_part
-from scalable.domain.subscriptions.assignment import SubscriptionType, bucket_ranges
+from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.dead_letters import default_topic
 from scalable.metadata.presence import ConnectedClient
-from scalable.metadata.subscriptions import AssignedConsumer, SubscriptionRecord
+from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.node import metrics
 from scalable.node.forwarding import forward_to_leader
 from scalable.node.leader import SessionState
@@ -73,7 +74,7 @@ from scalable.services.messages.publish import NewMessage
 from scalable.services.messages.redrive import MAX_MESSAGES, LetterId
 from scalable.services.stats import subscriptions as subscription_stats
 from scalable.services.stats.subscriptions import Assignments, SubscriptionStats
-from scalable.services.subscriptions import lifecycle
+from scalable.services.subscriptions import key_ranges, lifecycle
 from scalable.services.subscriptions import peek as peek_service
 from scalable.services.subscriptions import seek as seek_service
 from scalable.services.subscriptions.cursors import AtPositions, AtTime, Start
@@ -109,7 +110,7 @@ def _serialize_settings(record: SubscriptionRecord) -> rest.SubscriptionSettings
     return {
         "type": record.type.value,
         "roles": list(record.roles),
-        "keyShared": record.key_shared,
+        "exclusive": record.exclusive,
         "holdsPruning": record.holds_pruning,
         "replicated": record.replicated,
         "createdAtMs": record.created_at_ms,
@@ -125,7 +126,7 @@ class CreateSubscriptionQuery(Query):
 
     type: rest.SubscriptionKind = "STREAM"
     role: list[str] = []
-    key_shared: bool = False
+    exclusive: bool = False
     holds_pruning: bool = True
     replicated: bool = False
     initial_position: Literal["earliest", "latest"] | UnsetType = UNSET
@@ -166,7 +167,7 @@ def create_subscription(
         subscription=subscription,
         kind=SubscriptionType(query.type),
         start=_parse_start(query, body) or "earliest",
-        key_shared=query.key_shared,
+        exclusive=query.exclusive,
         holds_pruning=query.holds_pruning,
         replicated=query.replicated,
         roles=query.role,
@@ -186,6 +187,25 @@ Roles = Annotated[list[str], Meta(min_length=1, max_length=MAX_SUBSCRIPTION_ROLE
 def set_subscription_roles(topic: TopicName, subscription: str, body: Roles, subject: Subject) -> None:
     """Replace the roles that may use a subscription."""
     lifecycle.set_roles(name=topic, subscription=subscription, roles=body, subject=subject)
+
+
+class ExclusiveBody(Body):
+    """Connected consumers follow the change by handovers."""
+
+    exclusive: bool
+
+
+@api.put(
+    f"{SUBSCRIPTION}/exclusive",
+    Permission.CONSUME,
+    errors=[*SEEK_ERRORS, KeyRangesApart, PulsarUnavailable, StoredBatchLost],
+    audit="subscription.exclusive",
+)
+def set_subscription_exclusive(
+    topic: TopicName, subscription: str, body: ExclusiveBody, subject: Subject
+) -> None:
+    """Choose whether a stream subscription's consumers get whole segments or share them by key."""
+    key_ranges.set_exclusive(name=topic, subscription=subscription, exclusive=body.exclusive, subject=subject)
 
 
 def _parse_start(query: CreateSubscriptionQuery | SeekQuery, body: StartPositionsBody | None) -> Start | None:
@@ -217,7 +237,7 @@ def get_subscription(topic: TopicName, subscription: str, request: Request) -> r
 
 
 def serialize_subscription_stats(stats: SubscriptionStats, sessions: SessionLookup) -> rest.SubscriptionStats:
-    ranges, clients = _bucket_ranges(stats), {each.name: each for each in stats.clients}
+    clients = {each.name: each for each in stats.clients}
     registered: list[rest.ConsumerStats] = [
         {
             **_serialize_session(each.name, sessions(each.name), each.registered_at_ms),
@@ -225,7 +245,6 @@ def serialize_subscription_stats(stats: SubscriptionStats, sessions: SessionLook
             "address": _find_address(stats, each.name, clients),
             "standby": each.standby,
             "segmentIds": list(each.segment_ids),
-            "entryBuckets": _entry_buckets(stats, each, ranges),
         }
         for each in stats.consumers
     ]
@@ -259,7 +278,6 @@ def _serialize_client(client: ConnectedClient) -> rest.ConsumerStats:
         "address": client.address or None,
         "standby": False,
         "segmentIds": list(client.segment_ids),
-        "entryBuckets": None,
     }
 
 
@@ -276,7 +294,7 @@ def _serialize_reader_group(readers: Sequence[ConnectedClient]) -> rest.Subscrip
     return {
         "type": "CHECKPOINT",
         "roles": [],
-        "keyShared": False,
+        "exclusive": False,
         "holdsPruning": False,
         "replicated": False,
         "createdAtMs": min(reader.connected_at_ms for reader in readers),
@@ -305,14 +323,6 @@ def _serialize_reader_group(readers: Sequence[ConnectedClient]) -> rest.Subscrip
     }
 
 
-def _bucket_ranges(stats: SubscriptionStats) -> dict[int, tuple[HashRange, ...]]:
-    """Return the entry bucket ranges of each segment."""
-    if not stats.subscription.key_shared:
-        return {}
-    segments = stats.backlog.segments
-    return {key: bucket_ranges(backlog.segment.entry_bucket_splits) for key, backlog in segments.items()}
-
-
 def _serialize_session(name: str, state: SessionState, registered_at_ms: int) -> rest.ConsumerConnection:
     connected = None if state is SessionState.UNKNOWN else state is SessionState.CONNECTED
     return {
@@ -321,18 +331,6 @@ def _serialize_session(name: str, state: SessionState, registered_at_ms: int) ->
         "session": SESSION_NAMES[state],
         "registeredAtMs": registered_at_ms,
     }
-
-
-def _entry_buckets(
-    stats: SubscriptionStats, consumer: AssignedConsumer, ranges: Mapping[int, Sequence[HashRange]]
-) -> dict[str, list[str]] | None:
-    if not stats.subscription.key_shared:
-        return None
-    by_segment: dict[str, list[str]] = {}
-    for segment_id, bucket in consumer.units:
-        if segment_id in ranges:
-            by_segment.setdefault(str(segment_id), []).append(ranges[segment_id][bucket].hex)
-    return by_segment
 
 
 def _unacked(stats: SubscriptionStats) -> int | None:
@@ -399,7 +397,7 @@ def delete_subscription(
 
 @api.get(f"{SUBSCRIPTION}/assignments", Permission.ADMIN, errors=[TopicNotFound, SubscriptionNotFound])
 def get_assignments(topic: TopicName, subscription: str, request: Request) -> rest.Assignments:
-    """Get the segments assigned to each consumer."""
+    """Get the key ranges assigned to each consumer."""
     assignments = subscription_stats.assignments(name=topic, subscription=subscription)
     forwarded = forward_to_leader(request, assignments.membership.leader_url)
     return forwarded or serialize_assignments(assignments, session_lookup(assignments.subscription))
@@ -415,7 +413,6 @@ def serialize_assignments(record: Assignments, sessions: SessionLookup) -> rest.
                 **_serialize_session(consumer.name, sessions(consumer.name), consumer.registered_at_ms),
                 "standby": members.is_standby(consumer.name),
                 "segmentIds": sorted({unit.key.segment_id for unit in units}),
-                "entryBuckets": _ranges(units) if record.subscription.key_shared else None,
                 "units": [_serialize_unit(unit) for unit in units],
             }
         )
@@ -428,21 +425,11 @@ def serialize_assignments(record: Assignments, sessions: SessionLookup) -> rest.
     }
 
 
-def _ranges(units: Sequence[Unit]) -> dict[str, list[str]]:
-    by_segment: dict[str, list[str]] = {}
-    for unit in units:
-        by_segment.setdefault(str(unit.key.segment_id), []).append(unit.bucket_range.hex)
-    return by_segment
-
-
 def _serialize_unit(unit: Unit) -> rest.AssignmentUnit:
     return {
-        "segmentId": unit.key.segment_id,
-        "bucket": unit.key.bucket,
-        "bucketRange": unit.bucket_range.hex,
+        **serialize_key_range(unit.key),
         "generation": unit.generation,
-        "nextOwner": unit.next_owner,
-        "releaseDeadlineMs": unit.release_deadline_ms,
+        "nextOwner": unit.next_owner or None,
     }
 
 

@@ -130,4 +130,4 @@ def subscriptions(
     rows = fetch_all(fetch_page, limit)
     invocation.output.rows(rows, SUBSCRIPTION_COLUMNS, empty="No subscriptions.")
     if estimated := [f"{row['topic']}/{row['name']}" for row in rows if not row["backlogExact"]]:
-        invocation.output.note(f"These backlogs are upper bounds: {', '.join(estimated)}.")
+        invocation.output.note(f"These backlogs are estimates: {', '.join(estimated)}.")

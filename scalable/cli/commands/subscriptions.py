@@ -40,7 +40,7 @@ def list_subscriptions(invocation: Invocation, admin: Admin, topic: TopicName) -
     """List a topic's subscriptions."""
     rows = admin.list_subscriptions(topic)
     invocation.output.rows(
-        rows, ("name", "type", "keyShared", "holdsPruning", "replicated", "roles"), empty="No subscriptions."
+        rows, ("name", "type", "exclusive", "holdsPruning", "replicated", "roles"), empty="No subscriptions."
     )
 
 
@@ -58,7 +58,7 @@ def get(invocation: Invocation, admin: Admin, topic: TopicName, subscription: st
 @subscription_option
 @click.option("--type", "kind", type=KINDS, default="STREAM", show_default=True, help="Subscription type.")
 @click.option("--from", "start", type=START, default="earliest", show_default=True, help="Initial position.")
-@click.option("--key-shared", is_flag=True, help="Let consumers share a segment by key (STREAM only).")
+@click.option("--exclusive", is_flag=True, help="Give each segment to one consumer (STREAM only).")
 @click.option(
     "--holds-pruning/--no-holds-pruning",
     default=True,
@@ -79,7 +79,7 @@ def create(
     subscription: str,
     kind: Any,
     start: Any,
-    key_shared: bool,
+    exclusive: bool,
     holds_pruning: bool,
     replicated: bool,
     roles: tuple[str, ...],
@@ -90,7 +90,7 @@ def create(
         subscription,
         kind=kind,
         initial_position=start,
-        key_shared=key_shared,
+        exclusive=exclusive,
         holds_pruning=holds_pruning,
         replicated=replicated,
         roles=roles,
@@ -98,6 +98,23 @@ def create(
     invocation.output.done(
         f"Subscription {subscription} is ready", topic=str(topic), subscription=subscription
     )
+
+
+@subscriptions.command("set-exclusive")
+@topic_argument
+@subscription_option
+@click.argument("exclusive", type=bool, metavar="{true|false}")
+@with_admin
+def set_exclusive(
+    invocation: Invocation, admin: Admin, topic: TopicName, subscription: str, exclusive: bool
+) -> None:
+    """Choose between whole segments and sharing by key.
+
+    An exclusive subscription gives each segment to one consumer, and further consumers stand by.
+    """
+    admin.set_subscription_exclusive(topic, subscription, exclusive=exclusive)
+    message = f"The consumers of {subscription} {'get whole segments' if exclusive else 'share segments'}"
+    invocation.output.done(message, topic=str(topic), subscription=subscription, exclusive=exclusive)
 
 
 @subscriptions.command("set-roles")
@@ -138,7 +155,7 @@ def delete(
 @subscription_option
 @with_admin
 def assignments(invocation: Invocation, admin: Admin, topic: TopicName, subscription: str) -> None:
-    """Show the segments assigned to each consumer."""
+    """Show the key ranges assigned to each consumer."""
     invocation.output.document(admin.get_assignments(topic, subscription))
 
 

@@ -167,6 +167,7 @@ class AsyncAdmin:
     create_subscription = _to_async(Admin.create_subscription)
     list_subscriptions = _to_async(Admin.list_subscriptions)
     get_subscription = _to_async(Admin.get_subscription)
+    set_subscription_exclusive = _to_async(Admin.set_subscription_exclusive)
     set_subscription_roles = _to_async(Admin.set_subscription_roles)
     delete_subscription = _to_async(Admin.delete_subscription)
     get_assignments = _to_async(Admin.get_assignments)

@@ -28,7 +28,7 @@ class SubscriptionAdmin(RestClient):
         *,
         kind: Kind = "STREAM",
         initial_position: Edge | int | Checkpoint = "earliest",
-        key_shared: bool = False,
+        exclusive: bool = False,
         holds_pruning: bool = True,
         replicated: bool = False,
         roles: Collection[str] = (),
@@ -41,7 +41,7 @@ class SubscriptionAdmin(RestClient):
             kind: The subscription type.
             initial_position: `"earliest"`, `"latest"`, Unix time in milliseconds or a `Checkpoint`. Segments
                 missing from a checkpoint start at their beginning.
-            key_shared: Whether a STREAM subscription is consumed by key-shared consumers.
+            exclusive: Give each segment of a STREAM subscription to one consumer (PIP-468).
             holds_pruning: Whether messages are retained until this subscription has consumed them.
             replicated: Share acknowledgements with the topic's peers. False leaves the setting unchanged.
             roles: The roles that may use it, besides a caller who is not an administrator. If an
@@ -56,8 +56,8 @@ class SubscriptionAdmin(RestClient):
         params: Json = {"type": kind}
         if isinstance(initial_position, str):
             params["initialPosition"] = initial_position
-        if key_shared:
-            params["keyShared"] = "true"
+        if exclusive:
+            params["exclusive"] = "true"
         if not holds_pruning:
             params["holdsPruning"] = "false"
         if replicated:
@@ -82,6 +82,23 @@ class SubscriptionAdmin(RestClient):
             SubscriptionNotFound: The subscription does not exist.
         """
         self._call("PUT", _path(topic, subscription, "roles"), json=list(roles))
+
+    def set_subscription_exclusive(
+        self, topic: TopicName | str, subscription: str, *, exclusive: bool
+    ) -> None:
+        """Choose how a STREAM subscription assigns work. Connected consumers follow by handovers.
+
+        Args:
+            topic: The topic name.
+            subscription: The subscription name.
+            exclusive: Give each segment to one consumer (PIP-468), instead of sharing segments by key.
+
+        Raises:
+            SubscriptionNotFound: The subscription does not exist.
+            SubscriptionTypeMismatch: It is not a STREAM subscription.
+            KeyRangesApart: The key ranges of a segment are too far apart to be joined.
+        """
+        self._call("PUT", _path(topic, subscription, "exclusive"), json={"exclusive": exclusive})
 
     def list_subscriptions(self, topic: TopicName | str) -> list[rest.Subscription]:
         """Return the name, type and settings of each subscription of a topic."""
@@ -110,7 +127,7 @@ class SubscriptionAdmin(RestClient):
         self._call("DELETE", _path(topic, subscription), params={"force": str(force).lower()})
 
     def get_assignments(self, topic: TopicName | str, subscription: str) -> rest.Assignments:
-        """Return a subscription's consumers with their segments and assignment generations.
+        """Return a subscription's consumers with their key ranges and assignment generations.
 
         Raises:
             SubscriptionNotFound: The subscription does not exist.

@@ -174,6 +174,9 @@ CALLS: dict[str, Call] = {
     "listSubscriptions": lambda admin: admin.list_subscriptions(TOPIC),
     "getSubscription": lambda admin: admin.get_subscription(TOPIC, SUBSCRIPTION),
     "createSubscription": lambda admin: admin.create_subscription(TOPIC, SUBSCRIPTION, kind="QUEUE"),
+    "setSubscriptionExclusive": lambda admin: admin.set_subscription_exclusive(
+        TOPIC, SUBSCRIPTION, exclusive=True
+    ),
     "setSubscriptionRoles": lambda admin: admin.set_subscription_roles(TOPIC, SUBSCRIPTION, ["r"]),
     "deleteSubscription": lambda admin: admin.delete_subscription(TOPIC, SUBSCRIPTION),
     "getAssignments": lambda admin: admin.get_assignments(TOPIC, SUBSCRIPTION),

@@ -9,7 +9,7 @@ export const subscriptionUrl = ({ topic, name }) => topicUrl(topic, "subscriptio
 export const subscriptionKey = ({ topic, name }) => `${topic}/${name}`;
 /** Whether the subscription holds the backlog for a peer. */
 export const isReserved = (name) => name.startsWith("__replication.");
-export const typeLabel = ({ type, keyShared }) => (keyShared ? "Key-shared" : TYPES[type]);
+export const typeLabel = ({ type, exclusive }) => (exclusive ? "Exclusive stream" : TYPES[type]);
 export const lagLabel = ({ lagMs, lagging }) =>
   lagging ? pill(format.duration(lagMs), "warning") : format.duration(lagMs);
 
@@ -65,7 +65,7 @@ export const subscriptionColumns = {
     value: (row) => row.msgBacklog,
     cell: ({ msgBacklog, backlogExact }) =>
       backlogExact === false
-        ? h("span", { title: "An estimate: too many messages to count" }, `≤ ${format.number(msgBacklog)}`)
+        ? h("span", { title: "An estimate: too many messages to count" }, `≈ ${format.number(msgBacklog)}`)
         : format.number(msgBacklog),
   },
   lag: { label: "Lag", sort: "lag", numeric: true, value: (row) => row.lagMs, cell: lagLabel },

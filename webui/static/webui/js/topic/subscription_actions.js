@@ -81,10 +81,10 @@ export function openCreateSubscription(exists) {
         },
       },
       {
-        name: "keyShared",
-        label: "Key-shared",
+        name: "exclusive",
+        label: "Exclusive",
         type: "checkbox",
-        help: "Let several consumers share a segment by key.",
+        help: "Give each segment to one consumer, while the others stand by. Otherwise, consumers share segments by key.",
         when: ({ type }) => type === "STREAM",
       },
       {
@@ -112,19 +112,19 @@ export function openCreateSubscription(exists) {
           : "The roles that can use it, besides you and the administrators.",
       },
     ],
-    request: ({ name, type, keyShared, replicated, start, timestamp, roles }) => ({
+    request: ({ name, type, exclusive, replicated, start, timestamp, roles }) => ({
       method: "PUT",
       path: topic.path("subscriptions", name),
       query: {
         type,
-        keyShared,
+        exclusive,
         replicated,
         timestamp,
         initialPosition: timestamp ? null : start,
         role: roles,
       },
     }),
-    cli: ({ name, type, keyShared, replicated, start, timestamp, roles }) =>
+    cli: ({ name, type, exclusive, replicated, start, timestamp, roles }) =>
       command(
         "create",
         name,
@@ -132,7 +132,7 @@ export function openCreateSubscription(exists) {
         type,
         "--from",
         timestamp ? isoTime(timestamp) : start,
-        ...(keyShared ? ["--key-shared"] : []),
+        ...(exclusive ? ["--exclusive"] : []),
         ...(replicated ? ["--replicated"] : []),
         ...roles.flatMap((role) => ["--role", role]),
       ),
