@@ -120,7 +120,7 @@ class AssignmentPlan:
 
     def share(self, work: Work, consumers: Sequence[str]) -> None:
         """Divide the first consumer's work among all of them."""
-        shares = divide_work(work, min(len(consumers), self.spare_divisions + 2))
+        shares = divide_work(work, min(len(consumers), self.spare_divisions + len(work)))
         targets = {part: name for share, name in zip(shares, consumers, strict=False) for part in share}
         for key in work:
             parts = sorted(filter(key.contains, targets))
@@ -139,6 +139,7 @@ class AssignmentPlan:
         """Give every readable range an owner, and every consumer a range if possible. Idempotent."""
         readable = self.list_readable() if self.consumers else []
         owners = {key: each.owner for key, each in self.owned.items() if each.owner is not None}
+        known = by_segment(key for key, name in owners.items() if name in self.consumers)
         blocked = self.owned.keys() - self.drained - set(readable or self.list_readable())
         for key in self.owned.keys() - set(readable):
             self.owned[key] = self.owned[key].withdrawn() if key in blocked else self.owned[key].vacated()
@@ -156,6 +157,10 @@ class AssignmentPlan:
         )
         if self.shares_segments and not self.multi_topic and not is_changing:
             self._employ_idle(readable)
+        for key, each in self.owned.items():
+            # An owner that has only just been chosen has nothing to finish.
+            if each.next_owner and not any(old.contains(key) for old in known.get(key.segment_id, ())):
+                self.owned[key] = each.restarted()
 
     def _balance_counts(self, readable: Sequence[KeyRange], owners: Mapping[KeyRange, str]) -> None:
         pending = {key: name for key in readable if (name := self.owned[key].next_owner)}

@@ -7,6 +7,7 @@ from django.db import transaction
 
 from scalable.domain.errors import CursorReset, GenerationSuperseded, PositionInvalid, SubscriptionNotFound
 from scalable.domain.keyspace import FULL_RANGE
+from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.storage.registry import SegmentStorage
 from scalable.storage.types import CumulativeAck, CursorState, NewStore, SegmentKey
 from tests.support.storage import (
@@ -39,8 +40,8 @@ def test_ack_never_moves_cursor_back(storage: SegmentStorage) -> None:
 
 def test_ack_from_another_generation_is_rejected(storage: SegmentStorage) -> None:
     key = filled_store(storage)
-    storage.advance_generations(incarnation=key.incarnation, generations=[(key.segment_id, "s", 2)])
-    storage.advance_generations(incarnation=key.incarnation, generations=[(key.segment_id, "s", 1)])
+    storage.advance_generations(incarnation=key.incarnation, generations=[(KeyRange(key.segment_id), "s", 2)])
+    storage.advance_generations(incarnation=key.incarnation, generations=[(KeyRange(key.segment_id), "s", 1)])
     for generation in (0, 1, 3):
         with pytest.raises(GenerationSuperseded) as caught:
             storage.acknowledge(key, subscription="s", generation=generation, position=5)
@@ -148,7 +149,9 @@ def test_former_owner_cannot_ack_after_concurrent_takeover(storage: SegmentStora
 
     def new_owner() -> int:
         start.wait(20)
-        storage.advance_generations(incarnation=key.incarnation, generations=[(key.segment_id, "s", 1)])
+        storage.advance_generations(
+            incarnation=key.incarnation, generations=[(KeyRange(key.segment_id), "s", 1)]
+        )
         cursor = storage.cursor(key, subscription="s")
         assert cursor is not None
         return cursor.position
@@ -169,9 +172,9 @@ def test_generations_advance_in_bulk_and_never_decrease(storage: SegmentStorage)
     key = new_store(storage, "s", "other")
     storage.advance_generations(
         incarnation=key.incarnation,
-        generations=[(0, "s", 3), (0, "gone", 4), (7, "s", 5), (0, "other", 1)],
+        generations=[(KeyRange(0), "s", 3), (0, "gone", 4), (7, "s", 5), (0, "other", 1)],
     )
-    storage.advance_generations(incarnation=key.incarnation, generations=[(0, "s", 2)])
+    storage.advance_generations(incarnation=key.incarnation, generations=[(KeyRange(0), "s", 2)])
     storage.advance_generations(incarnation=key.incarnation, generations=[])
     assert {each.subscription: each.generation for each in storage.cursors(key)} == {"s": 3, "other": 1}
 
@@ -179,7 +182,7 @@ def test_generations_advance_in_bulk_and_never_decrease(storage: SegmentStorage)
 def test_grouped_acks_skip_locked_and_rejected_cursors(storage: SegmentStorage) -> None:
     key = new_store(storage, "locked", "fenced", "free")
     append_batches(storage, key, [batch(0, 3)], producer="p")
-    storage.advance_generations(incarnation=key.incarnation, generations=[(0, "fenced", 1)])
+    storage.advance_generations(incarnation=key.incarnation, generations=[(KeyRange(0), "fenced", 1)])
     acks = [CumulativeAck(0, cursor, 0, 2) for cursor in ("locked", "fenced", "missing", "free")]
     with transaction.atomic():
         storage.seek(key, subscription="locked", position=0)

@@ -14,6 +14,7 @@ import pytest
 from django.db import connections, transaction
 
 from scalable.domain.keyspace import FULL_RANGE
+from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.metadata.schema import SQL_FILES
 from scalable.services import transactions
 from scalable.storage.postgres.appends import APPEND, group_parameters, validate_batches
@@ -254,7 +255,9 @@ def test_appends_and_acks_update_no_rows(storage: SegmentStorage) -> None:
     for _ in range(20):
         load.step()
     assert _versions(load) == before
-    storage.advance_generations(incarnation=load.key.incarnation, generations=[(load.key.segment_id, "s", 1)])
+    storage.advance_generations(
+        incarnation=load.key.incarnation, generations=[(KeyRange(load.key.segment_id), "s", 1)]
+    )
     assert _versions(load) != before
 
 

@@ -15,6 +15,7 @@ from scalable.domain.errors import (
     SubscriptionNotFound,
 )
 from scalable.domain.keyspace import FULL_RANGE
+from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.storage.registry import SegmentStorage
 from scalable.storage.types import ClaimResult, SegmentKey
 from scalable.wire.records.batch import decode_batch
@@ -172,7 +173,7 @@ def test_delayed_batch_does_not_block_later_batches(storage: SegmentStorage) -> 
 
 def test_stale_or_invalid_range_ack_changes_nothing(storage: SegmentStorage) -> None:
     key = filled_store(storage)
-    storage.advance_generations(incarnation=key.incarnation, generations=[(key.segment_id, "s", 2)])
+    storage.advance_generations(incarnation=key.incarnation, generations=[(KeyRange(key.segment_id), "s", 2)])
     with pytest.raises(GenerationSuperseded):
         storage.acknowledge_ranges(key, subscription="s", generation=1, ranges=[(0, 1)])
     for invalid in ((5, 5), (6, 5), (-1, 2), (29, 31)):
@@ -263,12 +264,12 @@ def test_backlogs_include_every_cursor(storage: SegmentStorage) -> None:
     storage.acknowledge(key, subscription="other", generation=0, position=4)
     storage.acknowledge_ranges(key, subscription="s", generation=None, ranges=[(1, 3)])
     found = {
-        entry.cursor: (entry.position, entry.acknowledged, entry.backlog)
+        entry.subscription: (entry.position, entry.acknowledged, entry.backlog)
         for entry in storage.backlogs(incarnation=key.incarnation)
     }
     assert found == {"other": (4, 0, 6), "s": (0, 2, 8), "s/8000-ffff": (0, 0, 10)}
     own = storage.backlogs(incarnation=key.incarnation, subscription="s")
-    assert [(entry.segment_id, entry.cursor) for entry in own] == [(0, "s"), (0, "s/8000-ffff")]
+    assert [(entry.segment_id, entry.subscription) for entry in own] == [(0, "s"), (0, "s/8000-ffff")]
     assert storage.backlogs(incarnation=fresh_key().incarnation) == []
 
 
@@ -281,17 +282,17 @@ def test_usage_reports_backlog_bytes_and_claims(storage: SegmentStorage) -> None
     storage.acknowledge(key, subscription="s/8000-ffff", generation=0, position=30)
     claim(storage, key, messages=7)
     claim(storage, key, messages=5, session="y", lease=-HOUR)  # Already expired.
-    found = {each.cursor: each[2:6] for each in storage.usage(incarnation=key.incarnation)}
+    found = {each.subscription: each[2:6] for each in storage.usage(incarnation=key.incarnation)}
     assert found == {
         "s": (10, sum(sizes[1:]), 7, 12),
         "other": (10, sum(sizes[1:]), 0, 0),
         "s/8000-ffff": (20, sizes[2], 0, 0),
     }
     own = storage.usage(incarnation=key.incarnation, subscription="s")
-    assert [(each.segment_id, each.cursor) for each in own] == [(0, "s"), (0, "s/8000-ffff")]
+    assert [(each.segment_id, each.subscription) for each in own] == [(0, "s"), (0, "s/8000-ffff")]
     assert storage.sizes(incarnation=key.incarnation) == {0: sum(sizes)}
     storage.trim(key, before_offset=10, max_batches=10)
-    (kept,) = {each[2:4] for each in storage.usage(incarnation=key.incarnation) if each.cursor == "s"}
+    (kept,) = {each[2:4] for each in storage.usage(incarnation=key.incarnation) if each.subscription == "s"}
     assert kept == (10, sum(sizes[1:]))
     assert storage.sizes(incarnation=key.incarnation) == {0: sum(sizes[1:])}
 

@@ -9,6 +9,7 @@ from django.db import connections, transaction
 
 from scalable.domain.errors import GenerationSuperseded, SegmentTerminated
 from scalable.domain.keyspace import FULL_RANGE
+from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.storage.registry import SegmentStorage
 from scalable.storage.types import NewStore, ReadResult, SegmentKey
 from tests.support.locks import wait_for_lock_waiters
@@ -100,7 +101,9 @@ def test_ack_blocked_by_takeover_is_rejected(storage: SegmentStorage) -> None:
 
     def new_owner() -> None:
         with transaction.atomic():
-            storage.advance_generations(incarnation=key.incarnation, generations=[(key.segment_id, "s", 1)])
+            storage.advance_generations(
+                incarnation=key.incarnation, generations=[(KeyRange(key.segment_id), "s", 1)]
+            )
             owned.set()
             wait_for_lock_waiters("default")
 

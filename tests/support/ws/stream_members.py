@@ -29,6 +29,10 @@ class Member:
         """The generations of the segments that it owns."""
         return {segment.segment_id: segment.generation for segment in self.assignment.segments}
 
+    @property
+    def releasing(self) -> list[int]:
+        return [segment.segment_id for segment in self.assignment.segments if segment.releasing]
+
     async def next_assignment(self) -> Assignment:
         """Receive an assignment and assert that it is newer."""
         newer = await self.peer.expect(Assignment)
@@ -39,7 +43,7 @@ class Member:
 
     async def until_owned(self, *segment_ids: int) -> None:
         """Wait until the consumer owns exactly these segments and is releasing none."""
-        while set(self.owned) != set(segment_ids) or self.assignment.releasing:
+        while set(self.owned) != set(segment_ids) or self.releasing:
             await self.next_assignment()
 
 
@@ -55,7 +59,7 @@ async def member(
     """Open a controller session and register a consumer."""
     async with socket(node, CONTROL, consumer=name, session_id=session_id) as peer:
         await peer.expect(Welcome)
-        await peer.send(register or Register())
+        await peer.send(register or Register(exclusive=True))
         yield Member(peer, await peer.expect(Assignment))
 
 

@@ -43,7 +43,8 @@ def topic(processes: ProcessFactory) -> TopicRecord:
 
 async def share(a: Member, b: Member) -> None:
     """Hand half of the segments over from `a` to `b`."""
-    releasing = [segment_id for segment_id, _ in (await a.next_assignment()).releasing]
+    await a.next_assignment()
+    releasing = a.releasing
     for segment_id in releasing:
         released = Released(segment_id=segment_id, generation=a.owned[segment_id])
         await a.peer.send(released)
@@ -88,7 +89,8 @@ async def test_only_affected_consumers_receive_assignment(
     async with member(node, "a") as a, member(node, "b") as b:
         await share(a, b)
         async with member(node, "c") as c:
-            (segment_id, _) = (await b.next_assignment()).releasing[0]
+            await b.next_assignment()
+            segment_id = b.releasing[0]
             await b.peer.send(Released(segment_id=segment_id, generation=b.owned[segment_id]))
             await c.until_owned(segment_id)
             await b.until_owned(*(set(b.owned) - {segment_id}))

@@ -31,19 +31,19 @@ class Endpoint(NamedTuple):
 
     socket: str
     kind: SubscriptionType
-    key_shared: bool = False
+    exclusive: bool = False
     at_checkpoint: bool = False
 
     def register(self, topic: TopicRecord) -> Register:
         if self.kind is not CHECKPOINT:
-            return Register(key_shared=self.key_shared)
+            return Register(exclusive=self.exclusive)
         body = CheckpointBody(incarnation=topic.incarnation, positions={"0": 0})
         return Register(kind="CHECKPOINT", checkpoint=body if self.at_checkpoint else None)
 
 
 ENDPOINTS = {
     "stream-controller": Endpoint("controller", STREAM),
-    "shared-controller": Endpoint("controller", STREAM, key_shared=True),
+    "exclusive-controller": Endpoint("controller", STREAM, exclusive=True),
     "group-controller": Endpoint("controller", CHECKPOINT),
     "group-at-checkpoint": Endpoint("controller", CHECKPOINT, at_checkpoint=True),
     "stream-consume": Endpoint("consume", STREAM),
@@ -58,7 +58,7 @@ def create(topic: TopicRecord, name: str, kind: SubscriptionType) -> Subscriptio
         name=topic.name,
         subscription=name,
         kind=kind,
-        key_shared=ENDPOINTS[name].key_shared and kind is STREAM,
+        exclusive=ENDPOINTS[name].exclusive and kind is STREAM,
     )
 
 

@@ -1,12 +1,11 @@
-"""Assignments under batched changes, seeks, key sharing and failover."""
+"""Assignments under batched changes, seeks and failover."""
 
-from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from django.db import connections, transaction
 
-from scalable.domain.errors import GenerationSuperseded, KeySharingMismatch, SegmentNotOwned
+from scalable.domain.errors import GenerationSuperseded, SegmentNotOwned
 from scalable.domain.operations import OperationKind
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.key_ranges import KeyRange
@@ -23,8 +22,6 @@ from tests.support.services.consumer_group import Group
 from tests.support.topology import append, append_everywhere, drive, make_topic, request
 
 pytestmark = pytest.mark.django_db
-
-FOUR_BUCKETS = [(0x0000, 0x3FFF), (0x4000, 0x7FFF), (0x8000, 0xBFFF), (0xC000, 0xFFFF)]
 
 
 def split(topic: TopicRecord) -> None:
@@ -75,12 +72,12 @@ def test_batched_releases_are_validated_individually() -> None:
         leader=group.leader,
         subscription_id=group.subscription_id,
         releases=[
-            Release("a", first, held[first]),
-            Release("a", first, held[first]),
-            Release("b", second, held[second]),
-            Release("a", 99, 1),
-            Release("a", second, held[second] - 1),
-            Release("a", second, held[second]),
+            Release("a", KeyRange(first), held[first]),
+            Release("a", KeyRange(first), held[first]),
+            Release("b", KeyRange(second), held[second]),
+            Release("a", KeyRange(99), 1),
+            Release("a", KeyRange(second), held[second] - 1),
+            Release("a", KeyRange(second), held[second]),
         ],
     )
     assert [type(error) for error in errors] == [
@@ -112,7 +109,7 @@ def test_reading_assignments_does_not_wait_for_writers() -> None:
         controller.require_leader(group.leader)
         group.join("b")
         seen = pool.submit(view).result(timeout=60)
-    assert (len(seen.segments), seen.releasing) == (2, ())
+    assert [each.releasing for each in seen.segments] == [False, False]
     assert group.view("a").generation == seen.generation + 1
 
 
@@ -190,90 +187,6 @@ def test_handover_survives_a_seek() -> None:
     assert set(group.owned("b")) == {moving}
 
 
-# Key sharing.
-
-
-def test_buckets_are_spread_over_consumers() -> None:
-    group = Group(make_topic(segments=1), key_shared=True)
-    group.join("c1")
-    alone = group.view("c1")
-    assert {owned.bucket for owned in alone.segments} == {0, 1, 2, 3}
-    assert alone.shared == {}
-    group.join("c2")
-    group.release_all("c1")
-    for name in ("c1", "c2"):
-        view = group.view(name)
-        assert len(view.segments) == 2
-        assert [(span.start, span.end) for span in view.shared[0]] == FOUR_BUCKETS
-    group.join("c3", "c4", "c5")
-    group.release_all("c1")
-    group.release_all("c2")
-    assert sorted(len(group.view(f"c{number}").segments) for number in range(1, 6)) == [0, 1, 1, 1, 1]
-
-
-def test_buckets_are_handed_over_independently() -> None:
-    group = Group(make_topic(segments=1), key_shared=True)
-    group.join("a")
-    before = group.units("a")
-    group.join("b")
-    first, second = group.view("a").releasing
-    group.release("a", first.segment_id, bucket=first.bucket)
-    assert group.units("b") == {first: before[first] + 1}
-    assert group.view("a").releasing == (second,)
-    with pytest.raises(GenerationSuperseded):
-        group.acknowledge(0, 0, bucket=first.bucket, generation=before[first])
-    group.acknowledge(0, 0, bucket=second.bucket, generation=before[second])
-    with pytest.raises(SegmentNotOwned):
-        group.release("b", 0, bucket=second.bucket)
-
-
-def test_segment_is_drained_when_all_buckets_are() -> None:
-    topic = make_topic(segments=1)
-    group = Group(topic, key_shared=True)
-    group.join("a", "b")
-    group.release_all("a")
-    append(topic, 0, "only")
-    split(topic)
-    for bucket in range(4):
-        assert set(group.owners()) == {0}
-        group.drain(0, bucket=bucket)
-    assert Counter(group.bucket_owners().values()) == {"a": 2, "b": 2}
-    assert set(group.owners()) == {1, 2}
-
-
-def test_child_bucket_stays_with_parent_bucket_owner() -> None:
-    topic = make_topic(segments=1)
-    group = Group(topic, key_shared=True)
-    group.join("a", "b")
-    group.release_all("a")
-    owners = group.bucket_owners()
-    drive(request(OperationKind.REBUCKET, topic))
-    after = group.bucket_owners()
-    assert {key.segment_id for key in after} == {1}
-    kept = sum(after[key] == owners[KeyRange(0, key.bucket // 2)] for key in after)
-    assert kept == len(after) == 8
-
-
-def test_seek_fences_every_bucket() -> None:
-    topic = make_topic(segments=1)
-    group = Group(topic, key_shared=True)
-    group.join("a", "b")
-    group.release_all("a")
-    append(topic, 0, "only")
-    before = {**group.units("a"), **group.units("b")}
-    group.seek({0: 0})
-    assert {**group.units("a"), **group.units("b")} == {key: old + 1 for key, old in before.items()}
-
-
-@pytest.mark.parametrize("key_shared", [True, False])
-def test_key_sharing_cannot_change(key_shared: bool) -> None:
-    topic = make_topic(segments=1)
-    Group(topic, key_shared=key_shared).join("a")
-    with pytest.raises(KeySharingMismatch) as caught:
-        controller.find_or_create(name=topic.name, subscription="s", key_shared=not key_shared)
-    assert caught.value.key_shared is key_shared
-
-
 # Statistics.
 
 
@@ -322,7 +235,6 @@ def test_stats_omit_a_dead_leader() -> None:
     assert seen.leader_url is None
     (moving,) = [unit for unit in seen.units if unit.next_owner]
     assert (moving.owner, moving.next_owner, seen.is_standby("b")) == ("a", "b", False)
-    assert moving.release_deadline_ms is not None
 
 
 # Without a leader.

@@ -4,16 +4,14 @@ from collections import Counter
 from random import Random
 
 import pytest
-from pytest_django import Settings
 
 from scalable.domain.errors import GenerationSuperseded, SegmentNotOwned
 from scalable.domain.operations import Outcome
-from scalable.domain.subscriptions.assignment import assignable, assignment_units
 from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.metadata import subscriptions
 from scalable.models import Assignment
 from scalable.services.operations import requests as operation_requests
-from scalable.services.subscriptions import reconcile
+from scalable.services.subscriptions.reconcile import build_plan
 from tests.support.services.consumer_group import Group
 from tests.support.topology import ACTOR, append_everywhere, drive, make_topic, read_layout
 
@@ -25,16 +23,15 @@ STEPS = 60
 class Simulation:
     """Applies random joins, leaves, releases, drains, seeks and layout changes to a subscription."""
 
-    def __init__(self, seed: int, settings: Settings) -> None:
-        self.random, self.settings = Random(seed), settings
-        self.key_shared = seed % 2 == 1
+    def __init__(self, seed: int) -> None:
+        self.random = Random(seed)
+        self.exclusive = seed % 2 == 1
         self.topic = make_topic(segments=2)
-        self.group = Group(self.topic, key_shared=self.key_shared)
+        self.group = Group(self.topic, exclusive=self.exclusive)
         self.former: dict[KeyRange, int] = {}
         self.done: Counter[str] = Counter()
 
     def step(self, number: int) -> None:
-        self.settings.SCALABLE_HANDOVER_SECONDS = self.random.choice([0, 100])
         act = (self.join, self.leave, self.release, self.change_layout, self.drain, self.seek)[number % 6]
         act()
         self.done[act.__name__] += 1
@@ -49,7 +46,6 @@ class Simulation:
 
     def release(self) -> None:
         self.group.release_all(self.random.choice(NAMES))
-        reconcile.force_releases()
 
     def change_layout(self) -> None:
         append_everywhere(self.topic, "more")
@@ -65,8 +61,8 @@ class Simulation:
         assert drive(operation).outcome is Outcome.SUCCEEDED
 
     def drain(self) -> None:
-        for key in self.group.bucket_owners():
-            self.group.drain(key.segment_id, bucket=key.bucket)
+        for key in self.group.range_owners():
+            self.group.drain(key.segment_id, hashes=key.hashes)
 
     def seek(self) -> None:
         if self.random.random() < 0.4:
@@ -76,10 +72,10 @@ class Simulation:
     def check(self) -> None:
         subscription_id = self.group.subscription_id
         layout, known = read_layout(self.topic), subscriptions.ownerships(subscription_id)
-        keys = assignment_units(layout, assignable(layout, known.drained), key_shared=self.key_shared)
-        consumers, owners = subscriptions.consumers(subscription_id), self.group.bucket_owners()
+        keys = build_plan(self.group.subscription, layout, known, ()).list_readable()
+        consumers, owners = subscriptions.consumers(subscription_id), self.group.range_owners()
         assert set(owners) == (set(keys) if consumers else set())
-        if consumers:
+        if consumers and self.exclusive:
             goal = Counter(known.owned[key].next_owner or owners[key] for key in keys)
             assert max(goal[name] for name in consumers) - min(goal[name] for name in consumers) <= 1
         assert sum(len(self.group.view(name).segments) for name in NAMES) == len(owners)
@@ -92,16 +88,16 @@ class Simulation:
             assert before <= owned.generation
             if before < owned.generation:
                 with pytest.raises((GenerationSuperseded, SegmentNotOwned)):
-                    self.group.acknowledge(key.segment_id, 0, generation=before, bucket=key.bucket)
+                    self.group.acknowledge(key.segment_id, 0, generation=before, hashes=key.hashes)
             if owned.owner is not None:
-                self.group.acknowledge(key.segment_id, 0, generation=owned.generation, bucket=key.bucket)
+                self.group.acknowledge(key.segment_id, 0, generation=owned.generation, hashes=key.hashes)
             self.former[key] = owned.generation
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
-def test_random_steps_keep_one_owner_per_segment(seed: int, settings: Settings) -> None:
-    simulation = Simulation(seed, settings)
+def test_random_steps_keep_one_owner_per_segment(seed: int) -> None:
+    simulation = Simulation(seed)
     for number in range(STEPS):
         simulation.step(number)
     assert set(simulation.done.values()) == {STEPS // 6}

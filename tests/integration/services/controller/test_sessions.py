@@ -3,7 +3,6 @@
 import random
 
 import pytest
-from pytest_django import Settings
 
 from scalable.domain.errors import (
     GenerationSuperseded,
@@ -179,21 +178,9 @@ def test_release_completes_a_handover() -> None:
     assert group.owned("a") == before
     group.release("a", moving)
     assert group.owned("b") == {moving: before[moving] + 1}
-    assert group.view("a").releasing == ()
+    assert group.releasing("a") == []
     with pytest.raises(GenerationSuperseded):
         group.acknowledge(moving, 0, generation=before[moving])
-
-
-def test_handover_is_forced_at_the_deadline(settings: Settings) -> None:
-    settings.SCALABLE_HANDOVER_SECONDS = 0
-    group = Group(make_topic(segments=2))
-    group.join("a", "b")
-    (moving,) = group.releasing("a")
-    old_generation = group.owned("a")[moving]
-    reconcile.force_releases()
-    assert group.owned("b") == {moving: old_generation + 1}
-    with pytest.raises(GenerationSuperseded):
-        group.release("a", moving, generation=old_generation)
 
 
 def test_abandoned_handover_leaves_one_owner() -> None:
@@ -202,7 +189,7 @@ def test_abandoned_handover_leaves_one_owner() -> None:
     before = group.owned("a")
     group.join("b")
     group.leave("b")
-    assert (group.owned("a"), group.view("a").releasing) == (before, ())
+    assert (group.owned("a"), group.releasing("a")) == (before, [])
     group.join("c")
     (moving,) = group.releasing("a")
     group.release("a", moving)
@@ -249,17 +236,16 @@ def test_two_different_assignments_never_share_a_version() -> None:
         act_at_random(group)
         for consumer in "abc":
             view = group.view(consumer)
-            content = (frozenset(group.owned(consumer).items()), view.releasing)
+            content = (frozenset(group.owned(consumer).items()), group.releasing(consumer))
             assert seen.setdefault((consumer, view.generation, view.epoch), content) == content
 
 
-def test_joins_leaves_releases_and_splits_leave_one_owner_each(settings: Settings) -> None:
+def test_joins_leaves_releases_and_splits_leave_one_owner_each() -> None:
     random.seed(11)
     topic = make_topic(segments=2)
     group = Group(topic)
     group.join("a")
     for step in range(24):
-        settings.SCALABLE_HANDOVER_SECONDS = random.choice([0, 100])
         act_at_random(group)
         if step % 10 == 5:
             append_everywhere(topic, f"step {step}")
@@ -282,7 +268,6 @@ def act_at_random(group: Group) -> None:
         case 4:
             for segment_id in group.owners():
                 group.drain(segment_id)
-            reconcile.force_releases()
             reconcile.sweep()
 
 

@@ -18,8 +18,8 @@ from tests.support.topology import append, drive, make_topic, read_layout, reque
 pytestmark = pytest.mark.django_db
 
 
-def subscribe(leader: Leader, name: str, *consumers: str, key_shared: bool = False) -> int:
-    found = controller.find_or_create(name=leader.topic, subscription=name, key_shared=key_shared)
+def subscribe(leader: Leader, name: str, *consumers: str, exclusive: bool = True) -> int:
+    found = controller.find_or_create(name=leader.topic, subscription=name, exclusive=exclusive)
     controller.register_consumers(
         leader=leader,
         subscription_id=found.subscription_id,
@@ -41,7 +41,7 @@ def test_result_is_independent_of_batch_size(monkeypatch: pytest.MonkeyPatch, ba
     append(topic, 0, "unread by one")
     behind = subscribe(leader, "behind", "a")
     done = {name: subscribe(leader, name, *name) for name in ("b", "cd", "e")}
-    shared = subscribe(leader, "shared", "f", key_shared=True)
+    shared = subscribe(leader, "shared", "f", exclusive=False)
     empty = subscribe(leader, "nobody")
     subscriptions.create_subscription(name=topic.name, subscription="queue", kind=SubscriptionType.QUEUE)
     for name in ("b", "cd", "e", "shared", "nobody"):

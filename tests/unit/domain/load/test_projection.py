@@ -43,10 +43,8 @@ def test_child_kept_by_parent_owner_is_not_a_reassignment() -> None:
     layout = Layout.initial(1, 0)
     after = layout.apply(layout.plan_split(0), 1)
     owners = {KeyRange(0): "a"}
-    alone = predict_reassignments(after, drained={0}, owners=owners, consumers=["a"], key_shared=False)
+    alone = predict_reassignments(after, drained={0}, owners=owners, consumers=["a"])
     assert alone == ()
-    (moved,) = predict_reassignments(
-        after, drained={0}, owners=owners, consumers=["a", "b"], key_shared=False
-    )
+    (moved,) = predict_reassignments(after, drained={0}, owners=owners, consumers=["a", "b"])
     assert (moved.before, moved.after) == ("a", "b")
-    assert predict_reassignments(after, drained={0}, owners={}, consumers=[], key_shared=False) == ()
+    assert predict_reassignments(after, drained={0}, owners={}, consumers=[]) == ()

@@ -13,7 +13,6 @@ from scalable.domain.errors import SegmentNotFound
 from scalable.domain.subscriptions.assignment import (
     assign,
     assignable,
-    assignment_units,
     parent_owners,
     waits_for,
 )
@@ -217,7 +216,7 @@ def test_children_stay_with_parent_owner() -> None:
     layout = split(initial(2), 1)
     before = {0: "a", 1: "b"}
     open_ids = assignable(layout, [1])
-    keys = assignment_units(layout, open_ids, key_shared=False)
+    keys = list(map(KeyRange, open_ids))
     held = {KeyRange(segment_id): name for segment_id, name in before.items()}
     preferred = parent_owners(layout, keys, held)
     assert preferred == {KeyRange(2): "b", KeyRange(3): "b"}

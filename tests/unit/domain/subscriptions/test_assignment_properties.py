@@ -8,17 +8,15 @@ import pytest
 
 from scalable.domain.subscriptions.assignment import (
     Ownership,
-    assignable,
-    assignment_units,
     parent_owners,
-    rebalance,
 )
-from scalable.domain.subscriptions.key_ranges import KeyRange
+from scalable.domain.subscriptions.balance import AssignmentPlan
+from scalable.domain.subscriptions.key_ranges import KeyRange, count_spare_divisions, find_readable
 from scalable.domain.topics import Layout
 from tests.support.layouts import random_merge, random_split
 from tests.unit.domain.subscriptions.oracle import fewest_moves
 
-HAND_OVER_MS = 10_000
+WAIT_MS = 10_000
 GRACE_MS = 60_000
 Ownerships = dict[KeyRange, Ownership]
 
@@ -31,10 +29,10 @@ class SubscriptionModel:
 
     def __init__(self, seed: int) -> None:
         self.random = Random(seed)
-        self.key_shared = seed % 2 == 1
+        self.shares_segments = seed % 2 == 1
         self.now_ms = 0
         self.layout = Layout.initial(3, 0, bucket_budget=8)
-        self.drained: set[int] = set()
+        self.drained: set[KeyRange] = set()
         self.consumers: list[str] = []
         self.disconnected_at_ms: dict[str, int] = {}
         self.joined = 0
@@ -43,7 +41,7 @@ class SubscriptionModel:
         self.done: Counter[str] = Counter()
 
     def step(self) -> None:
-        self.now_ms += self.random.randint(0, HAND_OVER_MS // 3)
+        self.now_ms += self.random.randint(0, WAIT_MS // 3)
         self.random.choice(
             [
                 self.join,
@@ -59,6 +57,7 @@ class SubscriptionModel:
                 self.drain,
                 self.drain,
                 self.seek,
+                self.isolate,
                 self.prune,
                 self.wait,
             ]
@@ -102,7 +101,7 @@ class SubscriptionModel:
         self.disconnected_at_ms.pop(name, None)
 
     def wait(self) -> None:
-        self.now_ms += HAND_OVER_MS
+        self.now_ms += WAIT_MS
 
     def release(self) -> None:
         releasing = sorted(key for key, state in self.ownerships.items() if state.in_hand_over)
@@ -110,10 +109,7 @@ class SubscriptionModel:
             key = self.random.choice(releasing)
             state = self.ownerships[key]
             assert state.owner is not None
-            after = state.released(
-                segment_id=key.segment_id, consumer=state.owner, generation=state.generation
-            )
-            self.write(key, after)
+            self.write(key, state.restarted())
             self.done["release"] += 1
 
     # Segments.
@@ -136,19 +132,26 @@ class SubscriptionModel:
             self.done[plan.kind.value] += 1
 
     def prune(self) -> None:
-        oldest = [key for key in sorted(self.drained) if key in self.layout.segments and self.is_oldest(key)]
+        oldest = sorted(
+            filter(
+                self.is_oldest,
+                {key.segment_id for key in self.drained}
+                - {key.segment_id for key in self.ownerships.keys() - self.drained},
+            )
+        )
         if oldest:
             self.layout = self.layout.prune(oldest[0])
             self.ownerships = {
                 key: state for key, state in self.ownerships.items() if key.segment_id != oldest[0]
             }
+            self.drained &= self.ownerships.keys()
             self.done["prune"] += 1
 
     def is_oldest(self, segment_id: int) -> bool:
         return not self.layout.segments[segment_id].parent_ids
 
     def drain(self) -> None:
-        sealed = [key for key in assignable(self.layout, self.drained) if not self.layout.get(key).is_active]
+        sealed = [key for key in self.keys() if not self.layout.get(key.segment_id).is_active]
         if sealed:
             self.drained.add(self.random.choice(sealed))
             self.done["drain"] += 1
@@ -158,7 +161,7 @@ class SubscriptionModel:
         if self.random.random() < 0.5:
             return
         moved = set(self.random.sample(sorted(self.layout.segments), min(3, len(self.layout.segments))))
-        self.drained -= moved
+        self.drained = {key for key in self.drained if key.segment_id not in moved}
         for key, state in list(self.ownerships.items()):
             if key.segment_id in moved:
                 self.write(key, state.after_seek())
@@ -167,32 +170,41 @@ class SubscriptionModel:
 
     # Assignment.
 
-    def keys(self) -> tuple[KeyRange, ...]:
-        return assignment_units(
-            self.layout, assignable(self.layout, self.drained), key_shared=self.key_shared
-        )
+    def keys(self) -> list[KeyRange]:
+        return find_readable(self.layout, self.ownerships.keys() - self.drained)
 
     def reconcile(self) -> None:
-        before, keys = dict(self.ownerships), self.keys()
+        for segment_id in self.layout.segments.keys() - {key.segment_id for key in self.ownerships}:
+            self.ownerships[KeyRange(segment_id)] = Ownership()
+        after = self.rebalanced()
+        divided = self.ownerships.keys() - after.keys()
+        self.ownerships = before = {
+            key: self.ownerships[next((each for each in divided if each.contains(key)), key)] for key in after
+        }
         held = {key: state.owner for key, state in before.items() if state.owner is not None}
-        preferred = parent_owners(self.layout, keys, held, key_shared=self.key_shared)
-        after = self.rebalanced(keys, preferred)
-        self.check(before, after, keys, preferred)
+        self.check(before, after, self.keys(), parent_owners(self.layout, self.keys(), held))
         for key, state in after.items():
             self.write(key, state)
-        assert self.rebalanced(keys, preferred) == self.ownerships
+        assert self.rebalanced() == self.ownerships
 
-    def rebalanced(self, keys: Sequence[KeyRange], preferred: Mapping[KeyRange, str]) -> Ownerships:
-        blocked = {key for key in self.ownerships if key.segment_id not in self.drained} - set(keys)
-        return rebalance(
-            self.ownerships,
-            keys,
-            self.consumers,
-            blocked=blocked,
-            preferred=preferred,
-            now_ms=self.now_ms,
-            hand_over_ms=HAND_OVER_MS,
+    def rebalanced(self) -> Ownerships:
+        plan = AssignmentPlan(
+            layout=self.layout,
+            consumers=frozenset(self.consumers),
+            owned=dict(self.ownerships),
+            drained=self.drained,
+            shares_segments=self.shares_segments,
+            multi_topic=False,
+            spare_divisions=count_spare_divisions(self.ownerships),
         )
+        plan.rebalance()
+        return plan.owned
+
+    def isolate(self) -> None:
+        if self.shares_segments and self.keys():
+            key = self.random.choice(self.keys())
+            parts = key.isolate([self.random.randint(*key.hashes)])
+            self.ownerships |= dict.fromkeys(parts, self.ownerships.pop(key))
 
     def write(self, key: KeyRange, state: Ownership) -> None:
         """Record an ownership, asserting that generations never decrease and each has one owner."""
@@ -211,15 +223,20 @@ class SubscriptionModel:
         keys: Sequence[KeyRange],
         preferred: Mapping[KeyRange, str],
     ) -> None:
-        due = {key: self.when_due(state) for key, state in before.items()}
         held = {
-            key: state.owner for key, state in due.items() if state.owner in self.consumers and state.owner
+            key: state.owner for key, state in before.items() if state.owner in self.consumers and state.owner
         }
         self.check_closed(before, after, keys)
         for key in set(keys) & set(held):
-            overdue = (before[key].release_deadline_ms or self.now_ms + 1) <= self.now_ms
-            assert after[key].owner == held[key] or overdue, "a live owner lost a segment early"
-        if self.consumers:
+            assert after[key].owner == held[key], "a live owner lost a segment early"
+        for key in keys:
+            ancestors = self.layout.ancestors(key.segment_id)
+            assert not any(
+                each.segment_id in ancestors and KeyRange(each.segment_id, key.hashes).overlaps(each)
+                for each in after.keys() - self.drained
+            )
+            assert after[key].owner in (self.consumers or [None])
+        if self.consumers and not self.shares_segments:
             goal = {key: after[key].next_owner or after[key].owner or "" for key in keys}
             self.check_balance(held, goal)
             self.check_preferences(held, goal, preferred)
@@ -234,7 +251,7 @@ class SubscriptionModel:
         for key, state in after.items():
             if key not in keys or not self.consumers:
                 assert state.owner is None
-            if key not in keys and key.segment_id not in self.drained and before[key].owner is not None:
+            if key not in keys and key not in self.drained and before[key].owner is not None:
                 assert state.generation > before[key].generation
 
     def check_balance(self, held: Mapping[KeyRange, str], goal: Mapping[KeyRange, str]) -> None:
@@ -263,11 +280,8 @@ class SubscriptionModel:
             if owner in denied and key not in held and key not in in_transfer:
                 assert preferred.get(key) == owner
 
-    def when_due(self, state: Ownership) -> Ownership:
-        return state.past_deadline(self.now_ms) if state.next_owner in self.consumers else state
 
-
-STEPS = {"join", "leave", "drop", "reconnect", "expire", "release", "drain", "seek", "prune", "no history"}
+STEPS = {"join", "leave", "drop", "reconnect", "expire", "release", "drain", "seek", "prune"}
 CHANGES = {"SPLIT", "MERGE", "REBUCKET"}
 
 
@@ -280,4 +294,5 @@ def test_segment_never_has_two_owners(seed: int) -> None:
     for _ in range(500):
         model.step()
     assert set(model.done) >= STEPS | CHANGES
+    assert model.shares_segments or model.done["no history"]
     assert max(state.generation for state in model.ownerships.values()) > 3

@@ -194,7 +194,8 @@ async def test_handover_delivers_no_duplicates(live_node: LiveNode, topic: Topic
         seen = [message_id(await from_a.expect(Delivery)) for _ in range(8)]
         async with member(live_node, "b") as b, reader(live_node, "b") as from_b:
             assert (b.owned, b.assignment.standby) == ({}, False), "a handover is pending"
-            ((moving, _),) = (await a.next_assignment()).releasing
+            await a.next_assignment()
+            (moving,) = a.releasing
             generation = a.owned[moving]
             await from_a.send(Detach(segment_id=moving))
             await from_a.wait_for(Detached)
@@ -212,17 +213,18 @@ async def test_handover_delivers_no_duplicates(live_node: LiveNode, topic: Topic
     assert sorted(seen) == [(segment_id, offset) for segment_id in (0, 1) for offset in range(10)]
 
 
-async def test_handover_timeout_fences_previous_owner(processes: ProcessFactory) -> None:
-    node = processes.node(SCALABLE_HANDOVER_SECONDS="0.5")
-    topic = await run_sync(make_topic, "orders", segments=2)
-    async with member(node, "a") as a, reader(node, "a") as from_a:
+async def test_handover_fences_an_owner_that_stays_attached(live_node: LiveNode, topic: TopicRecord) -> None:
+    async with member(live_node, "a") as a, reader(live_node, "a") as from_a:
         for segment_id in (0, 1):
             await attach(from_a, a, segment_id)
         held = a.owned
-        async with member(node, "b") as b:
-            while not b.owned:  # The handover can time out before `a` hears of it.
-                await b.next_assignment()
-            (moving,) = b.owned
+        async with member(live_node, "b") as b:
+            await a.next_assignment()
+            (moving,) = a.releasing
+            await from_a.send(Ack(segment_id=moving, generation=held[moving], position=0))
+            await from_a.expect(Acked)
+            await a.peer.send(Released(segment_id=moving, generation=held[moving]))
+            await b.until_owned(moving)
             cut_off = await from_a.expect(ErrorFrame)
             assert (cut_off.code, cut_off.segment_id) == ("generation_superseded", moving)
             assert cut_off.generation == held[moving]

@@ -32,7 +32,7 @@ class Socket:
         topic = make_topic("orders", segments=len(SEGMENTS))
         sink = ConsumeSocket()
         self.incarnation, self.reads, self.queue = topic.incarnation, 0, sink.send_queue
-        subscription = SimpleNamespace(incarnation=topic.incarnation, replicated=False, key_shared=False)
+        subscription = SimpleNamespace(incarnation=topic.incarnation, replicated=False)
         ownership: Any = SimpleNamespace(subscription=subscription, verify=self.verify)
         self.dispatcher = module.Dispatcher(
             topic.name, ownership, sink=sink, on_error=lambda _, error: pytest.fail(str(error))

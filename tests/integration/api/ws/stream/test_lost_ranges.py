@@ -1,4 +1,4 @@
-"""Reassigning thousands of entry buckets at once."""
+"""Reassigning thousands of key ranges at once."""
 
 from types import SimpleNamespace
 from typing import Any
@@ -33,8 +33,8 @@ async def test_mass_reassignment_does_not_overflow_send_queue(monkeypatch: pytes
         sink=socket,
         on_error=session._detach_with_error,
     )
-    for bucket in range(MANY):
-        dispatcher.attach(Attach(segment_id=0, bucket=bucket, generation=1, permits=0))
+    for hash16 in range(MANY):
+        dispatcher.attach(Attach(segment_id=0, hashes=(hash16, hash16), generation=1, permits=0))
     dropping = session.spawn(session._drop_lost_segments())
     frames: list[Any] = [await socket.send_queue.take() for _ in range(2 * MANY)]
     await dropping

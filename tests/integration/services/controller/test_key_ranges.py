@@ -1,0 +1,235 @@
+"""Consumers share segments by key range. The leader's balancer runs on a simulated clock."""
+
+from collections import Counter
+from collections.abc import Collection, Iterable
+from itertools import chain, zip_longest
+
+import pytest
+from django.db import IntegrityError, connection, transaction
+
+from scalable.domain.errors import GenerationSuperseded, KeyRangesApart, SubscriptionNotExclusive
+from scalable.domain.keyspace import key_hash, segment_hash
+from scalable.domain.operations import OperationKind
+from scalable.domain.ranges import clip_ranges, subtract_ranges
+from scalable.domain.subscriptions import key_ranges as domain
+from scalable.domain.subscriptions.key_ranges import KeyRange, message_hash
+from scalable.metadata import subscriptions
+from scalable.services.controller import sessions
+from scalable.services.controller.balancer import Balancer
+from scalable.services.messages import streams
+from scalable.services.operations.requests import request_merge
+from scalable.services.subscriptions import key_ranges
+from scalable.storage.registry import get_storage
+from scalable.wire.records.batch import Record, encode_batch
+from tests.support.services.consumer_group import Group
+from tests.support.topology import ACTOR, drive, make_topic, read_layout, request
+
+pytestmark = pytest.mark.django_db
+
+KEYS = [f"k{number}" for number in range(200)]
+RATE = 50
+
+
+class Application(Group):
+    """Consumers that each handle `RATE` messages a second, except those with the key "stuck"."""
+
+    def __init__(self, *consumers: str, segments: int = 1) -> None:
+        super().__init__(make_topic(segments=segments), exclusive=False)
+        self.balancer, self.seconds = Balancer(), 0
+        self.logs: dict[int, list[tuple[str, int]]] = {}
+        self.sent, self.handled = Counter[str](), Counter[str]()
+        self.join(*consumers)
+
+    @property
+    def ranges(self) -> list[KeyRange]:
+        return sorted(subscriptions.ownerships(self.subscription_id).owned)
+
+    def publish(self, keys: Collection[str]) -> None:
+        for segment in read_layout(self.topic).active:
+            routed = [key for key in keys if segment.hash_range.contains(segment_hash(key_hash(key)))]
+            for key in routed:
+                self.logs.setdefault(segment.segment_id, []).append((key, self.sent[key]))
+                self.sent[key] += 1
+            if routed:
+                batch = encode_batch([Record(key, b"") for key in routed], published_at_ms=0)
+                streams.append(
+                    name=self.topic.name,
+                    incarnation=self.topic.incarnation,
+                    segment_id=segment.segment_id,
+                    batches=[batch],
+                    producer=None,
+                )
+
+    def run(self, seconds: int, *, traffic: Collection[str] = (), releasing: bool = True) -> None:
+        for _ in range(seconds):
+            self.seconds += 1
+            self.publish(traffic)
+            consumers = subscriptions.consumers(self.subscription_id)
+            for name in consumers if releasing else ():
+                self.release_all(name)
+            for name in consumers:
+                self.work(self.units(name))
+            self.balancer.run({self.subscription_id: consumers}, now_seconds=self.seconds)
+
+    def work(self, keys: Iterable[KeyRange]) -> None:
+        waiting = {key: self._list_waiting(key) for key in keys}
+        ready = (
+            [(key, at) for at in offsets if self.logs[key.segment_id][at][0] != "stuck"]
+            for key, offsets in waiting.items()
+        )
+        for key, offset in list(filter(None, chain.from_iterable(zip_longest(*ready))))[:RATE]:
+            name, number = self.logs[key.segment_id][offset]
+            assert number == self.handled[name], f"{name} was repeated, skipped or reordered"
+            self.handled[name] += 1
+            waiting[key].remove(offset)
+        for key, offsets in waiting.items():
+            log = self.logs.get(key.segment_id, [])
+            end = next((at for at in offsets if log[at][0] != "stuck"), len(log))
+            passed = subtract_ranges([(0, end)], tuple((at, at + 1) for at in offsets))
+            self.acknowledge(key.segment_id, 0, hashes=key.hashes, ranges=passed)
+
+    def isolate_stuck(self) -> None:
+        hashes = [message_hash("stuck", 0)]
+        key_ranges.isolate(
+            subscription_id=self.subscription_id,
+            consumer="a",
+            segment_id=0,
+            generation=self.generation(0),
+            hashes=hashes,
+        )
+
+    def _list_waiting(self, key: KeyRange) -> list[int]:
+        (cursor,) = get_storage().cursors(self.key(key.segment_id), subscription="s", within=key.hashes)
+        log = self.logs.get(key.segment_id, [])
+        offsets = (at for run in clip_ranges(cursor.unacknowledged, 0, len(log)) for at in range(*run))
+        return [at for at in offsets if key.has_hash(message_hash(log[at][0], at))]
+
+
+def test_each_consumer_of_a_quiet_topic_gets_keys() -> None:
+    group = Application("a", "b", "c", "d")
+    group.release_all("a")
+    assert sorted(group.range_owners().values()) == list("abcd")
+    assert {key.size for key in group.ranges} == {16_384}
+
+
+def test_whole_segments_move_before_any_is_divided() -> None:
+    assert all(key.is_whole for key in Application("a", "b", "c", segments=4).ranges)
+
+
+def test_added_consumers_clear_a_sealed_backlog_in_order() -> None:
+    group = Application("a")
+    group.publish(KEYS * 15)
+    drive(request(OperationKind.SPLIT, group.topic))
+    group.publish(KEYS * 3)
+    group.join(*"bcdefgh")
+    group.run(16)  # One consumer would need 72 seconds, and eight need at least 9.
+    assert group.handled == group.sent
+
+
+def test_hot_key_is_isolated_once_and_delays_no_other() -> None:
+    group = Application("a", "b", "c")
+    group.publish([each for key in KEYS * 2 for each in (key, *["hot"] * 10)])
+    group.run(8)
+    assert set(group.sent - group.handled) == {"hot"}
+    count = len(group.ranges)
+    group.run(15)
+    assert KeyRange(0, (message_hash("hot", 0),) * 2) in group.ranges
+    assert len(group.ranges) <= count
+
+
+def test_stuck_key_blocks_only_itself_in_all_descendants() -> None:
+    group = Application("a")
+    group.publish(["stuck", *KEYS[:40]])
+    drive(request(OperationKind.SPLIT, group.topic))
+    drive(request_merge(name=group.topic.name, segment_ids=[1, 2], actor=ACTOR))
+    group.publish(["stuck", *KEYS[:40]])
+    group.isolate_stuck()
+    group.run(3)
+    assert group.sent - group.handled == {"stuck": 2}
+    assert [key.segment_id for key in group.range_owners() if key.has_hash(message_hash("stuck", 0))] == [0]
+
+
+def test_ranges_rejoin_under_traffic_when_consumers_leave() -> None:
+    group = Application("a", "b", "c")
+    group.run(1, traffic=KEYS[:20])
+    group.leave("b")
+    group.leave("c")
+    group.run(10, traffic=KEYS[:20])
+    assert (group.ranges, group.handled) == ([KeyRange(0)], group.sent)
+
+
+def test_uneven_ranges_become_whole_segments_again() -> None:
+    group = Application("a", "b", segments=2)
+    group.publish([key for key in KEYS if segment_hash(key_hash(key)) < 0x8000] * 6)
+    group.run(9)
+    assert group.handled == group.sent
+    group.seconds += 30
+    group.run(3)
+    assert sorted(group.range_owners().values()) == ["a", "b"]
+
+
+@pytest.mark.parametrize("fails_over", [False, True])
+def test_unfinished_rejoin_is_given_up(fails_over: bool) -> None:
+    group = Application("a")
+    low, high = group.divide(0, [100])
+    group.run(6, releasing=False)
+    group.release("a", 0, hashes=low.hashes)
+    assert group.range_owners() == {high: "a"}
+    if fails_over:
+        group.balancer = Balancer()
+    group.run(2, releasing=False)
+    assert (group.range_owners(), group.releasing("a")) == ({low: "a", high: "a"}, [])
+
+
+def test_making_a_subscription_exclusive_keeps_exactly_the_unacknowledged_messages() -> None:
+    group = Application("a", "b", "c")
+    group.publish(KEYS * 2)
+    group.run(1)
+    with pytest.raises(SubscriptionNotExclusive):
+        sessions.find_or_create(name=group.topic.name, subscription="s", exclusive=True)
+    key_ranges.set_exclusive(name=group.topic.name, subscription="s", exclusive=True)
+    group.run(2)
+    assert (group.ranges, group.handled.total()) == ([KeyRange(0)], pytest.approx(300, abs=30))
+    group.run(3)
+    assert group.handled == group.sent
+
+
+def test_ranges_that_are_too_far_apart_are_not_joined(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(key_ranges, "JOIN_RECORDS", 300)
+    group = Application("a")
+    parts = group.divide(0, [100])
+    for _ in range(3):
+        group.publish(KEYS)
+    group.drain(0, hashes=parts[1].hashes)
+    with pytest.raises(KeyRangesApart):
+        key_ranges.set_exclusive(name=group.topic.name, subscription="s", exclusive=True)
+    assert (group.ranges, group.subscription.exclusive) == (parts, False)
+
+
+def test_acknowledgement_from_before_a_division_covers_only_what_its_sender_still_owns() -> None:
+    group = Application("a")
+    group.publish(KEYS)
+    generation = group.generation(0)
+    group.join("b")
+    group.acknowledge(0, 10, generation=generation)
+    group.release_all("a")
+    group.acknowledge(0, 20, generation=generation)
+    assert [each.position for each in get_storage().cursors(group.key(0))] == [20, 10]
+    group.seek({0: 0})
+    with pytest.raises(GenerationSuperseded):
+        group.acknowledge(0, 30, generation=generation)
+
+
+def test_consumers_wait_at_the_limit_of_ranges(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(domain, "MAX_DIVISIONS", 2)
+    group = Application()
+    joining = [sessions.ConsumerSession(name) for name in "abcde"]
+    sessions.register_consumers(leader=group.leader, subscription_id=group.subscription_id, sessions=joining)
+    assert len(set(group.range_owners().values())) == len(group.ranges) == 3
+
+
+def test_database_rejects_ranges_with_a_gap() -> None:
+    group = Application("a")
+    with pytest.raises(IntegrityError, match="cover each hash once"), transaction.atomic():  # noqa: PT012
+        get_storage().divide_cursor(group.key(0), subscription="s", parts=[(0, 9), (11, 65_535)])
+        connection.check_constraints()
