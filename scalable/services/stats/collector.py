@@ -173,7 +173,7 @@ def _subscription_levels(
 
 _NO_CURSOR = CursorBacklog(
     segment_id=0,
-    cursor="",
+    subscription="",
     position=0,
     acknowledged=0,
     start_offset=0,

@@ -25,7 +25,7 @@ class PostgresBase:
         self,
         key: SegmentKey,
         subscription: str | None,
-        hashes: Hashes,
+        hashes: Hashes = ALL_HASHES,
         *,
         low: int = 0,
         max_ranges: int = MAX_ACKNOWLEDGED_RANGES,

@@ -172,7 +172,12 @@ def test_generations_advance_in_bulk_and_never_decrease(storage: SegmentStorage)
     key = new_store(storage, "s", "other")
     storage.advance_generations(
         incarnation=key.incarnation,
-        generations=[(KeyRange(0), "s", 3), (0, "gone", 4), (7, "s", 5), (0, "other", 1)],
+        generations=[
+            (KeyRange(0), "s", 3),
+            (KeyRange(0), "gone", 4),
+            (KeyRange(7), "s", 5),
+            (KeyRange(0), "other", 1),
+        ],
     )
     storage.advance_generations(incarnation=key.incarnation, generations=[(KeyRange(0), "s", 2)])
     storage.advance_generations(incarnation=key.incarnation, generations=[])

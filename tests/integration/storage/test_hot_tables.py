@@ -192,7 +192,7 @@ def test_query_cost_does_not_grow_with_dead_rows(storage: SegmentStorage, old_sn
 def test_query_cost_does_not_grow_with_deleted_cursors(storage: SegmentStorage, old_snapshot: None) -> None:
     """ANALYZE sees two live cursors, which makes a scan of the whole table look cheaper than its index."""
     with transaction.atomic():
-        names = [f"s/{bucket}" for bucket in range(12_000)]
+        names = [f"s{number}" for number in range(12_000)]
         create_store(storage, fresh_key(), hash_range=FULL_RANGE, subscriptions=names)
         transaction.set_rollback(True)
     load = Load(storage)
@@ -221,7 +221,7 @@ def test_stable_offset_lookup_skips_ended_transactions(old_snapshot: None) -> No
 
 
 def test_fencing_cost_is_linear_although_statistics_show_no_cursors(storage: SegmentStorage) -> None:
-    names, key = [f"s/{bucket}" for bucket in range(500)], fresh_key()
+    names, key = [f"s{number}" for number in range(500)], fresh_key()
     with transaction.atomic():
         create_store(storage, key, hash_range=FULL_RANGE, subscriptions=names)
         transaction.set_rollback(True)
@@ -230,7 +230,8 @@ def test_fencing_cost_is_linear_although_statistics_show_no_cursors(storage: Seg
     values = {
         "incarnation": key.incarnation,
         "segment_ids": [key.segment_id] * 500,
-        "cursors": names,
+        "names": names,
+        "hash_starts": [0] * 500,
         "generations": [1] * 500,
     }
     assert _pages(ADVANCE_GENERATIONS, values) < 50 * len(names)

@@ -259,7 +259,7 @@ def test_offsets_by_time_are_monotonic(storage: SegmentStorage) -> None:
 
 
 def test_backlogs_include_every_cursor(storage: SegmentStorage) -> None:
-    key = new_store(storage, "s", "s/8000-ffff", "other")
+    key = new_store(storage, "s", "s/t", "other")
     append_batches(storage, key, [batch(0, 10)], producer="p")
     storage.acknowledge(key, subscription="other", generation=0, position=4)
     storage.acknowledge_ranges(key, subscription="s", generation=None, ranges=[(1, 3)])
@@ -267,29 +267,29 @@ def test_backlogs_include_every_cursor(storage: SegmentStorage) -> None:
         entry.subscription: (entry.position, entry.acknowledged, entry.backlog)
         for entry in storage.backlogs(incarnation=key.incarnation)
     }
-    assert found == {"other": (4, 0, 6), "s": (0, 2, 8), "s/8000-ffff": (0, 0, 10)}
+    assert found == {"other": (4, 0, 6), "s": (0, 2, 8), "s/t": (0, 0, 10)}
     own = storage.backlogs(incarnation=key.incarnation, subscription="s")
-    assert [(entry.segment_id, entry.subscription) for entry in own] == [(0, "s"), (0, "s/8000-ffff")]
+    assert [(entry.segment_id, entry.subscription) for entry in own] == [(0, "s")]
     assert storage.backlogs(incarnation=fresh_key().incarnation) == []
 
 
 def test_usage_reports_backlog_bytes_and_claims(storage: SegmentStorage) -> None:
-    key = new_store(storage, "s", "s/8000-ffff", "other")
+    key = new_store(storage, "s", "s/t", "other")
     batches = [batch(first, first + 10) for first in (0, 10, 20)]
     append_batches(storage, key, batches, producer="p")
     sizes = [len(each) for each in batches]
     storage.acknowledge(key, subscription="other", generation=0, position=14)
-    storage.acknowledge(key, subscription="s/8000-ffff", generation=0, position=30)
+    storage.acknowledge(key, subscription="s/t", generation=0, position=30)
     claim(storage, key, messages=7)
     claim(storage, key, messages=5, session="y", lease=-HOUR)  # Already expired.
     found = {each.subscription: each[2:6] for each in storage.usage(incarnation=key.incarnation)}
     assert found == {
         "s": (10, sum(sizes[1:]), 7, 12),
         "other": (10, sum(sizes[1:]), 0, 0),
-        "s/8000-ffff": (20, sizes[2], 0, 0),
+        "s/t": (20, sizes[2], 0, 0),
     }
     own = storage.usage(incarnation=key.incarnation, subscription="s")
-    assert [(each.segment_id, each.subscription) for each in own] == [(0, "s"), (0, "s/8000-ffff")]
+    assert [(each.segment_id, each.subscription) for each in own] == [(0, "s")]
     assert storage.sizes(incarnation=key.incarnation) == {0: sum(sizes)}
     storage.trim(key, before_offset=10, max_batches=10)
     (kept,) = {each[2:4] for each in storage.usage(incarnation=key.incarnation) if each.subscription == "s"}

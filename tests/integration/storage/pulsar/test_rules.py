@@ -28,6 +28,7 @@ from scalable.wire.records.batch import Record, encode_batch
 from tests.support.pulsar import PulsarCluster
 from tests.support.pulsar_storage import WAIT_SECONDS, UploadingStorage
 from tests.support.rest.client import NAMESPACE, Rest
+from tests.support.services.consumer_group import Group
 from tests.support.storage import batch, new_store, read_all, remove_store, sequences
 from tests.support.values import non_null
 from tests.support.waiting import wait_until
@@ -297,16 +298,15 @@ def test_database_transaction_never_waits_for_the_broker(key: SegmentKey, settin
 
 
 @pytest.mark.usefixtures("pulsar_storage")
-def test_key_shared_skip_reads_entries_and_its_backlog_survives_an_outage(settings: Any) -> None:
+def test_divided_skip_reads_entries_and_its_backlog_survives_an_outage(settings: Any) -> None:
     settings.SCALABLE_PULSAR_CACHE_BYTES = 1
     Rest().call("PUT", f"{NAMESPACE}/keys")
     topic = topics.read(TopicName("public", "default", "keys"))
-    subscription = create_subscription(
-        name=topic.name, subscription="s", kind=SubscriptionType.STREAM, key_shared=True
-    )
+    subscription = create_subscription(name=topic.name, subscription="s", kind=SubscriptionType.STREAM)
     key = SegmentKey(topic.incarnation, 0)
     commit(upload(key, *range(12)))
-    storage.seek(key, subscription=storage.cursors(key)[0].subscription, position=8)
+    low, _ = Group(topic).divide(0, [0x4000])
+    storage.seek(key, subscription="s", hashes=low.hashes, position=8)
     skip(name=topic.name, subscription="s", count=1)
     assert min(cursor.position for cursor in storage.cursors(key)) > 0
     close_transfers(WAIT_SECONDS)
