@@ -113,7 +113,12 @@ class Load:
         return {name: min(pages, second[name]) for name, pages in first.items()}
 
     def pages(self) -> dict[str, int]:
-        names = {"incarnation": self.key.incarnation, "segment_id": self.key.segment_id}
+        names = {
+            "incarnation": self.key.incarnation,
+            "segment_id": self.key.segment_id,
+            "hashes": [0, 65_535],
+            "low": 0,
+        }
         acknowledge = {
             "subscription": "s",
             "generation": 0,
