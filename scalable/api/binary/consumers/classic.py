@@ -78,7 +78,6 @@ class KeySharedConsumer(StreamConsumer):
             name=self.topic,
             subscription=self.command.subscription,
             initial_position=self.initial_position,
-            key_shared=True,
             replicated=self.command.replicate_subscription_state,
             incarnation=incarnation,
             subject=self.subject,

@@ -364,7 +364,7 @@ def build_holds(chosen: Selection, *, cumulative: bool = False) -> list[HeldMess
     return [
         HeldMessages(
             segment_id=key.segment_id,
-            bucket=key.bucket,
+            hashes=key.hashes,
             fence=fence,
             ranges=ranges,
             position=ranges[-1][1] if cumulative else 0,

@@ -71,8 +71,6 @@ class SegmentConsumer(StreamConsumer):
             if not previous.is_closing and not previous.connection.is_closed:
                 raise ConsumerBusy(subscription=subscription.name)
             await previous.close()  # It stores its last acknowledgements.
-        if subscription.key_shared != self._is_key_shared:  # The client retries with its next assignment.
-            raise ConsumerBusy(subscription=subscription.name)
         _by_name[self._key] = self
         await self.follow(subscription)
 

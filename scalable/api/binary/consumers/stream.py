@@ -23,7 +23,7 @@ from scalable.api.binary.consumers.delivery import (
     SessionConsumer,
     group_ranges,
 )
-from scalable.api.binary.entries import Entry, batch_entries, encode_entries, transcode, transcoding_cost
+from scalable.api.binary.entries import batch_entries
 from scalable.api.binary.names import Target
 from scalable.api.sessions.base import error_from_frame
 from scalable.api.sessions.stream.session import StreamSession
@@ -38,14 +38,13 @@ from scalable.domain.errors import (
 )
 from scalable.domain.keyspace import HashRange
 from scalable.domain.ranges import Range
-from scalable.domain.subscriptions.key_ranges import KeyRange
+from scalable.domain.subscriptions.key_ranges import Hashes, KeyRange
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.node.notifier import notifier, subscription_key
 from scalable.node.runtime import node
 from scalable.services.controller.assignment import Release, release_owned
 from scalable.wire.frames import (
     Ack,
-    Acked,
     Attach,
     Confirmations,
     Delivery,
@@ -55,8 +54,7 @@ from scalable.wire.frames import (
     Frame,
     Skipped,
 )
-from scalable.wire.records.header import BatchHeader, decode_header
-from scalable.wire.records.slices import decode_slice
+from scalable.wire.records.header import decode_header
 
 logger = logging.getLogger(__name__)
 
@@ -167,7 +165,7 @@ class StreamConsumer(SessionConsumer[StreamSession]):
     def _attach(self, key: KeyRange, generation: int) -> Cursor:
         cursor = self.cursors[key] = Cursor(key, generation)
         self._hungry.add(cursor)
-        self.request(Attach(segment_id=key.segment_id, bucket=key.bucket, generation=generation, permits=0))
+        self.request(Attach(segment_id=key.segment_id, hashes=key.hashes, generation=generation, permits=0))
         return cursor
 
     async def before_first_delivery(self, cursor: Cursor) -> None:
@@ -179,7 +177,7 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         del self.cursors[cursor.key]
         self._hungry.discard(cursor)
         self._releasable.discard(cursor)
-        self.request(Detach(segment_id=cursor.key.segment_id, bucket=cursor.key.bucket))
+        self.request(Detach(segment_id=cursor.key.segment_id, hashes=cursor.key.hashes))
 
     def _set_releasing(self, cursor: Cursor, is_releasing: bool) -> None:
         cursor.is_releasing = is_releasing
@@ -210,15 +208,13 @@ class StreamConsumer(SessionConsumer[StreamSession]):
             finished, self._releasable = self._releasable, set()
             await self.flush()
             if releases := [
-                Release(self.member_name, each.key.segment_id, each.generation, each.key.bucket)
-                for each in finished
-                if each.is_releasing
+                Release(self.member_name, each.key, each.generation) for each in finished if each.is_releasing
             ]:
                 subscription_id = self.session.subscription.subscription_id
                 await node.call(release_owned, subscription_id=subscription_id, releases=releases)
 
-    def find_cursor(self, segment_id: int, bucket: int, generation: int | None) -> Cursor | None:
-        cursor = self.cursors.get(KeyRange(segment_id, bucket))
+    def find_cursor(self, segment_id: int, hashes: Hashes, generation: int | None) -> Cursor | None:
+        cursor = self.cursors.get(KeyRange(segment_id, hashes))
         return cursor if cursor is not None and cursor.generation == generation else None
 
     # The session's output
@@ -227,15 +223,12 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         match frame:
             case Confirmations():
                 for acked in frame.frames:
-                    if cursor := self.find_cursor(acked.segment_id, acked.bucket, acked.generation):
+                    if cursor := self.find_cursor(acked.segment_id, acked.hashes, acked.generation):
                         cursor.stored = acked.position
-            case Acked() if cursor := self.find_cursor(frame.segment_id, frame.bucket, frame.generation):
-                cursor.acknowledged = sorted(frame.ranges)
-                cursor.bucket_range = self.session.readers[cursor.key].bucket_range
-            case Skipped() if cursor := self.find_cursor(frame.segment_id, frame.bucket, frame.generation):
+            case Skipped() if cursor := self.find_cursor(frame.segment_id, frame.hashes, frame.generation):
                 self.enqueue(partial(self._pass, cursor, frame.position))
             case EndOfSegment() if cursor := self.find_cursor(
-                frame.segment_id, frame.bucket, frame.generation
+                frame.segment_id, frame.hashes, frame.generation
             ):
                 self.enqueue(partial(self._pass, cursor, frame.end_offset))
             case ErrorFrame() if frame.segment_id is not None:
@@ -260,7 +253,7 @@ class StreamConsumer(SessionConsumer[StreamSession]):
 
     def deliver(self, deliveries: Sequence[Delivery]) -> None:
         for delivery in deliveries:
-            if cursor := self.find_cursor(delivery.segment_id, delivery.bucket, delivery.generation):
+            if cursor := self.find_cursor(delivery.segment_id, delivery.hashes, delivery.generation):
                 self.enqueue(partial(self._convert, cursor, delivery), size_bytes=len(delivery.batch))
 
     async def _convert(self, cursor: Cursor, delivery: Delivery) -> None:
@@ -268,8 +261,9 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         if cursor.start is None and self.cursors.get(cursor.key) is cursor:
             await self.before_first_delivery(cursor)
         try:
-            header = decode_header(delivery.batch, sliced=True)
-            offsets, entries = await _to_entries(cursor, delivery, header)
+            header = decode_header(delivery.batch)
+            offsets = [base + each for each in delivery.positions] or range(base, base + header.count)
+            entries = await batch_entries(delivery.batch)
         except (BatchInvalid, MessageTooLarge) as error:
             where = f"offset {base} of segment {segment_id} of {self.topic}"
             logger.warning("Cannot deliver the batch at %s: %s", where, error.reason)
@@ -292,7 +286,7 @@ class StreamConsumer(SessionConsumer[StreamSession]):
                     entry_id, cursor.key, cursor.generation, offsets[start:end], messages, data, pending
                 )
                 self.add(entry)
-        cursor.end = base + header.count
+        cursor.end = base + delivery.stored_count
         self._hungry.add(cursor)
         if cursor.position > max(delivery.first_offset, cursor.requested):
             self.store(cursor)
@@ -305,7 +299,7 @@ class StreamConsumer(SessionConsumer[StreamSession]):
             cursor.entries.pop(entry.id[1], None)
 
     def settle(self, chosen: Selection) -> None:
-        ranges = group_ranges(chosen) if self.session.subscription.key_shared else {}
+        ranges = group_ranges(chosen)
         for entry, bits in chosen:
             self.clear(entry, bits)
         for key, fence in dict.fromkeys((entry.key, entry.fence) for entry, _ in chosen):
@@ -317,11 +311,11 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         position = max(cursor.position, cursor.requested, at_least)
         ahead = [bounds for bounds in ranges if bounds[1] > position]
         if position > cursor.requested or ahead:
-            cursor.requested, (segment_id, bucket) = position, cursor.key
+            cursor.requested, (segment_id, hashes) = position, cursor.key
             self.request(
                 Ack(
                     segment_id=segment_id,
-                    bucket=bucket,
+                    hashes=hashes,
                     generation=cursor.generation,
                     position=position,
                     ranges=ahead,
@@ -350,22 +344,3 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         for key in {entry.key for entry in again}:
             self._check_release(self.cursors[key])
         self.granted()
-
-
-async def _to_entries(
-    cursor: Cursor, delivery: Delivery, header: BatchHeader
-) -> tuple[Sequence[int], Sequence[Entry]]:
-    """Return the offsets of the records for the cursor, and their entries."""
-    base, bucket_range = delivery.base_offset, cursor.bucket_range
-    if bucket_range is None:
-        return range(base, base + header.count), await batch_entries(delivery.batch)
-
-    def encode_bucket() -> tuple[Sequence[int], Sequence[Entry]]:
-        records = {
-            base + position: record
-            for position, record in decode_slice(delivery.batch, bucket_range, base_offset=base).records
-            if base + position >= delivery.first_offset and not cursor.is_acknowledged(base + position)
-        }
-        return list(records), encode_entries(header, list(records.values()))
-
-    return await transcode(transcoding_cost(header), encode_bucket)
