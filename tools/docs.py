@@ -170,14 +170,14 @@ def page_sizes() -> Rows:
 @table
 def policy_fields(group: str) -> Rows:
     """List the `pip-483` fields, or the `extensions`, which start at `entryBucketLane`."""
-    yield "Field", "Default", "`recommended`", "Description"
+    yield "Field", "Default (`recommended`)", "`pip-483`", "Description"
     descriptions = _attribute_docstrings(AutoScalePolicy)
     defaults = resolve().policy.to_json()
-    recommended = resolve({"profile": "recommended"}).policy.to_json()
+    specified = resolve({"profile": "pip-483"}).policy.to_json()
     names = [name for name in defaults if name != "profile"]
     boundary = names.index("entryBucketLane")
     for name in {"pip-483": names[:boundary], "extensions": names[boundary:]}[group]:
-        changed = json.dumps(recommended[name]) if recommended[name] != defaults[name] else ""
+        changed = json.dumps(specified[name]) if specified[name] != defaults[name] else ""
         yield _code(name), json.dumps(defaults[name]), changed, descriptions[ATTRIBUTES[name]]
 
 

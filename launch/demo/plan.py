@@ -58,6 +58,7 @@ class Plan:
         merge_rate = round(split_rate / 2, 1)
         return {
             "enabled": True,
+            "profile": "pip-483",
             "minSegments": self.stream.min_segments,
             "maxSegments": 8,
             "splitCooldownSeconds": 3,

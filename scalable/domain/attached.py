@@ -285,6 +285,7 @@ def restrict_policy(policy: AutoScalePolicy) -> AutoScalePolicy:
         max_split_children=2,
         min_merge_segments=2,
         max_merge_segments=2,
+        consumer_settle_seconds=0,  # Pulsar does not report when a consumer joined.
         load_balanced_split=False,
         isolate_dominant_key=False,
     )

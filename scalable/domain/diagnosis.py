@@ -156,6 +156,10 @@ OBSTACLES = {
         "its load comes from a single key hash",
         "Spread the busiest key's messages over several keys, or raise the split threshold.",
     ),
+    "HOT_KEY": (
+        "one key has nearly all of its load",
+        "Spread the busiest key's messages over several keys, or raise the split threshold.",
+    ),
     "DISABLED": ("autoscaling is off", "Turn on autoscaling, or split the segment manually."),
     "MAX_SEGMENTS": ("the topic has reached its segment limit", "Raise maxSegments in the topic's policy."),
     "REJECTED": (

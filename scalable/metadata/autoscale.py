@@ -5,11 +5,13 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any
 
+from django.contrib.postgres.aggregates import ArrayAgg
 from django.db import connection
-from django.db.models import Count, F, Min, OuterRef, QuerySet, Subquery
+from django.db.models import Count, Min, OuterRef, QuerySet, Subquery
 
 from scalable.domain.autoscale.decision import BLOCKED_KEY_PATTERN, DecisionKind
 from scalable.domain.autoscale.evaluate import Decision
+from scalable.domain.autoscale.sentences import add_summary
 from scalable.domain.names import TopicName
 from scalable.metadata.clock import ClockTimestamp, database_now, milliseconds, to_datetime
 from scalable.models import Decision as DecisionRow
@@ -266,17 +268,18 @@ class DecisionRecord:
             "action": self.action,
             "rule": self.rule,
             "segmentIds": list(self.segment_ids),
-            "explanation": dict(self.explanation),
+            "explanation": add_summary(self.explanation),
             "operationId": self.operation_id,
         }
 
 
 @dataclass(frozen=True, slots=True)
 class ConsumerCounts:
-    """Consumer counts by subscription name. `sharing` is the key-shared subset of `assigned`."""
+    """Consumer counts by subscription name. `sharing` has those of `assigned` that can share a segment."""
 
     assigned: dict[str, int] = field(default_factory=dict)
     sharing: dict[str, int] = field(default_factory=dict)
+    joined_at_ms: dict[str, list[int]] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -298,12 +301,13 @@ def count_consumers(incarnations: Collection[int]) -> dict[int, ConsumerCounts]:
     """
     rows = Subscription.objects.filter(topic_id__in=incarnations).exclude(type="QUEUE")
     by_topic: dict[int, ConsumerCounts] = {}
-    counted = rows.annotate(count=Count("consumers") + F("remote_consumers"))
-    for topic_id, name, kind, exclusive, count in counted.values_list(
-        "topic_id", "name", "type", "exclusive", "count"
-    ):
+    counted = rows.values_list("topic_id", "name", "type", "exclusive", "remote_consumers").annotate(
+        joins=ArrayAgg("consumers__created_at")
+    )
+    for topic_id, name, kind, exclusive, remote, joins in counted:
         counts = by_topic.setdefault(topic_id, ConsumerCounts())
-        counts.assigned[name] = count
+        counts.joined_at_ms[name] = sorted(milliseconds(at) for at in joins if at)
+        counts.assigned[name] = count = len(counts.joined_at_ms[name]) + remote
         if kind == "STREAM" and not exclusive:
             counts.sharing[name] = count
     return by_topic

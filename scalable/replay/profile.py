@@ -174,7 +174,8 @@ class ProfileRules:
         self._not_before_ms = history.start_ms + self._interval_ms
         self._last_ms: dict[str, int] = {}
         self._scheduled_minimum = 0
-        self._schedule_change_ms = 0 if policy.schedules else math.inf
+        self._minimum = policy.min_segments if policy.split_to_min_segments else 1
+        self._schedule_change_ms = 0 if policy.schedules or self._minimum > 1 else math.inf
         self._screen: Screen | None = None
 
     def actions(self, topic: SimulatedTopic, step: int, now_ms: int) -> Iterator[Action]:
@@ -188,7 +189,7 @@ class ProfileRules:
             self._due_ms = min(self._due_ms, self._not_before_ms)
         while self.policy.enabled and now_ms >= self._due_ms:
             self._not_before_ms = now_ms + self._interval_ms
-            can_skip = self._screened and len(topic.shares) >= self._scheduled_minimum
+            can_skip = self._screened and len(topic.shares) >= max(self._minimum, self._scheduled_minimum)
             if can_skip and not self._needs_decision(screen, now_ms):
                 # Without a decision, the expiry of age and peak guards is unknown, so check again.
                 waits_for_load = self._is_throttled and not self._has_merge_delays

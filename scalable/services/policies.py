@@ -28,7 +28,7 @@ MALFORMED_POLICY_ERRORS = (TypeError, ValueError, ArithmeticError, AttributeErro
 def resolve_auto_scale_policy(
     topic: Mapping[str, Any] | None = None, namespace: Mapping[str, Any] | None = None
 ) -> EffectivePolicy:
-    """Resolve each field from the topic, namespace, profile or server, in that order (PIP-483)."""
+    """Resolve each field from the topic, namespace, server or profile, in that order (PIP-483)."""
     return policy_rules.resolve(topic, namespace, defaults=settings.SCALABLE_POLICY_DEFAULTS)
 
 

@@ -133,7 +133,7 @@ class ThresholdSettings(TypedDict):
 
 
 class Decision(TypedDict):
-    """A logged autoscale decision. `explanation` has the measurements and guards behind it."""
+    """A logged autoscale decision. `explanation` has its measurements, its guards and a `summary`."""
 
     id: int
     atMs: int
@@ -960,7 +960,7 @@ class SegmentSubscriptionStats(TypedDict):
 class SegmentStats(TypedDict):
     """A segment's hash range, offsets, size in bytes, load and subscriptions.
 
-    The rates come from the last load report. `loadKnown` is false if that report is stale.
+    The rates come from the last load report. `loadKnown` is false if that report is stale or missing.
     `nodeUrl`, or `ownerBroker` in Pulsar's terms, is the node that serves the segment's stream reads.
     """
 

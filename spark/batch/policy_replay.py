@@ -20,6 +20,7 @@ import pyarrow as pa
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as sf
 
+from scalable.domain.autoscale.policy import DEFAULT_PROFILE
 from scalable.domain.errors import ScalableError
 from scalable.domain.jobs import check_policies
 from scalable.domain.keyspace import HashRange
@@ -49,7 +50,6 @@ from spark.history import (
 MINUTE_MS = 60_000
 MIN_MINUTES = 3
 PARTS = 32
-DEFAULT_PROFILE = "pip-483"
 POLICY_HELP = "JSON policy to compare, labelled with its file name (repeatable)"
 RESULT = pa.schema(
     [

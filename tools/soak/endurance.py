@@ -47,6 +47,7 @@ MIN_SECONDS_TO_MIDNIGHT = 240
 POLICY = {
     "enabled": True,
     "maxSegments": 4,
+    "profile": "pip-483",
     "splitMsgRateInThreshold": 30,
     "mergeMsgRateInThreshold": 15,
     "splitCooldownSeconds": 10,

@@ -19,6 +19,7 @@ from scalable.api.rest.router import Router
 from scalable.domain.access import Permission, Subject
 from scalable.domain.autoscale.decision import DecisionKind
 from scalable.domain.autoscale.policy import EffectivePolicy
+from scalable.domain.autoscale.sentences import add_summary
 from scalable.domain.errors import (
     EpochMismatch,
     LimitExceeded,
@@ -144,7 +145,7 @@ def _serialize_run(run: PolicyRun) -> rest.PolicyRun:
 def preview_decision(topic: TopicName, body: dict[str, Any] | None) -> rest.DecisionPreview:
     """Preview the next autoscale decision, optionally under a different policy."""
     decision, effective = evaluate.preview_decision(name=topic, override=body)
-    return {"decision": dict(decision.explanation), "policy": serialize_policy(effective)}
+    return {"decision": add_summary(decision.explanation), "policy": serialize_policy(effective)}
 
 
 def serialize_policy(effective: EffectivePolicy) -> rest.EffectivePolicy:

@@ -32,7 +32,7 @@ from scalable.domain.names import NamespaceName, TopicName
 from scalable.domain.strict_json import DuplicateKey, NestedTooDeep
 from scalable.wire import rest
 
-DECISION_COLUMNS = ("at", "id", "rule", "action", "segmentIds", "heldBy")
+DECISION_COLUMNS = ("at", "id", "decision", "reason")
 WINDOW_COLUMNS = ("scope", "name", "opens", "durationSeconds", "minSegments", "open", "last", "next", "id")
 
 
@@ -274,7 +274,8 @@ def preview(
     if invocation.output.as_json:
         invocation.output.document(body)
         return
-    invocation.output.document(_summarize(body["decision"]))
+    notes = body["decision"]["summary"]["notes"]
+    invocation.output.document(_summarize(body["decision"]) | ({"notes": " ".join(notes)} if notes else {}))
 
 
 @autoscale.command()
@@ -326,35 +327,10 @@ def simulate(
 
 
 def _decision_row(decision: rest.Decision) -> dict[str, Any]:
-    return {
-        **decision,
-        "at": format_timestamp(decision["atMs"]),
-        "heldBy": _format_guards(decision["explanation"]),
-    }
+    return {**decision, "at": format_timestamp(decision["atMs"]), **_summarize(decision["explanation"])}
 
 
-def _summarize(decision: dict[str, Any]) -> dict[str, Any]:
-    actions = [
-        f"{each['action'].lower()} of {', '.join(map(str, each['segmentIds']))} by {each['rule']}"
-        for each in decision.get("actions", [])
-    ]
-    summary: dict[str, Any] = {"actions": actions or "none", "rule": decision["rule"]}
-    if decision["heldBy"]:
-        summary["heldBy"] = [_format_guard(each) for each in decision["heldBy"]]
-    if decision["nextEligibleAtMs"] is not None:
-        summary["nextEligible"] = format_timestamp(decision["nextEligibleAtMs"])
-    return summary
-
-
-def _format_guards(explanation: dict[str, Any]) -> str:
-    return "; ".join(_format_guard(each) for each in explanation.get("heldBy", []))
-
-
-def _format_guard(guard: dict[str, Any]) -> str:
-    comparison = (
-        ""
-        if guard["current"] is None
-        else f" {guard['current']:g}" + ("" if guard["threshold"] is None else f" of {guard['threshold']:g}")
-    )
-    detail = f" ({guard['detail']})" if guard.get("detail") else ""
-    return f"{guard['rule']}: {guard['guard']}{comparison}{detail}"
+def _summarize(explanation: dict[str, Any]) -> dict[str, str]:
+    summary = explanation["summary"]
+    wait = f" The wait ends at {format_timestamp(summary['untilMs'])}." if summary["untilMs"] else ""
+    return {"decision": summary["title"], "reason": " ".join(summary["reasons"]) + wait}

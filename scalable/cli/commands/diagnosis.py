@@ -12,7 +12,10 @@ from scalable.cli.invocation import Invocation, fetch_all, with_admin
 from scalable.cli.output import format_timestamp
 from scalable.cli.params import DURATION, TARGET, Target, limit_option, target_argument, target_field
 from scalable.client import Admin
+from scalable.domain.autoscale.decision import GuardCode
 from scalable.domain.diagnosis import KINDS, OFF, ProblemKind
+from scalable.domain.errors import ScalableError
+from scalable.domain.load import abbreviate_key
 from scalable.domain.names import TopicName
 from scalable.wire import rest
 
@@ -43,13 +46,34 @@ def problems(
     if invocation.output.as_json:
         invocation.output.document(found)
     else:
-        rows = [{**problem, "since": format_timestamp(problem["startedAtMs"])} for problem in found]
+        rows = [
+            {
+                **problem,
+                "summary": problem["summary"] + _name_hot_key(admin, problem),
+                "since": format_timestamp(problem["startedAtMs"]),
+            }
+            for problem in found
+        ]
         invocation.output.rows(
             rows, PROBLEM_COLUMNS, empty="No known problems." if is_stale else "No problems."
         )
     if is_stale:
         invocation.output.note("Topics have not been diagnosed recently, so this list may be out of date.")
     return FAILED if found or is_stale else 0
+
+
+def _name_hot_key(admin: Admin, problem: rest.Problem) -> str:
+    """Return a sentence to add. A problem has no keys, because not all who see it may read messages."""
+    if problem["details"]["cause"] not in {GuardCode.HOT_KEY, GuardCode.SEGMENT_TOO_NARROW}:
+        return ""
+    try:
+        keys = admin.get_hot_keys(problem["resource"], problem["details"]["segmentId"], count=1)["keys"]
+    except ScalableError as error:
+        return f" The key is not shown: {error.reason}"
+    if not keys:
+        return ""
+    key = keys[0]["key"]
+    return " Most messages have no key." if key is None else f" The key is {abbreviate_key(key)!r}."
 
 
 class ThresholdType(click.ParamType[int]):

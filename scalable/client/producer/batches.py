@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -413,6 +414,13 @@ def _encode_runs(runs: Sequence[Run], segment: SegmentFrame, codec: Codec, now_m
     return data, count_parts(HashRange(segment.start, segment.end), [hash32 >> 16 for hash32 in hashes])
 
 
+def _spread_evenly(count: int) -> tuple[int, ...]:
+    """Return a flat histogram. Small batches that always filled one part would look like a hot key."""
+    per_part, remainder = divmod(count, PARTS)
+    parts, shift = (per_part + 1,) * remainder + (per_part,) * (PARTS - remainder), random.randrange(PARTS)
+    return parts[shift:] + parts[:shift]
+
+
 def _encode_entries(batch: Batch, segment: SegmentFrame, codec: Codec, now_ms: int) -> Encoded:
     entries, keyless_hash = batch.entries, batch.keyless_hash
     version = entries[0].schema_version
@@ -426,8 +434,7 @@ def _encode_entries(batch: Batch, segment: SegmentFrame, codec: Codec, now_ms: i
         attributes=NO_ATTRIBUTES if version is None else BatchAttributes(schema_version=version),
     )
     if keyless_hash is not None:
-        per_part, remainder = divmod(len(entries), PARTS)
-        return data, (per_part + 1,) * remainder + (per_part,) * (PARTS - remainder)
+        return data, _spread_evenly(len(entries))
     if len(entries) == 1:  # The header has the message's hash, so a histogram would add nothing.
         return data, None
     return data, count_parts(HashRange(segment.start, segment.end), [entry.hash16 for entry in entries])

@@ -33,6 +33,10 @@ class GuardCode(StrEnum):
     """The last split was within `splitCooldownSeconds`."""
     SEGMENT_TOO_NARROW = "SEGMENT_TOO_NARROW"
     """The segment covers a single hash."""
+    HOT_KEY = "HOT_KEY"
+    """One key has nearly all the load of an overloaded segment (`isolateDominantKey`)."""
+    CONSUMERS_SETTLING = "CONSUMERS_SETTLING"
+    """A consumer joined within `consumerSettleSeconds`."""
     MIN_SEGMENTS = "MIN_SEGMENTS"
     """The topic has no more than `minSegments`."""
     MERGE_COOLDOWN = "MERGE_COOLDOWN"
@@ -48,7 +52,7 @@ class GuardCode(StrEnum):
     REBUCKET_COOLDOWN = "REBUCKET_COOLDOWN"
     """The last rebucket was within `rebucketCooldownSeconds`."""
     CONSUMERS_NEED_BUCKETS = "CONSUMERS_NEED_BUCKETS"
-    """The merge would leave a key-shared consumer without an entry bucket."""
+    """The merge would leave a consumer without an entry bucket."""
     CONSUMERS_NEED_SEGMENTS = "CONSUMERS_NEED_SEGMENTS"
     """The merge would leave a consumer without a segment (`mergeKeepsConsumers`)."""
     RECENT_PEAK = "RECENT_PEAK"
@@ -84,6 +88,7 @@ BLOCKING_GUARDS = (
     GuardCode.MAX_SEGMENTS,
     GuardCode.SPLIT_COOLDOWN,
     GuardCode.SEGMENT_TOO_NARROW,
+    GuardCode.HOT_KEY,
     GuardCode.REBUCKET_COOLDOWN,
     GuardCode.MAX_DAG_DEPTH,
     GuardCode.LOAD_UNKNOWN,
@@ -96,6 +101,7 @@ BLOCKED_KEY_PATTERN = rf"^(?!{GuardCode.DISABLED})\w+\|\|.*\|({'|'.join(BLOCKING
 """Matches `Decision.key` if autoscaling is enabled, there is no action, and a blocking guard applies."""
 
 SCHEDULE_RULE = "schedule"
+MINIMUM_RULE = "min-segments"
 CONSUMER_RULE = "consumer-count"
 COLD_RULE = "cold"
 LOAD_RULES = "load"

@@ -1,6 +1,6 @@
 """Compute an autoscaling decision from a topic snapshot and the current time (PIP-483).
 
-An open schedule window takes precedence over both passes of PIP-483.
+Growing to a minimum segment count takes precedence over both passes of PIP-483.
 
 The split pass runs first. It fires if there are more stream consumers than segments, or otherwise if a
 segment exceeds a split threshold. The merge pass runs if no split fires, even if one was only blocked.
@@ -44,8 +44,9 @@ from scalable.domain.autoscale.split import (
     load_margin,
     propose_consumer_splits,
     propose_load_splits,
+    propose_minimum_splits,
     propose_rebucket,
-    propose_scheduled_splits,
+    report_hot_keys,
     should_split_for_consumers,
 )
 from scalable.domain.stats import LAGGING_MS
@@ -83,11 +84,13 @@ def _violations(policy: AutoScalePolicy) -> tuple[str, ...]:
 
 def _passes(context: EvaluationContext) -> Iterator[list[Proposal]]:
     """Lazily yield the proposals of each rule in priority order."""
-    yield propose_scheduled_splits(context)
+    yield propose_minimum_splits(context)
     for_consumers = propose_consumer_splits(context) if should_split_for_consumers(context) else []
     yield for_consumers
     yield propose_rebucket(context)
-    if not for_consumers:
+    # PIP-483 lets a pending split for consumers go first, but an overload cannot wait for them to settle.
+    if not for_consumers or context.policy.consumer_settle_seconds:
+        yield report_hot_keys(context)
         for_load = propose_load_splits(context)
         yield for_load
         if context.policy.merge_at_max_segments and _blocked_only_by_max_segments(for_load):

@@ -56,7 +56,7 @@ def lost_buckets(context: EvaluationContext, run: Run) -> int:
 
 
 def spare_buckets(context: EvaluationContext) -> float:
-    """Return how many entry buckets can be lost before a key-shared consumer is left without one."""
+    """Return how many entry buckets can be lost before a consumer is left without one."""
     if not context.policy.entry_bucket_lane:
         return math.inf
     capacity = sum(segment.bucket_count for segment in context.active)

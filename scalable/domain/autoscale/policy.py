@@ -1,8 +1,8 @@
 """Parse, resolve and validate autoscaling policies (see docs/reference/autoscaling-policy.md).
 
-Each field comes from the topic override, the namespace override, the profile or the defaults, in that
-order (PIP-483, Policy resolution). A profile is a named set of differences from the PIP-483 defaults. JSON
-field names are the attribute names in camelCase.
+Each field comes from the topic override, the namespace override, the server's settings or the profile, in
+that order (PIP-483, Policy resolution). A profile is a named set of differences from the PIP-483 defaults.
+JSON field names are the attribute names in camelCase.
 """
 
 from __future__ import annotations
@@ -174,6 +174,8 @@ RECOMMENDED: Mapping[str, Any] = {
     "maxActionsPerTick": 64,
     "maxSplitChildren": 32,
     "splitTargetShare": 0.75,
+    "splitToMinSegments": True,
+    "consumerSettleSeconds": 30,
     "loadBalancedSplit": True,
     "isolateDominantKey": True,
     "lookAheadSeconds": 10,
@@ -195,6 +197,7 @@ PROFILES: Mapping[str, Mapping[str, Any]] = {
     "pulsar-5.0": PULSAR_5,
     "recommended": RECOMMENDED,
 }
+DEFAULT_PROFILE = "recommended"
 
 
 MAX_ACTIONS_PER_TICK = 256
@@ -232,7 +235,7 @@ class AutoScalePolicy:
     max_segments: int = 64
     """The active segment count at which splitting stops."""
     min_segments: int = 1
-    """The active segment count at which merging stops."""
+    """The active segment count at which merging stops. With `splitToMinSegments`, a topic grows to it."""
     max_dag_depth: int = 10
     """The maximum number of merges in a segment's lineage. Ancestors count until
     [retention](docs/reference/rest.md#retention) prunes them, by default after 24 hours."""
@@ -265,7 +268,7 @@ class AutoScalePolicy:
     rate_window_seconds: float = 60.0
     """The window over which rates are averaged."""
     entry_bucket_lane: bool = False
-    """Add entry buckets for extra key-shared consumers if the topic is cold or at `maxSegments`."""
+    """Add entry buckets for extra consumers that share segments, if the topic is cold or at `maxSegments`."""
     rebucket_cooldown_seconds: float = 60.0
     """The minimum time between rebuckets."""
     split_vs_rebucket_min_msg_rate_in_threshold: float = 1_000.0
@@ -276,10 +279,15 @@ class AutoScalePolicy:
     """The maximum number of children per split."""
     split_target_share: float = 0.5
     """The target load of each child, as a fraction of the split threshold."""
+    split_to_min_segments: bool = False
+    """Split a topic that has fewer than `minSegments`."""
+    consumer_settle_seconds: float = 0.0
+    """If above 0, split for consumers only when they have stayed this long, and then evenly to one segment
+    each. This wait replaces the split cooldown."""
     load_balanced_split: bool = False
     """Divide the load evenly instead of the hash range."""
     isolate_dominant_key: bool = False
-    """Move a dominant key into its own segment, in at most three splits."""
+    """Split the other keys away from a dominant key. Do not split a segment whose load is that key's."""
     dominant_key_share: float = 0.5
     """The fraction of a hot segment's or the topic's load that makes a key dominant."""
     look_ahead_seconds: float = 0.0
@@ -475,17 +483,17 @@ def resolve(
 ) -> EffectivePolicy:
     """Resolve the effective policy from parsed topic and namespace overrides.
 
-    `defaults` are server-wide settings that replace the PIP-483 defaults. The `profile` field is inherited
+    `defaults` are the fields that the server's settings specify. The `profile` field is inherited
     like any other. The result is not validated; use `validate` or `violations` for that.
     """
-    topic, namespace = topic or {}, namespace or {}
-    base = {**DEFAULTS, **(defaults or {})}
-    profile = topic.get("profile", namespace.get("profile", base["profile"]))
+    topic, namespace, server = topic or {}, namespace or {}, {"profile": DEFAULT_PROFILE, **(defaults or {})}
+    profile = topic.get("profile", namespace.get("profile", server["profile"]))
     levels: tuple[tuple[PolicySource, Mapping[str, Any]], ...] = (
         (PolicySource.TOPIC, topic),
         (PolicySource.NAMESPACE, namespace),
+        (PolicySource.DEFAULT, server),
         (PolicySource.PROFILE, PROFILES.get(profile, {})),
-        (PolicySource.DEFAULT, base),
+        (PolicySource.DEFAULT, DEFAULTS),
     )
     values: dict[str, Any] = {}
     sources: dict[str, PolicySource] = {}

@@ -24,8 +24,9 @@ class Snapshot:
     Attributes:
         loads: Load records by segment ID. A missing entry means that the load is unknown.
         stream_consumers: Consumer counts by subscription, including consumers in their grace period.
+        joined_at_ms: When those consumers joined, in ascending order. One that is missing joined long ago.
         load_known: False if the load pipeline is lagging, in which case all load records are ignored.
-        bucket_consumers: The key-shared subset of `stream_consumers`. None means all of them.
+        bucket_consumers: Those of `stream_consumers` that can share a segment. None means all of them.
         heat: Each segment's message rate in equal parts of its hash range.
         trends: Each segment's smoothed current rates and their change per second.
         peaks: The load peaks in each segment's range during the last `mergePeakSeconds`, including those
@@ -41,6 +42,7 @@ class Snapshot:
     policy: AutoScalePolicy
     loads: Mapping[int, LoadRecord] = field(default_factory=dict)
     stream_consumers: Mapping[str, int] = field(default_factory=dict)
+    joined_at_ms: Mapping[str, Sequence[int]] = field(default_factory=dict)
     last_split_at_ms: int | None = None
     last_merge_at_ms: int | None = None
     last_rebucket_at_ms: int | None = None
@@ -82,7 +84,7 @@ class EvaluationContext:
 
     @property
     def bucket_consumer_count(self) -> int:
-        """The consumer count of the largest key-shared subscription."""
+        """The consumer count of the largest subscription that shares segments."""
         counts = self.snapshot.bucket_consumers
         return max((self.snapshot.stream_consumers if counts is None else counts).values(), default=0)
 

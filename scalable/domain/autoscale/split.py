@@ -7,7 +7,7 @@ entry buckets instead (Pulsar 5.0, PIP-486). The rebucket rule never reduces a b
 
 from __future__ import annotations
 
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
@@ -18,6 +18,7 @@ from math import ceil
 from scalable.domain.autoscale.decision import (
     CONSUMER_RULE,
     KINDS,
+    MINIMUM_RULE,
     SCHEDULE_RULE,
     Guard,
     GuardCode,
@@ -26,7 +27,14 @@ from scalable.domain.autoscale.decision import (
     Rebucket,
     Split,
 )
-from scalable.domain.autoscale.snapshot import EvaluationContext, get_ids, metric_name, ratio, sum_rates
+from scalable.domain.autoscale.snapshot import (
+    EvaluationContext,
+    get_ids,
+    metric_name,
+    milliseconds,
+    ratio,
+    sum_rates,
+)
 from scalable.domain.keyspace import HashRange
 from scalable.domain.load import estimate_share
 from scalable.domain.segments import MAX_BUCKETS_PER_TOPIC
@@ -34,12 +42,14 @@ from scalable.domain.topics import Segment
 
 # Rules
 #
-# A key that carries most of the load of its segment or topic is isolated by repeated splits, until its
-# segment covers a single hash.
+# A key that carries most of the load of its segment or topic is isolated by splits, until the other keys
+# in its segment have too little load to be worth moving.
 
 DOMINANT_KEY_RULE = "dominant-key"
 ISOLATION_FLOOR = 0.5
 """The fraction of a split threshold that a segment must exceed before its dominant key is isolated."""
+NEGLIGIBLE_LOAD = 0.1
+"""The fraction of a split threshold below which the keys beside a dominant key do not justify a split."""
 
 
 def even_cuts(hash_range: HashRange, children: int) -> tuple[int, ...]:
@@ -120,6 +130,34 @@ def propose_isolating_splits(context: EvaluationContext) -> Iterator[tuple[int, 
             yield segment.segment_id, Proposal(DOMINANT_KEY_RULE, split, margin)
 
 
+def _is_one_key(context: EvaluationContext, segment: Segment) -> bool:
+    """Return whether a split would leave nearly all of a segment's load in one child.
+
+    Hashing spreads keys evenly, so a histogram bin with that much load is taken for one key.
+    """
+    score, heat = context.scores[segment.segment_id], _heat(context, segment)
+    if not context.policy.isolate_dominant_key or segment.hash_range.size == 1 or sum(heat) <= 0:
+        return False
+    share = hottest_part(segment.hash_range, heat)[1] / sum(heat)
+    _, bytes_in, _, bytes_out = context.demand[segment.segment_id]
+    if ratio((0, bytes_in, 0, bytes_out), context.split_limits) > 1:
+        return share == 1  # The histogram counts messages, and a few of them can have most of the bytes.
+    split_ends_overload = score * share <= 1 < score
+    is_dominant = share >= context.policy.dominant_key_share
+    return is_dominant and score * (1 - share) < NEGLIGIBLE_LOAD and not split_ends_overload
+
+
+def report_hot_keys(context: EvaluationContext) -> list[Proposal]:
+    """Return a blocked proposal for the segments that one key overloads."""
+    hot = [
+        item for item in context.known if context.scores[item.segment_id] > 1 and _is_one_key(context, item)
+    ]
+    if not hot:
+        return []
+    margin = load_margin(context, hot[0])
+    return [Proposal(margin.rule, None, margin, (Guard(GuardCode.HOT_KEY, margin.rule, get_ids(hot)),))]
+
+
 def may_be_isolated(context: EvaluationContext, run: Sequence[Segment]) -> bool:
     """Return False if the run's load is too low or too even for any part of the run to be isolated."""
     dominant = context.policy.dominant_key_share * context.total_heat
@@ -171,21 +209,33 @@ def _loads_in(context: EvaluationContext, run: Sequence[Segment], parts: Sequenc
 
 AT_MAX_SEGMENTS = "at-max-segments"
 BELOW_SPLIT_RATE_FLOOR = "below-split-rate-floor"
+MAX_SETTLE_PERIODS = 4
+"""If consumers keep joining, a split for the earlier ones waits this many times `consumerSettleSeconds`."""
 
 
-def propose_scheduled_splits(context: EvaluationContext) -> list[Proposal]:
-    """Propose splitting the widest segments until the topic has the open window's minimum.
+def propose_minimum_splits(context: EvaluationContext) -> list[Proposal]:
+    """Propose growing to `minSegments`, or to the open window's minimum if that is higher."""
+    policy, active = context.policy, len(context.active)
+    count = policy.min_segments if policy.split_to_min_segments else 0
+    rule, detail = MINIMUM_RULE, ""
+    if context.window and context.window.schedule.min_segments >= count:
+        schedule = context.window.schedule
+        count, rule, detail = schedule.min_segments, SCHEDULE_RULE, schedule.label
+    return _grow_evenly(context, count, Margin(rule, "segments", (), active, count, detail))
 
-    The splits are even, because the current load says little about the expected peak. They ignore the
-    cooldown, which exists to let load measurements settle.
+
+def _grow_evenly(context: EvaluationContext, segment_count: int, margin: Margin) -> list[Proposal]:
+    """Propose splitting the widest segments until the topic has `segment_count`.
+
+    These splits do not depend on the load, so they ignore the cooldown, which lets its measurements settle.
     """
-    if context.window is None or len(context.active) >= context.window.schedule.min_segments:
+    active = context.active
+    if len(active) >= segment_count:
         return []
-    schedule, active = context.window.schedule, context.active
     shares = [1] * len(active)
     widest = [(-float(segment.hash_range.size), index) for index, segment in enumerate(active)]
     heapify(widest)
-    for _ in range(schedule.min_segments - len(active)):
+    for _ in range(segment_count - len(active)):
         _, index = heappop(widest)
         shares[index] += 1
         heappush(widest, (-active[index].hash_range.size / shares[index], index))
@@ -196,16 +246,8 @@ def propose_scheduled_splits(context: EvaluationContext) -> list[Proposal]:
             hashes, children = segment.hash_range, min(count, context.policy.max_split_children)
             firsts = (child * count // children for child in range(1, children))
             cuts = tuple(hashes.start + hashes.size * first // count for first in firsts)
-            margin = Margin(
-                SCHEDULE_RULE,
-                "segments",
-                (segment.segment_id,),
-                len(active),
-                schedule.min_segments,
-                schedule.label,
-            )
             split = Split(segment.segment_id, () if context.snapshot.halves_only else cuts)
-            proposals.append(Proposal(SCHEDULE_RULE, split, margin))
+            proposals.append(Proposal(margin.rule, split, replace(margin, segment_ids=split.segment_ids)))
     return proposals
 
 
@@ -214,6 +256,8 @@ def propose_consumer_splits(context: EvaluationContext) -> list[Proposal]:
     margin = consumer_margin(context)
     if margin is None or margin.current <= margin.threshold:
         return []
+    if context.policy.consumer_settle_seconds and len(context.active) < context.policy.max_segments:
+        return _propose_settled_splits(context, margin)
 
     def busiest_first(segment: Segment) -> tuple[bool, float, int]:
         record, key = context.records.get(segment.segment_id), segment.segment_id
@@ -233,16 +277,41 @@ def propose_consumer_splits(context: EvaluationContext) -> list[Proposal]:
     )
 
 
+def _propose_settled_splits(context: EvaluationContext, margin: Margin) -> list[Proposal]:
+    """Propose a segment for each consumer that has stayed, once its subscription has stopped growing."""
+    seconds, active = context.policy.consumer_settle_seconds, len(context.active)
+    settle_ms = milliseconds(seconds)
+    settled, waiting = [], []
+    for name, count in context.snapshot.stream_consumers.items():
+        if count <= active:
+            continue
+        known_ms = context.snapshot.joined_at_ms.get(name, ())
+        extra_ms = [*[0] * (count - len(known_ms)), *known_ms][active:]
+        until_ms = min(extra_ms[-1] + settle_ms, extra_ms[0] + MAX_SETTLE_PERIODS * settle_ms)
+        if context.now_ms < until_ms:
+            waiting.append(until_ms)
+        else:
+            settled.append((active + bisect_right(extra_ms, context.now_ms - settle_ms), name))
+    if not settled:
+        guard = Guard(GuardCode.CONSUMERS_SETTLING, CONSUMER_RULE, (), None, seconds, min(waiting))
+        return [Proposal(CONSUMER_RULE, None, margin, (guard,))]
+    count, name = max(settled)
+    return _grow_evenly(
+        context, min(count, context.policy.max_segments), replace(margin, current=count, detail=name)
+    )
+
+
 def propose_load_splits(context: EvaluationContext) -> list[Proposal]:
     """Propose splitting overloaded segments, the most overloaded first."""
     dominated = dict(propose_isolating_splits(context))
     hot = [
         item for item in context.known if context.scores[item.segment_id] > 1 or item.segment_id in dominated
     ]
-    if not hot:
+    if all(_is_one_key(context, item) for item in hot):
         return []
     counted = set(get_ids(hot))
     hot += [item for item in context.known if item.segment_id not in counted and _will_be_hot(context, item)]
+    hot = [item for item in hot if not _is_one_key(context, item)]
     hot.sort(key=lambda segment: (-context.scores[segment.segment_id], segment.segment_id))
     splittable = list(_splittable(hot))
     margin = load_margin(context, (splittable or hot)[0])

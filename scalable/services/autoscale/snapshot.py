@@ -126,6 +126,7 @@ def _inputs(topic: TopicRecord, policy: AutoScalePolicy, data: _BatchData, now_m
         load_unknown_since_ms=_unknown_since(data.watermark_ms, stale_after, known),
         stream_consumers=data.consumers.get(key, ConsumerCounts()).assigned,
         bucket_consumers=data.consumers.get(key, ConsumerCounts()).sharing,
+        joined_at_ms=data.consumers.get(key, ConsumerCounts()).joined_at_ms,
         last_split_at_ms=topic.last_split_at_ms,
         last_merge_at_ms=topic.last_merge_at_ms,
         last_rebucket_at_ms=topic.last_rebucket_at_ms,

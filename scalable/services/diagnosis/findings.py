@@ -122,9 +122,10 @@ def _find_overloads(
         return hot.is_single_hash, ratio(tuple(hot.rates), limits[hot.incarnation]), -hot.segment_id
 
     worst = {hot.incarnation: hot for hot in sorted(facts.read_hot_segments(limits), key=urgency)}
-    obstacles = {key: _find_standing_obstacle(hot, policies[key]) for key, hot in worst.items()}
-    decisions = autoscale.latest_decision_by_topic([key for key, found in obstacles.items() if not found])
-    obstacles |= {key: _find_recent_obstacle(each.explanation) for key, each in decisions.items()}
+    decisions = {key: each.explanation for key, each in autoscale.latest_decision_by_topic(worst).items()}
+    obstacles = {
+        key: _find_obstacle(hot, policies[key], decisions.get(key, {})) for key, hot in worst.items()
+    }
     for key, (resource, thresholds) in facts.read_topics(worst).items():
         if (obstacle := obstacles[key]) and thresholds.overload_seconds != OFF:
             metric, rate, limit = max(
@@ -142,12 +143,17 @@ def _find_overloads(
             )
 
 
-def _find_standing_obstacle(hot: HotSegment, policy: AutoScalePolicy) -> str | None:
+def _find_obstacle(hot: HotSegment, policy: AutoScalePolicy, explanation: Mapping[str, Any]) -> str | None:
     if hot.is_single_hash:
         return GuardCode.SEGMENT_TOO_NARROW.value
+    for guard in explanation.get("heldBy", ()):
+        if guard["guard"] == GuardCode.HOT_KEY and hot.segment_id in guard["segmentIds"]:
+            return GuardCode.HOT_KEY.value
     if not policy.enabled:
         return GuardCode.DISABLED.value
-    return GuardCode.MAX_SEGMENTS.value if hot.active_segments >= policy.max_segments else None
+    if hot.active_segments >= policy.max_segments:
+        return GuardCode.MAX_SEGMENTS.value
+    return _find_recent_obstacle(explanation)
 
 
 def _find_recent_obstacle(explanation: Mapping[str, Any]) -> str | None:

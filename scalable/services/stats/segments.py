@@ -90,7 +90,7 @@ def get_segment_details(*, name: TopicName, segment_id: int) -> SegmentDetails:
         segment,
         store,
         loads.loads.get(segment_id, _NO_LOAD),
-        loads.known,
+        loads.known and (segment_id in loads.loads or not segment.is_active),
         subscription_stats,
         current_placement(topic).get(segment_id),
         tuple(

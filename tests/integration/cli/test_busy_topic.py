@@ -20,7 +20,7 @@ def test_inspect_split_and_consume(transactional_db: None, command: Command) -> 
         return result
 
     run("topics create busy -s 1")
-    run("autoscale set-policy busy enabled=false")
+    run("autoscale set-policy busy enabled=false splitMsgRateInThreshold=10000")
     with Producer(topic="busy", name="importer") as producer:
         for sequence in range(3):
             producer.send("k", f"order-{sequence}", sequence=sequence)

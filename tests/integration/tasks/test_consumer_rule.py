@@ -13,7 +13,12 @@ from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.slow]
 TOPIC = "topic://public/default/joined"
-POLICY = {"autoScaleIntervalSeconds": 3_600, "splitCooldownSeconds": 0, "maxSegments": 2}
+POLICY = {
+    "profile": "pip-483",
+    "autoScaleIntervalSeconds": 3_600,
+    "splitCooldownSeconds": 0,
+    "maxSegments": 2,
+}
 
 
 @pytest.fixture

@@ -18,13 +18,13 @@ from scalable.services.topics.lifecycle import TopicRecord
 from tests.support.services.consumer_group import elect_leader
 from tests.support.topology import drive, make_topic
 
-EAGER = {"splitCooldownSeconds": 0, "mergeCooldownSeconds": 0, "mergeWindowSeconds": 0}
+EAGER = {"profile": "pip-483", "splitCooldownSeconds": 0, "mergeCooldownSeconds": 0, "mergeWindowSeconds": 0}
 COLD = {"msgRateIn": 0.0, "bytesRateIn": 0.0, "msgRateOut": 0.0, "bytesRateOut": 0.0}
-HOT = {**COLD, "msgRateIn": 10_001.0}
+HOT = {**COLD, "msgRateIn": 12_000.0}
 
 
 def topic_with_policy(name: str = "scaled", *, segments: int = 1, **policy: object) -> TopicRecord:
-    """Create a topic with a policy override. Cooldowns are disabled by default."""
+    """Create a topic with a policy override. By default, that is `pip-483` without cooldowns."""
     topic = make_topic(name, segments=segments)
     policies.set_auto_scale_policy(scope=topic.name, override={**EAGER, **policy})
     return topics.get_topic(name=topic.name)

@@ -19,6 +19,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 PIPELINE_TIMEOUT_MS = 180_000
 POLICY = {
+    "profile": "pip-483",
     "splitMsgRateInThreshold": 0.5,
     "mergeMsgRateInThreshold": 0,
     "maxSegments": 2,

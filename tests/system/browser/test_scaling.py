@@ -6,8 +6,7 @@ import re
 import pytest
 from playwright.async_api import Page, expect
 
-from scalable.domain.autoscale.decision import BLOCKING_GUARDS, Decision, Guard, GuardCode
-from scalable.domain.autoscale.policy import DEFAULTS, RECOMMENDED
+from scalable.domain.autoscale.policy import DEFAULTS
 from tests.support.console import Console
 from tests.support.rest.client import drive
 from tests.support.scaling import evaluate_at_rate, record_history
@@ -18,10 +17,6 @@ pytestmark = pytest.mark.slow
 TOPIC = "scalable/public/default/orders"
 POLICY = f"{TOPIC}/autoScalePolicy"
 NAMESPACE_POLICY = "namespaces/public/default/scalableTopicAutoScalePolicy"
-DESCRIBE = """async (decisions) => {
-  const module = new URL("../scaling/sentences.js", document.querySelector("script[src*='js/pages/']").src);
-  return decisions.map((await import(module)).describeDecision);
-}"""
 
 
 async def click(page: Page, *labels: str) -> None:
@@ -38,7 +33,7 @@ async def test_find_why_a_topic_did_not_split_then_simulate_and_save_a_fix(conso
     await run_sync(evaluate_at_rate, "orders", 13_400)
     await console.open("/autoscaler")
     await expect(page.locator("#blocked")).to_contain_text(
-        "Segment 0 receives 13,400 msg/s (split threshold: 10,000 msg/s). "
+        "Segment 0 receives 13,400 msg/s (split threshold: 11,500 msg/s). "
         "The topic has reached its limit of 1 segment."
     )
     await page.locator("#blocked").get_by_role("link", name="Edit policy").click()
@@ -135,14 +130,14 @@ async def test_namespace_admin_lists_and_edits_scaling_windows(console: Console)
     assert console.call("GET", POLICY) == {}
 
 
-async def test_namespace_policy_form_covers_every_field_and_guard(console: Console) -> None:
+async def test_namespace_policy_form_covers_every_field(console: Console) -> None:
     page, threshold = console.page, console.page.get_by_label("Split at messages in")
     for name, count, rate in (("orders", 64, 13_400), ("carts", 2, 300), ("clicks", 1, 11_000)):
         console.call("PUT", f"scalable/public/default/{name}?numInitialSegments={count}")
         await run_sync(evaluate_at_rate, name, rate)
     await console.open("/autoscaler?namespace=public/default")
-    await page.get_by_label("Profile", exact=True).select_option("recommended")
-    await expect(threshold).to_have_attribute("placeholder", "11,500 (profile)")
+    await page.get_by_label("Profile", exact=True).select_option("pip-483")
+    await expect(threshold).to_have_attribute("placeholder", "10,000 (default)")
     names = await page.locator("#policy [name]").evaluate_all("fields => fields.map(field => field.name)")
     assert sorted(names) == sorted(DEFAULTS)
     await threshold.fill("<b>many")
@@ -157,12 +152,12 @@ async def test_namespace_policy_form_covers_every_field_and_guard(console: Conso
     await (await prompt.value).dismiss()
     await click(page, "Review and save")
     await expect(page.get_by_role("dialog").get_by_role("row", name="Split cooldown")).to_contain_text(
-        f"{RECOMMENDED['splitCooldownSeconds'] // 60} min (profile)"
+        "1 min (default)"
     )
     await click(page, "Save policy")
     await expect(page.get_by_role("dialog")).to_be_hidden()
     assert console.call("GET", NAMESPACE_POLICY) == {
-        "profile": "recommended",
+        "profile": "pip-483",
         "splitMsgRateInThreshold": 8_000,
         "splitBytesRateInThreshold": 80_000_000,
     }
@@ -170,12 +165,6 @@ async def test_namespace_policy_form_covers_every_field_and_guard(console: Conso
     await click(page, "Inherit all", "Review and save", "Save policy")
     await expect(page.get_by_role("dialog")).to_be_hidden()
     assert console.call("GET", NAMESPACE_POLICY) is None
-
-    guards = [Guard(code, "cold", (1, 2), 1, 2) for code in GuardCode]
-    decisions = [Decision(rule="cold", at_ms=0, epoch=0, held_by=(guard,)).explanation for guard in guards]
-    for code, summary in zip(GuardCode, await page.evaluate(DESCRIBE, decisions), strict=True):
-        assert code not in summary["text"]
-        assert (summary["tone"] == "warning") == (code in BLOCKING_GUARDS), code
 
 
 async def test_abort_and_retry_an_operation(console: Console) -> None:

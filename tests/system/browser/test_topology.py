@@ -74,7 +74,9 @@ RANDOM_LAYOUTS = """async () => {
 def create_topic(console: Console, segments: int = 1) -> None:
     """Create a topic whose load reports stay fresh for the whole test."""
     console.call("PUT", f"{TOPIC}?numInitialSegments={segments}")
-    console.call("POST", f"{TOPIC}/autoScalePolicy", {"enabled": False, "rateWindowSeconds": 300})
+    console.call(
+        "POST", f"{TOPIC}/autoScalePolicy", {"profile": "pip-483", "enabled": False, "rateWindowSeconds": 300}
+    )
 
 
 async def change_layout(console: Console, *paths: str) -> None:
@@ -99,7 +101,7 @@ def record_past() -> None:
         cursor.execute("SET LOCAL session_replication_role = replica")
         cursor.execute("UPDATE scalable_topic SET created_at = created_at - interval '55 min'")
         window = {"name": "rush", "cron": "*/20 * * * *", "durationSeconds": 300, "minSegments": 2}
-        before = {"maxSegments": 8, "schedules": [window]}
+        before = {"profile": "pip-483", "maxSegments": 8, "schedules": [window]}
         AuditEvent.objects.filter(action="topic.policy").update(at=now - timedelta(minutes=8), before=before)
         for minutes in range(55, 0, -1):
             at_ms, count = (
@@ -332,6 +334,7 @@ async def test_large_topics_are_folded_and_paged(console: Console) -> None:
     await console.screenshot("dag-large")
     await page.locator(".dag-node.group.warning").click()
     await expect(node(console, 300)).to_contain_text("80%")
+    await expect(page.locator(".dag")).to_contain_text("Waiting for load data")  # The others have no report.
     await click(console, "Collapse")
     await expect(node(console, 777)).to_be_visible()
 

@@ -176,7 +176,8 @@ def test_dominant_key_is_isolated_within_three_splits(segments: int, rate: float
     load = np.full(40, float(rate))
     _, outcome = run_replay("flat", load, "recommended", config=config, keys=traces.dominant(0.6))
     hash16 = segment_hash(key_hash(traces.DOMINANT_KEY))
-    assert outcome.layout.find_active(hash16).hash_range == HashRange(hash16, hash16)
+    rate_of_other_keys = 0.4 * rate * outcome.layout.find_active(hash16).hash_range.size / 65_536
+    assert rate_of_other_keys < 1_150
     assert len({step for step, _ in outcome.splits}) <= 3
 
 
@@ -187,8 +188,8 @@ def test_dominant_key_is_isolated_within_three_splits(segments: int, rate: float
         ("zipf:1", 1, 250_000),
         ("zipf:1", 16, 700_000),
         ("dominant:0.3", 8, 700_000),
-        ("dominant:0.6", 8, 14_000),
-        ("dominant:0.95", 1, 6_000),
+        ("dominant:0.6", 2, 14_000),
+        ("dominant:0.95", 1, 60_000),
     ],
 )
 @pytest.mark.slow

@@ -34,7 +34,7 @@ def test_simulation_follows_recorded_load_and_keys(rest: Rest, busy_parts: int, 
     record_history("orders", [16_000] * 4, busy_parts=busy_parts)
     complete_operation(rest, f"{NAMESPACE}/orders/split/0")  # The replay starts from the earlier count.
     rows = snapshot_rows()
-    result = rest.call("POST", SIMULATE, {"maxSegments": 8}).json()
+    result = rest.call("POST", SIMULATE, {"profile": "pip-483", "maxSegments": 8}).json()
     current, proposed = result["current"], result["proposed"]
     assert (result["stepMs"], result["msgRateIn"]) == (10_000, [16_000] * 24)
     assert (current["segments"], current["overloadedMs"]) == ([1] * 24, 240_000)

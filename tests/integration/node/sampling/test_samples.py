@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from scalable.client import AsyncProducer
 from scalable.domain.keyspace import HashRange, key_hash, segment_hash
 from scalable.domain.names import TopicName
 from scalable.services import policies
@@ -117,3 +118,18 @@ async def test_transactional_messages_count_as_load_but_not_as_hot_keys(
         return [each for message in await sample_messages() for each in message["samples"] if each["msgIn"]]
 
     assert key not in json.dumps(await eventually(busy_samples))
+
+
+@pytest.mark.slow
+async def test_single_keyless_messages_do_not_look_like_a_hot_key(
+    live_node: LiveNode, topic: topics.TopicRecord
+) -> None:
+    async def read_parts() -> list[int]:
+        samples = await wait_for_samples(topic.incarnation, until=1)
+        parts = [sum(counts) for counts in zip(*(sample["parts"] for sample in samples), strict=True)]
+        return parts if sum(parts) == 40 else []
+
+    async with AsyncProducer(live_node.url, NAME, live_node.admin_token) as producer:
+        for _ in range(40):
+            await producer.send(None, "job")
+    assert max(await eventually(read_parts)) < 20

@@ -131,7 +131,7 @@ def test_changed_settings_respect_interval_and_backoff(settings: Any) -> None:
     new = make_topic("new")
     settings.SCALABLE_POLICY_DEFAULTS = {"enabled": False}
     assert evaluate_due_topics() == []
-    assert 50 < due_in_seconds(early) <= 60, "the topic must be due when its interval ends"
+    assert 0 < due_in_seconds(early) <= 10, "the topic must be due when its interval ends"
     Topic.objects.filter(pk=failing.incarnation).update(auto_scale_policy=MALFORMED)
     mark_due(failing)
     assert evaluate_due_topics() == []

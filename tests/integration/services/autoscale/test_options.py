@@ -5,17 +5,19 @@ from typing import Any
 
 import pytest
 from django.db import connection
+from django.db.models import F
 from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
 
 from scalable.domain.errors import MalformedPolicy, PolicyInvalid, SegmentsProtected, TopicNotFound
 from scalable.domain.names import NamespaceName, TopicName
-from scalable.models import Evaluation, Segment, Subscription
+from scalable.models import ConsumerRegistration, Evaluation, Segment, Subscription
 from scalable.services import load, policies, retention
 from scalable.services.autoscale import evaluate as autoscaler
 from scalable.services.autoscale import snapshot
 from scalable.services.autoscale.evaluate import evaluate_due_topics, preview_decision
 from scalable.services.operations import requests as operation_requests
+from scalable.services.operations.requests import list_operations
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.topics import lifecycle as topics
 from tests.support.scaling import evaluate_topic
@@ -24,6 +26,7 @@ from tests.support.services.autoscale import (
     COLD,
     EAGER,
     HOT,
+    due_in_seconds,
     finish,
     mark_due,
     operations,
@@ -320,3 +323,16 @@ def test_transient_read_failure_is_retried_immediately(monkeypatch: pytest.Monke
     assert evaluate_due_topics() == [topic.incarnation]
     assert operations(topic) == [("autoscaler", "msgRateIn", (0,))]
     assert Evaluation.objects.get(pk=topic.incarnation).evaluated_at is not None
+
+
+@pytest.mark.django_db
+def test_default_policy_splits_once_when_new_consumers_have_stayed() -> None:
+    topic = make_topic(segments=1)
+    subscribe(topic, "billing", consumers=16)
+    evaluate_topic(incarnation=topic.incarnation)
+    assert rules(topic) == ["CONSUMERS_SETTLING"]
+    assert due_in_seconds(topic) <= 30
+    ConsumerRegistration.objects.update(created_at=F("created_at") - timedelta(seconds=30))
+    evaluate_topic(incarnation=topic.incarnation)
+    (split,) = list_operations(name=topic.name, limit=9)
+    assert len(split.plan.children) == 16

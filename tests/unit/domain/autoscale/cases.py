@@ -11,6 +11,7 @@ from scalable.domain.topics import Layout
 NOW_MS = 1_700_000_000_000
 MINUTE_MS = 60_000
 OLD_MS = NOW_MS - 10 * MINUTE_MS
+PIP_483 = {"profile": "pip-483"}
 
 
 def load(
@@ -26,8 +27,8 @@ def snapshot(
     policy: Mapping[str, Any] | None = None,
     **rest: Any,
 ) -> Snapshot:
-    """Build a snapshot. By default, every segment has been idle for ten minutes."""
+    """Build a snapshot. By default, it has `pip-483` and every segment has been idle for ten minutes."""
     layout = segments if isinstance(segments, Layout) else Layout.initial(segments, OLD_MS)
     if loads is None:
         loads = {segment.segment_id: load() for segment in layout.active}
-    return Snapshot(layout=layout, loads=loads, policy=resolve(policy).policy, **rest)
+    return Snapshot(layout=layout, loads=loads, policy=resolve(policy, defaults=PIP_483).policy, **rest)

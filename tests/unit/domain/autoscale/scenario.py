@@ -32,6 +32,7 @@ from scalable.domain.keyspace import HashRange
 from scalable.domain.load import METRICS, LoadRecord, SegmentRates
 from scalable.domain.topics import Layout, LayoutChange, Segment
 from tests.support.load import is_material
+from tests.unit.domain.autoscale.cases import PIP_483
 
 SAMPLE_MS = 10_000
 UNITS = {"s": 1_000, "m": 60_000, "h": 3_600_000}
@@ -133,7 +134,7 @@ class Scenario:
 
     @property
     def interval_ms(self) -> int:
-        return round(resolve(self.override).policy.auto_scale_interval_seconds * 1000)
+        return round(resolve(self.override, defaults=PIP_483).policy.auto_scale_interval_seconds * 1000)
 
     def sample(self) -> None:
         """Store materially changed rates, as the load pipeline does."""
@@ -162,7 +163,7 @@ class Scenario:
     def snapshot(self) -> Snapshot:
         return Snapshot(
             layout=self.layout,
-            policy=resolve(self.override).policy,
+            policy=resolve(self.override, defaults=PIP_483).policy,
             loads=self.loads,
             stream_consumers=self.consumers,
             last_split_at_ms=self.last_ms.get("SPLIT"),

@@ -44,18 +44,18 @@ def test_each_pip_483_setting_is_parsed(name: str, written: tuple[str, str, Any]
 
 def test_built_in_defaults_match_pip_483() -> None:
     written = {name: text for name, (text, _, _) in PIP_483.items()}
-    assert resolve(defaults=policy_defaults(written)).policy == resolve().policy
-
-
-def test_overrides_and_profiles_take_precedence_over_settings() -> None:
-    defaults = policy_defaults({"scalableTopicMaxSegments": "128", "scalableTopicSplitCooldown": "2m"})
-    effective = resolve(namespace={"maxSegments": 9}, defaults=defaults)
-    assert (effective.policy.max_segments, effective.policy.split_cooldown_seconds) == (9, 120)
-    assert effective.sources["splitCooldownSeconds"] is PolicySource.DEFAULT
     assert (
-        resolve({"profile": "recommended"}, defaults=defaults).policy.split_cooldown_seconds
-        == RECOMMENDED["splitCooldownSeconds"]
+        resolve(defaults=policy_defaults(written | {"scalableTopicProfile": "pip-483"})).policy
+        == resolve({"profile": "pip-483"}).policy
     )
+
+
+def test_settings_rank_between_overrides_and_the_profile() -> None:
+    defaults = policy_defaults({"scalableTopicMaxSegments": "128", "scalableTopicSplitCooldown": "3m"})
+    effective = resolve(namespace={"maxSegments": 9}, defaults=defaults)
+    assert (effective.policy.max_segments, effective.policy.split_cooldown_seconds) == (9, 180)
+    assert effective.sources["splitCooldownSeconds"] is PolicySource.DEFAULT
+    assert effective.policy.merge_cooldown_seconds == RECOMMENDED["mergeCooldownSeconds"]
 
 
 @pytest.mark.parametrize("text", ["many", "1.5", "10 parsecs", "nan", "true"])

@@ -73,11 +73,11 @@ def test_balanced_cuts_are_valid_boundaries(heat: list[float], children: int, si
         assert 2 <= len(hash_range.split_at(cuts)) <= children
 
 
-@pytest.mark.parametrize("segments", [1, 8])
+@pytest.mark.parametrize("segments", [1, 4])
 @pytest.mark.parametrize("hot", [0, 1, 777, 40_000, 65_535])
-def test_dominant_key_is_isolated_within_three_splits(segments: int, hot: int) -> None:
+def test_dominant_key_is_isolated_by_one_split(segments: int, hot: int) -> None:
     layout, actions = Layout.initial(segments, OLD_MS), 0
-    while layout.find_active(hot).hash_range.size > 1:
+    for _ in range(3):
         loads, heat = {}, {}
         for each in layout.active:
             even = 4_800 * each.hash_range.size / 65_536 / 32
@@ -86,11 +86,12 @@ def test_dominant_key_is_isolated_within_three_splits(segments: int, hot: int) -
                 heat[each.segment_id][each.hash_range.part_index(hot, 32)] += 7_200
             loads[each.segment_id] = load(sum(heat[each.segment_id]))
         case = snapshot(layout, loads, {"profile": "recommended"}, heat=heat)
-        (action,) = decide(case, NOW_MS).actions
-        assert isinstance(action, Split)
-        layout = layout.apply(layout.plan_split(action.segment_id, action.cuts), NOW_MS)
-        actions += 1
-    assert actions <= 3
+        for action in decide(case, NOW_MS).actions:
+            assert isinstance(action, Split)
+            layout = layout.apply(layout.plan_split(action.segment_id, action.cuts), NOW_MS)
+            actions += 1
+    assert actions == 1
+    assert loads[layout.find_active(hot).segment_id].rates.msg_rate_in < 7_300
 
 
 @given(st.integers(2, 65_536), st.integers(1, 64), st.data())

@@ -18,6 +18,7 @@ from scalable.domain.autoscale.policy import (
     violations,
 )
 from scalable.domain.errors import MalformedPolicy, PolicyInvalid, UnknownField
+from tests.unit.domain.autoscale.cases import PIP_483
 
 DOCUMENTED_DEFAULTS = {
     "profile": "pip-483",
@@ -45,6 +46,8 @@ DOCUMENTED_DEFAULTS = {
     "maxActionsPerTick": 1,
     "maxSplitChildren": 2,
     "splitTargetShare": 0.5,
+    "splitToMinSegments": False,
+    "consumerSettleSeconds": 0,
     "loadBalancedSplit": False,
     "isolateDominantKey": False,
     "dominantKeyShare": 0.5,
@@ -65,8 +68,8 @@ MERGE_THRESHOLDS = [name for name in DOCUMENTED_DEFAULTS if name.startswith("mer
 SPLIT_THRESHOLDS = [name.replace("merge", "split") for name in MERGE_THRESHOLDS]
 
 
-def test_defaults_match_pip_483() -> None:
-    effective = resolve()
+def test_pip_483_profile_has_the_specified_defaults() -> None:
+    effective = resolve(defaults=PIP_483)
     assert effective.policy == AutoScalePolicy()
     assert effective.policy.to_json() == DOCUMENTED_DEFAULTS
     assert set(effective.sources.values()) == {PolicySource.DEFAULT}
@@ -121,7 +124,7 @@ def test_pulsar_override_is_accepted() -> None:
         "mergeBytesRateInThreshold": 5_000_000,
         "mergeBytesRateOutThreshold": None,
     }
-    assert resolve(parse_override(upstream)).policy == AutoScalePolicy()
+    assert resolve(parse_override(upstream), defaults=PIP_483).policy == AutoScalePolicy()
 
 
 def test_valid_overrides_can_conflict() -> None:
@@ -265,7 +268,7 @@ def test_null_means_inherit() -> None:
 def test_overriding_with_defaults_changes_only_sources(topic: set[str], namespace: set[str]) -> None:
     topic_override = parse_override({name: DEFAULTS[name] for name in topic})
     namespace_override = parse_override({name: DEFAULTS[name] for name in namespace})
-    effective = resolve(topic_override, namespace_override)
+    effective = resolve(topic_override, namespace_override, defaults=PIP_483)
     assert effective.policy == AutoScalePolicy()
     for name, source in effective.sources.items():
         assert (source is PolicySource.TOPIC) == (name in topic)

@@ -46,6 +46,7 @@ function overloadFix({ topic, details: { cause, segmentId } }) {
       );
     case "MAX_SEGMENTS":
       return change("Raise limit…", topic, () => raiseLimit(topic));
+    case "HOT_KEY":
     case "SEGMENT_TOO_NARROW":
       return tab("Browse messages", "messages");
     case "SPLIT_COOLDOWN":

@@ -36,11 +36,11 @@ export const GROUPS = {
       options: Object.fromEntries(config.profiles.map((name) => [name, name])),
     },
     enabled: toggle("Autoscaling", "Manual splits and merges also work while it is off."),
-    minSegments: number("Minimum segments", "Merging stops at this count."),
+    minSegments: number("Minimum segments", "Merging stops at this count. By default, a topic also grows to it."),
     maxSegments: number("Maximum segments", "Splitting stops at this count."),
   },
   "Split thresholds": thresholds("split", "Split", "above which a segment splits"),
-  "Merge thresholds": thresholds("merge", "Merge", "that a segment must be below to merge"),
+  "Merge thresholds": thresholds("merge", "Merge", "that a segment must be below to merge, if “Load after a merge” is 0"),
   "Scheduled scaling": {
     schedules: {
       label: "Schedules",
@@ -65,9 +65,14 @@ export const GROUPS = {
       "Load after a split",
       "The target for each child, as a fraction of the split threshold.",
     ),
+    splitToMinSegments: toggle("Grow to the minimum", "Split a topic that has too few segments."),
+    consumerSettleSeconds: seconds(
+      "Wait for new consumers",
+      "Split once for the consumers that stay this long. 0 splits as each one joins.",
+    ),
     loadBalancedSplit: toggle("Split by load", "Divide the load evenly instead of the hash range."),
     lookAheadSeconds: seconds("Look-ahead", "Extrapolate rising load this far. 0 turns it off."),
-    isolateDominantKey: toggle("Isolate a dominant key", "Move a very busy key into its own segment."),
+    isolateDominantKey: toggle("Isolate a dominant key", "Split the other keys away from a very busy key."),
     dominantKeyShare: number("Dominant key share", "The fraction of the load that makes a key dominant."),
   },
   "Merge options": {
@@ -107,7 +112,7 @@ export const GROUPS = {
   "Entry buckets": {
     entryBucketLane: toggle(
       "Add entry buckets",
-      "Let extra key-shared consumers share segments if the topic is quiet or at its limit.",
+      "Let extra consumers share segments if the topic is quiet or at its limit.",
     ),
     splitVsRebucketMinMsgRateInThreshold: number(
       "Quiet topic rate",
@@ -177,6 +182,7 @@ export const LOCAL_FIELDS = [
   "splitTargetShare",
   "minMergeSegments",
   "maxMergeSegments",
+  "consumerSettleSeconds",
   "loadBalancedSplit",
   "isolateDominantKey",
   "dominantKeyShare",

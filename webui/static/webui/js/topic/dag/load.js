@@ -48,16 +48,13 @@ export function compareRates(rates, policy) {
   return highest;
 }
 
-/** Return the loads of the active segments by id. The result is empty if the load reports are stale. */
+/** Return the known loads of the active segments by id. There are none if the load reports are stale. */
 export function currentLoads({ active, detail }) {
   if (!detail.loadKnown) return new Map();
-  // An attached segment has no load while it is new or its cluster is stale, however busy it is.
-  const known = detail.attachment ? active.filter(({ segmentId }) => detail.loads[segmentId]) : active;
+  // A new segment has no report yet, however busy it is.
+  const known = active.filter(({ segmentId }) => detail.loads[segmentId]);
   return new Map(
-    known.map(({ segmentId }) => [
-      segmentId,
-      compareRates(detail.loads[segmentId] ?? {}, detail.policy.policy),
-    ]),
+    known.map(({ segmentId }) => [segmentId, compareRates(detail.loads[segmentId], detail.policy.policy)]),
   );
 }
 
