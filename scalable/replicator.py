@@ -25,6 +25,7 @@ from msgspec.structs import replace
 from scalable.client.admin.http import topic_path
 from scalable.domain.errors import (
     LeaseLost,
+    MalformedBody,
     QuotaExceeded,
     ReplicationConflict,
     ReplicationRejected,
@@ -35,6 +36,7 @@ from scalable.domain.errors import (
 )
 from scalable.domain.names import TopicName
 from scalable.domain.replication import LinkState, subscription_name
+from scalable.domain.versions import VERSION
 from scalable.metadata import topics
 from scalable.metadata.replication import links, peers, progress
 from scalable.metadata.replication.links import LinkLease
@@ -218,6 +220,7 @@ SHIPMENT_SECONDS = 2.0
 MAX_CONFLICTS = 5
 """A conflict is normal after a takeover or a split on the peer. More in a row are reported."""
 MAX_RETRY_SECONDS = {LinkState.UNREACHABLE: 5.0, LinkState.STOPPED: 30.0}
+VERSIONS_DIFFER = f"The peer probably runs an incompatible version. This installation runs {VERSION}."
 PEER_FULL = (
     "Consume its backlog or raise its quota. If both sides are full of unsent messages, raise one quota."
 )
@@ -370,6 +373,8 @@ class LinkReplicator:
             return 0.0
         if isinstance(error, TopicDeleted):
             reason = TOPIC_DELETED
+        elif isinstance(error, MalformedBody):
+            reason = f"{error.reason} {VERSIONS_DIFFER}"
         elif isinstance(error, QuotaExceeded):
             reason = f"The peer is full. {error.reason} {PEER_FULL}"
         elif isinstance(error, ReplicationSourceTaken):  # A rebind makes the peer forget our progress.

@@ -365,6 +365,11 @@ class Coverage:
         """The offset after the last covered one."""
         return max(self.common.end, self.parts_end)
 
+    def find_parts_end(self, selectors: tuple[int, int]) -> int:
+        """Like `parts_end`, for the (first, last) interval of selectors."""
+        low, high = (bisect_right(self.parts, each, key=itemgetter(0)) for each in selectors)
+        return max(layer.end for _, layer in self.parts[low - 1 : high])
+
     def covers(self, message: SourceMessage) -> bool:
         hash16, offset, selectors = message
         layers = self.common, *map(self._select, selectors)
@@ -430,6 +435,19 @@ class SourceBatch(NamedTuple):
     def is_consecutive(self) -> bool:
         """Whether the batch has every source offset from its first to its last."""
         return self.last_source - self.first_source < self.end_offset - self.base_offset
+
+    @property
+    def has_keys(self) -> bool:
+        """Whether its bounds rule out a keyless batch, which has one hash or all, and is never cut."""
+        return not self.is_consecutive or self.hash_max - self.hash_min not in (0, MAX_HASH)
+
+
+def list_selectors(batch: SourceBatch, hashes: Hashes, *, is_local: bool) -> list[tuple[int, int]]:
+    """Return the intervals of selectors that a key range's messages in a batch can have."""
+    low, high = hashes if is_local else (0, MAX_HASH)
+    return (
+        [hashes] if batch.has_keys else [hashes, (KEYLESS + low, KEYLESS + high), (ANY_KEYLESS, ANY_KEYLESS)]
+    )
 
 
 SourceMessage = tuple[int, int, tuple[int, ...]]
@@ -553,7 +571,7 @@ def _find_keyless_sources(
     sources: list[Range] = []
     for batch in batches:
         passed = [(batch.base_offset, batch.end_offset)]
-        if batch.is_consecutive and batch.hash_min == batch.hash_max:  # Any other batch has keys.
+        if not batch.has_keys:
             passed = []
             for offset in range(batch.base_offset, batch.end_offset):
                 hashes = cursors[bisect_left(cursors, message_hash(None, offset), key=itemgetter(1))]

@@ -61,7 +61,7 @@ class Levels(NamedTuple):
 class SubscriptionLevels(NamedTuple):
     """A subscription's backlog and lag, and its count of acknowledged messages by segment id.
 
-    Unless `backlog_exact` is set, the backlog is an upper bound.
+    Unless `backlog_exact` is set, the backlog is an estimate.
     """
 
     backlog: int

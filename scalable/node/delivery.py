@@ -1,6 +1,6 @@
 """The stages that every message passes on its way to a consumer. See docs/design/delivery.md."""
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import islice
 from math import inf
@@ -11,6 +11,7 @@ from django.conf import settings
 from scalable.domain.errors import ScalableError
 from scalable.domain.names import TopicName
 from scalable.domain.ranges import Ranges, subtract_ranges
+from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.node.fairness import Reservation
 from scalable.node.limits import Throttle
@@ -86,20 +87,26 @@ class DeliveryStages:
             tail_cache.keep(self._incarnation, segment_id, batch)
 
     async def read(
-        self, read: Read[B, T], memory: Reservation | None = None, *, timeout_seconds: float = inf
+        self,
+        read: Read[B, T],
+        memory: Reservation | None = None,
+        *,
+        timeout_seconds: float = inf,
+        keys: Collection[KeyRange] = (),
     ) -> T:
         """Fetch batches, load their payloads and filter them. Without Pulsar, this is one service call.
 
         It releases `memory` before it waits for Pulsar, whose outage must not stop the role's other topics.
+        With `keys`, the filter can ignore the messages of other key ranges.
         """
-        fetched, results = await node.call(self._fetch_and_try_to_finish, read)
+        fetched, results = await node.call(self._fetch_and_try_to_finish, read, keys)
         if results:
             return results[0]
         if memory is not None:
             memory.release()
         timeout_seconds = min(timeout_seconds, settings.SCALABLE_PULSAR_TIMEOUT_SECONDS)
         entries = await payloads.download_async(_locations(fetched), timeout_seconds=timeout_seconds)
-        prepared = self._prepare(fetched, entries)
+        prepared = self._prepare(fetched, entries, keys)
         return await node.call(read.assemble, prepared) if self._replicated else read.assemble(prepared)
 
     def record(self, sent: Sequence[Sent]) -> None:
@@ -124,12 +131,16 @@ class DeliveryStages:
             node.call_on_loop(self._count, sent)
         return page
 
-    def _fetch_and_try_to_finish(self, read: Read[B, T]) -> tuple[Sequence[tuple[int, B]], list[T]]:
+    def _fetch_and_try_to_finish(
+        self, read: Read[B, T], keys: Collection[KeyRange]
+    ) -> tuple[Sequence[tuple[int, B]], list[T]]:
         fetched = read.fetch()
-        return fetched, [] if _locations(fetched) else [read.assemble(self._prepare(fetched, {}))]
+        return fetched, [] if _locations(fetched) else [read.assemble(self._prepare(fetched, {}, keys))]
 
-    def _prepare(self, fetched: Sequence[tuple[int, B]], entries: Entries) -> Iterator[Prepared[B]]:
-        replicas = DeliveryFilter(self._replicated, fetched) if self._replicated else None
+    def _prepare(
+        self, fetched: Sequence[tuple[int, B]], entries: Entries, keys: Collection[KeyRange] = ()
+    ) -> Iterator[Prepared[B]]:
+        replicas = DeliveryFilter(self._replicated, fetched, keys) if self._replicated else None
         for segment_id, batch in fetched:
             try:
                 loaded = payloads.fill(segment_id, batch, entries)

@@ -38,7 +38,7 @@ from scalable.services.access import authorization
 from scalable.services.limits import list_storage_limits, measure_tenant
 from scalable.services.retention import (
     Batches,
-    count_key_shared_losses,
+    count_divided_losses,
     delete_batches,
     queue_names,
     read_constraints,
@@ -89,7 +89,7 @@ class TopicUsage:
 
 
 def measure_topic(incarnation: int, *, local_only: bool = False) -> TopicUsage:
-    """Measure a topic. A key-shared backlog starts at the subscription's slowest entry bucket.
+    """Measure a topic. A divided segment's backlog is all that its slowest key range retains.
 
     `local_only` leaves out the backlogs that wait for a peer or for its consumers.
     """
@@ -624,7 +624,7 @@ def _evict(
             return
         with payloads.retain():
             if is_configured():  # Counting reads messages. The transaction cannot wait for Pulsar.
-                count_key_shared_losses(incarnation, subscriptions.list_for_topic(incarnation), expected)
+                count_divided_losses(incarnation, expected)
             with transaction.atomic():
                 topics.lock_row(incarnation)
                 topic = quota_metadata.read(incarnation)

@@ -44,7 +44,7 @@ from scalable.services import audit
 from scalable.services.decoding import Scan
 from scalable.services.policies import resolve_retention
 from scalable.services.replication.progress import preserve
-from scalable.services.subscriptions.backlog import count_key_shared, index_backlogs, read_backlog
+from scalable.services.subscriptions.backlog import count_divided, index_backlogs, read_backlog
 from scalable.services.subscriptions.reconcile import reconcile_subscriptions
 from scalable.services.topics.lifecycle import delete_stores
 from scalable.storage.registry import get_storage
@@ -373,14 +373,14 @@ def delete_batches(incarnation: int, batches: Batches) -> Deleted:
     records = subscriptions.lock_many(keys)
     replicated = links.lock_for_topic(incarnation)
     preserve(records)
-    exact = count_key_shared_losses(incarnation, records, batches)
+    divided = count_divided_losses(incarnation, batches)
     trimmed = get_storage().delete_batches(
         incarnation=incarnation, batches=batches, queues=queue_names(records)
     )
     missed: Counter[str] = Counter()
     unacknowledged = 0
     for key, result in trimmed.items():
-        counts = {name: min(count, exact.get((name, key), count)) for name, count in result.missed.items()}
+        counts = {name: divided.get((key, name), count) for name, count in result.missed.items()}
         missed += Counter(counts)
         unacknowledged += min(result.visible, max(counts.values(), default=0)) if records else result.visible
         events.publish(events.SegmentTrimmed(incarnation, key))
@@ -392,18 +392,9 @@ def delete_batches(incarnation: int, batches: Batches) -> Deleted:
     return Deleted(sum(result.messages for result in trimmed.values()), unacknowledged)
 
 
-def count_key_shared_losses(
-    incarnation: int, records: Sequence[SubscriptionRecord], batches: Batches
-) -> dict[tuple[str, int], int]:
-    """Count what deleting batches would cost key-shared subscriptions, by name and segment id."""
-    ends = {key: ranges[-1][1] for key, ranges in batches.items()}
-    scan = Scan()
-    return {
-        (record.name, key): count
-        for record in records
-        if record.type is SubscriptionType.STREAM
-        for key, count in count_key_shared(record, subscriptions.read_layout(incarnation), ends, scan).items()
-    }
+def count_divided_losses(incarnation: int, batches: Batches) -> dict[tuple[int, str], int]:
+    """Count the unacknowledged messages in batches of divided segments, by segment id and subscription."""
+    return count_divided(incarnation, {key: ranges[-1][1] for key, ranges in batches.items()})
 
 
 def queue_names(records: Sequence[SubscriptionRecord]) -> list[str]:

@@ -375,6 +375,13 @@ class CursorUsage(NamedTuple):
         return self.pending_bytes * pending // max(1, self.pending) + ahead_bytes
 
 
+class Head(NamedTuple):
+    """When a message was stored, and the size of its segment from there on, which a stream cursor retains."""
+
+    stored_at_ms: int
+    retained_bytes: int
+
+
 class Block(NamedTuple):
     """An open transaction, and the number and age of the other messages that wait behind it."""
 
@@ -401,8 +408,8 @@ SPARE_NOTHING = Spare()
 class Trimmed(NamedTuple):
     """The messages that a trim deleted from a store. `visible` leaves out the aborted ones.
 
-    `missed` counts the unacknowledged messages that each subscription lost. A key-shared subscription has
-    the count of its slowest entry bucket, which is an upper bound.
+    `missed` counts the unacknowledged messages that each subscription lost. In a divided segment, it has
+    the most offsets that any one cursor lost.
     """
 
     messages: int
@@ -411,7 +418,7 @@ class Trimmed(NamedTuple):
 
 
 class SegmentLag(NamedTuple):
-    """A subscription's backlog in one segment. With entry buckets, it is that of the slowest cursor.
+    """A subscription's backlog in one segment. If that `is_divided`, it assumes evenly spread keys.
 
     `oldest_at_ms` is when the first unacknowledged message was stored. `due_at_ms` respects delays, as a
     queue does: it is the earliest time at which an unacknowledged message was or will be deliverable.
@@ -422,6 +429,7 @@ class SegmentLag(NamedTuple):
     segment_id: int
     stable_offset: int
     backlog: int
+    is_divided: bool
     oldest_at_ms: int | None
     due_at_ms: int | None
 

@@ -105,6 +105,7 @@ class SubscriptionProgress(_Document, kw_only=True):
     """The streams of a replicated subscription that have changed, up to `version`.
 
     Each stream has steps [first hash, end, first, end, ...], whose first range of offsets starts at 0.
+    The steps after a row [selector] cover only the keys from that selector to the next one.
     Versions are comparable only while `stateId` stays the same. With `create`, the receiver creates the
     subscription if it is missing. `pairingId`, `exclusive`, `partners` and `roles` decide who may follow it.
     """

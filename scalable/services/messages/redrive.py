@@ -35,7 +35,7 @@ from scalable.services.messages import appends
 from scalable.services.messages.publish import NewMessage, Published, publish
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.subscriptions import roles
-from scalable.services.subscriptions.backlog import read_batches
+from scalable.services.subscriptions.counting import read_batches
 from scalable.services.topics.dead_letters import find_other_writer
 from scalable.storage.registry import get_storage
 from scalable.storage.types import MAX_PENDING_RANGES, AppendRequest, AppendResult, SegmentKey, StoredBatch

@@ -116,7 +116,7 @@ class _Deliveries:
         self._topic, self._listed, self._bucket_hash = topic, listed, bucket_hash(key_hash(key))
         ordered = [each for each in listed if each.type is not SubscriptionType.QUEUE]
         backlogs = read_backlogs(topic, ordered)
-        self._waits = {each.name: backlog.waits for each, backlog in zip(ordered, backlogs, strict=True)}
+        self._backlogs = {each.name: backlog for each, backlog in zip(ordered, backlogs, strict=True)}
         self._owners = subscriptions.ownerships_by_subscription([each.subscription_id for each in ordered])
         self._pins = get_storage().find_pins(incarnation=topic.incarnation)
         self._now_ms = milliseconds(database_now())
@@ -154,9 +154,9 @@ class _Deliveries:
             return Delivery("blocked", transaction_id=blocker)
         if is_queue:
             return self._describe_job(message, state)
-        if self._waits[subscription.name].get(segment.segment_id):
-            return Delivery("waiting_for_parent")
         unit = KeyRange(segment.segment_id, (self._bucket_hash, self._bucket_hash))
+        if self._backlogs[subscription.name].find_blockers(unit):
+            return Delivery("waiting_for_parent")
         owned = self._owners[subscription.subscription_id].owned
         ownership = next((each for key, each in owned.items() if key.contains(unit)), None)
         return Delivery("unacknowledged", consumer=ownership.owner if ownership else None)

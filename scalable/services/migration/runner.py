@@ -25,7 +25,7 @@ from scalable.domain.errors import (
     SourceNotFound,
 )
 from scalable.domain.keyspace import FULL_RANGE
-from scalable.domain.migration import MigrationState, SubscriptionMode, migrated_layout, source_name
+from scalable.domain.migration import MigrationState, migrated_layout, source_name
 from scalable.domain.names import NamespaceName
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.topics import Layout
@@ -355,16 +355,14 @@ def complete(migration: MigrationRecord, partitions: Sequence[Partition]) -> Non
             key = SegmentKey(migration.incarnation, index)
             get_storage().terminate(key)
             for name, cursor in partition.cursors.items():
-                _copy_cursor(key, name, modes[name], cursor)
+                _copy_cursor(key, name, cursor)
         messages = sum(copy.copied_messages for copy in details.partitions)
         audit.record("migration.complete", migration.topic, after={"source": source, "messages": messages})
 
 
-def _copy_cursor(key: SegmentKey, subscription: str, mode: SubscriptionMode, cursor: SourceCursor) -> None:
+def _copy_cursor(key: SegmentKey, name: str, cursor: SourceCursor) -> None:
     """Acknowledge the entries that are completely acknowledged in Pulsar."""
-    storage, name = get_storage(), subscription
-    # A plain STREAM cursor is a single offset.
-    ranges = () if mode == "STREAM" else cursor.acknowledged[:MAX_ACKNOWLEDGED_RANGES]
+    storage, ranges = get_storage(), cursor.acknowledged[:MAX_ACKNOWLEDGED_RANGES]
     offsets = migration_metadata.offsets_after(
         key.incarnation, key.segment_id, chain([cursor.mark_delete], *ranges)
     )

@@ -5,7 +5,8 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from functools import cached_property
+from functools import cache, cached_property, reduce
+from itertools import chain
 from operator import attrgetter
 from sys import maxsize
 from typing import NamedTuple
@@ -17,8 +18,9 @@ from scalable.domain.errors import (
 )
 from scalable.domain.keyspace import FULL_RANGE, key_hash, segment_hash
 from scalable.domain.names import TopicName
-from scalable.domain.ranges import Ranges, clip_ranges, merge_ranges, subtract_ranges
+from scalable.domain.ranges import Ranges, clip_ranges, intersect_ranges, merge_ranges, subtract_ranges
 from scalable.domain.replication import (
+    MAX_RANGES,
     NOTHING,
     Coverage,
     Identify,
@@ -26,13 +28,19 @@ from scalable.domain.replication import (
     Progress,
     SegmentScan,
     SourceBatch,
+    SourceMessage,
+    cover_local_ranges,
+    cover_replicated_ranges,
+    find_selectors,
     find_sources,
     find_uncovered,
     keyless_hash,
+    list_selectors,
     pass_covered,
 )
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.checkpoint import Checkpoint, Resumption, SegmentExtent, resume
+from scalable.domain.subscriptions.key_ranges import Hashes, KeyRange, by_segment
 from scalable.domain.timelines import counter_offsets
 from scalable.domain.topics import Layout
 from scalable.metadata import quotas, subscriptions
@@ -46,6 +54,7 @@ from scalable.services import timelines
 from scalable.services.decoding import Scan
 from scalable.storage.registry import get_storage
 from scalable.storage.types import (
+    MAX_ACKNOWLEDGED_RANGES,
     BatchOrigin,
     ClaimedBatch,
     CursorBacklog,
@@ -110,8 +119,8 @@ class TopicStreams:
         """Return up to `limit` batches per span, by segment id."""
         return self._group(get_storage().list_origins(incarnation=self.incarnation, spans=spans, limit=limit))
 
-    def identify(self, batch: SourceBatch, payload: bytes) -> list[tuple[int, int]]:
-        """Return the (hash, source offset) of each message, or nothing if the batch is corrupt."""
+    def identify(self, batch: SourceBatch, payload: bytes) -> list[SourceMessage]:
+        """Return the messages of a batch, or nothing if it is corrupt."""
         try:
             header = decode_header(payload)
             blocks = decode_blocks(header, payload, properties=False)
@@ -127,11 +136,15 @@ class TopicStreams:
         is_local = batch.stream == self.local_stream(batch.segment_id)
         deltas = range(header.count) if is_local else sequence_deltas
         return [
-            (routing_hash if key is None else segment_hash(key_hash(key)), batch.first_source + delta)
-            for key, delta in zip(keys, deltas, strict=True)
+            (
+                routing_hash if key is None else segment_hash(key_hash(key)),
+                source,
+                find_selectors(key, source),
+            )
+            for key, source in zip(keys, (batch.first_source + delta for delta in deltas), strict=True)
         ]
 
-    def read_and_identify(self, batch: SourceBatch) -> list[tuple[int, int]]:
+    def read_and_identify(self, batch: SourceBatch) -> list[SourceMessage]:
         """Like `identify`, but read the payload. That can wait for Pulsar, so hold no lock."""
         key = SegmentKey(self.incarnation, batch.segment_id)
         page = get_storage().read(key, offset=batch.base_offset, max_bytes=1, max_batches=1, kept=True)
@@ -140,7 +153,7 @@ class TopicStreams:
         self._budget.charge(page.batches[0].payload)
         return self.identify(batch, page.batches[0].payload)
 
-    def identify_within_budget(self, batch: SourceBatch) -> list[tuple[int, int]]:
+    def identify_within_budget(self, batch: SourceBatch) -> list[SourceMessage]:
         """Like `read_and_identify`, but return nothing once the budget is spent. A later pass tries again."""
         return [] if self._budget.is_spent else self.read_and_identify(batch)
 
@@ -178,6 +191,41 @@ class TopicStreams:
         for (key, stream), ranges in found.items():
             hashes = FULL_RANGE if stream == self.local_stream(key) else self.layout.get(key).hash_range
             progress[stream] = progress.get(stream, NOTHING).merge(Coverage.within(hashes, ranges))
+        return progress, scanned
+
+    def scan_key_ranges(
+        self, segment_id: int, todo: Mapping[Hashes, Ranges], identify: Identify, *, max_batches: int
+    ) -> tuple[Progress, Ranges]:
+        """Like `scan`, for the newly acknowledged offsets of all key ranges of a segment.
+
+        It lists each batch once, and leaves the newer ones to the next call if there are too many.
+        """
+        wanted = merge_ranges(chain.from_iterable(todo.values()))[:max_batches]
+        if not wanted:
+            return {}, ()
+        size = max(1, max_batches * SCAN_MESSAGES // PASS_BATCHES // len(wanted))
+        spans = [(segment_id, range(*each)[:size]) for each in wanted]
+        rows = sorted(
+            set(
+                get_storage().list_origins(
+                    incarnation=self.incarnation, spans=spans, limit=max_batches // len(spans)
+                )
+            )
+        )
+        scanned = merge_ranges((row.base_offset, row.end_offset) for row in rows)
+        stored = merge_ranges((row.base_offset, row.end_offset) for row in rows if not row.hidden)
+        acknowledged = {hashes: intersect_ranges(ranges, stored) for hashes, ranges in todo.items()}
+        progress, streams = (
+            {self.local_stream(segment_id): cover_local_ranges(acknowledged)},
+            defaultdict(list),
+        )
+        for batch in self._group(row for row in rows if row.origin and not row.aborted).get(segment_id, ()):
+            streams[batch.stream].append(batch)
+        for stream, batches in streams.items():
+            progress[stream], unreadable = cover_replicated_ranges(
+                acknowledged, batches, self.layout.get(segment_id).hash_range, cache(identify)
+            )
+            scanned = subtract_ranges(scanned, unreadable)
         return progress, scanned
 
     def _list_edges(self, spans: Sequence[Span]) -> set[SourceBatch]:
@@ -297,14 +345,29 @@ def collect(
     identify: Identify,
 ) -> CollectedProgress:
     """Compute the progress since the last scans, without storing it. Raises TopicNotFound."""
-    cursors, acknowledged = _read_cursors(topic, subscription)
+    cursors, acknowledged, divided = _read_cursors(topic, subscription)
     before = {key: scans.get(key) or SegmentScan(((0, row.first_offset),)) for key, row in cursors.items()}
     done = {key: scan.done for key, scan in before.items()}
     if subscription.type is not SubscriptionType.QUEUE:
         # Eviction moves these cursors past batches that the log keeps for a queue.
         done = {key: merge_ranges([*done[key], (0, row.start_offset)]) for key, row in cursors.items()}
     progress, done = topic.scan(acknowledged, done, identify)
-    after = {key: replace(scan, done=done[key]) for key, scan in before.items()}
+    after = {key: replace(scan, done=done[key], parts=()) for key, scan in before.items()}
+    for key, passed in divided.items():
+        shared = 0, cursors[key].next_offset
+        todo = {
+            hashes: subtract_ranges(ranges, merge_ranges([shared, *before[key].find_done(hashes)]))
+            for hashes, ranges in passed.items()
+        }
+        found, scanned = topic.scan_key_ranges(
+            key, todo, identify, max_batches=PASS_BATCHES // len(divided) + 1
+        )
+        progress |= {stream: progress.get(stream, NOTHING).merge(each) for stream, each in found.items()}
+        parts = (
+            (hashes, subtract_ranges(passed[hashes], subtract_ranges(todo[hashes], scanned)))
+            for hashes in passed
+        )
+        after[key] = replace(after[key], parts=tuple(parts))
     return CollectedProgress(progress, after, cursors, acknowledged)
 
 
@@ -317,7 +380,7 @@ def cover_deleted(topic: TopicStreams, subscription: SubscriptionRecord) -> None
     pairing = progress_metadata.read_pairing(subscription.subscription_id)
     if pairing.inherited or set(pairing.partners.values()) != {pairing.id}:
         return
-    cursors, acknowledged = _read_cursors(topic, subscription)
+    cursors, acknowledged, _ = _read_cursors(topic, subscription)
     pruned = subscriptions.pruned_extents(topic.incarnation)
     deleted: dict[int, Ranges] = {key: ((0, each.end_offset),) for key, each in pruned.items()}
     deleted |= {key: clip_ranges(acknowledged[key], 0, row.start_offset) for key, row in cursors.items()}
@@ -330,25 +393,28 @@ def cover_deleted(topic: TopicStreams, subscription: SubscriptionRecord) -> None
 
 def _read_cursors(
     topic: TopicStreams, subscription: SubscriptionRecord
-) -> tuple[dict[int, CursorBacklog], dict[int, Ranges]]:
-    """Return each segment's slowest cursor, and the offsets that all its cursors have passed."""
-    layout = topic.layout
-    cursors: dict[int, CursorBacklog] = {}
-    unread: dict[int, Ranges] = {}
-    rows = get_storage().backlogs(incarnation=topic.incarnation, subscription=subscription.name)
-    for row in sorted(rows, key=lambda row: -row.next_offset):
-        if (key := row.segment_id) in layout.segments:
-            cursors[key] = row
-            unread[key] = merge_ranges(unread.get(key, ()) + _read_unacknowledged(topic, row))
-    return cursors, {key: subtract_ranges([(0, maxsize)], ranges) for key, ranges in unread.items()}
+) -> tuple[dict[int, CursorBacklog], dict[int, Ranges], dict[int, dict[Hashes, Ranges]]]:
+    """Return each segment's slowest cursor, the offsets that all have passed, and those of each key range."""
+    segments, by_id = topic.layout.segments, defaultdict(list)
+    for row in get_storage().backlogs(incarnation=topic.incarnation, subscription=subscription.name):
+        if row.segment_id in segments:
+            by_id[row.segment_id].append(row)
+    passed = {key: _read_passed(topic, rows) for key, rows in by_id.items()}
+    return (
+        {key: min(rows, key=attrgetter("next_offset")) for key, rows in by_id.items()},
+        {key: reduce(intersect_ranges, each.values()) for key, each in passed.items()},
+        {key: each for key, each in passed.items() if len(each) > 1},
+    )
 
 
-def _read_unacknowledged(topic: TopicStreams, row: CursorBacklog) -> Ranges:
-    key, state = SegmentKey(topic.incarnation, row.segment_id), None
-    if row.acknowledged:
+def _read_passed(topic: TopicStreams, rows: Sequence[CursorBacklog]) -> dict[Hashes, Ranges]:
+    key, runs = SegmentKey(topic.incarnation, rows[0].segment_id), {}
+    if any(row.acknowledged for row in rows):
+        limit = min(MAX_ACKNOWLEDGED_RANGES, MAX_RANGES // len(rows))
         with suppress(SegmentStoreMissing):  # It has just been pruned.
-            state = get_storage().cursor(key, subscription=row.subscription, hashes=row.hashes)
-    return subtract_ranges([(row.next_offset, maxsize)], state.acknowledged if state else ())
+            states = get_storage().cursors(key, subscription=rows[0].subscription, max_ranges=limit)
+            runs = {state.hashes: state.acknowledged for state in states}
+    return {row.hashes: merge_ranges([(0, row.next_offset), *runs.get(row.hashes, ())]) for row in rows}
 
 
 def preserve(candidates: Iterable[SubscriptionRecord]) -> None:
@@ -465,11 +531,18 @@ def _read_sources(topic: TopicStreams) -> dict[str, SourceState]:
 
 
 class DeliveryFilter:
-    """Filters one read or claim, given its batches with their segment ids. Raises TopicNotFound."""
+    """Filters one read or claim, given its batches with their segment ids. Raises TopicNotFound.
+
+    If the read is only for some `keys`, it does not decode a batch just because other ranges have passed it.
+    """
 
     def __init__(
-        self, subscription: SubscriptionRecord, batches: Sequence[tuple[int, StoredBatch | ClaimedBatch]]
+        self,
+        subscription: SubscriptionRecord,
+        batches: Sequence[tuple[int, StoredBatch | ClaimedBatch]],
+        keys: Collection[KeyRange] = (),
     ) -> None:
+        self._keys = by_segment(keys)
         self._topic = TopicStreams(subscription.incarnation)
         spans = list({(key, range(batch.base_offset, batch.base_offset + 1)) for key, batch in batches})
         state = progress_metadata.find_state(subscription.subscription_id) if spans else None
@@ -488,11 +561,19 @@ class DeliveryFilter:
         source = self._sources.get((segment_id, batch.base_offset))
         if source is None:
             return ()
-        runs = find_uncovered(self._progress, source, lambda each: self._identify(each, batch.payload))
+        coverage = self._progress.get(source.stream, NOTHING)
+        if coverage.parts_end and (keys := self._keys.get(segment_id)):
+            is_local = source.stream == self._topic.local_stream(segment_id)
+            spans = (span for key in keys for span in list_selectors(source, key.hashes, is_local=is_local))
+            if max(map(coverage.find_parts_end, spans)) <= source.first_source:
+                coverage = Coverage(coverage.common)
+        runs = find_uncovered(
+            {source.stream: coverage}, source, lambda each: self._identify(each, batch.payload)
+        )
         uncovered = tuple((run.start, run.stop) for run in runs)
         return subtract_ranges([(source.base_offset, source.end_offset)], uncovered)
 
-    def _identify(self, source: SourceBatch, payload: bytes) -> list[tuple[int, int]]:
+    def _identify(self, source: SourceBatch, payload: bytes) -> list[SourceMessage]:
         self.budget.charge(payload)
         return self._topic.identify(source, payload)
 

@@ -120,10 +120,11 @@ def _synchronize(subscription: SubscriptionRecord) -> None:
         }
         covered = topic.find_covered(waiting, load)
     else:
+        busy = _find_busy(subscription, cursors)
         unread = {
             key: range(cursor.next_offset, cursor.stable_offset)
             for key, cursor in cursors.items()
-            if cursor.next_offset >= scans[key].replay_end
+            if cursor.next_offset >= scans[key].replay_end and key not in busy
         }
         positions, _ = topic.pass_covered(unread, load)
         targets = {key: position for key, position in positions.items() if position > unread[key].start}
@@ -146,13 +147,26 @@ def _synchronize(subscription: SubscriptionRecord) -> None:
         _report_drained(subscription, reached)
 
 
+def _find_busy(subscription: SubscriptionRecord, cursors: Mapping[int, CursorBacklog]) -> set[int]:
+    """Return the segments whose cursors only their owners may move.
+
+    The children of a sealed segment must not start while an owner still has its messages. In a divided
+    segment, the ranges would follow each other's progress, and disturb their transactions and rejoins.
+    """
+    owned = subscription_metadata.ownerships(subscription.subscription_id).owned
+    sealed = {key for key, cursor in cursors.items() if cursor.terminated}
+    return {
+        key.segment_id
+        for key, each in owned.items()
+        if each.owner is not None and (key.segment_id in sealed or not key.is_whole)
+    }
+
+
 def _move_cursors(
     subscription: SubscriptionRecord, targets: Mapping[int, int], cursors: Mapping[int, CursorBacklog]
 ) -> dict[int, int]:
-    # An owner finishes a sealed segment itself. The children must not start while it still has messages.
-    owned = subscription_metadata.ownerships(subscription.subscription_id).owned
-    busy = {key.segment_id for key, ownership in owned.items() if ownership.owner is not None}
-    positions = {key: each for key, each in targets.items() if not (key in busy and cursors[key].terminated)}
+    busy = _find_busy(subscription, cursors)
+    positions = {key: each for key, each in targets.items() if key not in busy}
     return get_storage().follow(
         incarnation=subscription.incarnation, subscription=subscription.name, positions=positions
     )

@@ -50,11 +50,11 @@ from scalable.storage.types import Block, CursorBacklog, SegmentLag
 TOPICS_PER_BATCH = 200
 WORK_SECONDS = 5.0
 TENANT_SCAN_SECONDS = 2.0
-"""How long one run counts a tenant's key-shared backlogs. The rest are estimates."""
+"""How long one run counts a tenant's divided backlogs. The rest are estimates."""
 
 
-class KeySharedCounter:
-    """Counts key-shared backlogs within a budget per topic, and a time limit per tenant."""
+class DividedCounter:
+    """Counts divided backlogs within a budget per topic, and a time limit per tenant."""
 
     def __init__(self) -> None:
         self._seconds: dict[str, float] = defaultdict(float)
@@ -89,7 +89,7 @@ def collect_stats(*, seconds: float = WORK_SECONDS) -> int:
     started_at_ms = milliseconds(database_now())
     stats_schedule.schedule_unsettled(now_ms=started_at_ms)
     stats.expire_history(started_at_ms)
-    deadline, count, counter = time.monotonic() + seconds, 0, KeySharedCounter()
+    deadline, count, counter = time.monotonic() + seconds, 0, DividedCounter()
     while batch := stats_schedule.claim_due(now_ms=started_at_ms, limit=TOPICS_PER_BATCH):
         now_ms = milliseconds(database_now())
         stats.store_measurements(measure(batch, now_ms=now_ms, counter=counter), at_ms=now_ms)
@@ -100,9 +100,9 @@ def collect_stats(*, seconds: float = WORK_SECONDS) -> int:
 
 
 def measure(
-    incarnations: list[int], *, now_ms: int, counter: KeySharedCounter | None = None
+    incarnations: list[int], *, now_ms: int, counter: DividedCounter | None = None
 ) -> dict[int, Measurement]:
-    """Measure the topics that exist. Only key-shared backlogs need queries of their own."""
+    """Measure the topics that exist. Only divided backlogs need queries of their own."""
     until_ms = reported_until_ms(now_ms)
     traffic = stats.sum_traffic(
         incarnations, range(until_ms - RATE_WINDOW_MS, until_ms, STEP_MS), by="topic_id"
@@ -112,13 +112,12 @@ def measure(
     lags = defaultdict(list)
     for lag in get_storage().lags(incarnations=incarnations):
         lags[lag.incarnation, lag.subscription].append(lag)
-    # The cursors of entry buckets give only an upper bound, because the buckets share offsets.
-    key_shared = [
-        record
-        for record in records
-        if record.shares_segments and any(lag.backlog for lag in lags[record.incarnation, record.name])
+    divided = [
+        each
+        for each in records
+        if any(lag.is_divided and lag.backlog for lag in lags[each.incarnation, each.name])
     ]
-    counted = _count_key_shared(key_shared, counter or KeySharedCounter()) if key_shared else {}
+    counted = _count_divided(divided, counter or DividedCounter()) if divided else {}
     by_subscription: dict[int, dict[int, SubscriptionLevels]] = defaultdict(dict)
     for record in records:
         segments = lags[record.incarnation, record.name]
@@ -140,7 +139,7 @@ def measure(
     }
 
 
-def _count_key_shared(records: Sequence[SubscriptionRecord], counter: KeySharedCounter) -> dict[int, Backlog]:
+def _count_divided(records: Sequence[SubscriptionRecord], counter: DividedCounter) -> dict[int, Backlog]:
     by_topic = defaultdict(list)
     for record in records:
         by_topic[record.incarnation].append(record)
@@ -154,7 +153,7 @@ def _subscription_levels(
     record: SubscriptionRecord, segments: Sequence[SegmentLag], counted: Backlog | None, now_ms: int
 ) -> SubscriptionLevels:
     pending = {segment.segment_id: segment.backlog for segment in segments}
-    is_exact = not (record.shares_segments and any(pending.values()))
+    is_exact = not any(each.is_divided and each.backlog for each in segments)
     if counted is not None:
         pending, is_exact = pending | counted.pending, counted.exact
     is_queue = record.type == SubscriptionType.QUEUE

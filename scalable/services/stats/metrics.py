@@ -14,9 +14,9 @@ from scalable.metadata.metrics import ClusterCounters, Totals
 from scalable.metadata.quotas import QuotaRecord
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.metadata.topics import TopicRecord
+from scalable.services.decoding import Scan
 from scalable.services.quotas import TopicUsage, measure_topic
 from scalable.services.subscriptions.backlog import read_backlogs
-from scalable.services.subscriptions.key_ranges import list_divided
 from scalable.storage.postgres import disk, payload_tables
 from scalable.storage.registry import get_storage
 
@@ -35,17 +35,17 @@ __all__ = [
 
 SUBSCRIPTIONS_PER_TOPIC = 20
 MAX_LAYOUT_SEGMENTS = 4_096
+SCAN_SECONDS = 1.0
+"""How long a scrape reads the keys of divided segments. The remaining backlogs are estimates."""
 
 
 @dataclass(frozen=True, slots=True)
 class SubscriptionMetrics:
-    """A subscription's metrics. `backlog_messages` is None if it is key-shared."""
-
     name: str
     type: str
     consumers: int
     assignable_segments: int
-    backlog_messages: int | None
+    backlog_messages: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,6 +77,7 @@ def read_metrics() -> ClusterMetrics:
     ):
         rates[incarnation][segment_id] = values
     records = {record.incarnation: record for record in topics.read_many(list(rates))}
+    scan = Scan(elapsed_seconds=SCAN_SECONDS)
     return ClusterMetrics(
         totals=metric_metadata.read_totals(),
         counted=metric_metadata.read_counters(),
@@ -90,27 +91,26 @@ def read_metrics() -> ClusterMetrics:
                 record.is_split_capped,
                 record.is_merge_capped,
                 rates[record.incarnation],
-                tuple(_subscriptions(records[record.incarnation])) if record.incarnation in records else (),
+                tuple(_subscriptions(records[record.incarnation], scan))
+                if record.incarnation in records
+                else (),
             )
             for record in selected
         ],
     )
 
 
-def _subscriptions(topic: TopicRecord) -> Iterator[SubscriptionMetrics]:
+def _subscriptions(topic: TopicRecord, scan: Scan) -> Iterator[SubscriptionMetrics]:
     if len(topic.layout.segments) > MAX_LAYOUT_SEGMENTS:
         return
     selected = subscriptions.list_for_topic(topic.incarnation)[:SUBSCRIPTIONS_PER_TOPIC]
-    # A key-shared backlog can require scanning messages, which is too slow for every scrape.
-    counted = [record for record in selected if not list_divided(record.subscription_id)]
-    backlogs = dict(zip(counted, read_backlogs(topic, counted), strict=True))
-    for record in selected:
+    for record, backlog in zip(selected, read_backlogs(topic, selected, scan), strict=True):
         yield SubscriptionMetrics(
             record.name,
             record.type.value,
             len(subscriptions.consumers(record.subscription_id)),
             _assignable(topic, record),
-            backlogs[record].messages if record in backlogs else None,
+            backlog.messages,
         )
 
 

@@ -100,7 +100,7 @@ class TopicStats:
 def topic_stats(*, name: TopicName) -> TopicStats:
     """Return a topic's stats. Raises TopicNotFound.
 
-    One statement reads them. Only a key-shared backlog whose buckets are at different offsets needs more.
+    One statement reads them. Only a backlog in a divided segment needs more.
     """
     topic, read = topics.read_with(
         name,

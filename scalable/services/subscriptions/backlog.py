@@ -1,73 +1,50 @@
 """Measure a subscription's backlog in each segment, including sealed ones.
 
-One query reads the cursors and end offsets of a whole topic. Batches are scanned only when the entry
-buckets of a segment are at different offsets, and that scan is bounded.
+One query reads the cursors and end offsets of a whole topic. Only divided segments need more.
 """
 
-from bisect import bisect_left, bisect_right
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cached_property
-from sys import maxsize
-from typing import NamedTuple
 
-from scalable.domain.errors import BatchInvalid, PulsarUnavailable, StoredBatchLost
+from scalable.domain.errors import SegmentStoreMissing
+from scalable.domain.ranges import clip_ranges
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.backlog import BlockingAncestor, blocking_ancestors, drained_segments
-from scalable.domain.subscriptions.key_ranges import Hashes
+from scalable.domain.subscriptions.key_ranges import Hashes, KeyRange
 from scalable.domain.topics import Layout, Segment
 from scalable.metadata import subscriptions as subscription_metadata
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.metadata.topics import TopicRecord
 from scalable.services.decoding import Scan
-from scalable.storage.pulsar import payloads
+from scalable.services.subscriptions.counting import DividedCount, RangeBacklog, Unacknowledged
 from scalable.storage.registry import get_storage
-from scalable.storage.types import CursorBacklog, CursorUsage, SegmentKey, StoredBatch
-from scalable.wire.records.slices import record_bucket_hashes
+from scalable.storage.types import CursorBacklog, CursorUsage, Head
 
-PAGE_BYTES = 4 * 1024 * 1024
-PAGE_BATCHES = 1_000
 WAITS_LIMIT = 20
 
 
 Usages = Mapping[tuple[int, str, Hashes], CursorUsage]
 
 
-class AckState(NamedTuple):
-    """A cursor's position, past aborted messages, and the ranges acknowledged beyond it."""
-
-    position: int
-    acknowledged: tuple[tuple[int, int], ...] = ()
-    first_hash: int = 0
-
-    @property
-    def frontier(self) -> int:
-        """The offset after the last acknowledged message."""
-        return max([self.position, *(end for _, end in self.acknowledged[-1:])])
-
-    def is_pending(self, offset: int) -> bool:
-        before = bisect_right(self.acknowledged, (offset, maxsize)) - 1
-        return offset >= self.position and (before < 0 or offset >= self.acknowledged[before][1])
-
-
 @dataclass(frozen=True, slots=True)
 class SegmentBacklog:
     """A subscription's cursors and unacknowledged message count in one segment.
 
-    `ack_states` is empty unless there are several entry buckets. If the scan limit was reached, `exact` is
-    False and `messages` is an upper bound.
+    Unless `exact` is set, `messages` is an estimate, and there can be up to `uncertain` more.
     """
 
     segment: Segment
     cursors: tuple[CursorBacklog, ...]
     messages: int
-    ack_states: tuple[AckState, ...] = ()
+    ranges: tuple[RangeBacklog, ...] = ()
     exact: bool = True
+    uncertain: int = 0
 
     @property
     def position(self) -> int:
-        """The lowest position of any entry bucket, past aborted messages."""
+        """The lowest position of any key range, past aborted messages."""
         return min(cursor.next_offset for cursor in self.cursors)
 
     @property
@@ -85,7 +62,7 @@ class SegmentBacklog:
 
 @dataclass(frozen=True)
 class Backlog:
-    """A subscription's backlog by segment id. `blockers` has the ancestors that block each segment.
+    """A subscription's backlog by segment id. `blockers` has the ancestors that block any of its keys.
 
     `held_back` has the segments that wait for an open transaction in an ancestor.
     """
@@ -104,6 +81,15 @@ class Backlog:
             )
             for segment_id, keys in self.blockers.items()
         }
+
+    def find_blockers(self, key: KeyRange) -> list[RangeBacklog]:
+        """Return the undrained ranges of ancestors that a range waits for, oldest segment first."""
+        return [
+            each
+            for segment_id in sorted(self.segments.keys() & self.blockers.get(key.segment_id, ()))
+            for each in self.segments[segment_id].ranges
+            if each.key.is_whole or (not each.is_drained and clip_ranges((each.key.span,), *key.span))
+        ]
 
     def count_ancestor_messages(self, segment_id: int) -> int:
         """Count the unacknowledged messages in all the ancestors that block a segment."""
@@ -125,8 +111,12 @@ class Backlog:
 
     @property
     def reachable(self) -> dict[int, int]:
-        """The part of `pending` that consumers can receive before any open transaction ends."""
-        return {key: count for key, count in self.pending.items() if key not in self.held_back}
+        """The most messages of each segment that consumers can receive before any open transaction ends."""
+        return {
+            key: each.messages + each.uncertain
+            for key, each in self.segments.items()
+            if key not in self.held_back
+        }
 
 
 def read_backlog(subscription: SubscriptionRecord, layout: Layout, scan: Scan | None = None) -> Backlog:
@@ -135,10 +125,12 @@ def read_backlog(subscription: SubscriptionRecord, layout: Layout, scan: Scan | 
     return _backlog(subscription, layout, index_backlogs(rows), _ended([subscription]), scan or Scan())
 
 
-def read_backlogs(topic: TopicRecord, subscriptions: Sequence[SubscriptionRecord]) -> list[Backlog]:
+def read_backlogs(
+    topic: TopicRecord, subscriptions: Sequence[SubscriptionRecord], scan: Scan | None = None
+) -> list[Backlog]:
     """Return the backlogs of several subscriptions of one topic, in the same order."""
     rows = get_storage().backlogs(incarnation=topic.incarnation)
-    return build_backlogs(topic, subscriptions, rows, _ended(subscriptions))
+    return build_backlogs(topic, subscriptions, rows, _ended(subscriptions), scan)
 
 
 def build_backlogs(
@@ -146,9 +138,10 @@ def build_backlogs(
     subscriptions: Sequence[SubscriptionRecord],
     rows: Sequence[CursorBacklog],
     ended: Mapping[int, frozenset[int]],
+    scan: Scan | None = None,
 ) -> list[Backlog]:
     """Like `read_backlogs`, for a caller that has read the cursors and the `ENDED_SEGMENTS`."""
-    indexed, scan = index_backlogs(rows), Scan()
+    indexed, scan = index_backlogs(rows), scan or Scan()
     return [_backlog(subscription, topic.layout, indexed, ended, scan) for subscription in subscriptions]
 
 
@@ -176,10 +169,11 @@ def _backlog(
 ) -> Backlog:
     segments = {}
     for segment_id, segment in sorted(layout.segments.items()):
-        if cursors := tuple(
-            rows.get((segment_id, subscription.name), ())
-        ):  # They may just have been deleted.
-            segments[segment_id] = _segment_backlog(subscription.incarnation, segment, cursors, scan)
+        if cursors := rows.get((segment_id, subscription.name)):  # They may just have been deleted.
+            with suppress(SegmentStoreMissing):
+                segments[segment_id] = _segment_backlog(
+                    subscription.incarnation, segment, tuple(cursors), scan
+                )
     pending = {key: segment.messages for key, segment in segments.items()}
     pinned = {key for key, segment in segments.items() if segment.stable_offset < segment.end_offset}
     drained = drained_segments(layout, pending) - pinned
@@ -196,86 +190,40 @@ def _segment_backlog(
     incarnation: int, segment: Segment, cursors: tuple[CursorBacklog, ...], scan: Scan
 ) -> SegmentBacklog:
     if len(cursors) == 1:
-        return SegmentBacklog(segment, cursors, cursors[0].backlog)
-    key = SegmentKey(incarnation, segment.segment_id)
-    ack_states = tuple(_read_ack_state(key, cursor) for cursor in cursors)
-    storage, stable_offset = get_storage(), cursors[0].stable_offset
-    low = min(state.position for state in ack_states)
-    high = min(stable_offset, max(state.frontier for state in ack_states))
-    count, scanned_to = max(0, stable_offset - high), low
-    if any(cursor.aborted for cursor in cursors):
-        count = storage.count_visible(key, first=high, end=stable_offset)
-    with payloads.optional(), suppress(PulsarUnavailable, StoredBatchLost):  # The count is then inexact.
-        for batch in read_batches(key, range(low, high), scan):
-            scan.charge(batch.payload)
-            count += bisect_left(pending_offsets(batch, ack_states), high)
-            scanned_to = batch.base_offset + batch.count
-    unscanned = storage.count_visible(key, first=scanned_to, end=high)
-    return SegmentBacklog(segment, cursors, count + unscanned, ack_states, exact=not unscanned)
+        whole = RangeBacklog.of(cursors[0], cursors[0].backlog, cursors[0].next_offset)
+        return SegmentBacklog(segment, cursors, whole.messages, (whole,))
+    count = DividedCount(Unacknowledged(incarnation, cursors), scan)
+    ranges = count.list_ranges()
+    messages = sum(each.messages for each in ranges)
+    return SegmentBacklog(segment, cursors, messages, ranges, count.exact, count.at_most - messages)
 
 
-def count_key_shared(
-    subscription: SubscriptionRecord, layout: Layout, ends: Mapping[int, int], scan: Scan
-) -> dict[int, int]:
-    """Count the backlog below a stable offset in each segment of `ends` that has several entry buckets."""
-    rows = get_storage().backlogs(incarnation=subscription.incarnation, subscription=subscription.name)
-    counts = {}
-    for key, end in ends.items():
-        cursors = tuple(replace(row, stable_offset=end) for row in rows if row.segment_id == key)
-        if len(cursors) > 1 and key in layout.segments:
-            counts[key] = _segment_backlog(subscription.incarnation, layout.get(key), cursors, scan).messages
-    return counts
+def count_divided(
+    incarnation: int, ends: Mapping[int, int], *, subscription: str | None = None
+) -> dict[tuple[int, str], int]:
+    """Count the backlog below a stable offset in the divided segments of `ends`, by id and subscription."""
+    rows, scan = get_storage().backlogs(incarnation=incarnation, subscription=subscription), Scan()
+    below = [
+        replace(row, stable_offset=ends[row.segment_id])
+        for row in rows
+        if row.segment_id in ends and not row.key_range.is_whole
+    ]
+    return {
+        key: DividedCount(Unacknowledged(incarnation, cursors), scan).messages
+        for key, cursors in index_backlogs(below).items()
+    }
 
 
-def _read_ack_state(key: SegmentKey, cursor: CursorBacklog) -> AckState:
-    state = (
-        get_storage().cursor(key, subscription=cursor.subscription, hashes=cursor.hashes)
-        if cursor.acknowledged
-        else None
-    )
-    return AckState(cursor.next_offset, () if state is None else state.acknowledged, cursor.first_hash)
-
-
-def pending_offsets(batch: StoredBatch, ack_states: Sequence[AckState]) -> list[int]:
-    """Return the offsets of the messages that their entry buckets have not acknowledged.
-
-    The messages of a corrupt batch are pending until every bucket has acknowledged them.
-    """
-    offsets = range(batch.base_offset, batch.base_offset + batch.count)
-    if len(ack_states) > 1:
-        with suppress(BatchInvalid):
-            starts = [state.first_hash for state in ack_states[1:]]
-            hashes = record_bucket_hashes(batch.payload, base_offset=batch.base_offset)
-            return [
-                offset
-                for offset, hash16 in zip(offsets, hashes, strict=True)
-                if ack_states[bisect_right(starts, hash16)].is_pending(offset)
-            ]
-    return [offset for offset in offsets if any(state.is_pending(offset) for state in ack_states)]
-
-
-def read_batches(
-    key: SegmentKey,
-    offsets: range,
-    scan: Scan,
-    *,
-    page_bytes: int = PAGE_BYTES,
-    page_batches: int = PAGE_BATCHES,
-) -> Iterator[StoredBatch]:
-    """Yield the batches that overlap the offsets, until the caller has spent the scan's budget on them."""
-    offset = offsets.start
-    while offset < offsets.stop and not scan.is_spent:
-        size_bytes = min(page_bytes, scan.size_bytes)
-        page = get_storage().read(
-            key, offset=offset, max_bytes=size_bytes, max_batches=page_batches, kept=True
-        )
-        if not page.batches:
-            return
-        for batch in page.batches:
-            if batch.base_offset >= offsets.stop or scan.is_spent:
-                return
-            yield batch
-        offset = page.next_offset
+def read_heads(incarnation: int, backlog: Backlog) -> dict[KeyRange, Head]:
+    """Describe the oldest message of each range that has a backlog."""
+    positions = {
+        each.key: (key, each.position)
+        for key, segment in backlog.segments.items()
+        for each in segment.ranges
+        if each.messages
+    }
+    heads = get_storage().find_heads(incarnation=incarnation, positions=set(positions.values()))
+    return {key: heads[position] for key, position in positions.items() if position in heads}
 
 
 @dataclass(frozen=True, slots=True)
@@ -291,7 +239,7 @@ class SegmentUsage:
 
 
 def by_cursor(rows: Sequence[CursorUsage]) -> Usages:
-    """Index usage rows by (segment id, cursor name)."""
+    """Index usage rows by segment id, subscription and hashes."""
     return {(cursor.segment_id, cursor.subscription, cursor.hashes): cursor for cursor in rows}
 
 
@@ -313,5 +261,6 @@ def compute_usage(
 
 
 def _backlog_bytes(segment: SegmentBacklog, cursors: Sequence[CursorUsage]) -> int:
-    sizes = (cursor.estimate_bytes(segment.messages, end_offset=segment.end_offset) for cursor in cursors)
-    return max(sizes, default=0)
+    # Each cursor of a divided segment knows the mean size of the messages that it has yet to pass.
+    counts = {each.key.hashes: each.messages for each in segment.ranges}
+    return sum(each.estimate_bytes(counts[each.hashes], end_offset=segment.end_offset) for each in cursors)

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from itertools import chain, starmap
+from itertools import chain
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -14,14 +14,11 @@ from scalable.metadata import subscriptions, topics
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.services.decoding import Scan
 from scalable.services.subscriptions.backlog import (
-    AckState,
     SegmentBacklog,
-    pending_offsets,
     read_backlog,
-    read_batches,
 )
-from scalable.storage.registry import get_storage
-from scalable.storage.types import SegmentKey, StoredBatch
+from scalable.services.subscriptions.counting import PAGE_BATCHES, Unacknowledged
+from scalable.storage.types import StoredBatch
 from scalable.wire.json_messages import MAX_PAGE_BYTES, page_bytes
 from scalable.wire.records.batch import Record, decode_batch, decode_header
 from scalable.wire.records.header import BatchAttributes
@@ -89,16 +86,13 @@ def peek(*, name: TopicName, subscription: str, count: int) -> PeekResult:
 def _messages(
     subscription: SubscriptionRecord, backlog: SegmentBacklog, count: int, scan: Scan
 ) -> Iterator[PeekedMessage]:
-    key = SegmentKey(subscription.incarnation, backlog.segment.segment_id)
-    ack_states = backlog.ack_states or (AckState(backlog.position),)
-    for gap in starmap(range, _gaps(key, subscription, backlog)):
-        for batch in read_batches(key, gap, scan, page_bytes=PAGE_BYTES, page_batches=count):
-            scan.charge(batch.payload)
-            offsets = [each for each in pending_offsets(batch, ack_states) if each in gap]
-            found = _decode(key.segment_id, batch, offsets[:count]) if offsets else []
-            yield from found
-            if not (count := count - len(found)):
-                return
+    unread = Unacknowledged(subscription.incarnation, backlog.cursors)
+    page_batches = count if len(backlog.cursors) == 1 else PAGE_BATCHES
+    for batch, offsets in unread.read_messages(scan, page_bytes=PAGE_BYTES, page_batches=page_batches):
+        found = _decode(backlog.segment.segment_id, batch, offsets[:count]) if offsets else []
+        yield from found
+        if not (count := count - len(found)):
+            return
 
 
 def _decode(segment_id: int, batch: StoredBatch, offsets: Sequence[int]) -> list[PeekedMessage]:
@@ -124,18 +118,3 @@ def _decode(segment_id: int, batch: StoredBatch, offsets: Sequence[int]) -> list
             )
         )
     return messages
-
-
-def _gaps(
-    key: SegmentKey, subscription: SubscriptionRecord, backlog: SegmentBacklog
-) -> Sequence[tuple[int, int]]:
-    """Return the offset ranges between individually acknowledged messages."""
-    state = None
-    if backlog.cursors[0].acknowledged and len(backlog.cursors) == 1:
-        state = get_storage().cursor(key, subscription=subscription.name)
-    begin, gaps = backlog.position, []
-    for first, end in () if state is None else sorted(state.acknowledged):
-        if first > begin:
-            gaps.append((begin, first))
-        begin = max(begin, end)
-    return [*gaps, (begin, backlog.stable_offset)]

@@ -1,12 +1,12 @@
 """Seek, skip or clear a subscription's backlog atomically across all segments.
 
-The lock order is topic, subscription, then cursors by segment. Owners get a new generation, so messages
+The lock order is topic, subscription, then cursors. Owners get a new generation, so messages
 delivered before the change can no longer be acknowledged.
 """
 
-from bisect import bisect_left
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
+from sys import maxsize
 
 from django.db import transaction
 
@@ -14,9 +14,11 @@ from scalable import events
 from scalable.domain.access import Subject
 from scalable.domain.errors import SegmentStoreMissing, SubscriptionNotFound, SubscriptionTypeMismatch
 from scalable.domain.names import TopicName, validate_part
+from scalable.domain.ranges import clip_ranges, count_offsets, merge_ranges, subtract_ranges
 from scalable.domain.segments import SegmentState
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.backlog import next_messages, position_after
+from scalable.domain.topics import Layout
 from scalable.metadata import quotas, subscriptions, topics
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.stats_schedule import schedule_measurement_on_commit
@@ -30,11 +32,10 @@ from scalable.services.subscriptions import roles
 from scalable.services.subscriptions.backlog import (
     Backlog,
     SegmentBacklog,
-    count_key_shared,
-    pending_offsets,
+    count_divided,
     read_backlog,
-    read_batches,
 )
+from scalable.services.subscriptions.counting import Unacknowledged
 from scalable.services.subscriptions.cursors import (
     AtTime,
     Cursor,
@@ -53,7 +54,7 @@ from scalable.storage.types import Ranges, SegmentKey
 SKIP_BYTES = 64 * 1024 * 1024
 SKIP_RECORDS = 1_000_000
 SKIP_CPU_SECONDS = 2.0
-"""The budget for finding the targets of a skip in key-shared segments. Beyond it, fewer are skipped."""
+"""The budget for finding the targets of a skip in divided segments. Beyond it, fewer are skipped."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,10 +88,11 @@ class SeekResult:
 
 @dataclass(frozen=True, slots=True)
 class _Plan:
-    """The cursor moves and the remaining backlog of each segment."""
+    """The cursor moves and the remaining backlog of each segment. A skip knows how many it has `skipped`."""
 
     moves: Mapping[Cursor, Move]
     remaining: Mapping[int, int]
+    skipped: Mapping[int, int] = field(default_factory=dict)
 
 
 _Planner = Callable[[TopicRecord, SubscriptionRecord, Backlog], _Plan]
@@ -132,11 +134,11 @@ def skip(
 ) -> SeekResult:
     """Skip up to `count` messages, ancestors first and evenly across readable segments.
 
-    A key-shared segment skips its oldest messages regardless of bucket. Raises the same errors as `seek`.
+    A divided segment skips its oldest messages, whatever their keys. Raises the same errors as `seek`.
     """
 
     def plan(topic: TopicRecord, record: SubscriptionRecord, backlog: Backlog) -> _Plan:
-        return _plan_skip(record, backlog, next_messages(topic.layout, backlog.reachable, count))
+        return _plan_skip(record, backlog, topic.layout, count)
 
     return _move(name, subscription, plan, verb="skip", preview=preview, subject=subject)
 
@@ -187,7 +189,7 @@ def _move(
 ) -> SeekResult:
     with payloads.retain():
         if is_configured() and not preview:
-            # A key-shared plan reads messages. The transaction cannot wait for Pulsar, so read them first.
+            # A plan can read messages. The transaction cannot wait for Pulsar, so read them first.
             _plan_and_move(name, subscription, planner, verb=verb, preview=True, subject=subject)
         return _plan_and_move(name, subscription, planner, verb=verb, preview=preview, subject=subject)
 
@@ -215,7 +217,7 @@ def _plan_and_move(
         roles.require(subject, name, locked)
         backlog = read_backlog(locked, topic.layout)
         plan = planner(topic, locked, backlog)
-        progress.store_locked(locked, replay_ends=_replay_ends(plan, backlog))
+        progress.store_locked(locked, replay_ends=_replay_ends(locked, plan, backlog))
         quotas.add_skipped(locked.subscription_id, _count_skipped(topic, locked, plan, backlog))
         move_cursors(plan.moves)
         subscriptions.mark_active(locked.subscription_id)
@@ -247,16 +249,21 @@ def _count_skipped(
         )
         counts[key] = min(count, move.skip_count or count)
     if any(len(entry.cursors) > 1 for entry in backlog.segments.values()):
-        counts |= count_key_shared(subscription, topic.layout, ends, Scan())
+        divided = count_divided(topic.incarnation, ends, subscription=subscription.name)
+        counts |= {key: plan.skipped.get(key, count) for (key, _), count in divided.items()}
     return sum(counts.values())
 
 
-def _replay_ends(plan: _Plan, backlog: Backlog) -> dict[int, int]:
+def _replay_ends(subscription: SubscriptionRecord, plan: _Plan, backlog: Backlog) -> dict[int, int]:
     """Return the end of each segment that a seek does not move forward. No peer may cut its replay short."""
     ends = {}
     for cursor, move in plan.moves.items():
         entry = backlog.segments[cursor.key.segment_id]
-        if not move.forward_only and not move.skip_count and move.position <= entry.position:
+        is_stream = subscription.type is SubscriptionType.STREAM  # Its other keys pass a stuck one.
+        is_back = move.position <= entry.position or (
+            is_stream and any(move.position < each.frontier for each in entry.cursors)
+        )
+        if is_back and not move.forward_only and not move.skip_count:
             ends[cursor.key.segment_id] = entry.stable_offset
     return ends
 
@@ -284,32 +291,41 @@ def _plan_seek(
         )
         spans[segment_id] = range(position, entry.stable_offset)
         # A sealed segment that is drained before and after the seek needs no move.
-        if entry.messages or spans[segment_id] or entry.segment.is_active:
+        if entry.position < entry.stable_offset or spans[segment_id] or entry.segment.is_active:
             moves |= dict.fromkeys(_list_cursors(subscription, entry), Move(position, forward_only))
     return _Plan(moves, get_storage().count_visible_many(incarnation=subscription.incarnation, spans=spans))
 
 
-def _plan_skip(subscription: SubscriptionRecord, backlog: Backlog, counts: Mapping[int, int]) -> _Plan:
-    moves: dict[Cursor, Move] = {}
-    remaining = {key: entry.messages - counts.get(key, 0) for key, entry in backlog.segments.items()}
+def _plan_skip(subscription: SubscriptionRecord, backlog: Backlog, layout: Layout, total: int) -> _Plan:
     scan = Scan(
         size_bytes=SKIP_BYTES,
         records=SKIP_RECORDS,
         batches=SKIP_RECORDS,
         cpu_seconds=SKIP_CPU_SECONDS,
     )
-    for segment_id, count in counts.items():
-        entry = backlog.segments[segment_id]
+    # An estimate must not decide what is skipped, or when a segment is exhausted and its children follow.
+    reachable = backlog.reachable
+    oldest = {
+        key: _Oldest(Unacknowledged(subscription.incarnation, backlog.segments[key].cursors), total, scan)
+        for key in reachable
+        if reachable[key] and len(backlog.segments[key].cursors) > 1
+    }
+    known = {key: count_offsets(each.offsets) for key, each in oldest.items() if each.is_all}
+    unknown = {key: maxsize for key in oldest if not backlog.segments[key].exact}
+    moves: dict[Cursor, Move] = {}
+    skipped = next_messages(layout, reachable | unknown | known, total)
+    for key, count in skipped.items():
+        entry = backlog.segments[key]
         cursors = _list_cursors(subscription, entry)
-        if count >= entry.messages:
+        if (entry.exact or key in known) and count >= known.get(key, entry.messages):
             moves |= dict.fromkeys(cursors, Move(entry.stable_offset, forward_only=True))
-        elif len(cursors) == 1:
-            moves[cursors[0]] = Move(_position_after_skip(cursors[0], entry, count), skip_count=count)
+        elif key in oldest:
+            end, skipped[key] = oldest[key].take(count)
+            moves |= _skip_below(cursors, entry, end)
         else:
-            frontier, unskipped = _offset_after_skip(cursors[0].key, entry, count, scan)
-            moves |= _skip_in_buckets(cursors, entry, frontier)
-            remaining[segment_id] += unskipped
-    return _Plan(moves, remaining)
+            moves[cursors[0]] = Move(_position_after_skip(cursors[0], entry, count), skip_count=count)
+    remaining = {key: max(0, each - skipped.get(key, 0)) for key, each in (backlog.pending | known).items()}
+    return _Plan(moves, remaining, skipped)
 
 
 def _position_after_skip(cursor: Cursor, entry: SegmentBacklog, count: int) -> int:
@@ -326,27 +342,39 @@ def _aborted_ahead(key: SegmentKey, entry: SegmentBacklog) -> Ranges:
     return get_storage().aborted_ranges(key, first=entry.position, end=entry.stable_offset)
 
 
-def _skip_in_buckets(cursors: list[Cursor], entry: SegmentBacklog, frontier: int) -> dict[Cursor, Move]:
-    return {
-        cursor: Move(frontier, forward_only=True)
-        for cursor, state in zip(cursors, entry.ack_states, strict=True)
-        if state.position < frontier
-    }
+def _skip_below(cursors: list[Cursor], entry: SegmentBacklog, end: int) -> dict[Cursor, Move]:
+    behind = (cursor for cursor, row in zip(cursors, entry.cursors, strict=True) if row.next_offset < end)
+    return dict.fromkeys(behind, Move(end, forward_only=True))
 
 
-def _offset_after_skip(key: SegmentKey, entry: SegmentBacklog, count: int, scan: Scan) -> tuple[int, int]:
-    """Return the offset after the oldest `count` unacknowledged messages, and how many it falls short."""
-    scanned_to = min(state.position for state in entry.ack_states)
-    high = max(state.frontier for state in entry.ack_states)
-    for batch in read_batches(key, range(scanned_to, high), scan):
-        scan.charge(batch.payload)
-        offsets = pending_offsets(batch, entry.ack_states)
-        if count <= (found := bisect_left(offsets, high)):
-            return offsets[count - 1] + 1, 0
-        count, scanned_to = count - found, batch.base_offset + batch.count
-    if get_storage().count_visible(key, first=scanned_to, end=high):  # The scan reached its limit.
-        return scanned_to, count
-    return min(position_after(high, _aborted_ahead(key, entry), count), entry.stable_offset), 0
+class _Oldest:
+    """Finds the oldest `limit` unacknowledged messages of a divided segment, as far as a scan reaches.
+
+    Attributes:
+        offsets: Those of the messages that it has found.
+        is_all: Whether the segment has no others.
+    """
+
+    def __init__(self, unread: Unacknowledged, limit: int, scan: Scan) -> None:
+        visible = subtract_ranges(unread.offsets, unread.read_aborted())
+        disputed = subtract_ranges(visible, unread.agreed)
+        found, position, end = list[int](), 0, disputed[-1][1] if disputed else 0
+        for batch, offsets in unread.read_messages(scan) if disputed else ():
+            found += offsets
+            if (position := batch.base_offset + batch.count) >= end or len(found) >= limit:
+                break
+        self.is_all = position >= end
+        rest = clip_ranges(visible, position, maxsize) if self.is_all else ()
+        self.offsets = merge_ranges([*((offset, offset + 1) for offset in found), *rest])
+
+    def take(self, count: int) -> tuple[int, int]:
+        """Return the offset after up to `count` messages, and their number."""
+        position = taken = 0
+        for first, end in self.offsets:
+            if taken < count:
+                position = min(end, first + count - taken)
+                taken += position - first
+        return position, taken
 
 
 def _build_result(topic: TopicRecord, backlog: Backlog, plan: _Plan, *, applied: bool) -> SeekResult:

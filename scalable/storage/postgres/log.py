@@ -180,8 +180,8 @@ class SegmentLog(PostgresBase):
     def hide_batch(self, key: SegmentKey, *, base_offset: int) -> Mapping[str, int] | None:
         """Make all readers and cursors treat a committed batch as aborted. Return None if there is none.
 
-        Otherwise return how many of its messages each subscription had not acknowledged. A key-shared
-        subscription reports the count of its slowest entry bucket.
+        Otherwise return how many of its messages each subscription had not acknowledged. In a divided
+        segment, the keys are unknown, so that is the count of the slowest key range.
         """
         missed: Mapping[str, int] | None = self._call(_HIDE_BATCH, key, offset=base_offset)[0]
         return missed

@@ -1,6 +1,6 @@
 """Report sizes and backlogs, with one query per call."""
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import TypeVar
 
 from scalable.domain.errors import SegmentStoreMissing
@@ -9,6 +9,7 @@ from scalable.storage.types import (
     Block,
     CursorBacklog,
     CursorUsage,
+    Head,
     ProducerRecord,
     SegmentKey,
     SegmentLag,
@@ -41,8 +42,9 @@ GROUP BY 1 ORDER BY 2 DESC, 1
 # the query also reads the pending ranges that are due first and the next undispatched batches.
 _LAGS = """
 SELECT l.incarnation, c.subscription, l.segment_id, max(log_end),
-       max(greatest(0, log_end - at.frontier) + at.pending
-           - segment_count_offsets(segment_aborted_offsets(l.log_id, at.frontier, log_end)))::bigint,
+       ceil(sum((c.hash_end - c.hash_start + 1) * (greatest(0, log_end - at.frontier) + at.pending
+         - segment_count_offsets(segment_aborted_offsets(l.log_id, at.frontier, log_end)))) / 65536)::bigint,
+       count(*) > 1,
        min(head.stored_at_ms),
        min(CASE WHEN head.deliver_at_ms > head.stored_at_ms THEN least(head.deliver_at_ms, (
            SELECT min(greatest((extract(epoch FROM appended_at) * 1000)::bigint, deliver_at_ms)) FROM (
@@ -107,6 +109,15 @@ SELECT l.incarnation,
 FROM segment_log l, segment_first_offset(l) AS log_start, segment_stable_offset(l) AS log_end
 WHERE l.incarnation = ANY(%(incarnations)s::bigint[]) GROUP BY 1
 """
+_HEADS = """
+SELECT id, at, (extract(epoch FROM b.appended_at) * 1000)::bigint,
+       segment_bytes_from(l.log_id, greatest(b.base_offset, l.start_offset))
+FROM unnest(%(segment_ids)s::bigint[], %(offsets)s::bigint[]) AS wanted (id, at)
+JOIN segment_log l ON l.incarnation = %(incarnation)s AND l.segment_id = id
+CROSS JOIN LATERAL (
+    SELECT base_offset, appended_at FROM segment_batch
+    WHERE log_id = l.log_id AND base_offset <= at ORDER BY base_offset DESC LIMIT 1) AS b
+"""
 _OF_TOPICS = "SELECT id, found.* FROM unnest(%(incarnations)s::bigint[]) AS id, {function}(id, NULL) AS found"
 _OF_SUBSCRIPTIONS = """
 SELECT id, found.*
@@ -166,6 +177,16 @@ class StorageStats(PostgresBase):
         """Return the lag of every subscription of these topics, in each segment."""
         parameters = {"incarnations": list(incarnations)}
         return [SegmentLag(*row) for row in prepared.run(_LAGS, parameters, prepare=False).fetchall()]
+
+    def find_heads(
+        self, *, incarnation: int, positions: Collection[tuple[int, int]]
+    ) -> Mapping[tuple[int, int], Head]:
+        """Describe the messages at these (segment id, offset) pairs. Deleted ones are left out."""
+        if not positions:
+            return {}
+        segment_ids, offsets = map(list, zip(*positions, strict=True))
+        parameters = {"incarnation": incarnation, "segment_ids": segment_ids, "offsets": offsets}
+        return {(row[0], row[1]): Head(*row[2:]) for row in prepared.run(_HEADS, parameters, prepare=False)}
 
     def backlogs_by_topic(self, *, incarnations: Sequence[int]) -> Mapping[int, Sequence[CursorBacklog]]:
         """Return `backlogs` for many topics."""

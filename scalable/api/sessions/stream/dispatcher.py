@@ -331,7 +331,7 @@ class Dispatcher:
         requests = [
             ReadRequest(*at, max(each.wanted_offsets for each in group)) for at, group in groups.items()
         ]
-        outcomes = iter(await self._read_pages(requests))
+        outcomes = iter(await self._read_pages(requests, [reader.key for reader in readers]))
         pages = {}
         for group in groups.values():
             outcome = next(outcomes, None)
@@ -345,10 +345,12 @@ class Dispatcher:
                     self._on_error(reader, outcome)
         return pages
 
-    async def _read_pages(self, requests: Sequence[ReadRequest]) -> Sequence[ReadResult | ScalableError]:
+    async def _read_pages(
+        self, requests: Sequence[ReadRequest], keys: Sequence[KeyRange]
+    ) -> Sequence[ReadResult | ScalableError]:
         read = PageRead(self._topic, self._incarnation, requests, ROUND_BYTES, ROUND_BATCHES)
         try:
-            return await self._stages.read(read, self._round_memory)
+            return await self._stages.read(read, self._round_memory, keys=keys)
         except ScalableError as error:
             return [error] * len(requests)
 
