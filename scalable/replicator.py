@@ -32,6 +32,7 @@ from scalable.domain.errors import (
     ReplicationSourceTaken,
     ScalableError,
     TopicDeleted,
+    UnknownField,
     error_from_json,
 )
 from scalable.domain.names import TopicName
@@ -373,7 +374,7 @@ class LinkReplicator:
             return 0.0
         if isinstance(error, TopicDeleted):
             reason = TOPIC_DELETED
-        elif isinstance(error, MalformedBody):
+        elif isinstance(error, MalformedBody | UnknownField):
             reason = f"{error.reason} {VERSIONS_DIFFER}"
         elif isinstance(error, QuotaExceeded):
             reason = f"The peer is full. {error.reason} {PEER_FULL}"

@@ -251,8 +251,7 @@ def _subscription_metrics(stats: ClusterMetrics) -> Iterator[Metric]:
         for values, subscription in _labelled(topic):
             consumers.add_metric(values, subscription.consumers)
             assignable.add_metric(values, subscription.assignable_segments)
-            if subscription.backlog_messages is not None:
-                backlog.add_metric(values, subscription.backlog_messages)
+            backlog.add_metric(values, subscription.backlog_messages)
     yield from (consumers, assignable, backlog)
 
 

@@ -26,7 +26,7 @@ from scalable.domain.subscriptions import dead_letters
 from scalable.metadata import access, namespaces
 from scalable.metadata import limits as limit_metadata
 from scalable.metadata.limits import LimitSettings, Use
-from scalable.metadata.topics import TopicRecord
+from scalable.metadata.topics import TopicRecord, find_name
 from scalable.services import audit
 from scalable.storage.registry import get_storage
 
@@ -202,6 +202,22 @@ def check_operation(topic: TopicRecord, *, active_segments: int) -> None:
     if stored and active_segments > max(len(topic.layout.active), _get_segment_limit(stored, name, 0)):
         max_segments = _resolve_max_segments(topic.auto_scale_policy, topic.namespace_policy)
         _check(name, "segmentsPerTopic", active_segments, _get_segment_limit(stored, name, max_segments))
+
+
+def count_free_cursors(incarnation: int) -> int:
+    """Return how many key ranges a topic's subscriptions can add.
+
+    The caller holds subscription locks, so this takes no other. Simultaneous divisions can exceed the limit.
+    """
+    name = find_name(incarnation)
+    if name is None or not _is_limited(name.tenant):
+        return MAX_VALUE
+    stored, _ = limit_metadata.read(name.tenant, name.namespace)
+    allowed = {path: stored.get(path, "cursors") for path in limits.paths(name.tenant, name.namespace)}
+    if min(allowed.values()) == MAX_VALUE:
+        return MAX_VALUE
+    use = limit_metadata.count(["cursors"], tenant=name.tenant)
+    return max(0, min(limit - use[path].get("cursors", 0) for path, limit in allowed.items()))
 
 
 def check_grant(scope: Scope, *, free: int) -> None:

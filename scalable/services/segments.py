@@ -57,7 +57,11 @@ def ensure_segment(*, name: SegmentName, subscribed: Collection[str] = ()) -> No
             _subscription(topic, subscription)
         if not segment.is_active:
             get_storage().stats(_key(topic, segment))
+        keys = [each.subscription_id for each in subscriptions.list_for_topic(topic.incarnation)]
+        locked = subscriptions.lock_many(keys)
         create_stores(topic, [segment])
+        for each in locked:
+            _restore_key_ranges(each, _key(topic, segment))
         audit.record("segment.create", _target(name))
 
 
@@ -116,12 +120,23 @@ def ensure_cursor(*, name: SegmentName, subscription: str) -> None:
     """
     with transaction.atomic():
         topic, segment = _lock(name)
-        found = _subscription(topic, subscription)
+        found = subscriptions.lock(_subscription(topic, subscription).subscription_id)
         try:
             get_storage().create_cursor(_key(topic, segment), subscription=found.name, position=None)
         except SegmentStoreMissing as error:
             raise SegmentNotLoaded(segment_id=segment.segment_id) from error
+        _restore_key_ranges(found, _key(topic, segment))
         audit.record("segment.cursor.create", _target(name, subscription))
+
+
+def _restore_key_ranges(locked: SubscriptionRecord, store: SegmentKey) -> None:
+    """Give a recreated cursor, which is whole, the ranges and generations of the assignment."""
+    storage, owned = get_storage(), subscriptions.ownerships(locked.subscription_id).owned
+    keys = sorted(key for key in owned if key.segment_id == store.segment_id)
+    if len(keys) > 1 and storage.cursor(store, subscription=locked.name):
+        storage.divide_cursor(store, subscription=locked.name, parts=[key.hashes for key in keys])
+        fences = [(key, locked.name, owned[key].generation) for key in keys]
+        storage.advance_generations(incarnation=store.incarnation, generations=fences)
 
 
 def delete_cursor(*, name: SegmentName, subscription: str) -> None:

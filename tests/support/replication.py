@@ -29,7 +29,6 @@ from scalable.services.messages.publish import NewMessage, publish
 from scalable.services.operations.requests import request_merge, request_split
 from scalable.services.replication import peers, rules
 from scalable.services.replication.remote import PeerConnection
-from scalable.services.subscriptions.reconcile import clear_bucket_cache
 from scalable.storage.registry import get_storage
 from scalable.storage.types import SegmentKey, StoredBatch
 from scalable.wire.records.batch import Record, decode_batch
@@ -230,4 +229,3 @@ def _switch(connection: DatabaseWrapper) -> None:
     connections[DEFAULT_DB_ALIAS] = connection
     authorization.rules.clear()
     quotas.invalidate_credits()
-    clear_bucket_cache()

@@ -56,7 +56,7 @@ def remove_store(storage: SegmentStorage, key: SegmentKey) -> None:
 
 def get_backlog(storage: SegmentStorage, key: SegmentKey, *, subscription: str) -> int:
     entries = storage.backlogs(incarnation=key.incarnation)
-    return {(entry.segment_id, entry.cursor): entry.backlog for entry in entries}[
+    return {(entry.segment_id, entry.subscription): entry.backlog for entry in entries}[
         key.segment_id, subscription
     ]
 

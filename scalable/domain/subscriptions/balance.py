@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import heapq
 from collections import deque
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from math import inf
 from typing import NamedTuple
@@ -77,7 +77,8 @@ def match_helpers(loads: Mapping[str, float], idle: Iterable[str]) -> dict[str, 
 class AssignmentPlan:
     """A subscription's key ranges and their owners, which the methods change in place.
 
-    `spare_divisions` is the number of ranges that may still be added.
+    `spare_divisions` is the number of ranges that may still be added. `count_free_cursors` returns a second
+    limit for that. It is expensive, so it is called only before the first division.
     """
 
     layout: Layout
@@ -87,6 +88,7 @@ class AssignmentPlan:
     shares_segments: bool
     multi_topic: bool
     spare_divisions: int
+    count_free_cursors: Callable[[], int] | None = None
 
     def list_readable(self) -> list[KeyRange]:
         return find_readable(self.layout, self.owned.keys() - self.drained)
@@ -109,18 +111,28 @@ class AssignmentPlan:
 
     def divide(self, key: KeyRange, parts: Sequence[KeyRange]) -> bool:
         """Replace an undrained range by its parts. Return False if that is not allowed."""
-        if not self.shares_segments or key in self.drained or len(parts) - 1 > self.spare_divisions:
+        if (
+            not self.shares_segments
+            or key in self.drained
+            or (parts[1:] and len(parts) - 1 > self._count_spare())
+        ):
             return False
         self.spare_divisions -= len(parts) - 1
         self.owned |= dict.fromkeys(parts, self.owned.pop(key))
         return True
+
+    def _count_spare(self) -> int:
+        if self.count_free_cursors:
+            self.spare_divisions = min(self.spare_divisions, self.count_free_cursors())
+            self.count_free_cursors = None
+        return self.spare_divisions
 
     def move(self, key: KeyRange, target: str) -> None:
         self.owned[key] = self.owned[key].reassigned_to(target, self.consumers)
 
     def share(self, work: Work, consumers: Sequence[str]) -> None:
         """Divide the first consumer's work among all of them."""
-        shares = divide_work(work, min(len(consumers), self.spare_divisions + len(work)))
+        shares = divide_work(work, min(len(consumers), self._count_spare() + len(work)))
         targets = {part: name for share, name in zip(shares, consumers, strict=False) for part in share}
         for key in work:
             parts = sorted(filter(key.contains, targets))

@@ -137,7 +137,7 @@ AnySegment = Segment | PrunedSegmentRecord
 
 @dataclass(frozen=True, slots=True)
 class KeyReading:
-    """A subscription's position in one segment, and the consumer that owns the key there."""
+    """The position, backlog and owner of the key's range in one segment."""
 
     segment_id: int
     position: int
@@ -245,9 +245,12 @@ def _readings(
     for segment in segments:
         one = backlog.segments.get(segment.segment_id)
         if isinstance(segment, Segment) and one is not None:
-            cursor = next(each for each in one.cursors if each.key_range.has_hash(bucket_hash(hash32)))
-            owner = owners.get((subscription.subscription_id, segment.segment_id, cursor.first_hash))
-            found.append(KeyReading(segment.segment_id, cursor.position, one.end_offset, one.messages, owner))
+            for each in one.ranges:
+                if each.key.has_hash(bucket_hash(hash32)):
+                    owner = owners.get((subscription.subscription_id, segment.segment_id, each.key.hashes[0]))
+                    found.append(
+                        KeyReading(segment.segment_id, each.position, one.end_offset, each.messages, owner)
+                    )
     return tuple(found)
 
 

@@ -95,7 +95,7 @@ class Unacknowledged:
         )
 
     def find_cursors(self, batch: StoredBatch) -> list[int]:
-        """Return the index of each message's cursor. A corrupt batch belongs to the one with most left of it."""
+        """Return the index of each message's cursor. A corrupt batch counts for the slowest one."""
         if not self._starts:
             return [0] * batch.count
         try:
@@ -188,11 +188,11 @@ class DividedCount:
         return tuple(ranges)
 
     def _sample(self, offsets: Ranges, count: int) -> None:
-        """Cut the offsets into up to `count` windows, and read the start of each."""
+        """Cut the offsets into about `count` windows, and read the start of each."""
         windows = _find_windows(offsets, count)
         with payloads.optional(), suppress(PulsarUnavailable, StoredBatchLost):  # The rest is then estimated.
             for window in windows:
-                factor = count // len(windows)
+                factor = ceil(count / len(windows))
                 self._read(
                     window,
                     Budget(
@@ -234,9 +234,16 @@ class DividedCount:
 
 
 def _find_windows(offsets: Ranges, count: int) -> list[Range]:
-    """Return up to `count` consecutive ranges that have about the same number of the offsets."""
-    step, skip, starts = max(WINDOW_BATCHES, ceil(count_offsets(offsets) / count)), 0, list[int]()
+    """Return about `count` consecutive ranges that have the same number of the offsets.
+
+    They start at multiples of a power of two where possible. Successive estimates then read the same samples,
+    so that their noise does not look like acknowledgements.
+    """
+    if not offsets:
+        return []
+    step = max(WINDOW_BATCHES, 1 << (ceil(count_offsets(offsets) / count) - 1).bit_length())
+    starts, skip = [offsets[0][0]], step - offsets[0][0] % step
     for first, end in offsets:
         starts += range(first + skip, end, step)
         skip = (first + skip - end) % step
-    return list(pairwise([*starts, offsets[-1][1]])) if offsets else []
+    return list(pairwise([*starts, offsets[-1][1]]))

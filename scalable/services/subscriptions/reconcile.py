@@ -6,7 +6,7 @@ concurrent final acknowledgement and seal would not see each other, and the chil
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from functools import cached_property
+from functools import cached_property, partial
 
 from django.db import transaction
 
@@ -25,6 +25,7 @@ from scalable.domain.subscriptions.key_ranges import (
 from scalable.domain.topics import Layout
 from scalable.metadata import subscriptions as subscription_metadata
 from scalable.metadata.subscriptions import Ownerships, SubscriptionRecord, list_groups
+from scalable.services.limits import count_free_cursors
 from scalable.storage.registry import get_storage
 from scalable.storage.types import SegmentKey
 
@@ -127,6 +128,7 @@ def build_plan(
         shares_segments=subscription.shares_segments,
         multi_topic=subscription.multi_topic,
         spare_divisions=count_spare_divisions(owned),
+        count_free_cursors=partial(count_free_cursors, subscription.incarnation),
     )
 
 

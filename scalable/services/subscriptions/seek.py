@@ -363,7 +363,7 @@ class _Oldest:
             found += offsets
             if (position := batch.base_offset + batch.count) >= end or len(found) >= limit:
                 break
-        self.is_all = position >= end
+        self.is_all, self._scanned_to = position >= end, position
         rest = clip_ranges(visible, position, maxsize) if self.is_all else ()
         self.offsets = merge_ranges([*((offset, offset + 1) for offset in found), *rest])
 
@@ -374,7 +374,7 @@ class _Oldest:
             if taken < count:
                 position = min(end, first + count - taken)
                 taken += position - first
-        return position, taken
+        return (position if taken == count else self._scanned_to), taken
 
 
 def _build_result(topic: TopicRecord, backlog: Backlog, plan: _Plan, *, applied: bool) -> SeekResult:

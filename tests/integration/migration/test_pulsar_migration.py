@@ -243,8 +243,8 @@ def test_subscriptions_keep_their_unacknowledged_messages(rest: Rest, source: So
     cursors = get_storage().cursors(SegmentKey(incarnation, 0))
     assert {each.subscription: (each.position, each.acknowledged) for each in cursors} == {
         "work queue": (5, ((10, 20),)),
-        "keys/0000-ffff": (5, ((10, 20),)),
-        "stream": (5, ()),
+        "keys": (5, ((10, 20),)),
+        "stream": (5, ((10, 20),)),
         "idle": (25, ()),
         "connected": (0, ()),
     }

@@ -117,7 +117,7 @@ def test_failover_repeats_nothing_and_leaves_no_backlog(
         store(topic := east.topic, VALUES[:4], VALUES[4:9], [LAST])
         for name in kinds:
             for row in get_storage().backlogs(incarnation=topic.incarnation, subscription=name):
-                acknowledge(topic, 6, cursor=row.cursor, segment_id=0)
+                acknowledge(topic, 6, cursor=row.subscription, segment_id=0)
     link.drain()
     assert [each.value for each in west.messages()] == [*local, *VALUES[:9], LAST]
     with west:

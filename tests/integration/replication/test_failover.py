@@ -8,7 +8,6 @@ import pytest
 from scalable.client import (
     Admin,
     CheckpointConsumer,
-    KeySharedConsumer,
     QueueConsumer,
     StreamConsumer,
     TransactionClient,
@@ -16,7 +15,7 @@ from scalable.client import (
 from tests.support.replication import TOPIC, Link, Message, Site
 from tools.sandbox import LiveNode
 
-CONSUMERS: dict[str, Any] = {"queue": QueueConsumer, "shared": KeySharedConsumer, "stream": StreamConsumer}
+CONSUMERS: dict[str, Any] = {"queue": QueueConsumer, "shared": StreamConsumer, "stream": StreamConsumer}
 
 
 def consume(node: LiveNode, subscription: str, count: int) -> list[Message]:

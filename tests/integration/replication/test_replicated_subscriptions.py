@@ -1,14 +1,17 @@
 """A subscription that moves between two installations skips nothing and repeats nothing that was reported."""
 
+from collections import Counter
 from functools import partial
 from typing import Any
 
+import httpx
 import pytest
 from django.db import connection
 
 from scalable import replicator
 from scalable.client import Admin, Checkpoint
 from scalable.domain.replication import Coverage
+from scalable.domain.subscriptions.key_ranges import message_hash
 from scalable.metadata import subscriptions as subscription_metadata
 from scalable.metadata.replication import progress as progress_metadata
 from scalable.metadata.subscriptions import SubscriptionRecord
@@ -16,19 +19,22 @@ from scalable.node import delivery
 from scalable.node.cluster_metrics import replicated_subscription_metrics
 from scalable.services import quotas, retention
 from scalable.services.access.authorization import mint_token
+from scalable.services.messages.publish import NewMessage, publish
 from scalable.services.replication import progress, rules, subscriptions
 from scalable.services.replication.progress import DeliveryFilter, read_timelines
 from scalable.services.segments import skip_corrupt_batch
 from scalable.services.subscriptions import seek
+from scalable.services.subscriptions.cursors import AtPositions
 from scalable.storage.registry import get_storage
 from scalable.storage.types import ReadRequest, SegmentKey
 from scalable.utils.budget import Budget
-from scalable.wire.records.batch import decode_batch
+from scalable.wire.records.batch import Record, decode_batch
 from tests.support.replication import NAMESPACE, TOPIC, Link, Message, Site, by_key
 from tests.support.rest.client import NAMESPACE as REST_NAMESPACE
 from tests.support.rest.client import Rest
 from tests.support.services.aged_topics import acknowledge, set_retention
 from tests.support.services.consumer_group import Group
+from tests.support.services.subscriptions import divide
 from tests.support.services.transactional_writes import abort, commit
 from tests.support.services.transactions import begin, hold_first_message, write
 from tests.support.topology import append
@@ -97,11 +103,11 @@ def consume(site: Site, targets: dict[int, int] | None = None) -> None:
     with site:
         for row in get_storage().backlogs(incarnation=topic.incarnation, subscription="s"):
             position = row.stable_offset if targets is None else targets.get(row.segment_id, 0)
-            acknowledge(topic, position, cursor=row.cursor, segment_id=row.segment_id)
+            acknowledge(topic, position, segment_id=row.segment_id)
 
 
 @pytest.mark.parametrize(
-    "options", [{}, {"key_shared": True}, {"kind": "QUEUE"}], ids=["stream", "key-shared", "queue"]
+    "options", [{}, {"exclusive": True}, {"kind": "QUEUE"}], ids=["stream", "exclusive", "queue"]
 )
 def test_failover_and_failback_over_one_link(
     east: Site, west: Site, link: Link, options: dict[str, Any]
@@ -110,7 +116,7 @@ def test_failover_and_failback_over_one_link(
     subscribe(east, **options)
     sent = east.produce(100)
     link.step()
-    assert (record(west).type, record(west).key_shared) == (record(east).type, record(east).key_shared)
+    assert (record(west).type, record(west).exclusive) == (record(east).type, record(east).exclusive)
     east.split(0)
     west.merge(0, 1)
     sent += east.produce(60)
@@ -200,19 +206,143 @@ def test_keyless_and_aborted_messages_do_not_stall_failback(east: Site, west: Si
     assert backlog(east) == 0
 
 
-def test_lowest_bucket_decides_and_evicted_messages_do_not_count(east: Site, west: Site, link: Link) -> None:
-    subscribe(east, key_shared=True)
+def test_evicted_messages_count_only_if_their_key_range_had_acknowledged_them(
+    east: Site, west: Site, link: Link
+) -> None:
+    subscribe(east)
     sent = east.produce(20)
     with east:
-        rows = get_storage().backlogs(incarnation=east.topic.incarnation, subscription="s")
-        assert len(rows) > 1
-        acknowledge(east.topic, 20, cursor=rows[0].cursor)
+        divide(east.topic)
     run(link)
+    with east:
+        acknowledge(east.topic, 20, hashes=(0, 0x7FFF))
     admin(east).set_quota(TOPIC, storage_bytes=1, action="drop_oldest")
     with east:
         quotas.enforce_size(east.topic.incarnation)
     assert positions(east) == {0: 20}
     run(link)
+    assert unacknowledged(west) == by_key([each for each in sent if message_hash(each.key, 0) > 0x7FFF])
+
+
+def stagger(site: Site, fractions: dict[int, float]) -> list[Message]:
+    """Let the key range from each hash on acknowledge a part of each segment. Return the other messages."""
+    topic, left = site.topic, []
+    with site:
+        divide(topic, starts=list(fractions))
+        for row in get_storage().backlogs(incarnation=topic.incarnation, subscription="s"):
+            position = max(row.position, int(fractions[row.first_hash] * row.end_offset))
+            acknowledge(topic, position, segment_id=row.segment_id, hashes=row.hashes)
+            page = get_storage().read(
+                SegmentKey(topic.incarnation, row.segment_id), offset=0, max_bytes=2**30, max_batches=1_000
+            )
+            records = [each for batch in page.batches for each in decode_batch(batch.payload)]
+            left += [
+                Message(each.key, each.value)
+                for offset, each in enumerate(records[position:], position)
+                if row.key_range.has_hash(message_hash(each.key, offset))
+            ]
+    return left
+
+
+def deliver(site: Site) -> Counter[Message]:
+    """Return what the filter leaves for the readers of all key ranges."""
+    subscription, found = record(site), Counter[Message]()
+    with site:
+        for row in get_storage().backlogs(incarnation=subscription.incarnation, subscription="s"):
+            key = SegmentKey(subscription.incarnation, row.segment_id)
+            page = get_storage().read(key, offset=row.position, max_bytes=2**30, max_batches=1_000)
+            replicas = DeliveryFilter(
+                subscription, [(key.segment_id, each) for each in page.batches], [row.key_range]
+            )
+            for batch in page.batches:
+                done = [(0, row.position), *replicas.find_covered(key.segment_id, batch)]
+                found.update(
+                    Message(each.key, each.value)
+                    for offset, each in enumerate(decode_batch(batch.payload), batch.base_offset)
+                    if row.key_range.has_hash(message_hash(each.key, offset))
+                    and not any(first <= offset < end for first, end in done)
+                )
+    return found
+
+
+@pytest.mark.parametrize("at_source", [True, False])
+def test_key_ranges_fail_over_at_their_own_positions(
+    east: Site, west: Site, link: Link, at_source: bool
+) -> None:
+    west.create_topic(segments=2)
+    subscribe(east)
+    for number in range(4):
+        east.produce(40)
+        with east:
+            publish(name=TOPIC, messages=[NewMessage(Record(None, bytes([number, n]))) for n in range(20)])
+    run(link, steps=1)
+    active, standby = (east, west) if at_source else (west, east)
+    with standby:
+        divide(standby.topic, starts=[12_345, 40_000])
+    for count, scale in ((4, 0.4), (16, 1)):
+        left = stagger(active, {n * 0x10000 // count: scale * n / (count - 1) for n in range(count)})
+        run(link, steps=2)
+        assert 0 < len(left) < 240
+        assert deliver(standby) == deliver(active) == Counter(left)
+
+
+@pytest.mark.slow
+def test_stuck_key_keeps_the_progress_small(east: Site, west: Site, link: Link) -> None:
+    west.create_topic(segments=2)
+    subscribe(east)
+    stuck, sizes = message_hash("east-3", 0), set()
+    for _ in range(3):
+        east.produce(8_000)
+        left = stagger(east, {0: 1, stuck: 0, stuck + 1: 1})
+        link.drain()
+        with west:
+            sizes.add(
+                sum(each.size for each in progress_metadata.read(record(west).subscription_id).values())
+            )
+    assert (len(left), deliver(west)) == (1_500, Counter(left))
+    assert max(sizes) < 20
+
+
+def test_seek_between_the_key_ranges_replays_those_that_were_ahead(east: Site, link: Link) -> None:
+    subscribe(east)
+    sent = east.produce(40)
+    stagger(east, {0: 0, 0x8000: 1})
+    with east:
+        seek.seek(name=TOPIC, subscription="s", start=AtPositions({0: 10}))
+    run(link)
+    assert deliver(east) == Counter(sent[10:])
+
+
+def test_following_does_not_drain_a_key_range_that_has_an_owner(east: Site, west: Site, link: Link) -> None:
+    subscribe(east)
+    east.produce(20)
+    run(link, steps=1)
+    with west:
+        group = Group(west.topic, exclusive=False)
+        group.join("a", "b")
+    consume(east)
+    run(link, steps=2)
+    west.split(0)
+    run(link, steps=1)
+    with west:
+        assert [key.segment_id for key in group.range_owners()] == [0, 0]
+
+
+def test_link_to_an_incompatible_version_stops_and_continues_later(
+    east: Site, west: Site, link: Link
+) -> None:
+    def send_as_old_version(request: httpx.Request) -> httpx.Response:
+        content = request.read().replace(b"wholeSegments", b"keyShared")
+        return west.serve(
+            httpx.Request(request.method, request.url, headers=request.headers, content=content)
+        )
+
+    subscribe(east)
+    sent, west.handle = east.produce(5), send_as_old_version
+    link.step()
+    assert "incompatible version" in link.row.reason
+    west.handle = west.serve
+    link.drain()
     assert unacknowledged(west) == by_key(sent)
 
 

@@ -9,6 +9,7 @@ from django.test.utils import CaptureQueriesContext
 
 from scalable.domain.names import TopicName
 from scalable.services.operations import requests as operation_requests
+from scalable.services.stats import collector
 from scalable.services.stats import subscriptions as subscription_stats
 from scalable.services.subscriptions import reconcile, seek
 from scalable.services.subscriptions.cursors import AtTime
@@ -28,6 +29,7 @@ CALLS: dict[str, Callable[[TopicName], object]] = {
     "stats": lambda name: subscription_stats.topic_stats(name=name),
     "subscription": lambda name: subscription_stats.subscription_stats(name=name, subscription="s0"),
     "assignments": lambda name: subscription_stats.assignments(name=name, subscription="s0"),
+    "collector": lambda name: collector.topic_summary(name=name),
     "seek": _preview_seek,
     "clear": lambda name: seek.clear_backlog(name=name, subscription="s0", preview=True),
 }
@@ -40,7 +42,7 @@ def test_query_count_is_constant(call: str) -> None:
     for segments, subscriptions, messages in ((1, 1, 1), (40, 6, 5)):
         topic = make_topic(f"of-{segments}", segments=segments)
         for number in range(subscriptions):
-            create(topic, f"s{number}", key_shared=number % 2 == 1)
+            create(topic, f"s{number}")
         for number in range(messages):
             append_everywhere(topic, str(number))
         with CaptureQueriesContext(connection) as seen:
@@ -52,7 +54,7 @@ def test_query_count_is_constant(call: str) -> None:
 @pytest.mark.parametrize(("sealed", "reads"), [(0, 0), (1, 1), (6, 1)])
 def test_reconciliation_reads_cursors_once_and_only_if_needed(sealed: int, reads: int) -> None:
     topic = make_topic("settled", segments=8)
-    group = Group(topic, key_shared=True)
+    group = Group(topic, exclusive=False)
     append_everywhere(topic, "unread")
     group.join("a")
     for segment_id in range(sealed):

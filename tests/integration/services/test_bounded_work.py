@@ -7,9 +7,7 @@ from typing import Any
 import pytest
 from django.db import connection
 
-from scalable.domain.operations import OperationKind
 from scalable.domain.subscriptions import dead_letters
-from scalable.domain.subscriptions.assignment import bucket_ranges, cursor_name
 from scalable.services.decoding import Scan
 from scalable.services.messages import browse, redrive
 from scalable.services.stats import collector
@@ -20,8 +18,9 @@ from scalable.storage.registry import get_storage
 from scalable.storage.types import AppendRequest, NewBatch, SegmentKey
 from scalable.wire.records.batch import Codec, Record, check_batch, decode_batch, encode_batch
 from tests.support.rest.client import NAMESPACE, Rest
-from tests.support.services.subscriptions import QUEUE, backlog, create
-from tests.support.topology import drive, make_topic, read_layout, request
+from tests.support.services.aged_topics import acknowledge
+from tests.support.services.subscriptions import QUARTERS, QUEUE, backlog, create
+from tests.support.topology import make_topic, read_layout
 
 pytestmark = pytest.mark.django_db
 
@@ -38,15 +37,13 @@ def store(topic: TopicRecord, records: Sequence[Record], *, batches: int) -> Seg
 
 
 def lagging_topic(name: str, records: Sequence[Record], *, batches: int) -> TopicRecord:
-    """Create a key-shared subscription whose buckets have acknowledged all, except one without messages."""
+    """Create a subscription whose key ranges have acknowledged all, except one without messages."""
     topic = make_topic(name, segments=1)
-    drive(request(OperationKind.REBUCKET, topic))
-    create(topic, key_shared=True)
-    key, (segment,) = store(topic, records, batches=batches), read_layout(topic).active
-    buckets = bucket_ranges(segment.entry_bucket_splits)
-    idle = next(each for each in buckets if not each.contains((records[0].key_hash or 0) & 0xFFFF))
-    for name in (cursor_name("s", each) for each in buckets if each != idle):
-        get_storage().acknowledge(key, subscription=name, generation=0, position=batches * len(records))
+    create(topic, divided=True)
+    store(topic, records, batches=batches)
+    idle = next(each for each in QUARTERS if not each[0] <= (records[0].key_hash or 0) & 0xFFFF <= each[1])
+    for hashes in set(QUARTERS) - {idle}:
+        acknowledge(topic, batches * len(records), hashes=hashes)
     return topic
 
 
@@ -57,11 +54,11 @@ def measured(rest: Rest) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("records", [ZEROS, SMALL * 60_000], ids=["zeros", "tiny records"])
-def test_expensive_backlog_is_an_upper_bound(records: Sequence[Record]) -> None:
+def test_expensive_backlog_is_an_estimate(records: Sequence[Record]) -> None:
     topic = lagging_topic("bombs", records, batches=6)
     (stats,) = topic_stats(name=topic.name).subscriptions
     assert not stats.backlog.exact
-    assert 2 * len(records) <= stats.backlog.messages < 6 * len(records)
+    assert stats.backlog.messages == 1
 
 
 def test_expensive_topic_leaves_the_others_exact(rest: Rest, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -75,7 +72,7 @@ def test_expensive_topic_leaves_the_others_exact(rest: Rest, monkeypatch: pytest
 def test_tenant_without_time_gets_estimates(rest: Rest, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(collector, "TENANT_SCAN_SECONDS", 0)
     lagging_topic("orders", SMALL, batches=6)
-    assert measured(rest)["orders"] == (6, False)
+    assert measured(rest)["orders"] == (2, False)
 
 
 def test_bounded_skip_reports_what_it_left(monkeypatch: pytest.MonkeyPatch) -> None:

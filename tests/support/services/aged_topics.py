@@ -6,6 +6,7 @@ from django.db.models import F
 
 from scalable.domain.operations import OperationKind
 from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.domain.subscriptions.key_ranges import ALL_HASHES, Hashes
 from scalable.models import PrunedSegment, Segment
 from scalable.services import policies
 from scalable.services.operations import requests as operation_requests
@@ -13,6 +14,7 @@ from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.registry import get_storage
 from scalable.storage.types import SegmentKey
+from tests.support.services.subscriptions import divide
 from tests.support.topology import ACTOR, append, drive, make_topic, read_layout, request
 
 FOREVER = -1
@@ -46,20 +48,27 @@ def subscribe(
     name: str = "s",
     *,
     kind: SubscriptionType = SubscriptionType.STREAM,
-    key_shared: bool = False,
+    divided: bool = False,
     holds_pruning: bool = True,
 ) -> None:
     subscriptions.create_subscription(
-        name=topic.name, subscription=name, kind=kind, key_shared=key_shared, holds_pruning=holds_pruning
+        name=topic.name, subscription=name, kind=kind, holds_pruning=holds_pruning
     )
+    if divided:
+        divide(topic, name)
 
 
-def acknowledge(topic: TopicRecord, position: int, *, cursor: str = "s", segment_id: int = 0) -> None:
-    """Acknowledge everything below a position, using the current generation."""
+def acknowledge(
+    topic: TopicRecord, position: int, *, cursor: str = "s", segment_id: int = 0, hashes: Hashes = ALL_HASHES
+) -> None:
+    """Acknowledge everything below a position in the key ranges within `hashes`, with their generations."""
     key = SegmentKey(topic.incarnation, segment_id)
-    state = get_storage().cursor(key, subscription=cursor)
-    assert state is not None
-    get_storage().acknowledge(key, subscription=cursor, generation=state.generation, position=position)
+    states = get_storage().cursors(key, subscription=cursor, within=hashes)
+    assert states
+    for each in states:
+        get_storage().acknowledge(
+            key, subscription=cursor, hashes=each.hashes, generation=each.generation, position=position
+        )
 
 
 def retained_ids(topic: TopicRecord) -> set[int]:

@@ -15,7 +15,7 @@ QUOTA = f"{NAMESPACE}/limited/quota"
 NAMESPACE_QUOTA = "/admin/v2/namespaces/public/default/quota"
 KINDS: dict[str, dict[str, Any]] = {
     "stream": {},
-    "key-shared": {"key_shared": True},
+    "divided": {"divided": True},
     "queue": {"kind": SubscriptionType.QUEUE},
     "checkpoint": {"kind": SubscriptionType.CHECKPOINT},
 }

@@ -1,16 +1,24 @@
 """Create subscriptions and inspect their cursors."""
 
+from collections.abc import Sequence
+
+from django.db import transaction
+
 from scalable.domain.operations import OperationKind
 from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.metadata import subscriptions as subscription_metadata
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.services.stats import subscriptions as subscription_stats
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.subscriptions.cursors import Start
+from scalable.services.subscriptions.reconcile import change_assignment
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.registry import get_storage
 from tests.support.topology import append, append_everywhere, drive, request
+from tests.support.values import non_null
 
 STREAM, QUEUE, CHECKPOINT = SubscriptionType
+QUARTERS = [(start, start + 0x3FFF) for start in range(0, 0x10000, 0x4000)]
 
 
 def create(
@@ -19,11 +27,21 @@ def create(
     *,
     kind: SubscriptionType = STREAM,
     start: Start = "earliest",
-    key_shared: bool = False,
+    divided: bool = False,
 ) -> SubscriptionRecord:
-    return subscriptions.create_subscription(
-        name=topic.name, subscription=name, kind=kind, start=start, key_shared=key_shared
-    )
+    created = subscriptions.create_subscription(name=topic.name, subscription=name, kind=kind, start=start)
+    if divided:
+        divide(topic, name)
+    return created
+
+
+@transaction.atomic
+def divide(topic: TopicRecord, name: str = "s", starts: Sequence[int] = (0x4000, 0x8000, 0xC000)) -> None:
+    """Start a new key range at each of these hashes, in all segments that are not drained."""
+    found = non_null(subscription_metadata.find(topic.incarnation, name))
+    with change_assignment(subscription_metadata.lock(found.subscription_id)) as plan:
+        for key in list(plan.owned):
+            plan.divide(key, key.divide(starts))
 
 
 def backlog(topic: TopicRecord, name: str = "s") -> dict[int, int]:

@@ -27,9 +27,11 @@ from scalable.services.messages import streams
 from scalable.services.migration.requests import Plan, start_migration
 from scalable.services.replication import inbound
 from scalable.services.subscriptions.lifecycle import create_subscription
+from scalable.storage.registry import get_storage
 from tests.support.locks import wait_for_lock_waiters
 from tests.support.rest.client import NAMESPACE, Rest, complete_operation
 from tests.support.services.autoscale import mark_due, new_group, subscribe, topic_with_policy
+from tests.support.services.consumer_group import Group
 from tests.support.services.quotas import send
 from tests.support.topology import ACTOR, make_topic, topic_name
 
@@ -113,7 +115,6 @@ def test_invalid_limit_is_rejected(body: dict[str, Any]) -> None:
         ("segments", 1, "POST", ORDERS + "/rebucket/{}?bucketCount=8", None),
         ("subscriptions", 1, "PUT", ORDERS + "/subscriptions/s{}", None),
         ("cursors", 3, "PUT", ORDERS + "/subscriptions/s{}", None),
-        ("cursors", 5, "PUT", ORDERS + "/subscriptions/s{}?keyShared=true", None),
         ("cursors", 3, "POST", ORDERS + "/split/{}", None),
         ("grants", 1, "POST", ORDERS + "/permissions/r{}", ["consume"]),
     ],
@@ -128,6 +129,17 @@ def test_request_beyond_a_limit_is_refused(
     assert refuse(owner, method, template.format(1), body) == (name, resource)
     limit(path, **{name: -1})
     succeed(owner, method, template.format(1), body)
+
+
+@pytest.mark.parametrize("path", [LIMITS, TENANT_LIMITS])
+def test_key_ranges_count_as_cursors(path: str) -> None:
+    group = Group(make_topic(segments=1), exclusive=False)
+    limit(path, cursors=3)
+    group.join(*"abcde")
+    assert use(path)["cursors"] == len(get_storage().cursors(group.key(0))) == 3
+    limit(path, cursors=-1)
+    group.join("f")
+    assert use(path)["cursors"] == 6
 
 
 def test_more_namespaces_do_not_give_a_tenant_more(owner: Rest) -> None:

@@ -6,7 +6,6 @@ import pytest
 
 from scalable.domain.errors import OperationNotAbortable
 from scalable.domain.operations import OperationKind, Outcome, Phase
-from scalable.domain.subscriptions.assignment import SubscriptionType, bucket_ranges
 from scalable.metadata.operations import read
 from scalable.services.operations import requests as operation_requests
 from scalable.services.operations.executor import ProbePoint, drive_operation
@@ -15,6 +14,7 @@ from scalable.services.topics import lifecycle as topics
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.registry import SegmentStorage
 from scalable.storage.types import SegmentKey
+from tests.support.services.aged_topics import subscribe
 from tests.support.services.interruptions import Crash, assert_consistent, crash, expire_lease, interrupted
 from tests.support.topology import (
     ACTOR,
@@ -119,12 +119,12 @@ def test_abort_succeeds_only_before_the_commit(kind: OperationKind, phase: Phase
 @pytest.mark.parametrize("phase", PHASES)
 def test_subscription_created_during_split_has_child_cursors(storage: SegmentStorage, phase: Phase) -> None:
     topic = make_topic()
-    _subscribe(topic, "old")
+    subscribe(topic, "old")
     operation = request(OperationKind.SPLIT, topic)
 
     def change() -> None:
         subscriptions.delete_subscription(name=topic.name, subscription="old")
-        _subscribe(topic, "new")
+        subscribe(topic, "new")
 
     interrupted(operation, phase, ProbePoint.BEFORE_EFFECT, change)
     for segment_id in read_layout(topic).segments:
@@ -133,22 +133,18 @@ def test_subscription_created_during_split_has_child_cursors(storage: SegmentSto
 
 
 @pytest.mark.parametrize("kind", OperationKind)
-def test_key_shared_subscription_has_a_cursor_per_bucket(
-    storage: SegmentStorage, kind: OperationKind
-) -> None:
+def test_children_of_divided_segments_start_whole(storage: SegmentStorage, kind: OperationKind) -> None:
     topic = make_topic()
-    _subscribe(topic, "plain")
-    _subscribe(topic, "shared", key_shared=True)
-    drive(request(kind, topic))
-    for segment_id, segment in read_layout(topic).segments.items():
-        found = {cursor.subscription for cursor in storage.cursors(SegmentKey(topic.incarnation, segment_id))}
-        ranges = bucket_ranges(segment.entry_bucket_splits)
-        assert found == {"plain", *(f"shared/{bucket_range.hex}" for bucket_range in ranges)}
+    subscribe(topic, "plain")
+    subscribe(topic, "shared", divided=True)
+    for segment_id in drive(request(kind, topic)).plan.child_ids:
+        cursors = storage.cursors(SegmentKey(topic.incarnation, segment_id))
+        assert [cursor.subscription for cursor in cursors] == ["plain", "shared"]
 
 
 def test_subscription_deleted_during_rebucket_leaves_no_cursors(storage: SegmentStorage) -> None:
     topic = make_topic()
-    _subscribe(topic, "shared", key_shared=True)
+    subscribe(topic, "shared", divided=True)
     operation = request(OperationKind.REBUCKET, topic)
     interrupted(
         operation,
@@ -158,12 +154,6 @@ def test_subscription_deleted_during_rebucket_leaves_no_cursors(storage: Segment
     )
     for segment_id in read_layout(topic).segments:
         assert storage.cursors(SegmentKey(topic.incarnation, segment_id)) == []
-
-
-def _subscribe(topic: TopicRecord, name: str, *, key_shared: bool = False) -> None:
-    subscriptions.create_subscription(
-        name=topic.name, subscription=name, kind=SubscriptionType.STREAM, key_shared=key_shared
-    )
 
 
 @pytest.mark.parametrize("kind", OperationKind)

@@ -39,6 +39,7 @@ from tests.support.services.quotas import (
     send,
     sweep,
 )
+from tests.support.services.subscriptions import QUARTERS
 from tests.support.topology import ACTOR, drive, make_topic
 from tests.support.values import non_null
 
@@ -294,20 +295,20 @@ def test_retention_and_pruning_count_what_they_take(topic: TopicRecord) -> None:
     split(topic, 0)
     retention.prune_segment(incarnation=topic.incarnation, segment_id=0, force=True)
     missed = {name: counts(name)[1] for name in ("jobs", *KINDS)}
-    assert missed == {"jobs": 2, "stream": 4, "key-shared": 4, "queue": 2, "checkpoint": 4}
+    assert missed == {"jobs": 2, "stream": 4, "divided": 4, "queue": 2, "checkpoint": 4}
     assert metric("scalable_subscription_missed_messages_total") == 4
 
 
 @pytest.mark.parametrize("cause", ["ttl", "skip"])
-def test_key_shared_count_leaves_out_the_messages_of_finished_buckets(
+def test_divided_count_leaves_out_the_messages_of_finished_key_ranges(
     rest: Rest, topic: TopicRecord, cause: str
 ) -> None:
-    subscribe(topic, "shared", key_shared=True)
+    subscribe(topic, "shared", divided=True)
     payload = encode_batch([Record(f"key-{n}", b"", n, 0) for n in range(40)], published_at_ms=0)
     streams.append(
         name=topic.name, incarnation=topic.incarnation, segment_id=0, batches=[payload], producer=None
     )
-    acknowledge(topic, 40, cursor=get_storage().cursors(SegmentKey(topic.incarnation, 0))[-1].subscription)
+    acknowledge(topic, 40, cursor="shared", hashes=QUARTERS[-1])
     backlog = counts("shared")[0]
     assert 0 < backlog < 40
     if cause == "skip":

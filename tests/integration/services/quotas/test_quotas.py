@@ -205,7 +205,7 @@ def test_ttl_counts_what_each_subscription_missed(rest: Rest, topic: TopicRecord
     assert stored(topic) == [3]
     usage = rest.json(QUOTA)["usage"]
     missed = {name: entry["missedMessages"] for name, entry in usage["subscriptions"].items()}
-    assert missed == {"stream": 0, "key-shared": 3, "queue": 2, "checkpoint": 3}
+    assert missed == {"stream": 0, "divided": 3, "queue": 2, "checkpoint": 3}
     assert usage["expiredMessages"] == 3
 
 

@@ -39,6 +39,7 @@ from tests.support.services.aged_topics import (
 )
 from tests.support.services.consumer_group import Group
 from tests.support.services.interruptions import Crash, crash, expire_lease, interrupted
+from tests.support.services.subscriptions import QUARTERS
 from tests.support.topology import ACTOR, append, drive, make_topic, read_all, request, store_ids
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -117,15 +118,12 @@ def test_deleted_subscription_does_not_block_pruning() -> None:
     assert prune(topic) == (0,)
 
 
-def test_every_bucket_must_be_drained(storage: SegmentStorage) -> None:
+def test_every_key_range_must_be_drained() -> None:
     topic = split_topic(messages=3)
-    subscribe(topic, key_shared=True)
-    key = SegmentKey(topic.incarnation, 0)
-    names = sorted(cursor.subscription for cursor in storage.cursors(key))
-    assert len(names) > 1
-    for name in names:
+    subscribe(topic, divided=True)
+    for hashes in QUARTERS:
         assert prune(topic) == ()
-        acknowledge(topic, 3, cursor=name)
+        acknowledge(topic, 3, hashes=hashes)
     assert prune(topic) == (0,)
 
 

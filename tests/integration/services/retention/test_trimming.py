@@ -22,6 +22,7 @@ from tests.support.services.aged_topics import (
 )
 from tests.support.services.consumer_group import Group
 from tests.support.services.pages import read_page
+from tests.support.services.subscriptions import QUARTERS
 from tests.support.topology import append, make_topic
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -58,18 +59,14 @@ def test_an_active_segment_is_trimmed_up_to_its_slowest_cursor(storage: SegmentS
     assert storage.stats(SegmentKey(topic.incarnation, 0)).end_offset == 11
 
 
-def test_buckets_and_checkpoints_limit_trimming(storage: SegmentStorage) -> None:
+def test_key_ranges_and_checkpoints_limit_trimming() -> None:
     topic = filled()
-    subscribe(topic, "shared", key_shared=True)
+    subscribe(topic, "shared", divided=True)
     subscribe(topic, "group", kind=SubscriptionType.CHECKPOINT)
     subscribe(topic, "loose", kind=SubscriptionType.CHECKPOINT, holds_pruning=False)
-    key = SegmentKey(topic.incarnation, 0)
-    buckets = [
-        cursor.subscription for cursor in storage.cursors(key) if cursor.subscription.startswith("shared/")
-    ]
-    for number, cursor in enumerate(sorted(buckets)):
+    for number, hashes in enumerate(QUARTERS):
         assert trim(topic) == 0
-        acknowledge(topic, 5 + number, cursor=cursor)
+        acknowledge(topic, 5 + number, cursor="shared", hashes=hashes)
     assert trim(topic) == 0
     acknowledge(topic, 3, cursor="group")
     assert trim(topic) == 3

@@ -1,12 +1,13 @@
 """After any sequence of steps, the backlog equals the messages that a new reader would receive."""
 
 import random
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 
 import pytest
 
 from scalable.domain.operations import Outcome
-from scalable.domain.subscriptions.assignment import SubscriptionType, bucket_ranges, cursor_name
+from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.domain.subscriptions.key_ranges import message_hash
 from scalable.domain.topics import Layout, Segment
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.services.operations import requests as operation_requests
@@ -16,9 +17,9 @@ from scalable.services.subscriptions.cursors import AtPositions
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.registry import SegmentStorage
 from scalable.storage.types import SegmentKey
-from scalable.wire.records.batch import Record, encode_batch
-from scalable.wire.records.slices import decode_slice, slice_batch
-from tests.support.services.subscriptions import create
+from scalable.wire.records.batch import Record, decode_batch, encode_batch
+from tests.support.services.aged_topics import acknowledge
+from tests.support.services.subscriptions import create, divide
 from tests.support.storage import append_batches, keys_within
 from tests.support.topology import ACTOR, drive, make_topic, read_layout
 
@@ -27,17 +28,18 @@ STEPS = 40
 
 
 class History:
-    """Applies random steps to a topic with stream, key-shared and queue subscriptions."""
+    """Applies random steps to a topic with stream, divided and queue subscriptions."""
 
     def __init__(self, storage: SegmentStorage, seed: int) -> None:
         self.storage, self.rng = storage, random.Random(seed)
         self.topic: TopicRecord = make_topic(segments=2)
         self.stream = create(self.topic, "stream")
-        self.shared = create(self.topic, "shared", key_shared=True)
+        self.shared = create(self.topic, "shared", divided=True)
         self.queue = create(self.topic, "queue", kind=SubscriptionType.QUEUE)
         self.steps: list[Callable[[], None]] = [
             *[self.append] * 4,
             *[self.acknowledge] * 4,
+            self.divide,
             self.split,
             self.merge,
             self.seek,
@@ -61,32 +63,28 @@ class History:
 
     def append(self) -> None:
         segment = self.rng.choice(self.layout.active)
-        keys = keys_within(segment.hash_range, 8)
+        keys: Sequence[str | None] = keys_within(segment.hash_range, 8) if self.rng.random() < 0.7 else [None]
         records = [Record(self.rng.choice(keys), b"value") for _ in range(self.rng.randrange(1, 12))]
-        starts = [span.start for span in bucket_ranges(segment.entry_bucket_splits)[1:]]
-        batch = encode_batch(records, published_at_ms=0, bucket_starts=starts)
+        batch = encode_batch(records, published_at_ms=0, bucket_starts=segment.entry_bucket_splits)
         append_batches(self.storage, self.key(segment), [batch], producer=None)
 
     def acknowledge(self) -> None:
         segment = self.any_segment()
         stats = self.storage.stats(self.key(segment))
-        for name in ("stream", *self.shared_cursors(segment)):
-            if self.rng.random() < 0.5:
-                cursor = self.storage.cursor(self.key(segment), subscription=name)
-                assert cursor is not None
-                if stats.end_offset > cursor.position:
-                    position = self.rng.randint(cursor.position, stats.end_offset)
-                    self.storage.acknowledge(
-                        self.key(segment), subscription=name, generation=cursor.generation, position=position
-                    )
-        if stats.end_offset > stats.start_offset:
-            first = self.rng.randrange(stats.start_offset, stats.end_offset)
-            end = min(stats.end_offset, first + self.rng.randrange(1, 4))
-            for name in ("queue", *self.shared_cursors(segment)):
-                if name == "queue" or self.rng.random() < 0.5:
-                    self.storage.acknowledge_ranges(
-                        self.key(segment), subscription=name, generation=None, ranges=[(first, end)]
-                    )
+        for cursor in self.storage.cursors(self.key(segment)):
+            name, hashes = cursor.subscription, cursor.hashes
+            if name != "queue" and self.rng.random() < 0.5:
+                position = self.rng.randint(cursor.position, stats.end_offset)
+                acknowledge(self.topic, position, cursor=name, segment_id=segment.segment_id, hashes=hashes)
+            if stats.end_offset > stats.start_offset and self.rng.random() < 0.7:
+                first = self.rng.randrange(stats.start_offset, stats.end_offset)
+                ranges = [(first, min(stats.end_offset, first + self.rng.randrange(1, 4)))]
+                self.storage.acknowledge_ranges(
+                    self.key(segment), subscription=name, hashes=hashes, generation=None, ranges=ranges
+                )
+
+    def divide(self) -> None:
+        divide(self.topic, "shared", [self.rng.randrange(0x10000)])
 
     def split(self) -> None:
         wide = [segment for segment in self.layout.active if segment.hash_range.size > 4096]
@@ -128,9 +126,6 @@ class History:
         end = self.storage.stats(self.key(segment)).end_offset
         self.storage.trim(self.key(segment), before_offset=self.rng.randint(0, end), max_batches=2)
 
-    def shared_cursors(self, segment: Segment) -> list[str]:
-        return [cursor_name("shared", span) for span in bucket_ranges(segment.entry_bucket_splits)]
-
     def received(self, subscription: SubscriptionRecord) -> dict[int, int]:
         """Count the unacknowledged messages in each segment by reading them."""
         return {
@@ -139,25 +134,13 @@ class History:
         }
 
     def messages(self, subscription: SubscriptionRecord, segment: Segment) -> Iterator[int]:
-        if not subscription.key_shared:
-            state = self.storage.cursor(self.key(segment), subscription=subscription.name)
-            assert state is not None
-            acknowledged = {offset for first, end in state.acknowledged for offset in range(first, end)}
-            for base, count, _ in self.batches(segment):
-                for offset in range(base, base + count):
-                    if offset >= state.position and offset not in acknowledged:
-                        yield offset
-            return
-        for bucket in bucket_ranges(segment.entry_bucket_splits):
-            state = self.storage.cursor(self.key(segment), subscription=cursor_name("shared", bucket))
-            assert state is not None
+        for state in self.storage.cursors(self.key(segment), subscription=subscription.name):
             acknowledged = {offset for first, end in state.acknowledged for offset in range(first, end)}
             for base, _, payload in self.batches(segment):
-                cut = slice_batch(payload, bucket, base_offset=base)
-                records = decode_slice(cut.payload, bucket, base_offset=base).records if cut else ()
-                for index, _ in records:
-                    if base + index >= state.position and base + index not in acknowledged:
-                        yield base + index
+                for offset, record in enumerate(decode_batch(payload), base):
+                    is_own = state.hashes[0] <= message_hash(record.key, offset) <= state.hashes[1]
+                    if is_own and offset >= state.position and offset not in acknowledged:
+                        yield offset
 
     def batches(self, segment: Segment) -> Iterator[tuple[int, int, bytes]]:
         offset = 0

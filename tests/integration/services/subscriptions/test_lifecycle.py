@@ -23,7 +23,15 @@ from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.registry import SegmentStorage, get_storage, override_storage
 from scalable.storage.types import SegmentKey
 from tests.support.services.consumer_group import Group
-from tests.support.services.subscriptions import CHECKPOINT, QUEUE, STREAM, backlog, create, grow, waits
+from tests.support.services.subscriptions import (
+    CHECKPOINT,
+    QUEUE,
+    STREAM,
+    backlog,
+    create,
+    grow,
+    waits,
+)
 from tests.support.topology import append, append_everywhere, drive, make_topic, read_layout, request
 from tests.support.values import non_null
 
@@ -41,13 +49,11 @@ def cursor_names(topic: TopicRecord) -> dict[int, list[str]]:
 # Creation.
 
 
-@pytest.mark.parametrize(("kind", "key_shared"), KINDS)
-def test_subscription_created_after_split_receives_everything(
-    kind: SubscriptionType, key_shared: bool
-) -> None:
+@pytest.mark.parametrize(("kind", "divided"), KINDS)
+def test_subscription_created_after_split_receives_everything(kind: SubscriptionType, divided: bool) -> None:
     topic = make_topic(segments=1)
     grow(topic)
-    create(topic, kind=kind, key_shared=key_shared)
+    create(topic, kind=kind, divided=divided)
     assert backlog(topic) == {0: 10, 1: 5, 2: 5}
     seen = [
         non_null(message.value).decode()
@@ -57,18 +63,10 @@ def test_subscription_created_after_split_receives_everything(
     assert len(set(seen)) == 20
 
 
-def test_key_shared_subscription_has_a_cursor_per_bucket() -> None:
-    topic = make_topic(segments=1)
-    create(topic, key_shared=True)
-    assert cursor_names(topic) == {0: ["s/0000-3fff", "s/4000-7fff", "s/8000-bfff", "s/c000-ffff"]}
-    subscriptions.delete_subscription(name=topic.name, subscription="s", force=True)
-    assert cursor_names(topic) == {0: []}
-
-
-def test_key_sharing_requires_a_stream() -> None:
+def test_exclusive_assignment_requires_a_stream() -> None:
     topic = make_topic()
     with pytest.raises(InvalidParameter):
-        create(topic, kind=QUEUE, key_shared=True)
+        subscriptions.create_subscription(name=topic.name, subscription="s", kind=QUEUE, exclusive=True)
     assert cursor_names(topic) == {0: [], 1: []}
 
 
@@ -76,7 +74,10 @@ def test_existing_subscription_is_unchanged() -> None:
     topic = make_topic()
     append_everywhere(topic, "before")
     created = create(topic, start="latest")
-    assert create(topic, start="earliest", key_shared=True) == created
+    assert (
+        subscriptions.create_subscription(name=topic.name, subscription="s", kind=STREAM, exclusive=True)
+        == created
+    )
     assert backlog(topic) == {0: 0, 1: 0}
     for kind in (QUEUE, CHECKPOINT):
         with pytest.raises(SubscriptionTypeMismatch):
@@ -203,7 +204,7 @@ def test_backlog_size_excludes_acked_messages() -> None:
     topic = make_topic(segments=1)
     create(topic)
     create(topic, "q", kind=QUEUE)
-    create(topic, "shared", key_shared=True)
+    create(topic, "shared", divided=True)
     grow(topic)
     key = SegmentKey(topic.incarnation, 0)
     stored = get_storage().sizes(incarnation=topic.incarnation)
@@ -272,16 +273,16 @@ def test_peek_truncates_values_and_keeps_position() -> None:
 # Deletion.
 
 
-@pytest.mark.parametrize(("kind", "key_shared"), KINDS)
-def test_deletion_removes_cursors_and_frees_the_name(kind: SubscriptionType, key_shared: bool) -> None:
+@pytest.mark.parametrize(("kind", "divided"), KINDS)
+def test_deletion_removes_cursors_and_frees_the_name(kind: SubscriptionType, divided: bool) -> None:
     topic = make_topic(segments=1)
     grow(topic)
-    create(topic, kind=kind, key_shared=key_shared, start="latest")
+    create(topic, kind=kind, divided=divided, start="latest")
     subscriptions.delete_subscription(name=topic.name, subscription="s", force=True)
     assert set(map(tuple, cursor_names(topic).values())) == {()}
     with pytest.raises(SubscriptionNotFound):
         subscriptions.delete_subscription(name=topic.name, subscription="s", force=True)
-    create(topic, kind=kind, key_shared=key_shared)
+    create(topic, kind=kind, divided=divided)
     assert sum(backlog(topic).values()) == 20
 
 

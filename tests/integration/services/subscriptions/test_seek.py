@@ -127,10 +127,10 @@ def test_pruned_position_is_rejected() -> None:
 # Preview.
 
 
-@pytest.mark.parametrize("key_shared", [False, True])
-def test_preview_matches_result_and_changes_nothing(key_shared: bool) -> None:
+@pytest.mark.parametrize("divided", [False, True])
+def test_preview_matches_result_and_changes_nothing(divided: bool) -> None:
     topic = make_topic(segments=1)
-    create(topic, key_shared=key_shared)
+    create(topic, divided=divided)
     grow(topic)
     moves: list[Callable[[bool], SeekResult]] = [
         lambda preview: seeking.skip(name=topic.name, subscription="s", count=12, preview=preview),

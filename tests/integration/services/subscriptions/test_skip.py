@@ -45,7 +45,11 @@ def acknowledge_all(topic: TopicRecord) -> None:
     end_offset = storage.stats(key).end_offset
     for cursor in storage.cursors(key):
         storage.acknowledge(
-            key, subscription=cursor.subscription, generation=cursor.generation, position=end_offset
+            key,
+            subscription=cursor.subscription,
+            hashes=cursor.hashes,
+            generation=cursor.generation,
+            position=end_offset,
         )
 
 
@@ -58,7 +62,7 @@ def test_skip_preserves_concurrent_acks(
     kind: tuple[SubscriptionType, bool],
 ) -> None:
     topic = make_topic(segments=1)
-    create(topic, kind=kind[0], key_shared=kind[1])
+    create(topic, kind=kind[0], divided=kind[1])
     for number in range(10):
         append(topic, 0, f"before {number}")
 
@@ -85,7 +89,7 @@ def test_skip_preserves_concurrent_appends(
     kind: tuple[SubscriptionType, bool],
 ) -> None:
     topic = make_topic(segments=1)
-    create(topic, kind=kind[0], key_shared=kind[1])
+    create(topic, kind=kind[0], divided=kind[1])
     append(topic, 0, "before")
 
     def read_then_more(*arguments: object) -> Backlog:

@@ -94,7 +94,7 @@ def populate(topic: TopicRecord, node_id: Any) -> None:
     start_commit_timestamps(name=name)
     for kind in SubscriptionType:
         subscribe(topic, kind.value, kind=kind)
-    subscribe(topic, "shared", key_shared=True)
+    subscribe(topic, "shared", divided=True)
     replicated = subscriptions.set_replicated(name=name, subscription="shared", replicated=True)
     progress.merge(replicated.subscription_id, {"peer:1:0": Coverage.from_rows([(0, 1)])})
     for subscription in (SubscriptionType.STREAM.value, "shared"):

@@ -30,7 +30,7 @@ from scalable.storage.types import MAX_BATCHES_AHEAD, SegmentKey
 from scalable.utils import prepared
 from scalable.wire.frames import Attach
 from tests.support.rest.client import NAMESPACE, Rest
-from tests.support.services.aged_topics import set_retention, split
+from tests.support.services.aged_topics import set_retention, split, subscribe
 from tests.support.services.transactional_writes import abort, build_request, commit, send, send_open
 from tests.support.services.transactions import begin
 from tests.support.storage import delayed
@@ -110,9 +110,9 @@ def test_readers_agree_on_interleaved_transactions(topic: TopicRecord, seed: int
         ]
 
 
-@pytest.mark.parametrize("key_shared", [False, True])
+@pytest.mark.parametrize("divided", [False, True])
 def test_late_subscription_seeks_and_skips_only_deliverable_messages(
-    topic: TopicRecord, key_shared: bool
+    topic: TopicRecord, divided: bool
 ) -> None:
     send(topic, range(2))
     abort(send_open(topic, range(2, 5)))
@@ -120,9 +120,7 @@ def test_late_subscription_seeks_and_skips_only_deliverable_messages(
     prepared.execute("DELETE FROM transaction_header", [])
     running = send_open(topic, range(8, 9))
     send(topic, range(9, 10))
-    create_subscription(
-        name=topic.name, subscription="s", kind=SubscriptionType.STREAM, key_shared=key_shared
-    )
+    subscribe(topic, divided=divided)
     (move,) = seek.skip(name=topic.name, subscription="s", count=3).segments
     assert (move.backlog_before, move.to_position, peek_offsets(topic)) == (5, 6, [6, 7])
     assert seek.seek(name=topic.name, subscription="s", start="earliest").backlog_after == 5

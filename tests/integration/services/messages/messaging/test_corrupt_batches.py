@@ -3,8 +3,6 @@
 import pytest
 
 from scalable.domain.errors import InvalidParameter, ReplicationRejected
-from scalable.domain.operations import OperationKind
-from scalable.domain.subscriptions.assignment import bucket_ranges, cursor_name
 from scalable.metadata import quotas
 from scalable.models import AuditEvent, Topic
 from scalable.services.replication.inbound import BatchRouter
@@ -15,9 +13,10 @@ from scalable.storage.registry import SegmentStorage
 from scalable.storage.types import AppendRequest, NewBatch, SegmentKey
 from scalable.wire.records.batch import Record, check_batch, decode_header, encode_batch
 from scalable.wire.replication import SourceBatch
+from tests.support.services.aged_topics import acknowledge
 from tests.support.services.corrupt_batches import MESSAGES, corrupt_batch
 from tests.support.services.subscriptions import backlog, create
-from tests.support.topology import append, drive, make_topic, read_layout, request
+from tests.support.topology import append, make_topic, read_layout
 from tests.support.values import non_null
 
 pytestmark = pytest.mark.django_db
@@ -50,15 +49,12 @@ def test_peek_omits_corrupt_batch_and_skip_counts_it(storage: SegmentStorage) ->
     assert peeked(topic) == ["behind"]
 
 
-def test_corrupt_batch_counts_until_every_bucket_acks_it(storage: SegmentStorage) -> None:
+def test_corrupt_batch_counts_until_every_key_range_acks_it(storage: SegmentStorage) -> None:
     topic = make_topic(segments=1)
-    drive(request(OperationKind.REBUCKET, topic))
     (segment,) = read_layout(topic).active
-    create(topic, key_shared=True)
-    key = append_corrupt_batch(storage, segment.segment_id, topic)
-    names = [cursor_name("s", span) for span in bucket_ranges(segment.entry_bucket_splits)]
-    for name in names[1:]:
-        storage.acknowledge(key, subscription=name, generation=0, position=MESSAGES + 2)
+    create(topic, divided=True)
+    append_corrupt_batch(storage, segment.segment_id, topic)
+    acknowledge(topic, MESSAGES + 2, hashes=(0x4000, 0xFFFF))
     assert MESSAGES <= backlog(topic)[segment.segment_id] <= MESSAGES + 2
     seek.skip(name=topic.name, subscription="s", count=100)
     assert backlog(topic)[segment.segment_id] == 0

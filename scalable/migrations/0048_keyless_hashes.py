@@ -1,0 +1,150 @@
+"""Keep the state of keyless messages, which now hash by their own offset instead of their batch's first.
+
+In a segment that entry buckets divided, every cursor gets the state that the batch had in its old bucket.
+"""
+
+import struct
+from bisect import bisect_right
+from typing import NamedTuple
+
+import mmh3
+from django.db import migrations
+
+from scalable.domain.ranges import clip_ranges, count_offsets, merge_ranges
+
+PAGE_BATCHES = 10_000
+MAX_GAPS = 90_000
+"""A cursor that would need more rows than this repeats the messages after them."""
+ENDLESS = 2**62
+
+# A transaction that was open would acknowledge by the old hashes. This makes its commit fail, as a seek does.
+VOID_HOLDS = """
+UPDATE transaction_hold SET cursor_incarnation = cursor_incarnation - 1
+ WHERE cursor_id IN (SELECT cursor_id FROM segment_cursor WHERE hash_end - hash_start < 65535)
+"""
+DIVIDED = "SELECT DISTINCT log_id, subscription FROM segment_cursor WHERE hash_start > 0"
+CURSORS = """
+SELECT c.cursor_id, c.hash_start, p.position, p.frontier,
+       ARRAY(SELECT ARRAY[first_offset, end_offset] FROM segment_pending WHERE cursor_id = c.cursor_id)
+  FROM segment_cursor c JOIN segment_position p USING (cursor_id)
+ WHERE c.log_id = %s AND c.subscription = %s ORDER BY c.hash_start
+"""
+# A keyless batch has one segment hash or all. Its header is empty here if the payload is in Pulsar.
+BATCHES = """
+SELECT base_offset, base_offset + count, CASE WHEN hash_max - hash_min IN (0, 65535) THEN
+           coalesce(CASE payload_table {tables} ELSE substr(payload, 1, 56) END, '') END
+  FROM segment_batch b
+ WHERE log_id = %(log)s AND base_offset < %(end)s AND base_offset + count > %(first)s
+   AND base_offset >= (SELECT coalesce(max(base_offset), 0) FROM segment_batch WHERE log_id = %(log)s AND base_offset <= %(first)s)
+   AND NOT EXISTS (SELECT FROM segment_aborted a WHERE a.log_id = b.log_id AND a.first_offset <= base_offset AND base_offset < a.end_offset)
+ ORDER BY base_offset LIMIT %(limit)s
+"""
+FROM_TABLE = (
+    "WHEN {0} THEN (SELECT substr(payload, 1, 56) FROM segment_payload_{0} WHERE payload_id = b.payload_id)"
+)
+ADD_PENDING = """
+INSERT INTO segment_pending (cursor_id, first_offset, end_offset, batch_offset, due_at, deliveries)
+SELECT %s, *, now(), 0 FROM unnest(%s::bigint[], %s::bigint[], %s::bigint[])
+"""
+MOVE = (
+    "UPDATE segment_position SET position = %s, frontier = %s, pending = %s, ranges = %s WHERE cursor_id = %s"
+)
+UNDRAIN = """
+UPDATE scalable_assignment a SET drained = false FROM scalable_subscription s, segment_log l
+ WHERE l.log_id = %s AND s.name = %s AND s.topic_id = l.incarnation AND (a.subscription_id, a.segment_id) = (s.id, l.segment_id)
+"""
+
+
+class Batch(NamedTuple):
+    first: int
+    end: int
+    header: bytes | None
+
+
+class Bucket:
+    """A cursor's old state, and the new one as far as it has been built."""
+
+    def __init__(self, cursor_id, hash_start, position, frontier, pending):
+        self.cursor_id, self.hash_start, self.position, self.frontier = (
+            cursor_id,
+            hash_start,
+            position,
+            frontier,
+        )
+        self.old = merge_ranges([*map(tuple, pending), (frontier, ENDLESS)])
+        self.rows, self.is_changed = [], False
+
+    def find(self, batch):
+        return clip_ranges(self.old, batch.first, batch.end)
+
+    def add(self, batch, unacknowledged):
+        if len(self.rows) < MAX_GAPS:
+            self.rows += [(first, end, batch.first) for first, end in unacknowledged]
+        self.is_changed |= unacknowledged != self.find(batch)
+
+    def store(self, database, end):
+        rows = self.rows
+        frontier = end if len(rows) < MAX_GAPS else rows[-1][1]
+        while rows and rows[-1][1] == frontier:
+            frontier = rows.pop()[0]
+        database.execute("DELETE FROM segment_pending WHERE cursor_id = %s", [self.cursor_id])
+        if rows:
+            database.execute(ADD_PENDING, [self.cursor_id, *map(list, zip(*rows, strict=True))])
+        pending = count_offsets(row[:2] for row in rows)
+        database.execute(
+            MOVE, [rows[0][0] if rows else frontier, frontier, pending, len(rows), self.cursor_id]
+        )
+
+
+def find_states(batch, buckets):
+    """Return the offsets of a batch that each cursor must have as unacknowledged."""
+    states, header = [each.find(batch) for each in buckets], batch.header
+    if header is None or header[4:5] == b"\0":  # It has keys.
+        return states
+    if header and header[6:8] != b"\0\1":  # Its sub-blocks can have been in any buckets.
+        return [merge_ranges(run for each in states for run in each)] * len(buckets)
+    low, high = struct.unpack_from(">HH", header, 44 if header[2] == 1 else 52) if header else (0, 0xFFFF)
+    hash16 = min(max(mmh3.hash(str(batch.first), signed=False) & 0xFFFF, low), high)
+    old = states[bisect_right(buckets, hash16, key=lambda each: each.hash_start) - 1]
+    if (batch.end - batch.first, low, high) == (1, 0, 0xFFFF):  # Its hash stays the same.
+        return states
+    return [
+        old if header else merge_ranges(old + each) for each in states
+    ]  # Without a header, it may have keys.
+
+
+def convert(apps, schema_editor):
+    with schema_editor.connection.cursor() as database:
+
+        def fetch(query, parameters=None):
+            database.execute(query, parameters)
+            return database.fetchall()
+
+        tables = " ".join(
+            FROM_TABLE.format(*row) for row in fetch("SELECT number FROM segment_payload_table")
+        )
+        for log_id, subscription in fetch(DIVIDED):
+            buckets = [Bucket(*row) for row in fetch(CURSORS, [log_id, subscription])]
+            first, end = min(each.position for each in buckets), max(each.frontier for each in buckets)
+            while first < end and (
+                page := fetch(
+                    BATCHES.format(tables=tables),
+                    {"log": log_id, "first": first, "end": end, "limit": PAGE_BATCHES},
+                )
+            ):
+                for batch in map(Batch._make, page):
+                    for bucket, state in zip(buckets, find_states(batch, buckets), strict=True):
+                        bucket.add(batch, state)
+                first = batch.end
+            for bucket in buckets:
+                if bucket.is_changed:
+                    bucket.store(database, max(first, end))
+                    database.execute(UNDRAIN, [log_id, subscription])
+
+
+class Migration(migrations.Migration):
+    dependencies = [("scalable", "0047_key_ranges")]
+    operations = [
+        migrations.RunSQL(VOID_HOLDS, migrations.RunSQL.noop),
+        migrations.RunPython(convert, migrations.RunPython.noop),
+    ]

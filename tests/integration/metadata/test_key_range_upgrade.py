@@ -1,0 +1,78 @@
+"""Subscriptions of version 0.1 keep exactly their unacknowledged messages."""
+
+import pytest
+from django.core.management import call_command
+from django.db import connection
+
+from scalable.domain.subscriptions.key_ranges import message_hash
+from scalable.metadata import subscriptions
+from scalable.services.subscriptions.peek import peek
+from scalable.storage.registry import get_storage
+from scalable.storage.types import SegmentKey
+from scalable.wire.records.batch import Record, encode_batch
+from tests.support.services.aged_topics import acknowledge, split
+from tests.support.services.consumer_group import Group
+from tests.support.services.subscriptions import QUARTERS, QUEUE, backlog, create
+from tests.support.storage import append_batches
+from tests.support.topology import make_topic
+
+pytestmark = [pytest.mark.django_db, pytest.mark.slow]
+
+POSITIONS = (240, 0, 95, 177)
+ADD_BUCKET = """
+WITH added AS (
+    INSERT INTO segment_cursor (log_id, subscription)
+    SELECT log_id, %(name)s FROM segment_log WHERE incarnation = %(topic)s AND segment_id = %(segment)s
+    RETURNING cursor_id, incarnation)
+INSERT INTO segment_position (cursor_id, incarnation, position, frontier) SELECT *, %(at)s, %(at)s FROM added
+"""
+
+
+def test_upgrade_keeps_the_unacknowledged_messages() -> None:
+    topic, expected = make_topic(segments=1), []
+    shared = create(topic)
+    create(topic, "plain")
+    create(topic, "jobs", kind=QUEUE)
+    for number, base in enumerate(range(0, 240, 10)):
+        keys = [(None, None, f"key-{base + n}", f"same-{base}")[number % 4] for n in range(10)]
+        records = [
+            Record(key, bytes(2_000 if number % 3 else 1)) for key in keys
+        ]  # Some go to a payload table.
+        batch = encode_batch(
+            records, published_at_ms=0, keyless_hash=number % 2 or None, deliver_at_ms=number % 5
+        )
+        append_batches(get_storage(), SegmentKey(topic.incarnation, 0), [batch], producer=None)
+        expected += [
+            at for at, key in enumerate(keys, base) if at >= POSITIONS[message_hash(key, base) >> 14]
+        ]
+    split(topic, 0)
+    acknowledge(topic, 33, cursor="plain")
+    connection.check_constraints()
+    call_command("migrate", "scalable", "0046", verbosity=0)
+    with connection.cursor() as cursor:
+        cursor.execute("UPDATE scalable_subscription SET key_shared = true WHERE name = 's'")
+        cursor.execute("DELETE FROM segment_cursor WHERE subscription = 's'")
+        buckets = [(0, *each) for each in zip(QUARTERS, POSITIONS, strict=True)]
+        for segment, (low, high), at in [*buckets, (1, (0, 0xFFFF), 0), (2, (0, 0xFFFF), 0)]:
+            cursor.execute(
+                ADD_BUCKET,
+                {"name": f"s/{low:04x}-{high:04x}", "topic": topic.incarnation, "segment": segment, "at": at},
+            )
+        cursor.execute(
+            "INSERT INTO scalable_assignment (subscription_id, segment_id, bucket, generation, drained)"
+            " VALUES (%s, 0, 0, 7, true)",
+            [shared.subscription_id],
+        )
+    connection.check_constraints()
+    call_command("migrate", verbosity=0)
+
+    found = {each.name: each.exclusive for each in subscriptions.list_for_topic(topic.incarnation)}
+    assert found == {"s": False, "plain": True, "jobs": False}
+    assert [backlog(topic, name)[0] for name in ("s", "plain", "jobs")] == [len(expected), 207, 240]
+    assert [each.offset for each in peek(name=topic.name, subscription="s", count=240).messages] == expected
+    group = Group(topic, exclusive=False)
+    group.join("a")
+    assert list(group.range_owners()) == [(0, hashes) for hashes in QUARTERS]
+    for hashes in QUARTERS:
+        group.drain(0, hashes=hashes)
+    assert list(group.owners()) == [1, 2]
