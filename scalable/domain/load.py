@@ -13,8 +13,9 @@ from typing import Any, NamedTuple
 from scalable.domain.errors import MalformedLoadReport
 from scalable.domain.keyspace import HashRange, key_hash
 from scalable.domain.segments import Segment
-from scalable.domain.subscriptions.assignment import assign, assignable, parent_owners
-from scalable.domain.subscriptions.key_ranges import KeyRange
+from scalable.domain.subscriptions.assignment import parent_owners
+from scalable.domain.subscriptions.balance import AssignmentPlan
+from scalable.domain.subscriptions.key_ranges import KeyRange, by_segment
 from scalable.domain.topics import Layout
 
 # Rates, as PIP-483 defines them
@@ -162,7 +163,7 @@ def abbreviate_key(key: str) -> str:
 
 
 class Reassignment(NamedTuple):
-    """A segment that would change owner. `before` is None if it has no owner."""
+    """A key range that would change owner. `before` is None if it has no owner."""
 
     key: KeyRange
     before: str | None
@@ -200,24 +201,23 @@ def sum_rates(all_rates: Collection[SegmentRates]) -> SegmentRates:
     return SegmentRates(*(sum(column) for column in columns)) if all_rates else SegmentRates()
 
 
-def predict_reassignments(
-    after: Layout,
-    *,
-    drained: Collection[int],
-    owners: Mapping[KeyRange, str],
-    consumers: Collection[str],
-) -> tuple[Reassignment, ...]:
-    """Predict the ownership changes after a layout change. `drained` must include its parents.
+def predict_reassignments(plan: AssignmentPlan, parent_ids: Collection[int]) -> tuple[Reassignment, ...]:
+    """Drain the parents in a plan with the new layout, and return the ownership changes.
 
     A child that stays with its parent's consumer does not count as a change.
     """
-    keys = [KeyRange(segment_id) for segment_id in assignable(after, drained)]
-    inherited = parent_owners(after, keys, owners)
-    before = {key: owners.get(key, inherited.get(key)) for key in keys}
-    target = assign(keys, consumers, owners, inherited)
-    return tuple(
-        Reassignment(key, before[key], target[key]) for key in sorted(target) if target[key] != before[key]
-    )
+    owners = {key: each.owner for key, each in plan.owned.items() if each.owner is not None}
+    plan.drained.update(key for key in plan.owned if key.segment_id in parent_ids)
+    plan.rebalance()
+    keys, owned, moves = sorted(plan.list_readable()), by_segment(owners), []
+    inherited = parent_owners(plan.layout, keys, owners)
+    for key in keys:
+        before = next(
+            (owners[each] for each in owned.get(key.segment_id, ()) if each.contains(key)), inherited.get(key)
+        )
+        if (target := plan.owned[key].target) and target != before:
+            moves.append(Reassignment(key, before, target))
+    return tuple(moves)
 
 
 # Recent load

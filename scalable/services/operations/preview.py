@@ -30,6 +30,7 @@ from scalable.services.operations.requests import (
     rebucket_planner,
     split_planner,
 )
+from scalable.services.subscriptions.reconcile import build_plan
 from scalable.wire.rest import RateBasis
 
 SUBSCRIPTIONS_LIMIT = 100
@@ -163,10 +164,5 @@ def _reassignments(
     subscription: SubscriptionRecord, after: Layout, plan: LayoutChange
 ) -> tuple[Reassignment, ...]:
     known = subscriptions.ownerships(subscription.subscription_id)
-    owners = {key: ownership.owner for key, ownership in known.owned.items() if ownership.owner is not None}
-    return predict_reassignments(
-        after,
-        drained=known.drained | set(plan.parent_ids),
-        owners=owners,
-        consumers=subscriptions.consumers(subscription.subscription_id),
-    )
+    consumers = subscriptions.consumers(subscription.subscription_id)
+    return predict_reassignments(build_plan(subscription, after, known, consumers), plan.parent_ids)

@@ -120,9 +120,16 @@ def test_recreated_cursor_has_the_assigned_ranges() -> None:
     assert read(group).messages == 57
 
 
-def test_preview_does_not_move_the_ranges_of_other_segments() -> None:
+@pytest.mark.parametrize("consumers", ["", "a", "abcde"])
+def test_preview_predicts_the_owners_after_a_split(consumers: str) -> None:
     group = Group(make_topic(segments=2), exclusive=False)
-    group.join("a", "b")
     group.divide(1, [HASH])
-    ((_, moves),) = preview_split(name=group.topic.name, segment_id=0).reassignments
-    assert moves == ()
+    group.join(*consumers)
+    for consumer in consumers:
+        group.release_all(consumer)
+    ((_, moves),) = preview_split(name=group.topic.name, segment_id=0).moves
+    split(group.topic, 0)
+    for consumer in consumers:
+        group.release_all(consumer)
+    assert bool(moves) == (len(consumers) > 1)
+    assert {(move.key, move.after) for move in moves} <= group.range_owners().items()

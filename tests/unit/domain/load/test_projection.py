@@ -5,9 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from scalable.domain.keyspace import FULL_RANGE, HashRange
-from scalable.domain.load import SegmentRates, estimate_share, predict_reassignments, scale_rates, sum_rates
-from scalable.domain.subscriptions.key_ranges import KeyRange
-from scalable.domain.topics import Layout
+from scalable.domain.load import SegmentRates, estimate_share, scale_rates, sum_rates
 
 
 def test_traffic_is_uniform_without_histogram() -> None:
@@ -37,14 +35,3 @@ def test_rates_are_scaled_and_added() -> None:
     assert half == SegmentRates(5, 500, 10, 1000)
     assert sum_rates([half, half]) == SegmentRates(10, 1000, 20, 2000)
     assert sum_rates([]) == SegmentRates()
-
-
-def test_child_kept_by_parent_owner_is_not_a_reassignment() -> None:
-    layout = Layout.initial(1, 0)
-    after = layout.apply(layout.plan_split(0), 1)
-    owners = {KeyRange(0): "a"}
-    alone = predict_reassignments(after, drained={0}, owners=owners, consumers=["a"])
-    assert alone == ()
-    (moved,) = predict_reassignments(after, drained={0}, owners=owners, consumers=["a", "b"])
-    assert (moved.before, moved.after) == ("a", "b")
-    assert predict_reassignments(after, drained={0}, owners={}, consumers=[]) == ()
