@@ -69,13 +69,25 @@ STALL_SECONDS = 60.0
 
 
 class Workload:
-    def __init__(self, east: Site, west: Site, topic: TopicName, report: Report) -> None:
+    def __init__(
+        self,
+        east: Site,
+        west: Site,
+        topic: TopicName,
+        report: Report,
+        *,
+        stream_consumers: int = 2,
+        handler_seconds: float = 0,
+    ) -> None:
+        """The options apply to the consumers of the replicated stream subscription."""
         self.sites = east, west
         self.topic = topic
         self.produced: Counter[str] = Counter()
         self.events: Counter[str] = Counter()
         """The layout changes, failovers and faults so far."""
         self._report = report
+        self._moving = [*[STREAM] * stream_consumers, QUEUE]
+        self._handler_seconds = handler_seconds
         self._stored = {site: StorageTally() for site in self.sites}
         self._consumed = {STREAM: Tally(), QUEUE: Tally()}
         self._should_move = asyncio.Event()
@@ -160,7 +172,7 @@ class Workload:
     async def _run_moving_consumers(self) -> None:
         for site in cycle(self.sites):
             self._report(f"the consumers read from {site.name}")
-            consumers = [self._consume(site, name, self._consumed[name]) for name in (STREAM, STREAM, QUEUE)]
+            consumers = [self._consume(site, name, self._consumed[name]) for name in self._moving]
             await run_beside(self._should_move.wait(), consumers)
             self._should_move.clear()
             self.events["failovers"] += 1
@@ -169,6 +181,8 @@ class Workload:
         kind: Any = AsyncQueueConsumer if subscription == QUEUE else AsyncStreamConsumer
         async with kind(site.url, self.topic, subscription, site.token) as consumer:
             async for message in consumer:
+                if subscription == STREAM:
+                    await asyncio.sleep(self._handler_seconds)
                 origin, number = message.properties["origin"], int(message.properties["number"])
                 tally.record(message.message_id, origin=origin, key=message.key, number=number)
                 consumer.acknowledge(message)

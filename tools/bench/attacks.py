@@ -328,7 +328,7 @@ async def read_bombs(attacker: Attacker) -> None:
     requests = []
     for name, batch in valid_bombs().items():
         topic = f"{attacker.namespace}/{name}"
-        await _store_behind_one_bucket(attacker, topic, batch, batches=8)
+        await _store_behind_one_range(attacker, topic, batch, batches=8)
         paths = (
             "stats",
             "messages?maxValueBytes=33554432&count=1000",
@@ -339,20 +339,24 @@ async def read_bombs(attacker: Attacker) -> None:
     await attacker.keep_requesting(cycle(requests).__next__, connections=16)
 
 
-async def _store_behind_one_bucket(attacker: Attacker, topic: str, batch: bytes, *, batches: int) -> None:
-    """Move one entry bucket of a key-shared subscription to the end, so that counting must decode."""
+async def _store_behind_one_range(attacker: Attacker, topic: str, batch: bytes, *, batches: int) -> None:
+    """Move one key range of a subscription to the end, so that counting must decode."""
     with Admin(attacker.url, attacker.token) as admin:
         admin.create_topic(topic, initial_segments=1)
     socket = partial(attacker.socket, token=attacker.token, consumer="c", session_id="x")
     async with socket(f"controller/{topic}/s") as controller:
-        unit = (await exchange(controller, type="register", key_shared=True))["segments"][0]
+        unit = (await exchange(controller, type="register"))["segments"][0]
         async with attacker.socket(f"produce/{topic}", attacker.token) as producer:
             for _ in range(batches):
                 await producer.send(encode_publish(Publish(1, 0, True, batch)))
                 _require(_outcome(await producer.recv()), "receipts")
         async with socket(f"consume/{topic}/s") as consumer:
-            ack = {"segment_id": 0, "bucket": unit["bucket"], "generation": unit["generation"]}
-            response = await exchange(consumer, type="ack", position=batches * peek_count(batch), **ack)
+            owned = {"segment_id": 0, "generation": unit["generation"]}
+            await consumer.send(json.dumps({"type": "isolate", "stuck": [0], **owned}))
+            while len(json.loads(await controller.recv()).get("segments", ())) < 2:
+                pass
+            position = batches * peek_count(batch)
+            response = await exchange(consumer, type="ack", position=position, hashes=[0, 0], **owned)
             _require(response["type"], "confirmations")
 
 

@@ -39,7 +39,7 @@ public class V5Client {
             PulsarClient client = connect(arguments[2], Path.of(arguments[3]));
             switch (role) {
                 case "v5-producer" -> produce(client, name, Double.parseDouble(arguments[5]));
-                case "v5-stream" -> consumeStream(client, role, name);
+                case "v5-stream" -> consumeStream(client, role, name, Double.parseDouble(arguments[5]));
                 default -> consumeQueue(client, role, name);
             }
         } catch (Throwable error) {
@@ -92,13 +92,14 @@ public class V5Client {
         unconfirmed.arriveAndAwaitAdvance();
     }
 
-    static void consumeStream(PulsarClient client, String subscription, String name) throws Exception {
+    static void consumeStream(PulsarClient client, String subscription, String name, double rate) throws Exception {
         var consumer = retry(() -> client.newStreamConsumer(Schema.string()).topic(TOPIC)
             .subscriptionName(subscription).consumerName(name).subscribe());
         while (!stopping) {
             var message = consumer.receive(RECEIVE_TIMEOUT);
             if (message != null) {
                 recordReceived(message);
+                Thread.sleep((long) (1_000 / rate));
                 consumer.acknowledgeCumulative(message.id());
             }
         }

@@ -5,6 +5,7 @@ import logging
 import random
 import signal
 import threading
+import time
 from collections import Counter
 from contextlib import suppress
 from functools import partial
@@ -71,6 +72,8 @@ def consume(client: Any, options: argparse.Namespace, journal: Journal) -> None:
             message = consumer.receive(RECEIVE_TIMEOUT_MS)
             key, _, number = message.data().decode().rpartition(":")
             journal.write(EntryKind.RECEIVED, [key, int(number)])
+            if options.role is Role.KEY_SHARED:
+                time.sleep(1 / options.rate)
             if options.role is not Role.EXCLUSIVE:
                 consumer.acknowledge(message)
             elif next(received) % CUMULATIVE_ACK_MESSAGES == 0:

@@ -8,7 +8,7 @@ import signal
 import sys
 import time
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -100,7 +100,7 @@ class ClientContext:
                 return
             await asyncio.sleep(POLL_INTERVAL_SECONDS)
 
-    def _handle_slowly(self) -> None:
+    def _block_sometimes(self) -> None:
         """Sometimes block the event loop, and check that it runs again before the next message."""
         if self._starving:
             self.journal.write(EntryKind.VIOLATION, "receive did not yield after a blocking handler")
@@ -117,6 +117,10 @@ class ClientContext:
         position = message.message_id.segment_id, message.message_id.offset
         self.journal.record_received(key, number, position)
 
+    def record_committed(self, messages: Iterable[Any]) -> None:
+        ids = (message.message_id for message in messages)
+        self.journal.write(EntryKind.COMMITTED, [[each.segment_id, each.offset] for each in ids])
+
     async def receive_batch(self, receive: Callable[[float], Awaitable[M]]) -> list[M]:
         """Receive and record messages until the batch is full, its time is up or the client is stopping."""
         batch: list[M] = []
@@ -130,8 +134,11 @@ class ClientContext:
             except TimeoutError:
                 break
             self.record_received(message)
-            self._handle_slowly()
+            self._block_sometimes()
             batch.append(message)
+            # After a block, it is `receive` that must yield.
+            if self.role is Role.STREAM and not self._starving:
+                await asyncio.sleep(1 / self.rate)
         return batch
 
 
@@ -196,6 +203,8 @@ class Processor:
             except TimeoutError:
                 continue
             is_behind = time.time() - messages[-1].published_at_ms / 1000 > MAX_LAG_SECONDS
+            if self._client.role is Role.STREAM_PROCESSOR:
+                await asyncio.sleep(len(messages) / self._client.rate)
             if await self._process(messages) and random.random() < REPEAT_PROBABILITY:
                 await self._process(messages)  # A second commit of the same input must fail.
 
@@ -281,7 +290,7 @@ async def _pause(client: ClientContext, seconds: float) -> None:
 
 
 async def consume_stream(client: ClientContext) -> None:
-    """Acknowledge each batch. Record a commit only for segments that are still owned after the flush."""
+    """Acknowledge each batch. Record a commit only for messages that are still owned after the flush."""
     consumer = AsyncStreamConsumer(
         client.urls,
         TOPIC,
@@ -296,14 +305,11 @@ async def consume_stream(client: ClientContext) -> None:
         if client.hanging.is_set() and consumer.owned_segments:
             client.hanging.clear()
             await client.expect(lambda: not consumer.owned_segments, "a hung consumer kept its segments")
-        ends: dict[int, int] = {}
-        for message in await client.receive_batch(consumer.receive):
-            message_id = message.message_id
-            if consumer.acknowledge(message):
-                ends[message_id.segment_id] = message_id.offset + 1
+        messages = await client.receive_batch(consumer.receive)
+        acknowledge = random.choice([consumer.acknowledge, consumer.acknowledge_individually])
+        accepted = list(filter(acknowledge, messages))
         await consumer.flush(DRAIN_SECONDS)
-        owned = consumer.owned_segments
-        client.journal.write(EntryKind.COMMITTED, [[key, end] for key, end in ends.items() if key in owned])
+        client.record_committed(filter(acknowledge, accepted))
     await consumer.close(CLOSE_SECONDS)
 
 
@@ -313,17 +319,14 @@ async def consume_queue(client: ClientContext) -> None:
     consumer = AsyncQueueConsumer(client.urls, TOPIC, Role.QUEUE, client.token, name=client.name)
     await consumer.start(START_SECONDS)
     while not client.stopping.is_set():
-        offsets: dict[int, list[int]] = defaultdict(list)
         interruptions, started_at = consumer.interruptions, time.monotonic()
-        for message in await client.receive_batch(consumer.receive):
+        messages = await client.receive_batch(consumer.receive)
+        for message in messages:
             consumer.acknowledge(message)
-            offsets[message.message_id.segment_id].append(message.message_id.offset)
         await consumer.flush(DRAIN_SECONDS)
         in_time = time.monotonic() - started_at < QUEUE_ACK_TIMEOUT_SECONDS
         if in_time and consumer.interruptions == interruptions:
-            client.journal.write(
-                EntryKind.COMMITTED, [[segment_id, batch] for segment_id, batch in offsets.items()]
-            )
+            client.record_committed(messages)
     await consumer.close(CLOSE_SECONDS)
 
 

@@ -156,7 +156,7 @@ class ClientPool:
         plan, services = self._plan, self._services
         token_file = str(services.data_directory / "admin-token")
         journal = str(self._folder / f"{member.name}.journal")
-        rate = str(plan.messages_per_second / sum(plan.clients[role] for role in plan.producers))
+        rate = str(plan.rate_of(member.role))
         if command := self._commands.get(member.role):
             url = "pulsar://" + ",".join(each.removeprefix("pulsar://") for each in services.binary_urls)
             return (*command, member.role, member.name, url, token_file, journal, rate)

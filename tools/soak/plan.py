@@ -11,6 +11,10 @@ TRANSFERS = TopicName("public", "default", "soak-transfers")
 """With transactions, the producer writes here, and the processors post each transfer to `TOPIC`."""
 NODES, WORKERS = 2, 2
 MIN_ACTIVE_SEGMENTS, MAX_ACTIVE_SEGMENTS = 1, 6
+SHARING_CONSUMERS = MAX_ACTIVE_SEGMENTS + 1
+"""Enough consumers for one subscription that they must always share a segment."""
+HANDLER_LOAD = 0.3
+"""The share of their time that slow consumers spend in their handlers, if all are up and none is behind."""
 KEYS_PER_PRODUCER = 16
 STALL_SECONDS = 60.0
 """The final drain is abandoned after this long without progress."""
@@ -36,7 +40,6 @@ SETTINGS = {
     "SCALABLE_PULSAR_BACKUP_WINDOW_SECONDS": "0",
     "SCALABLE_OPERATION_LEASE_SECONDS": "6",
     "SCALABLE_OPERATION_SWEEP_SECONDS": "2",
-    "SCALABLE_HANDOVER_SECONDS": "5",
     "SCALABLE_NODE_HEARTBEAT_SECONDS": "1",
     "SCALABLE_NODE_TIMEOUT_SECONDS": str(NODE_TIMEOUT_SECONDS),
     "SCALABLE_QUEUE_ACK_TIMEOUT_SECONDS": str(QUEUE_ACK_TIMEOUT_SECONDS),
@@ -71,9 +74,9 @@ CLASSIC_ROLES = {
     Role.EXCLUSIVE: 1,
     Role.FAILOVER: 2,
     Role.SHARED: 2,
-    Role.KEY_SHARED: 2,
+    Role.KEY_SHARED: SHARING_CONSUMERS,
 }
-V5_ROLES = {Role.V5_PRODUCER: 1, Role.V5_STREAM: 2, Role.V5_QUEUE: 1}
+V5_ROLES = {Role.V5_PRODUCER: 1, Role.V5_STREAM: 3, Role.V5_QUEUE: 1}
 """The roles of Apache Pulsar's own clients, and their numbers of processes."""
 
 
@@ -98,12 +101,18 @@ class SoakPlan:
     def clients(self) -> dict[Role, int]:
         """The number of processes per role."""
         if self.transactions:
-            return dict.fromkeys((Role.PRODUCER, *CONSUMERS), 1) | dict.fromkeys(
-                (Role.STREAM, *PROCESSORS), 2
-            )
+            several = {Role.STREAM: 2, Role.STREAM_PROCESSOR: SHARING_CONSUMERS, Role.QUEUE_PROCESSOR: 2}
+            return dict.fromkeys((Role.PRODUCER, *CONSUMERS), 1) | several
         if self.pulsar_clients:
             return dict.fromkeys((Role.PRODUCER, *CONSUMERS), 1) | {Role.STREAM: 2} | CLASSIC_ROLES | V5_ROLES
-        return {Role.PRODUCER: 4, Role.STREAM: 3, Role.QUEUE: 3, Role.CHECKPOINT: 1}
+        return {Role.PRODUCER: 4, Role.STREAM: SHARING_CONSUMERS, Role.QUEUE: 3, Role.CHECKPOINT: 1}
+
+    def rate_of(self, role: Role) -> float:
+        """Return the messages per second that one producer sends, or that one slow consumer can handle."""
+        if role in PRODUCERS:
+            return self.messages_per_second / sum(self.clients[each] for each in self.producers)
+        postings = 2 * len(PROCESSORS) if self.transactions and role in CONSUMERS else 1
+        return self.messages_per_second * postings / self.clients[role] / HANDLER_LOAD
 
     @property
     def producers(self) -> list[Role]:

@@ -13,9 +13,10 @@ from launch.replication.sites import Outcome, Site, run_scenario
 from launch.replication.workload import Workload, run_beside
 from launch.supervisor import Report
 from tools.soak.command import DEFAULT_MINUTES
-from tools.soak.plan import MAX_ACTIVE_SEGMENTS, TOPIC
+from tools.soak.plan import HANDLER_LOAD, MAX_ACTIVE_SEGMENTS, SHARING_CONSUMERS, TOPIC
 
 MESSAGES_PER_SECOND = 200
+HANDLER_SECONDS = HANDLER_LOAD * SHARING_CONSUMERS / (2 * MESSAGES_PER_SECOND)
 KEYS = (None, *(f"key-{number}" for number in range(64)))
 LEASE_SECONDS = 3
 SETTINGS = {
@@ -33,7 +34,9 @@ def run(options: argparse.Namespace, report: Report) -> int:
     report(f"seed {seed}")
 
     async def scenario(east: Site, west: Site) -> Outcome:
-        workload = Workload(east, west, TOPIC, report)
+        workload = Workload(
+            east, west, TOPIC, report, stream_consumers=SHARING_CONSUMERS, handler_seconds=HANDLER_SECONDS
+        )
         return await workload.run(Faults(workload, seed=seed, seconds=minutes * 60).run)
 
     return run_scenario(

@@ -119,7 +119,7 @@ class Soak:
             self._admin.set_retention(topic, RESEND_SECONDS if self.plan.pulsar_clients else 0)
             self._admin.set_policy(topic, {"enabled": False})
         for role, topic in self.plan.subscriptions.items():
-            self._admin.create_subscription(topic, role, kind=KINDS[role], key_shared=role is Role.KEY_SHARED)
+            self._admin.create_subscription(topic, role, kind=KINDS[role])
 
     async def _work(self) -> None:
         """Inject faults for the planned duration, then drain the topic."""

@@ -60,9 +60,9 @@ def unfenced_acks(journals: Iterable[Sequence[Entry]]) -> list[str]:
                 late.add((line.data[2], line.data[3]))
             elif line.kind is EntryKind.COMMITTED:
                 found += [
-                    f"a replaced consumer acknowledged {segment_id}:{end - 1}"
-                    for segment_id, end in line.data
-                    if (segment_id, end - 1) in late
+                    f"a replaced consumer acknowledged {segment_id}:{offset}"
+                    for segment_id, offset in line.data
+                    if (segment_id, offset) in late
                 ]
     return found
 
@@ -127,14 +127,14 @@ def _verify_deliveries(produced: set[MessageKey], journals: Sequence[Sequence[En
     report = DeliveryReport()
     report.lost = count_lost(report, produced, received(journals))
     positions: dict[MessageKey, Position] = {}
-    acked = _AckedOffsets()
+    acked: set[Position] = set()
     for line in merged(journals):
         if line.kind is EntryKind.COMMITTED:
-            acked.add(line.data)
+            acked.update(map(tuple, line.data))
         elif line.kind is EntryKind.RECEIVED:
             key, number, *position = line.data
             segment_id, offset = position
-            if acked.contains(segment_id, offset):
+            if (segment_id, offset) in acked:
                 report.duplicated += 1
                 report.add_example(
                     f"{key}: {number} was redelivered from {segment_id}:{offset} after its ack"
@@ -145,24 +145,6 @@ def _verify_deliveries(produced: set[MessageKey], journals: Sequence[Sequence[En
                     f"{key}: {number} is stored twice, at {positions[key, number]} and {position}"
                 )
     return report
-
-
-class _AckedOffsets:
-    """Acknowledged offsets, either cumulative (`[segment, end]`) or individual (`[segment, [offsets]]`)."""
-
-    def __init__(self) -> None:
-        self._below: dict[int, int] = {}
-        self._single: set[Position] = set()
-
-    def add(self, data: Iterable[tuple[int, int | list[int]]]) -> None:
-        for segment_id, acked in data:
-            if isinstance(acked, int):
-                self._below[segment_id] = max(self._below.get(segment_id, 0), acked)
-            else:
-                self._single |= {(segment_id, offset) for offset in acked}
-
-    def contains(self, segment_id: int, offset: int) -> bool:
-        return offset < self._below.get(segment_id, 0) or (segment_id, offset) in self._single
 
 
 def merged(journals: Sequence[Sequence[Entry]]) -> list[Entry]:

@@ -35,12 +35,12 @@ def commit(at: float, data: object) -> Entry:
     return Entry(at, EntryKind.COMMITTED, data)
 
 
-ONE = [delivery(1, "a", 0), delivery(2, "a", 1), commit(3, [[0, 2]])]
+ONE = [delivery(1, "a", 0), delivery(2, "a", 1), commit(3, [[0, 0], [0, 1]])]
 OTHER = [
     delivery(4, "a", 2),
     delivery(5, "b", 0, 0, segment_id=1),
     delivery(6, "a", 3),
-    commit(7, [[0, 4], [1, 1]]),
+    commit(7, [[0, 2], [1, 0], [0, 3]]),
 ]
 
 
@@ -55,7 +55,9 @@ def test_ordered_handover_passes() -> None:
 
 def test_acknowledgement_by_replaced_consumer_is_reported() -> None:
     joined, started = Entry(0, EntryKind.JOINED, None), Entry(0, EntryKind.STARTED, None)
-    assert unfenced_acks([[joined, *ONE, started]]) == ["a replaced consumer acknowledged 0:1"]
+    assert unfenced_acks([[joined, *ONE, started]]) == [
+        f"a replaced consumer acknowledged 0:{offset}" for offset in (0, 1)
+    ]
     assert not unfenced_acks([[joined, started, *ONE]])
     assert not unfenced_acks([[*ONE[:2], joined, ONE[2], started]])  # confirmed just before the takeover
 
@@ -89,7 +91,7 @@ def test_redelivery_after_ack_is_reported(verify: Verifier) -> None:
 
 
 def test_individual_ack_covers_only_its_offset() -> None:
-    first = [delivery(1, "a", 1), commit(2, [[0, [1]]])]
+    first = [delivery(1, "a", 1), commit(2, [[0, 1]])]
     rest = [
         delivery(3, "a", 0),
         delivery(4, "a", 0),

@@ -12,7 +12,6 @@ from scalable.client import (
     Admin,
     CheckpointConsumer,
     CheckpointSuperseded,
-    KeySharedConsumer,
     LastAttemptShared,
     MultiTopicQueueConsumer,
     MultiTopicStreamConsumer,
@@ -26,19 +25,20 @@ from scalable.client import (
     TransactionClient,
     TransactionConflict,
 )
+from scalable.client.admin.subscriptions import Kind
 from tests.support.processes import token
 from tests.system.model.installation import APPLICATION, NAMESPACE, RIVAL, Installation
 from tests.system.model.model import Job, Ledger, Model, State
 
-SUBSCRIPTIONS: dict[str, tuple[Any, dict[str, Any]]] = {
-    "queue": (QueueConsumer, {"kind": "QUEUE"}),
-    "stream": (StreamConsumer, {"kind": "STREAM"}),
-    "key-shared": (KeySharedConsumer, {"kind": "STREAM", "key_shared": True}),
-    "multi-queue": (MultiTopicQueueConsumer, {"kind": "QUEUE"}),
-    "multi-stream": (MultiTopicStreamConsumer, {"kind": "STREAM"}),
-    "checkpoint": (CheckpointConsumer, {"kind": "CHECKPOINT"}),
+SUBSCRIPTIONS: dict[str, tuple[Any, Kind]] = {
+    "stream": (StreamConsumer, "STREAM"),
+    "queue": (QueueConsumer, "QUEUE"),
+    "exclusive": (StreamConsumer, "STREAM"),
+    "multi-queue": (MultiTopicQueueConsumer, "QUEUE"),
+    "multi-stream": (MultiTopicStreamConsumer, "STREAM"),
+    "checkpoint": (CheckpointConsumer, "CHECKPOINT"),
 }
-"""The consumer class and the creation options of each subscription."""
+"""The consumer class and the type of each subscription."""
 MAX_DELIVERIES = 3
 TIMEOUT_SECONDS = 900
 """For claims and transactions, which must not expire on a slow machine."""
@@ -55,7 +55,7 @@ class Worker:
     """A consumer and the messages that it holds.
 
     A worker is *disturbed* once it may have prefetched messages that the server has taken back. Its
-    acknowledgements are then in doubt.
+    acknowledgements are then in doubt. On a stream subscription, joins and leaves disturb nobody.
     """
 
     ledger: Ledger
@@ -177,8 +177,10 @@ class Application:
         """Add up to `count` messages to those that the worker holds. Return whether any arrived."""
         self.end_transaction_of(worker)
         ledger, worker.decodes_until_interrupt = worker.ledger, interrupt_at
+        peers = self.workers_of(ledger)
+        is_expected = bool(ledger.due.difference(*(each.jobs for each in peers)))
         try:
-            messages = worker.consumer.receive_batch(count, 0.2 if ledger.due - set(worker.jobs) else 0.01)
+            messages = worker.consumer.receive_batch(count, 0.2 / len(peers) if is_expected else 0.01)
         except (TimeoutError, Interrupt, LastAttemptShared):
             return False
         finally:
@@ -187,6 +189,7 @@ class Application:
             job = self.model.jobs[message.value]
             assert message.key == job.key
             self.model.check_delivery(ledger, job)
+            self._check_sole_holder(worker, job)
             received = ledger.seen if worker.is_disturbed else worker.jobs
             self.model.check_order(ledger, job, site=self.site.name, received=received)
             ledger.seen.add(job)
@@ -195,28 +198,37 @@ class Application:
             ledger.abandoned.update(worker.jobs)
         return True
 
-    def acknowledge(self, worker: Worker, *, individually: bool = False) -> None:
-        """Acknowledge what the worker holds, except for the jobs that fail."""
+    def acknowledge(
+        self, worker: Worker, *, individually: bool = False, keep: int = 0, flush: bool = True
+    ) -> None:
+        """Acknowledge what the worker holds, except for the jobs that fail or are stuck.
+
+        A stream's worker also goes on holding its last `keep` jobs.
+        """
         ledger, consumer = worker.ledger, worker.consumer
-        done = [message for job, message in worker.held if not ledger.fails(job)]
+        kept = set(filter(ledger.is_stuck, worker.jobs))
+        if keep and ledger.is_stream and not worker.is_disturbed:
+            kept.update(worker.jobs[-keep:])
+        done = [(job, message) for job, message in worker.held if not ledger.fails(job) and job not in kept]
         if ledger.name == "checkpoint":
             with suppress(CheckpointSuperseded) if worker.is_disturbed else ExitStack():
                 consumer.commit(consumer.checkpoint())
         else:
-            if individually and ledger.name == "key-shared":
-                for message in reversed(done):
+            if ledger.is_stream and (individually or ledger.stuck_key):
+                for _, message in reversed(done):
                     consumer.acknowledge_individually(message)
             else:
-                consumer.acknowledge_batch(done)
+                consumer.acknowledge_batch([message for _, message in done])
             for message in [message for job, message in worker.held if ledger.fails(job)]:
                 consumer.negative_acknowledge(message)
-            consumer.flush()
-        ledger.finish([job for job in worker.jobs if not ledger.fails(job)], certain=not worker.is_disturbed)
-        worker.held.clear()
+            if flush:
+                consumer.flush()
+        ledger.finish([job for job, _ in done], certain=not worker.is_disturbed)
+        worker.held = [(job, message) for job, message in worker.held if job in kept]
 
     def process_all(self) -> None:
         for worker in self.workers:
-            while self.receive(worker, 100) or worker.held:
+            while self.receive(worker, 100) or not all(map(worker.ledger.is_stuck, worker.jobs)):
                 self.acknowledge(worker)
 
     def start_worker(self, ledger: Ledger) -> None:
@@ -240,14 +252,19 @@ class Application:
         worker.consumer = SUBSCRIPTIONS[name][0](self.site.url, **options)
         self.workers.append(worker)
 
+    def stop_worker(self, worker: Worker) -> None:
+        self.end_transaction_of(worker)
+        worker.consumer.close()
+        self.workers.remove(worker)
+        worker.ledger.abandoned.update(worker.jobs)
+        if (
+            worker.ledger.name == "checkpoint"
+        ):  # A clean close reports the positions of the received messages.
+            worker.ledger.finish(worker.jobs, certain=False)
+
     def stop_workers(self, ledger: Ledger) -> None:
         for worker in self.workers_of(ledger):
-            self.end_transaction_of(worker)
-            worker.consumer.close()
-            self.workers.remove(worker)
-            ledger.abandoned.update(worker.jobs)
-            if ledger.name == "checkpoint":  # A clean close reports the positions of the received messages.
-                ledger.finish(worker.jobs, certain=False)
+            self.stop_worker(worker)
 
     def restart_workers(self, ledger: Ledger) -> None:
         self.stop_workers(ledger)
@@ -260,6 +277,18 @@ class Application:
 
     def workers_of(self, ledger: Ledger) -> list[Worker]:
         return [worker for worker in self.workers if worker.ledger is ledger]
+
+    def _check_sole_holder(self, worker: Worker, job: Job) -> None:
+        """Check that no worker of a stream holds this job already, and that no other one holds its key."""
+        ledger = worker.ledger
+        if worker.is_disturbed or not ledger.is_stream:
+            return
+        for holder in [each for each in self.workers_of(ledger) if not each.is_disturbed]:
+            for held in [each for each in holder.jobs if not ledger.is_in_doubt(each)]:
+                assert held is not job, f"{ledger.name} repeated {job} although nothing has failed."
+                assert holder is worker or job.key is None or held.key != job.key, (
+                    f"{ledger.name} received {job} while another consumer holds {held}."
+                )
 
     def _write(self, transaction: OpenTransaction, send: Callable[[], object]) -> None:
         self.transactions.append(transaction)

@@ -20,7 +20,6 @@ GRANTS = {APPLICATION: ["produce", "consume"], RIVAL: ["produce"], PEER: ["repli
 SETTINGS = {
     "SCALABLE_RETENTION_SWEEP_SECONDS": "0.5",
     "SCALABLE_SESSION_GRACE_SECONDS": "3",
-    "SCALABLE_HANDOVER_SECONDS": "1",
 }
 
 
@@ -31,6 +30,7 @@ class Installation:
     name: str
     url: str
     direct_url: str
+    binary_url: str
     admin: Admin
     _proxy: TcpProxy
     _portal: BlockingPortal
@@ -62,4 +62,4 @@ def running_installation(
         admin.set_policy(NamespaceName.parse(NAMESPACE), {"enabled": False})
         for role, actions in GRANTS.items():
             admin.grant_on_namespace(NAMESPACE, role, actions)  # type: ignore[arg-type]
-        yield Installation(name, proxy.url, node.url, admin, proxy, portal)
+        yield Installation(name, proxy.url, node.url, node.binary_url, admin, proxy, portal)

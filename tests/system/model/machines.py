@@ -13,7 +13,9 @@ from uuid import uuid4
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, rule
 
+from scalable.api.binary import commands
 from scalable.client import Admin, BucketCountUnchanged, Checkpoint, TopicNotFound
+from tests.support.binary import RawClient
 from tests.system.model.application import MAX_DELIVERIES, SUBSCRIPTIONS, Application, Keys, job_number
 from tests.system.model.installation import APPLICATION, NAMESPACE, Installation
 from tests.system.model.model import LATE_SECONDS, QUOTA_BYTES, Job, Ledger, Model
@@ -30,13 +32,17 @@ QUOTAS: list[dict[str, Any]] = [
 ]
 LINK_QUOTA_BYTES = 10_000
 MAX_SEGMENTS = 4
+MAX_STREAM_CONSUMERS = MAX_SEGMENTS + 1
 MAX_INDEX = 11
 PATIENCE_SECONDS = 90
 EXCHANGE_SECONDS = 2
 """Long enough for an exchange of progress to start after the last acknowledgement."""
 
+KEYS = ["ada", "bob", "eve", "joe", "kim"]
+MANY_KEYS = [*KEYS, None, None, *(f"key-{number}" for number in range(20))]
+
 indexes = st.integers(0, MAX_INDEX)
-keys = st.lists(st.sampled_from(["ada", "bob", "eve", "joe", "kim", None]), min_size=1, max_size=6)
+keys = st.lists(st.sampled_from([*KEYS, None]), min_size=1, max_size=6)
 sizes = st.sampled_from([10, 12_000])
 quotas = st.sampled_from(QUOTAS)
 
@@ -57,15 +63,26 @@ class TopicMachine(RuleBasedStateMachine):
         """The installation that the clients use."""
         return self.application.site
 
+    @property
+    def _streams(self) -> list[Ledger]:
+        return [ledger for ledger in self.model.ledgers if ledger.is_stream]
+
     @initialize(
         names=st.lists(st.sampled_from(list(SUBSCRIPTIONS)), min_size=1, max_size=3, unique=True),
         segments=st.integers(1, 2),
         retention_seconds=st.sampled_from([3600, 0]),
         quota=quotas,
         keys=keys,
+        consumers=st.integers(1, 3),
     )
     def create(
-        self, names: list[str], segments: int, retention_seconds: int, quota: dict[str, Any], keys: Keys
+        self,
+        names: list[str],
+        segments: int,
+        retention_seconds: int,
+        quota: dict[str, Any],
+        keys: Keys,
+        consumers: int,
     ) -> None:
         for site in self.sites:
             properties = {"model": self.application.name}
@@ -74,7 +91,8 @@ class TopicMachine(RuleBasedStateMachine):
         self._set_up(names)
         self.set_quota(quota)
         for ledger in self.model.ledgers:
-            self.application.start_worker(ledger)
+            for _ in range(consumers if ledger.is_stream else 1):
+                self.application.start_worker(ledger)
         self.application.send(self.application.new_jobs(keys))
 
     def teardown(self) -> None:
@@ -83,6 +101,7 @@ class TopicMachine(RuleBasedStateMachine):
                 self.settle()
                 if not self.model.is_replicated:
                     # Random steps rarely line up for these checks.
+                    self._scale_around_stuck_key()
                     self._abort_batch_with_bad_job()
                     self._interrupt_pending_delivery()
                     self._fill_quota_behind_late_job()
@@ -95,6 +114,10 @@ class TopicMachine(RuleBasedStateMachine):
     @rule(keys=keys, size_bytes=sizes, bad=indexes, via=st.sampled_from(["sdk", "rest", "rival"]))
     def send(self, keys: Keys, size_bytes: int, bad: int, via: str) -> None:
         self.application.send(self.application.new_jobs(keys, size_bytes, bad=bad), via=via)
+
+    @rule(has_one_key=st.booleans())
+    def send_backlog(self, has_one_key: bool) -> None:
+        self.application.send(self.application.new_jobs(["ada"] * 50 if has_one_key else MANY_KEYS * 2))
 
     @rule(keys=keys, delay_seconds=st.sampled_from([LATE_SECONDS, 2]))
     def send_delayed(self, keys: Keys, delay_seconds: int) -> None:
@@ -113,11 +136,11 @@ class TopicMachine(RuleBasedStateMachine):
     def receive(self, index: int, count: int, interrupt_at: int) -> None:
         self.application.receive(_pick(self.application.workers, index), count, interrupt_at=interrupt_at)
 
-    @rule(index=indexes, count=st.integers(1, 20), individually=st.booleans())
-    def process(self, index: int, count: int, individually: bool) -> None:
+    @rule(index=indexes, count=st.integers(1, 20), individually=st.booleans(), keep=st.integers(0, 2))
+    def process(self, index: int, count: int, individually: bool, keep: int) -> None:
         worker = _pick(self.application.workers, index)
         self.application.receive(worker, count)
-        self.application.acknowledge(worker, individually=individually)
+        self.application.acknowledge(worker, individually=individually, keep=keep)
 
     @rule(index=indexes, keys=keys, rounds=st.integers(1, 4), commit=st.sampled_from([True, False, None]))
     def process_in_transactions(self, index: int, keys: Keys, rounds: int, commit: bool | None) -> None:
@@ -141,13 +164,71 @@ class TopicMachine(RuleBasedStateMachine):
     def restart_consumers(self, index: int) -> None:
         self.application.restart_workers(_pick(self.model.ledgers, index))
 
-    @rule(index=indexes)
-    def add_consumer(self, index: int) -> None:
+    @rule(index=indexes, count=st.integers(1, 3))
+    def join(self, index: int, count: int) -> None:
         ledger = _pick(self.model.ledgers, index)
-        if len(self.application.workers_of(ledger)) == 1:
+        limit = MAX_STREAM_CONSUMERS if ledger.is_stream else 2
+        for _ in range(min(count, limit - len(self.application.workers_of(ledger)))):
             self.application.start_worker(ledger)
-            if not ledger.is_queue:
+            if ledger.name == "checkpoint":  # It hands over the positions of the received messages.
                 self.application.disturb_workers(ledger)
+
+    @rule(index=indexes, finishes=st.booleans())
+    def leave(self, index: int, finishes: bool) -> None:
+        """Close one of several consumers. Closing must store its last acknowledgements."""
+        worker = _pick(self.application.workers, index)
+        if len(self.application.workers_of(worker.ledger)) > 1:
+            self.application.receive(worker, 3)
+            if finishes:
+                self.application.acknowledge(worker, flush=False)
+            self.application.stop_worker(worker)
+
+    @rule(key=st.sampled_from(KEYS))
+    def get_stuck(self, key: str) -> None:
+        """Stop acknowledging this key instead of the previous one, wherever it can be isolated."""
+        for ledger in self._streams:
+            ledger.stuck_key = None if ledger.is_exclusive else key
+        self.application.send(self.application.new_jobs([key, *KEYS]))
+        self.application.process_all()
+
+    @rule()
+    def check_progress(self) -> None:
+        """Check that the streams deliver every job, except those of a stuck key."""
+        self._commit_transactions()
+        self.application.send(self.application.new_jobs(MANY_KEYS))
+        _eventually(self._work_off_unblocked)
+
+    @rule(index=indexes)
+    def toggle_exclusive(self, index: int) -> None:
+        if self._streams and not self.model.is_replicated:
+            ledger = _pick(self._streams, index)
+            ledger.is_exclusive, ledger.stuck_key = not ledger.is_exclusive, None
+            self.site.admin.set_subscription_exclusive(self.topic, ledger.name, ledger.is_exclusive)
+
+    @rule(index=indexes)
+    def connect_failover_consumer(self, index: int) -> None:
+        """Let a classic consumer rejoin the key ranges. That must keep exactly the unacknowledged jobs."""
+        if not self._streams:
+            return
+        ledger = _pick(self._streams, index)
+        self.application.stop_workers(ledger)
+        subscribe = commands.Subscribe(
+            topic=f"persistent://{self.topic}",
+            subscription=ledger.name,
+            sub_type=commands.SubType.FAILOVER,
+            consumer_id=1,
+            request_id=1,
+        )
+
+        def await_leaves() -> str | None:
+            consumers = self.site.admin.get_assignments(self.topic, ledger.name)["consumers"]
+            return f"{ledger.name} still has {consumers}." if consumers else None
+
+        _eventually(await_leaves)
+        with RawClient(self.site.binary_url, role=APPLICATION) as client:
+            client.request(subscribe, commands.Success)
+            client.request(commands.CloseConsumer(consumer_id=1, request_id=2), commands.Success)
+        self.application.start_worker(ledger)
 
     @rule()
     def cut_connections(self) -> None:
@@ -211,7 +292,7 @@ class TopicMachine(RuleBasedStateMachine):
         before = self._readable(ledger)
         self.application.stop_workers(ledger)
         self.site.admin.delete_subscription(self.topic, ledger.name, force=True)
-        self._subscribe(ledger.name)
+        self._subscribe(ledger)
         after = self._readable(ledger)
         self._move(ledger, skipped=(before.keys() | ledger.droppable) - after.keys(), replayed=after)
         ledger.dropped, ledger.shares_progress = 0, False
@@ -225,8 +306,10 @@ class TopicMachine(RuleBasedStateMachine):
     @rule()
     def settle(self) -> None:
         """Finish all work and account for every job. The finished jobs must then make room for another."""
-        for transaction in list(self.application.transactions):
-            self.application.end(transaction, commit=True)
+        self._commit_transactions()
+        _eventually(self._work_off_unblocked)
+        for ledger in self._streams:
+            ledger.stuck_key = None
         self._drain()
         stored = self._stored_anywhere()
         for ledger in self.model.ledgers:
@@ -235,12 +318,23 @@ class TopicMachine(RuleBasedStateMachine):
 
     def _set_up(self, names: list[str]) -> None:
         for name in names:
-            self._subscribe(name)
-            self.model.ledgers.append(Ledger(name, is_queue=SUBSCRIPTIONS[name][1]["kind"] == "QUEUE"))
+            ledger = Ledger(name, SUBSCRIPTIONS[name][1], is_exclusive=name == "exclusive")
+            self._subscribe(ledger)
+            self.model.ledgers.append(ledger)
 
-    def _subscribe(self, name: str) -> None:
-        options = {"replicated": self.model.is_replicated, **SUBSCRIPTIONS[name][1]}
-        self.site.admin.create_subscription(self.topic, name, roles=[APPLICATION], **options)
+    def _subscribe(self, ledger: Ledger) -> None:
+        self.site.admin.create_subscription(
+            self.topic,
+            ledger.name,
+            kind=ledger.kind,
+            exclusive=ledger.is_exclusive,
+            replicated=self.model.is_replicated,
+            roles=[APPLICATION],
+        )
+
+    def _commit_transactions(self) -> None:
+        for transaction in list(self.application.transactions):
+            self.application.end(transaction, commit=True)
 
     def _move(self, ledger: Ledger, *, skipped: Collection[Job], replayed: Collection[Job]) -> None:
         self.model.move(ledger, skipped=skipped, replayed=replayed)
@@ -248,6 +342,21 @@ class TopicMachine(RuleBasedStateMachine):
 
     def _drain(self) -> None:
         _eventually(lambda: self._work_off_backlog() or self._find_missing())
+
+    def _work_off_unblocked(self) -> str | None:
+        self.application.process_all()
+        for ledger in self._streams:
+            if waiting := self.model.find_unblocked(ledger, site=self.site.name):
+                assignments = self.site.admin.get_assignments(self.topic, ledger.name)
+                return (
+                    f"{ledger.name} withholds {waiting}. The stuck key is {ledger.stuck_key}. {assignments}"
+                )
+            if not self.model.is_replicated:
+                backlog = self.site.admin.get_subscription(self.topic, ledger.name)["msgBacklog"]
+                in_doubt = set(filter(ledger.is_in_doubt, self.model.jobs))
+                if not len(ledger.owed - in_doubt) <= backlog <= len(ledger.owed | in_doubt):
+                    return f"{ledger.name} has a backlog of {backlog}, and the stuck jobs are {ledger.owed}."
+        return None
 
     def _work_off_backlog(self) -> str | None:
         """Process what the consumers get. Return a problem unless only the late jobs remain."""
@@ -272,6 +381,23 @@ class TopicMachine(RuleBasedStateMachine):
     def _send_probe(self, key: str | None = None, **options: int) -> str | None:
         is_stored = self.application.send(self.application.new_jobs([key], **options))
         return None if is_stored else "The quota rejects producers although no job is due."
+
+    def _scale_around_stuck_key(self) -> None:
+        """Check that the other keys pass a stuck one, across a join, a split, a merge and a leave."""
+        if all(ledger.is_exclusive for ledger in self._streams):
+            return
+        self.set_quota({})
+        for ledger in self._streams:
+            self.application.restart_workers(ledger)  # A disturbed worker may repeat jobs.
+        self.get_stuck("ada")
+        for change in ("split", "merge"):
+            self.send_backlog(has_one_key=False)
+            for ledger in self._streams:
+                self.application.start_worker(ledger)
+            self.change_layout(site=0, index=0, change=change)
+        self.leave(index=-1, finishes=True)
+        self.send_backlog(has_one_key=False)
+        self.settle()
 
     def _abort_batch_with_bad_job(self) -> None:
         """Abort each queue's transactions until the attempts run out. Only the bad job may be given up."""

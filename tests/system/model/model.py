@@ -1,7 +1,8 @@
 """What a topic owes its subscriptions, kept in memory. Each check raises `AssertionError`.
 
 For each subscription, a confirmed message is acknowledged, still waiting, dead-lettered, or dropped for a
-reason that the operator chose and the statistics count. Ordered subscriptions receive each key in order.
+reason that the operator chose and the statistics count. Ordered subscriptions receive each key in order,
+and in one consumer at a time. A stuck key holds up no other.
 """
 
 import time
@@ -9,6 +10,8 @@ from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Any
+
+from scalable.client.admin.subscriptions import Kind
 
 LATE_SECONDS = 3600
 """A delay that outlasts the test."""
@@ -55,10 +58,12 @@ class Ledger:
         seen: Were delivered at least once, or were passed by a seek.
         dropped: How many jobs the statistics must count as dropped.
         shares_progress: False once the subscription was recreated, which separates it from a peer's copy.
+        stuck_key: The consumers receive the jobs with this key, but do not acknowledge them.
     """
 
     name: str
-    is_queue: bool
+    kind: Kind
+    is_exclusive: bool = False
     owed: set[Job] = field(default_factory=set)
     repeatable: set[Job] = field(default_factory=set)
     droppable: set[Job] = field(default_factory=set)
@@ -66,6 +71,15 @@ class Ledger:
     seen: set[Job] = field(default_factory=set)
     dropped: int = 0
     shares_progress: bool = True
+    stuck_key: str | None = None
+
+    @property
+    def is_queue(self) -> bool:
+        return self.kind == "QUEUE"
+
+    @property
+    def is_stream(self) -> bool:
+        return self.kind == "STREAM"
 
     @property
     def due(self) -> set[Job]:
@@ -73,6 +87,9 @@ class Ledger:
 
     def is_late(self, job: Job) -> bool:
         return self.is_queue and job.delay_seconds == LATE_SECONDS
+
+    def is_stuck(self, job: Job) -> bool:
+        return job.key is not None and job.key == self.stuck_key
 
     def fails(self, job: Job) -> bool:
         """Only queues have dead letters, so the other consumers accept bad jobs."""
@@ -176,6 +193,13 @@ class Model:
             is_pending = earlier in ledger.owed or earlier.state is State.UNCOMMITTED
             is_excused = earlier in ledger.droppable or (earlier, site) in self.may_be_absent
             assert is_excused or not is_pending, f"{ledger.name} received {job} before {earlier}."
+
+    def find_unblocked(self, ledger: Ledger, *, site: str) -> set[Job]:
+        """Return the owed jobs that an installation must deliver once no transaction is open."""
+        jobs = {
+            job for job in ledger.due - ledger.droppable if job.origin == site and not ledger.is_stuck(job)
+        }
+        return jobs - ledger.repeatable if self.is_replicated else jobs
 
     def check_dead_letter(self, ledger: Ledger, job: Job) -> None:
         assert job.is_bad or job in ledger.abandoned, f"{ledger.name} made the healthy {job} a dead letter."

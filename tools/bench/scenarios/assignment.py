@@ -123,7 +123,7 @@ class Member:
     def __init__(self, connection: Connection, changed: asyncio.Event) -> None:
         self._connection, self._changed = connection, changed
         self.generations: dict[int, int] = {}
-        self.releasing: list[tuple[int, int]] = []
+        self.releasing: list[int] = []
 
     async def follow(self) -> None:
         """Track assignments and release segments immediately when asked, until cancelled."""
@@ -131,9 +131,9 @@ class Member:
             frame = await self._connection.receive()
             if isinstance(frame, Assignment):
                 self.generations = {each.segment_id: each.generation for each in frame.segments}
-                self.releasing = frame.releasing
+                self.releasing = [each.segment_id for each in frame.segments if each.releasing]
                 self._changed.set()
-                for segment_id, _ in frame.releasing:
+                for segment_id in self.releasing:
                     generation = self.generations[segment_id]
                     await self._connection.send(Released(segment_id=segment_id, generation=generation))
 
@@ -168,7 +168,7 @@ class Group:
         task = asyncio.create_task(member.follow())
         self._stack.push_async_callback(connection.close)
         self._stack.callback(task.cancel)
-        await connection.send(Register())
+        await connection.send(Register(exclusive=True))
 
     async def until_stable(self, segments: int) -> None:
         """Wait until the members share `segments` equally and no handover is in progress."""

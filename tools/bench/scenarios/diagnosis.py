@@ -39,7 +39,7 @@ WITH chosen AS (
            (topic_id, segment_id, msg_rate_in, bytes_rate_in, msg_rate_out, bytes_rate_out, modified_at)
     SELECT id, 0, CASE WHEN id %% 10 = 0 THEN 1e6 ELSE 10 END, 0, 0, 0, now() FROM chosen
 ), subscriptions AS (
-    INSERT INTO scalable_subscription (topic_id, name, type, key_shared, holds_pruning, restored_generation,
+    INSERT INTO scalable_subscription (topic_id, name, type, exclusive, holds_pruning, restored_generation,
                                        assignment_generation, created_at)
     SELECT id, 'billing', 'STREAM', false, true, 0, 0, now() FROM chosen RETURNING id
 )
