@@ -4,25 +4,24 @@ import asyncio
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
+from itertools import combinations
 from typing import Any
 
 import httpx
 
 from scalable.client import Admin, ConnectionLost
 from scalable.domain.errors import ScalableError
+from scalable.domain.subscriptions.key_ranges import KeyRange
 from tools.soak.plan import Role, SoakPlan
 
 # Invariants that a subscription's assignment must satisfy at all times
 
-Unit = tuple[int, int]
-"""Segment and entry bucket."""
-
 
 @dataclass(frozen=True)
 class Ownership:
-    """A unit assigned to a consumer. `next_owner` is set during a handover."""
+    """A key range assigned to a consumer. `next_owner` is set during a handover."""
 
-    unit: Unit
+    unit: KeyRange
     owner: str
     next_owner: str | None
     generation: int
@@ -30,7 +29,7 @@ class Ownership:
 
 @dataclass(frozen=True)
 class Snapshot:
-    """An assignment, together with segment backlogs that were read after it.
+    """An assignment, together with backlogs that were read after it.
 
     A sealed segment's backlog only shrinks. An ancestor with a backlog therefore also had one when the
     assignment was read.
@@ -42,9 +41,10 @@ class Snapshot:
     consumers: tuple[str, ...]
     owned: tuple[Ownership, ...]
     parents: Mapping[int, tuple[int, ...]]
-    backlogs: Mapping[int, int]
-    waits: Mapping[int, tuple[int, ...]] = field(default_factory=dict)
-    """Maps each blocked segment to the ancestors that it waits for."""
+    backlogs: Mapping[KeyRange, int]
+    waits: Mapping[KeyRange, tuple[int, ...]] = field(default_factory=dict)
+    """Maps each blocked segment, as a whole range, to the ancestors that it waits for."""
+    shares_segments: bool = False
 
 
 @dataclass
@@ -53,13 +53,17 @@ class InvariantChecker:
 
     violations: list[str] = field(default_factory=list)
     snapshots: int = 0
+    shared: int = 0
+    """The snapshots in which a segment had several consumers."""
     _term: int = 0
     _generation: int = 0
-    _units: dict[Unit, int] = field(default_factory=dict)
+    _generations: dict[int, dict[KeyRange, int]] = field(default_factory=dict)
     _last: Snapshot | None = None
 
     def check(self, snapshot: Snapshot) -> None:
         self.snapshots += 1
+        readers = {(owned.unit.segment_id, owned.owner) for owned in snapshot.owned}
+        self.shared += len(readers) > len(dict(readers))
         self.violations += [
             *_check_single_owner(snapshot),
             *_check_ancestors_drained(snapshot),
@@ -74,14 +78,17 @@ class InvariantChecker:
         if snapshot.generation < self._generation:
             yield f"the generation went from {self._generation} back to {snapshot.generation}"
         for owned in snapshot.owned:
-            known = self._units.get(owned.unit, 0)
+            earlier = self._generations.setdefault(owned.unit.segment_id, {})
+            known = max((earlier[unit] for unit in earlier if unit.overlaps(owned.unit)), default=0)
             if owned.generation < known:
                 yield f"{owned.unit}: the generation went from {known} back to {owned.generation}"
-            self._units[owned.unit] = max(known, owned.generation)
+            earlier[owned.unit] = max(known, owned.generation)
         self._term, self._generation = snapshot.term, snapshot.generation
 
     def _check_balance(self, snapshot: Snapshot) -> Iterator[str]:
         """Check the balance only if the assignment is unchanged and no handover is in progress."""
+        if snapshot.shares_segments:  # It is balanced by waiting work, not by count.
+            return
         last = self._last
         if last is None or (last.generation, last.consumers) != (snapshot.generation, snapshot.consumers):
             return
@@ -94,21 +101,19 @@ class InvariantChecker:
 
 
 def _check_single_owner(snapshot: Snapshot) -> Iterator[str]:
-    counts = Counter(owned.unit for owned in snapshot.owned)
-    for unit, count in counts.items():
-        if count > 1:
-            owners = sorted(owned.owner for owned in snapshot.owned if owned.unit == unit)
-            yield f"{unit} has {count} owners: {', '.join(owners)}"
+    for one, other in combinations(snapshot.owned, 2):
+        if one.unit.overlaps(other.unit):
+            yield f"keys of {one.unit.segment_id} have two owners: {one.owner}, {other.owner}"
 
 
 def _check_ancestors_drained(snapshot: Snapshot) -> Iterator[str]:
-    for segment_id in sorted({owned.unit[0] for owned in snapshot.owned}):
-        for ancestor in sorted(_ancestors(segment_id, snapshot.parents)):
-            backlog = snapshot.backlogs.get(ancestor, 0)
-            if backlog:
-                yield f"{segment_id} has an owner while its ancestor {ancestor} has {backlog} messages left"
-        if segment_id in snapshot.waits:
-            yield f"{segment_id} has an owner while it waits for {snapshot.waits[segment_id]}"
+    for unit in sorted(owned.unit for owned in snapshot.owned):
+        ancestors = _ancestors(unit.segment_id, snapshot.parents)
+        for (ancestor, hashes), backlog in snapshot.backlogs.items():
+            if backlog and ancestor in ancestors and unit.overlaps(unit._replace(hashes=hashes)):
+                yield f"{unit.segment_id} has an owner while its ancestor {ancestor} has {backlog} messages left"
+        if waits := snapshot.waits.get(unit):
+            yield f"{unit.segment_id} has an owner while it waits for {waits}"
 
 
 def _ancestors(segment_id: int, parents: Mapping[int, tuple[int, ...]]) -> set[int]:
@@ -124,7 +129,7 @@ def _ancestors(segment_id: int, parents: Mapping[int, tuple[int, ...]]) -> set[i
 
 # Poll the subscriptions' assignments and check their invariants
 
-GROUPS = (Role.STREAM, Role.CHECKPOINT, Role.STREAM_PROCESSOR)
+GROUPS = (Role.STREAM, Role.CHECKPOINT, Role.STREAM_PROCESSOR, Role.KEY_SHARED)
 
 
 class Inspector:
@@ -169,6 +174,7 @@ def build_snapshot(
     topic: Mapping[str, Any], assignments: Mapping[str, Any], subscription: Mapping[str, Any]
 ) -> Snapshot:
     """Combine three REST responses, which must have been fetched in argument order."""
+    is_stream = subscription["type"] == "STREAM"
     return Snapshot(
         incarnation=topic["incarnation"],
         term=assignments["leader"]["term"],
@@ -176,7 +182,7 @@ def build_snapshot(
         consumers=tuple(sorted(consumer["consumerName"] for consumer in assignments["consumers"])),
         owned=tuple(
             Ownership(
-                unit=(unit["segmentId"], unit["bucket"]),
+                unit=_parse_range(unit),
                 owner=consumer["consumerName"],
                 next_owner=unit["nextOwner"],
                 generation=unit["generation"],
@@ -187,10 +193,11 @@ def build_snapshot(
         parents={int(key): tuple(each["parentIds"]) for key, each in topic["segments"].items()},
         # A CHECKPOINT group drains a segment when a member reports its end. The backlog follows the last
         # commit and can lag behind, so it is not checked.
-        backlogs={
-            int(key): each["msgBacklog"]
-            for key, each in subscription["segments"].items()
-            if subscription["type"] != "CHECKPOINT"
-        },
-        waits={int(key): tuple(ancestors) for key, ancestors in assignments["waitsFor"].items()},
+        backlogs={_parse_range(each): each["msgBacklog"] for each in subscription["keyRanges"] if is_stream},
+        waits={KeyRange(int(key)): tuple(ancestors) for key, ancestors in assignments["waitsFor"].items()},
+        shares_segments=is_stream and not subscription["exclusive"],
     )
+
+
+def _parse_range(fields: Mapping[str, Any]) -> KeyRange:
+    return KeyRange(fields["segmentId"], (fields["hashes"]["start"], fields["hashes"]["end"]))

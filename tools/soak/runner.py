@@ -119,7 +119,8 @@ class Soak:
             self._admin.set_retention(topic, RESEND_SECONDS if self.plan.pulsar_clients else 0)
             self._admin.set_policy(topic, {"enabled": False})
         for role, topic in self.plan.subscriptions.items():
-            self._admin.create_subscription(topic, role, kind=KINDS[role])
+            exclusive = role is Role.STREAM and self.plan.pulsar_clients  # There, Key_Shared shares.
+            self._admin.create_subscription(topic, role, kind=KINDS[role], exclusive=exclusive)
 
     async def _work(self) -> None:
         """Inject faults for the planned duration, then drain the topic."""
@@ -250,6 +251,8 @@ class Soak:
             found.append(f"fewer than {self.plan.min_transactions:,} transactions committed")
         if self.plan.transactions and not self._ledger.aborted:
             found.append("no transaction aborted, so the run is inconclusive")
+        if not any(checker.shared for checker in self.inspector.checkers.values()):
+            found.append("no consumers shared a segment, so the run is inconclusive")
         result = self.result() | self.application_faults.counts
         return found + [
             f"{name} is 0, so the run is inconclusive"

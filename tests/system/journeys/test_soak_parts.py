@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from scalable.domain.subscriptions.key_ranges import ALL_HASHES, Hashes, KeyRange
 from tools.soak import command
 from tools.soak.invariants import InvariantChecker, Ownership, Snapshot, build_snapshot
 from tools.soak.journal import Entry, EntryKind, Journal, JournalReader
@@ -143,8 +144,15 @@ def test_journal_skips_truncated_line(tmp_path: Path) -> None:
     assert path.stat().st_mode & 0o777 == 0o600
 
 
-def owned(segment_id: int, owner: str, *, generation: int = 1, next_owner: str | None = None) -> Ownership:
-    return Ownership((segment_id, 0), owner, next_owner, generation)
+def owned(
+    segment_id: int,
+    owner: str,
+    hashes: Hashes = ALL_HASHES,
+    *,
+    generation: int = 1,
+    next_owner: str | None = None,
+) -> Ownership:
+    return Ownership(KeyRange(segment_id, hashes), owner, next_owner, generation)
 
 
 BALANCED = Snapshot(
@@ -154,7 +162,7 @@ BALANCED = Snapshot(
     consumers=("x", "y"),
     owned=(owned(1, "x"), owned(2, "y")),
     parents={0: (), 1: (0,), 2: (0,), 3: (1, 2)},
-    backlogs={0: 0, 1: 7, 2: 7},
+    backlogs={KeyRange(0): 0, KeyRange(1): 7, KeyRange(2): 7},
 )
 
 
@@ -172,14 +180,15 @@ def test_balanced_assignment_passes() -> None:
 
 
 def test_two_owners_are_reported() -> None:
-    both = replace(BALANCED, owned=(*BALANCED.owned, owned(1, "y")))
-    assert violations(both) == ["(1, 0) has 2 owners: x, y"]
+    both = replace(BALANCED, owned=(owned(1, "x", (0, 7)), owned(1, "y", (7, 8)), owned(1, "z", (9, 9))))
+    assert violations(both) == ["keys of 1 have two owners: x, y"]
 
 
 def test_child_assigned_before_ancestor_drains_is_reported() -> None:
-    grandchild = replace(BALANCED, owned=(owned(3, "x"),), backlogs={0: 2, 1: 0, 2: 0})
+    grandchild = replace(BALANCED, owned=(owned(3, "x"),), backlogs={KeyRange(0, (7, 7)): 2})
     assert violations(grandchild) == ["3 has an owner while its ancestor 0 has 2 messages left"]
-    assert violations(replace(grandchild, backlogs={1: 0, 2: 0})) == [], "a pruned ancestor has no backlog"
+    assert violations(replace(grandchild, backlogs={})) == [], "a pruned ancestor has no backlog"
+    assert violations(replace(grandchild, owned=(owned(3, "x", (0, 6)),))) == [], "other keys may go on"
 
 
 @pytest.mark.parametrize(
@@ -187,7 +196,7 @@ def test_child_assigned_before_ancestor_drains_is_reported() -> None:
     [
         replace(BALANCED, term=1),
         replace(BALANCED, generation=4),
-        replace(BALANCED, owned=(owned(1, "x", generation=0), owned(2, "y"))),
+        replace(BALANCED, owned=(owned(1, "x", (0, 7), generation=0), owned(2, "y"))),
     ],
 )
 def test_decreasing_term_or_generation_is_reported(worse: Snapshot) -> None:
@@ -208,7 +217,8 @@ def test_imbalance_is_reported_only_when_stable() -> None:
 
 
 def test_snapshot_is_built_from_rest_responses() -> None:
-    unit = {"segmentId": 1, "bucket": 0, "generation": 3, "nextOwner": None}
+    hashes = {"start": 0, "end": 65535}
+    unit = {"segmentId": 1, "hashes": hashes, "generation": 3, "nextOwner": None}
     snapshot = build_snapshot(
         {"incarnation": 4, "segments": {"0": {"parentIds": []}, "1": {"parentIds": [0]}}},
         {
@@ -220,7 +230,11 @@ def test_snapshot_is_built_from_rest_responses() -> None:
                 {"consumerName": "x", "units": [unit]},
             ],
         },
-        {"type": "STREAM", "segments": {"0": {"msgBacklog": 5}, "1": {"msgBacklog": 0}}},
+        {
+            "type": "STREAM",
+            "exclusive": False,
+            "keyRanges": [{"segmentId": 0, "hashes": hashes, "msgBacklog": 5}],
+        },
     )
     assert snapshot.consumers == ("x", "y")
     assert snapshot.owned == (owned(1, "x", generation=3),)

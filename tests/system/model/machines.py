@@ -191,6 +191,23 @@ class TopicMachine(RuleBasedStateMachine):
         self.application.send(self.application.new_jobs([key, *KEYS]))
         self.application.process_all()
 
+    @rule(index=indexes)
+    def skip_held_job(self, index: int) -> None:
+        """Skip a job that a stream's consumer holds, as an operator does with a stuck one."""
+        self._commit_transactions()
+        held = [
+            (worker.ledger, job, message.message_id)
+            for worker in self.application.workers
+            for job, message in worker.held
+            if worker.ledger.is_stream and job in worker.ledger.owed and not worker.ledger.is_in_doubt(job)
+        ]
+        if held:
+            ledger, job, at = _pick(held, index)
+            self.site.admin.skip(
+                self.topic, ledger.name, message={"segmentId": at.segment_id, "offset": at.offset}
+            )
+            self._move(ledger, skipped=[job], replayed=[])
+
     @rule()
     def check_progress(self) -> None:
         """Check that the streams deliver every job, except those of a stuck key."""
@@ -203,7 +220,7 @@ class TopicMachine(RuleBasedStateMachine):
         if self._streams and not self.model.is_replicated:
             ledger = _pick(self._streams, index)
             ledger.is_exclusive, ledger.stuck_key = not ledger.is_exclusive, None
-            self.site.admin.set_subscription_exclusive(self.topic, ledger.name, ledger.is_exclusive)
+            self.site.admin.set_subscription_exclusive(self.topic, ledger.name, exclusive=ledger.is_exclusive)
 
     @rule(index=indexes)
     def connect_failover_consumer(self, index: int) -> None:
