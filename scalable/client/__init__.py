@@ -4,7 +4,6 @@ from scalable.client.admin.async_client import AsyncAdmin
 from scalable.client.admin.client import Admin, BatchPage
 from scalable.client.blocking.consumers import (
     CheckpointConsumer,
-    KeySharedConsumer,
     MultiTopicQueueConsumer,
     MultiTopicStreamConsumer,
     QueueConsumer,
@@ -20,12 +19,11 @@ from scalable.client.consumer.multi_topic.stream import (
     MultiTopicMessage,
     PositionVector,
 )
-from scalable.client.consumer.options import ConsumerOptions, QueueOptions, SubscriptionOptions
+from scalable.client.consumer.options import ConsumerOptions, QueueOptions, StreamOptions, SubscriptionOptions
 from scalable.client.consumer.queue.consumer import AsyncQueueConsumer, NegativeAckBackoff
 from scalable.client.consumer.queue.segment import QueueMessage
 from scalable.client.consumer.stream.checkpoint import AsyncCheckpointConsumer
 from scalable.client.consumer.stream.consumer import AsyncStreamConsumer, Positions
-from scalable.client.consumer.stream.key_shared import AsyncKeySharedConsumer
 from scalable.client.credentials import TokenFile
 from scalable.client.errors import (
     DeserializationError,
@@ -57,7 +55,6 @@ __all__ = [
     "Admin",
     "AsyncAdmin",
     "AsyncCheckpointConsumer",
-    "AsyncKeySharedConsumer",
     "AsyncMultiTopicQueueConsumer",
     "AsyncMultiTopicStreamConsumer",
     "AsyncNamespaceWatch",
@@ -75,7 +72,6 @@ __all__ = [
     "ConsumerOptions",
     "DeserializationError",
     "FrameOverLimit",
-    "KeySharedConsumer",
     "Message",
     "MessageId",
     "MultiTopicMessage",
@@ -99,6 +95,7 @@ __all__ = [
     "ServiceAddress",
     "ShutdownTimeout",
     "StreamConsumer",
+    "StreamOptions",
     "SubscriptionOptions",
     "TokenFile",
     "TopicName",

@@ -9,7 +9,7 @@ import pulsar
 from scalable.api.binary import commands, records
 from scalable.api.binary.commands import SubType
 from scalable.api.binary.consumers.base import decode_ack_set
-from scalable.client import Admin, CheckpointConsumer, KeySharedConsumer, QueueConsumer, StreamConsumer
+from scalable.client import Admin, CheckpointConsumer, QueueConsumer, StreamConsumer
 from scalable.domain.keyspace import FULL_RANGE
 from scalable.domain.names import SegmentName
 from scalable.metadata.topics import TopicRecord
@@ -107,16 +107,16 @@ class ConsumerKind(NamedTuple):
     """The options of its subscription, or None if it keeps its own position."""
 
 
-STREAM, KEY_SHARED, QUEUE = {"kind": "STREAM"}, {"key_shared": True}, {"kind": "QUEUE"}
+STREAM, EXCLUSIVE, QUEUE = {"kind": "STREAM"}, {"exclusive": True}, {"kind": "QUEUE"}
 KINDS = {
     "sdk-stream": ConsumerKind(partial(_sdk, StreamConsumer), STREAM),
-    "sdk-key-shared": ConsumerKind(partial(_sdk, KeySharedConsumer), KEY_SHARED),
+    "sdk-exclusive": ConsumerKind(partial(_sdk, StreamConsumer), EXCLUSIVE),
     "sdk-queue": ConsumerKind(partial(_sdk, QueueConsumer), QUEUE),
     "sdk-checkpoint": ConsumerKind(_checkpoint),
     "classic-exclusive": ConsumerKind(partial(_classic, pulsar.ConsumerType.Exclusive), STREAM),
     "classic-failover": ConsumerKind(partial(_classic, pulsar.ConsumerType.Failover), STREAM),
     "classic-shared": ConsumerKind(partial(_classic, pulsar.ConsumerType.Shared), QUEUE),
-    "classic-key-shared": ConsumerKind(partial(_classic, pulsar.ConsumerType.KeyShared), KEY_SHARED),
+    "classic-key-shared": ConsumerKind(partial(_classic, pulsar.ConsumerType.KeyShared), STREAM),
     "classic-reader": ConsumerKind(_classic_reader),
     "v5-stream": ConsumerKind(partial(_v5, SubType.EXCLUSIVE), STREAM),
     "v5-queue": ConsumerKind(partial(_v5, SubType.SHARED), QUEUE),

@@ -26,13 +26,12 @@ from scalable.client.consumer.multi_topic.stream import (
     MultiTopicMessage,
     PositionVector,
 )
-from scalable.client.consumer.options import ConsumerOptions, QueueOptions, SubscriptionOptions
+from scalable.client.consumer.options import ConsumerOptions, QueueOptions, StreamOptions
 from scalable.client.consumer.queue.consumer import AsyncQueueConsumer, validate_rejection
 from scalable.client.consumer.queue.segment import QueueMessage
 from scalable.client.consumer.stream.checkpoint import AsyncCheckpointConsumer
-from scalable.client.consumer.stream.consumer import AsyncStreamConsumer, BaseStreamConsumer, Positions
+from scalable.client.consumer.stream.consumer import AsyncStreamConsumer, Positions
 from scalable.client.consumer.stream.group_member import GroupMember
-from scalable.client.consumer.stream.key_shared import AsyncKeySharedConsumer
 from scalable.client.credentials import Token
 from scalable.client.serializers import ReceivedT, Serializer
 from scalable.client.transactions.work import BaseTransaction
@@ -158,74 +157,21 @@ class _BlockingGroupMember(BlockingConsumer[Message[ReceivedT]]):
 
     @property
     def owned_segments(self) -> tuple[int, ...]:
-        """The ids of the assigned segments. A key-shared consumer lists a segment once per bucket."""
+        """The ids of the segments of which this consumer reads all keys or some."""
         return self._portal.call(lambda: self._consumer.owned_segments)
 
     @property
     def standby(self) -> bool:
-        """Whether this consumer is idle because there are more consumers than segments or buckets."""
+        """Whether this consumer is idle because nothing is assigned to it."""
         return self._portal.call(lambda: self._consumer.standby)
 
 
-class _BlockingStreamMember(_BlockingGroupMember[ReceivedT]):
-    _consumer: BaseStreamConsumer[ReceivedT]
-    _consumer_class: Callable[..., BaseStreamConsumer[ReceivedT]]
-
-    def __init__(
-        self,
-        url: Urls | None = None,
-        topic: TopicName | str = "",
-        subscription: str = "",
-        token: Token | None = None,
-        *,
-        serializer: Serializer[ReceivedT] | None = None,
-        **options: Unpack[SubscriptionOptions],
-    ) -> None:
-        self._portal, self._consumer = start_consumer(
-            lambda: self._consumer_class(url, topic, subscription, token, serializer=serializer, **options)
-        )
-
-    def acknowledge(self, message: Message, *, transaction: BaseTransaction | None = None) -> bool:
-        """Acknowledge a message and all earlier messages in its segment, or in its bucket if key-shared.
-
-        The acknowledgement is sent in the background; `flush()` waits for it.
-
-        Args:
-            message: A message received from this consumer.
-            transaction: Acknowledge only if this transaction commits. An abort causes a redelivery. If the
-                acknowledgement is rejected, the commit raises `TransactionConflict`.
-
-        Returns:
-            `False` if the segment or bucket was reassigned, or its cursor was reset, since the delivery. The
-                acknowledgement is then ignored.
-        """
-        return self._settle(self._consumer.acknowledge, message, transaction)
-
-    def acknowledge_batch(
-        self, messages: Iterable[Message], *, transaction: BaseTransaction | None = None
-    ) -> bool:
-        """Like `acknowledge`, for several messages, such as a result of `receive_batch`.
-
-        Returns:
-            `False` if `acknowledge` would return `False` for any of them. The others are still acknowledged.
-        """
-        return self._settle_batch(self._consumer.acknowledge_batch, messages, transaction)
-
-    def flush(self, timeout_seconds: float = DEFAULT_TIMEOUT_SECONDS) -> None:
-        """Wait until all acknowledgements are stored durably.
-
-        Raises:
-            TimeoutError: The server did not confirm them within `timeout_seconds`.
-            ScalableError: The consumer has failed, for example with `TopicDeleted`.
-        """
-        self._portal.run(self._consumer.flush, timeout_seconds)
-
-
-class StreamConsumer(_BlockingStreamMember[ReceivedT]):
+class StreamConsumer(_BlockingGroupMember[ReceivedT]):
     """Consumes a STREAM subscription in key order, with at-least-once delivery.
 
-    Each segment is assigned to one consumer. After a split or merge, the child segments are delivered once
-    all messages of their parents are acknowledged.
+    The consumers of a subscription divide the keys among themselves, however few segments the topic has. A
+    key moves to another consumer, or on to the next segment after a split or merge, once its received
+    messages are acknowledged.
 
     The other consumers share the arguments and errors below, and document only their differences.
 
@@ -245,8 +191,9 @@ class StreamConsumer(_BlockingStreamMember[ReceivedT]):
         token: The bearer token, or a function that returns the current one. Defaults to `SCALABLE_TOKEN`,
             then to the file `SCALABLE_TOKEN_FILE`.
         serializer: Decodes each value, such as `JSON` or `TEXT`. By default, values are bytes.
-        **options: See [`ConsumerOptions`][scalable.client.ConsumerOptions] and
-            [`SubscriptionOptions`][scalable.client.SubscriptionOptions].
+        **options: See [`ConsumerOptions`][scalable.client.ConsumerOptions],
+            [`SubscriptionOptions`][scalable.client.SubscriptionOptions] and
+            [`StreamOptions`][scalable.client.StreamOptions].
 
     Raises:
         InvalidParameter: `initial_position` is invalid.
@@ -254,14 +201,72 @@ class StreamConsumer(_BlockingStreamMember[ReceivedT]):
         ValueError: The URL, the token or an option is invalid.
         TypeError: An option is unknown.
         TopicNotFound: The topic does not exist.
-        SubscriptionTypeMismatch: The subscription exists with a different type.
+        SubscriptionTypeMismatch: The subscription exists with a different type, or is not `exclusive`.
         Unauthenticated: The token was rejected.
         Forbidden: The token's role lacks the required permission.
         ConnectionLost: No node could be reached within 30 seconds.
     """
 
     _consumer: AsyncStreamConsumer[ReceivedT]
-    _consumer_class = AsyncStreamConsumer
+
+    def __init__(
+        self,
+        url: Urls | None = None,
+        topic: TopicName | str = "",
+        subscription: str = "",
+        token: Token | None = None,
+        *,
+        serializer: Serializer[ReceivedT] | None = None,
+        **options: Unpack[StreamOptions],
+    ) -> None:
+        self._portal, self._consumer = start_consumer(
+            lambda: AsyncStreamConsumer(url, topic, subscription, token, serializer=serializer, **options)
+        )
+
+    def acknowledge(self, message: Message, *, transaction: BaseTransaction | None = None) -> bool:
+        """Acknowledge a message and those received before it from its segment.
+
+        The acknowledgement is sent in the background; `flush()` waits for it.
+
+        Args:
+            message: A message received from this consumer.
+            transaction: Acknowledge only if this transaction commits. An abort causes a redelivery. If the
+                acknowledgement is rejected, the commit raises `TransactionConflict`.
+
+        Returns:
+            `False` if its key range was reassigned, or its cursor was reset, since the delivery. The
+                acknowledgement is then ignored.
+        """
+        return self._settle(self._consumer.acknowledge, message, transaction)
+
+    def acknowledge_individually(
+        self, message: Message, *, transaction: BaseTransaction | None = None
+    ) -> bool:
+        """Like `acknowledge`, but for this message alone.
+
+        Use it if you process several keys at once. Unless the subscription is exclusive, a message that
+        stays unacknowledged holds up only the keys with its hash.
+        """
+        return self._settle(self._consumer.acknowledge_individually, message, transaction)
+
+    def acknowledge_batch(
+        self, messages: Iterable[Message], *, transaction: BaseTransaction | None = None
+    ) -> bool:
+        """Like `acknowledge`, for several messages, such as a result of `receive_batch`.
+
+        Returns:
+            `False` if `acknowledge` would return `False` for any of them. The others are still acknowledged.
+        """
+        return self._settle_batch(self._consumer.acknowledge_batch, messages, transaction)
+
+    def flush(self, timeout_seconds: float = DEFAULT_TIMEOUT_SECONDS) -> None:
+        """Wait until all acknowledgements are stored durably.
+
+        Raises:
+            TimeoutError: The server did not confirm them within `timeout_seconds`.
+            ScalableError: The consumer has failed, for example with `TopicDeleted`.
+        """
+        self._portal.run(self._consumer.flush, timeout_seconds)
 
     def positions(self) -> Positions:
         """Return the position after the last received message of each assigned segment."""
@@ -283,43 +288,10 @@ class StreamConsumer(_BlockingStreamMember[ReceivedT]):
         """Acknowledge every message received so far."""
         self._portal.call(self._consumer.acknowledge_all)
 
-
-class KeySharedConsumer(_BlockingStreamMember[ReceivedT]):
-    """Consumes a STREAM subscription in key order, sharing each segment with other consumers.
-
-    Each entry bucket of a segment is assigned to one consumer (PIP-460, Scaling reads beyond the segment
-    count). All consumers of the subscription must be key-shared.
-
-    The arguments and errors are those of `StreamConsumer`, but `prefetch_messages` is per entry bucket.
-
-    Example:
-        ```python
-        with KeySharedConsumer(topic="orders", subscription="shipping") as consumer:
-            for message in consumer:
-                print(message.key, message.value)
-                consumer.acknowledge(message)
-        ```
-    """
-
-    _consumer: AsyncKeySharedConsumer[ReceivedT]
-    _consumer_class = AsyncKeySharedConsumer
-
-    def acknowledge_individually(
-        self, message: Message, *, transaction: BaseTransaction | None = None
-    ) -> bool:
-        """Acknowledge a single message.
-
-        See `StreamConsumer.acknowledge` for `transaction`.
-
-        Returns:
-            `False` if the bucket was reassigned. Its new owner receives the message again.
-        """
-        return self._settle(self._consumer.acknowledge_individually, message, transaction)
-
     @property
-    def owned_buckets(self) -> tuple[KeyRange, ...]:
-        """The assigned entry buckets, as (segment id, bucket index) pairs."""
-        return self._portal.call(lambda: self._consumer.owned_buckets)
+    def owned_ranges(self) -> tuple[KeyRange, ...]:
+        """The assigned key ranges, each a segment id with its first and last bucket hash."""
+        return self._portal.call(lambda: self._consumer.owned_ranges)
 
 
 class CheckpointConsumer(_BlockingGroupMember[ReceivedT]):
@@ -641,7 +613,7 @@ class MultiTopicStreamConsumer(_BlockingMultiTopicConsumer[MultiTopicMessage[Rec
         *,
         serializer: Serializer[ReceivedT] | None = None,
         properties: Mapping[str, str] | None = None,
-        **options: Unpack[SubscriptionOptions],
+        **options: Unpack[StreamOptions],
     ) -> None:
         self._portal, self._consumer = start_consumer(
             lambda: AsyncMultiTopicStreamConsumer(
@@ -650,7 +622,7 @@ class MultiTopicStreamConsumer(_BlockingMultiTopicConsumer[MultiTopicMessage[Rec
         )
 
     def acknowledge(self, message: MultiTopicMessage, *, transaction: BaseTransaction | None = None) -> bool:
-        """Acknowledge a message and all earlier messages in its segment.
+        """Acknowledge a message and those received before it from its segment.
 
         See `StreamConsumer.acknowledge` for `transaction`.
 
@@ -669,6 +641,12 @@ class MultiTopicStreamConsumer(_BlockingMultiTopicConsumer[MultiTopicMessage[Rec
             `False` if `acknowledge` would return `False` for any of them. The others are still acknowledged.
         """
         return self._settle_batch(self._consumer.acknowledge_batch, messages, transaction)
+
+    def acknowledge_individually(
+        self, message: MultiTopicMessage, *, transaction: BaseTransaction | None = None
+    ) -> bool:
+        """Acknowledge a single message. See `StreamConsumer.acknowledge_individually`."""
+        return self._settle(self._consumer.acknowledge_individually, message, transaction)
 
     def acknowledge_cumulative(self, message: MultiTopicMessage) -> bool:
         """Acknowledge a message and all messages received before it, across all topics.

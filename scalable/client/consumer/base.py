@@ -213,8 +213,23 @@ class BaseConsumer(ABC, Generic[MessageT]):
         return all(map(self._owns, messages))
 
     def _set_paused(self, message: MessageT, paused: bool) -> None:
-        """Stop or resume reading the message's segment or bucket, if it is assigned to this consumer."""
+        """Stop or resume reading the keys with this message's hash. All paused messages must be resumed.
+
+        Until the server has isolated the hash, the message's whole key range stops.
+        """
         return
+
+    def _is_releasing(self, message: MessageT) -> bool:
+        """Return whether the message's key range is being handed over."""
+        return False
+
+    def _give_back(self, message: MessageT) -> None:
+        """Leave a message to the next owner. Its range is then released even if the handover is cancelled."""
+        return
+
+    def _may_peek_ahead(self) -> bool:
+        """Return False if each acknowledgement must be applied before the application receives more."""
+        return True
 
     def _next_message(self) -> MessageT | None:
         """Take the next prefetched message, if a subclass can do that faster than `_peek` and `_take`."""
@@ -396,12 +411,15 @@ class ConsumerControl(Generic[MessageT]):
         self.poll_timer = consumer._poll_timer
         # Receiving in two steps
         self.peek = consumer._peek_usable
+        self.may_peek_ahead = consumer._may_peek_ahead
         self.take = consumer._take
         self.raise_before_waiting = consumer._raise_before_waiting
         # Ownership
         self.owns = consumer._owns
         self.owns_all = consumer._owns_all
         self.set_paused = consumer._set_paused
+        self.is_releasing = consumer._is_releasing
+        self.give_back = consumer._give_back
         # Failure
         self.abort = partial(consumer._advance, State.ABORTING)
         self.fail = consumer._fail

@@ -24,6 +24,7 @@ from scalable.client.connection import (
 from scalable.client.consumer.base import FRAME_RANGES, Membership, group_ranges
 from scalable.client.transactions.work import TransactionWork
 from scalable.domain.errors import ScalableError, TopicDeleted, TopicNotFound, TransactionCommitted
+from scalable.domain.subscriptions.key_ranges import Hashes
 from scalable.domain.transactions import conflict_error
 from scalable.wire.frames import MAX_RANGES, ErrorFrame, HeldMessages, Hold, Redeliver
 from scalable.wire.frames.queue import group_by_ranges
@@ -36,7 +37,7 @@ class Source(NamedTuple):
     """The cursor that delivered a message. `fence` is a stream's generation or a queue's incarnation."""
 
     segment_id: int
-    bucket: int
+    hashes: Hashes
     fence: int
 
 

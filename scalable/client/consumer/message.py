@@ -41,7 +41,7 @@ class BaseMessage(msgspec.Struct, Generic[ValueT_co], frozen=True, gc=False):
 
 
 class Message(BaseMessage[ValueT_co], frozen=True):
-    """A message received by a stream, key-shared or checkpoint consumer.
+    """A message received by a stream or checkpoint consumer.
 
     Attributes:
         topic: The topic that the message was read from.
@@ -53,8 +53,6 @@ class Message(BaseMessage[ValueT_co], frozen=True):
         properties: The properties set by the producer, as a read-only dict.
         attributes: The source of `producer_name` and `schema_version`.
         generation: The assignment generation. The message can be acknowledged only while it is current.
-        bucket: The entry bucket, on a key-shared subscription.
     """
 
     generation: int
-    bucket: int = 0

@@ -43,6 +43,18 @@ class SubscriptionOptions(ConsumerOptions, total=False):
     replicated: bool
 
 
+class StreamOptions(SubscriptionOptions, total=False):
+    """The keyword arguments of stream consumers, in addition to `ConsumerOptions` and `SubscriptionOptions`.
+
+    Attributes:
+        exclusive: Require a subscription that assigns each segment to one consumer and keeps further
+            consumers on standby (PIP-468). By default, a new subscription lets consumers share a segment by
+            key, and an existing one is joined as it is.
+    """
+
+    exclusive: bool
+
+
 class QueueOptions(SubscriptionOptions, total=False):
     """The keyword arguments of queue consumers, in addition to `ConsumerOptions` and `SubscriptionOptions`.
 

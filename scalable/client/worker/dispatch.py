@@ -20,13 +20,13 @@ from scalable.client.consumer.message import Message
 from scalable.client.consumer.multi_topic.queue import AsyncMultiTopicQueueConsumer
 from scalable.client.consumer.multi_topic.stream import AsyncMultiTopicStreamConsumer
 from scalable.client.consumer.queue.consumer import AsyncQueueConsumer, NegativeAckBackoff
-from scalable.client.consumer.stream.consumer import BaseStreamConsumer
+from scalable.client.consumer.stream.consumer import AsyncStreamConsumer
 from scalable.client.errors import DeserializationError
 from scalable.client.worker.handler import Failure, Handler, describe, report_failure
 from scalable.domain.errors import DeadLetterFailed, Forbidden, LastAttemptShared, StoredBatchLost
 
 QueueConsumers = AsyncQueueConsumer | AsyncMultiTopicQueueConsumer
-StreamConsumers = BaseStreamConsumer | AsyncMultiTopicStreamConsumer
+StreamConsumers = AsyncStreamConsumer | AsyncMultiTopicStreamConsumer
 ConsumerT = TypeVar("ConsumerT", bound=QueueConsumers | StreamConsumers)
 
 UNACKNOWLEDGED_PER_HANDLER = 32

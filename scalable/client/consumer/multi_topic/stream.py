@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
+from itertools import groupby
+from sys import maxsize
 from typing import NamedTuple, Unpack
 from weakref import WeakSet
 
@@ -13,35 +15,38 @@ from scalable.client.connection import Urls
 from scalable.client.consumer.hold_sender import report_conflict
 from scalable.client.consumer.message import Message
 from scalable.client.consumer.multi_topic.base import BaseMultiTopicConsumer, TopicMember
-from scalable.client.consumer.options import SubscriptionOptions
-from scalable.client.consumer.stream.consumer import AsyncStreamConsumer
+from scalable.client.consumer.options import StreamOptions, SubscriptionOptions
+from scalable.client.consumer.stream.consumer import AsyncStreamConsumer, Positions
 from scalable.client.consumer.stream.holds import StreamHolds
+from scalable.client.consumer.stream.receive_queue import RangePosition
 from scalable.client.credentials import Token
 from scalable.client.serializers import ReceivedT, Serializer, ValueT_co
 from scalable.client.transactions.work import BaseTransaction, aborts, work_of
 from scalable.domain.names import NamespaceName, TopicName
+from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.wire.frames import Register
 
-MAX_ENTRIES = 50_000
+MAX_ENTRIES = 100_000
 
 
 class Ownership(NamedTuple):
-    """Identifies one period during which a per-topic consumer owns a segment."""
+    """Identifies one period during which a per-topic consumer owns a key range."""
 
     consumer: int
-    segment_id: int
+    key: KeyRange
     generation: int
 
 
 class DeliveryTracker:
     """Records the order of unacknowledged messages across segments, for cumulative acknowledgement.
 
-    Above `max_entries`, every second entry is dropped. A cumulative acknowledgement may then miss some
-    earlier messages, but it never covers a later one.
+    Above `max_entries`, it drops the entries up to each range's `find_acknowledged` position. If more than
+    half remain, it drops every second one. A cumulative acknowledgement may then miss some earlier messages,
+    but it never covers a later one.
     """
 
-    def __init__(self, max_entries: int = MAX_ENTRIES) -> None:
-        self._max_entries = max_entries
+    def __init__(self, find_acknowledged: Callable[[Ownership], int], max_entries: int = MAX_ENTRIES) -> None:
+        self._find_acknowledged, self._max_entries = find_acknowledged, max_entries
         self._numbers: dict[Ownership, list[int]] = {}
         self._positions: dict[Ownership, list[int]] = {}
         self.next_number = 0
@@ -58,11 +63,13 @@ class DeliveryTracker:
         self._positions.setdefault(ownership, []).append(position)
         self._entries += 1
         if self._entries > self._max_entries:
-            self._downsample()
+            self.acknowledge({each: self._find_acknowledged(each) for each in self._numbers})
+            if 2 * self._entries > self._max_entries:
+                self._downsample()
         return number
 
     def up_to(self, number: int) -> dict[Ownership, int]:
-        """Return the position that each segment had reached when message `number` was delivered."""
+        """Return the position that each range had reached when message `number` was delivered."""
         positions = {}
         for ownership, numbers in self._numbers.items():
             count = bisect_right(numbers, number)
@@ -106,11 +113,11 @@ class MultiTopicMessage(Message[ValueT_co], frozen=True, kw_only=True):
 
 
 class SegmentPosition(NamedTuple):
-    """A position in a segment, with the consumer and generation for which it is valid."""
+    """A position in a segment, with the consumer and the key ranges for which it is valid."""
 
     consumer: int
-    generation: int
     position: int
+    ranges: tuple[RangePosition, ...]
 
 
 PositionVector = Mapping[TopicName, Mapping[int, SegmentPosition]]
@@ -121,12 +128,15 @@ class StreamMember(AsyncStreamConsumer, TopicMember):
     def share_aborts(self, peers: WeakSet[StreamHolds]) -> None:
         self._holds.join(peers)
 
-    def acknowledge_up_to(self, ownership: Ownership, position: int) -> bool:
-        """Return False if the ownership has ended."""
-        self._record_activity()
-        return self._receive_queue.acknowledge(
-            ownership.segment_id, position, generation=ownership.generation
-        )
+    def find_range(self, message: Message) -> KeyRange:
+        """Return the range of a message that was just taken."""
+        owned = self._receive_queue.find(message)
+        assert owned is not None
+        return owned.key
+
+    def find_acknowledged(self, ownership: Ownership) -> int:
+        parts = self._receive_queue.find_parts(ownership.key, ownership.generation)
+        return min((each.acknowledged for each in parts), default=maxsize)
 
     def _registration(self) -> Register:
         return msgspec.structs.replace(super()._registration(), multi_topic=True)
@@ -147,6 +157,8 @@ class AsyncMultiTopicStreamConsumer(BaseMultiTopicConsumer[MultiTopicMessage[Rec
         ```
     """
 
+    _declared_options = StreamOptions
+
     def __init__(
         self,
         url: Urls | None = None,
@@ -156,9 +168,9 @@ class AsyncMultiTopicStreamConsumer(BaseMultiTopicConsumer[MultiTopicMessage[Rec
         *,
         serializer: Serializer[ReceivedT] | None = None,
         properties: Mapping[str, str] | None = None,
-        **options: Unpack[SubscriptionOptions],
+        **options: Unpack[StreamOptions],
     ) -> None:
-        self._tracker = DeliveryTracker()
+        self._tracker = DeliveryTracker(lambda each: self._consumers[each.consumer].find_acknowledged(each))
         self._holds: WeakSet[StreamHolds] = WeakSet()
         self._last_abort = aborts.last
         super().__init__(url, namespace, subscription, token, serializer, properties, options)
@@ -169,42 +181,41 @@ class AsyncMultiTopicStreamConsumer(BaseMultiTopicConsumer[MultiTopicMessage[Rec
         return {consumer.topic: consumer.owned_segments for consumer in self._consumers.values()}
 
     def acknowledge(self, message: MultiTopicMessage, *, transaction: BaseTransaction | None = None) -> bool:
-        """Acknowledge a message and all earlier messages in its segment.
+        """Acknowledge a message and those received before it from its segment.
 
         See `MultiTopicStreamConsumer.acknowledge`.
         """
-        if transaction is not None:
-            return self._hold((message,), transaction)
-        ownership = Ownership(message.consumer, message.message_id.segment_id, message.generation)
-        self._tracker.acknowledge({ownership: message.message_id.offset + 1})
-        consumer = self._consumers.get(message.consumer)
-        return consumer is not None and consumer.acknowledge(message)
+        consumer = self._find_member(message, transaction)
+        return consumer is not None and consumer.acknowledge(message, transaction=transaction)
+
+    def acknowledge_individually(
+        self, message: MultiTopicMessage, *, transaction: BaseTransaction | None = None
+    ) -> bool:
+        """Acknowledge a single message. See `StreamConsumer.acknowledge_individually`."""
+        consumer = self._find_member(message, transaction)
+        return consumer is not None and consumer.acknowledge_individually(message, transaction=transaction)
 
     def acknowledge_batch(
         self, messages: Iterable[MultiTopicMessage], *, transaction: BaseTransaction | None = None
     ) -> bool:
         """Acknowledge several messages. See `MultiTopicStreamConsumer.acknowledge_batch`."""
-        if transaction is not None:
-            return self._hold(messages, transaction)
-        positions: dict[Ownership, int] = {}
+        groups: dict[int, list[MultiTopicMessage]] = {}
         for message in messages:
-            ownership = Ownership(message.consumer, message.message_id.segment_id, message.generation)
-            positions[ownership] = max(message.message_id.offset + 1, positions.get(ownership, 0))
-        return self._acknowledge_segments(positions)
-
-    def _hold(self, messages: Iterable[MultiTopicMessage], transaction: BaseTransaction) -> bool:
-        groups: dict[Ownership, list[MultiTopicMessage]] = {}
-        for message in messages:
-            ownership = Ownership(message.consumer, message.message_id.segment_id, message.generation)
-            groups.setdefault(ownership, []).append(message)
+            groups.setdefault(message.consumer, []).append(message)
         accepted = True
-        for ownership, group in groups.items():
-            consumer = self._consumers.get(ownership.consumer)
-            if consumer is None:
-                report_conflict(work_of(transaction), ownership.segment_id, "superseded")
+        for group in groups.values():
+            consumer = self._find_member(group[0], transaction)
             accepted &= consumer is not None and consumer.acknowledge_batch(group, transaction=transaction)
-            self._tracker.acknowledge({ownership: max(each.message_id.offset for each in group) + 1})
         return accepted
+
+    def _find_member(
+        self, message: MultiTopicMessage, transaction: BaseTransaction | None
+    ) -> StreamMember | None:
+        """Return the consumer of a message's topic. If it has closed, make the transaction's commit fail."""
+        consumer = self._consumers.get(message.consumer)
+        if consumer is None and transaction is not None:
+            report_conflict(work_of(transaction), message.message_id.segment_id, "superseded")
+        return consumer
 
     def acknowledge_cumulative(self, message: MultiTopicMessage) -> bool:
         """Acknowledge a message and all messages received before it, across all topics.
@@ -212,7 +223,10 @@ class AsyncMultiTopicStreamConsumer(BaseMultiTopicConsumer[MultiTopicMessage[Rec
         See `MultiTopicStreamConsumer.acknowledge_cumulative`.
         """
         if self._is_own(message.consumer):
-            self._acknowledge_segments(self._tracker.up_to(message.number))
+            positions = self._tracker.up_to(message.number)
+            self._tracker.acknowledge(positions)
+            for (number, key, generation), position in positions.items():
+                self._acknowledge_ranges(number, [RangePosition(key, generation, position)])
         return self.acknowledge(message)
 
     def positions(self) -> PositionVector:
@@ -221,8 +235,8 @@ class AsyncMultiTopicStreamConsumer(BaseMultiTopicConsumer[MultiTopicMessage[Rec
         for number, consumer in self._consumers.items():
             owned = consumer.positions()
             positions[consumer.topic] = {
-                segment_id: SegmentPosition(number, generation, owned[segment_id])
-                for segment_id, generation in owned.generations.items()
+                segment_id: SegmentPosition(number, owned[segment_id], tuple(ranges))
+                for segment_id, ranges in groupby(sorted(owned.ranges), lambda each: each.key.segment_id)
             }
         return positions
 
@@ -231,25 +245,17 @@ class AsyncMultiTopicStreamConsumer(BaseMultiTopicConsumer[MultiTopicMessage[Rec
 
         See `MultiTopicStreamConsumer.acknowledge_positions`.
         """
-        self._acknowledge_segments(
-            {
-                Ownership(entry.consumer, segment_id, entry.generation): entry.position
-                for segments in positions.values()
-                for segment_id, entry in segments.items()
-            }
-        )
+        for segments in positions.values():
+            for entry in segments.values():
+                self._acknowledge_ranges(entry.consumer, entry.ranges)
 
     def acknowledge_all(self) -> None:
         """Acknowledge every message received so far."""
         self.acknowledge_positions(self.positions())
 
-    def _acknowledge_segments(self, positions: Mapping[Ownership, int]) -> bool:
-        self._tracker.acknowledge(positions)
-        accepted = True
-        for ownership, position in positions.items():
-            consumer = self._consumers.get(ownership.consumer)
-            accepted &= consumer is not None and consumer.acknowledge_up_to(ownership, position)
-        return accepted
+    def _acknowledge_ranges(self, number: int, ranges: Iterable[RangePosition]) -> None:
+        if consumer := self._consumers.get(number):
+            consumer.acknowledge_positions(Positions(ranges))
 
     def _make_consumer(self, topic: TopicName, options: SubscriptionOptions) -> StreamMember:
         consumer = StreamMember(self._url, topic, self.subscription, self._token, **options)
@@ -266,6 +272,17 @@ class AsyncMultiTopicStreamConsumer(BaseMultiTopicConsumer[MultiTopicMessage[Rec
     def _set_paused(self, message: MultiTopicMessage, paused: bool) -> None:
         if consumer := self._consumers.get(message.consumer):
             consumer.control.set_paused(message, paused)
+
+    def _is_releasing(self, message: MultiTopicMessage) -> bool:
+        consumer = self._consumers.get(message.consumer)
+        return consumer is not None and consumer.control.is_releasing(message)
+
+    def _give_back(self, message: MultiTopicMessage) -> None:
+        if consumer := self._consumers.get(message.consumer):
+            consumer.control.give_back(message)
+
+    def _may_peek_ahead(self) -> bool:
+        return all(consumer.control.may_peek_ahead() for consumer in self._ready)
 
     def _peek(self, limit: int) -> list[MultiTopicMessage]:
         if self._last_abort != aborts.last:  # Topics without buffered messages must notice it too.
@@ -285,6 +302,6 @@ class AsyncMultiTopicStreamConsumer(BaseMultiTopicConsumer[MultiTopicMessage[Rec
     def _take(self, messages: list[MultiTopicMessage], batch_size: int) -> None:
         for consumer, taken in self._end_turns(messages):
             consumer.control.take(taken, batch_size)
-        for message in messages:
-            ownership = Ownership(message.consumer, message.message_id.segment_id, message.generation)
-            self._tracker.record(ownership, message.message_id.offset + 1)
+            for message in taken:
+                ownership = Ownership(message.consumer, consumer.find_range(message), message.generation)
+                self._tracker.record(ownership, message.message_id.offset + 1)

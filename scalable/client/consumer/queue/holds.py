@@ -9,8 +9,9 @@ from scalable.client.consumer.queue.receive_queue import QueueReceiveQueue
 from scalable.client.consumer.queue.segment import QueueMessage
 from scalable.client.producer.batches import MessageId
 from scalable.client.transactions.work import TransactionWork
+from scalable.domain.subscriptions.key_ranges import ALL_HASHES, Hashes
 
-Offsets = dict[tuple[int, int, int], list[int]]
+Offsets = dict[tuple[int, Hashes, int], list[int]]
 """Offsets by the fields of their `Source`."""
 
 
@@ -44,7 +45,7 @@ class QueueHolds:
                     shared |= claimed.batch is not None
                     isolated |= claimed.is_isolated
                 segment.discard(offset)  # A redelivered copy may already be buffered.
-                by_source.setdefault((segment.segment_id, 0, message.incarnation), []).append(offset)
+                by_source.setdefault((segment.segment_id, ALL_HASHES, message.incarnation), []).append(offset)
         _add(pending, by_source)
         if by_source and self._limits_attempts:
             self._check_shared(work, by_source, shared=shared, isolated=isolated)

@@ -30,7 +30,8 @@ from scalable.client.consumer.base import (
 from scalable.client.consumer.message import Message
 from scalable.client.consumer.options import ConsumerOptions
 from scalable.client.consumer.stream.group_member import GroupMember, SessionState
-from scalable.client.consumer.stream.receive_queue import OwnedSegment, StreamReceiveQueue
+from scalable.client.consumer.stream.owned_range import OwnedRange
+from scalable.client.consumer.stream.receive_queue import StreamReceiveQueue
 from scalable.client.credentials import Token
 from scalable.client.fork import require_process
 from scalable.client.serializers import ReceivedT, Serializer
@@ -48,15 +49,15 @@ from scalable.wire.frames import (
     ErrorFrame,
     Frame,
     Register,
-    Released,
     Restore,
     SegmentEnded,
 )
 
 
-class CheckpointSegment(OwnedSegment):
+class CheckpointSegment(OwnedRange):
     """A segment read without acknowledgements. Its end is reported once the application has passed it."""
 
+    acknowledges = False
     end_due = end_reported = False
 
     def __init__(
@@ -97,7 +98,7 @@ class CheckpointSegment(OwnedSegment):
         if position > self.received and not self.has_gap:
             self._record_skipped(Skipped(self.segment_id, (self.segment_id,)))
 
-    def _pass_end(self) -> None:
+    def _on_end(self) -> None:
         """Let the consumer report the end to the controller instead of acknowledging it."""
         self._on_ended(self)
 
@@ -114,11 +115,7 @@ class CheckpointSegment(OwnedSegment):
 
     @property
     def may_be_released(self) -> bool:
-        return self.releasing and not self.attached
-
-    @property
-    def attach_position(self) -> int | None:
-        return self.received
+        return self.handover is not None and not self.attached
 
 
 class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
@@ -153,7 +150,6 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
             raise ValueError("auto_commit_interval_seconds must be positive.")
         self._auto_commit_seconds = auto_commit_interval_seconds
         self.skipped: list[Skipped] = []
-        self._receive_queue = StreamReceiveQueue(self.topic, self._own)
         self._initial_registration = registration(self._initial_position, kind="CHECKPOINT")
         self._finished: dict[int, int] = {}
         self._requests: dict[int, asyncio.Future[Committed]] = {}
@@ -169,7 +165,7 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
         """The task or thread that last asked for messages."""
         self._ended: set[CheckpointSegment] = set()
         """The segments whose end has arrived since the application last asked for messages."""
-        self._reportable: dict[OwnedSegment, None] = {}
+        self._reportable: dict[OwnedRange, None] = {}
         """The segments that are finished or being released."""
 
     def checkpoint(self) -> Checkpoint:
@@ -181,7 +177,7 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
             raise ConnectionLost(1000, "the consumer was not started")
         return Checkpoint(
             self._membership.incarnation,
-            self._finished | self._receive_queue.positions(),
+            self._finished | {each.key.segment_id: each.position for each in self._receive_queue.positions()},
             self._restored,
             self._membership.history.timeline,
         )
@@ -311,13 +307,13 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
         self._reportable = {
             segment: None
             for segment in self._receive_queue.owned.values()
-            if segment.releasing or segment in self._reportable
+            if segment.handover or segment in self._reportable
         }
         self._check_pruned(
             [segment for key, segment in owned.items() if key not in self._receive_queue.owned]
         )
 
-    def _check_pruned(self, revoked: Iterable[OwnedSegment]) -> None:
+    def _check_pruned(self, revoked: Iterable[OwnedRange]) -> None:
         """Preview a commit to find out whether unfinished segments were reassigned or pruned."""
         positions = {
             segment.segment_id: segment.consumed
@@ -330,6 +326,9 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
             frame = Commit(checkpoint=body, request_id=next(self._request_ids), preview=True)
             self._pending_frames[frame.request_id] = frame
             self._outgoing.append(frame)
+
+    def _make_receive_queue(self) -> StreamReceiveQueue:
+        return StreamReceiveQueue(self.topic, self._own)
 
     def _own(self, assigned: AssignedSegment) -> CheckpointSegment:
         """Start reading an assigned segment.
@@ -394,7 +393,7 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
         for frame in outgoing:
             await connection.send(frame)
         for segment in list(self._reportable):
-            if self._receive_queue.owned.get(segment.key) is not segment:
+            if not self._receive_queue.has(segment):
                 continue
             if isinstance(segment, CheckpointSegment) and segment.end_due and not segment.end_reported:
                 segment.end_reported = True
@@ -408,19 +407,16 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
                 )
             elif segment.may_be_released and segment.segment_id not in self._processing:
                 # Releasing earlier would let the next owner process the same keys concurrently.
-                self._receive_queue.drop(segment)
                 await self._release(connection, segment)
 
     async def _before_leave(self, connection: Connection) -> None:
         for segment in list(self._receive_queue.owned.values()):
             await self._release(connection, segment)
 
-    async def _release(self, connection: Connection, segment: OwnedSegment) -> None:
+    async def _release(self, connection: Connection, segment: OwnedRange) -> None:
         self._finished[segment.segment_id] = segment.consumed
         position = self._processing.get(segment.segment_id, segment.consumed)
-        await connection.send(
-            Released(segment_id=segment.segment_id, generation=segment.generation, position=position)
-        )
+        await connection.send(self._receive_queue.release(segment, position))
 
     async def _finish(self) -> None:
         """Do nothing: there are no acknowledgements, and `_before_leave` reports the positions."""

@@ -1,4 +1,4 @@
-"""The stream consumer: ordered delivery from exclusive segments, with cumulative acknowledgements."""
+"""The stream consumer: delivery in key order, with cumulative or individual acknowledgements."""
 
 from __future__ import annotations
 
@@ -11,46 +11,59 @@ from scalable.client._utils import time_limit
 from scalable.client.connection import Connection, ServiceAddress, Urls
 from scalable.client.consumer.base import DEFAULT_TIMEOUT_SECONDS, registration
 from scalable.client.consumer.message import Message
-from scalable.client.consumer.options import SubscriptionOptions
+from scalable.client.consumer.options import StreamOptions
 from scalable.client.consumer.stream.group_member import GroupMember
+from scalable.client.consumer.stream.receive_queue import RangePosition
 from scalable.client.credentials import Token
 from scalable.client.serializers import ReceivedT, Serializer
 from scalable.client.transactions.work import BaseTransaction, work_of
 from scalable.domain.names import TopicName
-from scalable.wire.frames import Register, Released
+from scalable.domain.subscriptions.key_ranges import KeyRange
+from scalable.wire.frames import Register
 
 
 class Positions(Mapping[int, int]):
     """A read-only mapping from segment id to the offset after the last received message.
 
-    Each position remembers its assignment generation, so acknowledging it after a seek or reassignment has
-    no effect. You can copy and pickle it.
+    It remembers the position and assignment generation of each key range, so acknowledging it after a seek
+    or reassignment has no effect. You can copy and pickle it.
     """
 
-    def __init__(self, owned: Iterable[tuple[int, int, int]] = ()) -> None:
-        """Build the mapping from (segment id, generation, position) tuples."""
-        self._owned = {segment_id: (generation, position) for segment_id, generation, position in owned}
-
-    @property
-    def generations(self) -> Mapping[int, int]:
-        """The assignment generations by segment id."""
-        return {segment_id: generation for segment_id, (generation, _) in self._owned.items()}
+    def __init__(self, ranges: Iterable[RangePosition] = ()) -> None:
+        self.ranges = tuple(ranges)
+        self._offsets: dict[int, int] = {}
+        for (segment_id, _), _, position in self.ranges:
+            self._offsets[segment_id] = max(position, self._offsets.get(segment_id, 0))
 
     def __getitem__(self, segment_id: int) -> int:
-        return self._owned[segment_id][1]
+        return self._offsets[segment_id]
 
     def __iter__(self) -> Iterator[int]:
-        return iter(self._owned)
+        return iter(self._offsets)
 
     def __len__(self) -> int:
-        return len(self._owned)
+        return len(self._offsets)
 
     def __repr__(self) -> str:
         return f"<Positions {dict(self)}>"
 
 
-class BaseStreamConsumer(GroupMember[ReceivedT]):
-    """Base class of the stream and key-shared consumers."""
+class AsyncStreamConsumer(GroupMember[ReceivedT]):
+    """Consumes a STREAM subscription in key order, with at-least-once delivery.
+
+    This is the asyncio version of `StreamConsumer`, which documents the arguments. Connect with `async with`
+    or `start()`.
+
+    Example:
+        ```python
+        async with AsyncStreamConsumer(topic="orders", subscription="billing") as consumer:
+            async for message in consumer:
+                print(message.key, message.value)
+                consumer.acknowledge(message)
+        ```
+    """
+
+    _declared_options = StreamOptions
 
     def __init__(
         self,
@@ -60,25 +73,33 @@ class BaseStreamConsumer(GroupMember[ReceivedT]):
         token: Token | None = None,
         *,
         serializer: Serializer[ReceivedT] | None = None,
-        **options: Unpack[SubscriptionOptions],
+        **options: Unpack[StreamOptions],
     ) -> None:
         super().__init__(ServiceAddress(url, token), topic, subscription, serializer, options)
         self._register = msgspec.structs.replace(
-            registration(self._initial_position), replicated=options.get("replicated", False)
+            registration(self._initial_position),
+            replicated=options.get("replicated", False),
+            exclusive=options.get("exclusive", False),
         )
 
     def acknowledge(self, message: Message, *, transaction: BaseTransaction | None = None) -> bool:
-        """Acknowledge a message and all earlier messages in its segment, or in its bucket if key-shared.
+        """Acknowledge a message and those received before it from its segment.
 
         See `StreamConsumer.acknowledge`.
         """
         self._record_activity()
         if transaction is not None:
             return self._holds.acknowledge((message,), work_of(transaction))
-        message_id = message.message_id
-        return self._receive_queue.acknowledge(
-            message_id.segment_id, message_id.offset + 1, generation=message.generation, bucket=message.bucket
-        )
+        return self._receive_queue.acknowledge(message)
+
+    def acknowledge_individually(
+        self, message: Message, *, transaction: BaseTransaction | None = None
+    ) -> bool:
+        """Acknowledge a single message. See `StreamConsumer.acknowledge_individually`."""
+        self._record_activity()
+        if transaction is not None:
+            return self._holds.acknowledge((message,), work_of(transaction), cumulative=False)
+        return self._receive_queue.acknowledge_individually(message)
 
     def acknowledge_batch(
         self, messages: Iterable[Message], *, transaction: BaseTransaction | None = None
@@ -96,47 +117,9 @@ class BaseStreamConsumer(GroupMember[ReceivedT]):
             await self._finish()
         self._raise_unless_closed()
 
-    def _registration(self) -> Register:
-        return self._register
-
-    async def _finish(self) -> None:
-        """Wait for one segment at a time, so that each wakeup does not scan all segments."""
-        while self._hold_sender.is_busy:
-            await self._changed.wait()
-        self._holds.apply_outcomes()
-        self._wake_fetchers()
-        while pending := self._receive_queue.unconfirmed:
-            for segment in pending:
-                while segment.unconfirmed and self._receive_queue.owned.get(segment.key) is segment:
-                    self._raise_failure()
-                    await self._changed.wait()
-
-    async def _release_segments(self, connection: Connection) -> None:
-        for segment in self._receive_queue.take_released():
-            segment_id, bucket = segment.key
-            released = Released(segment_id=segment_id, generation=segment.generation, bucket=bucket)
-            await connection.send(released)
-
-
-class AsyncStreamConsumer(BaseStreamConsumer[ReceivedT]):
-    """Consumes a STREAM subscription in key order, with at-least-once delivery.
-
-    This is the asyncio version of `StreamConsumer`, which documents the arguments. Connect with `async with`
-    or `start()`.
-
-    Example:
-        ```python
-        async with AsyncStreamConsumer(topic="orders", subscription="billing") as consumer:
-            async for message in consumer:
-                print(message.key, message.value)
-                consumer.acknowledge(message)
-        ```
-    """
-
     def positions(self) -> Positions:
         """Return the position after the last received message of each assigned segment."""
-        owned = self._receive_queue.owned.values()
-        return Positions((segment.segment_id, segment.generation, segment.consumed) for segment in owned)
+        return Positions(self._receive_queue.positions())
 
     def acknowledge_positions(self, positions: Positions) -> None:
         """Acknowledge all messages before the positions. See `StreamConsumer.acknowledge_positions`."""
@@ -146,9 +129,48 @@ class AsyncStreamConsumer(BaseStreamConsumer[ReceivedT]):
                 "could acknowledge messages that are still being processed."
             )
         self._record_activity()
-        for segment_id, generation in positions.generations.items():
-            self._receive_queue.acknowledge(segment_id, positions[segment_id], generation=generation)
+        self._receive_queue.acknowledge_positions(positions.ranges)
 
     def acknowledge_all(self) -> None:
         """Acknowledge every message received so far."""
         self.acknowledge_positions(self.positions())
+
+    @property
+    def owned_ranges(self) -> tuple[KeyRange, ...]:
+        """The assigned key ranges, each a segment id with its first and last bucket hash."""
+        return tuple(sorted(self._receive_queue.owned))
+
+    def _is_releasing(self, message: Message) -> bool:
+        owned = self._receive_queue.find(message)
+        return owned is not None and owned.handover is not None
+
+    def _give_back(self, message: Message) -> None:
+        self._receive_queue.give_back(message)
+        self._notify()
+
+    def _set_paused(self, message: Message, paused: bool) -> None:
+        self._receive_queue.set_paused(message, paused)
+
+    def _registration(self) -> Register:
+        return self._register
+
+    async def _finish(self) -> None:
+        """Wait for one range at a time, so that each wakeup does not scan all ranges."""
+        while self._hold_sender.is_busy:
+            await self._changed.wait()
+        self._holds.apply_outcomes()
+        self._wake_fetchers()
+        queue = self._receive_queue
+        pending = queue.unconfirmed
+        while pending:
+            owned = pending.pop()
+            while queue.has(owned) and owned.unconfirmed:
+                self._raise_failure()
+                await self._changed.wait()
+            if not queue.has(owned):  # If it was divided, its parts repeat the acknowledgements.
+                pending += (each for each in queue.segments.get(owned.segment_id, ()) if each.unconfirmed)
+
+    async def _release_segments(self, connection: Connection) -> None:
+        queue = self._receive_queue
+        for frame in [queue.release(owned) for owned in queue.take_releasable()]:
+            await connection.send(frame)

@@ -1,4 +1,4 @@
-"""The consume socket: attach a node's segments, grant permits and send acknowledgements."""
+"""The consume socket: attach a node's key ranges, grant permits and send acknowledgements."""
 
 from __future__ import annotations
 
@@ -23,7 +23,8 @@ from scalable.client.connection import (
     run_with_retries,
 )
 from scalable.client.consumer.base import Membership, Prefetch, ReceiveWindow
-from scalable.client.consumer.stream.receive_queue import OwnedSegment, StreamReceiveQueue
+from scalable.client.consumer.stream.owned_range import OwnedRange
+from scalable.client.consumer.stream.receive_queue import StreamReceiveQueue
 from scalable.domain.errors import (
     GenerationSuperseded,
     HelloMissing,
@@ -44,11 +45,12 @@ from scalable.wire.frames import (
     EndOfSegment,
     ErrorFrame,
     Flow,
+    Isolate,
     Requests,
     Skipped,
     Window,
 )
-from scalable.wire.frames.consume import MAX_GROUPED_FRAMES, Request
+from scalable.wire.frames.consume import MAX_GROUPED_FRAMES, MAX_ISOLATED_HASHES, Request
 
 # Connect to the node that the controller chose for a segment, or to the controller's node instead
 
@@ -129,16 +131,16 @@ class StreamFetcher:
         self._url = route.url
         self._consumer, self._receive_queue, self._prefetch = membership.consumer, receive_queue, prefetch
         self._on_change, self._on_urgent = on_change, on_urgent
-        self._due: dict[OwnedSegment, None] = {}
-        self._acks_due: dict[OwnedSegment, None] = {}
+        self._due: dict[OwnedRange, None] = {}
+        self._acks_due: dict[OwnedRange, None] = {}
         self._ack_timer: asyncio.TimerHandle | None = None
         self._next_ack_at = 0.0
         self._all_due = self._window_due = False
         self._wake = asyncio.Event()
         self._backoff = Backoff()
         self._window = ReceiveWindow(prefetch, 0)
-        self._attachments: dict[KeyRange, OwnedSegment] = {}
-        """Segments for which `attach` was sent and `detached` has not arrived."""
+        self._attachments: dict[KeyRange, OwnedRange] = {}
+        """Ranges for which `attach` was sent and `detached` has not arrived."""
         self._detaching: set[KeyRange] = set()
         """Attachments for which `detach` was sent."""
 
@@ -148,21 +150,21 @@ class StreamFetcher:
         return self._url
 
     def wake(self) -> None:
-        """Check all segments and send everything that is pending, including acknowledgements."""
+        """Check all ranges and send everything that is pending, including acknowledgements."""
         self._all_due = True
         self._wake.set()
 
-    def send_now(self, segment: OwnedSegment) -> None:
-        """Send one segment's pending requests."""
-        self._due[segment] = None
+    def send_now(self, owned: OwnedRange) -> None:
+        """Send one range's pending requests."""
+        self._due[owned] = None
         self._wake.set()
         self._on_urgent()
 
-    def send_with_next_acks(self, segment: OwnedSegment) -> None:
-        """Include a segment in the next group of acknowledgements."""
+    def send_with_next_acks(self, owned: OwnedRange) -> None:
+        """Include a range in the next group of acknowledgements."""
         if not self._acks_due:
             self._wake.set()
-        self._acks_due[segment] = None
+        self._acks_due[owned] = None
 
     async def run(self) -> None:
         """Run until cancelled or until a non-retriable error occurs."""
@@ -177,19 +179,19 @@ class StreamFetcher:
             self._window_due = True
             self._wake.set()
 
-    def _local_segments(self) -> list[OwnedSegment]:
-        return [segment for segment in self._receive_queue.owned.values() if self._is_local(segment)]
+    def _local_ranges(self) -> list[OwnedRange]:
+        return [owned for owned in self._receive_queue.owned.values() if self._is_local(owned)]
 
-    def _is_local(self, segment: OwnedSegment) -> bool:
-        return segment.assigned.url.rstrip("/") == self._url
+    def _is_local(self, owned: OwnedRange) -> bool:
+        return owned.assigned.url.rstrip("/") == self._url
 
-    def _accepts_deliveries(self, segment: OwnedSegment) -> bool:
-        """Return whether to accept this socket's deliveries for the segment.
+    def _accepts_deliveries(self, owned: OwnedRange) -> bool:
+        """Return whether to accept this socket's deliveries for the range.
 
         When a segment moves to another node, the old attachment keeps delivering until it is detached.
         Accepting both streams could skip messages that were dropped from only one of them.
         """
-        return self._is_attached(segment) and segment.attached and self._is_local(segment)
+        return self._is_attached(owned) and owned.attached and self._is_local(owned)
 
     async def _open(self, window_bytes: int, address: ServiceAddress) -> Connection:
         member = self._membership
@@ -215,9 +217,9 @@ class StreamFetcher:
         finally:
             self._attachments.clear()
             self._detaching.clear()
-            for segment in self._local_segments():
-                segment.on_connection_lost()
-                self._receive_queue.check_releasable(segment)
+            for owned in self._local_ranges():
+                owned.on_connection_lost()
+                self._receive_queue.review(owned)
             self._on_change()
             await connection.close()
 
@@ -237,18 +239,18 @@ class StreamFetcher:
         if self._all_due:
             self._all_due = False
             self._check_window()
-            due = dict.fromkeys(self._local_segments())
-            for segment in self._attachments.values():
-                if self._is_stale_attachment(segment):
-                    self._detaching.add(segment.key)
-                    yield Detach(segment_id=segment.segment_id, bucket=segment.key.bucket)
+            due = dict.fromkeys(self._local_ranges())
+            for owned in self._attachments.values():
+                if self._is_stale_attachment(owned):
+                    self._detaching.add(owned.key)
+                    yield Detach(segment_id=owned.segment_id, hashes=owned.key.hashes)
         if self._window_due:
             self._window_due = False
             yield Window(limit_bytes=self._window.limit_bytes)
-        for segment in filter(self._serves, due):
-            yield from self._sync_segment(segment, prefetch)
+        for owned in filter(self._serves, due):
+            yield from self._sync_range(owned, self._receive_queue.share_prefetch(owned, prefetch))
 
-    def _take_due_acks(self) -> dict[OwnedSegment, None]:
+    def _take_due_acks(self) -> dict[OwnedRange, None]:
         if not self._acks_due:
             return {}
         # After a pause, send at once: a blocking handler would delay a timer by a whole message.
@@ -265,53 +267,51 @@ class StreamFetcher:
         self._ack_timer, self._next_ack_at = None, 0.0
         self._wake.set()
 
-    def _is_stale_attachment(self, segment: OwnedSegment) -> bool:
-        """Return whether the segment moved to another node since it was attached, even if it moved back."""
-        return (
-            self._is_attached(segment) and self._is_owned(segment) and not self._accepts_deliveries(segment)
-        )
+    def _is_stale_attachment(self, owned: OwnedRange) -> bool:
+        """Return whether the range was divided, or has moved to another node, even if it moved back."""
+        if not self._is_attached(owned):
+            return False
+        return not self._accepts_deliveries(owned) if self._receive_queue.has(owned) else bool(owned.parts)
 
-    def _is_attached(self, segment: OwnedSegment) -> bool:
-        return self._attachments.get(segment.key) is segment and segment.key not in self._detaching
+    def _is_attached(self, owned: OwnedRange) -> bool:
+        return self._attachments.get(owned.key) is owned and owned.key not in self._detaching
 
-    def _is_owned(self, segment: OwnedSegment) -> bool:
-        return self._receive_queue.owned.get(segment.key) is segment
+    def _serves(self, owned: OwnedRange) -> bool:
+        return self._receive_queue.has(owned) and self._is_local(owned) and not owned.suspended
 
-    def _serves(self, segment: OwnedSegment) -> bool:
-        return self._is_owned(segment) and self._is_local(segment) and not segment.suspended
-
-    def _sync_segment(self, segment: OwnedSegment, prefetch: int) -> Iterator[Request]:
-        segment.sender = self
-        while (ack := segment.next_ack()) is not None:
-            yield ack
-        segment_id, bucket = segment.key
-        if segment.has_gap and segment.attached and not segment.detaching:
-            segment.detaching = True
-            yield Detach(segment_id=segment_id, bucket=bucket)
-        elif segment.paused:
+    def _sync_range(self, owned: OwnedRange, prefetch: int) -> Iterator[Request]:
+        owned.sender = self
+        yield from owned.take_acks()
+        segment_id, hashes = owned.key
+        while stuck := owned.stuck[:MAX_ISOLATED_HASHES]:
+            del owned.stuck[:MAX_ISOLATED_HASHES]
+            yield Isolate(segment_id=segment_id, generation=owned.generation, stuck=stuck)
+        if owned.has_gap and owned.attached and not owned.detaching:
+            owned.detaching = True
+            yield Detach(segment_id=segment_id, hashes=hashes)
+        elif not owned.wants_messages:
             return
-        elif not (segment.releasing or segment.attached or self._attachments.get(segment.key) is segment):
-            yield from self._attach(segment, prefetch)
-        elif segment.attached and not segment.has_gap and (permits := segment.take_permits(prefetch)):
-            yield Flow(segment_id=segment_id, permits=permits, bucket=bucket)
+        elif not (owned.attached or self._attachments.get(owned.key) is owned):
+            yield from self._attach(owned, prefetch)
+        elif owned.attached and not owned.has_gap and (permits := owned.take_permits(prefetch)):
+            yield Flow(segment_id=segment_id, permits=permits, hashes=hashes)
 
-    def _attach(self, segment: OwnedSegment, prefetch: int) -> Iterator[Request]:
-        segment.attached = True
-        self._attachments[segment.key] = segment
-        self._detaching.discard(segment.key)  # A pending detach belongs to an earlier generation.
-        permits = segment.initial_permits(prefetch)
-        segment_id, bucket = segment.key
-        if self._membership.history.timeline_changed and segment.attach_position is None:
+    def _attach(self, owned: OwnedRange, prefetch: int) -> Iterator[Request]:
+        owned.attached = True
+        self._attachments[owned.key] = owned
+        self._detaching.discard(owned.key)  # A pending detach belongs to an earlier generation.
+        permits = owned.initial_permits(prefetch)
+        segment_id, hashes = owned.key
+        if self._membership.history.timeline_changed and owned.acknowledges:
             # A rollback may have lost confirmed acknowledgements, although it kept their messages.
-            yield Ack(
-                segment_id=segment_id, generation=segment.generation, position=segment.durable, bucket=bucket
-            )
+            owned.ledger.resend_all()
+            yield from owned.take_acks()
         yield Attach(
             segment_id=segment_id,
-            generation=segment.generation,
+            generation=owned.generation,
             permits=permits,
-            bucket=bucket,
-            position=segment.attach_position,
+            hashes=hashes,
+            position=owned.received,
         )
 
     async def _receive(self, connection: Connection) -> None:
@@ -323,39 +323,39 @@ class StreamFetcher:
                     self._check_window()
                 case Confirmations():
                     for acked in frame.frames:
-                        self._on_segment_update(acked)
+                        self._on_range_update(acked)
                 case ErrorFrame():
                     self._on_error(frame)
                 case Acked() | Detached() | Skipped() | EndOfSegment():
-                    self._on_segment_update(frame)
+                    self._on_range_update(frame)
             self._on_change()
 
     def _on_delivery(self, delivery: Delivery) -> None:
         self._window.on_delivery(delivery.batch)
-        segment = self._receive_queue.owned.get(KeyRange(delivery.segment_id, delivery.bucket))
-        if segment is not None and self._accepts_deliveries(segment):
+        owned = self._receive_queue.owned.get(KeyRange(delivery.segment_id, delivery.hashes))
+        if owned is not None and self._accepts_deliveries(owned):
             self._receive_queue.deliver(delivery)
 
-    def _on_segment_update(self, frame: Acked | Detached | Skipped | EndOfSegment) -> None:
-        key = KeyRange(frame.segment_id, frame.bucket)
-        segment = self._receive_queue.owned.get(key)
-        accepted = segment is not None and self._accepts_deliveries(segment)
+    def _on_range_update(self, frame: Acked | Detached | Skipped | EndOfSegment) -> None:
+        key = KeyRange(frame.segment_id, frame.hashes)
+        owned = self._receive_queue.owned.get(key)
+        accepted = owned is not None and self._accepts_deliveries(owned)
         if isinstance(frame, Detached):
             self._end_attachment(key, frame.generation)
-            if segment is not None:
-                self.send_now(segment)
-        if segment is None or frame.generation != segment.generation:
+            if owned is not None:
+                self.send_now(owned)
+        if owned is None or frame.generation != owned.generation:
             return  # A newer assignment overtook this frame.
         match frame:
             case Acked():
-                segment.on_acked(frame)
+                owned.on_acked(frame)
             case Detached() if accepted:
-                segment.end_attachment()
+                owned.end_attachment()
             case Skipped() if accepted:
-                segment.skip_to(frame.position, aborted=frame.aborted)
+                owned.skip_to(frame.position, aborted=frame.aborted)
             case EndOfSegment() if accepted:
-                segment.end_at(frame.end_offset)
-        self._receive_queue.check_releasable(segment)
+                owned.end_at(frame.end_offset)
+        self._receive_queue.review(owned)
 
     def _end_attachment(self, key: KeyRange, generation: int) -> None:
         attached = self._attachments.get(key)
@@ -370,32 +370,33 @@ class StreamFetcher:
         if isinstance(error, SessionSuperseded):
             self._receive_queue.discard_all()
             raise error
-        key = None if frame.segment_id is None else KeyRange(frame.segment_id, frame.bucket)
-        segment = None if key is None else self._receive_queue.owned.get(key)
-        if segment is None or frame.generation not in (None, segment.generation):
+        key = None if frame.segment_id is None else KeyRange(frame.segment_id, frame.hashes)
+        owned = None if key is None else self._receive_queue.owned.get(key)
+        if owned is None or frame.generation not in (None, owned.generation):
             # Errors about an earlier generation are normal during a handover.
             level = logging.INFO if key is None else logging.DEBUG
             logger.log(level, "consumer %s: %s", self._consumer, error)
-        elif isinstance(error, GenerationSuperseded) and error.generation >= segment.generation:
-            # The segment has a new owner. Stop delivering now, before the assignment arrives.
-            self._receive_queue.discard(segment.key)
-        elif self._is_local(segment):  # Ignore errors from the segment's previous node.
+        elif isinstance(error, GenerationSuperseded) and error.generation >= owned.generation:
+            # The range has a new owner. Stop delivering now, before the assignment arrives.
+            self._receive_queue.discard(owned)
+        elif self._is_local(owned):  # Ignore errors from the segment's previous node.
             level = logging.INFO if isinstance(error, SegmentNotOwned) else logging.WARNING
-            logger.log(level, "consumer %s, segment %s: %s", self._consumer, segment.segment_id, error)
-            segment.suspend()
-            asyncio.get_running_loop().call_later(RETRY_SECONDS, self._resume, segment)
+            logger.log(level, "consumer %s, segment %s: %s", self._consumer, owned.segment_id, error)
+            owned.suspend()
+            asyncio.get_running_loop().call_later(RETRY_SECONDS, self._resume, owned)
 
-    def _resume(self, segment: OwnedSegment) -> None:
-        segment.suspended = False
+    def _resume(self, owned: OwnedRange) -> None:
+        owned.suspended = False
         self.wake()
 
 
 def _group(requests: list[Request], size: int) -> Iterator[list[Request]]:
-    """Divide requests into frames of at most `size`, counting each acknowledged range as a request."""
+    """Divide requests into frames of at most `size`, counting each offset range or hash as a request."""
     group: list[Request] = []
     total = 0
     for request in requests:
         weight = 1 + len(request.ranges) if isinstance(request, Ack) else 1
+        weight += len(request.stuck) if isinstance(request, Isolate) else 0
         if group and total + weight > size:
             yield group
             group, total = [], 0

@@ -1,4 +1,4 @@
-"""The controller session of consumers that are assigned segments or entry buckets."""
+"""The controller session of consumers that are assigned key ranges."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import asyncio
 import logging
 from abc import abstractmethod
 from enum import Enum, auto
+from time import monotonic
 
 from scalable.client._utils import time_limit
 from scalable.client.connection import (
@@ -26,6 +27,7 @@ from scalable.client.consumer.options import ConsumerOptions
 from scalable.client.consumer.stream.fetcher import NodeRoute, StreamFetcher
 from scalable.client.consumer.stream.holds import StreamHolds
 from scalable.client.consumer.stream.receive_queue import StreamReceiveQueue
+from scalable.client.consumer.stream.waits import CHECK_SECONDS
 from scalable.client.fork import current_process, require_process
 from scalable.client.serializers import ReceivedT, Serializer
 from scalable.client.transactions.work import aborts
@@ -48,6 +50,7 @@ MAX_LEAVE_RETRY_SECONDS = 1.0
 """The longest retry delay while leaving. It is short so that a new leader is reached in time."""
 MAX_HEARTBEAT_SECONDS = 15.0
 UNUSED_FETCHER_SECONDS = 30.0
+REPEAT_RELEASE_SECONDS = 5.0
 CLOSE_LEFT = 1000
 """The close code with which the server confirms a leave."""
 
@@ -62,7 +65,7 @@ class SessionState(Enum):
 
 
 class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
-    """Base class of the stream, key-shared and checkpoint consumers."""
+    """Base class of the stream and checkpoint consumers."""
 
     def __init__(
         self,
@@ -76,6 +79,9 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
         self._controller_address = address
         self._leader_url: str | None = None
         self._receive_queue = self._make_receive_queue()
+        self._has_waits = asyncio.Event()
+        self._receive_queue.on_wait = self._has_waits.set
+        self._receive_queue.on_ranges_changed = self._wake_fetchers
         self._hold_sender = HoldSender(
             self._address, self._membership, on_change=self._notify, on_failure=self._fail
         )
@@ -218,36 +224,28 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
     def _take(self, messages: list[Message], batch_size: int) -> None:
         self._receive_queue.next_messages(len(messages))
 
-    def _owns(self, message: Message) -> bool:
-        return (
-            self._receive_queue.find(message.message_id.segment_id, message.bucket, message.generation)
-            is not None
-        )
+    def _may_peek_ahead(self) -> bool:
+        return not self._receive_queue.is_feeding
 
-    def _set_paused(self, message: Message, paused: bool) -> None:
-        if segment := self._receive_queue.find(
-            message.message_id.segment_id, message.bucket, message.generation
-        ):
-            self._receive_queue.set_paused(segment, paused)
-            self._wake_fetchers()
+    def _owns(self, message: Message) -> bool:
+        return self._receive_queue.find(message) is not None
 
     def _owns_all(self, messages: list[Message]) -> bool:
-        sources = {(each.message_id.segment_id, each.bucket, each.generation) for each in messages}
-        return all(self._receive_queue.find(*source) is not None for source in sources)
+        return not self._receive_queue.group(messages)[1]
 
     @property
     def owned_segments(self) -> tuple[int, ...]:
-        """The ids of the assigned segments. A key-shared consumer lists a segment once per bucket."""
-        return tuple(segment.segment_id for segment in self._receive_queue.owned.values())
+        """The ids of the segments of which this consumer reads all keys or some."""
+        return tuple(self._receive_queue.segments)
 
     @property
     def segment_count(self) -> int:
-        """The number of assigned segments or entry buckets."""
-        return len(self._receive_queue.owned)
+        """The number of `owned_segments`."""
+        return len(self._receive_queue.segments)
 
     @property
     def standby(self) -> bool:
-        """Whether this consumer is idle because there are more consumers than segments or buckets."""
+        """Whether this consumer is idle because nothing is assigned to it."""
         return self._receive_queue.standby
 
     # Controller session
@@ -298,6 +296,7 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
                     self._report(connection),
                     self._send_heartbeats(connection),
                     self._close_unused_fetchers(),
+                    self._check_waits(connection),
                 ]
                 if self._membership.incarnation is None:  # Connect for reading while the leader registers.
                     work.append(self._spare.hold(address, "consume", self.topic, self.subscription))
@@ -355,6 +354,24 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
         if self._state is State.LEAVING and self._failure is None:
             await self._before_leave(connection)
         await self._send_leave(connection)
+
+    async def _check_waits(self, connection: Connection) -> None:
+        """Run the timers of waiting ranges, and repeat the releases that have had no effect."""
+        queue, repeat_at = self._receive_queue, 0.0
+        overdue = set(queue.released)  # The previous session may have lost them.
+        while True:
+            queue.check_waits(now := monotonic())
+            if queue.has_releasable:  # No confirmation follows if the cursor was already ahead.
+                self._notify()
+            if now >= repeat_at and self._state < State.LEAVING:
+                for frame in overdue.intersection(queue.released):
+                    await connection.send(frame)
+                overdue, repeat_at = set(queue.released), now + REPEAT_RELEASE_SECONDS
+            if queue.waits or queue.released:
+                await asyncio.sleep(CHECK_SECONDS)
+            else:
+                self._has_waits.clear()
+                await self._has_waits.wait()
 
     async def _send_heartbeats(self, connection: Connection) -> None:
         """Renew the deadline. The server enforces it, because a hung handler can block this event loop."""

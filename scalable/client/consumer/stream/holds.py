@@ -10,9 +10,10 @@ from functools import partial
 from sys import maxsize
 from weakref import WeakSet
 
-from scalable.client.consumer.hold_sender import HeldOffsets, HoldSender, Source, report_conflict
+from scalable.client.consumer.hold_sender import HeldOffsets, HoldSender, PendingHold, Source, report_conflict
 from scalable.client.consumer.message import Message
-from scalable.client.consumer.stream.receive_queue import OwnedSegment, StreamReceiveQueue
+from scalable.client.consumer.stream.owned_range import OwnedRange
+from scalable.client.consumer.stream.receive_queue import StreamReceiveQueue
 from scalable.client.transactions.work import TransactionWork, aborts, current_caller
 
 
@@ -21,10 +22,19 @@ class _Input:
     """The messages of one topic that a transaction has acknowledged."""
 
     transaction_id: str
-    held: dict[OwnedSegment, HeldOffsets] = field(default_factory=dict)
+    held: dict[OwnedRange, HeldOffsets] = field(default_factory=dict)
     requests: set[Future[None]] = field(default_factory=set)
-    rewind_on_abort: set[OwnedSegment] = field(default_factory=set)
+    rewind_on_abort: set[OwnedRange] = field(default_factory=set)
     is_cumulative: bool = False
+
+
+def _hold(entry: _Input, pending: PendingHold, owned: OwnedRange, offsets: list[int], position: int) -> None:
+    unsent = pending.sources.setdefault(Source(*owned.key, owned.generation), HeldOffsets())
+    for held in (entry.held.setdefault(owned, HeldOffsets()), unsent):
+        held.offsets.update(offsets)
+        held.position = max(held.position, position)
+    unsent.acknowledged = owned.acknowledged
+    owned.held_from = min(owned.held_from, *offsets)
 
 
 class StreamHolds:
@@ -33,7 +43,6 @@ class StreamHolds:
     def __init__(self, queue: StreamReceiveQueue, sender: HoldSender, on_change: Callable[[], None]) -> None:
         self._queue, self._sender, self._on_change = queue, sender, on_change
         self._inputs: dict[str, _Input] = {}
-        self._rewound: list[OwnedSegment] = []
         self._outcomes: deque[tuple[_Input, bool]] = deque()
         """Ended transactions. The consumer must call `before_receive` before it returns another message."""
         self._peers: WeakSet[StreamHolds] = WeakSet([self])
@@ -52,37 +61,37 @@ class StreamHolds:
 
         If a message is no longer this consumer's to acknowledge, make the commit fail and return False.
         """
-        by_source: dict[tuple[int, int, int], list[int]] = {}
-        for message in messages:
-            source = message.message_id.segment_id, message.bucket, message.generation
-            by_source.setdefault(source, []).append(message.message_id.offset)
+        messages = list(messages)
         self._notice_aborts()
         self.apply_outcomes()
         pending = self._sender.next_hold(work)
         entry = self._enlist(work)
         entry.requests.add(pending.stored)
         self._sender.watch(work.transaction_id, partial(self._on_reported_end, work.transaction_id))
-        accepted = True
-        for source, offsets in by_source.items():
-            segment = self._queue.find(*source)
-            position = max(offsets) + 1 if cumulative else 0
-            if segment is None:
-                report_conflict(work, source[0], "superseded")
+        groups, lost = self._queue.group(messages)
+        for segment_id in lost:
+            report_conflict(work, segment_id, "superseded")
+        accepted = not lost
+        positions = self._queue.find_covered(groups) if cumulative else dict.fromkeys(groups, 0)
+        for owned, position in positions.items():
+            offsets = groups.get(owned, [])
+            first_named = min(offsets, default=position)
+            if position and position - 1 not in offsets:  # A message of another range covers these.
+                if position <= entry.held.get(owned, HeldOffsets()).position and not offsets:
+                    continue
+                offsets += deque(owned.unfinished_before(position), maxlen=1)
+            if not offsets:
+                continue
+            end = min(position, max(offsets) + 1)
+            if cause := self._find_conflict(entry, owned, offsets, end, first_named):
+                report_conflict(work, owned.segment_id, cause)
                 accepted = False
-            elif cause := self._find_conflict(entry, segment, offsets, position):
-                report_conflict(work, source[0], cause)
-                accepted = False
-                if self._has_unheld(segment, offsets):
-                    entry.rewind_on_abort.add(segment)
+                if self._has_unheld(owned, offsets):
+                    entry.rewind_on_abort.add(owned)
             else:
-                unsent = pending.sources.setdefault(Source(*source), HeldOffsets())
-                for held in (entry.held.setdefault(segment, HeldOffsets()), unsent):
-                    held.offsets.update(offsets)
-                    held.position = max(held.position, position)
-                unsent.acknowledged = segment.acknowledged
-                segment.held_from = min(segment.held_from, *offsets)
+                _hold(entry, pending, owned, offsets, end)
         if cumulative and entry.held and not entry.is_cumulative:
-            self._enlist_all_segments(work)
+            self._enlist_all_ranges(work)
         return accepted
 
     def _enlist(self, work: TransactionWork) -> _Input:
@@ -94,25 +103,25 @@ class StreamHolds:
             self._inputs[entry.transaction_id] = entry
         return entry
 
-    def _enlist_all_segments(self, work: TransactionWork) -> None:
+    def _enlist_all_ranges(self, work: TransactionWork) -> None:
         # A handler can fail halfway through a batch. The next cumulative acknowledgement would skip the rest.
         for peer in self._peers:
             entry = peer._enlist(work)
             entry.is_cumulative = True
             entry.rewind_on_abort.update(peer._queue.owned.values())
 
-    def _holds(self, segment: OwnedSegment) -> list[HeldOffsets]:
-        return [entry.held[segment] for entry in self._inputs.values() if segment in entry.held]
+    def _holds(self, owned: OwnedRange) -> list[HeldOffsets]:
+        return [entry.held[owned] for entry in self._inputs.values() if owned in entry.held]
 
     def _find_conflict(
-        self, entry: _Input, segment: OwnedSegment, offsets: list[int], position: int
+        self, entry: _Input, owned: OwnedRange, offsets: list[int], position: int, first_named: int
     ) -> str | None:
-        if not all(map(segment.unacknowledged.__contains__, offsets)):
+        if not all(map(owned.is_unacknowledged, offsets)):
             return "acknowledged"
-        others = [held for held in self._holds(segment) if held is not entry.held.get(segment)]
+        others = [held for held in self._holds(owned) if held is not entry.held.get(owned)]
         if any(min(held.offsets) < position or any(map(held.covers, offsets)) for held in others):
             return "held"
-        if position and self._has_aborted_input(segment, before=min(offsets)):
+        if position and self._has_aborted_input(owned, before=first_named):
             return "skipped"
         return None
 
@@ -129,11 +138,10 @@ class StreamHolds:
         # A consumer that has never used a transaction may be unrelated, and must not get duplicates.
         if self._should_redeliver and self.is_transactional and not self._inputs:
             self._should_redeliver = False
-            for segment in filter(self._is_current, self._queue.owned.values()):
-                end = segment.consumed
-                if end == segment.consumed_at_abort and self._has_aborted_input(segment, before=end):
-                    self._queue.rewind(segment)
-                    self._rewound.append(segment)
+            for owned in list(filter(self._is_current, self._queue.owned.values())):
+                end = owned.consumed
+                if end == owned.consumed_at_abort and self._has_aborted_input(owned, before=end):
+                    self._queue.rewind(owned)
             self._sender.call_soon(self._on_change)
 
     def _notice_aborts(self) -> None:
@@ -145,18 +153,18 @@ class StreamHolds:
         seen, self._last_abort, caller = self._last_abort, aborts.last, current_caller()
         if max(aborts.last_early, aborts.last_by_caller.get(caller, 0)) > seen:
             self._should_redeliver |= aborts.last_early_by_caller.get(caller, 0) > seen
-            for segment in self._queue.owned.values():
-                segment.consumed_at_abort = segment.consumed
+            for owned in self._queue.owned.values():
+                owned.consumed_at_abort = owned.consumed
 
-    def _has_aborted_input(self, segment: OwnedSegment, *, before: int) -> bool:
-        start = max([segment.acknowledged, *(held.position for held in self._holds(segment))])
-        end = min(before, segment.consumed_at_abort)
-        return start < end and self._has_unheld(segment, segment.unacknowledged_between(start, end))
+    def _has_aborted_input(self, owned: OwnedRange, *, before: int) -> bool:
+        start = max([owned.acknowledged, *(held.position for held in self._holds(owned))])
+        end = min(before, owned.consumed_at_abort)
+        return start < end and self._has_unheld(owned, owned.unfinished_before(end))
 
-    def _has_unheld(self, segment: OwnedSegment, offsets: Iterable[int]) -> bool:
-        holds, unacknowledged = self._holds(segment), segment.unacknowledged
+    def _has_unheld(self, owned: OwnedRange, offsets: Iterable[int]) -> bool:
+        holds = self._holds(owned)
         return any(
-            each in unacknowledged and not any(held.covers(each) for held in holds) for each in offsets
+            owned.is_unacknowledged(each) and not any(held.covers(each) for held in holds) for each in offsets
         )
 
     def _on_end(self, entry: _Input, committed: bool) -> None:
@@ -186,32 +194,30 @@ class StreamHolds:
                 self._rewind(entry)
 
     def _commit(self, entry: _Input) -> None:
-        for segment, held in entry.held.items():
-            if self._is_current(segment):
-                segment.held_from = min((min(each.offsets) for each in self._holds(segment)), default=maxsize)
-                segment.on_committed(held.position, held.offsets)
-                self._queue.check_releasable(segment)
+        for owned, held in entry.held.items():
+            if self._is_current(owned):
+                owned.held_from = min((min(each.offsets) for each in self._holds(owned)), default=maxsize)
+                owned.on_committed(held.position, held.offsets)
+                self._queue.review(owned)
 
     def _rewind(self, entry: _Input) -> None:
-        for segment in entry.rewind_on_abort.union(entry.held):
-            if self._is_current(segment) and (
-                segment in entry.held or self._has_unheld(segment, segment.unacknowledged)
-            ):
-                self._queue.rewind(segment)
-                self._rewound.append(segment)
+        for owned in entry.rewind_on_abort.union(entry.held):
+            for part in self._queue.find_parts(owned.key, owned.generation):
+                if part in entry.held or self._has_unheld(part, part.unfinished_before(part.consumed)):
+                    self._queue.rewind(part)
 
-    def _is_current(self, segment: OwnedSegment) -> bool:
-        return self._queue.find(*segment.key, segment.generation) is segment
+    def _is_current(self, owned: OwnedRange) -> bool:
+        return self._queue.has(owned) and not owned.rewound
 
     def request_redelivery(self) -> None:
-        """Ask the server to deliver the rewound segments again, under a new generation.
+        """Ask the server to deliver the rewound ranges again, under a new generation.
 
-        An abort does that by itself only for segments in which the server had stored a hold. A new generation
-        rejects the acknowledgements in flight, so each segment first waits for their confirmations.
+        An abort does that by itself only for ranges in which the server had stored a hold. A new generation
+        rejects the acknowledgements in flight, so each range first waits for their confirmations.
         """
-        if self._rewound:
-            owned = [each for each in self._rewound if self._queue.owned.get(each.key) is each]
-            self._rewound = [each for each in owned if each.unconfirmed]
+        if self._queue.rewound:
+            owned = list(filter(self._queue.has, self._queue.rewound))
+            self._queue.rewound = [each for each in owned if each.unconfirmed]
             self._sender.redeliver(
                 [Source(*each.key, each.generation) for each in owned if not each.unconfirmed]
             )

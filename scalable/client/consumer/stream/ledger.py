@@ -1,0 +1,201 @@
+"""Track which messages of a key range are unacknowledged, and what the server has yet to learn about that."""
+
+from __future__ import annotations
+
+from array import array
+from bisect import bisect_left, bisect_right
+from collections import OrderedDict, deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import takewhile
+
+from scalable.domain.ranges import Range, Ranges, clip_ranges, merge_ranges, subtract_ranges
+
+Entry = tuple[int, int | None]
+"""A message's offset and bucket hash. The hash is None if it is forgotten, or if the message is encrypted."""
+Hasher = Callable[[], Sequence[int | None]]
+
+BATCH_WEIGHT = 16
+"""Remembering a batch takes about as much memory as this many keys."""
+
+
+class _Batch:
+    __slots__ = ("_hashes", "offsets")
+
+    def __init__(self, offsets: Sequence[int], hashes: Hasher | Sequence[int | None]) -> None:
+        self.offsets, self._hashes = offsets, hashes
+
+    def between(self, start: int, end: int) -> Iterator[Entry]:
+        for index in range(bisect_left(self.offsets, start), bisect_left(self.offsets, end)):
+            if callable(self._hashes):
+                self._hashes = self._hashes()
+            yield self.offsets[index], self._hashes[index]
+
+
+class Ledger:
+    """Every offset below `frontier` is acknowledged, except those in `overtaken`. No later message is.
+
+    A cumulative acknowledgement therefore only moves the frontier. The messages beyond it are kept by batch,
+    and their keys are hashed on demand.
+    """
+
+    def __init__(self, position: int) -> None:
+        self.frontier = position
+        self.overtaken: OrderedDict[int, int | None] = OrderedDict()
+        self.given_back: set[int] = set()
+        """The overtaken messages that are left to the next owner."""
+        self.durable = position
+        """The position that the server has confirmed."""
+        self._batches: deque[_Batch] = deque()
+        self._weight = 0
+        self._forgotten = array("q")
+        """The first and end offset of each run of messages whose batches were dropped to save memory."""
+        self._sent_position = self._sent_frontier = position
+        self._unsent: list[Range] = []
+        self._in_flight: Ranges = ()
+
+    # Messages
+
+    def add(self, offsets: Sequence[int], hashes: Hasher | Sequence[int | None]) -> None:
+        self._batches.append(_Batch(offsets, hashes))
+        self._weight += len(offsets) + BATCH_WEIGHT
+
+    def truncate(self, end: int) -> None:
+        """Remove the messages from `end` on."""
+        while self._batches and (batch := self._batches[-1]).offsets[-1] >= end:
+            self._weight -= len(batch.offsets)
+            batch.offsets = batch.offsets[: bisect_left(batch.offsets, end)]
+            self._weight += len(batch.offsets)
+            if not batch.offsets:
+                self._batches.pop()
+                self._weight -= BATCH_WEIGHT
+
+    def forget_keys(self, *, keep: int, before: int) -> None:
+        """Reduce the oldest batches before an offset to their offsets, until about `keep` keys remain."""
+        self._drop_passed()
+        while self._weight > keep and self._batches[0].offsets[-1] < before:
+            offsets = self._pop_batch().offsets
+            step = len(offsets) if isinstance(offsets, range) else 1
+            for first in offsets[::step]:
+                if self._forgotten and self._forgotten[-1] == first:
+                    self._forgotten[-1] += step
+                else:
+                    self._forgotten.extend((first, first + step))
+
+    def _pop_batch(self) -> _Batch:
+        self._weight -= len(self._batches[0].offsets) + BATCH_WEIGHT
+        return self._batches.popleft()
+
+    def _drop_passed(self) -> None:
+        if self._forgotten:
+            passed = bisect_right(self._forgotten, self.frontier) // 2 * 2
+            if 2 * passed >= len(self._forgotten):
+                del self._forgotten[:passed]
+        while self._batches and self._batches[0].offsets[-1] < self.frontier:
+            self._pop_batch()
+
+    def _forgotten_ahead(self) -> Iterator[int]:
+        bounds = self._forgotten
+        for index in range(bisect_right(bounds, self.frontier) // 2 * 2, len(bounds), 2):
+            yield from range(max(self.frontier, bounds[index]), bounds[index + 1])
+
+    def ahead(self, end: int) -> Iterator[Entry]:
+        """Yield the messages from the frontier up to `end`."""
+        if self._forgotten:
+            yield from ((offset, None) for offset in takewhile(end.__gt__, self._forgotten_ahead()))
+        for batch in self._batches:
+            if batch.offsets[0] >= end:
+                return
+            yield from batch.between(self.frontier, end)
+
+    def unfinished(self, end: int) -> Iterator[Entry]:
+        """Yield the messages before `end` that are neither acknowledged nor given back."""
+        for entry in self.overtaken.items():
+            if entry[0] >= end:
+                return
+            if entry[0] not in self.given_back:
+                yield entry
+        yield from self.ahead(end)
+
+    # Acknowledgements
+
+    @property
+    def position(self) -> int:
+        """The first unacknowledged offset."""
+        return next(iter(self.overtaken), self.frontier)
+
+    def pass_gap(self, received: int) -> None:
+        """Move the frontier to the next message, or to `received` if there is none."""
+        self._drop_passed()
+        if self._forgotten:
+            self.frontier = next(self._forgotten_ahead())
+        elif self._batches:
+            offsets = self._batches[0].offsets
+            self.frontier = offsets[bisect_left(offsets, self.frontier)]
+        else:
+            self.frontier = max(self.frontier, received)
+
+    def overtake(self, end: int) -> None:
+        """Move the frontier to `end` without acknowledging a message."""
+        if end > self.frontier:
+            self._drop_passed()
+            self.overtaken.update(self.ahead(end))
+            self.frontier = end
+
+    def acknowledge_one(self, offset: int) -> None:
+        if offset >= self.frontier:
+            self.overtake(offset)
+            self.frontier = offset + 1
+        elif offset in self.overtaken and offset not in self.given_back:
+            del self.overtaken[offset]
+            if offset < self._sent_frontier:
+                self._unsent.append((offset, offset + 1))
+
+    def acknowledge_overtaken(self, end: int) -> None:
+        for offset in list(takewhile(end.__gt__, self.overtaken)):
+            self.acknowledge_one(offset)
+
+    def give_back(self, offset: int) -> None:
+        self.overtake(offset + 1)
+        if offset in self.overtaken:
+            self.given_back.add(offset)
+
+    # The server
+
+    @property
+    def is_confirmed(self) -> bool:
+        if self.durable >= self.frontier:
+            return True
+        return self.durable >= self.position and not (self._in_flight or self._find_unsent())
+
+    def _find_unsent(self) -> Ranges:
+        if not self.overtaken:
+            return ()
+        recent = takewhile(self._sent_frontier.__le__, reversed(self.overtaken))
+        gaps = merge_ranges((offset, offset + 1) for offset in recent)
+        ranges = subtract_ranges([*self._unsent, (self._sent_frontier, self.frontier)], gaps)
+        return clip_ranges(ranges, self.position, self.frontier)
+
+    def take_unsent(self) -> Ranges | None:
+        """Return the ranges to send along with `position`, or None if there is no news."""
+        ranges = self._find_unsent()
+        self._unsent, self._sent_frontier = [], self.frontier
+        if ranges:
+            self._in_flight = merge_ranges(self._in_flight + ranges)
+        elif self.position <= self._sent_position:
+            return None
+        self._sent_position = self.position
+        return ranges
+
+    def confirm(self, position: int, ranges: Iterable[Range] = ()) -> None:
+        self.durable = max(self.durable, position)
+        self._sent_position = max(self._sent_position, position)
+        if self._in_flight:
+            self._in_flight = subtract_ranges(self._in_flight, merge_ranges([(0, position), *ranges]))
+
+    def resend(self) -> None:
+        """Send the unconfirmed acknowledgements again."""
+        self._unsent += self._in_flight
+        self._sent_position, self._in_flight = self.durable, ()
+
+    def resend_all(self) -> None:
+        self._sent_position = self._sent_frontier = 0
