@@ -40,7 +40,6 @@ from scalable.wire.records.batch import (
     pick,
 )
 from scalable.wire.records.header import MAX_UNCOMPRESSED_BYTES, BatchAttributes
-from scalable.wire.records.slices import sub_block_starts
 
 MAX_RUNS = 64
 """Keyed and keyless records need separate batches. If they alternate more often, each kind gets only one."""
@@ -228,7 +227,6 @@ def to_batches(entry: SentEntry, route: Route, transaction_id: bytes | None) -> 
                 run,
                 published_at_ms=metadata.publish_time,
                 codec=Codec.ZSTD if is_compressible else Codec.NONE,
-                bucket_starts=sub_block_starts(segment.entry_bucket_splits, len(run)),
                 keyless_hash=keyless_hash,
                 deliver_at_ms=max(metadata.deliver_at_time, 0),
                 attributes=attributes,

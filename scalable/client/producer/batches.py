@@ -22,7 +22,6 @@ from scalable.wire.frames import PARTS, Publish, SegmentFrame, count_parts
 from scalable.wire.records.batch import MAX_RECORDS, NO_SEQUENCE, Codec, encode_batch, encode_pairs
 from scalable.wire.records.deduplication import SequenceRange, bounds
 from scalable.wire.records.header import NO_ATTRIBUTES, BatchAttributes
-from scalable.wire.records.slices import sub_block_starts
 
 # Batches
 
@@ -409,7 +408,6 @@ def _encode_runs(runs: Sequence[Run], segment: SegmentFrame, codec: Codec, now_m
         first_sequence=runs[0].sequence,
         published_at_ms=now_ms,
         codec=codec,
-        bucket_starts=sub_block_starts(segment.entryBucketSplits, len(keys)),
     )
     return data, count_parts(HashRange(segment.start, segment.end), [hash32 >> 16 for hash32 in hashes])
 
@@ -428,7 +426,6 @@ def _encode_entries(batch: Batch, segment: SegmentFrame, codec: Codec, now_ms: i
         entries,
         published_at_ms=now_ms,
         codec=codec,
-        bucket_starts=sub_block_starts(segment.entryBucketSplits, len(entries)),
         keyless_hash=keyless_hash,
         deliver_at_ms=batch.deliver_at_ms,
         attributes=NO_ATTRIBUTES if version is None else BatchAttributes(schema_version=version),

@@ -141,7 +141,6 @@ def _encode(segment: Segment, group: Sequence[NewMessage], transaction: Transact
     batch = encode_batch(
         records,
         published_at_ms=time.time_ns() // 1_000_000,
-        bucket_starts=segment.entry_bucket_splits,
         deliver_at_ms=group[0].deliver_at_ms,
         attributes=group[0].attributes,
     )

@@ -50,7 +50,6 @@ from scalable.storage.types import AppendRequest, NewBatch
 from scalable.wire.frames import Publish, count_parts
 from scalable.wire.records.batch import Record, decode_columns, encode_batch
 from scalable.wire.records.header import MAX_UNCOMPRESSED_BYTES, BatchHeader, Mode, decode_header
-from scalable.wire.records.slices import sub_block_starts
 from scalable.wire.records.validation import validate_batch
 from scalable.wire.replication import ReplicaState, Shipment, SourceBatch
 
@@ -168,7 +167,6 @@ class BatchRouter:
                 [records[position] for position in positions],
                 published_at_ms=header.published_at_ms,
                 codec=header.codec,
-                bucket_starts=sub_block_starts(segment.entry_bucket_splits, len(positions)),
                 keyless_hash=keyless_hash,
                 deliver_at_ms=header.deliver_at_ms,
                 attributes=header.attributes,

@@ -207,17 +207,13 @@ def encode_pairs(
     first_sequence: int,
     published_at_ms: int,
     codec: Codec = Codec.NONE,
-    bucket_starts: Sequence[int] = (),
 ) -> bytes:
     """Like `encode_batch`, for valid records that have only a key, a value and consecutive sequence ids.
 
     It takes columns, so that it needs no object per record. `hashes` has the `key_hash` of each key.
     """
-    blocks = []
-    for start, end, at in _group(hashes, len(keys), bucket_starts):
-        own_values = pick(values, at)
-        block = _pack_block(at, pick(keys, at), own_values, map(len, own_values), at)
-        blocks.append((start, end, len(at), block))
+    at = range(len(keys))
+    blocks = [(0, MAX_HASH, len(at), _pack_block(at, keys, values, map(len, values), at))]
     sequences = first_sequence, first_sequence + len(keys) - 1
     return _join_blocks(blocks, codec, Mode.KEYED, _hash_bounds(hashes, None), sequences, published_at_ms)
 

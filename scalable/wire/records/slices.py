@@ -31,18 +31,6 @@ from scalable.wire.records.header import (
     encode_header,
 )
 
-RECORDS_PER_SUB_BLOCK = 32
-"""The minimum average number of records in a sub-block."""
-
-
-def sub_block_starts(entry_bucket_splits: Sequence[int], records: int) -> Sequence[int]:
-    """Choose the bucket boundaries at which to divide a batch into sub-blocks.
-
-    Small batches use fewer boundaries, because a tiny sub-block compresses badly.
-    """
-    step = -(-RECORDS_PER_SUB_BLOCK * (len(entry_bucket_splits) + 1) // records)
-    return entry_bucket_splits[step - 1 :: step]
-
 
 def record_bucket_hashes(batch: bytes, *, base_offset: int) -> list[int]:
     """Return the bucket hash of each record in publish order, or raise BatchInvalid."""

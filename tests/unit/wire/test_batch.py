@@ -55,8 +55,8 @@ def test_columns_encode_like_records(pairs: list[tuple[str, bytes]], codec: Code
     records = [Record(key, value, sequence) for sequence, (key, value) in enumerate(pairs, 5)]
     keys, values = [key for key, _ in pairs], [value for _, value in pairs]
     columns = [key.encode() for key in keys], values, list(map(key_hash, keys))
-    batch = encode_pairs(*columns, first_sequence=5, published_at_ms=7, codec=codec, bucket_starts=starts)
-    assert batch == encode_batch(records, published_at_ms=7, codec=codec, bucket_starts=starts)
+    batch = encode_pairs(*columns, first_sequence=5, published_at_ms=7, codec=codec)
+    assert batch == encode_batch(records, published_at_ms=7, codec=codec)
 
 
 @pytest.mark.slow
