@@ -5,8 +5,6 @@ import time
 from collections.abc import Sequence
 from contextlib import suppress
 
-from django.conf import settings
-
 from scalable.api.binary import commands
 from scalable.api.binary.connection import Connection
 from scalable.api.binary.consumers.base import Pending
@@ -29,6 +27,7 @@ from scalable.domain.errors import (
 from scalable.domain.keyspace import HashRange
 from scalable.domain.names import SegmentName, TopicName, validate_part
 from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.domain.subscriptions.key_ranges import ALL_HASHES
 from scalable.metadata import presence
 from scalable.metadata.subscriptions import SubscriptionRecord, read_layout
 from scalable.node.connections import Credentials
@@ -51,6 +50,8 @@ SESSION_ID = "pulsar"
 """The client has no session id. With a constant one, a reconnect does not start a new generation."""
 FIRST_POLL_SECONDS = 0.02
 MAX_POLL_SECONDS = 1.0
+CLOSE_SECONDS = 10.0
+"""How long a member that is leaving waits for the client to close its segments."""
 LEAVE_SECONDS = 5.0
 """How long a member that is leaving can outlive its connection."""
 
@@ -121,8 +122,10 @@ class Member(Lifetime):
         self._sent = assignment
 
     def describe_segment(
-        self, segment_id: int, start: int, end: int, buckets: Sequence[tuple[int, int]] = ()
+        self, segment_id: int, start: int, end: int, *, is_shared: bool = False
     ) -> commands.AssignedSegment:
+        # The client does not filter by bucket, but subscribes again whenever the list changes.
+        buckets = [ALL_HASHES] if is_shared else []
         return commands.AssignedSegment(
             segment_id=segment_id,
             hash_start=start,
@@ -235,7 +238,6 @@ class StreamMember(Member):
         super().__init__(connection, command)
         self.is_ended = False
         self._error: ScalableError | None = None
-        self._key_shared = False
         self._releases: list[Released] = []
 
     def credentials(self) -> Credentials:
@@ -244,7 +246,7 @@ class StreamMember(Member):
 
     async def serve(self, leader: Leader) -> None:
         while subscription := await self._wait_for_subscription(leader.incarnation):
-            self.is_ended, self._key_shared = False, subscription.key_shared
+            self.is_ended = False
             session = ControllerSession(self, self.subject, self.topic, subscription.name)
             try:
                 await session.open(
@@ -256,7 +258,7 @@ class StreamMember(Member):
                         subscription_id=subscription.subscription_id,
                     )
                 )
-                await session.receive(Register(key_shared=subscription.key_shared))
+                await session.receive(Register())
                 await self.announce(subscription.incarnation, subscription.subscription_id)
                 await self._hand_over(session, subscription)
             finally:
@@ -313,7 +315,7 @@ class StreamMember(Member):
                 name=self.name,
             )
             if self.is_leaving:
-                leave_by = leave_by or time.monotonic() + settings.SCALABLE_HANDOVER_SECONDS
+                leave_by = leave_by or time.monotonic() + CLOSE_SECONDS
                 if not in_use or time.monotonic() >= leave_by:
                     await session.receive(Leave())
                     return
@@ -330,23 +332,14 @@ class StreamMember(Member):
     def push(self, frame: Frame) -> None:
         if not isinstance(frame, Assignment):
             return
-        buckets: dict[int, list[tuple[int, int]]] = {}
-        releasing = set(frame.releasing)
-        kept, self._releases = {}, []
-        for each in frame.segments:
-            if (each.segment_id, each.bucket) in releasing:
-                self._releases.append(
-                    Released(segment_id=each.segment_id, generation=each.generation, bucket=each.bucket)
-                )
-            else:
-                kept[each.segment_id] = each
-            if self._key_shared:
-                buckets.setdefault(each.segment_id, []).append((each.bucket_start, each.bucket_end))
-        # The client subscribes again whenever the list of buckets changes, so always list all of them.
+        self._releases = [
+            Released(segment_id=each.segment_id, generation=each.generation, hashes=each.hashes)
+            for each in frame.segments
+            if each.releasing
+        ]
+        kept = {each.segment_id: each for each in frame.segments if not each.releasing}
         segments = [
-            self.describe_segment(
-                key, each.start, each.end, frame.shared_buckets.get(str(key)) or sorted(buckets.get(key, ()))
-            )
+            self.describe_segment(key, each.start, each.end, is_shared=each.hashes != ALL_HASHES)
             for key, each in sorted(kept.items())
         ]
         self.send_assignment(frame.epoch, segments)

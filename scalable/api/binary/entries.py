@@ -5,9 +5,11 @@ message and its value.
 """
 
 from base64 import b64decode
+from bisect import bisect_left
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import groupby
 from typing import NamedTuple, ParamSpec, TypeVar
 
 from cachetools import FIFOCache
@@ -24,6 +26,7 @@ from scalable.api.binary.commands import (
 from scalable.api.binary.frames import MAX_ENTRY_BYTES, SIZE
 from scalable.domain.entries import bit_ranges
 from scalable.domain.errors import MessageTooLarge
+from scalable.domain.subscriptions.key_ranges import message_hash
 from scalable.node import decoding
 from scalable.wire.records import reserved
 from scalable.wire.records.batch import MAX_RECORDS, Record, decode_batch
@@ -166,6 +169,27 @@ def join_entry(metadata: MessageMetadata, payload: bytes) -> bytes:
     encoded = metadata.SerializeToString()
     head = SIZE.pack(len(encoded)) + encoded
     return b"".join((CHECKSUM_MARK, SIZE.pack(crc32c(payload, crc32c(head))), head, payload))
+
+
+def encode_by_hash(
+    header: BatchHeader, batch: bytes, offsets: Sequence[int], first_offset: int
+) -> list[tuple[Entry, int | None]]:
+    """Convert the records from an offset on. Return each entry with its bucket hash, unless that is unknown.
+
+    An entry has consecutive offsets, so an id and a batch index name the same message in every delivery.
+    """
+    records, start = decode_batch(batch), bisect_left(offsets, first_offset)
+    runs = groupby(
+        range(start, len(records)), lambda at: (message_hash(records[at].key, offsets[at]), offsets[at] - at)
+    )
+    entries = []
+    for (hash16, _), indexes in runs:
+        run = [records[index] for index in indexes]
+        for first, end, messages, data in encode_entries(header, run):
+            entry = Entry(start + first, start + end, messages, data)
+            entries.append((entry, hash16 if messages == end - first else None))
+        start += len(run)
+    return entries
 
 
 async def encode_remainder(batch: bytes, entry: Entry, pending: int) -> Entry:

@@ -65,6 +65,8 @@ class Delivery(msgspec.Struct, frozen=True):
     stored_count: int = 0
     timestamp_us: int = 0
     """The stored batch's commit timestamp. It is not encoded."""
+    stored_batch: bytes = b""
+    """The stored batch, if a reader of the whole segment gets only a part. It is not encoded."""
 
 
 class Deliveries(msgspec.Struct, frozen=True):

@@ -1,24 +1,37 @@
 """A classic client's Shared and Key_Shared consumers, which read all segments of a topic."""
 
+import asyncio
+import time
+
 from scalable.api.binary import commands
+from scalable.api.binary.connection import Connection
 from scalable.api.binary.consumers.base import Consumer, Id, Pending
+from scalable.api.binary.consumers.cursor import Cursor, State
 from scalable.api.binary.consumers.queue import QueueConsumer
 from scalable.api.binary.consumers.stream import StreamConsumer
+from scalable.api.binary.names import Target
 from scalable.api.binary.topics import find_topic
 from scalable.api.sessions.ordered import Member
 from scalable.domain.access import Permission
 from scalable.domain.entries import LATEST
 from scalable.domain.errors import FeatureUnsupported
 from scalable.domain.names import validate_part
+from scalable.domain.subscriptions.assignment import Owned
 from scalable.metadata.subscriptions import add_sought_timestamp, sought_timestamps
 from scalable.node.runtime import node
 from scalable.node.tail_cache import tail_cache
 from scalable.services.controller import sessions
 from scalable.services.messages import ordered
-from scalable.wire.frames import Delivery, QueueDelivery
+from scalable.wire.frames import Delivery, Isolate, QueueDelivery
+from scalable.wire.frames.consume import MAX_ISOLATED_HASHES
 
 MAX_NAME_LENGTH = 200
 MAX_SOUGHT_TIMESTAMPS = 1_000
+FEW_HASHES = 8
+DRAIN_SECONDS = 2.0
+"""How long a few hashes may hold up their range. A healthy client empties its queue sooner."""
+STALLED_SECONDS = 10.0
+"""How long more hashes may do so without an acknowledgement."""
 
 
 async def open_topic(consumer: Consumer, permission: Permission) -> int:
@@ -56,11 +69,15 @@ class SharedConsumer(QueueConsumer):
 
 
 class KeySharedConsumer(StreamConsumer):
-    """A member of a key-shared STREAM subscription. It leaves as soon as it disconnects."""
+    """A member of a STREAM subscription. It leaves as soon as it disconnects."""
 
     keeps_data = True
-    _member: Member | None = None
-    _sought: frozenset[int] = frozenset()
+
+    def __init__(self, connection: Connection, command: commands.Subscribe, target: Target) -> None:
+        super().__init__(connection, command, target)
+        self._member: Member | None = None
+        self._sought: frozenset[int] = frozenset()
+        self._draining: set[Cursor] = set()
 
     @property
     def member_name(self) -> str:
@@ -86,6 +103,39 @@ class KeySharedConsumer(StreamConsumer):
         self._member = Member(self.topic, subscription, choose_member_name(self), self.fail)
         await self._member.join()
         await self.follow(subscription)
+
+    def must_drop_buffer(self, cursor: Cursor, previous: Owned) -> bool:
+        """A seek restarts all ranges of a segment. The skip of a stuck message restarts only its hash."""
+        before, after = (
+            {
+                (key.hashes[0], each.generation)
+                for key, each in owned.items()
+                if key.segment_id == cursor.key.segment_id
+            }
+            for owned in (previous, self.owned)
+        )
+        return cursor.key.size > 1 or before.isdisjoint(after)
+
+    def on_draining(self, cursor: Cursor) -> None:
+        if cursor.entries and cursor.key.size > 1 and cursor not in self._draining:
+            self._draining.add(cursor)
+            self.spawn(self._isolate_stuck_keys(cursor))
+
+    async def _isolate_stuck_keys(self, cursor: Cursor) -> None:
+        count, stalled_at = len(cursor.entries), time.monotonic() + STALLED_SECONDS
+        await asyncio.sleep(DRAIN_SECONDS)
+        while cursor.entries and (cursor.is_at_end or cursor.state is State.RELEASING):
+            if count != len(cursor.entries):
+                count, stalled_at = len(cursor.entries), time.monotonic() + STALLED_SECONDS
+            stuck = {
+                each.hash16 for each in cursor.entries.values() if each.sending and each.hash16 is not None
+            }
+            limit = MAX_ISOLATED_HASHES if time.monotonic() >= stalled_at else FEW_HASHES
+            if is_due := 0 < len(stuck) <= limit and cursor.is_divisible:
+                segment_id = cursor.key.segment_id
+                self.request(Isolate(segment_id=segment_id, generation=cursor.generation, stuck=list(stuck)))
+            await asyncio.sleep(STALLED_SECONDS if is_due else DRAIN_SECONDS)  # The request can be ignored.
+        self._draining.remove(cursor)
 
     async def avoid_timestamp(self, timestamp_us: int) -> None:
         """Keep a seek's target out of the ids of later deliveries.

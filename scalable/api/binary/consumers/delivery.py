@@ -10,6 +10,7 @@ from uuid import UUID
 
 from scalable.api.binary import commands
 from scalable.api.binary.connection import Connection
+from scalable.api.binary.consumers.allowance import Sending
 from scalable.api.binary.consumers.base import Consumer, Id, Pending, decode_ack_set
 from scalable.api.binary.names import Target, transaction_id
 from scalable.api.sessions.queue.session import QueueSession
@@ -41,7 +42,8 @@ class DeliveredEntry:
     """An entry that is sent or about to be sent.
 
     Bit i of `pending` is set until message i is acknowledged, and bit i of `held` while a transaction holds
-    it. `fence` is the generation of a stream's delivery, or the cursor incarnation of a queue's.
+    it. `fence` is the generation of a stream's delivery, or the cursor incarnation of a queue's. `hash16` is
+    set if all messages are known to have that bucket hash.
     """
 
     id: Id
@@ -54,6 +56,8 @@ class DeliveredEntry:
     redeliveries: int = 0
     held: int = 0
     is_sent: bool = False
+    hash16: int | None = None
+    sending: Sending | None = None
 
     @property
     def first_pending_offset(self) -> int:
@@ -112,6 +116,10 @@ class SessionConsumer(Consumer, Generic[S]):
     def hold(self, transaction: UUID, command: commands.Ack) -> Pending:
         """Acknowledge in a transaction, with `store_hold`."""
         raise NotImplementedError
+
+    def may_send(self) -> bool:
+        """Return whether the client can take another entry. Call `granted` when that changes."""
+        return self.permits > 0
 
     def prepare(self, entry: DeliveredEntry) -> bool:
         """Return whether to send an entry now. If not, the subclass must put it back in the outbox later."""
@@ -279,7 +287,7 @@ class SessionConsumer(Consumer, Generic[S]):
     async def _send_entries(self) -> None:
         slice_ends_at = 0.0
         while not self.is_closing:
-            if self.outbox and self.permits > 0:
+            if self.outbox and self.may_send():
                 if self.connection.has_capacity:
                     self._send(self.outbox.popleft())
                 else:
@@ -348,7 +356,7 @@ class SessionConsumer(Consumer, Generic[S]):
 
 
 def group_ranges(chosen: Selection) -> dict[tuple[KeyRange, int], list[Range]]:
-    """Return the offsets of pending messages by segment or bucket, and fence."""
+    """Return the offsets of pending messages by key range and fence."""
     grouped: dict[tuple[KeyRange, int], list[Range]] = {}
     for entry, bits in chosen:
         grouped.setdefault((entry.key, entry.fence), []).extend(entry.ranges(bits))

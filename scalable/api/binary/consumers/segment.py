@@ -8,8 +8,10 @@ from uuid import UUID
 from scalable.api.binary import commands
 from scalable.api.binary.connection import Connection
 from scalable.api.binary.consumers.base import Id, Pending, decode_ack_set
+from scalable.api.binary.consumers.cursor import Cursor
 from scalable.api.binary.consumers.delivery import DeliveredEntry, Selection, build_holds
-from scalable.api.binary.consumers.stream import Cursor, StreamConsumer
+from scalable.api.binary.consumers.stream import StreamConsumer
+from scalable.api.binary.entries import batch_entries
 from scalable.api.binary.names import Target
 from scalable.domain.entries import EntryId
 from scalable.domain.errors import ConsumerBusy, ConsumerClosed, FeatureUnsupported
@@ -25,6 +27,8 @@ from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.wire.frames import Ack, Delivery, HeldMessages, QueueDelivery
 
 OUTCOME_POLL_SECONDS = 0.25
+FIRST_SHARED_ENTRY_ID = 1 << 62
+"""Above the entry ids that consist of a segment and an offset."""
 
 _by_name: dict[tuple[TopicName, str, str], "SegmentConsumer"] = {}
 """This node's consumers by topic, subscription and name."""
@@ -33,16 +37,17 @@ _by_name: dict[tuple[TopicName, str, str], "SegmentConsumer"] = {}
 class SegmentConsumer(StreamConsumer):
     """Delivers the segment while the controller assigns it to the consumer, and is idle otherwise.
 
-    The client acknowledges cumulatively, by comparing ids, so they must ascend. On a plain subscription, the
-    ledger id is the generation. It rises with every replay, which fences the ids of earlier deliveries.
-    The buckets of a key-shared subscription are read independently, so there it is the time of delivery.
+    The client subscribes as Exclusive to a whole segment, and as Key_Shared to a divided one. It acknowledges
+    by comparing ids, so they must ascend, also from one of these consumers to the next. The ledger id is the
+    segment's highest generation. It rises with every replay, which fences the ids of earlier deliveries.
+    Key ranges are read independently, so their entry ids have the time of delivery.
     """
 
     def __init__(self, connection: Connection, command: commands.Subscribe, target: Target) -> None:
         super().__init__(connection, command, target)
-        self._is_key_shared = command.sub_type == commands.SubType.KEY_SHARED
+        self.is_key_shared = command.sub_type == commands.SubType.KEY_SHARED
         self._key = self.topic, command.subscription, self.name
-        self._last_ledger_id = 0
+        self._ledger_id = self._last_sent_us = 0
         self._last_cumulative: tuple[int, int, int] | None = None
         self._repeated_generation: int | None = None
         self._is_transactional = False
@@ -77,6 +82,9 @@ class SegmentConsumer(StreamConsumer):
     async def finish(self) -> None:
         await self._settle_committed()
         await super().finish()
+        # In a new generation, the client's next consumer waits for the transactions instead of repeating them.
+        if held := {entry.key: entry.fence for chosen in self._held.values() for entry, _ in chosen}:
+            await self._start_new_generation(held)
 
     async def closed(self) -> None:
         try:
@@ -85,23 +93,50 @@ class SegmentConsumer(StreamConsumer):
             if _by_name.get(self._key) is self:
                 del _by_name[self._key]
 
+    def can_read(self, key: KeyRange) -> bool:
+        return key.is_whole != self.is_key_shared
+
+    async def build_entries(self, cursor: Cursor, delivery: Delivery) -> list[DeliveredEntry]:
+        if self.is_key_shared:
+            return await super().build_entries(cursor, delivery)
+        # The client skips the acknowledged messages. Cutting them out would change the ids.
+        base, entries = delivery.base_offset, []
+        wanted = -1 << max(delivery.first_offset, cursor.end, base) - base
+        if delivery.positions:
+            wanted &= sum(1 << each for each in delivery.positions) | -1 << delivery.stored_count
+        for start, end, messages, data in await batch_entries(delivery.stored_batch or delivery.batch):
+            entry_id, offsets = (
+                self.make_id(delivery, cursor.generation, base + start),
+                range(base + start, base + end),
+            )
+            pending = wanted >> start & (1 << len(offsets)) - 1
+            if pending and messages > len(offsets):  # An encrypted batch
+                pending = (1 << messages) - 1
+            if entry_id[1] <= cursor.through[0]:
+                pending &= cursor.through[1] if entry_id[1] == cursor.through[0] else 0
+            if pending:
+                entries.append(
+                    DeliveredEntry(entry_id, cursor.key, cursor.generation, offsets, messages, data, pending)
+                )
+        return entries
+
     def make_id(self, delivery: Delivery | QueueDelivery, fence: int, offset: int) -> Id:
         return EntryId.of(fence, delivery.segment_id, offset)
 
     def prepare(self, entry: DeliveredEntry) -> bool:
         if not super().prepare(entry):
             return False
-        if self._is_key_shared:
-            self._last_ledger_id = max(self._last_ledger_id + 1, time.time_ns() // 1_000)
+        if self.is_key_shared:
+            self._last_sent_us = max(self._last_sent_us + 1, time.time_ns() // 1_000)
             del self.entries[entry.id]
-            entry.id = self._last_ledger_id, entry.id[1]
+            entry.id = self._ledger_id, FIRST_SHARED_ENTRY_ID + self._last_sent_us
             self.entries[entry.id] = entry
         return True
 
     # Cumulative acknowledgements
 
     def acknowledge(self, command: commands.Ack) -> Pending:
-        if not command.cumulative or self._is_key_shared or command.HasField("txnid_least_bits"):
+        if not command.cumulative or self.is_key_shared or command.HasField("txnid_least_bits"):
             return super().acknowledge(command)
         for each in command.message_ids:
             cursor, named = self._cursor, EntryId(each.ledger_id, each.entry_id)
@@ -125,12 +160,13 @@ class SegmentConsumer(StreamConsumer):
     # id, so two transactions could each take one.
 
     async def before_first_delivery(self, cursor: Cursor) -> None:
+        self._ledger_id = max(each.generation for each in self.owned.values())
         key = self.session.subscription.subscription_id, cursor.key.segment_id
-        if self._is_key_shared or await node.call(mark_delivered, *key, generation=cursor.generation):
+        if self.is_key_shared or await node.call(mark_delivered, *key, generation=cursor.generation):
             return
         self._repeated_generation = cursor.generation
         if await node.call(is_transactional, *key):
-            await self._start_new_generation(cursor.generation)
+            await self._start_new_generation({cursor.key: cursor.generation})
             raise ConsumerClosed(consumer_id=self.command.consumer_id)
 
     async def _refuse_repeats(self, transaction: UUID, held: HeldMessages) -> None:
@@ -139,21 +175,21 @@ class SegmentConsumer(StreamConsumer):
             await node.call(mark_transactional, self.session.subscription.subscription_id, held.segment_id)
             self._is_transactional = True
         if held.fence == self._repeated_generation:
-            await self._start_new_generation(held.fence)
+            await self._start_new_generation({KeyRange(held.segment_id): held.fence})
             raise conflict_error(transaction, held.segment_id, "superseded")
 
-    async def _start_new_generation(self, generation: int) -> None:
+    async def _start_new_generation(self, generations: dict[KeyRange, int]) -> None:
         await node.call(
             transactions.redeliver_owned,
             subscription=self.session.subscription,
             consumer=self.member_name,
-            generations={KeyRange(self.segment_id or 0): generation},
+            generations=generations,
         )
 
     # Transactions
 
     def hold(self, transaction: UUID, command: commands.Ack) -> Pending:
-        if self._is_key_shared:
+        if self.is_key_shared:
             return self._reserve(transaction, self.select_all(transaction, command.message_ids))
         if not command.cumulative or len(command.message_ids) != 1:
             remedy = "Acknowledge cumulatively."
@@ -176,11 +212,11 @@ class SegmentConsumer(StreamConsumer):
             self.request(Ack(segment_id=cursor.key.segment_id, generation=cursor.generation, position=0))
             await self.flush()
         start = -1 if cursor is None else cursor.stored if cursor.start is None else cursor.start
-        if _acknowledged_end(last) > start:
+        if last.entry_id >= FIRST_SHARED_ENTRY_ID or _acknowledged_end(last) > start:
             raise conflict_error(transaction, self.segment_id or 0, "superseded")
 
     def _reserve(self, transaction: UUID, chosen: Selection) -> Pending:
-        cursors = build_holds(chosen, cumulative=not self._is_key_shared)
+        cursors = build_holds(chosen, cumulative=not self.is_key_shared)
         for entry, bits in chosen:
             entry.held |= bits
         if self._outcome_watcher is None:
@@ -190,7 +226,7 @@ class SegmentConsumer(StreamConsumer):
     async def _hold(self, transaction: UUID, chosen: Selection, cursors: list[HeldMessages]) -> None:
         try:
             await self.flush()  # An abort must not undo the ordinary acknowledgements.
-            if not self._is_key_shared:
+            if not self.is_key_shared:
                 await self._refuse_repeats(transaction, cursors[0])
             await self.store_hold(transaction, cursors)
         except Exception as error:

@@ -1,14 +1,12 @@
-"""A consumer of the segments or entry buckets that the controller has assigned to its name.
+"""A consumer of the key ranges that the controller has assigned to its name.
 
 It can run on a node other than the topic's leader, so it learns of its ownership from the database.
 """
 
 import asyncio
 import logging
-from bisect import bisect_right
-from collections import OrderedDict
+import time
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field
 from functools import partial
 from uuid import UUID
 
@@ -16,14 +14,16 @@ from django.conf import settings
 
 from scalable.api.binary import commands
 from scalable.api.binary.connection import Connection
+from scalable.api.binary.consumers.allowance import Allowance
 from scalable.api.binary.consumers.base import Id, Pending
+from scalable.api.binary.consumers.cursor import Cursor, State
 from scalable.api.binary.consumers.delivery import (
     DeliveredEntry,
     Selection,
     SessionConsumer,
     group_ranges,
 )
-from scalable.api.binary.entries import batch_entries
+from scalable.api.binary.entries import encode_by_hash, transcode, transcoding_cost
 from scalable.api.binary.names import Target
 from scalable.api.sessions.base import error_from_frame
 from scalable.api.sessions.stream.session import StreamSession
@@ -36,8 +36,8 @@ from scalable.domain.errors import (
     ScalableError,
     SegmentNotOwned,
 )
-from scalable.domain.keyspace import HashRange
-from scalable.domain.ranges import Range
+from scalable.domain.ranges import Range, merge_ranges
+from scalable.domain.subscriptions.assignment import Owned
 from scalable.domain.subscriptions.key_ranges import Hashes, KeyRange
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.node.notifier import notifier, subscription_key
@@ -62,52 +62,15 @@ RETRY_SECONDS = 2.0
 """The pause after a failed read. A closed consumer subscribes again at once."""
 
 
-@dataclass(slots=True, eq=False)
-class Cursor:
-    """One ownership of a segment or entry bucket.
-
-    Attributes:
-        entries: The unacknowledged entries by entry id, in order.
-        start: The first offset that the session delivered.
-        end: All messages below this offset are in `entries` or acknowledged.
-        requested: The highest position that was passed to the session.
-        stored: The position after the last commit.
-        acknowledged: The ranges that an earlier owner acknowledged.
-        through: The entry id and ack set of the last cumulative ACK. After a reconnect, it can name an entry
-            that has not been delivered again. The client would drop that entry without another ACK.
-        parked: The entries that are kept back during a handover.
-    """
-
-    key: KeyRange
-    generation: int
-    bucket_range: HashRange | None = None
-    entries: OrderedDict[int, DeliveredEntry] = field(default_factory=OrderedDict)
-    start: int | None = None
-    end: int = 0
-    requested: int = 0
-    stored: int = 0
-    acknowledged: Sequence[Range] = ()
-    through: tuple[int, int] = (-1, 0)
-    parked: list[DeliveredEntry] = field(default_factory=list)
-    is_releasing: bool = False
-
-    @property
-    def position(self) -> int:
-        """The first unacknowledged offset. It passes the aborted offsets and those of other buckets."""
-        first = next(iter(self.entries.values()), None)
-        return self.end if first is None else first.first_pending_offset
-
-    def is_acknowledged(self, offset: int) -> bool:
-        index = bisect_right(self.acknowledged, offset, key=lambda bounds: bounds[0])
-        return index > 0 and offset < self.acknowledged[index - 1][1]
-
-
 class StreamConsumer(SessionConsumer[StreamSession]):
     """Reads what its name owns. A subclass calls `follow` once it has the subscription.
 
     Pulsar's protocol has no release command. During a handover, the consumer sends nothing more from the
-    segment or bucket, and releases it when the client has acknowledged what it has received.
+    range, and releases it when the client has acknowledged what it has received.
     """
+
+    is_key_shared = True
+    """Whether the client acknowledges individually. Only then can it read a part of a segment."""
 
     def __init__(self, connection: Connection, command: commands.Subscribe, target: Target) -> None:
         super().__init__(connection, command, target)
@@ -117,6 +80,10 @@ class StreamConsumer(SessionConsumer[StreamSession]):
             self.segment_connection,
         )
         self.cursors: dict[KeyRange, Cursor] = {}
+        self.owned: Owned = {}
+        """The owners of all ranges of the consumer's segments."""
+        self._allowance = Allowance()
+        self._releasing = asyncio.Lock()
         self._hungry: set[Cursor] = set()
         self._releasable: set[Cursor] = set()
         self._has_releasable = asyncio.Event()
@@ -129,6 +96,25 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         self.session.spawn(self.session.run_unless_deleted(self._watch_ownership()))
         self.session.spawn(self.session.run_unless_deleted(self._release_finished()))
 
+    async def finish(self) -> None:
+        async with self._releasing:  # A late release would interrupt the client's next consumer.
+            await super().finish()
+
+    # For subclasses
+
+    def can_read(self, key: KeyRange) -> bool:
+        return True
+
+    def must_drop_buffer(self, cursor: Cursor, previous: Owned) -> bool:
+        """Return whether to close the consumer because a range that is in use has a new generation."""
+        return True
+
+    def on_draining(self, cursor: Cursor) -> None:
+        """React to a handover or the end of a sealed segment, which wait for the range's entries."""
+
+    async def before_first_delivery(self, cursor: Cursor) -> None:
+        """Prepare a cursor that has something to deliver. An error closes the consumer."""
+
     # Ownership
 
     async def _watch_ownership(self) -> None:
@@ -138,38 +124,61 @@ class StreamConsumer(SessionConsumer[StreamSession]):
                 await watch.wait(settings.SCALABLE_WATCH_RESYNC_SECONDS)
 
     async def _read_ownership(self) -> None:
-        owned = {
-            key: ownership
-            for key, ownership in (await node.coalesced.owned(self.session.subscription)).items()
-            if ownership.owner == self.member_name and self.segment_id in {None, key.segment_id}
-        }
+        owned = await node.coalesced.owned(self.session.subscription)
         if self.is_closing:
             return
-        for key, cursor in list(self.cursors.items()):
-            current = owned.get(key)
-            if current is not None and current.generation == cursor.generation:
-                continue
-            if current is not None and cursor.entries:
-                # After a seek or an abort, the client must drop its buffer.
-                raise GenerationSuperseded(
-                    segment_id=key.segment_id,
-                    generation=cursor.generation,
-                    current_generation=current.generation,
-                )
+        previous = self.owned
+        self.owned = {key: each for key, each in owned.items() if self.segment_id in {None, key.segment_id}}
+        for key in self.cursors.keys() - self.owned.keys():
+            self._follow_division(self.cursors[key])
+        for cursor in list(self.cursors.values()):
+            self._follow_owner(cursor, previous)
+        undivided = self.cursors.keys() - self.owned.keys()
+        for key, each in self.owned.items():
+            is_new = each.owner == self.member_name and key not in self.cursors
+            if is_new and self.can_read(key) and not any(map(key.overlaps, undivided)):
+                self._attach(cursor := Cursor(key, each.generation))
+                self._set_releasing(cursor, each.in_hand_over)
+
+    def _follow_division(self, cursor: Cursor) -> None:
+        keys = sorted(filter(cursor.key.contains, self.owned))
+        is_divided = sum(key.size for key in keys) == cursor.key.size
+        if is_divided and self.is_key_shared and cursor.state is not State.RELEASED and cursor.is_divisible:
+            parts = cursor.divide(keys)
+            self._unpark(cursor)
             self._detach(cursor)
-        for key, ownership in owned.items():
-            cursor = self.cursors.get(key) or self._attach(key, ownership.generation)
-            if cursor.is_releasing != ownership.in_hand_over:
-                self._set_releasing(cursor, ownership.in_hand_over)
+            for part in parts:
+                self._attach(part)
+                if self.owned[part.key].generation == part.generation:
+                    self.store(part, passed=part.end)
 
-    def _attach(self, key: KeyRange, generation: int) -> Cursor:
-        cursor = self.cursors[key] = Cursor(key, generation)
+    def _follow_owner(self, cursor: Cursor, previous: Owned) -> None:
+        key, generation = cursor.key, cursor.generation
+        keys = [key] if key in self.owned else filter(key.overlaps, self.owned)
+        parts = [self.owned[each] for each in keys]
+        newest = max((each.generation for each in parts), default=generation)
+        if newest > generation and cursor.is_in_use and self.must_drop_buffer(cursor, previous):
+            raise GenerationSuperseded(
+                segment_id=key.segment_id, generation=generation, current_generation=newest
+            )
+        if any((each.owner, each.generation) == (self.member_name, generation) for each in parts):
+            # A cursor that could not follow a division releases all parts, and gets its own ones back.
+            self._set_releasing(cursor, len(parts) > 1 or parts[0].in_hand_over)
+        else:
+            self._detach(cursor)
+
+    def _attach(self, cursor: Cursor) -> None:
+        self.cursors[cursor.key] = cursor
         self._hungry.add(cursor)
-        self.request(Attach(segment_id=key.segment_id, hashes=key.hashes, generation=generation, permits=0))
-        return cursor
-
-    async def before_first_delivery(self, cursor: Cursor) -> None:
-        """Prepare a cursor that has something to deliver. An error closes the consumer."""
+        self.request(
+            Attach(
+                segment_id=cursor.key.segment_id,
+                hashes=cursor.key.hashes,
+                generation=cursor.generation,
+                permits=0,
+                position=cursor.end or None,
+            )
+        )
 
     def _detach(self, cursor: Cursor) -> None:
         for entry in list(cursor.entries.values()):
@@ -180,24 +189,23 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         self.request(Detach(segment_id=cursor.key.segment_id, hashes=cursor.key.hashes))
 
     def _set_releasing(self, cursor: Cursor, is_releasing: bool) -> None:
-        cursor.is_releasing = is_releasing
-        if is_releasing:
+        if is_releasing and cursor.state is State.READING:
+            cursor.state = State.RELEASING
             self._check_release(cursor)
-        else:  # The handover was cancelled.
-            self._releasable.discard(cursor)
+            self.on_draining(cursor)
+        elif not is_releasing and cursor.state is State.RELEASING:  # The handover was cancelled.
+            cursor.state = State.READING
             self._hungry.add(cursor)
-            self.outbox.extendleft(reversed(cursor.parked))
-            cursor.parked.clear()
-            self.granted()
+            self._unpark(cursor)
 
-    def prepare(self, entry: DeliveredEntry) -> bool:
-        cursor = self.cursors[entry.key]
-        if cursor.is_releasing:
-            cursor.parked.append(entry)
-        return not cursor.is_releasing
+    def _unpark(self, cursor: Cursor) -> None:
+        self.outbox.extendleft(sorted(cursor.parked, key=lambda entry: -entry.offsets[0]))
+        cursor.parked.clear()
+        self.granted()
 
     def _check_release(self, cursor: Cursor) -> None:
-        if cursor.is_releasing and not any(entry.is_sent for entry in cursor.entries.values()):
+        if cursor.state is State.RELEASING and not cursor.is_in_use:
+            cursor.state = State.RELEASED
             self._releasable.add(cursor)
             self._has_releasable.set()
 
@@ -206,12 +214,14 @@ class StreamConsumer(SessionConsumer[StreamSession]):
             await self._has_releasable.wait()
             self._has_releasable.clear()
             finished, self._releasable = self._releasable, set()
-            await self.flush()
-            if releases := [
-                Release(self.member_name, each.key, each.generation) for each in finished if each.is_releasing
-            ]:
-                subscription_id = self.session.subscription.subscription_id
-                await node.call(release_owned, subscription_id=subscription_id, releases=releases)
+            async with self._releasing:
+                await self.flush()
+                if finished and not self.is_closing:
+                    await node.call(
+                        release_owned,
+                        subscription_id=self.session.subscription.subscription_id,
+                        releases=[Release(self.member_name, each.key, each.generation) for each in finished],
+                    )
 
     def find_cursor(self, segment_id: int, hashes: Hashes, generation: int | None) -> Cursor | None:
         cursor = self.cursors.get(KeyRange(segment_id, hashes))
@@ -230,86 +240,134 @@ class StreamConsumer(SessionConsumer[StreamSession]):
             case EndOfSegment() if cursor := self.find_cursor(
                 frame.segment_id, frame.hashes, frame.generation
             ):
-                self.enqueue(partial(self._pass, cursor, frame.end_offset))
+                self.enqueue(partial(self._pass, cursor, frame.end_offset, is_at_end=True))
             case ErrorFrame() if frame.segment_id is not None:
-                error = self._rejection = error_from_frame(frame)
-                if not isinstance(error, GenerationSuperseded | SegmentNotOwned):
+                error = error_from_frame(frame)
+                is_lost = isinstance(error, GenerationSuperseded | SegmentNotOwned)
+                cursor = self.find_cursor(frame.segment_id, frame.hashes, frame.generation)
+                if not is_lost or (cursor and cursor.state is not State.RELEASED and not cursor.is_at_end):
+                    self._rejection = error
+                if not is_lost:
                     self.call_later("retry", RETRY_SECONDS, partial(self.fail, error))
 
-    async def _pass(self, cursor: Cursor, end: int) -> None:
+    async def _pass(self, cursor: Cursor, end: int, *, is_at_end: bool = False) -> None:
         """Acknowledge the offsets that the client never sees, or the segment would not drain."""
-        if self.cursors.get(cursor.key) is cursor:
-            cursor.end = max(cursor.end, end)
-            self.store(cursor)
+        if self._is_current(cursor):
+            cursor.end, cursor.is_at_end = max(cursor.end, end), is_at_end
+            self.store(cursor, passed=end)
+            if is_at_end:
+                self.on_draining(cursor)
+
+    def _is_current(self, cursor: Cursor) -> bool:
+        return self.cursors.get(cursor.key) is cursor and cursor.state is not State.RELEASED
 
     def refill(self) -> None:
         permits = min(self.permits, settings.SCALABLE_CONSUME_MAX_PERMITS)
+        if self.is_key_shared and self._hungry:  # Busy ranges take short turns.
+            permits = min(permits, self._allowance.limit // len(self._hungry) + 1)
         for cursor in list(self._hungry) if permits > 0 else ():
             reader = self.session.readers.get(cursor.key)
             if reader is not None and reader.generation == cursor.generation:
                 self._hungry.remove(cursor)
-                if not cursor.is_releasing:
+                if cursor.state is State.READING:
                     reader.grant(max(permits - reader.permits, 0))
 
     def deliver(self, deliveries: Sequence[Delivery]) -> None:
         for delivery in deliveries:
             if cursor := self.find_cursor(delivery.segment_id, delivery.hashes, delivery.generation):
-                self.enqueue(partial(self._convert, cursor, delivery), size_bytes=len(delivery.batch))
+                self.enqueue(
+                    partial(self._convert, cursor, delivery),
+                    size_bytes=len(delivery.batch) + len(delivery.stored_batch),
+                )
 
     async def _convert(self, cursor: Cursor, delivery: Delivery) -> None:
-        base, segment_id = delivery.base_offset, delivery.segment_id
-        if cursor.start is None and self.cursors.get(cursor.key) is cursor:
+        if not self._is_current(cursor):
+            return
+        if cursor.start is None:
             await self.before_first_delivery(cursor)
         try:
-            header = decode_header(delivery.batch)
-            offsets = [base + each for each in delivery.positions] or range(base, base + header.count)
-            entries = await batch_entries(delivery.batch)
+            entries = await self.build_entries(cursor, delivery)
         except (BatchInvalid, MessageTooLarge) as error:
-            where = f"offset {base} of segment {segment_id} of {self.topic}"
+            where = f"offset {delivery.base_offset} of segment {delivery.segment_id} of {self.topic}"
             logger.warning("Cannot deliver the batch at %s: %s", where, error.reason)
             await asyncio.sleep(RETRY_SECONDS)
             raise
-        if self.cursors.get(cursor.key) is not cursor:
+        if not self._is_current(cursor):
             return
         if cursor.start is None:
             cursor.start = delivery.first_offset
-        for start, end, messages, data in entries:
-            if offsets[end - 1] < delivery.first_offset:
-                continue
-            entry_id = self.make_id(delivery, cursor.generation, offsets[start])
-            # The client skips the messages below the cursor. Cutting them off would change the id.
-            pending = (1 << messages) - (1 << max(delivery.first_offset - offsets[start], 0))
-            if entry_id[1] <= cursor.through[0]:
-                pending &= cursor.through[1] if entry_id[1] == cursor.through[0] else 0
-            if pending:
-                cursor.entries[entry_id[1]] = entry = DeliveredEntry(
-                    entry_id, cursor.key, cursor.generation, offsets[start:end], messages, data, pending
-                )
-                self.add(entry)
-        cursor.end = base + delivery.stored_count
+        for entry in entries:
+            cursor.add(entry)
+            self.add(entry)
+        last_offset = entries[-1].offsets[-1] if entries else 0
+        cursor.end = max(cursor.end, delivery.base_offset + delivery.stored_count, last_offset + 1)
         self._hungry.add(cursor)
         if cursor.position > max(delivery.first_offset, cursor.requested):
             self.store(cursor)
+
+    async def build_entries(self, cursor: Cursor, delivery: Delivery) -> list[DeliveredEntry]:
+        """Return entries of one hash each, so that each key can be acknowledged and moved on its own."""
+        header, base = decode_header(delivery.batch), delivery.base_offset
+        offsets = [base + position for position in delivery.positions or range(header.count)]
+        entries = await transcode(
+            transcoding_cost(header), encode_by_hash, header, delivery.batch, offsets, delivery.first_offset
+        )
+        return [
+            DeliveredEntry(
+                id=self.make_id(delivery, cursor.generation, offsets[start]),
+                key=cursor.key,
+                fence=cursor.generation,
+                offsets=offsets[start:end],
+                messages=messages,
+                data=data,
+                pending=(1 << messages) - 1,
+                hash16=hash16,
+            )
+            for (start, end, messages, data), hash16 in entries
+        ]
+
+    def may_send(self) -> bool:
+        if not super().may_send():
+            return False
+        if seconds := self._allowance.wait_seconds(time.monotonic()):
+            self.call_later("allowance", seconds, self.granted)
+        return not seconds
+
+    def prepare(self, entry: DeliveredEntry) -> bool:
+        cursor = self.cursors[entry.key]
+        if cursor.state is not State.READING:
+            cursor.parked.append(entry)
+            return False
+        if self.is_key_shared:
+            entry.sending = self._allowance.on_sent(entry.pending.bit_count(), time.monotonic())
+        return True
 
     # Acknowledgements
 
     def clear(self, entry: DeliveredEntry, bits: int) -> None:
         super().clear(entry, bits)
         if not entry.pending and (cursor := self.find_cursor(*entry.key, entry.fence)):
-            cursor.entries.pop(entry.id[1], None)
+            cursor.entries.pop(entry.offsets[0], None)
 
     def settle(self, chosen: Selection) -> None:
-        ranges = group_ranges(chosen)
+        grouped = group_ranges(chosen) if self.is_key_shared else {}
         for entry, bits in chosen:
             self.clear(entry, bits)
+        if sendings := [entry.sending for entry, _ in chosen if entry.sending and not entry.pending]:
+            self._allowance.on_acknowledged(max(sendings), time.monotonic())
         for key, fence in dict.fromkeys((entry.key, entry.fence) for entry, _ in chosen):
             if cursor := self.find_cursor(*key, fence):
-                self.store(cursor, ranges.get((key, fence), ()))
+                ranges = grouped.get((key, fence), [])
+                self.store(cursor, ranges, passed=ranges[-1][1] if ranges else 0)
                 self._check_release(cursor)
 
-    def store(self, cursor: Cursor, ranges: Iterable[Range] = (), *, at_least: int = 0) -> None:
+    def store(
+        self, cursor: Cursor, ranges: Iterable[Range] = (), *, passed: int = 0, at_least: int = 0
+    ) -> None:
+        """Acknowledge the cursor's position, `ranges`, and the offsets of other key ranges below `passed`."""
         position = max(cursor.position, cursor.requested, at_least)
-        ahead = [bounds for bounds in ranges if bounds[1] > position]
+        finished = merge_ranges([*ranges, *cursor.pass_to(max(position, passed))])
+        ahead = [bounds for bounds in finished if bounds[1] > position] if self.is_key_shared else []
         if position > cursor.requested or ahead:
             cursor.requested, (segment_id, hashes) = position, cursor.key
             self.request(

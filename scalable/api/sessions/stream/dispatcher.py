@@ -145,7 +145,16 @@ class SegmentReader:
         self.reported_offset = self.offset
         segment_id, hashes = self.key
         return Delivery(
-            segment_id, self.generation, base, first, payload, hashes, positions, scanned, batch.timestamp_us
+            segment_id,
+            self.generation,
+            base,
+            first,
+            payload,
+            hashes,
+            positions,
+            scanned,
+            batch.timestamp_us,
+            batch.payload if positions and self._is_whole else b"",
         ), count
 
 

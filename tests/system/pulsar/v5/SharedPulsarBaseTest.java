@@ -2,13 +2,7 @@ package org.apache.pulsar.broker.service;
 
 import java.lang.reflect.InvocationHandler;
 import java.lang.reflect.InvocationTargetException;
-import java.lang.reflect.Method;
 import java.lang.reflect.Proxy;
-import java.net.URI;
-import java.net.http.HttpClient;
-import java.net.http.HttpRequest;
-import java.net.http.HttpResponse;
-import java.util.Map;
 import java.util.Optional;
 import java.util.UUID;
 import java.util.concurrent.CompletableFuture;
@@ -18,7 +12,6 @@ import org.apache.pulsar.client.admin.PulsarAdmin;
 import org.apache.pulsar.client.admin.ScalableTopics;
 import org.apache.pulsar.client.api.AuthenticationFactory;
 import org.apache.pulsar.client.api.PulsarClient;
-import org.testng.Assert;
 import org.testng.SkipException;
 import org.testng.annotations.AfterClass;
 import org.testng.annotations.BeforeClass;
@@ -30,18 +23,10 @@ import org.testng.annotations.BeforeMethod;
  * <p>It must come before Apache's tests on the class path.
  */
 public abstract class SharedPulsarBaseTest {
-    /** Consumers share a segment only if an administrator has created their subscription as key-shared. */
-    private static final Map<String, String> KEY_SHARED_SUBSCRIPTIONS = Map.of(
-        "testBucketedSegmentPreservesPerKeyOrderAndDeliversAll", "bucket-dispatch",
-        "testTwoConsumersShareBucketedSegmentByEntryBucket", "bucket-share",
-        "testConsumerJoiningMidTrafficPreservesPerKeyOrder", "bucket-handoff",
-        "testConsumerJoiningWithSlowAcksPreservesPerKeyOrder", "slow-ack-join",
-        "testConsumerRejoiningAfterLeaveDoesNotWedgeRelease", "rejoin-release");
-
     private static final PulsarAdmin ADMIN = connectAdmin("ADMIN_TOKEN");
     private static final PulsarAdmin SYSTEM = connectAdmin("SYSTEM_TOKEN");
 
-    protected PulsarAdmin admin = ADMIN;
+    protected PulsarAdmin admin = adapt();
     protected PulsarClient pulsarClient;
     private String namespace;
 
@@ -56,9 +41,8 @@ public abstract class SharedPulsarBaseTest {
     }
 
     @BeforeMethod(alwaysRun = true)
-    public void prepare(Method test) throws Exception {
+    public void prepare() throws Exception {
         namespace = createNewNamespace();
-        admin = adapt(KEY_SHARED_SUBSCRIPTIONS.get(test.getName()));
     }
 
     protected String getBrokerServiceUrl() {
@@ -119,30 +103,14 @@ public abstract class SharedPulsarBaseTest {
         }
     }
 
-    /** Return an admin client that deletes segments with the system role, and creates the key-shared subscription. */
-    private PulsarAdmin adapt(String keySharedSubscription) {
+    /** Return an admin client that deletes segments with the system role. */
+    private static PulsarAdmin adapt() {
         ScalableTopics topics = proxy(ScalableTopics.class, (self, method, arguments) -> {
             PulsarAdmin caller = method.getName().equals("deleteSegment") ? SYSTEM : ADMIN;
-            Object result = method.invoke(caller.scalableTopics(), arguments);
-            if (keySharedSubscription != null && method.getName().equals("createScalableTopic")) {
-                createKeyShared((String) arguments[0], keySharedSubscription);
-            }
-            return result;
+            return method.invoke(caller.scalableTopics(), arguments);
         });
         return proxy(PulsarAdmin.class, (self, method, arguments) ->
             method.getName().equals("scalableTopics") ? topics : method.invoke(ADMIN, arguments));
-    }
-
-    private void createKeyShared(String topic, String subscription) throws Exception {
-        String path = topic.replace("topic://", "/admin/v2/scalable/") + "/subscriptions/" + subscription;
-        HttpRequest request = HttpRequest.newBuilder(URI.create(getWebServiceUrl() + path + "?keyShared=true"))
-            .header("Authorization", "Bearer " + System.getenv("ADMIN_TOKEN"))
-            .PUT(HttpRequest.BodyPublishers.noBody())
-            .build();
-        try (HttpClient client = HttpClient.newBuilder().version(HttpClient.Version.HTTP_1_1).build()) {
-            HttpResponse<String> response = client.send(request, HttpResponse.BodyHandlers.ofString());
-            Assert.assertEquals(response.statusCode(), 204, response.body());
-        }
     }
 
     private static <T> T proxy(Class<T> type, InvocationHandler handler) {
